@@ -9,6 +9,7 @@
 //! | `a` use async commit: number of secondaries (8), each a string | | asked for |
 //! | `c` lower bound of the commit timestamp | 8 | not 0 |
 //! | `f` for-update timestamp | 8 | pessimistic transaction |
+//! | `g` generation | 8 | pipelined transaction |
 //! | `v` short value | string | a put with a short value |
 
 use bytes::Bytes;
@@ -69,6 +70,8 @@ pub struct Lock {
     pub use_async_commit: bool,
     /// With async commit, in the lock of the primary key: the user keys of all others.
     pub secondaries: Vec<Bytes>,
+    /// Which flush of a pipelined transaction wrote it; 0 for other transactions.
+    pub generation: u64,
     /// Commits without ever being written: such a lock exists in memory only ([`crate::txn::concurrency`]).
     pub one_phase: bool,
 }
@@ -87,6 +90,7 @@ impl Lock {
             short_value: None,
             use_async_commit: false,
             secondaries: Vec::new(),
+            generation: 0,
             one_phase: false,
         }
     }
@@ -94,6 +98,11 @@ impl Lock {
     /// Whether nothing was decided about the key yet.
     pub fn is_pessimistic(&self) -> bool {
         self.kind == LockKind::Pessimistic
+    }
+
+    /// Whether its commit changes what readers see.
+    pub fn changes_data(&self) -> bool {
+        matches!(self.kind, LockKind::Put | LockKind::Delete)
     }
 
     /// Whether its owner locks keys before it writes them.
@@ -131,6 +140,10 @@ impl Lock {
             bytes.push(b'f');
             record::put_ts(&mut bytes, self.for_update_ts);
         }
+        if self.generation != 0 {
+            bytes.push(b'g');
+            record::put_number(&mut bytes, self.generation);
+        }
         if let Some(value) = &self.short_value {
             bytes.push(b'v');
             record::put_bytes(&mut bytes, value);
@@ -156,6 +169,7 @@ impl Lock {
                 }
                 b'c' => lock.min_commit_ts = fields.ts()?,
                 b'f' => lock.for_update_ts = fields.ts()?,
+                b'g' => lock.generation = fields.number()?,
                 b'v' => lock.short_value = Some(fields.owned()?),
                 other => return Err(fields.unknown("field", other)),
             }
@@ -182,12 +196,13 @@ mod tests {
             Just(LockKind::Lock),
             Just(LockKind::Pessimistic)
         ];
-        let numbers = prop::array::uniform5(prop_oneof![Just(0), any::<u64>()]);
+        let numbers = prop::array::uniform6(prop_oneof![Just(0), any::<u64>()]);
         let strings =
             (any_bytes(), prop::option::of(any_bytes()), prop::option::of(vec(any_bytes(), 0..4)));
         (kind, numbers, strings).prop_map(|(kind, numbers, (primary, short_value, secondaries))| {
-            let [start_ts, ttl_ms, txn_size, for_update_ts, min_commit_ts] = numbers;
+            let [start_ts, ttl_ms, txn_size, for_update_ts, min_commit_ts, generation] = numbers;
             Lock {
+                generation,
                 txn_size,
                 for_update_ts: Ts::from(for_update_ts),
                 min_commit_ts: Ts::from(min_commit_ts),

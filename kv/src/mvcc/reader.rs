@@ -92,6 +92,11 @@ impl<'view> Reader<'view> {
         bytes.map(|bytes| Lock::decode(&bytes)).transpose()
     }
 
+    /// The lock that the transaction which began at `start_ts` has on `key`.
+    pub fn lock_of(&self, key: &Key, start_ts: Ts) -> Result<Option<Lock>> {
+        Ok(self.load_lock(key)?.filter(|lock| lock.start_ts == start_ts))
+    }
+
     /// The newest record of `key` at or below `ts`, and when it was committed.
     pub fn seek_write(&mut self, key: &Key, ts: Ts) -> Result<Option<(Ts, Write)>> {
         let writes = self.writes()?;
@@ -147,13 +152,18 @@ impl<'view> Reader<'view> {
                 Meeting::Pass => {}
                 Meeting::Blocked => return Ok(Err(lock)),
                 Meeting::SeeThrough => {
-                    self.processed.processed_versions += 1;
-                    let value = value_of_lock(self.view, key, lock)?;
+                    let value = self.value_under(key, lock)?;
                     return Ok(Ok(value.map(|value| Version { value, commit_ts: Ts::ZERO })));
                 }
             }
         }
         self.get(key, rules.ts).map(Ok)
+    }
+
+    /// The value that the owner of `lock` is about to write; none if it writes none.
+    pub fn value_under(&mut self, key: &Key, lock: Lock) -> Result<Option<Bytes>> {
+        self.processed.processed_versions += 1;
+        value_of_lock(self.view, key, lock)
     }
 
     /// What the records of `key` say about the transaction that began at `start_ts`. They are searched from the newest

@@ -20,7 +20,7 @@ use std::collections::BTreeSet;
 
 use skerry_proto::types::Ts;
 
-use super::{Key, Lock, LockKind};
+use super::{Key, Lock};
 use crate::error::Result;
 
 /// What a read may see.
@@ -65,10 +65,9 @@ impl ReadRules {
 
     /// What `lock` on `key` means for this read.
     pub fn meet(&self, key: &Key, lock: &Lock) -> Result<Meeting> {
-        let changes_nothing = matches!(lock.kind, LockKind::Lock | LockKind::Pessimistic);
         let is_later = lock.start_ts > self.ts || lock.min_commit_ts > self.ts;
         if self.isolation == Isolation::ReadCommitted
-            || changes_nothing
+            || !lock.changes_data()
             || is_later
             || self.resolved.contains(&lock.start_ts)
         {
@@ -90,6 +89,7 @@ mod tests {
     use bytes::Bytes;
 
     use super::*;
+    use crate::mvcc::LockKind;
 
     fn lock() -> Lock {
         Lock::new(LockKind::Put, Bytes::from_static(b"k"), Ts::from(10), 0)

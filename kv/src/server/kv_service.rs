@@ -300,6 +300,17 @@ impl Tikv for KvService {
         self.txn.prewrite(request).await
     }
 
+    async fn kv_flush(&self, request: Request<FlushRequest>) -> Reply<FlushResponse> {
+        self.txn.flush(request).await
+    }
+
+    async fn kv_buffer_batch_get(
+        &self,
+        request: Request<BufferBatchGetRequest>,
+    ) -> Reply<BufferBatchGetResponse> {
+        self.txn.buffer_batch_get(request).await
+    }
+
     async fn kv_pessimistic_lock(
         &self,
         request: Request<PessimisticLockRequest>,

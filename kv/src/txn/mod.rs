@@ -10,6 +10,7 @@
 //! | --- | --- | --- |
 //! | [`get`], [`scan`] | Get, BatchGet, Scan | values at a timestamp |
 //! | [`prewrite`] | Prewrite, with async commit and in one phase | locked, or committed at once |
+//! | [`pipelined`] | Flush, BufferBatchGet | locked once more; the transaction's own changes |
 //! | [`commit`], [`rollback`] | Commit; BatchRollback, Cleanup | the end |
 //! | [`check_txn_status`], [`check_secondary_locks`] | what became of a transaction | ... and it is decided now |
 //! | [`resolve_lock`] | ResolveLock by keys, and a walk over a region | locks turned into their end |
@@ -74,6 +75,7 @@ pub mod lock_waits;
 pub mod patience;
 pub mod pessimistic_lock;
 pub mod pessimistic_rollback;
+pub mod pipelined;
 pub mod planted;
 pub mod prewrite;
 pub mod read_index;

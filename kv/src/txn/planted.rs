@@ -33,11 +33,13 @@ pub enum Planted {
     ResolveUnasked,
     /// Versions are dropped up to the newest read instead of the safe point.
     CollectAboveSafePoint,
+    /// A flush that comes late replaces what a later one has written.
+    GenerationIgnored,
 }
 
 impl Planted {
     /// All of them.
-    pub const ALL: [Planted; 13] = [
+    pub const ALL: [Planted; 14] = [
         Planted::RollbackForgotten,
         Planted::RollbackUnprotected,
         Planted::MaxTsNotRaised,
@@ -51,5 +53,6 @@ impl Planted {
         Planted::DetectorEdgeForgotten,
         Planted::ResolveUnasked,
         Planted::CollectAboveSafePoint,
+        Planted::GenerationIgnored,
     ];
 }

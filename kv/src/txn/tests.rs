@@ -14,6 +14,7 @@ use skerry_proto::types::Term;
 use skerry_raftstore::engine::memory::MemoryEngine;
 use skerry_raftstore::engine::{Durability, Engine};
 
+use self::language::Command;
 use super::check_secondary_locks::{CheckSecondaryLocks, SecondaryLocks};
 use super::check_txn_status::{CheckTxnStatus, TxnStatus};
 use super::commit::Commit;
@@ -23,6 +24,7 @@ use super::get::{BatchGet, Get};
 use super::heartbeat::HeartBeat;
 use super::pessimistic_lock::{PessimisticLock, PessimisticLocked};
 use super::pessimistic_rollback::{PessimisticRollback, PessimisticRollbackRegion};
+use super::pipelined::BufferBatchGet;
 use super::prewrite::{Change, Mutation, Prewrite, Prewritten, Way};
 use super::resolve_lock::{ResolveLite, ResolveRegion};
 use super::rollback::{Cleanup, Rollback};
@@ -35,6 +37,7 @@ use crate::mvcc::{Isolation, ReadRules, Version};
 mod bank;
 mod flow;
 mod garbage;
+mod language;
 mod memory;
 mod requests;
 
@@ -146,167 +149,6 @@ fn mutation(text: &str, check: &str, expected: &str) -> Mutation {
     Mutation { assertion, pessimistic, expected_for_update_ts, ..Mutation::new(key(user), change) }
 }
 
-#[derive(goldenscript::Command)]
-enum Command {
-    Prewrite {
-        start: String,
-        #[arg(pos, many)]
-        mutations: Vec<String>,
-        #[arg(key)]
-        primary: Option<String>,
-        #[arg(key)]
-        ttl: Option<u64>,
-        #[arg(key, optional)]
-        update: String,
-        #[arg(key, optional)]
-        min: String,
-        #[arg(key, optional)]
-        max: String,
-        /// For async commit: the other keys.
-        #[arg(key)]
-        secondaries: Option<String>,
-        #[arg(key, optional)]
-        one_phase: bool,
-        /// `lock`: the pessimistic lock must be there; `constraint`: as if optimistic.
-        #[arg(key, optional)]
-        check: String,
-        #[arg(key, optional)]
-        expected: String,
-        #[arg(key, optional)]
-        strict: bool,
-        /// The write stays under way until `land` or `lose`.
-        #[arg(key, optional)]
-        slow: bool,
-    },
-    /// The write that is under way is done.
-    Land,
-    /// It certainly never will be.
-    Lose,
-    Commit {
-        start: String,
-        commit: String,
-        #[arg(pos, many)]
-        keys: Vec<String>,
-    },
-    Rollback {
-        start: String,
-        #[arg(pos, many)]
-        keys: Vec<String>,
-    },
-    Cleanup {
-        start: String,
-        key: String,
-        #[arg(key, optional)]
-        now: String,
-    },
-    Status {
-        start: String,
-        key: String,
-        #[arg(key, optional)]
-        caller: String,
-        #[arg(key, optional)]
-        now: String,
-        #[arg(key, optional)]
-        roll_back: bool,
-        #[arg(key, optional)]
-        force: bool,
-        #[arg(key, optional)]
-        pessimistic: bool,
-        #[arg(key, optional)]
-        verify: bool,
-    },
-    Secondaries {
-        start: String,
-        #[arg(pos, many)]
-        keys: Vec<String>,
-    },
-    /// In the whole region. `commit` left out: rolls back.
-    ResolveAll {
-        start: String,
-        #[arg(key, optional)]
-        commit: String,
-    },
-    /// At keys.
-    Resolve {
-        start: String,
-        #[arg(pos, many)]
-        keys: Vec<String>,
-        #[arg(key, optional)]
-        commit: String,
-    },
-    HeartBeat {
-        start: String,
-        key: String,
-        ttl: u64,
-        #[arg(key, optional)]
-        min: String,
-    },
-    Lock {
-        start: String,
-        update: String,
-        #[arg(pos, many)]
-        keys: Vec<String>,
-        #[arg(key)]
-        primary: Option<String>,
-        #[arg(key)]
-        ttl: Option<u64>,
-        #[arg(key, optional)]
-        values: bool,
-        #[arg(key, optional)]
-        existence: bool,
-        #[arg(key, optional)]
-        if_exists: bool,
-        #[arg(key, optional)]
-        absent: bool,
-        #[arg(key, optional)]
-        force: bool,
-    },
-    /// In the whole region.
-    UnlockAll {
-        start: String,
-        update: String,
-    },
-    /// At keys.
-    Unlock {
-        start: String,
-        update: String,
-        #[arg(pos, many)]
-        keys: Vec<String>,
-    },
-    Get {
-        #[arg(pos, many)]
-        keys: Vec<String>,
-        #[arg(key)]
-        at: Option<String>,
-        #[arg(key, optional)]
-        committed_only: bool,
-    },
-    Scan {
-        range: String,
-        #[arg(key)]
-        at: Option<String>,
-        #[arg(key)]
-        limit: Option<usize>,
-        #[arg(key, optional)]
-        reverse: bool,
-        #[arg(key, optional)]
-        sample: usize,
-    },
-    ScanLock {
-        range: String,
-        max: String,
-        #[arg(key, optional)]
-        limit: usize,
-    },
-    Gc(String),
-    DeleteRange(String),
-    History(String),
-    HistoryOf(String),
-    /// The highest timestamp that somebody has read at.
-    MaxTs,
-    Draw,
-}
-
 /// Whether a command succeeded, and what it said.
 type Told = std::result::Result<String, Error>;
 
@@ -395,6 +237,17 @@ impl World {
             Command::Get { .. } | Command::Scan { .. } | Command::ScanLock { .. } => {
                 self.run_read(command)
             }
+            Command::Flushed { start, keys: users } => {
+                let command = BufferBatchGet {
+                    keys: keys(users),
+                    start_ts: ts(start),
+                    reply_bytes_max: 1_000,
+                };
+                let line = |(key, value): (Key, Option<Bytes>)| {
+                    format!("{key:?} {}\n", value.map_or("deleted".to_string(), |it| text(&it)))
+                };
+                Ok(self.read(command)?.into_iter().map(line).collect())
+            }
             Command::Gc(safe_point) => {
                 let (mut steps, mut records) = (CollectRegion::new(ts(safe_point)), 0);
                 while let Some(mut command) = steps.next(&self.view())? {
@@ -441,6 +294,7 @@ impl World {
             max,
             secondaries,
             one_phase,
+            flush,
             check,
             expected,
             strict,
@@ -454,6 +308,7 @@ impl World {
         let first = mutations.first().map(|first| first.key.user_key()).transpose()?;
         let way = match secondaries {
             _ if *one_phase => Way::OnePhase,
+            _ if *flush > 0 => Way::Pipelined { generation: *flush },
             None => Way::TwoPhases,
             Some(users) => Way::Async(
                 users
@@ -475,18 +330,7 @@ impl World {
             way,
         };
         let effect = self.decide(&command)?;
-        let said = match &effect.answer {
-            Prewritten::Locked(errors) => {
-                errors.iter().map(|error| format!("error: {error}")).collect::<Vec<_>>().join("\n")
-            }
-            Prewritten::Done { one_phase_commit_ts: at, .. } if *at != Ts::ZERO => {
-                format!("committed at {}", number(*at))
-            }
-            Prewritten::Done { min_commit_ts: at, .. } if *at != Ts::ZERO => {
-                format!("locked, commits at or above {}", number(*at))
-            }
-            Prewritten::Done { .. } => "locked".to_string(),
-        };
+        let said = show_prewritten(&effect.answer);
         if *slow {
             self.under_way = Some((effect.batch, effect.published));
         } else {
@@ -613,6 +457,21 @@ impl World {
             }
             _ => unreachable!("the caller has looked"),
         }
+    }
+}
+
+fn show_prewritten(answer: &Prewritten) -> String {
+    match answer {
+        Prewritten::Locked(errors) => {
+            errors.iter().map(|error| format!("error: {error}")).collect::<Vec<_>>().join("\n")
+        }
+        Prewritten::Done { one_phase_commit_ts: at, .. } if *at != Ts::ZERO => {
+            format!("committed at {}", number(*at))
+        }
+        Prewritten::Done { min_commit_ts: at, .. } if *at != Ts::ZERO => {
+            format!("locked, commits at or above {}", number(*at))
+        }
+        Prewritten::Done { .. } => "locked".to_string(),
     }
 }
 

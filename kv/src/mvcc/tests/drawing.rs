@@ -101,6 +101,9 @@ pub(crate) fn show_lock(lock: &Lock) -> String {
     if lock.for_update_ts != Ts::ZERO {
         shown += &format!(" update={}", number(lock.for_update_ts));
     }
+    if lock.generation != 0 {
+        shown += &format!(" flush={}", lock.generation);
+    }
     if lock.use_async_commit {
         let keys: Vec<String> = lock.secondaries.iter().map(|key| text(key)).collect();
         shown += &format!(" async[{}]", keys.join(" "));

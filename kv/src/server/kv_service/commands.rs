@@ -100,6 +100,8 @@ table! {
     Scan Read "KvScan" kv_scan ScanResponse;
     ScanLock Read "KvScanLock" kv_scan_lock ScanLockResponse;
     Prewrite Write "KvPrewrite" kv_prewrite PrewriteResponse;
+    Flush Write "KvFlush" kv_flush FlushResponse;
+    BufferBatchGet Read "KvBufferBatchGet" kv_buffer_batch_get BufferBatchGetResponse;
     Commit Write "KvCommit" kv_commit CommitResponse;
     Cleanup Write "KvCleanup" kv_cleanup CleanupResponse;
     BatchRollback Write "KvBatchRollback" kv_batch_rollback BatchRollbackResponse;

@@ -33,11 +33,13 @@ use crate::txn::lock_waits::Turn;
 use crate::txn::patience::until_locked;
 use crate::txn::pessimistic_lock::{KeyLocked, PessimisticLock};
 use crate::txn::pessimistic_rollback::{PessimisticRollback, PessimisticRollbackRegion};
-use crate::txn::prewrite::Prewritten;
+use crate::txn::prewrite::{Prewrite, Prewritten};
 use crate::txn::resolve_lock::{Ends, ResolveLite, ResolveRegion};
 use crate::txn::rollback::{Cleanup, Rollback};
 use crate::txn::scan_lock::ScanLock;
 use crate::txn::{TxnStore, WriteCommand};
+
+mod pipelined;
 
 /// Go clients ask for the safe point every ten seconds. A scan below it they end by themselves when its answer comes,
 /// with the error by which JuiceFS knows that it may go on at a new timestamp; a refusal of ours would be the end. So a
@@ -146,9 +148,17 @@ impl TxnCalls {
         request: Request<PrewriteRequest>,
     ) -> Reply<PrewriteResponse> {
         let (call, request) = Call::open(self.cluster_id, request, |request| &request.context)?;
-        let bytes = request.mutations.iter().map(|one| one.key.len() + one.value.len()).sum();
-        let command = wire::prewrite(self.store.keys(), request);
-        let written = self.write(&call, bytes, command).await;
+        let bytes = mutation_sizes(&request.mutations);
+        self.run_prewrite(&call, bytes, wire::prewrite(self.store.keys(), request)).await
+    }
+
+    async fn run_prewrite(
+        &self,
+        call: &Call,
+        bytes: usize,
+        command: Result<Prewrite>,
+    ) -> Reply<PrewriteResponse> {
+        let written = self.write(call, bytes, command).await;
         finish_about_keys(
             written.and_then(|prewritten| prewritten_to_wire(prewritten).map_err(Refused::Error)),
             |response| response,
@@ -507,6 +517,10 @@ pub(super) fn in_words(refused: Refused<Error>) -> Refused {
 
 fn sizes(keys: &[bytes::Bytes]) -> usize {
     keys.iter().map(bytes::Bytes::len).sum()
+}
+
+fn mutation_sizes(mutations: &[Mutation]) -> usize {
+    mutations.iter().map(|one| one.key.len() + one.value.len()).sum()
 }
 
 /// What was found at keys: values, and locks in the way.

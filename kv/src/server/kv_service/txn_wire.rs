@@ -108,6 +108,26 @@ pub(super) fn prewrite(keys: TxnKeys, request: kvrpcpb::PrewriteRequest) -> Resu
     })
 }
 
+pub(super) fn flush(keys: TxnKeys, request: kvrpcpb::FlushRequest) -> Result<Prewrite> {
+    let generation = request.generation;
+    if generation == 0 {
+        return Err(Error::Invalid("the generation of a flush is at least 1".to_string()));
+    }
+    let request = kvrpcpb::PrewriteRequest {
+        mutations: request.mutations,
+        primary_lock: request.primary_key,
+        start_version: request.start_ts,
+        lock_ttl: request.lock_ttl,
+        // Not known yet. Clients resolve the locks of a large transaction by region instead of by key.
+        txn_size: u64::MAX,
+        // Without one, readers could not push the commit above themselves and would wait for it.
+        min_commit_ts: request.min_commit_ts.max(request.start_ts.saturating_add(1)),
+        assertion_level: request.assertion_level,
+        ..Default::default()
+    };
+    Ok(Prewrite { way: Way::Pipelined { generation }, ..prewrite(keys, request)? })
+}
+
 pub(super) fn pessimistic_lock(
     keys: TxnKeys,
     request: kvrpcpb::PessimisticLockRequest,

@@ -4,6 +4,7 @@
 //! | --- | --- | --- | --- |
 //! | another's lock | locked | the own lock is gone: refused | locked, to be resolved at once |
 //! | the own lock, prewritten | done before | done before | done before |
+//! | the own lock, of an earlier flush | replaced | | |
 //! | the own pessimistic lock | refused | free | checked as if there were none |
 //! | no lock, a newer version | conflict if above start | refused if above start | conflict if above `for_update_ts` |
 //! | no lock, another's rollback | as a newer version | as a newer version | passed over |
@@ -22,13 +23,13 @@ use skerry_proto::types::Ts;
 use super::super::error::{AssertionFailed, Error, Reason, Result, WriteConflict};
 use super::super::planted::Planted;
 use super::{Change, Mutation, Prewrite, Way};
-use crate::mvcc::{Key, Lock, Reader, Write, WriteKind};
+use crate::mvcc::{Key, Lock, LockKind, Reader, Write, WriteKind};
 
 /// A key that no other transaction stands in the way of.
 pub(super) enum Checked {
     /// It may be locked.
     Free {
-        /// The pessimistic lock that is there now.
+        /// The transaction's own lock that is there now: a pessimistic one, or that of an earlier flush.
         reserved: Option<Lock>,
         /// The newest record was looked at: no record stands above what the transaction has seen.
         is_newest_seen: bool,
@@ -54,7 +55,9 @@ impl Prewrite {
             Some(lock) if lock.start_ts != self.start_ts => {
                 return Err(self.in_the_way(mutation, lock)?);
             }
-            Some(lock) if !lock.is_pessimistic() => return Ok(Checked::Own(lock)),
+            Some(lock) if !lock.is_pessimistic() => {
+                return self.check_own(reader, mutation, lock, planted);
+            }
             Some(lock) => Some(self.check_reserved(mutation, lock)?),
             None => None,
         };
@@ -80,6 +83,41 @@ impl Prewrite {
             Change::CheckNotExists => Ok(Checked::Nothing),
             _ => Ok(Checked::Free { reserved, is_newest_seen }),
         }
+    }
+
+    /// Checks a key that this transaction has prewritten. Only a later flush changes it. No other transaction can have
+    /// written since, and assertions are about what the first flush found.
+    fn check_own(
+        &self,
+        reader: &mut Reader<'_>,
+        mutation: &Mutation,
+        lock: Lock,
+        planted: Option<Planted>,
+    ) -> Result<Checked> {
+        let is_later = match planted {
+            Some(Planted::GenerationIgnored) => self.generation() != lock.generation,
+            _ => self.generation() > lock.generation,
+        };
+        if !is_later {
+            return Ok(Checked::Own(lock));
+        }
+        if mutation.change.must_not_exist() {
+            let exists = match lock.kind {
+                LockKind::Put => true,
+                LockKind::Delete => false,
+                _ => reader.get_write(&mutation.key, Ts::MAX)?.is_some(),
+            };
+            if exists {
+                return Err(Error::AlreadyExists { key: mutation.key.user_key()? });
+            }
+        }
+        Ok(match mutation.change {
+            Change::Put(_) | Change::Insert(_) | Change::Delete => {
+                Checked::Free { reserved: Some(lock), is_newest_seen: false }
+            }
+            // To hold a key must not undo what was written to it.
+            _ => Checked::Own(lock),
+        })
     }
 
     /// The error for a lock of another transaction.

@@ -18,6 +18,8 @@
 //!
 //! A shortcut is given up for two phases, in silence, if its timestamp would be above the one that the client allows,
 //! or if an earlier attempt at the same request left locks of two phases. All is done or nothing.
+//!
+//! A flush of a pipelined transaction is a prewrite of two phases that may replace its own locks ([`super::pipelined`]).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -73,6 +75,11 @@ pub enum Way {
     Async(Vec<Bytes>),
     /// With this request, which has all keys.
     OnePhase,
+    /// In two phases, the first of them in many flushes.
+    Pipelined {
+        /// Counts the flushes, from 1.
+        generation: u64,
+    },
 }
 
 /// What is to be done to one key.
@@ -174,7 +181,7 @@ impl WriteCommand for Prewrite {
     }
 
     fn needs_fresh_max_ts(&self) -> bool {
-        self.way != Way::TwoPhases
+        matches!(self.way, Way::Async(_) | Way::OnePhase)
     }
 
     fn names(&self) -> Ts {
@@ -236,6 +243,14 @@ impl Prewrite {
         self.for_update_ts != Ts::ZERO
     }
 
+    /// Which flush this is; 0 if it is none.
+    fn generation(&self) -> u64 {
+        match self.way {
+            Way::Pipelined { generation } => generation,
+            _ => 0,
+        }
+    }
+
     /// The answer to a request that finds its work done, with this timestamp.
     fn done_before(&self, commit_ts: Ts) -> Prewritten {
         let when = |asked| if asked { commit_ts } else { Ts::ZERO };
@@ -293,13 +308,14 @@ impl Prewrite {
         Ok(Effect { batch: changes.into_batch(), answer, published, released: Vec::new() })
     }
 
-    /// The lock for one free key; `before` is the pessimistic lock that it replaces.
+    /// The lock for one free key; `before` is the transaction's own lock that it replaces.
     fn lock(&self, mutation: &Mutation, before: Option<Lock>, is_newest_seen: bool) -> ToLock {
         let kind = mutation.change.lock_kind().expect("what writes nothing is never free");
         let mut lock = Lock {
             txn_size: self.txn_size,
             for_update_ts: self.for_update_ts,
             min_commit_ts: self.min_commit_ts,
+            generation: self.generation(),
             ..Lock::new(kind, self.primary.clone(), self.start_ts, self.ttl_ms)
         };
         if let Some(before) = &before {
@@ -308,7 +324,7 @@ impl Prewrite {
             lock.min_commit_ts = lock.min_commit_ts.max(before.min_commit_ts);
         }
         let (key, value) = (mutation.key.clone(), mutation.change.value().cloned());
-        ToLock { key, lock, value, was_locked: before.is_some(), is_newest_seen }
+        ToLock { key, lock, value, before, is_newest_seen }
     }
 
     fn with_async_commit(&self, key: &Key, lock: Lock) -> Result<Lock> {
@@ -331,7 +347,10 @@ impl Prewrite {
 
     fn in_two_phases(&self, locks: Vec<ToLock>) -> Effect<Prewritten> {
         let mut changes = Changes::new();
-        for ToLock { key, lock, value, .. } in locks {
+        for ToLock { key, lock, value, before, .. } in locks {
+            if let Some(before) = &before {
+                changes.delete_value_of(&key, before);
+            }
             put_lock(&mut changes, &key, lock, value);
         }
         let (min_commit_ts, one_phase_commit_ts) = (Ts::ZERO, Ts::ZERO);
@@ -348,7 +367,7 @@ impl Prewrite {
     ) -> Result<Effect<Prewritten>> {
         let commit_ts = published.min_commit_ts();
         let (mut changes, mut released) = (Changes::new(), Vec::<Released>::new());
-        for ToLock { key, lock, value, was_locked, is_newest_seen } in locks {
+        for ToLock { key, lock, value, before, is_newest_seen } in locks {
             let kind = match lock.kind {
                 LockKind::Put => WriteKind::Put,
                 LockKind::Delete => WriteKind::Delete,
@@ -363,7 +382,7 @@ impl Prewrite {
                 true => ending.changes.put_write(&key, commit_ts, &write),
                 false => ending.put_commit(&key, commit_ts, write)?,
             }
-            if was_locked {
+            if before.is_some() {
                 ending.unlock(&key, &lock, commit_ts);
             }
         }
@@ -378,8 +397,8 @@ struct ToLock {
     key: Key,
     lock: Lock,
     value: Option<Bytes>,
-    /// The transaction had locked the key in advance.
-    was_locked: bool,
+    /// The transaction's own lock that it replaces.
+    before: Option<Lock>,
     /// As [`Checked::Free`] says.
     is_newest_seen: bool,
 }

@@ -1,0 +1,67 @@
+//! Pipelined transactions: too large for their client's memory, they prewrite while they run.
+//!
+//! 1. The client *flushes* its changes from time to time. A flush is a prewrite with a generation
+//!    ([`super::prewrite::Way::Pipelined`]); it replaces the locks of earlier generations.
+//! 2. It reads its own changes back from these locks ([`BufferBatchGet`]).
+//! 3. It commits the primary key, and has all other locks resolved region by region ([`super::resolve_lock`]).
+//!
+//! **Invariant.** The generation of a lock never falls: a flush that comes late changes nothing.
+//!
+//! What it does not do: there is no scan over what was flushed, and no pessimistic lock.
+
+use bytes::Bytes;
+use skerry_proto::types::Ts;
+
+use super::ReadCommand;
+use super::concurrency::Concurrency;
+use super::error::Result;
+use crate::mvcc::{Key, Lock, Reader};
+use crate::storage::RegionView;
+
+/// Reads what a transaction has flushed.
+#[derive(Clone, Debug)]
+pub struct BufferBatchGet {
+    /// The keys, in any order.
+    pub keys: Vec<Key>,
+    /// Which transaction.
+    pub start_ts: Ts,
+    /// Bytes after which the request is refused: its answer is in memory as a whole.
+    pub reply_bytes_max: usize,
+}
+
+impl ReadCommand for BufferBatchGet {
+    /// The keys that the transaction has changed, in the order of the request. One that it has deleted has no value.
+    type Answer = Vec<(Key, Option<Bytes>)>;
+
+    /// Below the safe point its locks may have been rolled back, which must not read as *never written*.
+    fn reads_at(&self) -> Option<Ts> {
+        Some(self.start_ts)
+    }
+
+    fn raises_to(&self) -> Ts {
+        Ts::ZERO
+    }
+
+    /// A flush has no locks in memory.
+    fn meet_locks(&mut self, _: &Concurrency) -> Result<()> {
+        Ok(())
+    }
+
+    fn run(&self, view: &RegionView) -> Result<Self::Answer> {
+        let mut reader = Reader::of_keys(&*view.view, &self.keys);
+        let (mut found, mut bytes) = (Vec::new(), 0);
+        for key in &self.keys {
+            view.check_key(key.as_bytes())?;
+            let own = reader.lock_of(key, self.start_ts)?;
+            let Some(lock) = own.filter(Lock::changes_data) else { continue };
+            let value = reader.value_under(key, lock)?;
+            bytes += key.as_bytes().len() + value.as_ref().map_or(0, Bytes::len);
+            if bytes > self.reply_bytes_max {
+                return Err(crate::Error::ReplyTooLarge { bytes_max: self.reply_bytes_max }.into());
+            }
+            found.push((key.clone(), value));
+        }
+        reader.statistics().note(&view.reads);
+        Ok(found)
+    }
+}
