@@ -316,6 +316,7 @@ impl World {
             lock_only_if_exists: false,
             force: false,
             no_wait: false,
+            mode: Default::default(),
         };
         let permit = apis.txn.permits().acquire(key.len()).await;
         let locked = apis.txn.lock(&context, &lock, None, permit).await.expect("a lock");

@@ -80,7 +80,7 @@ fn ttl_ms(start_ts: Ts, now: Ts, keys: usize) -> u64 {
 fn measure(mutation: &Mutation) -> (&Key, usize) {
     let value = match &mutation.change {
         Change::Put(value) | Change::Insert(value) => value.len(),
-        Change::Delete | Change::Lock | Change::CheckNotExists => 0,
+        Change::Delete | Change::Lock | Change::SharedLock | Change::CheckNotExists => 0,
     };
     (&mutation.key, mutation.key.as_bytes().len() + value)
 }

@@ -321,6 +321,7 @@ fn a_lock_of_a_statement_that_was_given_up_goes_while_its_transaction_lives() {
         lock_only_if_exists: false,
         force: false,
         no_wait: false,
+        mode: Default::default(),
     };
     assert!(matches!(run(&db, &left), PessimisticLocked::Done(_)));
     prewrite_as(&db, start_ts, "a", &["a", "b"], 3_600_000, Way::TwoPhases);

@@ -10,6 +10,7 @@
 //! | `c` lower bound of the commit timestamp | 8 | not 0 |
 //! | `f` for-update timestamp | 8 | pessimistic transaction |
 //! | `g` generation | 8 | pipelined transaction |
+//! | `s` number of other holders (8), each one's lock a string | | a shared lock ([`super::shared`]) |
 //! | `v` short value | string | a put with a short value |
 
 use bytes::Bytes;
@@ -72,6 +73,8 @@ pub struct Lock {
     pub secondaries: Vec<Bytes>,
     /// Which flush of a pipelined transaction wrote it; 0 for other transactions.
     pub generation: u64,
+    /// Of a shared lock: the locks of its other holders, which may be none. Nothing for an exclusive one.
+    pub shared_with: Option<Vec<Lock>>,
     /// Commits without ever being written: such a lock exists in memory only ([`crate::txn::concurrency`]).
     pub one_phase: bool,
 }
@@ -91,6 +94,7 @@ impl Lock {
             use_async_commit: false,
             secondaries: Vec::new(),
             generation: 0,
+            shared_with: None,
             one_phase: false,
         }
     }
@@ -144,6 +148,12 @@ impl Lock {
             bytes.push(b'g');
             record::put_number(&mut bytes, self.generation);
         }
+        if let Some(others) = &self.shared_with {
+            assert!(!self.changes_data(), "a shared lock writes nothing");
+            bytes.push(b's');
+            record::put_number(&mut bytes, others.len() as u64);
+            others.iter().for_each(|other| record::put_bytes(&mut bytes, &other.encode()));
+        }
         if let Some(value) = &self.short_value {
             bytes.push(b'v');
             record::put_bytes(&mut bytes, value);
@@ -170,6 +180,10 @@ impl Lock {
                 b'c' => lock.min_commit_ts = fields.ts()?,
                 b'f' => lock.for_update_ts = fields.ts()?,
                 b'g' => lock.generation = fields.number()?,
+                b's' => {
+                    let others = (0..fields.number()?).map(|_| Lock::decode(fields.bytes()?));
+                    lock.shared_with = Some(others.collect::<Result<_>>()?);
+                }
                 b'v' => lock.short_value = Some(fields.owned()?),
                 other => return Err(fields.unknown("field", other)),
             }

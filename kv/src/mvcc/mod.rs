@@ -1,7 +1,7 @@
 //! Many versions of every key: what a transaction wrote, when, and what it is about to write.
 //!
-//! Transactions here are Percolator's. A key has at most one *lock* and any number of *records*, and three column
-//! families hold them:
+//! Transactions here are Percolator's. A key has at most one *lock*, which may be [`shared`], and any number of
+//! *records*. Three column families hold them:
 //!
 //! | family | key | value |
 //! | --- | --- | --- |
@@ -50,6 +50,7 @@ pub mod reader;
 pub mod record;
 pub mod rules;
 pub mod scan;
+pub mod shared;
 pub mod write;
 
 pub use changes::Changes;

@@ -94,7 +94,7 @@ impl<'view> Reader<'view> {
 
     /// The lock that the transaction which began at `start_ts` has on `key`.
     pub fn lock_of(&self, key: &Key, start_ts: Ts) -> Result<Option<Lock>> {
-        Ok(self.load_lock(key)?.filter(|lock| lock.start_ts == start_ts))
+        Ok(self.load_lock(key)?.and_then(|lock| lock.held_by(start_ts)))
     }
 
     /// The newest record of `key` at or below `ts`, and when it was committed.

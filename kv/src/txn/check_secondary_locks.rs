@@ -80,7 +80,7 @@ impl WriteCommand for CheckSecondaryLocks {
         let mut locks = Vec::with_capacity(self.keys.len());
         let mut ended = None;
         for key in &self.keys {
-            let lock = ending.reader.load_lock(key)?.filter(|lock| lock.start_ts == self.start_ts);
+            let lock = ending.reader.lock_of(key, self.start_ts)?;
             let end = match lock {
                 Some(lock) if !lock.is_pessimistic() => {
                     locks.push((key.clone(), lock));

@@ -103,8 +103,8 @@ impl WriteCommand for CheckTxnStatus {
             released: &mut released,
             planted: concurrency.planted(),
         };
-        let lock = ending.reader.load_lock(&self.primary)?;
-        let answer = match lock.filter(|lock| lock.start_ts == self.start_ts) {
+        let lock = ending.reader.lock_of(&self.primary, self.start_ts)?;
+        let answer = match lock {
             Some(lock) => self.decide_locked(&mut ending, lock)?,
             None => self.decide_missing(&mut ending)?,
         };

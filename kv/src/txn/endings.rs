@@ -43,17 +43,20 @@ pub(super) struct Ending<'a, 'view> {
 impl Ending<'_, '_> {
     /// Commits `key`.
     pub(super) fn commit(&mut self, key: &Key, start_ts: Ts, commit_ts: Ts) -> Result<()> {
-        if commit_ts <= start_ts {
-            let text = format!("a commit at {commit_ts} is not after the start at {start_ts}");
-            return Err(Error::Invalid(text));
-        }
-        let lock = self.reader.load_lock(key)?.filter(|lock| lock.start_ts == start_ts);
-        let Some(lock) = lock else {
+        let Some(lock) = self.reader.lock_of(key, start_ts)? else {
+            check_order(start_ts, commit_ts)?;
             return match self.reader.txn_record(key, start_ts)? {
                 TxnRecord::Committed { .. } => Ok(()),
                 _ => Err(Error::TxnLockNotFound { key: key.user_key()?, start_ts }),
             };
         };
+        self.commit_lock(key, &lock, commit_ts)
+    }
+
+    /// Commits a transaction that holds `lock` on `key`.
+    pub(super) fn commit_lock(&mut self, key: &Key, lock: &Lock, commit_ts: Ts) -> Result<()> {
+        let start_ts = lock.start_ts;
+        check_order(start_ts, commit_ts)?;
         let kind = match lock.kind {
             LockKind::Put => WriteKind::Put,
             LockKind::Delete => WriteKind::Delete,
@@ -61,7 +64,7 @@ impl Ending<'_, '_> {
             // It was never prewritten, so there is nothing to commit: it is the left-over of a lock request that came
             // late. As a record it would pretend that the transaction had written here.
             LockKind::Pessimistic => {
-                self.unlock(key, &lock, Ts::ZERO);
+                self.unlock(key, lock, Ts::ZERO);
                 return Ok(());
             }
         };
@@ -76,7 +79,7 @@ impl Ending<'_, '_> {
             // stands there.
             false => self.changes.put_write(key, commit_ts, &write),
         }
-        self.unlock(key, &lock, commit_ts);
+        self.unlock(key, lock, commit_ts);
         Ok(())
     }
 
@@ -102,8 +105,7 @@ impl Ending<'_, '_> {
     /// Rolls the transaction back at `key`, which has `lock` if that is of this transaction, unless it has committed
     /// there.
     pub(super) fn roll_back(&mut self, key: &Key, start_ts: Ts, protect: bool) -> Result<End> {
-        let lock = self.reader.load_lock(key)?.filter(|lock| lock.start_ts == start_ts);
-        match lock {
+        match self.reader.lock_of(key, start_ts)? {
             Some(lock) => {
                 self.roll_back_lock(key, &lock, protect)?;
                 Ok(End::RolledBack)
@@ -155,9 +157,13 @@ impl Ending<'_, '_> {
         }
     }
 
-    /// Takes a lock away.
+    /// Takes a transaction's lock away. Other holders of a shared one keep theirs.
     pub(super) fn unlock(&mut self, key: &Key, lock: &Lock, commit_ts: Ts) {
-        self.changes.delete_lock(key);
+        let rest = Lock::shared_by(lock.other_holders().to_vec());
+        match rest.filter(|_| self.planted != Some(Planted::SharersForgotten)) {
+            Some(rest) => self.changes.put_lock(key, &rest),
+            None => self.changes.delete_lock(key),
+        }
         self.released.push(Released { key: key.clone(), start_ts: lock.start_ts, commit_ts });
     }
 
@@ -188,4 +194,12 @@ impl Ending<'_, '_> {
         self.changes.put_write(key, start_ts, &Write::rollback(start_ts, protected));
         Ok(())
     }
+}
+
+fn check_order(start_ts: Ts, commit_ts: Ts) -> Result<()> {
+    if commit_ts <= start_ts {
+        let text = format!("a commit at {commit_ts} is not after the start at {start_ts}");
+        return Err(Error::Invalid(text));
+    }
+    Ok(())
 }

@@ -124,6 +124,13 @@ pub enum Error {
         found: LockKind,
     },
 
+    /// A holder of a shared lock wants the key for itself while others share it.
+    #[error("key \"{}\" is shared with other transactions: its lock cannot become exclusive", .key.escape_ascii())]
+    StillShared {
+        /// The key.
+        key: Bytes,
+    },
+
     /// What the transaction would have to see may be gone: it has lived for longer than old versions are kept.
     #[error(
         "GC life time is shorter than transaction duration: timestamp {ts} is below the safe point {safe_point}"
@@ -294,6 +301,7 @@ impl Error {
             | Error::TooOld { .. }
             | Error::NotGiven { .. }
             | Error::LockKindMismatch { .. }
+            | Error::StillShared { .. }
             | Error::Invalid(_) => wire.abort = text,
             Error::Other(error) => return Err(error),
         }
@@ -373,8 +381,10 @@ impl AssertionFailed {
     }
 }
 
-/// A lock as clients see it; `key` is the user key.
+/// A lock as clients see it; `key` is the user key. A shared one lists all its holders; a client that does not know
+/// the list finds one of them in the usual fields, and resolves them one by one.
 pub fn lock_info(key: &Bytes, lock: &Lock) -> kvrpcpb::LockInfo {
+    let holders = if lock.is_shared() { lock.clone().into_holders() } else { Vec::new() };
     kvrpcpb::LockInfo {
         primary_lock: lock.primary.clone(),
         lock_version: lock.start_ts.get(),
@@ -387,6 +397,7 @@ pub fn lock_info(key: &Bytes, lock: &Lock) -> kvrpcpb::LockInfo {
         secondaries: lock.secondaries.clone(),
         min_commit_ts: lock.min_commit_ts.get(),
         duration_to_last_update_ms: 0,
+        shared_lock_infos: holders.iter().map(|holder| lock_info(key, holder)).collect(),
     }
 }
 
@@ -439,6 +450,7 @@ mod tests {
             secondaries: vec![Bytes::from_static(b"s")],
             min_commit_ts: 13,
             duration_to_last_update_ms: 0,
+            shared_lock_infos: Vec::new(),
         };
         assert_eq!(wire.locked, Some(expected));
     }

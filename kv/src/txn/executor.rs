@@ -38,6 +38,7 @@
 //!
 //! What it does not do: it knows no wire, keeps no deadlines, and repeats nothing but steps 2 and 3.
 
+use std::borrow::Cow;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -275,7 +276,11 @@ impl TxnStore {
         turn: Option<Turn>,
         permit: Permit,
     ) -> Result<Locking> {
-        let decided = self.decide(context, command, permit).await?;
+        let in_order = match turn {
+            Some(_) => Cow::Borrowed(command),
+            None => command.behind(&self.waits),
+        };
+        let decided = self.decide(context, &*in_order, permit).await?;
         let Decided { effect, term, latch, admission, permit } = decided;
         let Effect { batch, answer, published, released } = effect;
         let (key, lock) = match answer {
@@ -288,8 +293,9 @@ impl TxnStore {
                 let effect = Effect { batch, answer, published, released };
                 let decided = Decided { effect, term, latch, admission, permit };
                 let results = self.finish(context, decided).await?;
-                // A key without a value may have stayed free: then the next in line has its turn.
-                if let Some(turn) = turn.filter(|_| !command.lock_only_if_exists) {
+                // A key without a value may have stayed free, a shared one be joined: the next in line has its turn.
+                let is_taken = !command.lock_only_if_exists && !command.is_shared();
+                if let Some(turn) = turn.filter(|_| is_taken) {
                     turn.keep(command.start_ts);
                 }
                 return Ok(Locking::Done(results));

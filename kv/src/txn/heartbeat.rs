@@ -40,8 +40,9 @@ impl WriteCommand for HeartBeat {
     }
 
     fn decide(&self, view: &RegionView, _: &Arc<Concurrency>) -> Result<Effect<u64>> {
-        let lock = Reader::of_key(&*view.view, &self.primary).load_lock(&self.primary)?;
-        let Some(mut lock) = lock.filter(|lock| lock.start_ts == self.start_ts) else {
+        let lock =
+            Reader::of_key(&*view.view, &self.primary).lock_of(&self.primary, self.start_ts)?;
+        let Some(mut lock) = lock else {
             let (start_ts, primary) = (self.start_ts, self.primary.user_key()?);
             return Err(Error::TxnNotFound { start_ts, primary });
         };

@@ -14,6 +14,9 @@
 //! a lock changes hands - somebody may look for who hears of the waits of all stores ([`Detecting`],
 //! [`super::telling`]): a wait ends with its turn or with a circle ([`LockWait::turn_or_circle`]).
 //!
+//! At a shared lock the line waits for the oldest holder, then for the next. A circle through a younger holder is found
+//! when the older ones have ended; until then the waiter could not have gone on anyway.
+//!
 //! **Invariant.** A waiter is in its line or has had its turn sent. A turn is kept, or dropped and passed on.
 //!
 //! What it does not do: it has no clock. Whoever waits decides for how long, and leaves the line by dropping its wait.
@@ -148,8 +151,8 @@ impl LockWaits {
         lines.places.iter().map(edge).collect()
     }
 
-    /// Who has the key for which others stand in line.
-    fn holder(&self, key: &Key) -> Option<Ts> {
+    /// The transaction that has a key; nothing if no request waits for it.
+    pub(super) fn holder(&self, key: &Key) -> Option<Ts> {
         self.lock().by_key.get(key).map(|line| line.holder)
     }
 

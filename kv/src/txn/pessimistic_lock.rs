@@ -14,7 +14,12 @@
 //! A request that has waited is told of a conflict when its turn comes, as with TiKV, also where nothing was written
 //! ([`PessimisticLock::must_ask_again`]): its client counts on that to run the statement again at a new timestamp. With
 //! *force* it gets the lock.
+//!
+//! A request for a shared lock ([`crate::mvcc::shared`]) joins other holders of one instead of waiting, unless a
+//! request waits there already: a stream of sharers would starve it. A shared lock becomes exclusive only for its last
+//! holder.
 
+use std::borrow::Cow;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
@@ -23,7 +28,9 @@ use skerry_proto::types::Ts;
 
 use super::concurrency::Concurrency;
 use super::error::{Error, Reason, Result, WriteConflict};
+use super::lock_waits::LockWaits;
 use super::{Effect, WriteCommand};
+use crate::mvcc::shared::HOLDERS_MAX;
 use crate::mvcc::{Changes, Key, Lock, LockKind, Reader, TxnRecord, Write, WriteKind};
 use crate::storage::RegionView;
 
@@ -52,6 +59,32 @@ pub struct PessimisticLock {
     pub force: bool,
     /// Rather be refused than wait, also where a wait would close a circle.
     pub no_wait: bool,
+    /// Whether other transactions may hold the keys too.
+    pub mode: LockMode,
+}
+
+/// How keys are to be held.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub enum LockMode {
+    /// By this transaction alone.
+    #[default]
+    Exclusive,
+    /// Together with others that do not write them either.
+    Shared {
+        /// Keys whose holders may not be joined, because another request waits there. The executor fills it in.
+        queued: BTreeSet<Key>,
+    },
+}
+
+impl LockMode {
+    /// [`LockMode::Shared`] as a client asks for it.
+    pub const SHARED: LockMode = LockMode::Shared { queued: BTreeSet::new() };
+
+    /// Whether a request may hold `key` beside the holders of `lock`.
+    fn joins(&self, key: &Key, lock: &Lock) -> bool {
+        let has_room = lock.is_shared() && 1 + lock.other_holders().len() < HOLDERS_MAX;
+        matches!(self, LockMode::Shared { queued } if has_room && !queued.contains(key))
+    }
 }
 
 /// What came of it.
@@ -110,16 +143,16 @@ impl WriteCommand for PessimisticLock {
         let (mut changes, mut results) = (Changes::new(), Vec::with_capacity(self.keys.len()));
         let mut seen = BTreeSet::new();
         for (key, must_not_exist) in &self.keys {
-            let own = match reader.load_lock(key)? {
-                Some(lock) if lock.start_ts != self.start_ts => {
+            let present = reader.load_lock(key)?.map(|lock| lock.turned_to(self.start_ts));
+            let (result, lock) = match present {
+                Some(own) if own.start_ts == self.start_ts => {
+                    self.lock_again(&mut reader, key, *must_not_exist, own)?
+                }
+                Some(lock) if !self.mode.joins(key, &lock) => {
                     let (key, lock) = (key.clone(), Box::new(lock));
                     return Ok(Effect::answer(PessimisticLocked::Wait { key, lock }));
                 }
-                other => other,
-            };
-            let (result, lock) = match own {
-                Some(lock) => self.lock_again(&mut reader, key, *must_not_exist, lock)?,
-                None => self.lock_anew(&mut reader, key, *must_not_exist)?,
+                joined => self.lock_anew(&mut reader, key, *must_not_exist, joined)?,
             };
             if let Some(lock) = lock.filter(|_| seen.insert(key)) {
                 changes.put_lock(key, &lock);
@@ -132,6 +165,20 @@ impl WriteCommand for PessimisticLock {
 }
 
 impl PessimisticLock {
+    /// Whether it asks for shared locks.
+    pub fn is_shared(&self) -> bool {
+        self.mode != LockMode::Exclusive
+    }
+
+    /// The same request, which does not overtake those that wait for its keys.
+    pub(super) fn behind(&self, waits: &LockWaits) -> Cow<'_, PessimisticLock> {
+        if !self.is_shared() {
+            return Cow::Borrowed(self);
+        }
+        let queued = self.keys().into_iter().filter(|key| waits.holder(key).is_some()).collect();
+        Cow::Owned(PessimisticLock { mode: LockMode::Shared { queued }, ..self.clone() })
+    }
+
     fn check_request(&self) -> Result<()> {
         if self.force && self.keys.len() != 1 {
             let text = "a lock that is taken over newer versions is for one key";
@@ -157,6 +204,9 @@ impl PessimisticLock {
             let (key, start_ts, found) = (key.user_key()?, self.start_ts, lock.kind);
             return Err(Error::LockKindMismatch { key, start_ts, found });
         }
+        if !self.is_shared() && !lock.other_holders().is_empty() {
+            return Err(Error::StillShared { key: key.user_key()? });
+        }
         // The answer to the first request was lost: it had been locked over a newer version.
         let was_forced = self.force && lock.for_update_ts > self.for_update_ts;
         let for_update_ts = self.for_update_ts.max(lock.for_update_ts);
@@ -170,6 +220,7 @@ impl PessimisticLock {
             for_update_ts,
             ttl_ms: lock.ttl_ms.max(self.ttl_ms),
             min_commit_ts: lock.min_commit_ts.max(self.min_commit_ts),
+            shared_with: lock.shared_with.clone().filter(|_| self.is_shared()),
             ..lock.clone()
         };
         let is_changed = raised != lock;
@@ -181,6 +232,7 @@ impl PessimisticLock {
         reader: &mut Reader<'_>,
         key: &Key,
         must_not_exist: bool,
+        joined: Option<Lock>,
     ) -> Result<(KeyLocked, Option<Lock>)> {
         let newest = reader.seek_write(key, Ts::MAX)?;
         let newer = newest.clone().filter(|(commit_ts, _)| *commit_ts > self.for_update_ts);
@@ -217,6 +269,9 @@ impl PessimisticLock {
         let lock = Lock {
             for_update_ts,
             min_commit_ts: self.min_commit_ts,
+            shared_with: self
+                .is_shared()
+                .then(|| joined.map(Lock::into_holders).unwrap_or_default()),
             ..Lock::new(LockKind::Pessimistic, self.primary.clone(), self.start_ts, self.ttl_ms)
         };
         Ok((result, Some(lock)))

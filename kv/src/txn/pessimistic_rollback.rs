@@ -56,7 +56,7 @@ impl WriteCommand for PessimisticRollback {
             planted: concurrency.planted(),
         };
         for key in &self.keys {
-            let lock = ending.reader.load_lock(key)?;
+            let lock = ending.reader.lock_of(key, self.start_ts)?;
             if let Some(lock) = lock.filter(|lock| self.releases(lock)) {
                 ending.unlock(key, &lock, Ts::ZERO);
             }

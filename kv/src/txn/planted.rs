@@ -35,11 +35,13 @@ pub enum Planted {
     CollectAboveSafePoint,
     /// A flush that comes late replaces what a later one has written.
     GenerationIgnored,
+    /// The first holder of a shared lock that ends takes the locks of all with it.
+    SharersForgotten,
 }
 
 impl Planted {
     /// All of them.
-    pub const ALL: [Planted; 14] = [
+    pub const ALL: [Planted; 15] = [
         Planted::RollbackForgotten,
         Planted::RollbackUnprotected,
         Planted::MaxTsNotRaised,
@@ -54,5 +56,6 @@ impl Planted {
         Planted::ResolveUnasked,
         Planted::CollectAboveSafePoint,
         Planted::GenerationIgnored,
+        Planted::SharersForgotten,
     ];
 }

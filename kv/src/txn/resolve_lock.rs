@@ -4,7 +4,7 @@
 //! search ([`ResolveRegion`]) looks without latches and makes one [`ResolveLocks`] after the other, each for some
 //! keys; each looks again under its latches, and leaves alone what has ended meanwhile.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use skerry_proto::types::Ts;
@@ -54,15 +54,33 @@ impl WriteCommand for ResolveLocks {
             released: &mut released,
             planted: concurrency.planted(),
         };
-        for key in &self.keys {
-            let Some(lock) = ending.reader.load_lock(key)? else { continue };
-            match self.ends.get(&lock.start_ts) {
-                None => {}
-                Some(&Ts::ZERO) => ending.roll_back_lock(key, &lock, false)?,
-                Some(&commit_ts) => ending.commit(key, lock.start_ts, commit_ts)?,
+        for key in BTreeSet::from_iter(&self.keys) {
+            if let Some(lock) = ending.reader.load_lock(key)? {
+                self.resolve(&mut ending, key, lock)?;
             }
         }
         Ok(Effect { batch: changes.into_batch(), answer: (), published: None, released })
+    }
+}
+
+impl ResolveLocks {
+    fn resolve(&self, ending: &mut Ending<'_, '_>, key: &Key, lock: Lock) -> Result<()> {
+        let has_ended = |holder: &Lock| self.ends.contains_key(&holder.start_ts);
+        let (ended, left): (Vec<Lock>, Vec<Lock>) =
+            lock.into_holders().into_iter().partition(has_ended);
+        for holder in &ended {
+            match self.ends[&holder.start_ts] {
+                Ts::ZERO => ending.roll_back_lock(key, holder, false)?,
+                commit_ts => ending.commit_lock(key, holder, commit_ts)?,
+            }
+        }
+        // Each has ended as if it held the key alone, so that the rest of a shared lock is written only once.
+        if !ended.is_empty()
+            && let Some(rest) = Lock::shared_by(left)
+        {
+            ending.changes.put_lock(key, &rest);
+        }
+        Ok(())
     }
 }
 
@@ -160,18 +178,20 @@ impl LockSearch {
             // The first key behind it.
             range = KeyRange { start: [behind.as_bytes(), &[0]].concat().into(), end: range.end };
         }
-        let mut keys = Vec::new();
+        let (mut keys, mut taken) = (Vec::new(), 0);
         if !range.is_empty() {
             let mut cursor = view.view.cursor(ColumnFamily::Lock, &range)?;
             let (mut stands, mut looked) = (cursor.seek_to_first()?, 0);
             while stands {
                 let key = Key::from_engine(cursor.key());
                 self.behind = Some(key.clone());
-                if wanted(&Lock::decode(cursor.value())?) {
+                let holders = Lock::decode(cursor.value())?.into_holders();
+                if holders.iter().any(&wanted) {
+                    taken += holders.len();
                     keys.push(key);
                 }
                 looked += 1;
-                if keys.len() >= LOCKS_IN_A_COMMAND || looked >= LOCKS_IN_A_LOOK {
+                if taken >= LOCKS_IN_A_COMMAND || looked >= LOCKS_IN_A_LOOK {
                     return Ok(Some(keys));
                 }
                 stands = cursor.next()?;

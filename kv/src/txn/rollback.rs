@@ -70,8 +70,8 @@ impl WriteCommand for Cleanup {
     }
 
     fn decide(&self, view: &RegionView, concurrency: &Arc<Concurrency>) -> Result<Effect<()>> {
-        let lock = Reader::of_key(&*view.view, &self.key).load_lock(&self.key)?;
-        if let Some(lock) = lock.filter(|lock| lock.start_ts == self.start_ts)
+        let lock = Reader::of_key(&*view.view, &self.key).lock_of(&self.key, self.start_ts)?;
+        if let Some(lock) = lock
             && self.current_ts != Ts::ZERO
             && !lock.is_expired(self.current_ts)
         {

@@ -3,6 +3,8 @@
 //!
 //! Locks that are only in memory are listed too: they will stand when their write is done. Those of one-phase commits
 //! are not: they never stand, and commit above every timestamp that was read, this one included.
+//!
+//! Each holder of a shared lock is listed as a lock of its own, which clients of any age can resolve.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -59,18 +61,17 @@ impl ReadCommand for ScanLock {
             .in_memory
             .iter()
             .filter(|(key, lock)| range.contains(key.as_bytes()) && wanted(lock));
-        let mut found: BTreeMap<Key, Lock> =
-            in_memory.map(|(key, lock)| (key.clone(), (**lock).clone())).collect();
+        let mut found: BTreeMap<(Key, Ts), Lock> =
+            in_memory.map(|(key, lock)| ((key.clone(), lock.start_ts), (**lock).clone())).collect();
         let mut cursor = view.view.cursor(ColumnFamily::Lock, &range)?;
         let (mut stands, mut taken) = (cursor.seek_to_first()?, 0);
         while stands && taken < limit {
-            let lock = Lock::decode(cursor.value())?;
-            if wanted(&lock) {
-                found.insert(Key::from_engine(cursor.key()), lock);
+            for lock in Lock::decode(cursor.value())?.into_holders().into_iter().filter(wanted) {
+                found.insert((Key::from_engine(cursor.key()), lock.start_ts), lock);
                 taken += 1;
             }
             stands = cursor.next()?;
         }
-        Ok(found.into_iter().take(limit).collect())
+        Ok(found.into_iter().take(limit).map(|((key, _), lock)| (key, lock)).collect())
     }
 }

@@ -22,7 +22,7 @@ use super::delete_range::DeleteRange;
 use super::garbage::CollectRegion;
 use super::get::{BatchGet, Get};
 use super::heartbeat::HeartBeat;
-use super::pessimistic_lock::{PessimisticLock, PessimisticLocked};
+use super::pessimistic_lock::{LockMode, PessimisticLock, PessimisticLocked};
 use super::pessimistic_rollback::{PessimisticRollback, PessimisticRollbackRegion};
 use super::pipelined::BufferBatchGet;
 use super::prewrite::{Change, Mutation, Prewrite, Prewritten, Way};
@@ -132,6 +132,7 @@ fn mutation(text: &str, check: &str, expected: &str) -> Mutation {
         "insert" => Change::Insert(value),
         "delete" => Change::Delete,
         "lock" => Change::Lock,
+        "share" => Change::SharedLock,
         "check" => Change::CheckNotExists,
         other => panic!("no mutation is called {other}"),
     };
@@ -384,6 +385,7 @@ impl World {
             existence,
             if_exists,
             absent,
+            shared,
             force,
         } = command
         else {
@@ -402,6 +404,7 @@ impl World {
             lock_only_if_exists: *if_exists,
             force: *force,
             no_wait: false,
+            mode: if *shared { LockMode::SHARED } else { LockMode::Exclusive },
         };
         self.tell(&command, |answer| match answer {
             PessimisticLocked::Wait { key, lock } => {

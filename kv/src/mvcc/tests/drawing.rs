@@ -108,5 +108,9 @@ pub(crate) fn show_lock(lock: &Lock) -> String {
         let keys: Vec<String> = lock.secondaries.iter().map(|key| text(key)).collect();
         shown += &format!(" async[{}]", keys.join(" "));
     }
+    if let Some(others) = &lock.shared_with {
+        shown +=
+            &format!(" shared[{}]", others.iter().map(show_lock).collect::<Vec<_>>().join(", "));
+    }
     shown
 }

@@ -13,7 +13,7 @@ use skerry_proto::types::Ts;
 use crate::mvcc::{Isolation, ReadRules};
 use crate::txn::error::{Error, Result};
 use crate::txn::form::TxnKeys;
-use crate::txn::pessimistic_lock::PessimisticLock;
+use crate::txn::pessimistic_lock::{LockMode, PessimisticLock};
 use crate::txn::prewrite::{Change, Mutation, Prewrite, Way};
 use crate::txn::scan::Scan;
 
@@ -132,11 +132,16 @@ pub(super) fn pessimistic_lock(
     keys: TxnKeys,
     request: kvrpcpb::PessimisticLockRequest,
 ) -> Result<PessimisticLock> {
+    let is_shared = |wire: &kvrpcpb::Mutation| wire.op == Op::SharedPessimisticLock as i32;
+    let (mode, op) = match request.mutations.first().is_some_and(is_shared) {
+        true => (LockMode::SHARED, Op::SharedPessimisticLock),
+        false => (LockMode::Exclusive, Op::PessimisticLock),
+    };
     let mut locked = Vec::with_capacity(request.mutations.len());
     for wire in &request.mutations {
-        if wire.op != Op::PessimisticLock as i32 {
+        if wire.op != op as i32 {
             return Err(Error::Invalid(format!(
-                "a lock request with a mutation of kind {}",
+                "a lock request with a mutation of kind {}: all must be {op:?}",
                 wire.op
             )));
         }
@@ -155,6 +160,7 @@ pub(super) fn pessimistic_lock(
         force: request.wake_up_mode
             == kvrpcpb::PessimisticLockWakeUpMode::WakeUpModeForceLock as i32,
         no_wait: request.wait_timeout < 0,
+        mode,
     })
 }
 
@@ -175,6 +181,7 @@ fn change(op: i32, value: Bytes) -> Result<Change> {
         Ok(Op::Insert) => Ok(Change::Insert(value)),
         Ok(Op::Del) => Ok(Change::Delete),
         Ok(Op::Lock) => Ok(Change::Lock),
+        Ok(Op::SharedLock) => Ok(Change::SharedLock),
         Ok(Op::CheckNotExists) => Ok(Change::CheckNotExists),
         _ => Err(Error::Invalid(format!("a prewrite with a mutation of kind {op}"))),
     }

@@ -262,6 +262,7 @@ fn lock(user: &'static str, start_ts: u64, for_update_ts: u64) -> PessimisticLoc
         lock_only_if_exists: false,
         force: false,
         no_wait: false,
+        mode: Default::default(),
     }
 }
 

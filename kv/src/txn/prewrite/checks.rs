@@ -50,9 +50,14 @@ impl Prewrite {
     ) -> Result<Checked> {
         let passes_over =
             planted == Some(Planted::OnePhaseIgnoresLock) && self.way == Way::OnePhase;
-        let reserved = match reader.load_lock(&mutation.key)? {
-            Some(lock) if lock.start_ts != self.start_ts && passes_over => None,
-            Some(lock) if lock.start_ts != self.start_ts => {
+        let present = reader.load_lock(&mutation.key)?.map(|lock| lock.turned_to(self.start_ts));
+        let is_own = present.as_ref().is_some_and(|lock| lock.start_ts == self.start_ts);
+        if mutation.change == Change::SharedLock && !is_own {
+            return Err(self.lost(&mutation.key, "the transaction does not share the key")?);
+        }
+        let reserved = match present {
+            Some(_) if !is_own && passes_over => None,
+            Some(lock) if !is_own => {
                 return Err(self.in_the_way(mutation, lock)?);
             }
             Some(lock) if !lock.is_pessimistic() => {
@@ -127,8 +132,10 @@ impl Prewrite {
                 return self.lost(&mutation.key, "another transaction has locked the key");
             }
             // The owner of this lock cannot win: this transaction holds the rows. Time to live 0 tells the client not
-            // to wait for it.
-            lock.ttl_ms = 0;
+            // to wait for it. Holders of a shared lock write nothing here, and may well commit.
+            if !lock.is_shared() {
+                lock.ttl_ms = 0;
+            }
         }
         Ok(Error::locked(&mutation.key, &lock))
     }
@@ -138,6 +145,9 @@ impl Prewrite {
         if !self.is_pessimistic() {
             let (key, start_ts) = (mutation.key.user_key()?, self.start_ts);
             return Err(Error::LockKindMismatch { key, start_ts, found: lock.kind });
+        }
+        if mutation.change != Change::SharedLock && !lock.other_holders().is_empty() {
+            return Err(Error::StillShared { key: mutation.key.user_key()? });
         }
         match mutation.expected_for_update_ts {
             Some(expected) if expected != lock.for_update_ts => {

@@ -17,9 +17,10 @@
 //!    ([`super::concurrency`]).
 //!
 //! A shortcut is given up for two phases, in silence, if its timestamp would be above the one that the client allows,
-//! or if an earlier attempt at the same request left locks of two phases. All is done or nothing.
+//! if a lock is shared, or if an earlier attempt at the same request left locks of two phases. All is done or nothing.
 //!
-//! A flush of a pipelined transaction is a prewrite of two phases that may replace its own locks ([`super::pipelined`]).
+//! A flush of a pipelined transaction is a prewrite of two phases that may replace its own locks
+//! ([`super::pipelined`]).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -108,6 +109,8 @@ pub enum Change {
     Delete,
     /// Changes nothing: keeps others from writing until the commit.
     Lock,
+    /// The same beside other transactions. The key must have been locked in advance.
+    SharedLock,
     /// Writes nothing: there may be no value.
     CheckNotExists,
 }
@@ -144,7 +147,7 @@ impl Change {
         match self {
             Change::Put(_) | Change::Insert(_) => Some(LockKind::Put),
             Change::Delete => Some(LockKind::Delete),
-            Change::Lock => Some(LockKind::Lock),
+            Change::Lock | Change::SharedLock => Some(LockKind::Lock),
             Change::CheckNotExists => None,
         }
     }
@@ -279,6 +282,8 @@ impl Prewrite {
                     own_min_commit_ts = own_min_commit_ts.max(lock.min_commit_ts);
                 }
                 Checked::Free { reserved, is_newest_seen } => {
+                    // Two holders could choose the same commit timestamp, and their records the same place.
+                    shortcut &= mutation.change != Change::SharedLock;
                     locks.push(self.lock(mutation, reserved, is_newest_seen));
                 }
             }
@@ -322,6 +327,8 @@ impl Prewrite {
             // A heart-beat may have prolonged it, a reader raised its bound.
             lock.ttl_ms = lock.ttl_ms.max(before.ttl_ms);
             lock.min_commit_ts = lock.min_commit_ts.max(before.min_commit_ts);
+            lock.shared_with =
+                before.shared_with.clone().filter(|_| mutation.change == Change::SharedLock);
         }
         let (key, value) = (mutation.key.clone(), mutation.change.value().cloned());
         ToLock { key, lock, value, before, is_newest_seen }

@@ -230,6 +230,7 @@ impl Bank {
             lock_only_if_exists: false,
             force: false,
             no_wait: false,
+            mode: Default::default(),
         };
         match self.write(&command) {
             Some(Ok(PessimisticLocked::Done(results))) => {

@@ -116,6 +116,8 @@ pub(super) enum Command {
         #[arg(key, optional)]
         absent: bool,
         #[arg(key, optional)]
+        shared: bool,
+        #[arg(key, optional)]
         force: bool,
     },
     /// In the whole region.

@@ -40,6 +40,7 @@ fn reserve(start_ts: Ts) -> PessimisticLock {
         lock_only_if_exists: false,
         force: false,
         no_wait: false,
+        mode: Default::default(),
     }
 }
 

@@ -270,6 +270,7 @@ impl Client {
                 lock_only_if_exists: false,
                 force,
                 no_wait: false,
+                mode: Default::default(),
             };
             let came =
                 self.round(&left, |outbox, to, keys| outbox.lock(to, command(keys), patience));
@@ -343,7 +344,7 @@ impl Client {
             let value = match change {
                 Change::Put(value) | Change::Insert(value) => Some(value.clone()),
                 Change::Delete => None,
-                Change::Lock | Change::CheckNotExists => return None,
+                Change::Lock | Change::SharedLock | Change::CheckNotExists => return None,
             };
             let unlocked = if txn.is_pessimistic { txn.for_update_ts } else { txn.start_ts };
             let since = txn.locked.get(key).copied().unwrap_or(unlocked);
