@@ -41,6 +41,7 @@ use crate::net::collector::{Collector, CollectorParts, Leads};
 use crate::net::deadlocks;
 use crate::net::elsewhere::RegionCalls;
 use crate::net::heartbeats::{Heartbeats, Intervals, Registration, Vitals, register};
+use crate::net::resolved::Advancer;
 use crate::net::scheduler_client::{Failure, SchedulerClient};
 use crate::net::timestamps::{PatientTimestamps, keep_time};
 use crate::raw::RawStore;
@@ -135,10 +136,8 @@ pub struct Node {
     servers: Vec<JoinHandle<()>>,
     /// Once the store is registered.
     heart: Option<Heart>,
-    /// Takes part in garbage collection.
-    collector: JoinHandle<()>,
-    /// Looks at the scheduler's time.
-    timekeeper: JoinHandle<()>,
+    /// What runs beside transactions, until it is aborted.
+    tasks: [JoinHandle<()>; 3],
     /// Looks after the disk. Ends by itself when the store stops.
     disk_keeper: JoinHandle<()>,
     logger: Logger,
@@ -228,7 +227,7 @@ impl Node {
         let txn = transactions(&core, &identity, &config, surroundings, &raw);
         let owned = (Arc::clone(&engine), Arc::clone(&txn));
         let vitals = StoreVitals::new(identity, owned, &core, &config, directory.path());
-        let collector = collector(&core, &identity, &config, &scheduler, &txn, &logger);
+        let tasks = start_tasks(&core, &identity, &config, &scheduler, &txn, &logger);
         let pages = pages(&config, &vitals, &metrics);
         let around = around(&core, &identity, &engine, &metrics, &stopping, &config);
         let service = KvService::new(Arc::clone(&raw), Arc::clone(&txn), around);
@@ -242,7 +241,6 @@ impl Node {
             engine,
             core,
             raw,
-            timekeeper: tokio::spawn(keep_time(Arc::clone(&txn))),
             disk_keeper: tokio::spawn(keeping),
             txn,
             timestamps,
@@ -250,7 +248,7 @@ impl Node {
             stopping,
             servers,
             heart: None,
-            collector: tokio::spawn(collector.run()),
+            tasks,
             logger,
             _directory: directory,
         };
@@ -339,7 +337,7 @@ impl Node {
             // Its own errors have ended the process already.
             let _ = server.await;
         }
-        for task in [self.collector, self.timekeeper] {
+        for task in self.tasks {
             end(task).await;
         }
         // It lets go of the engines, after at most one step of its own.
@@ -432,6 +430,7 @@ fn transactions(
     let (version, limits) = (identity.api_version, config.storage.txn_limits());
     let reads = Arc::clone(raw.read_pool());
     let store = TxnStore::new(core.storage(), version, limits, timestamps, reads);
+    let store = store.resolving(identity.store_id, core.stored());
     core.guard_reads(store.concurrency().clone());
     let safe_points = SafePoints::new(Arc::new(SystemClock));
     Arc::new(store.keeping(safe_points).detecting(Arc::new(detecting)))
@@ -478,25 +477,40 @@ fn is_detector(core: &Core) -> IsDetector {
     })
 }
 
-/// The store's part in garbage collection.
-fn collector(
+/// Starts garbage collection, resolved timestamps, and the looks at the scheduler's time.
+fn start_tasks(
     core: &Core,
     identity: &StoreIdentity,
     config: &Config,
     scheduler: &Arc<SchedulerClient>,
     txn: &Arc<TxnStore>,
     logger: &Logger,
-) -> Collector {
-    Collector::new(CollectorParts {
+) -> [JoinHandle<()>; 3] {
+    let elsewhere = RegionCalls::new(Arc::clone(scheduler), identity.api_version);
+    let advancer = Advancer {
+        cluster_id: identity.cluster_id,
+        store_id: identity.store_id,
+        txn: Arc::clone(txn),
+        stores: Arc::clone(&elsewhere),
+        scheduler: Arc::clone(scheduler),
+        interval: Duration::from_millis(config.storage.resolved_ts_interval_ms.into()),
+        logger: logger.clone(),
+    };
+    let collector = Collector::new(CollectorParts {
         scheduler: Arc::clone(scheduler),
         store_id: identity.store_id,
         txn: Arc::clone(txn),
         storage: core.storage(),
         leads: leads(core),
-        elsewhere: RegionCalls::new(Arc::clone(scheduler), identity.api_version),
+        elsewhere,
         config: config.gc.clone(),
         logger: logger.clone(),
-    })
+    });
+    [
+        tokio::spawn(collector.run()),
+        tokio::spawn(advancer.run()),
+        tokio::spawn(keep_time(Arc::clone(txn))),
+    ]
 }
 
 /// The result of `work`, or nothing if the start is halted meanwhile.

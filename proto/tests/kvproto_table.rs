@@ -23,7 +23,7 @@ use prost_types::{DescriptorProto, EnumDescriptorProto, FieldDescriptorProto, Fi
 /// log, which no program but ours reads: column families are an enum and not a text, and a command
 /// is one alternative of several instead of a type beside optional fields.
 /// `proto/raft_cmdpb.proto` says why. The rest is what our stores tell about hibernation and
-/// about their disks.
+/// about their disks, and which store a check is for.
 const ONLY_OURS: &str = "
 enum raft_cmdpb.ColumnFamily 0 DEFAULT -
 enum raft_cmdpb.ColumnFamily 1 LOCK -
@@ -54,6 +54,8 @@ enum metapb.DiskRoom 2 Full -
 enum metapb.DiskRoom 3 Exhausted -
 field pdpb.StoreStats 100 disk_room metapb.DiskRoom
 field tikvpb.BatchRaftMessage 100 disk_room metapb.DiskRoom
+field kvrpcpb.CheckLeaderRequest 100 store_id uint64
+field kvrpcpb.CheckLeaderRequest 101 cluster_id uint64
 ";
 
 /// Packages of which the public definition knows nothing. Programs that do not either answer UNIMPLEMENTED.

@@ -17,6 +17,7 @@
 //! | [`behind`] | which replicas lack much | nothing |
 //! | [`planted`] | bugs that a test plants | nothing |
 //! | [`meta`], [`registry`], [`environment`], [`outside`] | what the actors of a store share | the above |
+//! | [`stored`] | replicas as the engines have them, read without a worker | the above |
 //! | [`peer`] | one replica of one region | the above |
 //! | [`apply`] | from committed entries to data | the above but `peer` |
 //! | [`background`] | slow work | the above but `peer` and `apply` |
@@ -48,6 +49,7 @@ pub mod reply;
 pub mod snapshot;
 pub mod state;
 pub mod store;
+pub mod stored;
 pub mod time;
 
 pub use error::{Error, Result};

@@ -73,6 +73,7 @@ pub mod explain;
 pub mod keyspaces;
 pub mod looks;
 mod patrol;
+mod resolved;
 pub mod scatter;
 pub mod steps;
 pub mod store_life;

@@ -28,6 +28,8 @@ pub struct StoreRecord {
     pub deaf: Duration,
     /// What has come of the replicas that it was given.
     pub intake: Intake,
+    /// The highest resolved timestamp that it has reported since the scheduler started.
+    pub resolved_ts: u64,
 }
 
 /// What has come of the replicas that a store was given. Some stores answer and take no data: their disk has no room
@@ -259,6 +261,7 @@ impl Stores {
                     tuning,
                     deaf: Duration::ZERO,
                     intake: Intake::default(),
+                    resolved_ts: 0,
                 };
                 self.records.insert(record.id(), record);
             }
@@ -288,6 +291,13 @@ impl Stores {
             true => Err(Error::StoreTombstone(id.get())),
             false => Ok(()),
         }
+    }
+
+    /// Records a resolved timestamp. A store reports a lower one while it has a replica that is new.
+    pub fn resolved(&mut self, id: StoreId, ts: u64) -> Result<()> {
+        self.speaking(id)?;
+        self.records.entry(id).and_modify(|record| record.resolved_ts = record.resolved_ts.max(ts));
+        Ok(())
     }
 
     /// Records a heartbeat; answers the store.

@@ -242,6 +242,8 @@ pub struct StorageConfig {
     pub merged_writes_size_max: ByteSize,
     /// How long a lock request waits for another transaction.
     pub lock_wait_ms: u32,
+    /// Between two rounds that advance resolved timestamps.
+    pub resolved_ts_interval_ms: u32,
     /// Of the disk, what those leave free who add data.
     pub disk_free_min: ByteSize,
     /// Of the disk, what is kept for when it is full.
@@ -262,6 +264,7 @@ impl Default for StorageConfig {
             pending_writes_size_max: ByteSize::mib(64),
             merged_writes_size_max: ByteSize::mib(4),
             lock_wait_ms: 1_000,
+            resolved_ts_interval_ms: 1_000,
             disk_free_min: ByteSize::gib(5),
             disk_reserve_size: ByteSize::gib(1),
         }
@@ -320,6 +323,7 @@ impl StorageConfig {
         let merged = ByteSize(1)..=ByteSize::gib(1);
         check.within("merged-writes-size-max", self.merged_writes_size_max, merged);
         check.within("lock-wait-ms", self.lock_wait_ms, 1..=60_000);
+        check.within("resolved-ts-interval-ms", self.resolved_ts_interval_ms, 0..=600_000);
         let part = ByteSize(0)..=ByteSize::gib(1_024);
         check.within("disk-free-min", self.disk_free_min, part.clone());
         check.within("disk-reserve-size", self.disk_reserve_size, part);
@@ -344,6 +348,11 @@ impl StorageConfig {
             knob("pending-writes-size-max", quoted(default.pending_writes_size_max), PENDING_SIZE),
             knob("merged-writes-size-max", quoted(merged), MERGED_SIZE),
             knob("lock-wait-ms", default.lock_wait_ms.to_string(), LOCK_WAIT),
+            knob(
+                "resolved-ts-interval-ms",
+                default.resolved_ts_interval_ms.to_string(),
+                RESOLVED_TS,
+            ),
             knob("disk-free-min", quoted(default.disk_free_min), DISK_FREE),
             knob("disk-reserve-size", quoted(default.disk_reserve_size), DISK_RESERVE),
         ]
@@ -368,6 +377,8 @@ const PENDING_SIZE: &str = "Keys and values of all writes that are accepted; fur
 const LOCK_WAIT: &str = "How long a request for a lock waits at most while another transaction has it, however long \
     its client would. Then the client is told, looks whether the other one lives, and asks again where the region is \
     led by then.";
+const RESOLVED_TS: &str = "How often the timestamp advances up to which any replica is read without its leader. A store \
+    with thousands of regions stretches it, up to 20 seconds. 0: never, and every stale read asks the leader.";
 const DISK_FREE: &str = "Room that must stay free on the disk, of a small one at most a fifth. When there is less, \
     writes that add data are refused with `DiskFull`; deletes, reads and the ends of transactions go on. 0 refuses \
     nothing, and a full disk ends the store.";

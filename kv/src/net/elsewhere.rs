@@ -1,4 +1,5 @@
-//! Asks leaders of other regions what became of a transaction, as a client would.
+//! Asks leaders of other regions what became of a transaction, as a client would; and other stores whether this one
+//! still leads.
 //!
 //! The scheduler says who leads the region of a key, and where that store is; the store is asked over its service for
 //! clients, also if it is this one. Whoever is asked at a bad moment (a split, an election) is looked up and asked
@@ -6,14 +7,14 @@
 
 use std::collections::BTreeMap;
 use std::future::Future;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use bytes::Bytes;
 use skerry_proto::codec::encode_bytes;
 use skerry_proto::kvrpcpb::{
-    self, CheckSecondaryLocksRequest, CheckSecondaryLocksResponse, CheckTxnStatusRequest,
-    CheckTxnStatusResponse,
+    self, CheckLeaderRequest, CheckSecondaryLocksRequest, CheckSecondaryLocksResponse,
+    CheckTxnStatusRequest, CheckTxnStatusResponse,
 };
 use skerry_proto::tikvpb::tikv_client::TikvClient;
 use skerry_proto::types::{StoreId, Ts};
@@ -60,6 +61,28 @@ impl RegionCalls {
         Arc::new(RegionCalls { scheduler, resolver, api_version, channels })
     }
 
+    /// Returns the regions that a store confirms; nothing if it gives no answer in time.
+    pub async fn check_leader(
+        &self,
+        request: CheckLeaderRequest,
+        timeout: Duration,
+    ) -> Option<Vec<u64>> {
+        let store_id = StoreId::new(request.store_id);
+        let address = self.resolver.address(store_id).await.ok()?;
+        let mut client = TikvClient::new(self.channel(&address).ok()?);
+        if let Ok(Ok(answer)) = tokio::time::timeout(timeout, client.check_leader(request)).await {
+            return Some(answer.into_inner().regions);
+        }
+        // The store may have moved, or the connection be open at this end only.
+        self.resolver.doubt(store_id);
+        self.channels().remove(&address);
+        None
+    }
+
+    fn channels(&self) -> MutexGuard<'_, BTreeMap<String, Channel>> {
+        self.channels.lock().expect("nothing panics while it holds this lock")
+    }
+
     async fn target(&self, user_key: &[u8]) -> Result<Target> {
         let unknown = |failure: super::Failure| Error::Unknown(failure.to_string());
         let found = self.scheduler.region(&encode_bytes(user_key)).await.map_err(unknown)?;
@@ -80,7 +103,7 @@ impl RegionCalls {
     }
 
     fn channel(&self, address: &str) -> Result<Channel> {
-        let mut channels = self.channels.lock().expect("nothing panics while it holds this lock");
+        let mut channels = self.channels();
         if let Some(channel) = channels.get(address) {
             return Ok(channel.clone());
         }

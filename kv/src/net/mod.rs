@@ -9,6 +9,7 @@
 //! | [`deadlocks`] | tells the deadlock detector of the cluster who waits here |
 //! | [`elsewhere`] | asks other regions what became of transactions |
 //! | [`reporter`] | what raftstore tells the scheduler, and what the scheduler wants of regions |
+//! | [`resolved`] | advances resolved timestamps |
 //! | [`resolver`] | where other stores are |
 //! | [`timestamps`] | timestamps for whoever cannot go on without one |
 //! | [`transport`] | raft messages to other stores |
@@ -22,6 +23,7 @@ pub mod elsewhere;
 pub mod heartbeats;
 pub mod inlet;
 pub mod reporter;
+pub mod resolved;
 pub mod resolver;
 pub mod scheduler_client;
 mod snapshots;

@@ -19,7 +19,7 @@ use skerry_proto::gcpb::gc_client::GcClient;
 use skerry_proto::health::HealthCheckRequest;
 use skerry_proto::health::health_client::HealthClient;
 use skerry_proto::pdpb::pd_client::PdClient;
-use skerry_proto::types::StoreId;
+use skerry_proto::types::{StoreId, Ts};
 use skerry_proto::{gcpb, metapb, pdpb};
 use slog::Logger;
 use tokio::sync::mpsc;
@@ -221,6 +221,22 @@ impl SchedulerClient {
         };
         let header = |answer: &pdpb::StoreHeartbeatResponse| answer.header.clone();
         self.exchange("store_heartbeat", call, header).await.map(|_| ())
+    }
+
+    /// Reports the lowest resolved timestamp of a store's replicas.
+    pub async fn report_resolved(&self, store_id: StoreId, ts: Ts) -> Outcome<()> {
+        let (store_id, min_resolved_ts) = (store_id.get(), ts.get());
+        let call = |mut client: PdClient<Channel>| {
+            let request = pdpb::ReportMinResolvedTsRequest {
+                header: self.header(),
+                store_id,
+                min_resolved_ts,
+            };
+            async move { client.report_min_resolved_ts(request).await }
+        };
+        self.exchange("report_min_resolved_ts", call, |answer| answer.header.clone())
+            .await
+            .map(drop)
     }
 
     /// The region that holds `key`, in the form of boundaries, and its leader.

@@ -16,6 +16,7 @@ use skerry_raftstore::environment::Counters;
 use skerry_raftstore::outside::ReadGuard;
 use skerry_raftstore::store::threads::{RunningStore, StoreHandle};
 use skerry_raftstore::store::{Store, StoreParts};
+use skerry_raftstore::stored::StoredReplicas;
 use skerry_raftstore::time::{Clock, SystemClock, splitmix64};
 use slog::Logger;
 use tokio::sync::{mpsc, watch};
@@ -128,6 +129,14 @@ impl Core {
         match self {
             Core::Standalone(storage) => storage.clone(),
             Core::Replicated(replicas) => replicas.storage.clone(),
+        }
+    }
+
+    /// Its replicas as the engines have them.
+    pub(super) fn stored(&self) -> Arc<dyn StoredReplicas> {
+        match self {
+            Core::Standalone(storage) => storage.clone(),
+            Core::Replicated(replicas) => replicas.running.handle().stored(),
         }
     }
 

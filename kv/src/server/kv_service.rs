@@ -421,9 +421,16 @@ impl Tikv for KvService {
 
     async fn get_store_safe_ts(
         &self,
-        _: Request<StoreSafeTsRequest>,
+        request: Request<StoreSafeTsRequest>,
     ) -> Reply<StoreSafeTsResponse> {
-        self.home.get_store_safe_ts()
+        self.home.get_store_safe_ts(request.into_inner())
+    }
+
+    async fn check_leader(
+        &self,
+        request: Request<CheckLeaderRequest>,
+    ) -> Reply<CheckLeaderResponse> {
+        self.home.check_leader(request.into_inner()).await
     }
 
     async fn get_health_feedback(

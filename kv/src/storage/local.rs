@@ -36,6 +36,8 @@ use skerry_proto::metapb;
 use skerry_proto::types::{RegionId, StoreId, Term};
 use skerry_raftstore::engine::{ColumnFamily, Durability, Engine, Operation, WriteBatch};
 use skerry_raftstore::extent::FlowTally;
+use skerry_raftstore::message;
+use skerry_raftstore::stored::{StoredReplica, StoredReplicas};
 use skerry_raftstore::{keys, time};
 
 use super::permits::{Permit, Permits};
@@ -247,6 +249,25 @@ impl LocalStorage {
             return Err(Error::EntryTooLarge { region_id, bytes, bytes_max });
         }
         Ok(())
+    }
+}
+
+/// Each region has one replica, which leads for ever and has no log.
+impl StoredReplicas for LocalStorage {
+    fn stored_regions(&self) -> Vec<Arc<metapb::Region>> {
+        self.regions()
+    }
+
+    fn leads(&self, _: RegionId) -> bool {
+        true
+    }
+
+    fn replica(&self, region_id: RegionId) -> skerry_raftstore::Result<Option<StoredReplica>> {
+        Ok(self.regions.get(&region_id).map(|region| {
+            let (view, region, reads) = (self.engine.view(), region.clone(), self.reads.clone());
+            let view = message::RegionView { view, region, term: STANDALONE_TERM, reads };
+            StoredReplica { view, applied_index: 0, leads: true }
+        }))
     }
 }
 

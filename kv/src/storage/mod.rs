@@ -159,7 +159,7 @@ impl From<&kvrpcpb::Context> for RequestContext {
             store_id: peer.store(),
             term: (wire.term != 0).then_some(Term::new(wire.term)),
             api_version: wire.api_version,
-            // Old versions need no leader's word, but any replica that has it can read them, too.
+            // The two are served alike: without the leader if the timestamp is resolved, otherwise with its word.
             replica_read: wire.replica_read || wire.stale_read,
         }
     }

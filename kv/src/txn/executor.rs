@@ -10,7 +10,8 @@
 //!
 //! If the client has allowed it, Get, BatchGet and Scan are served by the replica that is asked. Async commits of the
 //! region are decided at its leader, so the replica asks there first, which raises `max_ts` and lets locks in memory
-//! become locks in the log ([`Storage::async_snapshot_at`], [`Concurrency`]).
+//! become locks in the log ([`Storage::async_snapshot_at`], [`Concurrency`]). At a timestamp that is resolved it
+//! does not ask ([`ResolvedTs`]).
 //!
 //! # A write
 //!
@@ -44,8 +45,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use skerry_proto::kvrpcpb::MvccInfo;
-use skerry_proto::types::{Term, Ts};
+use skerry_proto::types::{StoreId, Term, Ts};
 use skerry_raftstore::engine::WriteBatch;
+use skerry_raftstore::stored::StoredReplicas;
 
 use super::concurrency::{Concurrency, Published};
 use super::delete_range::DeleteRange;
@@ -57,9 +59,10 @@ use super::horizon::{Horizon, Timestamps};
 use super::lock_waits::{Detecting, Edge, LockWait, LockWaits, Turn};
 use super::pessimistic_lock::{KeyLocked, PessimisticLock, PessimisticLocked};
 use super::planted::Planted;
+use super::resolved::ResolvedTs;
 use super::{Effect, ReadCommand, Released, Steps, WriteCommand};
 use crate::gc::{Admission, SafePoints};
-use crate::mvcc::Key;
+use crate::mvcc::{Isolation, Key};
 use crate::storage::read_pool::ReadJob;
 use crate::storage::{
     ApiVersion, Latch, Latches, Permit, Permits, ReadPool, RegionView, RequestContext, Storage,
@@ -82,6 +85,7 @@ pub struct TxnStore {
     safe_points: Arc<SafePoints>,
     /// Looks for deadlocks over several stores, if there are others.
     detecting: Option<Arc<dyn Detecting>>,
+    resolved: Option<Arc<ResolvedTs>>,
     reads: Arc<ReadPool>,
 }
 
@@ -131,6 +135,7 @@ impl TxnStore {
             waits: LockWaits::new(),
             safe_points: SafePoints::none(),
             detecting: None,
+            resolved: None,
             reads,
         }
     }
@@ -151,9 +156,20 @@ impl TxnStore {
         TxnStore { concurrency: Concurrency::with_planted(planted), waits, ..self }
     }
 
-    /// Looks at the scheduler's time; waits for it.
-    pub async fn look_at_time(&self) {
-        self.horizon.newest().await;
+    /// The same with resolved timestamps for these replicas. A bug is planted before this.
+    pub fn resolving(self, store_id: StoreId, replicas: Arc<dyn StoredReplicas>) -> TxnStore {
+        let resolved = Some(ResolvedTs::new(store_id, replicas, self.concurrency.clone()));
+        TxnStore { resolved, ..self }
+    }
+
+    /// Its resolved timestamps, if it keeps them.
+    pub fn resolved(&self) -> Option<&Arc<ResolvedTs>> {
+        self.resolved.as_ref()
+    }
+
+    /// Returns a new timestamp of the scheduler; waits for it.
+    pub async fn look_at_time(&self) -> Ts {
+        self.horizon.newest().await
     }
 
     /// Above all timestamps that can have been given by now; nothing before the scheduler was heard.
@@ -227,7 +243,15 @@ impl TxnStore {
         C::Answer: Send + 'static,
     {
         let view = self.view_for(context, &mut command).await?;
-        self.reads.run(LongRead(move || command.run(&view))).await?
+        self.on_read_pool(move || command.run(&view)).await
+    }
+
+    /// Runs what reads the engines for long, away from the caller's thread.
+    pub async fn on_read_pool<T: Send + 'static>(
+        &self,
+        read: impl FnMut() -> Result<T> + Send + 'static,
+    ) -> Result<T> {
+        self.reads.run(LongRead(read)).await?
     }
 
     /// Everything that is stored about a key.
@@ -242,7 +266,7 @@ impl TxnStore {
         start_ts: Ts,
     ) -> Result<Option<(Key, MvccInfo)>> {
         let view = self.view(context).await?;
-        self.reads.run(LongRead(move || history::of_transaction(&view, start_ts))).await?
+        self.on_read_pool(move || history::of_transaction(&view, start_ts)).await
     }
 
     /// Runs a write.
@@ -353,7 +377,7 @@ impl TxnStore {
             let command = steps.next(&view)?;
             Ok((steps, command))
         };
-        self.reads.run(LongRead(look)).await?
+        self.on_read_pool(look).await
     }
 
     /// Removes a range of the region.
@@ -477,13 +501,16 @@ impl TxnStore {
         if command.raises_to() != Ts::MAX {
             self.admit_ts(command.raises_to()).await?;
         }
+        if let Some(view) = self.resolved_view(context, command)? {
+            return Ok(view);
+        }
         command.prepare(&self.concurrency)?;
         let ts = command.reads_at();
         loop {
             if ts.is_some() {
                 self.safe_points.until_heard().await;
             }
-            let view = match command.replica_ts() {
+            let view = match command.replica_rules().map(|rules| rules.ts) {
                 Some(ts) => {
                     self.keys.version.check(context.api_version)?;
                     self.storage.async_snapshot_at(context, ts).await?
@@ -495,6 +522,26 @@ impl TxnStore {
                 return Ok(view);
             }
         }
+    }
+
+    /// The view for a read that needs no leader.
+    fn resolved_view<C: ReadCommand>(
+        &self,
+        context: &RequestContext,
+        command: &mut C,
+    ) -> Result<Option<RegionView>> {
+        let resolved = self.resolved.as_ref().filter(|_| context.replica_read);
+        let Some((resolved, rules)) = resolved.zip(command.replica_rules()) else {
+            return Ok(None);
+        };
+        self.keys.version.check(context.api_version)?;
+        let view = resolved.view_at(context, rules.ts)?;
+        if view.is_none() || !self.safe_points.admits_read(rules.ts)? {
+            return Ok(None);
+        }
+        // Every lock here commits above the read, and to ask about one would take a leader.
+        rules.isolation = Isolation::ReadCommitted;
+        Ok(view)
     }
 
     async fn view(&self, context: &RequestContext) -> Result<RegionView> {

@@ -44,8 +44,8 @@ impl ReadCommand for Get {
         concurrency.check_key(&self.key, &self.rules)
     }
 
-    fn replica_ts(&self) -> Option<Ts> {
-        Some(self.rules.ts)
+    fn replica_rules(&mut self) -> Option<&mut ReadRules> {
+        Some(&mut self.rules)
     }
 
     fn run(&self, view: &RegionView) -> Result<Gotten> {
@@ -96,8 +96,8 @@ impl ReadCommand for BatchGet {
         self.keys.iter().try_for_each(|key| concurrency.check_key(key, &self.rules))
     }
 
-    fn replica_ts(&self) -> Option<Ts> {
-        Some(self.rules.ts)
+    fn replica_rules(&mut self) -> Option<&mut ReadRules> {
+        Some(&mut self.rules)
     }
 
     fn run(&self, view: &RegionView) -> Result<BatchGotten> {

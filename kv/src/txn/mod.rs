@@ -42,7 +42,7 @@
 //!
 //! What a command does not do: it waits for nobody, takes no latches, proposes nothing, and knows no clock: all
 //! timestamps come with it. Latches and waiting are the executor's, with [`freshness`], [`horizon`],
-//! [`lock_waits`], [`patience`], [`telling`] and [`deadlock`] beside it.
+//! [`lock_waits`], [`patience`], [`resolved`], [`telling`] and [`deadlock`] beside it.
 
 use std::sync::Arc;
 
@@ -52,7 +52,7 @@ use skerry_proto::types::Ts;
 use skerry_raftstore::engine::{KeyRange, WriteBatch};
 use skerry_raftstore::keys::{DataSpace, data_range};
 
-use crate::mvcc::Key;
+use crate::mvcc::{Key, ReadRules};
 use crate::storage::RegionView;
 
 pub mod check_secondary_locks;
@@ -80,6 +80,7 @@ pub mod planted;
 pub mod prewrite;
 pub mod read_index;
 pub mod resolve_lock;
+pub mod resolved;
 pub mod rollback;
 pub mod scan;
 pub mod scan_lock;
@@ -112,8 +113,8 @@ pub trait ReadCommand {
         self.meet_locks(concurrency)
     }
 
-    /// The timestamp at which any replica may serve it; none if only the leader may.
-    fn replica_ts(&self) -> Option<Ts> {
+    /// How it reads, if any replica may serve it; none if only the leader may.
+    fn replica_rules(&mut self) -> Option<&mut ReadRules> {
         None
     }
 

@@ -37,11 +37,17 @@ pub enum Planted {
     GenerationIgnored,
     /// The first holder of a shared lock that ends takes the locks of all with it.
     SharersForgotten,
+    /// A resolved timestamp passes the locks of its region.
+    ResolvedPastLocks,
+    /// A leader resolves a timestamp without a majority.
+    ResolvedUnconfirmed,
+    /// A follower takes a resolved timestamp before it has applied what belongs to it.
+    ResolvedUnapplied,
 }
 
 impl Planted {
     /// All of them.
-    pub const ALL: [Planted; 15] = [
+    pub const ALL: [Planted; 18] = [
         Planted::RollbackForgotten,
         Planted::RollbackUnprotected,
         Planted::MaxTsNotRaised,
@@ -57,5 +63,8 @@ impl Planted {
         Planted::CollectAboveSafePoint,
         Planted::GenerationIgnored,
         Planted::SharersForgotten,
+        Planted::ResolvedPastLocks,
+        Planted::ResolvedUnconfirmed,
+        Planted::ResolvedUnapplied,
     ];
 }

@@ -111,8 +111,8 @@ impl ReadCommand for Scan {
         Ok(())
     }
 
-    fn replica_ts(&self) -> Option<Ts> {
-        Some(self.rules.ts)
+    fn replica_rules(&mut self) -> Option<&mut ReadRules> {
+        Some(&mut self.rules)
     }
 
     fn run(&self, view: &RegionView) -> Result<Scanned> {

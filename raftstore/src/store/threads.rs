@@ -34,6 +34,7 @@ use crate::outside::{ReadGuard, SchedulerClient, Transport};
 use crate::registry::LocalReader;
 use crate::reply::Refusal;
 use crate::snapshot::{self, Activity, SnapshotId};
+use crate::stored::StoredReplicas;
 use crate::time::{fatal, spawn};
 
 /// A running store, for those who use it. Cloning copies a reference.
@@ -243,6 +244,11 @@ impl StoreHandle {
     pub fn reader(&self) -> LocalReader {
         let Environment { registry, engine, clock, .. } = &self.queues.environment;
         LocalReader::new(registry.clone(), engine.clone(), clock.clone())
+    }
+
+    /// The replicas as the engines have them.
+    pub fn stored(&self) -> Arc<dyn StoredReplicas> {
+        Arc::new(self.queues.environment.clone())
     }
 
     /// From now on reads of transactions at other replicas are prepared by `guard`. Only the first call counts.

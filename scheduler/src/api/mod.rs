@@ -23,6 +23,7 @@ mod keyspaces;
 mod metrics;
 mod operators;
 mod regions;
+mod resolved;
 mod schedulers;
 mod settings;
 mod shapes;
@@ -32,7 +33,7 @@ mod text;
 
 use std::sync::Arc;
 
-use axum::extract::{Path, Request, State};
+use axum::extract::{Request, State};
 use axum::http::{HeaderMap, HeaderValue, Method, StatusCode, Uri, header};
 use axum::middleware::{Next, from_fn};
 use axum::response::{IntoResponse, Response};
@@ -72,8 +73,7 @@ pub(crate) fn router(shared: Arc<Shared>, member: Member) -> Router {
         .route("/leader", get(leader))
         .route("/cluster", get(cluster))
         .route("/cluster/status", get(cluster_status))
-        .route("/min-resolved-ts", get(min_resolved_ts))
-        .route("/min-resolved-ts/{store}", get(min_resolved_ts_of))
+        .merge(resolved::router())
         .merge(gc::router())
         .merge(regions::router())
         .merge(stores::router())
@@ -195,17 +195,4 @@ async fn cluster_status(State(api): State<Api>) -> Answer<Value> {
         "is_initialized": is_initialized,
         "replication_status": "",
     })))
-}
-
-/// Stores do not report how far their transactions are resolved: this is how PD says so.
-async fn min_resolved_ts(State(api): State<Api>) -> Answer<Value> {
-    api.shared.cluster().settings()?;
-    let nothing = json!({ "is_real_time": false, "min_resolved_ts": 0, "persist_interval": "0s" });
-    Ok(Json(nothing))
-}
-
-/// The same of one store.
-async fn min_resolved_ts_of(State(api): State<Api>, Path(store): Path<String>) -> Answer<Value> {
-    api.shared.cluster().store(input::store_id(&store)?)?;
-    min_resolved_ts(State(api)).await
 }

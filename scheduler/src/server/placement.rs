@@ -222,6 +222,17 @@ impl Pd for Placement {
         })
     }
 
+    async fn report_min_resolved_ts(
+        &self,
+        request: Request<ReportMinResolvedTsRequest>,
+    ) -> Reply<ReportMinResolvedTsResponse> {
+        let request = request.into_inner();
+        admit(&self.shared, request.header.as_ref())?;
+        let store = StoreId::new(request.store_id);
+        let noted = self.shared.cluster().report_resolved_ts(store, request.min_resolved_ts);
+        reply(&self.shared, noted, |header, _| ReportMinResolvedTsResponse { header })
+    }
+
     // ---- Regions: looking up.
 
     async fn get_region(&self, request: Request<GetRegionRequest>) -> Reply<GetRegionResponse> {

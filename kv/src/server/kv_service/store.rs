@@ -5,7 +5,7 @@
 //!   it goes to the data engine, on a thread that may block, and is answered when it is durable.
 //! * SplitRegion cuts a region at keys that a client names. It must be led from here; ids for the parts come from the
 //!   scheduler.
-//! * GetStoreSafeTS answers 0: no timestamp is known at which every replica could be read without asking its leader.
+//! * GetStoreSafeTS tells, and CheckLeader advances, [resolved timestamps](crate::txn::resolved).
 //! * Health is told as a [slow score](crate::slow_score).
 
 use std::sync::Arc;
@@ -20,7 +20,7 @@ use skerry_proto::types::{StoreId, Ts};
 use skerry_proto::{errorpb, metapb};
 use skerry_raftstore::engine::{Durability, Engine, WriteBatch};
 use tokio::sync::watch;
-use tonic::{Request, Response};
+use tonic::{Request, Response, Status};
 
 use super::batch::CommandRoom;
 use super::call::{Call, Refused, finish, finish_about_keys};
@@ -279,8 +279,28 @@ impl StoreCalls {
         )
     }
 
-    pub(super) fn get_store_safe_ts(&self) -> Reply<StoreSafeTsResponse> {
-        Ok(Response::new(StoreSafeTsResponse { safe_ts: Ts::ZERO.get() }))
+    pub(super) fn get_store_safe_ts(
+        &self,
+        request: StoreSafeTsRequest,
+    ) -> Reply<StoreSafeTsResponse> {
+        let KeyRange { start_key, end_key } = request.key_range.unwrap_or_default();
+        let ts = self.txn.resolved().map_or(Ts::ZERO, |it| it.of_range(&start_key, &end_key));
+        Ok(Response::new(StoreSafeTsResponse { safe_ts: ts.get() }))
+    }
+
+    pub(super) async fn check_leader(
+        &self,
+        request: CheckLeaderRequest,
+    ) -> Reply<CheckLeaderResponse> {
+        let is_meant =
+            (request.cluster_id, request.store_id) == (self.cluster_id, self.store_id.get());
+        let Some(resolved) = self.txn.resolved().filter(|_| is_meant).cloned() else {
+            let reason = format!("this is {} of cluster {}", self.store_id, self.cluster_id);
+            return Err(Status::failed_precondition(reason));
+        };
+        let checked = self.txn.on_read_pool(move || resolved.check(&request.regions)).await;
+        let regions = checked.map_err(|error| Status::unavailable(error.to_string()))?;
+        Ok(Response::new(CheckLeaderResponse { regions }))
     }
 
     pub(super) fn get_health_feedback(&self) -> Reply<GetHealthFeedbackResponse> {

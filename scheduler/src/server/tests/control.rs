@@ -530,14 +530,6 @@ async fn the_cluster_tells_its_safe_point_and_whether_it_is_whole() {
     let raise = UpdateGcSafePointRequest { header: served.header(), safe_point: 77 };
     served.client().await.update_gc_safe_point(raise).await.expect("raise");
     assert_eq!(get(&served, "/gc/safepoint").await["gc_safe_point"], 77);
-    // As PD says it where stores do not report it; clients take that for an answer.
-    let not_known =
-        json!({ "is_real_time": false, "min_resolved_ts": 0, "persist_interval": "0s" });
-    for path in ["/min-resolved-ts", "/min-resolved-ts?scope=1,2", "/min-resolved-ts/1"] {
-        assert_eq!(get(&served, path).await, not_known, "{path}");
-    }
-    let unknown = [("GET", "/min-resolved-ts/9", "", 404, "invalid store ID 9")];
-    assert_refused(&served, &unknown).await;
     let status = get(&served, "/cluster/status").await;
     assert_eq!(status["is_initialized"], true);
     assert_eq!(status["raft_bootstrap_time"], "2023-11-14T22:13:20.000Z");

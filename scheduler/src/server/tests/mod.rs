@@ -12,6 +12,7 @@ mod harness;
 mod http;
 mod lifecycle;
 mod refusals;
+mod resolved;
 mod streams;
 mod tools;
 
@@ -171,8 +172,6 @@ async fn members_and_services_are_told_to_whoever_asks() {
 #[tokio::test(flavor = "multi_thread")]
 async fn what_is_not_served_is_unimplemented() {
     let served = Served::start().await;
-    let method = call!(served, served.header(), report_min_resolved_ts, ReportMinResolvedTsRequest);
-    assert_eq!(method.expect_err("a method of a known service").code(), Code::Unimplemented);
     let mut stranger = TikvClient::connect(served.url()).await.expect("connect");
     let service = stranger.raw_get(RawGetRequest::default()).await;
     assert_eq!(service.expect_err("an unknown service").code(), Code::Unimplemented);

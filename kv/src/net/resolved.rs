@@ -1,0 +1,109 @@
+//! The task that advances a store's resolved timestamps ([`crate::txn::resolved`]) and reports them to the scheduler.
+//!
+//! A round costs a few reads for each region. So that a store with very many regions stays idle when its clients are,
+//! the pause after a round grows with the time that it took. A read above the resolved timestamp is served all the
+//! same.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use skerry_proto::kvrpcpb::CheckLeaderRequest;
+use skerry_proto::types::StoreId;
+use skerry_raftstore::time::{Clock, SystemClock};
+use slog::{Logger, debug, warn};
+
+use super::elsewhere::RegionCalls;
+use super::scheduler_client::SchedulerClient;
+use crate::txn::resolved::ResolvedTs;
+use crate::txn::{Result, TxnStore};
+
+/// The first rounds come quickly: a store that has just started has no resolved timestamp at all.
+const FIRST_INTERVAL: Duration = Duration::from_millis(50);
+/// How long a round waits for another store.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
+/// The pause after a round is at least so many times as long as the round has read,
+const PAUSE_PER_WORK: u32 = 500;
+/// but is not stretched beyond this.
+const STRETCHED_PAUSE_MAX: Duration = Duration::from_secs(20);
+
+/// See the module.
+pub struct Advancer {
+    /// The cluster.
+    pub cluster_id: u64,
+    /// This store.
+    pub store_id: StoreId,
+    /// Its transactions.
+    pub txn: Arc<TxnStore>,
+    /// Reaches the other stores.
+    pub stores: Arc<RegionCalls>,
+    /// Is told the result.
+    pub scheduler: Arc<SchedulerClient>,
+    /// The least pause between two rounds; 0 for no rounds.
+    pub interval: Duration,
+    /// Where failures are told.
+    pub logger: Logger,
+}
+
+impl Advancer {
+    /// Runs until the future is dropped.
+    pub async fn run(self) {
+        let Some(resolved) = self.txn.resolved().filter(|_| !self.interval.is_zero()) else {
+            return;
+        };
+        let mut worked = [Duration::ZERO; 2];
+        let mut interval = FIRST_INTERVAL.min(self.interval);
+        loop {
+            tokio::time::sleep(pause(interval, worked)).await;
+            interval = (2 * interval).min(self.interval);
+            match self.round(resolved).await {
+                Ok(took) => worked = [worked[1], took],
+                Err(error) => {
+                    warn!(self.logger, "resolved timestamps do not advance"; "reason" => %error)
+                }
+            }
+            let report = self.scheduler.report_resolved(self.store_id, resolved.of_range(b"", b""));
+            if let Err(failure) = report.await {
+                debug!(self.logger, "the resolved timestamp was not reported"; "reason" => %failure);
+            }
+        }
+    }
+
+    /// Returns for how long it has read the engines.
+    async fn round(&self, resolved: &Arc<ResolvedTs>) -> Result<Duration> {
+        let (now, leader) = (self.txn.look_at_time().await, Arc::clone(resolved));
+        let begin = move || {
+            let began = SystemClock.monotonic();
+            Ok((leader.begin(now)?, SystemClock.monotonic().saturating_sub(began)))
+        };
+        let (mut round, took) = self.txn.on_read_pool(begin).await?;
+        let questions = std::mem::take(&mut round.questions).into_iter();
+        let answers = questions.map(|(store, regions)| async move {
+            let request =
+                CheckLeaderRequest { regions, store_id: store.get(), cluster_id: self.cluster_id };
+            (store, self.stores.check_leader(request, ANSWER_TIMEOUT).await)
+        });
+        for (store, confirmed) in join_all(answers).await {
+            round.answered(store, &confirmed.unwrap_or_default());
+        }
+        resolved.finish(round);
+        Ok(took)
+    }
+}
+
+/// By the shorter of the last two rounds: one may have lost its core for a moment.
+fn pause(interval: Duration, [one, other]: [Duration; 2]) -> Duration {
+    (one.min(other) * PAUSE_PER_WORK).min(STRETCHED_PAUSE_MAX).max(interval)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn rounds_that_keep_taking_long_come_seldom() {
+        let after = |ms: [u64; 2]| pause(Duration::from_secs(1), ms.map(Duration::from_millis));
+        let pauses = [[0, 0], [1, 90], [10, 10], [900, 900]].map(|ms| after(ms).as_secs());
+        assert_eq!(pauses, [1, 1, 5, 20]);
+    }
+}

@@ -1,0 +1,127 @@
+//! One round at a leader: a read of whole regions at the timestamp `now`, in the order of any other read
+//! ([`crate::txn::concurrency`]).
+//!
+//! | a transaction that has not committed in the view | commits above the resolved timestamp, because |
+//! | --- | --- |
+//! | has a lock in memory or in the view | the timestamp is kept below that lock |
+//! | locks later, in two phases | it draws its commit timestamp after `now` |
+//! | locks later, by a shortcut | `max_ts` was raised to `now` |
+//! | locks at another leader | a majority confirms that there was none yet, and a new one learns a fresh `max_ts` |
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use skerry_proto::kvrpcpb::{LeaderInfo, ReadState};
+use skerry_proto::metapb::{PeerRole, Region};
+use skerry_proto::types::{RegionId, StoreId, Ts};
+use skerry_raftstore::engine::{ColumnFamily, KeyRange, View};
+use skerry_raftstore::keys::data_range;
+
+use super::{Planted, ResolvedTs, Result};
+use crate::mvcc::Lock;
+
+/// Locks of a region that a round looks at. A region with more does not advance: it is in a large transaction, which
+/// would hold it back anyway.
+pub(super) const LOCKS_MAX: usize = 8_192;
+
+/// See the module.
+pub struct Round {
+    /// What each other store is to be asked.
+    pub questions: BTreeMap<StoreId, Vec<LeaderInfo>>,
+    candidates: BTreeMap<RegionId, Candidate>,
+}
+
+/// A read state that is true if a majority confirms its leader.
+struct Candidate {
+    region: Arc<Region>,
+    state: ReadState,
+    confirmed_by: BTreeSet<StoreId>,
+}
+
+impl Round {
+    pub(super) fn begin(store: &ResolvedTs, regions: &[Arc<Region>], now: Ts) -> Result<Round> {
+        store.concurrency.raise_max_ts(now);
+        let mut round = Round { questions: BTreeMap::new(), candidates: BTreeMap::new() };
+        for region in regions.iter().filter(|region| store.replicas.leads(region.region_id())) {
+            round.add(store, region, now)?;
+        }
+        Ok(round)
+    }
+
+    fn add(&mut self, store: &ResolvedTs, region: &Region, now: Ts) -> Result<()> {
+        let (start, end) = data_range(&region.start_key, &region.end_key);
+        let (region_id, range) = (region.region_id(), KeyRange { start, end });
+        // Before the view: a lock leaves memory only when views show it.
+        let in_memory = store.concurrency.locks_in(&range);
+        let Some(replica) = store.replicas.replica(region_id)?.filter(|it| it.leads) else {
+            return Ok(());
+        };
+        let mut ts = in_memory.iter().map(|(_, lock)| below(lock)).fold(now, Ts::min);
+        if !store.has(Planted::ResolvedPastLocks) {
+            ts = ts.min(below_all(&*replica.view.view, &range)?);
+        }
+        let region = replica.view.region;
+        let leader = LeaderInfo {
+            region_id: region.id,
+            term: replica.view.term.get(),
+            region_epoch: region.region_epoch,
+            read_state: Some(store.reached(region_id)),
+        };
+        for peer in region.peers.iter().filter(|peer| peer.store() != store.store_id) {
+            self.questions.entry(peer.store()).or_default().push(leader);
+        }
+        let state = ReadState { applied_index: replica.applied_index, safe_ts: ts.get() };
+        let confirmed_by = BTreeSet::from([store.store_id]);
+        self.candidates.insert(region_id, Candidate { region, state, confirmed_by });
+        Ok(())
+    }
+
+    /// A store has confirmed these regions.
+    pub fn answered(&mut self, store_id: StoreId, regions: &[u64]) {
+        for region_id in regions {
+            if let Some(candidate) = self.candidates.get_mut(&RegionId::new(*region_id)) {
+                candidate.confirmed_by.insert(store_id);
+            }
+        }
+    }
+
+    /// The read states that are true; with a planted bug, all.
+    pub(super) fn confirmed(self, is_planted: bool) -> impl Iterator<Item = (RegionId, ReadState)> {
+        let all = self.candidates.into_iter();
+        all.filter(move |(_, it)| is_planted || it.has_majority()).map(|(id, it)| (id, it.state))
+    }
+}
+
+impl Candidate {
+    /// While voters change places it takes a majority of the old ones and one of the new ones.
+    fn has_majority(&self) -> bool {
+        [PeerRole::DemotingVoter, PeerRole::IncomingVoter].into_iter().all(|side| {
+            let peers = self.region.peers.iter();
+            let voters = peers.filter(|peer| [PeerRole::Voter, side].contains(&peer.role()));
+            let confirming = voters.clone().filter(|it| self.confirmed_by.contains(&it.store()));
+            2 * confirming.count() > voters.count()
+        })
+    }
+}
+
+/// The highest timestamp at which the owner of a lock cannot change data.
+fn below(lock: &Lock) -> Ts {
+    match lock.changes_data() {
+        true => lock.start_ts.next().max(lock.min_commit_ts).previous(),
+        false => Ts::MAX,
+    }
+}
+
+/// The same for all locks in a range; 0 if they are too many to look at.
+fn below_all(view: &dyn View, range: &KeyRange) -> Result<Ts> {
+    let mut cursor = view.cursor(ColumnFamily::Lock, range)?;
+    let (mut stands, mut lowest) = (cursor.seek_to_first()?, Ts::MAX);
+    for _ in 0..=LOCKS_MAX {
+        if !stands {
+            return Ok(lowest);
+        }
+        lowest = lowest.min(below(&Lock::decode(cursor.value())?));
+        stands = cursor.next()?;
+    }
+    Ok(Ts::ZERO)
+}
