@@ -195,7 +195,10 @@ const COMMITS: usize = 25;
 const TRANSACTIONAL_FAULTS: u64 = 10;
 
 /// What must happen in seeds with transactions.
-const TRANSACTIONAL_EVENTS: [&str; 33] = [
+const TRANSACTIONAL_EVENTS: [&str; 36] = [
+    "txn: flushed again",
+    "txn: met a lock of several holders",
+    "txn: stale read at a follower",
     "txn: committed in two phases",
     "txn: committed asynchronously",
     "txn: committed in one phase",

@@ -37,6 +37,7 @@ use crate::storage::{LocalLimits, LocalStorage};
 
 mod collecting;
 mod safe_point;
+mod sharing;
 mod views;
 mod waits;
 

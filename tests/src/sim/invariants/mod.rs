@@ -123,6 +123,7 @@ invariants! {
     PRIMARY_FIRST = "without a shortcut the primary key is committed first";
     PROMISE_KEPT = "no commit lies below what its lock has promised";
     LOCK_IS_OPEN = "who has a lock has not ended at its key";
+    SHARED_STAYS = "a key is not written while a transaction shares it";
     VALUE_IS_THERE = "the record of a long value has its value";
     READ_STAYS = "nothing is committed at or below a timestamp that was read";
     READ_IS_WHOLE = "a read shows the newest commit up to its timestamp";

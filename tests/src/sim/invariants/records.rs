@@ -25,7 +25,7 @@ use skerry_raftstore::keys::region_key;
 use super::{
     ALL_OR_NOTHING, Broken, COMMIT_AFTER_START, LOCK_IS_OPEN, MAX_TS_GROWS, NO_CIRCLE, ONE_COMMIT,
     ONE_END, ONE_MOMENT, PRIMARY_FIRST, PROMISE_KEPT, READ_IS_WHOLE, READ_STAYS, SEEN_STAYS,
-    TOLD_STAYS, VALUE_IS_THERE, hold,
+    SHARED_STAYS, TOLD_STAYS, VALUE_IS_THERE, hold,
 };
 use crate::sim::transactions::server::Wait;
 
@@ -60,6 +60,8 @@ struct OfTransaction {
     rolled_back: BTreeSet<Key>,
     /// What its locks have promised not to commit below.
     promised: BTreeMap<Key, Ts>,
+    /// Keys that it shares, and the newest version that it has seen of each.
+    shared: BTreeMap<Key, Ts>,
     /// What somebody was told: when it was committed, or 0 that it never will be.
     told: Option<Ts>,
 }
@@ -118,6 +120,7 @@ impl Records {
             let known = self.transactions.entry(lock.start_ts).or_default();
             known.primary = Some(Key::of(&lock.primary));
             known.has_shortcut |= lock.use_async_commit;
+            known.shared.extend(lock.is_shared().then(|| (key.clone(), lock.for_update_ts)));
             let promised = known.promised.entry(key).or_default();
             *promised = lock.min_commit_ts.max(*promised);
         }
@@ -198,6 +201,13 @@ impl Records {
         let is_in_order =
             primary.is_none_or(|primary| primary == key || known.committed.contains(&primary));
         hold(is_in_order, PRIMARY_FIRST, || format!("{start_ts} commits {key:?}"))?;
+        if let Some(seen) = known.shared.get(&key) {
+            let mut meanwhile = self.keys[&key].commits.range(seen.next()..ts);
+            let written = meanwhile.find(|(_, (_, kind))| kind.is_data());
+            hold(written.is_none(), SHARED_STAYS, || {
+                format!("{key:?} of {start_ts}: {written:?}")
+            })?;
+        }
         known.committed.insert(key);
         Ok(())
     }

@@ -10,6 +10,7 @@
 //! | removal | a list | removes it |
 //! | index | the first list | that list, and an entry of an index that nobody reads, without locking it |
 //! | prophecy | a list, at a timestamp that nobody was given | nothing, and must not move commits there |
+//! | share | a list, and a string that it locks together with others | the list |
 //! | knot | some strings, which it locks one after the other, with pauses and long patience | the same |
 //!
 //! Every value has a part that occurs nowhere else, so that a read tells whose write it saw. Keys are spread over the
@@ -19,6 +20,7 @@ use bytes::Bytes;
 use skerry_kv::mvcc::{Key, ReadRules};
 use skerry_kv::txn::Error;
 use skerry_kv::txn::get::Get;
+use skerry_kv::txn::pessimistic_lock::LockMode;
 use skerry_kv::txn::prewrite::Change;
 use skerry_proto::types::Ts;
 use skerry_raftstore::time::splitmix64;
@@ -62,6 +64,8 @@ pub(super) struct Manner {
     pause_max: Moment,
     /// Of a hundred transactions, those that lock in advance.
     pessimistic: u64,
+    /// Whether they pipeline, share locks and read stale.
+    pub(super) is_modern: bool,
 }
 
 impl Manner {
@@ -82,6 +86,7 @@ impl Manner {
             lists,
             entries,
             strings,
+            is_modern: seed.is_multiple_of(3),
             knotted: chance.pick(&[2, 5, 12]).expect("there are several"),
             indexed: chance.pick(&[5, 20, 50]).expect("there are several"),
             pause_max: chance.pick(&[5, 40, 120]).expect("there are several") * MILLISECOND,
@@ -108,6 +113,7 @@ enum Errand {
     Index,
     Prophecy,
     Knot,
+    Share,
 }
 
 /// A client's draws in one of its lives.
@@ -126,6 +132,7 @@ pub(super) async fn live(mut client: Client, manner: Manner) {
         }
         let errand = match client.chance.below(100) {
             _ if again.is_some() || client.chance.percent(manner.knotted) => Errand::Knot,
+            _ if manner.is_modern && client.chance.percent(25) => Errand::Share,
             _ if client.chance.percent(manner.indexed) => Errand::Index,
             _ if client.chance.percent(PROPHETS) => Errand::Prophecy,
             // Somebody has to open the bank; that it is open already does no harm.
@@ -137,8 +144,12 @@ pub(super) async fn live(mut client: Client, manner: Manner) {
             85..95 => Errand::Skew,
             _ => Errand::Removal,
         };
-        let is_pessimistic = errand == Errand::Knot || client.chance.percent(manner.pessimistic);
+        let is_pessimistic = matches!(errand, Errand::Knot | Errand::Share)
+            || client.chance.percent(manner.pessimistic);
         let style = match client.chance.below(3) {
+            _ if manner.is_modern && !is_pessimistic && client.chance.percent(50) => {
+                Style::Pipelined
+            }
             0 => Style::TwoPhases,
             1 => Style::Async,
             _ => Style::OnePhase,
@@ -219,6 +230,7 @@ async fn run(
         }
         Errand::Index => index(client, manner, txn).await?,
         Errand::Knot => knot(client, manner, txn).await?,
+        Errand::Share => share(client, manner, txn).await?,
     }
     if txn.is_pessimistic && client.chance.percent(10) {
         client.heart_beat(txn).await;
@@ -374,6 +386,18 @@ async fn knot(client: &mut Client, manner: &Manner, txn: &mut Txn) -> Result<(),
         let value = client.value("");
         txn.change(key, Change::Put(value.into()));
     }
+    Ok(())
+}
+
+/// Writes a list while it keeps a string from changing, as a row does that refers to another.
+async fn share(client: &mut Client, manner: &Manner, txn: &mut Txn) -> Result<(), Stop> {
+    let row = client.some(&manner.lists, 1);
+    client.lock(txn, &row).await?;
+    client.lock_as(txn, &manner.strings[..1], LockMode::SHARED).await?;
+    let span = client.chance.below(200 * MILLISECOND);
+    client.outbox.pause(span).await;
+    txn.change(row[0].clone(), Change::Put(client.value("").into()));
+    txn.change(manner.strings[0].clone(), Change::SharedLock);
     Ok(())
 }
 

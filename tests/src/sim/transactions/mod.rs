@@ -21,6 +21,9 @@
 //!    gone and once after; the history gets from the records how unknown transactions ended, and
 //!    [`crate::checker::isolation`] judges it.
 //!
+//! In every third seed clients also pipeline and share locks, and replicas are read without leaders ([`stale_reads`]).
+//! Not in all: rounds of resolved timestamps raise `max_ts`, which would hide a command that fails to.
+//!
 //! What it does not do: the wire is not crossed, requests are commands.
 
 use std::cell::Cell;
@@ -31,6 +34,7 @@ use std::task::{Context, Waker};
 use std::time::Duration;
 
 use skerry_kv::storage::reply::Reply;
+use skerry_kv::txn::resolved::Round;
 use skerry_proto::gcpb::ReportResponse;
 use skerry_proto::metapb::Peer;
 use skerry_proto::types::Ts;
@@ -52,6 +56,7 @@ mod percolator;
 mod post;
 mod resolve;
 pub mod server;
+mod stale_reads;
 mod stores;
 mod trouble;
 
@@ -114,6 +119,10 @@ pub(super) enum Happening {
     Ordered { node: usize, life: u64, order: Box<ReportResponse>, asked_at: Duration },
     /// It asks another what became of a transaction.
     Inquire { to: Address, question: Question },
+    /// A store begins a round of resolved timestamps.
+    Resolve { node: usize },
+    /// The round goes on.
+    CheckLeader { node: usize, life: u64, round: Round },
     /// Something about deadlocks.
     Talk(Talk),
 }
@@ -215,6 +224,9 @@ impl World {
         self.plan_talk(SECOND, Talk::Look);
         for node in 0..self.nodes.len() {
             self.plan_happening(SECOND / 2, Happening::Confer { node });
+            if self.dealings().manner.is_modern {
+                self.plan_happening(SECOND, Happening::Resolve { node });
+            }
         }
     }
 
@@ -233,18 +245,7 @@ impl World {
                     Ok(())
                 }
             },
-            Happening::StampStore { reply } => {
-                match self.timestamp()? {
-                    Some(ts) => reply.answer(Ok(ts)),
-                    None => {
-                        let again = Happening::StampStore { reply };
-                        self.plan_happening(self.now + 20 * MILLISECOND, again);
-                        return Ok(());
-                    }
-                }
-                (0..self.nodes.len()).for_each(|node| self.look_after_executor(node));
-                Ok(())
-            }
+            Happening::StampStore { reply } => self.stamp_store(reply),
             Happening::Arrive { client, life, parcel } => self.arrive(client, life, parcel),
             Happening::Poll { node, life } => self.poll(node, life),
             Happening::Ring { node, life, bell } => {
@@ -280,8 +281,26 @@ impl World {
                 self.inquire(to, question);
                 Ok(())
             }
+            Happening::Resolve { node } => self.begin_to_resolve(node),
+            Happening::CheckLeader { node, life, round } => {
+                self.check_leader(node, life, round);
+                Ok(())
+            }
             Happening::Talk(talk) => self.talk(talk),
         }
+    }
+
+    fn stamp_store(&mut self, reply: Reply<Ts>) -> Result<(), Broken> {
+        match self.timestamp()? {
+            Some(ts) => reply.answer(Ok(ts)),
+            None => {
+                let again = Happening::StampStore { reply };
+                self.plan_happening(self.now + 20 * MILLISECOND, again);
+                return Ok(());
+            }
+        }
+        (0..self.nodes.len()).for_each(|node| self.look_after_executor(node));
+        Ok(())
     }
 
     fn server_of(&mut self, node: usize, life: u64) -> Option<&mut server::Server> {

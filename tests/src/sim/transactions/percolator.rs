@@ -19,7 +19,7 @@ use skerry_kv::txn::commit::Commit;
 use skerry_kv::txn::error::WaitsFor;
 use skerry_kv::txn::get::Get;
 use skerry_kv::txn::heartbeat::HeartBeat;
-use skerry_kv::txn::pessimistic_lock::PessimisticLock;
+use skerry_kv::txn::pessimistic_lock::{LockMode, PessimisticLock};
 use skerry_kv::txn::pessimistic_rollback::PessimisticRollback;
 use skerry_kv::txn::prewrite::{Change, Mutation, Prewrite, Prewritten, Way};
 use skerry_kv::txn::rollback::Rollback;
@@ -47,6 +47,8 @@ pub(super) enum Style {
     Async,
     /// With one request, if all keys are in one region; else as soon as all locks stand.
     OnePhase,
+    /// In two flushes and a commit. The first flush has drafts, which no other transaction may ever see.
+    Pipelined,
 }
 
 /// Why a transaction does not go on.
@@ -67,6 +69,8 @@ pub(super) struct Txn {
     pub(super) start_ts: Ts,
     pub(super) is_pessimistic: bool,
     style: Style,
+    /// Of its last flush.
+    generation: u64,
     ttl_ms: u64,
     /// How long a request waits for a lock, at least and at most.
     pub(super) patience: (Moment, Moment),
@@ -113,6 +117,7 @@ impl Txn {
             start_ts,
             is_pessimistic,
             style,
+            generation: 0,
             ttl_ms: client.chance.pick(&[30, 200, 1_000, 2_500]).expect("there are several"),
             patience: PATIENCE,
             for_update_ts: start_ts,
@@ -156,7 +161,12 @@ impl Txn {
                 None => PessimisticAction::SkipPessimisticCheck,
             };
             let expected_for_update_ts = locked_at.filter(|_| self.is_exact);
-            let change = self.changes[key].clone();
+            let change = match &self.changes[key] {
+                Change::Put(_) | Change::Delete if self.generation == 1 => {
+                    Change::Put(format!("0 draft {:300}", "").into())
+                }
+                change => change.clone(),
+            };
             Mutation { pessimistic, expected_for_update_ts, ..Mutation::new(key.clone(), change) }
         };
         let for_update_ts = if self.is_pessimistic { self.for_update_ts } else { Ts::ZERO };
@@ -246,6 +256,16 @@ impl Client {
         txn: &mut Txn,
         keys: &[Key],
     ) -> Result<Vec<Option<Bytes>>, Stop> {
+        self.lock_as(txn, keys, LockMode::Exclusive).await
+    }
+
+    /// The same in either mode.
+    pub(super) async fn lock_as(
+        &mut self,
+        txn: &mut Txn,
+        keys: &[Key],
+        mode: LockMode,
+    ) -> Result<Vec<Option<Bytes>>, Stop> {
         txn.primary.get_or_insert_with(|| keys[0].clone());
         let force = keys.len() == 1 && self.chance.percent(30);
         txn.is_exact |= force;
@@ -270,7 +290,7 @@ impl Client {
                 lock_only_if_exists: false,
                 force,
                 no_wait: false,
-                mode: Default::default(),
+                mode: mode.clone(),
             };
             let came =
                 self.round(&left, |outbox, to, keys| outbox.lock(to, command(keys), patience));
@@ -288,6 +308,9 @@ impl Client {
                         }
                     }
                     Came::Error(Error::Locked { key, lock }) => {
+                        if !lock.other_holders().is_empty() {
+                            self.count("txn: met a lock of several holders");
+                        }
                         self.meet(txn, &Key::of(&key), &lock, Ts::ZERO).await;
                     }
                     Came::Error(Error::WriteConflict(_)) => {
@@ -360,6 +383,12 @@ impl Client {
 
     async fn commit_in_phases(&mut self, txn: &mut Txn) -> Result<(), Stop> {
         let keys: Vec<Key> = txn.changes.keys().cloned().collect();
+        if txn.style == Style::Pipelined {
+            txn.generation = 1;
+            self.prewrite_all(txn, &keys).await?;
+            txn.generation = 2;
+            self.count("txn: flushed again");
+        }
         if let Some(commit_ts) = self.prewrite_all(txn, &keys).await? {
             self.count("txn: committed in one phase");
             self.is_committed(txn, commit_ts);
@@ -370,6 +399,11 @@ impl Client {
             self.is_committed(txn, txn.min_commit_ts);
             self.commit_rest(txn, &keys, txn.min_commit_ts).await;
             return Ok(());
+        }
+        if txn.style == Style::Pipelined && self.chance.percent(30) {
+            // A copy of the first flush arrives at the worst moment. By the network's luck alone it hardly ever does.
+            txn.generation = 1;
+            self.prewrite_all(txn, &keys).await?;
         }
         let commit_ts = self.commit_primary(txn).await?;
         self.count("txn: committed in two phases");
@@ -391,7 +425,7 @@ impl Client {
     /// that of its async commit, or 0 if there must be two phases.
     async fn prewrite_all(&mut self, txn: &mut Txn, keys: &[Key]) -> Result<Option<Ts>, Stop> {
         let mut left = keys.to_vec();
-        let mut is_async = txn.style != Style::TwoPhases;
+        let mut is_async = matches!(txn.style, Style::Async | Style::OnePhase);
         let (mut may_be_one, mut was_one) = (txn.style == Style::OnePhase, false);
         for _ in 0..TRIES {
             // The picture of regions may change between this and the sending, so the request counts its keys too.
@@ -401,6 +435,7 @@ impl Client {
                 return Err(Stop::Unknown);
             }
             let way = |sent: &[Key]| match (may_be_one && sent.len() == keys.len(), is_async) {
+                _ if txn.generation > 0 => Way::Pipelined { generation: txn.generation },
                 (true, _) => Way::OnePhase,
                 (false, true) => Way::Async(txn.secondaries()),
                 (false, false) => Way::TwoPhases,

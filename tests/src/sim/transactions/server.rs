@@ -38,6 +38,7 @@ use skerry_kv::txn::lock_waits::Turn;
 use skerry_kv::txn::patience::until_locked;
 use skerry_kv::txn::pessimistic_lock::{KeyLocked, PessimisticLock};
 use skerry_kv::txn::planted::Planted;
+use skerry_kv::txn::resolved::ResolvedTs;
 use skerry_kv::txn::{self, Error, Timestamps, TxnLimits, TxnStore};
 use skerry_proto::metapb::Region;
 use skerry_proto::types::{StoreId, Ts};
@@ -120,6 +121,8 @@ pub struct Wait {
 pub(super) enum Told {
     /// A plain read: the key, its timestamp, and whether and when what it found was committed.
     Read(Key, Ts, Option<Ts>),
+    /// That read was served by a follower alone.
+    ReadAtFollower,
     /// A transaction was committed, or (with 0) will never be.
     Ended(Ts, Ts),
     /// Somebody waits for a lock.
@@ -170,6 +173,7 @@ impl Server {
         let executor = executor
             .keeping(SafePoints::new(clock))
             .with_planted(planted)
+            .resolving(id, store.handle().stored())
             .detecting(Arc::new(telling));
         let (store, questions) = (Arc::new(executor), Questions::new());
         let led: Arc<Mutex<Vec<Arc<Region>>>> = Arc::default();
@@ -206,6 +210,11 @@ impl Server {
     /// What runs commands.
     pub(super) fn store(&self) -> Arc<TxnStore> {
         self.store.clone()
+    }
+
+    /// Its resolved timestamps.
+    pub(super) fn resolved(&self) -> &ResolvedTs {
+        self.store.resolved().expect("it was made with them")
     }
 
     /// Where tasks put what the world shall know.

@@ -112,6 +112,10 @@ impl World {
     fn heed(&mut self, node: usize, told: Told) -> Result<(), Broken> {
         match told {
             Told::Read(key, at, found) => self.dealings().records.read(&key, at, found),
+            Told::ReadAtFollower => {
+                self.trace.count("txn: stale read at a follower");
+                Ok(())
+            }
             Told::Ended(start_ts, commit_ts) => self.dealings().records.told(start_ts, commit_ts),
             Told::Waits(wait) => {
                 self.trace.count("txn: waited for a lock");

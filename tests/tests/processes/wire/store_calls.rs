@@ -256,8 +256,13 @@ async fn a_store_tells_how_it_is_and_what_it_can_promise() {
     let health = store.get_health_feedback(GetHealthFeedbackRequest::default()).await;
     let health = health.expect("an answer").into_inner().health_feedback.expect("it is told");
     assert_eq!(health.slow_score, 1);
-    let safe = store.get_store_safe_ts(StoreSafeTsRequest::default()).await.expect("an answer");
-    assert_eq!(safe.into_inner().safe_ts, 0, "no replica may be read without its leader");
+    let cluster_id = cluster.header().await.expect("always").cluster_id;
+    let store_id = cluster.client.context().and_then(|it| it.peer).expect("a leader").store_id;
+    for (cluster_id, store_id) in [(cluster_id + 1, store_id), (cluster_id, store_id + 1)] {
+        let check = CheckLeaderRequest { cluster_id, store_id, regions: Vec::new() };
+        let refused = store.check_leader(check).await.expect_err("it confirms in no other's name");
+        assert_eq!(refused.code(), Code::FailedPrecondition);
+    }
 
     let context = cluster.client.context();
     let index = ReadIndexRequest { context: context.clone(), start_ts: 7, ranges: Vec::new() };
