@@ -1,5 +1,5 @@
 // Stories of the Go client of today against a cluster, unmodified. Each prints its name and "ok", or what was wrong.
-// The only argument is the scheduler's address. `tests/tests/processes/go_client.rs` runs them.
+// The only argument is the scheduler's address. `tests/tests/processes/clients.rs` runs them.
 package main
 
 import (
@@ -50,6 +50,13 @@ func main() {
 		{"a lock that is waited for", waiting},
 		{"a deadlock", deadlock},
 		{"locks of a client that is gone", abandoned},
+		{"a lock at a timestamp before the start", lockBeforeStart},
+		{"a pessimistic lock that is gone", lostLock},
+		{"a pipelined transaction", pipelined},
+		{"shared locks", shared},
+		{"commit timestamps", commitTimestamps},
+		{"a stale read", staleRead},
+		{"a safe point", safePoint},
 	} {
 		if err := it.tell(ctx, &cluster{raw, txn}); err != nil {
 			fmt.Printf("%s: WRONG: %v\n", it.name, err)
@@ -211,11 +218,8 @@ func waiting(ctx context.Context, it *cluster) error {
 	}
 	released := first.Rollback()
 	ended := <-second
-	// TiKV tells whoever has waited to look at the newest state, although nothing was committed. Skerry gives the lock.
-	if tikverr.IsErrWriteConflict(ended) {
-		ended = nil
-	}
-	return errors.Join(released, ended)
+	// Although nothing was committed: the caller is to look at the newest state.
+	return errors.Join(released, expect("a write conflict", tikverr.IsErrWriteConflict(ended), true))
 }
 
 func deadlock(ctx context.Context, it *cluster) error {
@@ -249,5 +253,7 @@ func abandoned(ctx context.Context, it *cluster) error {
 	committer.SetLockTTL(500)
 	prewrite := committer.PrewriteAllMutations(ctx)
 	found, read := it.read(ctx, key("gone/b"))
-	return errors.Join(set, prewrite, read, expect("value", found, "nothing"))
+	// A reader passes locks that live. A writer waits until they have expired, and resolves them.
+	write := it.write(ctx, key("gone/b"), "2", plain)
+	return errors.Join(set, prewrite, read, write, expect("value", found, "nothing"))
 }

@@ -22,6 +22,7 @@ mod power_loss;
 mod program;
 mod replication;
 mod settings;
+mod stale_reads;
 mod starts;
 mod typed;
 mod unhealthy;

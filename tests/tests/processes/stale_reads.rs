@@ -1,0 +1,85 @@
+//! Stale reads on real processes: a region that sleeps advances, and a follower serves when all others are dead.
+
+use skerry_proto::kvrpcpb::*;
+use skerry_tests::chaos::Cluster;
+use skerry_tests::client::{self, ApiVersion, Leader, http};
+use skerry_tests::wait::{PATIENCE, until, until_async};
+use tikv_client::{Config, TimestampExt, TransactionClient};
+
+async fn connect(cluster: &Cluster) -> TransactionClient {
+    let (address, config) =
+        (cluster.scheduler().to_string(), Config::default().with_timeout(PATIENCE));
+    TransactionClient::new_with_config(vec![address], config).await.expect("a cluster")
+}
+
+async fn now(cluster: &Cluster) -> u64 {
+    connect(cluster).await.current_timestamp().await.expect("a timestamp").version()
+}
+
+/// Commits `k`, and returns a timestamp after that.
+async fn commit(cluster: &Cluster, value: &str) -> u64 {
+    let client = connect(cluster).await;
+    let mut txn = client.begin_optimistic().await.expect("a transaction");
+    txn.put("k".to_string(), value.to_string()).await.expect("a put");
+    txn.commit().await.expect("a commit");
+    now(cluster).await
+}
+
+/// Waits until the scheduler says that the cluster is resolved beyond `ts`. Returns how far.
+fn until_resolved_beyond(cluster: &Cluster, ts: u64) -> u64 {
+    until("the resolved timestamp advances", || {
+        let (_, page) = http(cluster.scheduler(), "GET", "/pd/api/v1/min-resolved-ts");
+        let page: serde_json::Value = serde_json::from_str(&page).expect("JSON");
+        page["min_resolved_ts"].as_u64().filter(|resolved| *resolved > ts)
+    })
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_follower_that_is_left_alone_serves_what_is_resolved_and_nothing_newer() {
+    let configuration = "[scheduler]\nleader-schedule-limit = 0\n\
+        [storage]\ndisk-reserve-size = \"0B\"\nresolved-ts-interval-ms = 100\n";
+    let mut cluster = Cluster::start_configured(3, configuration).await;
+    let written = commit(&cluster, "old").await;
+    let follower = (cluster.leader().await.expect("a leader") + 1) % 3;
+    let addresses = cluster.launch(follower).addresses();
+    let mut store = client::store(addresses.store);
+    // A round comes sooner than a region falls asleep: if it woke replicas, none would.
+    until("both replicas of the follower sleep", || {
+        http(addresses.status, "GET", "/metrics").1.find("\nskerry_raft_sleeping_replicas 2")
+    });
+    let resolved = until_resolved_beyond(&cluster, until_resolved_beyond(&cluster, written));
+    until_async("the follower has heard", async || {
+        let told = store.get_store_safe_ts(StoreSafeTsRequest::default()).await.ok()?;
+        (told.into_inner().safe_ts >= resolved).then_some(())
+    })
+    .await;
+
+    // A transaction that began long ago locks the key now. It can only commit above what is resolved.
+    let mut leader = Leader::of(cluster.scheduler(), b"k", ApiVersion::V1).await.expect("a leader");
+    let prewrite = PrewriteRequest {
+        context: Some(leader.context.clone()),
+        mutations: vec![Mutation { key: "k".into(), value: "new".into(), ..Default::default() }],
+        primary_lock: "k".into(),
+        start_version: written,
+        lock_ttl: 600_000,
+        ..Default::default()
+    };
+    let answer = leader.store.kv_prewrite(prewrite).await.expect("an answer");
+    assert_eq!(answer.into_inner(), PrewriteResponse::default());
+    let store_id = cluster.store_id(follower).await.expect("a store");
+    let region = cluster.regions().await.expect("regions").remove(0).region.expect("a region");
+    let peer = region.peers.into_iter().find(|peer| peer.store_id == store_id);
+    let context = Some(Context { peer, stale_read: true, ..leader.context });
+    let get = async |version| {
+        let get =
+            GetRequest { context: context.clone(), key: "k".into(), version, ..Default::default() };
+        store.clone().kv_get(get).await.expect("an answer").into_inner()
+    };
+    let newer = now(&cluster).await;
+    assert!(get(newer).await.error.is_some_and(|it| it.locked.is_some()), "the lock has arrived");
+
+    cluster.kill_scheduler();
+    (0..3).filter(|other| *other != follower).for_each(|other| cluster.kill(other));
+    assert_eq!(get(resolved).await, GetResponse { value: "old".into(), ..Default::default() });
+    assert!(get(newer).await.region_error.is_some(), "only a leader could tell");
+}
