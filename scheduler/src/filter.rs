@@ -7,7 +7,8 @@
 //! **Room.** No replica goes to a store whose disk it would fill above `low-space-ratio`, all counted that is on its
 //! way there already: if a store dies while the others are at three quarters, they must not all fill up together. Its
 //! regions serve on with fewer replicas until there is room. Where replicas take next to nothing of the disk, something
-//! else fills it; such a store, mostly that of a playground, is refused only when its disk is nearly full.
+//! else fills it; such a store, mostly that of a playground, is refused only by its own word. It knows how much it is
+//! to leave free (`storage.disk-free-min`), and warns in its log: no store is passed over in silence.
 
 use std::fmt;
 
@@ -21,15 +22,11 @@ use crate::region_tree::RegionRecord;
 use crate::stores::{Liveness, SLOW, StoreRecord};
 use crate::waiting::Place;
 
-/// A disk is nearly full if less than this part of it is free, and less than [`FREE_BYTES_MIN`]: a part alone
-/// would keep large disks from being used, a size alone small ones.
-const FREE_PART_MIN: u64 = 20;
-
-/// See [`FREE_PART_MIN`]. Dozens of regions of usual size.
-const FREE_BYTES_MIN: u64 = 8 << 30;
-
-/// Replicas take next to nothing of a disk if they take less than this part of it, and less than [`FREE_BYTES_MIN`].
+/// Replicas take next to nothing of a disk if they take less than this part of it, and less than [`OWN_BYTES_MIN`].
 const OWN_PART_MIN: u64 = 10;
+
+/// See [`OWN_PART_MIN`]. Dozens of regions of usual size.
+const OWN_BYTES_MIN: u64 = 8 << 30;
 
 /// Why a store is not chosen.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -247,12 +244,13 @@ fn stays(picture: &Picture<'_>, store: StoreId) -> Result<(), Reason> {
 /// Whether the disk of a store has room for so many MiB more. See the head of this file.
 fn has_room(picture: &Picture<'_>, store: &StoreRecord, more_mib: u64) -> Result<(), Reason> {
     let Some(disk) = picture.disk(store, more_mib) else { return Ok(()) };
-    // Its own word comes first: it knows how much it is told to leave free.
-    let says_so = store.heartbeat.as_ref().map(|it| it.stats.disk_room()) >= Some(DiskRoom::Full);
-    if says_so || is_nearly_full(disk.capacity, disk.available) {
+    // Data would take a disk that is short of room towards full. The empty regions of a new cluster do not.
+    let too_little = if more_mib > 1 { DiskRoom::Short } else { DiskRoom::Full };
+    let says_so = store.heartbeat.as_ref().is_some_and(|it| it.stats.disk_room() >= too_little);
+    if says_so || disk.available == 0 {
         return Err(Reason::Full);
     }
-    let is_its_own = disk.own >= FREE_BYTES_MIN.min(disk.capacity / OWN_PART_MIN);
+    let is_its_own = disk.own >= OWN_BYTES_MIN.min(disk.capacity / OWN_PART_MIN);
     let allowed = picture.settings.low_space_ratio;
     match is_its_own && disk.used() > allowed {
         true => Err(Reason::LowSpace((allowed * 100.0).round() as u32)),
@@ -296,9 +294,4 @@ fn within_limit(
 
 fn counted(count: i64) -> u64 {
     u64::try_from(count).unwrap_or(0)
-}
-
-/// Whether a store with so many bytes on its disk and so many free ones is given no more replicas.
-pub fn is_nearly_full(capacity: u64, available: u64) -> bool {
-    available < capacity / FREE_PART_MIN && available < FREE_BYTES_MIN
 }

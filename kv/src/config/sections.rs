@@ -381,7 +381,7 @@ const RESOLVED_TS: &str = "How often the timestamp advances up to which any repl
     with thousands of regions stretches it, up to 20 seconds. 0: never, and every stale read asks the leader.";
 const DISK_FREE: &str = "Room that must stay free on the disk, of a small one at most a fifth. When there is less, \
     writes that add data are refused with `DiskFull`; deletes, reads and the ends of transactions go on. 0 refuses \
-    nothing, and a full disk ends the store.";
+    nothing, and a full disk ends the store. Playgrounds leave 512 MiB, unless this key is in their file.";
 const DISK_RESERVE: &str = "Size of the file `reserve` in a data directory, of a small disk at most a tenth. It is \
     removed when the disk is full, so that a store can still start and delete, and made again when there is room. A \
     scheduler keeps 64 MiB at most. 0 keeps none; so do playgrounds, whose stores share a disk, unless this key is in \

@@ -326,9 +326,7 @@ impl Runner {
     fn report(&mut self, command: &Command) -> Outcome {
         match command {
             Command::StoreBeat { id, disk, free } => {
-                let (capacity, available) = disk.map_or((0, 0), |disk| (disk << 30, free << 30));
-                let stats =
-                    StoreStats { store_id: *id, capacity, available, ..StoreStats::default() };
+                let stats = StoreStats { store_id: *id, ..disk_stats(*disk, *free) };
                 let now = self.now();
                 let news = self.cluster.store_heartbeat(stats, now).map_err(described)?;
                 let up = if news.has_come_up { ", has come up" } else { "" };
@@ -472,6 +470,19 @@ fn many(found: Result<Vec<Arc<RegionRecord>>>) -> Outcome {
         return Ok("none\n".to_string());
     }
     Ok(found.iter().map(|record| print_region(record)).collect())
+}
+
+/// What a store with default settings says of a large disk, given in GiB.
+fn disk_stats(disk: Option<u64>, free: u64) -> StoreStats {
+    use skerry_proto::metapb::DiskRoom;
+    let Some(disk) = disk else { return StoreStats::default() };
+    let room = match free {
+        0..5 => DiskRoom::Full,
+        5..8 => DiskRoom::Short,
+        _ => DiskRoom::Enough,
+    };
+    let (capacity, available, disk_room) = (disk << 30, free << 30, room.into());
+    StoreStats { capacity, available, disk_room, ..StoreStats::default() }
 }
 
 fn new_store(id: u64, address: Option<&str>, version: Option<&str>) -> Store {

@@ -147,10 +147,11 @@ impl Cluster {
         }
         let flags = flags.iter().map(|(flag, value)| (flag.to_string(), value.to_string()));
         let mut flags: Vec<(String, String)> = flags.collect();
-        // All stores share the machine's disk: reserves that come and go would look like data to the scheduler.
+        // All stores share the machine's disk, which may have little room. Reserves that come and go would look like
+        // data to the scheduler.
         let no_reserve = match configuration.contains("[storage]") {
             true => "",
-            false => "\n[storage]\ndisk-reserve-size = \"0B\"\n",
+            false => "\n[storage]\ndisk-reserve-size = \"0B\"\ndisk-free-min = \"512MiB\"\n",
         };
         // A test may have a file of its own.
         if !flags.iter().any(|(flag, _)| flag == "--config") {

@@ -96,6 +96,10 @@ fn configured(arguments: &Arguments) -> Result<(Config, Option<ApiVersion>)> {
         // All its stores would keep one on the same disk, which belongs to the one who plays.
         config.storage.disk_reserve_size = ByteSize(0);
     }
+    if !loaded.given.contains("storage.disk-free-min") {
+        // Laptops and runners of CI often have only a few gibibytes left, and a playground has little to compact.
+        config.storage.disk_free_min = ByteSize::mib(512);
+    }
     let addresses = [
         ("scheduler.addr", &mut config.scheduler.addr, &arguments.scheduler_addr),
         ("server.addr", &mut config.server.addr, &arguments.store_addr),
@@ -173,6 +177,15 @@ mod tests {
         let scheduler = plan.first().scheduler.addr.clone();
         let stores = plan.stores.iter().map(|config| config.server.addr.clone());
         std::iter::once(scheduler).chain(stores).collect()
+    }
+
+    #[test]
+    fn a_playground_asks_little_of_a_disk() {
+        let storage = plan(&[], Path::new("/nowhere")).expect("a plan").first().storage.clone();
+        assert_eq!(
+            (storage.disk_free_min, storage.disk_reserve_size),
+            (ByteSize::mib(512), ByteSize(0))
+        );
     }
 
     #[test]

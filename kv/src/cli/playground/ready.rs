@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use skerry_proto::metapb::PeerRole;
 use skerry_proto::pdpb;
-use skerry_scheduler::filter::is_nearly_full;
+use skerry_raftstore::engine::disk::Disk;
 use slog::Logger;
 
 use crate::config::Config;
@@ -48,7 +48,7 @@ pub(super) async fn until_ready(
         let Some(missing) = missing else { return Ok(()) };
         questions += 1;
         if questions % QUESTIONS_PER_LINE == 0 {
-            eprintln!("skerry: waiting, {missing}{}", full_disk(data).unwrap_or_default());
+            eprintln!("skerry: waiting, {missing}{}", full_disk(data, config).unwrap_or_default());
         }
         tokio::time::sleep(PAUSE).await;
     }
@@ -69,11 +69,9 @@ fn missing(regions: &[pdpb::Region], version: ApiVersion, replicas: usize) -> Op
 }
 
 /// Why replicas may be missing, in words, if the disk is nearly full.
-fn full_disk(data: &Path) -> Option<String> {
-    let disk = rustix::fs::statvfs(data).ok()?;
-    let bytes = |blocks: u64| blocks.saturating_mul(disk.f_frsize);
-    let (capacity, free) = (bytes(disk.f_blocks), bytes(disk.f_bavail));
-    is_nearly_full(capacity, free).then(|| {
+fn full_disk(data: &Path, config: &Config) -> Option<String> {
+    let free = Disk::of(data).ok()?.free;
+    (free < config.storage.disk_free_min.bytes()).then(|| {
         format!(
             "; the disk of {} is nearly full ({} MiB are free), and such a store is given no replicas: make room, or \
              name another place with --data-dir",

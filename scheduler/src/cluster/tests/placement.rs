@@ -348,18 +348,15 @@ impl World {
         let mut store = new_store(*id, address.as_deref(), None);
         store.labels = label.iter().flat_map(|it| it.split(' ')).map(parse_label).collect();
         self.register(store)?;
-        let (capacity, available) = disk.map_or((0, 0), |disk| (disk << 30, free << 30));
         let stats = StoreStats {
             store_id: *id,
-            capacity,
-            available,
             is_busy: *busy,
             is_stopping: *stopping,
             slow_score: *slow,
             receiving_snap_count: *receiving,
             sending_snap_count: *sending,
             region_count: *regions,
-            ..StoreStats::default()
+            ..disk_stats(*disk, *free)
         };
         self.stats.insert(*id, stats);
         self.stores_speak();
