@@ -4,6 +4,8 @@
 //! test`, fifty run. As many again, or fifteen, are governed by the scheduler (`GOVERNED=1 SEED=7 make sim`
 //! replays one), and as many again, or forty, have clients of transactions (`TRANSACTIONS=1 SEED=7 make sim`). What a
 //! run is, and what it checks, stands in `tests/src/sim/mod.rs`.
+//!
+//! `FIRST_SEED=251` leaves out those before it: to go on after a failure, or to share seeds between cores.
 
 use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -68,6 +70,10 @@ const EVENTS: [&str; 42] = [
     "split asked for by a store",
 ];
 
+fn first_seed() -> u64 {
+    number_from_environment("FIRST_SEED").unwrap_or(1)
+}
+
 /// Runs a seed; whatever goes wrong, says how to see it again.
 fn run(settings: Settings) -> Summary {
     let seed = settings.seed;
@@ -112,7 +118,7 @@ fn seeds_hold() {
     let started = clock.monotonic();
     let mut counts: BTreeMap<&str, u64> = BTreeMap::new();
     let (mut simulated, mut steps, mut done, mut unknown) = (0, 0, 0, 0);
-    for seed in 1..=seeds {
+    for seed in first_seed()..=seeds {
         let summary = run(Settings::of_seed(seed));
         check_enough(&summary, OPERATIONS);
         simulated += summary.simulated / SECOND;
@@ -131,7 +137,7 @@ fn seeds_hold() {
         println!("{count:9} {name}");
     }
     let missing: Vec<_> = EVENTS.iter().filter(|name| !counts.contains_key(*name)).collect();
-    let is_enough = seeds >= SEEDS;
+    let is_enough = seeds + 1 >= first_seed() + SEEDS;
     assert!(!is_enough || missing.is_empty(), "in {seeds} seeds never happened: {missing:?}");
 }
 
@@ -165,7 +171,7 @@ fn governed_seeds_hold() {
     let seeds = number_from_environment("SEEDS").unwrap_or(GOVERNED_SEEDS);
     let governed = |seed| Settings { governed: true, ..Settings::of_seed(seed) };
     let mut counts: BTreeMap<&str, u64> = BTreeMap::new();
-    for seed in 1..=seeds {
+    for seed in first_seed()..=seeds {
         let summary = run(governed(seed));
         check_enough(&summary, GOVERNED_OPERATIONS);
         for (name, count) in summary.counts {
@@ -177,7 +183,7 @@ fn governed_seeds_hold() {
     }
     let missing: Vec<_> =
         GOVERNED_EVENTS.iter().filter(|name| !counts.contains_key(*name)).collect();
-    let is_enough = seeds >= GOVERNED_SEEDS;
+    let is_enough = seeds + 1 >= first_seed() + GOVERNED_SEEDS;
     assert!(!is_enough || missing.is_empty(), "in {seeds} seeds never happened: {missing:?}");
     let (first, second) = (run(governed(1)), run(governed(1)));
     assert_eq!((first.trace, first.counts), (second.trace, second.counts));
@@ -250,7 +256,7 @@ fn transactional_seeds_hold() {
     let started = clock.monotonic();
     let mut counts: BTreeMap<&str, u64> = BTreeMap::new();
     let (mut simulated, mut committed, mut reads) = (0, 0, 0);
-    for seed in (1..=seeds).chain(KEPT_SEEDS.into_iter().filter(|kept| *kept > seeds)) {
+    for seed in (first_seed()..=seeds).chain(KEPT_SEEDS.into_iter().filter(|kept| *kept > seeds)) {
         let summary = run(transactional(seed));
         let Summary { isolated, faults, .. } = &summary;
         assert!(isolated.committed >= COMMITS, "seed {seed} committed {}", isolated.committed);
@@ -270,7 +276,7 @@ fn transactional_seeds_hold() {
     }
     let missing: Vec<_> =
         TRANSACTIONAL_EVENTS.iter().filter(|name| !counts.contains_key(*name)).collect();
-    let is_enough = seeds >= TRANSACTIONAL_SEEDS;
+    let is_enough = seeds + 1 >= first_seed() + TRANSACTIONAL_SEEDS;
     assert!(!is_enough || missing.is_empty(), "in {seeds} seeds never happened: {missing:?}");
     let (first, second) = (run(transactional(1)), run(transactional(1)));
     assert_eq!((first.trace, first.counts), (second.trace, second.counts));
@@ -302,10 +308,11 @@ fn lasting_seeds_hold() {
     }
     let seeds = number_from_environment("SEEDS").unwrap_or(LASTING_SEEDS);
     let mut counts: BTreeMap<&str, u64> = BTreeMap::new();
-    for seed in 1..=seeds {
+    for seed in first_seed()..=seeds {
         let summary = run(long(seed));
         let done = summary.checked.done;
         assert!(done >= LASTING_OPERATIONS, "seed {seed} acknowledged {done} operations");
+        println!("lasting seed {seed}: {done} operations");
         for (name, count) in summary.counts {
             *counts.entry(name).or_default() += count;
         }
@@ -315,7 +322,7 @@ fn lasting_seeds_hold() {
     }
     let missing: Vec<_> =
         LASTING_EVENTS.iter().filter(|name| !counts.contains_key(*name)).collect();
-    let is_enough = seeds >= LASTING_SEEDS;
+    let is_enough = seeds + 1 >= first_seed() + LASTING_SEEDS;
     assert!(!is_enough || missing.is_empty(), "in {seeds} seeds never happened: {missing:?}");
 }
 
