@@ -185,7 +185,9 @@ impl World {
             self.restart_one((looks / RESTARTS) as usize % self.nodes.len());
         }
         self.all_are_served()?;
-        self.budgets_are_kept(&wrong)
+        // It reads all logs whole. Those of an hour are long, and grow slowly.
+        let is_due = !self.settings.seed.is_multiple_of(HOUR_SEEDS) || looks.is_multiple_of(20);
+        if is_due { self.budgets_are_kept(&wrong) } else { Ok(()) }
     }
 
     fn go_wrong(&mut self, wrong: &Wrong) {

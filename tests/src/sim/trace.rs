@@ -33,21 +33,31 @@ impl Digest {
     /// Mixes bytes in, with their length.
     pub fn bytes(&mut self, bytes: &[u8]) {
         self.number(bytes.len() as u64);
-        let mut words = bytes.chunks_exact(8);
-        for word in &mut words {
-            let word = word.try_into().expect("chunks of eight have eight bytes");
-            // A weaker mix for the long part: this runs over every byte that is sent or written.
-            self.0 = (self.0 ^ u64::from_le_bytes(word)).wrapping_mul(0x9E37_79B9_7F4A_7C15);
-            self.0 ^= self.0 >> 29;
+        let (words, rest) = bytes.as_chunks::<8>();
+        let (blocks, words) = words.as_chunks::<LANES>();
+        if !blocks.is_empty() {
+            let mut lanes = [self.0; LANES];
+            for block in blocks {
+                lanes.iter_mut().zip(block).for_each(|(lane, word)| *lane = stir(*lane, word));
+            }
+            lanes.into_iter().for_each(|lane| self.number(lane));
         }
-        let rest = words.remainder().iter().fold(0, |rest, byte| rest << 8 | u64::from(*byte));
-        self.number(rest);
+        self.0 = words.iter().fold(self.0, stir);
+        self.number(rest.iter().fold(0, |rest, byte| rest << 8 | u64::from(*byte)));
     }
 
     /// The number so far.
     pub fn value(self) -> u64 {
         self.0
     }
+}
+
+/// Words of a long value that are mixed side by side, so that one multiplication does not wait for the last.
+const LANES: usize = 8;
+
+/// A weaker mix than that of numbers: it runs over every byte that is sent or written.
+fn stir(state: u64, word: &[u8; 8]) -> u64 {
+    (state ^ u64::from_le_bytes(*word)).wrapping_mul(0x9E37_79B9_7F4A_7C15).rotate_left(29)
 }
 
 /// See the module.
