@@ -61,6 +61,7 @@ use crate::operator::{Ending, Operators};
 use crate::persist::Change;
 use crate::planted::Planted;
 use crate::region_tree::{RegionRecord, RegionTree, Tally};
+use crate::rules::Rules;
 use crate::schedule::Schedule;
 use crate::stores::{Liveness, Patience, StoreRecord, Stores};
 use crate::waiting::Waiting;
@@ -74,6 +75,7 @@ pub mod keyspaces;
 pub mod looks;
 mod patrol;
 mod resolved;
+mod rules;
 pub mod scatter;
 pub mod steps;
 pub mod store_life;
@@ -117,6 +119,7 @@ pub struct Cluster {
     settings: Option<metapb::Cluster>,
     /// What operators may change.
     schedule: Schedule,
+    rules: Rules,
     ids: IdAllocator,
     stores: Stores,
     regions: RegionTree,
@@ -167,6 +170,7 @@ impl Cluster {
             disconnected: config.patience().disconnected,
             settings: None,
             schedule: Schedule::new(config.settings()),
+            rules: Rules::default(),
             ids: IdAllocator::new(config.id_batch),
             stores: Stores::default(),
             regions: RegionTree::default(),
@@ -226,6 +230,10 @@ impl Cluster {
                 Change::TuningGone(_) => {}
                 Change::Settings(settings) => self.schedule.install(settings),
                 Change::Balancers(specs) => self.balancers.install(specs),
+                Change::Rules(book) => {
+                    self.rules = Rules::new(book).expect("checked when it was edited or read");
+                    self.patrol.unsettle();
+                }
                 Change::Region(region) => {
                     // Refused only if something newer is known, and then that is right.
                     let _ = self.regions.accept(RegionRecord::silent(region));
@@ -245,6 +253,7 @@ impl Cluster {
                 Change::EtcdRevision(revision) => self.etcd_keys.install_revision(revision),
             }
         }
+        self.align_default_rule();
     }
 
     // ---- The cluster as a whole ---------------------------------------------------------------------

@@ -15,10 +15,11 @@ use std::fmt;
 use skerry_proto::metapb::{DiskRoom, Peer};
 use skerry_proto::types::StoreId;
 
-use crate::location::broken_isolation;
+use crate::location::{Crowding, broken_isolation};
 use crate::operator::limits::Way;
 use crate::picture::Picture;
 use crate::region_tree::RegionRecord;
+use crate::rules::{Claim, Fit};
 use crate::stores::{Liveness, SLOW, StoreRecord};
 use crate::waiting::Place;
 
@@ -51,6 +52,10 @@ pub enum Reason {
     LowSpace(u32),
     /// It has a replica of the region.
     HasReplica,
+    /// It has not the labels that a placement rule wants for this replica.
+    Labels,
+    /// The placement rules prefer the present leader.
+    Role,
     /// It would share its place with another replica, against the isolation level.
     Isolation(String),
     /// It has many replicas without data.
@@ -93,6 +98,8 @@ impl fmt::Display for Reason {
                 write!(formatter, "would have its disk above {percent} %")
             }
             Reason::HasReplica => formatter.write_str("has a replica already"),
+            Reason::Labels => formatter.write_str("has other labels than the rules want"),
+            Reason::Role => formatter.write_str("is not where the rules want the leader"),
             Reason::Isolation(place) => write!(formatter, "is in {place}"),
             Reason::Pending(count) => write!(formatter, "waits for the data of {count} replicas"),
             Reason::Fails(count) => {
@@ -156,11 +163,41 @@ pub fn replica_place(
         return Err(Reason::HasReplica);
     }
     has_room(picture, store, record.weight())?;
+    if let Some(fit) = picture.fit(record) {
+        return keeps_rules(&fit, store, leaves);
+    }
     let company = picture.company(record, leaves);
-    match broken_isolation(store, &company, picture.settings) {
+    match broken_isolation(store, &company, picture.settings.into()) {
         Some(place) => Err(Reason::Isolation(place)),
         None => Ok(()),
     }
+}
+
+/// Whether a replica on `store` serves the rules as well as the one that `leaves`; if none does, whether any rule
+/// admits the store.
+fn keeps_rules(fit: &Fit<'_>, store: &StoreRecord, leaves: Option<StoreId>) -> Result<(), Reason> {
+    if !fit.served().any(|(rule, _)| rule.admits(store)) {
+        return Err(Reason::Labels);
+    }
+    let Some(after) = leaves.map(|from| fit.moved(from, store)) else { return Ok(()) };
+    if after.seated() < fit.seated() {
+        return Err(Reason::Labels);
+    }
+    after.new_breach(fit, store).map_or(Ok(()), |place| Err(Reason::Isolation(place)))
+}
+
+/// Whether the replicas of a region would stand closer together after one has moved.
+pub fn crowds(
+    picture: &Picture<'_>,
+    record: &RegionRecord,
+    from: &StoreRecord,
+    to: &StoreRecord,
+) -> bool {
+    if let Some(fit) = picture.fit(record) {
+        return !fit.moved(from.id(), to).is_as_good_as(&fit);
+    }
+    let (company, places) = (picture.company(record, Some(from.id())), picture.settings.into());
+    Crowding::of(to, &company, places) > Crowding::of(from, &company, places)
 }
 
 /// Whether the leader of a region may feed a new replica.
@@ -203,10 +240,25 @@ pub fn leader_target(
     if peer.is_learner() {
         return Err(Reason::NoVote);
     }
+    has_claim(picture, record, store)?;
     if !record.is_well(peer) {
         return Err(Reason::Unwell);
     }
     picture.stores.get(store).map_or(Ok(()), keeps_up)
+}
+
+/// Whether the rules want a region to be led from `store` no less than from where it is. An eviction outranks a rule
+/// for the leader, but makes no follower lead.
+fn has_claim(picture: &Picture<'_>, record: &RegionRecord, store: StoreId) -> Result<(), Reason> {
+    let (Some(fit), Some(leader)) = (picture.fit(record), record.leader) else { return Ok(()) };
+    let enough = match picture.no_leaders.contains(&leader.store()) {
+        true => Claim::Voter,
+        false => Claim::Leader,
+    };
+    match fit.claim(store) >= fit.claim(leader.store()).min(enough) {
+        true => Ok(()),
+        false => Err(Reason::Role),
+    }
 }
 
 /// Whether a store can do more than it does, by its own word.

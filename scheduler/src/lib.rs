@@ -11,6 +11,7 @@
 //! | [`settings`], [`config`] | what an operator may change, what a user may set | `error`, `stores`, `gc` |
 //! | [`names`] | settings that have two names, one in the file and one in `/config` | `settings`, `config` |
 //! | [`location`] | where stores stand, by their labels | `stores`, `settings` |
+//! | [`rules`] | placement rules, and which replica serves which | `location`, `stores`, `settings` |
 //! | [`etcd_keys`] | the few keys that clients keep at etcd | `error`, `persist` |
 //! | [`operator`] | what is being done about a region, step by step | `region_tree` |
 //! | [`waiting`] | repairs that wait for their turn, in the order of need | nothing |
@@ -18,7 +19,7 @@
 //! | [`checkers`] | what is wrong with one region, and what to do about it | all above |
 //! | [`balance`] | what could be better although nothing is wrong | all above |
 //! | [`tso`] | timestamps | `moment` |
-//! | [`persist`] | what survives a restart: the table of keys | `error`, `settings`, `balance`, `gc` |
+//! | [`persist`] | what survives a restart: the table of keys | `error`, `settings`, `balance`, `gc`, `rules` |
 //! | [`cluster`] | owner of all state but timestamps: events in, answers out | all above |
 //! | [`api`] | the JSON interface over HTTP | `cluster`, `server` |
 //! | [`server`] | gRPC and HTTP on one port; makes durable what the cluster decides | everything |
@@ -36,6 +37,7 @@ pub mod error;
 pub mod etcd_keys;
 pub mod filter;
 pub mod gc;
+mod hex;
 pub mod ids;
 pub mod keyspace;
 pub mod location;
@@ -47,6 +49,7 @@ pub mod picture;
 pub mod planted;
 pub mod recover;
 pub mod region_tree;
+pub mod rules;
 pub mod schedule;
 pub mod server;
 pub mod settings;

@@ -9,14 +9,29 @@
 use crate::settings::Settings;
 use crate::stores::StoreRecord;
 
+/// The labels that are places: those of the settings, or of a placement rule.
+#[derive(Clone, Copy, Debug)]
+pub struct Places<'a> {
+    /// From the largest unit to the smallest.
+    pub labels: &'a [String],
+    /// The one of which no two replicas may have the same value, or empty.
+    pub isolation_level: &'a str,
+}
+
+impl<'a> From<&'a Settings> for Places<'a> {
+    fn from(settings: &'a Settings) -> Places<'a> {
+        Places { labels: &settings.location_labels, isolation_level: &settings.isolation_level }
+    }
+}
+
 /// How many of the other replicas share each unit with a store, from the largest unit down.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Crowding(Vec<usize>);
 
 impl Crowding {
     /// Of a replica on `store`, beside replicas on `others`.
-    pub fn of(store: &StoreRecord, others: &[&StoreRecord], settings: &Settings) -> Crowding {
-        let labels = &settings.location_labels;
+    pub fn of(store: &StoreRecord, others: &[&StoreRecord], places: Places<'_>) -> Crowding {
+        let labels = places.labels;
         let mut counts = vec![0; labels.len()];
         for other in others.iter().filter(|other| other.id() != store.id()) {
             let shared = labels.iter().take_while(|key| other.label(key) == store.label(key));
@@ -24,16 +39,31 @@ impl Crowding {
         }
         Crowding(counts)
     }
+
+    /// The sum over replicas on all these stores.
+    pub fn among(stores: &[&StoreRecord], places: Places<'_>) -> Crowding {
+        let mut sums = vec![0; places.labels.len()];
+        for store in stores {
+            let Crowding(counts) = Crowding::of(store, stores, places);
+            sums.iter_mut().zip(counts).for_each(|(sum, count)| *sum += count);
+        }
+        Crowding(sums)
+    }
+
+    /// Whether no unit is shared.
+    pub fn is_none(&self) -> bool {
+        self.0.iter().all(|count| *count == 0)
+    }
 }
 
 /// What keeps a replica off `store` under the isolation level: a label of which another replica has the value.
 pub fn broken_isolation(
     store: &StoreRecord,
     others: &[&StoreRecord],
-    settings: &Settings,
+    places: Places<'_>,
 ) -> Option<String> {
-    let labels = &settings.location_labels;
-    let level = labels.iter().position(|label| *label == settings.isolation_level)?;
+    let labels = places.labels;
+    let level = labels.iter().position(|label| *label == places.isolation_level)?;
     let shares = |other: &&&StoreRecord| {
         other.id() != store.id()
             && labels[..=level].iter().all(|key| other.label(key) == store.label(key))

@@ -10,6 +10,7 @@
 //! | `c` `e` | revision of the keys under `e`, 8 bytes | with each change of them |
 //! | `c` `i` | cluster id, 8 bytes | once, when the scheduler first starts |
 //! | `c` `m` | `metapb.Cluster` | at bootstrap: there is a cluster as soon as this key exists |
+//! | `c` `r` | all placement rules by group, as JSON | when one is changed |
 //! | `c` `s` | settings that an operator has changed, by name, as JSON | when one is changed or taken back |
 //! | `c` `t` | txn safe point, 8 bytes | when it rises |
 //! | `e` key | a pair that a client keeps at etcd, as `etcdserverpb.KeyValue` | when it is put |
@@ -47,6 +48,7 @@ use skerry_raftstore::engine::{ColumnFamily, Durability, Engine, KeyRange, Write
 use crate::Result;
 use crate::balance::Spec;
 use crate::gc::{Barrier, BarrierName};
+use crate::rules::{Book, Rules};
 use crate::stores::StoreTuning;
 
 /// Where all rows are.
@@ -73,6 +75,8 @@ pub enum Change {
     Settings(Map<String, Value>),
     /// These balancers are on.
     Balancers(Vec<Spec>),
+    /// These are the placement rules.
+    Rules(Book),
     /// A region looks like this.
     Region(Region),
     /// A region is gone: others have its range.
@@ -150,6 +154,7 @@ fn encode(change: &Change) -> (Vec<u8>, Option<Vec<u8>>) {
         Change::TuningGone(id) => (row(b'w', id.get()), None),
         Change::Settings(settings) => (b"cs".to_vec(), Some(json(settings))),
         Change::Balancers(specs) => (b"cb".to_vec(), Some(json(specs))),
+        Change::Rules(book) => (b"cr".to_vec(), Some(json(book))),
         Change::Region(region) => (row(b'r', region.id), Some(region.encode_to_vec())),
         Change::RegionGone(id) => (row(b'r', id.get()), None),
         Change::IdBound(bound) => (b"i".to_vec(), number(*bound)),
@@ -174,6 +179,10 @@ fn decode(key: &[u8], value: &[u8]) -> Result<Change> {
         b"cb" => serde_json::from_slice(value).ok().map(Change::Balancers),
         b"ce" => number(value).map(|it| Change::EtcdRevision(it.cast_signed())),
         b"cm" => message(value).map(Change::Cluster),
+        b"cr" => {
+            let book: Option<Book> = serde_json::from_slice(value).ok();
+            book.filter(|book| Rules::new(book.clone()).is_ok()).map(Change::Rules)
+        }
         b"cs" => serde_json::from_slice(value).ok().map(Change::Settings),
         b"ct" => number(value).map(Change::TxnSafePoint),
         b"i" => number(value).map(Change::IdBound),
@@ -270,6 +279,7 @@ mod tests {
             Change::EtcdRevision(9),
             Change::ClusterId(ClusterId::new(u64::MAX >> 1)),
             Change::Cluster(Cluster { id: 7, max_peer_count: 3 }),
+            Change::Rules(Book::default()),
             Change::Settings(Map::from_iter([("store-limit".to_string(), 7.into())])),
             Change::TxnSafePoint(45),
             Change::EtcdKey(KeyValue { key: "/note".into(), version: 2, ..KeyValue::default() }),
@@ -307,8 +317,13 @@ mod tests {
 
     #[test]
     fn damaged_rows_are_refused_by_name() {
-        let rows: [(&[u8], &[u8]); 4] =
-            [(b"t", b"short"), (b"x", b""), (b"cm", b"\xff"), (b"s\0\0\0\0\0\0\0\x02", b"")];
+        let rows: [(&[u8], &[u8]); 5] = [
+            (b"cr", b"[]"),
+            (b"t", b"short"),
+            (b"x", b""),
+            (b"cm", b"\xff"),
+            (b"s\0\0\0\0\0\0\0\x02", b""),
+        ];
         for (key, value) in rows {
             let engine = Arc::new(MemoryEngine::new());
             let mut batch = WriteBatch::new();

@@ -17,6 +17,7 @@ use crate::operator::limits::{StoreLimits, Way};
 use crate::operator::{Operator, Operators, Step, feed_patience};
 use crate::planted::Planted;
 use crate::region_tree::{RegionRecord, RegionTree};
+use crate::rules::{Fit, Replica, Rules};
 use crate::settings::Settings;
 use crate::stores::{Liveness, Patience, SLOW, StoreRecord, Stores};
 use crate::waiting::{COMFORT, Need, Waiting};
@@ -66,7 +67,9 @@ pub struct Picture<'a> {
     pub no_leaders: &'a BTreeSet<StoreId>,
     /// Learners that somebody has asked for by hand, by region: they stay as they are.
     pub kept_learners: &'a BTreeMap<RegionId, BTreeSet<StoreId>>,
-    /// Replicas that a region should have.
+    /// The placement rules.
+    pub rules: &'a Rules,
+    /// Replicas that a plain region should have.
     pub replicas_max: usize,
     /// When a silent store counts as disconnected or down.
     pub patience: Patience,
@@ -83,6 +86,25 @@ impl<'a> Picture<'a> {
     pub fn is_kept(&self, record: &RegionRecord, learner: &Peer) -> bool {
         let kept = self.kept_learners.get(&record.id());
         kept.is_some_and(|stores| stores.contains(&learner.store()))
+    }
+
+    /// Whether nothing but the settings applies to a region.
+    pub fn is_plain(&self, record: &RegionRecord) -> bool {
+        self.rules.is_plain(record.region.bounds())
+    }
+
+    /// How a region fits its placement rules, unless it is plain.
+    pub fn fit(&self, record: &RegionRecord) -> Option<Fit<'a>> {
+        (!self.is_plain(record)).then(|| self.seat(record))
+    }
+
+    /// How the replicas of a region that can stay fit the rules of its first key.
+    pub fn seat(&self, record: &RegionRecord) -> Fit<'a> {
+        let staying = record.region.peers.iter().filter(|peer| !self.must_leave(record, peer));
+        let replicas = staying.filter_map(|peer| {
+            Some(Replica { store: self.stores.get(peer.store())?, votes: !peer.is_learner() })
+        });
+        Fit::new(self.rules.at(&record.region.start_key).collect(), replicas.collect())
     }
 
     /// How a store stands; one that is unknown is gone.

@@ -9,20 +9,10 @@ use serde_json::json;
 
 use super::{Api, Refusal};
 
-const RULES: &str = "placement rules feature is disabled: replicas are placed by location-labels, for all keys alike";
 const ONE: &str = "there is one scheduler: no other could lead";
 
 /// Paths, and why nothing is there.
-const ABSENT: [(&str, &str); 22] = [
-    ("/config/rules", RULES),
-    ("/config/rules/{*rest}", RULES),
-    ("/config/rule", RULES),
-    ("/config/rule/{*rest}", RULES),
-    ("/config/rule_groups", RULES),
-    ("/config/rule_group", RULES),
-    ("/config/rule_group/{*rest}", RULES),
-    ("/config/placement-rule", RULES),
-    ("/config/placement-rule/{*rest}", RULES),
+const ABSENT: [(&str, &str); 13] = [
     ("/config/region-label/{*rest}", "regions have no labels here"),
     ("/admin/log", "the level is read at start: log.level in the scheduler's configuration file"),
     ("/admin/unsafe/remove-failed-stores", "regions without a majority cannot be brought back yet"),

@@ -29,6 +29,12 @@ pub(super) fn parsed<T: DeserializeOwned>(body: &Bytes) -> Result<T, Refusal> {
         .map_err(|error| refused(format!("the body is not what is expected here: {error}")))
 }
 
+/// A body that is a list.
+pub(super) fn parsed_list<T: DeserializeOwned>(body: &Bytes) -> Result<Vec<T>, Refusal> {
+    serde_json::from_slice(body)
+        .map_err(|error| refused(format!("the body is not the list that is expected: {error}")))
+}
+
 /// A request that can never be right.
 pub(super) fn refused(reason: impl Into<String>) -> Refusal {
     Refusal(StatusCode::BAD_REQUEST, reason.into())
@@ -105,13 +111,13 @@ impl Parameters {
 
 /// Keys as bodies have them: in hexadecimal.
 pub(super) fn keys(texts: &[String]) -> Result<Vec<bytes::Bytes>, Refusal> {
-    let key = |text: &String| {
-        let bytes = from_hexadecimal(text);
-        bytes
-            .map(bytes::Bytes::from)
-            .ok_or_else(|| refused(format!("{text:?} is no key in hexadecimal")))
-    };
-    texts.iter().map(key).collect()
+    texts.iter().map(|text| key(text)).collect()
+}
+
+/// One of them.
+pub(super) fn key(text: &str) -> Result<bytes::Bytes, Refusal> {
+    let wrong = || refused(format!("{text:?} is no key in hexadecimal"));
+    from_hexadecimal(text).map(bytes::Bytes::from).ok_or_else(wrong)
 }
 
 /// Makes a large answer on a thread that may take its time.

@@ -2,7 +2,7 @@
 //! scripts and the tools of clients.
 //!
 //! 1. A request is read by the module of its first word ([`regions`], [`stores`], [`operators`], [`schedulers`],
-//!    [`settings`], [`statistics`], [`gc`]; the scheduler itself is here) and checked ([`input`]).
+//!    [`settings`], [`rules`], [`statistics`], [`gc`]; the scheduler itself is here) and checked ([`input`]).
 //! 2. What only looks asks the cluster; what changes something is a decision like one of gRPC: checked by the cluster,
 //!    durable, then answered.
 //! 3. Answers are [`shapes`] or sentences. A refusal says in a sentence what is wrong, and nothing has changed.
@@ -24,6 +24,7 @@ mod metrics;
 mod operators;
 mod regions;
 mod resolved;
+mod rules;
 mod schedulers;
 mod settings;
 mod shapes;
@@ -76,6 +77,7 @@ pub(crate) fn router(shared: Arc<Shared>, member: Member) -> Router {
         .merge(resolved::router())
         .merge(gc::router())
         .merge(regions::router())
+        .merge(rules::router())
         .merge(stores::router())
         .merge(operators::router())
         .merge(schedulers::router())
@@ -183,7 +185,7 @@ async fn cluster(State(api): State<Api>) -> Answer<Value> {
 /// `is_initialized` says whether the cluster has the replicas it wants, as far as one region shows it.
 async fn cluster_status(State(api): State<Api>) -> Answer<Value> {
     let cluster = api.shared.cluster();
-    let wanted = cluster.settings()?.max_peer_count as usize;
+    let wanted = cluster.rules()?.voters_at(b"");
     let first = cluster.region_by_key(b"")?;
     let is_whole = first
         .is_some_and(|record| record.voters().count() >= wanted && record.pending_peers.is_empty());

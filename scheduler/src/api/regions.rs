@@ -14,9 +14,9 @@ use serde_json::{Value, json};
 use skerry_proto::region::KeyBounds;
 use skerry_proto::types::RegionId;
 
-use super::input::{Parameters, keys, off_the_server, parsed, refused, region_id, store_id};
+use super::input::{Parameters, key, keys, off_the_server, parsed, refused, region_id, store_id};
 use super::shapes::{RegionShape, RegionsShape};
-use super::text::{from_hexadecimal, hexadecimal, percent_decoded};
+use super::text::{hexadecimal, percent_decoded};
 use super::{Answer, Api, Refusal};
 use crate::Error;
 use crate::cluster::looks::Fault;
@@ -262,10 +262,6 @@ async fn scatter(State(api): State<Api>, body: Bytes) -> Answer<Value> {
     let request: Scatter = parsed(&body)?;
     let mut regions: Vec<RegionId> = request.regions_id.into_iter().map(RegionId::new).collect();
     if regions.is_empty() {
-        let key = |text: &str| {
-            let wrong = || refused(format!("{text:?} is no key in hexadecimal"));
-            from_hexadecimal(text).ok_or_else(wrong)
-        };
         let (start, end) = (key(&request.start_key)?, key(&request.end_key)?);
         let records = api.shared.regions_in(KeyBounds::new(&start, &end), usize::MAX)?;
         regions = records.iter().map(|record| record.id()).collect();

@@ -30,6 +30,9 @@ use crate::settings::Settings;
 /// How many replicas a region should have: recorded with the cluster, not among the settings.
 const REPLICAS: &str = "max-replicas";
 
+/// Always on. PD writes it as text, and its tools look for it before they set a rule.
+const RULES: &str = "enable-placement-rules";
+
 /// Settings of the group `replication` besides that.
 const REPLICATION: [&str; 2] = ["location-labels", "isolation-level"];
 
@@ -52,6 +55,7 @@ fn groups(settings: &Settings, replicas: u32) -> (Map<String, Value>, Map<String
     schedule.insert(DOWN_TIME.0.to_string(), exact_duration(down_time).into());
     let mut replication = Map::new();
     replication.insert(REPLICAS.to_string(), replicas.into());
+    replication.insert(RULES.to_string(), "true".into());
     for name in REPLICATION {
         replication.extend(schedule.remove(name).map(|value| (name.to_string(), value)));
     }
@@ -176,6 +180,12 @@ fn translated(body: Map<String, Value>, replicas_max: u32) -> Result<Translated,
                 replicas = more.replicas.or(replicas);
                 settings.extend(more.settings);
                 without_effect.extend(more.without_effect);
+            }
+            (RULES, _) if value == "true" || value == true => {}
+            (RULES, _) => {
+                return Err(refused(
+                    "placement rules are always on: delete those that are unwanted",
+                ));
             }
             (REPLICAS, Value::Null) => replicas = Some(replicas_max),
             (REPLICAS, _) => {

@@ -74,7 +74,7 @@ struct EpochShape {
 }
 
 #[derive(Serialize)]
-struct PeerShape {
+pub(super) struct PeerShape {
     id: u64,
     store_id: u64,
     /// Left out for a voter, as the message leaves zeros out.
@@ -117,7 +117,7 @@ impl RegionShape {
 }
 
 impl PeerShape {
-    fn new(peer: &Peer) -> PeerShape {
+    pub(super) fn new(peer: &Peer) -> PeerShape {
         PeerShape {
             id: peer.id,
             store_id: peer.store_id,

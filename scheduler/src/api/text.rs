@@ -1,9 +1,7 @@
 //! How the JSON interface writes sizes, dates and keys. Used by the shapes and the router.
 
-/// Bytes as upper-case hexadecimal digits.
-pub(super) fn hexadecimal(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02X}")).collect()
-}
+use crate::hex::digit;
+pub(super) use crate::hex::{from_hexadecimal, hexadecimal};
 
 /// The bytes that `text` stands for in a path: `%7A` is one byte, a percent sign that no two digits
 /// follow is itself.
@@ -27,16 +25,6 @@ pub(super) fn percent_decoded(text: &str) -> Vec<u8> {
         }
     }
     bytes
-}
-
-/// The bytes of hexadecimal digits of either case.
-pub(super) fn from_hexadecimal(text: &str) -> Option<Vec<u8>> {
-    let pairs = text.as_bytes().chunks(2);
-    pairs.map(|pair| Some(digit(*pair.first()?)? << 4 | digit(*pair.get(1)?)?)).collect()
-}
-
-fn digit(byte: u8) -> Option<u8> {
-    char::from(byte).to_digit(16).and_then(|digit| u8::try_from(digit).ok())
 }
 
 /// A size in the largest unit that leaves at least 1, with up to three decimals: `1.816TiB`.

@@ -4,6 +4,7 @@
 //! 2. A few regions led from the store with the most are looked at: each would best be led from the one of its voters
 //!    whose store has the fewest.
 //! 3. If none can go, a few regions that the store with the fewest has a voter of are looked at.
+//! 4. Placement rules may tie both of these stores. Then a region of each store between them is looked at.
 //!
 //! **It undoes nothing of what [`super::hot`] does.** That one evens the load, and the store of one very busy region
 //! may lead little else then. So a busy region goes nowhere for the sake of numbers where the loads would differ more
@@ -12,6 +13,7 @@
 use std::collections::BTreeSet;
 
 use skerry_proto::metapb::Peer;
+use skerry_proto::region::KeyBounds;
 use skerry_proto::types::{RegionId, StoreId};
 
 use super::{BUSY_RATE, Chance, Evenness, Report, TRIES, by_score, is_at_rest, mean, stores_up};
@@ -61,6 +63,14 @@ pub(super) fn plan(
         let picked = follows.replicas.pick(chance.draw());
         let Some(record) = pick(picture, picked, report) else { continue };
         if let Some(plan) = best_heir(picture, record, &[fewest.0], report) {
+            return Some(plan);
+        }
+    }
+    let has_rules = !picture.rules.is_plain(KeyBounds::ALL);
+    for (store, _) in scored.iter().skip(1).filter(|_| has_rules) {
+        let picked = picture.regions.on(*store).leaders.pick(chance.draw());
+        let Some(record) = pick(picture, picked, report) else { continue };
+        if let Some(plan) = best_heir(picture, record, &stores, report) {
             return Some(plan);
         }
     }

@@ -11,8 +11,7 @@ use skerry_proto::types::{RegionId, StoreId};
 
 use super::{Chance, Evenness, Report, TRIES, by_score, is_free, mean, stores_up};
 use crate::checkers::replica::{heirs, is_whole};
-use crate::filter::{replica_feeder, replica_source, replica_target};
-use crate::location::Crowding;
+use crate::filter::{crowds, replica_feeder, replica_source, replica_target};
 use crate::operator::{Goal, Kind, Plan, Priority, Task};
 use crate::picture::Picture;
 use crate::region_tree::RegionRecord;
@@ -115,23 +114,26 @@ fn move_one(
             return None;
         }
     }
-    let company = picture.company(record, Some(source));
     let own = picture.stores.get(source)?;
-    let crowding = Crowding::of(own, &company, picture.settings);
+    let heirs = heirs(picture, record);
+    // Under a rule for the leader, the new replica may be the only one to take over.
+    let must_lead = !picture.is_plain(record) && heirs == [source] && leader == source;
     let target = targets.iter().copied().find(|target| {
         let Some(store) = picture.stores.get(**target) else { return false };
         if let Err(reason) = replica_target(picture, record, store, Some(source)) {
             report.note(|| format!("{id} cannot move to {target}: it {reason}"));
             return false;
         }
-        let is_worse = Crowding::of(store, &company, picture.settings) > crowding;
+        if must_lead && picture.no_leaders.contains(target) {
+            return false;
+        }
+        let is_worse = crowds(picture, record, own, store);
         if is_worse {
             report.note(|| format!("{id} would stand closer together on {target}"));
         }
         !is_worse
     })?;
-    let goal = Goal::as_it_is(record).without(source).with_voter(*target);
-    let goal = goal.with_heirs(heirs(picture, record));
+    let goal = Goal::as_it_is(record).moved(source, *target).with_heirs(heirs);
     let (kind, priority) = (Kind::Region, Priority::Balance);
     Some(Plan { region: id, name: "balance-region", kind, priority, task: Task::Reach(goal) })
 }

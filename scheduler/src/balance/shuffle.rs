@@ -44,7 +44,7 @@ pub(super) fn region(
     let targets: Vec<StoreId> = stores_up(picture).into_iter().filter(fits).collect();
     let target = draw(&targets, chance)?;
     report.summary = format!("moves {} from {source} to {target}", record.id());
-    let goal = Goal::as_it_is(record).without(source).with_voter(target);
+    let goal = Goal::as_it_is(record).moved(source, target);
     let task = Task::Reach(goal.with_heirs(heirs(picture, record)));
     let (kind, priority) = (Kind::Region, Priority::Balance);
     Some(Plan { region: record.id(), name: "shuffle-region", kind, priority, task })

@@ -1,6 +1,7 @@
 //! Learners that stand without an operator, as a restart of the scheduler leaves them.
 //!
 //! 1. One that has the data, on a store that is up, gets its vote if the region has fewer voters than it should.
+//!    Under placement rules [`super::rule`] decides that.
 //! 2. One whose store is down or being emptied, or that its leader does not hear for as long, goes: it would be waited
 //!    for without end.
 //! 3. So does one that has not got its data in the time that its size needs; its store is given a rest
@@ -32,7 +33,7 @@ pub fn check(picture: &Picture<'_>, record: &RegionRecord) -> Verdict {
         record.is_well(peer) || picture.planted == Some(Planted::LearnerPromotedUnseen)
     };
     let is_ready = |peer: &&Peer| is_seen(peer) && picture.is_up(peer.store());
-    let lacks_voters = record.voters().count() < picture.replicas_max;
+    let lacks_voters = record.voters().count() < picture.replicas_max && picture.is_plain(record);
     if let Some(ready) = learners().find(is_ready).filter(|_| lacks_voters) {
         return plan("promote-learner", Task::Do(Step::Promote(*ready)));
     }

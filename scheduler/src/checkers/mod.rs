@@ -6,7 +6,7 @@
 //! 2. [`learner`]: a learner that has the data gets its vote if one is missing. One that has become hopeless, or does
 //!    not get its data, goes.
 //! 3. [`replica`]: too many voters, too few, on stores that are down or being emptied, in a worse place than need
-//!    be; and learners that nobody needs.
+//!    be; and learners that nobody needs. Where placement rules apply, [`rule`] stands in its place.
 //! 4. [`split`]: a region that has grown beyond the size an operator has set.
 //!
 //! **Invariant.** The first two follow from the region alone and are done at any time. The others compare stores:
@@ -24,6 +24,7 @@ use crate::waiting::Place;
 pub mod joint;
 pub mod learner;
 pub mod replica;
+pub mod rule;
 pub mod split;
 
 /// What a checker says.
@@ -75,7 +76,8 @@ impl Trouble {
     /// What is missing, if all stores that could serve lack the same: room.
     fn lack(&self) -> Option<String> {
         let could_serve = |refusal: &&Refusal| {
-            let never = [Reason::HasReplica, Reason::Offline, Reason::Down, Reason::Gone];
+            let never =
+                [Reason::HasReplica, Reason::Labels, Reason::Offline, Reason::Down, Reason::Gone];
             !never.contains(&refusal.reason)
         };
         let mut others = self.refusals.iter().filter(could_serve).peekable();
@@ -128,11 +130,17 @@ impl fmt::Display for Trouble {
 /// What is to be done about a region.
 pub fn check(picture: &Picture<'_>, record: &RegionRecord) -> Verdict {
     let at_any_time = [joint::check, learner::check];
-    let when_prepared = [replica::check, split::check];
+    let placement = if picture.is_plain(record) { replica::check } else { rule::check };
+    let when_prepared = [placement, split::check];
     let later = when_prepared.iter().filter(|_| picture.is_prepared);
+    first_to_do(at_any_time.iter().chain(later).map(|checker| checker(picture, record)))
+}
+
+/// The first verdict with something to do, else the first that is stuck.
+fn first_to_do(verdicts: impl Iterator<Item = Verdict>) -> Verdict {
     let mut stuck = Verdict::Well;
-    for checker in at_any_time.iter().chain(later) {
-        match checker(picture, record) {
+    for verdict in verdicts {
+        match verdict {
             Verdict::Well => {}
             verdict @ Verdict::Do(_) => return verdict,
             verdict @ Verdict::Stuck(_) if stuck == Verdict::Well => stuck = verdict,

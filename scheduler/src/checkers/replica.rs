@@ -1,4 +1,4 @@
-//! Whether a region has the replicas it should have, where they should be.
+//! Whether a plain region ([`crate::rules`]) has the replicas it should have, where they should be.
 //!
 //! The first that fits:
 //!
@@ -80,10 +80,9 @@ fn remove_voter(picture: &Picture<'_>, record: &RegionRecord) -> Verdict {
     let heirs = heirs(picture, record);
     let rank = |peer: &&Peer| {
         let store = peer.store();
-        let crowding = picture
-            .stores
-            .get(store)
-            .map(|it| Crowding::of(it, &picture.company(record, Some(store)), picture.settings));
+        let crowding = picture.stores.get(store).map(|it| {
+            Crowding::of(it, &picture.company(record, Some(store)), picture.settings.into())
+        });
         (picture.must_leave(record, peer), !record.is_well(peer), crowding)
     };
     let heavier = |a: &&Peer, b: &&Peer| {
@@ -150,7 +149,7 @@ fn misplaced(picture: &Picture<'_>, record: &RegionRecord) -> Verdict {
     }
     let picture = &Picture { is_for_comfort: true, ..*picture };
     let crowding = |store: &StoreRecord, leaves| {
-        Crowding::of(store, &picture.company(record, leaves), picture.settings)
+        Crowding::of(store, &picture.company(record, leaves), picture.settings.into())
     };
     let placed = record.voters().filter_map(|peer| picture.stores.get(peer.store()));
     let worst = placed.map(|store| (crowding(store, Some(store.id())), store)).max_by(|a, b| {
@@ -174,7 +173,7 @@ fn misplaced(picture: &Picture<'_>, record: &RegionRecord) -> Verdict {
         }
         Err(refusals) => {
             let company = picture.company(record, leaves);
-            match broken_isolation(worst, &company, picture.settings) {
+            match broken_isolation(worst, &company, picture.settings.into()) {
                 Some(place) => {
                     let wish = format!("move the replica on {} out of {place}", worst.id());
                     Verdict::Stuck(Trouble::new(wish, refusals))
@@ -203,7 +202,7 @@ pub fn best_target(
             refusals.push(Refusal { store: store.id(), reason });
             continue;
         }
-        let crowding = Crowding::of(store, &company, picture.settings);
+        let crowding = Crowding::of(store, &company, picture.settings.into());
         let candidate = (crowding, picture.region_score(store.id(), 0), store.id());
         let is_better = |known: &(Crowding, f64, StoreId)| {
             candidate.0.cmp(&known.0).then(candidate.1.total_cmp(&known.1)).is_lt()
@@ -224,11 +223,11 @@ pub fn heirs(picture: &Picture<'_>, record: &RegionRecord) -> Vec<StoreId> {
     heirs
 }
 
-/// Whether the leadership of a region may be moved for comfort: all its replicas vote and follow, but for those that
-/// are given up. That some are missing does not matter: there may never be stores for them.
+/// Whether the leadership of a region may be moved for comfort: all its replicas are settled and follow, but for those
+/// that are given up. That some are missing does not matter: there may never be stores for them.
 pub fn is_steady(picture: &Picture<'_>, record: &RegionRecord) -> bool {
     let is_well = |peer: &Peer| {
-        picture.is_dead(record, peer) || (peer.role() == PeerRole::Voter && record.is_well(peer))
+        picture.is_dead(record, peer) || (is_settled(picture, record, peer) && record.is_well(peer))
     };
     let is_led = record.leader.is_some_and(|leader| picture.hears(leader.store()));
     is_led && record.region.peers.iter().all(is_well)
@@ -239,8 +238,18 @@ pub fn is_steady(picture: &Picture<'_>, record: &RegionRecord) -> bool {
 pub fn is_whole(picture: &Picture<'_>, record: &RegionRecord, leaves: Option<StoreId>) -> bool {
     let peers = &record.region.peers;
     let is_well = |peer: &Peer| {
-        peer.role() == PeerRole::Voter && (Some(peer.store()) == leaves || record.is_well(peer))
+        is_settled(picture, record, peer) && (Some(peer.store()) == leaves || record.is_well(peer))
     };
     let is_led = record.leader.is_some_and(|leader| picture.hears(leader.store()));
-    is_led && peers.len() == picture.replicas_max && peers.iter().all(is_well)
+    let is_complete = picture.fit(record).map_or(peers.len() == picture.replicas_max, |fit| {
+        let is_split = picture.rules.boundaries(record.region.bounds()).next().is_none();
+        is_split && fit.lacking().next().is_none() && fit.seated() == peers.len()
+    });
+    is_led && is_complete && peers.iter().all(is_well)
+}
+
+/// Whether a replica has a role to stay in: it votes, or it is a learner where rules want some.
+fn is_settled(picture: &Picture<'_>, record: &RegionRecord, peer: &Peer) -> bool {
+    let wants_learners = || picture.rules.at(&record.region.start_key).any(|rule| !rule.votes());
+    peer.role() == PeerRole::Voter || (peer.is_learner() && wants_learners())
 }

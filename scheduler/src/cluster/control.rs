@@ -111,7 +111,10 @@ impl Cluster {
             Wish::TransferPeer { from, to } => {
                 self.has_replica(record, *from)?;
                 self.check_place(record, *to, Some(*from), now)?;
-                goal.without(*from).with_voter(*to)
+                match self.picture(now).is_plain(record) {
+                    true => goal.without(*from).with_voter(*to),
+                    false => goal.moved(*from, *to),
+                }
             }
             Wish::TransferRegion(stores) => {
                 let new = stores.iter().filter(|id| record.region.peer_on_store(**id).is_none());

@@ -15,6 +15,7 @@ use crate::filter;
 use crate::moment::Moment;
 use crate::operator::{Task, feed_patience};
 use crate::region_tree::RegionRecord;
+use crate::rules::Fit;
 use crate::stores::StoreRecord;
 use crate::{Error, Result};
 
@@ -30,6 +31,7 @@ impl Cluster {
         self.settings()?;
         let record = self.regions.get(region).ok_or(Error::UnknownRegion(region.get()))?;
         let mut lines = vec![describe(record)];
+        lines.extend(self.picture(now).fit(record).iter().flat_map(seats));
         if self.schedule.current().halt_scheduling {
             lines.push("scheduling is halted".to_string());
         }
@@ -179,6 +181,16 @@ impl Cluster {
             },
         })
     }
+}
+
+/// Each placement rule with the stores that serve it.
+fn seats(fit: &Fit<'_>) -> Vec<String> {
+    let lines = fit.served().map(|(rule, stores)| {
+        let role = format!("{:?}", rule.role).to_lowercase();
+        let names: String = stores.iter().map(|store| format!(", {}", store.id())).collect();
+        format!("{rule} ({role}): {} of {}{names}", stores.len(), rule.count)
+    });
+    lines.collect()
 }
 
 /// Learners that have not got their data yet, although it should not take so long.

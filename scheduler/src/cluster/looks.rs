@@ -11,6 +11,7 @@ use crate::Result;
 use crate::moment::Moment;
 use crate::operator::limits::Way;
 use crate::region_tree::RegionRecord;
+use crate::rules::Rules;
 use crate::stores::{Liveness, StoreRecord};
 
 /// From how many MiB on a region counts as too large: half as much again as stores make their parts.
@@ -146,14 +147,14 @@ impl Cluster {
         let picture = self.picture(now);
         let ids = self.stores.iter().map(StoreRecord::id);
         let leaving = ids.filter(|id| picture.liveness(*id) == Liveness::Offline).collect();
-        Ok(Norm { replicas_max: picture.replicas_max, leaving })
+        Ok(Norm { rules: self.rules.clone(), leaving })
     }
 }
 
 /// How regions should be, as it is at a moment.
 #[derive(Clone, Debug)]
 pub struct Norm {
-    replicas_max: usize,
+    rules: Rules,
     /// Stores that are being emptied.
     leaving: BTreeSet<StoreId>,
 }
@@ -163,8 +164,8 @@ impl Norm {
     pub fn is_broken(&self, fault: Fault, record: &RegionRecord) -> bool {
         let peers = &record.region.peers;
         match fault {
-            Fault::MissPeer => peers.len() < self.replicas_max,
-            Fault::ExtraPeer => peers.len() > self.replicas_max,
+            Fault::MissPeer => peers.len() < self.rules.replicas_at(&record.region.start_key),
+            Fault::ExtraPeer => peers.len() > self.rules.replicas_at(&record.region.start_key),
             Fault::DownPeer => !record.down_peers.is_empty(),
             Fault::PendingPeer => !record.pending_peers.is_empty(),
             Fault::LearnerPeer => peers.iter().any(|peer| peer.is_learner()),

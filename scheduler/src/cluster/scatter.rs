@@ -5,9 +5,11 @@
 //! have the fewest replicas of the group, and of its voters the one with the fewest leaders of the group leads.
 //! Clients name a group in many requests, often with one region each, so it is remembered until it has not been
 //! named for some minutes. Those who name none share one. A restart forgets all.
+//! Under placement rules only stores are chosen with which the region fits them as well as before.
 //!
 //! *Split*: keys are handed to the regions that contain them, as operators; clients ask again until all are cut.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -18,13 +20,14 @@ use skerry_proto::types::{RegionId, StoreId};
 use super::{Cluster, Decision};
 use crate::Result;
 use crate::checkers::replica::{heirs, is_whole};
-use crate::filter::{leader_target, replica_place};
+use crate::filter::{Reason, leader_target, replica_place};
 use crate::location::Crowding;
 use crate::moment::Moment;
 use crate::operator::{Goal, Kind, Plan, Priority, Step, Task};
 use crate::persist::Change;
 use crate::picture::Picture;
 use crate::region_tree::RegionRecord;
+use crate::rules::Fit;
 use crate::stores::StoreRecord;
 
 /// What came of a request for several regions.
@@ -75,7 +78,7 @@ impl Groups {
 /// Where one region of a group was sent.
 #[derive(Debug)]
 struct Place {
-    voters: Vec<StoreId>,
+    replicas: Vec<StoreId>,
     leader: Option<StoreId>,
 }
 
@@ -90,7 +93,7 @@ struct Spread {
 impl Spread {
     fn add(&mut self, region: RegionId, place: Place) {
         self.remove(region);
-        for store in &place.voters {
+        for store in &place.replicas {
             *self.replicas.entry(*store).or_default() += 1;
         }
         if let Some(leader) = place.leader {
@@ -104,7 +107,7 @@ impl Spread {
         let Some(place) = self.places.remove(&region) else {
             return;
         };
-        for store in &place.voters {
+        for store in &place.replicas {
             *self.replicas.get_mut(store).expect("it was counted") -= 1;
         }
         if let Some(leader) = &place.leader {
@@ -166,20 +169,27 @@ impl Cluster {
             return Ok(Err(format!("{id} has an operator already")));
         }
         spread.remove(id);
-        let voters = chosen(&picture, &record, spread);
+        let fit = picture.fit(&record).map(|fit| refitted(&picture, &record, fit, spread));
+        let (voters, learners) = match &fit {
+            Some(fit) => (stores_of(fit, true), stores_of(fit, false)),
+            None => (chosen(&picture, &record, spread), Vec::new()),
+        };
         let leads = |store: &&StoreId| {
             let peer = record.region.peer_on_store(**store);
             let refused = peer.map(|peer| leader_target(&picture, &record, peer));
-            refused.unwrap_or(Ok(())).is_ok() && !picture.no_leaders.contains(store)
+            // Claims are compared below, as they will be after the moves.
+            matches!(refused, None | Some(Ok(()) | Err(Reason::Role)))
+                && !picture.no_leaders.contains(store)
         };
         let count = |store: &&StoreId| {
             let own = !record.is_led_from(**store);
-            (spread.leaders.get(store).copied().unwrap_or(0), own, **store)
+            let claim = Reverse(fit.as_ref().map(|fit| fit.claim(**store)));
+            (claim, spread.leaders.get(store).copied().unwrap_or(0), own, **store)
         };
         let leader = voters.iter().filter(leads).min_by_key(count).copied();
         let heirs = heirs(&picture, &record);
-        spread.add(id, Place { voters: voters.clone(), leader });
-        let goal = Goal { voters, learners: Vec::new(), leader, heirs };
+        spread.add(id, Place { replicas: [&voters[..], &learners].concat(), leader });
+        let goal = Goal { voters, learners, leader, heirs };
         let (kind, priority) = (Kind::Admin, Priority::Admin);
         let plan =
             Plan { region: id, name: "scatter-region", kind, priority, task: Task::Reach(goal) };
@@ -234,7 +244,7 @@ fn chosen(picture: &Picture<'_>, record: &RegionRecord, spread: &Spread) -> Vec<
     while chosen.len() < picture.replicas_max && !left.is_empty() {
         let rank = |store: &&StoreRecord| {
             let count = spread.replicas.get(&store.id()).copied().unwrap_or(0);
-            let crowding = Crowding::of(store, &chosen, picture.settings);
+            let crowding = Crowding::of(store, &chosen, picture.settings.into());
             (count, crowding, !has(store.id()), store.id())
         };
         let best = left.iter().copied().min_by_key(rank).expect("some are left");
@@ -242,4 +252,32 @@ fn chosen(picture: &Picture<'_>, record: &RegionRecord, spread: &Spread) -> Vec<
         chosen.push(best);
     }
     chosen.into_iter().map(StoreRecord::id).collect()
+}
+
+/// The same under placement rules: each replica in turn goes to the store with the fewest of the group that fits as
+/// well.
+fn refitted<'a>(
+    picture: &Picture<'a>,
+    record: &RegionRecord,
+    mut fit: Fit<'a>,
+    spread: &Spread,
+) -> Fit<'a> {
+    let count = |store: StoreId| spread.replicas.get(&store).copied().unwrap_or(0);
+    for from in record.region.peers.iter().map(|peer| peer.store()) {
+        let is_better = |to: &&StoreRecord| {
+            count(to.id()) < count(from)
+                && fit.on(to.id()).is_none()
+                && replica_place(picture, record, to, None).is_ok()
+                && fit.moved(from, to).is_as_good_as(&fit)
+        };
+        if let Some(to) = picture.stores.iter().filter(is_better).min_by_key(|to| count(to.id())) {
+            fit = fit.moved(from, to);
+        }
+    }
+    fit
+}
+
+/// The stores of the voters, or of the learners.
+fn stores_of(fit: &Fit<'_>, votes: bool) -> Vec<StoreId> {
+    fit.replicas().iter().filter(|it| it.votes == votes).map(|it| it.store.id()).collect()
 }

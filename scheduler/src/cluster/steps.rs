@@ -104,6 +104,7 @@ impl Cluster {
         self.wake(now);
         self.look_whether_prepared(now);
         self.schedule.tick(now);
+        self.align_default_rule();
         self.operators.tick(&self.regions, now);
         self.end_hopeless(now);
         if !self.schedule.current().halt_scheduling {
@@ -146,6 +147,7 @@ impl Cluster {
             settings: self.schedule.current(),
             no_leaders: self.balancers.no_leaders(),
             kept_learners: &self.kept_learners,
+            rules: &self.rules,
             replicas_max: self.settings.map_or(1, |settings| settings.max_peer_count as usize),
             patience: self.patience(),
             is_prepared: self.is_prepared,
@@ -300,7 +302,8 @@ fn has_place(picture: &Picture<'_>, plan: &Plan, record: &RegionRecord) -> bool 
     }
     let need = picture.need(record);
     // Some places are for regions that have lost a replica, however long a store takes to get empty.
-    let kept = if need < picture.replicas_max { 0 } else { limit / PLACES_KEPT };
+    let wanted = picture.rules.voters_at(&record.region.start_key);
+    let kept = if need < wanted { 0 } else { limit / PLACES_KEPT };
     let is_its_turn = picture.waiting.kept_for(Place::Repair).is_none_or(|first| need <= first);
     running + kept < limit && is_its_turn
 }

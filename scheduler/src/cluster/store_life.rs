@@ -16,6 +16,7 @@
 use std::collections::BTreeMap;
 
 use skerry_proto::metapb::{self, NodeState, StoreLabel, StoreState};
+use skerry_proto::region::KeyBounds;
 use skerry_proto::types::StoreId;
 
 use super::{Cluster, Decision, invalid};
@@ -78,16 +79,23 @@ impl Cluster {
             physically_destroyed: record.store.physically_destroyed || destroyed,
             ..record.store.clone()
         };
+        Ok(Decision { answer: self.shortage(record, now), changes: changes_of(record, store) })
+    }
+
+    /// The first rule that would have too few stores without this one, in a sentence.
+    fn shortage(&self, leaving: &StoreRecord, now: Moment) -> Option<String> {
         let picture = self.picture(now);
-        let others =
-            self.stores.iter().filter(|it| it.id() != id && picture.is_up(it.id())).count();
-        let answer = (others < picture.replicas_max).then(|| {
-            let wanted = picture.replicas_max;
-            format!(
-                "{wanted} replicas are wanted of every region, and {others} other stores are up"
-            )
-        });
-        Ok(Decision { answer, changes: changes_of(record, store) })
+        let stays = |store: &&StoreRecord| store.id() != leaving.id() && picture.is_up(store.id());
+        self.rules.applying().filter(|rule| rule.admits(leaving)).find_map(|rule| {
+            let others = self.stores.iter().filter(stays).filter(|it| rule.admits(it)).count();
+            let wanted = rule.count as usize;
+            (others < wanted).then(|| match self.rules.is_plain(KeyBounds::ALL) {
+                true => format!(
+                    "{wanted} replicas are wanted of every region, and {others} other stores are up"
+                ),
+                false => format!("{rule} wants {wanted} replicas, and has {others} other stores"),
+            })
+        })
     }
 
     /// Takes a store back that is being emptied.

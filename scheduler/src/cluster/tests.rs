@@ -391,6 +391,7 @@ fn described(error: Error) -> Box<dyn StdError> {
 
 fn writes(changes: &[Change]) -> String {
     let name = |change: &Change| match change {
+        Change::Rules(_) => "rules".to_string(),
         Change::ClusterId(id) => format!("id {id}"),
         Change::Cluster(_) => "settings".to_string(),
         Change::Store(store) => format!("s{}", store.id),
@@ -543,6 +544,8 @@ mod collection;
 mod coverage;
 mod model;
 mod placement;
+mod rules;
+mod splits;
 mod world;
 
 #[test]

@@ -46,6 +46,22 @@ impl Goal {
         self
     }
 
+    /// With a voter or a learner on this store, whatever is there now.
+    pub fn with(self, store: StoreId, votes: bool) -> Goal {
+        let mut goal = self.without(store);
+        match votes {
+            true => goal.voters.push(store),
+            false => goal.learners.push(store),
+        }
+        goal
+    }
+
+    /// With a replica on another store, in the role that it has.
+    pub fn moved(self, from: StoreId, to: StoreId) -> Goal {
+        let votes = !self.learners.contains(&from);
+        self.without(from).with(to, votes)
+    }
+
     /// Without any replica on this store.
     pub fn without(mut self, store: StoreId) -> Goal {
         self.voters.retain(|voter| *voter != store);

@@ -6,7 +6,13 @@ use crate::filter::Reason;
 use crate::operator::limits::Way;
 
 /// What checkers call what they want.
-const CHECKS: [&str; 11] = [
+const CHECKS: [&str; 17] = [
+    "split-by-rule",
+    "add-by-rule",
+    "move-by-rule",
+    "change-role-by-rule",
+    "lead-by-rule",
+    "remove-by-rule",
     "leave-joint",
     "promote-learner",
     "remove-lost-learner",
@@ -42,6 +48,8 @@ fn words(reason: &Reason) -> &'static str {
         Reason::Full => "has a disk that is nearly full",
         Reason::LowSpace(_) => "would have its disk above",
         Reason::HasReplica => "has a replica already",
+        Reason::Labels => "has other labels than",
+        Reason::Role => "is not where the rules want",
         Reason::Isolation(_) => "is in zone",
         Reason::Pending(_) => "waits for the data of",
         Reason::Kept => "keeps its next place for",
@@ -69,6 +77,8 @@ fn every_reason_why_a_store_is_not_chosen_is_in_a_script() {
         Reason::Full,
         Reason::LowSpace(85),
         Reason::HasReplica,
+        Reason::Labels,
+        Reason::Role,
         Reason::Isolation("zone a".to_string()),
         Reason::Pending(3),
         Reason::Kept,

@@ -26,10 +26,7 @@ pub(super) fn apply(truth: &mut Truth, order: &Order) -> bool {
             truth.report.term += 1;
             return true;
         }
-        Order::Split { .. } => {
-            region.region_epoch.as_mut().expect("it has one").version += 1;
-            return true;
-        }
+        Order::Split { .. } => return false,
     };
     let step = match (kind, changes) {
         (true, []) => Step::LeaveJoint,

@@ -9,6 +9,7 @@ use serde_json::{Map, Value};
 use skerry_proto::pdpb::CheckPolicy;
 
 use super::model::Truth;
+use super::rules::parse_edit;
 use super::world::World;
 use super::*;
 use crate::balance::Name;
@@ -193,6 +194,15 @@ pub(super) enum Command {
         group: String,
     },
     SplitAt(Vec<String>),
+    /// The zones of stores 1, 2 and so on.
+    Zones(Vec<String>),
+    /// Sets or deletes a placement rule: see [`parse_edit`].
+    Rule {
+        name: String,
+        what: String,
+    },
+    /// All regions in the order of their keys.
+    Regions,
 }
 
 impl goldenscript::Runner for World {
@@ -282,7 +292,7 @@ impl World {
         Ok(String::new())
     }
 
-    fn begin(
+    pub(super) fn begin(
         &mut self,
         stores: u64,
         regions: u64,
@@ -405,7 +415,7 @@ impl World {
     }
 
     /// Operators that end meanwhile, the oldest first; their names and counts if there are many.
-    fn run_for(&mut self, seconds: u64) -> String {
+    pub(super) fn run_for(&mut self, seconds: u64) -> String {
         let before = self.tenths;
         let since = self.now();
         for _ in 0..seconds * 10 {
@@ -489,6 +499,8 @@ impl World {
         let now = self.now();
         let cluster = &mut self.cluster;
         let decision = match command {
+            Command::Zones(zones) => return self.zones(zones),
+            Command::Rule { name, what } => cluster.edit_rules(vec![parse_edit(name, what)]),
             Command::Label { store, label } => {
                 cluster.set_labels(StoreId::new(*store), &[parse_label(label)])
             }
@@ -535,6 +547,10 @@ impl World {
             Command::Show { region } => {
                 let record = cluster.regions.get(RegionId::new(*region)).expect("known");
                 vec![print_region(record).trim_end().to_string()]
+            }
+            Command::Regions => {
+                let all = cluster.regions.scan(KeyBounds::ALL, usize::MAX);
+                all.iter().map(|record| print_region(record).trim_end().to_string()).collect()
             }
             Command::Operators => {
                 cluster.operators().expect("bootstrapped").map(ToString::to_string).collect()

@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::model::{Truth, apply, note_pending};
 use super::*;
 use crate::balance::Name;
+use crate::operator::Order;
 
 /// See the module.
 pub(super) struct World {
@@ -165,6 +166,9 @@ impl World {
     pub(super) fn carry_out(&mut self, mut instruction: Instruction) {
         loop {
             let id = instruction.region_id;
+            if let Order::Split { keys, .. } = &instruction.order {
+                return self.split(id, keys.clone());
+            }
             let truth = self.regions.get_mut(&id).expect("it is told about a region that there is");
             if !apply(truth, &instruction.order) {
                 return;

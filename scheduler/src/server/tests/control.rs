@@ -37,7 +37,7 @@ pub(super) async fn cluster_of_four() -> Served {
 
 /// Checks that each request is refused with this status, that its sentence has these words, and that none of them
 /// has changed anything.
-async fn assert_refused(served: &Served, refusals: &[(&str, &str, &str, u16, &str)]) {
+pub(super) async fn assert_refused(served: &Served, refusals: &[(&str, &str, &str, u16, &str)]) {
     let before = whole_state(served).await;
     for (method, path, body, wanted, words) in refusals {
         let (status, answer) = tell(served, method, path, body).await;
@@ -48,7 +48,7 @@ async fn assert_refused(served: &Served, refusals: &[(&str, &str, &str, u16, &st
     assert_eq!(whole_state(served).await, before);
 }
 
-async fn assert_done(served: &Served, method: &str, path: &str, body: Value) -> Value {
+pub(super) async fn assert_done(served: &Served, method: &str, path: &str, body: Value) -> Value {
     let text = if body.is_null() { String::new() } else { body.to_string() };
     let (status, answer) = tell(served, method, path, &text).await;
     assert_eq!(status, 200, "{method} {path} {body}: {answer}");
@@ -303,6 +303,7 @@ async fn settings_are_changed_whole_or_not_at_all() {
         (&json!(8), &json!("1m30s"))
     );
     let replication = json!({
+        "enable-placement-rules": "true",
         "max-replicas": 5, "location-labels": "zone,host", "isolation-level": "zone",
     });
     assert_eq!(get(&served, "/config/replicate").await, replication);

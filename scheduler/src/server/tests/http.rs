@@ -62,7 +62,8 @@ pub(super) async fn get(served: &Served, path: &str) -> Value {
 
 /// All that a scheduler shows of its state: what a refusal must leave as it was.
 pub(super) async fn whole_state(served: &Served) -> Vec<(&'static str, Value)> {
-    const PATHS: [&str; 10] = [
+    const PATHS: [&str; 11] = [
+        "/config/placement-rule",
         "/cluster",
         "/regions",
         "/stores?state=0&state=1&state=2",

@@ -13,6 +13,7 @@ mod http;
 mod lifecycle;
 mod refusals;
 mod resolved;
+mod rules;
 mod streams;
 mod tools;
 

@@ -57,8 +57,6 @@ async fn the_busiest_regions_are_shown_by_read_and_by_write() {
 async fn what_is_not_there_is_told_in_a_sentence() {
     let served = cluster_of_four().await;
     for (path, words) in [
-        ("/config/rules", "location-labels"),
-        ("/config/placement-rule/pd", "location-labels"),
         ("/members/name/pd-1", "one scheduler"),
         ("/leader/resign", "one scheduler"),
         ("/admin/log", "log.level"),

@@ -1,0 +1,264 @@
+//! Whether a region is as its placement rules want it ([`crate::rules`]). Replicas that are dead, or on a store that is
+//! being emptied, serve no rule. The first of these that can be done:
+//!
+//! 1. *Split* a region in which different rules apply; nothing else is done about it before.
+//! 2. *Fill* a free seat, of a voter first: with a learner that is there, or on the best store. A voter that is spare
+//!    then is exchanged for the new one.
+//! 3. *Change a role*, if the only stores for a seat have replicas of the other kind.
+//! 4. *Hand leadership* to the replica with the best claim.
+//! 5. *Remove* a replica that no rule needs.
+//! 6. *Spread* the replicas of a rule by its location labels. Only the patrol looks for that.
+//!
+//! **Invariant.** A voter goes without a successor only when all seats of voters are taken, and one that follows only
+//! while all others follow, too. So a rule that no store can serve costs no replica and no majority.
+
+use skerry_proto::metapb::Peer;
+use skerry_proto::pdpb::CheckPolicy;
+use skerry_proto::types::StoreId;
+
+use super::replica::{REPLACE_DOWN, heirs, is_whole};
+use super::{Trouble, Verdict, first_to_do};
+use crate::filter::{Reason, Refusal, leader_target, replica_feeder, replica_target};
+use crate::location::Crowding;
+use crate::operator::{Goal, Kind, Plan, Priority, Step, Task};
+use crate::picture::Picture;
+use crate::region_tree::RegionRecord;
+use crate::rules::{Fit, Replica, Rule};
+use crate::stores::StoreRecord;
+
+/// Keys of one split; the last part is split again if there are more.
+const SPLIT_KEYS_MAX: usize = 64;
+
+/// See the module.
+pub fn check(picture: &Picture<'_>, record: &RegionRecord) -> Verdict {
+    let (Some(fit), Some(leader)) = (picture.fit(record), record.leader) else {
+        return Verdict::Well;
+    };
+    let boundaries = picture.rules.boundaries(record.region.bounds());
+    let keys: Vec<_> = boundaries.take(SPLIT_KEYS_MAX).cloned().collect();
+    if !keys.is_empty() {
+        let task = Task::Do(Step::Split { policy: CheckPolicy::Usekey, keys });
+        let (name, kind, priority) = ("split-by-rule", Kind::Split, Priority::Repair);
+        return Verdict::Do(Plan { region: record.id(), name, kind, priority, task });
+    }
+    let case = Case { picture, record, leader: leader.store(), fit };
+    let steps = [Case::fill, Case::change_role, Case::hand_over, Case::remove, Case::spread];
+    first_to_do(steps.iter().map(|step| step(&case)))
+}
+
+/// One region under its rules.
+struct Case<'a> {
+    picture: &'a Picture<'a>,
+    record: &'a RegionRecord,
+    leader: StoreId,
+    fit: Fit<'a>,
+}
+
+impl<'a> Case<'a> {
+    fn fill(&self) -> Verdict {
+        let lacking = |votes| self.fit.lacking().find(|rule| rule.votes() == votes);
+        first_to_do([true, false].into_iter().filter_map(lacking).map(|it| self.fill_seat(it)))
+    }
+
+    fn fill_seat(&self, rule: &Rule) -> Verdict {
+        let new = match self.recruit(&self.fit, rule.votes()) {
+            Ok(new) => new,
+            Err(refusals) => {
+                return Verdict::Stuck(Trouble::new(format!("add a replica for {rule}"), refusals));
+            }
+        };
+        let goal = Goal::as_it_is(self.record).with(new.store.id(), new.votes);
+        let after = self.fit.with(new);
+        let Some(old) = self.spare(&after, |peer| new.votes && !peer.is_learner()) else {
+            return Verdict::Do(self.plan("add-by-rule", goal));
+        };
+        let name = match self.picture.must_leave(self.record, old) {
+            true if self.picture.is_dead(self.record, old) => REPLACE_DOWN,
+            true => "replace-offline-replica",
+            false => "move-by-rule",
+        };
+        Verdict::Do(self.plan(name, goal.without(old.store())))
+    }
+
+    /// The best voter or learner for a free seat of `fit`, or why no store will do.
+    fn recruit(&self, fit: &Fit<'a>, votes: bool) -> Result<Replica<'a>, Vec<Refusal>> {
+        let (open, mut refusals, mut able) = (fit.open(), Vec::new(), Vec::new());
+        for store in self.picture.stores.iter().filter(|store| !store.is_tombstone()) {
+            let new = Replica { store, votes };
+            match self.try_replica(fit, &open, new) {
+                Ok(after) => able.push(((fit.on(store.id()).is_none(), after.closeness()), new)),
+                Err(reason) => refusals.push(Refusal { store: store.id(), reason }),
+            }
+        }
+        let score = |new: &Replica<'_>| self.picture.region_score(new.store.id(), 0);
+        able.sort_by(|a, b| a.0.cmp(&b.0).then(score(&a.1).total_cmp(&score(&b.1))));
+        let ((needs_data, _), best) = able.into_iter().next().ok_or(refusals)?;
+        match replica_feeder(self.picture, self.record, self.leader) {
+            Err(reason) if needs_data => Err(vec![Refusal { store: self.leader, reason }]),
+            _ => Ok(best),
+        }
+    }
+
+    /// The fit with a replica, if that fills a seat of the `open` rules and its store may have it.
+    fn try_replica(
+        &self,
+        fit: &Fit<'a>,
+        open: &[&Rule],
+        new: Replica<'a>,
+    ) -> Result<Fit<'a>, Reason> {
+        if !open.iter().any(|rule| new.suits(rule)) {
+            return Err(Reason::Labels);
+        }
+        // A learner that is being fed will do: its vote waits for the data.
+        let can_rise = |peer: &Peer| {
+            let speaks = self.picture.is_up(peer.store()) && !self.record.is_silent(peer);
+            new.votes && peer.is_learner() && speaks
+        };
+        if !self.record.region.peer_on_store(new.store.id()).is_some_and(can_rise) {
+            replica_target(self.picture, self.record, new.store, None)?;
+        }
+        let after = fit.with(new);
+        match after.new_breach(fit, new.store) {
+            _ if after.seated() <= fit.seated() => Err(Reason::HasReplica),
+            Some(place) => Err(Reason::Isolation(place)),
+            None => Ok(after),
+        }
+    }
+
+    fn change_role(&self) -> Verdict {
+        let open = self.fit.open();
+        let changed = self.fit.replicas().iter().map(|it| Replica { votes: !it.votes, ..*it });
+        let mut useful = changed.filter(|it| open.iter().any(|rule| it.suits(rule)));
+        let goal = useful.find_map(|changed| self.with_role(changed));
+        goal.map_or(Verdict::Well, |goal| Verdict::Do(self.plan("change-role-by-rule", goal)))
+    }
+
+    /// The goal in which a replica has the other role, and another one has its seat if it had one.
+    fn with_role(&self, changed: Replica<'a>) -> Option<Goal> {
+        let (store, after) = (changed.store.id(), self.fit.with(changed));
+        let peer = self.record.region.peer_on_store(store)?;
+        let is_ready = self.record.is_well(peer) && self.picture.is_up(store);
+        if !is_ready || after.new_breach(&self.fit, changed.store).is_some() {
+            return None;
+        }
+        let goal = Goal::as_it_is(self.record).without(store);
+        if after.seated() > self.fit.seated() {
+            // No step takes a vote away alone: the voter goes, and a learner is added afterwards.
+            return (!changed.votes && self.may_go(peer)).then_some(goal);
+        }
+        let successor = self.recruit(&after, !changed.votes).ok()?;
+        Some(goal.with(store, changed.votes).with(successor.store.id(), successor.votes))
+    }
+
+    fn hand_over(&self) -> Verdict {
+        let own = self.fit.claim(self.leader);
+        let (mut refusals, mut able) = (Vec::new(), Vec::new());
+        for peer in self.record.voters().filter(|peer| peer.store() != self.leader) {
+            let (store, claim) = (peer.store(), self.fit.claim(peer.store()));
+            if claim <= own {
+                continue;
+            }
+            match leader_target(self.picture, self.record, peer) {
+                Ok(()) => able.push((claim, self.picture.leader_score(store, 0), store)),
+                Err(reason) => refusals.push(Refusal { store, reason }),
+            }
+        }
+        match able.into_iter().min_by(|a, b| b.0.cmp(&a.0).then(a.1.total_cmp(&b.1))) {
+            Some((_, _, heir)) => {
+                Verdict::Do(self.plan("lead-by-rule", Goal::as_it_is(self.record).led_from(heir)))
+            }
+            None if refusals.is_empty() => Verdict::Well,
+            None => Verdict::Stuck(Trouble::new("lead it from where the rules say", refusals)),
+        }
+    }
+
+    fn remove(&self) -> Verdict {
+        if self.record.region.peers.len() == self.fit.seated() {
+            return Verdict::Well;
+        }
+        let Some(peer) = self.spare(&self.fit, |peer| self.may_go(peer)) else {
+            return Verdict::Well;
+        };
+        Verdict::Do(self.plan("remove-by-rule", Goal::as_it_is(self.record).without(peer.store())))
+    }
+
+    /// Whether a replica may go without a successor: see the invariant.
+    fn may_go(&self, peer: &Peer) -> bool {
+        let Case { picture, record, leader, fit } = self;
+        if fit.lacking().any(Rule::votes) {
+            return false;
+        }
+        if peer.is_learner() {
+            return !picture.is_kept(record, peer);
+        }
+        let has_heir = || heirs(picture, record).iter().any(|heir| heir != leader);
+        let keeps_majority = !record.is_well(peer) || record.voters().all(|it| record.is_well(it));
+        keeps_majority && (peer.store() != *leader || has_heir())
+    }
+
+    /// Of the replicas that `fit` can do without, the one that is missed least.
+    fn spare(&self, fit: &Fit<'a>, may_go: impl Fn(&Peer) -> bool) -> Option<&'a Peer> {
+        let Case { picture, record, leader, .. } = self;
+        let ranked = record.region.peers.iter().filter(|peer| may_go(peer)).filter_map(|peer| {
+            let (rest, stays) = (fit.without(peer.store()), !picture.must_leave(record, peer));
+            let worth = (stays, record.is_well(peer), rest.closeness(), peer.store() == *leader);
+            let score = picture.region_score(peer.store(), 0);
+            (rest.seated() == fit.seated()).then_some((worth, score, peer))
+        });
+        ranked.min_by(|a, b| a.0.cmp(&b.0).then(b.1.total_cmp(&a.1))).map(|(_, _, peer)| peer)
+    }
+
+    fn spread(&self) -> Verdict {
+        let picture = &Picture { is_for_comfort: true, ..*self.picture };
+        if picture.is_in_passing || !is_whole(picture, self.record, None) {
+            return Verdict::Well;
+        }
+        let is_possible = |(from, to): &(StoreId, &StoreRecord)| {
+            replica_feeder(picture, self.record, self.leader).is_ok()
+                && replica_target(picture, self.record, to, Some(*from)).is_ok()
+        };
+        let judged = self.roomier_places().into_iter().filter(is_possible).map(|(from, to)| {
+            (self.fit.moved(from, to).closeness(), picture.region_score(to.id(), 0), from, to.id())
+        });
+        let best = judged.min_by(|a, b| a.0.cmp(&b.0).then(a.1.total_cmp(&b.1)));
+        if let Some((_, _, from, to)) = best.filter(|best| best.0 < self.fit.closeness()) {
+            let plan =
+                self.plan("move-to-better-place", Goal::as_it_is(self.record).moved(from, to));
+            return Verdict::Do(Plan { kind: Kind::Region, priority: Priority::Balance, ..plan });
+        }
+        self.fit.breaches().pop().map_or(Verdict::Well, |(store, place)| {
+            let wish = format!("move the replica on {store} out of {place}");
+            Verdict::Stuck(Trouble::new(wish, Vec::new()))
+        })
+    }
+
+    /// Moves after which a replica would have fewer others of its rule close to it.
+    fn roomier_places(&self) -> Vec<(StoreId, &'a StoreRecord)> {
+        let mut moves = Vec::new();
+        for (rule, stores) in self.fit.served() {
+            for from in &stores {
+                let now = Crowding::of(from, &stores, rule.into());
+                if now.is_none() {
+                    continue;
+                }
+                let rest: Vec<_> =
+                    stores.iter().copied().filter(|it| it.id() != from.id()).collect();
+                let admitted = self.picture.stores.iter().filter(|to| rule.admits(to));
+                let better = admitted.filter(|to| Crowding::of(to, &rest, rule.into()) < now);
+                moves.extend(better.map(|to| (from.id(), to)));
+            }
+        }
+        moves
+    }
+
+    fn plan(&self, name: &'static str, goal: Goal) -> Plan {
+        let task = Task::Reach(goal.with_heirs(heirs(self.picture, self.record)));
+        Plan {
+            region: self.record.id(),
+            name,
+            kind: Kind::Replica,
+            priority: Priority::Repair,
+            task,
+        }
+    }
+}

@@ -1,0 +1,66 @@
+//! Placement rules as the cluster keeps them ([`crate::rules`]): edits are checked and made durable as a whole, and the
+//! default rule and the settings that it stands for change together.
+
+use serde_json::Map;
+use skerry_proto::metapb;
+
+use super::{Cluster, Decision, invalid};
+use crate::Result;
+use crate::checkers::replica::is_whole;
+use crate::moment::Moment;
+use crate::persist::Change;
+use crate::region_tree::RegionRecord;
+use crate::rules::{Edit, Fit, Rule, Rules};
+
+impl Cluster {
+    /// The rules.
+    pub fn rules(&self) -> Result<&Rules> {
+        self.settings()?;
+        Ok(&self.rules)
+    }
+
+    /// Makes all edits, or none. A new rule that admits no store is taken for a mistake in typing.
+    pub fn edit_rules(&self, edits: Vec<Edit>) -> Result<Decision<()>> {
+        let before = self.rules()?.book();
+        let book = before.clone().edited(edits)?;
+        Rules::new(book.clone())?;
+        let is_new = |rule: &&Rule| !before.rules().any(|known| known == *rule);
+        let has_store =
+            |rule: &Rule| self.stores.iter().any(|it| !it.is_tombstone() && rule.admits(it));
+        if let Some(rule) = book.rules().filter(|rule| !has_store(rule)).find(is_new) {
+            return Err(invalid(format!("no store has the labels that {rule} wants")));
+        }
+        let mut changes = match book.rules().filter(|rule| rule.is_default()).find(is_new) {
+            Some(rule) => self.settings_of(rule)?,
+            None => Vec::new(),
+        };
+        changes.extend((book != *before).then_some(Change::Rules(book)));
+        Ok(Decision { answer: (), changes })
+    }
+
+    /// Which replica of a region serves which rule.
+    pub fn fit(&self, record: &RegionRecord, now: Moment) -> Fit<'_> {
+        self.picture(now).seat(record)
+    }
+
+    /// Whether a region has the replicas that it should have, and all of them follow.
+    pub fn is_replicated(&self, record: &RegionRecord, now: Moment) -> bool {
+        is_whole(&self.picture(now), record, None)
+    }
+
+    /// To be called whenever the rules or the settings may have changed.
+    pub(super) fn align_default_rule(&mut self) {
+        let replicas_max = self.settings.map_or(1, |settings| settings.max_peer_count);
+        self.rules.follow(replicas_max, self.schedule.current());
+    }
+
+    fn settings_of(&self, default: &Rule) -> Result<Vec<Change>> {
+        let places = Map::from_iter([
+            ("location-labels".to_string(), default.location_labels.clone().into()),
+            ("isolation-level".to_string(), default.isolation_level.clone().into()),
+        ]);
+        let count = metapb::Cluster { max_peer_count: default.count, ..self.settings()? };
+        Ok([self.change_settings(&places)?.changes, self.put_settings(Some(count))?.changes]
+            .concat())
+    }
+}

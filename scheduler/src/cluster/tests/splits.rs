@@ -1,0 +1,48 @@
+//! Splits in the world of the scripts of placement: the parts share size and traffic equally, and the last one keeps
+//! the id.
+
+use super::world::World;
+use super::*;
+
+impl World {
+    /// Splits a region at these keys, or in the middle if there are none. All parts report.
+    pub(super) fn split(&mut self, id: RegionId, mut keys: Vec<Bytes>) {
+        let mut truth = self.regions[&id].clone();
+        let mut rest = truth.report.region.clone().expect("it has one");
+        if keys.is_empty() {
+            keys.push(middle(rest.bounds()));
+        }
+        let decision = self.cluster.ask_split(Some(rest.clone()), keys.len() as u32);
+        let ids = self.take(decision).expect("the region is known");
+        rest.region_epoch.as_mut().expect("it has one").version += keys.len() as u64;
+        let mut parts = Vec::new();
+        for (key, ids) in keys.into_iter().zip(ids) {
+            let mut part = Region { id: ids.new_region_id, end_key: key.clone(), ..rest.clone() };
+            part.peers.iter_mut().zip(ids.new_peer_ids).for_each(|(peer, id)| peer.id = id);
+            parts.push(part);
+            rest.start_key = key;
+        }
+        parts.push(rest);
+        let (count, leader) = (parts.len() as u64, truth.report.leader.expect("it is led").store());
+        let traffic = self.traffic.get(&id).map(|(written, told)| (written / count, *told));
+        truth.report.approximate_size /= count;
+        for part in parts.into_iter().rev() {
+            let id = part.region_id();
+            truth.report.leader = part.peer_on_store(leader).copied();
+            truth.report.region = Some(part);
+            self.regions.insert(id, truth.clone());
+            self.traffic.extend(traffic.map(|traffic| (id, traffic)));
+            if let Some(next) = self.report(id) {
+                self.carry_out(next);
+            }
+        }
+    }
+}
+
+/// The key in the middle of a range, by the first eight bytes.
+fn middle(range: KeyBounds<'_>) -> Bytes {
+    let number =
+        |key: &[u8]| u64::from_be_bytes(std::array::from_fn(|at| *key.get(at).unwrap_or(&0)));
+    let end = if range.end.is_empty() { u64::MAX } else { number(range.end) };
+    number(range.start).midpoint(end).to_be_bytes().to_vec().into()
+}

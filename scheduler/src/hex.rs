@@ -1,0 +1,32 @@
+//! Keys in hexadecimal, as JSON has them. Used by the HTTP interface, and by placement rules as `#[serde(with)]`.
+
+use bytes::Bytes;
+use serde::{Deserialize, Deserializer, Serializer, de};
+
+/// Bytes as upper-case hexadecimal digits.
+pub(crate) fn hexadecimal(bytes: &[u8]) -> String {
+    bytes.iter().map(|byte| format!("{byte:02X}")).collect()
+}
+
+/// The bytes of hexadecimal digits of either case.
+pub(crate) fn from_hexadecimal(text: &str) -> Option<Vec<u8>> {
+    let pairs = text.as_bytes().chunks(2);
+    pairs.map(|pair| Some(digit(*pair.first()?)? << 4 | digit(*pair.get(1)?)?)).collect()
+}
+
+/// The value of one digit.
+pub(crate) fn digit(byte: u8) -> Option<u8> {
+    char::from(byte).to_digit(16).and_then(|digit| u8::try_from(digit).ok())
+}
+
+/// Writes lower case: the tools that set rules do, and compare what they read back as text.
+pub(crate) fn serialize<S: Serializer>(key: &Bytes, to: S) -> Result<S::Ok, S::Error> {
+    to.serialize_str(&hexadecimal(key).to_lowercase())
+}
+
+/// Reads either case.
+pub(crate) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Bytes, D::Error> {
+    let text = String::deserialize(from)?;
+    let wrong = || de::Error::custom(format!("{text:?} is no key in hexadecimal"));
+    from_hexadecimal(&text).map(Bytes::from).ok_or_else(wrong)
+}

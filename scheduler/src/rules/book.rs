@@ -1,0 +1,150 @@
+//! All groups with their rules, and the edits that the HTTP interface makes to them.
+
+use serde::{Deserialize, Serialize};
+
+use super::rule::{DEFAULT, Rule, list};
+use crate::{Error, Result};
+
+/// A group with its rules.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Bundle {
+    /// Its name.
+    pub group_id: String,
+    /// Its place in the order of groups.
+    pub group_index: i64,
+    /// Whether its rules replace those of earlier groups, in their ranges.
+    pub group_override: bool,
+    /// Its rules.
+    #[serde(deserialize_with = "list")]
+    pub rules: Vec<Rule>,
+}
+
+impl Bundle {
+    /// A group of which nothing is set.
+    pub fn empty(id: &str) -> Bundle {
+        Bundle { group_id: id.to_string(), ..Bundle::default() }
+    }
+}
+
+/// One change of the book.
+#[derive(Clone, Debug)]
+pub enum Edit {
+    /// Adds a rule, or replaces the one of the same group and id.
+    Put(Rule),
+    /// Deletes rules of a group.
+    Delete {
+        /// The group.
+        group: String,
+        /// The rule.
+        id: String,
+        /// Whether all rules go whose id starts with `id`.
+        is_prefix: bool,
+    },
+    /// Sets how a group stands to the others; its rules stay.
+    Order {
+        /// The group.
+        group: String,
+        /// See [`Bundle::group_index`].
+        index: i64,
+        /// See [`Bundle::group_override`].
+        overrides: bool,
+    },
+    /// Replaces a group and all its rules.
+    Replace(Bundle),
+    /// Deletes all groups.
+    Clear,
+}
+
+/// **Invariant.** Groups and rules stand in the order in which they apply, and no group is [`Bundle::empty`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Book(Vec<Bundle>);
+
+impl Default for Book {
+    fn default() -> Book {
+        let (group_id, id) = (DEFAULT.0.to_string(), DEFAULT.1.to_string());
+        let rules = vec![Rule { group_id, id, count: 1, ..Rule::default() }];
+        Book(vec![Bundle { rules, ..Bundle::empty(DEFAULT.0) }])
+    }
+}
+
+impl Book {
+    /// All groups.
+    pub fn bundles(&self) -> &[Bundle] {
+        &self.0
+    }
+
+    /// The group of this name.
+    pub fn bundle(&self, id: &str) -> Option<&Bundle> {
+        self.0.iter().find(|bundle| bundle.group_id == id)
+    }
+
+    /// All rules.
+    pub fn rules(&self) -> impl Iterator<Item = &Rule> {
+        self.0.iter().flat_map(|bundle| &bundle.rules)
+    }
+
+    pub(super) fn rules_mut(&mut self) -> impl Iterator<Item = &mut Rule> {
+        self.0.iter_mut().flat_map(|bundle| &mut bundle.rules)
+    }
+
+    /// The book after these edits. Each rule is checked here, all together by [`super::Rules::new`].
+    pub fn edited(mut self, edits: Vec<Edit>) -> Result<Book> {
+        edits.into_iter().try_for_each(|edit| self.apply(edit))?;
+        self.0.retain(|bundle| *bundle != Bundle::empty(&bundle.group_id));
+        self.0.sort_by(|a, b| (a.group_index, &a.group_id).cmp(&(b.group_index, &b.group_id)));
+        for bundle in &mut self.0 {
+            bundle.rules.sort_by(|a, b| (a.index, &a.id).cmp(&(b.index, &b.id)));
+        }
+        Ok(self)
+    }
+
+    fn apply(&mut self, edit: Edit) -> Result<()> {
+        match edit {
+            Edit::Put(rule) => self.put(rule)?,
+            Edit::Delete { group, id, is_prefix } => {
+                let goes = |rule: &Rule| rule.id == id || (is_prefix && rule.id.starts_with(&id));
+                self.group(&group)?.rules.retain(|rule| !goes(rule));
+            }
+            Edit::Order { group, index, overrides } => {
+                let bundle = self.group(&group)?;
+                (bundle.group_index, bundle.group_override) = (index, overrides);
+            }
+            Edit::Replace(mut bundle) => {
+                let (group, rules) = (bundle.group_id.clone(), std::mem::take(&mut bundle.rules));
+                *self.group(&group)? = bundle;
+                for rule in rules {
+                    if !rule.group_id.is_empty() && rule.group_id != group {
+                        return Err(Error::InvalidValue(format!("{rule} is not of group {group}")));
+                    }
+                    self.put(Rule { group_id: group.clone(), ..rule })?;
+                }
+            }
+            Edit::Clear => self.0.clear(),
+        }
+        Ok(())
+    }
+
+    fn put(&mut self, rule: Rule) -> Result<()> {
+        if let Some(problem) = rule.problem() {
+            return Err(Error::InvalidValue(format!("{rule} {problem}")));
+        }
+        let rules = &mut self.group(&rule.group_id)?.rules;
+        rules.retain(|known| known.id != rule.id);
+        rules.push(rule);
+        Ok(())
+    }
+
+    /// The group of this name, which is made if there is none.
+    fn group(&mut self, id: &str) -> Result<&mut Bundle> {
+        if id.is_empty() {
+            return Err(Error::InvalidValue("a group of rules needs an id".to_string()));
+        }
+        let known = self.0.iter().position(|bundle| bundle.group_id == id);
+        let position = known.unwrap_or_else(|| {
+            self.0.push(Bundle::empty(id));
+            self.0.len() - 1
+        });
+        Ok(&mut self.0[position])
+    }
+}

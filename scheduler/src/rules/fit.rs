@@ -1,0 +1,209 @@
+//! Which replica of a region serves which rule.
+//!
+//! A rule has as many *seats* as its count says. A replica can take one if its store has the labels, and if it votes
+//! exactly when the rule wants that. As many seats as possible are taken: a maximum bipartite matching, found by
+//! augmenting paths. Checkers and filters judge a change by comparing the fits before and after it.
+//!
+//! **Invariant.** A fit depends on the rules and on the set of replicas alone, not on the leader or on any history. So
+//! changes that each improve it cannot go round in a circle.
+//!
+//! What it does not do: where several rules admit the same stores, it does not look for the matching that keeps the
+//! replicas of each farthest apart.
+
+use skerry_proto::types::StoreId;
+
+use super::{Role, Rule};
+use crate::location::{Crowding, Places, broken_isolation};
+use crate::stores::StoreRecord;
+
+/// A replica that there is, or that there could be.
+#[derive(Clone, Copy, Debug)]
+pub struct Replica<'a> {
+    /// Where.
+    pub store: &'a StoreRecord,
+    /// Whether it is a voter.
+    pub votes: bool,
+}
+
+impl Replica<'_> {
+    /// Whether it can take a seat of this rule.
+    pub fn suits(&self, rule: &Rule) -> bool {
+        self.votes == rule.votes() && rule.admits(self.store)
+    }
+}
+
+/// How much the rules want a replica to lead.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Claim {
+    /// It should not.
+    None,
+    /// It may.
+    Voter,
+    /// It should.
+    Leader,
+}
+
+/// See the module.
+#[derive(Clone, Debug)]
+pub struct Fit<'a> {
+    rules: Vec<&'a Rule>,
+    /// By store id.
+    replicas: Vec<Replica<'a>>,
+    /// For each replica, the position of the rule that it serves.
+    seats: Vec<Option<usize>>,
+}
+
+impl<'a> Fit<'a> {
+    /// Seats the replicas.
+    pub fn new(rules: Vec<&'a Rule>, mut replicas: Vec<Replica<'a>>) -> Fit<'a> {
+        replicas.sort_by_key(|replica| replica.store.id());
+        let mut fit = Fit { seats: vec![None; replicas.len()], rules, replicas };
+        fit.seat_others(None);
+        fit
+    }
+
+    /// The fit with one more replica, or with another role for the one on that store.
+    pub fn with(&self, replica: Replica<'a>) -> Fit<'a> {
+        Fit::new(self.rules.clone(), self.others(replica.store.id()).chain([replica]).collect())
+    }
+
+    /// The fit without the replica on a store.
+    pub fn without(&self, store: StoreId) -> Fit<'a> {
+        Fit::new(self.rules.clone(), self.others(store).collect())
+    }
+
+    /// The fit after a replica has moved to a store that has none.
+    pub fn moved(&self, from: StoreId, to: &'a StoreRecord) -> Fit<'a> {
+        let replica = Replica { store: to, votes: self.on(from).is_none_or(|it| it.votes) };
+        Fit::new(self.rules.clone(), self.others(from).chain([replica]).collect())
+    }
+
+    /// All replicas, seated or not.
+    pub fn replicas(&self) -> &[Replica<'a>] {
+        &self.replicas
+    }
+
+    /// The replica on a store.
+    pub fn on(&self, store: StoreId) -> Option<Replica<'a>> {
+        self.replicas.iter().find(|replica| replica.store.id() == store).copied()
+    }
+
+    /// Each rule with the stores that serve it.
+    pub fn served(&self) -> impl Iterator<Item = (&'a Rule, Vec<&'a StoreRecord>)> {
+        let stores = |rule| self.seated_at(rule).map(|it| self.replicas[it].store).collect();
+        self.rules.iter().enumerate().map(move |(position, rule)| (*rule, stores(position)))
+    }
+
+    /// How many seats are taken.
+    pub fn seated(&self) -> usize {
+        self.seats.iter().flatten().count()
+    }
+
+    /// The rules that have a free seat.
+    pub fn lacking(&self) -> impl Iterator<Item = &'a Rule> {
+        (0..self.rules.len()).filter(|rule| self.has_room(*rule)).map(|rule| self.rules[rule])
+    }
+
+    /// The rules through which a new replica would fill a free seat: those that lack one, and those with a replica
+    /// that could change over to such a rule.
+    pub fn open(&self) -> Vec<&'a Rule> {
+        let mut open: Vec<&Rule> = self.lacking().collect();
+        let mut next = 0;
+        while let Some(wanting) = open.get(next).copied() {
+            for (replica, seat) in self.replicas.iter().zip(&self.seats) {
+                let own = seat.map(|rule| self.rules[rule]);
+                open.extend(own.filter(|own| replica.suits(wanting) && !open.contains(own)));
+            }
+            next += 1;
+        }
+        open
+    }
+
+    /// The replicas that stand against the isolation level of their rule, each with the place that it shares.
+    pub fn breaches(&self) -> Vec<(StoreId, String)> {
+        let mut breaches = Vec::new();
+        for (rule, stores) in self.served() {
+            for (position, store) in stores.iter().enumerate() {
+                let place = broken_isolation(store, &stores[..position], Places::from(rule));
+                breaches.extend(place.map(|place| (store.id(), place)));
+            }
+        }
+        breaches
+    }
+
+    /// If there are more breaches than `before` a replica came to `new`: the place that is shared.
+    pub fn new_breach(&self, before: &Fit<'_>, new: &StoreRecord) -> Option<String> {
+        let (_, any) = self.breaches().into_iter().nth(before.breaches().len())?;
+        let own = self.served().find(|(_, stores)| stores.iter().any(|it| it.id() == new.id()));
+        own.and_then(|(rule, stores)| broken_isolation(new, &stores, rule.into())).or(Some(any))
+    }
+
+    /// How close together the replicas stand: breaches, then the crowding rule by rule. Less is better.
+    pub fn closeness(&self) -> (usize, Vec<Crowding>) {
+        let each = self.served().map(|(rule, stores)| Crowding::among(&stores, rule.into()));
+        (self.breaches().len(), each.collect())
+    }
+
+    /// Whether it is no worse than `other`, in seats and in closeness.
+    pub fn is_as_good_as(&self, other: &Fit<'_>) -> bool {
+        self.seated() >= other.seated() && self.closeness() <= other.closeness()
+    }
+
+    /// The best role that the replica on a store can have without leaving another seat free.
+    pub fn claim(&self, store: StoreId) -> Claim {
+        let Some(replica) = self.replicas.iter().position(|it| it.store.id() == store) else {
+            return Claim::None;
+        };
+        let can_take = |rule: &usize| {
+            let mut other = Fit { seats: vec![None; self.seats.len()], ..self.clone() };
+            other.seats[replica] = Some(*rule);
+            other.seat_others(Some(replica));
+            other.seated() == self.seated()
+        };
+        let suited =
+            (0..self.rules.len()).filter(|it| self.replicas[replica].suits(self.rules[*it]));
+        let claims = suited.filter(can_take).map(|rule| match self.rules[rule].role {
+            Role::Leader => Claim::Leader,
+            Role::Voter => Claim::Voter,
+            Role::Follower | Role::Learner => Claim::None,
+        });
+        claims.max().unwrap_or(Claim::None)
+    }
+
+    /// Seats all replicas but the one that is `fixed` in its seat.
+    fn seat_others(&mut self, fixed: Option<usize>) {
+        for replica in (0..self.replicas.len()).filter(|replica| Some(*replica) != fixed) {
+            self.seat(replica, fixed, &mut vec![false; self.rules.len()]);
+        }
+    }
+
+    /// Finds a seat for a replica, if need be by sending another one on to a rule that was not `tried` yet.
+    fn seat(&mut self, replica: usize, fixed: Option<usize>, tried: &mut [bool]) -> bool {
+        for rule in 0..self.rules.len() {
+            if tried[rule] || !self.replicas[replica].suits(self.rules[rule]) {
+                continue;
+            }
+            tried[rule] = true;
+            let mut others = (0..self.seats.len()).filter(|other| Some(*other) != fixed);
+            if self.has_room(rule)
+                || others.any(|it| self.seats[it] == Some(rule) && self.seat(it, fixed, tried))
+            {
+                self.seats[replica] = Some(rule);
+                return true;
+            }
+        }
+        false
+    }
+
+    fn has_room(&self, rule: usize) -> bool {
+        self.seated_at(rule).count() < self.rules[rule].count as usize
+    }
+
+    fn seated_at(&self, rule: usize) -> impl Iterator<Item = usize> {
+        (0..self.seats.len()).filter(move |replica| self.seats[*replica] == Some(rule))
+    }
+
+    fn others(&self, but: StoreId) -> impl Iterator<Item = Replica<'a>> {
+        self.replicas.iter().filter(move |replica| replica.store.id() != but).copied()
+    }
+}
