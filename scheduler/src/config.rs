@@ -60,6 +60,8 @@ pub struct SchedulerConfig {
     pub balance_tolerance_percent: u32,
     /// Size from which on a region is asked to split.
     pub split_size_mib: u64,
+    /// For how long a region is hot before its replicas are moved or it is split.
+    pub hot_region_seconds: u64,
     /// Period in which balance and patrol are looked after.
     pub schedule_interval_ms: u64,
     /// Versions younger than this are never collected; 0: nothing is collected without being asked.
@@ -105,6 +107,7 @@ impl Default for SchedulerConfig {
             low_space_percent: 85,
             balance_tolerance_percent: settings.balance_tolerance_percent,
             split_size_mib: settings.split_size_mib,
+            hot_region_seconds: settings.hot_region_seconds,
             schedule_interval_ms: 100,
             gc_life_time_ms: 600_000,
             gc_interval_ms: 600_000,
@@ -214,6 +217,7 @@ impl SchedulerConfig {
             low_space_ratio: f64::from(self.low_space_percent) / 100.0,
             balance_tolerance_percent: self.balance_tolerance_percent,
             split_size_mib: self.split_size_mib,
+            hot_region_seconds: self.hot_region_seconds,
             location_labels: self.location_labels.clone(),
             isolation_level: self.isolation_level.clone(),
             halt_scheduling: false,
@@ -255,6 +259,7 @@ impl SchedulerConfig {
                 TOLERANCE,
             ),
             knob("split-size-mib", default.split_size_mib.to_string(), SPLIT),
+            knob("hot-region-seconds", default.hot_region_seconds.to_string(), HOT_TIME),
             knob("schedule-interval-ms", default.schedule_interval_ms.to_string(), INTERVAL),
             knob("gc-life-time-ms", default.gc_life_time_ms.to_string(), GC_LIFE_TIME),
             knob("gc-interval-ms", default.gc_interval_ms.to_string(), GC_INTERVAL),
@@ -292,7 +297,7 @@ const ISOLATION: &str = "The one of `location-labels` of which no two replicas o
 const LEADERS: &str = "Transfers of leadership for balance that may be under way.";
 const MOVES: &str = "Moves of replicas for balance that may be under way.";
 const REPAIRS: &str = "Repairs (replicas made up, replaced, removed) that may be under way.";
-const HOT: &str = "Transfers of the leadership of busy regions that may be under way.";
+const HOT: &str = "Moves and splits of hot regions that may be under way.";
 const SNAPSHOTS: &str =
     "Snapshots that one store may send, or take, at once, before it is given no more.";
 const PENDING: &str = "Replicas without data that one store may have before it is given no more.";
@@ -305,6 +310,8 @@ const TOLERANCE: &str = "Difference between stores, in percent of what they have
     is moved.";
 const SPLIT: &str = "Size in MiB from which on the scheduler asks a store to split a region; 0 leaves it to \
     the stores, which split by sizes of their own.";
+const HOT_TIME: &str = "Seconds for which a region is hot before the scheduler moves its replicas, or splits it, \
+    to even out the load. 0: only leaders are moved.";
 const INTERVAL: &str = "Milliseconds between two looks at what could be moved or is late.";
 const GC_LIFE_TIME: &str = "Milliseconds for which old versions can be read, and so the longest life of a transaction. \
     0: nothing is collected unless a client asks for it.";

@@ -207,6 +207,18 @@ impl<'a> Picture<'a> {
         rate.saturating_add(self.operators.effect_on(id).rate).max(0)
     }
 
+    /// The bytes a second that are written to the hot replicas on a store, with operators under way.
+    pub fn write_score(&self, id: StoreId) -> i64 {
+        let rate = i64::try_from(self.regions.on(id).write_rate).unwrap_or(i64::MAX);
+        rate.saturating_add(self.operators.effect_on(id).write_rate).max(0)
+    }
+
+    /// Whether a region has been hot for so long that it is worth copying or splitting.
+    pub fn stays_hot(&self, record: &RegionRecord) -> bool {
+        let seconds = self.settings.hot_region_seconds;
+        seconds > 0 && record.hot_for().as_secs() >= seconds
+    }
+
     /// The disk of a store, as it will be when all that is on its way has arrived, and so many MiB more.
     pub fn disk(&self, store: &StoreRecord, more_mib: u64) -> Option<Disk> {
         let stats = &store.heartbeat.as_ref()?.stats;

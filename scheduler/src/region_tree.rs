@@ -33,15 +33,13 @@ use crate::moment::Moment;
 use crate::planted::Planted;
 use crate::{Error, Result};
 
+mod load;
 pub mod tally;
 
+pub use self::load::Flow;
+use self::load::Load;
 use self::tally::Tallies;
 pub use self::tally::{Bag, HOT_RATE, Tally};
-
-/// The shortest time over which a rate is measured: reports come in bunches when something changes.
-const RATE_MS_MIN: u64 = 1_000;
-/// Time between two reports of a region that is awake, in which nothing happens to it.
-const USUAL_MS: u64 = 60_000;
 
 /// A region with what its leader has told about it. Shared, never changed: a heartbeat makes a new one.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -64,45 +62,8 @@ pub struct RegionRecord {
     pub keys: u64,
     /// What was read and written in the interval of the last heartbeat.
     pub flow: Flow,
-    /// Bytes a second, measured over the last few heartbeats.
+    /// Measured over the last few heartbeats.
     load: Load,
-}
-
-/// How the bytes of several heartbeats become a rate.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-struct Load {
-    /// When the last heartbeat came; none before the first.
-    heard: Option<Moment>,
-    /// Counted since the last measurement, and in how many milliseconds.
-    bytes: u64,
-    milliseconds: u64,
-    /// Bytes a second, half of it from the newest measurement.
-    rate: u64,
-}
-
-impl Load {
-    /// With what another heartbeat has counted, in the time that it tells. If it tells none, in the time since the one
-    /// before: then a heartbeat that got lost, or was late, makes the region look busier or calmer than it is.
-    fn and(self, bytes: u64, told: Option<Duration>, now: Moment) -> Load {
-        let heard = Some(now);
-        let passed = match (told, self.heard) {
-            (Some(told), _) => told,
-            (None, Some(before)) => now.since(before),
-            // What the first heartbeat counts may have come in any time.
-            (None, None) => return Load { heard, ..self },
-        };
-        let passed = u64::try_from(passed.as_millis()).unwrap_or(u64::MAX);
-        let milliseconds = self.milliseconds.saturating_add(passed);
-        let bytes = self.bytes.saturating_add(bytes);
-        if milliseconds < RATE_MS_MIN {
-            return Load { heard, bytes, milliseconds, ..self };
-        }
-        let measured = bytes.saturating_mul(1_000) / milliseconds;
-        // A region that sleeps is reported less often: what it was before counts as little then as otherwise.
-        let halvings = (milliseconds / USUAL_MS).clamp(1, u64::from(u64::BITS));
-        let rate = (0..halvings).fold(self.rate, |rate, _| rate.midpoint(measured));
-        Load { heard, bytes: 0, milliseconds: 0, rate }
-    }
 }
 
 /// How long an interval was, if its leader knows both ends.
@@ -110,19 +71,6 @@ fn length(told: TimeInterval) -> Option<Duration> {
     let is_known = told.start_timestamp > 0;
     let seconds = told.end_timestamp.checked_sub(told.start_timestamp);
     seconds.filter(|_| is_known).map(Duration::from_secs)
-}
-
-/// Load of a region over one interval.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Flow {
-    /// Bytes written.
-    pub bytes_written: u64,
-    /// Bytes read.
-    pub bytes_read: u64,
-    /// Keys written.
-    pub keys_written: u64,
-    /// Keys read.
-    pub keys_read: u64,
 }
 
 impl RegionRecord {
@@ -153,19 +101,20 @@ impl RegionRecord {
             0 => earlier.map_or(0, |earlier| earlier.term),
             told => told,
         };
-        let bytes = report.bytes_written.saturating_add(report.bytes_read);
-        let load = earlier.map(|earlier| earlier.load).unwrap_or_default();
+        let flow = Flow {
+            bytes_written: report.bytes_written,
+            bytes_read: report.bytes_read,
+            keys_written: report.keys_written,
+            keys_read: report.keys_read,
+        };
+        let region = report.region.unwrap_or_default();
+        let load = earlier.map(|earlier| earlier.load_as(&region)).unwrap_or_default();
         let since = |peer: &Peer| earlier.and_then(|it| it.pending_since(peer)).unwrap_or(now);
         let pending_since = report.pending_peers.iter().map(since).collect();
         RegionRecord {
-            load: load.and(bytes, report.interval.and_then(length), now),
-            flow: Flow {
-                bytes_written: report.bytes_written,
-                bytes_read: report.bytes_read,
-                keys_written: report.keys_written,
-                keys_read: report.keys_read,
-            },
-            region: report.region.unwrap_or_default(),
+            load: load.and(flow, report.interval.and_then(length), now),
+            flow,
+            region,
             leader: report.leader,
             term,
             down_peers: report.down_peers,
@@ -178,7 +127,13 @@ impl RegionRecord {
 
     /// The same of a region whose range has changed.
     pub fn with_region(&self, region: Region) -> RegionRecord {
-        RegionRecord { region, ..self.clone() }
+        RegionRecord { load: self.load_as(&region), region, ..self.clone() }
+    }
+
+    /// The load that a newer form of the region starts with.
+    fn load_as(&self, region: &Region) -> Load {
+        let is_split = region.epoch().version != self.region.epoch().version;
+        if is_split { self.load.after_split() } else { self.load }
     }
 
     /// The id of the region.
@@ -186,9 +141,24 @@ impl RegionRecord {
         self.region.region_id()
     }
 
-    /// Bytes a second that are written to it and read of it.
+    /// What is written to it and read of it in a second, weighed in bytes ([`Flow::weight`]).
     pub fn rate(&self) -> u64 {
-        self.load.rate
+        self.load.rates.weight()
+    }
+
+    /// The same of its writes alone; 0 while it is not hot, so that moves of calm regions change no store's sum.
+    pub fn write_rate(&self) -> u64 {
+        if self.load.hot_ms > 0 { self.load.rates.write_weight() } else { 0 }
+    }
+
+    /// Bytes and keys a second.
+    pub fn rates(&self) -> Flow {
+        self.load.rates
+    }
+
+    /// For how long it has been hot, without a break and without a split.
+    pub fn hot_for(&self) -> Duration {
+        Duration::from_millis(self.load.hot_ms)
     }
 
     /// What it weighs for balance: an empty region weighs something, and so does one of unknown size.
@@ -243,6 +213,7 @@ impl RegionRecord {
         self.leader.map(|leader| leader.id) == other.leader.map(|leader| leader.id)
             && self.size_mib == other.size_mib
             && self.rate() == other.rate()
+            && self.write_rate() == other.write_rate()
             && self.pending_peers == other.pending_peers
     }
 }

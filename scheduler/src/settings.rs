@@ -20,8 +20,10 @@ pub struct Settings {
     pub region_schedule_limit: u32,
     /// Repairs that may be under way.
     pub replica_schedule_limit: u32,
-    /// Transfers of hot leaders that may be under way.
+    /// Moves and splits of hot regions that may be under way.
     pub hot_region_schedule_limit: u32,
+    /// For how long a region is hot before its replicas are moved or it is split; 0: never.
+    pub hot_region_seconds: u64,
     /// Snapshots that one store may send, or take, at once.
     pub max_snapshot_count: u32,
     /// Replicas without data that one store may have.
@@ -53,6 +55,7 @@ impl Default for Settings {
             region_schedule_limit: 64,
             replica_schedule_limit: 64,
             hot_region_schedule_limit: 4,
+            hot_region_seconds: 300,
             max_snapshot_count: 16,
             max_pending_peer_count: 16,
             store_limit: 60,

@@ -1,7 +1,8 @@
-//! `/hotspot`: where the load is. A region is hot when it is among the busiest that its store leads; rates are bytes a
-//! second, as leaders report them. Nothing is kept of the past.
+//! `/hotspot`: where the load is. A region is hot when it is among the busiest that its store leads; rates are bytes
+//! and keys a second, as leaders report them. Nothing is kept of the past.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use axum::extract::{Path, State};
 use axum::http::{StatusCode, Uri};
@@ -13,7 +14,7 @@ use skerry_proto::types::StoreId;
 
 use super::input::{Parameters, store_id};
 use super::{Answer, Api, Refusal};
-use crate::cluster::looks::HotRegion;
+use crate::region_tree::RegionRecord;
 
 pub(super) fn router() -> Router<Api> {
     Router::new()
@@ -30,6 +31,7 @@ const SHOWN: usize = 20;
 #[derive(Default, Serialize)]
 struct HotStore {
     total_flow_bytes: f64,
+    total_flow_keys: f64,
     regions_count: usize,
     statistics: Vec<HotShape>,
 }
@@ -40,7 +42,6 @@ struct HotShape {
     region_id: u64,
     is_leader: bool,
     flow_bytes: f64,
-    /// In its last interval.
     flow_keys: f64,
 }
 
@@ -58,13 +59,12 @@ async fn regions(State(api): State<Api>, Path(kind): Path<String>, uri: Uri) -> 
     let wanted = wanted?;
     let (mut as_leader, mut as_peer) = (BTreeMap::<u64, HotStore>::new(), BTreeMap::new());
     for (leader, hot) in busiest(&api, SHOWN)? {
-        let rate = if is_write { hot.written_rate } else { hot.read_rate };
-        if rate == 0.0 {
+        if rates(&hot, is_write) == (0.0, 0.0) {
             continue;
         }
         add(&mut as_leader, leader, true, &hot, is_write);
         // What is written is written everywhere; reads are the leader's.
-        let others = hot.record.region.peers.iter().map(|peer| peer.store());
+        let others = hot.region.peers.iter().map(|peer| peer.store());
         for store in others.filter(|store| is_write || *store == leader) {
             add(&mut as_peer, store, store == leader, &hot, is_write);
         }
@@ -76,7 +76,7 @@ async fn regions(State(api): State<Api>, Path(kind): Path<String>, uri: Uri) -> 
 }
 
 /// The busiest regions of each store that leads them, up to `limit` of one.
-fn busiest(api: &Api, limit: usize) -> crate::Result<Vec<(StoreId, HotRegion)>> {
+fn busiest(api: &Api, limit: usize) -> crate::Result<Vec<(StoreId, Arc<RegionRecord>)>> {
     let cluster = api.shared.cluster();
     let leaders = cluster.stores()?.map(|store| store.id());
     let of_each =
@@ -84,38 +84,50 @@ fn busiest(api: &Api, limit: usize) -> crate::Result<Vec<(StoreId, HotRegion)>> 
     Ok(leaders.flat_map(of_each).collect())
 }
 
+/// Bytes and keys a second.
+fn rates(hot: &RegionRecord, is_write: bool) -> (f64, f64) {
+    let rates = hot.rates();
+    match is_write {
+        true => (rates.bytes_written as f64, rates.keys_written as f64),
+        false => (rates.bytes_read as f64, rates.keys_read as f64),
+    }
+}
+
 fn add(
     stores: &mut BTreeMap<u64, HotStore>,
     store: StoreId,
     is_leader: bool,
-    hot: &HotRegion,
+    hot: &RegionRecord,
     is_write: bool,
 ) {
-    let flow = &hot.record.flow;
-    let (flow_bytes, keys) = match is_write {
-        true => (hot.written_rate, flow.keys_written),
-        false => (hot.read_rate, flow.keys_read),
-    };
+    let (flow_bytes, flow_keys) = rates(hot, is_write);
     let of_store = stores.entry(store.get()).or_default();
     of_store.total_flow_bytes += flow_bytes;
+    of_store.total_flow_keys += flow_keys;
     of_store.regions_count += 1;
     of_store.statistics.push(HotShape {
         store_id: store.get(),
-        region_id: hot.record.id().get(),
+        region_id: hot.id().get(),
         is_leader,
         flow_bytes,
-        flow_keys: keys as f64,
+        flow_keys,
     });
 }
 
 /// Rates of whole stores, as their busiest regions make them.
 async fn stores(State(api): State<Api>) -> Answer<Value> {
-    let (mut written, mut read) = (BTreeMap::<u64, f64>::new(), BTreeMap::<u64, f64>::new());
-    for (leader, hot) in busiest(&api, usize::MAX)? {
-        *read.entry(leader.get()).or_default() += hot.read_rate;
-        for peer in &hot.record.region.peers {
-            *written.entry(peer.store_id).or_default() += hot.written_rate;
+    let (hot, mut answer) = (busiest(&api, usize::MAX)?, json!({}));
+    for (way, is_write) in [("read", false), ("write", true)] {
+        let (mut bytes, mut keys) = (BTreeMap::<u64, f64>::new(), BTreeMap::<u64, f64>::new());
+        for (leader, record) in &hot {
+            let (byte_rate, key_rate) = rates(record, is_write);
+            for peer in record.region.peers.iter().filter(|it| is_write || it.store() == *leader) {
+                *bytes.entry(peer.store_id).or_default() += byte_rate;
+                *keys.entry(peer.store_id).or_default() += key_rate;
+            }
         }
+        answer[format!("bytes-{way}-rate")] = json!(bytes);
+        answer[format!("keys-{way}-rate")] = json!(keys);
     }
-    Ok(Json(json!({ "bytes-write-rate": written, "bytes-read-rate": read })))
+    Ok(Json(answer))
 }

@@ -5,7 +5,7 @@
 //! | --- | --- | --- |
 //! | `balance-leader` | as many leaders on every store, by weight | yes |
 //! | `balance-region` | as much data on every store, by weight and space | yes |
-//! | `balance-hot-region` | spreads leaders of regions under load | yes |
+//! | `balance-hot-region` | moves leaders and replicas of regions under load, and splits them | yes |
 //! | `evict-slow-store` | leads nothing from a store that is slow | yes |
 //! | `evict-leader` | leads nothing from some stores | no |
 //! | `grant-leader` | leads everything it can from some stores | no |
@@ -223,6 +223,7 @@ pub struct Balancers {
     chance: Chance,
     /// A slow store.
     patient: slow::Patient,
+    splits: hot::Splits,
     /// Stores that an eviction is for.
     no_leaders: BTreeSet<StoreId>,
 }
@@ -241,6 +242,7 @@ impl Balancers {
             on: Vec::new(),
             chance: Chance::new(seed),
             patient: slow::Patient::default(),
+            splits: hot::Splits::default(),
             no_leaders: BTreeSet::new(),
         };
         balancers.install(specs.to_vec());
@@ -345,7 +347,7 @@ impl Balancers {
         let plan = match name {
             Name::BalanceLeader => leader::plan(picture, &granted, evenness, chance, &mut report),
             Name::BalanceRegion => region::plan(picture, evenness, chance, &mut report),
-            Name::BalanceHotRegion => hot::plan(picture, &mut report),
+            Name::BalanceHotRegion => hot::plan(picture, &mut self.splits, &mut report),
             Name::EvictSlowStore => slow::plan(picture, patient, chance, &mut report),
             Name::EvictLeader => {
                 stores::evict(picture, &stores, "evict-leader", chance, &mut report)

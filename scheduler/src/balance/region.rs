@@ -6,9 +6,13 @@
 //!    first, then those that are led from elsewhere, then others.
 //! 3. From the emptiest on: a store that may take the replica, where it stands no closer to the others, and that is
 //!    still emptier than the source when the move is done.
+//!
+//! **It undoes nothing of what [`super::hot`] does.** Of a region that stays hot it moves no leader's replica, and
+//! another one only where the writes of the two stores do not differ more by it.
 
 use skerry_proto::types::{RegionId, StoreId};
 
+use super::hot::keeps_writes_even;
 use super::{Chance, Evenness, Report, TRIES, by_score, is_free, mean, stores_up};
 use crate::checkers::replica::{heirs, is_whole};
 use crate::filter::{crowds, replica_feeder, replica_source, replica_target};
@@ -56,12 +60,16 @@ pub(super) fn plan(
             let Some(record) = picture.regions.get(id) else { continue };
             let size = i64::try_from(record.weight()).unwrap_or(i64::MAX);
             let after = picture.region_score(*source, -size);
-            let improves = |target: &&StoreId| after > picture.region_score(**target, size);
-            let better: Vec<&StoreId> = targets.iter().filter(improves).collect();
+            let improves = |target: &&StoreId| {
+                after > picture.region_score(**target, size)
+                    && keeps_load(picture, record, *source, **target)
+            };
+            let better: Vec<StoreId> = targets.iter().filter(improves).copied().collect();
             is_possible |= !better.is_empty();
-            if let Some(plan) = move_one(picture, record, *source, &better, report) {
+            if let Some((_, goal)) = move_one(picture, record, *source, &better, report) {
                 report.summary = format!("moves {id} off {source}");
-                return Some(plan);
+                let (name, kind, priority) = ("balance-region", Kind::Region, Priority::Balance);
+                return Some(Plan { region: id, name, kind, priority, task: Task::Reach(goal) });
             }
         }
     }
@@ -72,6 +80,12 @@ pub(super) fn plan(
         report.summary = "as even as moves can make it".to_string();
     }
     None
+}
+
+/// See the head of this file.
+fn keeps_load(picture: &Picture<'_>, record: &RegionRecord, from: StoreId, to: StoreId) -> bool {
+    !picture.stays_hot(record)
+        || (!record.is_led_from(from) && keeps_writes_even(picture, record, from, to))
 }
 
 /// The average weight of a replica, in terms of scores.
@@ -93,14 +107,14 @@ fn candidates(picture: &Picture<'_>, source: StoreId, chance: &mut Chance) -> Ve
     all.filter(|id| is_free(picture, *id)).collect()
 }
 
-/// The move of a region's replica off `source` to the first of `targets` that may take it.
-fn move_one(
+/// The move of a region's replica off `source` to the first of `targets` that may take it, with that store.
+pub(super) fn move_one(
     picture: &Picture<'_>,
     record: &RegionRecord,
     source: StoreId,
-    targets: &[&StoreId],
+    targets: &[StoreId],
     report: &mut Report,
-) -> Option<Plan> {
+) -> Option<(StoreId, Goal)> {
     let id = record.id();
     if !is_whole(picture, record, Some(source)) {
         report.note(|| format!("{id} is not whole"));
@@ -119,7 +133,7 @@ fn move_one(
     // Under a rule for the leader, the new replica may be the only one to take over.
     let must_lead = !picture.is_plain(record) && heirs == [source] && leader == source;
     let target = targets.iter().copied().find(|target| {
-        let Some(store) = picture.stores.get(**target) else { return false };
+        let Some(store) = picture.stores.get(*target) else { return false };
         if let Err(reason) = replica_target(picture, record, store, Some(source)) {
             report.note(|| format!("{id} cannot move to {target}: it {reason}"));
             return false;
@@ -133,7 +147,5 @@ fn move_one(
         }
         !is_worse
     })?;
-    let goal = Goal::as_it_is(record).moved(source, *target).with_heirs(heirs);
-    let (kind, priority) = (Kind::Region, Priority::Balance);
-    Some(Plan { region: id, name: "balance-region", kind, priority, task: Task::Reach(goal) })
+    Some((target, Goal::as_it_is(record).moved(source, target).with_heirs(heirs)))
 }

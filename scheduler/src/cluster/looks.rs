@@ -47,17 +47,6 @@ pub struct StoreLook {
     pub leaving: Option<Leaving>,
 }
 
-/// One of the busiest regions that a store leads.
-#[derive(Clone, Debug)]
-pub struct HotRegion {
-    /// The region.
-    pub record: Arc<RegionRecord>,
-    /// Bytes a second that are written.
-    pub written_rate: f64,
-    /// Bytes a second that are read.
-    pub read_rate: f64,
-}
-
 /// What may be wrong with a region, in PD's words.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fault {
@@ -100,17 +89,10 @@ impl Fault {
 }
 
 impl Cluster {
-    /// The busiest regions that a store leads, the busiest first. The last heartbeat says how much of it is reads.
-    pub fn hot_regions(&self, leader: StoreId, limit: usize) -> Vec<HotRegion> {
+    /// The busiest regions that a store leads, the busiest first.
+    pub fn hot_regions(&self, leader: StoreId, limit: usize) -> Vec<Arc<RegionRecord>> {
         let busiest = self.regions.on(leader).hot.iter().rev().take(limit);
-        let hot = busiest.filter_map(|(rate, id)| {
-            let record = self.regions.get(*id)?.clone();
-            let (written, read) = (record.flow.bytes_written as f64, record.flow.bytes_read as f64);
-            let part = if written + read > 0.0 { written / (written + read) } else { 0.5 };
-            let (written_rate, read_rate) = (*rate as f64 * part, *rate as f64 * (1.0 - part));
-            Some(HotRegion { record, written_rate, read_rate })
-        });
-        hot.collect()
+        busiest.filter_map(|(_, id)| self.regions.get(*id).cloned()).collect()
     }
 
     /// One store.

@@ -244,6 +244,7 @@ impl Operators {
             sum.coming_mib += one * effect.coming_mib;
             sum.leaders += one * effect.leaders;
             sum.rate += one * effect.rate;
+            sum.write_rate += one * effect.write_rate;
             sum.arriving += one * effect.arriving;
             sum.feeding += one * effect.feeding;
             if *sum == Effect::default() {

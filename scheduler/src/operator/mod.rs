@@ -63,7 +63,7 @@ pub enum Kind {
     Region,
     /// Leaders are spread evenly.
     Leader,
-    /// Hot leaders are spread.
+    /// Hot regions are spread.
     HotRegion,
     /// A region is cut.
     Split,
@@ -155,6 +155,8 @@ pub struct Effect {
     pub leaders: i64,
     /// Bytes a second of the regions led.
     pub rate: i64,
+    /// Bytes a second that are written to hot replicas.
+    pub write_rate: i64,
     /// Replicas that are on their way here and have no data yet.
     pub arriving: i64,
     /// Replicas that are being fed from here.
@@ -326,14 +328,18 @@ impl Operator {
         };
         let size = i64::try_from(record.weight()).unwrap_or(i64::MAX);
         let rate = i64::try_from(record.rate()).unwrap_or(i64::MAX);
+        let write_rate = i64::try_from(record.write_rate()).unwrap_or(i64::MAX);
         let is_in = |peers: &[Peer], store| peers.iter().any(|peer| peer.store() == store);
         for peer in self.peers_at_end.iter().filter(|it| !is_in(&record.region.peers, it.store())) {
             add(peer.store(), &|effect| {
                 (effect.regions, effect.size_mib, effect.coming_mib) = (1, size, size);
+                effect.write_rate = write_rate;
             });
         }
         for peer in record.region.peers.iter().filter(|it| !is_in(&self.peers_at_end, it.store())) {
-            add(peer.store(), &|effect| (effect.regions, effect.size_mib) = (-1, -size));
+            add(peer.store(), &|effect| {
+                (effect.regions, effect.size_mib, effect.write_rate) = (-1, -size, -write_rate);
+            });
         }
         let left = &self.steps[self.done..];
         let heir = left.iter().rev().find_map(|step| match step {

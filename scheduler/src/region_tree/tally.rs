@@ -35,6 +35,10 @@ pub struct Tally {
     pub rate: u64,
     /// The busiest of them, by rate.
     pub hot: BTreeSet<(u64, RegionId)>,
+    /// Bytes a second that are written to the replicas of hot regions here.
+    pub write_rate: u64,
+    /// The most written of these, by that rate.
+    pub written: BTreeSet<(u64, RegionId)>,
 }
 
 impl Tally {
@@ -64,6 +68,10 @@ impl Tallies {
             tally.replicas.put(id);
             tally.size_mib += record.weight();
             tally.reported_mib += record.size_mib;
+            tally.write_rate += record.write_rate();
+            if record.write_rate() >= HOT_RATE {
+                tally.written.insert((record.write_rate(), id));
+            }
         }
         for peer in &record.pending_peers {
             let tally = self.by_store.entry(peer.store()).or_default();
@@ -102,6 +110,8 @@ impl Tallies {
             tally.replicas.take(id);
             tally.size_mib -= record.weight();
             tally.reported_mib -= record.size_mib;
+            tally.write_rate -= record.write_rate();
+            tally.written.remove(&(record.write_rate(), id));
         }
         let touched = record.region.peers.iter().chain(&record.pending_peers).chain(&record.leader);
         for peer in touched {

@@ -26,6 +26,9 @@ const CHECKS: [&str; 17] = [
     "split-by-size",
 ];
 
+/// What balancers call what they want, besides their own names.
+const FOR_LOAD: [&str; 3] = ["move-hot-replica", "move-hot-leader", "split-hot-region"];
+
 /// All scripts of placement in a row.
 fn scripts() -> String {
     let files = std::fs::read_dir("src/scripts/placement").expect("the folder is there");
@@ -100,7 +103,7 @@ fn every_reason_why_a_store_is_not_chosen_is_in_a_script() {
 fn every_checker_and_every_balancer_is_in_a_script() {
     let scripts = scripts();
     let balancers = Name::ALL.map(Name::text);
-    for name in CHECKS.iter().chain(&balancers) {
+    for name in CHECKS.iter().chain(&balancers).chain(&FOR_LOAD) {
         let does =
             scripts.contains(&format!("{name} of r")) || scripts.contains(&format!("x {name}: "));
         assert!(does, "no script shows what {name} does");

@@ -10,7 +10,7 @@ use skerry_proto::pdpb::CheckPolicy;
 
 use super::model::Truth;
 use super::rules::parse_edit;
-use super::world::World;
+use super::world::{Traffic, World};
 use super::*;
 use crate::balance::Name;
 use crate::cluster::control::Wish;
@@ -103,11 +103,15 @@ pub(super) enum Command {
         #[arg(key)]
         read: Option<u64>,
     },
-    /// So many bytes are written to each of these regions in every second.
+    /// What clients do to each of these regions: see [`Traffic`].
     Traffic {
         regions: String,
-        #[arg(key)]
+        #[arg(key, optional)]
         written: u64,
+        #[arg(key, optional)]
+        keys_read: u64,
+        #[arg(key)]
+        one_key: Option<u64>,
     },
     /// Lets the scheduler look after everything once; answers what is told. Nothing is carried out.
     Tick,
@@ -229,10 +233,11 @@ impl goldenscript::Runner for World {
             Command::Load { regions, size, written, read } => {
                 self.load(regions, *size, [*written, *read])
             }
-            Command::Traffic { regions, written } => {
+            &Command::Traffic { ref regions, written, keys_read, one_key } => {
                 for id in regions.split(' ') {
                     let id = RegionId::new(id.parse().expect("a number"));
-                    self.traffic.insert(id, (*written, self.tenths));
+                    self.traffic
+                        .insert(id, Traffic { written, keys_read, one_key, told: self.tenths });
                 }
                 Ok(String::new())
             }

@@ -1,7 +1,7 @@
 //! Splits in the world of the scripts of placement: the parts share size and traffic equally, and the last one keeps
-//! the id.
+//! the id. It also keeps all traffic that is about one key.
 
-use super::world::World;
+use super::world::{Traffic, World};
 use super::*;
 
 impl World {
@@ -9,6 +9,11 @@ impl World {
     pub(super) fn split(&mut self, id: RegionId, mut keys: Vec<Bytes>) {
         let mut truth = self.regions[&id].clone();
         let mut rest = truth.report.region.clone().expect("it has one");
+        let traffic = self.traffic.get(&id).copied();
+        let one_key = traffic.and_then(|traffic| traffic.one_key);
+        if one_key.is_some_and(|size_mib| truth.report.approximate_size <= size_mib << 20) {
+            return;
+        }
         if keys.is_empty() {
             keys.push(middle(rest.bounds()));
         }
@@ -24,7 +29,11 @@ impl World {
         }
         parts.push(rest);
         let (count, leader) = (parts.len() as u64, truth.report.leader.expect("it is led").store());
-        let traffic = self.traffic.get(&id).map(|(written, told)| (written / count, *told));
+        let traffic = traffic.filter(|_| one_key.is_none()).map(|all| Traffic {
+            written: all.written / count,
+            keys_read: all.keys_read / count,
+            ..all
+        });
         truth.report.approximate_size /= count;
         for part in parts.into_iter().rev() {
             let id = part.region_id();

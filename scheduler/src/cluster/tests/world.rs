@@ -8,14 +8,24 @@ use super::*;
 use crate::balance::Name;
 use crate::operator::Order;
 
+/// What clients do to a region in every second.
+#[derive(Clone, Copy)]
+pub(super) struct Traffic {
+    pub(super) written: u64,
+    pub(super) keys_read: u64,
+    /// If all of it is about the last key: the MiB that the versions of that key take.
+    pub(super) one_key: Option<u64>,
+    /// Up to which tenth of a second it is reported.
+    pub(super) told: u64,
+}
+
 /// See the module.
 pub(super) struct World {
     pub(super) engine: Arc<MemoryEngine>,
     pub(super) clock: ManualClock,
     pub(super) cluster: Cluster,
     pub(super) regions: BTreeMap<RegionId, Truth>,
-    /// Bytes a second that are written to regions, and up to which tenth of a second they are reported.
-    pub(super) traffic: BTreeMap<RegionId, (u64, u64)>,
+    pub(super) traffic: BTreeMap<RegionId, Traffic>,
     pub(super) stats: BTreeMap<u64, StoreStats>,
     /// Bytes of each disk, if the replicas on it are all that uses it.
     pub(super) disk: Option<u64>,
@@ -106,8 +116,9 @@ impl World {
         if self.silent.contains(&store.get()) {
             return None;
         }
-        if let Some((written, told)) = self.traffic.get_mut(&id) {
+        if let Some(Traffic { written, keys_read, told, .. }) = self.traffic.get_mut(&id) {
             report.bytes_written = *written * (self.tenths - *told) / 10;
+            report.keys_read = *keys_read * (self.tenths - *told) / 10;
             *told = self.tenths;
         }
         let now = self.now();

@@ -1,6 +1,7 @@
 //! What PD's own control program asks for, beyond stores and regions.
 
 use serde_json::{Value, json};
+use skerry_proto::pdpb::{RegionHeartbeatRequest, TimeInterval};
 
 use super::control::cluster_of_four;
 use super::harness::Served;
@@ -45,11 +46,21 @@ async fn settings_that_do_nothing_here_are_taken_with_a_word() {
 #[tokio::test(flavor = "multi_thread")]
 async fn the_busiest_regions_are_shown_by_read_and_by_write() {
     let served = cluster_of_four().await;
-    for kind in ["read", "write"] {
-        let hot = get(&served, &format!("/hotspot/regions/{kind}?store_id=1")).await;
-        assert!(hot["as_leader"].is_object() && hot["as_peer"].is_object(), "{hot}");
-    }
-    assert!(get(&served, "/hotspot/stores").await["bytes-write-rate"].is_object());
+    let report = RegionHeartbeatRequest {
+        // Hot by its keys alone.
+        keys_read: 80_000,
+        bytes_written: 2_000,
+        interval: Some(TimeInterval { start_timestamp: 10, end_timestamp: 20 }),
+        ..served.report(served.region("").await.region.expect("known"))
+    };
+    served.shared.cluster().region_heartbeat(report, served.shared.now()).expect("accepted");
+    let read = get(&served, "/hotspot/regions/read").await;
+    assert_eq!(read["as_leader"]["1"]["statistics"][0]["flow_keys"], 4_000.0, "{read}");
+    let written = get(&served, "/hotspot/regions/write?store_id=2").await;
+    assert_eq!(written["as_peer"]["2"]["total_flow_bytes"], 100.0, "{written}");
+    let stores = get(&served, "/hotspot/stores").await;
+    assert_eq!(stores["keys-read-rate"], json!({ "1": 4_000.0 }));
+    assert_eq!(stores["bytes-write-rate"], json!({ "1": 100.0, "2": 100.0, "3": 100.0 }));
     assert_eq!(ask(&served, "GET", "/pd/api/v1/hotspot/regions/color").await.0, 404);
 }
 

@@ -1,0 +1,102 @@
+//! The load of a region: how the counts of its heartbeats become rates, and for how long it has been hot. Part of each
+//! record of the tree.
+//!
+//! Load is weighed in bytes a second, and a key weighs at least [`KEY_BYTES_MIN`]: many small requests keep a store as
+//! busy as few large ones. Stores count keys, not requests.
+
+use std::time::Duration;
+
+use super::HOT_RATE;
+use crate::moment::Moment;
+
+/// What a key weighs at least: 2,048 of them in a second make a region hot.
+const KEY_BYTES_MIN: u64 = 128;
+/// The shortest time over which a rate is measured: reports come in bunches when something changes.
+const RATE_MS_MIN: u64 = 1_000;
+/// Time between two reports of a region that is awake, in which nothing happens to it.
+const USUAL_MS: u64 = 60_000;
+
+/// Load of a region over one interval, or in a second.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Flow {
+    /// Bytes written.
+    pub bytes_written: u64,
+    /// Bytes read.
+    pub bytes_read: u64,
+    /// Keys written.
+    pub keys_written: u64,
+    /// Keys read.
+    pub keys_read: u64,
+}
+
+impl Flow {
+    /// What the writes weigh: every replica bears that.
+    pub fn write_weight(&self) -> u64 {
+        self.bytes_written.max(self.keys_written.saturating_mul(KEY_BYTES_MIN))
+    }
+
+    /// What reads and writes weigh: the leader bears that.
+    pub fn weight(&self) -> u64 {
+        let read = self.bytes_read.max(self.keys_read.saturating_mul(KEY_BYTES_MIN));
+        read.saturating_add(self.write_weight())
+    }
+
+    fn combined(self, other: Flow, combine: impl Fn(u64, u64) -> u64) -> Flow {
+        Flow {
+            bytes_written: combine(self.bytes_written, other.bytes_written),
+            bytes_read: combine(self.bytes_read, other.bytes_read),
+            keys_written: combine(self.keys_written, other.keys_written),
+            keys_read: combine(self.keys_read, other.keys_read),
+        }
+    }
+}
+
+/// See the module.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct Load {
+    /// When the last heartbeat came; none before the first.
+    heard: Option<Moment>,
+    /// Counted since the last measurement, and in how many milliseconds.
+    counted: Flow,
+    milliseconds: u64,
+    /// In a second, half of it from the newest measurement.
+    pub(super) rates: Flow,
+    /// For how long every measurement has been hot. The rates would not do: they stay high long after a burst.
+    pub(super) hot_ms: u64,
+}
+
+impl Load {
+    /// With what another heartbeat has counted, in the time that it tells. If it tells none, in the time since the one
+    /// before: then a heartbeat that got lost, or was late, makes the region look busier or calmer than it is.
+    pub(super) fn and(self, flow: Flow, told: Option<Duration>, now: Moment) -> Load {
+        let heard = Some(now);
+        let passed = match (told, self.heard) {
+            (Some(told), _) => told,
+            (None, Some(before)) => now.since(before),
+            // What the first heartbeat counts may have come in any time.
+            (None, None) => return Load { heard, ..self },
+        };
+        let passed = u64::try_from(passed.as_millis()).unwrap_or(u64::MAX);
+        let milliseconds = self.milliseconds.saturating_add(passed);
+        let counted = self.counted.combined(flow, u64::saturating_add);
+        if milliseconds < RATE_MS_MIN {
+            return Load { heard, counted, milliseconds, ..self };
+        }
+        let per_second = |count: u64| count.saturating_mul(1_000) / milliseconds;
+        // A region that sleeps is reported less often: what it was before counts as little then as otherwise.
+        let halvings = (milliseconds / USUAL_MS).clamp(1, u64::from(u64::BITS));
+        let rates = self.rates.combined(counted, |rate, count| {
+            (0..halvings).fold(rate, |rate, _| rate.midpoint(per_second(count)))
+        });
+        // Once hot it stays so down to half the rate. A long interval may hold nothing but a burst at its end.
+        let threshold = if self.hot_ms > 0 { HOT_RATE / 2 } else { HOT_RATE };
+        let is_hot = per_second(counted.weight()) >= threshold;
+        let hot_ms = if is_hot { self.hot_ms + milliseconds.min(USUAL_MS) } else { 0 };
+        Load { heard, rates, hot_ms, ..Load::default() }
+    }
+
+    /// After a split: it is not known yet which part is hot.
+    pub(super) fn after_split(self) -> Load {
+        Load { hot_ms: 0, ..self }
+    }
+}
