@@ -243,6 +243,9 @@ impl Cluster {
                 Change::TimestampLimit(limit_ms) => self.timestamps_ms = limit_ms,
                 Change::SafePoint(gc) => self.collection.marks.install_gc(gc),
                 Change::TxnSafePoint(txn) => self.collection.marks.install_txn(txn),
+                Change::KeyspacePoints(id, points) => {
+                    self.collection.marks.install_points(id, points)
+                }
                 Change::Barrier(name, barrier) => {
                     self.collection.marks.install_barrier(name, barrier);
                 }

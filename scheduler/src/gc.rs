@@ -27,6 +27,13 @@
 //! Clients that drive collection themselves raise the marks; what they raise is announced and resolved as well before
 //! anything goes.
 //!
+//! # Keyspaces
+//!
+//! Each keyspace has marks and barriers of its own ([`Marks::of`]); stores know only those of the cluster. A client
+//! that raises the marks of its keyspace moves no others. The marks of the cluster pass no barrier of any keyspace, nor
+//! the point up to which a client drives one, and they follow when those of all keyspaces have risen. So the keyspace
+//! that keeps the most decides when room on the disks comes back.
+//!
 //! **Invariant.** No mark ever falls, and nothing is collected above the lowest barrier of the moment when its round
 //! began.
 
@@ -35,7 +42,7 @@ pub mod ranges;
 pub mod round;
 pub mod wire;
 
-pub use marks::{Barrier, BarrierName, Marks};
+pub use marks::{Barrier, BarrierName, Marks, Points, Scope};
 pub use round::{Order, Phase, Report, Round};
 
 use std::time::Duration;

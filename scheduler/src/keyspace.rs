@@ -46,6 +46,11 @@ pub fn default_keyspace(wall_ms: u64) -> KeyspaceMeta {
     }
 }
 
+/// Whether a keyspace in this state has clients, or may have some again.
+pub fn is_living(state: KeyspaceState) -> bool {
+    matches!(state, KeyspaceState::Enabled | KeyspaceState::Disabled)
+}
+
 /// All keyspaces, by number.
 #[derive(Debug, Default)]
 pub struct Keyspaces {
@@ -68,6 +73,11 @@ impl Keyspaces {
     pub fn list(&self, start: u32, limit: u32) -> Vec<KeyspaceMeta> {
         let limit = if limit == 0 { usize::MAX } else { limit as usize };
         self.records.range(start..).take(limit).map(|(_, record)| record.clone()).collect()
+    }
+
+    /// The numbers of those that have clients, or may have some again.
+    pub fn living(&self) -> impl Iterator<Item = u32> {
+        self.records.iter().filter(|(_, record)| is_living(record.state())).map(|(id, _)| *id)
     }
 
     /// The number of the next one that is made. None is ever used again: keys of its users may be left.

@@ -6,6 +6,7 @@
 //! | key | value | written |
 //! | --- | --- | --- |
 //! | `b` kind name | a barrier before the safe points, as JSON; kind 1 is of all keyspaces | when it is set |
+//! | `b` 2 id name | a barrier of the keyspace with this id, which has 4 bytes | when it is set |
 //! | `c` `b` | balancers that are on, as JSON | when an operator turns one on or off |
 //! | `c` `e` | revision of the keys under `e`, 8 bytes | with each change of them |
 //! | `c` `i` | cluster id, 8 bytes | once, when the scheduler first starts |
@@ -18,6 +19,7 @@
 //! | `g` | gc safe point, 8 bytes; the other is at least as high | when it rises |
 //! | `i` | largest id that may be used, 8 bytes | once for a batch of ids |
 //! | `k` id | `keyspacepb.KeyspaceMeta` | at bootstrap |
+//! | `p` id | both safe points of a keyspace, as JSON | when a client raises one |
 //! | `r` id | `metapb.Region` | a moment after heartbeats have changed it |
 //! | `s` id | `metapb.Store` | when a store registers with something new |
 //! | `t` | limit of timestamps in milliseconds, 8 bytes | ahead of use, about once a second |
@@ -47,7 +49,7 @@ use skerry_raftstore::engine::{ColumnFamily, Durability, Engine, KeyRange, Write
 
 use crate::Result;
 use crate::balance::Spec;
-use crate::gc::{Barrier, BarrierName};
+use crate::gc::{Barrier, BarrierName, Points};
 use crate::rules::{Book, Rules};
 use crate::stores::StoreTuning;
 
@@ -89,6 +91,8 @@ pub enum Change {
     SafePoint(u64),
     /// Transactions that began at or below this timestamp are over.
     TxnSafePoint(u64),
+    /// A keyspace has these safe points.
+    KeyspacePoints(u32, Points),
     /// A barrier stands before the safe points.
     Barrier(BarrierName, Barrier),
     /// It does not any more.
@@ -161,6 +165,7 @@ fn encode(change: &Change) -> (Vec<u8>, Option<Vec<u8>>) {
         Change::TimestampLimit(limit_ms) => (b"t".to_vec(), number(*limit_ms)),
         Change::SafePoint(safe_point) => (b"g".to_vec(), number(*safe_point)),
         Change::TxnSafePoint(safe_point) => (b"ct".to_vec(), number(*safe_point)),
+        Change::KeyspacePoints(id, points) => (row(b'p', u64::from(*id)), Some(json(points))),
         Change::Barrier(name, barrier) => (barrier_row(name), Some(json(barrier))),
         Change::BarrierGone(name) => (barrier_row(name), None),
         Change::EtcdKey(pair) => (etcd_row(&pair.key), Some(pair.encode_to_vec())),
@@ -205,11 +210,14 @@ fn decode(key: &[u8], value: &[u8]) -> Result<Change> {
             message(value).filter(|pair: &KeyValue| pair.key == key).map(Change::EtcdKey)
         }
         [b'k', ..] => message(value).map(Change::Keyspace),
-        [b'b', kind, name @ ..] => {
-            let name = std::str::from_utf8(name).ok().map(str::to_string);
-            let name = name.map(|name| BarrierName { is_global: *kind == 1, name });
+        [b'p', id @ ..] => {
+            let id = number(id).and_then(|id| u32::try_from(id).ok());
+            id.zip(serde_json::from_slice(value).ok())
+                .map(|(id, it)| Change::KeyspacePoints(id, it))
+        }
+        [b'b', name @ ..] => {
             let barrier = serde_json::from_slice(value).ok();
-            name.zip(barrier).map(|(name, barrier)| Change::Barrier(name, barrier))
+            barrier_name(name).zip(barrier).map(|(name, barrier)| Change::Barrier(name, barrier))
         }
         _ => None,
     };
@@ -238,7 +246,24 @@ fn etcd_row(key: &[u8]) -> Vec<u8> {
 
 /// The key of a barrier.
 fn barrier_row(name: &BarrierName) -> Vec<u8> {
-    [&[b'b', u8::from(name.is_global)], name.name.as_bytes()].concat()
+    match name.scope {
+        Some(id) => [&[b'b', 2][..], &id.to_be_bytes(), name.name.as_bytes()].concat(),
+        None => [&[b'b', u8::from(name.is_global)], name.name.as_bytes()].concat(),
+    }
+}
+
+/// The barrier that such a key, without its first byte, stands for.
+fn barrier_name(key: &[u8]) -> Option<BarrierName> {
+    let text = |name| std::str::from_utf8(name).ok();
+    match key {
+        [0, name @ ..] => text(name).map(BarrierName::of),
+        [1, name @ ..] => text(name).map(BarrierName::global),
+        [2, rest @ ..] => {
+            let (id, name) = rest.split_first_chunk()?;
+            Some(BarrierName::within(Some(u32::from_be_bytes(*id)), text(name)?))
+        }
+        _ => None,
+    }
 }
 
 fn number(value: &[u8]) -> Option<u64> {
@@ -274,7 +299,8 @@ mod tests {
         let barrier = Barrier { ts: 7, expires_ms: None };
         vec![
             Change::Barrier(BarrierName::of("backup"), Barrier { ts: 8, expires_ms: Some(9) }),
-            Change::Barrier(BarrierName { is_global: true, name: String::new() }, barrier),
+            Change::Barrier(BarrierName::global(""), barrier),
+            Change::Barrier(BarrierName::within(Some(7), "backup"), barrier),
             Change::Balancers(vec![Spec { name: Name::EvictLeader, stores: [4].into() }]),
             Change::EtcdRevision(9),
             Change::ClusterId(ClusterId::new(u64::MAX >> 1)),
@@ -287,6 +313,7 @@ mod tests {
             Change::SafePoint(44),
             Change::IdBound(2_000),
             Change::Keyspace(default_keyspace(5_000)),
+            Change::KeyspacePoints(7, Points { txn: 50, gc: 49 }),
             Change::Region(region),
             Change::Store(Store { id: 2, address: "a:1".to_string(), ..Store::default() }),
             Change::TimestampLimit(1_700_000_000_000),

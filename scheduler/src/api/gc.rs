@@ -9,12 +9,15 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 use skerry_proto::types::StoreId;
 
-use super::input::{parsed, refused};
+use super::input::parsed;
 use super::text::hexadecimal;
 use super::{Answer, Api};
+use crate::Error;
+use crate::cluster::Decision;
 use crate::gc::round::Standing;
 use crate::gc::{Barrier, BarrierName};
 use crate::moment::Moment;
+use crate::persist::Change;
 
 pub(super) fn router() -> Router<Api> {
     Router::new()
@@ -31,7 +34,8 @@ async fn safe_point(State(api): State<Api>) -> Answer<Value> {
     let marks = api.shared.cluster().marks()?.clone();
     let service = |(name, barrier): (&BarrierName, &Barrier)| {
         let expired_at = barrier.expires_ms.map_or(i64::MAX.unsigned_abs(), |ms| ms / 1_000);
-        json!({ "service_id": name.name, "expired_at": expired_at, "safe_point": barrier.ts })
+        let name = name.to_string();
+        json!({ "service_id": name, "expired_at": expired_at, "safe_point": barrier.ts })
     };
     let lowest = marks.lowest(now.wall_ms).map_or(marks.txn(), |(_, barrier)| barrier.ts);
     Ok(Json(json!({
@@ -47,7 +51,8 @@ async fn status(State(api): State<Api>) -> Answer<Value> {
     let barrier = |(name, barrier): (&BarrierName, &Barrier)| {
         let left = barrier.expires_ms.map(|_| barrier.seconds_left(now.wall_ms));
         json!({
-            "name": name.name, "global": name.is_global, "ts": barrier.ts, "seconds_left": left,
+            "name": name.to_string(), "global": name.is_global, "ts": barrier.ts,
+            "seconds_left": left,
         })
     };
     let last = look.last.map(|last| {
@@ -113,13 +118,14 @@ async fn put_up(
     Ok(Json("the barrier stands"))
 }
 
+/// Takes a barrier away by the name under which it is listed, whatever its scope.
 async fn remove(State(api): State<Api>, Path(name): Path<String>) -> Answer<&'static str> {
-    for is_global in [false, true] {
-        let barrier = BarrierName { is_global, name: name.clone() };
-        let gone = api.shared.decide(|cluster, now| cluster.delete_barrier(barrier, now)).await?;
-        if gone.is_some() {
-            return Ok(Json("the barrier is gone"));
-        }
-    }
-    Err(refused(format!("there is no barrier {name:?}")))
+    let decided = api.shared.decide(|cluster, now| {
+        let mut barriers = cluster.marks()?.barriers(now.wall_ms);
+        let unknown = || Error::InvalidValue(format!("there is no barrier {name:?}"));
+        let (found, _) = barriers.find(|(it, _)| it.to_string() == name).ok_or_else(unknown)?;
+        Ok(Decision { answer: (), changes: vec![Change::BarrierGone(found.clone())] })
+    });
+    decided.await?;
+    Ok(Json("the barrier is gone"))
 }

@@ -15,7 +15,10 @@ use super::{Cluster, Decision, invalid};
 use crate::Result;
 use crate::gc::marks::DRIVER;
 use crate::gc::round::{Finished, Standing};
-use crate::gc::{Barrier, BarrierName, Collection, Habit, Marks, Order, Phase, Report};
+use crate::gc::{
+    Barrier, BarrierName, Collection, Habit, Marks, Order, Phase, Points, Report, Scope,
+};
+use crate::keyspace::is_living;
 use crate::moment::Moment;
 use crate::persist::Change;
 
@@ -78,6 +81,22 @@ impl Cluster {
         Ok(&self.collection.marks)
     }
 
+    /// The same as the clients of a scope see them.
+    pub fn marks_of(&self, scope: Scope) -> Result<Marks> {
+        let keyspace = scope.map(|id| self.keyspace_by_id(id)).transpose()?;
+        if let Some(over) = keyspace.filter(|keyspace| !is_living(keyspace.state())) {
+            return Err(invalid(format!("keyspace {:?} is archived", over.name)));
+        }
+        Ok(self.marks()?.of(scope))
+    }
+
+    /// The marks of the cluster, then those of each keyspace that is not archived.
+    pub fn all_marks(&self) -> Result<Vec<(Scope, Marks)>> {
+        let marks = self.marks()?;
+        let scopes = [None].into_iter().chain(self.keyspaces.living().map(Some));
+        Ok(scopes.map(|scope| (scope, marks.of(scope))).collect())
+    }
+
     /// Versions below it may be gone.
     pub fn safe_point(&self) -> Result<u64> {
         Ok(self.marks()?.gc())
@@ -85,21 +104,32 @@ impl Cluster {
 
     /// Raises both marks to `wanted`, or as far as barriers let them, unless the gc safe point is higher already;
     /// answers what that is then. This is the older call, which cannot say what stands in the way.
-    pub fn raise_safe_point(&self, wanted: u64, now: Moment) -> Result<Decision<u64>> {
-        let known = self.safe_point()?;
+    pub fn raise_safe_point(
+        &self,
+        scope: Scope,
+        wanted: u64,
+        now: Moment,
+    ) -> Result<Decision<u64>> {
+        let marks = self.marks_of(scope)?;
+        let known = marks.gc();
         if wanted > known {
             self.check_has_come(wanted, now)?;
         }
-        let lowest = self.marks()?.lowest(now.wall_ms).map_or(u64::MAX, |(_, barrier)| barrier.ts);
+        let lowest = marks.lowest(now.wall_ms).map_or(u64::MAX, |(_, barrier)| barrier.ts);
         let answer = known.max(wanted.min(lowest));
-        let mut changes = driven(wanted, now);
-        changes.extend((answer != known).then_some(Change::SafePoint(answer)));
+        let mut changes = self.driven(scope, wanted, now);
+        changes.extend((answer != known).then_some(raised_gc(scope, &marks, answer)));
         Ok(Decision { answer, changes })
     }
 
     /// Raises the txn safe point as far as barriers let it.
-    pub fn advance_txn_safe_point(&self, target: u64, now: Moment) -> Result<Decision<Advance>> {
-        let marks = self.marks()?;
+    pub fn advance_txn_safe_point(
+        &self,
+        scope: Scope,
+        target: u64,
+        now: Moment,
+    ) -> Result<Decision<Advance>> {
+        let marks = self.marks_of(scope)?;
         let old = marks.txn();
         self.check_has_come(target, now)?;
         let (new, blocker) = marks.reach(target, now.wall_ms);
@@ -107,15 +137,15 @@ impl Cluster {
             let stands_at = marks.barrier(name, now.wall_ms).map_or(0, |barrier| barrier.ts);
             (name.clone(), stands_at)
         });
-        let mut changes = driven(target, now);
-        changes.extend((new != old).then_some(Change::TxnSafePoint(new)));
+        let mut changes = self.driven(scope, target, now);
+        changes.extend((new != old).then_some(raised_txn(scope, &marks, new)));
         Ok(Decision { answer: Advance { old, new, blocker }, changes })
     }
 
     /// Raises the gc safe point, at most to the txn safe point. Clients know this refusal, and those below, by PD's
     /// name for it somewhere in the text.
-    pub fn advance_gc_safe_point(&self, target: u64) -> Result<Decision<Advance>> {
-        let marks = self.marks()?;
+    pub fn advance_gc_safe_point(&self, scope: Scope, target: u64) -> Result<Decision<Advance>> {
+        let marks = self.marks_of(scope)?;
         let (old, txn) = (marks.gc(), marks.txn());
         if target > txn {
             return Err(invalid(format!(
@@ -123,7 +153,7 @@ impl Cluster {
             )));
         }
         let new = target.max(old);
-        let changes = if new == old { vec![] } else { vec![Change::SafePoint(new)] };
+        let changes = if new == old { vec![] } else { vec![raised_gc(scope, &marks, new)] };
         Ok(Decision { answer: Advance { old, new, blocker: None }, changes })
     }
 
@@ -135,7 +165,7 @@ impl Cluster {
         ttl_seconds: i64,
         now: Moment,
     ) -> Result<Decision<Barrier>> {
-        let txn = self.marks()?.txn();
+        let txn = self.marks_of(name.scope)?.txn();
         if name.name.is_empty() || name.name == DRIVER {
             return Err(invalid(format!("a barrier cannot be called {:?}", name.name)));
         }
@@ -158,7 +188,7 @@ impl Cluster {
         name: BarrierName,
         now: Moment,
     ) -> Result<Decision<Option<Barrier>>> {
-        let answer = self.marks()?.barrier(&name, now.wall_ms);
+        let answer = self.marks_of(name.scope)?.barrier(&name, now.wall_ms);
         let changes = answer.map(|_| Change::BarrierGone(name)).into_iter().collect();
         Ok(Decision { answer, changes })
     }
@@ -168,12 +198,13 @@ impl Cluster {
     /// asks for what may be gone gets nothing but that answer, and sees that it lies above.
     pub fn update_service_safe_point(
         &self,
+        scope: Scope,
         name: &str,
         ttl_seconds: i64,
         ts: u64,
         now: Moment,
     ) -> Result<Decision<Lowest>> {
-        let mut marks = self.marks()?.clone();
+        let mut marks = self.marks_of(scope)?;
         let mut changes = Vec::new();
         if name == DRIVER {
             if ttl_seconds != i64::MAX {
@@ -184,29 +215,39 @@ impl Cluster {
             }
             self.check_has_come(ts, now)?;
             let (reached, _) = marks.reach(ts, now.wall_ms);
-            changes = driven(ts, now);
-            changes.extend((reached > marks.txn()).then_some(Change::TxnSafePoint(reached)));
+            changes = self.driven(scope, ts, now);
+            changes.extend((reached > marks.txn()).then_some(raised_txn(scope, &marks, reached)));
             marks.install_txn(reached);
         } else if ttl_seconds <= 0 {
-            let name = BarrierName::of(name);
+            let name = BarrierName::within(scope, name);
             marks.remove_barrier(&name);
             changes.push(Change::BarrierGone(name));
         } else if ts >= marks.txn() {
             let Decision { answer, changes: put_up } =
-                self.set_barrier(BarrierName::of(name), ts, ttl_seconds, now)?;
-            marks.install_barrier(BarrierName::of(name), answer);
+                self.set_barrier(BarrierName::within(scope, name), ts, ttl_seconds, now)?;
+            marks.install_barrier(BarrierName::within(scope, name), answer);
             changes = put_up;
         }
         let driver = Lowest { name: DRIVER.to_string(), ttl_seconds: i64::MAX, ts: marks.txn() };
         let answer = match marks.lowest(now.wall_ms) {
             Some((name, barrier)) if barrier.ts <= driver.ts => Lowest {
-                name: name.name.clone(),
+                name: if name.scope == scope { name.name.clone() } else { name.to_string() },
                 ttl_seconds: barrier.seconds_left(now.wall_ms),
-                ts: barrier.ts,
+                // A barrier of the cluster may stand below the mark of a keyspace.
+                ts: driver.ts,
             },
             _ => driver,
         };
         Ok(Decision { answer, changes })
+    }
+
+    /// A client has wanted collection to go up to `target`. With 0 it only asks where the mark is.
+    fn driven(&self, scope: Scope, target: u64, now: Moment) -> Vec<Change> {
+        // That of a keyspace is a barrier to the cluster, and none stands below the cluster's mark.
+        let floor = scope.map_or(0, |_| self.collection.marks.txn());
+        let barrier = Barrier::standing(target.max(floor), DRIVES_SECONDS, now.wall_ms);
+        let change = Change::Barrier(BarrierName::within(scope, DRIVER), barrier);
+        if target == 0 { Vec::new() } else { vec![change] }
     }
 
     /// Refuses a safe point from the future. Marks never fall: all transactions would be too old until it has come.
@@ -263,8 +304,9 @@ impl Cluster {
         });
         let Collection { marks, round } = &mut self.collection;
         let mut changes: Vec<Change> = marks.fallen(now.wall_ms).map(Change::BarrierGone).collect();
-        if let Some(wanted) = wanted {
-            round.is_wanted = false;
+        round.is_wanted &= wanted.is_none();
+        let of_all_keyspaces = self.keyspaces.living().map(|id| marks.points(id).txn).min();
+        if let Some(wanted) = wanted.max(of_all_keyspaces) {
             let (reached, _) = marks.reach(wanted, now.wall_ms);
             changes.extend((reached > marks.txn()).then_some(Change::TxnSafePoint(reached)));
         }
@@ -346,7 +388,7 @@ impl Cluster {
         let reach_ms = self.latest_ms(now).saturating_sub(milliseconds(self.habit.life_time));
         let (_, blocker) = marks.reach(Ts::compose(reach_ms, 0).get(), now.wall_ms);
         match (blocker, marks.driven_to(now.wall_ms)) {
-            (Some(name), _) => Some(format!("barrier {:?} needs what is older", name.name)),
+            (Some(name), _) => Some(format!("barrier {:?} needs what is older", name.to_string())),
             (None, Some(driven)) if Ts::from(driven).physical_ms() < reach_ms => {
                 let seconds = (self.latest_ms(now) - Ts::from(driven).physical_ms()) / 1_000;
                 Some(format!("a client that collects by itself has wanted to keep {seconds} s"))
@@ -356,11 +398,16 @@ impl Cluster {
     }
 }
 
-/// A client has wanted collection to go up to `target`. With 0 it only asks where the mark is.
-fn driven(target: u64, now: Moment) -> Vec<Change> {
-    let barrier = Barrier::standing(target, DRIVES_SECONDS, now.wall_ms);
-    let change = Change::Barrier(BarrierName::of(DRIVER), barrier);
-    if target == 0 { Vec::new() } else { vec![change] }
+/// The row that raises the txn safe point of a scope, which has these marks.
+fn raised_txn(scope: Scope, marks: &Marks, txn: u64) -> Change {
+    let points = Points { txn, gc: marks.gc() };
+    scope.map_or(Change::TxnSafePoint(txn), |id| Change::KeyspacePoints(id, points))
+}
+
+/// The same for the gc safe point, which takes the other along.
+fn raised_gc(scope: Scope, marks: &Marks, gc: u64) -> Change {
+    let points = Points { txn: marks.txn().max(gc), gc };
+    scope.map_or(Change::SafePoint(gc), |id| Change::KeyspacePoints(id, points))
 }
 
 fn milliseconds(time: Duration) -> u64 {

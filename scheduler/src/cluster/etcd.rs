@@ -36,7 +36,7 @@ impl Cluster {
                     let target = target.ok_or_else(|| {
                         Error::Malformed("a safe point is a timestamp as decimal text".to_string())
                     })?;
-                    changes.extend(self.advance_txn_safe_point(target, now)?.changes);
+                    changes.extend(self.advance_txn_safe_point(None, target, now)?.changes);
                 }
                 other => changes.push(other),
             }

@@ -6,7 +6,7 @@ use skerry_proto::keyspacepb::{KeyspaceMeta, KeyspaceState};
 
 use super::{Cluster, Decision, invalid};
 use crate::Result;
-use crate::keyspace::{DEFAULT_NAME, VERSION_LABEL, check_name};
+use crate::keyspace::{DEFAULT_NAME, VERSION_LABEL, check_name, is_living};
 use crate::moment::Moment;
 use crate::persist::Change;
 
@@ -84,7 +84,7 @@ impl Cluster {
     }
 
     /// Switches a keyspace off or on. Clients look at the state when they start; one that is archived does not come
-    /// back, and a tombstone does not change at all.
+    /// back and loses its barriers, and a tombstone does not change at all.
     pub fn set_keyspace_state(
         &self,
         name: &str,
@@ -105,7 +105,13 @@ impl Cluster {
             let (from, to) = (before.state().as_str_name(), state.as_str_name());
             return Err(invalid(format!("keyspace {name:?} cannot go from {from} to {to}")));
         }
-        Ok(changed(KeyspaceMeta { state: state.into(), state_changed_at: seconds(now), ..before }))
+        let scope = Some(before.id.unwrap_or_default());
+        let mut decision =
+            changed(KeyspaceMeta { state: state.into(), state_changed_at: seconds(now), ..before });
+        let names = self.collection.marks.barriers(now.wall_ms).map(|(name, _)| name);
+        let void = names.filter(|name| name.scope == scope && !is_living(state));
+        decision.changes.extend(void.cloned().map(Change::BarrierGone));
+        Ok(decision)
     }
 }
 

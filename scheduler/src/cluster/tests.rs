@@ -263,7 +263,7 @@ impl Runner {
                 self.carry_out(context, Ok(decision), |()| "buried".to_string())
             }
             Command::RaiseSafePoint { to } => {
-                let decision = self.cluster.raise_safe_point(*to, self.now());
+                let decision = self.cluster.raise_safe_point(None, *to, self.now());
                 self.carry_out(context, decision, |safe_point| safe_point.to_string())
             }
             Command::Tell { region, store } => {
@@ -407,6 +407,7 @@ fn writes(changes: &[Change]) -> String {
         Change::TimestampLimit(limit_ms) => format!("timestamps up to {limit_ms}"),
         Change::SafePoint(safe_point) => format!("safe point {safe_point}"),
         Change::TxnSafePoint(safe_point) => format!("txn safe point {safe_point}"),
+        Change::KeyspacePoints(id, _) => format!("safe points of keyspace {id}"),
         Change::Barrier(name, _) => format!("barrier {}", name.name),
         Change::BarrierGone(name) => format!("-barrier {}", name.name),
         Change::Keyspace(keyspace) => format!("keyspace {}", keyspace.name),

@@ -1,33 +1,69 @@
 //! The two safe points, and the barriers that whoever needs older data has put before them.
 
 use std::collections::BTreeMap;
+use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
 /// The name under which clients that drive collection speak of it as of a service.
 ///
 /// A barrier of this name is no barrier to clients, who neither put it up nor see it: it stands where the last of them
-/// has wanted collection to go, and the cluster goes no further by itself.
+/// has wanted collection to go, and the cluster goes no further by itself. That of a keyspace is a barrier to
+/// the cluster.
 pub const DRIVER: &str = "gc_worker";
+
+/// What a call is about: the keyspace of this number, or the cluster.
+pub type Scope = Option<u32>;
+
+/// The safe points to which clients have raised a keyspace.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Points {
+    /// See [`Marks::txn`].
+    pub txn: u64,
+    /// See [`Marks::gc`].
+    pub gc: u64,
+}
 
 /// Who has put up a barrier. Services of the older calls and barriers of the newer ones are the same.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct BarrierName {
     /// For all keyspaces at once: listed apart, and otherwise the same.
     pub is_global: bool,
+    /// A barrier of the cluster holds every keyspace, too.
+    pub scope: Scope,
     /// As its owner calls it.
     pub name: String,
 }
 
 impl BarrierName {
-    /// A barrier of the cluster's only scope.
+    /// A barrier of the cluster.
     pub fn of(name: &str) -> BarrierName {
-        BarrierName { is_global: false, name: name.to_string() }
+        BarrierName::within(None, name)
     }
 
-    /// Whether no client may use it: see [`DRIVER`].
+    /// A barrier of a scope.
+    pub fn within(scope: Scope, name: &str) -> BarrierName {
+        BarrierName { is_global: false, scope, name: name.to_string() }
+    }
+
+    /// A barrier for all keyspaces at once.
+    pub fn global(name: &str) -> BarrierName {
+        BarrierName { is_global: true, ..BarrierName::of(name) }
+    }
+
+    /// Whether it is the cluster's [`DRIVER`].
     pub fn is_driver(&self) -> bool {
-        self.name == DRIVER && !self.is_global
+        self.name == DRIVER && !self.is_global && self.scope.is_none()
+    }
+}
+
+/// `backup`, or `keyspace-7:backup`.
+impl fmt::Display for BarrierName {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.scope {
+            Some(keyspace) => write!(formatter, "keyspace-{keyspace}:{}", self.name),
+            None => formatter.write_str(&self.name),
+        }
     }
 }
 
@@ -69,9 +105,33 @@ pub struct Marks {
     barriers: BTreeMap<BarrierName, Barrier>,
     /// The barrier called [`DRIVER`].
     driven: Option<Barrier>,
+    keyspaces: BTreeMap<u32, Points>,
 }
 
 impl Marks {
+    /// The marks as the clients of a scope see them. Those of a keyspace are never below those of the cluster.
+    pub fn of(&self, scope: Scope) -> Marks {
+        let Some(keyspace) = scope else { return self.clone() };
+        let Points { txn, gc } = self.points(keyspace);
+        let holds = |name: &BarrierName| {
+            name.scope.is_none() || (name.scope == scope && name.name != DRIVER)
+        };
+        let barriers = self.barriers.iter().filter(|(name, _)| holds(name));
+        let barriers = barriers.map(|(name, barrier)| (name.clone(), *barrier)).collect();
+        Marks { txn, gc, barriers, ..Marks::default() }
+    }
+
+    /// The safe points of a keyspace.
+    pub fn points(&self, keyspace: u32) -> Points {
+        let own = self.keyspaces.get(&keyspace).copied().unwrap_or_default();
+        Points { txn: own.txn.max(self.txn), gc: own.gc.max(self.gc) }
+    }
+
+    /// Reports that the safe points of a keyspace are durable.
+    pub fn install_points(&mut self, keyspace: u32, points: Points) {
+        self.keyspaces.insert(keyspace, points);
+    }
+
     /// No transaction that began at or below it may read or lock.
     pub fn txn(&self) -> u64 {
         self.txn

@@ -1,7 +1,7 @@
 //! Garbage collection on the wire: the calls of `pdpb.PD` about safe points and barriers, which [`super::placement`]
 //! hands over, and the service by which stores take part (`gcpb.Gc`).
 //!
-//! Keyspaces have no marks of their own: whatever scope a call names, it is about the cluster.
+//! A call that names a keyspace is about the marks and barriers of that keyspace ([`crate::gc`]).
 
 use std::sync::Arc;
 
@@ -15,15 +15,27 @@ use super::Shared;
 use super::reply::{Reply, admit, reply};
 use crate::cluster::Cluster;
 use crate::cluster::collection::Advance;
-use crate::gc::marks::DRIVER;
-use crate::gc::{Barrier, BarrierName, Marks, Report};
+use crate::gc::{Barrier, BarrierName, Marks, Report, Scope};
+
+/// The number by which clients say that they have no keyspace.
+const NO_KEYSPACE: u32 = u32::MAX;
+
+/// Clients built on the older definition leave the number out when it is 0.
+fn scope_of(keyspace_id: Option<u32>) -> Scope {
+    Some(keyspace_id.unwrap_or_default()).filter(|id| *id != NO_KEYSPACE)
+}
+
+fn named(scope: Option<KeyspaceScope>) -> Scope {
+    scope_of(scope?.keyspace_id)
+}
 
 pub(super) async fn get_safe_point(
     shared: &Arc<Shared>,
+    scope: Scope,
     request: GetGcSafePointRequest,
 ) -> Reply<GetGcSafePointResponse> {
     admit(shared, request.header.as_ref())?;
-    let safe_point = shared.cluster().safe_point();
+    let safe_point = shared.cluster().marks_of(scope).map(|marks| marks.gc());
     reply(shared, safe_point, |header, safe_point| GetGcSafePointResponse {
         header,
         safe_point: safe_point.unwrap_or_default(),
@@ -32,11 +44,12 @@ pub(super) async fn get_safe_point(
 
 pub(super) async fn update_safe_point(
     shared: &Arc<Shared>,
+    scope: Scope,
     request: UpdateGcSafePointRequest,
 ) -> Reply<UpdateGcSafePointResponse> {
     admit(shared, request.header.as_ref())?;
     let wanted = request.safe_point;
-    let raised = shared.decide(|cluster, now| cluster.raise_safe_point(wanted, now)).await;
+    let raised = shared.decide(|cluster, now| cluster.raise_safe_point(scope, wanted, now)).await;
     reply(shared, raised, |header, safe_point| UpdateGcSafePointResponse {
         header,
         new_safe_point: safe_point.unwrap_or_default(),
@@ -45,13 +58,15 @@ pub(super) async fn update_safe_point(
 
 pub(super) async fn update_service(
     shared: &Arc<Shared>,
+    scope: Scope,
     request: UpdateServiceGcSafePointRequest,
 ) -> Reply<UpdateServiceGcSafePointResponse> {
     admit(shared, request.header.as_ref())?;
     let UpdateServiceGcSafePointRequest { service_id, ttl, safe_point, .. } = request;
     let name = String::from_utf8_lossy(&service_id).into_owned();
-    let event =
-        |cluster: &mut Cluster, now| cluster.update_service_safe_point(&name, ttl, safe_point, now);
+    let event = |cluster: &mut Cluster, now| {
+        cluster.update_service_safe_point(scope, &name, ttl, safe_point, now)
+    };
     reply(shared, shared.decide(event).await, |header, lowest| {
         let lowest = lowest.unwrap_or_default();
         UpdateServiceGcSafePointResponse {
@@ -67,12 +82,26 @@ pub(super) async fn get_safe_point_v2(
     shared: &Arc<Shared>,
     request: GetGcSafePointV2Request,
 ) -> Reply<GetGcSafePointV2Response> {
-    let request = GetGcSafePointRequest { header: request.header };
-    let answer = get_safe_point(shared, request).await?;
+    let older = GetGcSafePointRequest { header: request.header };
+    let answer = get_safe_point(shared, scope_of(request.keyspace_id), older).await?;
     Ok(answer.map(|GetGcSafePointResponse { header, safe_point }| GetGcSafePointV2Response {
         header,
         safe_point,
     }))
+}
+
+pub(super) async fn get_all_safe_points_v2(
+    shared: &Arc<Shared>,
+    request: GetAllGcSafePointV2Request,
+) -> Reply<GetAllGcSafePointV2Response> {
+    admit(shared, request.header.as_ref())?;
+    let all = shared.cluster().all_marks();
+    reply(shared, all, |header, all| {
+        let keyspaces = all.into_iter().flatten().filter(|(scope, _)| scope.is_some());
+        let points = keyspaces
+            .map(|(id, marks)| GcSafePointV2 { keyspace_id: id, gc_safe_point: marks.gc() });
+        GetAllGcSafePointV2Response { header, gc_safe_points: points.collect() }
+    })
 }
 
 pub(super) async fn update_safe_point_v2(
@@ -80,8 +109,8 @@ pub(super) async fn update_safe_point_v2(
     request: UpdateGcSafePointV2Request,
 ) -> Reply<UpdateGcSafePointV2Response> {
     let UpdateGcSafePointV2Request { header, safe_point, .. } = request;
-    let request = UpdateGcSafePointRequest { header, safe_point };
-    let answer = update_safe_point(shared, request).await?;
+    let older = UpdateGcSafePointRequest { header, safe_point };
+    let answer = update_safe_point(shared, scope_of(request.keyspace_id), older).await?;
     Ok(answer.map(|UpdateGcSafePointResponse { header, new_safe_point }| {
         UpdateGcSafePointV2Response { header, new_safe_point }
     }))
@@ -92,19 +121,11 @@ pub(super) async fn update_service_v2(
     request: UpdateServiceSafePointV2Request,
 ) -> Reply<UpdateServiceSafePointV2Response> {
     let UpdateServiceSafePointV2Request { header, service_id, safe_point, ttl, .. } = request;
-    // The marks are the cluster's, the names of services a keyspace's own: those of two hold back together.
-    let keyspace = format!("keyspace {}: ", request.keyspace_id.unwrap_or_default());
-    let is_driver = service_id == DRIVER;
-    let prefix = if is_driver { "" } else { &keyspace };
-    let service_id = [prefix.as_bytes(), &service_id].concat().into();
-    let request = UpdateServiceGcSafePointRequest { header, service_id, ttl, safe_point };
-    let answer = update_service(shared, request).await?;
+    let older = UpdateServiceGcSafePointRequest { header, service_id, ttl, safe_point };
+    let answer = update_service(shared, scope_of(request.keyspace_id), older).await?;
     Ok(answer.map(|answer| UpdateServiceSafePointV2Response {
         header: answer.header,
-        service_id: match answer.service_id.strip_prefix(keyspace.as_bytes()) {
-            Some(own) => answer.service_id.slice_ref(own),
-            None => answer.service_id,
-        },
+        service_id: answer.service_id,
         ttl: answer.ttl,
         min_safe_point: answer.min_safe_point,
     }))
@@ -115,10 +136,11 @@ pub(super) async fn get_state(
     request: GetGcStateRequest,
 ) -> Reply<GetGcStateResponse> {
     admit(shared, request.header.as_ref())?;
-    let (wall_ms, marks) = (shared.now().wall_ms, shared.cluster().marks().cloned());
+    let scope = named(request.keyspace_scope);
+    let (wall_ms, marks) = (shared.now().wall_ms, shared.cluster().marks_of(scope));
     reply(shared, marks, |header, marks| {
         let marks = marks.unwrap_or_default();
-        let state = state_of(&marks, request.keyspace_scope, request.exclude_gc_barriers, wall_ms);
+        let state = state_of(&marks, scope, request.exclude_gc_barriers, wall_ms);
         let globals = GlobalGcBarriersInfo { barriers: globals_of(&marks, wall_ms) };
         let is_wanted = request.include_global_gc_barriers;
         GetGcStateResponse {
@@ -134,18 +156,18 @@ pub(super) async fn get_all_states(
     request: GetAllKeyspacesGcStatesRequest,
 ) -> Reply<GetAllKeyspacesGcStatesResponse> {
     admit(shared, request.header.as_ref())?;
-    let (wall_ms, marks) = (shared.now().wall_ms, shared.cluster().marks().cloned());
-    reply(shared, marks, |header, marks| {
-        let marks = marks.unwrap_or_default();
-        let state = state_of(&marks, None, request.exclude_gc_barriers, wall_ms);
-        let globals = match request.exclude_global_gc_barriers {
-            true => Vec::new(),
-            false => globals_of(&marks, wall_ms),
+    let (wall_ms, all) = (shared.now().wall_ms, shared.cluster().all_marks());
+    reply(shared, all, |header, all| {
+        let all = all.unwrap_or_default();
+        let state = |(scope, marks): &(Scope, Marks)| {
+            state_of(marks, *scope, request.exclude_gc_barriers, wall_ms)
         };
+        let cluster = all.first().filter(|_| !request.exclude_global_gc_barriers);
+        let globals = cluster.map(|(_, marks)| globals_of(marks, wall_ms));
         GetAllKeyspacesGcStatesResponse {
             header,
-            gc_states: vec![state],
-            global_gc_barriers: globals,
+            gc_states: all.iter().map(state).collect(),
+            global_gc_barriers: globals.unwrap_or_default(),
         }
     })
 }
@@ -155,11 +177,12 @@ pub(super) async fn advance_txn_safe_point(
     request: AdvanceTxnSafePointRequest,
 ) -> Reply<AdvanceTxnSafePointResponse> {
     admit(shared, request.header.as_ref())?;
-    let target = request.target;
-    let raised = shared.decide(|cluster, now| cluster.advance_txn_safe_point(target, now)).await;
+    let (scope, target) = (named(request.keyspace_scope), request.target);
+    let raised =
+        shared.decide(|cluster, now| cluster.advance_txn_safe_point(scope, target, now)).await;
     reply(shared, raised, |header, advance| {
         let Advance { old, new, blocker } = advance.unwrap_or_default();
-        let described = |(name, ts): (BarrierName, u64)| format!("barrier {:?} at {ts}", name.name);
+        let described = |(name, ts): (BarrierName, u64)| format!("barrier \"{name}\" at {ts}");
         AdvanceTxnSafePointResponse {
             header,
             old_txn_safe_point: old,
@@ -174,8 +197,8 @@ pub(super) async fn advance_gc_safe_point(
     request: AdvanceGcSafePointRequest,
 ) -> Reply<AdvanceGcSafePointResponse> {
     admit(shared, request.header.as_ref())?;
-    let target = request.target;
-    let raised = shared.decide(|cluster, _| cluster.advance_gc_safe_point(target)).await;
+    let (scope, target) = (named(request.keyspace_scope), request.target);
+    let raised = shared.decide(|cluster, _| cluster.advance_gc_safe_point(scope, target)).await;
     reply(shared, raised, |header, advance| {
         let Advance { old, new, .. } = advance.unwrap_or_default();
         AdvanceGcSafePointResponse { header, old_gc_safe_point: old, new_gc_safe_point: new }
@@ -187,7 +210,7 @@ pub(super) async fn set_barrier(
     request: SetGcBarrierRequest,
 ) -> Reply<SetGcBarrierResponse> {
     admit(shared, request.header.as_ref())?;
-    let name = BarrierName::of(&request.barrier_id);
+    let name = BarrierName::within(named(request.keyspace_scope), &request.barrier_id);
     let put_up = put_up(shared, &name, request.barrier_ts, request.ttl_seconds).await;
     let wall_ms = shared.now().wall_ms;
     reply(shared, put_up, |header, barrier| SetGcBarrierResponse {
@@ -201,7 +224,7 @@ pub(super) async fn set_global_barrier(
     request: SetGlobalGcBarrierRequest,
 ) -> Reply<SetGlobalGcBarrierResponse> {
     admit(shared, request.header.as_ref())?;
-    let name = BarrierName { is_global: true, name: request.barrier_id };
+    let name = BarrierName::global(&request.barrier_id);
     let put_up = put_up(shared, &name, request.barrier_ts, request.ttl_seconds).await;
     let wall_ms = shared.now().wall_ms;
     reply(shared, put_up, |header, barrier| SetGlobalGcBarrierResponse {
@@ -225,7 +248,7 @@ pub(super) async fn delete_barrier(
     request: DeleteGcBarrierRequest,
 ) -> Reply<DeleteGcBarrierResponse> {
     admit(shared, request.header.as_ref())?;
-    let name = BarrierName::of(&request.barrier_id);
+    let name = BarrierName::within(named(request.keyspace_scope), &request.barrier_id);
     let deleted = shared.decide(|cluster, now| cluster.delete_barrier(name.clone(), now)).await;
     let wall_ms = shared.now().wall_ms;
     reply(shared, deleted, |header, barrier| DeleteGcBarrierResponse {
@@ -239,7 +262,7 @@ pub(super) async fn delete_global_barrier(
     request: DeleteGlobalGcBarrierRequest,
 ) -> Reply<DeleteGlobalGcBarrierResponse> {
     admit(shared, request.header.as_ref())?;
-    let name = BarrierName { is_global: true, name: request.barrier_id };
+    let name = BarrierName::global(&request.barrier_id);
     let deleted = shared.decide(|cluster, now| cluster.delete_barrier(name.clone(), now)).await;
     let wall_ms = shared.now().wall_ms;
     reply(shared, deleted, |header, barrier| DeleteGlobalGcBarrierResponse {
@@ -248,16 +271,13 @@ pub(super) async fn delete_global_barrier(
     })
 }
 
-fn state_of(
-    marks: &Marks,
-    scope: Option<KeyspaceScope>,
-    without_barriers: bool,
-    wall_ms: u64,
-) -> GcState {
-    let own = marks.barriers(wall_ms).filter(|(name, _)| !name.is_global && !without_barriers);
+fn state_of(marks: &Marks, scope: Scope, without_barriers: bool, wall_ms: u64) -> GcState {
+    let own = marks
+        .barriers(wall_ms)
+        .filter(|(name, _)| name.scope == scope && !name.is_global && !without_barriers);
     GcState {
-        keyspace_scope: scope,
-        is_keyspace_level_gc: false,
+        keyspace_scope: Some(KeyspaceScope { keyspace_id: scope.or(Some(NO_KEYSPACE)) }),
+        is_keyspace_level_gc: scope.is_some(),
         txn_safe_point: marks.txn(),
         gc_safe_point: marks.gc(),
         gc_barriers: own.map(|(name, barrier)| info(name, barrier, wall_ms)).collect(),

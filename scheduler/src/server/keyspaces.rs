@@ -1,17 +1,19 @@
 //! `keyspacepb.Keyspace`: what number a keyspace's name stands for. Clients of API version 2 ask once, when
-//! they start.
+//! they start. Tools also switch keyspaces off and on here.
 
 use std::sync::Arc;
 
 use skerry_proto::keyspacepb::keyspace_server::Keyspace;
 use skerry_proto::keyspacepb::{
-    GetAllKeyspacesRequest, GetAllKeyspacesResponse, LoadKeyspaceByIdRequest, LoadKeyspaceRequest,
-    LoadKeyspaceResponse,
+    GetAllKeyspacesRequest, GetAllKeyspacesResponse, KeyspaceState, LoadKeyspaceByIdRequest,
+    LoadKeyspaceRequest, LoadKeyspaceResponse, UpdateKeyspaceStateRequest,
+    UpdateKeyspaceStateResponse,
 };
 use tonic::Request;
 
 use super::Shared;
 use super::reply::{Reply, admit, reply};
+use crate::Error;
 
 /// The service.
 pub(super) struct Keyspaces {
@@ -45,6 +47,24 @@ impl Keyspace for Keyspaces {
         admit(&self.shared, request.header.as_ref())?;
         let found = self.shared.cluster().keyspace_by_id(request.id.unwrap_or_default());
         reply(&self.shared, found, |header, keyspace| LoadKeyspaceResponse { header, keyspace })
+    }
+
+    async fn update_keyspace_state(
+        &self,
+        request: Request<UpdateKeyspaceStateRequest>,
+    ) -> Reply<UpdateKeyspaceStateResponse> {
+        let UpdateKeyspaceStateRequest { header, id, state } = request.into_inner();
+        admit(&self.shared, header.as_ref())?;
+        let changed = self.shared.decide(|cluster, now| {
+            let unknown = |_| Error::InvalidValue(format!("no state has the number {state}"));
+            let state = KeyspaceState::try_from(state).map_err(unknown)?;
+            let name = cluster.keyspace_by_id(id.unwrap_or_default())?.name;
+            cluster.set_keyspace_state(&name, state, now)
+        });
+        reply(&self.shared, changed.await, |header, keyspace| UpdateKeyspaceStateResponse {
+            header,
+            keyspace,
+        })
     }
 
     async fn get_all_keyspaces(

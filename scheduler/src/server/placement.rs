@@ -429,21 +429,21 @@ impl Pd for Placement {
         &self,
         request: Request<GetGcSafePointRequest>,
     ) -> Reply<GetGcSafePointResponse> {
-        gc::get_safe_point(&self.shared, request.into_inner()).await
+        gc::get_safe_point(&self.shared, None, request.into_inner()).await
     }
 
     async fn update_gc_safe_point(
         &self,
         request: Request<UpdateGcSafePointRequest>,
     ) -> Reply<UpdateGcSafePointResponse> {
-        gc::update_safe_point(&self.shared, request.into_inner()).await
+        gc::update_safe_point(&self.shared, None, request.into_inner()).await
     }
 
     async fn update_service_gc_safe_point(
         &self,
         request: Request<UpdateServiceGcSafePointRequest>,
     ) -> Reply<UpdateServiceGcSafePointResponse> {
-        gc::update_service(&self.shared, request.into_inner()).await
+        gc::update_service(&self.shared, None, request.into_inner()).await
     }
 
     async fn get_gc_safe_point_v2(
@@ -451,6 +451,13 @@ impl Pd for Placement {
         request: Request<GetGcSafePointV2Request>,
     ) -> Reply<GetGcSafePointV2Response> {
         gc::get_safe_point_v2(&self.shared, request.into_inner()).await
+    }
+
+    async fn get_all_gc_safe_point_v2(
+        &self,
+        request: Request<GetAllGcSafePointV2Request>,
+    ) -> Reply<GetAllGcSafePointV2Response> {
+        gc::get_all_safe_points_v2(&self.shared, request.into_inner()).await
     }
 
     async fn update_gc_safe_point_v2(

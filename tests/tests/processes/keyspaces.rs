@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use serde_json::{Value, json};
 use skerry_tests::client;
 use skerry_tests::process::Ground;
+use tikv_client::{Config, RawClient, TransactionClient};
 
 fn keyspaces(address: SocketAddr, method: &str, path: &str, body: &Value) -> (u16, Value) {
     let path = format!("/pd/api/v2/keyspaces{path}");
@@ -60,5 +61,43 @@ fn a_keyspace_is_made_found_configured_and_switched_off() {
     let new = json!({ "name": "tenant" });
     let (status, refusal) = keyspaces(process.addresses().scheduler, "POST", "", &new);
     assert!(status == 400 && refusal.to_string().contains("api-version"), "{refusal}");
+    process.stop().assert_clean();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_keyspace_that_is_wiped_leaves_its_neighbours_whole() {
+    let ground = Ground::new();
+    let process = ground.replicated_playground().with("--api-version", "2").start();
+    let address = process.addresses().scheduler;
+    let names = ["before", "wiped", "behind"];
+    for name in names {
+        assert_eq!(keyspaces(address, "POST", "", &json!({ "name": name })).0, 200);
+    }
+    // Next to both ends of a keyspace.
+    let keys = [vec![0], vec![0xFF; 9]];
+    let mut clients = Vec::new();
+    for name in names {
+        let (at, config) = (vec![address.to_string()], Config::default().with_keyspace(name));
+        let raw = RawClient::new_with_config(at.clone(), config.clone()).await.expect("a client");
+        let txn = TransactionClient::new_with_config(at, config).await.expect("a client");
+        let mut writer = txn.begin_optimistic().await.expect("a transaction");
+        for key in &keys {
+            raw.put(key.clone(), name).await.expect("a raw put");
+            writer.put(key.clone(), name).await.expect("a put");
+        }
+        writer.commit().await.expect("a commit");
+        clients.push((raw, txn));
+    }
+    clients[1].0.delete_range(..).await.expect("raw pairs are wiped");
+    clients[1].1.unsafe_destroy_range(..).await.expect("versions are wiped");
+    for (name, (raw, txn)) in names.into_iter().zip(&clients) {
+        let expected = (name != "wiped").then(|| name.as_bytes().to_vec());
+        let mut reader = txn.begin_optimistic().await.expect("a transaction");
+        for key in &keys {
+            assert_eq!(raw.get(key.clone()).await.expect("a raw get"), expected, "{name}");
+            assert_eq!(reader.get(key.clone()).await.expect("a get"), expected, "{name}");
+        }
+        reader.rollback().await.expect("it wrote nothing");
+    }
     process.stop().assert_clean();
 }

@@ -139,7 +139,7 @@ fn a_barrier_holds_it_back_until_it_falls() {
         look.obstacle
     };
     assert!(obstacle(&world).expect("it is held back").contains("backup"));
-    let raised = world.decide(|cluster, now| cluster.raise_safe_point(needed + 7, now));
+    let raised = world.decide(|cluster, now| cluster.raise_safe_point(None, needed + 7, now));
     assert_eq!(raised, needed, "no further than the barrier");
     world.tick();
     world.collect();
@@ -158,13 +158,13 @@ fn a_barrier_holds_it_back_until_it_falls() {
 fn a_client_that_drives_keeps_what_it_has_not_asked_to_collect() {
     type Ask = fn(&mut World, u64) -> u64;
     let ways: [Ask; 3] = [
-        |world, target| world.decide(|cluster, now| cluster.raise_safe_point(target, now)),
+        |world, target| world.decide(|cluster, now| cluster.raise_safe_point(None, target, now)),
         |world, target| {
-            world.decide(|cluster, now| cluster.advance_txn_safe_point(target, now)).new
+            world.decide(|cluster, now| cluster.advance_txn_safe_point(None, target, now)).new
         },
         |world, target| {
             let ask = |cluster: &mut Cluster, now| {
-                cluster.update_service_safe_point("gc_worker", i64::MAX, target, now)
+                cluster.update_service_safe_point(None, "gc_worker", i64::MAX, target, now)
             };
             world.decide(ask).ts
         },
@@ -203,7 +203,7 @@ fn a_client_that_drives_keeps_what_it_has_not_asked_to_collect() {
 #[test]
 fn what_may_be_gone_cannot_be_kept_any_more() {
     let mut world = World::new();
-    world.decide(|cluster, now| cluster.raise_safe_point(50, now));
+    world.decide(|cluster, now| cluster.raise_safe_point(None, 50, now));
     let late = BarrierName::of("late");
     assert!(
         world.refused(|cluster, now| cluster.set_barrier(late.clone(), 49, 10, now)).contains("50")
@@ -222,8 +222,8 @@ fn what_may_be_gone_cannot_be_kept_any_more() {
 fn the_older_calls_answer_the_lowest_of_all_services() {
     let mut world = World::new();
     let mut update = |name: &str, ttl, ts| {
-        let lowest =
-            world.decide(|cluster, now| cluster.update_service_safe_point(name, ttl, ts, now));
+        let lowest = world
+            .decide(|cluster, now| cluster.update_service_safe_point(None, name, ttl, ts, now));
         (lowest.name, lowest.ts)
     };
     let lowest = |name: &str, ts| (name.to_string(), ts);
@@ -242,7 +242,7 @@ fn the_older_calls_answer_the_lowest_of_all_services() {
 fn a_service_may_need_everything_from_the_safe_point_on() {
     let mut world = World::new();
     let mut update = |name: &str, ttl, ts| {
-        world.decide(|cluster, now| cluster.update_service_safe_point(name, ttl, ts, now)).ts
+        world.decide(|cluster, now| cluster.update_service_safe_point(None, name, ttl, ts, now)).ts
     };
     assert_eq!(update("gc_worker", i64::MAX, 20), 20);
     assert_eq!(update("backup", 100, 20), 20);
@@ -255,7 +255,7 @@ fn a_store_that_was_removed_keeps_no_round_waiting() {
     let mut world = World::new();
     let gone = Store { state: metapb::StoreState::Tombstone.into(), ..new_store(2, None, None) };
     world.decide(|_, _| Ok(Decision { answer: (), changes: vec![Change::Store(gone)] }));
-    world.decide(|cluster, now| cluster.raise_safe_point(50, now));
+    world.decide(|cluster, now| cluster.raise_safe_point(None, 50, now));
     world.tick();
     world.report(1, Report { kept: 50, ..Report::default() });
     world.tick();
@@ -282,14 +282,14 @@ fn a_clock_that_was_set_back_refuses_no_safe_point_that_has_come() {
     let mut world = World::new();
     let limit_ms = world.0.now().wall_ms + 3_600_000;
     let until = |ms| Ts::compose(ms, 0).get();
-    world.refused(|cluster, now| cluster.raise_safe_point(until(limit_ms), now));
+    world.refused(|cluster, now| cluster.raise_safe_point(None, until(limit_ms), now));
     world.decide(|_, _| {
         Ok(Decision { answer: (), changes: vec![Change::TimestampLimit(limit_ms)] })
     });
-    world.refused(|cluster, now| cluster.raise_safe_point(until(limit_ms + 1), now));
-    world.decide(|cluster, now| cluster.raise_safe_point(until(limit_ms), now));
+    world.refused(|cluster, now| cluster.raise_safe_point(None, until(limit_ms + 1), now));
+    world.decide(|cluster, now| cluster.raise_safe_point(None, until(limit_ms), now));
     world.0.cluster = restore(&world.0.engine, world.0.now());
-    world.decide(|cluster, now| cluster.advance_txn_safe_point(until(limit_ms), now));
+    world.decide(|cluster, now| cluster.advance_txn_safe_point(None, until(limit_ms), now));
 }
 
 #[test]
@@ -298,23 +298,23 @@ fn the_newer_calls_keep_the_gc_safe_point_below_the_other() {
     world.decide(|cluster, now| cluster.set_barrier(BarrierName::of("b"), 60, i64::MAX, now));
     for far in [u64::MAX, Ts::compose(world.0.now().wall_ms + 61_000, 0).get()] {
         let refusals = [
-            world.refused(|cluster, now| cluster.advance_txn_safe_point(far, now)),
-            world.refused(|cluster, now| cluster.raise_safe_point(far, now)),
+            world.refused(|cluster, now| cluster.advance_txn_safe_point(None, far, now)),
+            world.refused(|cluster, now| cluster.raise_safe_point(None, far, now)),
             world.refused(|cluster, now| {
-                cluster.update_service_safe_point("gc_worker", i64::MAX, far, now)
+                cluster.update_service_safe_point(None, "gc_worker", i64::MAX, far, now)
             }),
         ];
         assert!(refusals.iter().all(|words| words.contains("has not come yet")), "{refusals:?}");
     }
-    let advance = world.decide(|cluster, now| cluster.advance_txn_safe_point(90, now));
+    let advance = world.decide(|cluster, now| cluster.advance_txn_safe_point(None, 90, now));
     assert_eq!((advance.old, advance.new), (0, 60));
     assert_eq!(advance.blocker, Some((BarrierName::of("b"), 60)));
-    let present = world.decide(|cluster, now| cluster.advance_txn_safe_point(59, now));
+    let present = world.decide(|cluster, now| cluster.advance_txn_safe_point(None, 59, now));
     assert_eq!((present.old, present.new), (60, 60), "clients would not understand a refusal");
-    assert!(world.refused(|cluster, _| cluster.advance_gc_safe_point(61)).contains("60"));
-    let advance = world.decide(|cluster, _| cluster.advance_gc_safe_point(55));
+    assert!(world.refused(|cluster, _| cluster.advance_gc_safe_point(None, 61)).contains("60"));
+    let advance = world.decide(|cluster, _| cluster.advance_gc_safe_point(None, 55));
     assert_eq!((advance.old, advance.new), (0, 55));
-    assert_eq!(world.decide(|cluster, _| cluster.advance_gc_safe_point(54)).new, 55);
+    assert_eq!(world.decide(|cluster, _| cluster.advance_gc_safe_point(None, 54)).new, 55);
     assert_eq!(world.marks(), (60, 55));
 }
 

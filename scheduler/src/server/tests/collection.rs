@@ -95,13 +95,13 @@ async fn clients_drive_it_by_the_newer_calls() {
     assert_eq!(told.global_gc_barriers.expect("asked for").barriers.len(), 1);
     let ask = GetGcSafePointRequest { header: served.header() };
     assert_eq!(client.get_gc_safe_point(ask).await.expect("ask").into_inner().safe_point, 50);
-    clients_of_a_keyspace_are_told_the_same(&served).await;
+    the_marks_of_the_cluster_hold_in_a_keyspace(&served).await;
 
     what_was_set_survives(served.lose_power().await).await;
 }
 
-async fn clients_of_a_keyspace_are_told_the_same(served: &Served) {
-    let (mut client, keyspace_id) = (served.client().await, Some(7));
+async fn the_marks_of_the_cluster_hold_in_a_keyspace(served: &Served) {
+    let (mut client, keyspace_id) = (served.client().await, Some(0));
     let ask = GetGcSafePointV2Request { header: served.header(), keyspace_id };
     assert_eq!(client.get_gc_safe_point_v2(ask).await.expect("ask").into_inner().safe_point, 50);
     let raise = UpdateGcSafePointV2Request { header: served.header(), keyspace_id, safe_point: 49 };
@@ -116,15 +116,6 @@ async fn clients_of_a_keyspace_are_told_the_same(served: &Served) {
     };
     let held = client.update_service_safe_point_v2(hold(90)).await.expect("hold").into_inner();
     assert_eq!((held.min_safe_point, &held.service_id[..], held.ttl), (60, &b"backup"[..], 100));
-    // Another keyspace has a service of the same name, which does not take the first one's place.
-    let other = UpdateServiceSafePointV2Request { keyspace_id: Some(8), ..hold(90) };
-    client.update_service_safe_point_v2(other.clone()).await.expect("hold");
-    let listed = get(served, "/gc/safepoint").await;
-    let services = listed["service_gc_safe_points"].as_array().expect("a list").iter();
-    let exports = services.filter(|it| it["service_id"].to_string().contains("export"));
-    assert_eq!(exports.count(), 2, "{listed}");
-    let other = UpdateServiceSafePointV2Request { ttl: 0, ..other };
-    client.update_service_safe_point_v2(other).await.expect("let go");
     client.update_service_safe_point_v2(hold(0)).await.expect("let go");
 }
 

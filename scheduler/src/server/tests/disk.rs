@@ -161,7 +161,7 @@ async fn nothing_is_told_or_seen_before_a_loss_of_power_would_leave_it() {
     let disk = inside.engine.hold();
     let shared = Arc::clone(&inside.shared);
     let raised = tokio::spawn(async move {
-        shared.decide(|cluster, now| cluster.raise_safe_point(50, now)).await
+        shared.decide(|cluster, now| cluster.raise_safe_point(None, 50, now)).await
     });
     inside.engine.is_written_to().await;
     rest().await;

@@ -10,6 +10,7 @@ mod control;
 mod disk;
 mod harness;
 mod http;
+mod keyspaces;
 mod lifecycle;
 mod refusals;
 mod resolved;

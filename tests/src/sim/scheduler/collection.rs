@@ -16,7 +16,8 @@ impl Scheduler {
 
     /// Whoever drives collection wants everything up to `wanted` to go. It may have wanted more before.
     pub(in crate::sim) fn raise_txn_safe_point(&mut self, wanted: Ts, now: Moment) {
-        let raised = self.cluster.advance_txn_safe_point(wanted.get(), self.by_the_clock(now));
+        let raised =
+            self.cluster.advance_txn_safe_point(None, wanted.get(), self.by_the_clock(now));
         if let Ok(Decision { changes, .. }) = raised {
             self.install(changes);
         }

@@ -1,0 +1,122 @@
+//! Several keyspaces over the wire: each has its own safe points and barriers.
+
+use skerry_proto::keyspacepb::{KeyspaceState, UpdateKeyspaceStateRequest};
+use skerry_proto::pdpb::*;
+use skerry_proto::types::Ts;
+
+use super::harness::Served;
+use super::http::tell;
+use crate::keyspace::VERSION_LABEL;
+
+/// The scope of a client without a keyspace.
+const CLUSTER: u32 = u32::MAX;
+
+/// A cluster with the keyspaces 0, 1 and 2.
+async fn three_keyspaces() -> Served {
+    let served = Served::start().await;
+    served.bootstrap().await;
+    tell(&served, "POST", "/store/1/label", &format!(r#"{{"{VERSION_LABEL}": "2"}}"#)).await;
+    for name in ["one", "two"] {
+        let made = served.shared.decide(|it, now| it.create_keyspace(name, [].into(), now));
+        made.await.expect("a keyspace");
+    }
+    served
+}
+
+fn scope(id: u32) -> Option<KeyspaceScope> {
+    Some(KeyspaceScope { keyspace_id: Some(id) })
+}
+
+async fn advance(served: &Served, id: u32, target: u64) -> AdvanceTxnSafePointResponse {
+    let request =
+        AdvanceTxnSafePointRequest { header: served.header(), keyspace_scope: scope(id), target };
+    served.client().await.advance_txn_safe_point(request).await.expect("an answer").into_inner()
+}
+
+/// Returns whether the barrier stands.
+async fn hold(served: &Served, id: u32, barrier_ts: u64) -> bool {
+    let request = SetGcBarrierRequest {
+        header: served.header(),
+        keyspace_scope: scope(id),
+        barrier_id: "backup".to_string(),
+        barrier_ts,
+        ttl_seconds: i64::MAX,
+    };
+    let answer = served.client().await.set_gc_barrier(request).await.expect("an answer");
+    answer.into_inner().new_barrier_info.is_some()
+}
+
+/// The txn safe points of the cluster and of each keyspace, after a tick.
+async fn txn_safe_points(served: &Served) -> Vec<u64> {
+    let tick =
+        served.shared.decide(|it, now| it.collection_tick(Some(Ts::compose(now.wall_ms, 0)), now));
+    tick.await.expect("a tick");
+    let request = GetAllKeyspacesGcStatesRequest { header: served.header(), ..Default::default() };
+    let answer = served.client().await.get_all_keyspaces_gc_states(request).await;
+    answer.expect("an answer").get_ref().gc_states.iter().map(|it| it.txn_safe_point).collect()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_client_that_collects_in_its_keyspace_takes_nothing_from_another() {
+    let served = three_keyspaces().await;
+    assert!(hold(&served, 1, 90).await && hold(&served, 2, 40).await);
+    assert_eq!(advance(&served, 1, 100).await.new_txn_safe_point, 90, "its own barrier only");
+    assert_eq!(txn_safe_points(&served).await, [0, 0, 90, 0]);
+    assert!(!hold(&served, 1, 30).await && hold(&served, 2, 30).await);
+    assert!(!hold(&served, 3, 30).await, "there is no such keyspace");
+
+    let served = served.lose_power().await;
+    let (header, mut client) = (served.header(), served.client().await);
+    let raise = UpdateGcSafePointV2Request { header, keyspace_id: Some(2), safe_point: 50 };
+    client.update_gc_safe_point_v2(raise).await.expect("an answer");
+    let all =
+        client.get_all_gc_safe_point_v2(GetAllGcSafePointV2Request { header: served.header() });
+    let all = all.await.expect("an answer").into_inner().gc_safe_points;
+    assert_eq!(all.iter().map(|it| it.gc_safe_point).collect::<Vec<_>>(), [0, 0, 30]);
+    let ask = GetGcStateRequest {
+        header: served.header(),
+        keyspace_scope: scope(1),
+        ..Default::default()
+    };
+    let state = client.get_gc_state(ask).await.expect("an answer").into_inner().gc_state;
+    let state = state.expect("there is one");
+    assert_eq!(
+        (state.is_keyspace_level_gc, state.txn_safe_point, state.gc_barriers.len()),
+        (true, 90, 1)
+    );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_cluster_follows_when_all_keyspaces_have_gone_ahead() {
+    let served = three_keyspaces().await;
+    let now = Ts::compose(served.shared.now().wall_ms, 0).get();
+    advance(&served, 0, now - 1).await;
+    advance(&served, 1, now - 3).await;
+    assert_eq!(txn_safe_points(&served).await, [0, now - 1, now - 3, 0]);
+    advance(&served, 2, now - 2).await;
+    assert_eq!(txn_safe_points(&served).await, [now - 3, now - 1, now - 3, now - 2]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn what_a_keyspace_keeps_holds_the_cluster_until_it_is_archived() {
+    let served = three_keyspaces().await;
+    assert!(hold(&served, 1, 20).await);
+    advance(&served, 2, 50).await;
+    let held = advance(&served, CLUSTER, 100).await;
+    assert_eq!(held.blocker_description, r#"barrier "keyspace-1:backup" at 20"#);
+    assert_eq!(tell(&served, "DELETE", "/gc/barrier/keyspace-1:backup", "").await.0, 200);
+    for (state, reached) in [(KeyspaceState::Disabled, 50), (KeyspaceState::Archived, 100)] {
+        let request = UpdateKeyspaceStateRequest {
+            header: served.header(),
+            id: Some(2),
+            state: state.into(),
+        };
+        let answer = served.keyspace_client().await.update_keyspace_state(request).await;
+        assert_eq!(
+            answer.expect("an answer").into_inner().keyspace.map(|it| it.state()),
+            Some(state)
+        );
+        assert_eq!(advance(&served, CLUSTER, 100).await.new_txn_safe_point, reached);
+    }
+    assert!(!hold(&served, 2, 200).await, "an archived keyspace holds nothing back");
+}
