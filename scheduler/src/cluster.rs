@@ -562,7 +562,7 @@ impl Cluster {
     }
 
     /// The regions of several ranges, which ascend and do not overlap; each region once, at most `limit`.
-    /// With `whole`, a hole before the limit is an error.
+    /// With `whole`, a hole before the limit is an error. Ranges behind one without an end add nothing.
     pub fn batch_scan(
         &self,
         ranges: &[KeyBounds<'_>],
@@ -581,7 +581,7 @@ impl Cluster {
                 check_no_hole(*range, &records, records.len() == room)?;
             }
             found.extend(records.into_iter().skip(usize::from(again)));
-            if found.len() == limit {
+            if found.len() == limit || range.end.is_empty() {
                 break;
             }
         }
@@ -640,7 +640,7 @@ fn check_ranges(ranges: &[KeyBounds<'_>]) -> Result<()> {
     if let Some(inverted) = ranges.iter().find(is_inverted) {
         return Err(invalid(format!("range {inverted} ends before it begins")));
     }
-    let apart = |pair: &[KeyBounds<'_>]| !pair[0].end.is_empty() && pair[0].end <= pair[1].start;
+    let apart = |pair: &[KeyBounds<'_>]| pair[0].start.max(pair[0].end) <= pair[1].start;
     if !ranges.windows(2).all(apart) {
         return Err(invalid("the ranges do not ascend or overlap"));
     }

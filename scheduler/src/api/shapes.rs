@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use serde::Serialize;
+use serde::{Serialize, Serializer};
 use skerry_proto::metapb::{self, Peer};
 use skerry_proto::pdpb::{Member, PeerStats};
 
@@ -51,7 +51,8 @@ pub(super) struct RegionShape {
     end_key: String,
     epoch: EpochShape,
     peers: Vec<PeerShape>,
-    #[serde(skip_serializing_if = "Option::is_none")]
+    /// An empty object while none is known: tools look into it without asking.
+    #[serde(serialize_with = "or_empty")]
     leader: Option<PeerShape>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     down_peers: Vec<DownPeerShape>,
@@ -89,6 +90,13 @@ pub(super) struct PeerShape {
 struct DownPeerShape {
     down_seconds: u64,
     peer: PeerShape,
+}
+
+fn or_empty<S: Serializer>(peer: &Option<PeerShape>, to: S) -> Result<S::Ok, S::Error> {
+    match peer {
+        Some(peer) => peer.serialize(to),
+        None => serde_json::Map::new().serialize(to),
+    }
 }
 
 impl RegionShape {
