@@ -43,20 +43,28 @@ pub static PAIRS: [Pair; 4] = [
 
 /// Settings of PD about what is not done here. Tools set them in passing, and would be refused as a whole: so they are
 /// taken, and the answer says that they do nothing.
-const WITHOUT_EFFECT: [&str; 33] = [
+const WITHOUT_EFFECT: [&str; 44] = [
+    "affinity-schedule-limit",
+    "dashboard-address",
     "enable-cross-table-merge",
     "enable-debug-metrics",
     "enable-diagnostic",
+    "enable-gogc-tuner",
+    "enable-heartbeat-breakdown-metrics",
+    "enable-heartbeat-concurrent-runner",
     "enable-joint-consensus",
+    "enable-location-replacement",
     "enable-one-way-merge",
     "enable-placement-rules-cache",
     "enable-tikv-split-region",
     "flow-round-by-digit",
+    "gc-tuner-threshold",
     "hot-region-cache-hits-threshold",
     "hot-regions-reserved-days",
     "hot-regions-write-interval",
     "key-type",
     "leader-schedule-policy",
+    "max-affinity-merge-region-size",
     "max-gap-reset-ts",
     "max-merge-region-keys",
     "max-merge-region-size",
@@ -68,7 +76,10 @@ const WITHOUT_EFFECT: [&str; 33] = [
     "patrol-region-interval",
     "patrol-region-worker-count",
     "region-score-formula-version",
+    "runtime-services",
     "scheduler-max-waiting-operator",
+    "server-memory-limit",
+    "server-memory-limit-gc-trigger",
     "slow-store-evicting-affected-store-ratio-threshold",
     "split-merge-interval",
     "store-limit-version",
@@ -78,6 +89,30 @@ const WITHOUT_EFFECT: [&str; 33] = [
     "use-region-storage",
     "witness-schedule-limit",
 ];
+
+const REPAIRS: &str = "repairs stop all together, with halt-scheduling";
+
+/// Switches of PD that have one position here, and the reason. To ignore the other position would not be harmless.
+const FIXED: [(&str, bool, &str); 8] = [
+    ("block-safe-point-v1", false, "the older calls about safe points are always served"),
+    ("enable-make-up-replica", true, REPAIRS),
+    ("enable-placement-rules", true, "delete the rules that are not wanted"),
+    ("enable-remove-down-replica", true, REPAIRS),
+    ("enable-remove-extra-replica", true, REPAIRS),
+    ("enable-replace-offline-replica", true, REPAIRS),
+    ("enable-witness", false, "every replica has the data"),
+    ("strictly-match-label", false, "a store may have any labels"),
+];
+
+/// Whether this is such a switch; an error if it is to be moved.
+pub fn is_fixed(name: &str, value: &Value) -> Result<bool> {
+    let Some((_, is_on, why)) = FIXED.iter().find(|it| it.0 == name) else { return Ok(false) };
+    if value.as_bool().or_else(|| value.as_str()?.parse().ok()) == Some(*is_on) {
+        return Ok(true);
+    }
+    let position = if *is_on { "on" } else { "off" };
+    Err(Error::InvalidValue(format!("{name} is always {position}: {why}")))
+}
 
 /// Whether PD has a setting of this name, which does nothing here, and nothing is lost by that.
 pub fn has_no_effect(name: &str) -> bool {

@@ -1,55 +1,150 @@
-//! What PD has at these paths and Skerry has not. Each is answered with one sentence: its tools print that, and people
-//! see what to do instead.
+//! What PD has and Skerry has not: paths, and balancers. Each is refused with status 412 and one sentence: PD's tools
+//! print that, and people see what to do instead. Where PD itself mostly has nothing to show, the answer is that empty
+//! one. `docs/protocol.md` lists them all.
 
-use axum::Json;
-use axum::Router;
+use axum::body::Bytes;
 use axum::http::StatusCode;
 use axum::routing::{any, get, post};
-use serde_json::json;
+use axum::{Json, Router};
+use serde_json::{Value, json};
 
-use super::{Api, Refusal};
+use super::input::parsed;
+use super::{Answer, Api, Refusal};
 
-const ONE: &str = "there is one scheduler: no other could lead";
+/// Names, and why nothing is behind them.
+type Reasons = &'static [(&'static [&'static str], &'static str)];
 
-/// Paths, and why nothing is there.
-const ABSENT: [(&str, &str); 13] = [
-    ("/config/region-label/{*rest}", "regions have no labels here"),
-    ("/admin/log", "the level is read at start: log.level in the scheduler's configuration file"),
-    ("/admin/unsafe/remove-failed-stores", "regions without a majority cannot be brought back yet"),
-    ("/admin/unsafe/remove-failed-stores/abort", "nothing is under way"),
+/// Paths under `/pd/api/v1`.
+const PATHS: Reasons = &[
     (
-        "/admin/reset-ts",
-        "timestamps go on by themselves; after a loss of the data: skerry scheduler --recover",
+        &["/config/region-label/{*rest}", "/region/id/{id}/labels", "/region/id/{id}/label/{key}"],
+        "regions have no labels here",
     ),
-    ("/leader/resign", ONE),
-    ("/leader/transfer/{name}", ONE),
-    ("/members/{*rest}", ONE),
-    ("/tso/allocator/transfer/{name}", ONE),
+    (&["/config/pd-server"], "the process is set up by the scheduler's configuration file alone"),
     (
-        "/checker/{name}",
+        &["/admin/log"],
+        "the level is read at start: log.level in the scheduler's configuration file",
+    ),
+    (
+        &["/admin/unsafe/remove-failed-stores"],
+        "regions without a majority cannot be brought back yet",
+    ),
+    (&["/admin/unsafe/remove-failed-stores/abort"], "nothing is under way"),
+    (
+        &["/admin/reset-ts", "/admin/base-alloc-id"],
+        "timestamps and ids go on by themselves; after a loss of the data: skerry scheduler --recover",
+    ),
+    (
+        &["/admin/cache/{*rest}", "/admin/storage/{*rest}"],
+        "regions are not forgotten by hand: newer heartbeats replace them",
+    ),
+    (&["/admin/cluster/markers/{name}"], "there is no restore from snapshots of volumes"),
+    (&["/admin/persist-file/{name}"], MAJORITY),
+    (
+        &[
+            "/leader/resign",
+            "/leader/transfer/{name}",
+            "/members/{*rest}",
+            "/tso/allocator/transfer/{name}",
+        ],
+        "there is one scheduler: no other could lead",
+    ),
+    (
+        &["/checker/{name}"],
         "checkers do not pause; halt-scheduling = true stops all that is not asked for by hand",
     ),
-    ("/plugin", "there are no plugins"),
-    ("/metric/{*rest}", "metrics are at /metrics, and no past is kept"),
-    ("/service-middleware/{*rest}", "there are no limits by service"),
+    (&["/plugin"], "there are no plugins"),
+    (
+        &["/metric/{*rest}", "/trend", "/hotspot/regions/history"],
+        "metrics are at /metrics, and no past is kept",
+    ),
+    (&["/service-middleware/{*rest}"], "there are no limits by service"),
+    (
+        &["/regions/writequery", "/regions/readquery", "/regions/cpu"],
+        "stores report bytes and keys of a region, not queries or processor time",
+    ),
+    (&["/stores/limit/scene"], "a store has one limit, whatever the load"),
+    (&["/stores/progress"], "a store that is being emptied shows how far it is in its own entry"),
+    (&["/scheduler-config/{name}/roles"], "replicas of all roles are shuffled"),
+    (&["/scheduler-config/{name}/job"], RANGES),
+    (&["/debug/pprof/{name}"], "these profiles are of the Go runtime"),
 ];
 
+/// Other paths, from the root.
+const OTHER_PATHS: Reasons = &[
+    (
+        // pd-ctl doubles the first slash of one.
+        &["/pd/api/v2/ms/{*rest}", "//pd/api/v2/ms/{*rest}", "/pd/api/v2/tso/{*rest}"],
+        "there are no microservices: one scheduler gives the timestamps of all keyspaces",
+    ),
+    (
+        &["/pd/api/v2/affinity-groups", "/pd/api/v2/affinity-groups/{id}"],
+        "there are no affinity groups: a placement rule keeps a range on chosen stores",
+    ),
+    (&["/autoscaling"], "stores are added by hand, or by what runs them"),
+    (&["/dashboard/", "/swagger/"], "there are no pages for a browser"),
+    (&["/resource-manager/{*rest}"], "there are no resource groups"),
+];
+
+/// Balancers, without `-scheduler`.
+const BALANCERS: Reasons = &[
+    (&["balance-range", "scatter-range"], RANGES),
+    (&["balance-witness", "transfer-witness-leader"], "there are no witnesses"),
+    (&["evict-slow-trend"], "evict-slow-store-scheduler looks after slow stores"),
+    (&["evict-stopping-store"], "a store that stops hands its leaderships over by itself"),
+    (&["grant-hot-region", "label"], "placement rules say where leaders and replicas stand"),
+    (&["random-merge"], "regions are not merged yet"),
+    (&["shuffle-hot-region"], "shuffle-region-scheduler moves hot regions like others"),
+    (&["split-bucket"], "there are no buckets: balance-hot-region-scheduler splits hot regions"),
+];
+
+const RANGES: &str = "ranges are not balanced apart: scatter their regions";
+const MAJORITY: &str = "the only mode of replication is majority";
+
+/// The refusal of something that only PD has.
+pub(super) fn absent(sentence: &str) -> Refusal {
+    Refusal(StatusCode::PRECONDITION_FAILED, sentence.to_string())
+}
+
+/// The refusal of a balancer, if only PD has it.
+pub(super) fn balancer(name: &str) -> Option<Refusal> {
+    let short = name.strip_suffix("-scheduler").unwrap_or(name);
+    BALANCERS.iter().find(|(names, _)| names.contains(&short)).map(|(_, why)| absent(why))
+}
+
+/// What stands under `/pd/api/v1`.
 pub(super) fn router() -> Router<Api> {
     let nothing = get(async || Json(json!([{ "info": "No on-going operation" }])));
-    let mode = get(async || Json(json!({ "mode": "majority" })));
-    let whole = Router::new()
+    let mode = get(async || Json(json!({ "replication-mode": "majority" }))).post(set_mode);
+    let no_hurry = post(async || Json("nothing has to be hurried"));
+    let no_properties =
+        async || absent("a placement rule with the role follower keeps leaders away");
+    let no_version = async || absent("the version of the cluster is the lowest among its stores");
+    refusing(PATHS)
         .route("/admin/unsafe/remove-failed-stores/show", nothing)
         .route("/config/label-property", get(async || Json(json!({}))).post(no_properties))
-        .route("/config/replication-mode", mode.clone())
-        .route("/replication_mode/status", mode)
-        .route("/regions/accelerate-schedule", post(async || Json("nothing has to be hurried")));
-    ABSENT.into_iter().fold(whole, |router, (path, sentence)| {
-        let refuse = async move || Refusal(StatusCode::PRECONDITION_FAILED, sentence.to_string());
-        router.route(path, any(refuse))
+        .route("/config/cluster-version", post(no_version))
+        .route("/config/replication-mode", mode)
+        .route("/replication_mode/status", get(async || Json(json!({ "mode": "majority" }))))
+        .route("/regions/accelerate-schedule", no_hurry.clone())
+        .route("/regions/accelerate-schedule/batch", no_hurry)
+}
+
+/// What stands elsewhere.
+pub(super) fn root_router() -> Router<Api> {
+    refusing(OTHER_PATHS)
+}
+
+fn refusing(reasons: Reasons) -> Router<Api> {
+    let each = reasons.iter().flat_map(|(paths, why)| paths.iter().map(|path| (*path, *why)));
+    each.fold(Router::new(), |router, (path, why)| {
+        router.route(path, any(async move || absent(why)))
     })
 }
 
-async fn no_properties() -> Refusal {
-    let sentence = "labels keep no leader away; `skerry ctl scheduler add evict-leader STORE` does";
-    Refusal(StatusCode::PRECONDITION_FAILED, sentence.to_string())
+async fn set_mode(body: Bytes) -> Answer<&'static str> {
+    match parsed::<Value>(&body)? == json!({ "replication-mode": "majority" }) {
+        true => Ok(Json(MAJORITY)),
+        false => Err(absent(MAJORITY)),
+    }
 }

@@ -18,7 +18,6 @@ use crate::region_tree::RegionRecord;
 
 pub(super) fn router() -> Router<Api> {
     Router::new()
-        .route("/hotspot/regions/history", get(async || Json(json!({ "history_hot_region": [] }))))
         .route("/hotspot/regions/{kind}", get(regions))
         .route("/hotspot/stores", get(stores))
         .route("/hotspot/buckets", get(async || Json(json!({}))))

@@ -7,7 +7,7 @@
 //!    durable, then answered.
 //! 3. Answers are [`shapes`] or sentences. A refusal says in a sentence what is wrong, and nothing has changed.
 //!
-//! * `/metrics` is for Prometheus ([`metrics`]), and the only path without the prefix.
+//! * `/metrics` is for Prometheus ([`metrics`]), and has no prefix.
 //! * Paths and shapes are those that existing tools expect; numbers of keys in hexadecimal are upper case.
 //! * HEAD on a path that has GET is 405: readiness probes of clients count on it.
 //! * What no path matches is 404 in JSON, or UNIMPLEMENTED if the caller speaks gRPC.
@@ -89,6 +89,11 @@ pub(crate) fn router(shared: Arc<Shared>, member: Member) -> Router {
     Router::new()
         .nest(PREFIX, paths)
         .nest(PREFIX_OF_KEYSPACES, keyspaces::router())
+        .merge(absent::root_router())
+        // The port is opened when all rows are read.
+        .route("/pd/api/v2/ready", get(async || ()))
+        .route("/pd/ping", get(async || ()))
+        .route("/pd/health", get(health))
         .route("/metrics", get(metrics::page))
         // Where etcd has it, for probes that know no other place.
         .route("/health", get(async || Json(json!({ "health": "true" }))))

@@ -17,11 +17,12 @@ use crate::Error;
 use crate::cluster::control::Wish;
 use crate::moment::Moment;
 use crate::operator::{Ended, Operator, Step};
+use crate::rules::Role;
 use crate::server::moves;
 
 pub(super) fn router() -> Router<Api> {
     Router::new()
-        .route("/operators", get(operators).post(add))
+        .route("/operators", get(operators).post(add).delete(cancel_all))
         .route("/operators/records", get(records))
         .route("/operators/{region}", get(operator).delete(cancel))
         .route("/operators/{region}/explain", get(explain))
@@ -170,6 +171,15 @@ async fn cancel(State(api): State<Api>, Path(region): Path<String>) -> Answer<St
     Ok(Json("The pending operator is canceled.".to_string()))
 }
 
+async fn cancel_all(State(api): State<Api>) -> Answer<String> {
+    let mut cluster = api.shared.cluster();
+    let regions: Vec<RegionId> = cluster.operators()?.map(|operator| operator.region).collect();
+    for region in &regions {
+        cluster.cancel_operator(*region, "by hand", api.shared.now())?;
+    }
+    Ok(Json(format!("{} operators are cancelled.", regions.len())))
+}
+
 /// Ours: why something is, or is not, being done about a region.
 async fn explain(State(api): State<Api>, Path(region): Path<String>) -> Answer<Value> {
     let region = region_id(&region)?;
@@ -189,6 +199,8 @@ struct Request {
     to_store_id: Option<u64>,
     from_store_id: Option<u64>,
     to_store_ids: Vec<u64>,
+    /// One for each of `to_store_ids`, or none.
+    peer_roles: Vec<Role>,
     policy: Option<String>,
     keys: Vec<String>,
     region_ids: Vec<u64>,
@@ -214,10 +226,7 @@ impl Request {
                 from: self.store("from_store_id", self.from_store_id)?,
                 to: to()?,
             },
-            "transfer-region" => {
-                let stores = self.to_store_ids.iter().copied().map(StoreId::new);
-                Wish::TransferRegion(stores.collect())
-            }
+            "transfer-region" => self.transfer_region()?,
             "add-peer" => Wish::AddPeer(store()?),
             "add-learner" => Wish::AddLearner(store()?),
             "remove-peer" => Wish::RemovePeer(store()?),
@@ -230,6 +239,19 @@ impl Request {
                 )));
             }
         })
+    }
+
+    fn transfer_region(&self) -> Result<Wish, Refusal> {
+        let voters: Vec<StoreId> = self.to_store_ids.iter().copied().map(StoreId::new).collect();
+        if ![0, voters.len()].contains(&self.peer_roles.len()) {
+            return Err(refused("peer_roles has one role for each of to_store_ids"));
+        }
+        if self.peer_roles.contains(&Role::Learner) {
+            return Err(refused("transfer-region places voters: add-learner adds a learner"));
+        }
+        let first = |role| self.peer_roles.iter().position(|it| *it == role).map(|at| voters[at]);
+        let instead_of_followers = first(Role::Follower).and(first(Role::Voter));
+        Ok(Wish::TransferRegion { leader: first(Role::Leader).or(instead_of_followers), voters })
     }
 
     fn split(&self) -> Result<Wish, Refusal> {

@@ -11,8 +11,10 @@ use axum::routing::{get, post};
 use axum::{Json, Router};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
+use skerry_proto::codec::{KeyMode, keyspace_bounds};
+use skerry_proto::metapb::Peer;
 use skerry_proto::region::KeyBounds;
-use skerry_proto::types::RegionId;
+use skerry_proto::types::{KeyspaceId, RegionId};
 
 use super::input::{Parameters, key, keys, off_the_server, parsed, refused, region_id, store_id};
 use super::shapes::{RegionShape, RegionsShape};
@@ -36,6 +38,7 @@ pub(super) fn router() -> Router<Api> {
         .route("/regions/count", get(count))
         .route("/regions/key", get(by_range))
         .route("/regions/store/{id}", get(on_store))
+        .route("/regions/keyspace/id/{id}", get(of_keyspace))
         .route("/regions/sibling/{id}", get(siblings))
         .route("/regions/check/{fault}", get(check))
         .route("/regions/check/hist-size", get(sizes))
@@ -79,10 +82,48 @@ async fn by_range(State(api): State<Api>, uri: Uri) -> Answer<RegionsShape> {
     .await
 }
 
-async fn on_store(State(api): State<Api>, Path(id): Path<String>) -> Answer<RegionsShape> {
+/// With `?type=` only those whose replica there is of that kind.
+async fn on_store(
+    State(api): State<Api>,
+    Path(id): Path<String>,
+    uri: Uri,
+) -> Answer<RegionsShape> {
     let id = store_id(&id)?;
+    let kind = Parameters::of(&uri).texts("type").next().unwrap_or_default();
+    let is_wanted: fn(&RegionRecord, &Peer) -> bool = match &kind[..] {
+        "" | "all" => |_, _| true,
+        "leader" => |record, peer| record.is_led_from(peer.store()),
+        "follower" => |record, peer| !peer.is_learner() && !record.is_led_from(peer.store()),
+        "learner" => |_, peer| peer.is_learner(),
+        "pending" => |record, peer| record.pending_since(peer).is_some(),
+        _ => return Err(refused("a type is all, leader, follower, learner or pending")),
+    };
     off_the_server(move || {
-        let records = api.shared.regions_on(id)?;
+        let mut records = api.shared.regions_on(id)?;
+        records.retain(|it| it.region.peer_on_store(id).is_some_and(|peer| is_wanted(it, peer)));
+        Ok(shaped(records))
+    })
+    .await
+}
+
+/// Those of its raw keys, then those of its transactions.
+async fn of_keyspace(
+    State(api): State<Api>,
+    Path(id): Path<String>,
+    uri: Uri,
+) -> Answer<RegionsShape> {
+    let number = id.parse::<u32>().ok().and_then(|id| KeyspaceId::try_from(id).ok());
+    let id = number.ok_or_else(|| refused(format!("{id:?} is no number of a keyspace")))?;
+    let limit = Parameters::of(&uri).limit(TOP)?;
+    off_the_server(move || {
+        api.shared.cluster().keyspace_by_id(id.get())?;
+        let mut records = Vec::new();
+        for mode in [KeyMode::Raw, KeyMode::Transactional] {
+            let (start, end) = keyspace_bounds(mode, id);
+            records.extend(api.shared.regions_in(KeyBounds::new(&start, &end), limit)?);
+        }
+        records.dedup_by_key(|record| record.id());
+        records.truncate(limit);
         Ok(shaped(records))
     })
     .await

@@ -13,8 +13,9 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 use skerry_proto::types::StoreId;
 
+use super::absent::{self, absent};
 use super::input::{Parameters, parsed, refused, store_id};
-use super::{Answer, Api};
+use super::{Answer, Api, Refusal};
 use crate::balance::{Name, Spec, Standing};
 
 pub(super) fn router() -> Router<Api> {
@@ -32,6 +33,10 @@ pub(super) fn router() -> Router<Api> {
 /// The longest pause: a day. A balancer that shall rest for longer can be turned off.
 const PAUSE_SECONDS_MAX: u64 = 86_400;
 
+fn named(text: &str) -> Result<Name, Refusal> {
+    Name::parse(text).map_err(|unknown| absent::balancer(text).unwrap_or(unknown.into()))
+}
+
 fn full_name(name: Name) -> String {
     format!("{}-scheduler", name.text())
 }
@@ -41,7 +46,11 @@ async fn schedulers(State(api): State<Api>, uri: Uri) -> Answer<Vec<String>> {
     let is_paused = match Parameters::of(&uri).texts("status").next().as_deref() {
         None | Some("") => false,
         Some("paused") => true,
-        Some(other) => return Err(refused(format!("status is {other:?}; allowed is paused"))),
+        // One that is turned off is not listed at all.
+        Some("disabled") => return Ok(Json(Vec::new())),
+        Some(other) => {
+            return Err(refused(format!("status is {other:?}; allowed is paused or disabled")));
+        }
     };
     let standings = api.shared.cluster().balancers(api.shared.now())?;
     let wanted = standings.iter().filter(|it| !is_paused || it.pauses_for.is_some());
@@ -83,7 +92,7 @@ async fn diagnoses(State(api): State<Api>) -> Answer<Vec<Diagnosis>> {
 }
 
 async fn diagnosis(State(api): State<Api>, Path(name): Path<String>) -> Answer<Diagnosis> {
-    let name = Name::parse(&name)?;
+    let name = named(&name)?;
     let standings = api.shared.cluster().balancers(api.shared.now())?;
     let found = standings.into_iter().find(|standing| standing.spec.name == name);
     let found = found.ok_or_else(|| refused(format!("{} is not on", name.text())))?;
@@ -98,8 +107,10 @@ struct New {
 }
 
 async fn add(State(api): State<Api>, body: Bytes) -> Answer<String> {
+    // The name first: the balancers that only PD has come with fields of their own.
+    parsed::<Value>(&body)?["name"].as_str().map(named).transpose()?;
     let request: New = parsed(&body)?;
-    let (name, store) = (Name::parse(&request.name)?, request.store_id.map(StoreId::new));
+    let (name, store) = (named(&request.name)?, request.store_id.map(StoreId::new));
     api.shared.decide(move |cluster, _| cluster.add_balancer(name, store)).await?;
     Ok(Json("The scheduler is created.".to_string()))
 }
@@ -109,8 +120,8 @@ async fn remove(State(api): State<Api>, Path(text): Path<String>) -> Answer<Stri
     let of_store =
         text.rsplit_once('-').and_then(|(name, store)| Some((name, store.parse().ok()?)));
     let (name, store) = match of_store {
-        Some((name, store)) => (Name::parse(name)?, Some(StoreId::new(store))),
-        None => (Name::parse(&text)?, None),
+        Some((name, store)) => (named(name)?, Some(StoreId::new(store))),
+        None => (named(&text)?, None),
     };
     api.shared.decide(move |cluster, _| cluster.remove_balancer(name, store)).await?;
     Ok(Json("The scheduler is removed.".to_string()))
@@ -133,7 +144,7 @@ async fn configurations(State(api): State<Api>) -> Answer<Value> {
 }
 
 async fn configuration(State(api): State<Api>, Path(name): Path<String>) -> Answer<Value> {
-    let name = Name::parse(&name)?;
+    let name = named(&name)?;
     let standings = api.shared.cluster().balancers(api.shared.now())?;
     let found = standings.iter().find(|standing| standing.spec.name == name);
     let found = found.ok_or_else(|| refused(format!("{} is not on", name.text())))?;
@@ -151,7 +162,10 @@ async fn add_store(
     body: Bytes,
 ) -> Answer<String> {
     let AlsoStore { store_id } = parsed(&body)?;
-    let (name, store) = (Name::parse(&name)?, store_id.map(StoreId::new));
+    let (name, store) = (named(&name)?, store_id.map(StoreId::new));
+    if store.is_none() {
+        return Err(absent("balancers have no settings of their own: their limits are in /config"));
+    }
     api.shared.decide(move |cluster, _| cluster.add_balancer(name, store)).await?;
     Ok(Json("The scheduler has been applied to the store.".to_string()))
 }
@@ -160,7 +174,7 @@ async fn remove_store(
     State(api): State<Api>,
     Path((name, store)): Path<(String, String)>,
 ) -> Answer<String> {
-    let (name, store) = (Name::parse(&name)?, Some(store_id(&store)?));
+    let (name, store) = (named(&name)?, Some(store_id(&store)?));
     api.shared.decide(move |cluster, _| cluster.remove_balancer(name, store)).await?;
     Ok(Json("The store is removed from the scheduler.".to_string()))
 }
@@ -182,7 +196,7 @@ async fn pause(State(api): State<Api>, Path(name): Path<String>, body: Bytes) ->
     let mut cluster = api.shared.cluster();
     let names: Vec<Name> = match &name[..] {
         "all" => cluster.balancers(now)?.iter().map(|standing| standing.spec.name).collect(),
-        name => vec![Name::parse(name)?],
+        name => vec![named(name)?],
     };
     for name in names {
         cluster.pause_balancer(name, Duration::from_secs(delay), now)?;

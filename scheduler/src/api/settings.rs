@@ -18,6 +18,7 @@ use axum::routing::get;
 use axum::{Json, Router};
 use serde_json::{Map, Value, json};
 use skerry_proto::metapb;
+use slog::warn;
 
 use super::input::{Parameters, parsed, refused};
 use super::{Answer, Api, Refusal};
@@ -42,6 +43,7 @@ const DOWN_TIME: (&str, &str) = ("max-store-down-time", "max-store-down-time-ms"
 pub(super) fn router() -> Router<Api> {
     Router::new()
         .route("/config", get(whole).post(change))
+        .route("/config/default", get(defaults))
         .route("/config/schedule", get(schedule).post(change))
         .route("/config/replicate", get(replication).post(change))
         .route("/config/cluster-version", get(cluster_version))
@@ -111,6 +113,12 @@ async fn whole(State(api): State<Api>) -> Answer<Value> {
     Ok(Json(whole))
 }
 
+async fn defaults() -> Json<Value> {
+    let config = SchedulerConfig::default();
+    let (schedule, replication) = groups(&config.settings(), config.replicas_max);
+    Json(json!({ "schedule": schedule, "replication": replication }))
+}
+
 async fn schedule(State(api): State<Api>) -> Answer<Value> {
     Ok(Json(durable(&api.shared.cluster())?.0.into()))
 }
@@ -146,7 +154,10 @@ async fn change(State(api): State<Api>, uri: Uri, body: Bytes) -> Answer<String>
     decided.await?;
     let mut answer = "The config is updated.".to_string();
     if !without_effect.is_empty() {
-        answer += &format!(" Without effect here: {}.", without_effect.join(", "));
+        let names = without_effect.join(", ");
+        // pd-ctl does not print the answer.
+        warn!(api.shared.logger, "settings of PD are without effect here"; "names" => &names);
+        answer += &format!(" Without effect here: {names}.");
     }
     Ok(Json(answer))
 }
@@ -174,18 +185,15 @@ fn translated(body: Map<String, Value>, replicas_max: u32) -> Result<Translated,
             Some(pair) => (pair.live, pair.to_live(&value)?),
             None => (short, value),
         };
+        if names::is_fixed(short, &value)? {
+            continue;
+        }
         match (short, &value) {
             ("schedule" | "replication" | "pd-server", Value::Object(group)) => {
                 let more = translated(group.clone(), replicas_max)?;
                 replicas = more.replicas.or(replicas);
                 settings.extend(more.settings);
                 without_effect.extend(more.without_effect);
-            }
-            (RULES, _) if value == "true" || value == true => {}
-            (RULES, _) => {
-                return Err(refused(
-                    "placement rules are always on: delete those that are unwanted",
-                ));
             }
             (REPLICAS, Value::Null) => replicas = Some(replicas_max),
             (REPLICAS, _) => {
@@ -201,6 +209,11 @@ fn translated(body: Map<String, Value>, replicas_max: u32) -> Result<Translated,
                 let pair = Pair::of_live(name).filter(|_| !value.is_null());
                 let value = pair.map_or(Ok(Value::Null), |pair| pair.to_file(&value))?;
                 settings.insert(DOWN_TIME.1.to_string(), value);
+            }
+            // PD's tools write switches as text.
+            (name, Value::String(text)) if known.get(name).is_some_and(Value::is_boolean) => {
+                let switch = text.parse().map_or(value.clone(), Value::Bool);
+                settings.insert(name.to_string(), switch);
             }
             (name, _) if known.contains_key(name) => {
                 settings.insert(name.to_string(), value);

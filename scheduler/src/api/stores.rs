@@ -1,6 +1,6 @@
 //! `/stores` and `/store`: how stores are, and what operators may change about them.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use axum::body::Bytes;
 use axum::extract::{Path, State};
@@ -8,6 +8,7 @@ use axum::http::Uri;
 use axum::routing::{delete, get, post};
 use axum::{Json, Router};
 use serde::Deserialize;
+use serde_json::{Value, json};
 use skerry_proto::metapb::{StoreLabel, StoreState};
 use skerry_proto::types::StoreId;
 
@@ -15,6 +16,7 @@ use super::input::{Parameters, off_the_server, parsed, refused, store_id};
 use super::shapes::{LimitShape, StoreShape, StoresShape};
 use super::{Answer, Api, Refusal};
 use crate::cluster::{Cluster, Decision};
+use crate::keyspace::VERSION_LABEL;
 use crate::operator::limits::Way;
 use crate::stores::Liveness;
 
@@ -26,7 +28,9 @@ pub(super) fn router() -> Router<Api> {
         .route("/stores/remove-tombstone", delete(remove_tombstones))
         .route("/store/{id}", get(store).delete(remove))
         .route("/store/{id}/state", post(set_state))
-        .route("/store/{id}/label", post(set_labels))
+        .route("/store/{id}/label", post(set_labels).delete(delete_label))
+        .route("/labels", get(labels))
+        .route("/labels/stores", get(by_label))
         .route("/store/{id}/weight", post(set_weights))
         .route("/store/{id}/limit", post(set_limit))
 }
@@ -95,6 +99,33 @@ async fn store(State(api): State<Api>, Path(id): Path<String>) -> Answer<StoreSh
     .await
 }
 
+/// Each label that a store has, once.
+async fn labels(State(api): State<Api>) -> Answer<Vec<Value>> {
+    let cluster = api.shared.cluster();
+    let all = cluster.stores()?.flat_map(|record| &record.store.labels);
+    let distinct: BTreeSet<_> = all.map(|label| (&label.key, &label.value)).collect();
+    Ok(Json(distinct.iter().map(|(key, value)| json!({ "key": key, "value": value })).collect()))
+}
+
+/// The stores with a label whose key contains `name` and whose value contains `value`, in either case.
+async fn by_label(State(api): State<Api>, uri: Uri) -> Answer<StoresShape> {
+    let parameters = Parameters::of(&uri);
+    let [name, value] =
+        ["name", "value"].map(|it| parameters.texts(it).next().unwrap_or_default().to_lowercase());
+    if [&name, &value].iter().any(|text| text.contains(['^', '*', '?', '|', '(', '[', '\\'])) {
+        return Err(refused(
+            "labels are matched by a part of their text, not by regular expressions",
+        ));
+    }
+    let matches = |label: &StoreLabel| {
+        label.key.to_lowercase().contains(&name) && label.value.to_lowercase().contains(&value)
+    };
+    let looks = api.shared.cluster().looks(api.shared.now())?;
+    let wanted = looks.iter().filter(|look| look.record.store.labels.iter().any(matches));
+    let stores: Vec<_> = wanted.map(StoreShape::new).collect();
+    Ok(Json(StoresShape { count: stores.len(), stores }))
+}
+
 async fn limits(State(api): State<Api>) -> Answer<BTreeMap<u64, LimitShape>> {
     let looks = api.shared.cluster().looks(api.shared.now())?;
     let alive = looks.iter().filter(|look| look.liveness != Liveness::Tombstone);
@@ -143,7 +174,8 @@ async fn remove_tombstones(State(api): State<Api>) -> Answer<String> {
 
 // ---- What is set about them -------------------------------------------------------------------------
 
-/// The body has labels and their values; an empty value takes a label away. With `?force=true` all others go.
+/// The body has labels and their values; an empty value takes a label away. With `?force=true` all others go, but for
+/// the one by which the store tells its API version.
 async fn set_labels(
     State(api): State<Api>,
     Path(id): Path<String>,
@@ -155,13 +187,26 @@ async fn set_labels(
     let decided = api.shared.decide(move |cluster, _| {
         let label = |(key, value)| StoreLabel { key, value };
         let mut labels: Vec<StoreLabel> = wanted.clone().into_iter().map(label).collect();
-        let known = cluster.store(id)?.store.labels.iter();
+        let known = cluster.store(id)?.store.labels.iter().filter(|it| it.key != VERSION_LABEL);
         let others = known.filter(|it| is_only && !wanted.contains_key(&it.key));
         labels.extend(others.map(|it| StoreLabel { key: it.key.clone(), value: String::new() }));
         cluster.set_labels(id, &labels)
     });
     decided.await?;
     Ok(Json("The store's label is updated.".to_string()))
+}
+
+/// The body is the key, as a string.
+async fn delete_label(
+    State(api): State<Api>,
+    Path(id): Path<String>,
+    body: Bytes,
+) -> Answer<String> {
+    let key =
+        serde_json::from_slice(&body).map_err(|_| refused("the body is no key of a label"))?;
+    let (id, label) = (store_id(&id)?, StoreLabel { key, value: String::new() });
+    api.shared.decide(move |cluster, _| cluster.set_labels(id, &[label])).await?;
+    Ok(Json("The store's label is deleted.".to_string()))
 }
 
 #[derive(Deserialize)]
@@ -194,6 +239,9 @@ struct Limit {
     rate: u32,
     #[serde(rename = "type")]
     way: Option<String>,
+    /// Only for stores that have all these.
+    #[serde(default)]
+    labels: BTreeMap<String, String>,
 }
 
 impl Limit {
@@ -216,7 +264,10 @@ impl Limit {
     ) -> crate::Result<Decision<()>> {
         let mut changes = Vec::new();
         for store in stores {
-            changes.extend(cluster.set_limit(*store, ways, self.rate)?.changes);
+            let record = cluster.store(*store)?;
+            if self.labels.iter().all(|(key, value)| record.label(key) == Some(value)) {
+                changes.extend(cluster.set_limit(*store, ways, self.rate)?.changes);
+            }
         }
         Ok(Decision { answer: (), changes })
     }

@@ -35,8 +35,13 @@ pub enum Wish {
         /// To there.
         to: StoreId,
     },
-    /// Have voters on exactly these stores.
-    TransferRegion(Vec<StoreId>),
+    /// Move all replicas.
+    TransferRegion {
+        /// Exactly these stores have voters.
+        voters: Vec<StoreId>,
+        /// This one of them leads; none: any.
+        leader: Option<StoreId>,
+    },
     /// One more voter.
     AddPeer(StoreId),
     /// One more learner. It stays one until it is promoted or removed by hand, or the scheduler starts again.
@@ -57,7 +62,7 @@ impl Wish {
         match self {
             Wish::TransferLeader(_) => "admin-transfer-leader",
             Wish::TransferPeer { .. } => "admin-transfer-peer",
-            Wish::TransferRegion(_) => "admin-transfer-region",
+            Wish::TransferRegion { .. } => "admin-transfer-region",
             Wish::AddPeer(_) => "admin-add-peer",
             Wish::AddLearner(_) => "admin-add-learner",
             Wish::RemovePeer(_) => "admin-remove-peer",
@@ -116,7 +121,7 @@ impl Cluster {
                     false => goal.moved(*from, *to),
                 }
             }
-            Wish::TransferRegion(stores) => {
+            Wish::TransferRegion { voters: stores, leader } => {
                 let new = stores.iter().filter(|id| record.region.peer_on_store(**id).is_none());
                 for store in new {
                     self.check_place(record, *store, None, now)?;
@@ -124,7 +129,7 @@ impl Cluster {
                 if stores.is_empty() {
                     return Err(invalid("a region needs a replica"));
                 }
-                Goal { voters: stores.clone(), ..Goal::default() }
+                Goal { voters: stores.clone(), leader: *leader, ..Goal::default() }
             }
             Wish::AddPeer(store) => {
                 let peer = record.region.peer_on_store(*store);

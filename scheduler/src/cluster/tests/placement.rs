@@ -599,7 +599,9 @@ fn parse_wish(text: &str) -> Wish {
     match words[0] {
         "transfer-leader" => Wish::TransferLeader(store(1)),
         "transfer-peer" => Wish::TransferPeer { from: store(1), to: store(2) },
-        "transfer-region" => Wish::TransferRegion((1..words.len()).map(store).collect()),
+        "transfer-region" => {
+            Wish::TransferRegion { voters: (1..words.len()).map(store).collect(), leader: None }
+        }
         "add-peer" => Wish::AddPeer(store(1)),
         "add-learner" => Wish::AddLearner(store(1)),
         "remove-peer" => Wish::RemovePeer(store(1)),

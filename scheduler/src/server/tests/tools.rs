@@ -3,7 +3,7 @@
 use serde_json::{Value, json};
 use skerry_proto::pdpb::{RegionHeartbeatRequest, TimeInterval};
 
-use super::control::cluster_of_four;
+use super::control::{assert_refused, cluster_of_four};
 use super::harness::Served;
 use super::http::{ask, get, tell};
 
@@ -79,4 +79,56 @@ async fn what_is_not_there_is_told_in_a_sentence() {
     let show = get(&served, "/admin/unsafe/remove-failed-stores/show").await;
     assert!(show[0]["info"].is_string(), "{show}");
     assert_eq!(get(&served, "/config/label-property").await, json!({}));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn stores_are_found_and_limited_by_their_labels() {
+    let served = cluster_of_four().await;
+    for (store, zone) in [(1, "east"), (2, "east"), (3, "west")] {
+        done(&served, "POST", &format!("/store/{store}/label"), json!({ "zone": zone })).await;
+    }
+    assert_eq!(get(&served, "/labels/stores?name=zone&value=EAST").await["count"], 2);
+    done(&served, "POST", "/stores/limit", json!({ "rate": 7, "labels": { "zone": "west" } }))
+        .await;
+    let limits = get(&served, "/stores/limit").await;
+    assert_eq!(["2", "3"].map(|id| limits[id]["add-peer"].as_f64()), [Some(60.0), Some(7.0)]);
+    done(&served, "DELETE", "/store/3/label", json!("zone")).await;
+    assert_eq!(get(&served, "/labels").await, json!([{ "key": "zone", "value": "east" }]));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn replicas_are_listed_and_moved_by_their_roles() {
+    let served = cluster_of_four().await;
+    for (kind, count) in [("all", 1), ("leader", 0), ("follower", 1), ("learner", 0)] {
+        assert_eq!(get(&served, &format!("/regions/store/2?type={kind}")).await["count"], count);
+    }
+    let wish = json!({
+        "name": "transfer-region", "region_id": 2,
+        "to_store_ids": [1, 2, 3], "peer_roles": ["follower", "voter", "leader"],
+    });
+    done(&served, "POST", "/operators", wish).await;
+    let running = get(&served, "/operators?object=true").await;
+    assert_eq!(running[0]["steps"], json!(["transfer leader to p13@s3"]));
+    done(&served, "DELETE", "/operators", json!({})).await;
+    assert_eq!(get(&served, "/operators").await, json!([]));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn switches_and_balancers_are_taken_as_the_tool_writes_them() {
+    let served = cluster_of_four().await;
+    let change = json!({ "halt-scheduling": "false", "enable-make-up-replica": "true" });
+    done(&served, "POST", "/config", change).await;
+    assert_eq!(get(&served, "/config/schedule").await["halt-scheduling"], false);
+    let slow = "evict-slow-store-scheduler";
+    done(&served, "DELETE", &format!("/schedulers/{slow}"), json!({})).await;
+    let settings = format!("/scheduler-config/{slow}/config");
+    let shuffle = r#"{"name": "shuffle-hot-region-scheduler", "limit": 1}"#;
+    let refusals = [
+        ("POST", "/config", r#"{"enable-make-up-replica": "false"}"#, 400, "always on"),
+        ("POST", &settings, r#"{"recovery-duration": 5}"#, 412, "no settings of their own"),
+        ("POST", "/schedulers", shuffle, 412, "like others"),
+    ];
+    assert_refused(&served, &refusals).await;
+    done(&served, "POST", "/schedulers", json!({ "name": slow })).await;
+    assert_eq!(get(&served, "/schedulers").await[3], slow);
 }
