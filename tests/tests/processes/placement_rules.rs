@@ -1,0 +1,48 @@
+//! The examples of `docs/placement_rules.md`, all at once, on real stores.
+
+use serde_json::{Value, json};
+use skerry_tests::client;
+use skerry_tests::process::Ground;
+use skerry_tests::wait::until;
+
+const DOCUMENT: &str = include_str!("../../../docs/placement_rules.md");
+
+#[test]
+fn the_examples_split_regions_and_place_leaders_voters_and_learners() {
+    let ground = Ground::new();
+    // Ports are set aside for four stores only.
+    let launch = ground.replicated_playground().with("--stores", "5");
+    let process =
+        launch.with("--store-addr", "127.0.0.1:0").with("--status-addr", "127.0.0.1:0").start();
+    let ask = |method: &str, path: &str, body: &str| -> Value {
+        let (address, path) = (process.addresses().scheduler, format!("/pd/api/v1{path}"));
+        let (status, answer) = client::http_with_body(address, method, &path, body);
+        assert_eq!(status, 200, "{path}: {answer}");
+        serde_json::from_str(&answer).expect("JSON")
+    };
+    let labels = [("c", "hdd"), ("b", "ssd"), ("b", "ssd"), ("b", "ssd"), ("a", "hdd")];
+    let listed = ask("GET", "/stores", "");
+    let stores = [0, 1, 2, 3, 4].map(|at| &listed["stores"][at]["store"]["id"]);
+    for (store, (zone, disk)) in stores.iter().zip(labels) {
+        let labels = json!({ "zone": zone, "disk": disk }).to_string();
+        ask("POST", &format!("/store/{store}/label"), &labels);
+    }
+    for block in DOCUMENT.split("```").filter_map(|block| block.strip_prefix("json")) {
+        ask("POST", "/config/rules", block);
+    }
+    let is_placed = |key: &str, is_fast: bool| {
+        let region = ask("GET", &format!("/region/key/{key}"), "");
+        let peers = region["peers"].as_array().expect("a list");
+        let on = |store: &Value| peers.iter().find(|peer| peer["store_id"] == *store);
+        let has_voters = match is_fast {
+            true => on(stores[4]).is_none(),
+            false => region["leader"]["store_id"] == *stores[4],
+        };
+        has_voters && peers.len() == 4 && on(stores[0]).is_some_and(|it| it["is_learner"] == true)
+    };
+    until("all regions are as the rules want them", || {
+        let are_placed = is_placed("a", false) && is_placed("l", true) && is_placed("z", false);
+        (are_placed && ask("GET", "/regions/replicated", "") == "REPLICATED").then_some(())
+    });
+    process.stop().assert_clean();
+}
