@@ -56,8 +56,8 @@ use crate::gc::{Collection, Habit};
 use crate::ids::IdAllocator;
 use crate::keyspace::{Keyspaces, default_keyspace};
 use crate::moment::Moment;
+use crate::operator::Operators;
 use crate::operator::limits::StoreLimits;
-use crate::operator::{Ending, Operators};
 use crate::persist::Change;
 use crate::planted::Planted;
 use crate::region_tree::{RegionRecord, RegionTree, Tally};
@@ -597,8 +597,7 @@ impl Cluster {
         }
         for gone in &replaced {
             self.kept_learners.remove(gone);
-            let reason = format!("the region is gone: {id} has its range");
-            self.operators.end(*gone, Ending::Cancelled(reason), now);
+            self.operators.displaced(*gone, id, now);
         }
         self.unsaved.extend(replaced);
         Ok(())

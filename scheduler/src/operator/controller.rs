@@ -9,7 +9,7 @@ use std::time::Duration;
 use skerry_proto::types::{RegionId, StoreId};
 
 use super::build::steps;
-use super::{Effect, Ending, Kind, Operator, Plan, Priority, Progress, Task};
+use super::{Effect, Ending, Kind, Operator, Plan, Priority, Progress, Step, Task};
 use crate::moment::Moment;
 use crate::planted::Planted;
 use crate::region_tree::{RegionRecord, RegionTree};
@@ -178,6 +178,19 @@ impl Operators {
                 self.moved.remove(&region);
             }
         }
+    }
+
+    /// Another region has reported keys of this one. That is how a split shows if its new part reports first.
+    pub fn displaced(&mut self, region: RegionId, by: RegionId, now: Moment) {
+        let Some(operator) = self.by_region.get_mut(&region) else { return };
+        let ending = match operator.steps[..] {
+            [Step::Split { .. }] => {
+                operator.done = 1;
+                Ending::Done
+            }
+            _ => Ending::Cancelled(format!("the region is gone: {by} has its range")),
+        };
+        self.end(region, ending, now);
     }
 
     /// Ends the operator of a region, if it has one.
