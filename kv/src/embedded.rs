@@ -35,7 +35,7 @@
 //! 3. Transactions are isolated by snapshots: each reads as of its beginning, and of two that overlap and write
 //!    the same key one fails, and is run again.
 //! 4. What a transaction sees stays for as long as old versions live, ten minutes unless [`Settings`] say otherwise.
-//!    One that is older is refused ([`Error::TooOld`]), when it reads and when it commits.
+//!    One that is older is refused ([`Error::TooOld`]), when it reads and when it commits; but see [`Db::keep`].
 //! 5. A directory is open once. Dropping a [`Db`] closes it as [`Db::close`] does, but tells nobody what went wrong.
 //! 6. A disk that fails to write ends the process: nobody could say what it has kept.
 //!
@@ -45,7 +45,7 @@
 //! | --- | --- |
 //! | [`settings`] | the YAML file |
 //! | `alone`, `placement` | one server: its store, and its scheduler's pure parts |
-//! | `collector` | drops its old versions |
+//! | `collector`, `barrier` | drops its old versions; keeps them for longer |
 //! | `fleet` | several servers and their scheduler, on a runtime of their own |
 //! | `client` | finds the store that leads a region, and calls it until it answers |
 //! | `transaction`, `commit`, `resolve` | what a transactional client does |
@@ -69,6 +69,7 @@ use crate::logging::{self, LogConfig, LogLevel, Logging};
 use crate::raw::{CompareAndSwap, Ordering, Put, Scan, Swap};
 
 mod alone;
+mod barrier;
 pub(crate) mod client;
 mod collector;
 mod commit;
@@ -82,6 +83,7 @@ mod tests;
 mod transaction;
 mod wait;
 
+pub use barrier::Barrier;
 pub use error::{Error, Result};
 pub use settings::Settings;
 pub use transaction::Transaction;

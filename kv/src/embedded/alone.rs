@@ -46,7 +46,7 @@ pub(super) struct Alone {
     storage: Arc<LocalStorage>,
     raw: Arc<RawStore>,
     engine: Arc<RocksEngine>,
-    placement: Arc<Placement>,
+    pub(super) placement: Arc<Placement>,
     /// None if everything is kept.
     collector: Option<Collector>,
     /// Released last: the lock must outlive everything that writes below it.

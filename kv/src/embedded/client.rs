@@ -116,6 +116,11 @@ impl Client {
         self.waiter.wait_for(self.timestamps.newest())
     }
 
+    /// Blocks until `future` is done.
+    pub(super) fn wait<F: Future>(&self, future: F) -> F::Output {
+        self.waiter.wait_for(future)
+    }
+
     /// Transactions that began before this are over, whatever their locks say.
     pub(super) fn dead_before(&self) -> Ts {
         self.dead_before

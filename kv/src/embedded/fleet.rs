@@ -38,11 +38,11 @@ use crate::config::address::from_here;
 use crate::error::Error as StoreError;
 use crate::metrics::Metrics;
 use crate::net::SchedulerClient;
+use crate::net::timestamps::PatientTimestamps;
 use crate::node::scheduler::{self, Opened};
 use crate::node::together::{self, Manner, Member as Starting};
 use crate::node::{Listeners, Mode, Node, PortFlags};
 use crate::storage::ApiVersion;
-use crate::txn::Timestamps;
 
 /// What to do about a taken port.
 const PORT: &str = "`port` in the configuration";
@@ -61,6 +61,7 @@ const REGIONS_MAX: i32 = 1 << 20;
 
 /// See the head of this file.
 pub(super) struct Fleet {
+    pub(super) scheduler: Arc<SchedulerClient>,
     stop: oneshot::Sender<()>,
     thread: JoinHandle<crate::Result<()>>,
 }
@@ -76,7 +77,7 @@ struct Plan {
 /// What the library calls.
 struct Running {
     members: Vec<Member>,
-    timestamps: Arc<dyn Timestamps>,
+    timestamps: Arc<PatientTimestamps>,
     runtime: Handle,
 }
 
@@ -105,8 +106,9 @@ impl Fleet {
         let thread = time::spawn("skerry-fleet", move || live(&plan, &started, stopped));
         match running.recv() {
             Ok(Running { members, timestamps, runtime }) => {
+                let scheduler = timestamps.scheduler();
                 let client = Client::new(members, timestamps, Waiter::on(runtime), Ts::ZERO);
-                Ok((Fleet { stop, thread }, client))
+                Ok((Fleet { scheduler, stop, thread }, client))
             }
             // It has ended instead, and says why.
             Err(_ended) => Err(match thread.join() {

@@ -162,6 +162,13 @@ impl Placement {
         self.state().cluster.collection_order().map(ReportResponse::from).map_err(said)
     }
 
+    /// Keeps everything from `ts` on for so many seconds. Returns the lowest timestamp that is kept.
+    pub(super) fn set_barrier(&self, name: &str, ts: u64, seconds: i64) -> Result<u64> {
+        let lowest = self
+            .decide(|cluster, now| cluster.update_service_safe_point(None, name, seconds, ts, now));
+        Ok(lowest?.ts)
+    }
+
     /// Saves a higher limit of timestamps: until it is on disk nobody gets one.
     fn save_limit(&self, state: &mut State, now: Moment) {
         let Some(limit_ms) = state.oracle.wanted_limit(now) else { return };

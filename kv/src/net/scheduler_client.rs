@@ -223,6 +223,21 @@ impl SchedulerClient {
         self.exchange("store_heartbeat", call, header).await.map(|_| ())
     }
 
+    /// Keeps all versions from `ts` on for so many seconds. Returns the lowest timestamp that is kept.
+    pub async fn set_barrier(&self, name: &str, ts: u64, seconds: i64) -> Outcome<u64> {
+        let call = |mut client: PdClient<Channel>| {
+            let request = pdpb::UpdateServiceGcSafePointRequest {
+                header: self.header(),
+                service_id: name.to_string().into(),
+                ttl: seconds,
+                safe_point: ts,
+            };
+            async move { client.update_service_gc_safe_point(request).await }
+        };
+        let answer = self.exchange("set_barrier", call, |answer| answer.header.clone()).await?;
+        Ok(answer.min_safe_point)
+    }
+
     /// Reports the lowest resolved timestamp of a store's replicas.
     pub async fn report_resolved(&self, store_id: StoreId, ts: Ts) -> Outcome<()> {
         let (store_id, min_resolved_ts) = (store_id.get(), ts.get());

@@ -29,6 +29,11 @@ impl PatientTimestamps {
     pub fn new(scheduler: Arc<SchedulerClient>, logger: Logger) -> Arc<PatientTimestamps> {
         Arc::new(PatientTimestamps { scheduler, logger })
     }
+
+    /// The scheduler that it asks.
+    pub fn scheduler(&self) -> Arc<SchedulerClient> {
+        Arc::clone(&self.scheduler)
+    }
 }
 
 impl Timestamps for PatientTimestamps {

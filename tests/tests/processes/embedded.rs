@@ -96,6 +96,18 @@ fn three_servers_in_a_process_replicate_and_keep_everything() {
     db.transaction(|txn| txn.put_many((0..50).map(|number| (name(number), "txn"))))
         .expect("a transaction");
     assert_eq!(db.begin().scan("", "", 1_000).expect("a scan").len(), 50);
+    let is_kept = || {
+        let (_, page) = skerry_tests::client::http(
+            ([127, 0, 0, 1], scheduler).into(),
+            "GET",
+            "/pd/api/v1/gc/status",
+        );
+        page.contains("library-")
+    };
+    let barrier = db.keep(&db.begin(), std::time::Duration::from_secs(600)).expect("it is young");
+    assert!(is_kept());
+    drop(barrier);
+    assert!(!is_kept());
 
     // Nobody else gets the ports, and clients of the wire see what the library has written.
     let second = Db::from_config(&file).map(|_| ()).expect_err("the ports are taken");

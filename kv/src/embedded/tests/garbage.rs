@@ -129,6 +129,26 @@ fn a_transaction_sees_its_moment_for_as_long_as_versions_live_and_is_refused_the
 }
 
 #[test]
+fn a_transaction_that_is_kept_outlives_old_versions_and_one_that_asks_too_late_is_told() {
+    let (home, clock) = (home(), clock());
+    let (db, day) = (open_by(&home, &clock, 0), std::time::Duration::from_secs(86_400));
+    let late = db.begin();
+    (0..=2).for_each(|round| put(&db, "k", &round.to_string()));
+    let mut reader = db.begin();
+    assert!(matches!(db.keep(&reader, 8 * day), Err(Error::Invalid(_))));
+    let barrier = db.keep(&reader, day).expect("it has just begun");
+    put(&db, "k", "3");
+    clock.advance_ms(3 * LIFE_MS);
+    until("what is older than the reader's goes", || records(&db, "k") <= 3);
+    assert!(matches!(db.keep(&late, day), Err(Error::TooOld(_))));
+    assert_eq!(reader.get("k"), Ok(value("2")));
+    reader.put("summary", "2").and_then(|()| reader.commit()).expect("it may still write");
+    drop(barrier);
+    clock.advance_ms(2 * MINUTE_MS);
+    until("all but the newest goes", || records(&db, "k") == 1);
+}
+
+#[test]
 fn a_closure_that_takes_longer_than_versions_live_is_not_run_again() {
     let (home, clock) = (home(), clock());
     let db = open_by(&home, &clock, 0);

@@ -1,0 +1,58 @@
+//! Keeps what a transaction sees for longer than old versions live, by a barrier before garbage collection.
+
+use std::time::Duration;
+
+use super::{Db, Error, Result, Servers, Transaction};
+
+/// A barrier outlives the death of its process, and then only its time ends it.
+const TIME_MAX: Duration = Duration::from_secs(7 * 86_400);
+
+/// Holds garbage collection back until it is dropped or its time is over. See [`Db::keep`].
+#[must_use = "dropping it lets old versions go"]
+pub struct Barrier<'db> {
+    db: &'db Db,
+    name: String,
+}
+
+impl Db {
+    /// Lets a transaction live for `time` from now, however short the life of old versions is. Meanwhile no version
+    /// goes that it can see. Returns [`Error::TooOld`] at once if it is too late for that.
+    pub fn keep(&self, txn: &Transaction<'_>, time: Duration) -> Result<Barrier<'_>> {
+        if time > TIME_MAX {
+            return Err(Error::Invalid("a transaction is kept for a week at most".to_string()));
+        }
+        let barrier = Barrier { db: self, name: format!("library-{}", self.client().timestamp()) };
+        // Just below its start: a transaction that began at the safe point may read, but not commit.
+        let ts = txn.start_ts() - 1;
+        let seconds = i64::try_from(time.as_millis().div_ceil(1_000)).expect("at most a week");
+        let lowest = barrier.set(ts, seconds)?;
+        if lowest > ts {
+            let reason = format!(
+                "the transaction cannot be kept: the safe point {lowest} has reached its start"
+            );
+            return Err(Error::TooOld(reason));
+        }
+        Ok(barrier)
+    }
+}
+
+impl Barrier<'_> {
+    /// Puts it at `ts` for so many seconds; 0 takes it away. Returns the lowest timestamp that is kept.
+    fn set(&self, ts: u64, seconds: i64) -> Result<u64> {
+        match &self.db.open.as_ref().expect("only the end takes it").servers {
+            Servers::Alone(alone) => Ok(alone.placement.set_barrier(&self.name, ts, seconds)?),
+            Servers::Fleet(fleet) => {
+                let set =
+                    self.db.client().wait(fleet.scheduler.set_barrier(&self.name, ts, seconds));
+                set.map_err(|failure| Error::Busy(failure.to_string()))
+            }
+        }
+    }
+}
+
+impl Drop for Barrier<'_> {
+    fn drop(&mut self) {
+        // If this fails it ends with its time.
+        let _ = self.set(0, 0);
+    }
+}
