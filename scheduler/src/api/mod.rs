@@ -112,7 +112,8 @@ async fn refuse_head(request: Request, next: Next) -> Response {
 async fn unknown_path(headers: HeaderMap, uri: Uri) -> Response {
     let kind = headers.get(header::CONTENT_TYPE).map(HeaderValue::as_bytes);
     if kind.is_some_and(|kind| kind.starts_with(b"application/grpc")) {
-        let status = tonic::Status::unimplemented(format!("{} is not served", uri.path()));
+        // Not "is not served": by these words the Go client believes that the leader has changed.
+        let status = tonic::Status::unimplemented(format!("{} does not exist here", uri.path()));
         return status.into_http::<axum::body::Body>();
     }
     let text = format!("nothing is at {}; try /health, {PREFIX}/stores or /metrics", uri.path());

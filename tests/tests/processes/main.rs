@@ -13,6 +13,7 @@ mod damage;
 mod deadlocks;
 mod demo;
 mod embedded;
+mod error_words;
 mod examples;
 mod gc;
 mod keyspaces;

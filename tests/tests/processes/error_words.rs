@@ -1,0 +1,124 @@
+//! `docs/error_words.md` against what a cluster says: each error of its table is provoked here.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+
+use futures_util::stream::{self, StreamExt};
+use skerry_proto::kvrpcpb::prewrite_request::PessimisticAction;
+use skerry_proto::kvrpcpb::*;
+use skerry_proto::pdpb;
+use skerry_proto::tikvpb::BatchCommandsRequest;
+use skerry_proto::tikvpb::batch_commands_request::Request;
+use skerry_proto::tikvpb::batch_commands_request::request::Cmd;
+use skerry_tests::chaos::Cluster;
+use skerry_tests::client::{self, ApiVersion, Leader};
+use skerry_tests::wait::until_async;
+
+/// The text of each error, by its name in the table.
+type Said = BTreeMap<&'static str, String>;
+
+const SAFE_POINT: u64 = 100;
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn errors_have_the_words_that_clients_look_for() {
+    let configuration = "[scheduler]\ngc-life-time-ms = 0\n[gc]\npoll-interval-ms = 100\n";
+    let mut cluster = Cluster::start_configured(1, configuration).await;
+    let leader = Leader::of(cluster.scheduler(), b"k", ApiVersion::V1).await.expect("a leader");
+    let mut said = of_writes(leader.clone()).await;
+    said.extend(of_scheduler(cluster.scheduler()).await);
+    said.extend(of_reads(leader, &mut cluster).await);
+    let rows =
+        include_str!("../../../docs/error_words.md").lines().filter(|it| it.starts_with("| a"));
+    let mut unlisted = said.clone();
+    for row in rows {
+        let cells: Vec<&str> = row.split('|').map(|cell| cell.trim().trim_matches('`')).collect();
+        let (text, has, words) = (&said[cells[1]], cells[2], cells[3]);
+        assert_eq!(text.contains(words), has == "always", "{row}\n{text}");
+        unlisted.remove(cells[1]);
+    }
+    assert!(unlisted.is_empty(), "{unlisted:#?}");
+}
+
+async fn of_writes(Leader { mut store, context }: Leader) -> Said {
+    let prewrite = |start_version| PrewriteRequest {
+        context: Some(context.clone()),
+        mutations: vec![Mutation { key: "k".into(), value: "v".into(), ..Default::default() }],
+        primary_lock: "k".into(),
+        start_version,
+        ..Default::default()
+    };
+    let commit = |start_version| CommitRequest {
+        context: Some(context.clone()),
+        keys: vec!["k".into()],
+        start_version,
+        commit_version: 20,
+        ..Default::default()
+    };
+    store.kv_prewrite(prewrite(10)).await.expect("an answer");
+    store.kv_commit(commit(10)).await.expect("an answer");
+    let conflict = store.kv_prewrite(prewrite(11)).await.expect("an answer").into_inner();
+    let unlocked = store.kv_commit(commit(11)).await.expect("an answer").into_inner();
+    let pessimistic_actions = vec![PessimisticAction::DoPessimisticCheck.into()];
+    let pessimistic = PrewriteRequest { for_update_ts: 12, pessimistic_actions, ..prewrite(12) };
+    let lost = store.kv_prewrite(pessimistic).await.expect("an answer").into_inner();
+    Said::from([
+        ("a prewrite meets a newer commit", conflict.errors[0].retryable.clone()),
+        ("a commit finds no lock", unlocked.error.expect("an error").retryable),
+        ("a prewrite finds no pessimistic lock", lost.errors[0].abort.clone()),
+    ])
+}
+
+async fn of_scheduler(address: SocketAddr) -> Said {
+    let mut scheduler = client::scheduler(address);
+    let cluster_id = client::cluster_id(&mut scheduler).await.expect("an id");
+    let header = || Some(pdpb::RequestHeader { cluster_id, ..Default::default() });
+    let raise = pdpb::UpdateGcSafePointRequest { header: header(), safe_point: SAFE_POINT };
+    scheduler.update_gc_safe_point(raise).await.expect("an answer");
+    let store = pdpb::GetStoreRequest { header: header(), store_id: 999 };
+    let above = pdpb::AdvanceGcSafePointRequest {
+        header: header(),
+        target: SAFE_POINT + 1,
+        ..Default::default()
+    };
+    let below = pdpb::SetGcBarrierRequest {
+        header: header(),
+        barrier_id: "late".into(),
+        ttl_seconds: 60,
+        ..Default::default()
+    };
+    let above = scheduler.advance_gc_safe_point(above).await;
+    let below = scheduler.set_gc_barrier(below).await;
+    let service = client::store(address).raw_get(RawGetRequest::default()).await;
+    Said::from([
+        ("an unknown store", format!("{:?}", scheduler.get_store(store).await)),
+        ("a gc safe point above the txn safe point", format!("{above:?}")),
+        ("a barrier below the txn safe point", format!("{below:?}")),
+        ("an unknown service", format!("{service:?}")),
+    ])
+}
+
+async fn of_reads(Leader { mut store, context }: Leader, cluster: &mut Cluster) -> Said {
+    let get = |version, context| GetRequest {
+        context: Some(context),
+        key: "k".into(),
+        version,
+        ..Default::default()
+    };
+    let too_old = until_async("the store has heard of the safe point", async || {
+        store.kv_get(get(SAFE_POINT - 1, context.clone())).await.ok()?.into_inner().error
+    })
+    .await;
+    let foreign = store.kv_get(get(SAFE_POINT, Context { cluster_id: 1, ..context.clone() })).await;
+    // A read from far ahead waits for the scheduler.
+    cluster.kill_scheduler();
+    let slow = get(u64::MAX / 4, Context { max_execution_duration_ms: 50, ..context });
+    let requests = vec![Request { cmd: Some(Cmd::Get(Box::new(slow))) }];
+    let frame = BatchCommandsRequest { requests, request_ids: vec![1], ..Default::default() };
+    let answers = store.batch_commands(stream::iter([frame]).chain(stream::pending())).await;
+    let late = answers.expect("a stream").into_inner().message().await;
+    Said::from([
+        ("a read below the safe point", too_old.abort),
+        ("a request for another cluster", foreign.expect_err("a refusal").to_string()),
+        ("a read in a stream runs out of time", format!("{late:?}")),
+    ])
+}
