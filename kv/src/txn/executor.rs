@@ -334,6 +334,9 @@ impl TxnStore {
             Ok(wait) => wait,
             Err(circle) => return Err(Error::deadlock(&circle)?),
         };
+        if command.is_shared() {
+            wait.shares();
+        }
         let wait = match &self.detecting {
             Some(detecting) => wait.watched(&**detecting, waiter, &key, tag),
             None => wait,

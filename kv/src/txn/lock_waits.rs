@@ -21,7 +21,7 @@
 //!
 //! What it does not do: it has no clock. Whoever waits decides for how long, and leaves the line by dropping its wait.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::future::{Future, poll_fn};
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -49,6 +49,8 @@ struct Lines {
     by_key: BTreeMap<Key, Line>,
     /// Where a transaction waits, and the tag of its request. It may wait at many keys.
     places: BTreeMap<(Ts, u64), (Key, Bytes)>,
+    /// Those of the places that wait for a shared lock.
+    sharing: BTreeSet<(Ts, u64)>,
     /// The bug that a test has planted.
     planted: Option<Planted>,
 }
@@ -152,8 +154,15 @@ impl LockWaits {
     }
 
     /// The transaction that has a key; nothing if no request waits for it.
-    pub(super) fn holder(&self, key: &Key) -> Option<Ts> {
+    fn holder(&self, key: &Key) -> Option<Ts> {
         self.lock().by_key.get(key).map(|line| line.holder)
+    }
+
+    /// Whether a request waits that wants `key` for itself.
+    pub fn has_writer(&self, key: &Key) -> bool {
+        let lines = self.lock();
+        let mut places = lines.by_key.get(key).into_iter().flat_map(|line| line.waiters.keys());
+        places.any(|place| !lines.sharing.contains(place))
     }
 
     /// How many requests wait.
@@ -245,6 +254,11 @@ pub struct LockWait {
 }
 
 impl LockWait {
+    /// Notes that it waits for a shared lock, and so keeps no other sharer out.
+    pub fn shares(&self) {
+        self._place.waits.lock().sharing.insert(self._place.place);
+    }
+
     /// The same, watched.
     pub fn watched(
         self,
@@ -288,7 +302,9 @@ struct Place {
 
 impl Drop for Place {
     fn drop(&mut self) {
-        self.waits.lock().leave(self.place);
+        let mut lines = self.waits.lock();
+        lines.sharing.remove(&self.place);
+        lines.leave(self.place);
     }
 }
 

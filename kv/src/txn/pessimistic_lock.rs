@@ -16,7 +16,7 @@
 //! *force* it gets the lock.
 //!
 //! A request for a shared lock ([`crate::mvcc::shared`]) joins other holders of one instead of waiting, unless a
-//! request waits there already: a stream of sharers would starve it. A shared lock becomes exclusive only for its last
+//! writer waits there already: a stream of sharers would starve it. A shared lock becomes exclusive only for its last
 //! holder.
 
 use std::borrow::Cow;
@@ -71,7 +71,7 @@ pub enum LockMode {
     Exclusive,
     /// Together with others that do not write them either.
     Shared {
-        /// Keys whose holders may not be joined, because another request waits there. The executor fills it in.
+        /// Keys whose holders may not be joined, because a writer waits there. The executor fills it in.
         queued: BTreeSet<Key>,
     },
 }
@@ -170,12 +170,12 @@ impl PessimisticLock {
         self.mode != LockMode::Exclusive
     }
 
-    /// The same request, which does not overtake those that wait for its keys.
+    /// The same request, which does not overtake writers that wait for its keys.
     pub(super) fn behind(&self, waits: &LockWaits) -> Cow<'_, PessimisticLock> {
         if !self.is_shared() {
             return Cow::Borrowed(self);
         }
-        let queued = self.keys().into_iter().filter(|key| waits.holder(key).is_some()).collect();
+        let queued = self.keys().into_iter().filter(|key| waits.has_writer(key)).collect();
         Cow::Owned(PessimisticLock { mode: LockMode::Shared { queued }, ..self.clone() })
     }
 

@@ -27,6 +27,7 @@ use crate::txn::check_txn_status::CheckTxnStatus;
 use crate::txn::commit::Commit;
 use crate::txn::delete_range::DeleteRange;
 use crate::txn::error::{Error, Result, lock_infos};
+use crate::txn::form::TxnKeys;
 use crate::txn::get::{BatchGet, Get};
 use crate::txn::heartbeat::HeartBeat;
 use crate::txn::lock_waits::Turn;
@@ -160,7 +161,8 @@ impl TxnCalls {
     ) -> Reply<PrewriteResponse> {
         let written = self.write(call, bytes, command).await;
         finish_about_keys(
-            written.and_then(|prewritten| prewritten_to_wire(prewritten).map_err(Refused::Error)),
+            written
+                .and_then(|it| prewritten_to_wire(self.store.keys(), it).map_err(Refused::Error)),
             |response| response,
             |region_error, error| {
                 let errors = error.into_iter().collect();
@@ -195,6 +197,7 @@ impl TxnCalls {
             |response| response,
             |region_error, error| {
                 let results = if error.is_some() { failed } else { Vec::new() };
+                let error = error.map(|error| wire::fit_to_client(self.store.keys(), error));
                 let errors = error.into_iter().map(|error| holding.told(error)).collect();
                 PessimisticLockResponse { region_error, errors, results, ..Default::default() }
             },
@@ -555,7 +558,7 @@ fn error_pair(error: &Option<KeyError>) -> Vec<KvPair> {
     error.iter().map(pair).collect()
 }
 
-fn prewritten_to_wire(prewritten: Prewritten) -> Result<PrewriteResponse> {
+fn prewritten_to_wire(keys: TxnKeys, prewritten: Prewritten) -> Result<PrewriteResponse> {
     match prewritten {
         Prewritten::Done { min_commit_ts, one_phase_commit_ts } => Ok(PrewriteResponse {
             min_commit_ts: min_commit_ts.get(),
@@ -563,7 +566,8 @@ fn prewritten_to_wire(prewritten: Prewritten) -> Result<PrewriteResponse> {
             ..Default::default()
         }),
         Prewritten::Locked(in_the_way) => {
-            let errors = in_the_way.into_iter().map(about_key).collect::<Result<_>>()?;
+            let told = |error| Ok(wire::fit_to_client(keys, about_key(error)?));
+            let errors = in_the_way.into_iter().map(told).collect::<Result<_>>()?;
             Ok(PrewriteResponse { errors, ..Default::default() })
         }
     }

@@ -11,6 +11,7 @@ use skerry_proto::kvrpcpb::{self, Assertion, AssertionLevel, IsolationLevel, Op}
 use skerry_proto::types::Ts;
 
 use crate::mvcc::{Isolation, ReadRules};
+use crate::storage::ApiVersion;
 use crate::txn::error::{Error, Result};
 use crate::txn::form::TxnKeys;
 use crate::txn::pessimistic_lock::{LockMode, PessimisticLock};
@@ -164,6 +165,15 @@ pub(super) fn pessimistic_lock(
     })
 }
 
+/// With keyspaces the Go client leaves their prefix on the keys in the list of a shared lock's holders. It would ask
+/// about a primary key that does not exist, and roll back what is committed. Without the list it resolves one by one.
+pub(super) fn fit_to_client(keys: TxnKeys, mut error: kvrpcpb::KeyError) -> kvrpcpb::KeyError {
+    if let Some(locked) = error.locked.as_mut().filter(|_| keys.version == ApiVersion::V2) {
+        locked.shared_lock_infos.clear();
+    }
+    error
+}
+
 /// Everybody who meets a lock of the transaction will ask at this key, so it must be one.
 fn primary(keys: TxnKeys, primary: Bytes) -> Result<Bytes> {
     keys.key(&primary)?;
@@ -196,8 +206,7 @@ mod tests {
     use skerry_proto::kvrpcpb::prewrite_request::ForUpdateTsConstraint;
 
     use super::*;
-    use crate::mvcc::Key;
-    use crate::storage::ApiVersion;
+    use crate::mvcc::{Key, Lock, LockKind};
 
     const KEYS: TxnKeys = TxnKeys { version: ApiVersion::V1, key_bytes_max: 100 };
 
@@ -265,6 +274,36 @@ mod tests {
         assert_eq!((&made.primary[..], made.ttl_ms), (&b"p"[..], 41));
         let times = [made.start_ts, made.for_update_ts, made.min_commit_ts];
         assert_eq!(times, [40, 43, 45].map(Ts::from));
+    }
+
+    #[test]
+    fn holders_of_a_shared_lock_are_listed_only_without_keyspaces() {
+        let holder = Lock::new(LockKind::Lock, "p".into(), Ts::from(5), 0);
+        let locked = Error::locked(&Key::of(b"k"), &Lock::shared_by(vec![holder]).unwrap());
+        for (version, listed) in [(ApiVersion::V1, 1), (ApiVersion::V2, 0)] {
+            let told = fit_to_client(TxnKeys { version, ..KEYS }, locked.to_wire().unwrap());
+            let told = told.locked.expect("it is locked");
+            assert_eq!((told.lock_version, told.shared_lock_infos.len()), (5, listed));
+        }
+    }
+
+    #[test]
+    fn a_flush_has_a_generation_and_locks_that_readers_can_push() {
+        let request = |generation| kvrpcpb::FlushRequest {
+            primary_key: "p".into(),
+            start_ts: 40,
+            lock_ttl: 7,
+            generation,
+            assertion_level: AssertionLevel::Strict.into(),
+            ..Default::default()
+        };
+        assert!(matches!(flush(KEYS, request(0)), Err(Error::Invalid(_))));
+        let made = flush(KEYS, request(3)).expect("it is served");
+        assert_eq!(
+            (made.way, made.assertion_level),
+            (Way::Pipelined { generation: 3 }, AssertionLevel::Strict)
+        );
+        assert_eq!((made.min_commit_ts.get(), made.ttl_ms, made.txn_size), (41, 7, u64::MAX));
     }
 
     /// Through the lock of a transaction that has committed its value is seen; past any other lock, what was before.

@@ -43,6 +43,15 @@ fn a_writer_waits_for_all_holders_and_no_new_one_overtakes_it() {
 }
 
 #[test]
+fn sharers_do_not_keep_each_other_out_when_the_writer_has_given_up() {
+    let mut world = shared_by([10]);
+    let writer = world.wait(lock("k", 11, 11));
+    let _behind_it = world.wait(share(12));
+    drop(writer);
+    assert!(matches!(world.lock(share(13), None), Ok(Locking::Done(_))));
+}
+
+#[test]
 fn all_that_wait_to_share_get_on_when_the_writer_has_ended() {
     let mut world = World::new();
     world.lock(lock("k", 10, 10), None).map(drop).unwrap();
