@@ -118,8 +118,11 @@ impl<'a> Case<'a> {
             replica_target(self.picture, self.record, new.store, None)?;
         }
         let after = fit.with(new);
+        // A voter that the region lacks is worth the seat of a learner.
+        let gains =
+            after.seated() > fit.seated() || after.seated_voters() > self.fit.seated_voters();
         match after.new_breach(fit, new.store) {
-            _ if after.seated() <= fit.seated() => Err(Reason::HasReplica),
+            _ if !gains => Err(Reason::HasReplica),
             Some(place) => Err(Reason::Isolation(place)),
             None => Ok(after),
         }

@@ -99,6 +99,11 @@ impl<'a> Fit<'a> {
         self.seats.iter().flatten().count()
     }
 
+    /// How many of them by voters.
+    pub fn seated_voters(&self) -> usize {
+        self.seats.iter().flatten().filter(|rule| self.rules[**rule].votes()).count()
+    }
+
     /// The rules that have a free seat.
     pub fn lacking(&self) -> impl Iterator<Item = &'a Rule> {
         (0..self.rules.len()).filter(|rule| self.has_room(*rule)).map(|rule| self.rules[rule])
