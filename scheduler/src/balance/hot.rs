@@ -9,12 +9,13 @@
 //! The last three cost a copy or cannot be undone: they are for regions that stay hot ([`Picture::stays_hot`]).
 //!
 //! **Invariants.** Each move makes the writes of two stores more alike, or what they lead without making their writes
-//! less alike: so moves come to an end. A split halves the size, and none is asked for below [`SPLIT_MIB_MIN`] or twice
-//! for one range: so one hot key costs a few splits.
+//! less alike: so moves come to an end. A split halves the size, and none is asked for below [`SPLIT_MIB_MIN`] or for
+//! a region that the last one has not made smaller: so one hot key, or the end of a queue, costs a few splits.
 //!
 //! What it does not do: it does not know which keys of a region are hot, and does not count reads at followers.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use skerry_proto::pdpb::CheckPolicy;
 use skerry_proto::types::{RegionId, StoreId};
@@ -24,6 +25,7 @@ use super::region::move_one;
 use super::{Report, is_at_rest, stores_up};
 use crate::checkers::replica::is_steady;
 use crate::filter::{leader_target, replica_place};
+use crate::moment::Moment;
 use crate::operator::{Kind, Plan, Priority, Step, Task};
 use crate::picture::Picture;
 use crate::region_tree::{HOT_RATE, RegionRecord};
@@ -38,9 +40,12 @@ const LOOKED_AT: usize = 32;
 /// Smaller regions are not split: sizes are known in whole MiB, and regions are never merged again.
 const SPLIT_MIB_MIN: u64 = 2;
 
-/// Regions whose split was asked for, with their version then. One that still has it could not be split, such as one
-/// that holds the versions of a single key. It is forgotten when it cools down.
-pub(super) type Splits = BTreeMap<RegionId, u64>;
+/// Regions whose split was asked for, with their MiB then, and when. One that is no smaller since could not be split,
+/// or grows at its end, where its load stays: another split would not help.
+pub(super) type Splits = BTreeMap<RegionId, (u64, Moment)>;
+
+/// A split is remembered for so long, and then for as long as its region stays hot.
+const SPLIT_MEMORY: Duration = Duration::from_secs(3_600);
 
 /// One kind of load on the stores.
 struct Loads {
@@ -82,9 +87,9 @@ pub(super) fn plan(
     splits: &mut Splits,
     report: &mut Report,
 ) -> Option<Plan> {
-    splits.retain(|id, version| {
-        let record = picture.regions.get(*id);
-        record.is_some_and(|it| picture.stays_hot(it) && it.region.epoch().version == *version)
+    splits.retain(|id, (_, asked)| {
+        picture.now.since(*asked) < SPLIT_MEMORY
+            || picture.regions.get(*id).is_some_and(|it| picture.stays_hot(it))
     });
     let mut stores = stores_up(picture);
     stores.retain(|id| !picture.no_leaders.contains(id));
@@ -209,10 +214,11 @@ fn split(
     if record.size_mib < SPLIT_MIB_MIN || !helps || !is_steady(picture, record) {
         return None;
     }
-    if splits.insert(id, record.region.epoch().version).is_some() {
-        report.note(|| format!("{id} was to be split, and its store has found no key for that"));
+    if splits.get(&id).is_some_and(|(size_mib, _)| record.size_mib >= *size_mib) {
+        report.note(|| format!("{id} was to be split, and has not become smaller"));
         return None;
     }
+    splits.insert(id, (record.size_mib, picture.now));
     report.summary = format!("splits {id}, which has {rate} bytes a second");
     let step = Step::Split { policy: CheckPolicy::Approximate, keys: Vec::new() };
     Some(for_load(record, "split-hot-region", Task::Do(step)))
