@@ -302,10 +302,10 @@ impl Cluster {
             let reach_ms = self.own_reach_ms(drawn.physical_ms(), now);
             Ts::compose(reach_ms, 0).get()
         });
+        let of_all_keyspaces = self.reach_of_keyspaces(now);
         let Collection { marks, round } = &mut self.collection;
         let mut changes: Vec<Change> = marks.fallen(now.wall_ms).map(Change::BarrierGone).collect();
         round.is_wanted &= wanted.is_none();
-        let of_all_keyspaces = self.keyspaces.living().map(|id| marks.points(id).txn).min();
         if let Some(wanted) = wanted.max(of_all_keyspaces) {
             let (reached, _) = marks.reach(wanted, now.wall_ms);
             changes.extend((reached > marks.txn()).then_some(Change::TxnSafePoint(reached)));
@@ -314,6 +314,13 @@ impl Cluster {
         round.begin(marks.txn().min(lowest), now);
         round.tick(&members, now);
         Ok(Decision { answer: (), changes })
+    }
+
+    /// How far all keyspaces have gone, but not beyond what a client that drives the whole cluster has asked for.
+    fn reach_of_keyspaces(&self, now: Moment) -> Option<u64> {
+        let marks = &self.collection.marks;
+        let lowest = self.keyspaces.living().map(|id| marks.points(id).txn).min()?;
+        self.has_keyspaces().then(|| lowest.min(marks.driven_to(now.wall_ms).unwrap_or(u64::MAX)))
     }
 
     /// Up to where the cluster collects by itself when it is `latest_ms`, in milliseconds since 1970.

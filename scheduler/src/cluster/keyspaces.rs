@@ -29,15 +29,19 @@ impl Cluster {
         Ok(self.keyspaces.list(start, limit))
     }
 
+    /// Whether keys belong to keyspaces: all stores have API version 2.
+    pub(super) fn has_keyspaces(&self) -> bool {
+        self.stores.iter().filter(|store| !store.is_tombstone()).all(|store| {
+            let mut labels = store.store.labels.iter();
+            labels.any(|label| label.key == VERSION_LABEL && label.value == "2")
+        })
+    }
+
     /// The number that a new keyspace of this name would have.
     pub fn plan_keyspace(&self, name: &str) -> Result<u32> {
         self.settings()?;
         check_name(name)?;
-        let has_keyspaces = self.stores.iter().filter(|store| !store.is_tombstone()).all(|store| {
-            let mut labels = store.store.labels.iter();
-            labels.any(|label| label.key == VERSION_LABEL && label.value == "2")
-        });
-        if !has_keyspaces {
+        if !self.has_keyspaces() {
             let text =
                 "keys have keyspaces only in a cluster of API version 2: storage.api-version";
             return Err(invalid(text));

@@ -120,3 +120,18 @@ async fn what_a_keyspace_keeps_holds_the_cluster_until_it_is_archived() {
     }
     assert!(!hold(&served, 2, 200).await, "an archived keyspace holds nothing back");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn keyspaces_take_nothing_from_clients_that_have_none() {
+    let served = three_keyspaces().await;
+    advance(&served, CLUSTER, 10).await;
+    for keyspace in 0..3 {
+        advance(&served, keyspace, 99).await;
+    }
+    assert_eq!(txn_safe_points(&served).await[0], 10, "as far as the cluster's driver has asked");
+
+    let served = Served::start().await;
+    served.bootstrap().await;
+    advance(&served, 0, 99).await;
+    assert_eq!(txn_safe_points(&served).await[0], 0, "with API version 1 no key is in a keyspace");
+}
