@@ -15,7 +15,7 @@ pub(crate) fn exact_duration(length: Duration) -> String {
 }
 
 /// The length of time that `1h30m`, `0.5s` or `250ms` stands for.
-pub(crate) fn parse_duration(text: &str) -> Option<Duration> {
+pub fn parse_duration(text: &str) -> Option<Duration> {
     const UNITS: [(&str, f64); 4] = [("ms", 0.001), ("s", 1.0), ("m", 60.0), ("h", 3_600.0)];
     let (mut rest, mut seconds) = (text, 0.0);
     while !rest.is_empty() {

@@ -32,7 +32,7 @@ pub mod balance;
 pub mod checkers;
 pub mod cluster;
 pub mod config;
-mod durations;
+pub mod durations;
 pub mod error;
 pub mod etcd_keys;
 pub mod filter;

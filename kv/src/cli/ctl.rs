@@ -45,7 +45,7 @@ const REGIONS_MAX: i32 = 100_000;
 #[derive(Debug, Args)]
 pub(super) struct Arguments {
     /// The schedulers, separated by commas
-    #[arg(long, global = true, env = SCHEDULER_VARIABLE, default_value = DEFAULT_SCHEDULER, value_name = "HOST:PORT,...")]
+    #[arg(long, alias = "endpoints", global = true, env = SCHEDULER_VARIABLE, default_value = DEFAULT_SCHEDULER, value_name = "HOST:PORT,...")]
     scheduler_addr: String,
     /// Print JSON instead of text
     #[arg(long, global = true)]

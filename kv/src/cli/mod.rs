@@ -128,16 +128,18 @@ pub fn main() -> ExitCode {
     }
 }
 
-/// What is wrong with a command line. Who puts a pair as elsewhere, with `put` alone, is told where that is here.
+/// Adds advice to what is wrong with a command line, for words that are habits from etcd or Redis.
 fn with_advice(mut error: clap::Error) -> clap::Error {
-    let verb = match error.get(ContextKind::InvalidSubcommand) {
-        Some(ContextValue::String(word)) => PAIR_VERBS.iter().find(|verb| *verb == word),
-        _ => None,
+    let Some(ContextValue::String(word)) = error.get(ContextKind::InvalidSubcommand) else {
+        return error;
     };
-    if let Some(verb) = verb {
-        let meant = ContextValue::Strings(vec![format!("ctl raw {verb}")]);
-        error.insert(ContextKind::SuggestedSubcommand, meant);
-    }
+    let meant = match word.as_str() {
+        "member" => "ctl store list".to_string(),
+        "expire" | "setex" => "ctl raw put --ttl".to_string(),
+        verb if PAIR_VERBS.contains(&verb) => format!("ctl raw {verb}"),
+        _ => return error,
+    };
+    error.insert(ContextKind::SuggestedSubcommand, ContextValue::Strings(vec![meant]));
     error
 }
 

@@ -16,6 +16,7 @@ mod embedded;
 mod error_words;
 mod examples;
 mod gc;
+mod habits;
 mod keyspaces;
 mod operators;
 mod packaging;

@@ -11,6 +11,7 @@ use skerry_proto::kvrpcpb::{
     RawCasRequest, RawDeleteRangeRequest, RawDeleteRequest, RawGetKeyTtlRequest, RawGetRequest,
     RawPutRequest, RawScanRequest,
 };
+use skerry_scheduler::durations::parse_duration;
 
 use super::super::raw_space::RawSpace;
 use super::leaders::{Attempt, Leaders, Range, Target, checked};
@@ -34,6 +35,9 @@ pub(super) enum Command {
         /// Print the value as it is, byte for byte, without an end of line
         #[arg(long)]
         bytes: bool,
+        /// Print every pair whose key begins with KEY
+        #[arg(long, conflicts_with = "bytes")]
+        prefix: bool,
     },
     /// Set KEY to VALUE
     #[command(visible_alias = "set")]
@@ -47,8 +51,8 @@ pub(super) enum Command {
         /// Take the value from FILE as it is; - is the standard input
         #[arg(long, value_name = "FILE", conflicts_with = "value")]
         file: Option<String>,
-        /// Remove it after so many seconds
-        #[arg(long, default_value_t = 0, value_name = "SECONDS")]
+        /// Remove it after so many seconds, or after a time such as 10m or 1h30m
+        #[arg(long, default_value_t = 0, value_name = "SECONDS", value_parser = seconds)]
         ttl: u64,
     },
     /// Set KEY to VALUE if it has the value that --old names; without --old, if KEY is not there yet
@@ -63,7 +67,7 @@ pub(super) enum Command {
         #[arg(long, allow_negative_numbers = true, value_name = "VALUE")]
         old: Option<String>,
         /// Remove it after so many seconds; without this it is there for ever, whatever it was before
-        #[arg(long, default_value_t = 0, value_name = "SECONDS")]
+        #[arg(long, default_value_t = 0, value_name = "SECONDS", value_parser = seconds)]
         ttl: u64,
     },
     /// Set many pairs, each on a line as `scan` prints it: KEY, a tab, VALUE
@@ -92,6 +96,9 @@ pub(super) enum Command {
     Scan {
         /// The first key; default: from the beginning
         start: Option<String>,
+        /// The same as --end
+        #[arg(value_name = "END", conflicts_with_all = ["end", "prefix"])]
+        until: Option<String>,
         /// The first key that is not printed any more; default: to the end
         #[arg(long, value_name = "KEY")]
         end: Option<String>,
@@ -111,7 +118,12 @@ pub(super) async fn run(command: Command, scheduler: &SchedulerClient) -> Result
     let space = RawSpace::of(scheduler).await?;
     let cluster = Cluster { leaders: Leaders { scheduler, space }, space };
     match command {
-        Command::Get { keys, bytes } => match (&keys[..], bytes) {
+        Command::Get { keys, prefix: true, .. } => {
+            let start = unescape(only(&keys)?);
+            let end = next_prefix(&start);
+            Ok(listed(&cluster.scan(start, end, usize::MAX, false).await?))
+        }
+        Command::Get { keys, bytes, .. } => match (&keys[..], bytes) {
             ([key], true) => cluster.get_bytes(key).await,
             ([key], false) => cluster.get(key).await,
             (_, true) => Err(Error::Startup("--bytes takes one KEY".to_string())),
@@ -133,15 +145,17 @@ pub(super) async fn run(command: Command, scheduler: &SchedulerClient) -> Result
             }
             Ok(done())
         }
-        Command::Delete { keys, prefix: true } => match &keys[..] {
-            [key] => cluster.delete_prefix(key).await,
-            _ => Err(Error::Startup("--prefix takes one KEY".to_string())),
-        },
-        Command::Scan { start, end, prefix, limit, reverse } => {
+        Command::Delete { keys, prefix: true } => cluster.delete_prefix(only(&keys)?).await,
+        Command::Scan { start, until, end, prefix, limit, reverse } => {
+            if start.as_ref().is_some_and(|start| start.ends_with('*')) {
+                eprintln!(
+                    "skerry: * is no pattern here; for keys that begin alike, leave it out and add --prefix"
+                );
+            }
             let start = unescape(&start.unwrap_or_default());
             let end = match prefix {
                 true => next_prefix(&start),
-                false => unescape(&end.unwrap_or_default()),
+                false => unescape(&end.or(until).unwrap_or_default()),
             };
             let most = match limit {
                 // One more tells whether there are more.
@@ -159,6 +173,20 @@ pub(super) async fn run(command: Command, scheduler: &SchedulerClient) -> Result
             Ok(listed(&pairs))
         }
     }
+}
+
+/// The one key of a command with `--prefix`.
+fn only(keys: &[String]) -> Result<&str> {
+    match keys {
+        [key] => Ok(key),
+        _ => Err(Error::Startup("--prefix takes one KEY".to_string())),
+    }
+}
+
+/// Seconds, or a time with units. A part of a second counts whole: 0 would mean for ever.
+fn seconds(text: &str) -> std::result::Result<u64, &'static str> {
+    let with_units = || parse_duration(text)?.as_nanos().div_ceil(1_000_000_000).try_into().ok();
+    text.parse().ok().or_else(with_units).ok_or("give seconds, or a time such as 10m or 1h30m")
 }
 
 struct Cluster<'a> {
@@ -257,6 +285,9 @@ impl Cluster<'_> {
             Ok((!answer.not_found).then_some(answer.ttl))
         };
         let ttl = self.leaders.at(&key, ttl).await?.ok_or_else(not_found)?;
+        if ttl == 0 {
+            eprintln!("skerry: it never expires");
+        }
         Ok(Answer { text: format!("{ttl}\n"), json: json!({ "ttl": ttl }) })
     }
 
