@@ -136,6 +136,7 @@ fn local_storage(group: &mut Group<'_>, pair: &Pair, threads: u64) {
         term: None,
         api_version: 0,
         replica_read: false,
+        stale_read: false,
     };
     let storage = LocalStorage::start(pair.engine.clone(), store, regions, LocalLimits::default());
     group.bench_function("standalone storage", |bencher| {

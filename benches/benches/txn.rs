@@ -202,6 +202,7 @@ impl World {
             term: None,
             api_version: 0,
             replica_read: false,
+            stale_read: false,
         };
         (&self.apis[leader as usize - 1], context)
     }

@@ -126,6 +126,8 @@ pub struct RequestContext {
     pub api_version: i32,
     /// Whether a read may be served by the replica that is asked, even if another one leads.
     pub replica_read: bool,
+    /// Whether that replica need not ask its leader if the read's timestamp is resolved.
+    pub stale_read: bool,
 }
 
 impl RequestContext {
@@ -145,6 +147,7 @@ impl RequestContext {
             term: None,
             api_version: version.to_wire(),
             replica_read: false,
+            stale_read: false,
         }
     }
 }
@@ -159,8 +162,9 @@ impl From<&kvrpcpb::Context> for RequestContext {
             store_id: peer.store(),
             term: (wire.term != 0).then_some(Term::new(wire.term)),
             api_version: wire.api_version,
-            // The two are served alike: without the leader if the timestamp is resolved, otherwise with its word.
+            // A stale read that is too new for its replica is served with the leader's word.
             replica_read: wire.replica_read || wire.stale_read,
+            stale_read: wire.stale_read,
         }
     }
 }

@@ -10,7 +10,7 @@
 //!
 //! If the client has allowed it, Get, BatchGet and Scan are served by the replica that is asked. Async commits of the
 //! region are decided at its leader, so the replica asks there first, which raises `max_ts` and lets locks in memory
-//! become locks in the log ([`Storage::async_snapshot_at`], [`Concurrency`]). At a timestamp that is resolved it
+//! become locks in the log ([`Storage::async_snapshot_at`], [`Concurrency`]). A stale read at a resolved timestamp
 //! does not ask ([`ResolvedTs`]).
 //!
 //! # A write
@@ -533,7 +533,7 @@ impl TxnStore {
         context: &RequestContext,
         command: &mut C,
     ) -> Result<Option<RegionView>> {
-        let resolved = self.resolved.as_ref().filter(|_| context.replica_read);
+        let resolved = self.resolved.as_ref().filter(|_| context.stale_read);
         let Some((resolved, rules)) = resolved.zip(command.replica_rules()) else {
             return Ok(None);
         };

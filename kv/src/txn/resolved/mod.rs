@@ -4,7 +4,7 @@
 //!    replica that has applied this index has all commits at or below this timestamp.
 //! 2. It asks the other stores whether it still leads ([`ResolvedTs::check`]). A majority makes the read state true.
 //! 3. The question of the next round carries it to the other replicas. Each takes it when it has applied the index.
-//! 4. A read that any replica may serve is served at once if its timestamp is resolved ([`ResolvedTs::view_at`]). It
+//! 4. A stale read is served at once, by any replica, if its timestamp is resolved ([`ResolvedTs::view_at`]). It
 //!    passes all locks. A newer one asks the leader, as it would without all this.
 //!
 //! Everything is read from the engines ([`StoredReplicas`]): writes pay nothing for it, and quiet regions advance

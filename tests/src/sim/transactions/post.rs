@@ -227,6 +227,7 @@ impl Address {
             term: None,
             api_version: 0,
             replica_read: false,
+            stale_read: false,
         };
         Address { store: peer.store(), region: region.id, context }
     }

@@ -74,7 +74,7 @@ impl World {
         for status in self.invariants.shown(node) {
             let ts = server.resolved().of_region(status.region.region_id());
             let context = RequestContext::inside(&status.region, store_id, ApiVersion::V1);
-            let context = RequestContext { replica_read: true, ..context };
+            let context = RequestContext { replica_read: true, stale_read: true, ..context };
             let is_inside = |key: &&Key| {
                 region_key(key.as_bytes()).is_some_and(|key| status.region.contains_key(key))
             };
