@@ -378,7 +378,7 @@ const LOCK_WAIT: &str = "How long a request for a lock waits at most while anoth
     its client would. Then the client is told, looks whether the other one lives, and asks again where the region is \
     led by then.";
 const RESOLVED_TS: &str = "How often the timestamp advances up to which any replica is read without its leader. A store \
-    with thousands of regions stretches it, up to 20 seconds. 0: never, and every stale read asks the leader.";
+    with hundreds of regions stretches it, up to 20 seconds. 0: never, and every stale read asks the leader.";
 const DISK_FREE: &str = "Room that must stay free on the disk, of a small one at most a fifth. When there is less, \
     writes that add data are refused with `DiskFull`; deletes, reads and the ends of transactions go on. 0 refuses \
     nothing, and a full disk ends the store. Playgrounds leave 512 MiB, unless this key is in their file.";

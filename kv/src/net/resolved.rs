@@ -23,7 +23,7 @@ const FIRST_INTERVAL: Duration = Duration::from_millis(50);
 /// How long a round waits for another store.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
 /// The pause after a round is at least so many times as long as the round has read,
-const PAUSE_PER_WORK: u32 = 500;
+const PAUSE_PER_WORK: u32 = 2_000;
 /// but is not stretched beyond this.
 const STRETCHED_PAUSE_MAX: Duration = Duration::from_secs(20);
 
@@ -103,7 +103,7 @@ mod tests {
     #[test]
     fn rounds_that_keep_taking_long_come_seldom() {
         let after = |ms: [u64; 2]| pause(Duration::from_secs(1), ms.map(Duration::from_millis));
-        let pauses = [[0, 0], [1, 90], [10, 10], [900, 900]].map(|ms| after(ms).as_secs());
-        assert_eq!(pauses, [1, 1, 5, 20]);
+        let pauses = [[0, 0], [0, 90], [3, 3], [900, 900]].map(|ms| after(ms).as_secs());
+        assert_eq!(pauses, [1, 1, 6, 20]);
     }
 }

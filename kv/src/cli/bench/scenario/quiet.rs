@@ -10,8 +10,11 @@ use tokio::task::JoinSet;
 use super::{Report, Scene};
 use crate::error::Result;
 
-/// Servers are watched once they have written nothing for as long: until then leaders and replicas are on their way.
+/// Servers are watched once they have written next to nothing for as long: until then leaders and replicas are on their
+/// way.
 const SETTLE: Duration = Duration::from_secs(5);
+/// What is written in that time at rest: stores draw timestamps, so the scheduler saves its limit of them.
+const SETTLED_BYTES: u64 = 40 << 10;
 /// How often that is awaited.
 const SETTLE_MAX: usize = 36;
 /// Connections of the clients that want timestamps.
@@ -22,7 +25,7 @@ pub(super) async fn idle(scene: &mut Scene<'_>, report: &mut Report) -> Result<(
     for _ in 0..SETTLE_MAX {
         let before = scene.servers.vitals();
         tokio::time::sleep(SETTLE).await;
-        if scene.servers.vitals().since(&before).written == 0 {
+        if scene.servers.vitals().since(&before).written <= SETTLED_BYTES {
             break;
         }
     }
