@@ -140,7 +140,15 @@ async fn a_locked_key_is_waited_for() {
         let waits = std::sync::Arc::clone(&client);
         let second = tokio::spawn(async move {
             let mut txn = waits.begin_pessimistic().await.expect("a transaction");
-            let found = txn.get_for_update(key("k")).await.expect("the lock is gone in time");
+            let mut locked = txn.get_for_update(key("k")).await;
+            // A request that came in time to wait is told to ask again, as with TiKV.
+            if locked.as_ref().is_err_and(|error| format!("{error:?}").contains("PessimisticRetry"))
+            {
+                txn.rollback().await.expect("a rollback");
+                txn = waits.begin_pessimistic().await.expect("a transaction");
+                locked = txn.get_for_update(key("k")).await;
+            }
+            let found = locked.expect("the lock is gone in time");
             txn.put(key("k"), "second").await.expect("a put");
             txn.commit().await.expect("it has the lock");
             found
