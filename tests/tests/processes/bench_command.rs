@@ -153,6 +153,7 @@ fn money_moves_between_accounts_of_several_regions_and_none_is_lost() {
         .with("--regions", "3")
         .with("--accounts", "12")
         .with("--operations", "600")
+        .with("--seconds", "45")
         .run_to_end();
     ended.assert_clean();
     let results = results(&ended);
