@@ -1,9 +1,8 @@
 //! Compiles `proto/**/*.proto` into Rust at build time: protox parses (no protoc binary is needed),
 //! and tonic-prost-build generates one Rust file per package into `OUT_DIR`.
 //!
-//! Two things are written: the generated modules, and the descriptors of all files in protobuf's
-//! own form (`descriptors.bin`), which a test compares with the table of the wire our clients
-//! speak.
+//! It also writes the protobuf descriptors of all files (`descriptors.bin`), which a test compares with the wire
+//! definition that clients use.
 
 use std::error::Error;
 use std::path::{Path, PathBuf};
@@ -53,11 +52,11 @@ fn generate(descriptors: prost_types::FileDescriptorSet) -> Result<(), Box<dyn E
         .bytes(".")
         // Encoding a map must not depend on a hash seed: equal messages are equal bytes.
         .btree_map(".")
-        // A pair is in the way of every scan and nearly never has an error, which is ten times its size.
+        // Scans return many pairs. The error is rarely set, and is ten times the size of the rest.
         .boxed(".kvrpcpb.KvPair.error")
         // A frame may hold a million commands of two bytes each; unboxed, each would take the room of the largest.
         .boxed(".tikvpb.BatchCommandsRequest.Request.cmd")
-        // A method that a service does not implement answers UNIMPLEMENTED, as clients expect.
+        // Unimplemented methods return UNIMPLEMENTED, as clients expect.
         .generate_default_stubs(true)
         .client_mod_attribute(".", SERVICES_ONLY)
         .server_mod_attribute(".", SERVICES_ONLY)

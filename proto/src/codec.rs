@@ -1,8 +1,8 @@
-//! The encoding of keys that keeps their order, and the prefixes of API version 2.
+//! The order-preserving (memcomparable) key encoding, and the key prefixes of API version 2.
 //!
-//! A key is cut into groups of eight bytes. The last group (always shorter than eight, possibly
-//! empty) is filled up with zeros. Each group is followed by a marker: 0xff if another group
-//! follows, otherwise 0xff less the number of zeros filled in.
+//! A key is split into groups of eight bytes. The last group (always shorter than eight, possibly empty) is padded with
+//! zeros. Each group is followed by a marker: 0xff if another group follows, otherwise 0xff minus the number of padding
+//! bytes.
 //!
 //! ```text
 //! key            encoded
@@ -11,11 +11,11 @@
 //! "abcdefgh"     61 62 63 64 65 66 67 68 ff  00 00 00 00 00 00 00 00 f7
 //! ```
 //!
-//! Three properties follow, and the rest of the system leans on them:
+//! The rest of the system relies on three properties:
 //!
 //! * **Order.** Encoded keys compare as the keys do.
 //! * **Self-delimiting.** The end can be seen from the bytes alone, so a timestamp can follow a key
-//!   and all versions of a key stand together, before those of every longer key.
+//!   and all versions of a key sort together, before those of every longer key.
 //! * **One to one.** A key has one encoding: decoding refuses any other padding or marker.
 //!
 //! Regions of transactional and of version-2 data have encoded keys as boundaries. This file does
@@ -28,12 +28,12 @@ use crate::types::KeyspaceId;
 
 /// Key bytes per group.
 const GROUP: usize = 8;
-/// Bytes per encoded group: the key's and the marker.
+/// Bytes per encoded group, including the marker.
 const ENCODED_GROUP: usize = GROUP + 1;
 /// Marker of a group that is followed by another.
 const MARKER_FULL: u8 = 0xff;
 
-/// How many bytes the encoding of a key of `length` bytes has.
+/// The encoded size of a key of `length` bytes.
 pub const fn encoded_length(length: usize) -> usize {
     (length / GROUP + 1) * ENCODED_GROUP
 }
@@ -60,7 +60,7 @@ pub fn encode_bytes_into(key: &[u8], target: &mut Vec<u8>) {
     target.push(MARKER_FULL - padding as u8);
 }
 
-/// The key at the start of `encoded`, and the bytes that follow its encoding.
+/// Decodes the key at the start of `encoded`. Returns it and the remaining bytes.
 pub fn decode_bytes(encoded: &[u8]) -> Result<(Vec<u8>, &[u8])> {
     let mut key = Vec::with_capacity(encoded.len() / ENCODED_GROUP * GROUP);
     let mut rest = encoded;
@@ -89,13 +89,12 @@ pub fn decode_bytes(encoded: &[u8]) -> Result<(Vec<u8>, &[u8])> {
     }
 }
 
-/// Eight bytes that sort from the largest number to the smallest: what follows a key when its
-/// newest version shall come first.
+/// Encodes a number so that larger ones sort first. Appended to a key, it puts the newest version first.
 pub const fn encode_u64_descending(value: u64) -> [u8; 8] {
     (!value).to_be_bytes()
 }
 
-/// The number at the start of `encoded`, and the bytes that follow it.
+/// Decodes the number at the start of `encoded`. Returns it and the remaining bytes.
 pub fn decode_u64_descending(encoded: &[u8]) -> Result<(u64, &[u8])> {
     match encoded.split_first_chunk::<8>() {
         Some((bytes, rest)) => Ok((!u64::from_be_bytes(*bytes), rest)),
@@ -103,8 +102,8 @@ pub fn decode_u64_descending(encoded: &[u8]) -> Result<(u64, &[u8])> {
     }
 }
 
-/// The first key behind all keys that begin with `prefix`. Empty if there is no such key, which as
-/// the end of a range means just that.
+/// Returns the first key after all keys that begin with `prefix`. If there is none, returns the empty key, which as a
+/// range end means unbounded.
 pub fn next_prefix(prefix: &[u8]) -> Vec<u8> {
     let mut next = prefix.to_vec();
     while let Some(last) = next.pop() {
@@ -121,7 +120,7 @@ pub fn next_prefix(prefix: &[u8]) -> Vec<u8> {
 pub enum KeyMode {
     /// Pairs without transactions.
     Raw,
-    /// Versions of transactions.
+    /// Versioned data of transactions.
     Transactional,
 }
 
@@ -135,8 +134,8 @@ impl KeyMode {
     }
 }
 
-/// What every key of a keyspace begins with: the mode and three bytes of number. Clients write it,
-/// it is in all requests and answers, and it stands inside the encoding.
+/// The prefix of every key in a keyspace: the mode byte and a three-byte id. Clients add it, so it appears in all
+/// requests and responses, and is encoded as part of the key.
 pub const fn keyspace_prefix(mode: KeyMode, keyspace: KeyspaceId) -> [u8; 4] {
     let [_, high, middle, low] = keyspace.get().to_be_bytes();
     [mode.byte(), high, middle, low]
@@ -258,7 +257,7 @@ mod tests {
         Decode { hex: String },
         /// Encodes each number so that larger ones come first.
         Descending(Vec<u64>),
-        /// Shows the first key behind a prefix, given as hexadecimal bytes.
+        /// Shows the first key after a prefix, given as hexadecimal bytes.
         NextPrefix { hex: String },
         /// Shows the boundaries of a keyspace for both modes.
         Keyspace { id: u32 },

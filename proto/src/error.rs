@@ -1,10 +1,8 @@
-//! What can be wrong with bytes that claim to be one of our encodings.
-//! Whoever received the bytes must act: refuse the request, or report damage.
+//! Decoding errors. The caller must refuse the request or report damage, depending on where the bytes came from.
 
 use thiserror::Error;
 
-/// An encoding that is not one. Bytes from clients and from disk end here; nothing in this crate
-/// panics on them.
+/// An invalid encoding. This crate never panics on malformed bytes from clients or disk.
 #[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]
 pub enum Error {
     /// The bytes end before the encoding does.
@@ -19,7 +17,6 @@ pub enum Error {
     InvalidMarker {
         /// Where the group begins.
         offset: usize,
-        /// The byte found.
         marker: u8,
     },
 
@@ -30,7 +27,7 @@ pub enum Error {
         offset: usize,
     },
 
-    /// Keyspace numbers have three bytes in keys.
+    /// A keyspace id does not fit in the three bytes that keys have for it.
     #[error("keyspace {id} does not fit into three bytes")]
     KeyspaceTooLarge {
         /// The number asked for.
@@ -38,5 +35,4 @@ pub enum Error {
     },
 }
 
-/// Results of this crate.
 pub type Result<T> = std::result::Result<T, Error>;

@@ -1,14 +1,13 @@
-//! The nouns of Skerry: wire messages, ids, regions and ranges, and the key codec.
+//! Skerry's basic types: wire messages, ids, regions and ranges, and the key codec.
 //!
-//! Everything here is data and pure functions; nothing does I/O. The crate depends on no other of
-//! ours, and all others depend on it.
+//! Everything here is data and pure functions, with no I/O. All other Skerry crates depend on this one, and it depends
+//! on none of them.
 //!
 //! * The modules named `...pb` (and [`deadlock`]) are generated from `proto/*.proto` by
 //!   `build.rs`. They are the messages on the wire and, for some, on disk. Each file there begins
-//!   with who sends what to whom.
-//! * [`types`]: ids, terms, indexes and timestamps, each a type of its own.
-//! * [`region`]: what is asked of a region: does it hold this key, is this epoch stale, which peer
-//!   is on that store.
+//!   by naming the senders and receivers of its messages.
+//! * [`types`]: newtypes for ids, terms, indexes and timestamps.
+//! * [`region`]: queries on a region's key range, epoch and peers.
 //! * [`store`]: whether a store replicates.
 //! * [`codec`]: the order-preserving encoding of keys.
 //!
@@ -45,15 +44,13 @@ pub mod eraftpb {
     include!(concat!(env!("OUT_DIR"), "/eraftpb.rs"));
 }
 
-/// Requests of clients to stores, and the answers: raw pairs, transactions, and what concerns a
-/// region or a store.
+/// Client requests to stores and their responses: raw, transactional, and region or store administration.
 #[allow(missing_docs, clippy::all, reason = "generated; see proto/kvrpcpb/")]
 pub mod kvrpcpb {
     include!(concat!(env!("OUT_DIR"), "/kvrpcpb.rs"));
 }
 
-/// The service of a store, called by clients and by other stores; with the envelopes of its
-/// streams.
+/// The store's service and its stream envelopes, used by clients and other stores.
 #[allow(missing_docs, clippy::all, reason = "generated; see proto/tikvpb.proto")]
 pub mod tikvpb {
     include!(concat!(env!("OUT_DIR"), "/tikvpb.rs"));
@@ -66,27 +63,25 @@ pub mod pdpb {
     include!(concat!(env!("OUT_DIR"), "/pdpb.rs"));
 }
 
-/// How the stores of a cluster collect old versions together. Our own.
+/// Coordinates garbage collection of old versions between stores. Specific to Skerry.
 #[allow(missing_docs, clippy::all, reason = "generated; see proto/gcpb.proto")]
 pub mod gcpb {
     include!(concat!(env!("OUT_DIR"), "/gcpb.rs"));
 }
 
-/// The service that gives a client of API version 2 the number of its keyspace; answered by the
-/// scheduler.
+/// The scheduler's service for looking up a keyspace id, used by API version 2 clients.
 #[allow(missing_docs, clippy::all, reason = "generated; see proto/keyspacepb.proto")]
 pub mod keyspacepb {
     include!(concat!(env!("OUT_DIR"), "/keyspacepb.rs"));
 }
 
-/// Stores tell the one among them that detects deadlocks which transactions wait for which.
+/// Stores report lock waits between transactions to the store that runs the deadlock detector.
 #[allow(missing_docs, clippy::all, reason = "generated; see proto/deadlock.proto")]
 pub mod deadlock {
     include!(concat!(env!("OUT_DIR"), "/deadlock.rs"));
 }
 
-/// What replicas send each other (raft messages, snapshots), and what a store keeps about them on
-/// disk.
+/// Messages between replicas (raft messages, snapshots), and the replica state kept on disk.
 #[allow(missing_docs, clippy::all, reason = "generated; see proto/raft_serverpb.proto")]
 pub mod raft_serverpb {
     include!(concat!(env!("OUT_DIR"), "/raft_serverpb.rs"));
@@ -99,19 +94,19 @@ pub mod raft_cmdpb {
     include!(concat!(env!("OUT_DIR"), "/raft_cmdpb.rs"));
 }
 
-/// The little of etcd's interface that transactional clients ask the scheduler for.
+/// The small subset of etcd's API that transactional clients call on the scheduler.
 #[allow(missing_docs, clippy::all, reason = "generated; see proto/etcdserverpb.proto")]
 pub mod etcdserverpb {
     include!(concat!(env!("OUT_DIR"), "/etcdserverpb.rs"));
 }
 
-/// Where clients look for services that a scheduler may have beside it.
+/// Lets clients discover services that may run alongside a scheduler.
 #[allow(missing_docs, clippy::all, reason = "generated; see proto/meta_storagepb.proto")]
 pub mod meta_storagepb {
     include!(concat!(env!("OUT_DIR"), "/meta_storagepb.rs"));
 }
 
-/// Whether a store or the scheduler serves, as gRPC libraries ask (`grpc.health.v1`).
+/// The standard gRPC health check (`grpc.health.v1`), for stores and the scheduler.
 #[allow(missing_docs, clippy::all, reason = "generated; see proto/health.proto")]
 pub mod health {
     include!(concat!(env!("OUT_DIR"), "/grpc.health.v1.rs"));

@@ -1,12 +1,10 @@
-//! What is asked of a region: does it hold this key, is this epoch stale, which peer is on that
-//! store. Pure functions on the generated messages, for every crate.
+//! Queries on a region's key range, epoch and peers, as pure functions on the generated messages.
 //!
-//! A range is `[start, end)`: with its start, without its end. An empty start is before all keys
-//! and needs no care, since the empty key is the smallest. An empty end is behind all keys and
-//! does, since compared as bytes it would come first: compare ends with the functions below.
+//! Ranges are half-open: `[start, end)`. An empty start needs no special handling, since the empty key is the smallest.
+//! An empty end means unbounded but would sort first as bytes, so always compare ends with the functions below.
 //!
-//! **Invariant.** Of two epochs of one region, each counter only grows: a range changes only
-//! together with `version`, the peers only together with `conf_ver`.
+//! **Invariant.** Both counters of a region's epoch only grow. The range changes only together with `version`, and the
+//! peers only together with `conf_ver`.
 
 use std::cmp::Ordering;
 use std::fmt;
@@ -16,15 +14,15 @@ use prost::bytes::Bytes;
 use crate::metapb::{Peer, PeerRole, Region, RegionEpoch};
 use crate::types::{PeerId, RegionId, StoreId};
 
-/// A range of keys, borrowed from whoever knows it.
+/// A borrowed key range.
 ///
-/// Prints as `[a, b)`, with ∞ for an open end and other bytes than printable ASCII escaped. Keys
-/// are users' data: a log line that contains a range must be made where redaction is decided.
+/// Prints as `[a, b)`, with ∞ for an open end and everything but printable ASCII escaped. Keys are user data, so log a
+/// range only from code that applies redaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct KeyBounds<'a> {
     /// The first key of the range.
     pub start: &'a [u8],
-    /// The first key behind it; empty if there is none.
+    /// The exclusive end; empty if unbounded.
     pub end: &'a [u8],
 }
 
@@ -32,13 +30,12 @@ impl<'a> KeyBounds<'a> {
     /// The range of all keys.
     pub const ALL: KeyBounds<'static> = KeyBounds { start: b"", end: b"" };
 
-    /// The range from `start` to `end`, of which an empty one means "no end".
+    /// An empty `end` means unbounded.
     pub const fn new(start: &'a [u8], end: &'a [u8]) -> Self {
         Self { start, end }
     }
 
-    /// Whether there is no key in the range. A range given by a client may also be inverted, which
-    /// is the same here.
+    /// Whether the range contains no key. Also true for an inverted range, which a client may send.
     pub fn is_empty(&self) -> bool {
         !is_before_end(self.start, self.end)
     }
@@ -58,8 +55,7 @@ impl<'a> KeyBounds<'a> {
         self.clamp(other).is_some()
     }
 
-    /// The keys that lie in both ranges, or `None` if there are none. This is what a store makes
-    /// of a range that reaches beyond a region.
+    /// Returns the intersection, or `None` if it is empty. Stores use it to limit a requested range to a region.
     pub fn clamp(&self, limits: &KeyBounds<'a>) -> Option<KeyBounds<'a>> {
         let end = match compare_ends(self.end, limits.end) {
             Ordering::Less => self.end,
@@ -85,15 +81,15 @@ pub fn is_before_end(key: &[u8], end: &[u8]) -> bool {
     end.is_empty() || key < end
 }
 
-/// Compares the ends of two ranges, of which an empty one is behind all others.
+/// Compares two range ends. An empty end sorts last.
 pub fn compare_ends(a: &[u8], b: &[u8]) -> Ordering {
     (a.is_empty(), a).cmp(&(b.is_empty(), b))
 }
 
 /// The end of a range as a key of an ordered map: open ends come last.
 ///
-/// In a map of ranges that do not overlap, by their ends, the one that can contain a key is the
-/// first whose end is greater than `EndKey::Key(key)`, which holds for the empty key too.
+/// In a map of disjoint ranges keyed by their ends, only the first one whose end is greater than `EndKey::Key(key)` can
+/// contain `key`. This holds for the empty key too.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum EndKey {
     /// The range ends before this key. Empty only in a search, never as the end of a range.
@@ -103,7 +99,7 @@ pub enum EndKey {
 }
 
 impl EndKey {
-    /// From the form that messages have, where empty means open.
+    /// Converts from the wire form, where empty means open.
     pub fn from_wire(end: &Bytes) -> Self {
         match end.is_empty() {
             true => Self::Open,
@@ -111,7 +107,7 @@ impl EndKey {
         }
     }
 
-    /// The form that messages have.
+    /// Converts to the wire form.
     pub fn to_wire(&self) -> Bytes {
         match self {
             Self::Key(key) => key.clone(),
@@ -121,7 +117,6 @@ impl EndKey {
 }
 
 impl Region {
-    /// The id as a type.
     pub fn region_id(&self) -> RegionId {
         RegionId::new(self.id)
     }
@@ -141,12 +136,11 @@ impl Region {
         self.bounds().contains(key)
     }
 
-    /// The replica on a store. A store has at most one of a region.
+    /// The replica on `store`. A store has at most one per region.
     pub fn peer_on_store(&self, store: StoreId) -> Option<&Peer> {
         self.peers.iter().find(|peer| peer.store_id == store.get())
     }
 
-    /// The replica with an id.
     pub fn peer_by_id(&self, id: PeerId) -> Option<&Peer> {
         self.peers.iter().find(|peer| peer.id == id.get())
     }
@@ -165,14 +159,13 @@ impl fmt::Display for Region {
 }
 
 impl RegionEpoch {
-    /// Whether this epoch is older than `current` in either counter: whoever carries it has not
-    /// seen a change of range or peers.
+    /// Whether either counter is older than in `current`, meaning that a range or membership change was missed.
     pub fn is_stale(&self, current: &RegionEpoch) -> bool {
         self.version < current.version || self.conf_ver < current.conf_ver
     }
 }
 
-/// `c1v2`: changes of configuration, then version of the range.
+/// `c1v2`: `conf_ver`, then `version`.
 impl fmt::Display for RegionEpoch {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "c{}v{}", self.conf_ver, self.version)
@@ -180,18 +173,16 @@ impl fmt::Display for RegionEpoch {
 }
 
 impl Peer {
-    /// The id as a type.
     pub fn peer_id(&self) -> PeerId {
         PeerId::new(self.id)
     }
 
-    /// The store as a type.
     pub fn store(&self) -> StoreId {
         StoreId::new(self.store_id)
     }
 
-    /// Whether the replica only receives the log and has no vote in any configuration. A role that
-    /// is unknown here counts as a voter's, which is what the getter of the message makes of it.
+    /// Whether the replica only receives the log and has no vote in any configuration. An unknown role counts as a
+    /// voter, the generated getter's default.
     pub fn is_learner(&self) -> bool {
         self.role() == PeerRole::Learner
     }
@@ -299,8 +290,8 @@ mod tests {
         assert_eq!(find("z"), Some("last"));
     }
 
-    /// Keys of one byte out of six. The model of a range is the list of those it contains, plus one
-    /// that stands for all keys behind them.
+    /// One of six keys of at most one byte. A range is modelled as the list of those it contains, plus one that stands
+    /// for all greater keys.
     fn small_key() -> impl Strategy<Value = Vec<u8>> {
         vec(b'a'..=b'e', 0..=1)
     }

@@ -1,5 +1,4 @@
-//! What is asked of a store: whether it is one that keeps every key alone. Pure functions on the generated
-//! message, for the stores that say it and the scheduler that must know it.
+//! Marks a store as standalone. The store sets a label on its generated message, and the scheduler reads it.
 
 use crate::metapb::{Store, StoreLabel};
 

@@ -1,15 +1,14 @@
-//! Numbers that mean something, each with a type of its own, so that a term is never passed for an
-//! index. The wire has plain integers; conversion happens where a message is read or built.
+//! Newtypes for ids and other numbers, so that a term cannot be passed as an index. The wire uses plain integers, which
+//! are converted where a message is read or built.
 //!
-//! Each prints as one short word (`r12`, `p3`, `t7`): the form in which logs, assertions and golden
-//! files mention it.
+//! Each prints in a short form (`r12`, `p3`, `t7`), used in logs, assertions and golden files.
 
 use std::fmt;
 
 use crate::error::{Error, Result};
 
-/// Defines one such type. The six below differ in name and first letter only; written out they
-/// would be 150 equal lines, in which a difference would hide.
+/// Defines a `u64` newtype. The six below differ only in name and prefix letter, and would otherwise take 150
+/// near-identical lines.
 macro_rules! number {
     ($(#[$documentation:meta])* $name:ident, $letter:literal) => {
         $(#[$documentation])*
@@ -22,7 +21,7 @@ macro_rules! number {
                 Self(value)
             }
 
-            /// The plain number, as the wire has it.
+            /// The plain number used on the wire.
             pub const fn get(self) -> u64 {
                 self.0
             }
@@ -92,8 +91,8 @@ impl Ts {
     /// After all others. In a read it means "the newest".
     pub const MAX: Self = Self(u64::MAX);
 
-    /// The timestamp number `logical` of a millisecond. Both parts must fit: a counter that ran
-    /// over would give out timestamps of the next millisecond, and they would be given out again.
+    /// Builds a timestamp. Panics unless both parts fit: an overflowing counter would yield the next millisecond's
+    /// timestamps, which would then be issued twice.
     pub const fn compose(physical_ms: u64, logical: u64) -> Self {
         assert!(physical_ms <= Self::PHYSICAL_MS_MAX, "milliseconds do not fit into 46 bits");
         assert!(logical < Self::LOGICAL_COUNT, "counter does not fit into 18 bits");
@@ -110,17 +109,17 @@ impl Ts {
         self.0 & (Self::LOGICAL_COUNT - 1)
     }
 
-    /// The one right after this. There is none after [`Ts::MAX`], which stays what it is.
+    /// The next timestamp, saturating at [`Ts::MAX`].
     pub const fn next(self) -> Self {
         Self(self.0.saturating_add(1))
     }
 
-    /// The one right before this. There is none before [`Ts::ZERO`], which stays what it is.
+    /// The previous timestamp, saturating at [`Ts::ZERO`].
     pub const fn previous(self) -> Self {
         Self(self.0.saturating_sub(1))
     }
 
-    /// The plain number, as the wire has it.
+    /// The plain number used on the wire.
     pub const fn get(self) -> u64 {
         self.0
     }
@@ -158,7 +157,7 @@ impl KeyspaceId {
     /// The largest number.
     pub const MAX: Self = Self(0xff_ffff);
 
-    /// The plain number, as the wire has it.
+    /// The plain number used on the wire.
     pub const fn get(self) -> u32 {
         self.0
     }

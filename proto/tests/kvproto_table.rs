@@ -1,16 +1,14 @@
 //! Compares our messages and services with the public definition that clients are built against.
 //!
-//! `kvproto.tsv` holds one line for each RPC, field and enum value of the packages that we have,
-//! and for each message without fields; of `etcdserverpb` and `grpc.health.v1`, which are others', for
-//! what we have of them. Our own descriptors are brought into the same form, and every line of ours
-//! must be there, but for two rules and a list:
+//! `kvproto.tsv` has one line per RPC, field, enum value and empty message of the packages we use. For the third-party
+//! `etcdserverpb` and `grpc.health.v1`, it covers only the parts we have. Our descriptors are converted to the same
+//! form, and each of our lines must be in the table, with three exceptions:
 //!
-//! 1. A message of raft's own (`eraftpb`) is `bytes` in ours, which on the wire is the same.
-//! 2. A `oneof` of which we have one alternative only is an `optional` field: again the same.
-//! 3. What exists only here stands in [`ONLY_OURS`], and packages that do, in [`OWN_PACKAGES`].
+//! 1. Raft's own messages (`eraftpb`) are `bytes` in ours, which is the same on the wire.
+//! 2. A `oneof` of which we have only one alternative is an `optional` field, again the same on the wire.
+//! 3. Our own additions are listed in [`ONLY_OURS`], and our own packages in [`OWN_PACKAGES`].
 //!
-//! Lines of the table that we do not have are not looked at: an unknown field is skipped, an
-//! unknown method answers UNIMPLEMENTED.
+//! Table lines that we lack are ignored: unknown fields are skipped, and unknown methods return UNIMPLEMENTED.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -19,11 +17,10 @@ use prost::Message;
 use prost_types::field_descriptor_proto::{Label, Type};
 use prost_types::{DescriptorProto, EnumDescriptorProto, FieldDescriptorProto, FileDescriptorSet};
 
-/// What differs from the public definition on purpose. Nearly all of it is in the format of our own raft
-/// log, which no program but ours reads: column families are an enum and not a text, and a command
-/// is one alternative of several instead of a type beside optional fields.
-/// `proto/raft_cmdpb.proto` says why. The rest is what our stores tell about hibernation and
-/// about their disks, and which store a check is for.
+/// Deliberate differences from the public definition. Most are in our raft log format, which no other program reads:
+/// column families are an enum instead of a string, and a command is a `oneof` instead of a type plus optional fields.
+/// `proto/raft_cmdpb.proto` explains why. The rest carry hibernation state, disk health, and the store that a check is
+/// for.
 const ONLY_OURS: &str = "
 enum raft_cmdpb.ColumnFamily 0 DEFAULT -
 enum raft_cmdpb.ColumnFamily 1 LOCK -
@@ -58,15 +55,15 @@ field kvrpcpb.CheckLeaderRequest 100 store_id uint64
 field kvrpcpb.CheckLeaderRequest 101 cluster_id uint64
 ";
 
-/// Packages of which the public definition knows nothing. Programs that do not either answer UNIMPLEMENTED.
+/// Packages absent from the public definition. Servers that lack them return UNIMPLEMENTED.
 const OWN_PACKAGES: [&str; 1] = ["gcpb"];
 
-/// One line of the table, or the same about ours.
+/// One line of the table, or its equivalent from our descriptors.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Row {
     /// `rpc`, `field`, `enum`, or `message`.
     kind: String,
-    /// The service, message or enum that it belongs to; for `message` that one itself.
+    /// The enclosing service, message or enum. For kind `message`, the message itself.
     owner: String,
     /// Field number or enum value; `-` for others.
     number: String,
@@ -147,7 +144,7 @@ fn a_stale_exception_is_noticed() {
     assert_eq!(compare(&our_rows(), &public_rows(), &exceptions).len(), 1);
 }
 
-/// Everything that is wrong, one sentence each.
+/// Returns one sentence per difference.
 fn compare(ours: &[Row], public: &[Row], exceptions: &BTreeSet<String>) -> Vec<String> {
     let by_name: BTreeMap<_, _> =
         public.iter().map(|row| ((&row.kind[..], &row.owner[..], &row.name[..]), row)).collect();
@@ -177,7 +174,7 @@ fn compare(ours: &[Row], public: &[Row], exceptions: &BTreeSet<String>) -> Vec<S
     differences
 }
 
-/// What we should have in place of a line of the table: rules 1 and 2.
+/// The type we should have for a table line, after rules 1 and 2.
 fn expected(ours: &Row, public: &Row) -> String {
     let (base, oneof) = match public.detail.split_once(" (oneof ") {
         Some((base, _)) => (base, true),
@@ -297,7 +294,7 @@ fn type_name(name: &str) -> &str {
     name.trim_start_matches('.')
 }
 
-/// A map field is described as a list of messages that exist for nothing else.
+/// Descriptors represent a map field as a list of synthetic entry messages.
 fn is_map_entry(message: &DescriptorProto) -> bool {
     message.options.as_ref().is_some_and(|options| options.map_entry())
 }

@@ -1,7 +1,7 @@
-//! Which replicas are far behind the leaders of a store, by how much, and how long it will take them.
+//! Tracks the replicas that lag far behind this store's leaders, and estimates when they will catch up.
 //!
-//! Leaders look from time to time ([`crate::peer`], module `log_gc`) and note here what they find; `/status`,
-//! `/metrics` and `ctl health` show it. A replica that is a moment behind is not noted: under load all are.
+//! Leaders record the lag periodically ([`crate::peer`], module `log_gc`); `/status`, `/metrics` and `ctl health` show
+//! it. Small lags are not recorded, since every replica has one under load.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
@@ -9,31 +9,30 @@ use std::time::Duration;
 
 use skerry_proto::types::{PeerId, RegionId, StoreId};
 
-/// Bytes of log from which on a replica is far behind.
+/// The lag in bytes at which a replica counts as far behind.
 pub const FAR: u64 = 4 << 20;
 
 /// How far behind a replica is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Lag {
-    /// Where it lies.
     pub store_id: StoreId,
-    /// What it lacks: of the log, or of the region if it needs a snapshot.
+    /// The size of the missing entries, or of the region if the replica needs a snapshot.
     pub bytes: u64,
-    /// Whether the log does not reach back to what it has.
+    /// Whether the entries it needs are already truncated.
     pub needs_snapshot: bool,
-    /// How fast that became less between the last two looks.
+    /// How fast the lag shrank between the last two checks.
     pub bytes_per_second: u64,
 }
 
 impl Lag {
-    /// How long it will take; nothing if it does not become less.
+    /// The estimated time to catch up, or `None` if the lag is not shrinking.
     pub fn remaining(&self) -> Option<Duration> {
         (self.bytes_per_second > 0)
             .then(|| Duration::from_secs(self.bytes.div_ceil(self.bytes_per_second)))
     }
 }
 
-/// See the module.
+/// Each lagging replica's latest lag, and when it was measured.
 #[derive(Debug, Default)]
 pub struct Behind(Mutex<BTreeMap<(RegionId, PeerId), (Lag, Duration)>>);
 
@@ -54,13 +53,12 @@ impl Behind {
         all.insert(replica, (Lag { bytes_per_second, ..lag }, now));
     }
 
-    /// The region is not led from here any more.
+    /// Forgets a region that this store no longer leads.
     pub(crate) fn forget(&self, region_id: RegionId) {
         let mut all = self.0.lock().expect("no holder panics");
         all.retain(|(region, _), _| *region != region_id);
     }
 
-    /// All that are far behind.
     pub fn list(&self) -> Vec<(RegionId, PeerId, Lag)> {
         let all = self.0.lock().expect("no holder panics");
         all.iter().map(|((region_id, peer_id), (lag, _))| (*region_id, *peer_id, *lag)).collect()

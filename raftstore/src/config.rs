@@ -1,11 +1,8 @@
-//! What a user may set about the two engines and replication: values, reasons, limits, and the words of the
-//! reference.
+//! Settings for the two engines and for replication: their defaults, limits and reference text.
 //!
-//! The binary puts these structs into its TOML file as the sections `[rocksdb]`, `[raft-engine]` and
-//! `[raftstore]`. Every struct here has the same four parts: fields with their defaults,
-//! `validate` (which names the key and what is allowed), and `reference` (one [`Knob`] a field,
-//! from which `docs/configuration.md` is made; a test compares its names and defaults with what is
-//! really read).
+//! These structs are the sections `[rocksdb]`, `[raft-engine]` and `[raftstore]` of the TOML file. Each has fields,
+//! defaults, `validate` (whose errors name the key and its allowed values) and `reference` (one [`Knob`] per field).
+//! `docs/configuration.md` is generated from the reference, and a test checks its names and defaults against serde's.
 //!
 //! Defaults suit a laptop: caches and write buffers stay within a quarter of a gigabyte under load
 //! and cost next to nothing while idle, because none of them is filled in advance.
@@ -51,22 +48,18 @@ const UNITS: [(&str, u64); 4] =
     [("TiB", 1 << 40), ("GiB", 1 << 30), ("MiB", 1 << 20), ("KiB", 1 << 10)];
 
 impl ByteSize {
-    /// So many times 1,024 bytes.
     pub const fn kib(count: u64) -> ByteSize {
         ByteSize(count << 10)
     }
 
-    /// So many times 1,048,576 bytes.
     pub const fn mib(count: u64) -> ByteSize {
         ByteSize(count << 20)
     }
 
-    /// So many times 1,073,741,824 bytes.
     pub const fn gib(count: u64) -> ByteSize {
         ByteSize(count << 30)
     }
 
-    /// The number of bytes.
     pub const fn bytes(self) -> u64 {
         self.0
     }
@@ -91,8 +84,8 @@ impl fmt::Display for ByteSize {
 impl FromStr for ByteSize {
     type Err = String;
 
-    /// A whole number and a unit of 1,024s: `B`, `KiB`, `MiB`, `GiB`, `TiB`. Units of 1,000s are
-    /// refused rather than guessed at, because `MB` means either to different people; 0 needs none.
+    /// Parses an integer and a binary unit: `B`, `KiB`, `MiB`, `GiB`, `TiB`. Units such as `MB` are refused because
+    /// they are ambiguous. 0 needs no unit.
     fn from_str(text: &str) -> std::result::Result<ByteSize, String> {
         let digits = text.len() - text.trim_start_matches(|byte: char| byte.is_ascii_digit()).len();
         let (number, unit) = text.split_at(digits);
@@ -124,7 +117,7 @@ impl<'de> Deserialize<'de> for ByteSize {
     }
 }
 
-/// Takes the text of a size, and numbers as if they had been written as text: 0 is one.
+/// Parses a size from a string. Numbers are parsed like strings, so a bare 0 is accepted.
 struct SizeVisitor;
 
 impl de::Visitor<'_> for SizeVisitor {
@@ -147,11 +140,11 @@ impl de::Visitor<'_> for SizeVisitor {
     }
 }
 
-/// How blocks of table files are packed.
+/// How blocks of table files are compressed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Compression {
-    /// As they are.
+    /// Uncompressed.
     None,
     /// Fast, saves half of ordinary text.
     Lz4,
@@ -192,7 +185,7 @@ pub struct RocksConfig {
     /// By distance from the newest: entry 0 is level 0, entry 1 the first level below it in use,
     /// and so on.
     pub compression_per_level: [Compression; LEVELS],
-    /// Of the last level, where most of the data lies.
+    /// Compression of the last level, which holds most of the data.
     pub bottommost_compression: Compression,
     /// Unit of reading, compression and caching.
     pub block_size: ByteSize,
@@ -216,8 +209,8 @@ pub struct RocksConfig {
     pub wal_bytes_per_sync: ByteSize,
     /// Write-ahead logs in all; beyond it the family that holds the oldest is flushed.
     pub wal_total_size_max: ByteSize,
-    /// Of a merge of table files, which takes as much again until it is done. Nothing: 25 files. Only small disks set
-    /// it, so a file cannot.
+    /// Largest compaction; one needs as much free space again while it runs. `None` means 25 files. Set only for small
+    /// disks, never from the configuration file.
     #[serde(skip)]
     pub merge_size_max: Option<ByteSize>,
 }
@@ -268,13 +261,12 @@ impl RocksConfig {
         }
     }
 
-    /// Refuses what RocksDB would refuse, misunderstand or die of, with the key and what is
-    /// allowed.
+    /// Rejects values that RocksDB would refuse, misread or crash on. The error names the key and its allowed values.
     pub fn validate(&self) -> Result<()> {
         check::refuse(&self.problems())
     }
 
-    /// Everything that is wrong with these values, each as a sentence.
+    /// Returns one sentence per invalid value.
     pub fn problems(&self) -> Vec<String> {
         let mut check = Check::of(Self::SECTION);
         let tebibyte = ByteSize::gib(1024);
@@ -388,7 +380,7 @@ const WAL_STEP: &str = "The same for the write-ahead log. It does not make a wri
 const WAL_TOTAL: &str = "Size of all write-ahead logs, and so of what a start has to read again. \
     At least `write-buffer-size`.";
 
-/// `[raftstore]`: replication. Times are in ticks, so that a simulator can turn them.
+/// `[raftstore]`: replication. Times are in ticks, so that the simulator can control them.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case", deny_unknown_fields, default)]
 pub struct RaftConfig {
@@ -396,11 +388,11 @@ pub struct RaftConfig {
     pub tick_ms: u64,
     /// Ticks between a leader's heartbeats.
     pub heartbeat_ticks: usize,
-    /// Silence after which a follower seeks election, at least; at most twice that.
+    /// Minimum election timeout; the maximum is twice that.
     pub election_ticks: usize,
-    /// Raft workers; 0 for what fits the machine.
+    /// Raft workers; 0 chooses by the number of cores.
     pub workers: usize,
-    /// Apply workers; 0 for what fits the machine.
+    /// Apply workers; 0 chooses by the number of cores.
     pub apply_workers: usize,
     /// Messages that an actor takes at a time.
     pub batch_messages_max: usize,
@@ -410,13 +402,13 @@ pub struct RaftConfig {
     pub log_waiting_size_max: ByteSize,
     /// Entries of a raft worker on their way to the data engine, in bytes.
     pub apply_waiting_size_max: ByteSize,
-    /// Largest entry of the log; a larger write is refused. The binary sets it to what clients may write
-    /// (`storage.entry-size-max`), so a file cannot.
+    /// Largest log entry; a larger write is refused. The binary derives it from `storage.entry-size-max`, so it has no
+    /// key of its own.
     #[serde(skip)]
     pub entry_size_max: ByteSize,
     /// Entries that a raft message carries, in bytes.
     pub message_size_max: ByteSize,
-    /// Appends to a follower that may be on their way.
+    /// Unacknowledged appends per follower.
     pub inflight_messages_max: usize,
     /// Entries that are handed to apply at a time, in bytes.
     pub apply_size_max: ByteSize,
@@ -424,41 +416,41 @@ pub struct RaftConfig {
     pub feed_size_max: ByteSize,
     /// Entries of one region kept in memory, in bytes.
     pub entry_cache_size: ByteSize,
-    /// The same of all regions together.
+    /// Entries of all regions kept in memory, in bytes.
     pub entry_caches_size_max: ByteSize,
-    /// Ticks between looks at the log's length.
+    /// Ticks between checks of the log's length.
     pub log_gc_ticks: u64,
-    /// Ticks between looks for files of the log that hold nothing any more.
+    /// Ticks between purges of unused log files.
     pub log_purge_ticks: u64,
-    /// Entries that everybody has before the log is cut.
+    /// Fully replicated entries at which the log is truncated.
     pub log_gc_threshold: u64,
-    /// Entries at which the log is cut although a follower still needs them.
+    /// Entries at which the log is truncated even if a follower still needs them.
     pub log_gc_count_max: u64,
-    /// Bytes of entries at which the same happens.
+    /// The same limit in bytes.
     pub log_gc_size_max: ByteSize,
-    /// Bytes written to a region before its size is looked at.
+    /// Bytes written to a region between split checks.
     pub split_check_size: ByteSize,
-    /// Size of the parts into which a region is cut.
+    /// Target size of the parts of a split.
     pub split_size: ByteSize,
-    /// Size above which a region is cut.
+    /// Size above which a region is split.
     pub region_size_max: ByteSize,
-    /// Commit records of the parts into which a region is cut that has too many of them.
+    /// Target commit records per part when a region is split for having too many.
     pub split_keys: u64,
-    /// Commit records above which a region is cut.
+    /// Commit records above which a region is split.
     pub region_keys_max: u64,
-    /// Whether the right part of a cut region keeps its id.
+    /// Whether the right part of a split keeps the region's id.
     pub right_derive: bool,
     /// Ticks a read may wait before it is refused.
     pub read_wait_ticks: u64,
-    /// Ticks after which a write is answered as unknown if its replica leads no more in the term of the proposal.
+    /// Ticks after which an undecided write is reported as unknown, if its replica has lost leadership.
     pub unknown_after_ticks: u64,
-    /// Ticks without anything finished after which a disk hangs, and its store hands its leaderships over.
+    /// Ticks without disk progress after which the store transfers its leaders away.
     pub hang_ticks: u64,
-    /// Ticks without anything finished after which the process ends; 0: never.
+    /// Ticks without disk progress after which the process exits; 0: never.
     pub hang_ticks_max: u64,
-    /// Whether leaders answer reads alone while they have a lease.
+    /// Whether leaders serve reads locally while they have a lease.
     pub lease_reads: bool,
-    /// Ticks without a leader after which a replica asks whether it still belongs.
+    /// Ticks without a leader after which a replica checks that it is still a member.
     pub stale_peer_ticks: u64,
     /// Ticks between reports to the scheduler.
     pub report_ticks: u64,
@@ -472,11 +464,11 @@ pub struct RaftConfig {
     pub snapshot_receiving_max: usize,
     /// Snapshots that are loaded into the data engine at once.
     pub snapshot_applying_max: usize,
-    /// Bytes of snapshots that are built in a second, that are sent, and that are received; 0 for no limit.
+    /// Rate limit for each of building, sending and receiving snapshots; 0 for no limit.
     pub snapshot_bytes_per_second: ByteSize,
-    /// Ticks between looks for files of snapshots that nobody needs.
+    /// Ticks between sweeps for unneeded snapshot files.
     pub snapshot_collect_ticks: u64,
-    /// Ticks for which files are kept that a message or a follower may still want.
+    /// Ticks to keep snapshot files that a queued message or a follower may still need.
     pub snapshot_keep_ticks: u64,
 }
 
@@ -533,25 +525,24 @@ impl RaftConfig {
     /// The TOML table.
     pub const SECTION: &'static str = "raftstore";
 
-    /// The shortest silence after which a replica seeks election, in milliseconds. Leases of others rest on it.
+    /// The minimum election timeout in milliseconds. Other stores' leases rely on it.
     pub fn election_ms(&self) -> u64 {
         self.tick_ms * u64::try_from(self.election_ticks).expect("a small number")
     }
 
-    /// How long a leader may answer reads after a round of its followers' answers: less than the shortest
-    /// silence after which one of them seeks election, with a tenth to spare for clocks that drift.
+    /// The lease duration: one tick less than the minimum election timeout, minus 10% for clock drift.
     pub fn lease(&self) -> std::time::Duration {
         let ticks = u64::try_from(self.election_ticks - 1).expect("a small number");
         std::time::Duration::from_millis(ticks * self.tick_ms * 9 / 10)
     }
 
-    /// Whether a region of this extent should be cut.
+    /// Whether a region of this size should be split.
     pub fn is_large(&self, extent: Extent) -> bool {
         extent.bytes > self.region_size_max.bytes() || extent.records > self.region_keys_max
     }
 
-    /// With numbers of workers that fit so many cores, where none are set. Below four cores a second worker of a
-    /// kind only makes batches smaller and wake-ups more frequent.
+    /// Fills in unset worker counts from the number of cores. Below four cores, a second worker of a kind only makes
+    /// batches smaller and wake-ups more frequent.
     pub fn for_cores(mut self, cores: usize) -> RaftConfig {
         let fitting = if cores < 4 { 1 } else { 2 };
         for workers in [&mut self.workers, &mut self.apply_workers] {
@@ -560,12 +551,12 @@ impl RaftConfig {
         self
     }
 
-    /// Refuses what cannot work, with the key and what is allowed.
+    /// Rejects invalid values. The error names the key and its allowed values.
     pub fn validate(&self) -> Result<()> {
         check::refuse(&self.problems())
     }
 
-    /// Everything that is wrong with these values, each as a sentence.
+    /// Returns one sentence per invalid value.
     pub fn problems(&self) -> Vec<String> {
         let mut check = Check::of(Self::SECTION);
         check.within("tick-ms", self.tick_ms, 10..=10_000);

@@ -1,29 +1,27 @@
-//! What a raft worker may have under way at other actors: bytes for the log writer, bytes for the apply workers, and
-//! bytes that were read from the log for followers which lack them.
+//! Backpressure: limits the bytes that a raft worker has in flight to the log writer, to the apply workers, and from
+//! the log to lagging followers.
 //!
-//! A [`Credit`] travels with each task that holds entries and gives its bytes back when the task is done, or
-//! dropped: none can get lost. While one of the first two sums is at its limit the worker takes no entries from raft
-//! ([`Credits::suffice`]); its replicas wait until a result comes back, or until the next tick. So a slow disk keeps
-//! no more in memory than the limits and what one Ready holds beyond them; raft itself bounds what waits before that,
-//! by not hearing that it is durable. While the third is at its limit nothing more is read from the log for followers
-//! ([`Credits::may_feed`]), however many regions of however many followers lack something.
+//! Each task with entries carries a [`Credit`], which releases its bytes on drop and so cannot leak. While the log or
+//! apply limit is reached, the worker takes no entries from raft ([`Credits::suffice`]); its replicas wait for a result
+//! or the next tick. So a slow disk ties up no more memory than the limits plus one Ready. Raft bounds its own backlog,
+//! since those entries are not reported as durable. While the third limit is reached, nothing more is read from the log
+//! for followers ([`Credits::may_feed`]), however many are lagging.
 //!
-//! What is given back also shows that a disk works: see [`crate::disk`].
+//! Released credit also shows that the disk is making progress: see [`crate::disk`].
 //!
-//! What it does not do: it delays no results and no messages between actors, so that actors cannot wait for each
-//! other in a circle.
+//! What it does not do: it never delays results or messages between actors, so it cannot deadlock them.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
 use crate::config::RaftConfig;
 
-/// What a task costs besides the bytes of its entries, so that their number is bounded too.
+/// A fixed cost per task, which bounds the number of tasks too.
 const TASK_BYTES: usize = 256;
-/// What an entry costs besides its data.
+/// The cost of an entry in addition to its data.
 const ENTRY_BYTES: usize = 64;
 
-/// The limits of one raft worker, and how much of them is taken.
+/// One raft worker's limits and their current usage.
 #[derive(Debug)]
 pub struct Credits {
     log: Arc<Account>,
@@ -34,15 +32,15 @@ pub struct Credits {
     feed_max: usize,
 }
 
-/// What is taken of one limit.
+/// The usage of one limit.
 #[derive(Debug, Default)]
 struct Account {
     bytes: AtomicUsize,
-    /// How often something was given back.
+    /// How many credits have been released.
     returns: AtomicU64,
 }
 
-/// Bytes of one task, given back on drop. The default is none: work that no entries wait for.
+/// The bytes charged for one task, released on drop. The default is zero, for tasks without entries.
 #[derive(Debug, Default)]
 pub struct Credit {
     bytes: usize,
@@ -50,7 +48,6 @@ pub struct Credit {
 }
 
 impl Credits {
-    /// Nothing is taken.
     pub fn new(config: &RaftConfig) -> Credits {
         Credits {
             log: Arc::default(),
@@ -62,33 +59,33 @@ impl Credits {
         }
     }
 
-    /// Whether a Ready with entries may be taken from raft. What it holds may then exceed the limits.
+    /// Whether a Ready with entries may be taken from raft. That Ready may overshoot the limits.
     pub fn suffice(&self) -> bool {
         self.log.bytes.load(Ordering::Relaxed) < self.log_max
             && self.apply.bytes.load(Ordering::Relaxed) < self.apply_max
     }
 
-    /// Whether more may be read from the log for followers. What is read may then exceed the limit.
+    /// Whether more may be read from the log for followers. That read may overshoot the limit.
     pub fn may_feed(&self) -> bool {
         self.feed.bytes.load(Ordering::Relaxed) < self.feed_max
     }
 
-    /// For a task of the log writer.
+    /// Charges for a log task.
     pub fn for_log(&self, entries: &[raft::eraftpb::Entry]) -> Credit {
         Credit::take(&self.log, entries)
     }
 
-    /// For a task of an apply worker.
+    /// Charges for an apply task.
     pub fn for_apply(&self, entries: &[raft::eraftpb::Entry]) -> Credit {
         Credit::take(&self.apply, entries)
     }
 
-    /// For entries that are on their way to a follower.
+    /// Charges for entries read from the log for a follower.
     pub fn for_feeding(&self, entries: &[raft::eraftpb::Entry]) -> Credit {
         Credit::take(&self.feed, entries)
     }
 
-    /// Of the log writer and of the apply workers: whether they have work, and how often they have finished some.
+    /// Returns, for the log writer and for the apply workers, whether they have work and how many tasks they completed.
     pub(crate) fn pace(&self) -> [(bool, u64); 2] {
         [&self.log, &self.apply].map(|account| {
             let has_work = account.bytes.load(Ordering::Relaxed) > 0;
@@ -98,7 +95,7 @@ impl Credits {
 }
 
 impl Credit {
-    /// No entries, no credit: such tasks are few, and most turn out to be nothing.
+    /// Tasks without entries are free: they are few, and most turn out to be empty.
     fn take(account: &Arc<Account>, entries: &[raft::eraftpb::Entry]) -> Credit {
         if entries.is_empty() {
             return Credit::default();

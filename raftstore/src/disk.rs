@@ -1,48 +1,47 @@
-//! How the store's disk does: whether it still finishes what it is given, and how long it takes.
+//! Disk health: whether the store's disk still completes writes, and how quickly.
 //!
-//! A disk that hangs answers nothing, not even with an error: a leader on it keeps its followers quiet by heartbeats,
-//! and every write to its regions waits, for ever if the disk never comes back. One that takes half a second for each
-//! sync makes every write to its regions take that long, while two followers have had it long before.
+//! A hung disk returns nothing, not even an error. A leader on it keeps sending heartbeats, so no election happens, and
+//! writes to its regions wait indefinitely. A disk that takes half a second per sync delays every write that long, even
+//! if two followers stored it much sooner.
 //!
-//! 1. At every tick each raft worker looks whether the log writer and the apply workers have finished anything of
-//!    what it has under way there ([`crate::credits`]). After `hang-ticks` ticks without, the disk *hangs*.
-//! 2. The log writer notes how long it syncs. Stores tell each other their mean ([`crate::store`], heartbeats between
-//!    stores). A disk is *slow* if another store's is much faster.
-//! 3. From a disk that hangs or is slow leaders hand over to one that is neither ([`crate::peer`], module `hand_over`).
-//! 4. After `hang-ticks-max` ticks the process ends, without asking the disk for anything
-//!    ([`crate::store::threads`]): a restart may help, and whatever watches over the process sees it.
+//! 1. On every tick, each raft worker checks whether the log writer and the apply workers have completed any of its
+//!    outstanding tasks ([`crate::credits`]). After `hang-ticks` ticks without progress, the disk *hangs*.
+//! 2. The log writer times its syncs, and stores exchange the mean in their heartbeats ([`crate::store`]). A disk is
+//!    *slow* if another store's is much faster.
+//! 3. Leaders on a hung or slow disk transfer leadership to a healthy store ([`crate::peer`], module `hand_over`).
+//! 4. After `hang-ticks-max` ticks the process exits without touching the disk ([`crate::store::threads`]). A restart
+//!    may help, and the supervisor sees the failure.
 //!
-//! Ticks are counted and not time: a machine that was asleep as a whole has no ticks meanwhile, and hangs for none.
+//! Hangs are measured in ticks rather than time, so a suspended machine is not mistaken for a hung disk.
 //!
-//! What it does not do: a mean says nothing of a single sync that took long.
+//! What it does not do: the mean does not reveal a single slow sync.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use crate::credits::Credits;
 
-/// A sync counts so much in the mean as the others before it together, divided by this.
+/// Each sync has a weight of `1 / SHARE` in the moving average.
 const SHARE: u64 = 8;
-/// Ticks without a sync after which the mean is halved: nobody knows how the disk does by now.
+/// Ticks without a sync after which the mean is halved, because it is out of date.
 const STALE_TICKS: u64 = 100;
-/// A mean below this is not slow, whatever others have.
+/// A mean below this is never slow, however fast other disks are.
 const SLOW_FROM: Duration = Duration::from_millis(100);
-/// A slow disk takes at least so many times as long as the other one.
+/// A disk is slow if its syncs take this many times as long as another's.
 const SLOW_FACTOR: u32 = 4;
 
-/// What is known of the disk. Shared by all actors of a store.
+/// The disk's health, shared by all actors of a store.
 #[derive(Debug)]
 pub struct DiskHealth {
-    /// For how many ticks nothing was finished, as each raft worker has seen it last.
+    /// Ticks without progress, as seen by each raft worker.
     silent_ticks: Vec<AtomicU64>,
     /// The mean time of a sync, in microseconds.
     sync_us: AtomicU64,
-    /// Ticks since the last one.
+    /// Ticks since the last sync.
     unsynced_ticks: AtomicU64,
 }
 
 impl DiskHealth {
-    /// All is well.
     pub fn new(workers: usize) -> DiskHealth {
         DiskHealth {
             silent_ticks: (0..workers).map(|_| AtomicU64::new(0)).collect(),
@@ -51,18 +50,18 @@ impl DiskHealth {
         }
     }
 
-    /// For how many ticks the disk has finished nothing.
+    /// Returns for how many ticks the disk has had work and completed none.
     pub fn silent_ticks(&self) -> u64 {
         let seen = self.silent_ticks.iter().map(|ticks| ticks.load(Ordering::Relaxed));
         seen.max().unwrap_or(0)
     }
 
-    /// How long a sync takes, on average of the last ones.
+    /// The moving average of the sync time.
     pub fn sync_time(&self) -> Duration {
         Duration::from_micros(self.sync_us.load(Ordering::Relaxed))
     }
 
-    /// The log writer has synced. Nobody else calls this.
+    /// Records the duration of a sync. Only the log writer calls this.
     pub(crate) fn note_sync(&self, took: Duration) {
         let took = u64::try_from(took.as_micros()).unwrap_or(u64::MAX / SHARE);
         let mean = self.sync_us.load(Ordering::Relaxed);
@@ -70,7 +69,7 @@ impl DiskHealth {
         self.unsynced_ticks.store(0, Ordering::Relaxed);
     }
 
-    /// A tick has passed; one raft worker says so.
+    /// Decays a stale mean. Only one raft worker calls this.
     fn note_tick(&self) {
         if self.unsynced_ticks.fetch_add(1, Ordering::Relaxed) + 1 == STALE_TICKS {
             self.unsynced_ticks.store(0, Ordering::Relaxed);
@@ -81,17 +80,17 @@ impl DiskHealth {
     }
 }
 
-/// Whether a disk with the first mean is slow beside one with the other. One that hangs takes for ever.
+/// Whether a mean sync time of `own` is slow compared with `other`. A hung disk's time counts as infinite.
 pub fn is_slow(own: Duration, other: Duration) -> bool {
     own >= SLOW_FROM && other < own / SLOW_FACTOR
 }
 
-/// One raft worker's look at its own work.
+/// Tracks whether one raft worker's log and apply tasks make progress.
 #[derive(Debug, Default)]
 pub(crate) struct Watch {
     /// How often the log writer and the apply workers had finished something at the last tick.
     returns: [u64; 2],
-    /// For how many ticks each has not, with work to do.
+    /// For each of the two, consecutive ticks with work but no progress.
     ticks: [u64; 2],
 }
 

@@ -1,5 +1,5 @@
-//! What an actor wants done: values, nothing of it done yet. Whoever turns the actor (threads or a simulator)
-//! carries them to the queues, the network and the disk.
+//! The side effects that an actor requests, as plain values. The actor's driver (a thread or the simulator) delivers
+//! them to the queues, the network and the disk.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -14,7 +14,7 @@ use crate::message::{
     Applied, ApplyMessage, BackgroundTask, LogTask, Persisted, StoreMessage, WorkerMessage,
 };
 
-/// The wishes of one turn, in the order they arose.
+/// The effects of one round, in the order they arose.
 #[derive(Debug, Default)]
 pub struct Effects {
     /// To other stores.
@@ -35,19 +35,18 @@ pub struct Effects {
     pub background: Vec<BackgroundTask>,
     /// To the scheduler.
     pub reports: Vec<RegionReport>,
-    /// To the scheduler: regions that want to be cut, for which it gives ids.
+    /// To the scheduler: requests for the ids that splits need.
     pub split_asks: Vec<SplitAsk>,
     /// To the scheduler: replicas that hear from nobody.
     pub lonely: Vec<Lonely>,
 }
 
-/// A replica without a leader that has asked all others it knows whether it still belongs to its region, and hears
-/// nothing. Their stores may all be gone.
+/// A leaderless replica that has asked all its known peers whether it is still a member, with no response. Their stores
+/// may all be gone.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Lonely {
     /// The region.
     pub region_id: RegionId,
-    /// The replica.
     pub peer: metapb::Peer,
 }
 
@@ -58,7 +57,7 @@ impl Lonely {
         let is_member = region.peer_by_id(self.peer.peer_id()).is_some();
         (region.region_id() == self.region_id && !is_member).then(|| RaftMessage {
             region_id: region.id,
-            // Of no replica.
+            // The sender is not a replica.
             from_peer: Some(metapb::Peer::default()),
             to_peer: Some(self.peer),
             region_epoch: region.region_epoch,
@@ -68,37 +67,33 @@ impl Lonely {
     }
 }
 
-/// A region that wants to be cut.
+/// A request to the scheduler for the ids to split a region at `keys`.
 #[derive(Clone, Debug, PartialEq)]
 pub struct SplitAsk {
-    /// The region.
     pub region: Arc<metapb::Region>,
-    /// Its leader, who asks.
+    /// The region's leader.
     pub peer: metapb::Peer,
-    /// Where.
     pub keys: Vec<bytes::Bytes>,
 }
 
-/// What the leader of a region tells the scheduler.
+/// A leader's region heartbeat to the scheduler.
 #[derive(Clone, Debug, PartialEq)]
 pub struct RegionReport {
-    /// The region.
     pub region: metapb::Region,
-    /// Its leader.
     pub leader: metapb::Peer,
     /// The leader's term.
     pub term: u64,
-    /// Replicas that need a snapshot before they count.
+    /// Replicas that need a snapshot to catch up.
     pub pending: Vec<PeerId>,
     /// Replicas that have been silent, and for how many ticks.
     pub down: Vec<(PeerId, u64)>,
-    /// Its data, roughly.
+    /// The region's approximate size.
     pub size: Extent,
-    /// What was written to it since its last report.
+    /// Data written since the last report.
     pub written: Extent,
-    /// What was read of it at its leader since then.
+    /// Data read at the leader since the last report.
     pub read: Extent,
-    /// From when to when these were counted, by the clock that never goes back.
+    /// The period that `written` and `read` cover, on the monotonic clock.
     pub interval: Range<Duration>,
 }
 
@@ -106,7 +101,7 @@ pub struct RegionReport {
 mod tests {
     use super::*;
 
-    /// It believes that it was removed, and its data is gone.
+    /// A replica that receives a tombstone deletes its data.
     #[test]
     fn only_a_replica_that_its_own_region_does_not_name_is_told_that_it_was_removed() {
         let peer = |id| metapb::Peer { id, store_id: id, ..metapb::Peer::default() };

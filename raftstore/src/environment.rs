@@ -1,4 +1,4 @@
-//! What all actors of a store share, none of it owned by one of them.
+//! The state and services that all actors of a store share.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
@@ -22,30 +22,27 @@ use crate::snapshot;
 use crate::store::Pulses;
 use crate::time::{Clock, splitmix64};
 
-/// See the module. Cloning copies references.
+/// Handles to a store's shared state. Cheap to clone.
 #[derive(Clone)]
 pub struct Environment {
-    /// This store.
     pub store_id: StoreId,
-    /// How often this store was started; part of what must never be used twice.
+    /// How many times this store has started. Keeps identifiers unique across restarts.
     pub incarnation: u64,
-    /// The only source of chance.
+    /// The only source of randomness.
     pub seed: u64,
-    /// Settings.
     pub config: Arc<RaftConfig>,
     /// Data and states of regions.
     pub engine: Arc<dyn Engine>,
     /// Entries and raft states.
     pub log: Arc<dyn LogEngine>,
-    /// Regions of the store as a whole.
+    /// The store's regions and their ranges.
     pub meta: Arc<Mutex<StoreMeta>>,
-    /// Reads on callers' threads.
+    /// Delegates for lease reads on callers' threads.
     pub registry: Arc<Registry>,
-    /// Who is at which snapshot, and where their files lie.
+    /// Tracks snapshot files and which are in use.
     pub snapshots: Arc<snapshot::Manager>,
-    /// How fast their bytes may be written, sent and received.
+    /// Rate limits for building, sending and receiving snapshots.
     pub snapshot_rates: Arc<snapshot::RateLimits>,
-    /// Time.
     pub clock: Arc<dyn Clock>,
     /// When this store was started, by its monotonic clock.
     pub started: Duration,
@@ -57,56 +54,53 @@ pub struct Environment {
     pub behind: Arc<Behind>,
     /// Where to log.
     pub logger: Logger,
-    /// What was done so far.
     pub counters: Arc<Counters>,
-    /// Those of the raft worker that this copy belongs to. No other actor looks at them.
+    /// The credits of the raft worker that owns this clone. Other actors do not use them.
     pub credits: Arc<Credits>,
-    /// What was read of replicas that follow, since it was taken last.
+    /// Follower read traffic since it was last reported.
     pub follower_reads: Arc<FlowTally>,
-    /// Who prepares reads of transactions at other replicas. Until there is somebody, they wait.
+    /// Guards transactional follower reads. Those reads wait until it is set.
     pub read_guard: Arc<OnceLock<Arc<dyn ReadGuard>>>,
     /// The bug that a test has planted.
     pub planted: Option<Planted>,
 }
 
-/// What a store has done since it was started, for `/metrics` and benchmarks.
+/// Statistics since the store started, for `/metrics` and benchmarks.
 #[derive(Debug, Default)]
 pub struct Counters {
     /// Bytes that went to the raft log.
     pub log_bytes: AtomicU64,
     /// Writes to the raft log.
     pub log_writes: AtomicU64,
-    /// Those of them that were synced.
+    /// Synced writes to the raft log.
     pub log_syncs: AtomicU64,
-    /// Messages of other stores that no replica let its raft hear.
+    /// Incoming messages that a replica rejected before raft saw them.
     pub messages_refused: AtomicU64,
-    /// Regions that were read whole to see where they should be cut.
+    /// Split checks that scanned the whole region.
     pub region_scans: AtomicU64,
-    /// Regions of which samples were read instead.
+    /// Split checks that used samples.
     pub region_samples: AtomicU64,
-    /// Messages of other stores that found no room.
+    /// Incoming messages dropped because a queue was full.
     pub messages_dropped: AtomicU64,
     /// Replicas that hibernate now.
     pub replicas_asleep: AtomicU64,
     /// Bytes of log entries that replicas keep in memory now.
     pub cached_bytes: AtomicU64,
-    /// How often another store was found to have another election time than this one.
+    /// How often another store was found to use a different election timeout.
     pub unlike_neighbours: AtomicU64,
-    /// Leaderships that were handed over because the disk hangs or is slow.
+    /// Leader transfers started because the disk hangs or is slow.
     pub fled: AtomicU64,
-    /// Transfers of leadership that did not come about, after which a leader has no lease.
+    /// Failed leader transfers, which leave the leader without a lease.
     pub transfers_failed: AtomicU64,
 }
 
 impl Counters {
-    /// Adds to a counter.
     pub fn add(counter: &AtomicU64, count: u64) {
         counter.fetch_add(count, Ordering::Relaxed);
     }
 }
 
-/// Another constant for each kind of worker: otherwise those of one kind would serve the regions of one of
-/// the other, all of them.
+/// A different hash salt per kind of worker. Otherwise all regions of a raft worker would share one apply worker.
 const RAFT_WORKERS: u64 = 0;
 const APPLY_WORKERS: u64 = 0x5EED;
 
@@ -116,7 +110,7 @@ impl Environment {
         self.planted == Some(bug)
     }
 
-    /// The raft worker that owns a region. Ids of regions come in steps, so they are mixed first.
+    /// The raft worker that owns a region. Region ids are allocated in strides, so they are hashed first.
     pub fn worker_of(&self, region_id: RegionId) -> usize {
         pick(region_id, RAFT_WORKERS, self.config.workers)
     }

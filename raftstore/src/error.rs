@@ -1,11 +1,10 @@
-//! What can go wrong in the store, arranged by who must act.
+//! The store's errors, grouped by the action they require.
 //!
-//! * **The operator** must act on everything that concerns the data directory: its message says what
-//!   was found, where, and what to do about it. The process has not started and nothing was changed.
-//! * **The other store** must send again what came from it and cannot be taken. Nothing is harmed here.
-//! * **Nobody can act** on a failed write or a damaged file: below raft an error is either a
-//!   deterministic refusal or fatal, and there are no refusals in an engine. The caller ends the process
-//!   (see [`crate::time::fatal`]); nothing is retried over a broken disk.
+//! * **Operator:** a problem with the data directory. The message says what was found, where, and what to do. The store
+//!   has not started and nothing was changed.
+//! * **Other store:** data that it sent was rejected and must be resent. This store is unharmed.
+//! * **Fatal:** a failed write or a corrupt file. Below raft, an error is either a deterministic refusal or fatal, and
+//!   engines never refuse. The caller exits (see [`crate::time::fatal`]); nothing is retried on a broken disk.
 
 use std::path::{Path, PathBuf};
 
@@ -24,7 +23,7 @@ pub enum Error {
     DirectoryUnusable {
         /// The directory or the file in it.
         path: PathBuf,
-        /// What the operating system said.
+        /// The operating system's message.
         reason: String,
     },
 
@@ -33,7 +32,7 @@ pub enum Error {
     DirectoryMismatch {
         /// The data directory.
         path: PathBuf,
-        /// What it is, what was wanted, and what to do.
+        /// What was found, what was expected, and what to do.
         reason: String,
     },
 
@@ -41,7 +40,7 @@ pub enum Error {
     #[error("configuration: {0}")]
     Config(String),
 
-    /// Other store: a snapshot that arrives is not what was announced, or cannot be taken here.
+    /// Other store: an incoming snapshot does not match its metadata, or cannot be accepted here.
     #[error("{what} is refused: {reason}")]
     SnapshotRefused {
         /// The snapshot or its file.
@@ -55,7 +54,7 @@ pub enum Error {
     DiskFull {
         /// Where the write went.
         path: PathBuf,
-        /// What the engine said.
+        /// The engine's message.
         reason: String,
     },
 
@@ -68,7 +67,7 @@ pub enum Error {
         reason: String,
     },
 
-    /// Fatal: the log has something that this version does not know, and must not skip.
+    /// Fatal: the log has an entry that this version does not understand, and must not skip.
     #[error(
         "{what} was written by a newer version of skerry; start the store with that version again"
     )]
@@ -77,18 +76,17 @@ pub enum Error {
         what: String,
     },
 
-    /// Fatal: an engine failed in a way that says nothing about why.
+    /// Fatal: any other engine failure.
     #[error("{operation} failed: {reason}")]
     Engine {
-        /// What was being done.
         operation: &'static str,
-        /// What the engine said.
+        /// The engine's message.
         reason: String,
     },
 }
 
 impl Error {
-    /// An input or output error met while preparing `path`, before anything was opened.
+    /// An I/O error while preparing `path`, before anything was opened.
     pub fn directory(path: &Path, error: std::io::Error) -> Error {
         Error::DirectoryUnusable { path: path.to_path_buf(), reason: error.to_string() }
     }

@@ -1,52 +1,49 @@
-//! How much data: bytes of keys and values, and how many keys.
+//! Amounts of data, in bytes and keys: region sizes and traffic.
 
 use std::ops::{Add, AddAssign, Div};
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use crate::engine::ColumnFamily;
 
-/// What is known of a region's extent.
+/// A region's estimated size.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Estimate {
-    /// What it is, roughly.
     pub extent: Extent,
-    /// Whether it was measured, and everything that was written since was added: then it is not larger, or hardly.
+    /// Whether this is a measurement plus all later writes, and so an approximate upper bound.
     pub is_bound: bool,
 }
 
-/// See the module. Of a region it is an estimate: writes are added as they come, and it is corrected when the
-/// region is looked at.
+/// An amount of data. For a region it is an estimate: writes are added as they happen, and split checks correct it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Extent {
-    /// Of keys and values.
+    /// Bytes of keys and values.
     pub bytes: u64,
-    /// How many.
     pub keys: u64,
-    /// How many of them are records of commits.
+    /// How many of the keys are commit records.
     pub records: u64,
 }
 
 impl Extent {
-    /// That of one pair, or of one that is removed, which is not known to have been there.
+    /// The extent of one put or delete. A delete counts too, because it is not known whether the key existed.
     pub fn of_pair(family: ColumnFamily, bytes: u64) -> Extent {
         Extent { bytes, keys: 1, records: u64::from(family == ColumnFamily::Write) }
     }
 
-    /// What is made of the same pairs as this, and has so many bytes.
+    /// Scales the extent to `bytes`, keeping the mean pair size.
     pub fn with_bytes(self, bytes: u64) -> Extent {
         let scaled = |count| scale(count, bytes, self.bytes);
         Extent { bytes, keys: scaled(self.keys), records: scaled(self.records) }
     }
 }
 
-/// `count` of `whole`, for a part of it. Nothing has only parts that are nothing.
+/// Returns `count * part / whole` without overflow. A `whole` of 0 is treated as 1.
 pub fn scale(count: u64, part: u64, whole: u64) -> u64 {
     let scaled = u128::from(count) * u128::from(part) / u128::from(whole.max(1));
     u64::try_from(scaled).unwrap_or(u64::MAX)
 }
 
-/// What is read or written in a while: counted by any thread, and taken by the one that reports it. Counting costs
-/// two additions without an order: the numbers may be of slightly different moments, and only comfort rests on them.
+/// A traffic counter that any thread adds to and the reporter drains. It uses two relaxed additions, so bytes and keys
+/// may be slightly out of step; correctness does not depend on them.
 #[derive(Debug, Default)]
 pub struct FlowTally {
     bytes: AtomicU64,
@@ -54,18 +51,17 @@ pub struct FlowTally {
 }
 
 impl FlowTally {
-    /// So many keys more, with so many bytes of keys and values.
     pub fn count(&self, keys: u64, bytes: u64) {
         self.keys.fetch_add(keys, Ordering::Relaxed);
         self.bytes.fetch_add(bytes, Ordering::Relaxed);
     }
 
-    /// How many keys were counted since they were taken.
+    /// The keys counted since the last `take`.
     pub fn keys(&self) -> u64 {
         self.keys.load(Ordering::Relaxed)
     }
 
-    /// What was counted since the last time.
+    /// Returns the counts and resets them.
     pub fn take(&self) -> Extent {
         let bytes = self.bytes.swap(0, Ordering::Relaxed);
         let keys = self.keys.swap(0, Ordering::Relaxed);

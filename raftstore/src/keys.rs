@@ -1,4 +1,4 @@
-//! Every key that the store itself makes: one table, then the functions that encode and decode it.
+//! The layout of the data engine's keys, and the functions that encode and decode them.
 //!
 //! | name | bytes | value | family |
 //! | --- | --- | --- | --- |
@@ -8,36 +8,34 @@
 //! | apply state | `01 02`, region id | `raft_serverpb.RaftApplyState` | `raft` |
 //! | raft state of an accepted snapshot | `01 03`, region id | `raft_serverpb.RaftLocalState` | `raft` |
 //! | incarnation of the store | `01 04` | how often it was started (8 bytes) | `raft` |
-//! | prepared first region | `01 05` | `metapb.Region`; there until the cluster has it or another | `raft` |
-//! | address of another store | `01 06`, store id | `HOST:PORT`, where it was last | `raft` |
+//! | prepared first region | `01 05` | `metapb.Region`; kept until the cluster is bootstrapped | `raft` |
+//! | address of another store | `01 06`, store id | its last known `HOST:PORT` | `raft` |
 //!
-//! *Key of the region* is what region boundaries are compared with: the user's key, encoded or not
-//! as the API version says. Region ids are big-endian so that a scan meets regions in the order of
-//! their ids.
+//! The *key of the region* is the form that is compared with region boundaries: the user's key, encoded or not
+//! depending on the API version. Region ids are big-endian, so a scan returns regions in id order.
 //!
-//! Raw clients of API version 1 may name a column family. `lock` (`x`) and `write` (`y`) are maps of their
-//! own in family `raw`, never the families of that name, which belong to transactions ([`DataSpace`]).
+//! Raw clients of API version 1 may name a column family. Their `lock` (`x`) and `write` (`y`) are separate prefixes in
+//! family `raw`, never the real families of those names, which belong to transactions ([`DataSpace`]).
 //!
-//! **Invariant.** The first byte tells local keys (`01`) from data (`x` to `z`), and local keys come
-//! first. Nobody else puts key bytes together, and a key on disk never changes its meaning.
+//! **Invariant.** The first byte distinguishes local keys (`01`) from data (`x` to `z`), and local keys sort first. No
+//! other module builds these keys, and a key on disk never changes its meaning.
 
 use bytes::Bytes;
 
-/// One of the maps of user data that a region consists of. Each has its own first byte, whose successor ends
-/// it, so `z` and `{` bound the main one.
+/// A namespace of user data, identified by a key's first byte. The main one spans from `z` up to `{`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum DataSpace {
-    /// Everything but what follows.
+    /// All data except for the two cases below.
     #[default]
     Main,
-    /// Raw pairs that clients keep in what they call `lock`.
+    /// Raw pairs for which the client named column family `lock`.
     RawLock,
-    /// Raw pairs that clients keep in what they call `write`.
+    /// Raw pairs for which the client named column family `write`.
     RawWrite,
 }
 
 impl DataSpace {
-    /// All of them: what a region holds in family `raw`.
+    /// Together these cover a region's data in family `raw`.
     pub const ALL: [DataSpace; 3] = [DataSpace::Main, DataSpace::RawLock, DataSpace::RawWrite];
 
     const fn prefix(self) -> u8 {
@@ -48,13 +46,13 @@ impl DataSpace {
         }
     }
 
-    /// The map that a data key is in; nothing when these bytes are no data key.
+    /// Returns the space of a data key, or `None` if it is not a data key.
     pub fn of(data_key: &[u8]) -> Option<DataSpace> {
         let first = *data_key.first()?;
         DataSpace::ALL.into_iter().find(|space| space.prefix() == first)
     }
 
-    /// Where the engine keeps `key` of this map.
+    /// Returns the data key for `key` in this space.
     pub fn key(self, key: &[u8]) -> Bytes {
         let mut bytes = Vec::with_capacity(1 + key.len());
         bytes.push(self.prefix());
@@ -62,8 +60,7 @@ impl DataSpace {
         bytes.into()
     }
 
-    /// First data key of a range of this map, and the first one behind it. An empty `end`, as of the last
-    /// region, ends with the map and not with the family.
+    /// Converts a half-open range to data keys. An empty `end` means the end of this space, not of the family.
     pub fn range(self, start: &[u8], end: &[u8]) -> (Bytes, Bytes) {
         let behind = || Bytes::copy_from_slice(&[self.prefix() + 1]);
         (self.key(start), if end.is_empty() { behind() } else { self.key(end) })
@@ -84,41 +81,40 @@ const STORE_ADDRESS: u8 = 0x06;
 /// How often the store was started.
 pub const STORE_INCARNATION: &[u8] = &[LOCAL_PREFIX, INCARNATION];
 
-/// The first region of a cluster that this store has offered to found.
+/// The first region, with which this store has offered to bootstrap the cluster.
 pub const PREPARED_FIRST_REGION: &[u8] = &[LOCAL_PREFIX, PREPARED_REGION];
 
-/// Where the engine keeps `key`.
+/// Returns the data key for `key` in the main space.
 pub fn data_key(key: &[u8]) -> Bytes {
     DataSpace::Main.key(key)
 }
 
-/// The key of the region inside a data key; nothing when these bytes are no data key.
+/// Strips the prefix from a data key. Returns `None` if it is not a data key.
 pub fn region_key(data_key: &[u8]) -> Option<&[u8]> {
     DataSpace::of(data_key).map(|_| &data_key[1..])
 }
 
-/// First data key of a range, and the first one behind it. An empty `end`, as of the last region,
-/// ends with the data and not with the family.
+/// [`DataSpace::range`] for the main space.
 pub fn data_range(start: &[u8], end: &[u8]) -> (Bytes, Bytes) {
     DataSpace::Main.range(start, end)
 }
 
-/// What this store knows of one region.
+/// The key of a region's `RegionLocalState`.
 pub fn region_state(region_id: u64) -> Bytes {
     numbered(REGION_STATE, region_id)
 }
 
-/// How far a region is applied.
+/// The key of a region's `RaftApplyState`.
 pub fn apply_state(region_id: u64) -> Bytes {
     numbered(APPLY_STATE, region_id)
 }
 
-/// The raft state that came with a snapshot, kept until the snapshot is installed.
+/// The key of an accepted snapshot's raft state, kept until the snapshot is installed.
 pub fn snapshot_raft_state(region_id: u64) -> Bytes {
     numbered(SNAPSHOT_RAFT_STATE, region_id)
 }
 
-/// Where another store was last.
+/// The key of another store's last known address.
 pub fn store_address(store_id: u64) -> Bytes {
     numbered(STORE_ADDRESS, store_id)
 }
@@ -130,12 +126,12 @@ fn numbered(kind: u8, id: u64) -> Bytes {
     bytes.into()
 }
 
-/// The region that a region-state key belongs to; nothing when these bytes are no such key.
+/// Returns the region id in a region-state key, or `None` for any other key.
 pub fn region_of_state(key: &[u8]) -> Option<u64> {
     number_of(REGION_STATE, key)
 }
 
-/// The store that an address key belongs to; nothing when these bytes are no such key.
+/// Returns the store id in an address key, or `None` for any other key.
 pub fn store_of_address(key: &[u8]) -> Option<u64> {
     number_of(STORE_ADDRESS, key)
 }
@@ -145,13 +141,13 @@ fn number_of(kind: u8, key: &[u8]) -> Option<u64> {
     Some(u64::from_be_bytes(id.try_into().ok()?))
 }
 
-/// All region-state keys: the first possible one, and the first key behind them.
+/// The half-open range of all region-state keys.
 pub fn region_states() -> (Bytes, Bytes) {
     let (first, behind) = (&[LOCAL_PREFIX, REGION_STATE], &[LOCAL_PREFIX, REGION_STATE + 1]);
     (Bytes::from_static(first), Bytes::from_static(behind))
 }
 
-/// All keys of addresses: the first possible one, and the first key behind them.
+/// The half-open range of all address keys.
 pub fn store_addresses() -> (Bytes, Bytes) {
     let (first, behind) = (&[LOCAL_PREFIX, STORE_ADDRESS], &[LOCAL_PREFIX, STORE_ADDRESS + 1]);
     (Bytes::from_static(first), Bytes::from_static(behind))
@@ -165,7 +161,7 @@ mod tests {
 
     use super::*;
 
-    /// What a script may ask; every answer is bytes in hexadecimal.
+    /// Script commands. Each prints bytes in hexadecimal.
     #[derive(goldenscript::Command)]
     enum Command {
         /// data_key KEY

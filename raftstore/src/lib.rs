@@ -1,23 +1,23 @@
-//! The store below the wire: many raft groups over local engines. No socket and no
-//! async runtime anywhere in this crate.
+//! The store without its network layer: many raft groups over local engines. This crate has no sockets and no async
+//! runtime.
 //!
 //! Layer map, from the bottom:
 //!
-//! | module | what it is | may name |
+//! | module | purpose | may use |
 //! | --- | --- | --- |
 //! | [`error`] | the one error enum of the crate | nothing |
-//! | [`time`] | the only door to clocks, chance and threads | `error` |
+//! | [`time`] | the only access to clocks, randomness and threads | `error` |
 //! | [`keys`] | the table of local keys and the prefix of user data | nothing |
-//! | [`config`] | what a user may set about the engines, with reasons and limits | `error` |
+//! | [`config`] | engine and replication settings, with descriptions and limits | `error` |
 //! | [`engine`] | the ordered local store and the raft log, each behind a small trait | leaves above |
 //! | [`snapshot`] | the files of raft snapshots | leaves, `engine` |
-//! | [`credits`], [`disk`] | how much a raft worker may have under way, and how the disk does with it | leaves above |
-//! | [`reply`], [`message`], [`effects`] | one answer; what actors tell each other; what they want done | the above |
-//! | [`state`], [`region`] | what is stored of a replica; what a region becomes, as pure functions | `error` |
-//! | [`behind`] | which replicas lack much | nothing |
+//! | [`credits`], [`disk`] | limits on a raft worker's bytes in flight; disk health | leaves above |
+//! | [`reply`], [`message`], [`effects`] | replies to requests; messages between actors; side effects | the above |
+//! | [`state`], [`region`] | a replica's stored state; region changes as pure functions | `error` |
+//! | [`behind`] | replicas that lag far behind | nothing |
 //! | [`planted`] | bugs that a test plants | nothing |
-//! | [`meta`], [`registry`], [`environment`], [`outside`] | what the actors of a store share | the above |
-//! | [`stored`] | replicas as the engines have them, read without a worker | the above |
+//! | [`meta`], [`registry`], [`environment`], [`outside`] | state and interfaces that the actors share | the above |
+//! | [`stored`] | replicas read directly from the engines, without a worker | the above |
 //! | [`peer`] | one replica of one region | the above |
 //! | [`apply`] | from committed entries to data | the above but `peer` |
 //! | [`background`] | slow work | the above but `peer` and `apply` |

@@ -1,4 +1,4 @@
-//! Everything that actors of a store tell each other: closed enums, so that a reader sees all there is.
+//! All messages between the actors of a store, as closed enums so that they can be read in one place.
 //!
 //! | from | to | message |
 //! | --- | --- | --- |
@@ -11,8 +11,8 @@
 //! | raft worker | store actor | [`StoreMessage`] |
 //! | raft worker, apply worker | background | [`BackgroundTask`] |
 //!
-//! **Invariant.** Work that is answered later carries the [`PeerSerial`] of the replica that asked, which no
-//! other replica ever has, so that an answer for a former replica of the region is recognised.
+//! **Invariant.** Asynchronous work carries the unique [`PeerSerial`] of the replica that requested it, so that a
+//! result meant for an earlier replica of the region is recognised.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -30,7 +30,7 @@ use crate::extent::{Estimate, Extent, FlowTally};
 use crate::reply::{Refusal, Reply};
 use crate::snapshot::SnapshotId;
 
-/// One replica object in one life of one store.
+/// Identifies one replica object within one run of a store.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct PeerSerial(pub u64);
 
@@ -39,18 +39,17 @@ pub struct PeerSerial(pub u64);
 pub enum WorkerMessage {
     /// One tick has passed, for every replica of the worker.
     Tick,
-    /// Whoever leads reports to the scheduler now.
+    /// Makes the worker's leaders report to the scheduler now.
     Report {
-        /// Those that sleep as well: it may be a new scheduler, which knows nothing.
+        /// Include sleeping leaders: the scheduler may be new and know no regions.
         sleepers: bool,
     },
     /// From a replica on another store.
     Raft(Box<RaftMessage>),
-    /// Another store lives.
+    /// A heartbeat from another store.
     Alive {
-        /// Which.
         store_id: StoreId,
-        /// What else it says of itself.
+        /// The state that the store reports about itself.
         said: ExtraMessage,
     },
     /// The region's replica stands in another one's way: it shall see whether it still belongs.
@@ -60,19 +59,16 @@ pub enum WorkerMessage {
     },
     /// From a client or the scheduler.
     Command(Box<Command>),
-    /// These became durable.
+    /// Results from the log writer.
     Persisted(Vec<Persisted>),
-    /// These were applied.
+    /// Results from an apply worker.
     Applied(Vec<Applied>),
-    /// Begin a replica.
+    /// Creates a replica.
     Create(Box<NewPeer>),
-    /// A snapshot was built, or could not be.
+    /// The result of a snapshot build.
     SnapshotBuilt {
-        /// The region.
         region_id: RegionId,
-        /// Who asked.
         serial: PeerSerial,
-        /// What raft will send, or why not.
         built: std::result::Result<Box<eraftpb::Snapshot>, String>,
     },
     /// The snapshot that the replica accepted lies in the data engine.
@@ -109,43 +105,37 @@ pub enum WorkerMessage {
         region_id: RegionId,
         /// Of the region that was looked at.
         epoch: metapb::RegionEpoch,
-        /// In order; without data prefix. Empty: it need not be cut.
+        /// In order, without the data prefix. Empty if no split is needed.
         keys: Vec<bytes::Bytes>,
-        /// Its size.
         size: Estimate,
     },
 }
 
-/// What a client or the scheduler wants of a region.
+/// A request to a region from a client or the scheduler.
 #[derive(Debug)]
 pub struct Command {
-    /// Which region, and how the asker believes it to be.
     pub context: CommandContext,
-    /// What to do.
     pub kind: CommandKind,
 }
 
-/// Which region, and how the asker believes it to be.
+/// The target region, and the state that the caller expects it to have.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct CommandContext {
-    /// The region.
     pub region_id: RegionId,
-    /// The replica that is asked; zero for any.
+    /// The target replica; zero for any.
     pub peer_id: PeerId,
     /// The region's epoch when it was looked up.
     pub epoch: metapb::RegionEpoch,
-    /// The term of the view from which the command was computed, if it was.
+    /// The term of the view from which the command was computed, if any.
     pub term: Option<Term>,
 }
 
-/// What to do.
 #[derive(Debug)]
 pub enum CommandKind {
-    /// Change pairs, all or none. Keys are data keys.
+    /// Writes a batch atomically. Keys are data keys.
     Write {
-        /// The changes.
         batch: WriteBatch,
-        /// Told when they are applied here.
+        /// Called once the batch is applied on this store.
         reply: Reply<Written>,
     },
     /// Read.
@@ -157,35 +147,31 @@ pub enum CommandKind {
     },
     /// Change the region itself.
     Admin {
-        /// How.
         request: admin_request::Command,
-        /// Told when it is applied here, or for a transfer when it was begun.
+        /// Called once the command is applied on this store or, for a leader transfer, once it has started.
         reply: Reply<AdminDone>,
     },
 }
 
-/// Who may serve a read. All reads are linearizable.
+/// Which replicas may serve a read. All reads are linearizable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Consistency {
-    /// The leader.
     Leader,
-    /// Whoever is asked, after hearing from the leader.
+    /// Any replica, after it gets a read index from the leader.
     Replica,
-    /// The same for a transaction that reads at this timestamp: the leader first sees to it that nothing commits at or
-    /// below it unseen ([`crate::outside::ReadGuard`]).
+    /// Like `Replica`, for a transaction that reads at this timestamp. The leader first ensures that the read cannot
+    /// miss a commit at or below it ([`crate::outside::ReadGuard`]).
     ReplicaAt(u64),
 }
 
-/// A write was applied.
+/// The log position of an applied write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Written {
-    /// Where it stands in the log.
     pub index: u64,
-    /// Its term.
     pub term: Term,
 }
 
-/// An administrator's command was applied; the region or regions as they are now.
+/// The region or regions that result from an admin command.
 #[derive(Clone, Debug, PartialEq)]
 pub struct AdminDone {
     /// In order of their keys.
@@ -195,13 +181,13 @@ pub struct AdminDone {
 /// A consistent read view of a region.
 #[derive(Clone)]
 pub struct RegionView {
-    /// Shows the whole engine; whoever reads stays within the region.
+    /// Covers the whole engine; the reader must stay within the region.
     pub view: Arc<dyn View>,
     /// The region at that moment.
     pub region: Arc<metapb::Region>,
     /// The term in which it was taken.
     pub term: Term,
-    /// Where whoever reads counts it.
+    /// The reader adds its traffic here.
     pub reads: Arc<FlowTally>,
 }
 
@@ -211,37 +197,35 @@ impl std::fmt::Debug for RegionView {
     }
 }
 
-/// A replica to begin.
+/// A replica to create.
 #[derive(Clone, Debug)]
 pub struct NewPeer {
     /// The region; without peers if only its id is known.
     pub region: Arc<metapb::Region>,
-    /// The replica.
     pub peer: metapb::Peer,
-    /// Where it comes from.
     pub origin: Origin,
-    /// Messages that arrived before it was there.
+    /// Messages that arrived before the replica existed.
     pub messages: Vec<RaftMessage>,
 }
 
 /// Where a new replica comes from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Origin {
-    /// It was here before the store was started.
+    /// Loaded at startup.
     Disk,
-    /// A message of a leader or candidate named it.
+    /// Created by a message from a leader or candidate.
     Message,
-    /// Its region was cut off another one.
+    /// Split off another region.
     Split {
         /// The parent's replica here led the region when it applied the split.
         campaign: bool,
-        /// Its share of what the parent held.
+        /// Its share of the parent's size.
         extent: Extent,
     },
 }
 
 impl Origin {
-    /// What is known of its region's size in the beginning.
+    /// The initial estimate of the region's size.
     pub fn estimate(self) -> Estimate {
         match self {
             Origin::Split { extent, .. } => Estimate { extent, is_bound: false },
@@ -253,72 +237,56 @@ impl Origin {
 /// Changes of one replica that the log writer makes durable, together with those of others.
 #[derive(Debug)]
 pub struct LogTask {
-    /// The region.
     pub region_id: RegionId,
-    /// Who asked.
     pub serial: PeerSerial,
-    /// Told back.
+    /// Echoed in [`Persisted`].
     pub number: u64,
-    /// Changes of the log.
     pub operations: Vec<LogOperation>,
-    /// Whether somebody relies on it.
     pub must_sync: bool,
-    /// Held until it is done.
+    /// Released when the task is done.
     pub credit: Credit,
 }
 
 /// A log task is done.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Persisted {
-    /// The region.
     pub region_id: RegionId,
-    /// Who asked.
     pub serial: PeerSerial,
-    /// The task's.
+    /// The task's [`LogTask::number`].
     pub number: u64,
 }
 
 /// To the apply worker that owns the region.
 #[derive(Debug)]
 pub enum ApplyMessage {
-    /// Begin to apply for a replica, from this state on. Replaces what was there of the region.
+    /// Starts applying for a replica from this state. Replaces any earlier registration of the region.
     Register(Box<Registration>),
-    /// Apply these.
     Apply(Box<ApplyTask>),
-    /// Take a view for a snapshot, behind all that was handed over before.
+    /// Takes a view for a snapshot, after all earlier tasks are applied.
     Snapshot {
-        /// The region.
         region_id: RegionId,
-        /// Who asks.
         serial: PeerSerial,
     },
-    /// Make these changes of the data engine durable, then hand the task to the log writer. The log writer itself
-    /// would hold up the logs of all regions while the data engine is slow.
+    /// Syncs `data` to the data engine, then passes `task` to the log writer. If the log writer did both, a slow data
+    /// engine would hold up the logs of all regions.
     Prepare {
-        /// The changes.
         data: WriteBatch,
-        /// Changes of the log that must come behind them.
         task: LogTask,
     },
-    /// Stop. Answered by [`Applied::removed`].
+    /// Stops applying for a replica. Confirmed by [`Applied::removed`].
     Remove {
-        /// The region.
         region_id: RegionId,
-        /// Who asks.
         serial: PeerSerial,
     },
 }
 
-/// Where applying begins.
+/// The state from which an apply worker starts for a replica.
 #[derive(Clone, Debug)]
 pub struct Registration {
-    /// The replica's serial.
     pub serial: PeerSerial,
-    /// The replica.
     pub peer: metapb::Peer,
     /// The region as of the applied index.
     pub region: Arc<metapb::Region>,
-    /// What is applied.
     pub state: RaftApplyState,
     /// The term of the last applied entry.
     pub term: u64,
@@ -327,46 +295,42 @@ pub struct Registration {
 /// Committed entries of one replica.
 #[derive(Debug)]
 pub struct ApplyTask {
-    /// The region.
     pub region_id: RegionId,
-    /// Who asks.
     pub serial: PeerSerial,
-    /// In order, without a gap to what was handed over before.
+    /// In order, and contiguous with the previous task's entries.
     pub entries: Vec<eraftpb::Entry>,
-    /// What the replica knows to be committed.
+    /// The highest index that is committed and durable on this replica.
     pub commit_index: u64,
     /// The term of that entry.
     pub commit_term: u64,
-    /// Who waits for which entry.
+    /// The proposals that these entries settle.
     pub proposals: Vec<Proposal>,
-    /// Held until they are applied.
+    /// Released when the entries are applied.
     pub credit: Credit,
 }
 
-/// Who waits for an entry.
+/// A proposed entry and the callers that wait for it.
 #[derive(Debug)]
 pub struct Proposal {
-    /// Where it will stand if nobody overwrites it.
+    /// The entry's index, unless another leader overwrites it.
     pub index: u64,
     /// The term in which it was proposed.
     pub term: u64,
-    /// When.
     pub proposed_at: Duration,
-    /// Who.
     pub waiters: Waiters,
 }
 
-/// Who waits for an entry, by what it is.
+/// The callers that wait for an entry.
 #[derive(Debug)]
 pub enum Waiters {
     /// Several writes share an entry.
     Write(Vec<Reply<Written>>),
-    /// One command of an administrator, or of the store itself, which waits for nothing.
+    /// One admin command; `None` if the store proposed it itself.
     Admin(Option<Reply<AdminDone>>),
 }
 
 impl Waiters {
-    /// Tells all that it is certainly not done.
+    /// Replies to all that the command certainly had no effect.
     pub fn refuse(self, refusal: Refusal) {
         match self {
             Waiters::Write(replies) => {
@@ -378,7 +342,7 @@ impl Waiters {
         }
     }
 
-    /// Tells all that nobody can say.
+    /// Replies to all that the outcome is unknown.
     pub fn unknown(self, reason: &'static str) {
         match self {
             Waiters::Write(replies) => replies.into_iter().for_each(|reply| reply.unknown(reason)),
@@ -387,14 +351,11 @@ impl Waiters {
     }
 }
 
-/// What an apply worker has done for one replica.
+/// An apply worker's result for one replica.
 #[derive(Debug)]
 pub struct Applied {
-    /// The region.
     pub region_id: RegionId,
-    /// Whose.
     pub serial: PeerSerial,
-    /// The state after it.
     pub state: RaftApplyState,
     /// The term of the last applied entry.
     pub term: u64,
@@ -402,14 +363,13 @@ pub struct Applied {
     pub proposed_at: Option<Duration>,
     /// Changes of the region, in order.
     pub changes: Vec<Change>,
-    /// What was written.
     pub written: Extent,
     /// The worker has stopped for this replica and will not touch its data again.
     pub removed: bool,
 }
 
 impl Applied {
-    /// A report of nothing, for a replica that has nothing applied.
+    /// An empty result, for a replica that has applied nothing.
     pub fn nothing(region_id: RegionId, serial: PeerSerial) -> Applied {
         Applied {
             region_id,
@@ -424,28 +384,27 @@ impl Applied {
     }
 }
 
-/// A change of a region that its replica must follow.
+/// An applied region change that the replica must adopt.
 #[derive(Clone, Debug)]
 pub enum Change {
-    /// Its peers. The configuration change is told to raft.
+    /// A membership change.
     Peers {
-        /// The region after it.
+        /// The region after the change.
         region: Arc<metapb::Region>,
-        /// Raft's part.
+        /// The change to pass to raft.
         change: eraftpb::ConfChangeV2,
     },
-    /// Its range: it was cut.
     Split {
         /// The region that keeps the id.
         region: Arc<metapb::Region>,
-        /// The others.
+        /// The new regions.
         children: Vec<Arc<metapb::Region>>,
-        /// Children that must not be begun here, because they were here before and are gone.
+        /// Children that must not be started here, because this store has already had a replica of them.
         gone: Vec<RegionId>,
     },
-    /// Its log may be cut in front of this index.
+    /// The log may be truncated.
     Compacted {
-        /// The first index to stay.
+        /// The first index to keep.
         first: u64,
     },
 }
@@ -455,28 +414,25 @@ pub enum Change {
 pub enum StoreMessage {
     /// A message for a region that has no replica here.
     Unknown(Box<RaftMessage>),
-    /// Messages that were parked for a region may go there now, or be dropped.
+    /// Delivers or drops the messages that were parked for a region.
     Unpark(RegionId),
 }
 
-/// Slow work, done aside.
+/// Slow work for the background worker.
 #[derive(Debug)]
 pub enum BackgroundTask {
-    /// Some time has passed: what had to wait is tried again.
+    /// Retry deferred work.
     Tick,
     /// Write the files of a snapshot.
     BuildSnapshot(Box<SnapshotOrder>),
-    /// Go on with the snapshots that were ordered.
+    /// Build the next queued snapshot.
     BuildNext,
     /// Load an accepted snapshot into the data engine.
     InstallSnapshot {
-        /// Its files.
         id: SnapshotId,
-        /// The region.
         region: Arc<metapb::Region>,
-        /// Who waits.
         serial: PeerSerial,
-        /// The state after it.
+        /// The apply state after the installation.
         state: RaftApplyState,
     },
     /// Remove data keys that belong to no region here any more.
@@ -484,35 +440,30 @@ pub enum BackgroundTask {
         /// Without data prefix.
         range: KeyRange,
     },
-    /// Look where a region should be cut.
+    /// Measure a region and find its split keys.
     CheckSplit {
-        /// The region.
         region: Arc<metapb::Region>,
-        /// Cut it in the middle however small it is.
+        /// Split in the middle, however small the region is.
         halve: bool,
-        /// What is known of its size.
+        /// The current size estimate.
         size: Estimate,
     },
-    /// Cut the log in front of an index, once the data engine has made what it stands for durable.
+    /// Truncate the log, once the entries' effects are durable in the data engine.
     CompactLog {
-        /// The region.
         region_id: RegionId,
-        /// Who asks.
         serial: PeerSerial,
-        /// The first index to stay.
+        /// The first index to keep.
         first: u64,
     },
 }
 
 /// A snapshot to be built.
 pub struct SnapshotOrder {
-    /// Who asks.
     pub serial: PeerSerial,
-    /// The state at the view's moment.
+    /// The applied index and term when the view was taken.
     pub id: SnapshotId,
     /// The region at that moment.
     pub region: Arc<metapb::Region>,
-    /// Its data.
     pub view: Arc<dyn View>,
 }
 

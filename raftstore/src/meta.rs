@@ -1,15 +1,13 @@
-//! What a store as a whole knows of its regions, under one mutex: which are here, where they lie, and which
-//! are about to be.
+//! Store-wide region metadata, under one mutex: the regions here, their ranges, and those about to be created.
 //!
-//! Raft workers ask and change it when a region is born, changes its range or dies; the store actor when a
-//! message names a region that is not here. Nothing here is on the path of reads and writes.
+//! Raft workers use it when a region is created, changes its range or is destroyed. The store actor uses it when a
+//! message is for an unknown region. It is not on the read or write path.
 //!
 //! **Invariants.**
 //!
-//! 1. `ranges` holds initialised regions only, by their end, and no two overlap.
-//! 2. An accepted snapshot that is not installed yet holds its range as a region does.
-//! 3. A child that an applied split will bring is promised before the split is visible to anybody; nobody
-//!    else creates a replica of it.
+//! 1. `ranges` holds only initialised regions, keyed by end key, and no two overlap.
+//! 2. An accepted snapshot reserves its range until it is installed.
+//! 3. A split reserves each child before the split becomes visible, so nothing else creates a replica of it.
 //!
 //! No engine is read or written and nothing is sent while the mutex is held.
 
@@ -24,15 +22,15 @@ use skerry_proto::types::{PeerId, RegionId};
 
 use crate::engine::KeyRange;
 
-/// First messages that are kept for regions that are about to be; further ones push out the oldest.
+/// The most messages to park for regions that do not exist yet. Beyond that, the oldest is dropped.
 const PARKED_MAX: usize = 100;
 
-/// See the module.
+/// The regions of one store.
 #[derive(Debug, Default)]
 pub struct StoreMeta {
     /// Initialised regions.
     regions: BTreeMap<RegionId, Arc<metapb::Region>>,
-    /// The same, by end.
+    /// Initialised regions by end key.
     ranges: BTreeMap<EndKey, RegionId>,
     /// Every replica here, initialised or not.
     peers: BTreeMap<RegionId, PeerId>,
@@ -64,12 +62,12 @@ impl StoreMeta {
         self.promised.get(&region_id).copied()
     }
 
-    /// Notes a replica of which nothing but its id is known.
+    /// Records a replica of which only the id is known.
     pub fn add_uninitialised(&mut self, region_id: RegionId, peer: PeerId) {
         self.peers.insert(region_id, peer);
     }
 
-    /// Notes a region, new or with another range or other peers.
+    /// Adds or updates a region. Panics if it overlaps another.
     pub fn set_region(&mut self, region: Arc<metapb::Region>, peer: PeerId) {
         let region_id = region.region_id();
         self.forget_range(region_id);
@@ -82,7 +80,7 @@ impl StoreMeta {
         self.regions.insert(region_id, region);
     }
 
-    /// Notes the parts of a region that was cut, in one step.
+    /// Replaces a split region with its parts, atomically.
     pub fn split(&mut self, parts: &[(Arc<metapb::Region>, PeerId)], parent: RegionId) {
         self.forget_range(parent);
         for (region, peer) in parts {
@@ -100,7 +98,7 @@ impl StoreMeta {
         self.promised.remove(&region_id);
     }
 
-    /// Forgets a replica, if it is still that one.
+    /// Forgets the region's replica, unless another has replaced `peer`.
     pub fn remove(&mut self, region_id: RegionId, peer: PeerId) {
         if self.peers.get(&region_id) == Some(&peer) {
             self.forget_range(region_id);
@@ -110,12 +108,12 @@ impl StoreMeta {
         }
     }
 
-    /// Holds the range of an accepted snapshot.
+    /// Reserves the range of an accepted snapshot.
     pub fn accept_snapshot(&mut self, region: Arc<metapb::Region>) {
         self.accepted.insert(region.region_id(), region);
     }
 
-    /// Gives it back: the snapshot is installed, or will not be.
+    /// Releases the range once the snapshot is installed or rejected.
     pub fn release_snapshot(&mut self, region_id: RegionId) {
         self.accepted.remove(&region_id);
     }
@@ -125,7 +123,7 @@ impl StoreMeta {
         self.accepted.contains_key(&region_id)
     }
 
-    /// Whether a region other than `but` lies in this range or will.
+    /// Returns a region or accepted snapshot, other than `but`, that overlaps `bounds`.
     pub fn conflict(&self, bounds: &KeyBounds<'_>, but: RegionId) -> Option<Arc<metapb::Region>> {
         let accepted = self
             .accepted
@@ -135,7 +133,7 @@ impl StoreMeta {
         accepted.or_else(|| inside.next()).cloned()
     }
 
-    /// The parts of `range` in which no region lies or will lie.
+    /// Returns the parts of `range` that no region or accepted snapshot covers.
     pub fn gaps(&self, range: &KeyRange) -> Vec<KeyRange> {
         let bounds = KeyBounds::new(&range.start, &range.end);
         let accepted = self.accepted.values().filter(|region| region.bounds().overlaps(&bounds));
@@ -157,7 +155,7 @@ impl StoreMeta {
         gaps
     }
 
-    /// Keeps a first message for a region that is about to be.
+    /// Holds a message for a region that is about to be created.
     pub fn park(&mut self, message: RaftMessage) {
         if self.parked.len() == PARKED_MAX {
             self.parked.pop_front();

@@ -1,64 +1,63 @@
 //! Bugs that a test plants, to show that the simulator would find them.
 //!
-//! Each sits where it would really be made. A store is opened with at most one
-//! ([`StoreParts::planted`](crate::store::StoreParts)), and never with one outside of tests: there the question is
-//! one comparison. `docs/testing.md` has the table of what caught which.
+//! Each is placed where the real mistake would be made. A store is opened with at most one
+//! ([`StoreParts::planted`](crate::store::StoreParts)), and only in tests; in production each costs one comparison.
+//! `docs/testing.md` lists which check caught which bug.
 
-/// A bug.
+/// A bug that a test can turn on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Planted {
     /// The log writer writes and does not sync.
     SkipFsync,
-    /// Votes and acknowledgements leave before what they promise is durable.
+    /// Votes and acknowledgements are sent before the state they promise is durable.
     AcknowledgeBeforePersist,
     /// A vote is not written at all.
     VoteNotPersisted,
     /// Writes are applied although the region has changed since they were proposed.
     IgnoreEpochAtApply,
-    /// A leader believes in its lease for long after it has ended.
+    /// A leader uses its lease long after it has expired.
     StaleLease,
-    /// Rounds of reads have the same context again and again.
+    /// All read rounds use the same context.
     ReusedReadContext,
-    /// The first entry of a task is applied once more behind the last.
+    /// The first entry of a task is applied again after the last.
     ApplyTwice,
-    /// The log is cut before the data engine is synced.
+    /// The log is truncated before the data engine is synced.
     TruncatePastDurable,
-    /// A snapshot is accepted although another region lies in its range.
+    /// A snapshot is accepted although it overlaps another region.
     SnapshotOverRegion,
     /// Nothing is left of a destroyed replica, not even its tombstone.
     TombstoneForgotten,
     /// A change of peers is counted twice when other entries come with it.
     ConfChangeTwice,
-    /// A replica that was split off does not know for whom its predecessor has voted.
+    /// A replica created by a split forgets its predecessor's vote.
     ChildForgetsVote,
-    /// Who loses leadership says that what was proposed will not happen.
+    /// A leader that steps down reports its pending proposals as failed.
     AnswersAtStepDown,
     /// The joint configuration is entered and left by the same entry.
     JointLeftEarly,
-    /// Ticks that could not be taken in time are made up.
+    /// Missed ticks are delivered later instead of being dropped.
     TicksMadeUp,
     /// A replica votes right after a restart.
     VoteAfterRestart,
-    /// A leader reads although it has told a follower of an index that it has not applied.
+    /// A leader serves lease reads before it has applied a read index that it gave to a follower.
     ReadFloorIgnored,
-    /// What arrives of a snapshot is compared with its list neither by size nor by checksum.
+    /// The sizes and checksums of received snapshot files are not verified.
     SnapshotUnchecked,
-    /// A replica that wakes believes that it has waited long enough for its leader.
+    /// A replica wakes with its election timeout already elapsed.
     WokenImpatient,
-    /// Nobody notices that a store has fallen silent.
+    /// A silent store goes unnoticed.
     SilenceOverheard,
-    /// What is committed is not written down with the entries that come later.
+    /// The commit index is not stored with later entries.
     CommitForgotten,
-    /// Nobody notices that a disk finishes nothing.
+    /// A hung disk goes unnoticed.
     HangOverlooked,
-    /// The log is as long as a store is away that still needs it.
+    /// The log's size limit is ignored while an absent store needs the entries.
     LogKept,
     /// Entries stay in memory as long as they are in the log.
     CacheKept,
 }
 
 impl Planted {
-    /// All of them.
     pub const ALL: [Planted; 24] = [
         Planted::SkipFsync,
         Planted::AcknowledgeBeforePersist,

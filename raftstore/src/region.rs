@@ -1,5 +1,5 @@
-//! What a region becomes: changes of range and peers as pure functions, the same when a leader checks a
-//! proposal and when every replica applies it.
+//! Splits and membership changes as pure functions on a region. The leader uses them to check a proposal, and every
+//! replica to apply it.
 //!
 //! **Invariant.** The same region and the same request give the same result on every replica and in every
 //! version of this program: this is a part of the replicated state machine.
@@ -10,7 +10,7 @@ use skerry_proto::metapb::{self, PeerRole};
 use skerry_proto::raft_cmdpb::{BatchSplitRequest, ChangePeerRequest, ChangePeerV2Request};
 use skerry_proto::region::is_before_end;
 
-/// Whether a region is between two configurations.
+/// Whether a region is in a joint configuration.
 pub fn is_joint(region: &metapb::Region) -> bool {
     let is_between = |peer: &metapb::Peer| {
         matches!(peer.role(), PeerRole::IncomingVoter | PeerRole::DemotingVoter)
@@ -18,7 +18,7 @@ pub fn is_joint(region: &metapb::Region) -> bool {
     region.peers.iter().any(is_between)
 }
 
-/// Refuses a cut that makes no sense, with the reason.
+/// Validates a split request.
 pub fn check_split(region: &metapb::Region, request: &BatchSplitRequest) -> Result<(), String> {
     if request.requests.is_empty() {
         return Err("a split needs at least one key".to_string());
@@ -41,8 +41,7 @@ pub fn check_split(region: &metapb::Region, request: &BatchSplitRequest) -> Resu
     Ok(())
 }
 
-/// The parts of a region that is cut, in order of their keys; the one that keeps the id is the last if
-/// `right_derive` says so, otherwise the first.
+/// Returns the parts of a split in key order. The last keeps the region's id if `right_derive` is set, else the first.
 pub fn split(region: &metapb::Region, request: &BatchSplitRequest) -> Vec<metapb::Region> {
     let mut epoch = region.epoch();
     epoch.version += request.requests.len() as u64;
@@ -69,13 +68,13 @@ pub fn split(region: &metapb::Region, request: &BatchSplitRequest) -> Vec<metapb
     parts.collect()
 }
 
-/// Whether this version knows every kind of change that is asked for.
+/// Whether this version supports every change type in the request.
 pub fn knows_changes(request: &ChangePeerV2Request) -> bool {
     let kind = |change: &ChangePeerRequest| ConfChangeType::try_from(change.change_type);
     request.changes.iter().all(|change| kind(change).is_ok())
 }
 
-/// The region after a change of its peers; refuses one that makes no sense, with the reason.
+/// Returns the region after a membership change, or the reason why the change is invalid.
 pub fn change_peers(
     region: &metapb::Region,
     request: &ChangePeerV2Request,
@@ -97,7 +96,7 @@ pub fn change_peers(
                 change_one(&mut after, change, true)?;
             }
             if !is_joint(&after) {
-                // Raft would be between two configurations, and the region not.
+                // Raft would enter a joint configuration, but the region would not show it.
                 return Err("several changes at once are for voters".to_string());
             }
             changes.len() as u64
@@ -116,7 +115,7 @@ pub fn change_peers(
     Ok(after)
 }
 
-/// Ends the joint configuration; answers how many peers change their role by it.
+/// Leaves the joint configuration. Returns how many peers changed role.
 fn leave_joint(region: &mut metapb::Region) -> Result<u64, String> {
     let mut moves = 0;
     for peer in &mut region.peers {

@@ -1,18 +1,17 @@
 //! Reads on the caller's thread: a leader whose lease is valid serves them without a hop to its worker.
 //!
-//! The registry maps a region to its [`ReadDelegate`], which is immutable but for a few atomics. A change of
-//! region, term or role replaces the delegate; the old one is made invalid first. A read
+//! The registry maps a region to its [`ReadDelegate`], which is immutable except for a few atomics. A change of region,
+//! term or role replaces the delegate and invalidates the old one. A read:
 //!
-//! 1. takes the delegate,
-//! 2. notes what is applied,
+//! 1. gets the delegate,
+//! 2. loads the applied index,
 //! 3. takes the view,
 //! 4. reads the clock,
-//! 5. checks: valid, region and epoch, term, lease, and that what was applied in step 2 reaches what the leader
-//!    has promised to followers.
+//! 5. checks validity, region and epoch, term and lease, and that the index from step 2 has reached the read floor.
 //!
-//! **Invariant.** In this order: a thread that sleeps between any two steps serves an old view only if the
-//! lease was still valid after the view was taken, and then nobody else had written yet. What is applied after the
-//! view was taken is not in it, so it must not count: a follower may have shown it to somebody.
+//! **Invariant.** This order is safe even if the thread is paused between any two steps. A view is served only if the
+//! lease was valid after it was taken, so no other leader had written yet. Entries applied after the view was taken are
+//! not in it, so they must not count towards the floor: a follower may already have shown them to a client.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -32,25 +31,21 @@ use crate::planted::Planted;
 use crate::reply::Refusal;
 use crate::time::Clock;
 
-/// What a reading thread knows of a replica that leads.
+/// The leader state that a reader thread needs.
 #[derive(Debug)]
 pub struct ReadDelegate {
-    /// The region.
     pub region: Arc<metapb::Region>,
-    /// The replica.
     pub peer: metapb::Peer,
-    /// The term in which it leads.
     pub term: u64,
-    /// Cleared for ever before the replica changes.
+    /// Cleared permanently before the replica changes.
     valid: AtomicBool,
     /// End of the lease on the store's clock, in nanoseconds; 0 for none.
     lease: AtomicU64,
-    /// What is applied here.
+    /// The leader's applied index.
     applied: AtomicU64,
-    /// What followers that serve reads may have applied, if the leader has told any to read: it must have
-    /// applied that too before it serves anybody.
+    /// The highest index that a follower may be serving reads from. The leader must apply it before it serves any.
     read_floor: AtomicU64,
-    /// What is read of the region.
+    /// Counts the region's read traffic.
     reads: Arc<FlowTally>,
     planted: Option<Planted>,
 }
@@ -77,7 +72,7 @@ impl ReadDelegate {
         }
     }
 
-    /// Serves nobody any more.
+    /// Permanently stops reads through this delegate.
     pub fn invalidate(&self) {
         self.valid.store(false, Ordering::SeqCst);
     }
@@ -88,12 +83,10 @@ impl ReadDelegate {
         self.lease.store(nanoseconds, Ordering::SeqCst);
     }
 
-    /// Notes what is applied.
     pub fn set_applied(&self, index: u64) {
         self.applied.store(index, Ordering::SeqCst);
     }
 
-    /// Raises the floor.
     pub fn raise_read_floor(&self, index: u64) {
         self.read_floor.fetch_max(index, Ordering::SeqCst);
     }
@@ -103,12 +96,12 @@ impl ReadDelegate {
         self.read_floor.load(Ordering::SeqCst)
     }
 
-    /// What is applied here. To be read before a view is taken: the view shows at least that.
+    /// The applied index. Load it before taking a view, so that the view includes at least that index.
     pub fn applied(&self) -> u64 {
         self.applied.load(Ordering::SeqCst)
     }
 
-    /// Whether a view may be served that was taken before `now`, and when `applied` was applied already.
+    /// Whether a view may be served, given that it was taken before `now` and includes index `applied`.
     pub fn holds(&self, now: Duration, applied: u64) -> bool {
         let mut lease = Duration::from_nanos(self.lease.load(Ordering::SeqCst));
         let mut promised = self.read_floor.load(Ordering::SeqCst);
@@ -129,25 +122,24 @@ pub struct Registry {
 }
 
 impl Registry {
-    /// The delegate of a region.
     pub fn get(&self, region_id: RegionId) -> Option<Arc<ReadDelegate>> {
         self.delegates.get(&region_id).map(|delegate| delegate.clone())
     }
 
-    /// Puts a delegate in the place of the one before it.
+    /// Installs a delegate, and invalidates the previous one.
     pub fn set(&self, delegate: Arc<ReadDelegate>) {
         let former = self.delegates.insert(delegate.region.region_id(), delegate);
         former.into_iter().for_each(|former| former.invalidate());
     }
 
-    /// Takes the delegate away, if there is one.
+    /// Removes and invalidates the region's delegate, if any.
     pub fn remove(&self, region_id: RegionId) {
         if let Some((_, former)) = self.delegates.remove(&region_id) {
             former.invalidate();
         }
     }
 
-    /// Lets a region's delegate serve nobody any more, before its range changes.
+    /// Stops a region's lease reads before its range changes.
     pub fn invalidate(&self, region_id: RegionId) {
         self.get(region_id).into_iter().for_each(|delegate| delegate.invalidate());
     }
@@ -162,7 +154,6 @@ pub struct LocalReader {
 }
 
 impl LocalReader {
-    /// A reader of this store.
     pub fn new(
         registry: Arc<Registry>,
         engine: Arc<dyn Engine>,
@@ -176,7 +167,7 @@ impl LocalReader {
         self.registry.get(region_id).map(|delegate| delegate.region.clone())
     }
 
-    /// A view, if this store leads the region and its lease is valid. `None`: go to the raft worker.
+    /// Returns a view if this store leads the region with a valid lease. On `None`, ask the raft worker.
     pub fn read(
         &self,
         context: &CommandContext,
@@ -195,8 +186,8 @@ impl LocalReader {
         }))
     }
 
-    /// The newest value of one data key, without the cost of a view. `None`: go to the raft worker. What was read is
-    /// given out only if the lease held *after* it was read.
+    /// Returns the latest value of one data key without the cost of a view, if the lease is still valid *after* the
+    /// read. On `None`, ask the raft worker.
     pub fn get(
         &self,
         context: &CommandContext,

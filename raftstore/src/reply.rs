@@ -1,9 +1,9 @@
-//! Exactly one answer for every request.
+//! Exactly one reply for every request.
 //!
-//! Whoever asks hands over a [`Reply`], which calls back once with an [`Outcome`]: *done*, *refused* (which
-//! means certainly not done), or *unknown*. A reply that is dropped without an answer, by a mistake or
-//! because its store stops, says *unknown* and is counted; the simulator wants that count to be 0 after
-//! every step. It never panics on being dropped: a panic while another unwinds would hide the first.
+//! The caller passes a [`Reply`], which calls back once with an [`Outcome`]: *done*, *refused* (certainly not done), or
+//! *unknown*. A reply that is dropped unanswered, by mistake or at shutdown, reports *unknown* and is counted; the
+//! simulator checks that the count is 0 after every step. Dropping never panics, because a panic during unwinding would
+//! hide the original one.
 
 use std::fmt;
 use std::sync::Arc;
@@ -24,7 +24,7 @@ pub enum Outcome<T> {
     Unknown(&'static str),
 }
 
-/// Why a request was certainly not done. Each says what the asker should look up or change.
+/// Why a request was certainly not done. Each variant says what the caller should do next.
 #[derive(Clone, Debug, PartialEq, thiserror::Error)]
 pub enum Refusal {
     /// Ask the leader, if one is known.
@@ -38,7 +38,7 @@ pub enum Refusal {
     /// Look up where the region is.
     #[error("{0} has no replica here")]
     RegionNotFound(RegionId),
-    /// Look up the region anew: it has other bounds or other replicas.
+    /// Look up the region again: its range or replicas have changed.
     #[error("the region has changed")]
     EpochNotMatch(Vec<Arc<metapb::Region>>),
     /// Look up which region holds the key.
@@ -46,7 +46,7 @@ pub enum Refusal {
     KeyNotInRegion {
         /// The key, without the data prefix.
         key: Bytes,
-        /// Where it was looked for.
+        /// The region that the request named.
         region: Arc<metapb::Region>,
     },
     /// Look up the replica's new id.
@@ -65,13 +65,13 @@ pub enum Refusal {
         /// This one.
         present: StoreId,
     },
-    /// Repeat: leadership has changed since the request was computed or proposed.
+    /// Retry: leadership has changed since the request was computed or proposed.
     #[error("leadership has changed")]
     StaleCommand,
-    /// Repeat later.
+    /// Retry later.
     #[error("the store is busy: {0}")]
     Busy(&'static str),
-    /// Make it smaller.
+    /// Send a smaller request.
     #[error("{bytes} bytes are over the limit of {bytes_max} for one entry of {region_id}")]
     EntryTooLarge {
         /// The region.
@@ -94,12 +94,11 @@ pub struct Replies {
 }
 
 impl Replies {
-    /// A maker that has counted nothing.
     pub fn new() -> Arc<Replies> {
         Arc::new(Replies::default())
     }
 
-    /// A reply that tells `answer`.
+    /// Creates a reply that calls `answer` with the outcome.
     pub fn reply<T>(
         self: &Arc<Self>,
         answer: impl FnOnce(Outcome<T>) + Send + 'static,
@@ -112,21 +111,20 @@ impl Replies {
         self.dropped.load(Ordering::Relaxed)
     }
 
-    /// From now on drops are not counted and tell nobody: the process is said to have died.
+    /// Simulates a crash: from now on, dropped replies neither call back nor count.
     pub fn disarm(&self) {
         self.disarmed.store(true, Ordering::Relaxed);
     }
 }
 
-/// The end that answers.
+/// A one-shot callback for the outcome of a request.
 pub struct Reply<T> {
-    /// Taken by the one answer.
+    /// `None` once called.
     answer: Option<Box<dyn FnOnce(Outcome<T>) + Send>>,
     replies: Arc<Replies>,
 }
 
 impl<T> Reply<T> {
-    /// Answers.
     pub fn answer(mut self, outcome: Outcome<T>) {
         let answer = self.answer.take().expect("an answer consumes the reply");
         answer(outcome);
@@ -142,7 +140,7 @@ impl<T> Reply<T> {
         self.answer(Outcome::Refused(refusal));
     }
 
-    /// Nobody can say.
+    /// It may or may not have happened.
     pub fn unknown(self, reason: &'static str) {
         self.answer(Outcome::Unknown(reason));
     }

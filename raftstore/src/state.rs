@@ -1,8 +1,8 @@
-//! What a store keeps of a replica besides data and entries: the states, their beginnings, and raft's form of them.
+//! A replica's stored raft and apply states: their initial values, and conversions to the raft crate's types.
 //!
-//! **Invariant.** A replica that knows nothing but its id stands at index 0 and term 0, one of a region that was
-//! bootstrapped or split off at ([`INITIAL_INDEX`], [`INITIAL_TERM`]): so a leader can never feed an empty
-//! replica with entries, and sends a snapshot instead.
+//! **Invariant.** An uninitialised replica is at index 0 and term 0, while a bootstrapped or split-off region starts at
+//! ([`INITIAL_INDEX`], [`INITIAL_TERM`]). So a leader can never catch up an empty replica from the log, and sends a
+//! snapshot instead.
 
 use protobuf::Message as _;
 use raft::eraftpb::{ConfState, HardState};
@@ -12,9 +12,9 @@ use skerry_proto::types::RegionId;
 
 use crate::{Error, Result};
 
-/// Where the log of a new region begins.
+/// A new region's log starts after this index.
 pub const INITIAL_INDEX: u64 = 5;
-/// And with which term.
+/// The term at [`INITIAL_INDEX`].
 pub const INITIAL_TERM: u64 = 5;
 
 /// The apply state of a region that was bootstrapped or split off just now.
@@ -28,7 +28,7 @@ pub fn initial_apply_state() -> RaftApplyState {
     }
 }
 
-/// The raft state of such a region. A vote that a predecessor gave in this store is kept.
+/// The hard state of a new region. Keeps any vote cast by an uninitialised predecessor on this store.
 pub fn initial_hard_state(former: &HardState) -> HardState {
     let mut state = HardState { commit: INITIAL_INDEX, ..HardState::default() };
     state.term = former.term.max(INITIAL_TERM);
@@ -38,8 +38,8 @@ pub fn initial_hard_state(former: &HardState) -> HardState {
     state
 }
 
-/// What is to be stored of a raft state together with a log that ends with `last_index`. More may be committed, of
-/// which the entries are written later: raft begins with no state that names an entry which is not there.
+/// Returns the raft state to store with a log that ends at `last_index`. Caps the commit index: later entries may be
+/// committed but not yet written, and raft refuses to start with a commit index past the end of the log.
 pub fn local_state(hard_state: &HardState, last_index: u64) -> RaftLocalState {
     let commit = hard_state.commit.min(last_index);
     let bytes = HardState { commit, ..hard_state.clone() }.write_to_bytes();
@@ -53,7 +53,7 @@ pub fn hard_state(region_id: RegionId, state: &RaftLocalState) -> Result<HardSta
         .map_err(|error| damaged(region_id, format!("its raft state: {error}")))
 }
 
-/// Raft's form of a region's peers.
+/// Converts a region's peers to a raft configuration.
 pub fn conf_state(region: &metapb::Region) -> ConfState {
     let mut state = ConfState::default();
     let mut is_joint = false;
@@ -78,7 +78,7 @@ pub fn conf_state(region: &metapb::Region) -> ConfState {
     state
 }
 
-/// The error of a raft log that is not what was written.
+/// The error for a corrupt raft log.
 pub(crate) fn damaged(region_id: RegionId, reason: String) -> Error {
     let reason = format!(
         "{reason}; put its files back from a copy, or let the cluster replace this store by a new one"
@@ -90,7 +90,7 @@ pub(crate) fn damaged(region_id: RegionId, reason: String) -> Error {
 mod tests {
     use super::*;
 
-    /// Otherwise a replica could vote twice in one term: as what it was before a split brought it, and after.
+    /// Otherwise a replica could vote twice in one term: once before a split initialises it, and once after.
     #[test]
     fn a_new_region_keeps_the_vote_that_its_replica_has_given_in_its_term_or_a_later_one() {
         let former = |term, vote| HardState { term, vote, commit: 0, ..HardState::default() };

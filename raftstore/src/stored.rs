@@ -1,9 +1,9 @@
-//! Replicas as the engines have them, read on any thread. No worker is asked, so a replica that hibernates sleeps on.
+//! Reads replicas directly from the engines, on any thread. No worker is involved, so sleeping replicas stay asleep.
 //!
-//! **Invariant.** Region, applied index and data come from one view, so they belong together whatever splits, snapshots
-//! and removals do meanwhile.
+//! **Invariant.** The region, applied index and data come from one view, so they are consistent despite concurrent
+//! splits, snapshots and removals.
 //!
-//! What it does not do: it promises nothing about how new the data is. That is for the caller to know.
+//! What it does not do: it does not guarantee that the data is recent. The caller must establish that.
 
 use std::sync::Arc;
 
@@ -20,11 +20,11 @@ use crate::{Error, Result, keys};
 
 /// One replica at one moment.
 pub struct StoredReplica {
-    /// Its data, with the term that its log has recorded: it had acknowledged nothing in a later one.
+    /// Its data, and the term stored in its log. The replica had acknowledged nothing in a later term.
     pub view: RegionView,
     /// The last entry that the view shows.
     pub applied_index: u64,
-    /// It believes that it leads in this term, and has applied the entries of all earlier ones.
+    /// Whether it considers itself leader in this term, and has applied all entries of earlier terms.
     pub leads: bool,
 }
 
@@ -36,7 +36,7 @@ pub trait StoredReplicas: Send + Sync {
     /// Whether the replica of a region believes that it leads. Reads no engine.
     fn leads(&self, region_id: RegionId) -> bool;
 
-    /// The replica of a region; nothing if there is none, or a snapshot is replacing its data.
+    /// Returns `None` if the region has no replica here, or a snapshot is replacing its data.
     fn replica(&self, region_id: RegionId) -> Result<Option<StoredReplica>>;
 }
 
@@ -51,7 +51,7 @@ impl StoredReplicas for Environment {
 
     fn replica(&self, region_id: RegionId) -> Result<Option<StoredReplica>> {
         let id = region_id.get();
-        // Before the view, which then shows at least what the leader had applied.
+        // Get this before the view, so that the view includes everything the leader had applied.
         let delegate = self.registry.get(region_id);
         let Some(raft_state) = self.log.state(id)? else { return Ok(None) };
         let term = hard_state(region_id, &raft_state)?.term;

@@ -1,20 +1,19 @@
-//! The only door to clocks, chance and threads; `clippy.toml` closes every other.
+//! The only access to clocks, randomness and threads; `clippy.toml` forbids all others.
 //!
-//! Production takes [`SystemClock`]; tests and the simulator take [`ManualClock`] and turn it by hand.
-//! Threads are started by [`spawn`] alone, which names them and ends the process when one panics: an
-//! actor that died in silence would leave requests unanswered for ever.
+//! Production uses [`SystemClock`]; tests and the simulator advance a [`ManualClock`] by hand. Threads are started only
+//! by [`spawn`], which names them and exits the process if one panics: an actor that died silently would leave requests
+//! unanswered forever.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-/// Time as the store may know it. Two readings, for two different questions.
+/// The store's source of monotonic and wall-clock time.
 pub trait Clock: Send + Sync {
-    /// How long ago something was: never goes back, and goes on while the machine sleeps. Comparable only
-    /// with other readings of the same clock.
+    /// Never goes back, and keeps running while the machine is suspended. Comparable only with readings of this clock.
     fn monotonic(&self) -> Duration;
 
-    /// What the calendar says, as milliseconds since 1970. May jump in either direction.
+    /// Milliseconds since 1970. May jump in either direction.
     fn wall_ms(&self) -> u64;
 }
 
@@ -50,20 +49,20 @@ pub struct ManualClock {
 }
 
 impl ManualClock {
-    /// A clock whose calendar reads `wall_ms`.
+    /// A clock whose wall time is `wall_ms`.
     pub fn at(wall_ms: u64) -> ManualClock {
         let clock = ManualClock::default();
         clock.wall_ms.store(wall_ms, Ordering::SeqCst);
         clock
     }
 
-    /// Lets `milliseconds` pass on both readings.
+    /// Advances both the monotonic and the wall time.
     pub fn advance_ms(&self, milliseconds: u64) {
         self.monotonic_ms.fetch_add(milliseconds, Ordering::SeqCst);
         self.wall_ms.fetch_add(milliseconds, Ordering::SeqCst);
     }
 
-    /// Sets the calendar, forward or back, as an administrator or a time daemon would.
+    /// Sets the wall time, forward or back, as an administrator or a time daemon would.
     pub fn set_wall_ms(&self, wall_ms: u64) {
         self.wall_ms.store(wall_ms, Ordering::SeqCst);
     }
@@ -79,8 +78,7 @@ impl Clock for ManualClock {
     }
 }
 
-/// Mixes one number into another that looks random (the splitmix64 step). Deterministic: the only source
-/// of chance in the store is this function over a seed.
+/// One step of the splitmix64 generator. All randomness in the store is this deterministic function of a seed.
 pub fn splitmix64(seed: u64) -> u64 {
     let mut mixed = seed.wrapping_add(0x9E37_79B9_7F4A_7C15);
     mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);
@@ -88,7 +86,7 @@ pub fn splitmix64(seed: u64) -> u64 {
     mixed ^ (mixed >> 31)
 }
 
-/// A number nobody can guess, for what must differ between clusters (the cluster id) and not be replayed.
+/// Returns an unpredictable number, for values that must differ between runs, such as the cluster id.
 pub fn entropy() -> u64 {
     let mut bytes = [0; 8];
     let mut filled = 0;
@@ -107,8 +105,8 @@ pub fn cores() -> usize {
     std::thread::available_parallelism().map_or(2, usize::from)
 }
 
-/// Starts a named thread. If it panics the process ends, after the panic message, with the thread's
-/// name: what it owned is in an unknown state and raft or a restart is the recovery.
+/// Starts a named thread. If it panics, the process prints the thread's name and exits: the thread's state is unknown,
+/// so recovery is left to raft or a restart.
 ///
 /// The name may have at most 15 bytes, the most that Linux shows.
 #[allow(clippy::disallowed_methods)] // This is the door.
@@ -130,8 +128,7 @@ where
         .unwrap_or_else(|error| fatal(&format!("thread {name} could not be started: {error}")))
 }
 
-/// Does `aside` on a thread of its own while the caller's does `here`; answers what both come to. Panics end the
-/// process, as of [`spawn`].
+/// Runs `aside` on a new thread and `here` on this one, and returns both results. A panic is fatal, as in [`spawn`].
 pub fn side_by_side<A: Send, H>(
     name: &str,
     aside: impl FnOnce() -> A + Send,
@@ -161,8 +158,8 @@ impl Drop for PanicGuard {
     }
 }
 
-/// Ends the process at once with a sentence on stderr and exit code 1. For what nobody can mend while
-/// running: a failed sync, a full disk, a dead actor. Nothing acknowledged is lost by it.
+/// Prints a message to stderr and exits at once with code 1. For unrecoverable errors: a failed sync, a full disk, a
+/// dead actor. Nothing acknowledged is lost.
 ///
 /// Exit handlers do not run: RocksDB's waits for its threads, and these may wait for the disk for ever. So may the
 /// sentence, if stderr is a file: it has a second.
@@ -180,7 +177,7 @@ pub fn fatal(message: &str) -> ! {
     signal_hook::low_level::exit(1)
 }
 
-/// Runs a test that ends its process in one of its own, and returns its last words. It must end with code 1.
+/// Runs a test in a child process, asserts that it exits with code 1, and returns its stderr.
 #[cfg(test)]
 pub(crate) fn last_words(test: &str) -> String {
     let program = std::env::current_exe().expect("a running test knows its own path");
@@ -234,7 +231,7 @@ mod tests {
         assert!(buckets.iter().all(|&count| count > 200), "{buckets:?}");
     }
 
-    /// As RocksDB has them, which waits there for whatever its threads do to the disk.
+    /// Stands in for RocksDB's exit handler, which waits for its threads' disk I/O.
     struct ExitHandler;
 
     impl Drop for ExitHandler {
@@ -255,13 +252,13 @@ mod tests {
     #[test]
     #[ignore = "ends its process: another test runs it in one of its own"]
     fn loses_a_thread() {
-        // It is not joined, as an actor is not.
+        // The thread is never joined, like an actor's.
         let (_stays, never) = crossbeam_channel::bounded::<()>(0);
         spawn("doomed", || assert!(cores() == 0, "an invariant is broken"));
         let _ = never.recv_timeout(Duration::from_secs(10));
     }
 
-    /// A disk that hangs may be the reason for the end.
+    /// The fatal error may be a hung disk.
     #[test]
     fn a_fatal_end_waits_for_no_exit_handler() {
         let said = last_words("time::tests::ends_its_process");

@@ -1,8 +1,8 @@
 //! Entries that change the region itself. Region states are written in the batch of the entry.
 //!
-//! **Invariants.** A split writes all parts or none. A child that was here before and is gone is not born again
-//! and its state is not touched; a child is promised in the store's meta before anybody can see that it is
-//! born, so that no message creates another replica of it.
+//! **Invariants.** A split writes all parts or none. A child that was already destroyed on this store is not recreated,
+//! and its state is not touched. A child is reserved in the store's meta before it becomes visible, so that no message
+//! creates another replica of it.
 
 use std::sync::Arc;
 
@@ -26,7 +26,6 @@ use crate::region;
 use crate::reply::Refusal;
 use crate::state::initial_apply_state;
 
-/// Changes the peers of the region.
 pub(super) fn change_peers(
     applier: &mut Applier,
     command: &RaftCmdRequest,
@@ -65,7 +64,7 @@ pub(super) fn change_peers(
     }
 }
 
-/// Cuts the region.
+/// Applies a split.
 pub(super) fn split(
     applier: &mut Applier,
     header: &RaftRequestHeader,
@@ -79,7 +78,7 @@ pub(super) fn split(
     if let Err(reason) = region::check_split(&applier.region, request) {
         return Done::refused(Refusal::Admin(reason));
     }
-    // Whoever reads by the old range must have seen all of it; whoever comes later must not.
+    // Stop lease reads first: once the split is visible, no read may be served under the old range.
     environment.registry.invalidate(applier.region.region_id());
     let parent = applier.region.region_id();
     let mut parts: Vec<Region> = Vec::new();
@@ -120,7 +119,7 @@ fn may_be_born(child: &Region, environment: &Environment) -> bool {
     let key = keys::region_state(child.id);
     let stored = environment.engine.get(ColumnFamily::Raft, &key);
     let stored = stored.unwrap_or_else(|error| crate::time::fatal(&error.to_string()));
-    // The tombstone of a replica with a smaller id is of one that a message had brought too early.
+    // A tombstone with a smaller peer id is of a replica that a message created too early, and does not count.
     let is_gone = stored.is_some_and(|bytes| {
         let state = RegionLocalState::decode(bytes).expect("the store has written it");
         let region = state.region.unwrap_or_default();
@@ -134,7 +133,7 @@ fn may_be_born(child: &Region, environment: &Environment) -> bool {
     !is_gone
 }
 
-/// Moves the beginning of the log.
+/// Advances the truncated index. The entries are deleted later.
 pub(super) fn compact_log(applier: &mut Applier, request: &CompactLogRequest) -> Done {
     let truncated = applier.state.truncated_state.unwrap_or_default();
     if request.compact_index <= truncated.index {
@@ -147,8 +146,8 @@ pub(super) fn compact_log(applier: &mut Applier, request: &CompactLogRequest) ->
     Done::changed(vec![region], Change::Compacted { first: index + 1 }, false)
 }
 
-/// The state of a region that this replica has just left: a start before its burial must find that it is no
-/// member, and who it was.
+/// Writes the tombstone of a replica that has applied its own removal. If the store restarts before the replica is
+/// destroyed, it must find both the removal and the replica's id.
 fn write_tombstone(batch: &mut WriteBatch, region: &Region, own: metapb::Peer) {
     let mut region = metapb::Region::clone(region);
     region.peers.push(own);

@@ -1,8 +1,8 @@
-//! Who waits for which entry, and what they will be told when the batch is written.
+//! Matches proposals to applied entries, and holds their replies until the batch is written.
 //!
-//! **Invariant.** A proposal is done if the entry at its index has its term, and certainly not done if the entry
-//! at its index has another, or an entry of a later term was applied: terms of a log only grow. Nothing else
-//! decides it.
+//! **Invariant.** A proposal succeeded if the entry at its index has its term. It certainly failed if that entry has
+//! another term, or if an entry of a later term is applied first, since a log's terms never decrease. Nothing else
+//! settles it.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -18,7 +18,7 @@ use crate::reply::Refusal;
 /// What an entry did.
 #[derive(Debug)]
 pub(super) enum EntryOutcome {
-    /// It changed data, or nothing.
+    /// It wrote data, or was empty.
     Written,
     /// It changed the region.
     Admin(Vec<Arc<metapb::Region>>),
@@ -26,7 +26,7 @@ pub(super) enum EntryOutcome {
     Refused(Refusal),
 }
 
-/// See the module.
+/// Proposals that wait for their entry, and replies that wait for the batch to be written.
 #[derive(Debug, Default)]
 pub(super) struct Answers {
     waiting: BTreeMap<RegionId, VecDeque<Proposal>>,
@@ -50,7 +50,7 @@ impl Answers {
         }
     }
 
-    /// Decides about the proposals that an applied entry settles; answers when its own was made.
+    /// Settles the proposals that an applied entry decides. If the entry was proposed here, returns when.
     pub(super) fn decide(
         &mut self,
         region_id: RegionId,
@@ -84,7 +84,7 @@ impl Answers {
         }
     }
 
-    /// Nobody will decide about these.
+    /// Queues *unknown* for proposals that will never be settled.
     pub(super) fn abandon(&mut self, proposals: Vec<Proposal>) {
         for proposal in proposals {
             let reason = "the replica was removed before the command was applied";
@@ -92,7 +92,7 @@ impl Answers {
         }
     }
 
-    /// A region is not served any more.
+    /// Replies *unknown* to the proposals of a region that this worker no longer serves.
     pub(super) fn end(&mut self, region_id: RegionId) {
         let waiting = self.waiting.remove(&region_id).unwrap_or_default();
         self.abandon(waiting.into());
@@ -107,7 +107,7 @@ fn decision(entry: &Entry, outcome: EntryOutcome, waiters: &Waiters) -> Decision
         }
         (EntryOutcome::Admin(regions), Waiters::Admin(_)) => Decision::Admin(AdminDone { regions }),
         (EntryOutcome::Refused(refusal), _) => Decision::Refused(refusal),
-        // Raft puts an empty entry in the place of a change of peers that it does not want.
+        // Raft replaces a membership change that it rejects with an empty entry.
         (_, _) => Decision::Refused(Refusal::Busy("another change of the peers is under way")),
     }
 }
@@ -135,7 +135,7 @@ mod tests {
 
     const REGION: RegionId = RegionId::new(1);
 
-    /// A write that was proposed at this index in this term, as many milliseconds after the beginning as both.
+    /// A write proposed at this index and term, with a proposal time derived from both.
     fn proposal(index: u64, term: u64) -> (Proposal, Receiver<Outcome<Written>>) {
         let (sender, receiver) = sync_channel(1);
         let reply = Replies::new().reply(move |outcome| sender.send(outcome).expect("it is heard"));
@@ -149,7 +149,7 @@ mod tests {
         let (proposal, receiver) = proposal(7, 6);
         let mut answers = Answers::default();
         answers.expect(REGION, vec![proposal]);
-        // Those of another region are applied meanwhile.
+        // Another region's entries are applied meanwhile.
         answers.expect(RegionId::new(2), Vec::new());
         answers.decide(RegionId::new(2), &Entry::default(), EntryOutcome::Written);
         answers.tell();
@@ -159,7 +159,7 @@ mod tests {
         assert!(matches!(told, Ok(Outcome::Unknown(why)) if why.contains("removed")), "{told:?}");
     }
 
-    /// Another leader's entry may stand where it was proposed, and a lost write would be called done.
+    /// Another leader's entry may take the proposal's index. The lost write must not be reported as done.
     #[test]
     fn a_proposal_is_done_only_by_the_entry_of_its_index_and_term() {
         // The applied entry, and whether it leaves a proposal at 7 in term 6 done, refused, or open.

@@ -1,4 +1,4 @@
-//! The entries of one region, one after the other.
+//! Applies the entries of one region, in order.
 
 use std::sync::Arc;
 
@@ -20,7 +20,7 @@ use crate::message::{Applied, ApplyTask, Change, PeerSerial, Registration};
 use crate::planted::Planted;
 use crate::reply::Refusal;
 
-/// What an entry did, to whom it concerns.
+/// The result of applying one entry.
 pub(super) struct Done {
     pub(super) outcome: EntryOutcome,
     pub(super) change: Option<Change>,
@@ -29,7 +29,7 @@ pub(super) struct Done {
 }
 
 impl Done {
-    /// Data changed, or nothing.
+    /// The entry wrote data, or was empty.
     fn written(written: Extent) -> Done {
         Done { outcome: EntryOutcome::Written, change: None, must_sync: false, written }
     }
@@ -46,7 +46,7 @@ impl Done {
     }
 }
 
-/// One region as of what is applied.
+/// One region's state as of its applied index.
 pub(super) struct Applier {
     pub(super) serial: PeerSerial,
     pub(super) peer: metapb::Peer,
@@ -69,17 +69,17 @@ impl Applier {
         &self.region
     }
 
-    /// What is applied, and the term of the last applied entry.
+    /// Returns the apply state and the term of the last applied entry.
     pub(super) fn state(&self) -> (RaftApplyState, u64) {
         (self.state, self.term)
     }
 
-    /// Whether the replica was removed by an entry that is applied: those behind it are not its any more.
+    /// Whether an applied entry has removed this replica. Later entries must not be applied.
     pub(super) fn is_removed(&self) -> bool {
         self.region.peer_by_id(self.peer.peer_id()).is_none()
     }
 
-    /// A report without news.
+    /// Returns a result with the current state and no changes.
     pub(super) fn report(&self) -> Applied {
         Applied {
             region_id: self.region.region_id(),
@@ -93,7 +93,7 @@ impl Applier {
         }
     }
 
-    /// Notes what the replica knew to be committed when it handed these over.
+    /// Records the task's commit index.
     pub(super) fn begin(&mut self, task: &ApplyTask) {
         if task.commit_index > self.state.commit_index {
             (self.state.commit_index, self.state.commit_term) =
@@ -101,7 +101,7 @@ impl Applier {
         }
     }
 
-    /// Applies one entry: adds its changes to the batch. An error ends the process: nothing may follow.
+    /// Adds one entry's changes to the batch. An error is fatal, because no later entry may be applied.
     pub(super) fn apply_entry(
         &mut self,
         entry: &Entry,
@@ -156,7 +156,7 @@ impl Applier {
         batch: &mut WriteBatch,
     ) -> Done {
         let epoch = header.region_epoch.unwrap_or_default();
-        // The range was the same when the keys were checked, if the version is.
+        // The keys were checked when they were proposed. If the version is unchanged, so is the range.
         if epoch.version != self.region.epoch().version && !is_blind {
             return Done::refused(Refusal::EpochNotMatch(vec![self.region.clone()]));
         }
@@ -179,7 +179,6 @@ impl Applier {
         }
     }
 
-    /// Follows a change of the region.
     pub(super) fn set_region(&mut self, region: metapb::Region) -> Region {
         self.region = Arc::new(region);
         if let Some(peer) = self.region.peer_by_id(self.peer.peer_id()) {
@@ -189,7 +188,7 @@ impl Applier {
     }
 }
 
-/// Adds what a request wants, and answers in which family.
+/// Adds a request's write to the batch, and returns its column family.
 fn put_request(batch: &mut WriteBatch, request: Request) -> ColumnFamily {
     match request.command.expect("a request has a command") {
         request::Command::Put(put) => {

@@ -1,8 +1,8 @@
-//! From the bytes of a log entry to its command.
+//! Decodes a log entry into its command.
 //!
-//! All replicas must do the same for an entry, also while their stores run different versions of this program. A
-//! version that skipped what it does not know would do something else than the others, and their data would differ
-//! for ever. So it ends the process instead, with the entry's name.
+//! All replicas must apply an entry identically, even when their stores run different versions of Skerry. A version
+//! that skipped unknown fields would diverge from the others permanently, so it exits with an error that names the
+//! entry.
 
 use bytes::Bytes;
 use prost::Message as _;
@@ -12,12 +12,12 @@ use super::Region;
 use crate::region::knows_changes;
 use crate::{Error, Result};
 
-/// The command of entry `index`, if this version knows all of it.
+/// Decodes entry `index`. Fails unless this version understands all of it.
 pub(super) fn decode(region: &Region, index: u64, data: &Bytes) -> Result<RaftCmdRequest> {
     let what = || format!("entry {index} in the raft log of {}", region.region_id());
     let command = RaftCmdRequest::decode(data.clone())
         .map_err(|error| Error::Damaged { what: what(), reason: error.to_string() })?;
-    // What prost does not know it leaves out, and nothing else can make a command shorter.
+    // Prost drops unknown fields, and nothing else can make the re-encoded command shorter.
     let is_known = command.encoded_len() == data.len()
         && command.requests.iter().all(has_known_family)
         && changes_are_known(&command);
@@ -80,8 +80,7 @@ mod tests {
         }
     }
 
-    /// Before, an unknown command of an administrator was taken for a write without changes, and an unknown family
-    /// for the first one.
+    /// Regression: an unknown admin command was applied as an empty write, and an unknown family as the first one.
     #[test]
     fn what_only_a_newer_version_knows_is_refused_by_name() {
         let with = |field: &[u8]| [&write(0).encode_to_vec()[..], field].concat();

@@ -1,22 +1,21 @@
-//! From committed entries to data: one apply worker serves many regions.
+//! Applies committed entries to the data engine. One apply worker serves many regions.
 //!
-//! A round of an apply worker:
+//! In each round, an apply worker:
 //!
-//! 1. takes messages; entries of all regions become changes of **one** batch of the data engine, each region's
-//!    with its applied index, so that a crash never separates the two;
-//! 2. writes the batch; it is synced only if somebody will act on it (a split, a change of peers), because
-//!    what is lost is in the log still;
-//! 3. answers the waiting clients, now that everybody can see what they wrote;
+//! 1. turns the entries of all regions into **one** write batch, which includes each region's applied index, so that a
+//!    crash never separates the data from the index;
+//! 2. writes the batch, and syncs it only if the store will act on it (a split or a membership change), because lost
+//!    writes can be replayed from the log;
+//! 3. replies to the waiting clients, now that their writes are visible;
 //! 4. reports to the raft workers.
 //!
 //! **Invariants.**
 //!
-//! 1. Entries of a region are applied in order, without a gap, each once.
-//! 2. What an entry does depends on the region's state and the entry alone: every replica does the same, also
-//!    when it refuses.
+//! 1. A region's entries are applied in order, without gaps, exactly once.
+//! 2. An entry's effect depends only on the entry and the region's state, so all replicas apply or refuse it alike.
 //! 3. A refused entry changes nothing but the applied index.
 //!
-//! What it does not do: it does not know raft, leaders or leases, and an error of the engine is not its to mend.
+//! What it does not do: it knows nothing of raft, leaders or leases, and does not recover from engine errors.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -43,25 +42,24 @@ mod answers;
 mod applier;
 mod decode;
 
-/// Changes of one batch, in bytes; more are written in several.
+/// The size at which a batch is written without waiting for the end of the round.
 const BATCH_BYTES_MAX: usize = 16 << 20;
 
-/// See the module.
+/// Applies the committed entries of a set of regions.
 pub struct ApplyWorker {
     environment: Environment,
     appliers: BTreeMap<RegionId, Applier>,
     batch: WriteBatch,
-    /// Whether somebody will act on what the batch holds.
+    /// Whether the batch holds a change that the store will act on.
     must_sync: bool,
     answers: Answers,
     /// What was applied and is not reported, one for a region.
     applied: BTreeMap<RegionId, Applied>,
-    /// Of the tasks that the batch is made from.
+    /// The credits of the tasks in the batch.
     credits: Vec<Credit>,
 }
 
 impl ApplyWorker {
-    /// A worker without regions.
     pub fn new(environment: &Environment) -> ApplyWorker {
         ApplyWorker {
             environment: environment.clone(),
@@ -74,7 +72,7 @@ impl ApplyWorker {
         }
     }
 
-    /// Turns messages into data.
+    /// Handles one round of messages and writes the result.
     pub fn round(&mut self, messages: Vec<ApplyMessage>, effects: &mut Effects) -> Result<()> {
         for message in messages {
             match message {
@@ -140,7 +138,7 @@ impl ApplyWorker {
         }
     }
 
-    /// Writes, with how far each region is now, answers, reports.
+    /// Writes the batch with each region's apply state, then replies to clients and reports to raft workers.
     fn flush(&mut self, effects: &mut Effects) -> Result<()> {
         for (region_id, report) in &self.applied {
             let key = keys::apply_state(region_id.get());
@@ -180,23 +178,23 @@ impl ApplyWorker {
             self.answers.end(region_id);
             report = applier.report();
         }
-        // Also without an applier: a replica whose first snapshot is being installed has none.
+        // Confirm even without an applier: a replica that is installing its first snapshot has none.
         effects.applied.push(Applied { removed: true, ..report });
     }
 
-    /// The regions that are served, for invariants: what is applied of each.
+    /// Returns each region's applied index, for invariant checks.
     pub fn applied(&self) -> impl Iterator<Item = (RegionId, u64)> {
         self.appliers.iter().map(|(id, applier)| (*id, applier.state().0.applied_index))
     }
 
-    /// The store stops: what waits here is answered.
+    /// Replies *unknown* to all waiting proposals, because the store is stopping.
     pub fn stop(&mut self) {
         let regions: Vec<RegionId> = self.appliers.keys().copied().collect();
         regions.into_iter().for_each(|region_id| self.answers.end(region_id));
     }
 }
 
-/// A message that nobody will take any more: what it decides stays unknown.
+/// Replies *unknown* to the proposals in a message that will never be handled.
 pub fn abandon(message: ApplyMessage) {
     if let ApplyMessage::Apply(task) = message {
         for proposal in task.proposals {
@@ -217,5 +215,4 @@ pub fn region_of(message: &ApplyMessage) -> RegionId {
     }
 }
 
-/// A region, shared.
 type Region = Arc<skerry_proto::metapb::Region>;

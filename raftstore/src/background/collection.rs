@@ -1,16 +1,16 @@
-//! Removing files of snapshots that nobody needs any more.
+//! Removes snapshot files that are no longer needed.
 //!
-//! * Files of an activity that goes on are needed; the registry knows.
-//! * Received ones are needed while their snapshot is accepted and not installed, and for a while after they came: the
-//!   message that announces them may wait in a queue.
-//! * Built ones are needed for a while after they were asked for, if the region is still here: raft offers them to a
-//!   follower, and another may want the same.
+//! * Files in use are kept; the snapshot manager tracks them.
+//! * Received files are kept while their snapshot is accepted but not installed, and for a while after they arrive,
+//!   since their raft message may still be queued.
+//! * Built files are kept for a while after they were last requested, if the region is still here: raft offers them to
+//!   a follower, and another follower may need the same ones.
 //!
-//! Received files go as soon as they are installed. Everything else is looked at from time to time; a start
-//! begins without any ([`crate::store::recover`]).
+//! Received files are removed as soon as they are installed. All others are checked periodically, and none survive a
+//! restart ([`crate::store::recover`]).
 //!
-//! What goes too early costs a transfer and nothing else: who sends finds no files and says so, and who accepts
-//! looks whether they are there ([`snapshot::Manager::has`](crate::snapshot::Manager::has)).
+//! Removing files too early only costs a transfer: the sender reports that they are missing, and the receiver checks
+//! for them before it accepts ([`snapshot::Manager::has`](crate::snapshot::Manager::has)).
 
 use std::collections::BTreeMap;
 
@@ -20,7 +20,7 @@ use slog::{info, warn};
 use crate::environment::Environment;
 use crate::snapshot::{Side, SnapshotId};
 
-/// See the module.
+/// Tracks the age of snapshot files, and periodically removes unneeded ones.
 #[derive(Debug, Default)]
 pub(super) struct Collection {
     /// Ticks of the store so far.
@@ -37,7 +37,7 @@ impl Collection {
         self.since.insert((id, Side::Sender), self.ticks);
     }
 
-    /// So many ticks have passed. Files that cannot be removed are left for the next time: they cost room only.
+    /// Advances by `ticks` and sweeps if due. Files that cannot be removed only cost space, and are retried next time.
     pub(super) fn pass(&mut self, environment: &Environment, ticks: u64) {
         self.ticks += ticks;
         if self.ticks - self.looked < environment.config.snapshot_collect_ticks {
@@ -63,7 +63,7 @@ impl Collection {
     }
 
     fn is_needed(&self, environment: &Environment, id: &SnapshotId, side: Side) -> bool {
-        // What has come since the files were listed is new.
+        // Files that appeared after the listing are new.
         let since = self.since.get(&(*id, side)).copied().unwrap_or(self.ticks);
         let is_new = self.ticks - since < environment.config.snapshot_keep_ticks;
         let region_id = RegionId::new(id.region_id);
@@ -75,7 +75,7 @@ impl Collection {
     }
 }
 
-/// Removes the files of one snapshot now, unless somebody is at it.
+/// Removes the files of one snapshot now, unless they are in use.
 pub(super) fn discard(environment: &Environment, id: SnapshotId, side: Side) {
     let is_another = |other: &SnapshotId, other_side| (*other, other_side) != (id, side);
     if let Err(error) = environment.snapshots.collect(&is_another) {

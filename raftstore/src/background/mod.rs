@@ -1,14 +1,13 @@
-//! Slow work, done aside: snapshots are built and installed, abandoned ranges removed, growing regions looked
-//! at, logs cut, files of snapshots collected. Results come back as messages.
+//! The background worker does the slow work: it builds and installs snapshots, clears abandoned ranges, runs split
+//! checks, truncates logs and removes old snapshot files. Results come back as messages.
 //!
 //! **Invariants.**
 //!
-//! 1. The log is cut only after the data engine has made durable what its entries stand for.
-//! 2. Ranges are cleared and snapshots installed one after the other, in the order in which they were asked
-//!    for, so that what is cleared for a region that left never hits one that came; and what is cleared is
-//!    looked up in the store's meta at that moment. An install that has to wait is kept, and all of these behind
-//!    it wait with it.
-//! 3. Building takes long. One snapshot is built in a round, after everything else: nothing waits for more than one.
+//! 1. Log entries are deleted only after their effects are durable in the data engine.
+//! 2. Range clears and snapshot installations run in request order, so that cleaning up after a removed region never
+//!    deletes a new region's data. A clear checks the store's meta when it runs. If an installation has to wait, all
+//!    later clears and installations wait too.
+//! 3. Builds are slow, so a round builds one snapshot, after all other work. No other task waits for more than one.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -38,13 +37,13 @@ use crate::state::conf_state;
 mod collection;
 mod split_check;
 
-/// Of so many ticks of a store one comes here: nothing is in a hurry.
+/// Store ticks per background tick. Nothing here is urgent.
 pub const TICKS: u64 = 10;
 
-/// See the module.
+/// A store's background worker.
 pub struct Background {
     environment: Environment,
-    /// What must keep its order: installs, and ranges to be cleared. The first may have to wait.
+    /// Snapshot installations and range clears, in request order. The first may be blocked.
     ordered: VecDeque<BackgroundTask>,
     /// Snapshots to be built.
     orders: VecDeque<SnapshotOrder>,
@@ -54,7 +53,6 @@ pub struct Background {
 }
 
 impl Background {
-    /// A worker with nothing to do.
     pub fn new(environment: &Environment) -> Background {
         Background {
             environment: environment.clone(),
@@ -65,7 +63,7 @@ impl Background {
         }
     }
 
-    /// Does what was asked for. `pause` lets the caller's thread wait, where there is one.
+    /// Runs one round of tasks. `pause` sleeps the calling thread, if there is one, to rate-limit snapshot builds.
     pub fn round(
         &mut self,
         tasks: Vec<BackgroundTask>,
@@ -104,8 +102,7 @@ impl Background {
         Ok(())
     }
 
-    /// Frees files of the log from time to time. Regions whose few old entries keep many files are asked to cut
-    /// their logs.
+    /// Periodically frees log files, and asks the regions whose old entries pin files to compact their logs.
     fn purge_log(&mut self, effects: &mut Effects) -> Result<()> {
         self.unpurged_ticks += TICKS;
         if self.unpurged_ticks < self.environment.config.log_purge_ticks {
@@ -117,7 +114,7 @@ impl Background {
         Ok(())
     }
 
-    /// Installs and clears what was asked for, in order, until something has to wait.
+    /// Runs queued installations and clears in order, until one has to wait.
     fn advance(&mut self, effects: &mut Effects) -> Result<()> {
         while let Some(task) = self.ordered.pop_front() {
             if let Some(task) = self.try_ordered(task, effects)? {
@@ -128,7 +125,7 @@ impl Background {
         Ok(())
     }
 
-    /// Hands back what cannot be done now.
+    /// Runs the task, or returns it if it cannot run yet.
     fn try_ordered(
         &self,
         task: BackgroundTask,
@@ -158,7 +155,7 @@ impl Background {
         Ok(None)
     }
 
-    /// A failure is told to who asked, and ends nothing: raft asks again.
+    /// Builds a snapshot and sends the result to the replica. A failure is not fatal: raft asks again.
     fn build(
         &mut self,
         order: SnapshotOrder,
@@ -197,7 +194,7 @@ impl Background {
         let (directory, engine) = (snapshots.directory(), engine.as_ref());
         let data = snapshot::build(directory, *id, view.as_ref(), region, engine, &mut limit);
         data.map_err(|error| {
-            // The disk may be full: what is half written must not stay.
+            // The disk may be full, so remove the partial files.
             drop(generating);
             discard(&self.environment, *id, Side::Sender);
             error.to_string()
@@ -247,7 +244,7 @@ impl Background {
     }
 }
 
-/// Loads an accepted snapshot and notes that the region is whole. May be repeated.
+/// Loads an accepted snapshot and marks the region as normal. Idempotent.
 pub fn install_snapshot(
     environment: &Environment,
     id: SnapshotId,
@@ -263,7 +260,7 @@ pub fn install_snapshot(
     engine.write(batch, Durability::Synced)
 }
 
-/// Removes data that lies in `range` (without data prefix) and in no region here. Views keep what they show.
+/// Deletes the data in `range` (without data prefix) that no region here owns. Existing views are unaffected.
 pub fn clean_range(environment: &Environment, range: &KeyRange) -> Result<()> {
     let meta = environment.meta.lock().expect("no holder panics");
     let gaps = meta.gaps(range);
@@ -275,7 +272,7 @@ pub fn clean_range(environment: &Environment, range: &KeyRange) -> Result<()> {
             for space in DataSpace::ALL {
                 let (start, end) = space.range(&gap.start, &gap.end);
                 let range = KeyRange { start, end };
-                // A deletion of nothing would cost every later reader.
+                // Skip empty ranges: every range tombstone slows later reads.
                 if view.cursor(family, &range)?.seek_to_first()? {
                     batch.delete_range(family, range);
                 }

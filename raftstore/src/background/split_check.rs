@@ -1,16 +1,16 @@
-//! Where a region that has grown should be cut.
+//! Decides whether a region should be split, and at which keys.
 //!
-//! 1. Most looks end with an estimate: what was measured last and what was written since cannot have grown beyond the
-//!    limits, or what the engine says the region occupies is far below them. The engine compresses and does not
-//!    know keys, so it is believed with a margin.
-//! 2. Otherwise each of its maps of keys is measured, which gives an [`Outline`]: how much lies in front of some of its
-//!    keys. A small map is walked over, once, and counted exactly; a large one is measured by samples ([`samples`]), so
-//!    that a look costs the same however large a region is. Only records of commits count as keys: locks come and
-//!    go, and raw pairs are cut by their size alone, because common clients read them backwards only within a region.
-//! 3. Keys are taken where equal parts of one map end: of the largest one, or of the records if there are too many of
-//!    these. Who asks for a half gets the key in the middle, however small the region is.
-//! 4. A key becomes a boundary in the form that clients expect: a whole encoded key, without the timestamp of
-//!    a version, so that the versions of one key stay together.
+//! 1. Most checks need only an estimate: either the last measurement plus later writes is within the limits, or the
+//!    engine's size for the region is far below them. The engine's size is compressed and has no key count, so it is
+//!    used with a safety margin.
+//! 2. Otherwise each [`Map`] of the region is measured into an [`Outline`]: the cumulative size at some of its keys. A
+//!    small map is scanned once and counted exactly. A large one is sampled ([`samples`]), so that a check's cost does
+//!    not grow with the region. Only commit records count towards the key limit: locks are transient, and raw pairs are
+//!    split by size alone, because common clients scan them in reverse only within one region.
+//! 3. The split keys divide one map into equal parts: the largest map, or the commit records if there are too many. A
+//!    request to halve gets the middle key, however small the region is.
+//! 4. Each key becomes a boundary in the form that clients expect: a complete encoded key without a timestamp, so that
+//!    all versions of a key stay together.
 
 use bytes::Bytes;
 use skerry_proto::codec;
@@ -29,20 +29,20 @@ mod samples;
 #[cfg(test)]
 mod tests;
 
-/// Parts that one look may ask for.
+/// The most parts that one check splits a region into.
 const PARTS_MAX: u64 = 10;
-/// Bytes of a key of raw pairs that make its boundary.
+/// How many leading bytes of a raw key form its boundary.
 const RAW_PREFIX_BYTES: usize = 8;
 
-/// So many times as large as the space it occupies is a region at most.
+/// The highest compression ratio assumed.
 const COMPRESSION_MAX: u64 = 8;
 /// Bytes of the smallest pair that is likely, with its prefix and flags.
 const PAIR_BYTES_MIN: u64 = 16;
 
-/// A map that occupies so much in table files is measured by samples: several times what these read.
+/// A map this large in table files is sampled rather than scanned. Several times as much as sampling reads.
 const SAMPLED_TABLE_BYTES: u64 = 16 << 20;
 
-/// A look at one region.
+/// A split check of one region.
 pub(super) struct SplitCheck<'a> {
     pub(super) engine: &'a dyn Engine,
     pub(super) config: &'a RaftConfig,
@@ -50,11 +50,11 @@ pub(super) struct SplitCheck<'a> {
     pub(super) region: &'a metapb::Region,
 }
 
-/// One of the maps of keys that a region consists of.
+/// A region's keys in one column family and one [`DataSpace`].
 #[derive(Clone)]
 struct Map {
     family: ColumnFamily,
-    /// Of data keys; its end is a key.
+    /// In data keys. The end is never empty.
     range: KeyRange,
 }
 
@@ -84,7 +84,7 @@ impl SplitCheck<'_> {
         Ok((Vec::new(), Estimate { extent, ..known }))
     }
 
-    /// The same for a region that is to be cut in the middle anyway.
+    /// Returns the middle key and the region's size, regardless of the limits.
     pub(super) fn halve(&self) -> Result<(Vec<Bytes>, Estimate)> {
         self.find_keys(true)
     }
@@ -116,7 +116,6 @@ impl SplitCheck<'_> {
         Ok((keys, size))
     }
 
-    /// The maps of keys that the region consists of.
     fn maps(&self) -> impl Iterator<Item = Map> {
         ColumnFamily::DATA.into_iter().flat_map(move |family| {
             DataSpace::ALL.into_iter().map(move |space| {
@@ -126,7 +125,7 @@ impl SplitCheck<'_> {
         })
     }
 
-    /// All of them with what lies where.
+    /// Returns the outline of every map.
     fn measure(&self, view: &dyn View) -> Result<Vec<(Map, Outline)>> {
         let (mut outlines, mut is_read_whole) = (Vec::new(), true);
         for map in self.maps() {
@@ -144,7 +143,7 @@ impl SplitCheck<'_> {
         Ok(outlines)
     }
 
-    /// Boundaries behind every step of what is weighed.
+    /// Picks a split key about every `boundaries.step` units, as measured by `weigh`.
     fn keys_at(
         &self,
         view: &dyn View,
@@ -161,7 +160,7 @@ impl SplitCheck<'_> {
             if keys.len() == count_max {
                 break;
             }
-            // A mark of samples need not be a key.
+            // A sampled mark may not be a real key, so seek to the next one.
             if weight < wanted || !cursor.seek(&mark.key)? {
                 continue;
             }
@@ -176,7 +175,7 @@ impl SplitCheck<'_> {
     }
 }
 
-/// What a region is at most that occupies so many bytes.
+/// Returns an upper bound on the size of a region that takes `occupied` bytes in the engine.
 fn bound(occupied: u64, known: Estimate) -> Extent {
     let bytes = occupied.saturating_mul(COMPRESSION_MAX);
     let keys = bytes / PAIR_BYTES_MIN;
@@ -187,18 +186,18 @@ fn bound(occupied: u64, known: Estimate) -> Extent {
     Extent { bytes: bytes.min(known_bytes), keys: keys.min(known_keys), records: keys.min(records) }
 }
 
-/// What the pair counts on which a cursor stands.
+/// The size of the pair at the cursor.
 fn extent_of(family: ColumnFamily, cursor: &dyn Cursor) -> Extent {
     Extent::of_pair(family, (cursor.key().len() + cursor.value().len()) as u64)
 }
 
-/// How many boundaries there shall be, and how far apart.
+/// The spacing and maximum number of split keys.
 struct Boundaries {
     step: u64,
     count_max: usize,
 }
 
-/// The boundary in front of a data key, or not far behind.
+/// Returns a valid region boundary just before or shortly after a data key.
 fn boundary_of(data_key: &[u8]) -> Bytes {
     let key = keys::region_key(data_key).expect("data keys have a prefix");
     match codec::decode_bytes(key) {

@@ -1,26 +1,23 @@
-//! Compares the values of one section with what is allowed, and words everything that is wrong with them. Used by the
-//! sections of all crates.
+//! Range checks for the values of a configuration section, with readable errors. Used by all crates.
 
 use std::fmt::Display;
 use std::ops::RangeInclusive;
 
 use crate::{Error, Result};
 
-/// Collects what is wrong with the values of one section, each as one sentence that begins with the key.
+/// Collects a section's problems, each as one sentence that begins with the key.
 #[derive(Debug)]
 pub struct Check {
     section: &'static str,
-    /// What was found so far.
     pub problems: Vec<String>,
 }
 
 impl Check {
-    /// Of the section with this name; nothing is wrong yet.
     pub fn of(section: &'static str) -> Check {
         Check { section, problems: Vec::new() }
     }
 
-    /// Wants a value within two numbers.
+    /// Records a problem if `value` is outside `allowed`.
     pub fn within<T: PartialOrd + Display>(
         &mut self,
         name: &str,
@@ -32,8 +29,8 @@ impl Check {
         }
     }
 
-    /// The same where the least that is allowed follows from another setting: `reason` says how, for example
-    /// `the value of split-size`. If that leaves nothing, the other setting is wrong and has a sentence of its own.
+    /// Like `within`, where the minimum depends on another setting. `reason` says how, for example `the value of
+    /// split-size`. An empty range is skipped: the other setting is then wrong, and gets its own error.
     pub fn at_least<T: PartialOrd + Display>(
         &mut self,
         name: &str,
@@ -47,7 +44,7 @@ impl Check {
         }
     }
 
-    /// The same for the most that is allowed.
+    /// Like `at_least`, where the maximum depends on another setting.
     pub fn at_most<T: PartialOrd + Display>(
         &mut self,
         name: &str,
@@ -68,7 +65,7 @@ impl Check {
     }
 }
 
-/// Nothing, or all problems as one error.
+/// Joins any problems into one error.
 pub(super) fn refuse(problems: &[String]) -> Result<()> {
     if problems.is_empty() { Ok(()) } else { Err(Error::Config(problems.join("; "))) }
 }

@@ -1,4 +1,4 @@
-//! `[raft-engine]`: where entries and raft states lie.
+//! `[raft-engine]`: the storage of log entries and raft states.
 
 use serde::{Deserialize, Serialize};
 
@@ -37,12 +37,12 @@ impl RaftEngineConfig {
     /// The TOML table.
     pub const SECTION: &'static str = "raft-engine";
 
-    /// Refuses what cannot work, with the key and what is allowed.
+    /// Rejects invalid values. The error names the key and its allowed values.
     pub fn validate(&self) -> Result<()> {
         check::refuse(&self.problems())
     }
 
-    /// Everything that is wrong with these values, each as a sentence.
+    /// Returns one sentence per invalid value.
     pub fn problems(&self) -> Vec<String> {
         let mut check = Check::of(Self::SECTION);
         let file = ByteSize::kib(64)..=ByteSize::gib(4);

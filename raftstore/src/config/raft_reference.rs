@@ -1,4 +1,4 @@
-//! The words of the reference for `[raftstore]`.
+//! The reference text for `[raftstore]`.
 
 use super::{Knob, RaftConfig, quoted};
 

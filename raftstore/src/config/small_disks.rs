@@ -1,20 +1,20 @@
-//! Engines on small disks. By their defaults, logs, write buffers and merges take up to a gigabyte for a while beside
-//! the data itself. Of a disk of a few gigabytes that would be most: there they take a part of the disk instead.
+//! Scales engine settings down for small disks. By default, logs, write buffers and compactions can temporarily use a
+//! gigabyte on top of the data. That is too much for a disk of a few gigabytes, so there they get a fraction of it.
 //!
-//! **Invariant.** A disk of [`ORDINARY`] or more changes nothing, and nothing ever becomes larger.
+//! **Invariant.** A disk of [`ORDINARY`] or more changes nothing, and no setting is ever increased.
 
 use super::{ByteSize, RaftEngineConfig, RocksConfig};
 
-/// From here on a disk has room for the defaults.
+/// The smallest disk that has room for the defaults.
 const ORDINARY: u64 = 4 << 30;
 
-/// `size`, or a part of the disk if that is less, but not less than `least`.
+/// Caps `size` at the larger of `part` and `least`.
 fn at_most(size: ByteSize, part: u64, least: ByteSize) -> ByteSize {
     size.min(ByteSize(part).max(least))
 }
 
 impl RocksConfig {
-    /// The same for a disk of `capacity` bytes.
+    /// Scales the settings down for a disk of `capacity` bytes.
     pub fn fitting(mut self, capacity: u64) -> RocksConfig {
         let buffer = at_most(self.write_buffer_size, capacity / 128, ByteSize::kib(256));
         self.write_buffer_size = buffer;
@@ -30,7 +30,7 @@ impl RocksConfig {
 }
 
 impl RaftEngineConfig {
-    /// The same for a disk of `capacity` bytes.
+    /// Scales the settings down for a disk of `capacity` bytes.
     pub fn fitting(mut self, capacity: u64) -> RaftEngineConfig {
         self.target_file_size = at_most(self.target_file_size, capacity / 128, ByteSize::kib(64));
         let files = ByteSize(2 * self.target_file_size.bytes());
@@ -61,7 +61,7 @@ mod tests {
         let rocks = RocksConfig::default().fitting(capacity);
         let log = RaftEngineConfig::default().fitting(capacity);
         let merge = rocks.merge_size_max.expect("a merge takes as much again");
-        // Each family may write out a buffer at once, and each merge and each log begin a file.
+        // At worst, every family flushes a buffer while every compaction and log starts a file.
         let at_once = 4 * rocks.write_buffer_size.bytes()
             + 2 * (rocks.target_file_size.bytes() + log.target_file_size.bytes());
         let logs = rocks.wal_total_size_max.bytes() + log.purge_threshold.bytes();

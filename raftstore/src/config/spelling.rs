@@ -1,6 +1,6 @@
-//! Which known word was probably meant by one that is not known.
+//! "Did you mean" suggestions for misspelled words.
 
-/// How many letters must be added, removed or replaced to turn one word into the other.
+/// Returns the Levenshtein distance between two words.
 pub fn edits(from: &str, to: &str) -> usize {
     let to: Vec<char> = to.chars().collect();
     let mut row: Vec<usize> = (0..=to.len()).collect();
@@ -16,14 +16,14 @@ pub fn edits(from: &str, to: &str) -> usize {
     row[to.len()]
 }
 
-/// The one of `words` that `word` was probably meant to be.
+/// Returns the closest of `words`, if `word` could be a typo of it.
 pub fn nearest<'a>(word: &str, words: impl IntoIterator<Item = &'a str>) -> Option<&'a str> {
     let distances = words.into_iter().map(|known| (edits(word, known), known));
     let (distance, known) = distances.min_by_key(|(distance, _)| *distance)?;
     (distance <= edits_max(word)).then_some(known)
 }
 
-/// More letters than these are no slip.
+/// The largest distance that still counts as a typo.
 pub fn edits_max(word: &str) -> usize {
     1 + word.len() / 3
 }

@@ -1,4 +1,4 @@
-//! Defaults, limits, and the words of the reference.
+//! Tests the defaults, the limits and the reference text.
 
 use proptest::prelude::*;
 
@@ -118,7 +118,7 @@ fn a_limit_that_is_itself_wrong_is_the_only_problem() {
     assert_eq!(config.problems().len(), 1, "{:?}", config.problems());
 }
 
-/// Of which numbers of a section nothing is refused that is as large as can be, and of which 0 is allowed.
+/// Returns a section's numeric keys that have no upper limit, and those that allow 0.
 fn unlimited<C>(section: &str, problems: fn(&C) -> Vec<String>) -> [Vec<String>; 2]
 where
     C: Default + Serialize + de::DeserializeOwned,
@@ -148,7 +148,7 @@ where
     [names(&most), names(&|_| toml::Value::Integer(0))]
 }
 
-/// Zero ticks between two looks would be a division by zero, and a limit without an end is none.
+/// An interval of zero ticks would divide by zero, and an unbounded limit limits nothing.
 #[test]
 fn every_number_has_limits_and_is_0_only_where_that_means_something() {
     let nothing: [Vec<String>; 2] = Default::default();
@@ -159,7 +159,7 @@ fn every_number_has_limits_and_is_0_only_where_that_means_something() {
     assert_eq!(most, nothing[0]);
     assert_eq!(zero, ["batch-compression-threshold"]);
     let [most, zero] = unlimited(RaftConfig::SECTION, RaftConfig::problems);
-    // So much of what is there already is taken at a time, kept, or waited for.
+    // These only control how much existing data is batched, cached or waited for.
     let free = ["apply-size-max", "entry-cache-size", "split-check-size"];
     assert_eq!(most, free);
     let off = [
@@ -175,7 +175,7 @@ fn every_number_has_limits_and_is_0_only_where_that_means_something() {
     assert_eq!(zero, expected);
 }
 
-/// A follower counts whole ticks, of which the first may end at once, and its clock may be faster than the leader's.
+/// A follower's first tick may come immediately, and its clock may run faster than the leader's.
 #[test]
 fn a_lease_ends_before_a_follower_may_seek_election() {
     for (tick_ms, election_ticks) in [(10, 3), (100, 10), (100, 1_000), (10_000, 30)] {

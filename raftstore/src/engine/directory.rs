@@ -1,4 +1,4 @@
-//! A data directory: created, locked, recognised. Everything a process keeps lies in one.
+//! Creates, locks and identifies a data directory, which holds all of a process's persistent state.
 //!
 //! ```text
 //! LOCK                   held by the process that has the directory open
@@ -6,21 +6,21 @@
 //! data/                  the data engine
 //! raft/raft-engine/      the raft log, in the engine that the manifest names;
 //! raft/rocksdb/          there is none in standalone stores and schedulers
-//! */skerry-owner         in data/ and raft/: whose they are (see `owner`)
+//! */skerry-owner         in data/ and raft/: the store they belong to (see `owner`)
 //! ```
 //!
-//! Opening goes in this order, and nothing is written before it is known whose the directory is:
+//! Opening takes these steps, and writes no state until the directory's owner is known:
 //!
-//! 1. create what is missing of the path, and take the lock; if the disk is full, give the reserve back;
-//! 2. read the manifest, or write one if nothing is there yet;
-//! 3. refuse a directory of another format, kind, mode or cluster, one whose data is gone, or one with a part of
-//!    another store's;
-//! 4. for the log: if another engine is wanted than the one that holds it, move it (see `migrate`).
+//! 1. create any missing directories and take the lock; release the reserve if the disk is full;
+//! 2. read the manifest, or write one if the directory is new;
+//! 3. refuse a directory with the wrong format, kind, mode or cluster, with missing data, or with another store's
+//!    subdirectory;
+//! 4. migrate the log if the configuration selects the other log engine (see `migrate`).
 //!
 //! **Invariant.** The manifest always names an engine that has the whole log.
 //!
-//! **Invariant.** Once a directory has an identity, a missing engine is an error: a store that forgot
-//! what it promised must not come back under its old name.
+//! **Invariant.** Once a directory has an identity, a missing engine is an error: a store that lost its votes and
+//! acknowledged writes must not rejoin under its old id.
 
 use std::fs::{self, File, OpenOptions, TryLockError};
 use std::io;
@@ -43,7 +43,7 @@ mod owner;
 
 /// Name of the manifest.
 pub const MANIFEST: &str = "skerry-manifest.toml";
-/// Name of the lock file. It is never removed: a name that comes and goes can be locked twice.
+/// Name of the lock file. It is never removed, since two processes could then lock different files of this name.
 pub const LOCK: &str = "LOCK";
 
 /// What kind of process a directory belongs to.
@@ -52,7 +52,6 @@ pub const LOCK: &str = "LOCK";
 pub enum Kind {
     /// The placement driver.
     Scheduler,
-    /// A store.
     Store,
 }
 
@@ -60,26 +59,25 @@ pub enum Kind {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Mode {
-    /// No: every write goes to the data engine at once.
+    /// Writes go directly to the data engine.
     Standalone,
-    /// Yes: every write goes through a raft log first.
+    /// Writes go through a raft log first.
     Replicated,
 }
 
-/// What holds the raft log.
+/// The engine that holds the raft log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum LogKind {
-    /// Nothing: there is no log.
+    /// There is no log.
     None,
-    /// raft-engine.
     RaftEngine,
-    /// A RocksDB of its own.
+    /// A dedicated RocksDB instance.
     Rocksdb,
 }
 
 impl LogKind {
-    /// What the configuration asks for.
+    /// The engine that the configuration selects.
     pub fn wanted(config: &RaftEngineConfig) -> LogKind {
         if config.enable { LogKind::RaftEngine } else { LogKind::Rocksdb }
     }
@@ -94,23 +92,21 @@ impl LogKind {
     }
 }
 
-/// What a process wants of a directory.
+/// How a process intends to use a directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Purpose {
-    /// Which process it is.
     pub kind: Kind,
-    /// How it keeps its data.
     pub mode: Mode,
-    /// Where a new directory keeps its log; an old one is moved by [`DataDirectory::open_log`].
+    /// The log engine for a new directory. [`DataDirectory::open_log`] migrates an existing log.
     pub log: LogKind,
 }
 
 impl Purpose {
-    /// A scheduler that is alone.
+    /// An unreplicated scheduler.
     pub const SCHEDULER: Purpose =
         Purpose { kind: Kind::Scheduler, mode: Mode::Standalone, log: LogKind::None };
 
-    /// A store that is alone.
+    /// An unreplicated store.
     pub const STANDALONE_STORE: Purpose =
         Purpose { kind: Kind::Store, mode: Mode::Standalone, log: LogKind::None };
 
@@ -120,12 +116,12 @@ impl Purpose {
     }
 }
 
-/// Whose directory it is. Unknown parts are learned once and never change.
+/// The directory's owner. Each field is set once, when it becomes known, and never changes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Identity {
-    /// The cluster, known since its bootstrap.
+    /// Known once the cluster is bootstrapped.
     pub cluster_id: Option<u64>,
-    /// The store, known since the scheduler gave it an id.
+    /// Known once the scheduler has assigned it.
     pub store_id: Option<u64>,
     /// 1 or 2, fixed when the cluster is bootstrapped.
     pub api_version: Option<u32>,
@@ -158,19 +154,17 @@ impl DataDirectory {
         Ok(DataDirectory { path: path.to_path_buf(), manifest: Mutex::new(manifest), _lock: lock })
     }
 
-    /// The directory itself.
     pub fn path(&self) -> &Path {
         &self.path
     }
 
-    /// Where the data engine lives; exists.
+    /// The data engine's directory, which always exists.
     pub fn data_path(&self) -> PathBuf {
         self.path.join("data")
     }
 
-    /// What the directory is at this moment.
     pub fn manifest(&self) -> Manifest {
-        // A poisoned manifest is whole: it is replaced by one assignment.
+        // Poisoning is harmless: the manifest is replaced by a single assignment.
         self.manifest.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
@@ -205,8 +199,8 @@ impl DataDirectory {
         self.replace_manifest(manifest)
     }
 
-    /// Opens the raft log in the engine that the configuration wants, moving it there first if it lies in
-    /// the other one. Only for directories of replicated stores.
+    /// Opens the raft log in the configured engine, first migrating it from the other one if needed. Only for
+    /// replicated stores.
     pub fn open_log(
         &self,
         raft_engine: &RaftEngineConfig,
@@ -229,7 +223,7 @@ impl DataDirectory {
         Ok(())
     }
 
-    /// What is known after `wanted` was heard of, unless the two contradict each other.
+    /// Merges a recorded and a requested value, failing if they conflict.
     fn agree<T: Copy + PartialEq>(
         &self,
         known: Option<T>,
@@ -245,7 +239,7 @@ impl DataDirectory {
     }
 }
 
-/// Makes the directory, and sure that files can be made in it.
+/// Creates the directory and checks that it is writable.
 fn create(path: &Path) -> Result<()> {
     files::create_directory(path).map_err(|error| failed(path, error))?;
     let listed = fs::read_dir(path).and_then(|mut entries| entries.next().transpose());
@@ -253,14 +247,14 @@ fn create(path: &Path) -> Result<()> {
     let probe = files::unfinished(&path.join(MANIFEST));
     let probed = || File::create(&probe).and_then(|_| fs::remove_file(&probe));
     let probed = match probed() {
-        // From another process that runs here it takes nothing but this, which that one makes anew.
+        // Safe without the lock: another process running here only loses its reserve, which it recreates.
         Err(error) if is_full(&error) => Reserve::of(path).give_back().and_then(|()| probed()),
         probed => probed,
     };
     probed.map_err(|error| failed(path, error))
 }
 
-/// Gives the reserve back if there is less room than it holds: engines write before they are open.
+/// Releases the reserve if it exceeds the free space, because engines write while opening.
 fn make_room(path: &Path) -> Result<()> {
     let reserve = Reserve::of(path);
     let made = Disk::of(path).and_then(|disk| match disk.free < reserve.held() {
@@ -270,7 +264,7 @@ fn make_room(path: &Path) -> Result<()> {
     made.map_err(|error| failed(path, error))
 }
 
-/// Takes the lock, which the operating system gives back when the process ends in whatever way.
+/// Takes the lock. The operating system releases it however the process exits.
 fn lock(path: &Path) -> Result<File> {
     let name = path.join(LOCK);
     let opened = OpenOptions::new().create(true).truncate(false).write(true).open(&name);
@@ -282,7 +276,7 @@ fn lock(path: &Path) -> Result<File> {
     }
 }
 
-/// Makes an empty directory ours. One that holds engines but no manifest has lost it.
+/// Writes a new directory's manifest. Refuses a directory that holds engines, since it has lost its manifest.
 fn begin(path: &Path, purpose: Purpose) -> Result<Manifest> {
     if let Some(name) = ["data", "raft"].into_iter().find(|name| path.join(name).exists()) {
         let reason = format!(
@@ -357,7 +351,7 @@ fn is_full(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
 }
 
-/// An input or output error: a full disk is told from an unusable directory.
+/// Converts an I/O error, distinguishing a full disk from an unusable directory.
 fn failed(path: &Path, error: io::Error) -> Error {
     match is_full(&error) {
         true => Error::DiskFull { path: path.to_path_buf(), reason: error.to_string() },

@@ -1,15 +1,12 @@
-//! Room on the disk: how much there is, and the *reserve* of a data directory, a file whose only worth is the blocks
-//! that it takes.
+//! Disk space, and a data directory's *reserve*: a placeholder file that sets space aside for emergencies.
 //!
-//! 1. The reserve is made when there is plenty of room, under another name first, so that it is there whole or not at
-//!    all.
-//! 2. It is given back, by being removed, to a start that finds no room ([`super::directory`]), and to a running
-//!    process whose disk is nearly full: deletions need some before they free any.
+//! 1. The reserve is created while space is plentiful, atomically through a rename.
+//! 2. It is released (removed) when there is no space at startup ([`super::directory`]), or when a running process's
+//!    disk is nearly full: deletions need space before they free any.
 //!
-//! **Invariant.** The reserve has blocks of its own: where a file system cannot promise them, it is written full.
+//! **Invariant.** The reserve is never sparse. If the file system cannot preallocate, the file is written in full.
 //!
-//! What this does not do: it decides nothing. When a running process makes the reserve and gives it back is for that
-//! one to say.
+//! What it does not do: it has no policy. The running process decides when to create and release the reserve.
 
 use std::fs::{self, File};
 use std::io::{self, Write};
@@ -23,20 +20,18 @@ use crate::time::splitmix64;
 
 /// Name of the reserve in a data directory.
 const RESERVE: &str = "reserve";
-/// Words written at a time where blocks cannot be promised: 1 MiB.
+/// 64-bit words per write when preallocation is unsupported: 1 MiB.
 const WORDS: u64 = 1 << 17;
 
-/// Bytes of a file system.
+/// A file system's size and free space, in bytes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Disk {
-    /// In all.
     pub capacity: u64,
-    /// That may still be written.
     pub free: u64,
 }
 
 impl Disk {
-    /// The one that holds `path`.
+    /// Measures the file system that holds `path`.
     pub fn of(path: &Path) -> io::Result<Disk> {
         let found = statvfs(path)?;
         let bytes = |blocks: u64| blocks.saturating_mul(found.f_frsize);
@@ -44,27 +39,27 @@ impl Disk {
     }
 }
 
-/// See the module.
+/// A placeholder file that sets disk space aside.
 #[derive(Clone, Debug)]
 pub struct Reserve {
     path: PathBuf,
 }
 
 impl Reserve {
-    /// That of a data directory, there or not.
+    /// The reserve of a data directory, whether or not the file exists.
     pub fn of(directory: &Path) -> Reserve {
         Reserve { path: directory.join(RESERVE) }
     }
 
-    /// Bytes that it holds; 0 if it is not there.
+    /// Its size in bytes, or 0 if it does not exist.
     pub fn held(&self) -> u64 {
         fs::metadata(&self.path).map_or(0, |found| found.len())
     }
 
-    /// Takes `bytes` of the disk, in place of what it held before.
+    /// Reserves `bytes`, replacing any existing reserve.
     pub fn make(&self, bytes: u64) -> io::Result<()> {
         let staged = files::unfinished(&self.path);
-        // A file system that is asked for too much fills up before it says so, and all others on it find it full.
+        // Check first: an oversized allocation fills the disk before it fails, which affects all other writers.
         if Disk::of(self.path.parent().unwrap_or(&self.path))?.free < bytes {
             return Err(io::Error::new(
                 io::ErrorKind::StorageFull,
@@ -77,13 +72,13 @@ impl Reserve {
             fs::rename(&staged, &self.path)
         });
         if made.is_err() {
-            // It may hold the last blocks that there were.
+            // The partial file may hold the last free blocks.
             let _ = fs::remove_file(&staged);
         }
         made
     }
 
-    /// Gives the blocks back, if it is there.
+    /// Removes the reserve, if it exists.
     pub fn give_back(&self) -> io::Result<()> {
         for path in [files::unfinished(&self.path), self.path.clone()] {
             match fs::remove_file(path) {
@@ -103,7 +98,7 @@ fn take_blocks(file: &mut File, bytes: u64) -> io::Result<()> {
     }
 }
 
-/// Fills a file with what no file system stores in fewer blocks.
+/// Fills a file with incompressible data.
 fn write_noise(file: &mut File, bytes: u64) -> io::Result<()> {
     let mut written = 0;
     while written < bytes {
@@ -122,7 +117,7 @@ mod tests {
 
     use super::*;
 
-    /// Bytes of the blocks that a file has.
+    /// The bytes allocated to a file.
     fn blocks(path: &Path) -> u64 {
         512 * fs::metadata(path).expect("it is there").blocks()
     }
@@ -159,7 +154,7 @@ mod tests {
         let too_much = Disk::of(directory.path()).expect("a disk").capacity * 2;
         let refused =
             Reserve::of(directory.path()).make(too_much).expect_err("more than the disk has");
-        // The file system's own refusal has a number, and came after it gave its last block.
+        // An OS error code would mean that the file system itself refused, after allocating its last block.
         assert_eq!((refused.kind(), refused.raw_os_error()), (io::ErrorKind::StorageFull, None));
         assert_eq!(fs::read_dir(directory.path()).expect("it reads").count(), 0);
     }

@@ -1,5 +1,4 @@
-//! Changes to files and directories that survive power loss as a whole or not at all; used wherever the
-//! store writes files of its own beside those of an engine.
+//! Crash-safe file and directory operations, for files that the store writes outside its engines.
 //!
 //! A name is durable only when its *directory* was synced: syncing a file does not promise that the file
 //! will be found again.
@@ -15,7 +14,7 @@ pub(crate) fn sync_directory(directory: &Path) -> io::Result<()> {
     File::open(directory)?.sync_all()
 }
 
-/// Creates `directory` and what is missing above it, durably. No error if it is there.
+/// Durably creates `directory` and any missing parents. Succeeds if it exists.
 pub(crate) fn create_directory(directory: &Path) -> io::Result<()> {
     let is_missing = |path: &&Path| !path.as_os_str().is_empty() && !path.exists();
     let missing: Vec<&Path> = directory.ancestors().take_while(is_missing).collect();
@@ -41,8 +40,8 @@ pub(crate) fn unfinished(path: &Path) -> PathBuf {
     PathBuf::from(name)
 }
 
-/// Gives the file `path` the content `bytes`: after a crash at any moment it has the old content or the
-/// new one, and once this has returned, the new one. May leave an [`unfinished`] file behind.
+/// Atomically and durably replaces the contents of `path`. A crash leaves the old or the new contents, and possibly an
+/// [`unfinished`] file.
 pub(crate) fn replace_file(path: &Path, bytes: &[u8]) -> io::Result<()> {
     let temporary = unfinished(path);
     let mut file = File::create(&temporary)?;
@@ -53,8 +52,8 @@ pub(crate) fn replace_file(path: &Path, bytes: &[u8]) -> io::Result<()> {
     sync_directory(&parent(path))
 }
 
-/// Makes the directory `path` durably, with what `fill` puts into it; after a crash at any moment it is there
-/// with all of it or not at all. `fill` is given another path and has to sync what it writes.
+/// Atomically and durably creates the directory `path`. `fill` populates a staging directory, and must sync the files
+/// it writes.
 pub(crate) fn make_directory(path: &Path, fill: impl FnOnce(&Path) -> Result<()>) -> Result<()> {
     let failed = |error| Error::directory(path, error);
     let staging = path.with_extension("new");

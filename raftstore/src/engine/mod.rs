@@ -1,6 +1,6 @@
-//! The ordered local store: what every engine promises, in prose, and the small trait that says it.
+//! Ordered local storage: the contract of every engine, and the traits that express it.
 //!
-//! A store has two engines. The **data engine** ([`Engine`], this file) holds what users wrote and the
+//! A store has two engines. The **data engine** ([`Engine`], this file) holds user data and the
 //! state of regions, in column families. The **log engine** ([`log::LogEngine`]) holds raft entries.
 //! [`memory`] and [`rocks`] implement the first; the same golden scripts run on both, and a mirror test
 //! drives both with one random sequence of operations.
@@ -11,16 +11,15 @@
 //!    value is a value. Keys that begin with [`KEYS_END`] are reserved; writing one panics.
 //! 2. **A batch is atomic**: readers and a restart see all of it or nothing, over all families, and its
 //!    operations take effect in the order they were added.
-//! 3. **Order**: batches become visible in the order in which `write` calls return or, for calls that
-//!    overlap, in some one order. Once `write` has returned, every later `get`, `view` and write sees it.
-//! 4. **Durability**: a [`Durability::Synced`] write survives power loss once it has returned, and with it
-//!    every batch written before. A [`Durability::Buffered`] one survives the death of the process, and
-//!    survives power loss only if something was synced after it. What is lost is always a suffix, over
-//!    all families together: never a batch whose successor is still there.
-//! 5. **A view** shows the state of one moment for as long as it is held, over all families, and costs a
-//!    few microseconds. It holds back space, so nobody keeps one across a wait for a client.
-//! 6. **Errors are fatal**: there is no partial success. After an error of `write`, `sync` or `ingest`
-//!    the caller ends the process.
+//! 3. **Order**: batches become visible in the order in which `write` calls return; concurrent calls are serialised in
+//!    some order. Once `write` has returned, every later `get`, `view` and write sees it.
+//! 4. **Durability**: once a [`Durability::Synced`] write returns, it and all earlier batches survive power loss. A
+//!    [`Durability::Buffered`] write survives a process crash, but is only sure to survive power loss after a later
+//!    sync. Only a suffix of the batches can be lost, across all families: never a batch whose successor survives.
+//! 5. **A view** shows all families at one point in time for as long as it is held, and costs a few microseconds. It
+//!    pins disk space, so it must not be held while waiting for a client.
+//! 6. **Errors are fatal**: there is no partial success. After an error from `write`, `sync` or `ingest`, the caller
+//!    terminates the process.
 //!
 //! **Invariant.** Range ends are exclusive everywhere; an empty end means *no upper bound*.
 //!
@@ -45,16 +44,16 @@ mod tests;
 mod torn_manifest;
 mod torn_wal;
 
-/// Above every key: where RocksDB wants a real key, this one says *no upper bound*. All keys of the store
-/// begin with a prefix from [`crate::keys`] or a letter, so nothing that a client sends can come near it.
+/// Sorts after every key, and stands for *no upper bound* where RocksDB needs a real key. All stored keys begin with a
+/// prefix from [`crate::keys`] or a letter, so no client key can reach it.
 pub const KEYS_END: &[u8] = &[0xFF; 8];
 
 /// One ordered map of the data engine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum ColumnFamily {
-    /// Values of transactions too long to stand in their commit record.
+    /// Transactional values too long to inline in their commit record.
     Default,
-    /// Locks of transactions that have not ended.
+    /// Locks of unfinished transactions.
     Lock,
     /// Commit and rollback records.
     Write,
@@ -74,7 +73,7 @@ impl ColumnFamily {
         ColumnFamily::Raft,
     ];
 
-    /// The families that hold user data: those a region's snapshot, split and cleanup consist of.
+    /// The families that hold user data. Snapshots, splits and region cleanup cover these.
     pub const DATA: [ColumnFamily; 4] =
         [ColumnFamily::Default, ColumnFamily::Lock, ColumnFamily::Write, ColumnFamily::Raw];
 
@@ -106,7 +105,7 @@ pub struct KeyRange {
 }
 
 impl KeyRange {
-    /// The range from `start` up to but without `end`.
+    /// The range `[start, end)`.
     pub fn new(start: impl Into<Bytes>, end: impl Into<Bytes>) -> KeyRange {
         KeyRange { start: start.into(), end: end.into() }
     }
@@ -116,7 +115,7 @@ impl KeyRange {
         key >= &self.start[..] && (self.end.is_empty() || key < &self.end[..])
     }
 
-    /// The first key outside, as a real key.
+    /// The exclusive end, or [`KEYS_END`] if unbounded.
     pub fn end_or_last(&self) -> &[u8] {
         if self.end.is_empty() { KEYS_END } else { &self.end }
     }
@@ -141,7 +140,7 @@ impl From<KeyBounds<'_>> for KeyRange {
 pub enum Durability {
     /// In the engine and the operating system: survives `kill -9`.
     Buffered,
-    /// On the medium: survives power loss.
+    /// On disk: survives power loss.
     Synced,
 }
 
@@ -150,7 +149,7 @@ pub enum Durability {
 pub enum Operation {
     /// Sets a key.
     Put(ColumnFamily, Bytes, Bytes),
-    /// Removes a key; removing what is not there is no error.
+    /// Removes a key, if it exists.
     Delete(ColumnFamily, Bytes),
     /// Removes every key of a range.
     DeleteRange(ColumnFamily, KeyRange),
@@ -165,7 +164,6 @@ pub struct WriteBatch {
 }
 
 impl WriteBatch {
-    /// A batch without changes.
     pub fn new() -> WriteBatch {
         WriteBatch::default()
     }
@@ -187,7 +185,7 @@ impl WriteBatch {
         self.push(Operation::DeleteRange(family, range));
     }
 
-    /// Adds all changes of `other` behind those of this batch.
+    /// Appends all changes of `other`.
     pub fn append(&mut self, other: WriteBatch) {
         self.bytes += other.bytes;
         self.operations.extend(other.operations);
@@ -198,12 +196,10 @@ impl WriteBatch {
         &self.operations
     }
 
-    /// The changes, in order, given away.
     pub fn into_operations(self) -> Vec<Operation> {
         self.operations
     }
 
-    /// Whether there is nothing to do.
     pub fn is_empty(&self) -> bool {
         self.operations.is_empty()
     }
@@ -235,15 +231,15 @@ pub trait Engine: Send + Sync {
     /// written before durable.
     fn write(&self, batch: WriteBatch, durability: Durability) -> Result<()>;
 
-    /// Removes `range` from one family for good and gives its space back soon, dropping whole files where
-    /// it can. Not for ranges that anybody may still read through an older view: such a view may or may not
-    /// see the removed keys. Durable only after a later synced write; idempotent.
+    /// Permanently removes `range` from one family and frees its space soon, dropping whole files where possible. Older
+    /// views may or may not still see the keys, so the range must have no readers left. Idempotent, and durable only
+    /// after a later synced write.
     fn destroy_range(&self, family: ColumnFamily, range: &KeyRange) -> Result<()>;
 
     /// Starts a table file at `path` for [`Engine::ingest`], to be filled in ascending key order.
     fn table_writer(&self, family: ColumnFamily, path: &Path) -> Result<Box<dyn TableWriter>>;
 
-    /// Adds finished table files to one family, over what is there. Counts as a synced write. The files are
+    /// Adds finished table files to one family, overwriting existing keys. Counts as a synced write. The files are
     /// hard-linked or copied; the originals stay.
     fn ingest(&self, family: ColumnFamily, tables: &[PathBuf]) -> Result<()>;
 
@@ -252,11 +248,11 @@ pub trait Engine: Send + Sync {
         Ok(self.table_size(family, range)? + self.buffered_size(family, range)?)
     }
 
-    /// Roughly how many bytes table files hold of `range`, as they are on disk: compressed, and with what was
-    /// overwritten or removed since. Reads no pair, and grows with the range to within some blocks of a file.
+    /// The approximate size of `range` in table files: compressed, and including overwritten and deleted pairs. Reads
+    /// no pairs. The resolution is a few blocks per file.
     fn table_size(&self, family: ColumnFamily, range: &KeyRange) -> Result<u64>;
 
-    /// Bytes of the pairs in `range` that wait in memory to be written into table files. Reads them one by one.
+    /// The size of the pairs in `range` that are still in memtables. Scans them all.
     fn buffered_size(&self, family: ColumnFamily, range: &KeyRange) -> Result<u64>;
 
     /// Writes a copy of the present state into the new directory `path`, durable and ready to be opened.
@@ -268,11 +264,11 @@ pub trait View: Send + Sync {
     /// The value of `key` at that moment.
     fn get(&self, family: ColumnFamily, key: &[u8]) -> Result<Option<Bytes>>;
 
-    /// A cursor confined to `range`, not yet standing anywhere.
+    /// Returns a cursor bounded to `range`. It is invalid until the first seek.
     fn cursor(&self, family: ColumnFamily, range: &KeyRange) -> Result<Box<dyn Cursor + '_>>;
 
-    /// The same where all keys in `range` are those at its start but for their last eight bytes: the versions of one
-    /// key. Filters may then say, without a search, that there is none.
+    /// Like [`View::cursor`], for the versions of one key: all keys in `range` must equal its start except for their
+    /// last eight bytes. Bloom filters can then rule the key out without a search.
     fn cursor_of_versions(
         &self,
         family: ColumnFamily,
@@ -281,15 +277,14 @@ pub trait View: Send + Sync {
         self.cursor(family, range)
     }
 
-    /// The same for whoever walks over much that nobody may want again soon: what is read for it takes no place in
-    /// memory from what others read.
+    /// Like [`View::cursor`], for large one-off scans. It does not fill the block cache.
     fn cursor_once(&self, family: ColumnFamily, range: &KeyRange) -> Result<Box<dyn Cursor + '_>> {
         self.cursor(family, range)
     }
 }
 
-/// Walks the pairs of one family inside its range. Every movement answers whether it stands on a pair;
-/// after `false` it stands nowhere and only a seek moves it again.
+/// Iterates over a range of one family. Every move returns whether the cursor is on a pair. After `false` the cursor is
+/// invalid, and only a seek may move it.
 pub trait Cursor {
     /// Moves to the first key at or after `key`.
     fn seek(&mut self, key: &[u8]) -> Result<bool>;
@@ -303,28 +298,28 @@ pub trait Cursor {
     /// Moves to the last key of the range.
     fn seek_to_last(&mut self) -> Result<bool>;
 
-    /// Moves one key up. Panics when it stands nowhere.
+    /// Moves to the next key. Panics if the cursor is invalid.
     fn next(&mut self) -> Result<bool>;
 
-    /// Moves one key down. Panics when it stands nowhere.
+    /// Moves to the previous key. Panics if the cursor is invalid.
     fn previous(&mut self) -> Result<bool>;
 
-    /// The key it stands on. Panics when it stands nowhere.
+    /// The current key. Panics if the cursor is invalid.
     fn key(&self) -> &[u8];
 
-    /// The value it stands on. Panics when it stands nowhere.
+    /// The current value. Panics if the cursor is invalid.
     fn value(&self) -> &[u8];
 }
 
 /// Fills one table file for [`Engine::ingest`].
 pub trait TableWriter: Send {
-    /// Removes the whole `range` when the table is ingested, beneath the pairs of the same table. At most
-    /// once, before the first pair.
+    /// Deletes the existing keys in `range` on ingestion, but not the table's own pairs. Call at most once, before the
+    /// first pair.
     fn delete_range(&mut self, range: &KeyRange) -> Result<()>;
 
     /// Adds a pair; keys ascend strictly.
     fn put(&mut self, key: &[u8], value: &[u8]) -> Result<()>;
 
-    /// Syncs and closes the file; answers its size in bytes.
+    /// Syncs and closes the file. Returns its size in bytes.
     fn finish(self: Box<Self>) -> Result<u64>;
 }

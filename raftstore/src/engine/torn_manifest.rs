@@ -1,32 +1,31 @@
-//! The torn end of RocksDB's manifest.
+//! Repairs a torn write at the end of RocksDB's manifest.
 //!
-//! RocksDB opens a manifest that ends too early, as it should: nothing relies on a record before it was
-//! synced. But it refuses one that has its new length already and not yet all of its bytes, which ext4 leaves
-//! when power fails between the writing of a record and its sync. [`drop_torn_end`] takes that end away
-//! before RocksDB looks:
+//! RocksDB rightly accepts a manifest that ends early, since nothing relies on an unsynced record. But it refuses one
+//! that has its new length without all of its new bytes, which ext4 can leave if power fails between a write and its
+//! sync. [`drop_torn_end`] removes such a tail before RocksDB opens the file:
 //!
-//! 1. records are followed and their checksums computed, up to the first that is not whole;
-//! 2. if a whole sector of it is zeros, it was torn: disks write sectors, and a file that has grown reads as
-//!    zeros where nothing was written yet;
-//! 3. then the file is cut in front of it, and synced.
+//! 1. verify record checksums up to the first invalid record;
+//! 2. if a whole sector of that record is zeros, it was torn: disks write whole sectors, and unwritten parts of an
+//!    extended file read as zeros;
+//! 3. in that case, truncate the file before the record, and sync.
 //!
-//! **Invariant.** Nothing but the mark of an unfinished write is taken for one: a record that is wrong in
-//! another way was synced and has rotted since. It stays, and RocksDB refuses the directory.
+//! **Invariant.** Only a zeroed sector counts as a torn write. Any other invalid record was synced and corrupted later.
+//! It stays, and RocksDB refuses the directory.
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 
 use crate::{Error, Result};
 
-/// Records are cut where a block ends.
+/// Records are split at block boundaries.
 const BLOCK: usize = 32 << 10;
 /// Before each record: a checksum, the length and the kind.
 const HEADER: usize = 7;
-/// What a disk writes whole or not at all.
+/// The unit that a disk writes atomically.
 const SECTOR: usize = 512;
 
-/// Takes what power loss left of a last write to the manifest of the database in `directory` away. A directory
-/// without a manifest, or with one that cannot be read, is left to RocksDB and its words.
+/// Truncates a torn last write from the manifest in `directory`. A missing or unreadable manifest is left for RocksDB
+/// to report.
 pub(crate) fn drop_torn_end(directory: &Path) -> Result<()> {
     let Some(path) = current(directory) else { return Ok(()) };
     let Ok(bytes) = fs::read(&path) else { return Ok(()) };
@@ -44,7 +43,7 @@ fn current(directory: &Path) -> Option<PathBuf> {
     Some(directory.join(name.strip_suffix('\n')?))
 }
 
-/// Where the first record begins that a power cut has torn.
+/// Returns the offset of the first invalid record, if it was torn by power loss.
 fn torn_at(bytes: &[u8]) -> Option<usize> {
     let mut position = 0;
     while position < bytes.len() {
@@ -62,7 +61,7 @@ fn torn_at(bytes: &[u8]) -> Option<usize> {
     None
 }
 
-/// Where the record that begins at `position` ends, if its length can be believed.
+/// The end of the record at `position`, according to its unverified length.
 fn record_end(bytes: &[u8], position: usize) -> usize {
     let length = |at: usize| bytes.get(at).copied().unwrap_or(0);
     let payload = u16::from_le_bytes([length(position + 4), length(position + 5)]);
@@ -73,7 +72,7 @@ fn is_whole(record: &[u8]) -> bool {
     let Some((header, _)) = record.split_first_chunk::<HEADER>() else { return false };
     let [a, b, c, d, low, high, kind] = *header;
     let complete = record.len() == HEADER + usize::from(u16::from_le_bytes([low, high]));
-    // RocksDB disguises checksums, because checksums of checksums are weak.
+    // RocksDB masks checksums, because checksums of checksums are weak.
     let checksum = crc32c::crc32c(&record[HEADER - 1..]).rotate_right(15).wrapping_add(0xA282_EAD8);
     kind != 0 && complete && checksum == u32::from_le_bytes([a, b, c, d])
 }
@@ -140,7 +139,7 @@ mod tests {
         let (home, path) = database();
         let mut whole = fs::read(&path).expect("reads");
         assert_eq!(torn_at(&whole), None, "nothing is taken from a manifest that is whole");
-        // The last record that goes on in another sector; RocksDB may have written short ones behind it.
+        // The last record that crosses a sector boundary. Short records may follow it.
         let next_sector = |begin: usize| (begin / SECTOR + 1) * SECTOR;
         let is_long = |record: &(usize, usize)| next_sector(record.0) < record.1;
         let (last, end) = records(&whole).into_iter().rfind(is_long).expect("one is long");

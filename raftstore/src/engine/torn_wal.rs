@@ -1,34 +1,33 @@
-//! Holes in RocksDB's write-ahead logs.
+//! Repairs holes in RocksDB's write-ahead logs.
 //!
-//! What was not synced when power fails may reach the disk in any order: a page is missing, and reads as zeros, while
-//! pages behind it are there. RocksDB is to stop at the first record that is not whole. But it takes a record of
-//! zeros for space that was allocated ahead: it skips the rest of that block, and goes on with the next one if that
-//! happens to begin with a new record. What was written in between is then lost *from the middle*: a batch is missing
-//! whose successors are there. No replica may lose that: it would say that it has applied what it has not.
+//! Unsynced pages may reach the disk in any order, so after power loss one page can read as zeros while later ones are
+//! intact. RocksDB should stop at the first torn record. But it mistakes a zeroed record for preallocated space, skips
+//! the rest of the block, and resumes at the next block if that happens to start with a new record. Batches are then
+//! lost *from the middle* of the log, and a replica would claim to have applied entries that it has not.
 //!
-//! So before RocksDB looks, [`drop_holes`]
+//! So before RocksDB opens the logs, [`drop_holes`]:
 //!
-//! 1. follows the records of each log, the oldest first, up to the first that has neither length nor kind;
-//! 2. if anything else than zeros is there or behind it, cuts the file in front of it, and removes the younger logs.
+//! 1. scans each log, oldest first, up to the first record whose length and kind are zero;
+//! 2. if there is any non-zero byte from there on, truncates the file at that record and removes all newer logs.
 //!
-//! **Invariant.** Nothing that was synced goes: a sync of any log makes all that came before it durable, so behind a
-//! hole nothing is.
+//! **Invariant.** No synced data is removed. Syncing any log makes all earlier writes durable, so nothing after a hole
+//! was synced.
 //!
-//! What it does not do: records that are wrong in another way are left to RocksDB, which stops at them. An older log
-//! that ends too early, at the end of a record, is not found: it would take a loss of power between the beginning of
-//! a new log and the sync of the old one, which RocksDB does before it relies on the new one's order.
+//! What it does not do: other invalid records are left to RocksDB, which stops at them. An older log that ends early at
+//! a record boundary goes undetected. That would take a power loss between starting a new log and syncing the old one,
+//! which RocksDB does before it relies on the new log's order.
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 
 use crate::{Error, Result};
 
-/// Records are cut where a block ends.
+/// Records are split at block boundaries.
 const BLOCK: usize = 32 << 10;
 /// Before each record: a checksum, the length and the kind.
 const HEADER: usize = 7;
 
-/// Takes what lies behind a hole away from the logs of the database in `directory`.
+/// Removes everything from the first hole onwards from the logs in `directory`.
 pub(crate) fn drop_holes(directory: &Path) -> Result<()> {
     let mut has_hole = false;
     for path in logs(directory) {
@@ -49,7 +48,7 @@ pub(crate) fn drop_holes(directory: &Path) -> Result<()> {
     Ok(())
 }
 
-/// The write-ahead logs, the oldest first. A directory that cannot be read is left to RocksDB and its words.
+/// Lists the write-ahead logs, oldest first. An unreadable directory is left for RocksDB to report.
 fn logs(directory: &Path) -> Vec<PathBuf> {
     let Ok(entries) = fs::read_dir(directory) else { return Vec::new() };
     let paths = entries.flatten().map(|entry| entry.path());
@@ -63,7 +62,7 @@ fn logs(directory: &Path) -> Vec<PathBuf> {
     logs.into_iter().map(|(_, path)| path).collect()
 }
 
-/// Where the first record begins that has neither length nor kind, if anything but zeros is there or behind it.
+/// Returns the offset of the first record with zero length and kind, unless the file is all zeros from there.
 fn hole_in(bytes: &[u8]) -> Option<usize> {
     let mut position = 0;
     while position < bytes.len() {
@@ -81,7 +80,7 @@ fn hole_in(bytes: &[u8]) -> Option<usize> {
         }
         position += HEADER + usize::from(u16::from_le_bytes([header[4], header[5]]));
         if position > block_end {
-            // No record is as long as this one says: RocksDB stops here.
+            // The length is impossible, so RocksDB stops here by itself.
             return None;
         }
     }
@@ -95,13 +94,13 @@ mod tests {
 
     use super::*;
 
-    /// A log of two blocks, as a process that was killed leaves it: records that end with the first block exactly.
+    /// A two-block log as left by a killed process. A record ends exactly at the first block boundary.
     fn killed() -> (TempDir, PathBuf) {
         let home = tempfile::tempdir().expect("a directory");
         let mut options = options();
         options.create_if_missing(true);
         let database = DB::open(&options, home.path()).expect("opens");
-        // With what a batch and a put add, a record of 512 bytes.
+        // With the batch and put overhead, this makes a 512-byte record.
         let value = vec![b'v'; 512 - HEADER - 12 - 1 - 1 - 4 - 2];
         for number in 0..100 {
             database.put(format!("{number:04}"), &value).expect("puts");
@@ -129,7 +128,7 @@ mod tests {
         (0..100).filter(has).collect()
     }
 
-    /// What lies between `begin` and the next page did not reach the disk, all others did.
+    /// Zeroes the bytes from `begin` to the next page boundary, as if they had not reached the disk.
     fn lose_a_page(log: &Path, begin: usize) {
         let mut bytes = fs::read(log).expect("reads");
         bytes[begin..8192].fill(0);

@@ -1,16 +1,16 @@
-//! What lies where, compared with a look at every key; and which replicas are forgotten, promised and waited for.
+//! Tests range queries against a brute-force check of every key, and removal, reservation and parking.
 
 use super::*;
 use crate::time::splitmix64;
 
-/// All keys that there are, and the end of the last region.
+/// The number of distinct keys, and the end of the last region.
 const KEYS: u8 = 12;
 
 fn key(number: u8) -> bytes::Bytes {
     vec![b'a' + number].into()
 }
 
-/// From one key up to another; the first has nothing in front of it and the last nothing behind.
+/// A key range. A start of 0 and an end of `KEYS` are unbounded.
 fn bounds(start: u8, end: u8) -> (bytes::Bytes, bytes::Bytes) {
     let start = if start == 0 { bytes::Bytes::new() } else { key(start) };
     (start, if end == KEYS { bytes::Bytes::new() } else { key(end) })
@@ -27,7 +27,7 @@ fn numbers(start: &[u8], end: &[u8]) -> std::ops::Range<u8> {
     start..if end.is_empty() { KEYS } else { number(end) }
 }
 
-/// Regions side by side with gaps between them, each there or accepted as a snapshot.
+/// A row of regions with gaps between them, each either present or an accepted snapshot.
 fn layout(seed: u64) -> (StoreMeta, Vec<Arc<metapb::Region>>) {
     let (mut meta, mut all, mut from) = (StoreMeta::default(), Vec::new(), 0);
     let mut drawn = seed;
@@ -93,7 +93,7 @@ fn a_region_that_was_cut_or_has_gone_gives_its_range_away() {
         [parts[1].0.clone(), parts[0].0.clone()]
     );
 
-    // Its end comes late, when a newer replica is in its place.
+    // The old replica is removed late, after a newer one has replaced it.
     meta.set_region(region(1, 5, KEYS), PeerId::new(11));
     meta.remove(RegionId::new(1), one);
     assert_eq!(meta.peer(RegionId::new(1)), Some(PeerId::new(11)));

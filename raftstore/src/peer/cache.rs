@@ -1,8 +1,8 @@
-//! Entries of one replica in memory: those that are not durable yet, which raft must be able to read back, those
-//! that wait to be applied, and at a leader the newest of the others, which followers will want.
+//! One replica's in-memory log entries: those not yet durable, which raft must be able to read back; those waiting to
+//! be applied; and, on a leader, recent ones that followers will need.
 //!
-//! **Invariants.** The entries are contiguous and end with the last of the log. Only durable ones are dropped. What all
-//! caches of a store hold together stands in its counters.
+//! **Invariants.** The entries are a contiguous suffix of the log. Only durable entries are evicted. The store's
+//! `cached_bytes` counter is the total size of all its caches.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -12,10 +12,9 @@ use raft::eraftpb::Entry;
 
 use crate::environment::Counters;
 
-/// What an entry costs besides its data.
+/// The memory an entry uses in addition to its data.
 const OVERHEAD_BYTES: usize = 64;
 
-/// See the module.
 #[derive(Debug, Default)]
 pub(super) struct EntryCache {
     entries: VecDeque<Entry>,
@@ -24,7 +23,6 @@ pub(super) struct EntryCache {
 }
 
 impl EntryCache {
-    /// An empty one, of the store that counts so.
     pub(super) fn new(counters: &Arc<Counters>) -> EntryCache {
         EntryCache { entries: VecDeque::new(), bytes: 0, counters: counters.clone() }
     }
@@ -34,13 +32,12 @@ impl EntryCache {
         self.entries.front().map(|entry| entry.index)
     }
 
-    /// The entry at `index`.
     pub(super) fn get(&self, index: u64) -> Option<&Entry> {
         let first = self.first()?;
         self.entries.get(usize::try_from(index.checked_sub(first)?).expect("in memory"))
     }
 
-    /// Adds entries at the end; those that they replace go first.
+    /// Appends entries, first removing those that they overwrite.
     pub(super) fn append(&mut self, entries: &[Entry]) {
         let Some(first) = entries.first() else { return };
         while self.entries.back().is_some_and(|last| last.index >= first.index) {
@@ -56,7 +53,7 @@ impl EntryCache {
         self.entries.extend(entries.iter().cloned());
     }
 
-    /// Drops the oldest entries up to `last`, until the rest fits.
+    /// Evicts the oldest entries until the cache fits `bytes_max`, but none after index `last`.
     pub(super) fn shrink(&mut self, last: u64, bytes_max: usize) {
         while self.bytes > bytes_max && self.first().is_some_and(|first| first <= last) {
             let oldest = self.entries.pop_front();
@@ -67,7 +64,6 @@ impl EntryCache {
         }
     }
 
-    /// Drops all.
     pub(super) fn clear(&mut self) {
         self.shrink(u64::MAX, 0);
     }

@@ -1,15 +1,15 @@
-//! The end of a replica.
+//! Destroying a replica.
 //!
-//! 1. It stops: reads are refused, what was proposed is answered *unknown*, apply is told to stop.
-//! 2. When apply has stopped, nothing is on its way to the disk, and no snapshot is being installed, the
-//!    tombstone is written to the data engine, synced; then the log is forgotten, synced.
-//! 3. Then the store forgets the replica and its data goes, in the background.
+//! 1. The replica stops: it refuses reads, replies *unknown* to proposals, and asks the apply worker to stop.
+//! 2. Once the apply worker has stopped and no log write or snapshot installation is in flight, a tombstone is synced
+//!    to the data engine. Then the log is deleted and synced.
+//! 3. The store forgets the replica, and deletes its data in the background.
 //!
-//! **Invariants.** From the tombstone on no late message makes it rise again: the tombstone has the newest epoch
-//! that the replica knew and its own id. A crash between tombstone and log is repaired at start.
+//! **Invariants.** Once the tombstone is written, no late message can recreate the replica: the tombstone holds its id
+//! and the newest epoch it knew. A crash between writing the tombstone and deleting the log is repaired at startup.
 //!
-//! It also asks for its end: a replica that sees no leader for long asks the others whether it still belongs, and in
-//! the end the scheduler, because the stores of all that it knows may be gone.
+//! A replica may also have missed its own removal. If it has had no leader for long, it asks its peers whether it is
+//! still a member. Eventually it asks the scheduler, because all the stores it knows may be gone.
 
 use prost::Message as _;
 use skerry_proto::metapb;
@@ -32,7 +32,7 @@ const ROUNDS_IN_VAIN: u64 = 3;
 /// The number of the last task: above those of all others.
 const BURIAL: u64 = u64::MAX;
 
-/// How a replica stands to its end.
+/// How far a replica's destruction has progressed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Life {
     Alive,
@@ -42,7 +42,7 @@ pub(super) enum Life {
 }
 
 impl Peer {
-    /// Begins the end.
+    /// Step 1. Starts destroying the replica.
     pub(super) fn end(&mut self, reason: &'static str, effects: &mut Effects) {
         if self.life != Life::Alive {
             return;
@@ -65,7 +65,7 @@ impl Peer {
         self.continue_end(effects);
     }
 
-    /// Gives way to another replica of the region in the same store, leaving nothing to be answered.
+    /// Refuses all pending requests, because another replica of the region takes this uninitialised one's place.
     pub fn replaced(&mut self) {
         assert!(!self.is_initialised(), "{} is replaced", self.region());
         self.end_writes();
@@ -73,7 +73,7 @@ impl Peer {
         self.life = Life::Buried;
     }
 
-    /// The store stops: everybody who waits is answered.
+    /// Replies to all pending requests, because the store is stopping.
     pub fn stop(&mut self) {
         self.end_writes();
         self.end_reads();
@@ -97,7 +97,7 @@ impl Peer {
         self.end("another replica says that it was removed", effects);
     }
 
-    /// Apply will not touch the region any more.
+    /// Called once the apply worker will no longer touch the region.
     pub(super) fn applier_stopped(&mut self, effects: &mut Effects) {
         if let Life::Ending { applier_stopped } = &mut self.life {
             *applier_stopped = true;
@@ -137,8 +137,8 @@ impl Peer {
         effects.apply.push(ApplyMessage::Prepare { data: batch, task });
     }
 
-    /// A split has begun the region on this disk, which did not know of the end: the tombstone must come behind it.
-    /// The burial takes the range that the split has noted, and its data.
+    /// Called when a split has created the region on disk while this replica was being destroyed. Repeats step 2 so
+    /// that the tombstone is written last; step 3 then releases the split's range and deletes its data.
     pub fn overtaken_by_split(&mut self, effects: &mut Effects) {
         assert!(!self.is_initialised() && self.is_ending(), "{} is here", self.region());
         if matches!(self.life, Life::Burying | Life::Buried) {
@@ -168,12 +168,12 @@ impl Peer {
         self.life == Life::Buried
     }
 
-    /// Whether it has begun to end.
+    /// Whether destruction has started.
     pub fn is_ending(&self) -> bool {
         self.life != Life::Alive
     }
 
-    /// Whether there is a leader that has spoken lately. A learner keeps the name of its last leader for ever.
+    /// Whether a leader was heard from recently. `leader_id` is not enough: a learner keeps its last leader's forever.
     fn hears_a_leader(&self) -> bool {
         let leader = PeerId::new(self.raft_group.raft.leader_id);
         let patience = self.environment.config.election_ticks as u64;
@@ -181,7 +181,7 @@ impl Peer {
         self.is_leader() || self.heard.get(&leader).is_some_and(spoke)
     }
 
-    /// Asks the others whether it still belongs, if it has seen no leader for long.
+    /// Asks whether this replica is still a member, if it has had no leader for long.
     pub(super) fn tick_stale(&mut self, effects: &mut Effects) {
         self.orphaned_ticks = match self.hears_a_leader() {
             true => 0,

@@ -1,33 +1,33 @@
-//! Old entries for followers that were away.
+//! Flow control for catching up (*feeding*) lagging followers from the log on disk.
 //!
-//! 1. Raft sends what a follower lacks. What is not in memory any more the storage reads from the log, as long as there
-//!    is credit for it ([`crate::credits`]): all followers of all regions of a raft worker share that.
-//! 2. A part on its way to a follower holds its credit until the follower has it, or does not answer for long.
-//! 3. What raft wanted without credit it is given as soon as there is some, one region after the other.
+//! 1. Raft sends the entries that a follower lacks. Reading uncached ones costs credit ([`crate::credits`]), which all
+//!    regions of a raft worker share.
+//! 2. A batch holds its credit until the follower acknowledges it, or an election timeout passes.
+//! 3. Reads deferred for lack of credit are retried when credit is released, one region at a time.
 //!
-//! So a round of a worker reads little at a time, and the lines to other stores stay short, however much is lacking.
+//! So each worker round reads little and the send queues stay short, however far behind the followers are.
 //!
-//! What it does not do: new entries, which are in memory still, leave at once.
+//! What it does not do: it does not limit cached entries, which are sent at once.
 
 use raft::eraftpb::Message;
 
 use super::Peer;
 use crate::credits::Credit;
 
-/// Old entries on their way to a follower.
+/// A batch of old entries in flight to a follower.
 #[derive(Debug)]
 pub(super) struct Portion {
     to: u64,
-    /// The last of them.
+    /// The index of its last entry.
     last: u64,
     /// In ticks.
     sent_at: u64,
-    /// Held until they have arrived.
+    /// Released when the batch is acknowledged or times out.
     _credit: Credit,
 }
 
 impl Peer {
-    /// Looks which followers have what they were sent, and lets raft go on with others.
+    /// Releases the credit of acknowledged and timed-out batches, then retries deferred reads.
     pub(super) fn feed(&mut self) {
         let raft = &self.raft_group.raft;
         let patience = self.environment.config.election_ticks as u64;
@@ -37,7 +37,7 @@ impl Peer {
             lacks && self.ticks - portion.sent_at < patience
         });
         if raft.msgs.is_empty() {
-            // Read for a message that was never made.
+            // Any remaining reads were for messages that raft never created.
             self.raft_group.mut_store().forget_read();
         }
         if self.is_hungry() && self.environment.credits.may_feed() {
@@ -52,7 +52,7 @@ impl Peer {
         self.raft_group.store().has_wanted()
     }
 
-    /// A message with entries leaves.
+    /// Tracks an outgoing append if its entries were read from disk.
     pub(super) fn note_fed(&mut self, message: &Message) {
         let (Some(first), Some(last)) = (message.entries.first(), message.entries.last()) else {
             return;

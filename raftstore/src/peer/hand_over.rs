@@ -1,11 +1,11 @@
-//! Leadership that a replica gives away by itself, without being told to by the scheduler.
+//! Leader transfers that a replica starts itself, without an instruction from the scheduler.
 //!
-//! 1. **The disk hangs, or is slow beside others** ([`crate::disk`]): what this replica leads is written late or never.
-//!    Its worker names the stores that do better, and it hands over to that follower there which has most. While the
-//!    disk hangs it neither seeks nor takes a leadership.
-//! 2. **A transfer came to nothing.** The heir may still take over at any later time in this term, so the leader has no
-//!    lease any more ([`super::lease`]), and each of its reads asks the other replicas. A transfer that succeeds begins
-//!    a new term, in which there is one again: so it tries once more, whoever the heir is.
+//! 1. **The disk hangs, or is much slower than others** ([`crate::disk`]), so writes complete late or never. The worker
+//!    identifies healthier stores, and the leader transfers to the most up-to-date follower on one of them. While the
+//!    disk hangs, the replica neither campaigns nor accepts a transfer.
+//! 2. **A transfer failed.** Its target may still take over later in this term, so the leader has no lease
+//!    ([`super::lease`]) and every read needs a quorum. A successful transfer starts a new term, in which leases work
+//!    again, so the leader retries with any eligible follower.
 
 use skerry_proto::metapb;
 use skerry_proto::types::StoreId;
@@ -14,11 +14,10 @@ use slog::info;
 use super::Peer;
 use crate::environment::Counters;
 
-/// Election timeouts between two tries to get out of a term without a lease.
+/// Election timeouts between attempts to leave a term that has no lease.
 const TIMEOUTS_WITHOUT_LEASE: u64 = 5;
 
 impl Peer {
-    /// Whether the store's disk finishes nothing.
     pub(super) fn is_disk_hanging(&self) -> bool {
         let environment = &self.environment;
         environment.disk.silent_ticks() >= environment.config.hang_ticks
@@ -35,7 +34,7 @@ impl Peer {
         }
     }
 
-    /// Looks whether a transfer has left this leader without a lease.
+    /// Starts another transfer if a failed one has left this leader without a lease.
     pub(super) fn tick_hand_over(&mut self) {
         let raft = &self.raft_group.raft;
         let patience = TIMEOUTS_WITHOUT_LEASE * self.environment.config.election_ticks as u64;

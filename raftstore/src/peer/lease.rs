@@ -1,10 +1,10 @@
-//! The time during which a leader may answer reads alone, because no follower would elect another one.
+//! The leader lease: the time during which a leader may serve reads locally, because no other can be elected.
 //!
-//! A lease is counted from the moment at which something was *sent* that a majority has answered since, so it
-//! ends before the first follower that answered may listen to a candidate.
+//! A lease counts from when the leader *sent* a message that a majority has since acknowledged. So it expires before
+//! any of those followers may vote for a candidate.
 //!
-//! **Invariant.** From the moment at which a leader tells another replica to take over it has no lease in that
-//! term any more: the message may be delayed for long, and the replica that gets it waits for no silence.
+//! **Invariant.** Once a leader has sent `MsgTimeoutNow`, it has no lease for the rest of its term: the message may be
+//! delayed indefinitely, and its receiver campaigns without waiting for an election timeout.
 
 use std::time::Duration;
 
@@ -12,32 +12,28 @@ use super::Peer;
 use crate::registry::ReadDelegate;
 use std::sync::Arc;
 
-/// See the module.
 #[derive(Debug, Default)]
 pub(super) struct Lease {
     until: Option<Duration>,
-    /// The term in which another replica was told to take over.
+    /// The term in which `MsgTimeoutNow` was sent.
     handed_over: Option<u64>,
 }
 
 impl Lease {
-    /// Its end.
     pub(super) fn until(&self) -> Option<Duration> {
         self.until
     }
 
-    /// There is none any more.
     pub(super) fn end(&mut self) {
         self.until = None;
     }
 
-    /// No lease in this term from now on.
+    /// Gives up the lease for the rest of `term`.
     fn hand_over(&mut self, term: u64) {
         self.until = None;
         self.handed_over = Some(term);
     }
 
-    /// Whether there will be none in this term any more.
     pub(super) fn is_given_up(&self, term: u64) -> bool {
         self.handed_over == Some(term)
     }
@@ -50,15 +46,15 @@ impl Lease {
 }
 
 impl Peer {
-    /// Whether part of the range may be led elsewhere soon: a split is committed and not applied here. It may be
-    /// committed without being in this replica's log durably, so what was handed to apply says nothing. Splits
-    /// of former leaders are applied before a leader has any lease.
+    /// Whether a split is committed but not applied here, so that part of the range may soon have another leader. Uses
+    /// the commit index, because a split can commit before it is durable here and handed to the apply worker. Splits
+    /// from earlier terms are applied before a leader has any lease.
     pub(super) fn is_splitting(&self) -> bool {
         self.split_proposed > self.applied.applied_index
             && self.split_proposed <= self.raft_group.raft.raft_log.committed
     }
 
-    /// A majority has answered what was sent at `sent_at`.
+    /// Extends the lease after a majority has acknowledged a message sent at `sent_at`.
     pub(super) fn renew_lease(&mut self, sent_at: Duration) {
         if !self.is_leader()
             || !self.environment.config.lease_reads
@@ -73,7 +69,7 @@ impl Peer {
         }
     }
 
-    /// Another replica was told to take over.
+    /// Gives up the lease because `MsgTimeoutNow` is being sent.
     pub(super) fn hand_over_lease(&mut self) {
         self.lease.hand_over(self.raft_group.raft.term);
         if let Some(delegate) = &self.delegate {
@@ -81,7 +77,7 @@ impl Peer {
         }
     }
 
-    /// An own entry was applied, so a majority had it.
+    /// Renews the lease when one of this leader's proposals is applied, which proves that a majority acknowledged it.
     pub(super) fn note_applied_proposal(&mut self, proposed_at: Option<Duration>) {
         if let Some(proposed_at) = proposed_at {
             self.renew_lease(proposed_at);
@@ -90,11 +86,11 @@ impl Peer {
 
     /// Whether a read may be served at once.
     pub(super) fn has_lease(&self, now: Duration) -> bool {
-        // The worker itself notes what is applied, so nothing comes between.
+        // Only this worker updates the applied index, so it cannot have changed since the view was taken.
         self.delegate.as_ref().is_some_and(|delegate| delegate.holds(now, delegate.applied()))
     }
 
-    /// Makes the delegate be what the replica is now.
+    /// Publishes the leader's current region, term and applied index to reader threads.
     pub(super) fn update_delegate(&mut self) {
         let term = self.raft_group.raft.term;
         if !self.is_leader() || self.applied_term != term {
@@ -116,7 +112,7 @@ impl Peer {
         delegate.set_applied(self.applied.applied_index);
     }
 
-    /// Reads go to the worker again.
+    /// Stops reads on callers' threads, so that they go through the worker again.
     pub(super) fn drop_delegate(&mut self) {
         if self.delegate.take().is_some() {
             self.environment.registry.remove(self.region_id());

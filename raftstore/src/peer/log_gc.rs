@@ -1,14 +1,15 @@
-//! Cutting the log in front of what everybody has.
+//! Log compaction: truncates the entries that all replicas have.
 //!
-//! The leader proposes the cut, so that all replicas agree on where their logs begin. Entries go later, in the
-//! background, when the data engine has made what they stand for durable.
+//! The leader proposes the truncation, so that all replicas agree on where their logs start. The entries are deleted
+//! later, in the background, once their effects are durable in the data engine.
 //!
-//! What leaves memory is decided here, too: a leader keeps the newest entries for followers that are a little behind,
-//! as long as the region is written to and all regions together keep little; nobody else keeps what apply has.
+//! Cache eviction is decided here too. A leader keeps recent entries for slightly lagging followers, as long as the
+//! region receives writes and the store's caches are within their limit. Other replicas evict entries that the apply
+//! worker has.
 //!
-//! **Invariants.** The cut is never behind what is applied, nor behind an entry that a snapshot in flight will
-//! need; a follower that lags is waited for until the log is too long. A snapshot that waits to be sent holds the
-//! log no longer than the follower it is for: that one may get it from another leader, or go away.
+//! **Invariants.** Truncation never removes an unapplied entry, or one that the receiver of a snapshot in flight will
+//! need. Entries are kept for a lagging follower until the log is too long. An unsent snapshot delays truncation no
+//! longer than its follower would, since that follower may get a snapshot from another leader, or go away.
 
 use std::sync::atomic::Ordering;
 
@@ -23,7 +24,7 @@ use crate::planted::Planted;
 use crate::reply::{Refusal, Reply};
 
 impl Peer {
-    /// Looks at the log's length from time to time.
+    /// Periodically frees an idle cache and, on a leader, proposes compaction if it is due.
     pub(super) fn tick_log_gc(&mut self) {
         if !self.ticks.is_multiple_of(self.environment.config.log_gc_ticks) {
             return;
@@ -78,7 +79,7 @@ impl Peer {
         is_worth_it.then_some(replicated)
     }
 
-    /// Whether what lies behind one entry, up to another, is more than a log may hold for a follower's sake.
+    /// Whether the entries in `from + 1..=to` are too many or too large to keep for a follower.
     fn is_too_long(&self, from: u64, to: u64) -> bool {
         let (config, storage) = (&self.environment.config, self.raft_group.store());
         let bytes = || storage.bytes_behind(from).saturating_sub(storage.bytes_behind(to));
@@ -88,8 +89,9 @@ impl Peer {
                 && !self.environment.has(Planted::LogKept)
     }
 
-    /// The region's old entries keep whole files of the log: cuts in front of what everybody has, however little that
-    /// is, and in front of all that is applied if a follower that is away would hold the files for ever.
+    /// Compacts now, because this region's old entries pin whole log files. Truncates the entries that all replicas
+    /// have, however few. If there are none, truncates as far as allowed: an absent follower must not pin files
+    /// forever.
     pub fn cut_log(&mut self) {
         if !self.is_touchable() || !self.is_leader() {
             return;
@@ -102,7 +104,7 @@ impl Peer {
         }
     }
 
-    /// Drops from memory what is not wanted any more.
+    /// Evicts cached entries that are no longer needed.
     pub(super) fn trim_cache(&mut self) {
         let Environment { config, counters, .. } = &self.environment;
         let held = counters.cached_bytes.load(Ordering::Relaxed);
@@ -115,13 +117,13 @@ impl Peer {
         self.raft_group.mut_store().trim_cache(handed, kept, usual);
     }
 
-    /// Nothing happens in the region.
+    /// Evicts all entries that the apply worker has. For idle regions.
     pub(super) fn empty_cache(&mut self) {
         let handed = self.handed;
         self.raft_group.mut_store().trim_cache(handed, 0, usize::MAX);
     }
 
-    /// What all peers have.
+    /// The highest index that all peers have.
     fn replicated(&self) -> u64 {
         let progress = self.raft_group.raft.prs().iter().map(|(_, progress)| progress.matched);
         progress.min().unwrap_or(0)
@@ -137,7 +139,7 @@ impl Peer {
         in_flight.chain(building).fold(self.applied.applied_index, u64::min)
     }
 
-    /// Proposes that entries up to `index` go.
+    /// Proposes to truncate the log up to and including `index`.
     pub(super) fn propose_compaction(&mut self, index: u64, reply: Option<Reply<AdminDone>>) {
         let store = self.raft_group.store();
         let allowed = store.truncated().index + 1..=self.applied.applied_index;

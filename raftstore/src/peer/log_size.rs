@@ -1,24 +1,23 @@
-//! How many bytes a replica's log holds, roughly: what decides whether it is cut although a follower still needs it.
+//! Estimates the size of a replica's log, to decide whether to truncate entries that a follower still needs.
 //!
-//! 1. All that is appended is summed up. Every so many bytes the sum is noted with the entry that it was reached at,
-//!    so that a difference of two sums tells what lies between two entries.
-//! 2. What was in the log before the replica was begun is told by a few samples, when it is asked for.
+//! 1. Appended bytes are summed. Every [`STEP_BYTES`], a checkpoint records the index and the running total. The
+//!    difference between two checkpoints is the size of the entries between them.
+//! 2. Entries from before the replica started are estimated on demand, from a few samples.
 //!
-//! What it does not do: entries that were replaced go on counting until the log is cut behind them.
+//! What it does not do: overwritten entries keep counting until the log is truncated past them.
 
 use std::cell::OnceCell;
 use std::collections::VecDeque;
 
 use raft::eraftpb::Entry;
 
-/// Between two notes.
+/// Bytes between checkpoints.
 const STEP_BYTES: u64 = 256 << 10;
-/// How many of the entries from before are looked at.
+/// How many pre-existing entries are sampled.
 const SAMPLES: u64 = 4;
-/// Fewer entries from before are worth no look: they count for nothing.
+/// Fewer pre-existing entries than this are not worth sampling, and count as zero.
 const FOUND_MIN: u64 = 50;
 
-/// See the module.
 #[derive(Debug)]
 pub(super) struct LogSize {
     /// Bytes that were appended so far.
@@ -27,17 +26,17 @@ pub(super) struct LogSize {
     notes: VecDeque<(u64, u64)>,
     /// The last entry that was there before.
     found: u64,
-    /// What one of those takes, once it was looked at.
+    /// The mean size of a pre-existing entry, once sampled.
     found_each: OnceCell<u64>,
 }
 
 impl LogSize {
-    /// Of a log that ends with this entry.
+    /// Starts tracking a log that ends at index `last`.
     pub(super) fn of_log_up_to(last: u64) -> LogSize {
         LogSize { appended: 0, notes: VecDeque::new(), found: last, found_each: OnceCell::new() }
     }
 
-    /// These were appended, or have taken the places of others.
+    /// Accounts for new entries, which may overwrite others.
     pub(super) fn append(&mut self, entries: &[Entry]) {
         let Some(first) = entries.first() else { return };
         self.found = self.found.min(first.index - 1);

@@ -1,10 +1,11 @@
-//! Changing the peers of a region, and handing leadership over.
+//! Membership changes and leader transfer.
 //!
-//! One change is simple; several enter the joint configuration, which a command without changes leaves. What
-//! raft is told is made from the same request as the region's new list of peers, when apply has stored that.
+//! A single change takes effect directly. Several at once enter a joint configuration, and an empty request leaves it.
+//! Raft's configuration change and the region's new peer list derive from the same request; raft is updated after the
+//! apply worker has stored the list.
 //!
-//! **Invariants.** At most one change is under way; while joint, only leaving is. After each, raft's
-//! configuration is the region's. A leader that removes itself tells the others what is committed first.
+//! **Invariants.** At most one change is in progress, and a joint configuration can only be left. After each change,
+//! raft's configuration equals the region's. A leader that removes itself first broadcasts its commit index.
 
 use std::sync::Arc;
 
@@ -22,10 +23,10 @@ use crate::planted::Planted;
 use crate::region::{change_peers, knows_changes};
 use crate::reply::{Refusal, Reply};
 
-/// How far an heir may be behind.
+/// How many entries the target of a leader transfer may lag.
 const TRANSFER_LAG_MAX: u64 = 128;
 
-/// Raft's form of a change.
+/// Converts a request to raft's configuration change.
 fn raft_change(request: &ChangePeerV2Request) -> ConfChangeV2 {
     let mut change = ConfChangeV2::default();
     let single = |change: &raft_cmdpb::ChangePeerRequest| {
@@ -38,7 +39,7 @@ fn raft_change(request: &ChangePeerV2Request) -> ConfChangeV2 {
         ConfChangeSingle { change_type: kind, node_id, ..ConfChangeSingle::default() }
     };
     change.set_changes(request.changes.iter().map(single).collect::<Vec<_>>().into());
-    // Raft must never leave by itself: the region's epoch would not move.
+    // Raft must never leave a joint configuration automatically: the region's epoch would not advance.
     change.transition = match request.changes.len() {
         0 | 1 => ConfChangeTransition::Auto,
         _ => ConfChangeTransition::Explicit,
@@ -47,7 +48,6 @@ fn raft_change(request: &ChangePeerV2Request) -> ConfChangeV2 {
 }
 
 impl Peer {
-    /// Proposes a change of the peers.
     pub(super) fn propose_membership(
         &mut self,
         epoch: &metapb::RegionEpoch,
@@ -102,9 +102,9 @@ impl Peer {
         self.check_quorum_after(&after)
     }
 
-    /// Who becomes a voter must not need a snapshot: the group could be unable to commit for long. And nobody votes who
-    /// does not have the region yet: what is remembered of such a vote ends with a split that brings the region, or
-    /// with a start that finds the tombstone of a former replica.
+    /// Checks that every new voter is a learner that needs no snapshot; otherwise the group might be unable to commit
+    /// for a long time. An uninitialised replica must not vote either: its vote can be lost when a split initialises
+    /// it, or when a restart finds an earlier replica's tombstone.
     fn check_promoted(&self, after: &metapb::Region) -> std::result::Result<(), Refusal> {
         let raft = &self.raft_group.raft;
         for peer in after.peers.iter().filter(|peer| !peer.is_learner()) {
@@ -121,14 +121,14 @@ impl Peer {
         Ok(())
     }
 
-    /// Of the voters after the change a majority must have been heard lately.
+    /// Checks that a majority of the resulting voters has been heard from recently.
     fn check_quorum_after(&self, after: &metapb::Region) -> std::result::Result<(), Refusal> {
         let patience = 2 * self.environment.config.election_ticks as u64;
         let voters = after
             .peers
             .iter()
             .filter(|peer| matches!(peer.role(), PeerRole::Voter | PeerRole::IncomingVoter));
-        // What it knows from before it came to lead says nothing of who follows it.
+        // Messages from before this replica became leader do not show that their sender follows it.
         let lately = |tick: &u64| *tick > self.led_since && tick + patience >= self.ticks;
         let is_alive = |peer: &&metapb::Peer| {
             peer.id == self.peer.id
@@ -138,12 +138,12 @@ impl Peer {
         let (count, alive) = (voters.clone().count(), voters.filter(is_alive).count());
         match alive > count / 2 {
             true => Ok(()),
-            // Of a leader that has just begun nobody has been heard, which the next moment changes.
+            // Retryable: a new leader has not heard from its followers yet, but soon will.
             false => Err(Refusal::Busy("too few voters that answer would be left")),
         }
     }
 
-    /// The peers of the region have changed.
+    /// Adopts an applied membership change.
     pub(super) fn peers_changed(
         &mut self,
         region: Arc<metapb::Region>,
@@ -162,12 +162,12 @@ impl Peer {
             self.heard.entry(peer.peer_id()).or_insert(self.ticks);
         }
         self.raft_group.mut_store().set_region(region.clone());
-        // A snapshot that waits for its turn has brought raft a configuration that is newer than this change.
+        // A pending snapshot has already given raft a configuration newer than this change.
         if self.raft_group.snap().is_none() {
             self.configure_raft(change);
         }
         if has_new {
-            // A replica begins with the first heartbeat that it hears.
+            // The first heartbeat creates the new replica, so send it now.
             self.raft_group.ping();
         }
         self.step_down_if_demoted();
@@ -188,7 +188,7 @@ impl Peer {
         assert_same_configuration(self);
     }
 
-    /// A learner does not lead: raft lets it go on, and nobody would ever elect another.
+    /// Raft would let a leader that became a learner keep leading, and no other would ever be elected.
     fn step_down_if_demoted(&mut self) {
         if self.is_leader() && self.peer.is_learner() {
             let term = self.raft_group.raft.term;
@@ -255,8 +255,8 @@ impl Peer {
         votes
             && raft.prs().get(peer.id).is_some_and(|progress| {
                 let follows = progress.state == ProgressState::Replicate;
-                // One that could not be reached for a while is probed until the next write, which an idle region
-                // may never see.
+                // A follower that was unreachable stays in the probe state until the next write, which an idle region
+                // may never get.
                 let has_all = progress.recent_active && progress.matched == last;
                 progress.matched >= needs && (follows || has_all)
             })

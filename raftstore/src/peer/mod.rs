@@ -1,28 +1,27 @@
-//! One replica of one region: a raft state machine with what a store adds to it.
+//! One replica of one region: a raft state machine, plus the store's logic around it.
 //!
-//! A raft worker owns replicas and calls them; nothing else does. A call changes the replica's state and adds
-//! to the [`Effects`]; nothing is sent, written or answered in between. The way of a write:
+//! Only the raft worker that owns a replica calls it. A call changes the replica's state and adds to the [`Effects`],
+//! which are carried out afterwards. The path of a write:
 //!
-//! 1. [`propose`]: the command is checked against term and epoch; the writes of one round become one entry;
-//! 2. [`ready`]: what raft wants is turned into effects: a leader's appends leave at once, entries go to the
-//!    log writer, answers to others wait until those are durable, committed entries go to apply;
-//! 3. [`Peer::persisted`]: the log writer is done: raft hears of it, held messages leave;
-//! 4. [`Peer::applied`]: apply is done (it has answered the clients): changes of the region are followed.
+//! 1. [`propose`] checks the command's term and epoch, and batches the writes of one round into one entry.
+//! 2. [`ready`] turns raft's output into effects: a leader's appends are sent at once, entries go to the log writer,
+//!    acknowledgements wait until those are durable, and committed entries go to the apply worker.
+//! 3. [`Peer::persisted`] runs when the log writer is done. It notifies raft and sends the held messages.
+//! 4. [`Peer::applied`] runs when the apply worker has replied to the clients. It adopts any region changes.
 //!
-//! What followers lack from long ago they get in portions ([`feeding`]). A disk that is slower than the load delays no
-//! heartbeat and no vote ([`urgent`]).
+//! Lagging followers catch up in bounded batches ([`feeding`]). An overloaded disk delays neither heartbeats nor votes
+//! ([`urgent`]).
 //!
-//! Reads that the lease does not cover take a round of heartbeats ([`read`]). Where nothing happens, replicas sleep
-//! ([`sleep`]).
+//! Reads that the lease does not cover take a round of heartbeats ([`read`]). Idle replicas hibernate ([`sleep`]).
 //!
 //! **Invariants.**
 //!
-//! 1. Votes and acknowledgements leave after what they promise is durable.
-//! 2. A command is answered once: refused here, or handed to apply with its entry, or *unknown* when the
-//!    replica ends or has led no more for long.
-//! 3. After a replica has applied its own removal its raft state machine is not touched again.
+//! 1. Votes and acknowledgements are sent only after the state they promise is durable.
+//! 2. A command gets exactly one reply: a refusal here, a result from the apply worker, or *unknown* if the replica is
+//!    destroyed or lost leadership long ago.
+//! 3. After a replica has applied its own removal, its raft state machine is not touched again.
 //!
-//! What a replica does not do: it does not know workers, queues, threads or files.
+//! What a replica does not do: it knows nothing of workers, queues, threads or files.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -77,34 +76,34 @@ mod urgent;
 
 pub use self::step::tombstone_for;
 
-/// Committed entries that wait to be kept in memory by raft, in bytes.
+/// The most bytes of uncommitted entries a leader may have. Beyond that, raft refuses proposals.
 const UNCOMMITTED_BYTES_MAX: u64 = 256 << 20;
 
-/// See the module.
+/// One replica of one region.
 pub struct Peer {
     environment: Environment,
     serial: PeerSerial,
     peer: metapb::Peer,
     raft_group: RawNode<PeerStorage>,
-    /// As apply has reported it.
+    /// The state last reported by the apply worker.
     applied: RaftApplyState,
     applied_term: u64,
-    /// The last entry that was handed to apply.
+    /// The index of the last entry handed to the apply worker.
     handed: u64,
-    /// The last split that it proposed. Once committed it takes leases away until it is applied.
+    /// The index of the last proposed split. While it is committed but not applied, the lease is not renewed.
     split_proposed: u64,
-    /// The last proposed change of the region; another one waits until it is applied.
+    /// The index of the last proposed region change. No other change is allowed until it is applied.
     change_proposed: u64,
     writes: Writes,
     proposals: VecDeque<Proposal>,
     reads: ReadIndexQueue,
     lease: Lease,
     delegate: Option<Arc<ReadDelegate>>,
-    /// Tasks that were made for the log writer so far.
+    /// The number of log tasks created so far.
     tasks: u64,
     /// Handed to the log writer and not yet durable, in order.
     unpersisted: VecDeque<ready::Unpersisted>,
-    /// Its last entry when the length of its log was looked at.
+    /// The last index at the previous log GC check.
     last_seen: u64,
     /// Old entries on their way to followers.
     feeding: Vec<feeding::Portion>,
@@ -121,15 +120,15 @@ pub struct Peer {
     ticks: u64,
     /// Ticks without a leader.
     orphaned_ticks: u64,
-    /// Where others are, as their messages said: for replicas that are not in the region (any more).
+    /// Addresses learned from messages, to reach senders that the region does not list.
     addresses: BTreeMap<PeerId, metapb::Peer>,
     /// The newest configuration of a replica that has spoken to this one, which was a member in it.
     named_in: u64,
     /// When it came to lead, in ticks.
     led_since: u64,
-    /// When it has last tried to let another one lead.
+    /// The tick of its last attempt to transfer leadership.
     handed_over_at: u64,
-    /// When each follower was heard last, in ticks.
+    /// The tick when each replica was last heard from.
     heard: BTreeMap<PeerId, u64>,
     /// Replicas that its last report called pending or down.
     reported_unwell: Vec<PeerId>,
@@ -137,51 +136,47 @@ pub struct Peer {
     unchecked: Extent,
     /// The region's size.
     size: Estimate,
-    /// What was written since the last report.
+    /// Data written since the last report.
     unreported: Extent,
-    /// What was read since then; shared with whoever reads.
+    /// Data read since the last report. Shared with reader threads.
     read_tally: Arc<FlowTally>,
-    /// Since when the two are counted.
+    /// When `unreported` and `read_tally` were last reset.
     reported_at: Duration,
     sleep: sleep::Sleep,
 }
 
-/// What invariants, status pages and tests look at.
+/// A replica's state, for invariant checks, status pages and tests.
 #[derive(Clone, Debug, PartialEq)]
 pub struct PeerStatus {
-    /// The region as of what is applied; only its id if the replica is not initialised.
+    /// The region as of the applied index; only its id if the replica is not initialised.
     pub region: Arc<metapb::Region>,
-    /// The replica.
     pub peer: metapb::Peer,
-    /// Its term.
     pub term: u64,
-    /// For whom it voted in it; 0 for nobody.
+    /// The peer it voted for in this term, or 0.
     pub vote: u64,
-    /// Whether it leads.
     pub is_leader: bool,
-    /// Who does; 0 for nobody.
+    /// The leader's peer id, or 0 if unknown.
     pub leader: u64,
-    /// What it knows to be committed.
+    /// The commit index.
     pub commit: u64,
-    /// What is applied.
+    /// The applied index.
     pub applied: u64,
-    /// The last entry in front of its log.
+    /// The index of the last truncated entry.
     pub truncated: u64,
-    /// The last entry of its log, on its disk or not.
+    /// The index of the last entry, durable or not.
     pub last: u64,
     /// Whether a snapshot is being installed.
     pub is_installing: bool,
-    /// Whether it has begun to end; its region may then have the epoch of the end with peers from before.
+    /// Whether it is being destroyed. Its region may then have the epoch of the removal but the earlier peers.
     pub is_ending: bool,
     /// End of its lease on the store's clock.
     pub lease: Option<Duration>,
-    /// Whether it hibernates.
     pub is_asleep: bool,
 }
 
 impl Peer {
-    /// Begins a replica. `applied` is the state of its region in the data engine; `born` the raft state of one
-    /// that was split off just now, which is on its way to the disk.
+    /// Creates a replica. `applied` is its apply state in the data engine. `born` is the hard state of a replica just
+    /// created by a split, which is still being written.
     pub fn new(
         environment: &Environment,
         serial: PeerSerial,
@@ -246,22 +241,19 @@ impl Peer {
         Ok(peer)
     }
 
-    /// The region as of what is applied.
+    /// The region as of the applied index.
     pub fn region(&self) -> &Arc<metapb::Region> {
         self.raft_group.store().region()
     }
 
-    /// The region's id.
     pub fn region_id(&self) -> RegionId {
         self.region().region_id()
     }
 
-    /// The replica.
     pub fn peer(&self) -> metapb::Peer {
         self.peer
     }
 
-    /// Its serial.
     pub fn serial(&self) -> PeerSerial {
         self.serial
     }
@@ -276,7 +268,6 @@ impl Peer {
         self.raft_group.raft.hard_state()
     }
 
-    /// What invariants, status pages and tests look at.
     pub fn status(&self) -> PeerStatus {
         let raft = &self.raft_group.raft;
         PeerStatus {
@@ -297,7 +288,7 @@ impl Peer {
         }
     }
 
-    /// One tick has passed.
+    /// Advances raft and the replica's own timers by one tick.
     pub fn tick(&mut self, effects: &mut Effects) {
         if self.life != Life::Alive {
             return;
@@ -320,7 +311,7 @@ impl Peer {
         self.tick_sleep(effects);
     }
 
-    /// A client's or the scheduler's command.
+    /// Handles a command from a client or the scheduler.
     pub fn command(&mut self, command: Command, effects: &mut Effects) {
         let Command { context, kind } = command;
         match kind {
@@ -330,7 +321,7 @@ impl Peer {
         }
     }
 
-    /// Apply has done these.
+    /// Handles a result from the apply worker.
     pub fn applied(&mut self, applied: Applied, effects: &mut Effects) {
         if applied.removed {
             return self.applier_stopped(effects);
@@ -353,7 +344,7 @@ impl Peer {
         self.step_invitation(effects);
     }
 
-    /// Follows a change that was applied. A replica that ends follows splits still: the children are there.
+    /// Adopts an applied change. Even a dying replica handles splits, because the children already exist on disk.
     fn follow(&mut self, change: Change, effects: &mut Effects) {
         match change {
             Change::Peers { region, change } if self.is_touchable() => {
@@ -372,7 +363,7 @@ impl Peer {
         }
     }
 
-    /// Tells apply where it begins for this replica.
+    /// Gives the apply worker this replica's starting state.
     fn register(&self, effects: &mut Effects) {
         if !self.is_initialised() {
             return;
@@ -386,7 +377,6 @@ impl Peer {
         })));
     }
 
-    /// Whether it leads.
     pub fn is_leader(&self) -> bool {
         self.raft_group.raft.state == StateRole::Leader
     }
@@ -407,9 +397,9 @@ impl Peer {
         member.or_else(|| self.addresses.get(&id).copied())
     }
 
-    /// The epoch that a message to a replica carries. It counts as the word of a configuration that the receiver has
-    /// a place in, so one without it must not be named: a removed replica would take what was held back
-    /// for it until after its removal for a proof that it still belongs, and never end.
+    /// The epoch to put in a message to `to`. The receiver takes its `conf_ver` as proof of membership, so non-members
+    /// get 0. Otherwise a message held back until after a replica's removal would convince that replica that it is
+    /// still a member, and it would never destroy itself.
     fn epoch_for(&self, to: PeerId) -> metapb::RegionEpoch {
         let region = self.region();
         match region.peer_by_id(to) {
@@ -422,8 +412,8 @@ impl Peer {
         Refusal::NotLeader { region_id: self.region_id(), leader: self.leader() }
     }
 
-    /// The crate draws election timeouts from the system's chance; a run must be repeatable, so ours take the
-    /// place of its own after everything that may have drawn one.
+    /// Replaces raft's random election timeout with a seeded one, so that runs are reproducible. Must follow every call
+    /// in which raft may have drawn a new timeout.
     fn pin_election_timeout(&mut self) {
         let raft = &self.raft_group.raft;
         let own = [self.peer.id, raft.term, raft.state as u64]
@@ -435,7 +425,7 @@ impl Peer {
         self.raft_group.raft.set_randomized_election_timeout(timeout);
     }
 
-    /// Role or term have changed: what rests on the former ones ends.
+    /// If the role or term has changed, drops all state that depended on the old one.
     fn note_role(&mut self, effects: &mut Effects) {
         let raft = &self.raft_group.raft;
         let (role, term) = (raft.state, raft.term);
@@ -470,7 +460,7 @@ impl Peer {
         }
     }
 
-    /// The first words of a replica that was just begun.
+    /// Starts a new replica: campaigns if it may, then steps the messages that arrived before it existed.
     pub fn begin(
         &mut self,
         origin: Origin,
@@ -487,8 +477,7 @@ impl Peer {
     }
 }
 
-/// Where the raft crate logs. What it calls information is of interest to who debugs raft: this crate tells in its
-/// own words who leads and what changed.
+/// The raft crate's logger, limited to warnings and errors. This crate logs leader and membership changes itself.
 fn raft_logger(environment: &Environment, new: &NewPeer) -> Logger {
     let loud = LevelFilter::new(environment.logger.clone(), Level::Warning);
     let of_peer = slog::o!("region" => new.region.id, "peer" => new.peer.id);
@@ -510,7 +499,7 @@ fn raft_config(environment: &Environment, id: u64, applied: u64) -> raft::Config
         max_uncommitted_size: UNCOMMITTED_BYTES_MAX,
         check_quorum: true,
         pre_vote: true,
-        // It would join all that a follower lacks into one message, however long.
+        // Batching would merge everything a follower lacks into one message of unbounded size.
         batch_append: false,
         ..raft::Config::default()
     }
@@ -521,7 +510,7 @@ fn epoch_not_match(region: &Arc<metapb::Region>) -> Refusal {
     Refusal::EpochNotMatch(vec![region.clone()])
 }
 
-/// What every command must agree with, besides its epoch.
+/// Checks a command's peer id and term. The caller checks the epoch.
 fn check_context(peer: &Peer, context: &CommandContext) -> std::result::Result<(), Refusal> {
     let (asked, present) = (context.peer_id, peer.peer.peer_id());
     if asked != PeerId::default() && asked != present {

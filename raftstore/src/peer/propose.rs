@@ -1,14 +1,13 @@
-//! From commands to proposals.
+//! Turns commands into raft proposals.
 //!
-//! 1. A command is checked against replica, term, epoch and range. What fails is refused: nothing was done.
-//! 2. Writes of one round that rest on the same epoch and term share one entry: one append, one share of an
-//!    fsync, one apply.
-//! 3. What was proposed waits in `proposals` until its index is committed and goes to apply with the entry.
+//! 1. A command's peer id, term, epoch and keys are checked. If a check fails, it is refused and has no effect.
+//! 2. Writes of one round with the same epoch and term share one entry: one append, one share of an fsync, one apply.
+//! 3. A proposal waits in `proposals` until its index is committed, then goes to the apply worker with the entry.
 //!
-//! **Invariant.** After raft has taken a proposal it is answered by apply alone, or *unknown*: not even a lost
-//! leadership says that it will not happen. Unknown it is when the replica ends, and when it leads no more in
-//! the proposal's term and nobody has decided for long: a region that has lost its quorum must not keep the room
-//! that the writes of all regions share.
+//! **Invariant.** Once raft has accepted a proposal, only the apply worker can report success or failure: the entry may
+//! commit even after leadership is lost. The reply is *unknown* if the replica is destroyed, or if it has lost
+//! leadership and the proposal stays undecided for long. Otherwise a region without a quorum would tie up the write
+//! capacity that all regions share.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -28,7 +27,7 @@ use crate::keys;
 use crate::message::{AdminDone, CommandContext, Proposal, Waiters, Written};
 use crate::reply::{Refusal, Reply};
 
-/// What an entry adds to its requests, roughly.
+/// The approximate overhead of an entry.
 const HEADER_BYTES: usize = 128;
 
 /// Writes that will share an entry.
@@ -37,12 +36,11 @@ pub(super) struct Writes {
     requests: Vec<Request>,
     replies: Vec<Reply<Written>>,
     bytes: usize,
-    /// The region's when the first was checked; the same for all.
+    /// The epoch version that all of these writes were checked against.
     version: u64,
 }
 
 impl Writes {
-    /// Whether nothing was collected.
     pub(super) fn is_empty(&self) -> bool {
         self.replies.is_empty()
     }
@@ -114,14 +112,14 @@ impl Peer {
         self.propose(command.encode_to_vec(), waiters);
     }
 
-    /// Leadership is lost: what was only collected was certainly not done.
+    /// Refuses the writes that were collected but not proposed, which certainly had no effect.
     pub(super) fn writes_lost_leadership(&mut self) {
         let writes = std::mem::take(&mut self.writes);
         let refusal = self.not_leader();
         Waiters::Write(writes.replies).refuse(refusal);
     }
 
-    /// Hands an entry to raft. Answers whether raft took it.
+    /// Proposes an entry. Returns whether raft accepted it.
     pub(super) fn propose(&mut self, data: Vec<u8>, waiters: Waiters) -> bool {
         match self.raft_group.propose(Vec::new(), data) {
             Ok(()) => {
@@ -135,7 +133,7 @@ impl Peer {
         }
     }
 
-    /// Raft has taken what is now its last entry.
+    /// Registers the waiters for the entry that raft has just appended.
     pub(super) fn note_proposal(&mut self, waiters: Waiters) {
         let raft = &self.raft_group.raft;
         let (index, term) = (raft.raft_log.last_index(), raft.term);
@@ -143,8 +141,8 @@ impl Peer {
         self.proposals.push_back(Proposal { index, term, proposed_at, waiters });
     }
 
-    /// Gives up those proposals of former terms that nobody decides about: a new leader does so within moments,
-    /// unless there is none. An entry that is applied later finds nobody who waits for it.
+    /// Replies *unknown* to proposals that are still undecided long after leadership was lost. A new leader would have
+    /// settled them quickly, so there probably is none. Their entries may still be applied later.
     pub(super) fn tick_proposals(&mut self) {
         let config = &self.environment.config;
         let patience = Duration::from_millis(config.tick_ms * config.unknown_after_ticks);
@@ -159,7 +157,7 @@ impl Peer {
         }
     }
 
-    /// Why raft takes nothing at the moment.
+    /// The refusal for a proposal that raft dropped.
     pub(super) fn refusal_of_raft(&self) -> Refusal {
         match self.is_leader() {
             true => Refusal::Busy("the leader is handing over or has too much to commit"),
@@ -176,7 +174,7 @@ impl Peer {
         }
     }
 
-    /// A command that changes the region itself.
+    /// Handles an admin command, which changes the region itself.
     pub(super) fn admin(
         &mut self,
         context: &CommandContext,
@@ -207,14 +205,13 @@ impl Peer {
         }
     }
 
-    /// An entry with an administrator's command.
     pub(super) fn encode_admin(&self, command: admin_request::Command) -> Vec<u8> {
         let admin_request = Some(AdminRequest { command: Some(command) });
         let header = Some(self.header());
         RaftCmdRequest { header, requests: Vec::new(), admin_request }.encode_to_vec()
     }
 
-    /// Whether the region may be changed now: what was known of it must be known to be its newest state.
+    /// Allows a region change only if the applied region is known to be the latest.
     pub(super) fn check_change(&self) -> std::result::Result<(), Refusal> {
         if self.applied_term != self.raft_group.raft.term {
             return Err(Refusal::Busy("the leader has not applied an entry of its term yet"));

@@ -1,26 +1,25 @@
-//! Reads that ask the other replicas whether the leader still leads (ReadIndex).
+//! Reads that confirm leadership with a quorum (ReadIndex).
 //!
-//! 1. Reads wait in `joining` until the end of the worker's round, and longer while raft would drop their round: a
-//!    leader that has committed nothing in its term does, and a follower that knows no leader.
-//! 2. Then all of them form one round: raft is stepped with a context that was never used before.
-//! 3. Raft answers with an index, after a majority has answered heartbeats that were sent since.
+//! 1. Reads wait in `joining` until the end of the worker's round. They wait longer while raft would drop them: on a
+//!    leader that has committed nothing in its term, and on a follower that knows no leader.
+//! 2. The waiting reads then form one read round, which is given to raft with a unique context.
+//! 3. Raft returns an index once a majority has acknowledged heartbeats sent after that.
 //! 4. When that index is applied, all reads of the round are served from one view.
 //!
-//! A follower's round goes to the leader, which answers it the same way.
+//! A follower forwards its round to the leader, which handles it the same way.
 //!
-//! A round with reads of transactions names the highest of their timestamps behind its context. The leader first
-//! has [`crate::outside::ReadGuard`] prepare it, and holds the round back while something that may commit below is
-//! on its way into the log: when that is applied, the index that raft answers covers it.
+//! A round with transactional reads appends their highest timestamp to its context. The leader passes the timestamp to
+//! [`crate::outside::ReadGuard`], and holds the round back while a write that may commit below it is in flight. Once
+//! that write is applied, raft's read index covers it.
 //!
 //! **Invariants.**
 //!
-//! 1. A read never joins a round that was stepped before, and a round that waits too long is begun again as
-//!    another one: raft counts answers by context, so a context used twice could be confirmed by an answer
-//!    to its first use.
-//! 2. Raft may drop a round without a word; every read has an end.
-//! 3. The leader raises its read floor before the answer to a follower leaves it, and from then on before any
-//!    message leaves that lets followers apply more, for as long as the follower may serve that read. It serves none
-//!    from a view that it took later than [`SERVED_WITHIN`] after it has asked.
+//! 1. A read never joins a round that has started, and a timed-out round is retried with a new context. Raft counts
+//!    acknowledgements by context, so a reused context could be confirmed by a response to its first use.
+//! 2. Raft may silently drop a round, so every read has a timeout.
+//! 3. The leader raises its read floor before it responds to a follower's read. For as long as the follower may serve
+//!    that read, it also raises the floor before sending any message that lets followers apply more. The follower never
+//!    serves a read from a view taken more than [`SERVED_WITHIN`] after it asked.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -37,13 +36,12 @@ use crate::reply::{Refusal, Reply};
 /// Bytes of a round's context without a timestamp.
 const CONTEXT_BYTES: usize = 32;
 
-/// For how long after it was begun a round may be served. No setting: the leader and its followers must agree on it.
+/// How long after its start a round may be served. Not configurable, because all replicas must agree on it.
 const SERVED_WITHIN: Duration = Duration::from_secs(5);
 
-/// Rounds of other replicas that are held back; what is more is dropped, and begun anew by whoever waits for it.
+/// The most follower rounds that a leader holds back. Any more are dropped, and the followers retry them.
 const HELD_BACK_MAX: usize = 1_024;
 
-/// One read that waits.
 #[derive(Debug)]
 struct Read {
     context: CommandContext,
@@ -52,7 +50,7 @@ struct Read {
     ticks: u64,
 }
 
-/// Reads that wait for the same answer.
+/// Reads that share one ReadIndex request.
 #[derive(Debug)]
 struct Round {
     context: Vec<u8>,
@@ -62,14 +60,14 @@ struct Round {
     reads: Vec<Read>,
 }
 
-/// See the module.
+/// A replica's pending reads.
 #[derive(Debug, Default)]
 pub(super) struct ReadIndexQueue {
     joining: Vec<Read>,
     rounds: VecDeque<Round>,
-    /// Rounds begun so far: what makes a context new.
+    /// Rounds started so far. Makes each context unique.
     count: u64,
-    /// What followers that serve reads may have applied; 0 while none was told to read in this term.
+    /// The highest index that a follower may be serving reads from; 0 until a follower read is granted in this term.
     floor: u64,
     /// When one was told last.
     told_at: Duration,
@@ -79,12 +77,11 @@ pub(super) struct ReadIndexQueue {
 }
 
 impl ReadIndexQueue {
-    /// What followers that serve reads may have applied.
+    /// The index that the leader must have applied before it serves a lease read.
     pub(super) fn floor(&self) -> u64 {
         self.floor
     }
 
-    /// Whether nobody waits.
     pub(super) fn is_empty(&self) -> bool {
         self.joining.is_empty() && self.rounds.is_empty() && self.held_back.is_empty()
     }
@@ -137,7 +134,7 @@ impl Peer {
         }
     }
 
-    /// Begins a round with all reads that wait for one.
+    /// Starts a round with all reads in `joining`.
     pub(super) fn begin_read_round(&mut self) {
         if self.reads.joining.is_empty() || self.is_splitting() || !self.may_ask_to_read() {
             return;
@@ -159,7 +156,7 @@ impl Peer {
         self.raft_group.read_index(context);
     }
 
-    /// Whether raft does more with a read than to drop it.
+    /// Whether raft would process a ReadIndex request rather than drop it.
     fn may_ask_to_read(&self) -> bool {
         let raft = &self.raft_group.raft;
         match raft.state {
@@ -168,7 +165,7 @@ impl Peer {
         }
     }
 
-    /// Another replica has asked. Raft hears of it when nothing commits below its timestamp unseen.
+    /// Handles a follower's ReadIndex request. Holds it back while it could miss a commit below its timestamp.
     pub(super) fn step_read_index(&mut self, message: Message) {
         let timestamp = message.entries.first().and_then(|entry| named_in(&entry.data));
         let is_prepared = match timestamp {
@@ -177,25 +174,25 @@ impl Peer {
                 let guard = self.environment.read_guard.get();
                 guard.is_some_and(|guard| guard.prepare(self.region(), timestamp))
             }
-            // If another one leads, it goes there.
+            // Nothing to guard: there is no timestamp, or raft will forward the request to the leader.
             _ => true,
         };
         if is_prepared {
-            // Raft refuses what it has no use for; whoever waits asks again.
+            // If raft rejects the request, the follower retries.
             let _ = self.raft_group.step(message);
         } else if self.reads.held_back.len() < HELD_BACK_MAX {
             self.reads.held_back.push(message);
         }
     }
 
-    /// Something was applied, or time has passed: what was held back may go on.
+    /// Retries the held-back requests. Called after an apply and on every tick.
     pub(super) fn step_held_back(&mut self) {
         for message in std::mem::take(&mut self.reads.held_back) {
             self.step_read_index(message);
         }
     }
 
-    /// Raft has answered rounds.
+    /// Records the read indexes that raft has confirmed. Each confirmation also renews the lease.
     pub(super) fn rounds_answered(&mut self, states: Vec<ReadState>) {
         for state in states {
             let rounds = &mut self.reads.rounds;
@@ -208,7 +205,7 @@ impl Peer {
         self.serve_reads();
     }
 
-    /// Serves what is answered and applied.
+    /// Serves the rounds whose read index is applied.
     pub(super) fn serve_reads(&mut self) {
         let applied = self.applied.applied_index;
         let is_ready = |round: &Round| round.index.is_some_and(|index| index <= applied);
@@ -217,7 +214,7 @@ impl Peer {
         }
         let rounds = std::mem::take(&mut self.reads.rounds);
         let (view, region) = (self.environment.engine.view(), self.region().clone());
-        // Looked at behind the view: the leader may have stopped to care for these (invariant 3).
+        // Read the clock after taking the view: the leader's read floor no longer covers late rounds (invariant 3).
         let now = self.environment.clock.monotonic();
         let is_late = |round: &Round| now.saturating_sub(round.sent_at) > SERVED_WITHIN;
         let (late, rounds): (VecDeque<Round>, VecDeque<Round>) =
@@ -242,9 +239,9 @@ impl Peer {
         }
     }
 
-    /// A follower that was told to read serves what it has applied by then, which is more if it hears meanwhile
-    /// that more is committed. So while one may still serve, everything that the leader is about to call committed is
-    /// below the floor. The next leader has applied all of it before it has a lease.
+    /// Keeps the read floor at the commit index while a follower may still serve a granted read. The follower serves
+    /// whatever it has applied by then, including entries committed after the grant. A new leader needs no floor: it
+    /// applies all of these before it has a lease.
     pub(super) fn keep_read_floor(&mut self) {
         if self.reads.floor == 0 || !self.is_leader() {
             return;
@@ -262,7 +259,7 @@ impl Peer {
         self.raise_read_floor(self.raft_group.raft.raft_log.committed);
     }
 
-    /// A follower that serves reads may have applied `index`.
+    /// Blocks lease reads until `index` is applied, because a follower may already have served it.
     fn raise_read_floor(&mut self, index: u64) {
         self.reads.floor = self.reads.floor.max(index);
         if let Some(delegate) = &self.delegate {
@@ -270,7 +267,7 @@ impl Peer {
         }
     }
 
-    /// Begins rounds anew that nobody has answered, and ends reads that waited too long.
+    /// Retries unconfirmed rounds, and refuses reads that have waited too long.
     pub(super) fn tick_reads(&mut self) {
         self.step_held_back();
         let config = &self.environment.config;
@@ -295,7 +292,7 @@ impl Peer {
         }
     }
 
-    /// Role or term have changed: what was asked of a leader is refused, other reads ask anew.
+    /// After a change of role or term, refuses leader reads and retries replica reads.
     pub(super) fn reads_lost_leadership(&mut self) {
         self.reads.floor = 0;
         self.reads.held_back.clear();
@@ -307,7 +304,7 @@ impl Peer {
         }
     }
 
-    /// The replica ends.
+    /// Refuses all pending reads because the replica is stopping.
     pub(super) fn end_reads(&mut self) {
         let refusal = Refusal::RegionNotFound(self.region_id());
         self.reads.take_all().into_iter().for_each(|read| read.reply.refuse(refusal.clone()));

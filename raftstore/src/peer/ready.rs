@@ -1,23 +1,24 @@
-//! What raft wants, turned into effects.
+//! Turns raft's Ready (messages to send, entries to write, entries to apply) into effects.
 //!
-//! 1. A Ready's messages of a leader leave at once; those of others wait until it is durable, but for answers to
-//!    heartbeats and candidates: these wait for the vote alone.
-//! 2. Its entries, term and vote become a task of the log writer. A Ready without any of these is complete at
-//!    once if nothing before it is on its way to the disk; otherwise its messages wait for the newest that is:
-//!    they may acknowledge entries that are.
-//! 3. Its committed entries go to apply at once; raft hands out only durable ones.
+//! 1. A leader's messages are sent at once. Other roles hold theirs until the Ready is durable, except for heartbeat
+//!    and vote responses, which wait only for the term and vote.
+//! 2. Entries, term and vote become a task for the log writer. A Ready with none of these completes at once if no write
+//!    is in flight. Otherwise its messages wait for the newest write, whose entries they may acknowledge.
+//! 3. Committed entries go to the apply worker at once; raft hands out only durable ones.
 //!
-//! Without credit for entries only what others must not wait for leaves ([`super::urgent`]).
+//! While the worker has no credit (byte budget) for entries, only urgent messages are sent ([`super::urgent`]).
 //!
-//! A new commit index alone is not worth a write. It is remembered, and written with the next entries or the next vote.
+//! A new commit index alone is not worth a write. It is stored with the next entries or the next vote.
+//!
+//! The [`Planted`] branches are bugs that only tests turn on.
 //!
 //! **Invariants.**
 //!
-//! 1. Readies become durable in their order, and the log writer keeps the order of its tasks.
-//! 2. Whoever has an entry durably knows as durably what was committed when the entry came. Raft changes its members
-//!    when a change is applied, and lets nobody stand for election who knows of one that is committed and not
-//!    applied. A replica that had the entries from after a change, and had forgotten in a crash that it was
-//!    committed, would be elected by the former members, beside a leader of the new ones.
+//! 1. Readies become durable in order, because the log writer completes its tasks in order.
+//! 2. An entry is stored together with the commit index known when it arrived. Raft changes its membership when a
+//!    change is applied, and does not let a replica campaign while it knows of a committed but unapplied change. If a
+//!    replica kept the entries after a change but forgot in a crash that the change was committed, the old members
+//!    could elect it while the new members have another leader.
 
 use prost::bytes::Bytes;
 use protobuf::Message as _;
@@ -32,36 +33,39 @@ use crate::effects::Effects;
 use crate::message::{ApplyMessage, ApplyTask, LogTask, Proposal};
 use crate::planted::Planted;
 
-/// A Ready on its way to the disk.
+/// A log task in flight, and the messages that wait for it.
 #[derive(Debug)]
 pub(super) struct Unpersisted {
-    /// The task's.
+    /// The task's number.
     task: u64,
-    /// The newest Ready that is complete with it.
+    /// The number of the newest Ready that this task completes.
     number: u64,
-    /// Whether it brings a new term or vote.
+    /// Whether the task writes a new term or vote.
     pub(super) has_vote: bool,
-    /// Leave when it is durable.
+    /// Sent once the task is durable.
     pub(super) messages: Vec<Message>,
 }
 
 impl Unpersisted {
-    /// A term or a vote alone, which completes no Ready.
+    /// A task that writes only a term or vote, and completes no Ready.
     pub(super) fn vote(task: u64) -> Unpersisted {
         Unpersisted { task, number: 0, has_vote: true, messages: Vec::new() }
     }
 }
 
 impl Peer {
-    /// Turns all that raft wants into effects. Called once after a round's messages.
+    /// Turns raft's pending work into effects. Called once per worker round, after the round's messages.
     pub fn ready(&mut self, effects: &mut Effects) {
         if !self.is_touchable() || self.installing.is_some() {
             return;
         }
+        // Submit the round's requests only now, so that writes share an entry and reads share a heartbeat.
         self.propose_writes();
         self.begin_read_round();
+        // A tick may have changed the role. Drop the old role's lease and requests before sending anything.
         self.note_role(effects);
         self.choose_commit_broadcast();
+        // Credit may have been released since the last round, so retry reads for lagging followers.
         self.feed();
         while self.is_touchable() && self.raft_group.has_ready() && self.may_take_ready() {
             self.keep_read_floor();
@@ -79,16 +83,15 @@ impl Peer {
         }
     }
 
-    /// Followers hear of a commit with the next entries or the next heartbeat: telling them at once would double
-    /// the messages of a write that has its entry for itself. Only what changes the region, and what a new leader
-    /// begins with, is told at once.
+    /// Followers normally learn of a commit with the next append or heartbeat: an immediate broadcast would double the
+    /// messages of an unbatched write. Only region changes and a new leader's first entry are broadcast at once.
     fn choose_commit_broadcast(&mut self) {
         let can_wait = self.change_proposed <= self.applied.applied_index;
         self.raft_group.skip_bcast_commit(can_wait);
     }
 
-    /// A snapshot replaces log and region: nothing may be under way for the former ones. And other actors must not
-    /// be behind by more than the worker has credit for.
+    /// A Ready with a snapshot replaces the log and region, so it waits until no write or apply is in flight. A Ready
+    /// with entries needs credit, which bounds the backlog of the log writer and the apply workers.
     fn may_take_ready(&self) -> bool {
         let is_idle = self.unpersisted.is_empty() && self.handed == self.applied.applied_index;
         self.installing.is_none()
@@ -96,24 +99,29 @@ impl Peer {
             && (self.environment.credits.suffice() || self.is_next_ready_light())
     }
 
-    /// The number of the next task for the log writer.
+    /// Allocates the number of the next log task.
     pub(super) fn next_task(&mut self) -> u64 {
         self.tasks += 1;
         self.tasks
     }
 
     fn handle_ready(&mut self, mut ready: Ready, effects: &mut Effects) {
+        // Only a leader has these messages. It may replicate entries in parallel with writing them itself.
         self.send_all(ready.take_messages(), effects);
         self.rounds_answered(ready.take_read_states());
-        // What lies behind is replaced by what this Ready brings.
+        // Committed entries are already durable, so they need not wait for this Ready's write. That write overwrites
+        // everything after `kept`.
         let kept = ready.entries().first().map_or(u64::MAX, |first| first.index - 1);
         self.hand_to_apply(ready.take_committed_entries(), kept, effects);
+        // `forgets` is always false outside of tests.
         let is_only_vote = ready.entries().is_empty() && ready.snapshot().is_empty();
         let forgets = is_only_vote && self.environment.has(Planted::VoteNotPersisted)
             || !ready.must_sync() && self.environment.has(Planted::CommitForgotten);
         let hard_state = ready.hs().filter(|_| !forgets).cloned();
         let (number, task) = (ready.number(), self.next_task());
+        // Check this before `append` below replaces the storage's hard state.
         let has_vote = ready.hs().is_some_and(|state| self.raft_group.store().is_vote_new(state));
+        // These messages promise that something is durable, so they must wait for the write.
         let (must_sync, mut messages) = (ready.must_sync(), ready.take_persisted_messages());
         if self.environment.has(Planted::AcknowledgeBeforePersist) {
             self.send_all(std::mem::take(&mut messages), effects);
@@ -124,22 +132,28 @@ impl Peer {
             true => (Vec::new(), None),
         };
         let credit = self.environment.credits.for_log(ready.entries());
-        // Behind a snapshot there may be entries that came while it waited for its turn.
+        // A snapshot may be followed by entries that arrived while it was waiting.
         let entries = ready.take_entries();
         operations.extend(self.raft_group.mut_store().append(task, entries, hard_state.as_ref()));
+        // Raft can carry on during the write. It counts the entries as durable only after `on_persist_ready`.
         self.raft_group.advance_append_async(ready);
         if !operations.is_empty() {
+            // Hold the messages until the log writer reports back to `persisted`.
             self.unpersisted.push_back(Unpersisted { task, number, has_vote, messages });
             let (region_id, serial) = (self.region_id(), self.serial);
             let task = LogTask { region_id, serial, number: task, operations, must_sync, credit };
             match data {
+                // A snapshot is recorded in the data engine first, so that a crash while clearing the log is
+                // repairable.
                 Some(data) => effects.apply.push(ApplyMessage::Prepare { data, task }),
                 None => effects.log.push(task),
             }
         } else if let Some(newest) = self.unpersisted.back_mut() {
+            // Nothing to write, but the messages may acknowledge entries that an earlier task is still writing.
             newest.number = number;
             newest.messages.extend(messages);
         } else {
+            // Nothing to write and nothing in flight: the Ready is already durable.
             self.raft_group.on_persist_ready(number);
             self.send_all(messages, effects);
         }
@@ -154,11 +168,12 @@ impl Peer {
         }
     }
 
-    /// The log writer has done the task with this number.
+    /// Called when the log writer has completed task `number`.
     pub fn persisted(&mut self, number: u64, effects: &mut Effects) {
         if self.is_burying(number) {
             return self.buried(effects);
         }
+        // Tasks complete in order, so all earlier ones are durable too.
         while self.unpersisted.front().is_some_and(|first| first.task <= number) {
             let done = self.unpersisted.pop_front().expect("looked at above");
             if self.is_touchable() {
@@ -167,25 +182,26 @@ impl Peer {
                     // And of all before it that were not told.
                     self.raft_group.on_persist_ready(done.number);
                 }
+                // The held acknowledgements are now true, and the entries can be read back from disk.
                 self.send_all(done.messages, effects);
                 self.trim_cache();
             }
-            // Also of a replica that ends: it waits for the installation that begins here.
+            // Even for a dying replica: its destruction waits for the installation that starts here.
             self.snapshot_persisted(done.task, effects);
         }
         self.step_invitation(effects);
         self.continue_end(effects);
     }
 
-    /// Hands over what is committed. Of the log on the disk entries up to `kept` stay as they are.
+    /// Sends committed entries to the apply worker. `kept` is the last index that the current Ready does not overwrite.
     fn hand_to_apply(&mut self, entries: Vec<Entry>, kept: u64, effects: &mut Effects) {
         let Some(last) = entries.last() else { return };
         let (last_index, last_term) = (last.index, last.term);
         assert_eq!(entries[0].index, self.handed + 1, "entries for apply have a gap");
         self.handed = last_index;
         let raft_log = &self.raft_group.raft.raft_log;
-        // Others may have committed what is not durable here yet, and a start takes what is recorded for a
-        // promise of the log.
+        // The apply worker stores this commit index, and a restart refuses a log that lacks that entry. Other replicas
+        // may have committed entries that are not durable here yet, so cap it.
         let durable = self.raft_group.store().durable_up_to().min(kept);
         let commit_index = raft_log.committed.min(durable).max(last_index);
         let commit_term = raft_log.term(commit_index).unwrap_or(last_term);
@@ -200,7 +216,7 @@ impl Peer {
         })));
     }
 
-    /// Proposals that these entries decide: up to their index, and those of earlier terms.
+    /// Takes the proposals that the entry at `index` and `term` settles: those up to its index or from earlier terms.
     fn take_proposals(&mut self, index: u64, term: u64) -> Vec<Proposal> {
         let decided = |proposal: &Proposal| proposal.index <= index || proposal.term < term;
         let mut taken = Vec::new();
@@ -217,10 +233,12 @@ impl Peer {
     }
 
     fn send(&mut self, message: Message, effects: &mut Effects) {
+        // Without a known store the message cannot be routed. Raft tolerates the loss.
         let Some(to_peer) = self.find_peer(PeerId::new(message.to)) else { return };
         match message.get_msg_type() {
+            // Catch-up entries hold their credit until the follower acknowledges them.
             MessageType::MsgAppend => self.note_fed(&message),
-            // It may win at any moment from now on.
+            // The target may win an election at any moment from now on, so the lease is no longer safe.
             MessageType::MsgTimeoutNow => self.hand_over_lease(),
             MessageType::MsgHeartbeat => self.forget_who_rests(),
             MessageType::MsgReadIndexResp if self.role == StateRole::Leader => {
@@ -229,7 +247,7 @@ impl Peer {
             _ => {}
         }
         let region = self.region();
-        // A store that does not have the replica yet needs the range to know whether it may.
+        // These messages can create the replica on the receiving store, which needs the range to check for overlaps.
         let begins = match message.get_msg_type() {
             MessageType::MsgRequestVote | MessageType::MsgRequestPreVote => true,
             MessageType::MsgHeartbeat => message.commit == 0,
@@ -251,7 +269,7 @@ impl Peer {
         });
     }
 
-    /// Says something beside raft.
+    /// Sends a message that is not part of raft: hibernation, wake-up or stale-peer check.
     pub(super) fn send_extra(
         &self,
         to: metapb::Peer,

@@ -1,6 +1,8 @@
-//! What a leader tells the scheduler about its region: at once when it comes to lead and when range or peers
-//! change, because clients wait for that; when a replica is well again, because the scheduler gives no vote to one
-//! that is not; and from time to time, more often while its peers are being changed.
+//! A leader's region reports to the scheduler. A report is sent:
+//!
+//! * at once after an election, a split or a membership change, because clients are waiting for the new route;
+//! * when a replica recovers, because the scheduler promotes only healthy replicas;
+//! * periodically, and more often during a membership change.
 
 use raft::ProgressState;
 use skerry_proto::metapb::PeerRole;
@@ -10,13 +12,12 @@ use super::Peer;
 use crate::effects::{Effects, RegionReport};
 use crate::extent::Extent;
 
-/// Ticks between reports while the region's peers are being changed: its next step may wait for one.
+/// Ticks between reports during a membership change, whose next step may be waiting for one.
 const UNSETTLED_REPORT_TICKS: u64 = 10;
-/// Ticks after which a follower tells its store what was read of it.
+/// Ticks between adding a follower's read counts to the store's.
 const FOLLOWER_READS_TICKS: u64 = 10;
 
 impl Peer {
-    /// Reports from time to time.
     pub(super) fn tick_report(&mut self, effects: &mut Effects) {
         if !self.is_leader() {
             return self.tick_follower_reads();
@@ -33,14 +34,14 @@ impl Peer {
         }
     }
 
-    /// Reports that a replica is well again, if one is: the scheduler may have waited for it.
+    /// Reports at once if a replica has recovered, since the scheduler may be waiting for that.
     pub(super) fn report_recovery(&mut self, effects: &mut Effects) {
         if self.has_recovery() {
             self.report(effects);
         }
     }
 
-    /// Reports now, if it leads.
+    /// Reports now, if this replica is the leader.
     pub fn report(&mut self, effects: &mut Effects) {
         if !self.is_leader() {
             return;
@@ -62,7 +63,7 @@ impl Peer {
         });
     }
 
-    /// What is read of a follower counts for the store: its region's leader reports what it is asked itself.
+    /// Follower reads count towards the store's load. A region's report covers only reads at its leader.
     fn tick_follower_reads(&self) {
         if self.ticks.is_multiple_of(FOLLOWER_READS_TICKS) {
             let Extent { keys, bytes, .. } = self.read_tally.take();
@@ -70,8 +71,8 @@ impl Peer {
         }
     }
 
-    /// It comes to lead: what was written while it followed, its leader has reported, and what was read of it then
-    /// is not what a leader is asked.
+    /// Resets the traffic counters of a new leader. The previous leader has reported the writes so far, and the reads
+    /// so far were follower reads.
     pub(super) fn forget_flow(&mut self) {
         self.unreported = Extent::default();
         let Extent { keys, bytes, .. } = self.read_tally.take();
@@ -89,7 +90,7 @@ impl Peer {
         !self.reported_unwell.iter().all(is_unwell)
     }
 
-    /// Replicas that need a snapshot before they count.
+    /// Replicas that need a snapshot to catch up.
     fn pending(&self) -> Vec<PeerId> {
         let truncated = self.raft_group.store().truncated().index;
         let lags = |(id, progress): (&u64, &raft::Progress)| {
@@ -101,7 +102,7 @@ impl Peer {
         pending
     }
 
-    /// Replicas that have been silent for long, and for how many ticks.
+    /// Replicas that have been silent for more than an election timeout, and for how many ticks.
     fn down(&self) -> Vec<(PeerId, u64)> {
         let patience = self.environment.config.election_ticks as u64;
         let others = self.heard.iter().filter(|(id, _)| id.get() != self.peer.id);

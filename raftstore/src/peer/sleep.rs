@@ -1,27 +1,27 @@
-//! Hibernation: replicas of a region in which nothing happens fall asleep, and cost nothing.
+//! Hibernation: the replicas of an idle region sleep, without ticks or heartbeats.
 //!
-//! 1. A leader counts the ticks in which nobody read or wrote and every member had all that there is.
-//! 2. After enough of them it asks the members, right behind a heartbeat, whether they can rest. One whose log ends
-//!    at the same entry, with all of it applied and nothing under way, falls asleep and says so.
-//! 3. If all have said so before the next heartbeat, the leader falls asleep as well. Otherwise that heartbeat wakes
-//!    those who have, and it asks again after a while.
-//! 4. Whatever is for a replica wakes it: a command, a message, an answer of another actor. What a woken leader says
-//!    first wakes the others; a follower that was woken alone asks its leader to wake.
-//! 5. That stores live they tell each other, for all their regions at once ([`crate::store`]). One that falls
-//!    silent, or was started anew, wakes all who mind it: those whom it leads, and those who lead a replica on it.
+//! 1. The leader counts quiet ticks: those with no reads, no writes, and every member caught up.
+//! 2. After enough of them, it sends a hibernate request right after a heartbeat. A follower sleeps, and confirms it,
+//!    if its log ends at the same entry, is fully applied, and nothing is in flight.
+//! 3. If all followers confirm before the next heartbeat, the leader sleeps too. Otherwise that heartbeat wakes them,
+//!    and the leader tries again later.
+//! 4. Any input wakes a replica: a command, a message, or a result from another actor. A woken leader's first message
+//!    wakes its followers; a follower that was woken alone asks its leader to wake.
+//! 5. Stores exchange heartbeats on behalf of all their regions ([`crate::store`]). When a store goes silent or
+//!    restarts, the replicas that depend on it wake: followers of its leaders, and leaders of its followers.
 //!
-//! For a sleeper no time passes: what it counts in ticks goes on where it stood. Only leases end by the clock.
+//! A sleeping replica's tick counters are paused. Only leases expire by the clock.
 //!
 //! **Invariants.**
 //!
 //! 1. A leader sleeps only after all members have the same log, committed and applied.
-//! 2. A follower that wakes counts towards an election the ticks since its leader's *store* was heard. Its leader
-//!    itself has not spoken since then, so that it keeps what its last answer has promised to the leader's lease.
-//! 3. Nobody sleeps through the silence of a store that it minds, nor for ever.
+//! 2. A woken follower's election timer counts from when its leader's *store* was last heard from. The leader itself
+//!    has sent nothing since then, so the follower still waits as long as the leader's lease requires.
+//! 3. No replica sleeps through the silence of a store that it depends on, and none sleeps forever.
 //!
-//! What it does not do: regions with a learner or in the middle of a change of peers stay awake, and so do those with a
-//! replica on a dead store, or on one that takes longer to answer than there is between two heartbeats. A round of
-//! garbage collection, every ten minutes, wakes all.
+//! What it does not do: a region stays awake if it has a learner, a membership change in progress, or a replica on a
+//! store that is dead or takes longer than a heartbeat interval to respond. Garbage collection wakes all regions every
+//! ten minutes.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -36,20 +36,20 @@ use crate::effects::Effects;
 use crate::extent::Extent;
 use crate::planted::Planted;
 
-/// So many times as long as another one does a sleeping leader wait with a report that has nothing new.
+/// A sleeping leader with nothing new reports only once in this many report intervals.
 const EMPTY_REPORT_INTERVALS: u32 = 5;
 /// Looks after which a replica is woken to see whether it still belongs.
 const LOOKS_MAX: u32 = 10;
 
-/// How a replica stands to its sleep.
+/// A replica's hibernation state.
 #[derive(Debug, Default)]
 pub(super) struct Sleep {
     is_asleep: bool,
-    /// Ticks in which nothing has happened, at a leader.
+    /// Leader: consecutive quiet ticks.
     quiet_ticks: u64,
-    /// Its last entry at the last tick, and the keys that its tally had counted.
+    /// Leader: the last index and the count of keys read at the previous tick. A change means activity.
     seen: (u64, u64),
-    /// The members shall be asked, behind what is about to leave: the heartbeats of this tick.
+    /// Leader: send hibernate requests after this tick's heartbeats.
     is_due: bool,
     /// Whom it has asked and not heard yet, since the last heartbeat.
     asked: Option<Asked>,
@@ -59,7 +59,7 @@ pub(super) struct Sleep {
     looks: u32,
 }
 
-/// What a leader has asked, and who has not answered.
+/// A leader's hibernate request, and the followers that have not confirmed it.
 #[derive(Debug)]
 struct Asked {
     rest: Rest,
@@ -67,17 +67,19 @@ struct Asked {
 }
 
 impl Peer {
-    /// Whether it need not be ticked.
+    /// A sleeping replica needs no ticks.
     pub fn is_asleep(&self) -> bool {
         self.sleep.is_asleep
     }
 
-    /// Something is for it. `silence` tells for how many ticks a store has not been heard.
+    /// Wakes the replica. `silence` returns the ticks since a store was last heard from.
     pub fn wake(&mut self, silence: impl Fn(StoreId) -> u64) {
         if !self.sleep.is_asleep {
             return;
         }
         self.sleep = Sleep::default();
+        // Resume the election timer from the last sign of the leader's store (invariant 2). Starting at zero would
+        // delay a failover; starting expired could break a live leader's lease.
         let patience = self.environment.config.election_ticks;
         let leader = self.leader().filter(|_| !self.is_leader());
         let silent = leader.map_or(0, |leader| silence(leader.store()));
@@ -91,7 +93,9 @@ impl Peer {
     /// Whether it must wake when this store falls silent or was started anew.
     pub fn minds(&self, store: StoreId) -> bool {
         match self.is_leader() {
+            // A leader has to report the follower as down, or contact it again.
             true => self.region().peer_on_store(store).is_some(),
+            // A follower may have to elect a new leader.
             false => self.leader().is_none_or(|leader| leader.store() == store),
         }
     }
@@ -104,9 +108,10 @@ impl Peer {
         let config = &self.environment.config;
         let interval = Duration::from_millis(config.report_ticks * config.tick_ms);
         let age = self.environment.clock.monotonic().saturating_sub(self.reported_at);
+        // A sleeping leader still reports: promptly if it has unreported traffic, otherwise rarely.
         let has_news = self.unreported != Extent::default() || self.read_tally.keys() > 0;
         let patience = if has_news { 1 } else { EMPTY_REPORT_INTERVALS };
-        // Looks come once in an interval, give or take a tick.
+        // Sweeps come once per interval, give or take a tick. Round, so that an early sweep does not skip a report.
         if age + interval / 2 >= interval * patience {
             self.report(effects);
             self.look_if_large(effects);
@@ -114,23 +119,26 @@ impl Peer {
         self.sleep.looks >= LOOKS_MAX
     }
 
-    /// Counts quiet ticks; at a follower it sees to it that its leader is awake as well.
+    /// On a leader, counts quiet ticks. On a follower, makes sure that the leader is awake too.
     pub(super) fn tick_sleep(&mut self, effects: &mut Effects) {
         if !self.is_leader() {
             return self.wake_leader(effects);
         }
         let after = self.environment.config.hibernate_after_ticks;
+        // Lease reads bypass this worker, so only the read counter reveals them.
         let seen = (self.raft_group.raft.raft_log.last_index(), self.read_tally.keys());
         let is_used = seen != std::mem::replace(&mut self.sleep.seen, seen);
         self.sleep.quiet_ticks = match after > 0 && !is_used && self.is_group_at_rest() {
             true => self.sleep.quiet_ticks + 1,
             false => 0,
         };
+        // Ask only on a tick that sends heartbeats: followers then have a whole interval to confirm before the next.
         let heartbeats_leave = !self.raft_group.raft.msgs.is_empty() || self.is_alone();
         self.sleep.is_due = after > 0 && self.sleep.quiet_ticks >= after && heartbeats_leave;
     }
 
-    /// A follower that two heartbeats have not reached, or four, may have been woken alone.
+    /// Asks the leader to wake after every two missed heartbeats. This follower may have been woken alone, and would
+    /// otherwise time out and campaign against a sleeping leader.
     fn wake_leader(&mut self, effects: &mut Effects) {
         let two_heartbeats = 2 * self.environment.config.heartbeat_ticks as u64;
         let Some(leader) = self.leader() else { return };
@@ -146,9 +154,11 @@ impl Peer {
         if std::mem::take(&mut self.sleep.is_due) && self.is_group_at_rest() {
             self.ask_members(effects);
         }
+        // Follower: decide only now that the preceding heartbeat has been handled.
         if let Some((leader, rest)) = self.sleep.asked_by.take() {
             self.rest_as_asked(leader, rest, effects);
         }
+        // Leader: the confirmations count only if the log has not grown since the request (invariant 1).
         let last = self.raft_group.raft.raft_log.last_index();
         let asked = self.sleep.asked.as_ref();
         let all_do = asked.is_some_and(|it| it.awaited.is_empty() && it.rest.index == last);
@@ -159,9 +169,11 @@ impl Peer {
 
     fn ask_members(&mut self, effects: &mut Effects) {
         let raft = &self.raft_group.raft;
+        // `round` keeps a late response to an earlier request from counting for this one.
         let rest = Rest { term: raft.term, index: raft.raft_log.last_index(), round: self.ticks };
         let members = self.region().peers.iter().copied();
         let others: Vec<metapb::Peer> = members.filter(|peer| peer.id != self.peer.id).collect();
+        // If this attempt fails, wait a full quiet period before the next.
         self.sleep.quiet_ticks = 0;
         let awaited = others.iter().map(metapb::Peer::peer_id).collect();
         self.sleep.asked = Some(Asked { rest, awaited });
@@ -177,6 +189,7 @@ impl Peer {
 
     fn rest_as_asked(&mut self, leader: metapb::Peer, rest: Rest, effects: &mut Effects) {
         let raft = &self.raft_group.raft;
+        // The request may be stale: it must come from the current leader and match this log.
         let follows = raft.state == StateRole::Follower
             && raft.leader_id == leader.id
             && (raft.term, raft.raft_log.last_index()) == (rest.term, rest.index);
@@ -194,6 +207,7 @@ impl Peer {
     }
 
     fn fall_asleep(&mut self) {
+        // No tick will free the cache while the replica sleeps.
         self.empty_cache();
         self.sleep = Sleep { is_asleep: true, ..Sleep::default() };
     }

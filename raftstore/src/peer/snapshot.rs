@@ -1,17 +1,17 @@
-//! Snapshots, as one replica sees them: ordering one for a follower, accepting one from a leader.
+//! A replica's side of snapshots: requesting one for a follower, and accepting one from a leader.
 //!
-//! Accepting, in this order:
+//! Accepting takes five steps:
 //!
-//! 1. before raft hears of it: the region must name this replica, its range must be free, and the files are
-//!    here; then the range is held in the store's meta, which keeps the files from being collected;
-//! 2. raft takes it, or finds that it has the log already; then the range is given back;
-//! 3. when nothing is under way for the former log and region, the state *applying* goes to the data engine,
-//!    synced, with a copy of the raft state; then the log is replaced, synced;
-//! 4. the files are loaded in the background; the state becomes *normal*;
-//! 5. the replica goes on.
+//! 1. Before raft sees the snapshot, its region must list this replica, its range must be free, and its files must be
+//!    here. The range is reserved in the store's meta, which also protects the files from removal.
+//! 2. Raft accepts the snapshot, or finds that it already has the entries, in which case the range is released.
+//! 3. Once no write or apply is in flight, the state *applying* and a copy of the raft state are synced to the data
+//!    engine. Then the log is replaced and synced.
+//! 4. The files are loaded in the background, and the state becomes *normal*.
+//! 5. The replica resumes.
 //!
-//! **Invariants.** Until step 5 no Ready is taken and no read is served. A crash after step 3 repeats step 4;
-//! one within step 3 finds the copy and replaces the log by it.
+//! **Invariants.** Until step 5 no Ready is taken and no read is served. After a crash past step 3, recovery repeats
+//! step 4; after a crash within step 3, it resets the log from the copy of the raft state.
 
 use std::sync::Arc;
 
@@ -46,13 +46,13 @@ pub(super) struct Installing {
     state: RaftApplyState,
 }
 
-/// The region that a message's snapshot is of.
+/// Decodes the region from a snapshot message.
 fn region_of(message: &Message) -> Option<metapb::Region> {
     RaftSnapshotData::decode(message.get_snapshot().data.clone()).ok()?.region
 }
 
 impl Peer {
-    /// Orders the snapshot that raft wants for a follower, behind all that apply was handed.
+    /// Requests a snapshot if raft wants one. The request queues after all entries handed to the apply worker.
     pub(super) fn order_snapshot(&mut self, effects: &mut Effects) {
         if self.raft_group.mut_store().take_snapshot_order() {
             let (region_id, serial) = (self.region_id(), self.serial);
@@ -60,7 +60,7 @@ impl Peer {
         }
     }
 
-    /// The ordered snapshot is there, or could not be built.
+    /// Handles the result of a snapshot build.
     pub fn snapshot_built(
         &mut self,
         built: std::result::Result<Box<raft::eraftpb::Snapshot>, String>,
@@ -78,7 +78,7 @@ impl Peer {
         }
     }
 
-    /// A snapshot has reached a follower, or has not.
+    /// Handles the result of a snapshot transfer.
     pub fn snapshot_sent(&mut self, to: PeerId, arrived: bool) {
         if self.is_touchable() {
             let status = if arrived { SnapshotStatus::Finish } else { SnapshotStatus::Failure };
@@ -93,14 +93,14 @@ impl Peer {
         }
     }
 
-    /// Whether raft may hear of this snapshot. If so its range is held.
+    /// Step 1. Returns whether raft may see this snapshot, and reserves its range unless it is stale.
     pub(super) fn may_accept(&mut self, message: &Message, effects: &mut Effects) -> bool {
         let metadata = message.get_snapshot().get_metadata();
         let Some(region) = region_of(message) else { return false };
         let is_stale = metadata.index <= self.raft_group.raft.raft_log.committed
             || message.term < self.raft_group.raft.term;
         if is_stale {
-            // Raft answers at once with what it has; unless the snapshot contradicts that.
+            // Let raft respond with its current position, unless the snapshot contradicts the committed entry.
             let committed = &self.raft_group.raft.raft_log;
             return metadata.index != committed.committed
                 || committed.match_term(metadata.index, metadata.term)
@@ -115,7 +115,7 @@ impl Peer {
         let region_id = self.region_id();
         let is_born = meta.region(region_id).is_some() || meta.promised(region_id).is_some();
         if is_born && !self.is_initialised() {
-            // By a split that was applied here: its replica is on its way to this worker, to take this one's place.
+            // A split applied here has created the region, and its replica is about to replace this one.
             return false;
         }
         let conflict = meta.conflict(&region.bounds(), region.region_id());
@@ -125,13 +125,14 @@ impl Peer {
             info!(self.environment.logger, "a snapshot has to wait for its range";
                 "region" => %region, "held by" => %other);
             effects.store.push(StoreMessage::Unpark(region.region_id()));
+            // The overlapping replica may be stale. Wake it so that it checks its membership.
             effects.workers.push(WorkerMessage::Rouse { region_id: other.region_id() });
             return false;
         }
         let id = SnapshotId { region_id: region.id, term: metadata.term, index: metadata.index };
         meta.accept_snapshot(Arc::new(region));
         drop(meta);
-        // From here on its files are kept. If they were collected before, raft sends them again.
+        // The reservation protects the files from now on. If they were already removed, raft resends them.
         let is_here = self.environment.snapshots.has(id, Side::Receiver);
         if !is_here {
             info!(self.environment.logger, "the files of a snapshot are gone"; "snapshot" => %id);
@@ -141,16 +142,16 @@ impl Peer {
         is_here
     }
 
-    /// Gives the range back if raft did not want the snapshot.
+    /// Step 2. Releases the range if raft ignored the snapshot.
     pub(super) fn release_refused_snapshot(&mut self, _: &mut Effects) {
-        // One that comes again while it is being installed is refused, too: its range stays held.
+        // Raft also ignores a duplicate of the snapshot being installed, whose range must stay reserved.
         if self.raft_group.snap().is_none() && self.installing.is_none() {
             let mut meta = self.environment.meta.lock().expect("no holder panics");
             meta.release_snapshot(self.region_id());
         }
     }
 
-    /// Step 3: what must be stored, in the log and before that in the data engine.
+    /// Step 3. Returns the log operations, and the data engine batch that must be durable before them.
     pub(super) fn accept_snapshot(
         &mut self,
         ready: &Ready,
@@ -187,8 +188,8 @@ impl Peer {
         (operations, Some(batch))
     }
 
-    /// What was proposed here before another one led may be among what the snapshot stands for, or not: no entry will
-    /// come to tell.
+    /// Replies *unknown* to proposals up to `index`. The snapshot may or may not include them, and their entries will
+    /// never be applied here.
     fn leave_proposals_to_snapshot(&mut self, index: u64) {
         while self.proposals.front().is_some_and(|proposal| proposal.index <= index) {
             let proposal = self.proposals.pop_front().expect("looked at above");
@@ -196,7 +197,7 @@ impl Peer {
         }
     }
 
-    /// Step 4, once step 3 is durable.
+    /// Starts step 4 once step 3 is durable.
     pub(super) fn snapshot_persisted(&mut self, task: u64, effects: &mut Effects) {
         let Some(installing) = self.installing.as_ref().filter(|it| it.task == task) else {
             return;
@@ -209,7 +210,7 @@ impl Peer {
         });
     }
 
-    /// Step 5.
+    /// Step 5. Resumes the replica from the snapshot's state.
     pub fn snapshot_installed(&mut self, effects: &mut Effects) {
         let installing = self.installing.take().expect("only who waits is told");
         let Installing { region, state, .. } = installing;
@@ -219,7 +220,7 @@ impl Peer {
         meta.release_snapshot(region.region_id());
         meta.set_region(region.clone(), self.peer.peer_id());
         drop(meta);
-        // What the region had besides belongs to others, who clear it when they come, or to nobody.
+        // The region may have shrunk. Clear the parts of its old range that no region here owns.
         if let Some(former) = former {
             effects.background.push(BackgroundTask::CleanRange { range: former.bounds().into() });
         }

@@ -1,12 +1,11 @@
-//! Cutting a region, as its leader proposes it and every replica follows it.
+//! Region splits: the leader proposes them, and every replica adopts the result.
 //!
-//! The parts are born in apply, in one batch with the entry. The replica then notes all parts in the store's
-//! meta in one step, and has the new ones begun. The child of a leader campaigns at once: it knows that the
-//! others will be born by the same entry.
+//! The apply worker creates the parts, in the entry's write batch. The replica then records all parts in the store's
+//! meta atomically, and has the new replicas started. A leader's child campaigns at once, since the same entry will
+//! create its peers.
 //!
-//! **Invariant.** Only the replica that led the parent in the term in which it applied the split lets its child
-//! campaign at once. Every other child waits for a whole election timeout, in which leases that the parent's
-//! leader held over the child's range end.
+//! **Invariant.** A child campaigns at once only if its parent replica was leader in the term in which it applied the
+//! split. Every other child waits a full election timeout, so that the parent leader's lease over its range expires.
 
 use std::sync::Arc;
 
@@ -22,7 +21,6 @@ use crate::message::{AdminDone, BackgroundTask, NewPeer, Origin, Waiters, Worker
 use crate::reply::{Refusal, Reply};
 
 impl Peer {
-    /// Proposes to cut the region.
     pub(super) fn propose_split(
         &mut self,
         epoch: &metapb::RegionEpoch,
@@ -54,7 +52,7 @@ impl Peer {
         crate::region::check_split(region, request).map_err(Refusal::Admin)
     }
 
-    /// The region was cut.
+    /// Adopts an applied split. Starts the children, except for those in `gone`, whose ranges are cleared.
     pub(super) fn was_split(
         &mut self,
         region: Arc<metapb::Region>,
@@ -97,7 +95,7 @@ impl Peer {
         }
     }
 
-    /// Has the region's size looked at when enough was written.
+    /// Accounts for written data, and requests a split check once enough has accumulated.
     pub(super) fn check_size(&mut self, written: Extent, effects: &mut Effects) {
         self.unchecked += written;
         self.size.extent += written;
@@ -122,7 +120,7 @@ impl Peer {
         effects.background.push(BackgroundTask::CheckSplit { region, halve: false, size });
     }
 
-    /// The region was looked at: it may have to be cut, for which the scheduler must give ids.
+    /// Handles the result of a split check. If there are split keys, asks the scheduler for new ids.
     pub fn split_keys_found(
         &mut self,
         epoch: metapb::RegionEpoch,
@@ -133,7 +131,7 @@ impl Peer {
         if !self.is_touchable() || epoch != self.region().epoch() {
             return;
         }
-        // What was written meanwhile may not have been seen.
+        // The check may have missed data written while it ran.
         self.size = Estimate { extent: size.extent + self.unchecked, ..size };
         if self.is_leader() && !keys.is_empty() {
             let (region, peer) = (self.region().clone(), self.peer);

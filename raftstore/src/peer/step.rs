@@ -1,11 +1,11 @@
-//! Messages from other replicas: who may speak, and what raft may hear.
+//! Validates messages from other replicas and steps them into raft.
 //!
-//! The crate panics on some well-formed messages, and trusts what it is told. So a message is looked at first:
-//! sender and receiver, then the kind, then the shape. What does not fit is dropped; raft repeats what
-//! matters.
+//! The raft crate trusts its input, and panics on some well-formed messages. So each message is checked first: its
+//! sender and receiver, its type, and its contents. A message that fails is dropped, which is safe because raft
+//! retries.
 //!
-//! **Invariant.** A heartbeat of the current leader that says more is committed than this replica has means
-//! that the replica lost entries it had acknowledged. It ends the store, naming the region.
+//! **Invariant.** If the current leader's heartbeat has a commit index past the end of this replica's log, the replica
+//! has lost acknowledged entries. The store then stops with an error that names the region.
 
 use std::collections::BTreeMap;
 
@@ -23,17 +23,18 @@ use crate::effects::Effects;
 use crate::environment::Counters;
 use crate::state::damaged;
 
-/// Replicas whose place is remembered. A region has far fewer.
+/// The most sender addresses to remember. A region has far fewer members.
 const ADDRESSES_MAX: usize = 32;
 
 impl Peer {
-    /// A message of another replica, already known to be for this store. An error says that the log has lost what
-    /// it had acknowledged: it ends the store.
+    /// Handles a message from another replica, already known to be for this store. An error means that the log has lost
+    /// acknowledged entries, and is fatal to the store.
     pub fn step(&mut self, envelope: RaftMessage, effects: &mut Effects) -> Result<()> {
         let (Some(from), Some(to)) = (envelope.from_peer, envelope.to_peer) else { return Ok(()) };
         if !self.is_touchable() || !self.is_for_this(&envelope, from, to, effects) {
             return Ok(());
         }
+        // Any message shows that the sender is alive, even one that is dropped below.
         self.note_sender(from);
         if let Some(extra) = &envelope.extra_msg {
             self.step_extra(from, extra);
@@ -43,6 +44,7 @@ impl Peer {
             self.refuse_message("it cannot be read");
             return Ok(());
         };
+        // Only the envelope was checked above, but raft acts on the ids inside it.
         let is_addressed = message.from == from.id && message.to == to.id;
         match is_addressed && is_plausible(&message) && self.may_hear(&message)? {
             true => self.step_raft(message, effects),
@@ -65,12 +67,13 @@ impl Peer {
         }
         let epoch = envelope.region_epoch.unwrap_or_default();
         if to.id > self.peer.id {
-            // The region does not count this one any more.
+            // Peer ids only grow and a store has one replica per region, so this one must have been removed.
             self.end("a newer replica is wanted in its place", effects);
             return false;
         }
         if to.id < self.peer.id {
-            // Whoever knows nobody but former replicas would otherwise never hear that it was removed as well.
+            // Meant for an earlier replica on this store. Still notify a removed sender: if all the replicas it knows
+            // are gone, it would never find out otherwise.
             if !envelope.is_tombstone && self.is_former_member(&from, &epoch) {
                 self.send_tombstone(from, envelope, effects);
             }
@@ -81,6 +84,7 @@ impl Peer {
             return false;
         }
         if self.is_former_member(&from, &epoch) {
+            // The leader no longer replicates to the sender, so it cannot learn of its removal from the log.
             self.send_tombstone(from, envelope, effects);
             return false;
         }
@@ -88,8 +92,8 @@ impl Peer {
         true
     }
 
-    /// Remembers where to answer, and when it has spoken. Of those who are no members, as everybody is to a replica
-    /// that does not know its region yet, only a few are remembered: anybody may claim to be one.
+    /// Records the sender's address and when it was last heard from. Any sender can claim to be a member, so only a few
+    /// non-members are kept. To an uninitialised replica, every sender is a non-member.
     fn note_sender(&mut self, from: metapb::Peer) {
         self.addresses.insert(from.peer_id(), from);
         self.heard.insert(from.peer_id(), self.ticks);
@@ -115,7 +119,7 @@ impl Peer {
         effects.send.push(tombstone_for(to, heard, self.peer, self.region().epoch()));
     }
 
-    /// What replicas say beside raft. That this one was woken by it may be all that it shall do.
+    /// Handles a message that is not part of raft. Some only serve to wake the replica, which has already happened.
     fn step_extra(&mut self, from: metapb::Peer, extra: &ExtraMessage) {
         let rest = extra.rest.unwrap_or_default();
         match extra.r#type() {
@@ -137,23 +141,27 @@ impl Peer {
             MsgRequestVoteResponse, MsgSnapshot, MsgTimeoutNow, MsgTransferLeader,
         };
         Ok(match message.get_msg_type() {
+            // Dropping entries while the disk is behind bounds memory. The leader resends them.
             MsgAppend => {
                 is_contiguous(message) && (message.entries.is_empty() || !self.has_no_room())
             }
             MsgAppendResponse => self.has_sent(message),
+            // The single entry carries the read's context.
             MsgReadIndex | MsgReadIndexResp => message.entries.len() == 1,
             MsgHeartbeat => self.has_what_is_committed(message)?,
             MsgRequestVote | MsgRequestPreVote => self.deaf_ticks == 0,
             MsgSnapshot => message.has_snapshot(),
-            // Raft would follow a refusal of a newer term at once, and forget the leader that it has promised silence.
+            // Raft would adopt the higher term of a late rejection and forget its leader, whose lease relies on it.
             MsgRequestPreVoteResponse => self.raft_group.raft.state == StateRole::PreCandidate,
+            // A leader on a hung disk could not write.
             MsgTimeoutNow => !self.is_disk_hanging(),
             MsgHeartbeatResponse | MsgRequestVoteResponse | MsgTransferLeader => true,
+            // The other types are local to a replica, and proposals are never forwarded.
             _ => false,
         })
     }
 
-    /// A leader has sent what it is told about. Raft would go on behind it, where there is nothing.
+    /// Rejects an acknowledgement past the end of the leader's log: raft would try to replicate from there.
     fn has_sent(&self, message: &Message) -> bool {
         !self.is_leader() || message.index <= self.raft_group.raft.raft_log.last_index()
     }
@@ -161,23 +169,25 @@ impl Peer {
     fn has_what_is_committed(&self, message: &Message) -> Result<bool> {
         let (raft, commit) = (&self.raft_group.raft, message.commit);
         let last = raft.raft_log.last_index();
+        // A leader caps a heartbeat's commit index at what this replica has acknowledged.
         if commit > last && message.term == raft.term && raft.leader_id == message.from {
             let reason = format!(
                 "it has lost acknowledged entries: it ends with {last}, the leader knows that it had {commit}"
             );
             return Err(damaged(self.region_id(), reason));
         }
-        // More is said by an old leader, or by one that stood for election on the word of a stranger.
+        // From any sender but the known current leader, such an index proves no loss. Raft would panic on it.
         Ok(commit <= last)
     }
 
     fn step_raft(&mut self, message: Message, effects: &mut Effects) {
         let kind = message.get_msg_type();
+        // Raft cannot undo a snapshot, so check its files and reserve its key range first.
         if kind == MessageType::MsgSnapshot && !self.may_accept(&message, effects) {
             return;
         }
         if kind == MessageType::MsgTransferLeader {
-            // From a follower that wants to lead; only the scheduler may want that.
+            // A follower is asking to lead, but only the scheduler may request that.
             return;
         }
         if kind == MessageType::MsgTimeoutNow && !self.is_idle() {
@@ -188,20 +198,24 @@ impl Peer {
             return;
         }
         if kind == MessageType::MsgReadIndex {
+            // A follower read may have to wait for commits in flight before raft picks its index.
             return self.step_read_index(message);
         }
         let stepped = self.raft_group.step(message);
         if let Err(error) = stepped {
             debug!(self.environment.logger, "raft refuses a message"; "kind" => ?kind, "error" => %error);
         }
+        // Raft may have drawn a random timeout. Replace it to keep runs reproducible.
         self.pin_election_timeout();
         if kind == MessageType::MsgSnapshot {
+            // If raft ignored the snapshot, the range reserved above must not stay blocked.
             self.release_refused_snapshot(effects);
         }
+        // If the message deposed this leader, lease reads on other threads must stop at once.
         self.note_role(effects);
     }
 
-    /// Whether nothing is on its way to the disk, to apply or to the engine.
+    /// Whether no log write, apply task or snapshot installation is in flight.
     pub(super) fn is_idle(&self) -> bool {
         self.unpersisted.is_empty()
             && self.handed == self.applied.applied_index
@@ -222,7 +236,7 @@ impl Peer {
         }
     }
 
-    /// A message could not be delivered.
+    /// Reports to raft that a message to peer `to` could not be delivered.
     pub fn unreachable(&mut self, to: u64) {
         if self.is_touchable() {
             self.raft_group.report_unreachable(to);
@@ -230,7 +244,7 @@ impl Peer {
     }
 }
 
-/// Tells a replica that it is no member any more, as somebody who knows a newer epoch.
+/// Builds the reply that notifies a replica of its removal, with the newer `epoch` as evidence.
 pub fn tombstone_for(
     to: metapb::Peer,
     heard: &RaftMessage,
@@ -247,11 +261,11 @@ pub fn tombstone_for(
     }
 }
 
-/// Terms and indexes above it do not occur. Raft adds to them without looking.
+/// No real term or index is this large. Raft adds to them without checking for overflow.
 const NUMBER_MAX: u64 = u64::MAX >> 8;
 
-/// The numbers are such that raft may count with them. What has no term, raft takes for its own: only a read that a
-/// follower passes on has none, and raft insists on that when it passes it on again.
+/// Checks that the numbers cannot overflow and that the term is set: raft treats a message without a term as local. The
+/// exception is a forwarded `MsgReadIndex`, which must have no term; raft asserts that when it forwards it again.
 fn is_plausible(message: &Message) -> bool {
     let metadata = message.get_snapshot().get_metadata();
     let numbers = [
@@ -265,14 +279,14 @@ fn is_plausible(message: &Message) -> bool {
         metadata.term,
     ];
     let needs_term = message.get_msg_type() != MessageType::MsgReadIndex;
-    // Nobody asks for snapshots in that way here.
+    // Skerry's followers never request snapshots.
     (message.term > 0) == needs_term
         && message.request_snapshot == 0
         && numbers.iter().all(|number| *number <= NUMBER_MAX)
 }
 
-/// Entries follow each other and the entry that they are to be appended to, in index and in term. Only what stands
-/// before all entries has no term: raft takes a missing term for that of what it does not have.
+/// Checks that an append's indexes are consecutive and its terms never decrease, starting from its base entry. Only
+/// index 0 may have term 0: raft uses term 0 for entries that it lacks, so such a base would falsely match.
 fn is_contiguous(message: &Message) -> bool {
     let (mut index, mut term) = (message.index, message.log_term);
     (index == 0) == (term == 0)

@@ -1,15 +1,58 @@
-//! A replica's durable state as the raft crate sees it, over the log engine.
+//! A replica's raft log and hard state (term, vote, commit index): [`raft::Storage`] on top of the log engine.
 //!
-//! 1. Everything that raft asks for is answered from memory or the log engine; nothing here writes. What is
-//!    to be written is handed out as [`LogOperation`]s and becomes durable later.
-//! 2. Raft counts entries as stored from the moment it has handed them out, so they are served from the cache
-//!    until they are durable. What replaces entries that are on their way to the disk makes their arrival
-//!    mean nothing: only what came before the replacement counts.
-//! 3. A snapshot that raft wants is ordered and arrives later; until then raft hears *not yet*.
-//! 4. It hears the same of old entries that a follower lacks, while too many are on their way to followers already
-//!    ([`super::feeding`]).
+//! Nothing here writes to disk. [`PeerStorage::append`] updates the state in memory and returns [`LogOperation`]s. The
+//! caller sends them to the log writer as a numbered task, and calls [`PeerStorage::persisted`] when the task is done.
+//! Raft may read entries back as soon as it has handed them out, so they are cached at least until they are durable.
 //!
-//! **Invariant.** `truncated <= applied <= last`.
+//! # Example
+//!
+//! A follower's log is truncated up to index 5 and durable up to 8. Task 1 is writing entries 9 and 10:
+//!
+//! | index | term | durable     | read from   | note                                  |
+//! | ----- | ---- | ----------- | ----------- | ------------------------------------- |
+//! | 5     | 5    | (truncated) | `truncated` | only its index and term are kept      |
+//! | 6     | 6    | yes         | log engine  | `first_index()`                       |
+//! | 7     | 6    | yes         | log engine  | applied, and evicted from the cache   |
+//! | 8     | 6    | yes         | cache       | `persisted`                           |
+//! | 9     | 6    | no: task 1  | cache       |                                       |
+//! | 10    | 6    | no: task 1  | cache       | `last_index`                          |
+//!
+//! Before task 1 is done, the leader of term 7 overwrites entry 10 and adds 11 (`10@7` is index 10 of term 7):
+//!
+//! | call                      | tail in memory | tail on disk  | `persisted` | may notify raft |
+//! | ------------------------- | -------------- | ------------- | ----------- | --------------- |
+//! | `append(1, [9@6, 10@6])`  | 9@6 10@6       |               | 8           | yes             |
+//! | `append(2, [10@7, 11@7])` | 9@6 10@7 11@7  |               | 8           | no              |
+//! | `persisted(1)`            | 9@6 10@7 11@7  | 9@6 10@6      | 9           | no              |
+//! | `persisted(2)`            | 9@6 10@7 11@7  | 9@6 10@7 11@7 | 11          | yes             |
+//!
+//! Task 1 advances `persisted` only to 9, because the entry 10 that it wrote is no longer the log's entry 10. Raft is
+//! not notified until task 2 is done; [`PeerStorage::may_notify_raft`] explains why.
+//!
+//! # Invariants
+//!
+//! 1. `truncated <= applied <= last_index`. `apply::admin::compact_log` asserts the first half at every truncation;
+//!    [`check_log`] checks the second at startup.
+//! 2. The log holds every index in `truncated + 1..=last_index`. [`EntryCache::append`] asserts that an append leaves
+//!    no gap after the cached entries, [`check_log`] checks both ends at startup, and `term_of` fails on a missing
+//!    entry.
+//! 3. Committed entries survive a restart unchanged. [`check_log`] compares the log with the commit index and term that
+//!    the apply worker recorded in the data engine.
+//! 4. The cache is a suffix of the log. Asserted in `read_entries`.
+//! 5. Raft never reads entries past `last_index`. Asserted in `entries`.
+//! 6. Up to `persisted`, the disk holds the same entries as the log, and the cache holds all later ones. Not asserted:
+//!    `append` lowers `persisted` when it overwrites, and `trim_cache` evicts nothing past it. Tested by
+//!    `entries_that_were_replaced_on_their_way_make_nothing_durable`.
+//! 7. The commit index is written with every append, and never exceeds the stored `last_index`. Not asserted:
+//!    [`local_state`] caps it. Tested by `what_is_committed_is_written_with_the_next_entries_and_not_alone`.
+//!
+//! # Deferred requests
+//!
+//! Raft gets "temporarily unavailable" in two cases:
+//!
+//! * It wants a snapshot, which must first be built in the background ([`SnapshotBuild`]).
+//! * It wants uncached entries for a lagging follower, but the worker's byte budget (*credit*) for such reads is used
+//!   up. The request is retried when credit is released ([`super::feeding`]).
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
@@ -30,34 +73,33 @@ use crate::credits::{Credit, Credits};
 use crate::engine::log::{LogEngine, LogOperation};
 use crate::state::{conf_state, damaged, hard_state, local_state};
 
-/// How a snapshot for a follower stands.
+/// The progress of a snapshot that raft wants to send to a follower.
 #[derive(Debug, Default)]
 enum Ordered {
     #[default]
     Nothing,
-    /// Raft asked; the order has not left yet.
+    /// Raft asked for one, but the build has not been requested yet.
     Wanted,
-    /// On its way.
     Building,
-    /// There, until raft takes it; and how often it was taken before.
+    /// Ready for raft to take. The number counts how often it was already sent.
     Built(Box<Snapshot>, u32),
 }
 
-/// How often a snapshot is sent before another one is built: it may have been refused because it is damaged.
+/// How often a snapshot is sent before it is rebuilt: the follower may be refusing it because it is corrupt.
 const SENT_MAX: u32 = 5;
 
-/// Entries on their way to the disk.
+/// An append that is not durable yet.
 #[derive(Debug)]
 struct Appending {
-    /// The task of the log writer that has them.
+    /// The number of its log task.
     task: u64,
-    /// Index of the last one that nothing has replaced since.
+    /// The index of its last entry that has not been overwritten since.
     last: u64,
-    /// Whether it replaces others that were on their way when it was handed out.
+    /// Whether it overwrites entries of an earlier append that was still in flight.
     replaces: bool,
 }
 
-/// See the module.
+/// The raft log and hard state of one replica.
 pub(super) struct PeerStorage {
     region: Arc<metapb::Region>,
     log: Arc<dyn LogEngine>,
@@ -65,9 +107,9 @@ pub(super) struct PeerStorage {
     last_index: u64,
     last_term: u64,
     truncated: RaftTruncatedState,
-    /// Durable up to here.
+    /// The index of the last durable entry.
     persisted: u64,
-    /// On their way to the disk, in order.
+    /// Appends in flight, oldest first.
     appending: VecDeque<Appending>,
     cache: EntryCache,
     size: LogSize,
@@ -75,17 +117,17 @@ pub(super) struct PeerStorage {
     /// The last snapshot that raft has taken, and how often it has.
     taken: RefCell<Option<(Box<Snapshot>, u32)>>,
     credits: Arc<Credits>,
-    /// What was read from the log for a follower and has not left: the last entry of each part.
+    /// Batches read from the log engine for followers but not yet sent: the last index and the credit of each.
     read: RefCell<Vec<(u64, Credit)>>,
-    /// Raft wants entries for followers, for which there was no credit.
+    /// Raft's reads for followers that were deferred for lack of credit.
     wanted: RefCell<Vec<GetEntriesContext>>,
 }
 
-/// Wishes that are remembered. Raft repeats those beyond with the next heartbeat.
+/// The most deferred reads to remember. Raft retries any others after the next heartbeat.
 const WANTED_MAX: usize = 16;
 
 impl PeerStorage {
-    /// The state of a region as the engines have it. Refuses a log that lacks what was acknowledged.
+    /// Loads a replica's state from the engines. Fails if the log has lost acknowledged entries.
     pub(super) fn load(
         region: Arc<metapb::Region>,
         log: Arc<dyn LogEngine>,
@@ -100,7 +142,7 @@ impl PeerStorage {
             None => (HardState::default(), truncated.index),
         };
         check_log(region_id, log.as_ref(), applied, stored.is_some(), last_index)?;
-        // What was applied was committed, whatever the log remembers of it.
+        // The stored commit index may be stale, since it is never written on its own. Applied implies committed.
         hard_state.commit = hard_state.commit.max(applied.commit_index).max(applied.applied_index);
         if applied.applied_index > 0 {
             hard_state.term = hard_state.term.max(applied.commit_term);
@@ -126,17 +168,16 @@ impl PeerStorage {
         Ok(storage)
     }
 
-    /// Begins with this raft state, which is on its way to the disk.
+    /// Sets the initial hard state of a replica created by a split. That state is still being written.
     pub(super) fn begin_with(&mut self, state: HardState) {
         self.hard_state = state;
     }
 
-    /// The region as of what is applied.
+    /// The region as of the applied index.
     pub(super) fn region(&self) -> &Arc<metapb::Region> {
         &self.region
     }
 
-    /// Follows a change of the region.
     pub(super) fn set_region(&mut self, region: Arc<metapb::Region>) {
         self.region = region;
     }
@@ -146,12 +187,12 @@ impl PeerStorage {
         !self.region.peers.is_empty()
     }
 
-    /// The newest hard state. What it says of votes was handed out to be stored.
+    /// The latest hard state. Its term and vote have been submitted for writing, but may not be durable yet.
     pub(super) fn hard_state(&self) -> &HardState {
         &self.hard_state
     }
 
-    /// The last entry in front of the log.
+    /// The index and term of the last truncated entry.
     pub(super) fn truncated(&self) -> RaftTruncatedState {
         self.truncated
     }
@@ -161,8 +202,8 @@ impl PeerStorage {
         self.persisted
     }
 
-    /// Takes what raft hands out; answers what must be stored, which `task` is going to bring to the disk. A state that
-    /// differs in its commit index alone is stored with what comes next.
+    /// Appends entries, overwriting the log from their first index on, and updates the hard state. Returns the
+    /// operations that `task` must write. A change of only the commit index is deferred to the next write.
     pub(super) fn append(
         &mut self,
         task: u64,
@@ -173,6 +214,7 @@ impl PeerStorage {
         let mut operations = Vec::new();
         if let Some(last) = entries.last() {
             (self.last_index, self.last_term) = (last.index, last.term);
+            // Entries after `kept` are overwritten, so earlier writes of them no longer count (invariant 6).
             let kept = entries[0].index - 1;
             self.persisted = self.persisted.min(kept);
             let replaces = self.appending.iter().any(|before| before.last > kept);
@@ -193,12 +235,12 @@ impl PeerStorage {
         operations
     }
 
-    /// Whether this state has a term or a vote that was not handed out to be stored.
+    /// Whether `state` has a term or vote that has not been submitted for writing.
     pub(super) fn is_vote_new(&self, state: &HardState) -> bool {
         (state.term, state.vote) != (self.hard_state.term, self.hard_state.vote)
     }
 
-    /// What must be stored of term and vote, without the entries that may have come with them.
+    /// Returns the operation that stores a new term or vote, without any entries that arrived with it.
     pub(super) fn vote(&mut self, state: &HardState) -> Option<LogOperation> {
         if !self.is_vote_new(state) {
             return None;
@@ -209,7 +251,7 @@ impl PeerStorage {
         Some(LogOperation::State(self.region.id, stored))
     }
 
-    /// The tasks up to this one are done.
+    /// Records that all log tasks up to `task` are durable.
     pub(super) fn persisted(&mut self, task: u64) {
         while self.appending.front().is_some_and(|first| first.task <= task) {
             let done = self.appending.pop_front().map_or(0, |first| first.last);
@@ -217,8 +259,8 @@ impl PeerStorage {
         }
     }
 
-    /// Drops entries from memory: those up to `handed`, which apply has, until the rest takes `bytes_max`, and others
-    /// only for `waiting_bytes_max`.
+    /// Evicts durable entries, oldest first. Those up to `handed`, which the apply worker already has, are evicted
+    /// until the cache fits `bytes_max`; later ones only until it fits `waiting_bytes_max`.
     pub(super) fn trim_cache(&mut self, handed: u64, bytes_max: usize, waiting_bytes_max: usize) {
         self.cache.shrink(handed.min(self.persisted), bytes_max);
         self.cache.shrink(self.persisted, waiting_bytes_max);
@@ -234,24 +276,23 @@ impl PeerStorage {
         })
     }
 
-    /// The credit of what was read from the log for a message with these entries.
+    /// Takes the credit that was charged when these entries were read for a follower.
     pub(super) fn take_read(&mut self, entries: RangeInclusive<u64>) -> Option<Credit> {
         let read = self.read.get_mut();
         let found = read.iter().position(|(last, _)| entries.contains(last))?;
         Some(read.swap_remove(found).1)
     }
 
-    /// What was read will not be sent.
+    /// Releases the credit of entries that were read but will not be sent.
     pub(super) fn forget_read(&mut self) {
         self.read.get_mut().clear();
     }
 
-    /// Wishes of raft that could not be granted.
+    /// Takes the reads that were deferred for lack of credit.
     pub(super) fn take_wanted(&mut self) -> Vec<GetEntriesContext> {
         std::mem::take(self.wanted.get_mut())
     }
 
-    /// Whether there are any.
     pub(super) fn has_wanted(&self) -> bool {
         !self.wanted.borrow().is_empty()
     }
@@ -262,7 +303,7 @@ impl PeerStorage {
         !self.appending.iter().any(|appending| appending.replaces)
     }
 
-    /// Replaces log and region by an accepted snapshot; answers what must be stored in the log.
+    /// Replaces the log and the region with an accepted snapshot. Returns the operations to write.
     pub(super) fn accept_snapshot(
         &mut self,
         region: Arc<metapb::Region>,
@@ -285,14 +326,14 @@ impl PeerStorage {
         vec![LogOperation::Clean(self.region.id), LogOperation::State(self.region.id, state)]
     }
 
-    /// The log begins behind this entry from now on.
+    /// Records that the log now starts after `truncated`.
     pub(super) fn compacted(&mut self, truncated: RaftTruncatedState) {
         self.truncated = truncated;
         self.cache.shrink(truncated.index, 0);
         self.size.cut(truncated.index);
     }
 
-    /// Whether raft wants a snapshot that was not ordered yet; from now on it is.
+    /// Returns true if the caller must request a snapshot build, and marks the build as started.
     pub(super) fn take_snapshot_order(&mut self) -> bool {
         let ordered = self.ordered.get_mut();
         let wanted = matches!(ordered, Ordered::Wanted);
@@ -302,7 +343,7 @@ impl PeerStorage {
         wanted
     }
 
-    /// The ordered snapshot is there, or could not be built and may be ordered again.
+    /// Records the result of a build. If it failed (`None`) or is already outdated, raft may ask again.
     pub(super) fn snapshot_built(&mut self, snapshot: Option<Box<Snapshot>>) {
         *self.ordered.get_mut() = match snapshot {
             Some(snapshot) if self.is_useful(&snapshot) => Ordered::Built(snapshot, 0),
@@ -310,7 +351,7 @@ impl PeerStorage {
         };
     }
 
-    /// A transfer has failed: the snapshot is offered again if it is still of use, and its files are there.
+    /// After a failed transfer, offers raft the same snapshot again if it is still usable and its files exist.
     pub(super) fn offer_again(&mut self, has_files: impl Fn(&SnapshotMetadata) -> bool) {
         let Some((snapshot, times)) = self.taken.get_mut().take() else { return };
         let is_useful = self.is_useful(&snapshot) && has_files(snapshot.get_metadata());
@@ -320,12 +361,12 @@ impl PeerStorage {
         }
     }
 
-    /// Whether a snapshot is being built or waits to be taken.
+    /// Whether a snapshot is wanted, being built, or waiting for raft to take it.
     pub(super) fn has_snapshot_order(&self) -> bool {
         !matches!(&*self.ordered.borrow(), Ordered::Nothing)
     }
 
-    /// Throws away a snapshot that waits to be taken. Raft orders another if it still wants one.
+    /// Discards a built snapshot that raft has not taken. Raft asks again if it still needs one.
     pub(super) fn forget_waiting_snapshot(&mut self) {
         let ordered = self.ordered.get_mut();
         if matches!(ordered, Ordered::Built(..)) {
@@ -333,7 +374,7 @@ impl PeerStorage {
         }
     }
 
-    /// A follower must find the entry behind the snapshot in the log, and the peers must still be the same.
+    /// A snapshot is usable if the log continues right after it and the membership has not changed.
     fn is_useful(&self, snapshot: &Snapshot) -> bool {
         let metadata = snapshot.get_metadata();
         metadata.index >= self.truncated.index
@@ -354,6 +395,7 @@ impl PeerStorage {
     }
 
     fn read_entries(&self, low: u64, high: u64, bytes_max: usize) -> Result<Vec<Entry>> {
+        // Read the older part from the log engine and the rest from the cache.
         let cached = self.cache.first().unwrap_or(u64::MAX);
         let mut entries = match low < cached {
             true => self.log.entries(self.region.id, low, high.min(cached), bytes_max)?,
@@ -361,12 +403,13 @@ impl PeerStorage {
         };
         let mut bytes: usize = entries.iter().map(entry_bytes).sum();
         for index in low.max(cached)..high {
-            // A part that was cut short is not continued behind a gap.
+            // If `bytes_max` ended the engine's part early, adding cached entries would leave a gap.
             if entries.last().is_some_and(|last| last.index + 1 != index) {
                 break;
             }
             let entry = self.cache.get(index).expect("the cache reaches to the last entry");
             bytes += entry_bytes(entry);
+            // Always return at least one entry, however large.
             if bytes > bytes_max && !entries.is_empty() {
                 break;
             }
@@ -396,6 +439,7 @@ impl raft::Storage for PeerStorage {
             return Err(raft::Error::Store(StorageError::Compacted));
         }
         assert!(high <= self.last_index + 1, "entries up to {high} of {} asked", self.last_index);
+        // Only uncached reads for a follower cost credit. Raft cannot defer its other reads.
         let is_old = self.cache.first().is_none_or(|cached| low < cached);
         let feeds = context.can_async() && is_old;
         if feeds && !self.credits.may_feed() {
@@ -458,7 +502,7 @@ impl raft::Storage for PeerStorage {
     }
 }
 
-/// Refuses a log that ends before what was committed, or begins behind what is applied.
+/// Checks invariants 1 to 3 at startup, against the apply state in the data engine.
 fn check_log(
     region_id: RegionId,
     log: &dyn LogEngine,
@@ -467,14 +511,17 @@ fn check_log(
     last_index: u64,
 ) -> Result<()> {
     let truncated = applied.truncated_state.unwrap_or_default();
+    // The raft state may be missing only if no entry of the log has been applied.
     if !has_state && applied.applied_index != truncated.index {
         return Err(damaged(region_id, "its raft state is missing".to_string()));
     }
+    // The log must reach the last entry known to be committed...
     let known = applied.commit_index.max(applied.applied_index);
     if last_index < known {
         let reason = format!("it ends with entry {last_index}, entry {known} was committed");
         return Err(damaged(region_id, reason));
     }
+    // ...and hold that very entry, not one from another term.
     if applied.commit_index > truncated.index
         && let Some(entry) = log.entry(region_id.get(), applied.commit_index)?
         && entry.term != applied.commit_term
@@ -484,6 +531,7 @@ fn check_log(
             format!("entry {index} is of term {}, that of {term} was committed", entry.term);
         return Err(damaged(region_id, reason));
     }
+    // The engine must really have the range that the states describe.
     let bounds = log.bounds(region_id.get())?;
     let (first, last) =
         bounds.map_or((u64::MAX, truncated.index), |bounds| (bounds.first, bounds.last));

@@ -1,14 +1,14 @@
-//! Members of a region take turns in standing for election.
+//! Staggers election timeouts, so that the members of a region take turns to campaign.
 //!
-//! Each has a part of the time between the shortest election timeout and twice as much to itself, another part in every
-//! term, and within the first half of it a moment of its own. So they hardly ever divide the votes by standing at once,
-//! and none is always the first. What they agree on is drawn from region and term: nobody has to tell the others.
+//! The span from the shortest election timeout to twice that is divided into one slot per member. Slots are reassigned
+//! every term, and a member picks a random point in the first half of its slot. So split votes are rare, and no member
+//! is always first. The assignment derives from the region id and the term, so it needs no messages.
 
 use skerry_proto::metapb::Region;
 
 use crate::time::splitmix64;
 
-/// After how many ticks without a leader a member stands. `own` is a draw of its own.
+/// Returns the member's election timeout in ticks. `own` is the member's own random number.
 pub(super) fn election_timeout(
     region: &Region,
     member: u64,

@@ -1,19 +1,19 @@
-//! What is said although there is no credit for work.
+//! Messages that are sent even when the worker has no credit.
 //!
-//! While a disk is slower than the load, no entries are taken from raft ([`crate::credits`]). But whoever leads must
-//! not depend on that: without heartbeats, answers to them and votes a store would lose all its leaderships at once, to
-//! others that have the same load. So these leave all the same:
+//! While the disk cannot keep up, no entries are taken from raft ([`crate::credits`]). Leadership must not depend on
+//! that: without heartbeats, heartbeat responses and votes, a store would lose all its leaders at once, to stores under
+//! the same load. So:
 //!
-//! 1. A Ready that brings no entries to anybody is taken as always. That is all that most regions need.
-//! 2. Of a replica that has entries, messages are taken out of raft's outbox, and answers to its rounds of reads. A
-//!    leader's leave at once, all of them: its followers may be faster than its own disk. Of a follower's only
-//!    heartbeats and votes are answered; if its vote is new, that is written alone, and the answers wait for it.
-//! 3. Entries that come meanwhile are dropped once enough of them wait. Their leader repeats them.
+//! 1. A Ready with no entries to write or apply is taken as usual. Most regions need nothing more.
+//! 2. Otherwise messages and ReadIndex results are taken directly from raft. A leader sends all its messages at once,
+//!    since its followers may be faster than its own disk. A follower sends only heartbeat and vote responses; if its
+//!    vote is new, the vote is written on its own and the responses wait for it.
+//! 3. Incoming entries are dropped once enough are waiting. The leader resends them.
 //!
-//! The same holds while a snapshot waits until nothing is under way for the replica that it replaces.
+//! The same applies while a snapshot waits for the replica's writes and apply tasks to finish.
 //!
-//! **Invariant.** A follower says nothing of entries, and nothing that promises a term or a vote which is not durable.
-//! A candidate with entries that are not durable says nothing.
+//! **Invariant.** On this path a follower acknowledges no entries, and promises no term or vote that is not durable. A
+//! candidate with entries that are not durable sends nothing.
 
 use raft::StateRole;
 use raft::eraftpb::Message;
@@ -24,11 +24,11 @@ use crate::credits::Credit;
 use crate::effects::Effects;
 use crate::message::LogTask;
 
-/// Entries that may wait in raft without credit, in messages of the usual length.
+/// How many full-size messages of entries may wait in raft while there is no credit.
 const MESSAGES_WAITING_MAX: usize = 4;
 
 impl Peer {
-    /// Whether the next Ready has nothing for the log writer but a vote, and nothing for apply.
+    /// Whether the next Ready has nothing to apply, and nothing to write except a vote.
     pub(super) fn is_next_ready_light(&self) -> bool {
         let log = &self.raft_group.raft.raft_log;
         log.unstable_entries().is_empty()
@@ -36,7 +36,7 @@ impl Peer {
             && !log.has_next_entries_since(self.handed)
     }
 
-    /// Whether entries of another store must not come now.
+    /// Whether incoming entries must be dropped (step 3).
     pub(super) fn has_no_room(&self) -> bool {
         let usual = self.environment.config.message_size_max.length();
         let waiting = self.raft_group.raft.raft_log.unstable().entries_size;

@@ -1,4 +1,4 @@
-//! What may be served on a caller's thread, and what that thread may sleep through.
+//! Tests lease reads on the caller's thread, including when that thread is paused mid-read.
 
 use std::path::{Path, PathBuf};
 
@@ -18,7 +18,7 @@ fn what_is_applied_after_a_view_was_taken_does_not_make_it_newer() {
     let now = Duration::from_secs(1);
     delegate.set_lease(2 * now);
     delegate.set_applied(7);
-    // A follower is told to read at 8, which is committed and not applied here.
+    // A follower is given read index 8, which is committed but not applied here.
     delegate.raise_read_floor(8);
     let applied = delegate.applied();
     // The view would be taken here; then 8 is applied, before the check.
@@ -29,7 +29,7 @@ fn what_is_applied_after_a_view_was_taken_does_not_make_it_newer() {
     assert!(!delegate.holds(now, delegate.applied()));
 }
 
-/// A region up to `m` that is led from here in term 6, by a lease of a second.
+/// A region up to `m`, led from here in term 6 with a one-second lease.
 fn delegate() -> Arc<ReadDelegate> {
     let region = metapb::Region {
         id: REGION.get(),
@@ -49,7 +49,7 @@ fn context() -> CommandContext {
     CommandContext { region_id: REGION, epoch, ..CommandContext::default() }
 }
 
-/// An engine whose readers are not given a processor for a while, just when they have read.
+/// An engine whose readers are descheduled right after they read.
 struct Interrupted {
     engine: MemoryEngine,
     meanwhile: Box<dyn Fn() + Send + Sync>,
@@ -97,10 +97,10 @@ impl Engine for Interrupted {
     }
 }
 
-/// Something that happens to the store between reading and the look at the lease.
+/// An event between the read and the lease check.
 type Meanwhile = fn(&Registry, &ManualClock);
 
-/// Whether a value and a view are served although this happened while they were read.
+/// Returns whether a value and a view are still served if `meanwhile` happens during the read.
 fn is_served(meanwhile: Meanwhile) -> [bool; 2] {
     let read: [fn(&LocalReader) -> bool; 2] = [
         |reader| reader.get(&context(), FAMILY, &data_key(b"k")).is_some(),
@@ -116,7 +116,7 @@ fn is_served(meanwhile: Meanwhile) -> [bool; 2] {
     })
 }
 
-/// Another leader may have answered writes meanwhile, which are not in what was read.
+/// Another leader may have acknowledged writes meanwhile, which the read would miss.
 #[test]
 fn a_thread_that_sleeps_after_it_has_read_serves_nothing_that_may_be_old() {
     assert_eq!(is_served(|_, _| {}), [true; 2]);

@@ -1,4 +1,4 @@
-//! Building: one table for each part of a region that holds something, out of a view.
+//! Builds a snapshot from a view: one table for each non-empty part of the region.
 
 use std::path::Path;
 
@@ -12,13 +12,12 @@ use crate::Result;
 use crate::engine::files::unfinished;
 use crate::engine::{ColumnFamily, Cursor, Engine, KeyRange, View};
 
-/// How often the caller hears of progress. Small enough that a wait for the disk's sake is short.
+/// Bytes between calls to the rate limiter. Small enough to keep each pause short.
 const PROGRESS_BYTES: u64 = 64 << 10;
 
-/// Writes the snapshot `id` of `region` into `directory`, from a view whose applied index is that of `id`, and answers
-/// what raft shall carry to the receiver. One that is there, complete and good, is answered at once; any
-/// other remains are replaced. `limit` is told of every so many bytes of keys and values before more are
-/// written, and may wait.
+/// Writes snapshot `id` of `region` into `directory`, from a view at the applied index of `id`. Returns the file list
+/// that raft sends to the receiver. An existing valid snapshot is reused; other leftovers are replaced. `limit` is
+/// called periodically with the key and value bytes written since its last call, and may block.
 pub fn build(
     directory: &Path,
     id: SnapshotId,
@@ -49,7 +48,7 @@ pub fn build(
 
 /// Where the content of one table comes from.
 struct TableSource<'a> {
-    /// Stands on the first pair.
+    /// Positioned at the first pair.
     cursor: Box<dyn Cursor + 'a>,
     engine: &'a dyn Engine,
     family: ColumnFamily,
@@ -57,7 +56,7 @@ struct TableSource<'a> {
 }
 
 impl TableSource<'_> {
-    /// Writes the table to `path`, synced; answers size and checksum as they are read back.
+    /// Writes and syncs the table at `path`. Reads it back and returns its size and checksum.
     fn write(&mut self, path: &Path, limit: &mut dyn FnMut(u64)) -> Result<(u64, u32)> {
         let temporary = unfinished(path);
         disk::step(Step::Write, path)?;

@@ -1,5 +1,5 @@
-//! The steps in which snapshot files change on the medium. Everything that is written, renamed or removed
-//! goes through here, so that a test can stop the machine before any one of them.
+//! File operations on snapshots. Every write, rename and removal goes through here, so that tests can simulate a power
+//! loss before any of them.
 
 use std::fs::{self, File};
 use std::io::{ErrorKind, Read, Write};
@@ -11,7 +11,7 @@ use crate::{Error, Result};
 /// How much is read at once to check a file.
 const READ_BYTES: usize = 256 << 10;
 
-/// What a step does to a file, which is named by what it will be called when it is finished, or to a directory.
+/// An operation on a file or directory. An unfinished file is identified by its final name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Step {
     Write,
@@ -21,7 +21,7 @@ pub(super) enum Step {
     SyncDirectory,
 }
 
-/// Comes before each step. In production there is nothing to do.
+/// The fault injection hook, called before each step. A no-op in production.
 #[cfg(not(test))]
 pub(super) fn step(_: Step, _: &Path) -> Result<()> {
     Ok(())
@@ -30,7 +30,7 @@ pub(super) fn step(_: Step, _: &Path) -> Result<()> {
 #[cfg(test)]
 pub(super) use self::power::step;
 
-/// Gives the finished file, written and synced under the name that [`unfinished`] says, its own name.
+/// Renames a written and synced file from its [`unfinished`] name to `path`.
 pub(super) fn rename_finished(path: &Path) -> Result<()> {
     step(Step::Rename, path)?;
     fs::rename(unfinished(path), path).map_err(|error| failed(path, error))
@@ -42,13 +42,13 @@ pub(super) fn sync_directory(directory: &Path) -> Result<()> {
     files::sync_directory(directory).map_err(|error| failed(directory, error))
 }
 
-/// Starts the unfinished form of `path`.
+/// Creates the temporary file for `path`.
 pub(super) fn create_unfinished(path: &Path) -> Result<File> {
     step(Step::Write, path)?;
     File::create(unfinished(path)).map_err(|error| failed(path, error))
 }
 
-/// Writes at the end of `file`, which is to become `path`.
+/// Appends to `file`, the temporary file for `path`.
 pub(super) fn append(path: &Path, file: &mut File, bytes: &[u8]) -> Result<()> {
     step(Step::Write, path)?;
     file.write_all(bytes).map_err(|error| failed(path, error))
@@ -85,7 +85,7 @@ pub(super) fn measure(path: &Path) -> Result<(u64, u32)> {
     }
 }
 
-/// An input or output error; a file that is not there is damage, because somebody relied on it.
+/// Converts an I/O error. A missing file counts as damage, since the caller expected it to exist.
 pub(super) fn failed(path: &Path, error: std::io::Error) -> Error {
     if error.kind() == ErrorKind::NotFound {
         let what = path.display().to_string();
@@ -94,7 +94,7 @@ pub(super) fn failed(path: &Path, error: std::io::Error) -> Error {
     Error::engine("a snapshot file", path, error)
 }
 
-/// A machine that can lose power, for tests: each thread has its own.
+/// Simulated power loss for tests. The state is per thread.
 #[cfg(test)]
 pub(super) mod power {
     use std::cell::{Cell, RefCell};
@@ -106,25 +106,25 @@ pub(super) mod power {
     use crate::{Error, Result};
 
     thread_local! {
-        /// How many more steps are made; no limit if nothing.
+        /// Steps until power fails; `None` for never.
         static STEPS_LEFT: Cell<Option<u64>> = const { Cell::new(None) };
-        /// Files of which not all that was written is on the medium.
+        /// Files with unsynced writes.
         static UNSYNCED: RefCell<BTreeSet<PathBuf>> = const { RefCell::new(BTreeSet::new()) };
-        /// Finished files that are not sure to be found under their names.
+        /// Files whose rename is not durable yet.
         static UNNAMED: RefCell<BTreeSet<PathBuf>> = const { RefCell::new(BTreeSet::new()) };
     }
 
-    /// Lets `steps` more steps happen and then none.
+    /// Cuts power after `steps` more steps.
     pub(crate) fn fail_after(steps: u64) {
         STEPS_LEFT.set(Some(steps));
     }
 
-    /// Power is back.
+    /// Restores power.
     pub(crate) fn restore() {
         STEPS_LEFT.set(None);
     }
 
-    /// What was not synced is lost: half of each file, and the names that were given last.
+    /// Truncates each unsynced file to half its length, and undoes unsynced renames.
     pub(crate) fn lose_unsynced() {
         for path in UNSYNCED.take() {
             for name in [path.clone(), unfinished(&path)] {

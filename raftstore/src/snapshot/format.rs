@@ -1,18 +1,18 @@
-//! How a snapshot lies on disk: names of files, the file that lists them, and what makes a list acceptable.
+//! The on-disk format of a snapshot: file names, the file list, and its validation.
 //!
 //! ```text
 //! gen_<region>_<term>_<index>_<family>.sst       the first part of a family
-//! gen_<region>_<term>_<index>_<family>_<n>.sst   its second and third one, n from 2 (of raw pairs alone)
+//! gen_<region>_<term>_<index>_<family>_<n>.sst   later parts, n = 2 or 3 (family raw only)
 //! gen_<region>_<term>_<index>.meta               the list; written last
 //! ```
 //!
-//! A received snapshot has `rev` for `gen`. What is still being written ends in `.tmp` in addition, and a table
-//! on its way into an engine may have a second name ending in `.ingest`.
+//! A received snapshot has `rev` instead of `gen`. Unfinished files have an extra `.tmp` suffix, and a table being
+//! ingested may have a second name ending in `.ingest`.
 //!
-//! The list is an encoded `raft_serverpb.RaftSnapshotData`, the same that raft carries to the receiver, followed by
-//! its CRC-32 (4 bytes, little-endian). It names the files by family and order only, so no list can point
-//! out of the directory. They ascend, families in the order of [`ColumnFamily::DATA`]. A part of the region that holds
-//! nothing has no table: the receiver clears what it has there itself.
+//! The list is the encoded `raft_serverpb.RaftSnapshotData` that raft sends to the receiver, followed by its CRC-32 (4
+//! bytes, little-endian). It identifies files only by family and part number, so it cannot point outside the directory.
+//! Files are sorted by family, as in [`ColumnFamily::DATA`], then by number. An empty part of the region has no table;
+//! the receiver clears that range itself.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -27,16 +27,16 @@ use crate::engine::{ColumnFamily, KeyRange};
 use crate::keys::DataSpace;
 use crate::{Error, Result};
 
-/// The version of everything said above. Another one is refused: its tables might not clear their ranges.
+/// The format version. Other versions are refused, since their tables might not clear their ranges.
 pub const VERSION: u64 = 2;
 
-/// Length of the checksum behind the list.
+/// Length of the checksum that follows the list.
 const CRC_BYTES: usize = 4;
 
 /// Endings that a name may have besides its own.
 const PASSING_ENDINGS: [&str; 2] = [".tmp", ".ingest"];
 
-/// One line of the list.
+/// One entry of the file list.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Table {
     /// The family it is loaded into.
@@ -50,7 +50,7 @@ pub(super) struct Table {
 }
 
 impl Table {
-    /// Says what is wrong with a file of this size and checksum.
+    /// Checks a file's size and checksum against this entry.
     pub(super) fn compare(&self, size: u64, checksum: u32) -> std::result::Result<(), String> {
         if size != self.size {
             return Err(format!("it has {size} bytes of {}", self.size));
@@ -63,8 +63,8 @@ impl Table {
     }
 }
 
-/// What a region consists of: family, number within the family, range. Family `raw` has three parts, because a
-/// table removes one range and the region has one in each of three spaces, with other regions between them.
+/// Returns a region's parts as (family, number within the family, range). Family `raw` has three: a table deletes only
+/// one range, and the region has a range in each of three data spaces, with other regions in between.
 pub(super) fn parts(region: &metapb::Region) -> Vec<(ColumnFamily, usize, KeyRange)> {
     let range = |space: DataSpace| {
         let (start, end) = space.range(&region.start_key, &region.end_key);
@@ -99,14 +99,13 @@ fn part_name(family: ColumnFamily, number: usize) -> String {
     }
 }
 
-/// The part of this name; nothing for names that are not made here.
+/// The inverse of [`part_name`]. Returns `None` for any other name.
 fn part_of(name: &str) -> Option<(ColumnFamily, usize)> {
     let families = ColumnFamily::DATA.into_iter();
     let mut all = families.flat_map(|family| (1..=parts_of(family)).map(move |it| (family, it)));
     all.find(|(family, number)| part_name(*family, *number) == name)
 }
 
-/// Where a table lies.
 pub(super) fn table_path(
     directory: &Path,
     side: Side,
@@ -117,12 +116,12 @@ pub(super) fn table_path(
     directory.join(format!("{}_{id}_{}.sst", side.prefix(), part_name(family, number)))
 }
 
-/// Where the list lies.
+/// The path of the file list.
 pub(super) fn meta_path(directory: &Path, side: Side, id: SnapshotId) -> PathBuf {
     directory.join(format!("{}_{id}.meta", side.prefix()))
 }
 
-/// The snapshot that a file of this name belongs to; nothing for names that are not made here.
+/// Returns the snapshot that a file belongs to, or `None` if this is not a snapshot file's name.
 pub(super) fn owner_of(name: &str) -> Option<(SnapshotId, Side)> {
     let finished = PASSING_ENDINGS.iter().find_map(|ending| name.strip_suffix(ending));
     let (prefix, rest) = finished.unwrap_or(name).split_once('_')?;
@@ -137,7 +136,7 @@ pub(super) fn owner_of(name: &str) -> Option<(SnapshotId, Side)> {
     part_of(rest.strip_prefix('_')?.strip_suffix(".sst")?).map(|_| (id, side))
 }
 
-/// The number that `text` begins with, as this file would have printed it, and what follows.
+/// Parses a leading decimal number in canonical form. Returns it and the remaining text.
 fn number(text: &str) -> Option<(u64, &str)> {
     let digits = text.find(|character: char| !character.is_ascii_digit()).unwrap_or(text.len());
     let (number, rest) = text.split_at(digits);
@@ -145,7 +144,7 @@ fn number(text: &str) -> Option<(u64, &str)> {
     (value.to_string() == number).then_some((value, rest))
 }
 
-/// The list of these tables, as raft carries it.
+/// Builds the file list that raft sends.
 pub(super) fn list(region: &metapb::Region, tables: &[Table]) -> RaftSnapshotData {
     let line = |table: &Table| SnapshotCfFile {
         cf: part_name(table.family, table.number),
@@ -162,8 +161,7 @@ pub(super) fn list(region: &metapb::Region, tables: &[Table]) -> RaftSnapshotDat
     }
 }
 
-/// The tables that a list names, or why it is not acceptable. Everything that comes from another store or
-/// from disk goes through this.
+/// Validates a file list and returns its tables. Every list from disk or another store goes through here.
 pub(super) fn tables(
     id: SnapshotId,
     data: &RaftSnapshotData,
@@ -200,7 +198,7 @@ pub(super) fn tables(
     Ok(tables)
 }
 
-/// The bytes of the list's file.
+/// Encodes the `.meta` file.
 pub(super) fn encode_list(data: &RaftSnapshotData) -> Vec<u8> {
     let mut bytes = data.encode_to_vec();
     let checksum = crc32fast::hash(&bytes);
@@ -216,20 +214,19 @@ fn decode_list(bytes: &[u8]) -> std::result::Result<RaftSnapshotData, String> {
     RaftSnapshotData::decode(data).map_err(|error| error.to_string())
 }
 
-/// A snapshot whose list is there. Its tables were not looked at.
+/// A snapshot whose file list exists. Its tables have not necessarily been verified.
 #[derive(Debug)]
 pub(super) struct Stored {
     directory: PathBuf,
     side: Side,
     id: SnapshotId,
-    /// The list as raft carries it.
+    /// The file list as raft sends it.
     pub(super) data: RaftSnapshotData,
-    /// The list.
     pub(super) tables: Vec<Table>,
 }
 
 impl Stored {
-    /// Reads the list of a snapshot; nothing if there is none.
+    /// Reads a snapshot's file list, if it exists.
     pub(super) fn find(directory: &Path, side: Side, id: SnapshotId) -> Result<Option<Stored>> {
         let path = meta_path(directory, side, id);
         let bytes = match fs::read(&path) {
@@ -241,7 +238,7 @@ impl Stored {
         Ok(Some(Stored { directory: directory.to_path_buf(), side, id, data, tables }))
     }
 
-    /// As [`Stored::find`], for those who cannot do without.
+    /// Like [`Stored::find`], but a missing list is an error.
     pub(super) fn open(directory: &Path, side: Side, id: SnapshotId) -> Result<Stored> {
         let missing = || damaged(&meta_path(directory, side, id), "it is missing".to_string());
         Stored::find(directory, side, id)?.ok_or_else(missing)
@@ -280,25 +277,23 @@ impl Stored {
         Ok(())
     }
 
-    /// Where a table of the list lies.
     pub(super) fn path(&self, table: &Table) -> PathBuf {
         table_path(&self.directory, self.side, self.id, table.family, table.number)
     }
 
-    /// Where the list lies.
     pub(super) fn list_path(&self) -> PathBuf {
         meta_path(&self.directory, self.side, self.id)
     }
 }
 
-/// Completes a snapshot whose tables all have their names: makes those durable, then writes the list.
+/// Completes a snapshot whose tables have their final names: syncs the directory, then writes the list.
 pub(super) fn complete(
     directory: &Path,
     side: Side,
     id: SnapshotId,
     data: &RaftSnapshotData,
 ) -> Result<()> {
-    // Or the list could outlive a power loss that takes the name of a table.
+    // Otherwise the list could survive a power loss that undoes a table's rename.
     disk::sync_directory(directory)?;
     let path = meta_path(directory, side, id);
     let mut file = disk::create_unfinished(&path)?;
@@ -308,8 +303,8 @@ pub(super) fn complete(
     disk::sync_directory(directory)
 }
 
-/// Removes all files of a snapshot, finished or not. The list goes first: what is left by a crash in between is not
-/// taken for complete.
+/// Removes all files of a snapshot, finished or not. The list goes first, so that a crash midway cannot leave a
+/// snapshot that looks complete.
 pub(super) fn remove(directory: &Path, side: Side, id: SnapshotId) -> Result<()> {
     let list = meta_path(directory, side, id);
     for path in [list.clone(), unfinished(&list)] {
@@ -321,8 +316,7 @@ pub(super) fn remove(directory: &Path, side: Side, id: SnapshotId) -> Result<()>
     Ok(())
 }
 
-/// All files of snapshots in a directory, with what they belong to, in the order of their names. Files of
-/// anybody else are left out.
+/// Lists the snapshot files in a directory by name, each with its snapshot. Ignores other files.
 pub(super) fn entries(directory: &Path) -> Result<Vec<(String, (SnapshotId, Side))>> {
     let failed = |error| disk::failed(directory, error);
     let mut found = Vec::new();
@@ -336,7 +330,7 @@ pub(super) fn entries(directory: &Path) -> Result<Vec<(String, (SnapshotId, Side
     Ok(found)
 }
 
-/// Bytes on our own disk are not what was written there.
+/// The error for a corrupt local file.
 pub(super) fn damaged(path: &Path, reason: String) -> Error {
     Error::Damaged { what: path.display().to_string(), reason }
 }

@@ -1,4 +1,4 @@
-//! Installing: a received snapshot becomes the data of its region.
+//! Installs a received snapshot as its region's data.
 
 use std::path::{Path, PathBuf};
 
@@ -10,10 +10,9 @@ use crate::Result;
 use crate::engine::{ColumnFamily, Durability, Engine, WriteBatch};
 use crate::planted::Planted;
 
-/// Replaces all data of `region` by the received snapshot `id`, durably; keys outside of the region stay. Everything is
-/// checked before anything changes, and the files stay where they are. May be repeated, also after it
-/// failed or the machine stopped half way: then some families are replaced and the others are not, so nobody
-/// may read the region until this has returned.
+/// Durably replaces all data of `region` with the received snapshot `id`. Keys outside the region and the snapshot's
+/// files are untouched. Everything is verified before the first change. Safe to repeat after an error or crash, which
+/// may leave only some families replaced: the region must not be read until this succeeds.
 pub fn install(
     directory: &Path,
     id: SnapshotId,
@@ -46,8 +45,8 @@ pub fn install(
     Ok(())
 }
 
-/// Clears the parts of which the sender has nothing. Mostly there is nothing here either: a removal that removes
-/// nothing would be one more thing for every reader to step over.
+/// Clears the parts that have no table. Skips those that are already empty, as most are, because every range tombstone
+/// slows down readers.
 fn clear_without_table(
     stored: &Stored,
     region: &metapb::Region,
@@ -62,7 +61,7 @@ fn clear_without_table(
             batch.delete_range(family, range);
         }
     }
-    // That it is empty here must be as durable as what is loaded.
+    // The empty parts must be durable too. Ingesting syncs, but without tables even an empty batch must be synced.
     match batch.is_empty() && !stored.tables.is_empty() {
         true => Ok(()),
         false => engine.write(batch, Durability::Synced),

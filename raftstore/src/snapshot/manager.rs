@@ -1,10 +1,10 @@
-//! Who is doing what with which snapshot, how many may do it at once, and which files nobody needs.
+//! Tracks snapshot activities, limits their concurrency, and removes unneeded files.
 //!
-//! 1. Whoever builds, sends, receives or installs a snapshot registers first ([`Manager::begin`]) and holds the
-//!    [`Registration`] meanwhile. If too many do the same, or the region is at it already, the answer is [`Busy`] and
-//!    the caller comes again later.
-//! 2. [`Manager::collect`] removes the files of every snapshot that is not registered and that the caller does not
-//!    name as needed: what was never finished, never sent, installed, or left by a former process.
+//! 1. Before building, sending, receiving or installing a snapshot, the caller registers ([`Manager::begin`]) and holds
+//!    the [`Registration`] until done. If the limit is reached or the region is already in that activity, the caller
+//!    gets [`Busy`] and retries later.
+//! 2. [`Manager::collect`] removes the files of every snapshot that is neither registered nor needed by the caller:
+//!    unfinished, unsent, already installed, or left by an earlier process.
 //!
 //! **Invariant.** Files of a registered snapshot are not collected, and a snapshot that is being collected cannot be
 //! registered. Between two activities, such as *receiving* and *applying*, only the caller knows that the files
@@ -20,7 +20,7 @@ use super::{Side, SnapshotId, disk, format};
 use crate::Result;
 use crate::engine::files;
 
-/// What a region is doing with a snapshot; the words of `/status`.
+/// What a region is doing with a snapshot, as shown in `/status`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Activity {
     /// Being built from a view.
@@ -38,7 +38,6 @@ impl Activity {
     pub const ALL: [Activity; 4] =
         [Activity::Generating, Activity::Sending, Activity::Receiving, Activity::Applying];
 
-    /// The word.
     pub const fn name(self) -> &'static str {
         match self {
             Activity::Generating => "generating",
@@ -48,7 +47,7 @@ impl Activity {
         }
     }
 
-    /// Whose files it concerns.
+    /// Which side's files the activity uses.
     pub const fn side(self) -> Side {
         match self {
             Activity::Generating | Activity::Sending => Side::Sender,
@@ -66,18 +65,17 @@ impl std::fmt::Display for Activity {
 /// How many snapshots of a store may be in each activity at once.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Limits {
-    /// Each holds a view, and with it the space of everything deleted since.
+    /// Each holds a view, which pins the space of everything deleted since.
     pub generating: usize,
     /// Each takes bandwidth from raft messages.
     pub sending: usize,
-    /// Each takes disk space before anybody knows whether it will be accepted.
+    /// Each uses disk space before the snapshot is known to be accepted.
     pub receiving: usize,
     /// Each makes the engine compact.
     pub applying: usize,
 }
 
 impl Limits {
-    /// The limit of one activity.
     pub const fn of(&self, activity: Activity) -> usize {
         match activity {
             Activity::Generating => self.generating,
@@ -91,26 +89,22 @@ impl Limits {
 /// How many snapshots are in each activity now.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Counts {
-    /// Being built.
     pub generating: usize,
-    /// On their way to other stores.
     pub sending: usize,
-    /// On their way here.
     pub receiving: usize,
-    /// Being loaded.
     pub applying: usize,
 }
 
 /// Why an activity cannot begin now. The caller tries again later.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Busy {
-    /// As many as may be are at it.
+    /// The activity's concurrency limit is reached.
     #[error("{0} snapshots are {1} already")]
     Limit(usize, Activity),
-    /// The region is at it, with the same snapshot or another.
+    /// The region has a conflicting activity, on this snapshot or another.
     #[error("snapshot {0} of the region is {1}")]
     Region(SnapshotId, Activity),
-    /// Its files are just being removed, because nobody needed them.
+    /// The snapshot's files are being removed.
     #[error("snapshot {0} is being collected")]
     Collecting(SnapshotId),
 }
@@ -120,23 +114,21 @@ pub enum Busy {
 pub struct Manager {
     directory: PathBuf,
     limits: Limits,
-    /// Guards the registry alone. Nothing is read from disk, sent or called back under it.
+    /// No I/O or callback runs under this lock.
     registry: Mutex<Registry>,
 }
 
 #[derive(Debug, Default)]
 struct Registry {
-    /// By ticket: the order in which they began.
+    /// Keyed by ticket, and so in starting order.
     active: BTreeMap<u64, (SnapshotId, Activity)>,
-    /// The last ticket that was given.
     last_ticket: u64,
-    /// What may not be registered until its files are gone.
+    /// Snapshots that cannot be registered until their files are removed.
     collecting: BTreeSet<(SnapshotId, Side)>,
 }
 
 impl Manager {
-    /// The manager of `directory`, which is created when it is not there. What a former process left in it is kept
-    /// until it is collected.
+    /// Opens `directory`, creating it if needed. Files left by an earlier process stay until collected.
     pub fn open(directory: &Path, limits: Limits) -> Result<Arc<Manager>> {
         let created = files::create_directory(directory);
         created.map_err(|error| crate::Error::directory(directory, error))?;
@@ -144,14 +136,12 @@ impl Manager {
         Ok(Arc::new(Manager { directory: directory.to_path_buf(), limits, registry }))
     }
 
-    /// Where the files lie.
     pub fn directory(&self) -> &Path {
         &self.directory
     }
 
-    /// Registers an activity, which lasts until the answer is dropped. A region does each at most once at a
-    /// time, but for sending, which may have several receivers; nor is a snapshot received that is being
-    /// installed.
+    /// Registers an activity until the returned guard is dropped. A region runs each activity at most once at a time,
+    /// except sending, which may have several receivers. A snapshot cannot be received while it is being installed.
     pub fn begin(
         self: &Arc<Manager>,
         id: SnapshotId,
@@ -179,7 +169,6 @@ impl Manager {
         Ok(Registration { manager: self.clone(), ticket, id, activity })
     }
 
-    /// How many are in each activity.
     pub fn counts(&self) -> Counts {
         let registry = self.registry();
         Counts {
@@ -190,28 +179,28 @@ impl Manager {
         }
     }
 
-    /// All that are registered, by region.
+    /// Returns the registered activities, sorted by region.
     pub fn list(&self) -> Vec<(SnapshotId, Activity)> {
         let mut list: Vec<_> = self.registry().active.values().copied().collect();
         list.sort();
         list
     }
 
-    /// All snapshots of which there are files, finished or not.
+    /// Returns all snapshots that have files on disk, finished or not.
     pub fn stored(&self) -> Result<BTreeSet<(SnapshotId, Side)>> {
         let entries = format::entries(&self.directory)?;
         Ok(entries.into_iter().map(|(_, owner)| owner).collect())
     }
 
-    /// Whether a snapshot is there, complete, and stays. Whoever asks has seen to it before that
-    /// [`Manager::collect`]'s caller names it as needed.
+    /// Whether a snapshot is complete and safe from collection. The caller must first ensure that the `needed` callback
+    /// of [`Manager::collect`] returns true for it.
     pub fn has(&self, id: SnapshotId, side: Side) -> bool {
-        // In this order: a collection that has asked before unmarks only after it has removed the list.
+        // Order matters: a collection that already called `needed` removes the list before it unmarks.
         !self.registry().collecting.contains(&(id, side))
             && format::meta_path(&self.directory, side, id).exists()
     }
 
-    /// Bytes of all files of snapshots, finished or not.
+    /// The total size of all snapshot files, finished or not.
     pub fn total_bytes(&self) -> Result<u64> {
         let mut total = 0;
         for (name, _) in format::entries(&self.directory)? {
@@ -226,9 +215,8 @@ impl Manager {
         Ok(total)
     }
 
-    /// Removes all files of snapshots that are neither registered nor `needed`; answers of which. Other files in the
-    /// directory are left alone. `needed` may be asked about the same snapshot twice and may take locks of
-    /// the caller's.
+    /// Removes and returns the snapshots that are neither registered nor `needed`. Other files are left alone. `needed`
+    /// may be called twice for a snapshot, and may take the caller's locks.
     pub fn collect(
         &self,
         needed: &dyn Fn(&SnapshotId, Side) -> bool,
@@ -236,7 +224,7 @@ impl Manager {
         let mut candidates = self.stored()?;
         candidates.retain(|(id, side)| !needed(id, *side));
         let marked = self.mark(candidates);
-        // What was needed in the meantime is known by now, and what will be cannot begin any more.
+        // Check again: a snapshot may have become needed before marking blocked new registrations.
         let useless = marked.snapshots.iter().filter(|(id, side)| !needed(id, *side));
         let mut removed = Vec::new();
         for (id, side) in useless {
@@ -249,13 +237,13 @@ impl Manager {
         Ok(removed)
     }
 
-    /// Keeps those candidates that nobody has registered from being registered.
+    /// Marks the unregistered candidates, which blocks their registration.
     fn mark(&self, mut candidates: BTreeSet<(SnapshotId, Side)>) -> Marked<'_> {
         let mut registry = self.registry();
         for (id, activity) in registry.active.values() {
             candidates.remove(&(*id, activity.side()));
         }
-        // Another thread's.
+        // Skip those that another thread is collecting.
         candidates.retain(|candidate| !registry.collecting.contains(candidate));
         registry.collecting.extend(&candidates);
         Marked { manager: self, snapshots: candidates }
@@ -285,7 +273,7 @@ impl Drop for Marked<'_> {
     }
 }
 
-/// An activity that goes on. Ends when it is dropped.
+/// A guard for an activity in progress. Dropping it ends the activity.
 #[derive(Debug)]
 pub struct Registration {
     manager: Arc<Manager>,
@@ -295,12 +283,10 @@ pub struct Registration {
 }
 
 impl Registration {
-    /// The snapshot.
     pub fn id(&self) -> SnapshotId {
         self.id
     }
 
-    /// What is done with it.
     pub fn activity(&self) -> Activity {
         self.activity
     }

@@ -1,4 +1,4 @@
-//! The snapshot that a raft message brings: the message goes to raft, the files go beside it.
+//! Raft messages that carry a snapshot. The message goes to raft; the files are transferred separately.
 
 use std::path::Path;
 
@@ -9,14 +9,13 @@ use skerry_proto::raft_serverpb::{RaftMessage, RaftSnapshotData};
 
 use super::{SnapshotId, copy};
 
-/// Whether a message brings a snapshot. Looks at no more than its first field, the type, so that it costs nothing
-/// for all the messages that do not.
+/// Whether a message carries a snapshot. Cheap: it reads only the first encoded field, the type.
 pub fn is_snapshot(message: &RaftMessage) -> bool {
     const TYPE: u8 = 1 << 3;
     message.message.starts_with(&[TYPE, MessageType::MsgSnapshot as u8])
 }
 
-/// Which snapshot a message brings and what it says of the files; nothing if it brings none.
+/// Returns the id and file list of a message's snapshot, if it has one.
 pub fn of_message(message: &RaftMessage) -> Option<(SnapshotId, RaftSnapshotData)> {
     let parsed = Message::parse_from_bytes(&message.message).ok()?;
     if parsed.get_msg_type() != MessageType::MsgSnapshot {
@@ -28,8 +27,8 @@ pub fn of_message(message: &RaftMessage) -> Option<(SnapshotId, RaftSnapshotData
     Some((SnapshotId { region_id, term, index }, data))
 }
 
-/// Brings the files of a message's snapshot from one directory to another. Nothing if the message has none;
-/// otherwise whether they arrived.
+/// Copies the files of a message's snapshot between directories. Returns whether that succeeded, or `None` if the
+/// message has no snapshot.
 pub fn carry(from: &Path, to: &Path, message: &RaftMessage) -> Option<bool> {
     let (id, data) = of_message(message)?;
     Some(copy(from, to, id, &data).is_ok())

@@ -1,18 +1,16 @@
-//! The files of raft snapshots: all data of one region at one index of its log, in table files that any
-//! store with the same engine can load. What raft says and stores beside them is not known here.
+//! Raft snapshot files: all data of one region at one log index, as table files that any store with the same engine can
+//! load. The accompanying raft messages and state are handled elsewhere.
 //!
 //! The life of a snapshot:
 //!
-//! 1. [`build`] writes one table for each part of the region that holds something, from a view, and last a file that
-//!    lists them with sizes and checksums ([`format`]). An unfinished or damaged one is built again, a complete
-//!    one is used again.
-//! 2. [`Outgoing`] cuts the files into chunks, [`Incoming`] puts them together on another store and
-//!    checks them. Only then does raft hear of the snapshot. [`copy`] does both within one process.
-//! 3. [`install`] checks once more, clears the parts that have no table, and loads one family after the other. Every
-//!    table begins with the removal of its own range, so that clearing and loading are one step of the engine.
-//! 4. [`Manager`] knows which region is doing which of this, says "not now" when too many are, and
-//!    collects files that nobody needs. [`RateLimit`] tells how long to wait for the disk's or the
-//!    network's sake.
+//! 1. [`build`] writes a table for each non-empty part of the region from a view, then a list of the files with sizes
+//!    and checksums ([`format`]). An unfinished or damaged snapshot is rebuilt; a complete one is reused.
+//! 2. [`Outgoing`] splits the files into chunks, and [`Incoming`] reassembles and verifies them on another store. Only
+//!    then does raft get the message. [`copy`] does both within one process.
+//! 3. [`install`] verifies again, clears the parts that have no table, and loads one family at a time. Every table
+//!    starts with a deletion of its own range, so the engine clears and loads atomically.
+//! 4. [`Manager`] tracks these activities, limits their concurrency and removes unneeded files. [`RateLimit`] throttles
+//!    disk and network use.
 //!
 //! ```text
 //!   sender                                              receiver
@@ -21,15 +19,14 @@
 //! ```
 //!
 //! **Invariants.**
-//! * A snapshot is complete when its `.meta` file is there, which is written last; it is good when all sizes
-//!   and checksums agree. Files are trusted only after that check, on each side, at each start.
-//! * The ranges that the tables of a family remove do not overlap, and together with those that have no table they are
-//!   exactly the region's data in that family. Installing again after a crash at any moment gives the same result.
-//! * Two snapshots with one [`SnapshotId`] hold the same data, though not the same bytes.
+//! * A snapshot is complete once its `.meta` file, written last, exists. It is valid if all sizes and checksums match.
+//!   Files are trusted only after that check, on each side and after each restart.
+//! * The ranges deleted by a family's tables do not overlap. Together with the parts that have no table, they cover
+//!   exactly the region's data in that family. Reinstalling after a crash at any point gives the same result.
+//! * Two snapshots with the same [`SnapshotId`] hold the same data, though not the same bytes.
 //!
-//! What this does not do: it decides neither when a snapshot is needed nor whether it may be accepted; it starts
-//! no thread, reads no clock but the one that a rate limit is given, and knows no network. The directory exists;
-//! [`Manager::open`] makes it.
+//! What it does not do: it does not decide when a snapshot is needed or may be accepted. It starts no thread, uses no
+//! network, and reads only the clock given to a rate limit. Only [`Manager::open`] creates the directory.
 
 use std::fmt;
 
@@ -52,10 +49,9 @@ mod rate;
 mod tests;
 mod transfer;
 
-/// A region's data at one place of its log: after the entry `index`, which is of `term`.
+/// Identifies a region's data as of one log entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct SnapshotId {
-    /// The region.
     pub region_id: u64,
     /// The term of the last entry whose effect is in the snapshot.
     pub term: u64,
@@ -80,7 +76,7 @@ pub enum Side {
 }
 
 impl Side {
-    /// How the names of its files begin.
+    /// The file name prefix.
     const fn prefix(self) -> &'static str {
         match self {
             Side::Sender => "gen",

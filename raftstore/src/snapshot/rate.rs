@@ -1,15 +1,14 @@
-//! How many bytes a second: a bucket that fills steadily and is emptied by what is read, written or sent.
+//! Token-bucket rate limits for snapshot I/O.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use crate::time::Clock;
 
-/// How much may go at once after a rest, as time at the full rate.
+/// The burst allowed after an idle period, as time at the full rate.
 const BURST: Duration = Duration::from_millis(100);
 
-/// A limit shared by all who take from it; each waits for its own turn, so they are served in the order in which
-/// they asked. It never sleeps: it tells how long to.
+/// A shared limit that serves callers in arrival order. It never sleeps, but returns how long the caller should.
 pub struct RateLimit {
     clock: Arc<dyn Clock>,
     bytes_per_second: u64,
@@ -18,12 +17,12 @@ pub struct RateLimit {
 }
 
 impl RateLimit {
-    /// A limit of so many bytes a second; 0 is no limit.
+    /// A rate of 0 means unlimited.
     pub fn new(clock: Arc<dyn Clock>, bytes_per_second: u64) -> RateLimit {
         RateLimit { clock, bytes_per_second, paid_at: Mutex::default() }
     }
 
-    /// Takes `bytes`, and answers how long the caller has to wait before it uses them. They are taken either way.
+    /// Reserves `bytes` unconditionally, and returns how long the caller must wait before using them.
     pub fn take(&self, bytes: u64) -> Duration {
         if self.bytes_per_second == 0 {
             return Duration::ZERO;
@@ -34,7 +33,7 @@ impl RateLimit {
         paid_at.saturating_sub(now).saturating_sub(BURST)
     }
 
-    /// How long it takes to earn so many bytes.
+    /// The time that `bytes` take at this rate.
     fn price(&self, bytes: u64) -> Duration {
         let rate = u128::from(self.bytes_per_second);
         let nanoseconds = u128::from(bytes) * 1_000_000_000 / rate;
@@ -42,8 +41,8 @@ impl RateLimit {
     }
 }
 
-/// What a store does with bytes of snapshots, each in its own time: a store that feeds two others builds once and sends
-/// twice, and one limit for all would give either a third of it.
+/// Separate limits for each activity. A store that catches up two others builds once and sends twice, so a shared limit
+/// would give each receiver only a third of the rate.
 pub struct RateLimits {
     /// Reading the data engine and writing tables.
     pub building: RateLimit,
@@ -54,7 +53,7 @@ pub struct RateLimits {
 }
 
 impl RateLimits {
-    /// So many bytes a second for each; 0 is no limit.
+    /// Gives each activity this rate; 0 means unlimited.
     pub fn new(clock: &Arc<dyn Clock>, bytes_per_second: u64) -> RateLimits {
         let limit = || RateLimit::new(clock.clone(), bytes_per_second);
         RateLimits { building: limit(), sending: limit(), receiving: limit() }
@@ -109,7 +108,7 @@ mod tests {
         assert!(taken + 1_000 * 200 >= 1_000 * waited_ms, "{taken} bytes in {waited_ms} ms");
     }
 
-    /// Before, one limit served all: a store that fed two others gave each a third of it.
+    /// Regression: with one shared limit, a store that caught up two others gave each a third of the rate.
     #[test]
     fn building_sending_and_receiving_have_a_limit_each() {
         let clock: Arc<dyn Clock> = Arc::new(ManualClock::at(0));

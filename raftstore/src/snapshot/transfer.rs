@@ -1,5 +1,5 @@
-//! The way of the files from one store to another: a stream of bytes, one table after the other in the order of
-//! the list. The list itself does not travel here; raft carries it, and the receiver is given it first.
+//! Transfers snapshot files between stores as one byte stream, table by table in the order of the file list. The list
+//! itself travels in the raft message, which the receiver gets first.
 
 use std::fs::File;
 use std::io::{ErrorKind, Read};
@@ -13,14 +13,14 @@ use super::{Side, SnapshotId, disk};
 use crate::planted::Planted;
 use crate::{Error, Result};
 
-/// The longest chunk. Far below what one message may have, and long enough that messages cost nothing.
+/// Well below the message size limit, but large enough that per-message overhead is negligible.
 pub const CHUNK_BYTES_MAX: usize = 1 << 20;
 
 /// Reads a complete snapshot of this store for sending.
 #[derive(Debug)]
 pub struct Outgoing {
     stored: Stored,
-    /// The table that is being read, and its place in the list.
+    /// The index of the table being read.
     position: usize,
     reading: Option<Reading>,
 }
@@ -32,7 +32,7 @@ struct Reading {
     progress: Progress,
 }
 
-/// How much of a table has gone through.
+/// The size and checksum of a table's bytes transferred so far.
 #[derive(Debug, Default)]
 struct Progress {
     bytes: u64,
@@ -45,7 +45,7 @@ impl Progress {
         self.hasher.update(bytes);
     }
 
-    /// Says what is wrong with what went through, as the whole of `table`.
+    /// Checks that the transferred bytes are exactly `table`.
     fn compare(self, table: &Table) -> std::result::Result<(), String> {
         table.compare(self.bytes, self.hasher.finalize())
     }
@@ -63,9 +63,8 @@ impl Outgoing {
         &self.stored.data
     }
 
-    /// The next bytes of the stream, at most [`CHUNK_BYTES_MAX`]; nothing when all were given. A file that is not
-    /// what the list says is an error, at its last chunk at the latest: the stream must then be broken off, and
-    /// the next [`super::build`] makes the snapshot anew.
+    /// Returns the next chunk of at most [`CHUNK_BYTES_MAX`], or `None` at the end. A file that does not match the list
+    /// fails by its last chunk. The caller must then abort the stream; the next [`super::build`] rebuilds the snapshot.
     pub fn next_chunk(&mut self) -> Result<Option<Bytes>> {
         let Some(table) = self.stored.tables.get(self.position) else { return Ok(None) };
         let mut reading = match self.reading.take() {
@@ -90,7 +89,7 @@ impl Reading {
         Ok(Reading { path, file, progress: Progress::default() })
     }
 
-    /// Reads on in a file that has `size` bytes, of which some are left.
+    /// Reads the next chunk of a file of `size` bytes, some of which must remain.
     fn next(&mut self, size: u64) -> Result<Bytes> {
         let left = size - self.progress.bytes;
         let length = usize::try_from(left).unwrap_or(usize::MAX).min(CHUNK_BYTES_MAX);
@@ -106,27 +105,25 @@ impl Reading {
     }
 }
 
-/// Stores a snapshot that arrives from another store. Dropped before [`Incoming::finish`] has succeeded, it removes
-/// what it has written.
+/// Stores a snapshot arriving from another store. Removes its files if dropped before [`Incoming::finish`] succeeds.
 #[derive(Debug)]
 pub struct Incoming {
     directory: PathBuf,
     id: SnapshotId,
     data: RaftSnapshotData,
     tables: Vec<Table>,
-    /// How many tables are here as a whole, synced, under their unfinished names.
+    /// How many tables are fully received and synced, still under their temporary names.
     position: usize,
     writing: Option<(File, Progress)>,
-    /// The snapshot is complete: nothing is to be written, nor removed.
+    /// Once set, nothing more is written or removed.
     is_complete: bool,
     planted: Option<Planted>,
 }
 
 impl Incoming {
-    /// Begins to receive the snapshot `id`, whose list is `data`. A list that is not acceptable is refused. If the
-    /// same snapshot is here already, complete and good, there is nothing left to do
-    /// ([`Incoming::is_complete`]); remains of a former attempt are removed. At most one at a time for each `id`,
-    /// which [`super::Manager`] sees to.
+    /// Starts receiving snapshot `id` with the file list `data`, refusing an invalid list. A valid existing copy is
+    /// reused ([`Incoming::is_complete`]); leftovers of an earlier attempt are removed. Only one transfer per `id` may
+    /// run at a time, which [`super::Manager`] ensures.
     pub fn begin(directory: &Path, id: SnapshotId, data: &RaftSnapshotData) -> Result<Incoming> {
         let acceptable = format::tables(id, data);
         let tables = acceptable.map_err(|reason| refused(format!("snapshot {id}"), reason))?;
@@ -144,17 +141,17 @@ impl Incoming {
         })
     }
 
-    /// For tests: what if it had a bug?
+    /// Enables a planted bug, for tests.
     pub fn plant(&mut self, planted: Option<Planted>) {
         self.planted = planted;
     }
 
-    /// Whether the snapshot was here already. The sender may stop; what it still sends is ignored.
+    /// Whether the snapshot was already here. If so, the sender may stop, and further chunks are ignored.
     pub fn is_complete(&self) -> bool {
         self.is_complete
     }
 
-    /// Takes the next bytes of the stream, however it was cut. After an error there is nothing left but to drop this.
+    /// Writes the next chunk, which may span files. After an error, the caller must drop `self`.
     pub fn write(&mut self, mut bytes: &[u8]) -> Result<()> {
         while !bytes.is_empty() && !self.is_complete {
             let Some(table) = self.tables.get(self.position).copied() else {
@@ -184,7 +181,7 @@ impl Incoming {
         Ok(())
     }
 
-    /// Ends the stream. When this has returned well, the snapshot is here for good and raft may hear of it.
+    /// Ends the stream. On success, the snapshot is durable and its message may be passed to raft.
     pub fn finish(mut self) -> Result<()> {
         if self.is_complete {
             return Ok(());
@@ -210,14 +207,14 @@ impl Incoming {
 impl Drop for Incoming {
     fn drop(&mut self) {
         if !self.is_complete {
-            // What cannot be removed now is removed by the next attempt, or collected.
+            // If this fails, the next attempt or collection removes the files.
             let _ = format::remove(&self.directory, Side::Receiver, self.id);
         }
     }
 }
 
-/// Brings the snapshot `id`, whose list is `data`, from the directory of one store to that of another on the
-/// same machine: the whole transport of a simulated or embedded cluster.
+/// Copies snapshot `id`, with the file list `data`, between the directories of two stores on one machine. Simulated and
+/// embedded clusters use this as their transport.
 pub fn copy(from: &Path, to: &Path, id: SnapshotId, data: &RaftSnapshotData) -> Result<()> {
     let mut incoming = Incoming::begin(to, id, data)?;
     if !incoming.is_complete() {
@@ -233,7 +230,7 @@ fn refused(what: String, reason: String) -> Error {
     Error::SnapshotRefused { what, reason }
 }
 
-/// The name alone: the other store has other directories.
+/// Omits the directory, which means nothing to the other store.
 fn file_name(path: &Path) -> String {
     path.file_name().unwrap_or_default().to_string_lossy().into_owned()
 }

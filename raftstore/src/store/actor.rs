@@ -1,12 +1,12 @@
-//! The store actor: messages for regions that have no replica here.
+//! The store actor. It handles messages for regions that have no replica on this store.
 //!
-//! Such a message may begin a replica (the region was given to this store), may come too late (the replica was
-//! here and is gone) or too early (a split that will bring the replica is not applied yet). It is compared with
-//! what the store remembers of the region, then with the ranges that others hold.
+//! Such a message may create a replica (the region was assigned to this store), be late (the replica has been removed)
+//! or be early (the split that creates the replica is not applied yet). It is checked against the region's stored
+//! state, then against the ranges of other regions.
 //!
-//! **Invariants.** Only votes and first heartbeats begin a replica: an append to an empty one would be answered
-//! wrongly. A tombstone keeps everything away that is not newer than itself. A promised child is begun by its
-//! split and nobody else.
+//! **Invariants.** Only vote requests and initial heartbeats create a replica, since an empty replica would answer an
+//! append wrongly. A tombstone blocks every message that is not newer than it. The child of a pending split is created
+//! only by that split.
 
 use std::sync::Arc;
 
@@ -27,18 +27,15 @@ use crate::keys;
 use crate::message::{NewPeer, Origin, StoreMessage, WorkerMessage};
 use crate::peer::tombstone_for;
 
-/// See the module.
 pub(super) struct StoreActor {
     environment: Environment,
 }
 
 impl StoreActor {
-    /// An actor of this store.
     pub(super) fn new(environment: &Environment) -> StoreActor {
         StoreActor { environment: environment.clone() }
     }
 
-    /// Takes messages.
     pub(super) fn round(
         &mut self,
         messages: Vec<StoreMessage>,
@@ -53,7 +50,7 @@ impl StoreActor {
         Ok(())
     }
 
-    /// What was kept for a region goes to its replica now.
+    /// Redelivers the messages parked for a region.
     fn unpark(&mut self, region_id: RegionId, effects: &mut Effects) {
         let mut meta = self.environment.meta.lock().expect("no holder panics");
         let messages = meta.unpark(region_id);
@@ -105,7 +102,7 @@ impl StoreActor {
         if is_newer && !message.is_tombstone {
             return true;
         }
-        // The sender may have missed that it is gone, too.
+        // The sender may have been removed too, without knowing it.
         let is_member = region.peer_by_id(from.peer_id()).is_some();
         if epoch.conf_ver < region.epoch().conf_ver && !is_member && !message.is_tombstone {
             effects.send.push(tombstone_for(*from, message, *to, region.epoch()));
@@ -132,18 +129,18 @@ impl StoreActor {
             return meta.park(message);
         }
         if meta.peer(region_id).is_some() {
-            // Begun since the worker looked.
+            // The replica was created after the worker checked.
             drop(meta);
             return effects.workers.push(WorkerMessage::Raft(Box::new(message)));
         }
-        // Nothing is known of the range if the sender does not know it either.
+        // Overlaps can only be checked if the sender knows the region's range.
         let bounds = KeyBounds::new(&message.start_key, &message.end_key);
         let knows_range = message.region_epoch.unwrap_or_default().version > 0;
         let conflict = knows_range.then(|| meta.conflict(&bounds, region_id)).flatten();
         if let Some(other) = conflict {
             debug!(self.environment.logger, "a message waits for its range";
                 "region" => %region_id, "held by" => %other);
-            // It may have been removed in its sleep.
+            // Wake the overlapping replica: it may have been removed while asleep.
             effects.workers.push(WorkerMessage::Rouse { region_id: other.region_id() });
             return meta.park(message);
         }

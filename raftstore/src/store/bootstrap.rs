@@ -1,16 +1,15 @@
 //! The first region of a cluster, written before the store is opened.
 //!
-//! Several stores may offer to found the cluster, and the scheduler takes one. So founding has two phases, and a
-//! crash between any two steps is repaired by going through them again:
+//! Several stores may try to bootstrap the cluster, and the scheduler picks one. Bootstrap therefore has two phases,
+//! and recovers from a crash between any two steps by repeating them:
 //!
-//! 1. [`prepare`] writes the region with a mark, then its log. It is a region like any other but for the mark. A
-//!    start that finds the mark ([`prepared`]) writes the log if the crash came between the two.
-//! 2. The scheduler is asked to begin the cluster with it.
-//! 3. [`confirm`] removes the mark, if the cluster was begun with this region; [`withdraw`] removes the region, if
-//!    it was begun with another one.
+//! 1. [`prepare`] writes an ordinary region plus a marker, then the region's log. After a crash between the two writes,
+//!    [`prepared`] finds the marker and writes the log.
+//! 2. The store asks the scheduler to bootstrap the cluster with this region.
+//! 3. If the scheduler chose it, [`confirm`] removes the marker. Otherwise [`withdraw`] removes the region.
 //!
-//! **Invariant.** A store is not opened while the mark is there: a region that may have to be withdrawn has
-//! never served anybody.
+//! **Invariant.** A store is not opened while the marker exists, so a region that may be withdrawn has never served a
+//! request.
 
 use bytes::Bytes;
 use prost::Message as _;
@@ -26,12 +25,12 @@ use crate::{Error, Result};
 const RAFT: ColumnFamily = ColumnFamily::Raft;
 const MARK: Bytes = Bytes::from_static(keys::PREPARED_FIRST_REGION);
 
-/// Writes `region` as one that every one of its stores holds already, empty. The same on each of them.
+/// Writes `region` as initialised and empty, without the marker. Each of its stores must do the same.
 pub fn bootstrap(engine: &dyn Engine, log: &dyn LogEngine, region: &metapb::Region) -> Result<()> {
     write(engine, log, region, WriteBatch::new())
 }
 
-/// Writes the region that this store offers, with the mark.
+/// Writes this store's candidate for the first region, with the marker.
 pub fn prepare(engine: &dyn Engine, log: &dyn LogEngine, region: &metapb::Region) -> Result<()> {
     let mut batch = WriteBatch::new();
     batch.put(RAFT, MARK, region.encode_to_vec());
@@ -47,7 +46,7 @@ fn write(
     let local = RegionLocalState { state: PeerState::Normal.into(), region: Some(region.clone()) };
     batch.put(RAFT, keys::region_state(region.id), local.encode_to_vec());
     batch.put(RAFT, keys::apply_state(region.id), initial_apply_state().encode_to_vec());
-    // First what a later start looks at. A log alone would be found by nobody, and lie there for ever.
+    // Write the data engine first, since a restart looks there. A log on its own would never be found or removed.
     engine.write(batch, Durability::Synced)?;
     begin_log(log, region.id)
 }
@@ -55,13 +54,13 @@ fn write(
 fn begin_log(log: &dyn LogEngine, region_id: u64) -> Result<()> {
     let state = initial_hard_state(&raft::eraftpb::HardState::default());
     let mut logged = LogBatch::new();
-    // A crash may have left what was written before.
+    // Clear anything left by an attempt that crashed.
     logged.push(LogOperation::Clean(region_id));
     logged.push(LogOperation::State(region_id, local_state(&state, INITIAL_INDEX)));
     log.write(logged, Durability::Synced).map(|_| ())
 }
 
-/// The region that was prepared and neither confirmed nor withdrawn, whole.
+/// Returns the region that was prepared but not yet confirmed or withdrawn, writing its log if that is missing.
 pub fn prepared(engine: &dyn Engine, log: &dyn LogEngine) -> Result<Option<metapb::Region>> {
     let Some(stored) = engine.get(RAFT, &MARK)? else { return Ok(None) };
     let region = metapb::Region::decode(stored).map_err(|error| Error::Damaged {
@@ -74,14 +73,14 @@ pub fn prepared(engine: &dyn Engine, log: &dyn LogEngine) -> Result<Option<metap
     Ok(Some(region))
 }
 
-/// The cluster has begun with the prepared region.
+/// Removes the marker once the cluster has been bootstrapped with the prepared region.
 pub fn confirm(engine: &dyn Engine) -> Result<()> {
     let mut batch = WriteBatch::new();
     batch.delete(RAFT, MARK);
     engine.write(batch, Durability::Synced)
 }
 
-/// The cluster has begun with another region: nothing of the prepared one may remain. The mark goes last.
+/// Removes the prepared region because the cluster was bootstrapped with another. The marker is removed last.
 pub fn withdraw(engine: &dyn Engine, log: &dyn LogEngine, region_id: u64) -> Result<()> {
     let mut logged = LogBatch::new();
     logged.push(LogOperation::Clean(region_id));

@@ -1,23 +1,22 @@
-//! The queue in front of an actor that has a thread of its own.
+//! An actor's message queue.
 //!
-//! Senders push under a short lock; the owner takes everything that waits at once, so that a busy actor pays
-//! for one lock and one wake-up per batch and not per message.
+//! Senders push under a short lock. The owning actor takes messages in batches, so a busy actor pays for one lock and
+//! one wake-up per batch rather than per message.
 //!
-//! | push | when the queue is full |
-//! | --- | --- |
-//! | [`Inbox::push`] and its kin, results between actors | never: there is one for each thing that was asked for |
-//! | [`Inbox::offer`] and its kin, what comes from outside | the message is handed back: raft repeats, clients wait |
+//! | methods | used for | when the queue is full |
+//! | --- | --- | --- |
+//! | [`Inbox::push`] and variants | results between actors | accepted anyway: there is only one per request |
+//! | [`Inbox::offer`] and variants | external messages | handed back: raft retransmits, clients wait |
 //!
-//! What would not be hurried by waking the owner need not ring ([`Urgency::Patient`]): while the owner expects a push
-//! that is certain to come, such a message waits for it, and for others of its kind.
+//! A message that gains nothing from an immediate wake-up is [`Urgency::Deferrable`]. While the owner expects a push
+//! that is certain to come, such messages accumulate until that push wakes it.
 //!
-//! Full is a number of messages or a number of bytes, whichever is reached first. Bytes are counted of what is offered
-//! alone, while it waits here; a message that is longer than all the room still fits into an empty queue.
+//! A queue is full at a message count or a byte count, whichever is reached first. Only offered messages count towards
+//! the bytes, and only while queued. A message larger than the byte limit still fits into an empty queue.
 
 use std::collections::VecDeque;
 use std::sync::{Condvar, Mutex, MutexGuard};
 
-/// See the module.
 #[derive(Debug)]
 pub(super) struct Inbox<T> {
     state: Mutex<State<T>>,
@@ -25,12 +24,12 @@ pub(super) struct Inbox<T> {
     room: Room,
 }
 
-/// What may wait of messages from outside.
+/// The limits at which a queue refuses external messages.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Room {
     /// How many messages, those between actors included.
     pub(super) messages: usize,
-    /// How many bytes of those that were offered.
+    /// Counts offered messages only.
     pub(super) bytes: usize,
 }
 
@@ -39,10 +38,10 @@ impl Room {
     pub(super) const INTERNAL: Room = Room { messages: usize::MAX, bytes: usize::MAX };
 }
 
-/// Whether a message may wait for the next one.
+/// Whether a message must wake the owner.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Urgency {
-    /// The owner is woken.
+    /// Always wakes the owner.
     Urgent,
     /// The owner is woken unless it expects something, which will wake it.
     Patient,
@@ -50,12 +49,12 @@ pub(super) enum Urgency {
 
 #[derive(Debug)]
 struct State<T> {
-    /// Each with the bytes that it was offered with.
+    /// Each message with its offered size in bytes.
     messages: VecDeque<(T, usize)>,
-    /// The sum of those.
+    /// The sum of those sizes.
     bytes: usize,
     is_closed: bool,
-    /// The owner waits for the bell.
+    /// The owner is waiting to be woken.
     is_idle: bool,
     /// Messages that are certain to be pushed.
     expected: usize,
@@ -91,7 +90,7 @@ impl<T> Inbox<T> {
         Inbox { state: Mutex::new(state), bell: Condvar::new(), room }
     }
 
-    /// Adds messages, whatever the queue's length.
+    /// Adds messages even if the queue is full.
     pub(super) fn push(&self, messages: impl IntoIterator<Item = T>) {
         let mut state = self.state.lock().expect("no holder panics");
         state.messages.extend(messages.into_iter().map(|message| (message, 0)));
@@ -105,12 +104,12 @@ impl<T> Inbox<T> {
         self.ring_for(state, Urgency::Patient);
     }
 
-    /// From now on so many more messages are certain to come by [`Inbox::push_expected`].
+    /// Promises that `count` more results will arrive through [`Inbox::push_expected`].
     pub(super) fn expect(&self, count: usize) {
         self.state.lock().expect("no holder panics").expected += count;
     }
 
-    /// Adds a message that is as good as `count` of those that were expected.
+    /// Adds a message that carries `count` of the expected results.
     pub(super) fn push_expected(&self, message: T, count: usize) {
         let mut state = self.state.lock().expect("no holder panics");
         state.expected = state.expected.checked_sub(count).expect("what was expected comes once");
@@ -128,8 +127,7 @@ impl<T> Inbox<T> {
         refused
     }
 
-    /// Adds messages, each with its bytes, as far as there is room, and wakes the owner once; answers how many were
-    /// refused.
+    /// Adds the (message, size) pairs that fit and wakes the owner once. Returns how many were refused.
     pub(super) fn offer_all(&self, messages: Vec<(T, usize)>) -> usize {
         let mut state = self.state.lock().expect("no holder panics");
         let offered = messages.into_iter();
@@ -156,7 +154,7 @@ impl<T> Inbox<T> {
         }
     }
 
-    /// Waits for messages and takes up to `count`; nothing when the queue is closed.
+    /// Waits for messages and takes up to `count`. Returns `None` once the queue is closed.
     pub(super) fn take(&self, count: usize) -> Option<Vec<T>> {
         let mut state = self.state.lock().expect("no holder panics");
         loop {
@@ -171,25 +169,25 @@ impl<T> Inbox<T> {
         }
     }
 
-    /// Up to `count` of what waits now, for an owner without a thread.
+    /// Takes up to `count` messages without blocking, for an owner without a thread.
     pub(super) fn take_now(&self, count: usize) -> Vec<T> {
         self.state.lock().expect("no holder panics").take_out(count)
     }
 
-    /// Shows what waits.
+    /// Inspects the queued messages.
     #[cfg(test)]
     pub(super) fn look<R>(&self, look: impl FnOnce(&mut dyn Iterator<Item = &T>) -> R) -> R {
         let state = self.state.lock().expect("no holder panics");
         look(&mut state.messages.iter().map(|(message, _)| message))
     }
 
-    /// Ends the owner's waiting.
+    /// Closes the queue and wakes the owner.
     pub(super) fn close(&self) {
         self.state.lock().expect("no holder panics").is_closed = true;
         self.bell.notify_all();
     }
 
-    /// Takes what is left after the owner has gone.
+    /// Takes the remaining messages after the owner has stopped.
     pub(super) fn drain(&self) -> Vec<T> {
         let mut state = self.state.lock().expect("no holder panics");
         state.bytes = 0;
@@ -202,7 +200,7 @@ pub(super) trait Bell {
     /// The owner has done its round. If nothing waits it sleeps until it is woken.
     fn rest(&self);
 
-    /// Whether the owner is awake and something waits for it.
+    /// Whether the owner is awake and has queued messages.
     fn has_work(&self) -> bool;
 }
 

@@ -1,13 +1,13 @@
 //! The log writer: one write and one fsync for the logs of all regions of all workers.
 //!
-//! 1. It takes all tasks that wait and joins them into one batch, in their order.
-//! 2. The batch is written to the log engine, synced if somebody relies on any part of it.
-//! 3. Every task is reported done.
+//! 1. Merge all queued tasks into one batch, in order.
+//! 2. Write the batch to the log engine, synced if any task requires it.
+//! 3. Report every task as persisted.
 //!
-//! It never waits for the data engine, which may be slow for reasons of its own.
+//! It never waits for the data engine, which may be slow for unrelated reasons.
 //!
-//! **Invariant.** A task is reported only after everything before it is as durable as it asked to be. The
-//! writer sends nothing to other stores itself.
+//! **Invariant.** A task is reported only after it and all earlier tasks are as durable as they asked to be. The writer
+//! itself sends nothing to other stores.
 
 use crate::Result;
 use crate::effects::Effects;
@@ -17,22 +17,20 @@ use crate::environment::{Counters, Environment};
 use crate::message::{LogTask, Persisted};
 use crate::planted::Planted;
 
-/// See the module.
 pub(super) struct LogWriter {
     environment: Environment,
 }
 
 impl LogWriter {
-    /// A writer that has written nothing.
     pub(super) fn new(environment: &Environment) -> LogWriter {
         LogWriter { environment: environment.clone() }
     }
 
-    /// Makes tasks durable.
+    /// Persists the tasks in one write.
     pub(super) fn round(&mut self, tasks: Vec<LogTask>, effects: &mut Effects) -> Result<()> {
         let mut log = LogBatch::new();
         let mut must_sync = false;
-        // Given back when all is written.
+        // Hold the credits until the write completes.
         let mut credits = Vec::with_capacity(tasks.len());
         for task in tasks {
             must_sync |= task.must_sync;

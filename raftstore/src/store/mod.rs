@@ -1,8 +1,8 @@
-//! The actors of one store, turned by threads ([`threads`]) or by hand, as a simulator does.
+//! The actors of one store, driven by threads ([`threads`]) or step by step, as in the simulator.
 //!
-//! Each actor has a queue in front of it ([`queues`]). [`Store::turn`] lets one take a bounded batch and puts what it
-//! wants into the queues of others, or out: messages for other stores, reports for the scheduler. Nothing happens
-//! between turns, and a turn does not depend on time or chance: two runs with the same turns are the same.
+//! Each actor has a queue ([`queues`]). [`Store::turn`] runs one actor on a bounded batch and dispatches its effects to
+//! other actors' queues, other stores and the scheduler. Nothing happens between turns, and turns are deterministic:
+//! two runs with the same turns are identical.
 //!
 //! | actor | how many | queue |
 //! | --- | --- | --- |
@@ -63,29 +63,25 @@ pub mod threads;
 mod watchdog;
 mod worker;
 
-/// What a store is made of.
+/// The arguments of [`Store::open`].
 pub struct StoreParts {
-    /// Its id.
     pub store_id: StoreId,
-    /// Data and states of regions.
+    /// Holds user data and region states.
     pub engine: Arc<dyn Engine>,
-    /// Entries and raft states.
+    /// Holds raft entries and raft states.
     pub log: Arc<dyn LogEngine>,
-    /// Where snapshots lie; made if it is not there.
+    /// The snapshot directory; created if missing.
     pub snapshots: PathBuf,
-    /// Time.
     pub clock: Arc<dyn Clock>,
-    /// Settings.
     pub config: RaftConfig,
-    /// The only source of chance.
+    /// The only source of randomness.
     pub seed: u64,
-    /// Where to log.
     pub logger: Logger,
-    /// A bug, for tests that show that it would be found.
+    /// A deliberate bug, for tests that check that it is detected.
     pub planted: Option<Planted>,
 }
 
-/// See the module.
+/// A store's actors. Drive them with [`Store::turn`], or give them threads with [`Store::run`].
 pub struct Store {
     handle: StoreHandle,
     outbox: Arc<Outbox>,
@@ -94,14 +90,13 @@ pub struct Store {
     appliers: Vec<ApplyWorker>,
     actor: StoreActor,
     background: Background,
-    /// When the last tick came.
     ticked_at: Duration,
-    /// For the threads, if they start.
+    /// Dropped to stop the tick thread, if threads are started.
     stop_ticking: Sender<()>,
 }
 
 impl Store {
-    /// Opens a store: repairs what a crash has left, and begins the replicas that were here.
+    /// Opens a store: recovers from any crash and starts the replicas found on disk.
     pub fn open(parts: StoreParts) -> Result<Store> {
         parts.config.validate()?;
         let config = parts.config.for_cores(crate::time::cores());
@@ -153,12 +148,12 @@ impl Store {
         Ok(store)
     }
 
-    /// How many actors there are: raft workers, log writer, apply workers, store actor, background.
+    /// The number of actors. They are indexed in the order of the table in the module documentation.
     pub fn actors(&self) -> usize {
         self.workers.len() + self.appliers.len() + 3
     }
 
-    /// Whether an actor is awake and something waits for it.
+    /// Whether an actor is awake and has queued messages.
     pub fn has_work(&self, actor: usize) -> bool {
         self.bell(self.locate(actor)).has_work()
     }
@@ -174,7 +169,7 @@ impl Store {
         }
     }
 
-    /// Lets an actor take a batch. An error is fatal to the store.
+    /// Runs an actor on one batch. An error is fatal to the store.
     pub fn turn(&mut self, actor: usize) -> Result<()> {
         let actor = self.locate(actor);
         let queues = &self.handle.queues;
@@ -197,7 +192,7 @@ impl Store {
                 self.actor.round(queues.store.take_now(usize::MAX), &mut effects)?;
             }
             Actor::Background => {
-                // Time does not pass while an actor is turned, so slow work is done a task at a time.
+                // Time stands still during a turn, so run slow tasks one at a time.
                 let tasks = queues.background.take_now(1);
                 queues.taken_by_background(&tasks);
                 self.background.round(tasks, &mut |_| {}, &mut effects)?;
@@ -219,7 +214,7 @@ impl Store {
         }
     }
 
-    /// One tick has passed.
+    /// Queues a tick.
     pub fn tick(&mut self) {
         self.handle.queues.tick();
         let made_up = self.made_up();
@@ -241,7 +236,7 @@ impl Store {
         u64::try_from(due).expect("few").saturating_sub(1)
     }
 
-    /// What others do with it: commands, messages, reads. It wakes actors as it does where they have threads.
+    /// The handle for commands, messages and reads. It wakes actors by the same rules as with threads.
     pub fn handle(&self) -> &StoreHandle {
         &self.handle
     }
@@ -251,12 +246,12 @@ impl Store {
         &self.handle.queues.environment
     }
 
-    /// A message has come from another store; the files of a snapshot are here already.
+    /// Delivers a message from another store. A snapshot's files must have arrived already.
     pub fn receive(&mut self, message: RaftMessage) {
         self.handle.receive([message]);
     }
 
-    /// A client or the scheduler wants something.
+    /// Submits a command from a client or the scheduler.
     pub fn command(&mut self, command: Command) {
         self.handle.command(command);
     }
@@ -271,7 +266,7 @@ impl Store {
         std::mem::take(&mut self.outbox.open().reports)
     }
 
-    /// Regions that want to be cut.
+    /// Split requests for the scheduler.
     pub fn take_split_asks(&mut self) -> Vec<SplitAsk> {
         std::mem::take(&mut self.outbox.open().split_asks)
     }
@@ -281,14 +276,14 @@ impl Store {
         std::mem::take(&mut self.outbox.open().lonely)
     }
 
-    /// What invariants, status pages and tests look at: every replica, by region.
+    /// Returns each replica's status in region order, for invariant checks, status pages and tests.
     pub fn inspect(&self) -> Vec<PeerStatus> {
         let mut all: Vec<PeerStatus> = self.workers.iter().flat_map(RaftWorker::inspect).collect();
         all.sort_by_key(|status| status.region.id);
         all
     }
 
-    /// The store stops: everybody who waits is answered, what is queued is refused.
+    /// Stops the store, replying to pending requests and refusing queued ones.
     pub fn stop(mut self) {
         self.workers.iter_mut().for_each(RaftWorker::stop);
         self.appliers.iter_mut().for_each(ApplyWorker::stop);
@@ -296,7 +291,6 @@ impl Store {
     }
 }
 
-/// Who is turned.
 #[derive(Clone, Copy)]
 enum Actor {
     Worker(usize),

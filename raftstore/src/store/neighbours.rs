@@ -1,17 +1,18 @@
-//! Whether other stores live: the heartbeats between stores, on which sleeping replicas rely
-//! ([`crate::peer`], module `sleep`).
+//! Tracks the liveness of other stores through store-level heartbeats (*beacons*). Sleeping replicas rely on these
+//! instead of raft heartbeats ([`crate::peer`], module `sleep`).
 //!
-//! 1. Every few ticks a raft worker tells all stores with which its regions are shared that this one lives.
-//! 2. A store that has not said so for as long as makes a follower seek election is silent, whatever else comes from
-//!    it; one whose incarnation is a later one was started anew.
-//! 3. With it each store says after what silence its replicas seek election, which should be the same everywhere, and
-//!    how fast its disk is ([`crate::disk`]).
-//! 4. Whoever wakes is told how long *nothing* has come from a store: a leader on it cannot have spoken since.
+//! 1. Every few ticks, a raft worker sends a beacon to each store it shares a region with.
+//! 2. A store that sends no beacon for an election timeout is *silent*, even if other messages arrive from it. A beacon
+//!    with a higher incarnation means that the store has restarted.
+//! 3. A beacon also carries the sender's election timeout, which should be the same on all stores, and its disk latency
+//!    ([`crate::disk`]).
+//! 4. A waking replica is given the time since *any* message came from a store. A leader on that store has been quiet
+//!    for at least that long.
 //!
-//! **Invariant.** A store says that it lives only while all of its raft workers take their ticks: a worker that hangs
-//! would otherwise keep sleeping replicas from electing others.
+//! **Invariant.** A store sends beacons only while all its raft workers are ticking. Otherwise a hung worker would keep
+//! sleeping followers from electing new leaders.
 //!
-//! Each worker counts for itself, in its own ticks, as its replicas do.
+//! Each worker measures time in its own ticks, as its replicas do.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -25,7 +26,7 @@ use slog::warn;
 use crate::environment::{Counters, Environment};
 use crate::planted::Planted;
 
-/// When each raft worker of the store has taken its last tick, in nanoseconds of the store's clock.
+/// The time of each raft worker's last tick, in nanoseconds on the store's clock.
 #[derive(Debug)]
 pub struct Pulses(Vec<AtomicU64>);
 
@@ -48,22 +49,21 @@ fn nanoseconds(moment: Duration) -> u64 {
     u64::try_from(moment.as_nanos()).expect("five hundred years")
 }
 
-/// What is known of another store.
+/// The last known state of another store.
 #[derive(Debug, Default)]
 struct Heard {
     /// When anything came from it last, in ticks.
     at: u64,
-    /// When it said last that it lives.
+    /// The tick of its last beacon.
     alive_at: u64,
-    /// The latest that it has named; 0 before.
+    /// The highest incarnation it has reported, or 0.
     incarnation: u64,
-    /// The election time that it has named last; 0 before.
+    /// The election timeout it last reported, or 0.
     election_ms: u64,
-    /// How long a sync takes there.
+    /// Its sync latency; `u64::MAX` if its disk hangs.
     sync_us: u64,
 }
 
-/// See the module.
 pub(super) struct Neighbours {
     environment: Environment,
     worker: usize,
@@ -73,12 +73,11 @@ pub(super) struct Neighbours {
 }
 
 impl Neighbours {
-    /// Those of the raft worker with this number.
     pub(super) fn new(environment: &Environment, worker: usize) -> Neighbours {
         Neighbours { environment: environment.clone(), worker, ticks: 0, heard: BTreeMap::new() }
     }
 
-    /// How many have passed.
+    /// Ticks since the worker started.
     pub(super) fn ticks(&self) -> u64 {
         self.ticks
     }
@@ -109,13 +108,13 @@ impl Neighbours {
         self.heard.retain(|store, _| sharing.contains(store));
     }
 
-    /// Something has come from a store.
+    /// Records a message of any kind from `store`.
     pub(super) fn heard(&mut self, store: StoreId) {
         let ticks = self.ticks;
         self.heard.entry(store).and_modify(|heard| heard.at = ticks);
     }
 
-    /// A store says that it lives. Answers whether it was started anew.
+    /// Records a beacon. Returns whether the store has restarted.
     pub(super) fn alive(&mut self, store: StoreId, said: &ExtraMessage) -> bool {
         self.heard(store);
         self.compare_election_time(store, said.election_ms);
@@ -123,13 +122,13 @@ impl Neighbours {
         heard.sync_us = said.sync_us;
         let incarnation = said.incarnation;
         heard.alive_at = self.ticks;
-        // What it said in a former life may still arrive.
+        // Beacons from an earlier incarnation may arrive late.
         let before = heard.incarnation;
         heard.incarnation = before.max(incarnation);
         before != 0 && incarnation > before
     }
 
-    /// Leases rest on all stores waiting for the same time.
+    /// Warns of a mismatch: leases are only safe if all stores use the same election timeout.
     fn compare_election_time(&mut self, store: StoreId, election_ms: u64) {
         let Some(heard) = self.heard.get_mut(&store) else { return };
         let own = self.environment.config.election_ms();
@@ -142,7 +141,7 @@ impl Neighbours {
         }
     }
 
-    /// How long a sync takes at another store; for ever if it is silent.
+    /// Returns another store's sync latency, or `Duration::MAX` if it is silent or its disk hangs.
     pub(super) fn sync_time(&self, store: StoreId) -> Duration {
         let patience = self.environment.config.election_ticks as u64;
         let heard = self.heard.get(&store).filter(|heard| heard.alive_at + patience > self.ticks);
@@ -152,12 +151,12 @@ impl Neighbours {
         })
     }
 
-    /// For how many ticks a store was not heard.
+    /// Returns the ticks since the last message from `store`.
     pub(super) fn silence(&self, store: StoreId) -> u64 {
         self.heard.get(&store).map_or(0, |heard| self.ticks - heard.at)
     }
 
-    /// A tick has passed. Answers which stores have become silent with it.
+    /// Advances time. Returns the stores that became silent at this tick.
     pub(super) fn tick(&mut self) -> Vec<StoreId> {
         self.ticks += 1;
         let now = self.environment.clock.monotonic();
@@ -174,7 +173,7 @@ impl Neighbours {
         self.heard.iter().filter_map(is_silent).collect()
     }
 
-    /// What this store has to say to the others at this tick.
+    /// Returns the beacons to send at this tick, if any.
     pub(super) fn beacons(&self) -> Vec<RaftMessage> {
         let Environment { config, clock, pulses, disk, store_id, incarnation, .. } =
             &self.environment;
@@ -204,7 +203,7 @@ impl Neighbours {
     }
 }
 
-/// The store that says that it lives, and what it says of itself, if a message does.
+/// If `message` is a beacon, returns its sender and payload.
 pub(super) fn beacon_of(message: &RaftMessage) -> Option<(StoreId, ExtraMessage)> {
     let extra = message.extra_msg.as_ref()?;
     let is_beacon = message.region_id == 0 && extra.r#type() == ExtraMessageType::MsgStoreAlive;

@@ -1,7 +1,7 @@
-//! What a store says to a snapshot that another one offers, before it takes the bytes.
+//! Decides whether to receive the files of a snapshot that another store offers.
 //!
-//! It looks at what is durable of its replica, so an answer other than *wanted* is never too early. It may be too
-//! late: the replica looks again when raft's message comes.
+//! The decision uses the replica's persisted state, which may lag. So it never declines a snapshot that is needed, but
+//! may accept one that is not: the replica checks again when the raft message arrives.
 
 use protobuf::Message as _;
 use raft::eraftpb::Message;
@@ -13,10 +13,10 @@ use crate::Result;
 use crate::environment::Environment;
 use crate::state::hard_state;
 
-/// See the module.
+/// The verdict on an offered snapshot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Offer {
-    /// Its bytes are needed, as far as can be told.
+    /// The files appear to be needed.
     Wanted,
     /// The replica has applied all that is in it. Raft wants the message still: it answers with what it has, and the
     /// leader goes on from there.
@@ -25,7 +25,6 @@ pub enum Offer {
     OfOldTerm,
 }
 
-/// Judges the snapshot that a message brings.
 pub(super) fn judge(environment: &Environment, offered: &RaftMessage) -> Result<Offer> {
     let region_id = RegionId::new(offered.region_id);
     let meta = environment.meta.lock().expect("no holder panics");

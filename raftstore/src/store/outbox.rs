@@ -1,4 +1,4 @@
-//! What leaves a store that no thread turns: kept until it is taken.
+//! Buffers the output of a store that runs without threads, until its driver collects it.
 
 use std::sync::{Mutex, MutexGuard};
 
@@ -7,11 +7,9 @@ use skerry_proto::raft_serverpb::RaftMessage;
 use crate::effects::{Lonely, RegionReport, SplitAsk};
 use crate::outside::{SchedulerClient, Transport};
 
-/// See the module.
 #[derive(Default)]
 pub(super) struct Outbox(Mutex<Left>);
 
-/// What has left and was not taken yet.
 #[derive(Default)]
 pub(super) struct Left {
     pub(super) sent: Vec<RaftMessage>,

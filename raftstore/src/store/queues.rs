@@ -1,11 +1,11 @@
-//! The queues in front of the actors of a store, and the ways between them.
+//! The queues of a store's actors, and the routing between them.
 //!
-//! An actor returns what it wants as [`Effects`]; [`Queues::carry`] brings each wish to the actor that is meant, to
-//! the network or to the scheduler. Threads ([`super::threads`]) and a simulator ([`super::Store`]) take from the same
-//! queues, which wake both by the same rules ([`super::inbox`]): a lost wake-up shows under seeds.
+//! An actor produces [`Effects`]; [`Queues::dispatch`] routes each to another actor, the network or the scheduler.
+//! Threads ([`super::threads`]) and the simulator ([`super::Store`]) use the same queues and wake-up rules
+//! ([`super::inbox`]), so simulation can detect a lost wake-up.
 //!
-//! **Invariant.** Each queue keeps its order. A tick that was not taken yet swallows the next one: ticks are
-//! never made up, because a burst of them would end the protection that followers give to a leader's lease.
+//! **Invariant.** Each queue is FIFO. A tick is dropped if the previous one is still queued. Missed ticks are never
+//! replayed, because a burst of them would let followers vote while the leader's lease is still valid.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -25,16 +25,15 @@ use crate::message::{
 };
 use crate::outside::{SchedulerClient, Transport};
 
-/// Messages from outside that may wait for a raft worker, or for the store actor.
+/// The queue length at which a raft worker or the store actor refuses external messages.
 pub(super) const MESSAGES_WAITING_MAX: usize = 40_960;
 
-/// See the module.
 pub(super) struct Queues {
     pub(super) environment: Environment,
     pub(super) workers: Vec<Inbox<WorkerMessage>>,
     /// Whether a tick waits in the queue of each raft worker.
     pub(super) ticks_waiting: Vec<AtomicBool>,
-    /// How many have passed.
+    /// Ticks since the store was opened.
     pub(super) ticks: AtomicU64,
     pub(super) log: Inbox<LogTask>,
     pub(super) appliers: Vec<Inbox<ApplyMessage>>,
@@ -48,7 +47,6 @@ pub(super) struct Queues {
 }
 
 impl Queues {
-    /// Empty ones.
     pub(super) fn new<O: Transport + SchedulerClient + 'static>(
         environment: &Environment,
         stopping: Receiver<()>,
@@ -122,7 +120,7 @@ impl Queues {
         }
     }
 
-    /// Every task comes back to the worker that owns its region, as persisted.
+    /// Tells each worker's inbox to expect one `Persisted` result per log task.
     fn expect_persisted(&self, tasks: &[LogTask]) {
         for (number, worker) in self.workers.iter().enumerate() {
             let is_of_worker =
@@ -134,7 +132,7 @@ impl Queues {
         }
     }
 
-    /// Results go to the workers that own their regions, in one message each.
+    /// Sends results to the workers that own their regions, one message per worker.
     fn to_owners<T>(
         &self,
         results: Vec<T>,
@@ -149,7 +147,7 @@ impl Queues {
         }
     }
 
-    /// What comes from other stores and no replica has asked for is dropped if too much of it waits.
+    /// Queues a message for the store actor. Messages from other stores are dropped if the queue is full.
     fn to_store_actor(&self, message: StoreMessage) {
         match message {
             StoreMessage::Unknown(heard) => {
@@ -162,12 +160,12 @@ impl Queues {
         }
     }
 
-    /// Messages of other stores found no room.
+    /// Counts messages from other stores that were dropped because a queue was full.
     pub(super) fn count_dropped(&self, count: usize) {
         Counters::add(&self.environment.counters.messages_dropped, count as u64);
     }
 
-    /// One tick has passed. One that was not taken yet swallows it.
+    /// Queues a tick for each actor that is due one, unless its previous tick is still queued.
     pub(super) fn tick(&self) {
         let passed = 1 + self.ticks.fetch_add(1, Ordering::Relaxed);
         if passed.is_multiple_of(background::TICKS)
@@ -182,41 +180,41 @@ impl Queues {
         }
     }
 
-    /// Waits for messages of a raft worker; nothing when the queues are closed.
+    /// Waits for a raft worker's next batch. Returns `None` once the queues are closed.
     pub(super) fn take_for_worker(&self, number: usize) -> Option<Vec<WorkerMessage>> {
         let messages = self.workers[number].take(self.environment.config.batch_messages_max)?;
         self.taken_by_worker(number, &messages);
         Some(messages)
     }
 
-    /// The same for the background.
+    /// Waits for the background actor's next batch. Returns `None` once the queues are closed.
     pub(super) fn take_for_background(&self) -> Option<Vec<BackgroundTask>> {
         let tasks = self.background.take(usize::MAX)?;
         self.taken_by_background(&tasks);
         Some(tasks)
     }
 
-    /// What a raft worker has taken from its queue: the next tick may come.
+    /// Allows the next tick to be queued if the worker's batch contains the pending one.
     pub(super) fn taken_by_worker(&self, number: usize, messages: &[WorkerMessage]) {
         if messages.iter().any(|message| matches!(message, WorkerMessage::Tick)) {
             self.ticks_waiting[number].store(false, Ordering::Relaxed);
         }
     }
 
-    /// The same for the background.
+    /// Like [`Queues::taken_by_worker`], for the background actor.
     pub(super) fn taken_by_background(&self, tasks: &[BackgroundTask]) {
         if tasks.iter().any(|task| matches!(task, BackgroundTask::Tick)) {
             self.background_tick_waiting.store(false, Ordering::Relaxed);
         }
     }
 
-    /// The actors are gone: what still waits for them is refused or abandoned.
+    /// Refuses or abandons the requests still queued after the actors have stopped.
     pub(super) fn refuse_all(&self) {
         self.workers.iter().flat_map(Inbox::drain).for_each(worker::refuse_command);
         self.appliers.iter().flat_map(Inbox::drain).for_each(apply::abandon);
     }
 
-    /// Ends the waiting of all threads.
+    /// Closes all queues, which makes the threads exit.
     pub(super) fn close(&self) {
         self.workers.iter().for_each(Inbox::close);
         self.appliers.iter().for_each(Inbox::close);
@@ -226,7 +224,7 @@ impl Queues {
     }
 }
 
-/// What a message from another store keeps in memory while it waits: what raft says is nearly all of it.
+/// The approximate memory used by a queued message. The raft payload dominates.
 pub(super) fn bytes_waiting(message: &RaftMessage) -> usize {
     message.message.len()
         + message.start_key.len()

@@ -1,13 +1,12 @@
-//! What a store finds when it starts, and what it repairs.
+//! Crash recovery at startup.
 //!
-//! 1. The incarnation is counted and synced before anything else: contexts of reads rest on it.
-//! 2. Every region state is read. *Tombstone*: whatever its log still holds is forgotten. *Applying*: the raft
-//!    state is restored from its copy if the log was not replaced yet, and the snapshot installed again.
-//!    *Normal*: the replica begins.
-//! 3. Data that lies in no region is removed, and all files of snapshots: what was accepted is installed by then,
-//!    and nothing else outlives the process that knew of it.
+//! 1. Increment and sync the incarnation before anything else: it keeps read contexts unique across restarts.
+//! 2. Read every region state. *Tombstone*: delete any remaining log. *Applying*: restore the raft state from its copy
+//!    if the log was not replaced yet, and install the snapshot again. *Normal*: start the replica.
+//! 3. Remove data outside all regions, and all snapshot files. Accepted snapshots are installed by then, and no others
+//!    are needed after a restart.
 //!
-//! **Invariant.** A store whose log lacks what was acknowledged does not start, and names the region.
+//! **Invariant.** A store whose log lacks acknowledged entries refuses to start, and names the region.
 
 use std::sync::Arc;
 
@@ -41,7 +40,7 @@ pub fn count_start(engine: &dyn Engine) -> Result<u64> {
     Ok(former + 1)
 }
 
-/// Repairs what a crash has left, and answers the replicas to begin.
+/// Completes work that a crash interrupted, and returns the replicas to start.
 pub fn recover(environment: &Environment) -> Result<Vec<NewPeer>> {
     let mut found = Vec::new();
     for state in region_states(environment.engine.as_ref())? {
@@ -91,7 +90,7 @@ fn new_peer(environment: &Environment, region: metapb::Region) -> Result<NewPeer
     Ok(NewPeer { region: Arc::new(region), peer, origin: Origin::Disk, messages: Vec::new() })
 }
 
-/// A crash came between tombstone and log, or between the removal and the burial.
+/// Deletes any apply state and log that a crash left behind after the tombstone was written.
 fn forget(environment: &Environment, region: &metapb::Region) -> Result<()> {
     let log = environment.log.as_ref();
     if environment.engine.get(RAFT, &keys::apply_state(region.id))?.is_some() {
@@ -109,7 +108,7 @@ fn forget(environment: &Environment, region: &metapb::Region) -> Result<()> {
     Ok(())
 }
 
-/// A crash came between the acceptance of a snapshot and its last step.
+/// Installs a snapshot that was accepted but not fully installed before a crash.
 fn install_again(environment: &Environment, region: &metapb::Region) -> Result<()> {
     let region_id = region.region_id();
     let (applied, _) = stored_apply_state(environment, region_id)?;
@@ -119,7 +118,7 @@ fn install_again(environment: &Environment, region: &metapb::Region) -> Result<(
     install_snapshot(environment, id, region)
 }
 
-/// Replaces the log by the accepted snapshot's, if that did not happen.
+/// Resets the log to the accepted snapshot's raft state, unless that was already done.
 fn restore_raft_state(environment: &Environment, region_id: RegionId, index: u64) -> Result<()> {
     let copy = environment.engine.get(RAFT, &keys::snapshot_raft_state(region_id.get()))?;
     let Some(copy) = copy else { return Ok(()) };
@@ -153,7 +152,7 @@ fn log_begins_at(environment: &Environment, region_id: RegionId, index: u64) -> 
     Ok(bounds.is_none_or(|bounds| bounds.first > index))
 }
 
-/// What is applied of a region, and the term of the last applied entry.
+/// Returns a region's apply state and the term of its last applied entry.
 pub fn stored_apply_state(
     environment: &Environment,
     region_id: RegionId,

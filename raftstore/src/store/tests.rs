@@ -1,4 +1,4 @@
-//! Small clusters on memory engines, turned by hand in a fixed order: what a reader should see first.
+//! Small clusters on memory engines, stepped in a fixed order. Read these tests first.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::mpsc::{Receiver, sync_channel};
@@ -51,7 +51,7 @@ mod voters;
 
 const RAW: ColumnFamily = ColumnFamily::Raw;
 
-/// One store, and what survives it.
+/// A store and the state that survives its restarts.
 struct Machine {
     store: Store,
     engine: Arc<MemoryEngine>,
@@ -65,23 +65,23 @@ struct Cluster {
     machines: BTreeMap<u64, Machine>,
     clock: ManualClock,
     replies: Arc<Replies>,
-    /// What was sent last, whether or not it arrived.
+    /// The most recently sent messages, delivered or not.
     overheard: VecDeque<RaftMessage>,
     /// A region whose messages do not arrive.
     muted: Option<u64>,
-    /// The same on their way to one store.
+    /// A (region, destination store) whose messages are dropped.
     muted_to: Option<(u64, u64)>,
-    /// An actor that takes no turn, and its store.
+    /// A (store, actor) that never runs.
     hanging: Option<(u64, usize)>,
-    /// Snapshots that no store takes yet.
+    /// How many more snapshot transfers to refuse.
     refusals: usize,
-    /// A store whose actors take only so many turns more, together.
+    /// A store and the total number of turns its actors have left.
     turns_left: Option<(u64, usize)>,
-    /// The most bytes that one store has sent before anybody could answer.
+    /// The most bytes that one store sent before any reply could arrive.
     longest_burst: usize,
 }
 
-/// Messages that are kept for tests that look at them.
+/// How many sent messages are kept for inspection.
 const OVERHEARD_MAX: usize = 512;
 
 fn config() -> RaftConfig {
@@ -136,14 +136,14 @@ impl Cluster {
         }
     }
 
-    /// The same, four seconds later: somebody leads.
+    /// Like [`Cluster::new`], but runs for four seconds to elect a leader.
     fn led(stores: u64, replicas: u64) -> Cluster {
         let mut cluster = Cluster::new(stores, replicas);
         cluster.run(40);
         cluster
     }
 
-    /// Turns everything until nothing is left to do, then lets a tick pass; `ticks` times.
+    /// Runs all actors until idle and then ticks, `ticks` times.
     fn run(&mut self, ticks: usize) {
         for _ in 0..ticks {
             self.settle();
@@ -228,7 +228,7 @@ impl Cluster {
         self.machines.insert(store_id, Machine { store, engine, log, directory, is_cut_off });
     }
 
-    /// Opens a store anew with other settings.
+    /// Restarts a store with a different configuration.
     fn reopen(&mut self, store_id: u64, config: RaftConfig) {
         self.restart(store_id);
         let machine = self.machines.remove(&store_id).expect("it is there");
@@ -314,7 +314,7 @@ impl Cluster {
         assert!(matches!(outcome, Outcome::Done(_)), "{outcome:?}");
     }
 
-    /// Lets the replica on store `heir`, which has the id that [`Cluster::new`] gave it, lead.
+    /// Transfers leadership to the replica that [`Cluster::new`] created on store `heir`.
     fn hand_over(&mut self, region_id: u64, heir: u64) {
         let request = TransferLeaderRequest {
             peer: Some(peer(10 + heir, heir)),
@@ -325,7 +325,7 @@ impl Cluster {
         assert_eq!(self.leader(region_id).0, heir);
     }
 
-    /// Cuts the log of a region behind nearly everything that is applied.
+    /// Truncates nearly all applied entries from a region's log.
     fn cut_log(&mut self, region_id: u64) {
         let applied = self.leader(region_id).1.applied;
         let cut = CompactLogRequest { compact_index: applied - 1, compact_term: 0 };
@@ -362,14 +362,14 @@ impl Cluster {
         value.map(|value| String::from_utf8(value.to_vec()).expect("text"))
     }
 
-    /// The names of a store's snapshot files, without their endings.
+    /// The names of a store's snapshot files, without extensions.
     fn snapshots(&self, store: u64) -> Vec<String> {
         let stored =
             self.machines[&store].store.handle().snapshots().stored().expect("a directory");
         stored.iter().map(|(id, side)| format!("{side:?} {id}")).collect()
     }
 
-    /// Something is done with a snapshot of another region, and takes all the room there is.
+    /// Uses up the limit for `activity` with another region's snapshot.
     fn occupy(&self, store: u64, activity: Activity) -> Registration {
         let id = SnapshotId { region_id: 99, term: 6, index: 6 };
         self.machines[&store].store.handle().snapshots().begin(id, activity).expect("there is room")
@@ -384,7 +384,7 @@ impl Cluster {
         self.split_at(region_id, vec![key.into()], new);
     }
 
-    /// Cuts a region at these keys; the parts in front have the ids from `new` on.
+    /// Splits a region at these keys. The new left-hand regions get ids starting at `new`.
     fn split_at(&mut self, region_id: u64, keys: Vec<bytes::Bytes>, new: u64) {
         let peers = self.leader(region_id).1.region.peers.len() as u64;
         let split = |(split_key, new_region_id)| SplitRequest {
@@ -442,7 +442,7 @@ fn may_turn(turns_left: &mut Option<(u64, usize)>, store: u64) -> bool {
     may_turn
 }
 
-/// Lets a store work until it is idle or ends.
+/// Runs a store until it is idle or fails.
 fn turn_all(store: &mut Store) -> crate::Result<()> {
     while let Some(actor) = (0..store.actors()).find(|actor| store.has_work(*actor)) {
         store.turn(actor)?;
@@ -551,7 +551,7 @@ fn a_new_member_catches_up_by_snapshot_and_an_old_one_leaves_nothing_behind() {
     assert_eq!(cluster.replicas(leaver), Vec::<String>::new());
     assert_eq!(cluster.value_on(leaver, "k7"), None);
     done(cluster.put(1, "after", "v"));
-    // Followers hear that it is committed with the next heartbeat.
+    // Followers learn of the commit with the next heartbeat.
     cluster.run(3);
     assert_eq!(cluster.value_on(4, "after").as_deref(), Some("v"));
 }
@@ -597,7 +597,7 @@ fn leadership_is_handed_over() {
     done(cluster.put(1, "a", "1"));
 }
 
-/// Before, nothing but a write made such a follower an heir again, and an idle region sees none.
+/// Regression: only a write made such a follower eligible for a transfer again, and an idle region has none.
 #[test]
 fn an_idle_region_is_handed_to_a_follower_that_could_not_be_reached_for_a_while() {
     let mut cluster = Cluster::led(3, 3);

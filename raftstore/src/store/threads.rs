@@ -1,13 +1,13 @@
-//! A store that is turned by threads: one for each actor, and one that ticks.
+//! Runs a store on threads: one per actor, and one that generates ticks.
 //!
-//! Each thread waits for messages, lets its actor take a batch, and carries what it wants to the queues of
-//! the others, to the network and to the scheduler. Nothing else in this crate starts a thread.
+//! Each thread waits for messages, runs its actor on a batch, and dispatches the effects to other actors, the network
+//! and the scheduler. Nothing else in this crate starts a thread.
 //!
-//! A stop closes the queues, joins the threads and answers everybody who still waits: what was not proposed is
-//! refused, the rest is unknown.
+//! Stopping closes the queues, joins the threads and replies to all pending requests. Those not yet proposed are
+//! refused; the outcome of the rest is unknown.
 //!
-//! **Invariant.** An error of an actor ends the process: below raft nobody can mend it, and a restart finds all
-//! that was acknowledged.
+//! **Invariant.** An actor's error terminates the process. Errors below raft cannot be repaired in place, and a restart
+//! recovers everything that was acknowledged.
 
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
@@ -37,13 +37,13 @@ use crate::snapshot::{self, Activity, SnapshotId};
 use crate::stored::StoredReplicas;
 use crate::time::{fatal, spawn};
 
-/// A running store, for those who use it. Cloning copies a reference.
+/// The interface to a running store. Cheap to clone.
 #[derive(Clone)]
 pub struct StoreHandle {
     pub(super) queues: Arc<Queues>,
 }
 
-/// A running store, for those whom the store itself holds: it does not keep the store alive.
+/// A handle that does not keep the store alive, for components that the store itself owns.
 #[derive(Clone)]
 pub struct WeakStoreHandle {
     queues: Weak<Queues>,
@@ -56,7 +56,7 @@ impl WeakStoreHandle {
     }
 }
 
-/// A running store, for the one who stops it.
+/// Owns a store's threads, and is used to stop them.
 pub struct RunningStore {
     handle: StoreHandle,
     stop_ticking: Sender<()>,
@@ -143,8 +143,8 @@ fn run_applier(
     })
 }
 
-/// The one actor whose thread may sleep: while it builds a snapshot, for the disk's and the network's sake. A stop
-/// of the store ends all pauses.
+/// Starts the only actor that may sleep during a round, to rate-limit building a snapshot. Stopping the store
+/// interrupts the sleep.
 fn run_background(
     mut background: Background,
     queues: Arc<Queues>,
@@ -176,7 +176,7 @@ fn run_actor<T: Send + 'static>(
 }
 
 impl Queues {
-    /// Lets an actor take a batch and carries what it wants.
+    /// Runs one turn of an actor and dispatches its effects.
     fn perform(&self, turn: impl FnOnce(&mut Effects) -> crate::Result<()>) {
         let mut effects = Effects::default();
         if let Err(error) = turn(&mut effects) {
@@ -187,15 +187,15 @@ impl Queues {
 }
 
 impl StoreHandle {
-    /// For a part of the store's outside, which the store holds.
     pub fn downgrade(&self) -> WeakStoreHandle {
         WeakStoreHandle { queues: Arc::downgrade(&self.queues) }
     }
 
-    /// A client or the scheduler wants something. A full queue refuses it. Its bytes are those of its permit.
+    /// Submits a command from a client or the scheduler, or refuses it if the queue is full. Its bytes count against
+    /// its permit, not the queue.
     pub fn command(&self, command: Command) {
         let owner = self.queues.environment.worker_of(command.context.region_id);
-        // While entries are being written no other is; proposals that come meanwhile share the next one.
+        // Only one log write runs at a time, so proposals that arrive during one can wait and share the next.
         let urgency = match command.kind {
             CommandKind::Write { .. } => Urgency::Patient,
             CommandKind::Read { .. } | CommandKind::Admin { .. } => Urgency::Urgent,
@@ -207,8 +207,8 @@ impl StoreHandle {
         }
     }
 
-    /// These have come from another store. A worker wakes once to all that is for it. What a full queue has no room
-    /// for is dropped and counted: raft repeats.
+    /// Delivers messages from another store, waking each worker once. Messages that don't fit in the queue are dropped
+    /// and counted; raft retransmits them.
     pub fn receive(&self, messages: impl IntoIterator<Item = RaftMessage>) {
         let Queues { environment, workers, .. } = &*self.queues;
         let mut parts: Vec<Vec<_>> = workers.iter().map(|_| Vec::new()).collect();
@@ -226,74 +226,73 @@ impl StoreHandle {
         }
     }
 
-    /// A message could not be sent.
+    /// Reports that a message to a peer could not be sent.
     pub fn unreachable(&self, region_id: RegionId, to_peer: PeerId) {
         let owner = self.queues.environment.worker_of(region_id);
         let message = WorkerMessage::Unreachable { region_id, to_peer };
         let _ = self.queues.workers[owner].offer(message, 0, Urgency::Urgent);
     }
 
-    /// A snapshot has reached another store, or has not.
+    /// Reports whether a snapshot reached its destination.
     pub fn snapshot_sent(&self, region_id: RegionId, to_peer: PeerId, arrived: bool) {
         let owner = self.queues.environment.worker_of(region_id);
         let message = WorkerMessage::SnapshotSent { region_id, to_peer, arrived };
         self.queues.workers[owner].push([message]);
     }
 
-    /// Reads on the caller's thread.
+    /// Returns a reader that serves reads on the caller's thread.
     pub fn reader(&self) -> LocalReader {
         let Environment { registry, engine, clock, .. } = &self.queues.environment;
         LocalReader::new(registry.clone(), engine.clone(), clock.clone())
     }
 
-    /// The replicas as the engines have them.
+    /// The replicas' state as stored in the engines.
     pub fn stored(&self) -> Arc<dyn StoredReplicas> {
         Arc::new(self.queues.environment.clone())
     }
 
-    /// From now on reads of transactions at other replicas are prepared by `guard`. Only the first call counts.
+    /// Sets the guard with which leaders here prepare transactional follower reads. Only the first call has effect.
     pub fn guard_reads(&self, guard: Arc<dyn ReadGuard>) {
         let _ = self.queues.environment.read_guard.set(guard);
     }
 
-    /// Looks for the middle of a region, to have it cut there.
+    /// Starts a search for the region's middle key, to split it there.
     pub fn halve(&self, region: Arc<metapb::Region>) {
         let size = Estimate::default();
         self.queues.background.push([BackgroundTask::CheckSplit { region, halve: true, size }]);
     }
 
-    /// Every region that is led from here is reported to the scheduler now, those that sleep too if `sleepers`.
+    /// Makes every leader on this store report to the scheduler now, including sleeping ones if `sleepers`.
     pub fn report(&self, sleepers: bool) {
         let report = || WorkerMessage::Report { sleepers };
         self.queues.workers.iter().for_each(|worker| worker.push([report()]));
     }
 
-    /// Who is at which snapshot, and where their files lie.
     pub fn snapshots(&self) -> Arc<snapshot::Manager> {
         self.queues.environment.snapshots.clone()
     }
 
-    /// Whether the bytes of a snapshot that another store offers are to be taken.
+    /// Decides whether to receive the files of a snapshot that another store offers.
     pub fn judge_snapshot(&self, offered: &RaftMessage) -> crate::Result<Offer> {
         offered::judge(&self.queues.environment, offered)
     }
 
-    /// What is being done with which snapshot at this moment.
+    /// The snapshot operations in progress.
     pub fn snapshot_activity(&self) -> Vec<(SnapshotId, Activity)> {
         self.queues.environment.snapshots.list()
     }
 
-    /// How fast bytes of snapshots may be written, sent and received.
+    /// The rate limits for building, sending and receiving snapshots.
     pub fn snapshot_rates(&self) -> Arc<snapshot::RateLimits> {
         self.queues.environment.snapshot_rates.clone()
     }
 
-    /// Lets the caller's thread wait, for [`StoreHandle::snapshot_rates`]; false if the store stops meanwhile.
+    /// Sleeps on the caller's thread, for [`StoreHandle::snapshot_rates`]. Returns false if the store stops first.
     pub fn pause(&self, time: Duration) -> bool {
         time.is_zero() || self.queues.stopping.recv_timeout(time) == Err(RecvTimeoutError::Timeout)
     }
 
-    /// What was read of replicas that follow, since the last time.
+    /// Returns the amount read from followers since the last call.
     pub fn take_follower_reads(&self) -> Extent {
         self.queues.environment.follower_reads.take()
     }
@@ -303,29 +302,28 @@ impl StoreHandle {
         self.queues.environment.behind.clone()
     }
 
-    /// For how long the disk has finished nothing of what it was given.
+    /// How long the disk has had pending work without completing any.
     pub fn disk_silence(&self) -> Duration {
         let Environment { disk, config, .. } = &self.queues.environment;
         Duration::from_millis(disk.silent_ticks() * config.tick_ms)
     }
 
-    /// How long a sync of the log takes, on average of the last ones.
+    /// The average latency of recent log syncs.
     pub fn sync_time(&self) -> Duration {
         self.queues.environment.disk.sync_time()
     }
 
-    /// What was done so far.
     pub fn counters(&self) -> Arc<Counters> {
         self.queues.environment.counters.clone()
     }
 
-    /// The replica that leads a region here and its term, if it does.
+    /// Returns the local replica and its term, if it leads the region.
     pub fn led(&self, region_id: RegionId) -> Option<(metapb::Peer, Term)> {
         let delegate = self.queues.environment.registry.get(region_id)?;
         Some((delegate.peer, Term::new(delegate.term)))
     }
 
-    /// The regions here.
+    /// The regions with a replica on this store.
     pub fn regions(&self) -> Vec<Arc<metapb::Region>> {
         let meta = self.queues.environment.meta.lock().expect("no holder panics");
         meta.regions().cloned().collect()
@@ -333,12 +331,11 @@ impl StoreHandle {
 }
 
 impl RunningStore {
-    /// For those who use it.
     pub fn handle(&self) -> StoreHandle {
         self.handle.clone()
     }
 
-    /// Ends the threads and answers everybody who waits.
+    /// Stops the threads and replies to all pending requests.
     pub fn stop(self) {
         let RunningStore { handle, stop_ticking, threads } = self;
         drop(stop_ticking);

@@ -1,29 +1,27 @@
-//! Ends the process when nothing moves any more.
+//! Terminates the process when the store stops making progress.
 //!
-//! It runs where the ticks are made, and asks neither the disk nor a worker for anything. After `hang-ticks-max` ticks
-//! in which the disk has finished nothing ([`crate::disk`]), or in which a raft worker has taken no tick (it may wait
-//! for the disk itself, and then cannot tell), a restart is the best that can happen: the others have elected new
-//! leaders long before.
+//! The watchdog runs on the tick thread and never waits for the disk or a worker. It fires after `hang-ticks-max` ticks
+//! in which the disk completed nothing ([`crate::disk`]) or a raft worker consumed no tick (the worker may itself be
+//! blocked on the disk, unable to report it). A restart is then the best option: the other stores elected new leaders
+//! long ago.
 
 use crate::disk::DiskHealth;
 
-/// See the module.
 #[derive(Debug)]
 pub(super) struct Watchdog {
-    /// 0: it never barks.
+    /// 0 disables the watchdog.
     ticks_max: u64,
-    /// For how many ticks each raft worker has left the last one lying.
+    /// For each raft worker, how many ticks its pending tick has been queued.
     untaken: Vec<u64>,
 }
 
 impl Watchdog {
-    /// Everything moves.
     pub(super) fn new(ticks_max: u64, workers: usize) -> Watchdog {
         Watchdog { ticks_max, untaken: vec![0; workers] }
     }
 
-    /// A tick has passed; `waits` tells of each worker whether the one before still waits for it. Answers why the
-    /// process must end.
+    /// Advances time. `waits` says for each worker whether its previous tick is still queued. Returns the reason to
+    /// terminate, if any.
     pub(super) fn tick(
         &mut self,
         waits: impl Iterator<Item = bool>,

@@ -1,17 +1,18 @@
-//! A raft worker: owns the replicas of the regions that fall to it, for their lives.
+//! A raft worker. It owns the replicas of the regions assigned to it, for their whole lifetime.
 //!
-//! A round:
+//! A round has two phases:
 //!
-//! 1. takes messages; each goes to its replica, which steps raft, proposes, answers or refuses;
-//! 2. every replica that was touched turns what raft wants into effects, as long as the worker has credit
-//!    ([`crate::credits`]); those that found none stay touched, and the first of them begins the next round.
+//! 1. Deliver a batch of messages. Each goes to its replica, which steps raft, proposes, replies or refuses, and is
+//!    marked dirty.
+//! 2. Turn each dirty replica's `Ready` into effects, as long as the worker has credit ([`crate::credits`]). Replicas
+//!    that got no credit stay dirty, and the next round starts with the first of them.
 //!
-//! Replicas that sleep are not ticked. What is for one wakes it, and so does a change of a store that it minds
-//! ([`super::neighbours`]). At each tick a few are looked at, and all of them between two reports, so that sleeping
-//! leaders report.
+//! Sleeping replicas are not ticked. One wakes when a message arrives for it, or when a store it depends on goes silent
+//! or restarts ([`super::neighbours`]). So that sleeping leaders still report, a sweep visits a few replicas per tick
+//! and covers all of them once per report interval.
 //!
-//! **Invariant.** Nothing of a replica is touched but in a round of its worker, so two regions never wait for
-//! each other but within one batch, and code of replicas is written as if there was one thread.
+//! **Invariant.** A replica is only accessed during a round of its worker. Regions therefore wait for each other only
+//! within one batch, and replica code is written as if single-threaded.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -40,12 +41,11 @@ use crate::planted::Planted;
 use crate::reply::Refusal;
 use crate::state::{initial_apply_state, initial_hard_state, local_state};
 
-/// See the module.
 pub(super) struct RaftWorker {
     environment: Environment,
     number: usize,
     peers: BTreeMap<RegionId, Peer>,
-    /// Those that are ticked.
+    /// The replicas that receive ticks.
     awake: BTreeSet<RegionId>,
     neighbours: Neighbours,
     /// Where the next look at sleepers begins.
@@ -64,7 +64,7 @@ pub(super) struct RaftWorker {
 }
 
 impl RaftWorker {
-    /// A worker without replicas; `number` of `count`.
+    /// Creates worker `number` of `count`, with no replicas and its own credits.
     pub(super) fn new(environment: &Environment, number: usize, count: usize) -> RaftWorker {
         let credits = Arc::new(Credits::new(&environment.config));
         RaftWorker {
@@ -83,12 +83,13 @@ impl RaftWorker {
         }
     }
 
-    /// Takes messages and turns them into effects.
+    /// Handles a batch of messages and collects the resulting effects.
     pub(super) fn round(
         &mut self,
         messages: Vec<WorkerMessage>,
         effects: &mut Effects,
     ) -> Result<()> {
+        // Deliver the whole batch first, so that a replica's messages and proposals share one Ready and log task.
         for message in messages {
             self.handle(message, effects)?;
         }
@@ -97,7 +98,9 @@ impl RaftWorker {
         let mut found_no_credit = None;
         for region_id in in_front.into_iter().chain(behind) {
             let Some(peer) = self.peers.get_mut(&region_id) else { continue };
+            // Sample before `ready` spends credit: a replica that uses up the last of it has had its turn.
             let had_credit = self.environment.credits.suffice();
+            // Call it even without credit: heartbeats and votes must not wait behind entries.
             peer.ready(effects);
             let is_hungry = peer.is_hungry();
             if is_hungry || !self.environment.credits.suffice() {
@@ -106,6 +109,7 @@ impl RaftWorker {
                 let found_none = is_hungry || !had_credit;
                 found_no_credit = found_no_credit.or(found_none.then_some(region_id));
             }
+            // It just fell asleep and exchanges no more raft heartbeats, so store beacons must now detect failures.
             if peer.is_asleep() && self.awake.remove(&region_id) {
                 self.neighbours.share(peer.region());
                 self.neighbours.rely_on(peer.region(), |store| peer.minds(store));
@@ -165,7 +169,7 @@ impl RaftWorker {
                 self.peer(region_id).into_iter().for_each(|peer| peer.unreachable(to_peer.get()));
             }
             WorkerMessage::CutLog { region_id } => {
-                // Only a leader can cut it: a follower is not woken for that.
+                // Only a leader can truncate the log, so don't wake a follower.
                 if self.peers.get(&region_id).is_some_and(Peer::is_leader) {
                     self.peer(region_id).into_iter().for_each(Peer::cut_log);
                 }
@@ -185,7 +189,7 @@ impl RaftWorker {
         }
     }
 
-    /// The replica of a region, which counts as touched. Whatever is for it wakes it.
+    /// Returns a region's replica, marking it dirty and waking it if it is asleep.
     fn peer(&mut self, region_id: RegionId) -> Option<&mut Peer> {
         let peer = self.peers.get_mut(&region_id)?;
         self.dirty.insert(region_id);
@@ -198,12 +202,13 @@ impl RaftWorker {
         Some(peer)
     }
 
-    /// Wakes a replica that has nothing else to do.
+    /// Wakes a replica without delivering a message.
     fn rouse(&mut self, region_id: RegionId) {
         let _ = self.peer(region_id);
     }
 
     fn tick(&mut self, effects: &mut Effects) {
+        // Sleeping replicas run no election timer, so they must be woken when a store goes silent.
         for store in self.neighbours.tick() {
             self.wake_who_minds(store);
         }
@@ -217,8 +222,8 @@ impl RaftWorker {
         self.look_at_some(effects);
     }
 
-    /// Leaders leave a disk that hangs or is slow, once in an election timeout, for stores that do better. Those that
-    /// sleep leave a hanging one as well: the next write would find them there.
+    /// Transfers leaders to healthier stores when the disk starts to hang, and once per election timeout while it hangs
+    /// or is slow. Sleeping leaders move only if it hangs, since their next write would block.
     fn watch_disk(&mut self) {
         let Environment { credits, disk, config, logger, .. } = &self.environment;
         if !self.environment.has(Planted::HangOverlooked) {
@@ -233,6 +238,7 @@ impl RaftWorker {
         }
         let is_time = self.neighbours.ticks().is_multiple_of(config.election_ticks as u64);
         let own = if hangs { Duration::MAX } else { disk.sync_time() };
+        // Act at once on a new hang. Otherwise act periodically, and only if some other disk could count as faster.
         if !(hangs && !hung || is_time && is_slow(own, Duration::ZERO)) {
             return;
         }
@@ -304,6 +310,7 @@ impl RaftWorker {
 
     fn persisted(&mut self, persisted: Persisted, effects: &mut Effects) {
         let Persisted { region_id, serial, number } = persisted;
+        // The serial filters out late results meant for an earlier replica of the same region.
         let peer = self.peer(region_id).filter(|peer| peer.serial() == serial);
         peer.into_iter().for_each(|peer| peer.persisted(number, effects));
     }
@@ -314,28 +321,31 @@ impl RaftWorker {
             let before = peer.region().clone();
             peer.applied(applied, effects);
             let region = peer.region().clone();
+            // A membership change may have added stores to exchange beacons with.
             if !Arc::ptr_eq(&before, &region) {
                 self.neighbours.share(&region);
             }
         }
     }
 
-    /// Begins a replica, if nobody was faster.
+    /// Creates a replica unless the region already has one here. A split replaces an uninitialised replica.
     fn create(&mut self, new: NewPeer, effects: &mut Effects) -> Result<()> {
         let region_id = new.region.region_id();
         let mut former = HardState::default();
         if let Some(present) = self.peer(region_id) {
             let is_split = matches!(new.origin, Origin::Split { .. });
             if is_split && present.is_ending() {
-                // It has heard that the region does not count this store any more; so would the child.
+                // The region has already removed this store, so the child would only be destroyed in turn.
                 present.overtaken_by_split(effects);
                 return Ok(());
             }
             if !is_split || present.is_initialised() {
+                // An earlier request created the replica. Just deliver the messages.
                 assert!(!is_split, "{} is here", present.region());
                 let mut messages = new.messages.into_iter();
                 return messages.try_for_each(|message| present.step(message, effects));
             }
+            // A message created an empty replica before the split was applied here. Keep its term and vote.
             former = present.hard_state();
             present.replaced();
         }
@@ -357,8 +367,8 @@ impl RaftWorker {
         Ok(())
     }
 
-    /// What a region that was split off starts with: its predecessor's vote in this store must not be lost,
-    /// and may be on its way to the disk still.
+    /// Queues and returns the initial hard state of a split's child. It preserves any vote that the child's predecessor
+    /// on this store cast, whether already stored or still being persisted (`former`).
     fn begin_log(
         &self,
         new: &NewPeer,
@@ -397,24 +407,24 @@ impl RaftWorker {
         super::recover::stored_apply_state(&self.environment, new.region.region_id())
     }
 
-    /// What invariants, status pages and tests look at.
+    /// Returns each replica's status, for invariant checks, status pages and tests.
     pub(super) fn inspect(&self) -> impl Iterator<Item = PeerStatus> {
         self.peers.values().map(Peer::status)
     }
 
-    /// The store stops: what waits here is answered.
+    /// Replies to all pending requests when the store stops.
     pub(super) fn stop(&mut self) {
         self.peers.values_mut().for_each(Peer::stop);
     }
 }
 
-/// What every raft worker shall hear of a message by which another store says that it lives.
+/// If `message` is another store's beacon, returns a function that makes each raft worker's copy of it.
 pub(super) fn alive(message: &RaftMessage) -> Option<impl Fn() -> WorkerMessage> {
     let (store_id, said) = beacon_of(message)?;
     Some(move || WorkerMessage::Alive { store_id, said: said.clone() })
 }
 
-/// Refuses a command, whatever it is.
+/// Refuses a command of any kind.
 pub(super) fn refuse(kind: CommandKind, refusal: Refusal) {
     match kind {
         CommandKind::Write { reply, .. } => reply.refuse(refusal),
@@ -423,14 +433,14 @@ pub(super) fn refuse(kind: CommandKind, refusal: Refusal) {
     }
 }
 
-/// A message that nobody will take any more: a command is refused.
+/// Discards a message left in a queue at shutdown, refusing it if it is a command.
 pub(super) fn refuse_command(message: WorkerMessage) {
     if let WorkerMessage::Command(command) = message {
         refuse(command.kind, Refusal::Busy("the store stops"));
     }
 }
 
-/// Which region a message is for; nothing if it is for all.
+/// Returns the region a message is for, or `None` if it is not for a single region.
 pub(super) fn region_of(message: &WorkerMessage) -> Option<RegionId> {
     match message {
         WorkerMessage::Tick

@@ -1,8 +1,7 @@
-//! What lies where in one map of keys: how much in front of some of its keys.
+//! The distribution of data in one map: the cumulative size at selected keys, called marks.
 //!
-//! A map that is counted has every key marked as long as there are few. When they become too many, they are thinned out
-//! to places that lie evenly in bytes: then a mark is near every place, whatever the pairs are like, and the memory
-//! for it is bounded.
+//! A scan marks every key at first. When there are too many marks, they are thinned to an even spacing in bytes. So
+//! memory is bounded, and every offset is near a mark whatever the sizes of the pairs.
 
 use bytes::Bytes;
 
@@ -11,29 +10,28 @@ use crate::Result;
 use crate::engine::View;
 use crate::extent::Extent;
 
-/// Marks at which every key is no longer one; half as many stay.
+/// Above this many marks, they are thinned to half as many.
 const MARKS_MAX: usize = 1024;
 
-/// See the module.
+/// A map's marks and total size.
 #[derive(Default)]
 pub(super) struct Outline {
     /// In the order of their keys.
     marks: Vec<Mark>,
     total: Extent,
-    /// Bytes that lie between two marks at least.
+    /// The minimum bytes between two marks.
     spacing: u64,
 }
 
-/// A place in a map.
 pub(super) struct Mark {
-    /// A data key, which need not be there.
+    /// A data key, which may not exist.
     pub(super) key: Bytes,
-    /// What lies in front of it.
+    /// The amount of data before the key.
     pub(super) before: Extent,
 }
 
 impl Outline {
-    /// That of a map which is walked over from one end to the other.
+    /// Builds an exact outline by scanning the whole map.
     pub(super) fn count(view: &dyn View, map: &Map) -> Result<Outline> {
         let mut outline = Outline::default();
         let mut cursor = view.cursor_once(map.family, &map.range)?;
@@ -45,7 +43,7 @@ impl Outline {
         Ok(outline)
     }
 
-    /// Adds what lies from `key` up to the next one that is added. Keys ascend.
+    /// Adds the data from `key` up to the next key added. Keys must ascend.
     pub(super) fn add(&mut self, key: &[u8], extent: Extent) {
         let last = self.marks.last().map(|mark| mark.before.bytes);
         if last.is_none_or(|last| self.total.bytes - last >= self.spacing) {
@@ -63,7 +61,6 @@ impl Outline {
         &self.marks
     }
 
-    /// Of the whole map.
     pub(super) fn total(&self) -> Extent {
         self.total
     }

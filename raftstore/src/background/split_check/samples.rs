@@ -1,18 +1,18 @@
-//! A large map of keys, measured without being read: where its parts end by the sizes that the engine knows of its
-//! table files, what is in them by samples.
+//! Measures a large map without scanning it: table file sizes divide it into parts, and samples estimate their
+//! contents.
 //!
-//! 1. [`Ruler`] finds keys at which equal parts of what table files hold of the map end, by halving the space of keys.
-//!    A size is looked up in the indexes of the files, so no pair is read. Keys may share long prefixes or lie in
-//!    a few close crowds: where halving gets nowhere, it goes on between the keys that are really there.
-//! 2. At the beginning of every few parts a sample of pairs is read. It tells what a byte in the files stands for: less
-//!    than a byte where there are pairs that were overwritten or removed, more where they are compressed.
-//! 3. What waits in memory to be written into files is not in their sizes. It is left out of the samples, and added
-//!    where it lies.
+//! 1. [`Bisector`] searches the key space for keys that divide the map's table file bytes into equal parts. Sizes come
+//!    from the files' indexes, so no pair is read. Keys may share long prefixes or form tight clusters; where bisection
+//!    makes no progress, it continues between keys that exist.
+//! 2. Every few parts, a sample of pairs is read. It gives the ratio of live bytes to file bytes: overwritten and
+//!    deleted pairs lower it, and compression raises it.
+//! 3. File sizes do not include the write buffers. Buffered bytes are subtracted from the samples, and added to the
+//!    part that holds them.
 //!
-//! **Invariant.** A sample ends at the end of its parts. One that got so far has read all there is, and is exact.
+//! **Invariant.** A sample never extends past its parts. If it reaches their end, it has read everything and is exact.
 //!
-//! What it does not do: the sizes are those of the moment and not of the view, and files are merged meanwhile. So no
-//! two answers need be the same; they differ by some hundredths.
+//! What it does not do: file sizes are current rather than those of the view, and compactions run meanwhile. So results
+//! can vary by a few percent.
 
 use std::collections::BTreeMap;
 
@@ -24,22 +24,22 @@ use crate::Result;
 use crate::engine::{Cursor, Engine, KeyRange, View};
 use crate::extent::{Extent, scale};
 
-/// Parts that are looked for, with about as much of the table files each.
+/// How many parts of about equal file size a map is divided into.
 const PARTS: u64 = 64;
 /// Parts that share a sample.
 const SAMPLED_PARTS: usize = 2;
-/// A sample has so many bytes and pairs, if there are so many. Its size in files is exact to within a block of each
-/// file at each end, so it must have many blocks.
+/// A sample's minimum bytes and pairs, if there is that much data. Its size on disk is accurate only to one block per
+/// file at each end, so it must span many blocks.
 const SAMPLE_BYTES: u64 = 256 << 10;
 const SAMPLE_PAIRS: u64 = 16;
-/// Sizes that are asked for to find one key.
+/// The most bisection steps to find one key.
 const STEPS_MAX: u32 = 64;
-/// Of so many of these steps, one goes to keys that are there.
+/// One step in this many probes existing keys instead of the midpoint.
 const STEPS_BETWEEN_KEYS: u32 = 16;
-/// Digits of keys, in base 256, that are looked at behind what the keys share.
+/// How many bytes after the common prefix are used to compute a midpoint.
 const DIGITS: usize = 16;
 
-/// What lies where in a map of which table files hold `table_bytes`.
+/// Estimates the outline of a map that has `table_bytes` in table files.
 pub(super) fn outline(
     engine: &dyn Engine,
     view: &dyn View,
@@ -55,7 +55,7 @@ pub(super) fn outline(
     Ok(outline)
 }
 
-/// Adds the parts between `places`, which are told by one sample.
+/// Adds the parts between `places`, estimated from one sample.
 fn add(
     outline: &mut Outline,
     engine: &dyn Engine,
@@ -78,7 +78,7 @@ fn add(
     for part in places.windows(2) {
         let range = KeyRange { start: part[0].key.clone(), end: part[1].key.clone() };
         let part_bytes = part[1].before.saturating_sub(part[0].before);
-        // Where nothing of the sample is in files, next to nothing of the parts is.
+        // If none of the sample is in table files, almost none of its parts is.
         let stored =
             if table_bytes == 0 { part_bytes } else { scale(stored, part_bytes, table_bytes) };
         let bytes = stored + engine.buffered_size(map.family, &range)?;
@@ -87,12 +87,12 @@ fn add(
     Ok(())
 }
 
-/// A place in a map.
+/// A position in a map.
 #[derive(Clone)]
 struct Place {
-    /// A data key, which need not be there.
+    /// A data key, which may not exist.
     key: Bytes,
-    /// Bytes that table files hold in front of it.
+    /// Table file bytes before the key.
     before: u64,
 }
 
@@ -101,7 +101,7 @@ struct Ruler<'a> {
     engine: &'a dyn Engine,
     map: &'a Map,
     cursor: Box<dyn Cursor + 'a>,
-    /// What is known already: the ends of the map and all keys that were asked for.
+    /// Known offsets: those of the map's ends and of all keys probed so far.
     known: BTreeMap<Bytes, u64>,
     table_bytes: u64,
 }
@@ -122,7 +122,7 @@ impl<'a> Ruler<'a> {
         Ok(ruler)
     }
 
-    /// The ends of the map and, between them, those of its parts.
+    /// Returns the boundaries of the parts, including both ends of the map.
     fn places(mut self) -> Result<Vec<Place>> {
         let mut places = vec![Place { key: self.map.range.start.clone(), before: 0 }];
         for part in 1..PARTS {
@@ -136,7 +136,7 @@ impl<'a> Ruler<'a> {
         Ok(places)
     }
 
-    /// Where the table files hold `wanted` bytes before, or not many more or less. Not before `last`.
+    /// Finds a position at or after `last` with about `wanted` table file bytes before it.
     fn place(&mut self, wanted: u64, last: &Bytes) -> Result<Place> {
         let tolerance = self.table_bytes / PARTS / 8;
         for step in 1..=STEPS_MAX {
@@ -157,7 +157,7 @@ impl<'a> Ruler<'a> {
         Ok(high)
     }
 
-    /// The first known place from `last` on with more than `wanted` bytes before, and the one in front of it.
+    /// Returns the two adjacent known positions that bracket offset `wanted`, searching from `last`.
     fn known_around(&self, wanted: u64, last: &Bytes) -> [Place; 2] {
         const ENDS: &str = "the ends of the map are known";
         let place = |(key, before): (&Bytes, &u64)| Place { key: key.clone(), before: *before };
@@ -198,8 +198,8 @@ impl<'a> Ruler<'a> {
     }
 }
 
-/// A key in the middle between two others, nothing if they are too close. Behind what they share their bytes are taken
-/// for the digits of a number.
+/// Returns the midpoint of two keys, or `None` if they are too close. Treats the bytes after their common prefix as a
+/// number.
 pub(super) fn between(low: &[u8], high: &[u8]) -> Option<Bytes> {
     let shared = low.iter().zip(high).take_while(|(low, high)| low == high).count();
     let number = |key: &[u8]| {

@@ -1,4 +1,4 @@
-//! Regions of tens of megabytes on the real engine, whose keys are made to be hard to halve.
+//! Tests split checks on regions of tens of megabytes in RocksDB, with keys that are hard to bisect.
 
 use std::ops::Range;
 use std::sync::atomic::Ordering;
@@ -17,13 +17,13 @@ use crate::time::splitmix64;
 const MIB: u64 = 1 << 20;
 const FAMILY: ColumnFamily = ColumnFamily::Default;
 
-/// Makes a key of a number.
+/// Maps a number to a key.
 type Name = fn(u64) -> Vec<u8>;
 
 /// A store with one region, which has all keys.
 struct Case {
     engine: Box<dyn Engine>,
-    /// The same, if it is the real one.
+    /// The engine's directory, if it is RocksDB.
     _home: Option<TempDir>,
     config: RaftConfig,
     counters: Counters,
@@ -41,7 +41,7 @@ impl Case {
         Case { engine, _home: home, config, counters, region }
     }
 
-    /// Every kind of engine that holds what `fill` writes into it; of the real one `after` makes table files.
+    /// One case per engine, populated by `fill`. For RocksDB, `after` then creates table files.
     fn each(fill: impl Fn(&dyn Engine), after: impl Fn(&RocksEngine)) -> [Case; 2] {
         let memory = MemoryEngine::new();
         fill(&memory);
@@ -62,12 +62,12 @@ impl Case {
         self.counters.region_scans.load(Ordering::Relaxed)
     }
 
-    /// Looks that read samples.
+    /// How many checks used samples.
     fn samples(&self) -> u64 {
         self.counters.region_samples.load(Ordering::Relaxed)
     }
 
-    /// What lies between boundaries, counted.
+    /// Returns the exact size of each part between the split keys.
     fn parts(&self, family: ColumnFamily, keys: &[Bytes]) -> Vec<Extent> {
         let view = self.engine.view();
         let starts = std::iter::once(Bytes::new()).chain(keys.iter().cloned());
@@ -95,7 +95,7 @@ fn version(user_key: &[u8], timestamp: u64) -> Bytes {
     data_key(&key)
 }
 
-/// Bytes that nothing compresses.
+/// Incompressible bytes.
 fn noise(seed: u64, length: usize) -> Vec<u8> {
     let words =
         (0..length as u64 / 8 + 1).flat_map(|word| splitmix64(seed ^ word << 32).to_be_bytes());
@@ -113,7 +113,7 @@ fn write(engine: &dyn Engine, family: ColumnFamily, pairs: impl Iterator<Item = 
     engine.write(batch, Durability::Buffered).expect("write");
 }
 
-/// A pair of a KiB for each number, at a key that `name` makes of it.
+/// Writes a 1 KiB pair at `name(number)` for each number.
 fn fill(engine: &dyn Engine, numbers: Range<u64>, name: impl Fn(u64) -> Vec<u8>) {
     write(engine, FAMILY, numbers.map(|number| (version(&name(number), 1), noise(number, 1000))));
 }
@@ -122,12 +122,12 @@ fn ordered(number: u64) -> Vec<u8> {
     format!("a prefix that is shared by all of the keys of this table {number:012}").into_bytes()
 }
 
-/// Everywhere.
+/// Uniformly distributed keys.
 fn strewn(number: u64) -> Vec<u8> {
     splitmix64(number).to_be_bytes().to_vec()
 }
 
-/// Crowds of one, two and five parts of eight, deep below different prefixes.
+/// Three clusters in the ratio 1:2:5, under different long prefixes.
 fn crowded(number: u64) -> Vec<u8> {
     let crowd = [b'a', b'b', b'b', b'z', b'z', b'z', b'z', b'z'][number as usize % 8];
     let mut key = vec![crowd; 70];
@@ -136,7 +136,7 @@ fn crowded(number: u64) -> Vec<u8> {
     key
 }
 
-/// Half of the keys below a half of the space, half of these below its half, and so on.
+/// Exponentially skewed keys: half in one half of the key space, a quarter in the next quarter, and so on.
 fn crammed(number: u64) -> Vec<u8> {
     let places = number.trailing_ones().min(40);
     (splitmix64(number) >> places >> 8).to_be_bytes().to_vec()
@@ -191,9 +191,9 @@ fn a_region_a_little_below_the_limit_is_left_as_it_is_without_being_read() {
     for case in Case::each(filled, |engine| engine.flush(FAMILY)) {
         let (keys, size) = case.look();
         assert_eq!((keys.len(), case.scans()), (0, 0));
-        // Nothing is sampled here, and while tables are merged the engine knows the bytes of a range less exactly.
+        // Nothing is sampled here, and the engine's range sizes are less accurate during compaction.
         assert_within(size.extent.bytes, case.parts(FAMILY, &[])[0].bytes, 10, "its size");
-        // What was measured and has not grown is not measured again, whatever the engine says.
+        // A measured region that has not grown is not measured again, whatever size the engine reports.
         let other = Case {
             config: RaftConfig { region_size_max: ByteSize::mib(23), ..case.config },
             ..case

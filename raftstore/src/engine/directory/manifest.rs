@@ -1,8 +1,8 @@
-//! `skerry-manifest.toml`: what a data directory is, in a text that an operator can read. Written and
-//! checked by [`super::DataDirectory`] alone.
+//! `skerry-manifest.toml`: a human-readable description of a data directory. Only [`super::DataDirectory`] writes and
+//! checks it.
 //!
-//! The last line holds a checksum of all lines above it. A file that was cut short would otherwise read
-//! as one of a store that never joined a cluster, and such a store would join a second time.
+//! The last line is a checksum of the lines above. Without it, a truncated file would look like that of a store that
+//! never joined a cluster, and the store would join a second time.
 
 use std::path::Path;
 
@@ -22,11 +22,8 @@ const HEADER: &str =
 pub struct Manifest {
     /// What kind of process owns the directory.
     pub kind: Kind,
-    /// Whether its state is this process's alone or that of one replica.
     pub mode: Mode,
-    /// Where the raft log is.
     pub log: LogKind,
-    /// Whose directory it is, as far as that is known.
     pub identity: Identity,
 }
 
@@ -47,7 +44,7 @@ struct Lines {
     api_version: Option<u32>,
 }
 
-/// The data engines there have ever been.
+/// Every data engine ever supported.
 #[derive(Clone, Copy, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 enum DataKind {
@@ -55,7 +52,6 @@ enum DataKind {
 }
 
 impl Manifest {
-    /// The file's bytes.
     pub(super) fn encode(&self) -> Vec<u8> {
         let lines = Lines {
             format_version: FORMAT_VERSION,
@@ -73,14 +69,14 @@ impl Manifest {
         format!("{guarded}{checksum}").into_bytes()
     }
 
-    /// Reads the bytes of the file `path`.
+    /// Decodes the file's contents. `path` is used in errors.
     pub(super) fn decode(bytes: &[u8], path: &Path) -> Result<Manifest> {
         let damaged = |reason: &str| Error::Damaged {
             what: path.display().to_string(),
             reason: format!("{reason}; put the file back from a copy of this directory"),
         };
         let text = std::str::from_utf8(bytes).map_err(|_| damaged("it is not text"))?;
-        // The version comes first: later ones may guard and name everything else in another way.
+        // Check the version first: later versions may use other checksums and fields.
         check_version(text, path)?;
         let guarded = text.rfind("checksum = ").map_or(text, |start| &text[..start]);
         if text.strip_prefix(guarded) != Some(&checksum_line(guarded.as_bytes())) {
@@ -102,7 +98,7 @@ impl Manifest {
     }
 }
 
-/// Refuses the files of other versions by their number.
+/// Refuses other format versions.
 fn check_version(text: &str, path: &Path) -> Result<()> {
     let table: Option<toml::Table> = text.parse().ok();
     let version = table.as_ref().and_then(|table| table.get("format-version")?.as_integer());
@@ -123,7 +119,7 @@ fn check_version(text: &str, path: &Path) -> Result<()> {
     }
 }
 
-/// An undamaged file that names something else than we know: a newer program wrote it.
+/// The error for an intact file with unknown contents, which a newer version must have written.
 fn unknown(path: &Path, message: &str) -> Error {
     Error::DirectoryMismatch {
         path: directory_of(path),

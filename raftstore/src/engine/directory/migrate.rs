@@ -1,12 +1,12 @@
-//! Opens the raft log of a data directory, and moves it when `raft-engine.enable` was changed.
+//! Opens a data directory's raft log, migrating it between engines if `raft-engine.enable` has changed.
 //!
-//! A move goes in these steps, and a start after a crash between any two of them ends with one whole log:
+//! A crash between any two steps of a migration leaves one complete log:
 //!
-//! 1. what an interrupted move left in the new place is removed: the manifest does not name it;
-//! 2. every region is copied, state and entries, in batches of bounded size, and synced;
-//! 3. both logs are read side by side and must agree;
-//! 4. the manifest is replaced: from this moment the new log is the log;
-//! 5. the old one is removed, now or at the next start.
+//! 1. remove leftovers of an interrupted migration, which the manifest does not name;
+//! 2. copy every region's state and entries in bounded batches, and sync;
+//! 3. read both logs and check that they match;
+//! 4. replace the manifest, which is the commit point;
+//! 5. remove the old log, now or at the next start.
 //!
 //! Raft and data are untouched: a log means the same in either engine.
 
@@ -21,7 +21,7 @@ use crate::engine::log::rocks::RocksLog;
 use crate::engine::log::{LogBatch, LogEngine, LogOperation};
 use crate::{Error, Result};
 
-/// Bytes of entries in one batch of a move: its memory, and what is lost in time if it is interrupted.
+/// Bytes of entries copied per batch. Bounds memory use.
 const BATCH_BYTES_MAX: usize = 1 << 20;
 
 /// The configuration of both engines.
@@ -43,7 +43,7 @@ impl Opener<'_> {
     }
 }
 
-/// The moments of a move after which everything done so far is on disk. Tests crash at each.
+/// The points between the steps of a migration. Tests crash at each.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Boundary {
     /// One batch of entries is in the new log.
@@ -58,10 +58,10 @@ pub(super) enum Boundary {
     Removed,
 }
 
-/// Called at each boundary; an error from it ends the move there.
+/// Called at each boundary. An error aborts the migration there.
 pub(super) type AtBoundary<'a> = &'a mut dyn FnMut(Boundary) -> Result<()>;
 
-/// Opens the log in the engine that the configuration wants.
+/// Opens the log in the configured engine.
 pub(super) fn open(
     directory: &DataDirectory,
     opener: &Opener<'_>,
@@ -86,7 +86,7 @@ fn remove(path: &Path) -> Result<()> {
     files::remove_directory(path).map_err(|error| failed(path, error))
 }
 
-/// A store that is known to a cluster has a log; without it, it would vote twice in one term.
+/// A store that has joined a cluster must have a log. Without it, the store could vote twice in one term.
 fn check_presence(directory: &DataDirectory, kind: LogKind) -> Result<()> {
     let path = directory.log_path(kind);
     let is_empty = std::fs::read_dir(&path).map_or(true, |mut entries| entries.next().is_none());
@@ -153,7 +153,7 @@ fn copy_region(
     Ok(())
 }
 
-/// Reads both logs from end to end and refuses to go on unless they are the same.
+/// Compares both logs in full, and fails if they differ.
 fn verify(old: &dyn LogEngine, new: &dyn LogEngine) -> Result<()> {
     let differs = |what: String| Error::Damaged {
         what: "the copy of the raft log".to_string(),

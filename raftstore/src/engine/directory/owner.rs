@@ -1,11 +1,10 @@
-//! `skerry-owner`: in `data/` and in `raft/`, a line that says whose they are.
+//! `skerry-owner`: a one-line file in `data/` and `raft/` that names the store they belong to.
 //!
-//! The manifest names the store, and a whole directory that was copied carries it along. A part that was put into
-//! the directory of another store would not be noticed: both hold replicas of the same regions. Such a store would
-//! answer with another's data, or vote a second time in another's name.
+//! The manifest identifies a whole directory, but cannot reveal a subdirectory copied from another store, which holds
+//! replicas of the same regions. The store would then serve the other's data, or vote a second time in its name.
 //!
-//! The lines are written before the manifest gets the identity, so a part without one is as old as the directory:
-//! it gets its line when it is next opened.
+//! Owner files are written before the manifest gets its identity. A subdirectory without one is therefore as old as the
+//! directory, and gets the file when next opened.
 
 use std::fs;
 use std::io;
@@ -14,13 +13,12 @@ use std::path::Path;
 use super::{Identity, failed, files, mismatch};
 use crate::Result;
 
-/// Name of the file.
 const OWNER: &str = "skerry-owner";
 
-/// The parts of a directory that can be put into another.
+/// The subdirectories that could be mixed up between stores.
 const PARTS: [&str; 2] = ["data", "raft"];
 
-/// Writes whose the parts are that are there.
+/// Writes the owner file into each subdirectory that exists.
 pub(super) fn write(directory: &Path, identity: &Identity) -> Result<()> {
     let Some(line) = line(identity) else { return Ok(()) };
     for part in PARTS.map(|part| directory.join(part)).iter().filter(|part| part.exists()) {
@@ -30,7 +28,7 @@ pub(super) fn write(directory: &Path, identity: &Identity) -> Result<()> {
     Ok(())
 }
 
-/// Refuses parts of another store, and adds the line where it is missing.
+/// Refuses another store's subdirectories, and adds missing owner files.
 pub(super) fn check(directory: &Path, identity: &Identity) -> Result<()> {
     let Some(line) = line(identity) else { return Ok(()) };
     let mut is_missing = false;
@@ -54,7 +52,7 @@ pub(super) fn check(directory: &Path, identity: &Identity) -> Result<()> {
     if is_missing { write(directory, identity) } else { Ok(()) }
 }
 
-/// What the file says; nothing as long as the store has no id.
+/// The file's contents, or `None` until the store has an id.
 fn line(identity: &Identity) -> Option<String> {
     let (cluster, store) = identity.cluster_id.zip(identity.store_id)?;
     Some(format!("store {store} of cluster {cluster}\n"))

@@ -1,5 +1,4 @@
-//! Data directories: what is refused and with which words, and the move of a raft log with a crash at
-//! every boundary.
+//! Data directories: refusals and their messages, and log migration with a crash at every boundary.
 
 use bytes::Bytes;
 use raft::eraftpb::Entry;
@@ -61,7 +60,7 @@ fn a_start_without_room_gets_the_reserve_and_any_other_leaves_it() {
     reserve.make(1 << 20).expect("there is room");
     open();
     assert_eq!(reserve.held(), 1 << 20);
-    // More than is free; a file with a hole takes no blocks.
+    // Larger than the free space, which is possible because the file is sparse.
     let free = Disk::of(root.path()).expect("a disk").free;
     let file = File::create(root.path().join("reserve")).expect("a file");
     file.set_len(2 * free).expect("a file may have holes");
@@ -276,7 +275,7 @@ fn a_move_of_the_log_that_is_interrupted_anywhere_loses_nothing() {
         });
         let finished = crashed.is_ok();
         drop((crashed, directory));
-        // Whichever engine is wanted next: the log is there, whole.
+        // The log is complete, whichever engine is selected next.
         let (directory, log) = open_log(root.path(), moment % 2 == 0).expect("opens after a crash");
         assert_filled(&*log);
         drop((log, directory));
@@ -334,7 +333,7 @@ fn a_part_of_another_stores_directory_is_refused() {
         fs::rename(own.join(part), other.join(part)).expect("moves back");
         fs::rename(root.path().join("aside"), own.join(part)).expect("moves back");
     }
-    // One from before there were such lines gets them.
+    // A directory that predates owner files gets them.
     fs::remove_file(own.join("data/skerry-owner")).expect("removes");
     DataDirectory::open(&own, purpose).expect("its own");
     assert!(own.join("data/skerry-owner").exists());

@@ -1,7 +1,7 @@
-//! The raft log that simulations crash: maps in memory that know what was synced.
+//! An in-memory raft log for simulations, which tracks which batches were synced.
 //!
-//! [`MemoryLog::crash`] does to it what power loss does to a real one: it keeps what was synced and, of
-//! the batches written since, as many of the oldest as the caller's seed says.
+//! [`MemoryLog::crash`] simulates power loss. It keeps the synced batches and a prefix of the rest, chosen by the
+//! caller.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -26,7 +26,7 @@ pub struct MemoryLog {
 struct Content {
     /// What readers see.
     present: BTreeMap<u64, Region>,
-    /// What a crash cannot take.
+    /// The state that survives any crash.
     durable: BTreeMap<u64, Region>,
     /// The batches since the last sync, oldest first.
     unsynced: Vec<LogBatch>,
@@ -48,7 +48,6 @@ impl Region {
 }
 
 impl MemoryLog {
-    /// An empty log.
     pub fn new() -> MemoryLog {
         MemoryLog::default()
     }
@@ -58,7 +57,7 @@ impl MemoryLog {
         self.content().unsynced.len()
     }
 
-    /// Loses power: of the batches that were not synced, only the oldest `surviving` are still there.
+    /// Simulates power loss, keeping only the oldest `surviving` unsynced batches.
     pub fn crash(&self, surviving: usize) {
         let mut content = self.content();
         let mut batches = std::mem::take(&mut content.unsynced);
@@ -162,7 +161,7 @@ impl LogEngine for MemoryLog {
     }
 }
 
-/// Does what a checked batch says.
+/// Applies a validated batch.
 fn apply(regions: &mut BTreeMap<u64, Region>, batch: &LogBatch) {
     for operation in batch.operations() {
         match operation {

@@ -6,15 +6,14 @@
 //!
 //! # The contract
 //!
-//! 1. **A batch is atomic** over all its regions, and its parts take effect in the order they were added.
-//! 2. **Append** puts entries with consecutive indexes at the end of a region's log; if the first of them
-//!    has an index that is already there, everything from that index on is cut first (a new leader's
-//!    entries win). **Invariant.** A log has no gap: the first appended index is at most last + 1, unless
-//!    the log is empty. Breaking this panics: it means that raft was misunderstood above.
-//! 3. **Compact to** `index` forgets every entry below it. Reading below is answered *compacted*.
-//! 4. **Clean** forgets a region whole, entries and state. Later parts of the same batch may begin it anew.
-//! 5. **Durability** is that of the data engine: [`Durability::Synced`] covers this batch and everything
-//!    before it, and what power loss takes is a suffix of the batches.
+//! 1. **A batch is atomic** across regions, and its operations take effect in the order they were added.
+//! 2. **Append** adds entries with consecutive indexes to a region's log. If the first index already exists, the log is
+//!    truncated from there first (a new leader's entries win). **Invariant.** A log has no gaps: unless it is empty,
+//!    the first appended index is at most last + 1. A violation is a bug in the caller, and panics.
+//! 3. **Compact to** `index` deletes every entry below it. Those entries can no longer be read.
+//! 4. **Clean** deletes a region's entries and state. Later operations in the same batch may recreate it.
+//! 5. **Durability** works as in the data engine: [`Durability::Synced`] covers this batch and all earlier ones, and
+//!    power loss drops only a suffix of the batches.
 //!
 //! What it does not do: it does not know terms, votes or which entries are committed.
 
@@ -38,9 +37,9 @@ pub enum LogOperation {
     Append(u64, Vec<Entry>),
     /// Replaces the raft state.
     State(u64, RaftLocalState),
-    /// Forgets entries below the index (contract, 3).
+    /// Deletes entries below the index (contract, 3).
     CompactTo(u64, u64),
-    /// Forgets the region (contract, 4).
+    /// Deletes the region (contract, 4).
     Clean(u64),
 }
 
@@ -51,12 +50,10 @@ pub struct LogBatch {
 }
 
 impl LogBatch {
-    /// A batch without changes.
     pub fn new() -> LogBatch {
         LogBatch::default()
     }
 
-    /// Adds one change behind the others.
     pub fn push(&mut self, operation: LogOperation) {
         self.operations.push(operation);
     }
@@ -66,13 +63,12 @@ impl LogBatch {
         &self.operations
     }
 
-    /// Whether there is nothing to do.
     pub fn is_empty(&self) -> bool {
         self.operations.is_empty()
     }
 }
 
-/// What the log holds of one region.
+/// The index range of a region's stored entries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LogBounds {
     /// Index of the oldest entry.
@@ -83,8 +79,7 @@ pub struct LogBounds {
 
 /// The log engine. See the contract above; shared by all threads, written by one.
 pub trait LogEngine: Send + Sync {
-    /// Applies `batch` atomically; answers how many bytes went to the log, for the write amplification that
-    /// `/metrics` shows.
+    /// Applies `batch` atomically. Returns the bytes written, for the write amplification in `/metrics`.
     fn write(&self, batch: LogBatch, durability: Durability) -> Result<u64>;
 
     /// The raft state of a region, if it has one.
@@ -93,23 +88,23 @@ pub trait LogEngine: Send + Sync {
     /// The oldest and newest entry of a region, if there is any.
     fn bounds(&self, region: u64) -> Result<Option<LogBounds>>;
 
-    /// The entry at `index`, or nothing when it was compacted or never there.
+    /// Returns the entry at `index`, or `None` if it was compacted or never existed.
     fn entry(&self, region: u64, index: u64) -> Result<Option<Entry>>;
 
-    /// Entries from `low` up to but without `high`, as many as fit in `bytes_max` but at least one. The range
-    /// must lie inside the bounds: anything else is *damaged* or a misuse, and an error.
+    /// Returns the entries in `low..high` that fit in `bytes_max`, but at least one. A range outside the bounds means
+    /// damage or misuse, and is an error.
     fn entries(&self, region: u64, low: u64, high: u64, bytes_max: usize) -> Result<Vec<Entry>>;
 
     /// Every region with entries or state, ascending.
     fn regions(&self) -> Result<Vec<u64>>;
 
-    /// Frees files of forgotten entries. Slow: for the background pool. Answers the regions whose old entries
-    /// keep files alive, for the caller to compact.
+    /// Frees files of deleted entries. Slow, so run it in the background. Returns the regions whose old entries pin
+    /// files, for the caller to compact.
     fn purge(&self) -> Result<Vec<u64>>;
 }
 
-/// The error of [`LogEngine::entries`] for a range that is not there whole. Either the caller asks for
-/// what was compacted, or entries that were acknowledged are gone.
+/// The error of [`LogEngine::entries`] for a range that is not fully present. Either the caller asked for compacted
+/// entries, or acknowledged entries were lost.
 fn outside(region: u64, low: u64, high: u64, bounds: Option<LogBounds>) -> Error {
     let present = match bounds {
         Some(LogBounds { first, last }) => format!("{first}..={last}"),

@@ -1,7 +1,7 @@
-//! What a batch will do to the bounds of each region, worked out and checked before anything is written.
+//! Computes and validates a batch's effect on each region's bounds before anything is written.
 //!
-//! All three log engines go through here, so that they refuse the same misuse with the same words, and
-//! raft-engine never sees a batch on which it would panic halfway.
+//! All three log engines use this, so they reject the same misuse with the same message, and raft-engine never gets a
+//! batch on which it would panic halfway.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -23,13 +23,12 @@ impl<'a> Outlook<'a> {
         Outlook { current, changed: BTreeMap::new() }
     }
 
-    /// The bounds of a region after what was announced.
     pub(super) fn bounds(&self, region: u64) -> Option<LogBounds> {
         self.changed.get(&region).copied().unwrap_or_else(|| (self.current)(region))
     }
 
-    /// Announces an append; answers the indexes behind the new last entry that it cuts off. Panics on
-    /// entries that are not consecutive, leave a gap, or lie below what was compacted.
+    /// Records an append. Returns the indexes it truncates beyond the new last entry. Panics if the entries are not
+    /// consecutive, leave a gap, or start in the compacted range.
     pub(super) fn append(&mut self, region: u64, entries: &[Entry]) -> Range<u64> {
         let (Some(head), Some(tail)) = (entries.first(), entries.last()) else { return 0..0 };
         for pair in entries.windows(2) {
@@ -56,7 +55,7 @@ impl<'a> Outlook<'a> {
         cut
     }
 
-    /// Announces that entries below `index` are forgotten; answers the indexes of those that are there.
+    /// Records a compaction of the entries below `index`. Returns the indexes it deletes.
     pub(super) fn compact(&mut self, region: u64, index: u64) -> Range<u64> {
         let Some(bounds) = self.bounds(region) else { return 0..0 };
         let forgotten = bounds.first..index.min(bounds.last + 1);
@@ -68,12 +67,12 @@ impl<'a> Outlook<'a> {
         forgotten
     }
 
-    /// Announces that a region is forgotten whole.
+    /// Records the deletion of a whole region.
     pub(super) fn clean(&mut self, region: u64) {
         self.changed.insert(region, None);
     }
 
-    /// Every region whose bounds the batch sets, with the new ones.
+    /// Returns the new bounds of every region that the batch changes.
     pub(super) fn into_changed(self) -> BTreeMap<u64, Option<LogBounds>> {
         self.changed
     }

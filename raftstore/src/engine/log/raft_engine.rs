@@ -1,25 +1,25 @@
 //! The raft log in raft-engine, the default: an append-only log of all regions with its index in memory.
 //!
-//! What the crate leaves to its user, and how it is done here:
+//! The crate leaves several things to its user:
 //!
-//! 1. **Durability** comes only from a write that asks for it; its `sync` does nothing, and neither does a
-//!    synced write of nothing. So a synced empty batch writes a few bytes.
-//! 2. **Misuse**: the crate panics halfway through a batch on gaps and on entries below what was
-//!    compacted. Every batch is checked before it is handed over ([`super::outlook`]).
-//! 3. **Compaction** is only a record, and the record may be purged before the entries, copied on by the
-//!    crate, are: they would come back. So every region keeps the index of its oldest entry as a value,
-//!    which is never lost, and a start compacts again.
-//! 4. **Damage** is looked for before the crate opens its files ([`log_files`]).
-//! 5. **Old files are removed, not kept for reuse.** Reuse would leave gaps in the file numbers after a
-//!    crash, which cannot be told from lost files; it would never give space back; and on ext4 a synced
-//!    write into a reused file was not faster than into a fresh one, which the crate allocates ahead.
+//! 1. **Durability** comes only from a synced write. The crate's `sync` is a no-op, and so is a synced empty write. A
+//!    synced empty batch therefore writes a few bytes.
+//! 2. **Misuse**: the crate panics halfway through a batch on gaps and on entries in the compacted range. Every batch
+//!    is validated first ([`super::outlook`]).
+//! 3. **Compaction** is only a record, which may be purged while rewritten copies of the entries survive. Those would
+//!    reappear. So every region also stores its oldest index as a value, which is never lost, and compaction is
+//!    repeated at startup.
+//! 4. **Damage** is checked for before the crate opens its files ([`log_files`]).
+//! 5. **Old files are removed, not recycled.** After a crash, recycling would leave gaps in the file numbers that look
+//!    like lost files. It would never free space, and on ext4 a synced write to a recycled file was no faster than to a
+//!    fresh one, which the crate preallocates.
 //! 6. **Two logs in one process** never share a file number (see [`log_files::create`]).
 //!
-//! A failed sync panics inside the crate, on the thread that wrote: the process ends, as it must.
+//! A failed sync panics inside the crate on the writing thread, which terminates the process, as it must.
 //!
-//! What it does not do: batches that were written without sync are not in order on the medium. When
-//! several are lost together, the crate may find an earlier one's entries torn and a later one whole; it
-//! then knows these entries and fails when they are read. Entries are therefore always written synced.
+//! What it does not do: unsynced batches may reach the disk out of order. After power loss the crate may find an
+//! earlier batch's entries torn and a later batch intact. It then indexes the torn entries and fails when they are
+//! read. Entries are therefore always written synced.
 
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
@@ -58,7 +58,7 @@ impl MessageExt for EntryFormat {
 /// The log on raft-engine.
 pub struct RaftEngineLog {
     engine: raft_engine::Engine,
-    /// A batch is checked against the bounds and written while nobody else writes.
+    /// Serialises writers, so that the bounds cannot change between validating a batch and writing it.
     writer: Mutex<()>,
     directory: PathBuf,
     /// Dropped after the engine, when its files are closed.
@@ -66,7 +66,7 @@ pub struct RaftEngineLog {
 }
 
 impl RaftEngineLog {
-    /// Opens the log in `directory`, which is made when it is not there. Its parent must be.
+    /// Opens the log in `directory`, creating it if needed. Its parent must exist.
     pub fn open(directory: &Path, config: &RaftEngineConfig) -> Result<RaftEngineLog> {
         if !directory.exists() {
             log_files::create(directory, |staging| open_engine(staging, config).map(drop))?;
@@ -84,7 +84,7 @@ impl RaftEngineLog {
         Ok(log)
     }
 
-    /// Forgets once more what was compacted before and came back.
+    /// Deletes compacted entries that reappeared during recovery.
     fn compact_again(&self) -> Result<()> {
         let mut batch = raft_engine::LogBatch::default();
         for region in self.engine.raft_groups() {
@@ -104,7 +104,7 @@ impl RaftEngineLog {
         Some(LogBounds { first, last })
     }
 
-    /// Adds one part to a batch of the crate, having announced it to `outlook`.
+    /// Records an operation in `outlook` and adds it to the crate's batch.
     fn translate(
         operation: &LogOperation,
         outlook: &mut Outlook<'_>,
@@ -137,8 +137,8 @@ impl RaftEngineLog {
         }
     }
 
-    /// Does `read`, twice if need be: between looking up where an entry lies and reading it there, a purge
-    /// may have copied it on and removed the file.
+    /// Calls `read`, retrying once: a purge may move an entry and remove its file between the index lookup and the
+    /// read.
     fn read<T>(
         &self,
         read: impl Fn() -> raft_engine::Result<T>,
@@ -149,8 +149,8 @@ impl RaftEngineLog {
 
 impl LogEngine for RaftEngineLog {
     fn write(&self, batch: LogBatch, durability: Durability) -> Result<u64> {
-        // A writer panics only while it checks its batch, before it changes anything, or in a failed sync,
-        // after which nobody writes.
+        // Poisoning is harmless: a writer panics only during validation, before any change, or in a failed sync, which
+        // terminates the process.
         let _writer = self.writer.lock().unwrap_or_else(PoisonError::into_inner);
         let current = |region| self.current(region);
         let mut outlook = Outlook::from(&current);
@@ -200,7 +200,7 @@ impl LogEngine for RaftEngineLog {
     }
 
     fn regions(&self) -> Result<Vec<u64>> {
-        // The crate also lists regions that it has only heard of.
+        // The crate also lists regions that have neither entries nor state.
         let has_anything = |region: &u64| {
             self.current(*region).is_some() || self.engine.get(*region, STATE).is_some()
         };
@@ -219,7 +219,7 @@ impl LogEngine for RaftEngineLog {
     }
 }
 
-/// Records how the files ended, when the log is dropped in an orderly stop.
+/// Writes the clean-stop record when the log is dropped normally.
 struct CleanStop {
     directory: PathBuf,
 }
@@ -265,11 +265,11 @@ fn first_unreadable(files: &[PathBuf]) -> Option<PathBuf> {
     files.iter().find(|path| !is_whole(path)).cloned()
 }
 
-/// An error of the crate, by who must act.
+/// Classifies an error from the crate as a full disk, damage or an engine failure.
 fn failed(operation: &'static str, path: &Path, error: raft_engine::Error) -> Error {
     use raft_engine::Error as Crate;
     let reason = error.to_string();
-    // The crate's word for a full disk; it does not pass on the system's.
+    // The crate reports a full disk with this text, and drops the OS error.
     if reason.contains("nospace") {
         return Error::DiskFull { path: path.to_path_buf(), reason };
     }

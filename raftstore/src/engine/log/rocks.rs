@@ -5,11 +5,11 @@
 //! | raft state | region (8 bytes, big-endian), `01` | `raft_serverpb.RaftLocalState` |
 //! | entry | region, `02`, index (8 bytes, big-endian) | `eraftpb.Entry` |
 //!
-//! The database holds nothing else, so these keys never meet those of `crate::keys`. A region's keys are
-//! neighbours, its state before its entries, and entries lie in the order of their indexes.
+//! The database holds nothing else, so these keys never collide with those of `crate::keys`. A region's keys are
+//! contiguous: its state, then its entries in index order.
 //!
 //! Bounds are kept in memory: the keys of compacted entries are deleted by ranges, and finding the first
-//! live key behind many deletions would cost more the longer a store runs.
+//! live key after many tombstones would cost more the longer a store runs.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -35,21 +35,21 @@ const BEHIND: u8 = 0x03;
 /// The log on RocksDB.
 pub struct RocksLog {
     database: DB,
-    /// Regions with entries. Changed after the database, by the one who holds `writer`.
+    /// Regions with entries. Updated after the database, while holding `writer`.
     bounds: RwLock<BTreeMap<u64, LogBounds>>,
-    /// A batch is checked against the bounds and written while nobody else writes.
+    /// Serialises writers, so that the bounds cannot change between validating a batch and writing it.
     writer: Mutex<()>,
 }
 
 impl RocksLog {
-    /// Opens the log in `directory`, which is made when it is not there. Its parent must be.
+    /// Opens the log in `directory`, creating it if needed. Its parent must exist.
     pub fn open(directory: &Path, config: &RocksConfig) -> Result<RocksLog> {
         let mut options = options(config);
         if !directory.exists() {
             options.create_if_missing(true);
             files::make_directory(directory, |staging| open_database(&options, staging).map(drop))?;
         }
-        // A directory that is there is whole, and one that lost its files must not begin anew.
+        // Creation is atomic, so an existing directory without files has lost them, and must not start empty.
         options.create_if_missing(false);
         let database = open_database(&options, directory)?;
         let log = RocksLog { database, bounds: RwLock::default(), writer: Mutex::default() };
@@ -79,7 +79,7 @@ impl RocksLog {
         Ok(first.zip(last).map(|(first, last)| LogBounds { first, last }))
     }
 
-    /// Adds one part to a batch of RocksDB, having announced it to `outlook`.
+    /// Records an operation in `outlook` and adds it to the RocksDB batch.
     fn translate(
         operation: &LogOperation,
         outlook: &mut Outlook<'_>,
@@ -210,7 +210,7 @@ impl LogEngine for RocksLog {
     }
 
     fn purge(&self) -> Result<Vec<u64>> {
-        // RocksDB merges deletions away on its own.
+        // RocksDB compacts deleted entries away by itself.
         Ok(Vec::new())
     }
 }
@@ -240,8 +240,7 @@ fn open_database(options: &Options, directory: &Path) -> Result<DB> {
 
 fn options(config: &RocksConfig) -> Options {
     let mut options = Options::default();
-    // As for the data engine: up to the first record that is not whole; a log file that was synced and is
-    // missing or short is an error.
+    // As in the data engine: recover up to the first torn record, and fail if a synced WAL is missing or short.
     options.set_wal_recovery_mode(DBRecoveryMode::PointInTime);
     options.set_track_and_verify_wals_in_manifest(true);
     options.set_write_buffer_size(config.write_buffer_size.length());
@@ -250,7 +249,7 @@ fn options(config: &RocksConfig) -> Options {
     options.set_max_bytes_for_level_base(config.level_base_size.bytes());
     options.set_wal_bytes_per_sync(config.wal_bytes_per_sync.bytes());
     options.set_bytes_per_sync(config.bytes_per_sync.bytes());
-    // A log is small beside the data, so a small part of what is allowed for it keeps every file open.
+    // The log is much smaller than the data, so a fraction of the limit keeps all its files open.
     options.set_max_open_files(i32::try_from(config.open_files_max / 4).unwrap_or(i32::MAX));
     options.set_compression_type(DBCompressionType::Lz4);
     options.set_keep_log_file_num(2);
@@ -259,7 +258,7 @@ fn options(config: &RocksConfig) -> Options {
     options
 }
 
-/// Reading confined to the entries of one region.
+/// Read options bounded to one region's entries.
 fn within(region: u64) -> ReadOptions {
     let mut options = ReadOptions::default();
     options.set_iterate_lower_bound(entry_key(region, 0));
@@ -281,7 +280,7 @@ fn entry_key(region: u64, index: u64) -> Vec<u8> {
     key
 }
 
-/// The first key behind all keys of a region.
+/// The first key after all keys of a region.
 fn region_end(region: u64) -> Vec<u8> {
     let mut key = region.to_be_bytes().to_vec();
     key.push(BEHIND);
@@ -296,7 +295,7 @@ fn index_of(key: &[u8]) -> Option<u64> {
     Some(u64::from_be_bytes(key.get(9..)?.try_into().ok()?))
 }
 
-/// Reads an entry that was stored under `index`, and checks that it is that one.
+/// Decodes the entry stored under `index`, and checks that its index matches.
 fn decode_entry(region: u64, index: u64, bytes: &[u8]) -> Result<Entry> {
     let entry = Entry::parse_from_bytes(bytes);
     let entry = entry.map_err(|error| damaged(region, &format!("entry {index}: {error}")))?;
@@ -319,17 +318,16 @@ mod tests {
     use super::*;
     use crate::engine::log::tests::copy_as_killed;
 
-    /// Entries of which each takes 512 bytes of RocksDB's own log, so that they end with its first block exactly.
+    /// An entry that takes 512 bytes in the WAL, so that records end exactly at the first block boundary.
     fn entry(index: u64) -> Entry {
         let mut entry = Entry { index, term: 6, data: vec![7; 300].into(), ..Entry::default() };
-        // Besides its value a record has a head, that of a batch, a kind, two lengths, and a key.
+        // The overhead is the record header, the batch header, a kind, two lengths and the key.
         let missing = 512 - (7 + 12 + 1 + 1 + 2 + 17) - entry.compute_size() as usize;
         entry.data = vec![7; 300 + missing].into();
         entry
     }
 
-    /// What power loss leaves of writes that were not synced. RocksDB alone would go on behind the missing page, and
-    /// the log would have a gap.
+    /// Power loss can drop a page of unsynced writes. RocksDB alone would continue past it, leaving a gap in the log.
     #[test]
     fn a_page_that_is_missing_takes_all_later_entries() {
         let root = tempfile::tempdir().expect("a directory");

@@ -33,10 +33,10 @@ pub(super) fn entry(index: u64, term: u64, data: impl Into<Bytes>) -> Entry {
 
 /// One engine under test, and how to open it again.
 struct Subject {
-    /// Nothing while it is closed.
+    /// `None` while closed.
     log: Option<Arc<dyn LogEngine>>,
     open: Box<dyn Fn() -> Arc<dyn LogEngine>>,
-    /// The same engine, where it can crash.
+    /// The same engine, if it can simulate a crash.
     memory: Option<Arc<MemoryLog>>,
     _directory: Option<tempfile::TempDir>,
 }
@@ -116,7 +116,7 @@ fn line(entries: &[Entry]) -> String {
     words.collect::<Vec<_>>().join(" ")
 }
 
-/// What a script may say. Changes gather until `write`.
+/// Script commands. Changes accumulate until `write`.
 #[derive(goldenscript::Command)]
 enum Command {
     /// append REGION INDEX@TERM... [size=BYTES]
@@ -137,7 +137,7 @@ enum Command {
     Compact(u64, u64),
     /// clean REGION
     Clean(u64),
-    /// write [sync=true]: applies what gathered, as one batch.
+    /// write [sync=true]: applies the accumulated changes as one batch.
     Write {
         #[arg(key, optional)]
         sync: bool,
@@ -282,7 +282,7 @@ impl Chance {
 /// Random changes that respect the contract, given what the log holds.
 fn random_batch(chance: &mut Chance, log: &dyn LogEngine) -> LogBatch {
     let mut batch = LogBatch::new();
-    // One part for each region, so that what `log` tells of its bounds is still true.
+    // One operation per region, so that the bounds read from `log` stay valid.
     for region in 1..=4 {
         let bounds = log.bounds(region).expect("bounds");
         match chance.below(12) {

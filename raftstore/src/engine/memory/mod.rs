@@ -1,20 +1,18 @@
-//! The data engine in memory: for simulations, which crash it, and as the model that RocksDB is
-//! held to.
+//! An in-memory data engine, for crash simulations and as the reference model for RocksDB.
 //!
 //! How it works:
 //!
-//! 1. The newest state is one [`OrderedMap`] for each family. A view is a copy of the five maps,
-//!    which shares everything with them and costs five counters.
-//! 2. Beside it stand the *durable* state, as of the last sync, and the batches written since. A
-//!    sync makes the durable state a copy of the newest and forgets the batches.
-//! 3. [`MemoryEngine::crash`] plays as many of those batches over the durable state as the caller
-//!    says had reached the medium, and answers the engine that a restart finds.
+//! 1. The newest state is one [`OrderedMap`] per family. A view clones the five maps, which only increments five
+//!    reference counts.
+//! 2. The engine also keeps the *durable* state as of the last sync, and the batches written since. A sync copies the
+//!    newest state to the durable one and drops the batches.
+//! 3. [`MemoryEngine::crash`] replays a prefix of those batches, chosen by the caller, over the durable state, and
+//!    returns the engine that a restart would find.
 //!
-//! **Invariant.** The newest state is the durable one with all unsynced batches played over it, but
-//! for ranges that were destroyed (see [`MemoryEngine::crash`]).
+//! **Invariant.** The newest state equals the durable state plus all unsynced batches, except for destroyed ranges (see
+//! [`MemoryEngine::crash`]).
 //!
-//! What it does not do: it has no limit on memory, and nothing of it outlives the process but
-//! checkpoints and tables, which are files.
+//! What it does not do: it has no memory limit, and only checkpoints and table files outlive the process.
 
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, RwLock, RwLockReadGuard, RwLockWriteGuard};
@@ -31,8 +29,8 @@ use crate::{Error, Result};
 mod ordered_map;
 mod table_file;
 
-/// Bytes of batches that may wait for a sync. Beyond it they count as synced, as RocksDB writes out
-/// a full buffer on its own: it bounds the memory of a run that never syncs.
+/// Beyond this many unsynced bytes the engine syncs by itself, as RocksDB flushes a full memtable. This bounds the
+/// memory of a run that never syncs.
 const UNSYNCED_BYTES_MAX: usize = 64 << 20;
 
 /// The data engine in memory.
@@ -44,9 +42,9 @@ pub struct MemoryEngine {
 #[derive(Default)]
 struct State {
     newest: Families,
-    /// What a crash at this moment is sure to leave.
+    /// The state that survives any crash.
     durable: Families,
-    /// What was written since, oldest first.
+    /// The batches since the last sync, oldest first.
     unsynced: Vec<WriteBatch>,
     unsynced_bytes: usize,
 }
@@ -56,7 +54,6 @@ struct State {
 struct Families([OrderedMap; ColumnFamily::ALL.len()]);
 
 impl MemoryEngine {
-    /// An engine without a key.
     pub fn new() -> MemoryEngine {
         MemoryEngine::default()
     }
@@ -75,12 +72,11 @@ impl MemoryEngine {
         self.read().unsynced.len()
     }
 
-    /// What is found after power loss when of the batches since the last sync the first `surviving`
-    /// had reached the medium. A batch that was torn is rejected by its checksum, so it counts as
-    /// lost; which suffix is lost is therefore all there is to choose. This engine stays as it is.
+    /// Returns the engine as it would be after a power loss that kept the first `surviving` unsynced batches. A torn
+    /// batch fails its checksum and counts as lost, so no other outcomes exist. `self` is unchanged.
     ///
-    /// A destroyed range that was not followed by a sync may be back, in part: as with RocksDB,
-    /// whole chunks of it went at once and for good, and the rest with a batch that can be lost.
+    /// A range destroyed since the last sync may partly reappear. As in RocksDB, whole chunks are dropped at once and
+    /// durably, and the rest by a batch that can be lost.
     pub fn crash(&self, surviving: usize) -> MemoryEngine {
         let state = self.read();
         let batches = state.unsynced.len();
@@ -92,7 +88,7 @@ impl MemoryEngine {
         MemoryEngine::holding(families)
     }
 
-    /// What is found after the process was killed and started again: everything written.
+    /// Returns the engine as it would be after a kill and restart, which loses no writes.
     pub fn reopen(&self) -> MemoryEngine {
         MemoryEngine::holding(self.read().newest.clone())
     }
@@ -159,8 +155,8 @@ impl Families {
         }
     }
 
-    /// The places of the first pair in `range` and of the first one behind it; the latter is not
-    /// above the former when there is none.
+    /// Returns the positions of the first pair in `range` and the first pair after it. If the range holds no pairs,
+    /// `end <= start`.
     fn bounds(&self, family: ColumnFamily, range: &KeyRange) -> (Position, Position) {
         let map = self.of(family);
         let end = if range.end.is_empty() { map.end() } else { map.at_or_after(&range.end) };
@@ -218,7 +214,7 @@ impl Engine for MemoryEngine {
         Ok(())
     }
 
-    /// There are no files, so everything counts as if it stood in some, with the size that it has.
+    /// There are no files, so all pairs count here, at their actual size.
     fn table_size(&self, family: ColumnFamily, range: &KeyRange) -> Result<u64> {
         let families = self.read().newest.clone();
         let (start, end) = families.bounds(family, range);
@@ -266,12 +262,11 @@ impl View for MemoryView {
     }
 }
 
-/// Arithmetic on places between `start` and `end`.
 struct MemoryCursor<'a> {
     map: &'a OrderedMap,
     /// The first pair of the range.
     start: Position,
-    /// The first pair behind it.
+    /// The first pair after the range.
     end: Position,
     /// In the range, or nowhere.
     standing: Option<Position>,

@@ -1,4 +1,4 @@
-//! An ordered map whose copies cost nothing: what lets the memory engine hand out views for free.
+//! A copy-on-write ordered map. Clones are cheap, and so are the memory engine's views.
 //!
 //! Pairs lie in chunks of at most [`CHUNK_PAIRS_MAX`], and both the list of chunks and each chunk
 //! are behind an `Arc`. A copy shares everything. The first change after a copy duplicates the list
@@ -16,7 +16,7 @@ const CHUNK_PAIRS_MAX: usize = 128;
 /// A key and its value.
 pub(super) type Pair = (Bytes, Bytes);
 
-/// A place in the map: the pair there, or the end. Valid only for the map it came from, unchanged.
+/// The position of a pair, or the end. Valid only for the map it came from, until that changes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Position {
     chunk: usize,
@@ -38,27 +38,27 @@ impl OrderedMap {
         (found == key).then_some(value)
     }
 
-    /// The place of the first key at or after `key`.
+    /// The position of the first key at or after `key`.
     pub(super) fn at_or_after(&self, key: &[u8]) -> Position {
         self.first_where(|candidate| candidate >= key)
     }
 
-    /// The place of the first key after `key`.
+    /// The position of the first key after `key`.
     pub(super) fn after(&self, key: &[u8]) -> Position {
         self.first_where(|candidate| candidate > key)
     }
 
-    /// The place behind the last pair.
+    /// The position after the last pair.
     pub(super) fn end(&self) -> Position {
         Position { chunk: self.chunks.len(), offset: 0 }
     }
 
-    /// The pair at a place; nothing at the end.
+    /// The pair at `position`, or `None` at the end.
     pub(super) fn pair(&self, position: Position) -> Option<&Pair> {
         self.chunks.get(position.chunk)?.get(position.offset)
     }
 
-    /// The next place up. Must not be asked at the end.
+    /// The next position. Must not be called at the end.
     pub(super) fn next(&self, position: Position) -> Position {
         if position.offset + 1 < self.chunks[position.chunk].len() {
             return Position { offset: position.offset + 1, ..position };
@@ -66,7 +66,7 @@ impl OrderedMap {
         Position { chunk: position.chunk + 1, offset: 0 }
     }
 
-    /// The next place down. Must not be asked at the first pair.
+    /// The previous position. Must not be called at the first pair.
     pub(super) fn previous(&self, position: Position) -> Position {
         if position.offset > 0 {
             return Position { offset: position.offset - 1, ..position };
@@ -75,7 +75,7 @@ impl OrderedMap {
         Position { chunk, offset: self.chunks[chunk].len() - 1 }
     }
 
-    /// The pairs from `start` up to but without `end`, ascending.
+    /// The pairs in `start..end`, ascending.
     pub(super) fn range(&self, start: Position, end: Position) -> impl Iterator<Item = &Pair> {
         let mut position = start;
         std::iter::from_fn(move || {
@@ -93,8 +93,7 @@ impl OrderedMap {
         let mut place = self.at_or_after(&key);
         let chunks = Arc::make_mut(&mut self.chunks);
         if place.chunk == chunks.len() {
-            // Behind the last pair: it goes to the end of the last chunk, so that ascending inserts
-            // fill it.
+            // The key is the largest. Append it to the last chunk, so that ascending inserts fill that chunk.
             let Some(last) = chunks.last() else {
                 chunks.push(Arc::new(vec![(key, value)]));
                 return;
@@ -126,7 +125,7 @@ impl OrderedMap {
         }
     }
 
-    /// Removes the pairs from `start` up to but without `end`.
+    /// Removes the pairs in `start..end`.
     pub(super) fn remove_range(&mut self, start: Position, end: Position) {
         if start >= end {
             return;
@@ -144,8 +143,7 @@ impl OrderedMap {
         chunks.retain(|chunk| !chunk.is_empty());
     }
 
-    /// Removes only those chunks of which every pair lies from `start` up to but without `end`:
-    /// what dropping whole files does.
+    /// Removes only the chunks entirely within `start..end`, to model dropping whole files.
     pub(super) fn remove_whole_chunks(&mut self, start: Position, end: Position) {
         let first = if start.offset == 0 { start.chunk } else { start.chunk + 1 };
         if first < end.chunk {
@@ -153,7 +151,7 @@ impl OrderedMap {
         }
     }
 
-    /// The first place whose key passes; `passes` must be false, then true, along the keys.
+    /// The first position whose key `passes`. In key order, the predicate must be false and then true.
     fn first_where(&self, passes: impl Fn(&[u8]) -> bool) -> Position {
         let ends_before = |chunk: &Arc<Vec<Pair>>| chunk.last().is_none_or(|(key, _)| !passes(key));
         let chunk = self.chunks.partition_point(ends_before);
@@ -173,7 +171,7 @@ mod tests {
 
     use super::*;
 
-    /// A change, with keys from a small set so that they meet.
+    /// A change, with keys from a small set so that they collide.
     #[derive(Clone, Debug)]
     enum Change {
         Insert(u16, u8),

@@ -3,13 +3,13 @@
 //! ```text
 //! "skrytab1"                                          8 bytes
 //! record: kind 1 byte, two lengths of 4 bytes, the two parts    (0 or more)
-//!     kind 1: remove from the first part up to but without the second; only as the first record
+//!     kind 1: delete the range [first part, second part); only as the first record
 //!     kind 2: key and value, keys ascending strictly
 //! CRC-32 of all the above                             4 bytes
 //! ```
 //!
-//! Integers are little-endian but for the CRC, which is big-endian: with its own CRC behind it in the other order
-//! every file would have the same CRC as a whole, and whoever keeps that to compare would compare nothing.
+//! Integers are little-endian, but the CRC is big-endian. With a little-endian CRC appended, every file would have the
+//! same whole-file CRC, which would make external checksums useless.
 //! Checkpoints are made of the same files, one for each family.
 
 use std::fs::File;

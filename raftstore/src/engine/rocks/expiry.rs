@@ -1,13 +1,12 @@
-//! Pairs of family `raw` that have expired leave when their file is merged: a compaction filter.
+//! A compaction filter that drops expired pairs of family `raw`.
 //!
-//! Readers hide expired pairs at once and on their own; this only gives the space back. What it may
-//! do:
+//! Readers hide expired pairs themselves; the filter only reclaims the space.
 //!
-//! * It removes a pair only when its expiry lies before the clock's second, so never one that a
-//!   reader with the same clock would still show. The clock is read once for each merge.
-//! * It cannot bring an older value back: RocksDB turns a removed pair into a deletion, which hides
-//!   what lies in older files until it is merged with the last of them.
-//! * It ignores views, as all compaction filters do: an expired pair may vanish from under one.
+//! * It removes a pair only if it expired before the current second, so never one that a reader with the same clock
+//!   would still return. The clock is read once per compaction.
+//! * It cannot resurrect an older value: RocksDB turns a removed pair into a tombstone, which hides older files' values
+//!   until it has been compacted with the last of them.
+//! * Like all compaction filters it ignores views, so an expired pair may vanish from one.
 
 use std::ffi::CStr;
 use std::fmt;
@@ -22,10 +21,10 @@ use crate::time::Clock;
 /// How to tell that a stored value of family `raw` has expired.
 #[derive(Clone)]
 pub struct RawExpiry {
-    /// Whose calendar counts.
+    /// The source of wall-clock time.
     pub clock: Arc<dyn Clock>,
-    /// The second since 1970 at which a stored value expires; nothing when it never does or when
-    /// these bytes cannot be read, which is for readers to report.
+    /// Returns a stored value's expiry in Unix seconds. `None` if it never expires or is malformed, which is left to
+    /// readers to report.
     pub expiry_seconds: fn(&[u8]) -> Option<u64>,
 }
 
@@ -35,7 +34,7 @@ impl fmt::Debug for RawExpiry {
     }
 }
 
-/// Makes one filter for each merge.
+/// Creates one filter per compaction.
 pub(super) struct ExpiryFilters {
     expiry: RawExpiry,
 }
@@ -59,7 +58,6 @@ impl CompactionFilterFactory for ExpiryFilters {
     }
 }
 
-/// The filter of one merge.
 pub(super) struct ExpiryFilter {
     now_seconds: u64,
     expiry_seconds: fn(&[u8]) -> Option<u64>,

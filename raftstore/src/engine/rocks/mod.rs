@@ -1,22 +1,21 @@
 //! The data engine on RocksDB.
 //!
-//! How a call becomes RocksDB's:
+//! How calls map to RocksDB:
 //!
-//! 1. A batch becomes one RocksDB batch, so atomicity over families is RocksDB's; keys and values
-//!    are copied once, into it. A synced write syncs the log, which holds all families in one
-//!    order.
-//! 2. A get copies the value once, out of the block or the write buffer where it was found.
+//! 1. A batch becomes one RocksDB batch, which is atomic across families. Keys and values are copied once. A synced
+//!    write syncs the write-ahead log (WAL), which orders the writes of all families.
+//! 2. A get copies the value once, out of its block or memtable.
 //! 3. A view is a RocksDB snapshot that keeps the database open ([`view`]).
 //! 4. Destroying a range drops whole files, then covers the rest with a range deletion.
-//! 5. Ingest syncs the log, then lets RocksDB take hard links of the tables ([`table`]).
-//! 6. What deletions have left is given back by itself in time, or at once when the disk is nearly full ([`reclaim`]).
+//! 5. Ingest syncs the WAL, then hands RocksDB hard links to the tables ([`table`]).
+//! 6. Compaction eventually frees deleted data, and is forced when the disk is nearly full ([`reclaim`]).
 //!
-//! **Invariant.** Power loss takes a suffix of the batches over all families together (contract,
-//! 4): there is one log, RocksDB syncs all but its newest file before it writes a buffer out, and
-//! ingest syncs it first. Only dropped files of a destroyed range are outside this order.
+//! **Invariant.** Power loss drops only a suffix of the batches, across all families (contract, 4): there is one WAL,
+//! RocksDB syncs all but its newest file before a flush, and ingest syncs it first. The only exception is the dropped
+//! files of a destroyed range.
 //!
-//! What it does not do: transactions, merges and user timestamps of RocksDB are not used. It does
-//! not guard the directory against another process with words of its own; `engine::directory` does.
+//! What it does not do: it uses none of RocksDB's transactions, merge operators or user timestamps. It adds no lock
+//! against other processes; `engine::directory` does.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -49,7 +48,7 @@ mod table;
 mod tests;
 mod view;
 
-/// What RocksDB adds to a batch for each operation, at most: its kind, its family and two lengths.
+/// RocksDB's maximum overhead per batch operation: its kind, its family and two lengths.
 const OPERATION_OVERHEAD_BYTES: usize = 16;
 
 /// The data engine on RocksDB.
@@ -66,10 +65,9 @@ pub struct RocksEngine {
 }
 
 impl RocksEngine {
-    /// Opens the engine in `directory`, which is created when it is not there. With `raw_expiry`,
-    /// expired pairs of family `raw` are dropped in the background. A directory that is damaged, in
-    /// use, of another engine or not readable is an error that says so, and is left as it was. What power
-    /// loss leaves is no damage.
+    /// Opens the engine in `directory`, creating it if needed. With `raw_expiry`, compaction drops expired pairs of
+    /// family `raw`. A directory that is damaged, in use, unreadable or from another engine gives a specific error and
+    /// is left unchanged. Writes torn by power loss do not count as damage.
     pub fn open(
         directory: &Path,
         config: &RocksConfig,
@@ -107,16 +105,14 @@ impl RocksEngine {
         })
     }
 
-    /// From now on a read that meets a damaged block ends the process: for stores whose data others have, too.
+    /// Makes reading a damaged block terminate the process. For stores whose data is replicated.
     pub fn ending_when_damaged(self) -> RocksEngine {
         RocksEngine { damage: WhenDamaged::End, ..self }
     }
 
-    /// Ends the engine's work for a clean stop: waits until no view is held, makes everything
-    /// durable and writes it into table files, so that the next start has no log to read, and stops
-    /// background work. Nobody may write afterwards; the files are closed when the last reference
-    /// goes. When views are still held after `timeout`, the error names the threads that took them,
-    /// and nothing was done.
+    /// Shuts down cleanly: waits for all views to be dropped, syncs, flushes so that the next start has no WAL to
+    /// replay, and stops background work. No writes may follow. The files close when the last reference is dropped. If
+    /// views remain after `timeout`, does nothing and returns an error naming the threads that took them.
     pub fn close(&self, timeout: Duration) -> Result<()> {
         self.holders
             .wait_until_empty(timeout)
@@ -134,13 +130,13 @@ impl RocksEngine {
         statistics::collect(&self.database, &self.shared, self.holders.count())
     }
 
-    /// Writes the buffers of a family into a file of level 0.
+    /// Flushes a family's memtables to level 0.
     #[cfg(test)]
     pub(crate) fn flush(&self, family: ColumnFamily) {
         self.database.flush_cf(handle(&self.database, family)).expect("flush");
     }
 
-    /// Merges everything in a family into the last level.
+    /// Compacts a whole family into the last level.
     #[cfg(test)]
     pub(crate) fn settle(&self, family: ColumnFamily) {
         let (handle, all) = (handle(&self.database, family), None::<&[u8]>);
@@ -192,7 +188,7 @@ impl Engine for RocksEngine {
     fn write(&self, batch: WriteBatch, durability: Durability) -> Result<()> {
         match (batch.is_empty(), durability) {
             (true, Durability::Buffered) => Ok(()),
-            // RocksDB does not sync for a batch without content.
+            // RocksDB does not sync for an empty batch.
             (true, Durability::Synced) => self.sync(),
             (false, Durability::Buffered) => self.write_batch(&batch, &self.buffered),
             (false, Durability::Synced) => self.write_batch(&batch, &self.synced),
@@ -210,8 +206,8 @@ impl Engine for RocksEngine {
                 self.database.delete_file_in_range_cf(handle, &range.start[..], &last[..]);
             dropped.map_err(|error| self.failed("dropping files of a range", error))?;
         }
-        // Files that reach out of the range, level 0 and write buffers. Not before the files are
-        // dropped: this deletion must outlive all that it hides.
+        // Cover the rest: files that extend beyond the range, level 0 and memtables. This must come after dropping
+        // files, because the tombstone must outlive everything it hides.
         let mut batch = WriteBatch::new();
         batch.delete_range(family, range.clone());
         self.write_batch(&batch, &self.buffered)
@@ -230,8 +226,8 @@ impl Engine for RocksEngine {
         table::ingest(&self.database, family, tables)
     }
 
-    /// RocksDB looks the ends of the range up in the indexes of the files that reach over them, and takes other
-    /// files whole. It leaves write buffers out.
+    /// RocksDB uses the index of files that straddle an end of the range, and counts files inside it whole. Memtables
+    /// are excluded.
     fn table_size(&self, family: ColumnFamily, range: &KeyRange) -> Result<u64> {
         if range.is_empty() {
             return Ok(0);
@@ -241,7 +237,7 @@ impl Engine for RocksEngine {
         Ok(sizes.iter().sum())
     }
 
-    /// There are never more pairs than the buffers hold.
+    /// The scan is bounded by the size of the memtables.
     fn buffered_size(&self, family: ColumnFamily, range: &KeyRange) -> Result<u64> {
         if range.is_empty() {
             return Ok(0);
@@ -270,21 +266,20 @@ impl Engine for RocksEngine {
     }
 }
 
-/// A key below `end`, and close to it: RocksDB drops files up to and *including* the key it is
-/// given, and the key equal to `end` belongs to somebody else.
+/// Returns a key just below `end`. RocksDB drops files up to and *including* the given key, but `end` is exclusive.
 fn key_below(end: &[u8]) -> Vec<u8> {
     let mut key = end.to_vec();
     match key.pop() {
         // The direct predecessor.
         Some(0) | None => {}
-        // There is none; what lies between this and `end` is left to the range deletion.
+        // There is no direct predecessor. The range deletion covers the keys between this one and `end`.
         Some(last) => key.extend_from_slice(&[last - 1, 0xFF, 0xFF, 0xFF, 0xFF]),
     }
     key
 }
 
-/// Whether no engine was ever made in `directory`. RocksDB takes the file CURRENT for the answer,
-/// and would begin anew in the middle of a store that has lost it.
+/// Whether `directory` has never held an engine. RocksDB checks only for CURRENT, and would create an empty database
+/// over a store that lost that file.
 fn is_fresh(directory: &Path) -> Result<bool> {
     let entries =
         std::fs::read_dir(directory).map_err(|error| Error::directory(directory, error))?;
@@ -324,7 +319,7 @@ fn refuse_unknown_families(directory: &Path, options: &Options) -> Result<()> {
     }
 }
 
-/// Says what kept RocksDB from opening `directory`, by who must act.
+/// Classifies a failure to open `directory`: locked, unusable, damaged or other.
 fn open_failed(directory: &Path, error: &rocksdb::Error) -> Error {
     let reason = error.to_string();
     let says = |part: &str| reason.contains(part);
@@ -334,7 +329,7 @@ fn open_failed(directory: &Path, error: &rocksdb::Error) -> Error {
     if says("Permission denied") || says("Read-only file system") || says("Too many open files") {
         return Error::DirectoryUnusable { path: directory.to_path_buf(), reason };
     }
-    // What an engine needs was there when CURRENT was written.
+    // All required files existed when CURRENT was written, so a missing one is damage.
     let missing = says("No such file or directory") || says("does not exist");
     if missing || error.kind() == ErrorKind::Corruption {
         return Error::Damaged { what: directory.display().to_string(), reason };

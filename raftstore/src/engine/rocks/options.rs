@@ -1,5 +1,4 @@
-//! From our configuration to RocksDB's options: every choice that is not a knob stands here with
-//! its reason.
+//! Maps our configuration to RocksDB options. Choices that are not configurable are explained here.
 
 use rocksdb::{
     BlockBasedOptions, Cache, DBCompressionType, DBRecoveryMode, LogLevel, Options, SliceTransform,
@@ -14,18 +13,17 @@ use crate::engine::ColumnFamily;
 const DIARY_FILE_BYTES: usize = 4 << 20;
 const DIARY_FILES: usize = 4;
 
-/// A manifest that grew beyond it is rewritten.
+/// A manifest is rewritten once it exceeds this size.
 const MANIFEST_BYTES_MAX: usize = 16 << 20;
 
-/// Memory that a write buffer takes at a time: small, because five buffers idle most of the time,
-/// and at most an eighth of the buffer, because a buffer counts as full by what it has taken.
+/// A memtable's allocation unit. Small because five memtables are mostly idle, and at most an eighth of the memtable
+/// because fullness is measured by allocated memory.
 const ARENA_BLOCK_BYTES_MAX: usize = 256 << 10;
 
-/// Files of family `raw` that were not merged for so long are, so that expired pairs leave even
-/// where nobody writes any more.
+/// Files of family `raw` are compacted at least this often, to drop expired pairs even in ranges without writes.
 const RAW_REWRITE_SECONDS: u64 = 7 * 24 * 3600;
 
-/// What all column families share: memory limits that hold for their sum.
+/// Memory limits shared by all column families.
 pub(super) struct Shared {
     pub(super) block_cache: Cache,
     pub(super) write_buffers: WriteBufferManager,
@@ -48,8 +46,8 @@ impl Shared {
 /// Bytes at the end of a key of family `write` that are its timestamp.
 const TIMESTAMP_BYTES: usize = 8;
 
-/// Part of a write buffer that is the filter over its keys: 30 bits for a key with a short value. A buffer takes it at
-/// once, and keeps it for as long as it idles.
+/// The share of a memtable used for its bloom filter: 30 bits per key with a short value. It is allocated up front and
+/// held even while idle.
 const BUFFER_FILTER_RATIO: f64 = 0.02;
 
 /// Options of the database as a whole.
@@ -63,8 +61,8 @@ pub(super) fn database(config: &RocksConfig, shared: &Shared, create: bool) -> O
     options.set_bytes_per_sync(config.bytes_per_sync.bytes());
     options.set_wal_bytes_per_sync(config.wal_bytes_per_sync.bytes());
     options.set_max_total_wal_size(config.wal_total_size_max.bytes());
-    // Up to the first record that is not whole: what power loss leaves of writes that were not
-    // synced. A log file that was synced and is missing or short is an error and not an end.
+    // Recover up to the first torn record, as power loss may leave of unsynced writes. A synced WAL that is missing or
+    // short is an error.
     options.set_wal_recovery_mode(DBRecoveryMode::PointInTime);
     options.set_track_and_verify_wals_in_manifest(true);
     options.set_max_manifest_file_size(MANIFEST_BYTES_MAX);
@@ -88,12 +86,11 @@ pub(super) fn family(
 ) -> Options {
     let mut options = Options::default();
     let write_buffer = match family {
-        // Short-lived: a lock and its end meet in the buffer or in the next flush, which keeps neither's value. Each
-        // is an insert, so a buffer that nearly fits into the processor's cache takes them faster.
+        // Locks are short-lived: a put and its delete cancel out in the memtable or the next flush. Both are inserts,
+        // which are faster in a memtable that nearly fits in the CPU cache.
         ColumnFamily::Lock => ByteSize(config.write_buffer_size.bytes() / 16),
-        // The same few keys again and again: every batch of every region writes how far it is applied. A buffer
-        // that fits into the processor's cache takes them at a fraction of the time, and its flush keeps
-        // one version of each.
+        // A few hot keys: every batch of every region writes its applied index. A memtable that fits in the CPU cache
+        // makes these inserts much faster, and a flush keeps only one version of each key.
         ColumnFamily::Raft => ByteSize(config.write_buffer_size.bytes() / 32),
         _ => config.write_buffer_size,
     };
@@ -120,7 +117,7 @@ pub(super) fn family(
     options.set_bottommost_compression_type(compression(config.bottommost_compression));
     options.set_block_based_table_factory(&table(config, family, shared));
     match family {
-        // Nearly every question is whether a key has any record, or any that is newer.
+        // Nearly every lookup asks whether one key has any record, or any newer one.
         ColumnFamily::Write => {
             let domain = Some((|key| key.len() > TIMESTAMP_BYTES) as fn(&[u8]) -> bool);
             options.set_prefix_extractor(SliceTransform::create(
@@ -144,15 +141,15 @@ pub(super) fn family(
     options
 }
 
-/// A key of family `write` without its timestamp: what filters of that family know.
+/// Strips the timestamp from a key of family `write`. That family's bloom filters use this prefix.
 fn user_key(key: &[u8]) -> &[u8] {
     &key[..key.len() - TIMESTAMP_BYTES]
 }
 
-/// The form of table files.
+/// Table file options.
 fn table(config: &RocksConfig, family: ColumnFamily, shared: Option<&Shared>) -> BlockBasedOptions {
     let mut table = BlockBasedOptions::default();
-    // What is in the filter without its timestamp need not be there again with each.
+    // Family `write` filters by prefix, so it need not add every version as well.
     table.set_whole_key_filtering(family != ColumnFamily::Write);
     table.set_block_size(config.block_size.length());
     if config.bloom_filter_bits > 0 {

@@ -1,11 +1,11 @@
-//! Gives back what deletions have left, for a disk that is nearly full. RocksDB merges files when there are too many,
-//! not when there is too little room: with few writes, deletions could lie beside what they delete for days.
+//! Reclaims the space of deleted data when the disk is nearly full. RocksDB compacts when there are too many files, not
+//! when space is low, so with few writes deleted data could stay for days.
 //!
-//! One step merges the file with the greatest part of deletions into the levels below it, at one key only: what a step
-//! needs of the disk, and how long it takes, is bounded by what lies below one file. The rest of the deletions is then
-//! in more files further down, for the next steps.
+//! Each step takes the file with the highest share of tombstones and compacts it down at a single key. The step's time
+//! and temporary space are thus bounded by the data below one file. The remaining tombstones end up in files on lower
+//! levels, for later steps.
 //!
-//! What it does not do: what a view still shows stays, with its deletion.
+//! What it does not do: data that is still visible to a view stays, along with its tombstone.
 
 use rocksdb::properties::NUM_DELETES_ACTIVE_MEM_TABLE;
 use rocksdb::{BottommostLevelCompaction, CompactOptions, LiveFile};
@@ -16,7 +16,7 @@ use crate::Result;
 use crate::engine::ColumnFamily;
 
 impl RocksEngine {
-    /// Takes one step; answers whether there was any. Blocks for as long as it takes.
+    /// Runs one step, blocking until it is done. Returns whether there was any work.
     pub fn reclaim(&self) -> Result<bool> {
         let files = self.database.live_files().map_err(|error| self.failed("list", error))?;
         let with_deletions = |family: ColumnFamily| {
@@ -37,13 +37,13 @@ impl RocksEngine {
     fn merge_at(&self, family: ColumnFamily, key: &[u8]) {
         let mut options = CompactOptions::default();
         options.set_bottommost_level_compaction(BottommostLevelCompaction::ForceOptimized);
-        // Merges that RocksDB wants to make by itself need not wait for this one.
+        // Don't block automatic compactions.
         options.set_exclusive_manual_compaction(false);
         let handle = handle(&self.database, family);
         self.database.compact_range_cf_opt(handle, Some(key), Some(key), &options);
     }
 
-    /// Writes those buffers out that have deletions.
+    /// Flushes the memtables that contain tombstones. Returns whether there were any.
     fn flush_deletions(&self) -> Result<bool> {
         let mut any = false;
         for family in ColumnFamily::DATA {
@@ -59,7 +59,7 @@ impl RocksEngine {
     }
 }
 
-/// Deletions among a million entries.
+/// Tombstones per million entries.
 fn density(file: &LiveFile) -> u64 {
     file.num_deletions.saturating_mul(1_000_000) / file.num_entries.max(1)
 }

@@ -1,4 +1,4 @@
-//! Numbers about a RocksDB engine, for `/metrics` and for whoever wonders why writes are slow.
+//! RocksDB statistics, for `/metrics` and for diagnosing slow writes.
 
 use rocksdb::DB;
 use rocksdb::properties::{
@@ -23,32 +23,26 @@ pub struct Statistics {
     pub write_buffers_bytes: u64,
     /// Views that are held now; each keeps old values from being dropped.
     pub views: u64,
-    /// Write buffers being written out.
     pub running_flushes: u64,
-    /// Merges of table files under way.
     pub running_compactions: u64,
-    /// Flushes and merges that failed since start.
+    /// Flushes and compactions that have failed since startup.
     pub background_errors: u64,
-    /// Bytes a second to which writers are slowed down; 0 when they are not.
+    /// The rate to which writes are throttled, or 0 if they are not.
     pub delayed_write_bytes_per_second: u64,
-    /// Whether writers are stopped.
     pub write_stopped: bool,
 }
 
 /// One column family at one moment.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FamilyStatistics {
-    /// Which one.
     pub family: ColumnFamily,
-    /// Its write buffers.
     pub memtable_bytes: u64,
-    /// Its table files, with those that only a view still needs.
+    /// Includes files that only a view still needs.
     pub table_bytes: u64,
-    /// Its files in level 0; many of them slow writers down.
+    /// Too many of these slow writes down.
     pub level0_files: u64,
-    /// Bytes that wait to be merged; many of them slow writers down.
+    /// A large backlog slows writes down.
     pub pending_compaction_bytes: u64,
-    /// Roughly how many keys it holds.
     pub estimated_keys: u64,
 }
 

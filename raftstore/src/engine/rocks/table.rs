@@ -1,4 +1,4 @@
-//! Table files: written outside the tree, then added to it.
+//! Writes table files outside the LSM tree, and ingests them.
 
 use std::path::{Path, PathBuf};
 
@@ -9,7 +9,7 @@ use super::view::handle;
 use crate::engine::{ColumnFamily, KEYS_END, KeyRange, TableWriter};
 use crate::{Error, Result};
 
-// RocksDB's writer refers to its options, which therefore travel with it.
+// RocksDB's writer borrows its options, so they are stored together.
 self_cell!(
     struct Writer {
         owner: Options,
@@ -21,14 +21,13 @@ self_cell!(
 /// Writes one table file. RocksDB itself refuses keys that do not ascend, and syncs the file at the end.
 pub(super) struct RocksTableWriter {
     writer: Writer,
-    /// For messages.
+    /// For error messages.
     path: PathBuf,
     /// Whether something was written.
     begun: bool,
 }
 
 impl RocksTableWriter {
-    /// Starts a file at `path` in the form that `options` say.
     pub(super) fn create(options: Options, path: &Path) -> Result<RocksTableWriter> {
         let opened = Writer::try_new(options, |options| {
             let writer = SstFileWriter::create(options);
@@ -39,7 +38,7 @@ impl RocksTableWriter {
         Ok(RocksTableWriter { writer, path: path.to_path_buf(), begun: false })
     }
 
-    /// One step of writing.
+    /// Runs one operation on the writer.
     fn with(
         &mut self,
         write: impl FnOnce(&mut SstFileWriter<'_>) -> std::result::Result<(), rocksdb::Error>,
@@ -71,8 +70,8 @@ impl TableWriter for RocksTableWriter {
     }
 }
 
-/// Adds table files to a family, all or none. The caller has synced the log, or what was written
-/// before could be lost while the tables stay.
+/// Atomically adds table files to a family. The caller must sync the WAL first, or earlier writes could be lost while
+/// the tables survive.
 pub(super) fn ingest(database: &DB, family: ColumnFamily, tables: &[PathBuf]) -> Result<()> {
     let links: Vec<Link> = tables.iter().map(|table| Link::to(table)).collect::<Result<_>>()?;
     let paths: Vec<&Path> = links.iter().map(|link| link.path.as_path()).collect();
@@ -84,7 +83,7 @@ pub(super) fn ingest(database: &DB, family: ColumnFamily, tables: &[PathBuf]) ->
     ingested.map_err(|error| Error::engine("ingest", database.path(), error))
 }
 
-/// A second name for a table file, for RocksDB to take; removed again if it did not.
+/// A hard link to a table file, for RocksDB to consume. Removed on drop if it still exists.
 struct Link {
     path: PathBuf,
 }

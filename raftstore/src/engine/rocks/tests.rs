@@ -1,4 +1,4 @@
-//! What only RocksDB can get wrong: files and their bounds, damage, merges, closing.
+//! Tests specific to RocksDB: files and their bounds, damage, compaction and closing.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -39,13 +39,13 @@ fn has(engine: &RocksEngine, key: &str) -> bool {
     engine.get(FAMILY, key.as_bytes()).expect("get").is_some()
 }
 
-/// Names of the files in a directory with this ending.
+/// The files in a directory with this extension.
 fn files(directory: &Path, ending: &str) -> BTreeSet<PathBuf> {
     let entries = fs::read_dir(directory).expect("list").map(|entry| entry.expect("entry").path());
     entries.filter(|path| path.to_string_lossy().ends_with(ending)).collect()
 }
 
-/// What a crash of the machine would find, if all files had been synced.
+/// Copies the files as a crash would leave them if all were synced.
 fn copy(from: &Path) -> TempDir {
     let to = tempfile::tempdir().expect("temporary directory");
     for path in files(from, "") {
@@ -103,7 +103,7 @@ proptest! {
     }
 }
 
-// Damage and strangers.
+// Damaged and foreign directories.
 
 fn refused(directory: &Path) -> Error {
     match open(directory) {
@@ -206,7 +206,7 @@ fn a_damaged_block_is_an_error_to_who_reads_it() {
     assert!(matches!(cursor.seek_to_first(), Err(Error::Damaged { .. })), "not: it is empty");
 }
 
-/// The same in a store whose data others have.
+/// Runs `read` on a damaged engine that is configured as for a replicated store.
 fn read_damaged(read: impl FnOnce(&RocksEngine)) {
     let (_home, engine) = damaged();
     read(&engine.ending_when_damaged());
@@ -245,9 +245,8 @@ fn a_store_that_others_can_replace_ends_when_it_reads_what_is_damaged() {
 
 // Power loss.
 
-/// Opens what is left and answers how many batches of
-/// [`a_log_cut_anywhere_loses_a_suffix_of_batches`] are there, having checked that they are a
-/// prefix and whole.
+/// Reopens the engine and returns how many batches of [`a_log_cut_anywhere_loses_a_suffix_of_batches`] survive,
+/// checking that they are intact and form a prefix.
 fn batches_left(directory: &Path, written: usize) -> usize {
     let engine = open(directory).expect("open");
     let view = engine.view();
@@ -354,7 +353,7 @@ fn an_expired_value_does_not_bring_back_the_one_it_replaced() {
     assert_eq!(raw(&engine, "key"), None);
 }
 
-// Views, closing, numbers.
+// Views, closing, statistics.
 
 #[test]
 fn closing_waits_for_views_and_names_who_holds_them() {
@@ -420,7 +419,7 @@ fn statistics_count_what_is_there() {
 
 // Filters over keys without their timestamps.
 
-/// A key of family `write`. What stands before the timestamp ends by itself, as there.
+/// A key of family `write`. As in real keys, the part before the timestamp is self-delimiting.
 fn version(key: &str, timestamp: u64) -> Vec<u8> {
     [key.as_bytes(), &[0], &timestamp.to_be_bytes()].concat()
 }
@@ -447,7 +446,7 @@ fn walk(mut cursor: Box<dyn Cursor + '_>) -> Vec<Vec<u8>> {
     keys
 }
 
-/// Half of it lies in files, half in a buffer.
+/// An engine with half its versions in files and half in a memtable.
 fn holding_versions() -> (TempDir, RocksEngine) {
     let home = tempfile::tempdir().expect("temporary directory");
     let engine = open(home.path()).expect("open");
@@ -480,7 +479,7 @@ fn filters_hide_no_version_and_no_other_key() {
     assert!(engine.get(ColumnFamily::Write, &version("pear", 1)).expect("get").is_some());
 }
 
-/// How often filters of buffers and of files have said that a key is not there.
+/// Counts the lookups ruled out by memtable and by file bloom filters.
 fn refusals_of_filters<'a>(find: impl Fn() -> Box<dyn Cursor + 'a>) -> [u64; 2] {
     let mut context = PerfContext::default();
     set_perf_stats(PerfStatsLevel::EnableCount);

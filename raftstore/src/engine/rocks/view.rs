@@ -1,4 +1,4 @@
-//! Views and cursors over RocksDB, and the list of who holds a view.
+//! RocksDB views and cursors, and the registry of open views.
 //!
 //! A view keeps the database open and pins one of its snapshots; both live in one self-referencing
 //! cell, so that the snapshot cannot outlive the database. Cursors borrow the view.
@@ -17,12 +17,11 @@ use crate::engine::{ColumnFamily, Cursor, KeyRange, View};
 use crate::time::fatal;
 use crate::{Error, Result};
 
-/// The handle of a family.
 pub(super) fn handle(database: &DB, family: ColumnFamily) -> &Handle {
     database.cf_handle(family.name()).expect("every family was opened with the database")
 }
 
-/// What a read does that meets a block whose checksum is wrong.
+/// What a read does when a block fails its checksum.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum WhenDamaged {
     /// It says so, and other keys are read on.
@@ -128,11 +127,11 @@ impl View for RocksView {
 /// What a cursor is for.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Walk {
-    /// It moves among different keys.
+    /// A general scan across keys.
     Anywhere,
-    /// It stays at one key, and asks the filters over keys without their timestamps (`options::user_key`).
+    /// Reads the versions of one key, using the prefix bloom filters (`options::user_key`).
     AtOneKey,
-    /// It moves among different keys, and leaves the block cache to others.
+    /// A one-off scan that does not fill the block cache.
     Once,
 }
 
@@ -147,7 +146,7 @@ impl RocksView {
         let mut options = ReadOptions::default();
         options.set_total_order_seek(walk != Walk::AtOneKey);
         options.fill_cache(walk != Walk::Once);
-        // RocksDB wants bounds that are not reversed.
+        // RocksDB does not accept reversed bounds.
         let end = if range.is_empty() { &range.start } else { &range.end };
         options.set_iterate_lower_bound(&range.start[..]);
         if !end.is_empty() {
@@ -159,11 +158,11 @@ impl RocksView {
     }
 }
 
-/// An iterator whose bounds RocksDB keeps: it then skips files and blocks outside of them.
+/// RocksDB enforces the bounds, which lets it skip files and blocks outside them.
 struct RocksCursor<'a> {
     /// Owns its read options, and with them the bytes of the bounds.
     iterator: DBRawIterator<'a>,
-    /// For messages.
+    /// For error messages.
     path: &'a Path,
     damage: WhenDamaged,
 }
@@ -226,8 +225,8 @@ impl Cursor for RocksCursor<'_> {
     }
 }
 
-/// Who holds views: a ticket for each, with the thread that took it. The mutex is held for a map
-/// operation only, much shorter than the one RocksDB takes for the snapshot itself.
+/// The open views: a ticket for each, with the thread that took it. The mutex covers only a map operation, and is held
+/// far more briefly than RocksDB's own mutex for the snapshot.
 #[derive(Default)]
 pub(super) struct Holders {
     tickets: Mutex<Tickets>,
@@ -238,7 +237,7 @@ pub(super) struct Holders {
 struct Tickets {
     /// The last ticket given out.
     last: u64,
-    /// The thread that took each view still held. Its handle is shared, so that entering copies no name.
+    /// The thread that took each open view. Storing its handle avoids copying its name.
     held: BTreeMap<u64, Thread>,
 }
 
@@ -248,8 +247,7 @@ impl Holders {
         self.lock().held.len()
     }
 
-    /// Waits until no view is held; when that takes longer than `timeout`, says which threads took
-    /// those that are left.
+    /// Waits until no view is held. After `timeout`, returns an error naming the threads that took the remaining ones.
     pub(super) fn wait_until_empty(&self, timeout: Duration) -> std::result::Result<(), String> {
         let held = |tickets: &mut Tickets| !tickets.held.is_empty();
         let waited = self.empty.wait_timeout_while(self.lock(), timeout, held);

@@ -1,10 +1,10 @@
-//! Two engines, one random sequence of operations, the same answers. The memory engine is the
-//! model: it is small enough to be believed.
+//! Runs one random sequence of operations on two engines and compares the results. The memory engine is the model,
+//! being small enough to trust.
 
 use super::*;
 use crate::time::splitmix64;
 
-/// Keys are few, so that operations meet.
+/// Few keys, so that operations collide.
 const KEYS: u64 = 300;
 
 /// A stream of choices from one seed.
@@ -196,7 +196,7 @@ impl Mirror {
     }
 }
 
-/// Every pair of every family: up, down, and one by one.
+/// Compares every family by forward scan, reverse scan and point lookups.
 fn compare_views(left: &dyn View, right: &dyn View) {
     for family in ColumnFamily::ALL {
         let up = pairs(left, family, false);

@@ -1,5 +1,5 @@
-//! What every data engine must do, told as scripts that run on all of them ([`runner`]), and found
-//! out by driving two of them with one random sequence of operations ([`mirror`]).
+//! Tests the data engine contract, with scripts that run on every engine ([`runner`]) and by comparing two engines
+//! under one random sequence of operations ([`mirror`]).
 
 use std::path::{Path, PathBuf};
 
@@ -13,7 +13,7 @@ use crate::config::{ByteSize, RocksConfig};
 mod mirror;
 mod runner;
 
-/// An engine that can be stopped and started, as a script or the mirror wants it.
+/// An engine that tests can stop and restart.
 trait Machine {
     /// The engine as it runs now.
     fn engine(&self) -> &dyn Engine;
@@ -21,16 +21,16 @@ trait Machine {
     /// Kills the process and starts it again.
     fn kill(&mut self);
 
-    /// Takes the power away when so many of the unsynced batches had reached the medium.
+    /// Simulates power loss, keeping the first `surviving` unsynced batches.
     fn crash(&mut self, surviving: usize);
 
     /// How many batches a crash could lose.
     fn unsynced(&self) -> usize;
 
-    /// Goes on with the checkpoint in this directory.
+    /// Switches to the checkpoint in this directory.
     fn open_checkpoint(&mut self, directory: &Path);
 
-    /// Moves what lies in memory into files of the lowest level, where there are such things.
+    /// Flushes and compacts everything to the last level, if the engine has levels.
     fn settle(&self);
 }
 
@@ -64,7 +64,7 @@ impl Machine for MemoryMachine {
 }
 
 struct RocksMachine {
-    /// Nothing only while it is started again.
+    /// `None` only during a restart.
     engine: Option<RocksEngine>,
     directory: PathBuf,
     /// Holds the first directory.
@@ -102,7 +102,7 @@ impl Machine for RocksMachine {
     }
 
     fn kill(&mut self) {
-        // RocksDB keeps nothing of its own back: what was written is in the operating system.
+        // RocksDB buffers nothing itself: all writes have reached the operating system.
         self.engine = None;
         self.start();
     }
@@ -126,7 +126,7 @@ impl Machine for RocksMachine {
     }
 }
 
-/// Both engines, for tests that a script cannot tell.
+/// Both engines, for tests that a script cannot express.
 fn machines() -> [Box<dyn Machine>; 2] {
     [Box::new(MemoryMachine::default()), Box::new(RocksMachine::new())]
 }

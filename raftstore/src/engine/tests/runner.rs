@@ -1,5 +1,5 @@
-//! Runs golden scripts on a machine. Scripts under `scripts/engine` run on memory and on RocksDB
-//! and must read the same; those under `scripts/memory` crash, which only the memory engine can.
+//! Runs golden scripts. Those under `scripts/engine` must give the same output in memory and on RocksDB. Those under
+//! `scripts/memory` simulate crashes, which only the memory engine supports.
 
 use std::collections::BTreeMap;
 use std::error::Error;
@@ -9,7 +9,7 @@ use std::str::FromStr;
 
 use super::*;
 
-/// What a script may do. Changes gather in a batch until `write`.
+/// Script commands. Changes accumulate in a batch until `write`.
 #[derive(goldenscript::Command)]
 enum Command {
     /// put FAMILY KEY VALUE
@@ -41,7 +41,7 @@ enum Command {
     Walk(Family, String, String, Vec<Step>),
     /// view NAME: takes a view.
     View(String),
-    /// release NAME: gives it back.
+    /// release NAME: drops a view.
     Release(String),
     /// destroy_range FAMILY START END
     DestroyRange(Family, String, String),
@@ -58,7 +58,7 @@ enum Command {
     Spoil(String),
     /// ingest FAMILY NAME...
     Ingest(Family, Vec<String>),
-    /// fill FAMILY PREFIX COUNT BYTES: writes so many pairs with values of so many bytes.
+    /// fill FAMILY PREFIX COUNT BYTES: writes COUNT pairs with values of size BYTES.
     Fill(Family, String, u64, usize),
     /// size FAMILY START END about=BYTES
     Size {
@@ -72,13 +72,13 @@ enum Command {
     Settle,
     /// checkpoint NAME
     Checkpoint(String),
-    /// open_checkpoint NAME: goes on with it.
+    /// open_checkpoint NAME: switches to a checkpoint.
     OpenCheckpoint(String),
     /// kill: kills the process and starts it again.
     Kill,
     /// unsynced: how many batches a crash could lose.
     Unsynced,
-    /// crash SURVIVING: takes the power away.
+    /// crash SURVIVING: simulates power loss.
     Crash(usize),
 }
 
@@ -119,7 +119,7 @@ impl FromStr for Step {
     }
 }
 
-/// Fields end in the order that lets views go before the engine and the files last.
+/// Field order matters: views are dropped before the engine, and the files last.
 struct Runner {
     views: BTreeMap<String, Arc<dyn View>>,
     machine: Box<dyn Machine>,
@@ -364,7 +364,7 @@ fn every_engine_tells_the_same_story() {
     for script in scripts("src/engine/scripts/engine") {
         let memory = Box::new(MemoryMachine::default());
         goldenscript::run(&mut Runner::new(memory), &script).expect("run on memory");
-        // The file may just have been written anew, so that it is compared here and never updated.
+        // The file may just have been regenerated. Here it is only compared, never updated.
         let recorded = std::fs::read_to_string(&script).expect("read");
         let rocks = Box::new(RocksMachine::new());
         let told =

@@ -1,4 +1,4 @@
-//! What is durable of a log while entries replace others on their way, and what a crash leaves of it.
+//! Tests durability tracking when in-flight entries are overwritten, and loading a log after a crash.
 
 use super::*;
 use crate::config::RaftConfig;
@@ -10,7 +10,7 @@ fn shares() -> (Arc<Credits>, EntryCache) {
     (Arc::new(Credits::new(&RaftConfig::default())), EntryCache::default())
 }
 
-/// The log of a replica that keeps nothing in memory which it can read back.
+/// A replica's log that caches only entries which are not durable.
 struct Fixture {
     storage: PeerStorage,
     log: Arc<MemoryLog>,
@@ -30,7 +30,7 @@ impl Fixture {
         Fixture { storage: storage.expect("a fresh log is whole"), log }
     }
 
-    /// Hands entries out; what it answers is not on the disk yet.
+    /// Appends entries. Returns the batch, which is not written yet.
     fn append(&mut self, task: u64, indexes: std::ops::RangeInclusive<u64>, term: u64) -> LogBatch {
         let entries = indexes.map(|index| Entry { index, term, ..Entry::default() }).collect();
         let mut batch = LogBatch::new();
@@ -84,8 +84,8 @@ fn entries_that_were_replaced_twice_wait_for_the_last_of_them() {
     assert_eq!(fixture.terms(6), [6, 6, 6]);
 }
 
-/// Raft lets nobody stand for election who knows of a committed change of the members and has not applied it.
-/// Whoever has an entry from after the change must know that much, also after a crash.
+/// Raft does not let a replica campaign while it knows of a committed but unapplied membership change. A replica that
+/// has an entry from after the change must still know of the commit after a crash.
 #[test]
 fn what_is_committed_is_written_with_the_next_entries_and_not_alone() {
     let mut fixture = Fixture::new();
@@ -99,8 +99,8 @@ fn what_is_committed_is_written_with_the_next_entries_and_not_alone() {
     assert_eq!(hard_state(RegionId::new(1), &stored).expect("it is whole").commit, 7);
 }
 
-/// Entries may come behind a snapshot while it waits to be accepted, and be committed. They are written after the
-/// copy of the raft state that a start puts in the place of the log.
+/// Entries may arrive and commit while a snapshot waits to be accepted. They are written later than the copy of the
+/// raft state from which recovery resets the log.
 #[test]
 fn a_crash_inside_the_acceptance_of_a_snapshot_leaves_a_raft_state_to_begin_with() {
     let mut fixture = Fixture::new();
@@ -126,7 +126,7 @@ fn a_crash_inside_the_acceptance_of_a_snapshot_leaves_a_raft_state_to_begin_with
     assert_eq!((storage.last_index, storage.hard_state().commit), (100, 100));
 }
 
-/// What is found when a store starts: entries 6 to 10 of term 6, of which 8 are applied and 9 known to be committed.
+/// Loads a log after `harm` has damaged it. It has entries 6 to 10 of term 6, applied up to 8 and committed up to 9.
 fn found(harm: impl FnOnce(&mut RaftApplyState, &mut LogBatch)) -> Result<PeerStorage> {
     let mut applied = RaftApplyState {
         applied_index: 8,
@@ -174,7 +174,7 @@ fn a_start_knows_what_was_committed_and_refuses_a_log_that_has_lost_of_it() {
     }
 }
 
-/// It would be sent and thrown away, again and again.
+/// Otherwise the snapshot would be sent and discarded repeatedly.
 #[test]
 fn a_snapshot_from_which_a_follower_could_not_go_on_is_ordered_anew() {
     let mut fixture = Fixture::new();
@@ -206,7 +206,7 @@ fn a_snapshot_from_which_a_follower_could_not_go_on_is_ordered_anew() {
         storage.snapshot_built(built);
         assert_eq!(taken(storage), expected);
     }
-    // The log was cut since it was built.
+    // The log was truncated after the snapshot was built.
     assert_eq!(taken(&fixture.storage), None);
     assert!(fixture.storage.take_snapshot_order());
     fixture.storage.snapshot_built(snapshot(15, &[]));

@@ -1,4 +1,4 @@
-//! What is in the region arrives, what was there before is gone, and what lies beside it is not touched.
+//! Installing a snapshot replaces the region's data and leaves neighbouring keys untouched.
 
 use proptest::prelude::*;
 
@@ -104,7 +104,7 @@ fn a_large_region_travels_in_chunks_and_its_progress_is_told() {
         }
         assert_eq!(longest, CHUNK_BYTES_MAX);
         assert_eq!(stream.len() as u64, data.file_size);
-        // However the stream is cut on its way, also across files.
+        // Chunk boundaries are arbitrary, and chunks may span files.
         let mut incoming = Incoming::begin(&receiver.snapshots(), ID, &data).expect("begin");
         stream.chunks(300_007).for_each(|piece| incoming.write(piece).expect("write"));
         incoming.finish().expect("finish");
@@ -132,7 +132,7 @@ fn a_complete_snapshot_is_used_again_on_both_sides() {
         assert_eq!(receiver.names(), complete_names("rev"), "a complete one is not thrown away");
         receiver.install(&range).expect("install");
 
-        // A snapshot under the same name that is of another range is not the same.
+        // A snapshot with the same name but another range is not reused.
         let wider = sender.build(&region("c", "m")).expect("build");
         assert_ne!(wider, data);
         let incoming = Incoming::begin(&receiver.snapshots(), ID, &wider).expect("begin");
@@ -140,7 +140,7 @@ fn a_complete_snapshot_is_used_again_on_both_sides() {
     }
 }
 
-/// Keys that meet each other and every bound.
+/// Keys that often collide with each other and with the bounds.
 fn any_key() -> impl Strategy<Value = Vec<u8>> {
     proptest::collection::vec(proptest::sample::select(vec![0, b'a', b'b', 0xFF]), 0..4)
 }

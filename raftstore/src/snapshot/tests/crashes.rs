@@ -1,11 +1,11 @@
-//! The machine is stopped before every single step of building, receiving and removing, and between the families of an
-//! installation; what comes after the restart must find its way.
+//! Crashes before every step of building, receiving and removing, and between the families of an install. The store
+//! must recover from each.
 
 use super::*;
 use crate::snapshot::disk::power;
 use crate::snapshot::format::Stored;
 
-/// Does something on a machine that stops after so many steps; answers whether it was stopped.
+/// Runs `attempt`, cutting power after `steps` steps. Returns whether it was interrupted.
 fn stop_after(steps: u64, attempt: impl FnOnce() -> Result<()>) -> bool {
     power::fail_after(steps);
     let result = attempt();
@@ -130,7 +130,7 @@ fn a_list_that_outlived_its_tables_is_not_believed() {
     }
 }
 
-/// An engine that stops before it ingests so many families.
+/// An engine that fails after ingesting a set number of families.
 struct Stopping<'a> {
     engine: &'a dyn Engine,
     left: std::sync::atomic::AtomicUsize,

@@ -95,7 +95,7 @@ fn a_bit_that_flipped_at_the_sender_stops_the_stream_and_is_built_anew() {
         }
         let data = sender.build(&region("d", "m")).expect("build");
         receiver.receive(&sender, &data).expect("receive");
-        // Found there as well, and received anew.
+        // The receiver detects the damage too, and receives the snapshot again.
         for name in complete_names("rev") {
             flip(&receiver.snapshots().join(&name), 20);
             let incoming = Incoming::begin(&receiver.snapshots(), ID, &data).expect("begin");

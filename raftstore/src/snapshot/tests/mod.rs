@@ -1,5 +1,5 @@
-//! Snapshots from one engine to another, on memory and on RocksDB: what arrives ([`contents`]), what a stopped
-//! machine leaves ([`crashes`]), what damage is found ([`damage`]), and who may do what when ([`registry`]).
+//! Snapshots between engines, in memory and on RocksDB: their data ([`contents`]), crash recovery ([`crashes`]),
+//! corruption ([`damage`]) and concurrency ([`registry`]).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -123,8 +123,8 @@ fn region(start: &'static str, end: &'static str) -> metapb::Region {
     }
 }
 
-/// Whether a pair belongs to a region, said without the functions under test: family `raw` has three spaces,
-/// the other families of data have one.
+/// Whether a pair belongs to a region, computed independently of the code under test. Family `raw` has three spaces;
+/// the other data families have one.
 fn is_inside(region: &metapb::Region, family: ColumnFamily, key: &[u8]) -> bool {
     let Some((space, key)) = key.split_first() else { return false };
     let is_data = match family {
@@ -164,7 +164,7 @@ fn complete_names(prefix: &str) -> BTreeSet<String> {
     names_for(prefix, &region("", ""), &neighbourhood(""))
 }
 
-/// The files of a snapshot of `region` out of these pairs: one for each part that holds something, and the list.
+/// The files expected for a snapshot of `region` over these pairs: one per non-empty part, and the list.
 fn names_for(prefix: &str, region: &metapb::Region, from: &Contents) -> BTreeSet<String> {
     let part = |(family, key): &(ColumnFamily, Bytes)| match (family, key[0]) {
         (ColumnFamily::Raw, b'y') => "raw_2".to_string(),
@@ -176,7 +176,7 @@ fn names_for(prefix: &str, region: &metapb::Region, from: &Contents) -> BTreeSet
     tables.chain([format!("{prefix}_7_6_120.meta")]).collect()
 }
 
-/// Changes one bit of a file and answers what it was before.
+/// Flips one bit of a file and returns the original contents.
 fn flip(path: &Path, place: usize) -> Vec<u8> {
     let good = std::fs::read(path).expect("read");
     let mut bad = good.clone();

@@ -1,4 +1,4 @@
-//! Who may do what when, and which files stay.
+//! Which activities may run concurrently, and which files are kept.
 
 use super::*;
 
@@ -117,7 +117,7 @@ fn nothing_begins_with_files_that_are_just_being_removed() {
     let (_home, manager) = manager();
     touch(&manager, &["gen_7_6_120.meta", "gen_8_6_120.meta", "rev_7_6_120.meta"]);
     let asked = std::cell::RefCell::new(Vec::new());
-    // The second question about a snapshot comes when it is marked.
+    // `needed` is called a second time once the snapshot is marked.
     let needed = |id: &SnapshotId, side: Side| {
         let question = (*id, side);
         let is_marked = asked.borrow().contains(&question);
@@ -130,7 +130,7 @@ fn nothing_begins_with_files_that_are_just_being_removed() {
             assert_eq!(refusal, Busy::Collecting(*id));
             assert!(!manager.has(*id, side), "it does not stay");
         }
-        // Needed after all, since the first question.
+        // It became needed after the first call.
         is_marked && id.region_id == 8
     };
     let removed = manager.collect(&needed).expect("collect");

@@ -1,4 +1,4 @@
-//! Founding a cluster on a machine that may die at each of its writes.
+//! Bootstrapping a cluster on a machine that may crash at any write.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -13,7 +13,7 @@ use crate::engine::log::memory::MemoryLog;
 use crate::engine::memory::MemoryEngine;
 use crate::engine::{KeyRange, TableWriter, View};
 
-/// Both engines, which fail together after so many writes.
+/// Both engines, which fail together after a set number of writes.
 struct Machine {
     engine: MemoryEngine,
     log: MemoryLog,
@@ -26,7 +26,7 @@ impl Machine {
         Machine { engine: MemoryEngine::new(), log: MemoryLog::new(), writes_left }
     }
 
-    /// Whether the machine loses power within so many writes, or right after `work`. Afterwards it works again.
+    /// Cuts power after `writes` writes or after `work`, then restarts. Returns whether `work` was interrupted.
     fn dies_after(&mut self, writes: usize, work: impl FnOnce(&Machine) -> Result<()>) -> bool {
         self.writes_left.store(writes, Ordering::Relaxed);
         let died = work(self).is_err();
@@ -35,7 +35,7 @@ impl Machine {
         died
     }
 
-    /// What was not synced is gone.
+    /// Discards unsynced writes.
     fn lose_power(&mut self) {
         self.engine = self.engine.crash(0);
         self.log.crash(0);
@@ -163,7 +163,7 @@ fn what_was_prepared_is_found_until_it_is_confirmed() {
     assert!(machine.has_region(7));
 }
 
-/// The next start asks for new ids if it finds nothing. A log of the former id would stay for ever.
+/// A restart that finds nothing asks for new ids, so a log under the old id would leak.
 #[test]
 fn a_crash_at_any_write_of_the_offer_leaves_nothing_that_the_next_start_does_not_find() {
     let mut boundaries = 0;

@@ -1,10 +1,10 @@
-//! A replica that was away while all those that it knows were replaced.
+//! A replica that was offline while all the peers it knows were replaced.
 use std::collections::BTreeSet;
 
 use super::*;
 
 impl Cluster {
-    /// Exchanges one replica for another; the one that goes does not lead.
+    /// Replaces a replica other than the leader.
     fn exchange(&mut self, leaving: metapb::Peer, coming: metapb::Peer) {
         self.change(1, &[(ConfChangeType::AddLearnerNode, coming)]);
         self.run(30);
@@ -22,7 +22,7 @@ impl Cluster {
     }
 }
 
-/// Before, it asked replicas that are no more at stores that have newer ones, and nobody answered.
+/// Regression: it queried removed replicas on stores that held newer ones, and got no reply.
 #[test]
 fn a_replica_that_knows_only_former_ones_hears_that_it_was_removed() {
     let mut cluster = Cluster::led(5, 3);
@@ -43,7 +43,7 @@ fn a_replica_that_knows_only_former_ones_hears_that_it_was_removed() {
     assert_eq!(members, BTreeSet::from([14, 21, 22]));
 }
 
-/// Before, it asked for ever, and kept its range on that store from every new region.
+/// Regression: it asked forever, and blocked every new region from its range on that store.
 #[test]
 fn a_replica_that_knows_only_stores_that_are_gone_hears_it_from_the_scheduler() {
     let mut cluster = Cluster::led(6, 3);
@@ -57,7 +57,7 @@ fn a_replica_that_knows_only_stores_that_are_gone_hears_it_from_the_scheduler() 
     cluster.machine(2).is_cut_off = true;
     cluster.machine(3).store.take_lonely();
     cluster.machine(3).is_cut_off = false;
-    // Three times as long as until it asks the others again.
+    // Three times the interval at which it queries its peers.
     cluster.run(120);
     assert_eq!(cluster.replicas(3).len(), 1, "nobody has answered");
     let region = cluster.leader(1).1.region;
@@ -71,7 +71,7 @@ fn a_replica_that_knows_only_stores_that_are_gone_hears_it_from_the_scheduler() 
     assert_eq!(cluster.replicas(3), Vec::<String>::new());
 }
 
-/// The stores of all that it knows live, and have nothing of the region but the tombstones of its former replicas.
+/// Its former peers' stores are up, but hold only tombstones for the region.
 #[test]
 fn a_replica_that_knows_only_stores_which_the_region_has_left_hears_it_from_their_tombstones() {
     let mut cluster = Cluster::led(6, 3);

@@ -1,4 +1,4 @@
-//! How soon a child of a split is led: with the first vote, although that overtakes the child's birth elsewhere.
+//! A split's child elects a leader at the first attempt, even if vote requests arrive before it exists elsewhere.
 
 use super::*;
 
@@ -10,7 +10,7 @@ fn a_child_is_led_at_once_although_others_have_written_its_state_and_not_begun_i
     let request = BatchSplitRequest { requests: vec![split], right_derive: true };
     let outcome = cluster.admin(1, admin_request::Command::Splits(request));
     assert!(matches!(outcome, Outcome::Done(_)), "{outcome:?}");
-    // Far less than an election's time-out. Followers apply the split and hear of the vote in the same round.
+    // Far less than an election timeout. Followers apply the split and get the vote request in the same round.
     cluster.run(1);
     let children = cluster.machines.values().flat_map(|machine| machine.store.inspect());
     let leaders = children.filter(|it| it.region.id == 2 && it.is_leader).count();

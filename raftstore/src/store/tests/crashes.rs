@@ -1,8 +1,8 @@
-//! A store that loses power between any two turns of its actors, while a replica comes or goes.
+//! Power loss between any two actor turns, while a replica is being added or removed.
 
 use super::*;
 
-/// Turns of one store in which all of it has happened.
+/// Enough turns for one store to finish the operation.
 const TURNS: usize = 32;
 
 #[test]
@@ -47,7 +47,7 @@ fn nothing_is_left_of_a_replica_that_goes_whenever_its_store_loses_power() {
     assert!((1..TURNS).contains(&gone), "{gone}: before and after are tried");
 }
 
-/// This replica led before. Its log goes on behind the snapshot, with entries that no other replica has.
+/// This replica was the leader. Its log extends past the snapshot, with entries that no other replica has.
 #[test]
 fn a_log_that_a_snapshot_replaces_goes_whenever_its_store_loses_power() {
     let mut installed = 0;
@@ -77,7 +77,7 @@ fn a_log_that_a_snapshot_replaces_goes_whenever_its_store_loses_power() {
     assert!((1..TURNS).contains(&installed), "{installed}: before and after are tried");
 }
 
-/// Contexts of reads rest on it.
+/// Read contexts rely on this to be unique.
 #[test]
 fn no_two_lives_of_a_store_have_the_same_number() {
     let mut cluster = Cluster::new(1, 1);

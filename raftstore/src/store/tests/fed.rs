@@ -1,9 +1,9 @@
-//! How soon a new replica has what the region has.
+//! How quickly a new replica catches up.
 
 use super::*;
 
-/// Before, it waited for a heartbeat to begin, for another one to get its snapshot, and for a tick to be reported:
-/// most of the second that a new cluster of three stores took.
+/// Regression: it waited one heartbeat to be created, another for its snapshot, and a tick to be reported. That was
+/// most of the second that a new three-store cluster took to start.
 #[test]
 fn a_new_replica_is_fed_and_reported_before_the_next_tick() {
     let mut cluster = Cluster::new(2, 1);

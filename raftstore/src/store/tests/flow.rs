@@ -1,13 +1,13 @@
-//! What a leader reports to have been written to its region and read of it.
+//! The read and write traffic that a leader reports.
 
 use std::time::Duration;
 
 use super::*;
 use crate::extent::Extent;
 
-/// What a store has reported since the last time, of all its regions: written and read.
+/// The total (written, read) that a store has reported since the last call.
 fn reported(cluster: &mut Cluster, store: u64) -> (Extent, Extent) {
-    // Until the next report is due: one who sleeps takes longer if there is nothing new.
+    // Wait for the next report. A sleeping leader with nothing new takes longer.
     let ticks = usize::try_from(config().report_ticks).expect("a small number");
     let mut reports = Vec::new();
     for _ in 0..6 {
@@ -34,7 +34,7 @@ fn a_leader_reports_what_was_written_and_read_since_its_last_report() {
     let reader = cluster.machines[&leader].store.handle().reader();
     let value = reader.get(&context, RAW, &key).expect("it has a lease").expect("it leads");
     assert_eq!(value.expect("memory is read").as_deref(), Some(&b"value"[..]));
-    // Of a view only those who read know how much.
+    // Only the reader knows how much it read from a view.
     let view = reader.read(&context).expect("it has a lease").expect("it leads");
     view.reads.count(2, 100);
 
@@ -53,12 +53,12 @@ fn a_report_says_for_how_long_it_counted_and_leaves_no_gap_to_the_one_before() {
     assert!(reports.len() >= 3, "at its election, and twice since");
     let is_next = |pair: &[RegionReport]| pair[0].interval.end == pair[1].interval.start;
     assert!(reports.windows(2).all(is_next), "{reports:?}");
-    // Its first report counts from when it came to lead, not from when it began to follow.
+    // Its first report counts from its election, not from when it became a follower.
     let first = &reports[0].interval;
     assert!(first.is_empty() && first.start > Duration::ZERO, "{first:?}");
 }
 
-/// Before, they were reported to nobody: a store whose followers serve all reads looked idle.
+/// Regression: follower reads went unreported, so a store that served only those looked idle.
 #[test]
 fn what_followers_serve_of_reads_counts_for_their_store_and_not_for_the_region() {
     let mut cluster = Cluster::led(3, 3);
@@ -82,14 +82,14 @@ fn what_followers_serve_of_reads_counts_for_their_store_and_not_for_the_region()
     assert_eq!(of_followers(&mut cluster), (0, 0), "each is told once");
     assert_eq!(reported(&mut cluster, leader).1, Extent::default());
 
-    // What it served before it came to lead it served as a follower.
+    // Reads served before the election count as follower reads.
     read_at_follower(&mut cluster);
     cluster.hand_over(1, heir);
     assert_eq!(of_followers(&mut cluster), (2, 100));
     assert_eq!(reported(&mut cluster, heir).1, Extent::default());
 }
 
-/// Before, a follower counted for years what it applied, and a new leader looked like the busiest of all.
+/// Regression: a follower accumulated everything it ever applied, so a new leader looked like the busiest of all.
 #[test]
 fn a_new_leader_does_not_report_what_was_written_while_it_followed() {
     let mut cluster = Cluster::led(3, 3);

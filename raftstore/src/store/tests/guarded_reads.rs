@@ -1,4 +1,4 @@
-//! Reads of transactions at followers: the leader prepares them, and holds them back while it cannot.
+//! Transactional follower reads: the leader prepares them, and holds them back until it can.
 
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use super::*;
 use crate::outside::ReadGuard;
 
-/// Notes what is asked, and says what it was told to say.
+/// Records its calls and returns a preset result.
 #[derive(Default)]
 struct Guard {
     asked: Mutex<Vec<u64>>,
@@ -62,7 +62,7 @@ fn a_read_at_a_follower_waits_until_its_leader_is_prepared() {
     cluster.settle();
     assert_eq!(guards[&leader].asked(), [70], "the highest of a round");
     assert!(answers.try_recv().is_err() && lower.try_recv().is_err(), "it is held back");
-    // What is in the way is applied now; so it is in what the follower shows.
+    // The blocking write is applied now, so the follower's read includes it.
     guards[&leader].lets_pass.store(true, Ordering::SeqCst);
     done(cluster.put(1, "a", "2"));
     for answers in [answers, lower] {
@@ -94,7 +94,7 @@ fn a_read_that_was_held_back_by_a_former_leader_is_prepared_by_the_next() {
     assert_eq!(guards[&heir].asked().last(), Some(&70));
 }
 
-/// Raft drops what comes before a leader has committed anything in its term; the next tick would be a second away.
+/// Raft drops reads until the leader has committed an entry in its term, and the next tick would be a second away.
 #[test]
 fn a_read_that_comes_to_a_new_leader_at_once_is_answered_with_its_first_entry() {
     let mut cluster = Cluster::led(3, 3);
@@ -104,7 +104,7 @@ fn a_read_that_comes_to_a_new_leader_at_once_is_answered_with_its_first_entry() 
     let request = admin_request::Command::TransferLeader(request);
     let (context, (reply, _)) = (cluster.context(1), cluster.reply());
     cluster.send(old, context, CommandKind::Admin { request, reply });
-    // Until the heir leads, and before anybody hears of it.
+    // Run until the transfer target leads, but before the others know.
     for store in [old, heir, third].into_iter().cycle() {
         let machine = cluster.machine(store);
         turn_all(&mut machine.store).expect("nothing fails");

@@ -1,11 +1,11 @@
-//! A disk that is slower than the load, and one that answers nothing any more.
+//! Disks that cannot keep up with the load, and disks that hang.
 
 use std::sync::atomic::Ordering;
 
 use super::*;
 use crate::config::ByteSize;
 
-/// Of what little work there may be under way.
+/// A small limit on in-flight bytes.
 const LIMIT: ByteSize = ByteSize::kib(16);
 
 fn is_log_writer(actor: Actor) -> bool {
@@ -17,21 +17,21 @@ fn is_applier(actor: Actor) -> bool {
 }
 
 impl Cluster {
-    /// Opens all stores anew with other settings.
+    /// Restarts all stores with a different configuration.
     pub(super) fn reopen_all(&mut self, config: &RaftConfig) {
         let stores: Vec<u64> = self.machines.keys().copied().collect();
         stores.into_iter().for_each(|store| self.reopen(store, config.clone()));
         self.run(60);
     }
 
-    /// From now on no actor of this kind takes a turn in this store.
+    /// Stalls the matching actor of this store.
     pub(super) fn hang(&mut self, store_id: u64, is_meant: impl Fn(Actor) -> bool) {
         let store = &self.machines[&store_id].store;
         let actor = (0..store.actors()).find(|actor| is_meant(store.locate(*actor)));
         self.hanging = Some((store_id, actor.expect("there is one")));
     }
 
-    /// Little may be under way, and no disk counts as hanging.
+    /// A cluster with small in-flight limits and no hang detection.
     pub(super) fn with_little_credit() -> Cluster {
         let mut cluster = Cluster::led(3, 3);
         cluster.reopen_all(&RaftConfig {
@@ -59,8 +59,8 @@ impl Cluster {
     }
 }
 
-/// Before, all messages of a replica had to wait for the data engine with it: a store whose writes stall for longer
-/// than an election timeout lost all its leaderships at once, to stores with the same load.
+/// Regression: all of a replica's messages waited for the data engine. A write stall longer than an election timeout
+/// cost a store all its leaders at once, which moved to stores under the same load.
 #[test]
 fn a_leader_whose_data_engine_stalls_leads_on_and_writes_go_on_afterwards() {
     let mut cluster = Cluster::with_little_credit();
@@ -90,7 +90,7 @@ fn a_store_whose_log_is_slow_votes_all_the_same() {
     assert!(status.term > before.term && ![store, slow].contains(&leader), "{status:?}");
 }
 
-/// Before, it went on leading: its followers heard its heartbeats, and every write waited for the disk, for ever.
+/// Regression: its heartbeats kept it the leader, while every write waited for the disk forever.
 #[test]
 fn a_leader_whose_disk_hangs_hands_over_and_writes_go_on() {
     let mut cluster = Cluster::led(3, 3);
@@ -113,7 +113,7 @@ fn a_leader_whose_disk_hangs_hands_over_and_writes_go_on() {
     cluster.hand_over(1, store);
 }
 
-/// Before, accepting a snapshot was a write of the data engine by the thread that writes the log of all regions.
+/// Regression: accepting a snapshot wrote to the data engine on the log writer's thread, which all regions share.
 #[test]
 fn a_data_engine_that_stalls_does_not_hold_up_the_log() {
     let mut cluster = Cluster::led(4, 3);
@@ -128,8 +128,8 @@ fn a_data_engine_that_stalls_does_not_hold_up_the_log() {
     assert!(!cluster.machines[&4].store.inspect()[0].is_installing);
 }
 
-/// Found by seed 22 of the simulator: stores that had come to a region while it was awake did not tell each other how
-/// their disks do, and counted as no better than one that hangs.
+/// Found by simulator seed 22: stores that joined a region while it was awake exchanged no beacons, so their disks
+/// counted as no better than a hung one.
 #[test]
 fn a_leader_whose_disk_hangs_hands_over_to_replicas_that_came_lately() {
     use ConfChangeType::{AddLearnerNode, AddNode, RemoveNode};
@@ -140,7 +140,7 @@ fn a_leader_whose_disk_hangs_hands_over_to_replicas_that_came_lately() {
         cluster.change(1, &[(AddLearnerNode, peer(10 + store, store))]);
         cluster.run(5);
         cluster.change(1, &[(AddNode, peer(10 + store, store))]);
-        // Otherwise it would fall asleep, and all would hear of each other then.
+        // Keep the region awake, since falling asleep would start the beacons anyway.
         done(cluster.put(1, "a", "1"));
     }
     for old in status.region.peers.iter().filter(|old| old.store_id != leader) {
@@ -153,7 +153,7 @@ fn a_leader_whose_disk_hangs_hands_over_to_replicas_that_came_lately() {
     assert_ne!(cluster.leader(1).0, leader);
 }
 
-/// The heir may still take over at any later time, so there is no lease any more in this term.
+/// The transfer target may still take over at any time, so this term can have no more leases.
 #[test]
 fn a_leader_whose_transfer_came_to_nothing_gets_into_a_term_in_which_it_may_read_alone() {
     let mut cluster = Cluster::led(3, 3);
@@ -174,7 +174,7 @@ fn a_leader_whose_transfer_came_to_nothing_gets_into_a_term_in_which_it_may_read
     assert!(status.term > before.term && status.lease.is_some(), "{status:?}");
 }
 
-/// Before, one read at a follower made the leader's reads wait for all that was committed, until another one led.
+/// Regression: after one follower read, the leader's reads waited for all committed entries until the leader changed.
 #[test]
 fn a_read_at_a_follower_is_forgotten_after_a_while() {
     let mut cluster = Cluster::led(3, 3);
@@ -204,7 +204,7 @@ fn a_read_at_a_follower_is_forgotten_after_a_while() {
 }
 
 impl Cluster {
-    /// The disk of a store has taken long for as many syncs as there are between two ticks under load.
+    /// Records as many slow syncs on a store as occur between two ticks under load.
     fn was_slow(&self, store: u64) {
         let disk = &self.machines[&store].store.environment().disk;
         (0..8).for_each(|_| disk.note_sync(Duration::from_millis(500)));
@@ -227,7 +227,7 @@ impl Cluster {
 #[test]
 fn a_leader_whose_disk_is_slow_hands_over_to_the_store_whose_disk_is_not() {
     let mut cluster = Cluster::led(3, 3);
-    // Of two that would do, it takes the last.
+    // Of two eligible targets, it picks the last.
     let (leader, [fast, slow]) = cluster.leader_and_followers();
     for _ in 0..3 * config().election_ticks {
         [leader, slow].into_iter().for_each(|store| cluster.was_slow(store));

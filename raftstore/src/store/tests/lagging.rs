@@ -1,4 +1,4 @@
-//! A follower that lacks much of a log that is still there.
+//! A follower that lags far behind but can still catch up from the log.
 
 use super::*;
 use crate::config::ByteSize;
@@ -14,7 +14,7 @@ fn with_short_messages() -> RaftConfig {
 }
 
 impl Cluster {
-    /// Writes a hundred values into each region while one store is away, which it names.
+    /// Writes a hundred values to each region while one store is disconnected. Returns that store.
     fn leave_behind(&mut self, keys: &[(u64, &str)]) -> u64 {
         let leaders: Vec<u64> = keys.iter().map(|(region, _)| self.leader(*region).0).collect();
         let away = (1..=3).find(|store| !leaders.contains(store)).expect("somebody only follows");
@@ -31,8 +31,8 @@ impl Cluster {
     }
 }
 
-/// Before, all that it lacked came in one message. If that was longer than its store takes, the line between the two
-/// stores broke for all regions, again and again.
+/// Regression: all missing entries came in one message. If that exceeded the receiver's limit, the connection between
+/// the two stores broke repeatedly, for all regions.
 #[test]
 fn what_a_follower_lacks_comes_in_messages_of_the_usual_length() {
     let mut cluster = Cluster::led(3, 3);
@@ -46,7 +46,7 @@ fn what_a_follower_lacks_comes_in_messages_of_the_usual_length() {
     assert!(longest < MESSAGE.length() + VALUE.length(), "{longest} bytes in one message");
 }
 
-/// Before, raft read all that a follower lacked at once, for every region that it shared with the leader's store.
+/// Regression: raft read all of a follower's missing entries at once, for every region the two stores shared.
 #[test]
 fn old_entries_go_to_followers_in_portions_and_no_region_is_forgotten() {
     let mut cluster = Cluster::led(3, 3);
@@ -62,7 +62,7 @@ fn old_entries_go_to_followers_in_portions_and_no_region_is_forgotten() {
     }
     let away = cluster.leave_behind(&[(1, "x"), (2, "a")]);
     cluster.longest_burst = 0;
-    // With nothing but heartbeats to go on by, it would take fifty ticks.
+    // Driven by heartbeats alone, this would take fifty ticks.
     cluster.run(15);
     for last in ["x99", "a99"] {
         assert!(cluster.value_on(away, last).is_some(), "{last}");

@@ -1,4 +1,4 @@
-//! What the log writer relies on, what a store knows of its disk by it, and which files of the log go.
+//! The log writer's assumptions, the disk latency it measures, and the purging of log files.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
@@ -103,7 +103,7 @@ fn a_batch_is_synced_if_anybody_relies_on_any_part_of_it() {
     assert_eq!(log.regions().expect("it reads"), [1, 2, 3, 4]);
 }
 
-/// The store ends with it, and no client hears that it was done.
+/// The error stops the store, and no client gets an acknowledgement.
 #[test]
 fn entries_that_cannot_be_written_are_an_error() {
     let (environment, log) = on_slow_log();
@@ -112,7 +112,7 @@ fn entries_that_cannot_be_written_are_an_error() {
     failed.expect_err("the disk is full");
 }
 
-/// Otherwise the log would grow for ever, however little of it is wanted.
+/// Otherwise the log would grow forever, however little of it is needed.
 #[test]
 fn files_of_the_log_are_freed_again_and_again_and_regions_that_hold_them_are_asked_to_cut() {
     let (environment, log) = on_slow_log();

@@ -1,4 +1,4 @@
-//! What stays in memory and on the disk while a store is away.
+//! Memory and disk use while another store is down.
 
 use std::sync::atomic::Ordering;
 
@@ -11,7 +11,7 @@ fn cached(cluster: &Cluster) -> Vec<u64> {
     cluster.machines.values().map(of_store).collect()
 }
 
-/// Before, each region kept up to 4 MiB for good: with many regions and one store away the others ran out of memory.
+/// Regression: each region kept up to 4 MiB indefinitely, so stores with many regions ran out of memory.
 #[test]
 fn no_entry_stays_in_memory_for_a_store_that_is_away() {
     let mut cluster = Cluster::led(3, 3);
@@ -41,7 +41,7 @@ fn all_regions_together_keep_no_more_than_they_may() {
     }
 }
 
-/// Before, only the number of entries was limited, and each may have megabytes.
+/// Regression: only the number of entries was limited, although each may be megabytes long.
 #[test]
 fn a_log_of_few_long_entries_is_cut_although_a_store_is_away_which_then_gets_a_snapshot() {
     let mut cluster = Cluster::led(3, 3);
@@ -60,7 +60,7 @@ fn a_log_of_few_long_entries_is_cut_although_a_store_is_away_which_then_gets_a_s
     assert!(cluster.value_on(away, "k0").is_some(), "it has caught up");
 }
 
-/// Old entries of one region keep files of the log in which there is nothing else.
+/// One region's old entries can pin log files that are otherwise obsolete.
 #[test]
 fn a_region_that_holds_old_files_of_the_log_gives_them_up_for_a_store_that_is_away() {
     let mut cluster = Cluster::led(3, 3);
@@ -69,7 +69,7 @@ fn a_region_that_holds_old_files_of_the_log_gives_them_up_for_a_store_that_is_aw
     done(cluster.put(1, "a", "1"));
     let region_id = RegionId::new(1);
     for _ in 0..2 {
-        // First what everybody has goes.
+        // First, truncate the entries that all replicas have.
         let store = &mut cluster.machine(leader).store;
         store.handle.queues.workers[0].push([WorkerMessage::CutLog { region_id }]);
         cluster.run(2);
@@ -78,8 +78,7 @@ fn a_region_that_holds_old_files_of_the_log_gives_them_up_for_a_store_that_is_aw
     assert!(status.truncated > before.applied, "{status:?}");
 }
 
-/// Under a heavy load the log grows faster than it is looked at. Whoever is only a moment behind must not be taken for
-/// one that is away.
+/// Under heavy load the log grows a lot between checks. A follower that lags briefly must not be treated as down.
 #[test]
 fn followers_that_keep_up_get_no_snapshot_however_fast_the_log_grows() {
     let mut cluster = Cluster::led(3, 3);

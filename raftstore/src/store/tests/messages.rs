@@ -1,4 +1,4 @@
-//! Messages that no honest store would send, and one that none would want to.
+//! Invalid and badly timed messages.
 
 use protobuf::Message as _;
 use raft::eraftpb::{Message, MessageType};
@@ -47,7 +47,7 @@ fn an_old_leader_that_claims_more_is_not_believed() {
     done(cluster.put(1, "a", "1"));
 }
 
-/// Lets the raft workers of a store take what waits for them, and nobody else.
+/// Runs only a store's raft workers.
 fn turn_workers(store: &mut Store) {
     for worker in 0..store.workers.len() {
         while store.has_work(worker) {
@@ -64,7 +64,7 @@ fn an_invitation_to_lead_waits_until_what_is_under_way_has_ended() {
     let (envelope, mut invitation) = heartbeat_to(&cluster, follower);
     invitation.set_msg_type(MessageType::MsgTimeoutNow);
     let message = invitation.write_to_bytes().expect("no required fields").into();
-    // An entry is on its way to the follower's disk when its leader wants it to lead.
+    // The follower is still persisting an entry when leadership is transferred to it.
     let (reply, _answers) = cluster.reply();
     let mut batch = WriteBatch::new();
     batch.put(RAW, data_key(b"a"), "1");
@@ -85,7 +85,7 @@ fn an_invitation_to_lead_waits_until_what_is_under_way_has_ended() {
     assert_eq!(cluster.value_on(follower, "a"), Some("1".to_string()));
 }
 
-/// Before, it forgot its leader, to whom it had promised not to vote for a while: that one may still read by its lease.
+/// Regression: it forgot its leader, and so its promise not to vote while that leader may still serve lease reads.
 #[test]
 fn a_refusal_that_comes_late_does_not_make_a_follower_forget_its_leader() {
     let mut cluster = Cluster::led(3, 3);

@@ -1,4 +1,4 @@
-//! What a raft worker knows of other stores.
+//! A raft worker's tracking of other stores.
 
 use std::sync::atomic::Ordering;
 
@@ -9,7 +9,7 @@ use crate::store::neighbours::Neighbours;
 
 const OTHER: StoreId = StoreId::new(2);
 
-/// Those of a worker on store 1 that shares a region with store 2.
+/// The neighbours of a worker on store 1 that shares a region with store 2.
 fn neighbours() -> (Neighbours, Environment, metapb::Region) {
     let environment = Cluster::new(1, 1).machines[&1].store.environment().clone();
     let region = metapb::Region { peers: vec![peer(11, 1), peer(12, 2)], ..Default::default() };
@@ -22,7 +22,7 @@ fn says(incarnation: u64, election_ms: u64) -> ExtraMessage {
     ExtraMessage { incarnation, election_ms, ..ExtraMessage::default() }
 }
 
-/// Otherwise a region could fall asleep with a leader that is about to die, and sleep on.
+/// Otherwise a region could fall asleep just before its leader dies, and never wake.
 #[test]
 fn a_store_that_was_silent_before_is_missed_again_when_a_replica_relies_on_it() {
     let (mut neighbours, _, region) = neighbours();
@@ -45,7 +45,7 @@ fn a_store_that_was_started_anew_is_told_from_what_it_said_in_a_former_life() {
     assert_eq!(is_new, [false, false, true, false, false, true]);
 }
 
-/// Leases rest on all stores waiting for the same time.
+/// Leases require the same election timeout on all stores.
 #[test]
 fn a_store_that_seeks_election_after_another_time_is_counted_once() {
     let (mut neighbours, environment, _) = neighbours();

@@ -1,4 +1,4 @@
-//! Snapshots that a store need not take.
+//! Snapshots that a store need not receive.
 
 use protobuf::Message as _;
 use raft::eraftpb::{Message, MessageType};
@@ -48,7 +48,7 @@ fn a_snapshot_that_a_replica_does_not_need_is_judged_before_its_bytes_come() {
     let newer = peer(99, follower);
     assert_eq!(judged(machine, newer, term, applied), Offer::Wanted, "another replica is meant");
 
-    // What it has is told to the leader at once, though no files are there.
+    // The replica reports its position to the leader at once, although no files arrived.
     machine.store.receive(offer(status.peer, own, term, applied));
     (0..machine.store.actors()).for_each(|actor| machine.store.turn(actor).expect("it works"));
     let sent = machine.store.take_sent();

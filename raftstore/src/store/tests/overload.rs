@@ -5,7 +5,7 @@ use crate::config::ByteSize;
 use crate::engine::log::LogOperation;
 
 impl Cluster {
-    /// A write that is on its way.
+    /// Submits a write without waiting for the outcome.
     pub(super) fn begin_put(
         &mut self,
         region_id: u64,
@@ -21,7 +21,7 @@ impl Cluster {
     }
 }
 
-/// Before, such writes kept their permits until the region had a leader again, and the whole store stood still.
+/// Regression: such writes held their permits until the region had a leader again, stalling the whole store.
 #[test]
 fn a_write_that_no_leader_decides_about_is_unknown_after_a_while_and_answered_once() {
     let mut cluster = Cluster::led(3, 3);
@@ -37,7 +37,7 @@ fn a_write_that_no_leader_decides_about_is_unknown_after_a_while_and_answered_on
     let told = answers.try_recv();
     assert!(matches!(told, Ok(Outcome::Unknown(_))), "{told:?}");
 
-    // Whatever becomes of the entry now, nobody is told again, and the region serves.
+    // Whatever happens to the entry now, there is no second reply, and the region keeps serving.
     cluster.machine(leader).is_cut_off = false;
     cluster.run(60);
     done(cluster.put(1, "b", "2"));
@@ -50,7 +50,7 @@ fn a_write_that_its_leader_still_works_on_is_waited_for() {
     let mut cluster = Cluster::led(3, 3);
     let leader = cluster.leader(1).0;
     let answers = cluster.begin_put(1, "a", "1");
-    // Its followers hear it and answer, but their disks do not turn.
+    // Its followers answer heartbeats, but persist nothing.
     for _ in 0..2 * config().unknown_after_ticks {
         cluster.clock.advance_ms(100);
         let machine = cluster.machine(leader);
@@ -65,7 +65,7 @@ fn a_write_that_its_leader_still_works_on_is_waited_for() {
     assert!(answers.try_recv().is_err(), "its leader can still decide");
 }
 
-/// What a follower that hears a heartbeat says.
+/// Builds a follower's response to a heartbeat.
 pub(super) fn answer_to_beat(heard: &RaftMessage) -> Option<RaftMessage> {
     use protobuf::Message as _;
     use raft::eraftpb::{Message, MessageType};
@@ -89,10 +89,10 @@ pub(super) fn answer_to_beat(heard: &RaftMessage) -> Option<RaftMessage> {
 
 const LIMIT: ByteSize = ByteSize::kib(256);
 const VALUE: ByteSize = ByteSize::kib(64);
-/// What one entry with such a value takes, roughly.
+/// The approximate size of one entry with such a value.
 const ENTRY: u64 = VALUE.0 + 1_024;
 
-/// What the log writer is about to write: of each entry its region, in order, and its bytes.
+/// The region and size of each entry queued for the log writer, in order.
 pub(super) fn about_to_append(store: &Store) -> Vec<(u64, u64)> {
     store.handle.queues.log.look(|tasks| {
         let appends = tasks.flat_map(|task| &task.operations).filter_map(|operation| {
@@ -103,8 +103,8 @@ pub(super) fn about_to_append(store: &Store) -> Vec<(u64, u64)> {
     })
 }
 
-/// Writes far more than the limits while one actor of the only store does not turn; then it turns. Answers the most
-/// bytes that waited for it.
+/// Stalls one actor of a single store, writes far beyond the limits, then resumes it. Returns the peak bytes queued for
+/// it.
 fn most_that_waits(
     is_slow: impl Fn(&Store, usize) -> bool,
     waiting: impl Fn(&Store) -> u64,

@@ -1,5 +1,5 @@
-//! Who may go on when there is not enough for all: regions that share the credit of a worker, and snapshots that share
-//! a limit of bytes a second with nobody but other snapshots that are being built.
+//! Fair use of limited resources: regions share a worker's credit, and snapshot builds share a rate limit only with
+//! each other.
 
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ const REGIONS: [u64; 4] = [2, 3, 4, 1];
 const ROUNDS: usize = 20;
 
 impl Cluster {
-    /// Opens the only store anew with settings that differ from [`config`].
+    /// Restarts the only store with a modified [`config`].
     fn alone_with(changed: impl FnOnce(RaftConfig) -> RaftConfig) -> Cluster {
         let mut cluster = Cluster::new(1, 1);
         cluster.reopen(1, changed(config()));
@@ -23,11 +23,10 @@ impl Cluster {
     }
 }
 
-/// Before, the region with the smallest id was looked at first in every round, and while it had work the others never
-/// got a turn.
+/// Regression: every round started at the smallest region id, which starved the others while it was busy.
 #[test]
 fn regions_that_wait_for_credit_get_it_in_turn_however_busy_each_is() {
-    // What one region has under way is all the credit that there is.
+    // One region's in-flight entries use up all the credit.
     let mut cluster = Cluster::alone_with(|config| RaftConfig {
         workers: 1,
         log_waiting_size_max: ByteSize::kib(1),
@@ -40,7 +39,7 @@ fn regions_that_wait_for_credit_get_it_in_turn_however_busy_each_is() {
             drop(cluster.begin_put(region_id, &format!("{key}{round}"), &"v".repeat(1_024)));
         }
         let store = &mut cluster.machine(1).store;
-        // Everybody has work before the worker turns; then the slow log writes what it was given, and all goes on.
+        // Every region has work before the worker runs. Then the slow log writer drains its queue, and so on.
         let worker =
             (0..store.actors()).find(|actor| matches!(store.locate(*actor), Actor::Worker(_)));
         store.turn(worker.expect("there is one")).expect("it works");
@@ -65,7 +64,7 @@ fn regions_that_wait_for_credit_get_it_in_turn_however_busy_each_is() {
     cluster.settle();
 }
 
-/// An order for a snapshot of region 1, as of some entries ago.
+/// A request for a snapshot of region 1 as of `ago` entries ago.
 fn order(cluster: &mut Cluster, ago: u64) -> SnapshotOrder {
     let (_, leader) = cluster.leader(1);
     SnapshotOrder {
@@ -76,7 +75,7 @@ fn order(cluster: &mut Cluster, ago: u64) -> SnapshotOrder {
     }
 }
 
-/// What others must wait for is done before any snapshot is built, and each is handed out when it is there.
+/// Tasks that others wait for run before any snapshot build, and each snapshot is delivered as soon as it is built.
 #[test]
 fn nothing_waits_for_more_than_one_snapshot_that_is_built() {
     let mut cluster = Cluster::alone_with(|config| config);
@@ -101,7 +100,7 @@ fn nothing_waits_for_more_than_one_snapshot_that_is_built() {
     assert_eq!(answers, [vec!["checked", "built"], vec!["built"]]);
 }
 
-/// How long building a snapshot of region 1 pauses in all. Time passes in its pauses alone.
+/// Builds a snapshot of region 1 and returns the total pause. The clock advances only during pauses.
 fn build(cluster: &mut Cluster) -> Duration {
     let clock = cluster.clock.clone();
     let order = order(cluster, 0);
@@ -129,7 +128,7 @@ fn a_snapshot_is_built_at_the_pace_of_building_whatever_is_sent_and_received_mea
         done(cluster.put(1, &format!("k{number}"), &"v".repeat(1_000)));
     }
     let rates = cluster.machine(1).store.environment().snapshot_rates.clone();
-    // Others owe months.
+    // Overdraw the sending and receiving limits by months.
     let owed = rates.sending.take(1 << 34);
     assert_eq!(rates.receiving.take(1 << 34), owed);
     let began = cluster.clock.monotonic();

@@ -1,11 +1,11 @@
-//! A replica whose log ends with entries that nobody else has, and is told of others in their place.
+//! A replica whose log ends in uncommitted entries that a new leader overwrites.
 
 use super::*;
 use crate::engine::log::LogEngine;
 use crate::message::{Applied, PeerSerial, Persisted};
 
-/// Whatever a store lets its appliers write down as committed is in its log at that moment: they may be faster than the
-/// log, and a start takes it for a promise.
+/// Asserts that every commit index handed to an apply worker is already in the log. Apply may outrun the log writer,
+/// and recovery expects the log to reach the recorded index.
 pub(super) fn assert_promises_are_kept(machine: &Machine) {
     let assert_task = |message: &ApplyMessage| {
         let ApplyMessage::Apply(task) = message else { return };
@@ -23,7 +23,7 @@ fn what_is_written_down_as_committed_is_in_the_log() {
     let mut cluster = Cluster::led(3, 3);
     done(cluster.put(1, "a", "1"));
     let old = cluster.leader(1).0;
-    // All have the first of two entries, and the leader does not hear so; the second one stays with it.
+    // The first of two entries reaches all replicas, but the acks are lost. The second never leaves the leader.
     let _unknown = cluster.begin_put(1, "b", "2");
     let machine = cluster.machine(old);
     turn_all(&mut machine.store).expect("nothing fails");
@@ -39,7 +39,7 @@ fn what_is_written_down_as_committed_is_in_the_log() {
     cluster.run(10);
 }
 
-/// What was proposed may be among what the snapshot stands for: to repeat it would be wrong.
+/// The snapshot may include the proposal, so retrying it would be wrong.
 #[test]
 fn a_proposal_that_a_snapshot_has_overtaken_is_unknown() {
     let mut cluster = Cluster::led(3, 3);
@@ -49,7 +49,7 @@ fn a_proposal_that_a_snapshot_has_overtaken_is_unknown() {
     turn_all(&mut machine.store).expect("nothing fails");
     machine.is_cut_off = true;
     machine.store.take_sent().into_iter().for_each(|message| cluster.deliver(message));
-    // Sooner than the old leader gives it up by itself.
+    // Sooner than the proposal times out on the old leader.
     while cluster.leader(1).0 == old {
         cluster.run(1);
     }
@@ -71,7 +71,7 @@ fn a_proposal_that_a_snapshot_has_overtaken_is_unknown() {
     assert!(matches!(outcome, Ok(Outcome::Unknown(_))), "{outcome:?}");
 }
 
-/// What the log writer and others still do for a replica that is gone has nothing to say to its successor.
+/// Late results for a destroyed replica must not affect its successor.
 #[test]
 fn an_answer_for_a_former_replica_is_not_taken_for_the_present_ones() {
     let mut cluster = Cluster::new(1, 1);

@@ -1,4 +1,4 @@
-//! Hibernation: who falls asleep, what wakes whom, and that nobody misses anything.
+//! Hibernation: when replicas fall asleep, what wakes them, and that they miss nothing.
 
 use std::sync::atomic::Ordering;
 
@@ -24,13 +24,13 @@ impl Cluster {
         self.machines.iter().filter(|(_, it)| sleeps(it)).map(|(store, _)| *store).collect()
     }
 
-    /// What each store shows on its metrics page: how many of its replicas sleep.
+    /// Each store's metric of sleeping replicas.
     fn counted_asleep(&self) -> Vec<u64> {
         let counters = self.machines.values().map(|it| &it.store.environment().counters);
         counters.map(|counters| counters.replicas_asleep.load(Ordering::Relaxed)).collect()
     }
 
-    /// What was sent in so many ticks: of regions, and of stores for themselves.
+    /// Counts the region messages and the store beacons sent during `ticks`.
     fn sent_in(&mut self, ticks: usize) -> (usize, usize) {
         self.overheard.clear();
         self.run(ticks);
@@ -42,7 +42,7 @@ impl Cluster {
         self.machine(store).is_cut_off = is_cut_off;
     }
 
-    /// Ticks until somebody else than `former` leads.
+    /// Returns the ticks until a store other than `former` leads.
     fn ticks_without(&mut self, former: u64) -> usize {
         (0..100)
             .find(|_| {
@@ -183,18 +183,18 @@ fn a_replica_that_was_removed_in_its_sleep_does_not_stay() {
     let removed = 1 + leader % 3;
     cluster.split(1, "m", 50);
     cluster.run(30);
-    // Nothing of region 1 reaches it, and region 50 lets the stores go on living for each other.
+    // It gets no messages for region 1, while region 50 keeps beacons flowing between the stores.
     cluster.muted_to = Some((1, removed));
     cluster.change(1, &[(ConfChangeType::RemoveNode, peer(10 + removed, removed))]);
     cluster.run(100);
     assert_eq!(cluster.sleepers(), [1, 2, 3], "it cannot know");
     cluster.muted_to = None;
-    // It is looked at every minute, and wakes after ten.
+    // The sweep visits it every minute, and wakes it after ten.
     cluster.run(12 * 600);
     assert!(!cluster.replicas(removed).iter().any(|it| it.starts_with("r1 ")), "it is gone");
 }
 
-/// Before it would look by itself, in ten minutes, the other region would have no replica there.
+/// Otherwise the other region would have to wait ten minutes for the replica's own membership check.
 #[test]
 fn a_replica_that_was_removed_in_its_sleep_makes_room_when_its_range_is_wanted() {
     let mut cluster = Cluster::asleep();
@@ -241,7 +241,7 @@ fn a_store_is_silent_while_one_of_its_workers_hangs() {
     let two_workers = || RaftConfig { workers: 2, ..config() };
     (1..=3).for_each(|store| cluster.reopen(store, two_workers()));
     cluster.run(40);
-    // The other worker shares this one with the same stores, and would go on saying that its store lives.
+    // The other worker shares this region with the same stores, and could keep sending them beacons.
     let former = cluster.leader(1).0;
     let worker_of = |cluster: &Cluster, region_id: u64| {
         cluster.machines[&former].store.environment().worker_of(RegionId::new(region_id))
@@ -274,7 +274,7 @@ fn stores_that_share_no_region_any_more_say_nothing_to_each_other() {
     let leader = cluster.leader(1).0;
     let emptied = 1 + leader % 3;
     cluster.change(1, &[(ConfChangeType::RemoveNode, peer(10 + emptied, emptied))]);
-    // Whom they share regions with is looked at with all the rest, within a minute.
+    // The sweep refreshes the set of neighbouring stores within a minute.
     cluster.run(2 * 600);
     cluster.sent_in(40);
     let concerns = |store: u64| {
@@ -300,7 +300,7 @@ fn a_log_that_shall_be_cut_wakes_no_follower() {
     assert!(!order(leader).contains(&leader), "it has heard of it");
 }
 
-/// A replica that falls asleep while only messages of raft come through must miss those of the stores themselves.
+/// A replica that falls asleep while only raft messages get through must notice that beacons are missing.
 #[test]
 fn no_replica_sleeps_through_the_death_of_a_store_that_had_not_said_that_it_lives() {
     let mut cluster = Cluster::led(3, 3);

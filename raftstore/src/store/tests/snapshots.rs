@@ -42,7 +42,7 @@ fn files_that_a_former_process_has_left_are_gone_after_a_start() {
     assert_eq!(cluster.snapshots(1), Vec::<String>::new());
 }
 
-/// Before, each refusal left its files behind for ten minutes, on disks that a dead store had made scarce.
+/// Regression: each refusal left its files for ten minutes, just when a dead store had made disk space scarce.
 #[test]
 fn a_snapshot_that_was_refused_is_sent_again_a_few_times_and_only_then_built_anew() {
     for (refusals, built) in [(3, 1), (7, 2)] {
@@ -53,7 +53,7 @@ fn a_snapshot_that_was_refused_is_sent_again_a_few_times_and_only_then_built_ane
         cluster.change(1, &[(ConfChangeType::AddLearnerNode, peer(14, 4))]);
         let mut files = BTreeSet::new();
         while cluster.value_on(4, "k7").is_none() {
-            // Another index tells one that was built anew.
+            // Advance the index, so that a rebuilt snapshot can be recognised.
             done(cluster.put(1, "more", "v"));
             cluster.run(1);
             files.extend(cluster.snapshots(leader));
@@ -62,7 +62,7 @@ fn a_snapshot_that_was_refused_is_sent_again_a_few_times_and_only_then_built_ane
     }
 }
 
-/// A snapshot that was built for a follower which then got another leader's would wait for ever, and the log with it.
+/// If the follower gets another leader's snapshot instead, the unused one must not block log truncation forever.
 #[test]
 fn a_snapshot_that_nobody_needs_any_more_does_not_hold_the_log() {
     let mut cluster = Cluster::led(3, 3);
@@ -73,7 +73,7 @@ fn a_snapshot_that_nobody_needs_any_more_does_not_hold_the_log() {
         done(cluster.put(1, &format!("a{number:02}"), "v"));
     }
     cluster.cut_log(1);
-    // It is heard of, and away again before its snapshot is built.
+    // The follower reappears, then disconnects again before its snapshot is built.
     let background = cluster.machine(leader).store.actors() - 1;
     cluster.hanging = Some((leader, background));
     cluster.machine(away).is_cut_off = false;

@@ -1,15 +1,14 @@
-//! Messages that nobody should have sent: whatever comes over the wire, a store goes on.
+//! Fuzzes raft messages: a store must survive anything that arrives over the wire.
 //!
-//! One region of a running cluster is cut off from its other replicas, and one of its stores hears instead what a
-//! seeded generator makes: true messages of that region again, cut short, with flipped bits, for others; and messages
-//! of any kind with any numbers. They take the way of messages from the network. Another region of the same three
-//! stores shows that these still serve.
+//! One replica in a running cluster is isolated from its peers and receives messages from a seeded generator instead:
+//! real ones that are replayed, truncated, bit-flipped or misaddressed, and arbitrary invented ones. They take the same
+//! path as network messages. A second region on the same three stores shows that they still serve.
 //!
-//! **Invariant.** Nothing panics. The one documented stop (a heartbeat of the current leader that commits more
-//! than the replica has) is recognised and not provoked.
+//! **Invariant.** Nothing panics. The generator avoids the one documented fatal case: a heartbeat from the current
+//! leader that commits beyond the replica's log.
 //!
-//! What is believed: the content of entries. A leader has made it, and checked it, and every replica applies it alike;
-//! so the generator takes it from true messages.
+//! Entry contents are trusted, since a leader has validated them and every replica applies them alike. The generator
+//! therefore copies them from real messages.
 
 use std::sync::atomic::Ordering;
 
@@ -20,13 +19,13 @@ use skerry_proto::raft_serverpb::{ExtraMessage, ExtraMessageType};
 use super::*;
 use crate::time::splitmix64;
 
-/// The region that hears nonsense, and the one that must not suffer.
+/// The fuzzed region, and the one that must be unaffected.
 const FUZZED: u64 = 1;
 const SERVING: u64 = 2;
 const SEEDS: u64 = 200;
 const MESSAGES: u64 = 400;
 
-/// Chance that can be repeated.
+/// A seeded random number generator.
 struct Chance(u64);
 
 impl Chance {
@@ -47,7 +46,7 @@ impl Chance {
         &all[self.next() as usize % all.len()]
     }
 
-    /// A number near one that means something, or at an end of all numbers.
+    /// Returns a value near `number`, or an extreme one.
     fn near(&mut self, number: u64) -> u64 {
         match self.below(40) {
             0 => 0,
@@ -58,7 +57,7 @@ impl Chance {
     }
 }
 
-/// True messages, and what they say of entries.
+/// Real messages and their entries.
 struct Heard {
     messages: Vec<RaftMessage>,
     entries: Vec<Entry>,
@@ -79,7 +78,7 @@ impl Heard {
         for entry in &mut message.entries {
             let known = chance.pick(&self.entries).clone();
             let (index, term) = (entry.index, entry.term);
-            // The context of a read is no content.
+            // A read context is not entry content.
             let data = std::mem::take(&mut entry.data);
             *entry = Entry { index, term, ..known };
             if matches!(message.msg_type, MessageType::MsgReadIndex | MessageType::MsgReadIndexResp)
@@ -91,7 +90,7 @@ impl Heard {
     }
 }
 
-/// A message of any kind, with numbers near those of the replica that will hear it.
+/// A message of any kind, with numbers near the receiving replica's.
 fn invent(chance: &mut Chance, heard: &Heard, from: u64, replica: &PeerStatus) -> Message {
     let kind = (0..64).find_map(|_| {
         let number = i32::try_from(chance.below(24)).expect("small");
@@ -139,7 +138,7 @@ fn invent(chance: &mut Chance, heard: &Heard, from: u64, replica: &PeerStatus) -
     heard.with_true_content(chance, message)
 }
 
-/// The encoding of a true message, damaged; what can still be read has entries that a leader could have made.
+/// Corrupts an encoded real message. If it still decodes, its entries are ones a leader could have made.
 fn damage(chance: &mut Chance, heard: &Heard, encoded: &[u8]) -> Vec<u8> {
     let mut bytes = encoded.to_vec();
     if chance.one_in(2) && !bytes.is_empty() {
@@ -194,7 +193,7 @@ fn make(chance: &mut Chance, heard: &Heard, replica: &PeerStatus) -> RaftMessage
         }
         _ => {}
     }
-    // Both end the replica, as they should; the rest of the messages are then for one that is gone.
+    // Both rightly destroy the replica, so the remaining messages go to a removed one.
     envelope.is_tombstone = chance.one_in(600);
     if chance.one_in(600) {
         envelope.to_peer = Some(peer(replica.peer.id + 100, replica.peer.store_id));
@@ -211,7 +210,7 @@ fn stops(envelope: &RaftMessage, replica: &PeerStatus) -> bool {
         && message.from == replica.leader
 }
 
-/// Lets a store hear nonsense; answers how many messages it refused and of how many it would have died.
+/// Fuzzes a store. Returns how many messages it refused and how many would have been fatal.
 fn run(seed: u64) -> (u64, u64) {
     let mut chance = Chance(splitmix64(seed));
     let mut cluster = Cluster::led(3, 3);
@@ -234,7 +233,7 @@ fn run(seed: u64) -> (u64, u64) {
             continue;
         }
         machine.store.receive(envelope);
-        // What the next one must not stop on is known only when this one was heard.
+        // Whether the next message is fatal depends on the state after this one.
         while let Some(actor) = (0..machine.store.actors()).find(|it| machine.store.has_work(*it)) {
             machine.store.turn(actor).expect("nothing fails");
         }

@@ -1,4 +1,4 @@
-//! Messages of and for replicas that a store does not know: which of them begin one, and what is answered.
+//! Messages from and to unknown replicas: which of them create a replica, and what the store replies.
 
 use protobuf::Message as _;
 use raft::eraftpb::{Message, MessageType};
@@ -6,7 +6,7 @@ use skerry_proto::raft_serverpb::{ExtraMessage, ExtraMessageType};
 
 use super::*;
 
-/// What a replica of region `region_id` says to one that is not there.
+/// A message to a replica of `region_id` that does not exist.
 fn message(region_id: u64, to: metapb::Peer, kind: MessageType, term: u64) -> RaftMessage {
     let from = peer(99, 3);
     let mut message = Message { from: from.id, to: to.id, term, ..Message::default() };
@@ -16,7 +16,7 @@ fn message(region_id: u64, to: metapb::Peer, kind: MessageType, term: u64) -> Ra
     RaftMessage { region_id, from_peer, to_peer, message, ..RaftMessage::default() }
 }
 
-/// Whether a replica is there after a store has heard this.
+/// Delivers a message and returns whether the replica exists afterwards.
 fn begins(store: &mut Store, heard: RaftMessage) -> bool {
     let region_id = heard.region_id;
     store.receive(heard);
@@ -24,7 +24,7 @@ fn begins(store: &mut Store, heard: RaftMessage) -> bool {
     store.inspect().iter().any(|replica| replica.region.id == region_id)
 }
 
-/// An empty replica would answer others wrongly.
+/// An empty replica would answer other messages wrongly.
 #[test]
 fn only_a_candidate_and_the_first_words_of_a_leader_begin_a_replica() {
     use MessageType::{MsgAppend, MsgHeartbeat, MsgRequestPreVote, MsgRequestVote, MsgSnapshot};
@@ -77,7 +77,7 @@ fn in_the_place_of_a_replica_that_was_removed_only_a_newer_one_begins() {
     assert_eq!(begun, [false, false, true]);
 }
 
-/// It may have been here before the start, without a trace, and have promised its leader not to elect another.
+/// It may have existed before the restart without persisting anything, and promised its leader not to vote.
 #[test]
 fn a_replica_that_begins_right_after_its_store_gives_no_vote_for_a_while() {
     let mut cluster = Cluster::new(1, 0);
@@ -111,7 +111,7 @@ fn no_configuration_is_named_to_a_replica_that_it_does_not_have() {
         region_epoch: Some(metapb::RegionEpoch { conf_ver: 9, version: 1 }),
         ..RaftMessage::default()
     };
-    // Long enough for the leader's followers to be forgotten: it must answer somebody.
+    // Long enough for the leader to forget its followers. It must still reply.
     let machine = cluster.machine(leader);
     machine.is_cut_off = true;
     cluster.run(40);

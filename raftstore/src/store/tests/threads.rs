@@ -1,4 +1,4 @@
-//! A store that is turned by threads, as far as turning it by hand does not show it.
+//! Behaviour of a threaded store that stepping it manually does not cover.
 
 use std::time::Duration;
 
@@ -6,7 +6,7 @@ use super::*;
 use crate::outside::{SchedulerClient, Transport};
 use crate::time::spawn;
 
-/// Nobody else is there.
+/// A stub for the network and the scheduler.
 struct Alone;
 
 impl Transport for Alone {
@@ -18,7 +18,7 @@ impl SchedulerClient for Alone {
     fn ask_splits(&self, _: Vec<SplitAsk>) {}
 }
 
-/// A transfer of a snapshot that waits for its turn held the store up, and outlived the runtime it waited on.
+/// Regression: a rate-limited snapshot transfer delayed shutdown, and outlived the runtime it waited on.
 #[test]
 fn whoever_pauses_for_the_networks_sake_goes_on_when_the_store_stops() {
     let mut cluster = Cluster::new(1, 1);

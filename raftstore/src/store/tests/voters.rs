@@ -1,9 +1,9 @@
-//! Who votes, after changes of the members and after crashes.
+//! Which replicas vote after membership changes and crashes.
 
 use super::*;
 
 impl Cluster {
-    /// The apply worker that a region has on a store, as an actor.
+    /// The actor index of a region's apply worker on a store.
     pub(super) fn applier_of(&self, store: u64, region_id: u64) -> usize {
         let store = &self.machines[&store].store;
         let owner = store.environment().apply_worker_of(RegionId::new(region_id));
@@ -19,8 +19,8 @@ impl Cluster {
     }
 }
 
-/// Before, it had the entry after the swap on its disk and not that the swap was committed. With the voter that had
-/// left it led beside the true leader, and an acknowledged write was lost.
+/// Regression: it had persisted the entry after the swap, but not that the swap was committed. The removed voter then
+/// elected it as a second leader, and an acknowledged write was lost.
 #[test]
 fn a_voter_that_crashed_before_it_had_applied_a_swap_does_not_lead_without_the_new_one() {
     let mut cluster = Cluster::led(4, 3);
@@ -54,7 +54,7 @@ fn a_voter_that_crashed_before_it_had_applied_a_swap_does_not_lead_without_the_n
     assert_eq!(cluster.value_on(behind, "k").as_deref(), Some("acknowledged"));
 }
 
-/// In the log it would end every store that meets it.
+/// Once in the log, it would crash every store that applies it.
 #[test]
 fn a_change_that_only_a_newer_scheduler_knows_is_refused() {
     let mut cluster = Cluster::led(3, 3);
@@ -65,8 +65,7 @@ fn a_change_that_only_a_newer_scheduler_knows_is_refused() {
     assert!(reason.contains("not known"), "{reason}");
 }
 
-/// A vote that it gave before it had a region could be forgotten, by a start that finds the tombstone of its
-/// predecessor or by a split.
+/// A vote cast while uninitialised could be lost, by a split or by a restart that finds its predecessor's tombstone.
 #[test]
 fn a_replica_that_is_new_begins_without_a_vote() {
     let mut cluster = Cluster::led(4, 3);

@@ -1,4 +1,4 @@
-//! What waits for the threads of a store, looked at while there are none.
+//! Inspects a store's queues with no threads consuming them.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Mutex;
@@ -26,12 +26,12 @@ use crate::store::StoreParts;
 use crate::time::{ManualClock, last_words};
 use crate::{Error, apply, background};
 
-/// Of each kind.
+/// The number of raft workers, and of apply workers.
 const WORKERS: usize = 2;
-/// Of messages that may wait.
+/// The byte limit of a queue.
 const ROOM: ByteSize = ByteSize::kib(64);
 
-/// The network and the scheduler. Notes what it was told.
+/// A fake network and scheduler that records its calls.
 #[derive(Default)]
 struct Outside(Mutex<Vec<&'static str>>);
 
@@ -96,7 +96,7 @@ fn regions(queues: &Queues) -> [RegionId; WORKERS] {
     })
 }
 
-/// A burst of ticks would end the protection that followers give to a leader's lease; none at all would stop the store.
+/// A burst of ticks would let followers vote during the leader's lease. No ticks at all would stall the store.
 #[test]
 fn a_tick_that_waits_swallows_the_next_one_and_one_that_was_taken_does_not() {
     let queues = queues(&Arc::default());
@@ -168,7 +168,7 @@ fn what_an_actor_wants_reaches_all_that_shall_do_it() {
     assert_eq!(snapshots, regions.len());
 }
 
-/// A worker that expected more than comes would leave writes lying that wait for it.
+/// If a worker expected more results than arrive, deferred writes would stay in its queue.
 #[test]
 fn every_task_of_the_log_is_expected_back_once() {
     let queues = queues(&Arc::default());
@@ -209,7 +209,7 @@ fn fails_to_write() {
     queues(&Arc::default()).perform(failed);
 }
 
-/// What comes after it would rest on what is not there.
+/// Later work would depend on a write that never happened.
 #[test]
 fn an_actor_that_fails_ends_the_process() {
     let said = last_words("store::threads::tests::fails_to_write");
@@ -231,7 +231,7 @@ fn what_others_send_finds_limited_room_and_the_rest_is_counted() {
     assert!((most / 2..=most).contains(&waiting), "{waiting} of 100");
     assert_eq!(dropped(), 100 - waiting as u64);
 
-    // The same for those that name a region which is not here. What comes from within always finds room.
+    // Likewise for messages to unknown regions. Internal messages are always accepted.
     let unknown = (0..100).map(|_| StoreMessage::Unknown(Box::new(message.clone())));
     let store = unknown.chain([StoreMessage::Unpark(region_id)]).collect();
     queues.carry(Effects { store, ..Effects::default() });

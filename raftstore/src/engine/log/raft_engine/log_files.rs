@@ -1,10 +1,9 @@
-//! The files of raft-engine seen from outside: how they begin, and whether they are all there and as they
-//! were left. Used by [`super::RaftEngineLog`] before it lets the crate touch them.
+//! Creates raft-engine's files and checks that they are complete and unchanged. [`super::RaftEngineLog`] does this
+//! before the crate opens them.
 //!
-//! The crate forgives what a store must not: it skips the files in front of a gap in their numbers, and it
-//! cuts the newest file off at the first record that it cannot read. The second is right after a crash,
-//! when the end was being written, and wrong when somebody damaged a log at rest. So a clean stop leaves a
-//! record of the newest files, and a start that finds the record expects to find them unchanged.
+//! The crate tolerates damage that a store must not: it skips the files before a gap in their numbers, and truncates
+//! the newest file at the first unreadable record. Truncating is right after a crash, but wrong if the log was damaged
+//! at rest. So a clean stop records the newest files, and the next start expects to find them unchanged.
 
 use std::fs;
 use std::io;
@@ -17,19 +16,18 @@ use crate::{Error, Result};
 /// Name of the record that a clean stop leaves: one line for each queue, *file length checksum*.
 const CLEAN_STOP: &str = "clean-stop";
 
-/// Endings of the crate's two queues: entries as they were written, and old ones it copied on.
+/// File extensions of the crate's two queues: appended entries, and old entries it has rewritten.
 const QUEUES: [&str; 2] = ["raftlog", "rewrite"];
 
-/// Distance between the first file numbers of two logs; no log writes so many files in its life.
+/// The size of each log's range of file numbers. No log ever writes this many files.
 const NUMBERS_OF_A_LOG: u64 = 1_000_000;
-/// How many such distances a file name has room for.
+/// How many such ranges fit in a file name.
 const LOGS: u64 = 1_000_000_000;
 
-/// Makes a new log directory. `open_and_close` lets the crate begin a log in a directory.
+/// Creates a log directory. `open_and_close` must have the crate initialise a log in the given path.
 ///
-/// File numbers begin at a random place. The crate keeps the last block that a thread read and knows it
-/// again by file number and offset alone: with two logs in one process, both beginning at file 1, a thread
-/// that reads one and then the other would be given entries of the first.
+/// File numbers start at a random value. The crate caches each thread's last block by file number and offset alone. If
+/// two logs in one process both started at file 1, a thread reading both could get the wrong log's entries.
 pub(super) fn create(
     directory: &Path,
     open_and_close: impl FnOnce(&Path) -> Result<()>,
@@ -46,8 +44,7 @@ pub(super) fn create(
     })
 }
 
-/// Refuses a directory in which files are missing, or in which the newest differ from what a clean stop
-/// recorded. Changes nothing.
+/// Fails if files are missing, or if the newest ones differ from the clean-stop record. Read-only.
 pub(super) fn check(directory: &Path) -> Result<()> {
     for queue in QUEUES {
         let numbers = numbers(directory, queue)?;
@@ -65,13 +62,13 @@ pub(super) fn check(directory: &Path) -> Result<()> {
     check_clean_stop(directory)
 }
 
-/// Begins a time in which the files change.
+/// Removes the clean-stop record, since the files are about to change.
 pub(super) fn forget_clean_stop(directory: &Path) -> Result<()> {
     let record = directory.join(CLEAN_STOP);
     files::remove_file(&record).map_err(|error| Error::directory(&record, error))
 }
 
-/// Records the newest files. They are closed, and nobody changes them until the next start.
+/// Records the newest files, which must be closed and stay unchanged until the next start.
 pub(super) fn record_clean_stop(directory: &Path) -> Result<()> {
     let mut lines = String::new();
     for queue in QUEUES {
@@ -131,7 +128,7 @@ fn check_clean_stop(directory: &Path) -> Result<()> {
 
 /// Length and checksum of a file.
 fn measure(path: &Path) -> Result<(u64, u32)> {
-    // A log file is a few dozen megabytes: read at once, at the speed of memory.
+    // A log file is only a few dozen megabytes, so read it whole.
     let bytes = fs::read(path).map_err(|error| Error::directory(path, error))?;
     Ok((bytes.len() as u64, crc32fast::hash(&bytes)))
 }

@@ -1,5 +1,5 @@
-//! What only raft-engine's log has to show: damage is found before the crate forgives it, a torn end is
-//! forgiven, and the crate's own traps are stepped around. The contract is tested in `engine::log::tests`.
+//! Tests specific to raft-engine: damage that the crate would ignore is detected, a torn tail is tolerated, and the
+//! workarounds hold. The contract is tested in `engine::log::tests`.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -111,7 +111,7 @@ fn after_a_crash_a_torn_end_is_forgiven_and_nothing_before_it_is_lost() {
     let root = tempfile::tempdir().expect("a directory");
     let log = filled(&root.path().join("log"), 5);
     let file = entry_files(&root.path().join("log")).pop().expect("a file");
-    // Four complete entries, and of the fifth only a part, then garbage. Before its data lies its head.
+    // Four complete entries, part of the fifth, then garbage. An entry's header precedes its data.
     let bytes = fs::read(&file).expect("read");
     let data = bytes.windows(300).rposition(|window| window == [b'a'; 300]).expect("the fifth");
     for tear in [data - 20, data, data + 100, data + 299] {
@@ -199,8 +199,8 @@ fn what_was_compacted_does_not_come_back_when_its_record_was_purged() {
     let root = tempfile::tempdir().expect("a directory");
     let directory = root.path().join("log");
     let log = filled(&directory, 20);
-    // A purge copies the few entries of region 1 on, then the compaction is recorded, then that record's
-    // file is purged while the copies stay.
+    // A purge rewrites region 1's few entries. Then the compaction is recorded, and that record's file is purged while
+    // the rewritten entries stay.
     let fill = |from: u64, to: u64| {
         for index in from..to {
             append(&log, 2, index, b'b');

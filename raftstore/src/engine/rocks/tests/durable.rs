@@ -1,10 +1,10 @@
-//! What reaches the disk and when, and what a start makes of a disk that power loss has left.
+//! When writes become durable, and recovery after power loss.
 
 use rocksdb::statistics::Ticker;
 
 use super::*;
 
-/// The same engine, opened again so that the options tell how often it has synced its log.
+/// Reopens the engine, and returns options whose statistics count WAL syncs.
 fn telling_of_syncs(home: &Path, engine: RocksEngine) -> (RocksEngine, Options) {
     let RocksEngine { database, config, shared, holders, read, buffered, synced, damage } = engine;
     drop(database);
@@ -51,7 +51,7 @@ fn the_log_is_synced_whenever_somebody_relies_on_what_was_written() {
     assert!(is_synced(), "the table stays, and so must what was written before");
 }
 
-/// Without the list of synced logs it would open, and lack what only that log has.
+/// Without WAL tracking the engine would open, silently missing that log's writes.
 #[test]
 fn a_log_that_was_synced_and_is_gone_is_missed() {
     let (home, engine) = holding(&[]);
@@ -67,11 +67,11 @@ fn a_log_that_was_synced_and_is_gone_is_missed() {
     assert!(matches!(error, Error::Damaged { .. }), "{error}");
 }
 
-/// RocksDB alone would go on behind it (see `engine::torn_wal`).
+/// RocksDB alone would continue past the hole (see `engine::torn_wal`).
 #[test]
 fn a_page_that_a_log_lacks_takes_all_that_was_written_later() {
     let (home, engine) = holding(&[]);
-    // Records of 512 bytes, with which a block of the log ends exactly: 27 bytes of each are not its value.
+    // 512-byte records (27 bytes of overhead) fill a WAL block exactly.
     for number in 0..100 {
         put(&engine, FAMILY, &format!("{number:04}"), &"v".repeat(512 - 27));
     }
@@ -91,7 +91,7 @@ fn a_page_that_a_log_lacks_takes_all_that_was_written_later() {
 #[test]
 fn a_manifest_whose_last_record_was_torn_is_no_damage() {
     let (home, engine) = holding(&[]);
-    // In another family, so that the log of both stays when one is written out.
+    // Use another family, so that the shared WAL is kept when one is flushed.
     put(&engine, ColumnFamily::Lock, "a", "1");
     // The bounds of a table are in its record, which makes this one longer than two sectors.
     let long = "k".repeat(600);

@@ -1,9 +1,9 @@
-//! What a user sets reaches RocksDB, which writes down what it was given.
+//! Checks that settings reach RocksDB, by reading the options it records.
 
 use super::*;
 use crate::config::{ByteSize, Compression};
 
-/// Numbers that nothing else has.
+/// A configuration with distinctive values.
 fn unusual() -> RocksConfig {
     RocksConfig {
         write_buffer_size: ByteSize(1_000_003),

@@ -1,4 +1,4 @@
-//! What a command must agree with before anything is done, and that it is done as it was asked for.
+//! Commands are validated before they take effect, and executed as requested.
 
 use skerry_proto::types::Term;
 
@@ -8,7 +8,7 @@ use crate::engine::{Durability, KeyRange};
 use crate::keys::DataSpace;
 
 impl Cluster {
-    /// A write whose sender believes the region to be like this.
+    /// Writes with the given, possibly stale, context.
     fn write_as(&mut self, context: CommandContext, batch: WriteBatch) -> Outcome<Written> {
         let store = self.leader(context.region_id.get()).0;
         let (reply, answers) = self.reply();
@@ -76,7 +76,7 @@ fn a_write_that_is_too_long_for_one_entry_is_refused_and_many_that_are_not_are_d
     assert!(longest.max() <= Some(entry_size_max.length()), "an entry is over the limit");
 }
 
-/// The neighbour's data would be gone, and its leader would not know.
+/// It would delete the neighbouring region's data without that region's leader knowing.
 #[test]
 fn a_range_that_reaches_beyond_its_region_is_not_removed() {
     let mut cluster = Cluster::new(1, 1);
@@ -146,8 +146,8 @@ fn every_change_is_made_in_its_own_family_and_order() {
     }
 }
 
-/// It would be proposed with the new epoch, for a range that it was never compared with, and its key would lie where
-/// no read looks for it.
+/// It would be proposed with the new epoch but unchecked against the new range, and its key would be stored where no
+/// read looks for it.
 #[test]
 fn a_write_that_was_checked_before_its_region_was_cut_is_not_proposed_afterwards() {
     let mut cluster = Cluster::led(3, 3);
@@ -155,7 +155,7 @@ fn a_write_that_was_checked_before_its_region_was_cut_is_not_proposed_afterwards
     cluster.stop_applying(leader, 1);
     let split = cluster.begin_admin(1, cut("m", 2));
     cluster.settle();
-    // The worker hears in one round of this write, and then that the region was cut.
+    // The worker receives this write and then the split result, in one round.
     let written = cluster.begin_put(1, "a", "1");
     let (_, applier) = cluster.hanging.take().expect("set above");
     cluster.machine(leader).store.turn(applier).expect("it works");
@@ -185,7 +185,7 @@ fn a_region_is_changed_when_its_last_change_is_applied_and_not_before() {
     cluster.split(1, "x", 3);
 }
 
-/// A client may read at once, on another thread than the one that has told it.
+/// A client may read immediately, on a different thread from the one that replied.
 #[test]
 fn a_write_can_be_seen_when_its_client_hears_that_it_is_done() {
     let mut cluster = Cluster::led(3, 3);
@@ -201,7 +201,7 @@ fn a_write_can_be_seen_when_its_client_hears_that_it_is_done() {
     assert_eq!(answers.try_recv(), Ok((true, true)), "done, and there");
 }
 
-/// Others may decide about it yet: to say that it was not done would let it be done twice.
+/// The other replicas may still commit it, so reporting failure could make it happen twice.
 #[test]
 fn what_was_proposed_by_a_replica_or_store_that_ends_is_unknown() {
     for is_removed in [true, false] {

@@ -1,8 +1,8 @@
-//! When a replica believes that it was removed, and what is left of one that was.
+//! When a replica accepts that it was removed, and what it leaves behind.
 
 use super::*;
 
-/// The word of a replica that claims to know the region's members as of this version.
+/// A removal notice from a replica that claims to know the membership at `conf_ver`.
 pub(super) fn tombstone(to: metapb::Peer, conf_ver: u64) -> RaftMessage {
     RaftMessage {
         region_id: 1,
@@ -14,7 +14,7 @@ pub(super) fn tombstone(to: metapb::Peer, conf_ver: u64) -> RaftMessage {
     }
 }
 
-/// Its data would be gone, with whatever it had acknowledged.
+/// A wrong removal would destroy its data, including acknowledged writes.
 #[test]
 fn a_replica_believes_in_its_removal_only_if_a_newer_configuration_says_so() {
     let mut cluster = Cluster::led(3, 3);
@@ -22,7 +22,7 @@ fn a_replica_believes_in_its_removal_only_if_a_newer_configuration_says_so() {
     let (leader, status) = cluster.leader(1);
     let member = peer(10 + leader % 3 + 1, leader % 3 + 1);
     let known = status.region.epoch().conf_ver;
-    // It hears of the next configuration, in which it has a place, and has not applied it.
+    // It receives the next configuration, which includes it, but does not apply it.
     cluster.stop_applying(member.store_id, 1);
     cluster.change(1, &[(ConfChangeType::AddLearnerNode, peer(14, 4))]);
     cluster.run(4);
@@ -70,7 +70,7 @@ fn of_a_removed_replica_nothing_is_left_but_the_memory_that_it_was_there() {
         (states, logs, machine.store.inspect().len())
     };
     assert_eq!(left(&cluster), (1, Vec::new(), 0), "it has its end behind it");
-    // What was on its way to it does not bring it back, nor does a power loss.
+    // Neither late messages nor a power loss revive it.
     late.into_iter().for_each(|message| cluster.machine(store).store.receive(message));
     cluster.settle();
     assert_eq!(left(&cluster), (1, Vec::new(), 0));
@@ -86,7 +86,7 @@ fn a_leader_that_hears_of_its_removal_reads_nothing_by_the_lease_that_it_had() {
     done(cluster.put(1, "a", "1"));
     let ((leader, status), context) = (cluster.leader(1), cluster.context(1));
     assert_eq!(cluster.read_by_lease(leader, &context, "a").as_deref(), Some("1"));
-    // It has only begun to end.
+    // Its destruction starts but cannot finish.
     cluster.stop_applying(leader, 1);
     let told = tombstone(status.peer, status.region.epoch().conf_ver + 1);
     cluster.machine(leader).store.receive(told);

@@ -1,11 +1,11 @@
-//! What a leader may still show of a region that others may have changed.
+//! Which reads a leader may still serve when others may have changed the region.
 
 use protobuf::Message as _;
 use raft::eraftpb::{Message, MessageType};
 
 use super::*;
 
-/// A part may be led elsewhere and written to, while this leader still believes that it is a part of its region.
+/// A split's child may accept writes elsewhere while this leader still considers the range its own.
 #[test]
 fn a_leader_that_lags_behind_a_cut_shows_nothing_of_what_was_cut_off() {
     let mut cluster = Cluster::with_slow_steps();
@@ -19,7 +19,7 @@ fn a_leader_that_lags_behind_a_cut_shows_nothing_of_what_was_cut_off() {
         statuses.into_iter().any(|status| status.region.id == 2 && status.is_leader)
     };
     while !leads(&cluster) {
-        // Some of these are served by the lease that it has still, the others ask whether it leads.
+        // Some of these reads use the remaining lease; the others confirm leadership first.
         drop(cluster.begin_get(parent, Consistency::Leader));
         cluster.run(1);
     }
@@ -64,7 +64,7 @@ fn a_leader_that_hears_of_a_later_term_reads_nothing_by_the_lease_that_it_had() 
     assert_eq!(cluster.read_by_lease(leader, &context, "a"), None);
 }
 
-/// The heir may lead at any moment, also if this leader does not hear of it.
+/// The transfer target may win at any moment, without this leader knowing.
 #[test]
 fn a_leader_that_lets_another_one_take_over_reads_nothing_by_the_lease_that_it_had() {
     let mut cluster = Cluster::led(3, 3);
@@ -80,7 +80,7 @@ fn a_leader_that_lets_another_one_take_over_reads_nothing_by_the_lease_that_it_h
     assert_eq!(cluster.read_by_lease(leader, &context, "a"), None);
 }
 
-/// A region of which the operator has said that it shall not hibernate has its lease always.
+/// With hibernation disabled, a leader always has its lease.
 #[test]
 fn without_hibernation_no_replica_falls_asleep() {
     let mut cluster = Cluster::led(3, 3);

@@ -1,4 +1,4 @@
-//! Which changes of its members a leader refuses, which of them may lead, and where a new replica may begin.
+//! Which membership changes a leader refuses, which members may lead, and where a new replica may be created.
 
 use super::*;
 
@@ -94,7 +94,7 @@ fn the_heir_is_the_voter_that_has_most_of_the_log() {
     assert_eq!(cluster.leader(1).0, close.store_id);
 }
 
-/// It is asked once, and its leader takes no writes meanwhile.
+/// The transfer target is asked only once, and the leader accepts no writes meanwhile.
 #[test]
 fn an_heir_that_has_something_to_apply_leads_as_soon_as_it_has() {
     let mut cluster = Cluster::led(3, 3);
@@ -110,7 +110,7 @@ fn an_heir_that_has_something_to_apply_leads_as_soon_as_it_has() {
     assert_eq!(cluster.leader(1).0, heir.store_id);
 }
 
-/// Raft lets a learner lead on, and its followers would never elect another one.
+/// Raft lets a demoted leader keep leading, so its followers would never elect another.
 #[test]
 fn a_leader_that_loses_its_vote_in_a_swap_gives_way() {
     let mut cluster = Cluster::led(4, 3);
@@ -129,7 +129,7 @@ fn a_leader_that_loses_its_vote_in_a_swap_gives_way() {
     done(cluster.put(1, "a", "1"));
 }
 
-/// Its leader has to say where its range ends: otherwise it would wait for ever for what its neighbours hold.
+/// The leader must send the region's range, or the new replica would appear to overlap its neighbours forever.
 #[test]
 fn a_replica_begins_between_two_neighbours() {
     let mut cluster = Cluster::led(4, 3);

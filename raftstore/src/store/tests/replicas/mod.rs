@@ -1,4 +1,4 @@
-//! What the replicas of a region owe each other and their clients, each rule by what would go wrong without it.
+//! The guarantees that replicas give each other and their clients. Each test says what would break without one.
 
 use super::*;
 
@@ -14,7 +14,7 @@ mod slow_views;
 mod snapshots;
 
 impl Cluster {
-    /// Sends an administrator's command to the leader of a region and does not wait for what becomes of it.
+    /// Sends an admin command to a region's leader without waiting for the outcome.
     fn begin_admin(
         &mut self,
         region_id: u64,
@@ -26,7 +26,7 @@ impl Cluster {
         answers
     }
 
-    /// Nothing that is committed is applied on this store from now on.
+    /// Stalls the region's apply worker on this store.
     fn stop_applying(&mut self, store: u64, region_id: u64) {
         self.hanging = Some((store, self.applier_of(store, region_id)));
     }
@@ -49,7 +49,7 @@ impl Cluster {
         answers
     }
 
-    /// What a thread of clients reads without asking the raft worker.
+    /// Reads as a client thread does, bypassing the raft worker.
     fn read_by_lease(&self, store: u64, context: &CommandContext, key: &str) -> Option<String> {
         let read = self.machines[&store].store.handle().reader().read(context)?;
         let value = read.expect("it is no refusal").view.get(RAW, &data_key(key.as_bytes()));
@@ -58,7 +58,7 @@ impl Cluster {
     }
 }
 
-/// The command that cuts a region of three replicas in two.
+/// The command that splits a three-replica region in two.
 fn cut(key: &'static str, new_region_id: u64) -> admin_request::Command {
     let new_peer_ids = (1..=3).map(|peer| new_region_id * 10 + peer).collect();
     let split = SplitRequest { split_key: key.into(), new_region_id, new_peer_ids };

@@ -1,4 +1,4 @@
-//! Reads that ask the leader, or the leader's followers, before they are served.
+//! Reads that need confirmation from the leader or from a quorum.
 
 use std::collections::BTreeSet;
 
@@ -7,7 +7,7 @@ use raft::eraftpb::{Message, MessageType};
 
 use super::*;
 
-/// The leader cares for a while that it has applied what such a follower shows, and not for longer.
+/// The leader maintains its read floor for a follower read only for a limited time.
 #[test]
 fn a_follower_that_can_serve_a_read_only_much_later_asks_again() {
     for (waits_ms, is_served) in [(4_000, true), (6_000, false)] {
@@ -18,7 +18,7 @@ fn a_follower_that_can_serve_a_read_only_much_later_asks_again() {
         let read = cluster.begin_get(follower, Consistency::Replica);
         cluster.settle();
         assert!(read.try_recv().is_err(), "it has not applied what the leader has named");
-        // Its machine was asleep: time has passed, and no tick.
+        // The machine was suspended: time passed without ticks.
         cluster.clock.advance_ms(waits_ms);
         cluster.hanging = None;
         turn_all(&mut cluster.machine(follower).store).expect("it works");
@@ -28,7 +28,7 @@ fn a_follower_that_can_serve_a_read_only_much_later_asks_again() {
     }
 }
 
-/// An answer to a former round that is late must confirm nothing.
+/// A late reply to an earlier round must not confirm a later one.
 #[test]
 fn no_two_rounds_of_reads_have_the_same_context_not_even_in_two_lives_of_a_store() {
     let mut cluster = Cluster::led(3, 3);

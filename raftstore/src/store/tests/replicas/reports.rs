@@ -1,8 +1,8 @@
-//! What a leader tells the scheduler of its region, beside what flows through it.
+//! A leader's reports to the scheduler, apart from read and write traffic.
 
 use super::*;
 
-/// The size decides where the region goes and whether it is cut, also when another replica comes to lead.
+/// The size determines placement and splits, so a new leader must know it too.
 #[test]
 fn every_replica_knows_how_large_its_region_is_and_parts_share_it() {
     let mut cluster = Cluster::led(3, 3);
@@ -25,7 +25,7 @@ fn every_replica_knows_how_large_its_region_is_and_parts_share_it() {
     }
 }
 
-/// The scheduler waits for each step of a move, and a report that is due once a minute would make it take for ever.
+/// The scheduler waits for each step of a move, so reporting once a minute would make moves very slow.
 #[test]
 fn a_region_whose_members_change_is_reported_every_second() {
     let mut cluster = Cluster::led(3, 3);
@@ -43,8 +43,8 @@ fn a_region_whose_members_change_is_reported_every_second() {
     assert!(settled <= 1 && (4..=8).contains(&unsettled), "{settled}, then {unsettled}");
 }
 
-/// A follower hears of nobody but its leader. When it leads the others have a moment to answer: the scheduler replaces
-/// replicas that are said to be silent.
+/// A follower hears only from its leader. Once elected, it must give the others time to reply, because the scheduler
+/// replaces replicas that are reported silent.
 #[test]
 fn a_new_leader_does_not_report_those_as_silent_whom_it_has_not_asked_yet() {
     let mut cluster = Cluster::led(3, 3);

@@ -1,4 +1,4 @@
-//! What a store has promised before it was started anew, and what others have acted on.
+//! Promises that a store must keep across a restart, because others have acted on them.
 
 use prost::Message as _;
 use protobuf::Message as _;
@@ -8,7 +8,7 @@ use skerry_proto::raft_serverpb::{PeerState, RegionLocalState};
 use super::*;
 
 impl Cluster {
-    /// After how many ticks the replica on a store that hears nothing else would vote for `candidate`.
+    /// Returns the ticks until an otherwise isolated replica would vote for `candidate`.
     fn ticks_until_it_votes(&mut self, voter: metapb::Peer, candidate: metapb::Peer) -> usize {
         let mut ask = Message { from: candidate.id, to: voter.id, ..Default::default() };
         ask.set_msg_type(MessageType::MsgRequestPreVote);
@@ -36,7 +36,7 @@ impl Cluster {
     }
 }
 
-/// Its last word before the start may be what a lease rests on, also if nothing of the replica was on the disk.
+/// A lease may depend on its last message before the restart, even if the replica had persisted nothing.
 #[test]
 fn a_store_that_was_started_anew_lets_a_lease_end_before_it_votes() {
     let mut cluster = Cluster::led(4, 3);
@@ -55,7 +55,7 @@ fn a_store_that_was_started_anew_lets_a_lease_end_before_it_votes() {
     assert!(ticks > lease && ticks <= config().election_ticks, "after {ticks} ticks");
 }
 
-/// Without a vote before the vote it would come back with a higher term, which ends every leadership.
+/// Without pre-vote it would return with a higher term and depose the leader.
 #[test]
 fn a_follower_that_was_away_does_not_unseat_its_leader() {
     let mut cluster = Cluster::led(3, 3);
@@ -68,7 +68,7 @@ fn a_follower_that_was_away_does_not_unseat_its_leader() {
     assert_eq!((now, status.term), (leader, before.term));
 }
 
-/// A vote that leaves although the disk is slow must not be given twice either.
+/// A vote that bypasses entries waiting for a slow disk must still never be cast twice.
 #[test]
 fn a_vote_that_overtakes_entries_is_on_the_disk_before_it_leaves() {
     let mut cluster = Cluster::with_little_credit();
@@ -87,14 +87,14 @@ fn a_vote_that_overtakes_entries_is_on_the_disk_before_it_leaves() {
     assert_eq!((found.term, found.vote), (voted.term, voted.vote));
 }
 
-/// What a store finds of a region if it loses power now.
+/// The region state that would survive a power loss now.
 fn region_after_power_loss(machine: &Machine, region_id: u64) -> Option<RegionLocalState> {
     let (engine, key) = (machine.engine.crash(0), crate::keys::region_state(region_id));
     let stored = engine.get(ColumnFamily::Raft, &key).expect("in memory");
     stored.map(|state| RegionLocalState::decode(state).expect("the store has written it"))
 }
 
-/// The others count on it from that moment: a new member may decide, and a part may have acknowledged writes.
+/// Others rely on it at once: a new member may complete a quorum, and a split's child may acknowledge writes.
 #[test]
 fn a_change_of_the_region_is_durable_as_soon_as_it_is_applied() {
     let mut cluster = Cluster::led(3, 3);
@@ -110,7 +110,7 @@ fn a_change_of_the_region_is_durable_as_soon_as_it_is_applied() {
             assert_eq!(region.bounds().to_string(), bounds);
         }
     }
-    // Here a write is applied in one go with the change, which must not be forgotten over it.
+    // A write is applied in the same batch as the change, which must still be synced.
     let leaver = peer(10 + removed, removed);
     cluster.stop_applying(leader, 1);
     let change = cluster.begin_admin(1, change_one(ConfChangeType::RemoveNode, leaver));
@@ -128,7 +128,7 @@ fn a_change_of_the_region_is_durable_as_soon_as_it_is_applied() {
     }
 }
 
-/// The former log is gone by then or not, and the new data is not there.
+/// The old log may or may not be gone by then, and the new data is not installed yet.
 #[test]
 fn a_snapshot_that_was_accepted_before_a_power_loss_is_installed_by_the_start() {
     for has_new_log in [false, true] {

@@ -1,4 +1,4 @@
-//! What replicas do while a disk is slow, their own or that of another one.
+//! Replica behaviour while a local or remote disk is slow.
 
 use protobuf::Message as _;
 use raft::eraftpb::{Message, MessageType};
@@ -10,7 +10,7 @@ fn is_log_writer(actor: Actor) -> bool {
     matches!(actor, Actor::LogWriter)
 }
 
-/// Its followers have what it writes, and elect no other leader while it speaks to them.
+/// Its followers have its entries, and hold no election while its heartbeats continue.
 #[test]
 fn a_leader_whose_log_is_slow_beats_on() {
     let mut cluster = Cluster::with_slow_steps();
@@ -61,7 +61,7 @@ fn a_follower_whose_data_engine_is_slow_takes_no_more_than_it_has_room_for() {
     assert!(written.iter().all(|answer| matches!(answer.try_recv(), Ok(Outcome::Done(_)))));
 }
 
-/// Readers wait for a batch, and memory holds it twice.
+/// Readers wait for the whole batch, and it is held in memory twice.
 #[test]
 fn much_that_waits_to_be_applied_is_not_written_in_one_go() {
     let mut cluster = Cluster::new(1, 1);
@@ -80,7 +80,7 @@ fn much_that_waits_to_be_applied_is_not_written_in_one_go() {
     assert!(written.iter().all(|answer| matches!(answer.try_recv(), Ok(Outcome::Done(_)))));
 }
 
-/// A follower that takes what it is sent and never says so would otherwise keep old entries from all others.
+/// A follower that never acknowledges entries must not keep the others from catching up.
 #[test]
 fn a_follower_that_answers_nothing_does_not_starve_another_one() {
     let mut cluster = Cluster::led(5, 5);

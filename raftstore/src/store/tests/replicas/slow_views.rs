@@ -1,4 +1,4 @@
-//! Reads by threads that sleep in between: what is looked at first, the view or the clock.
+//! Reads whose thread stalls midway: the order of taking the view and checking the clock matters.
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -95,7 +95,7 @@ impl Cluster {
     }
 }
 
-/// By the time that it has the view, another one may lead and have written.
+/// By the time it has the view, a new leader may have written.
 #[test]
 fn a_lease_that_ends_while_a_view_is_taken_serves_nobody() {
     let (mut cluster, leader, slow) = Cluster::with_slow_views(true);
@@ -113,7 +113,7 @@ fn a_lease_that_ends_while_a_view_is_taken_serves_nobody() {
     assert_eq!(cluster.read_by_lease(leader, &context, "a"), None);
 }
 
-/// Its leader cares for what such a follower shows for some seconds and not for longer.
+/// The leader maintains its read floor for a follower read only for a few seconds.
 #[test]
 fn a_follower_that_was_told_to_read_before_its_view_took_too_long_asks_again() {
     for (takes_ms, questions) in [(1_000, 1), (6_000, 2)] {

@@ -1,4 +1,4 @@
-//! Snapshots for followers that the log does not reach any more: what they hold, and what must wait for them.
+//! Snapshots for followers that need truncated entries: their contents, and what must wait for them.
 
 use super::*;
 use crate::store::tests::overload::answer_to_beat;
@@ -7,14 +7,14 @@ fn with_short_logs() -> RaftConfig {
     RaftConfig { log_gc_count_max: 10, ..config() }
 }
 
-/// Region 1 is written to for so long that its log is looked at.
+/// Writes to region 1 until its log has been checked for truncation.
 fn keep_busy(cluster: &mut Cluster) {
     for number in 0..=config().log_gc_ticks {
         done(cluster.put(1, &format!("busy{number}"), "v"));
     }
 }
 
-/// It may be away for a moment or for ever.
+/// The follower may be gone briefly or forever.
 #[test]
 fn a_log_waits_for_a_follower_until_it_has_too_many_entries() {
     for (is_short, config) in [(true, with_short_logs()), (false, config())] {
@@ -22,15 +22,14 @@ fn a_log_waits_for_a_follower_until_it_has_too_many_entries() {
         cluster.reopen_all(&config);
         let (leader, before) = cluster.leader(1);
         cluster.cut_off_only(&[leader % 3 + 1]);
-        // The second look finds at least as many entries as there are ticks between two.
+        // The second check finds at least one entry per tick of the check interval.
         (0..2).for_each(|_| keep_busy(&mut cluster));
         let truncated = cluster.leader(1).1.truncated;
         assert_eq!(truncated > before.last, is_short, "{truncated}: {before:?}");
     }
 }
 
-/// Otherwise the snapshot would be of no use when it comes, and so would the next one, for as long as the region is
-/// written to.
+/// Otherwise every snapshot would be obsolete on arrival, for as long as the region takes writes.
 #[test]
 fn the_entries_behind_a_snapshot_stay_until_its_follower_has_it() {
     let mut cluster = Cluster::led(3, 3);
@@ -40,7 +39,7 @@ fn the_entries_behind_a_snapshot_stay_until_its_follower_has_it() {
     cluster.cut_off_only(&[away]);
     cluster.put_twenty("k");
     cluster.cut_log(1);
-    // It is ordered, and takes long to build.
+    // The snapshot is requested, and is slow to build.
     cluster.hang(leader, |actor| matches!(actor, Actor::Background));
     cluster.cut_off_only(&[]);
     cluster.run(5);
@@ -48,7 +47,7 @@ fn the_entries_behind_a_snapshot_stay_until_its_follower_has_it() {
     keep_busy(&mut cluster);
     assert_eq!(cluster.leader(1).1.truncated, before.truncated, "while it is built");
 
-    // Then it is on its way for long: its follower is heard, and hears nothing.
+    // Then it is slow to arrive: the follower can send but not receive.
     cluster.muted_to = Some((1, away));
     cluster.hanging = None;
     cluster.settle();
@@ -63,7 +62,7 @@ fn the_entries_behind_a_snapshot_stay_until_its_follower_has_it() {
     assert!(cluster.leader(1).1.truncated <= index.expect("its name ends with it"), "{built}");
 }
 
-/// What it says to stand for is cut out of the log, and never sent again.
+/// Entries up to the snapshot's index are truncated and never sent again.
 #[test]
 fn a_snapshot_has_all_that_was_handed_to_apply_before_it_was_ordered() {
     let mut cluster = Cluster::led(3, 3);
@@ -72,7 +71,7 @@ fn a_snapshot_has_all_that_was_handed_to_apply_before_it_was_ordered() {
     cluster.cut_off_only(&[away]);
     cluster.put_twenty("k");
     cluster.cut_log(1);
-    // The order and the last writes come to be done in one go.
+    // The snapshot request and the last writes are handled in one batch.
     cluster.stop_applying(leader, 1);
     let last = cluster.begin_put(1, "last", "v");
     cluster.settle();
@@ -109,8 +108,7 @@ fn a_snapshot_whose_files_did_not_arrive_is_made_again() {
     assert_eq!(cluster.value_on(away, "k7").as_deref(), Some("v"));
 }
 
-/// What is held for a snapshot until it is installed would keep every other region away from there, and from the room
-/// that there is for one snapshot at a time.
+/// A leaked reservation would block other regions from the range, and from the only snapshot slot.
 #[test]
 fn an_installed_snapshot_holds_nothing_any_more() {
     let mut cluster = Cluster::led(4, 3);
