@@ -1,5 +1,5 @@
-//! The cluster as the scheduler knows it: single owner of all state but timestamps. Pure: events come in
-//! with the time they happened at, answers and durable changes go out; no disk, clock, task or socket.
+//! The scheduler's state machine, which owns all state except timestamps. Pure: it takes events with their time, and
+//! returns answers and changes to persist. No disk, clock, task or socket.
 //!
 //! # How
 //!
@@ -10,35 +10,32 @@
 //!                              └────────── changes are on disk ◄─────────────┘
 //! ```
 //!
-//! 1. Everything that can happen is one method. Those that only look take `&self`.
-//! 2. *Heartbeats* ([`Cluster::store_heartbeat`], [`Cluster::region_heartbeat`],
-//!    [`Cluster::report_split`]) change the picture at once. Which regions they changed is collected;
-//!    [`Cluster::take_region_changes`] hands it over to be written a moment later.
+//! 1. Each event is one method. Queries take `&self`.
+//! 2. *Heartbeats* ([`Cluster::store_heartbeat`], [`Cluster::region_heartbeat`], [`Cluster::report_split`]) update the
+//!    state immediately. [`Cluster::take_region_changes`] returns the changed regions, to be written shortly after.
 //! 3. *Decisions* ([`Cluster::bootstrap`], [`Cluster::put_store`], [`Cluster::put_settings`],
-//!    [`Cluster::allocate_ids`], [`Cluster::ask_split`], [`Cluster::next_step`], [`Cluster::tick`],
-//!    and those in [`collection`], [`control`], [`scatter`] and [`store_life`]) change nothing that is
-//!    durable yet (ids are taken and operators begun, but lost ids and operators harm nobody). The
-//!    caller makes `changes` durable, hands them to [`Cluster::install`], and only then lets the answer
-//!    out. One decision at a time: the next one is asked for when the last one is installed.
+//!    [`Cluster::allocate_ids`], [`Cluster::ask_split`], [`Cluster::next_step`], [`Cluster::tick`], and those in
+//!    [`collection`], [`control`], [`scatter`] and [`store_life`]) do not change durable state themselves (they take
+//!    ids and start operators, but losing those is harmless). The caller persists `changes`, passes them to
+//!    [`Cluster::install`], and only then sends the answer. Each decision must be installed before the next is made.
 //! 4. After a restart the rows from disk are installed the same way ([`Cluster::restore`]).
 //!
 //! # A cluster of API version 2
 //!
-//! Bootstrap brings one region over all keys, whatever the API version. A standalone store of version 2
-//! serves five fixed regions, so after bootstrap it reports these: by ReportBatchSplit, which shows all of
-//! them in one step, or by their first heartbeats. They may carry the version of the first region or a
-//! higher one (see rule 2 in [`crate::region_tree`]). The scheduler itself knows nothing of API versions:
-//! it compares boundaries and never decodes them.
+//! Bootstrap creates one region over all keys, whatever the API version. A standalone store of version 2 serves five
+//! fixed regions and reports them after bootstrap, either all at once by ReportBatchSplit or in their first heartbeats.
+//! They may carry the version of the first region or a higher one (see rule 2 in [`crate::region_tree`]). The scheduler
+//! ignores API versions here: it compares boundaries and never decodes them.
 //!
 //! # Invariants
 //!
-//! * What a decision has answered is on disk, so it is true after every crash.
-//! * Nothing is known of stores and regions before bootstrap, and nothing is answered about them.
-//! * A region has a leader only if a heartbeat has named it in this life of the process: after a restart
-//!   clients are sent to nobody until stores have spoken.
+//! * A decision is on disk before its answer is sent, so it survives a crash.
+//! * Before bootstrap there are no stores or regions, and queries about them fail.
+//! * A region has a leader only if a heartbeat has named one since the process started. After a restart, clients get no
+//!   leader until the stores report.
 //!
-//! What leaders are told to do about their replicas is in [`steps`], by the rules of [`crate::checkers`] and
-//! [`crate::balance`]; why, in [`explain`].
+//! [`steps`] turns the plans of [`crate::checkers`] and [`crate::balance`] into instructions for leaders; [`explain`]
+//! gives the reasons.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -82,42 +79,40 @@ pub mod store_life;
 
 pub use self::steps::Instruction;
 
-/// The most ids one request may take: far above what a split or a bootstrap needs, and far below what
-/// would wear out the sequence.
+/// The most ids one request may take: plenty for a split or bootstrap, far too few to exhaust the sequence.
 pub const IDS_PER_REQUEST_MAX: u64 = 1 << 20;
 
-/// An answer that may leave when its changes are durable and installed; at once if there are none.
+/// An answer that may be sent once its changes, if any, are durable and installed.
 #[derive(Debug, PartialEq)]
 #[must_use]
 pub struct Decision<T> {
-    /// What the caller of the RPC is told.
     pub answer: T,
-    /// What must be on disk first, in one batch.
+    /// Must be written first, in one batch.
     pub changes: Vec<Change>,
 }
 
-/// What a store is told when it says that it is alive.
+/// The result of a store heartbeat.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StoreNews {
     /// The lowest version among the stores.
     pub cluster_version: String,
-    /// Whether it is to serve or to leave.
+    /// Whether the store is serving or being removed.
     pub state: NodeState,
-    /// Whether it was not up before: regions may have waited for it.
+    /// Whether the store was not up before. Regions may have been waiting for it.
     pub has_come_up: bool,
 }
 
-/// The state. See the head of this file.
+/// All scheduler state except timestamps. See the module docs.
 #[derive(Debug)]
 pub struct Cluster {
     id: ClusterId,
-    /// Replicas that a bootstrap records.
+    /// The replica count to record at bootstrap.
     replicas_max: u32,
     /// When silent stores count as disconnected.
     disconnected: Duration,
-    /// There since bootstrap.
+    /// `None` until bootstrap.
     settings: Option<metapb::Cluster>,
-    /// What operators may change.
+    /// Settings that can be changed at runtime.
     schedule: Schedule,
     rules: Rules,
     ids: IdAllocator,
@@ -128,23 +123,23 @@ pub struct Cluster {
     waiting: Waiting,
     limits: StoreLimits,
     balancers: Balancers,
-    /// When this life began.
+    /// When this process started.
     began: Moment,
-    /// When it last took note of anything, and for how long it does so at most if nothing keeps it.
+    /// The time of the last event, and the longest gap between events that does not count as a pause.
     awake: Moment,
     drowsy: Duration,
     /// Whether enough is known to compare stores.
     is_prepared: bool,
     patrol: patrol::Patrol,
-    /// How many regions stores had that are being emptied, when that began or was first seen.
+    /// The region count of each offline store when it was first seen offline.
     leaving: BTreeMap<StoreId, usize>,
-    /// Learners that somebody has asked for by hand, until they vote or are gone. A restart forgets them.
+    /// Manually added learners, until they are promoted or removed. Not persisted.
     kept_learners: BTreeMap<RegionId, BTreeSet<StoreId>>,
-    /// What is spread among itself. A restart forgets them.
+    /// Recent scatter groups. Not persisted.
     groups: scatter::Groups,
-    /// Regions whose row on disk is not what the tree says.
+    /// Regions whose row on disk is out of date.
     unsaved: BTreeSet<RegionId>,
-    /// No timestamp is as late as this, in milliseconds since 1970: the limit of the oracle (see `tso.rs`).
+    /// The oracle's limit (see `tso.rs`), in Unix milliseconds. All timestamps are below it.
     timestamps_ms: u64,
     collection: Collection,
     /// When old versions are collected without being asked.
@@ -155,8 +150,8 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    /// The cluster with this id and what `rows` say of it. The rows of one life of the process never
-    /// contradict each other; should regions overlap all the same, the higher version wins.
+    /// Rebuilds the cluster from persisted rows. Rows written by one run of the process are consistent; if regions
+    /// overlap anyway, the higher version wins.
     pub fn restore(
         id: ClusterId,
         config: &SchedulerConfig,
@@ -208,7 +203,7 @@ impl Cluster {
         self.operators.plant(planted);
     }
 
-    /// Makes durable changes true.
+    /// Applies changes that have been persisted.
     pub fn install(&mut self, changes: Vec<Change>, now: Moment) {
         for change in changes {
             match change {
@@ -235,7 +230,7 @@ impl Cluster {
                     self.patrol.unsettle();
                 }
                 Change::Region(region) => {
-                    // Refused only if something newer is known, and then that is right.
+                    // Fails only if a newer record exists, which should win.
                     let _ = self.regions.accept(RegionRecord::silent(region));
                 }
                 Change::RegionGone(id) => self.regions.remove(id),
@@ -266,7 +261,7 @@ impl Cluster {
         self.id
     }
 
-    /// When this life of the scheduler began.
+    /// When this process started.
     pub fn began(&self) -> Moment {
         self.began
     }
@@ -277,9 +272,8 @@ impl Cluster {
         Patience { disconnected: self.disconnected, down: down.max(self.disconnected) }
     }
 
-    /// Takes note that time passes. That happens many times a second, if only by its ticks; after a longer pause (a
-    /// virtual machine was halted, a process stopped) it was the scheduler that did not listen, not the stores that
-    /// were silent.
+    /// Detects pauses of the scheduler itself. Ticks call this many times a second, so a long gap means that the
+    /// process or its virtual machine was suspended. Such a gap does not count as silence of the stores.
     pub fn wake(&mut self, now: Moment) {
         let pause = now.since(self.awake);
         if pause > self.drowsy {
@@ -300,7 +294,7 @@ impl Cluster {
         self.settings.ok_or(Error::NotBootstrapped)
     }
 
-    /// A store brings itself and the first region. Of several that try, the first wins.
+    /// Registers the first store and region. If several stores try, the first wins.
     pub fn bootstrap(
         &self,
         store: Option<metapb::Store>,
@@ -336,7 +330,7 @@ impl Cluster {
         Ok(Decision { answer: (), changes })
     }
 
-    /// An operator changes the settings.
+    /// Replaces the cluster-wide settings.
     pub fn put_settings(&self, settings: Option<metapb::Cluster>) -> Result<Decision<()>> {
         let known = self.settings()?;
         let settings = settings.ok_or_else(|| invalid("no settings"))?;
@@ -352,7 +346,7 @@ impl Cluster {
 
     // ---- Ids ----------------------------------------------------------------------------------------
 
-    /// Takes `count` consecutive ids (0 is 1) and answers the largest.
+    /// Takes `count` consecutive ids (at least one) and returns the largest.
     pub fn allocate_ids(&mut self, count: u64) -> Result<Decision<u64>> {
         if count > IDS_PER_REQUEST_MAX {
             return Err(invalid(format!("{count} ids are more than {IDS_PER_REQUEST_MAX}")));
@@ -362,7 +356,7 @@ impl Cluster {
         Ok(Decision { answer: taken.last, changes })
     }
 
-    /// A store wants to cut `region` in `count` places: the ids of the new regions and their peers.
+    /// Allocates ids for the new regions and peers of a split of `region` at `count` keys.
     pub fn ask_split(
         &mut self,
         region: Option<Region>,
@@ -392,7 +386,7 @@ impl Cluster {
 
     // ---- Stores -------------------------------------------------------------------------------------
 
-    /// A store registers, when it starts or when something about it has changed.
+    /// Registers a store, when it starts or its metadata changes.
     pub fn put_store(&self, store: Option<metapb::Store>, now: Moment) -> Result<Decision<()>> {
         self.settings()?;
         let store = store.ok_or_else(|| invalid("no store"))?;
@@ -407,7 +401,7 @@ impl Cluster {
         Ok(Decision { answer: (), changes })
     }
 
-    /// The store with this id, also one that is gone for good.
+    /// Looks up a store, including tombstones.
     pub fn store(&self, id: StoreId) -> Result<&StoreRecord> {
         self.settings()?;
         self.stores.get(id).ok_or(Error::NoSuchStore(id.get()))
@@ -445,7 +439,7 @@ impl Cluster {
 
     // ---- Regions ------------------------------------------------------------------------------------
 
-    /// The leader of a region says how it is. What it is told in turn is [`Cluster::next_step`].
+    /// Records a leader's report. [`Cluster::next_step`] computes the response.
     pub fn region_heartbeat(&mut self, report: RegionHeartbeatRequest, now: Moment) -> Result<()> {
         self.settings()?;
         self.wake(now);
@@ -471,7 +465,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// Tells stores which replicas have got their data there between two reports of a region.
+    /// Credits stores with the replicas that received their data between two reports of a region.
     fn note_arrivals(&mut self, before: &RegionRecord, after: &RegionRecord) {
         if before.pending_peers.is_empty() && before.region.peers == after.region.peers {
             return;
@@ -485,10 +479,9 @@ impl Cluster {
         }
     }
 
-    /// A store has split a region into `regions`, from left to right. The one that keeps the old id keeps its leader.
-    /// That of the others is thought to be on the same store until they report, because the first candidate is:
-    /// clients that are told of nobody wait, and those that are told wrongly are sent on. A region of which something
-    /// newer is known already is passed over: the report has been overtaken.
+    /// Records a split into `regions`, given left to right. The region that keeps the old id keeps its leader. The
+    /// others are assumed to be led from the same store until they report, because that store campaigns first: a client
+    /// without a leader waits, while one with the wrong leader is redirected. Regions with a newer record are skipped.
     pub fn report_split(&mut self, regions: Vec<Region>, now: Moment) -> Result<()> {
         self.settings()?;
         for region in &regions {
@@ -514,8 +507,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// What heartbeats have changed about regions since the last call, to be written together: then the
-    /// rows are the tree of this moment.
+    /// Returns the region changes since the last call. Written as one batch, they make the rows match the tree.
     pub fn take_region_changes(&mut self) -> Vec<Change> {
         let ids = std::mem::take(&mut self.unsaved);
         let change = |id| match self.regions.get(id) {
@@ -537,13 +529,12 @@ impl Cluster {
         Ok(self.regions.previous(key).cloned())
     }
 
-    /// The region with this id.
     pub fn region_by_id(&self, id: RegionId) -> Result<Option<Arc<RegionRecord>>> {
         self.settings()?;
         Ok(self.regions.get(id).cloned())
     }
 
-    /// What a store holds, as leaders have reported it.
+    /// A store's replica counts and sizes, as reported by leaders.
     pub fn holdings(&self, store: StoreId) -> Result<&Tally> {
         self.settings()?;
         Ok(self.regions.on(store))
@@ -562,7 +553,7 @@ impl Cluster {
     }
 
     /// The regions of several ranges, which ascend and do not overlap; each region once, at most `limit`.
-    /// With `whole`, a hole before the limit is an error. Ranges behind one without an end add nothing.
+    /// With `whole`, a hole before the limit is an error. Ranges after an unbounded one are ignored.
     pub fn batch_scan(
         &self,
         ranges: &[KeyBounds<'_>],
@@ -573,7 +564,7 @@ impl Cluster {
         check_ranges(ranges)?;
         let mut found: Vec<Arc<RegionRecord>> = Vec::new();
         for range in ranges.iter().filter(|range| !range.is_empty()) {
-            // The first of them may be the last one of the range before.
+            // This range may start in the last region of the previous range.
             let again = found.last().is_some_and(|last| last.region.contains_key(range.start));
             let room = (limit - found.len()).saturating_add(usize::from(again));
             let records = self.regions.scan(*range, room);
@@ -608,14 +599,14 @@ fn invalid(reason: impl Into<String>) -> Error {
     Error::InvalidValue(reason.into())
 }
 
-/// What every region from a store must have.
+/// Validates a region sent by a store.
 fn check_region(region: &Region) -> Result<()> {
     if region.id == 0 {
         return Err(invalid("a region needs an id other than 0"));
     }
     let epoch = region.region_epoch.unwrap_or_default();
     if epoch.conf_ver == 0 || epoch.version == 0 {
-        // Both begin with 1: a zero is what was never set.
+        // Both start at 1, so zero means unset.
         return Err(invalid(format!("region {} has no epoch: {epoch}", region.id)));
     }
     if region.bounds().is_empty() {
@@ -646,8 +637,7 @@ fn check_ranges(ranges: &[KeyBounds<'_>]) -> Result<()> {
     Ok(())
 }
 
-/// Checks that `records`, the beginning of a scan of `range`, lie next to each other from its start on, and
-/// to its end unless the scan was cut short.
+/// Checks that `records` cover `range` without holes from its start, and up to its end unless the scan hit its limit.
 fn check_no_hole(range: KeyBounds<'_>, records: &[Arc<RegionRecord>], cut: bool) -> Result<()> {
     let not_covered = |key: &[u8]| {
         let digits = key.iter().map(|byte| format!("{byte:02X}"));

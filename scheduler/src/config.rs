@@ -1,5 +1,4 @@
-//! What a user may set about the scheduler: section `[scheduler]` of the configuration file, with the
-//! words of the reference. Validated once, before anything is opened.
+//! Section `[scheduler]` of the configuration file, and its reference text. Validated once, before anything is opened.
 
 use std::collections::BTreeSet;
 use std::fmt::Display;
@@ -52,17 +51,17 @@ pub struct SchedulerConfig {
     pub max_pending_peer_count: u32,
     /// Replicas to or from a store in a minute.
     pub store_limit: u32,
-    /// Used percent of a disk from which on it counts as filling up.
+    /// Used percent of a disk at which it counts as filling up.
     pub high_space_percent: u32,
-    /// Used percent of a disk from which on it counts as short of space.
+    /// Used percent of a disk at which it counts as short of space.
     pub low_space_percent: u32,
     /// Difference between stores that is not worth a move.
     pub balance_tolerance_percent: u32,
-    /// Size from which on a region is asked to split.
+    /// Size at which a region is asked to split.
     pub split_size_mib: u64,
     /// For how long a region is hot before its replicas are moved or it is split.
     pub hot_region_seconds: u64,
-    /// Period in which balance and patrol are looked after.
+    /// Interval between runs of the patrol and the balancers.
     pub schedule_interval_ms: u64,
     /// Versions younger than this are never collected; 0: nothing is collected without being asked.
     pub gc_life_time_ms: u64,
@@ -76,8 +75,8 @@ pub struct SchedulerConfig {
     pub request_size_max: ByteSize,
     /// Requests of one connection that are worked on at the same time.
     pub requests_per_connection_max: u32,
-    /// The keys of this section that stand in the file. The binary notes them, so that the log can say where a change
-    /// by an operator wins over the file.
+    /// The keys present in the file. Set by the binary, so that the log can point out runtime changes that override
+    /// them.
     #[serde(skip)]
     pub given: BTreeSet<String>,
 }
@@ -124,12 +123,12 @@ impl SchedulerConfig {
     /// The TOML table.
     pub const SECTION: &'static str = "scheduler";
 
-    /// What clients and stores are told to connect to.
+    /// The address that clients and stores connect to.
     pub fn advertised(&self) -> &str {
         if self.advertise_addr.is_empty() { &self.addr } else { &self.advertise_addr }
     }
 
-    /// Refuses what cannot work, with each key and what is allowed.
+    /// Rejects invalid values, naming each key and its allowed range.
     pub fn validate(&self) -> Result<()> {
         let problems = self.problems();
         if problems.is_empty() { Ok(()) } else { Err(Error::Config(problems.join("; "))) }
@@ -155,7 +154,7 @@ impl SchedulerConfig {
         check.within("schedule-interval-ms", self.schedule_interval_ms, 10..=10_000);
         check.within("gc-life-time-ms", self.gc_life_time_ms, 0..=365 * 86_400_000);
         check.within("gc-interval-ms", self.gc_interval_ms, 100..=86_400_000);
-        // What has another name in the file was checked under that one.
+        // Settings with a different name in the file were checked under that name.
         let is_said = |problem: &String| PAIRS.iter().any(|pair| problem.starts_with(pair.live));
         let settings = self.settings().problems().into_iter().filter(|problem| !is_said(problem));
         check.problems.extend(settings.map(|problem| format!("scheduler.{problem}")));
@@ -202,7 +201,7 @@ impl SchedulerConfig {
         }
     }
 
-    /// What of this operators may change while the scheduler runs.
+    /// The subset that can be changed at runtime.
     pub fn settings(&self) -> Settings {
         Settings {
             leader_schedule_limit: self.leader_schedule_limit,
@@ -326,7 +325,7 @@ const REQUESTS: &str = "Requests of one connection in work at the same time; fur
 /// Hosts that mean every interface of the machine.
 const UNSPECIFIED: [&str; 2] = ["0.0.0.0", "[::]"];
 
-/// The host of an address that is made of one, by name or number, and a port.
+/// Returns the host of a valid `host:port` address.
 fn host(address: &str) -> Option<&str> {
     let (host, port) = address.rsplit_once(':')?;
     let is_host = !host.is_empty() && !host.contains(['/', ',']);
@@ -348,7 +347,7 @@ fn quoted(value: impl Display) -> String {
 mod tests {
     use super::*;
 
-    /// The refusal of a config that differs from the default by one change.
+    /// The validation error for the default config with one change.
     fn refusal(change: impl FnOnce(&mut SchedulerConfig)) -> String {
         let mut config = SchedulerConfig::default();
         change(&mut config);

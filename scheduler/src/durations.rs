@@ -1,8 +1,8 @@
-//! Lengths of time as PD writes and reads them: `10m0s`. Used by the JSON interface and by the settings that have them.
+//! Durations in PD's format, such as `10m0s`. Used by the HTTP API and by settings.
 
 use std::time::Duration;
 
-/// A length of time as PD's configuration has it: like [`duration`], but exact: `1m0.5s`.
+/// Like [`duration`], but with milliseconds, as in PD's configuration: `1m0.5s`.
 pub(crate) fn exact_duration(length: Duration) -> String {
     let text = duration(length);
     match length.subsec_millis() {
@@ -14,7 +14,7 @@ pub(crate) fn exact_duration(length: Duration) -> String {
     }
 }
 
-/// The length of time that `1h30m`, `0.5s` or `250ms` stands for.
+/// Parses `1h30m`, `0.5s` or `250ms`.
 pub fn parse_duration(text: &str) -> Option<Duration> {
     const UNITS: [(&str, f64); 4] = [("ms", 0.001), ("s", 1.0), ("m", 60.0), ("h", 3_600.0)];
     let (mut rest, mut seconds) = (text, 0.0);
@@ -30,7 +30,7 @@ pub fn parse_duration(text: &str) -> Option<Duration> {
     Duration::try_from_secs_f64(seconds).ok().filter(|_| !text.is_empty())
 }
 
-/// A length of time as `26h3m9s`.
+/// Formats a duration as `26h3m9s`.
 pub(crate) fn duration(length: Duration) -> String {
     let seconds = length.as_secs();
     let (hours, minutes) = (seconds / 3_600, seconds / 60 % 60);

@@ -1,16 +1,14 @@
-//! What can go wrong in the scheduler, arranged by who must act, and the wire form of each.
+//! The scheduler's errors and their wire form. Each variant names the party that must act.
 //!
-//! A refusal that belongs to the request travels inside a good answer, as `header.error`: clients read
-//! its type and some of them its words. Only a caller that talks to the wrong cluster or sends nonsense
-//! gets a gRPC status, because no answer to it would mean anything. Errors of the operator never reach
-//! the wire: the process has not started, or it ends.
+//! Request errors travel in `header.error` of a successful response: clients read the type, and some match the text.
+//! Only a request that is malformed or for the wrong cluster gets a gRPC status, because no response would be
+//! meaningful. Operator errors never reach the wire: the process fails to start, or exits.
 
 use skerry_proto::pdpb::{self, ErrorType};
 
-/// The result of everything in this crate that can fail.
 pub type Result<T> = std::result::Result<T, Error>;
 
-/// One error of the scheduler. Display is what a person or a client reads.
+/// A scheduler error. Users and clients see its `Display` text.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// Operator: a setting is out of its range or contradicts another.
@@ -25,7 +23,7 @@ pub enum Error {
     #[error("cannot serve the scheduler: {0}")]
     Serve(String),
 
-    /// Operator: what the stores say does not suffice to begin a scheduler with.
+    /// Operator: the stores' reports are not sufficient to rebuild the scheduler.
     #[error("cannot recover the scheduler: {0}")]
     Recover(String),
 
@@ -38,15 +36,15 @@ pub enum Error {
         asked: u64,
     },
 
-    /// Caller: the request lacks what every correct client sends.
+    /// Caller: the request lacks a required field.
     #[error("malformed request: {0}")]
     Malformed(String),
 
-    /// Store: nobody has brought the first region yet; bootstrap, or wait for the one that does.
+    /// Store: there is no first region yet; bootstrap, or wait for another store to.
     #[error("the cluster is not bootstrapped")]
     NotBootstrapped,
 
-    /// Store: another one was first; throw the prepared region away and join.
+    /// Store: another store bootstrapped first; discard the prepared region and join.
     #[error("the cluster is already bootstrapped")]
     AlreadyBootstrapped,
 
@@ -59,7 +57,7 @@ pub enum Error {
     IncompatibleVersion {
         /// The store that was refused.
         store: u64,
-        /// What it called its version.
+        /// The version it reported.
         version: String,
         /// The lowest version among the stores.
         cluster: String,
@@ -68,31 +66,31 @@ pub enum Error {
     /// Operator of the store: another store has the address.
     #[error("store {store} has address {address} already")]
     AddressInUse {
-        /// The store that has it.
+        /// The current owner of the address.
         store: u64,
         /// The address both want.
         address: String,
     },
 
-    /// Operator of the store, which is new: the store that has the address spoke a moment ago.
+    /// Operator of a new store: the address belongs to a store with a recent heartbeat.
     #[error(
         "store {store} has address {address} already and has been silent for no more than {silent_seconds} s. Put its \
          data directory back; or, if its disk is lost, start this new store again when it has been silent for \
          {patience_seconds} s: then it is said what else can be done"
     )]
     AddressOfSpeakingStore {
-        /// The store that has it.
+        /// The current owner of the address.
         store: u64,
         /// The address both want.
         address: String,
         /// How long it has been silent.
         silent_seconds: u64,
-        /// From when on it counts as silent.
+        /// The silence after which it counts as disconnected.
         patience_seconds: u64,
     },
 
-    /// Operator of the store, which is new: the store that has the address is silent. If this is the same machine
-    /// with a new disk, the old store must be given up first.
+    /// Operator of a new store: the address belongs to a silent store. If this is the same machine with a new disk, the
+    /// old store must be removed first.
     #[error(
         "store {store} has address {address} and has been silent for {silent_seconds} s; {regions} regions still \
          count on it. Put its data directory back; or, if its disk is lost, say so with `skerry ctl store offline \
@@ -100,7 +98,7 @@ pub enum Error {
          {patience_seconds} s and its regions are replicated elsewhere"
     )]
     AddressOfSilentStore {
-        /// The store that has it.
+        /// The current owner of the address.
         store: u64,
         /// The address both want.
         address: String,
@@ -108,7 +106,7 @@ pub enum Error {
         silent_seconds: u64,
         /// Regions that have a replica there.
         regions: usize,
-        /// From when on it counts as dead.
+        /// The silence after which it counts as down.
         patience_seconds: u64,
     },
 
@@ -118,9 +116,9 @@ pub enum Error {
          give it a scheduler of its own"
     )]
     StandaloneStore {
-        /// The one that is standalone.
+        /// The standalone store.
         alone: u64,
-        /// The one that wants to register, which may be the same.
+        /// The registering store, which may be the same.
         refused: u64,
     },
 
@@ -132,7 +130,7 @@ pub enum Error {
     #[error("invalid store ID {0}, not found")]
     NoSuchStore(u64),
 
-    /// Store: what it asks for, or reports, contradicts itself.
+    /// Store: the request or report is inconsistent.
     #[error("{0}")]
     InvalidValue(String),
 
@@ -144,7 +142,7 @@ pub enum Error {
     #[error("region {0} not found")]
     UnknownRegion(u64),
 
-    /// Client: nothing is being done about the region, or was lately.
+    /// Client: the region has no running or recent operator.
     #[error("region {0} has no operator, and had none lately")]
     NoOperator(u64),
 
@@ -159,7 +157,7 @@ pub enum Error {
 }
 
 impl Error {
-    /// How the error travels inside an answer's header, or `None` if there can be no good answer.
+    /// Converts the error for a response header. Returns `None` if it does not belong in one.
     pub fn to_header(&self) -> Option<pdpb::Error> {
         let kind = match self {
             Error::Config(_) | Error::Engine(_) | Error::Serve(_) | Error::Recover(_) => {

@@ -1,9 +1,9 @@
-//! The few keys that clients keep at etcd, which a real PD carries: Range, Put, DeleteRange and Txn as etcd does them.
+//! A minimal stand-in for the etcd embedded in PD, where clients keep a few keys: Range, Put, DeleteRange and Txn.
 //!
-//! Every transaction that changes something is a *revision*; a pair says in which it was created and last written. Only
-//! the newest version of a pair is kept, in memory and on disk, so there are bounds: it is a place for notes.
+//! Every transaction that changes something creates a *revision*; a pair records the revisions of its creation and last
+//! write. Only the newest version is kept, in memory and on disk. The number and size of pairs are limited.
 //!
-//! What it does not do: it watches nothing, has no leases, and reads no older revision.
+//! What it does not do: watches, leases, or reads of older revisions.
 
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
@@ -21,7 +21,6 @@ use crate::{Error, Result};
 const KEYS_MAX: usize = 1_000;
 const PAIR_BYTES_MAX: usize = 64 << 10;
 
-/// See the head of this file.
 #[derive(Clone, Debug, Default)]
 pub struct EtcdKeys {
     revision: i64,
@@ -29,28 +28,28 @@ pub struct EtcdKeys {
 }
 
 impl EtcdKeys {
-    /// The last one; an etcd without keys has the first.
+    /// The latest revision. An empty etcd is at revision 1.
     pub fn revision(&self) -> i64 {
         self.revision.max(1)
     }
 
-    /// Reports that a pair is durable.
+    /// Applies a persisted put.
     pub fn install(&mut self, pair: KeyValue) {
         self.revision = self.revision.max(pair.mod_revision);
         self.pairs.insert(pair.key.clone(), pair);
     }
 
-    /// Reports that a pair is gone.
+    /// Applies a persisted delete.
     pub fn remove(&mut self, key: &[u8]) {
         self.pairs.remove(key);
     }
 
-    /// Reports that a revision is durable. Pairs that are gone do not tell it.
+    /// Applies a persisted revision. It is stored separately because deletes leave no pair to carry it.
     pub fn install_revision(&mut self, revision: i64) {
         self.revision = self.revision.max(revision);
     }
 
-    /// Shows a pair that is kept elsewhere.
+    /// Overlays a pair that is stored elsewhere.
     pub fn show(&mut self, key: &'static [u8], value: Bytes) {
         let (key, revision) = (Bytes::from_static(key), self.revision());
         let (create_revision, mod_revision) = (1, revision);
@@ -65,7 +64,6 @@ impl EtcdKeys {
         self.pairs.insert(pair.key.clone(), pair);
     }
 
-    /// Pairs of a range.
     pub fn range(&self, request: &RangeRequest) -> Result<RangeResponse> {
         if request.revision > 0 && request.revision != self.revision() {
             let text = "etcdserver: mvcc: only the newest revision is kept here";
@@ -83,7 +81,7 @@ impl EtcdKeys {
         let mut kvs: Vec<KeyValue> =
             self.within(&request.key, &request.range_end).filter(is_asked).cloned().collect();
         match request.sort_order() {
-            // By any other target than the key, no order is the rising one.
+            // For any target but the key, the default order is ascending.
             SortOrder::None if request.sort_target() == SortTarget::Key => {}
             SortOrder::None | SortOrder::Ascend => {
                 kvs.sort_by(|one, other| order(request.sort_target(), one, other));
@@ -103,7 +101,7 @@ impl EtcdKeys {
         Ok(RangeResponse { header: None, kvs, more, count })
     }
 
-    /// Compares, and does one thing or the other; answers what is to be made durable for it.
+    /// Evaluates the comparisons and runs the matching branch. Returns the response and the changes to persist.
     pub fn txn(&self, request: &TxnRequest) -> Result<(TxnResponse, Vec<Change>)> {
         let succeeded = request.compare.iter().all(|it| self.holds(it));
         let operations = if succeeded { &request.success } else { &request.failure };
@@ -134,7 +132,7 @@ impl EtcdKeys {
     fn holds(&self, compare: &Compare) -> bool {
         let mut pairs = self.within(&compare.key, &compare.range_end).peekable();
         if pairs.peek().is_none() {
-            // What is not there has no value, and zeros for all else.
+            // A missing key has no value, and zero in all other fields.
             return compare.target() != CompareTarget::Value
                 && compares(compare, &KeyValue::default());
         }
@@ -142,7 +140,7 @@ impl EtcdKeys {
     }
 }
 
-/// What a transaction has done so far.
+/// A transaction's uncommitted state.
 struct Draft {
     keys: EtcdKeys,
     changes: Vec<Change>,
@@ -263,7 +261,7 @@ mod tests {
         RequestOp { request: Some(Request::RequestDeleteRange(delete)) }
     }
 
-    /// Does it, and makes it true.
+    /// Runs a transaction and installs its changes.
     fn run(keys: &mut EtcdKeys, request: TxnRequest) -> TxnResponse {
         let (answer, changes) = keys.txn(&request).expect("it is well formed");
         for change in changes {

@@ -1,14 +1,14 @@
 //! Which stores may take a replica or a leader, and why others may not. Used by all checkers and balancers, so that
-//! they agree, and so that what does not happen can be explained.
+//! they agree and so that inaction can be explained.
 //!
-//! The checks run from what no time heals to what a moment heals, and the first that fails is named. Whether a store
-//! that may take something is also the best is for the caller to say, by scores.
+//! Checks run from the most permanent obstacle to the most transient, and the first failure is returned. The caller
+//! ranks the eligible stores by score.
 //!
-//! **Room.** No replica goes to a store whose disk it would fill above `low-space-ratio`, all counted that is on its
-//! way there already: if a store dies while the others are at three quarters, they must not all fill up together. Its
-//! regions serve on with fewer replicas until there is room. Where replicas take next to nothing of the disk, something
-//! else fills it; such a store, mostly that of a playground, is refused only by its own word. It knows how much it is
-//! to leave free (`storage.disk-free-min`), and warns in its log: no store is passed over in silence.
+//! **Disk space.** No replica goes to a store whose disk it would fill above `low-space-ratio`, counting replicas in
+//! flight: if a store dies while the others are three quarters full, they must not all fill up together. Its regions
+//! keep serving with fewer replicas until there is room. If replicas are a negligible part of a disk's usage, as in a
+//! playground, the store is rejected only when it reports low space itself. It knows how much to leave free
+//! (`storage.disk-free-min`) and logs a warning, so no store is skipped silently.
 
 use std::fmt;
 
@@ -23,7 +23,7 @@ use crate::rules::{Claim, Fit};
 use crate::stores::{Liveness, SLOW, StoreRecord};
 use crate::waiting::Place;
 
-/// Replicas take next to nothing of a disk if they take less than this part of it, and less than [`OWN_BYTES_MIN`].
+/// Replicas are negligible if they use less than one part in this many of the disk, and less than [`OWN_BYTES_MIN`].
 const OWN_PART_MIN: u64 = 10;
 
 /// See [`OWN_PART_MIN`]. Dozens of regions of usual size.
@@ -36,39 +36,39 @@ pub enum Reason {
     Gone,
     /// It is being emptied.
     Offline,
-    /// It has been silent for long.
+    /// It has been silent for longer than the down timeout.
     Down,
-    /// It has been silent for a while.
+    /// It has missed several heartbeats.
     Disconnected,
-    /// It says that it has more to do than it can.
+    /// It reports being overloaded.
     Busy,
-    /// It says that it is slow, with this score.
+    /// It reports being slow, with this score.
     Slow(u64),
     /// It is about to stop.
     Stopping,
     /// Its disk has no room.
     Full,
-    /// Its disk would be used to more than so many percent, which are allowed.
+    /// Its disk usage would exceed this percentage.
     LowSpace(u32),
     /// It has a replica of the region.
     HasReplica,
-    /// It has not the labels that a placement rule wants for this replica.
+    /// It lacks the labels that a placement rule requires for this replica.
     Labels,
     /// The placement rules prefer the present leader.
     Role,
-    /// It would share its place with another replica, against the isolation level.
+    /// It shares a location with another replica, which the isolation level forbids.
     Isolation(String),
     /// It has many replicas without data.
     Pending(u64),
-    /// So many replicas in a row did not get their data there.
+    /// This many consecutive replicas failed to receive their data there.
     Fails(u32),
-    /// Its next place is for a region with fewer replicas.
+    /// Its next slot is reserved for a region with fewer replicas.
     Kept,
-    /// It sends or takes many snapshots.
+    /// It is sending or receiving too many snapshots.
     Snapshots(u64),
-    /// As many replicas have come, or gone, as may in a minute.
+    /// It has reached its limit of replicas added or removed per minute.
     Limit(Way, u32),
-    /// It shall lead nothing.
+    /// Leaders are being evicted from it.
     EvictsLeaders,
     /// Its replica has no vote.
     NoVote,
@@ -77,7 +77,7 @@ pub enum Reason {
 }
 
 impl Reason {
-    /// Whether it ends by itself when others have had their turn.
+    /// Whether this is only throttling, which clears as other operators finish.
     pub fn is_turn(&self) -> bool {
         matches!(self, Reason::Pending(_) | Reason::Snapshots(_) | Reason::Limit(..) | Reason::Kept)
     }
@@ -125,9 +125,7 @@ impl fmt::Display for Reason {
 /// A store that was not chosen, and why: `s4 is down`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Refusal {
-    /// The store.
     pub store: StoreId,
-    /// Why.
     pub reason: Reason,
 }
 
@@ -137,7 +135,7 @@ impl fmt::Display for Refusal {
     }
 }
 
-/// Whether `store` may take a new replica of a region, beside its replicas but the one that `leaves`.
+/// Checks that `store` may take a new replica of the region now. The replica on `leaves` is ignored.
 pub fn replica_target(
     picture: &Picture<'_>,
     record: &RegionRecord,
@@ -151,7 +149,7 @@ pub fn replica_target(
     within_limit(picture, store.id(), Way::Add, record)
 }
 
-/// The same, whatever the store has to do at this moment.
+/// Like [`replica_target`], but ignores the store's current load.
 pub fn replica_place(
     picture: &Picture<'_>,
     record: &RegionRecord,
@@ -173,8 +171,7 @@ pub fn replica_place(
     }
 }
 
-/// Whether a replica on `store` serves the rules as well as the one that `leaves`; if none does, whether any rule
-/// admits the store.
+/// Checks that some rule admits `store`, and that a replica there satisfies the rules as well as the one on `leaves`.
 fn keeps_rules(fit: &Fit<'_>, store: &StoreRecord, leaves: Option<StoreId>) -> Result<(), Reason> {
     if !fit.served().any(|(rule, _)| rule.admits(store)) {
         return Err(Reason::Labels);
@@ -186,7 +183,7 @@ fn keeps_rules(fit: &Fit<'_>, store: &StoreRecord, leaves: Option<StoreId>) -> R
     after.new_breach(fit, store).map_or(Ok(()), |place| Err(Reason::Isolation(place)))
 }
 
-/// Whether the replicas of a region would stand closer together after one has moved.
+/// Whether moving a replica would put the region's replicas closer together.
 pub fn crowds(
     picture: &Picture<'_>,
     record: &RegionRecord,
@@ -216,7 +213,7 @@ pub fn replica_feeder(
     Ok(())
 }
 
-/// Whether a replica may be taken from a store for comfort.
+/// Checks that a replica may be moved off `store` for balance.
 pub fn replica_source(
     picture: &Picture<'_>,
     record: &RegionRecord,
@@ -232,7 +229,7 @@ pub fn leader_target(
     peer: &Peer,
 ) -> Result<(), Reason> {
     let store = peer.store();
-    // Of one that is being emptied it would have to go on at once.
+    // On an offline store, leadership would have to move again right away.
     stays(picture, store)?;
     if picture.no_leaders.contains(&store) {
         return Err(Reason::EvictsLeaders);
@@ -247,8 +244,8 @@ pub fn leader_target(
     picture.stores.get(store).map_or(Ok(()), keeps_up)
 }
 
-/// Whether the rules want a region to be led from `store` no less than from where it is. An eviction outranks a rule
-/// for the leader, but makes no follower lead.
+/// Checks that the rules rank `store` at least as high as the current leader's store. An eviction overrides a leader
+/// rule, but not a follower rule.
 fn has_claim(picture: &Picture<'_>, record: &RegionRecord, store: StoreId) -> Result<(), Reason> {
     let (Some(fit), Some(leader)) = (picture.fit(record), record.leader) else { return Ok(()) };
     let enough = match picture.no_leaders.contains(&leader.store()) {
@@ -261,7 +258,7 @@ fn has_claim(picture: &Picture<'_>, record: &RegionRecord, store: StoreId) -> Re
     }
 }
 
-/// Whether a store can do more than it does, by its own word.
+/// Checks that the store does not report being stopping, busy or slow.
 fn keeps_up(store: &StoreRecord) -> Result<(), Reason> {
     let Some(stats) = store.heartbeat.as_ref().map(|heartbeat| &heartbeat.stats) else {
         return Ok(());
@@ -282,7 +279,7 @@ fn is_its_turn(picture: &Picture<'_>, record: &RegionRecord, place: Place) -> Re
     }
 }
 
-/// Whether a store speaks and is to stay.
+/// Checks that the store is up and not being removed.
 fn stays(picture: &Picture<'_>, store: StoreId) -> Result<(), Reason> {
     match picture.liveness(store) {
         Liveness::Up => Ok(()),
@@ -293,10 +290,10 @@ fn stays(picture: &Picture<'_>, store: StoreId) -> Result<(), Reason> {
     }
 }
 
-/// Whether the disk of a store has room for so many MiB more. See the head of this file.
+/// Checks that the store's disk has room for `more_mib`. See the module docs.
 fn has_room(picture: &Picture<'_>, store: &StoreRecord, more_mib: u64) -> Result<(), Reason> {
     let Some(disk) = picture.disk(store, more_mib) else { return Ok(()) };
-    // Data would take a disk that is short of room towards full. The empty regions of a new cluster do not.
+    // A disk that is short of space may still take the empty regions of a new cluster.
     let too_little = if more_mib > 1 { DiskRoom::Short } else { DiskRoom::Full };
     let says_so = store.heartbeat.as_ref().is_some_and(|it| it.stats.disk_room() >= too_little);
     if says_so || disk.available == 0 {
@@ -310,7 +307,7 @@ fn has_room(picture: &Picture<'_>, store: &StoreRecord, more_mib: u64) -> Result
     }
 }
 
-/// Whether a store has no more to take in than it should.
+/// Checks that the store is neither backed off nor at its limit of pending peers or snapshots.
 fn takes_data(picture: &Picture<'_>, store: &StoreRecord) -> Result<(), Reason> {
     let arriving = counted(picture.operators.effect_on(store.id()).arriving);
     let told = u64::try_from(picture.regions.on(store.id()).pending.len()).unwrap_or(u64::MAX);

@@ -1,12 +1,12 @@
-//! Garbage collection: up to which timestamp old versions may go, what holds that back, and how far the stores are.
+//! Garbage collection: the safe points, the barriers that hold them back, and the stores' progress.
 //! The cluster owns it ([`crate::cluster::collection`]).
 //!
-//! * [`marks`]: the two safe points and the barriers before them. On disk: what was promised to clients.
-//! * [`round`]: what the stores are doing about it, step by step. In memory: a restart begins the round anew.
-//! * [`ranges`]: a set of keys, made of the ranges that stores report.
-//! * [`wire`]: reports and orders as they travel.
+//! * [`marks`]: the two safe points and their barriers. Persisted, since clients rely on them.
+//! * [`round`]: the stores' progress through a round. In memory: a restart repeats the round.
+//! * [`ranges`]: the union of the key ranges that stores report.
+//! * [`wire`]: protobuf conversions for reports and orders.
 //!
-//! # How old versions go
+//! # How old versions are collected
 //!
 //! ```text
 //! time ──►   ...          gc safe point      txn safe point            now
@@ -16,26 +16,26 @@
 //!
 //! 1. The *txn safe point* rises to `now - life time`, or as far as barriers let it, and is made durable. From now on
 //!    no transaction that began at or below it may read or lock.
-//! 2. *Announce*: stores hear of it, see that nothing is under way any more that they had let in before, and say so. A
-//!    store that is not heard of for longer than its lease serves no transactions until it hears again, so after that
-//!    time it is waited for no longer.
-//! 3. *Resolve*: leaders end the locks of such transactions in their regions, and report the ranges in which there are
-//!    none. No new ones can come, so when the ranges cover all keys, there are none anywhere: wherever regions were cut
-//!    and led meanwhile.
-//! 4. *Collect*: the *gc safe point* rises to the same timestamp, and leaders drop what no read at or above it sees.
+//! 2. *Announce*: stores learn the new safe point, wait for the requests they admitted earlier to finish, and
+//!    acknowledge. A store that is out of contact for longer than its lease stops serving transactions until it
+//!    reconnects, so the round waits no longer than that.
+//! 3. *Resolve*: leaders resolve the locks of those transactions, and report the ranges that are free of them. No such
+//!    lock can be created any more, so once the ranges cover all keys none is left, despite any splits and leader
+//!    changes.
+//! 4. *Collect*: the *gc safe point* rises to the same timestamp, and leaders drop the versions that are invisible at
+//!    or above it.
 //!
-//! Clients that drive collection themselves raise the marks; what they raise is announced and resolved as well before
-//! anything goes.
+//! Clients may drive collection by raising the safe points themselves. Announce and resolve still run before anything
+//! is dropped.
 //!
 //! # Keyspaces
 //!
-//! Each keyspace has marks and barriers of its own ([`Marks::of`]); stores know only those of the cluster. A client
-//! that raises the marks of its keyspace moves no others. The marks of the cluster pass no barrier of any keyspace, nor
-//! the point up to which a client drives one, and they follow when those of all keyspaces have risen. So the keyspace
-//! that keeps the most decides when room on the disks comes back.
+//! Each keyspace has its own safe points and barriers ([`Marks::of`]); stores know only the cluster's. Raising one
+//! keyspace's safe points moves no others. The cluster's safe points never pass a keyspace's barrier or the target of a
+//! client that drives a keyspace, and they follow once those of all keyspaces have risen. So the keyspace that retains
+//! the most decides when disk space is reclaimed.
 //!
-//! **Invariant.** No mark ever falls, and nothing is collected above the lowest barrier of the moment when its round
-//! began.
+//! **Invariant.** Safe points never decrease, and a round collects nothing above the lowest barrier at its start.
 
 pub mod marks;
 pub mod ranges;
@@ -49,26 +49,25 @@ use std::time::Duration;
 
 use crate::moment::Moment;
 
-/// When a cluster collects without being asked.
+/// When automatic garbage collection runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Habit {
     /// Versions younger than this stay; zero: nothing is collected without being asked.
     pub life_time: Duration,
-    /// From one round to the next.
+    /// Time between rounds.
     pub interval: Duration,
 }
 
-/// All of it.
+/// All garbage collection state.
 #[derive(Debug)]
 pub struct Collection {
-    /// What is on disk.
+    /// Persisted.
     pub marks: Marks,
-    /// What the stores are doing.
+    /// In memory only.
     pub round: Round,
 }
 
 impl Collection {
-    /// Nothing was ever collected.
     pub fn new(now: Moment) -> Collection {
         Collection { marks: Marks::default(), round: Round::new(now) }
     }

@@ -1,4 +1,4 @@
-//! Keys in hexadecimal, as JSON has them. Used by the HTTP interface, and by placement rules as `#[serde(with)]`.
+//! Hexadecimal keys for JSON. Used by the HTTP API, and by placement rules as `#[serde(with)]`.
 
 use bytes::Bytes;
 use serde::{Deserialize, Deserializer, Serializer, de};
@@ -8,7 +8,7 @@ pub(crate) fn hexadecimal(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02X}")).collect()
 }
 
-/// The bytes of hexadecimal digits of either case.
+/// Decodes digits of either case.
 pub(crate) fn from_hexadecimal(text: &str) -> Option<Vec<u8>> {
     let pairs = text.as_bytes().chunks(2);
     pairs.map(|pair| Some(digit(*pair.first()?)? << 4 | digit(*pair.get(1)?)?)).collect()
@@ -19,7 +19,7 @@ pub(crate) fn digit(byte: u8) -> Option<u8> {
     char::from(byte).to_digit(16).and_then(|digit| u8::try_from(digit).ok())
 }
 
-/// Writes lower case: the tools that set rules do, and compare what they read back as text.
+/// Writes lower case, like the tools that set rules: they read rules back and compare them as text.
 pub(crate) fn serialize<S: Serializer>(key: &Bytes, to: S) -> Result<S::Ok, S::Error> {
     to.serialize_str(&hexadecimal(key).to_lowercase())
 }

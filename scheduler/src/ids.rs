@@ -1,12 +1,12 @@
-//! Ids of stores, regions and peers: one sequence, never repeated, also not after a crash.
+//! Ids of stores, regions and peers: one sequence that never repeats, even after a crash.
 //! The cluster hands them out; their upper bound is made durable in batches, not one by one.
 
 use crate::planted::Planted;
 
 /// The sequence. Ids begin at 1.
 ///
-/// Invariant: every id that has left the process is at most the durable bound, and a restart goes on above
-/// that bound. What a crash leaves unused of a batch is never used.
+/// Invariant: every id that has left the process is at most the durable bound, and a restart continues above that
+/// bound. A crash wastes the rest of the batch.
 #[derive(Debug)]
 pub struct IdAllocator {
     /// The newest id taken.
@@ -18,7 +18,7 @@ pub struct IdAllocator {
     planted: Option<Planted>,
 }
 
-/// Ids that were taken, and what must be durable before they may leave.
+/// Allocated ids, and the bound to persist before handing them out.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TakenIds {
     /// The largest of the consecutive ids.
@@ -28,7 +28,6 @@ pub struct TakenIds {
 }
 
 impl IdAllocator {
-    /// A sequence of which nothing is used yet.
     pub fn new(batch: u64) -> IdAllocator {
         assert!(batch > 0, "ids are reserved in batches of at least one");
         IdAllocator { last: 0, durable: 0, batch, planted: None }
@@ -55,7 +54,7 @@ impl IdAllocator {
         self.durable = bound;
     }
 
-    /// Forgets how far the last batch was used: called once, after a restart has reported the bound.
+    /// Skips the rest of the last batch. Called once after a restart, when the bound has been loaded.
     pub fn skip_to_bound(&mut self) {
         self.last = self.last.max(self.durable);
     }

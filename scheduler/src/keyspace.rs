@@ -1,4 +1,4 @@
-//! Keyspaces: the tenants of a cluster with API version 2. Every cluster has the one that clients use when they name
+//! Keyspaces: the tenants of a cluster with API version 2. Every cluster has a default keyspace, for clients that name
 //! none. Used by the cluster and the keyspace service.
 
 use std::collections::BTreeMap;
@@ -8,22 +8,22 @@ use skerry_proto::types::KeyspaceId;
 
 use crate::{Error, Result};
 
-/// The label by which a store tells the API version of its cluster.
+/// The store label that carries the cluster's API version.
 pub const VERSION_LABEL: &str = "skerry.api-version";
 
 /// Name of the keyspace that exists from bootstrap on.
 pub const DEFAULT_NAME: &str = "DEFAULT";
 
-/// Its number, as it stands in the keys of its users.
+/// The default keyspace's id, as encoded in keys.
 pub const DEFAULT_ID: u32 = 0;
 
-/// The largest one that is given: the last of three bytes stands for no keyspace.
+/// The largest id assigned. The highest three-byte value means "no keyspace".
 const ID_MAX: u32 = KeyspaceId::MAX.get() - 1;
 
-/// Characters of a name.
+/// The maximum length of a name.
 const NAME_MAX: usize = 20;
 
-/// Refuses what PD does not take for a name either.
+/// Rejects the same names as PD.
 pub fn check_name(name: &str) -> Result<()> {
     let is_word = |it: char| it.is_ascii_alphanumeric() || ['-', '_'].contains(&it);
     if (1..=NAME_MAX).contains(&name.len()) && name.chars().all(is_word) {
@@ -58,13 +58,11 @@ pub struct Keyspaces {
 }
 
 impl Keyspaces {
-    /// The keyspace called `name`.
     pub fn by_name(&self, name: &str) -> Result<KeyspaceMeta> {
         let found = self.records.values().find(|record| record.name == name);
         found.cloned().ok_or_else(|| Error::UnknownKeyspace(format!("{name:?}")))
     }
 
-    /// The keyspace with number `id`.
     pub fn by_id(&self, id: u32) -> Result<KeyspaceMeta> {
         self.records.get(&id).cloned().ok_or_else(|| Error::UnknownKeyspace(id.to_string()))
     }
@@ -75,12 +73,12 @@ impl Keyspaces {
         self.records.range(start..).take(limit).map(|(_, record)| record.clone()).collect()
     }
 
-    /// The numbers of those that have clients, or may have some again.
+    /// The ids of enabled and disabled keyspaces.
     pub fn living(&self) -> impl Iterator<Item = u32> {
         self.records.iter().filter(|(_, record)| is_living(record.state())).map(|(id, _)| *id)
     }
 
-    /// The number of the next one that is made. None is ever used again: keys of its users may be left.
+    /// The id for a new keyspace. Ids are never reused, because old keys may remain.
     pub fn next_id(&self) -> Result<u32> {
         let last = self.records.keys().next_back().copied().unwrap_or(DEFAULT_ID);
         let next = Some(last + 1).filter(|next| *next <= ID_MAX);

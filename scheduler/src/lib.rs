@@ -1,31 +1,31 @@
-//! The scheduler, which others call the placement driver: it alone sees the whole cluster. It numbers
-//! stores, regions and peers, gives out timestamps, and answers where a key lives.
+//! The scheduler, known in TiKV as the placement driver (PD), is the only component that sees the whole cluster. It
+//! assigns ids to stores, regions and peers, hands out timestamps, and maps keys to regions.
 //!
 //! Layer map, from the bottom. All but the last two are pure: no clock, no task, no socket.
 //!
-//! | module | what it is | may name |
+//! | module | purpose | may depend on |
 //! | --- | --- | --- |
 //! | [`error`] | the one error enum, and its form on the wire | nothing |
 //! | [`moment`] | one reading of the clock, handed in with every event | nothing |
 //! | [`ids`], [`gc`], [`keyspace`], [`stores`], [`region_tree`] | one part of the state each | leaves above |
-//! | [`settings`], [`config`] | what an operator may change, what a user may set | `error`, `stores`, `gc` |
+//! | [`settings`], [`config`] | runtime settings; the configuration file | `error`, `stores`, `gc` |
 //! | [`names`] | settings that have two names, one in the file and one in `/config` | `settings`, `config` |
-//! | [`location`] | where stores stand, by their labels | `stores`, `settings` |
+//! | [`location`] | store topology, from labels | `stores`, `settings` |
 //! | [`rules`] | placement rules, and which replica serves which | `location`, `stores`, `settings` |
-//! | [`etcd_keys`] | the few keys that clients keep at etcd | `error`, `persist` |
-//! | [`operator`] | what is being done about a region, step by step | `region_tree` |
-//! | [`waiting`] | repairs that wait for their turn, in the order of need | nothing |
-//! | [`picture`], [`filter`] | what decisions see; which stores may take what, and why not | all above |
-//! | [`checkers`] | what is wrong with one region, and what to do about it | all above |
-//! | [`balance`] | what could be better although nothing is wrong | all above |
+//! | [`etcd_keys`] | the few keys that clients keep in etcd | `error`, `persist` |
+//! | [`operator`] | multi-step changes to a region | `region_tree` |
+//! | [`waiting`] | throttled repairs, most urgent first | nothing |
+//! | [`picture`], [`filter`] | read-only view for decisions; store eligibility | all above |
+//! | [`checkers`] | find and repair the faults of one region | all above |
+//! | [`balance`] | evens out healthy regions across stores | all above |
 //! | [`tso`] | timestamps | `moment` |
-//! | [`persist`] | what survives a restart: the table of keys | `error`, `settings`, `balance`, `gc`, `rules` |
+//! | [`persist`] | durable state and its key layout | `error`, `settings`, `balance`, `gc`, `rules` |
 //! | [`cluster`] | owner of all state but timestamps: events in, answers out | all above |
 //! | [`api`] | the JSON interface over HTTP | `cluster`, `server` |
-//! | [`server`] | gRPC and HTTP on one port; makes durable what the cluster decides | everything |
+//! | [`server`] | gRPC and HTTP on one port; persists the cluster's decisions | everything |
 //!
-//! **Invariant.** What a client has been told survives: an answer leaves only when the change behind it
-//! is on disk. What heartbeats report is the exception, because they repeat it.
+//! **Invariant.** A response is sent only once its changes are on disk. Heartbeat data is the exception, because later
+//! heartbeats repeat it.
 
 pub mod api;
 pub mod balance;

@@ -1,20 +1,20 @@
-//! Where stores stand, by their labels, and how close to each other the replicas of a region are.
+//! Store topology, from labels, and how close together a region's replicas are.
 //!
 //! With the location labels zone and host, two stores of one host share both, two hosts of one zone share the
-//! zone. A label that a store does not have counts as one with an empty value. [`Crowding`] counts, from the largest
-//! unit down, the other replicas that share it: the smaller, compared from the largest unit on, the better.
+//! zone. A missing label counts as an empty value. [`Crowding`] counts the other replicas that share each level. Counts
+//! are compared from the top level down, and lower is better.
 //!
-//! **Invariant.** Without location labels all places are alike.
+//! **Invariant.** Without location labels all stores are equivalent.
 
 use crate::settings::Settings;
 use crate::stores::StoreRecord;
 
-/// The labels that are places: those of the settings, or of a placement rule.
+/// The location labels of the settings or of a placement rule.
 #[derive(Clone, Copy, Debug)]
 pub struct Places<'a> {
     /// From the largest unit to the smallest.
     pub labels: &'a [String],
-    /// The one of which no two replicas may have the same value, or empty.
+    /// The label whose value no two replicas may share, or empty.
     pub isolation_level: &'a str,
 }
 
@@ -56,7 +56,7 @@ impl Crowding {
     }
 }
 
-/// What keeps a replica off `store` under the isolation level: a label of which another replica has the value.
+/// Describes the conflict if a replica on `store` would violate the isolation level.
 pub fn broken_isolation(
     store: &StoreRecord,
     others: &[&StoreRecord],

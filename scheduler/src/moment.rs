@@ -20,7 +20,7 @@ impl Moment {
         Moment { monotonic: clock.monotonic(), wall_ms: clock.wall_ms() }
     }
 
-    /// How long before this one `earlier` was.
+    /// The time elapsed since `earlier`.
     pub fn since(self, earlier: Moment) -> Duration {
         self.monotonic.saturating_sub(earlier.monotonic)
     }

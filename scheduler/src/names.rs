@@ -1,6 +1,6 @@
-//! Settings that have two names. The configuration file has ours, with the unit in the name; `/config`, and with it
-//! `skerry ctl config`, has those of PD, so that PD's tools can set them. Each place takes both: [`PAIRS`] is the one
-//! table, and [`Pair`] converts the value from the unit of one name to that of the other.
+//! Settings that have two names. The configuration file uses Skerry's, which include the unit; `/config` and `skerry
+//! ctl config` use PD's, so that PD's tools work. Both places accept both names: [`PAIRS`] lists them, and [`Pair`]
+//! converts values between their units.
 
 use std::time::Duration;
 
@@ -25,15 +25,15 @@ pub struct Pair {
 /// How the values of the two names differ.
 #[derive(Clone, Copy, Debug)]
 enum Unit {
-    /// Not at all: whole numbers.
+    /// An integer in both.
     Count,
     /// Milliseconds in the file, a time such as `10m0s` in `/config`.
     Time,
-    /// Percent in the file, a part of 1 in `/config`.
+    /// A percentage in the file, a ratio in `/config`.
     Part,
 }
 
-/// All of them. Settings that are not here have one name.
+/// Settings not listed here have only one name.
 pub static PAIRS: [Pair; 4] = [
     Pair { file: "replicas-max", live: "max-replicas", unit: Unit::Count },
     Pair { file: "store-down-ms", live: "max-store-down-time", unit: Unit::Time },
@@ -41,8 +41,8 @@ pub static PAIRS: [Pair; 4] = [
     Pair { file: "low-space-percent", live: "low-space-ratio", unit: Unit::Part },
 ];
 
-/// Settings of PD about what is not done here. Tools set them in passing, and would be refused as a whole: so they are
-/// taken, and the answer says that they do nothing.
+/// PD settings for features that Skerry lacks. Tools set them along with others, and rejecting one would fail the whole
+/// request. So they are accepted, and the response says that they have no effect.
 const WITHOUT_EFFECT: [&str; 44] = [
     "affinity-schedule-limit",
     "dashboard-address",
@@ -92,7 +92,7 @@ const WITHOUT_EFFECT: [&str; 44] = [
 
 const REPAIRS: &str = "repairs stop all together, with halt-scheduling";
 
-/// Switches of PD that have one position here, and the reason. To ignore the other position would not be harmless.
+/// PD switches with a fixed value here, and the reason. Ignoring the other value would be harmful.
 const FIXED: [(&str, bool, &str); 8] = [
     ("block-safe-point-v1", false, "the older calls about safe points are always served"),
     ("enable-make-up-replica", true, REPAIRS),
@@ -104,7 +104,7 @@ const FIXED: [(&str, bool, &str); 8] = [
     ("strictly-match-label", false, "a store may have any labels"),
 ];
 
-/// Whether this is such a switch; an error if it is to be moved.
+/// Whether `name` is a fixed switch. Returns an error if `value` would change it.
 pub fn is_fixed(name: &str, value: &Value) -> Result<bool> {
     let Some((_, is_on, why)) = FIXED.iter().find(|it| it.0 == name) else { return Ok(false) };
     if value.as_bool().or_else(|| value.as_str()?.parse().ok()) == Some(*is_on) {
@@ -114,7 +114,7 @@ pub fn is_fixed(name: &str, value: &Value) -> Result<bool> {
     Err(Error::InvalidValue(format!("{name} is always {position}: {why}")))
 }
 
-/// Whether PD has a setting of this name, which does nothing here, and nothing is lost by that.
+/// Whether `name` is a PD setting that is safe to ignore.
 pub fn has_no_effect(name: &str) -> bool {
     WITHOUT_EFFECT.contains(&name)
 }
@@ -130,7 +130,7 @@ impl Pair {
         PAIRS.iter().find(|pair| pair.live == name)
     }
 
-    /// A value of the file as `/config` has it.
+    /// Converts a value from the file's unit to that of `/config`.
     pub fn to_live(&self, value: &Value) -> Result<Value> {
         let wrong = |wanted| Error::InvalidValue(format!("{} is {value}, not {wanted}", self.file));
         match self.unit {
@@ -149,7 +149,7 @@ impl Pair {
         }
     }
 
-    /// A value of `/config` as the file has it.
+    /// The inverse of [`Pair::to_live`].
     pub fn to_file(&self, value: &Value) -> Result<Value> {
         let wrong = |wanted| Error::InvalidValue(format!("{} is {value}, not {wanted}", self.live));
         match self.unit {
@@ -175,20 +175,20 @@ impl Pair {
     }
 }
 
-/// What a setting of the file is called in `/config`, if it can be changed while the scheduler runs.
+/// The `/config` name of a file setting, if it can be changed at runtime.
 pub fn live_name(file: &str) -> Option<&str> {
     let other: Option<&str> = Pair::of_file(file).map(|pair| pair.live);
     other.or_else(|| live_names().iter().any(|name| name == file).then_some(file))
 }
 
-/// Everything that can be changed while the scheduler runs, as `/config` calls it.
+/// The `/config` names of all runtime settings.
 fn live_names() -> Vec<String> {
     let names = Settings::default().by_name().into_iter().map(|(name, _)| name);
     let own = names.filter(|name| !name.ends_with("-ms") && Pair::of_live(name).is_none());
     own.chain(PAIRS.iter().map(|pair| pair.live.to_string())).collect()
 }
 
-/// Why nothing in `/config` has this name, and what was probably meant.
+/// The error text for a name that `/config` does not have, with a suggestion.
 pub fn unknown(name: &str) -> String {
     if SchedulerConfig::reference().iter().any(|knob| knob.name == name) {
         return format!(
@@ -247,7 +247,7 @@ mod tests {
         }
     }
 
-    /// What has one name in the code has one name everywhere, or stands in the table.
+    /// A setting either has the same name everywhere or is listed in `PAIRS`.
     #[test]
     fn every_setting_that_can_be_changed_is_in_the_file_under_a_name_that_is_known() {
         let file = SchedulerConfig::reference();

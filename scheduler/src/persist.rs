@@ -1,5 +1,5 @@
-//! What survives a restart of the scheduler: the table of keys, and the one place that reads and writes
-//! it. The backend is a data engine of the scheduler's own.
+//! The scheduler's durable state: its key layout, and the only code that reads and writes it. The backend is a
+//! dedicated data engine.
 //!
 //! All keys are in the column family `raft` (local keys; the scheduler has no user data):
 //!
@@ -30,9 +30,8 @@
 //!
 //! **Invariant.** All changes of one decision are written in one atomic batch.
 //!
-//! **Invariant.** Every row but `r` is synced before anybody is told. Regions are a picture that
-//! heartbeats paint again; losing the last second of it is harmless, because an old row loses to the
-//! next heartbeat by its epoch.
+//! **Invariant.** Every row but `r` is synced before the response is sent. Losing the last second of region rows is
+//! harmless: the next heartbeat has a newer epoch and replaces the old row.
 
 use std::sync::Arc;
 
@@ -53,7 +52,6 @@ use crate::gc::{Barrier, BarrierName, Points};
 use crate::rules::{Book, Rules};
 use crate::stores::StoreTuning;
 
-/// Where all rows are.
 const FAMILY: ColumnFamily = ColumnFamily::Raft;
 
 /// One durable fact, and the row it is stored in.
@@ -69,21 +67,21 @@ pub enum Change {
     StoreGone(StoreId),
     /// There was a store of this id, which must not come back. Kept for as long as the cluster lives.
     StoreForgotten(StoreId),
-    /// An operator has set this about a store.
+    /// A store's weights and limits.
     Tuning(StoreId, StoreTuning),
-    /// Nothing is set about a store any more.
+    /// A store's weights and limits are removed.
     TuningGone(StoreId),
-    /// An operator has changed these settings of placement; all others are as the configuration file says.
+    /// Runtime overrides of the configuration file.
     Settings(Map<String, Value>),
     /// These balancers are on.
     Balancers(Vec<Spec>),
     /// These are the placement rules.
     Rules(Book),
-    /// A region looks like this.
+    /// A region is added or updated.
     Region(Region),
     /// A region is gone: others have its range.
     RegionGone(RegionId),
-    /// Ids up to and with this one may be used.
+    /// Ids up to and including this one may be used.
     IdBound(u64),
     /// Timestamps below this many milliseconds may be used.
     TimestampLimit(u64),
@@ -93,28 +91,28 @@ pub enum Change {
     TxnSafePoint(u64),
     /// A keyspace has these safe points.
     KeyspacePoints(u32, Points),
-    /// A barrier stands before the safe points.
+    /// A GC barrier is set.
     Barrier(BarrierName, Barrier),
-    /// It does not any more.
+    /// A GC barrier is removed.
     BarrierGone(BarrierName),
     /// A keyspace exists.
     Keyspace(KeyspaceMeta),
-    /// A client keeps a pair at etcd.
+    /// An etcd pair is written.
     EtcdKey(KeyValue),
-    /// It does not any more.
+    /// An etcd pair is deleted.
     EtcdKeyGone(Bytes),
-    /// So many revisions have these pairs had.
+    /// The latest etcd revision.
     EtcdRevision(i64),
 }
 
-/// The rows, over an engine.
+/// Reads and writes the rows in an engine.
 #[derive(Clone)]
 pub struct Storage {
     engine: Arc<dyn Engine>,
 }
 
 impl Storage {
-    /// The rows in `engine`, which nobody else writes to.
+    /// `engine` must have no other writer.
     pub fn new(engine: Arc<dyn Engine>) -> Storage {
         Storage { engine }
     }
@@ -132,7 +130,7 @@ impl Storage {
         Ok(changes)
     }
 
-    /// Writes `changes` together. Blocks for as long as the disk does.
+    /// Writes `changes` atomically. Blocks on the disk.
     pub fn write(&self, changes: &[Change], durability: Durability) -> Result<()> {
         let mut batch = WriteBatch::new();
         for change in changes {
@@ -145,7 +143,7 @@ impl Storage {
     }
 }
 
-/// The row of a change; no value if the row goes away.
+/// Returns the row's key and value. No value means a delete.
 fn encode(change: &Change) -> (Vec<u8>, Option<Vec<u8>>) {
     let number = |number: u64| Some(number.to_be_bytes().to_vec());
     match change {
@@ -177,7 +175,6 @@ fn encode(change: &Change) -> (Vec<u8>, Option<Vec<u8>>) {
     }
 }
 
-/// The change that a row was written for.
 fn decode(key: &[u8], value: &[u8]) -> Result<Change> {
     let change = match key {
         b"ci" => number(value).map(|id| Change::ClusterId(ClusterId::new(id))),
@@ -227,12 +224,12 @@ fn decode(key: &[u8], value: &[u8]) -> Result<Change> {
     })?)
 }
 
-/// What no other program reads is written as people can read it.
+/// Values that no other program reads are stored as human-readable JSON.
 fn json(value: &impl Serialize) -> Vec<u8> {
     serde_json::to_vec(value).expect("strings, numbers and lists of them have a form in JSON")
 }
 
-/// The key of a row that there is for each id.
+/// The key of a per-id row.
 fn row(kind: u8, id: u64) -> Vec<u8> {
     let mut key = vec![kind];
     key.extend_from_slice(&id.to_be_bytes());
@@ -252,7 +249,7 @@ fn barrier_row(name: &BarrierName) -> Vec<u8> {
     }
 }
 
-/// The barrier that such a key, without its first byte, stands for.
+/// Decodes a barrier key without its first byte.
 fn barrier_name(key: &[u8]) -> Option<BarrierName> {
     let text = |name| std::str::from_utf8(name).ok();
     match key {

@@ -1,8 +1,8 @@
-//! What a decision sees: all state, read only, and the scores by which stores are compared.
+//! A read-only view of the cluster for checkers and balancers, and the scores by which they compare stores.
 //!
-//! A store's *region score* is the MiB of its replicas by its weight, and higher the fuller its disk is: from
-//! `high-space-ratio` on it rises, to double at `low-space-ratio` and further beyond. Its *leader score* is the
-//! number of leaders by its weight. Both count what operators under way will have changed at their end.
+//! A store's *region score* is the MiB of its replicas divided by its weight, scaled up as its disk fills: the factor
+//! starts rising at `high-space-ratio`, reaches 2 at `low-space-ratio`, and keeps rising. Its *leader score* is its
+//! leader count divided by its weight. Both include the effect of running operators.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -22,35 +22,30 @@ use crate::settings::Settings;
 use crate::stores::{Liveness, Patience, SLOW, StoreRecord, Stores};
 use crate::waiting::{COMFORT, Need, Waiting};
 
-/// How many times the patience a replica must be missed by its leader alone to count as dead.
+/// Multiplies the down timeout for a replica that only its leader reports as down.
 const LEADER_ALONE: u32 = 6;
 
 /// A disk, in bytes.
 #[derive(Clone, Copy, Debug)]
 pub struct Disk {
-    /// How large it is.
     pub capacity: u64,
-    /// What is free.
     pub available: u64,
-    /// What the replicas on it weigh.
+    /// The total size of the store's replicas.
     pub own: u64,
 }
 
 impl Disk {
-    /// The part that is used.
+    /// The fraction in use.
     pub fn used(&self) -> f64 {
         1.0 - self.available as f64 / self.capacity.max(1) as f64
     }
 }
 
-/// See the module.
+/// A read-only view of the cluster at one moment.
 #[derive(Clone, Copy)]
 pub struct Picture<'a> {
-    /// All stores.
     pub stores: &'a Stores,
-    /// All regions.
     pub regions: &'a RegionTree,
-    /// What is under way.
     pub operators: &'a Operators,
     /// Repairs that wait for their turn.
     pub waiting: &'a Waiting,
@@ -61,34 +56,31 @@ pub struct Picture<'a> {
     pub is_in_passing: bool,
     /// How fast replicas may come and go.
     pub limits: &'a StoreLimits,
-    /// What may be set.
     pub settings: &'a Settings,
-    /// Stores that shall lead nothing.
+    /// Stores whose leaders are being evicted.
     pub no_leaders: &'a BTreeSet<StoreId>,
-    /// Learners that somebody has asked for by hand, by region: they stay as they are.
+    /// Manually added learners, which the checkers leave alone.
     pub kept_learners: &'a BTreeMap<RegionId, BTreeSet<StoreId>>,
-    /// The placement rules.
     pub rules: &'a Rules,
-    /// Replicas that a plain region should have.
+    /// The replica count for regions without placement rules.
     pub replicas_max: usize,
     /// When a silent store counts as disconnected or down.
     pub patience: Patience,
     /// Whether enough is known for decisions that compare stores.
     pub is_prepared: bool,
-    /// The time.
     pub now: Moment,
     /// The bug that a test has planted.
     pub planted: Option<Planted>,
 }
 
 impl<'a> Picture<'a> {
-    /// Whether somebody has asked by hand for the learner that a region has there.
+    /// Whether this learner was added manually.
     pub fn is_kept(&self, record: &RegionRecord, learner: &Peer) -> bool {
         let kept = self.kept_learners.get(&record.id());
         kept.is_some_and(|stores| stores.contains(&learner.store()))
     }
 
-    /// Whether nothing but the settings applies to a region.
+    /// Whether only the default rule, which mirrors the settings, applies to the region.
     pub fn is_plain(&self, record: &RegionRecord) -> bool {
         self.rules.is_plain(record.region.bounds())
     }
@@ -98,7 +90,7 @@ impl<'a> Picture<'a> {
         (!self.is_plain(record)).then(|| self.seat(record))
     }
 
-    /// How the replicas of a region that can stay fit the rules of its first key.
+    /// Matches the replicas that may stay to the rules at the region's start key.
     pub fn seat(&self, record: &RegionRecord) -> Fit<'a> {
         let staying = record.region.peers.iter().filter(|peer| !self.must_leave(record, peer));
         let replicas = staying.filter_map(|peer| {
@@ -107,18 +99,17 @@ impl<'a> Picture<'a> {
         Fit::new(self.rules.at(&record.region.start_key).collect(), replicas.collect())
     }
 
-    /// How a store stands; one that is unknown is gone.
+    /// An unknown store counts as a tombstone.
     pub fn liveness(&self, id: StoreId) -> Liveness {
         let record = self.stores.get(id);
         record.map_or(Liveness::Tombstone, |record| record.liveness(self.now, self.patience))
     }
 
-    /// Whether a store speaks and stays.
     pub fn is_up(&self, id: StoreId) -> bool {
         self.liveness(id) == Liveness::Up
     }
 
-    /// How slow a store says it is; see [`SLOW`].
+    /// The store's self-reported slow score; see [`SLOW`].
     pub fn slow_score(&self, id: StoreId) -> u64 {
         self.stores.get(id).map_or(0, StoreRecord::slow_score)
     }
@@ -129,11 +120,10 @@ impl<'a> Picture<'a> {
         silence.is_some_and(|silence| silence <= self.patience.disconnected)
     }
 
-    /// Whether a replica is not to be counted on any more. One witness is not enough, or a cut between the scheduler
-    /// and a store would have everything on it copied elsewhere: the store is down, by what the scheduler hears, and
-    /// by what the leader of the region says the replica does not follow either. If only the leader misses it, it is
-    /// believed as soon if the store itself says that it is slow, and else when that has lasted [`LEADER_ALONE`] times
-    /// as long.
+    /// Whether a replica should be given up. The scheduler must see the store as down *and* the leader must report the
+    /// replica as down or pending; otherwise a partition between scheduler and store would have all its data copied
+    /// elsewhere. The leader's report alone suffices after the down timeout if the store reports being slow, or else
+    /// after [`LEADER_ALONE`] times that timeout.
     pub fn is_dead(&self, record: &RegionRecord, peer: &Peer) -> bool {
         match self.liveness(peer.store()) {
             Liveness::Tombstone => true,
@@ -150,13 +140,13 @@ impl<'a> Picture<'a> {
         }
     }
 
-    /// How much a region needs what is wanted for it.
+    /// The urgency of work on this region; lower is more urgent.
     pub fn need(&self, record: &RegionRecord) -> Need {
         let lives = |peer: &&Peer| self.hears(peer.store()) && !record.is_silent(peer);
         if self.is_for_comfort { COMFORT } else { record.voters().filter(lives).count() }
     }
 
-    /// Whether a learner has needed its data for longer than it may take to get it.
+    /// Whether a learner has waited too long for its snapshot.
     pub fn is_starved(&self, record: &RegionRecord, learner: &Peer) -> bool {
         let since = record.pending_since(learner).filter(|_| learner.is_learner());
         since.is_some_and(|since| self.now.since(since) > feed_patience(record.size_mib))
@@ -183,7 +173,7 @@ impl<'a> Picture<'a> {
         own.unwrap_or(self.settings.store_limit)
     }
 
-    /// The region score of a store that has so many MiB more.
+    /// The store's region score after adding `more_mib`.
     pub fn region_score(&self, id: StoreId, more_mib: i64) -> f64 {
         let Some(record) = self.stores.get(id) else { return 0.0 };
         let size = i64::try_from(self.regions.on(id).size_mib).unwrap_or(i64::MAX);
@@ -193,7 +183,7 @@ impl<'a> Picture<'a> {
         size.max(0) as f64 * pressure / record.tuning.region_weight
     }
 
-    /// The leader score of a store that has so many leaders more.
+    /// The store's leader score after adding `more` leaders.
     pub fn leader_score(&self, id: StoreId, more: i64) -> f64 {
         let Some(record) = self.stores.get(id) else { return 0.0 };
         let leaders = i64::try_from(self.regions.on(id).leaders.len()).unwrap_or(i64::MAX);
@@ -201,25 +191,25 @@ impl<'a> Picture<'a> {
         leaders.max(0) as f64 / record.tuning.leader_weight
     }
 
-    /// The bytes a second of what is led from a store, with operators under way.
+    /// Bytes per second of the regions that the store leads, counting running operators.
     pub fn rate_score(&self, id: StoreId) -> i64 {
         let rate = i64::try_from(self.regions.on(id).rate).unwrap_or(i64::MAX);
         rate.saturating_add(self.operators.effect_on(id).rate).max(0)
     }
 
-    /// The bytes a second that are written to the hot replicas on a store, with operators under way.
+    /// Bytes per second written to the store's hot replicas, counting running operators.
     pub fn write_score(&self, id: StoreId) -> i64 {
         let rate = i64::try_from(self.regions.on(id).write_rate).unwrap_or(i64::MAX);
         rate.saturating_add(self.operators.effect_on(id).write_rate).max(0)
     }
 
-    /// Whether a region has been hot for so long that it is worth copying or splitting.
+    /// Whether a region has been hot long enough to be worth moving or splitting.
     pub fn stays_hot(&self, record: &RegionRecord) -> bool {
         let seconds = self.settings.hot_region_seconds;
         seconds > 0 && record.hot_for().as_secs() >= seconds
     }
 
-    /// The disk of a store, as it will be when all that is on its way has arrived, and so many MiB more.
+    /// The store's disk once all replicas in flight, and `more_mib`, have arrived.
     pub fn disk(&self, store: &StoreRecord, more_mib: u64) -> Option<Disk> {
         let stats = &store.heartbeat.as_ref()?.stats;
         let (id, tally) = (store.id(), self.regions.on(store.id()));
@@ -233,7 +223,7 @@ impl<'a> Picture<'a> {
         })
     }
 
-    /// How much heavier each MiB weighs on a disk that fills up.
+    /// The factor by which a filling disk scales the region score.
     fn pressure(&self, stats: &StoreStats) -> f64 {
         if stats.capacity == 0 {
             return 1.0;
@@ -243,9 +233,9 @@ impl<'a> Picture<'a> {
         1.0 + ((used - high) / (low - high).max(0.01)).max(0.0)
     }
 
-    /// The replica that an operator replaces because it was dead, if it is not any more.
+    /// The dead replica that the operator is replacing, if it has come back.
     fn revived(&self, operator: &Operator, record: &RegionRecord) -> Option<Peer> {
-        // With its data there the new one is as good.
+        // Once the new replica has its data, it is as good as the old one.
         let is_early = matches!(operator.step(), Some(Step::AddLearner(_)));
         let is_back = |peer: &Peer| {
             self.liveness(peer.store()) != Liveness::Down && !self.is_dead(record, peer)
@@ -268,7 +258,7 @@ impl<'a> Picture<'a> {
         let (store, has_begun) = (peer.store(), step.is_waiting(record));
         match self.liveness(store) {
             Liveness::Up => {}
-            // It may come back, and has what it was fed.
+            // The store may come back, and keeps the data it has received.
             Liveness::Disconnected if has_begun => {}
             state => return Some(format!("{store} is {}", state.to_string().to_lowercase())),
         }

@@ -1,46 +1,44 @@
 //! Bugs that a test plants, to show that the simulator would find them.
 //!
 //! Each sits where it would really be made. [`Cluster::plant`](crate::cluster::Cluster::plant) and
-//! [`Oracle::plant`](crate::tso::Oracle::plant) plant one, and nobody but tests calls them: otherwise the
-//! question is one comparison. `docs/testing.md` has the table of what caught which.
+//! [`Oracle::plant`](crate::tso::Oracle::plant) plant one. Only tests call them; in production each site costs one
+//! comparison. `docs/testing.md` lists which check catches which bug.
 
-/// A bug.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Planted {
-    /// A report is believed although something newer is known of the region.
+    /// A heartbeat is accepted despite a newer record of the region.
     StaleHeartbeat,
-    /// A report that repeats what is known is believed although its leader's term is over.
+    /// A heartbeat with an unchanged region is accepted despite an old term.
     OldTermBelieved,
     /// A step that adds a replica counts as done before the replica has the data, and its vote is not held back.
     PromoteBeforeData,
-    /// A learner that nobody has heard of gets a vote because the region lacks one.
+    /// A learner that has never responded is promoted because the region lacks a voter.
     LearnerPromotedUnseen,
     /// A replica on a dead store is removed and not replaced.
     DeadReplicaDropped,
-    /// Of one voter too many, two are removed.
+    /// Two voters are removed when there is one too many.
     TwoRemovals,
-    /// An operator goes on although somebody else has changed the peers.
+    /// An operator continues although something else has changed the peers.
     ForeignChangeIgnored,
     /// An operator that was cancelled goes on.
     CancelledGoesOn,
     /// An operator whose steps are all done never ends.
     DoneStays,
-    /// A joint configuration that nobody is at is not left.
+    /// A joint configuration without an operator is never left.
     JointNeverLeft,
     /// Stores are compared right after a restart.
     BalanceUnprepared,
-    /// A store that is being emptied is buried at once.
+    /// An offline store becomes a tombstone before it is empty.
     BuriedEarly,
     /// The bound of ids is not saved.
     IdBoundNotSaved,
     /// Timestamps are given beyond the saved limit.
     BeyondWindow,
-    /// The saved limit of timestamps is not taken up after a restart.
+    /// The saved timestamp limit is ignored after a restart.
     WindowForgotten,
 }
 
 impl Planted {
-    /// All of them.
     pub const ALL: [Planted; 15] = [
         Planted::StaleHeartbeat,
         Planted::OldTermBelieved,

@@ -1,19 +1,19 @@
-//! A scheduler whose disk is lost, put together again from what the stores know.
+//! Rebuilds a scheduler whose disk is lost from the state of the stores.
 //!
-//! Stores know the cluster's id, each other, their regions, and roughly which timestamps were given. What nobody but
-//! the scheduler knew is chosen anew, above everything that may have been given:
+//! Stores know the cluster id, each other, their regions, and roughly which timestamps were issued. Counters that only
+//! the scheduler knew restart above any value that may have been issued:
 //!
 //! | what | from |
 //! | --- | --- |
-//! | cluster id, settings | all stores say the same id; the number of replicas stands in the configuration |
-//! | ids | the highest of any store, region or replica, and [`IDS_UNSEEN`] more |
-//! | timestamps | the highest that a store believes to have been given, or its clock, and [`TIME_UNSEEN_MS`] more |
-//! | safe points | the highest that a store keeps |
-//! | regions, and where they are led | heartbeats tell it again |
+//! | cluster id, settings | the id that all stores agree on; the replica count of the configuration |
+//! | ids | the highest of any store, region or replica, plus [`IDS_UNSEEN`] |
+//! | timestamps | the highest timestamp estimate or clock of any store, plus [`TIME_UNSEEN_MS`] |
+//! | safe points | the highest of any store |
+//! | regions and their leaders | later heartbeats |
 //!
-//! A store that others name and that says nothing is refused, unless it is said to be lost: it might know higher ids.
+//! Recovery fails if a region names a store that has neither reported nor been declared lost: it might know higher ids.
 //!
-//! What it does not do: settings that an operator has changed, weights of stores and barriers are gone.
+//! What it does not do: restore runtime settings, store weights or barriers.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -24,23 +24,22 @@ use crate::keyspace::default_keyspace;
 use crate::persist::{Change, Storage};
 use crate::{Error, Result};
 
-/// Ids that may have been given and that no store has: a client asked for them, or their batch was reserved.
+/// Margin for ids that no store has seen: those issued to clients or reserved in a batch.
 pub const IDS_UNSEEN: u64 = 1_000_000;
-/// How far timestamps may have been ahead of what stores believe.
+/// Margin for timestamps ahead of the stores' estimates.
 pub const TIME_UNSEEN_MS: u64 = 60_000;
 
-/// What one store knows.
+/// One store's input to recovery.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Witness {
-    /// Its cluster.
     pub cluster_id: u64,
-    /// Itself, as it makes itself known.
+    /// The metadata it registers with.
     pub store: Store,
     /// The highest id that it has seen.
     pub id_max: u64,
     /// All stores that its regions name.
     pub named: BTreeSet<u64>,
-    /// A timestamp above all that it believes to have been given; 0 if it has heard of none.
+    /// Its estimated upper bound of all issued timestamps; 0 if it has seen none.
     pub timestamp: u64,
     /// Its clock.
     pub wall_ms: u64,
@@ -48,7 +47,7 @@ pub struct Witness {
     pub safe_point: u64,
 }
 
-/// The rows of a scheduler that goes on where the lost one ended. `lost` are stores that will not come back.
+/// Builds the rows of the replacement scheduler. `lost` lists stores that will not come back.
 pub fn rows(
     witnesses: &[Witness],
     lost: &BTreeSet<u64>,
@@ -93,7 +92,7 @@ pub fn rows(
         let (state, node_state) = (StoreState::Up.into(), NodeState::Serving.into());
         Change::Store(Store { state, node_state, ..witness.store.clone() })
     }));
-    // Their replicas are made anew elsewhere.
+    // Mark lost stores offline, so that their replicas are rebuilt elsewhere.
     changes.extend(lost.iter().map(|id| {
         let (id, address) = (*id, format!("lost-store-{id}"));
         let (state, node_state) = (StoreState::Offline.into(), NodeState::Removing.into());
@@ -110,7 +109,7 @@ pub fn rows(
     Ok(changes)
 }
 
-/// Writes the rows where there are none yet.
+/// Writes the rows. Fails unless the storage is empty.
 pub fn write(storage: &Storage, rows: &[Change]) -> Result<()> {
     if !storage.load()?.is_empty() {
         return Err(refused(

@@ -1,20 +1,19 @@
 //! Regions: by id and by range, as their leaders report them.
 //!
-//! The tree is a picture of the cluster that is always a little old and sometimes has holes. What keeps
-//! it from going back is one rule about epochs, applied to every region that comes in:
+//! The tree is always slightly stale and may have holes. These epoch rules, applied to every incoming region, keep it
+//! from going backwards:
 //!
 //! 1. A region is refused if any region it overlaps has a higher version, or if the tree's own record of
 //!    the same region has a higher version, configuration version or term.
-//! 2. Of two different regions that overlap, or of two ranges of one region, with the *same* version one
-//!    must be wrong. The one whose leader has spoken to this scheduler stays. A region known only from
-//!    disk or from bootstrap gives way: so the regions that a standalone store cuts its first region
-//!    into may keep that region's version.
+//! 2. If two overlapping regions, or two ranges of one region, have the *same* version, one must be wrong. The known
+//!    record wins if its leader has reported to this scheduler, and loses if it came only from disk or bootstrap. This
+//!    lets a standalone store split its first region without raising the version.
 //! 3. An accepted region replaces its own older record and every region it overlaps, in one step.
 //!
 //! 4. A heartbeat that repeats range, epoch and peers, as nearly all do, costs two look-ups.
 //!
 //! **Invariant.** Regions in the tree never overlap, both maps hold the same regions, and the tallies of
-//! stores ([`tally`]) are theirs.
+//! stores ([`tally`]) match them.
 //!
 //! What it does not do: it never invents a region to fill a hole, and it knows nothing of stores.
 
@@ -41,12 +40,12 @@ use self::load::Load;
 use self::tally::Tallies;
 pub use self::tally::{Bag, HOT_RATE, Tally};
 
-/// A region with what its leader has told about it. Shared, never changed: a heartbeat makes a new one.
+/// A region and its leader's latest report. Shared and immutable: each heartbeat creates a new record.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct RegionRecord {
     /// Range, epoch and peers.
     pub region: Region,
-    /// The leader by the last heartbeat; none if no leader has spoken to this scheduler yet.
+    /// The leader as of the last heartbeat; `None` if none has reported to this scheduler yet.
     pub leader: Option<Peer>,
     /// The leader's term; 0 if unknown.
     pub term: u64,
@@ -54,13 +53,13 @@ pub struct RegionRecord {
     pub down_peers: Vec<PeerStats>,
     /// Peers that lag behind.
     pub pending_peers: Vec<Peer>,
-    /// Since when each of them has been reported so, in their order.
+    /// When each of `pending_peers` was first reported as pending.
     pending_since: Vec<Moment>,
     /// Approximate size. Once known it is at least 1: a region with nothing in it still weighs something.
     pub size_mib: u64,
     /// Approximate number of keys.
     pub keys: u64,
-    /// What was read and written in the interval of the last heartbeat.
+    /// Reads and writes during the last heartbeat's interval.
     pub flow: Flow,
     /// Measured over the last few heartbeats.
     load: Load,
@@ -74,7 +73,7 @@ fn length(told: TimeInterval) -> Option<Duration> {
 }
 
 impl RegionRecord {
-    /// A region of which no leader has spoken: from disk, from bootstrap, or the new half of a split.
+    /// A record without a leader: from disk, from bootstrap, or the new half of a split.
     pub fn silent(region: Region) -> RegionRecord {
         RegionRecord { region, ..RegionRecord::default() }
     }
@@ -85,9 +84,8 @@ impl RegionRecord {
         RegionRecord { leader, ..RegionRecord::silent(region) }
     }
 
-    /// What a heartbeat says, on top of what an earlier one said about the same region: while a leader
-    /// does not know size and keys yet it reports both as 0, and the old numbers stay. So does the
-    /// term if none is told.
+    /// Builds a record from a heartbeat and the previous record. A leader that does not know size and keys yet reports
+    /// both as 0, and the old values are kept. The same goes for a term of 0.
     pub fn reported(
         report: RegionHeartbeatRequest,
         earlier: Option<&RegionRecord>,
@@ -125,7 +123,7 @@ impl RegionRecord {
         }
     }
 
-    /// The same of a region whose range has changed.
+    /// A copy of this record with new region metadata.
     pub fn with_region(&self, region: Region) -> RegionRecord {
         RegionRecord { load: self.load_as(&region), region, ..self.clone() }
     }
@@ -136,17 +134,16 @@ impl RegionRecord {
         if is_split { self.load.after_split() } else { self.load }
     }
 
-    /// The id of the region.
     pub fn id(&self) -> RegionId {
         self.region.region_id()
     }
 
-    /// What is written to it and read of it in a second, weighed in bytes ([`Flow::weight`]).
+    /// Read and write load per second, weighted in bytes ([`Flow::weight`]).
     pub fn rate(&self) -> u64 {
         self.load.rates.weight()
     }
 
-    /// The same of its writes alone; 0 while it is not hot, so that moves of calm regions change no store's sum.
+    /// Write load per second; 0 unless the region is hot, so that moving cold regions changes no store's total.
     pub fn write_rate(&self) -> u64 {
         if self.load.hot_ms > 0 { self.load.rates.write_weight() } else { 0 }
     }
@@ -161,17 +158,17 @@ impl RegionRecord {
         Duration::from_millis(self.load.hot_ms)
     }
 
-    /// What it weighs for balance: an empty region weighs something, and so does one of unknown size.
+    /// The size used for balancing: at least 1, even if the region is empty or its size unknown.
     pub fn weight(&self) -> u64 {
         self.size_mib.max(1)
     }
 
-    /// Whether its leader has told that next to nothing is in it.
+    /// Whether the leader reports the region as nearly empty.
     pub fn is_next_to_empty(&self) -> bool {
         self.leader.is_some() && self.size_mib <= 1
     }
 
-    /// Whether this replica follows and needs no snapshot first, by what the leader says.
+    /// Whether the leader reports this replica as neither down nor pending.
     pub fn is_well(&self, peer: &Peer) -> bool {
         !self.is_silent(peer) && !self.pending_peers.iter().any(|pending| pending.id == peer.id)
     }
@@ -181,13 +178,13 @@ impl RegionRecord {
         self.down_peers.iter().any(|down| down.peer.is_some_and(|it| it.id == peer.id))
     }
 
-    /// Since when this replica has needed a snapshot first, if it does.
+    /// When this replica became pending, if it is.
     pub fn pending_since(&self, peer: &Peer) -> Option<Moment> {
         let mut pending = self.pending_peers.iter().zip(&self.pending_since);
         pending.find(|(it, _)| it.id == peer.id).map(|(_, since)| *since)
     }
 
-    /// For how long the leader has not heard from this replica, by its last report.
+    /// How long this replica had been down at the leader's last report.
     pub fn silence_of(&self, peer: &Peer) -> Duration {
         let is_it = |down: &&PeerStats| down.peer.is_some_and(|it| it.id == peer.id);
         let down = self.down_peers.iter().find(is_it);
@@ -208,7 +205,7 @@ impl RegionRecord {
         self.leader.is_some()
     }
 
-    /// Whether `other` counts the same for the stores.
+    /// Whether `other` contributes the same to the stores' tallies.
     fn weighs_as(&self, other: &RegionRecord) -> bool {
         self.leader.map(|leader| leader.id) == other.leader.map(|leader| leader.id)
             && self.size_mib == other.size_mib
@@ -225,7 +222,7 @@ pub struct RegionTree {
     /// Start key of each region. Ranges do not overlap, so starts are as good as ranges.
     by_start: BTreeMap<Bytes, RegionId>,
     tallies: Tallies,
-    /// How many regions have a leader that has spoken.
+    /// The number of regions with a known leader.
     spoken: usize,
     planted: Option<Planted>,
 }
@@ -236,7 +233,7 @@ impl RegionTree {
         self.planted = planted;
     }
 
-    /// Takes `record` in if the epoch rule lets it; answers the ids of other regions it has replaced.
+    /// Inserts `record` if the epoch rules allow. Returns the ids of other regions that it replaced.
     pub fn accept(&mut self, record: RegionRecord) -> Result<Vec<RegionId>> {
         if self.repeats(&record) {
             self.renew(record);
@@ -261,8 +258,8 @@ impl RegionTree {
         Ok(replaced)
     }
 
-    /// Whether `record` has range, epoch and peers of what is known, and is not of an older term: then the rule
-    /// need not be asked, since what is known has passed it.
+    /// Whether `record` has the known range, epoch and peers, and no older term. If so, it has already passed the epoch
+    /// rules.
     fn repeats(&self, record: &RegionRecord) -> bool {
         let is_repeated = |known: &Arc<RegionRecord>| {
             let is_believed = self.planted == Some(Planted::OldTermBelieved);
@@ -284,7 +281,7 @@ impl RegionTree {
         *known = Arc::new(record);
     }
 
-    /// Forgets a region; nothing if it is unknown.
+    /// Removes a region, if it is known.
     pub fn remove(&mut self, id: RegionId) {
         if let Some(record) = self.by_id.remove(&id) {
             let removed = self.by_start.remove(&record.region.start_key);
@@ -294,7 +291,7 @@ impl RegionTree {
         }
     }
 
-    /// What a store holds.
+    /// The tally of a store.
     pub fn on(&self, store: StoreId) -> &Tally {
         self.tallies.get(store)
     }
@@ -304,7 +301,7 @@ impl RegionTree {
         self.on(store).replicas.len()
     }
 
-    /// How many regions have told of themselves in this life of the scheduler.
+    /// The number of regions with a known leader.
     pub fn spoken(&self) -> usize {
         self.spoken
     }
@@ -314,17 +311,14 @@ impl RegionTree {
         self.by_id.range((Excluded(id), Unbounded)).map(|(_, record)| record).take(limit)
     }
 
-    /// How many regions are known.
     pub fn len(&self) -> usize {
         self.by_id.len()
     }
 
-    /// Whether none is known.
     pub fn is_empty(&self) -> bool {
         self.by_id.is_empty()
     }
 
-    /// The region with this id.
     pub fn get(&self, id: RegionId) -> Option<&Arc<RegionRecord>> {
         self.by_id.get(&id)
     }
@@ -358,7 +352,7 @@ impl RegionTree {
         self.scan(range, usize::MAX)
     }
 
-    /// The epoch rule, 1 and 2 of the head of this file.
+    /// Applies rules 1 and 2 of the module docs.
     fn check(&self, record: &RegionRecord) -> Result<()> {
         if self.planted == Some(Planted::StaleHeartbeat) {
             return Ok(());
@@ -405,7 +399,7 @@ mod tests {
 
     const NOW: Moment = Moment { monotonic: Duration::from_secs(50), wall_ms: 0 };
 
-    /// What the tallies of all stores must say, by asking every region.
+    /// Checks the tallies against a scan of all regions.
     fn assert_tallied(tree: &RegionTree) {
         for store in (1..=3).map(StoreId::new) {
             let here = || {
@@ -448,7 +442,7 @@ mod tests {
             .prop_filter("a region is not empty", |record| !record.region.bounds().is_empty())
     }
 
-    /// What the tree says about a key, by asking every region.
+    /// The regions that contain `key`, by brute force.
     fn owners(tree: &RegionTree, key: &[u8]) -> Vec<RegionId> {
         let all = tree.by_id.values().filter(|record| record.region.contains_key(key));
         all.map(|record| record.id()).collect()
@@ -522,7 +516,7 @@ mod tests {
         assert_eq!(rates, [0, 2_000, 2_000, 1_000]);
     }
 
-    /// Before, the scheduler went by when heartbeats came: one that was held up, or lost, changed the rate.
+    /// Regression test: rates used arrival times, so a delayed or lost heartbeat distorted them.
     #[test]
     fn a_rate_goes_by_the_interval_that_the_leader_tells_whenever_its_heartbeats_come() {
         let at = |ms| Moment { monotonic: Duration::from_millis(ms), wall_ms: 0 };
@@ -550,7 +544,7 @@ mod tests {
             rates.push(record.rate());
         }
         assert_eq!(rates, [750, 750, 875, 937, 968]);
-        // Nonsense is no interval: then it goes by when they come.
+        // An invalid interval falls back to arrival times.
         for (start, end) in [(0, 500), (500, 400)] {
             let late =
                 RegionRecord::reported(report(968_000, start, end), Some(&record), at(1_900_000));

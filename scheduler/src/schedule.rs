@@ -1,15 +1,15 @@
-//! The settings as they are used, in three layers, each over the one before:
+//! The effective settings, in three layers, each overriding the previous one:
 //!
-//! 1. what the configuration file says, or the default where it says nothing;
-//! 2. what an operator has set, durably: it wins over the file until it is taken back, also after a restart;
-//! 3. what somebody has set for a while.
+//! 1. the configuration file, or the defaults;
+//! 2. durable overrides, which hold across restarts until they are reset;
+//! 3. temporary overrides.
 //!
-//! A tool that restores a backup sets limits for some minutes, again and again, instead of changing them and putting
-//! them back, which it could not do if it died meanwhile. So what is set for a while ends by itself; a restart ends
-//! it, too. A durable change of the same name is kept, and seen when the other has ended.
+//! A backup restore tool keeps renewing temporary limits, because it could not revert a durable change if it crashed.
+//! Temporary overrides end when they expire or the scheduler restarts. A durable override of the same setting is kept,
+//! and applies afterwards.
 //!
-//! **Invariant.** Only what differs from the file is kept as set, so that tools which write back all settings that
-//! they have read do not hold on to them: a later change of the file is then seen.
+//! **Invariant.** Only values that differ from the file are stored as overrides. So a tool that writes back every
+//! setting it has read does not mask later changes to the file.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -23,15 +23,15 @@ use crate::{Error, Result};
 /// Nobody works for longer without saying so again.
 pub const WHILE_MAX: Duration = Duration::from_secs(30 * 86_400);
 
-/// See the module.
+/// The three layers of settings. See the module docs.
 #[derive(Debug)]
 pub struct Schedule {
     file: Settings,
-    /// By name.
+    /// Durable overrides, by name.
     set: Map<String, Value>,
-    /// Why what is set cannot hold together with the file.
+    /// Why the overrides conflict with the file, if they do.
     contradiction: Option<String>,
-    /// Both together.
+    /// The file plus durable overrides.
     durable: Settings,
     /// By name, each with its end.
     passing: BTreeMap<String, (Value, Moment)>,
@@ -40,7 +40,7 @@ pub struct Schedule {
 }
 
 impl Schedule {
-    /// As the file says; nothing is set yet.
+    /// Starts without overrides.
     pub fn new(file: Settings) -> Schedule {
         Schedule {
             set: Map::new(),
@@ -52,32 +52,32 @@ impl Schedule {
         }
     }
 
-    /// What is to be done by.
+    /// The settings in effect.
     pub fn current(&self) -> &Settings {
         &self.current
     }
 
-    /// What stays.
+    /// The settings without temporary overrides.
     pub fn durable(&self) -> &Settings {
         &self.durable
     }
 
-    /// What the configuration file says.
+    /// The settings of the configuration file.
     pub fn file(&self) -> &Settings {
         &self.file
     }
 
-    /// What an operator has set.
+    /// The durable overrides.
     pub fn set(&self) -> &Map<String, Value> {
         &self.set
     }
 
-    /// Why what is set does not hold, if it cannot together with the file.
+    /// Why the overrides are ignored, if they conflict with the file.
     pub fn contradiction(&self) -> Option<&str> {
         self.contradiction.as_deref()
     }
 
-    /// What would be set after a change by name; null takes a setting back to what the file says.
+    /// Returns the overrides as they would be after `change`. Null resets a setting to the file's value.
     pub fn set_with(&self, change: &Map<String, Value>) -> Result<Map<String, Value>> {
         let file = self.file.by_name();
         let mut set = self.set.clone();
@@ -96,7 +96,7 @@ impl Schedule {
         self.passing.iter().map(move |(name, (value, end))| (&name[..], value, end.since(now)))
     }
 
-    /// Makes a durable change true. The file may have changed since: where both do not go together, it holds alone.
+    /// Applies persisted overrides. The file may have changed since; if they conflict, only the file applies.
     pub fn install(&mut self, set: Map<String, Value>) {
         let together = self.file.with(&set);
         self.contradiction = together.as_ref().err().map(ToString::to_string);
@@ -105,7 +105,7 @@ impl Schedule {
         self.merge();
     }
 
-    /// Sets by name for so long, or ends what was set if that is no time at all. All is done, or nothing.
+    /// Sets temporary overrides for `time`, or clears them if `time` is zero. All or nothing.
     pub fn set_for(
         &mut self,
         change: &Map<String, Value>,
@@ -129,7 +129,7 @@ impl Schedule {
         Ok(())
     }
 
-    /// Ends what has had its time.
+    /// Drops expired overrides.
     pub fn tick(&mut self, now: Moment) {
         let before = self.passing.len();
         self.passing.retain(|_, (_, end)| end.monotonic > now.monotonic);
@@ -138,7 +138,7 @@ impl Schedule {
         }
     }
 
-    /// What passes gives way to what stays: where both do not go together, it ends.
+    /// Recomputes `current`. Drops all temporary overrides if they conflict with the durable settings.
     fn merge(&mut self) {
         self.current = merged(&self.durable, &self.passing).unwrap_or_else(|_| {
             self.passing.clear();

@@ -1,5 +1,5 @@
-//! What an operator may change about placement while the scheduler runs. It begins as the configuration file says;
-//! what was changed is durable and wins over the file (see [`crate::schedule`]).
+//! Placement settings that can be changed at runtime. The configuration file gives the initial values; changes are
+//! durable and override it (see [`crate::schedule`]).
 //!
 //! The names are those of PD's `/config/schedule` and `/config/replicate`, so that its tools can set them.
 
@@ -10,7 +10,6 @@ use serde_json::{Map, Value};
 
 use crate::{Error, Result};
 
-/// See the module.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case", deny_unknown_fields, default)]
 pub struct Settings {
@@ -22,29 +21,29 @@ pub struct Settings {
     pub replica_schedule_limit: u32,
     /// Moves and splits of hot regions that may be under way.
     pub hot_region_schedule_limit: u32,
-    /// For how long a region is hot before its replicas are moved or it is split; 0: never.
+    /// How long a region must be hot before it is moved or split; 0: never.
     pub hot_region_seconds: u64,
     /// Snapshots that one store may send, or take, at once.
     pub max_snapshot_count: u32,
     /// Replicas without data that one store may have.
     pub max_pending_peer_count: u32,
-    /// Replicas of usual size that may be begun on a store, or taken from it, in a minute.
+    /// Replicas of typical size that may be added to, or removed from, a store per minute.
     pub store_limit: u32,
-    /// Silence after which the replicas of a store are made anew elsewhere.
+    /// Silence after which a store's replicas are rebuilt elsewhere.
     pub max_store_down_time_ms: u64,
-    /// Used part of a disk from which on a store counts as filling up.
+    /// Disk usage above which a store counts as filling up.
     pub high_space_ratio: f64,
-    /// Used part of a disk above which a store is given no more replicas.
+    /// Disk usage above which a store gets no more replicas.
     pub low_space_ratio: f64,
-    /// Difference between stores, in percent of what they have on average, that is not worth a move.
+    /// Difference between stores, in percent of their average, that is not worth a move.
     pub balance_tolerance_percent: u32,
-    /// Size in MiB from which on the scheduler asks for a split; 0 leaves it to the stores.
+    /// Size in MiB at which the scheduler requests a split; 0 leaves it to the stores.
     pub split_size_mib: u64,
-    /// Labels that say where a store stands, from the largest unit to the smallest.
+    /// Labels that give a store's location, from the largest unit to the smallest.
     pub location_labels: Vec<String>,
-    /// The label of which no two replicas of a region may have the same value; empty: the labels are wishes.
+    /// The label whose value no two replicas of a region may share. If empty, spreading is best effort.
     pub isolation_level: String,
-    /// Nothing is decided any more until this is false again.
+    /// Suspends checkers and balancers.
     pub halt_scheduling: bool,
 }
 
@@ -72,7 +71,6 @@ impl Default for Settings {
 }
 
 impl Settings {
-    /// All of them by their names.
     pub fn by_name(&self) -> Map<String, Value> {
         match serde_json::to_value(self).expect("numbers and strings") {
             Value::Object(all) => all,
@@ -80,7 +78,7 @@ impl Settings {
         }
     }
 
-    /// These with some changed by name; refused whole if one of them is unknown or not allowed.
+    /// Returns a copy with `change` applied. Fails if any name is unknown or any value invalid.
     pub fn with<'a>(
         &self,
         change: impl IntoIterator<Item = (&'a String, &'a Value)>,
@@ -96,7 +94,7 @@ impl Settings {
         Ok(settings)
     }
 
-    /// Refuses what cannot work, with each name and what is allowed.
+    /// Rejects invalid values, naming each setting and its allowed range.
     pub fn validate(&self) -> Result<()> {
         let problems = self.problems();
         if problems.is_empty() { Ok(()) } else { Err(Error::InvalidValue(problems.join("; "))) }
@@ -116,7 +114,7 @@ impl Settings {
             ("replica-schedule-limit", self.replica_schedule_limit),
             ("hot-region-schedule-limit", self.hot_region_schedule_limit),
         ];
-        // What tools set that mean *as many as there are*.
+        // Tools use this value for "unlimited".
         let most = f64::from(i32::MAX);
         for (name, count) in counts {
             within(name, f64::from(count), 0.0, most);

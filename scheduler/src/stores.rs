@@ -1,5 +1,4 @@
-//! Stores: who they are, what they last said about themselves, and whether they are alive.
-//! Owned by the cluster; the rules for registering stand here.
+//! Store metadata, heartbeats and liveness, and the rules for registration. Owned by the cluster.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -15,14 +14,12 @@ use crate::{Error, Result};
 /// One store.
 #[derive(Clone, Debug)]
 pub struct StoreRecord {
-    /// What is durable: id, addresses, version, labels, state.
+    /// The durable part: id, addresses, version, labels, state.
     pub store: metapb::Store,
-    /// Its last heartbeat; nothing after a restart of the scheduler until the store speaks again.
+    /// The last heartbeat since the scheduler started.
     pub heartbeat: Option<Heartbeat>,
-    /// When this life of the scheduler came to know it: as long as it has not spoken, its silence counts from
-    /// here.
+    /// When this process learned of the store. Silence counts from here until the first heartbeat.
     pub known_since: Moment,
-    /// What an operator has set about it.
     pub tuning: StoreTuning,
     /// For how long since it last spoke the scheduler could not have heard it.
     pub deaf: Duration,
@@ -32,40 +29,40 @@ pub struct StoreRecord {
     pub resolved_ts: u64,
 }
 
-/// What has come of the replicas that a store was given. Some stores answer and take no data: their disk has no room
-/// for snapshots, or hangs, or they know another form of them. Nothing but this tells.
+/// The outcome of replicas recently added to a store. This is the only way to detect a store that sends heartbeats but
+/// cannot receive snapshots, because its disk is full or hung or it expects another format.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Intake {
     /// MiB that have arrived since its last heartbeat: its disk does not show them yet.
     pub arrived_mib: u64,
-    /// Replicas that were given up because they never got their data, since one did.
+    /// Consecutive replicas abandoned because their data never arrived.
     pub failures: u32,
-    /// When the last of them was.
+    /// The time of the last failure.
     failed: Moment,
 }
 
-/// So many replicas in a row that were given up make a store rest.
+/// After this many consecutive failures, a store gets no replicas for a while.
 const FAILURES_MAX: u32 = 2;
 
-/// For how long. Then it is given one replica at a time, until it takes one.
+/// The length of that backoff. Afterwards the store gets one replica at a time until one succeeds.
 const REST: Duration = Duration::from_secs(1_800);
 
 impl Intake {
-    /// Whether the store should be given no replica, if so many are on their way to it.
+    /// Whether the store should get no new replica, given `arriving` replicas in flight.
     pub fn rests(&self, now: Moment, arriving: u64) -> bool {
         self.failures >= FAILURES_MAX && (now.since(self.failed) < REST || arriving > 0)
     }
 }
 
-/// What an operator may set about one store besides its labels. Durable.
+/// A store's configurable weights and limits. Durable.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case", default)]
 pub struct StoreTuning {
-    /// Share of leaders it gets, beside stores of weight 1.
+    /// Its share of leaders, relative to stores of weight 1.
     pub leader_weight: f64,
     /// Share of replicas it gets.
     pub region_weight: f64,
-    /// Replicas of usual size that may be begun here in a minute, if not as everywhere.
+    /// Replicas of typical size that may be added per minute; `None` uses the global limit.
     pub add_limit: Option<u32>,
     /// Replicas that may be taken away in a minute.
     pub remove_limit: Option<u32>,
@@ -77,10 +74,9 @@ impl Default for StoreTuning {
     }
 }
 
-/// The score from which on a store counts as slow: 1 is well, 100 the worst. Of one that tells none it is 0.
+/// The score at which a store counts as slow: 1 is healthy, 100 the worst, 0 unreported.
 pub const SLOW: u64 = 80;
 
-/// What a store said of itself, and when.
 #[derive(Clone, Debug)]
 pub struct Heartbeat {
     /// Sizes and counters.
@@ -89,10 +85,10 @@ pub struct Heartbeat {
     pub at: Moment,
 }
 
-/// How a store stands, in the words of the HTTP interface.
+/// A store's state, named as in the HTTP API.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Liveness {
-    /// It speaks.
+    /// It sends heartbeats.
     Up,
     /// It has been silent for longer than a few heartbeats.
     Disconnected,
@@ -135,24 +131,22 @@ impl StoreRecord {
         }
     }
 
-    /// The id as a type.
     pub fn id(&self) -> StoreId {
         StoreId::new(self.store.id)
     }
 
-    /// How long it has been silent, as far as it could have been heard; since when this life of the scheduler began if
-    /// it has not spoken in it.
+    /// Time since the last heartbeat (or since `known_since`), excluding pauses of the scheduler.
     pub fn silence(&self, now: Moment) -> Duration {
         let last = self.heartbeat.as_ref().map_or(self.known_since, |heartbeat| heartbeat.at);
         now.since(last).saturating_sub(self.deaf)
     }
 
-    /// How slow it says it is.
+    /// The score from the last heartbeat, or 0.
     pub fn slow_score(&self) -> u64 {
         self.heartbeat.as_ref().map_or(0, |heartbeat| heartbeat.stats.slow_score)
     }
 
-    /// Whether it was stopped: that is what it said last.
+    /// Whether the last heartbeat announced a shutdown.
     pub fn has_stopped(&self) -> bool {
         self.heartbeat.as_ref().is_some_and(|heartbeat| heartbeat.stats.is_stopping)
     }
@@ -186,8 +180,7 @@ impl StoreRecord {
 
 /// All stores, by id.
 ///
-/// Invariant: no two stores that are not tombstones, and whose disks are not gone, share an address, and a
-/// standalone one is the only one.
+/// Invariant: addresses are unique, except for tombstones and destroyed stores. A standalone store is the only store.
 #[derive(Clone, Debug, Default)]
 pub struct Stores {
     records: BTreeMap<StoreId, StoreRecord>,
@@ -196,7 +189,6 @@ pub struct Stores {
 }
 
 impl Stores {
-    /// The store with this id.
     pub fn get(&self, id: StoreId) -> Option<&StoreRecord> {
         self.records.get(&id)
     }
@@ -216,8 +208,8 @@ impl Stores {
         Ok(record)
     }
 
-    /// The record that `store` gets if it registers now, or the reason why it may not. The state is the
-    /// scheduler's to decide: what the store says of it is ignored.
+    /// Validates a registration and returns the record to persist. The scheduler owns the store's state, so the state
+    /// in the request is ignored.
     pub fn admit(&self, mut store: metapb::Store) -> Result<metapb::Store> {
         if store.id == 0 {
             return Err(Error::InvalidValue("a store needs an id other than 0".to_string()));
@@ -268,7 +260,7 @@ impl Stores {
         }
     }
 
-    /// Takes over what an operator has set about a store; nothing if there is no such store any more.
+    /// Applies weights and limits, if the store still exists.
     pub fn tune(&mut self, id: StoreId, tuning: StoreTuning) {
         if let Some(record) = self.records.get_mut(&id) {
             record.tuning = tuning;
@@ -300,7 +292,7 @@ impl Stores {
         Ok(())
     }
 
-    /// Records a heartbeat; answers the store.
+    /// Records a heartbeat and returns the store.
     pub fn heartbeat(&mut self, stats: StoreStats, at: Moment) -> Result<&StoreRecord> {
         let id = StoreId::new(stats.store_id);
         self.speaking(id)?;
@@ -340,7 +332,7 @@ impl Stores {
         spoken > count / 2
     }
 
-    /// The lowest version among the stores that are not tombstones: what all of them can do.
+    /// The lowest version among the stores that are not tombstones.
     pub fn cluster_version(&self) -> Option<Version> {
         let alive = self.records.values().filter(|record| !record.is_tombstone());
         alive.filter_map(|record| Version::parse(&record.store.version)).min()
@@ -366,7 +358,7 @@ impl Stores {
 
     fn check_addresses(&self, store: &metapb::Store) -> Result<()> {
         let others = self.records.values().filter(|record| record.store.id != store.id);
-        // Where the disk is gone nobody listens any more.
+        // A removed or destroyed store no longer listens on its address.
         let is_gone = |it: &&StoreRecord| it.is_tombstone() || it.store.physically_destroyed;
         for other in others.filter(|record| !is_gone(record)) {
             for wanted in [&store.address, &store.peer_address] {
@@ -469,7 +461,7 @@ mod tests {
         assert_eq!(liveness(&stores, 120), Liveness::Up);
         assert_eq!(liveness(&stores, 121), Liveness::Disconnected);
         assert_eq!(liveness(&stores, 1_901), Liveness::Down);
-        // Registering again, as after a restart of the store, keeps what is known of its heartbeat.
+        // Registering again, as after a store restart, keeps the last heartbeat.
         stores.install(store, at(2_000));
         assert_eq!(liveness(&stores, 120), Liveness::Up);
     }

@@ -1,9 +1,8 @@
 //! Timestamps: strictly increasing over every restart and every jump of the clock, without a disk write
 //! for each.
 //!
-//! A timestamp ([`Ts`]) is a physical part (milliseconds of the calendar) and a counter below 2^18, its
-//! logical part. This file is the pure half: [`Oracle`] decides, and somebody else writes what it asks to
-//! have written.
+//! A timestamp ([`Ts`]) has a physical part (Unix milliseconds) and a logical part (a counter below 2^18). This file is
+//! the pure half: [`Oracle`] decides, and its caller does the writes.
 //!
 //! # How
 //!
@@ -12,12 +11,11 @@
 //!    ([`Allocation::NeedsWindow`]); the caller saves it and reports [`Oracle::saved`]. In between,
 //!    allocation is arithmetic under a mutex.
 //! 3. While timestamps are being used the limit is renewed early ([`Oracle::wanted_limit`]), so that
-//!    nobody waits for the disk. While nobody asks, nothing is written.
-//! 4. After a restart the oracle begins at the saved limit, above everything it can have said before.
-//!    The limit it asks for is then nearer, so that a process that dies every second does not run away
-//!    from the clock by a window each time.
+//!    requests do not wait for the disk. An idle oracle writes nothing.
+//! 4. After a restart the oracle starts at the saved limit, above every earlier timestamp. It then asks for a nearer
+//!    limit, so that a crash-looping process does not gain a window on the clock with each restart.
 //! 5. The physical part follows the wall clock. Where the wall clock is behind it (after a restart, or
-//!    when somebody set the clock back) it goes on at half the speed of the monotonic clock: time in the
+//!    when the clock was set back) it advances at half the speed of the monotonic clock: time in the
 //!    cluster never stands still, so that locks still expire, and the wall clock catches up.
 //! 6. When the logical parts of a millisecond are used up, the next millisecond is taken early, but never
 //!    more than a window ahead of the wall clock ([`Allocation::NeedsTime`]).
@@ -114,8 +112,8 @@ impl Oracle {
         Allocation::Granted(Ts::compose(self.physical_ms, u64::from(self.logical)))
     }
 
-    /// The limit that should be saved now, if any: because somebody waits for it, or because timestamps
-    /// are being used and a third of the window is gone.
+    /// The limit to save now, if any: either the old one is reached, or timestamps are in use and a third of the window
+    /// has passed.
     pub fn wanted_limit(&mut self, now: Moment) -> Option<u64> {
         let starved = self.physical_ms >= self.limit_ms;
         if !starved && !self.used {
@@ -144,8 +142,8 @@ impl Oracle {
         if now.wall_ms > self.physical_ms {
             return self.move_to(now.wall_ms, now);
         }
-        // A clock that nobody read for long may have been set back in the meantime: of what has passed
-        // since then only a window counts, or the lead would grow.
+        // The wall clock may have been set back during a long idle period. Count at most one window of elapsed time, or
+        // the lead over the clock would grow.
         let passed = now.monotonic.saturating_sub(self.moved_at).as_millis() as u64;
         let half = passed.min(self.window_ms) / 2;
         if half > 0 && now.wall_ms < self.physical_ms {

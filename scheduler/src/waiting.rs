@@ -1,33 +1,31 @@
-//! Repairs that wait for their turn, in the order of need: regions with fewer living replicas come first.
+//! The queue of throttled repairs. Regions with the fewest live replicas come first.
 //!
-//! Only so many repairs run at once, and a store takes and gives only so many replicas at a time. When a store has
-//! died, these limits are reached for hours; if the next place went to the region that happened to be looked at, one
-//! with a single replica left could wait for all others.
+//! Concurrent repairs are limited, overall and per store. After a store dies these limits stay saturated for hours. If
+//! each free slot went to whichever region was checked next, a region down to one replica could wait behind all others.
 //!
-//! 1. A region that is kept from being repaired by such a limit alone is put on the list by the patrol.
-//! 2. Each tick first goes through the beginning of the list, in order ([`Waiting::round`]). What can begin begins.
-//!    Where nothing can, the store that was asked keeps its next place for that region, and gives it to none with less
-//!    need until the next tick, whatever asks for it ([`Waiting::kept_for`]).
-//! 3. A region that is well again, or that no passing of time helps, leaves the list: it would hold others up for
-//!    nothing.
+//! 1. The patrol queues a region if only such a limit blocks its repair.
+//! 2. Each tick first walks the front of the queue ([`RepairQueue::round`]) and starts the repairs it can. A region
+//!    that is still blocked reserves the store's next slot: until the next tick, no less urgent region gets it
+//!    ([`RepairQueue::kept_for`]).
+//! 3. A region leaves the queue when it is healthy again, or when waiting cannot help and it would only block others.
 //!
-//! Moves for comfort have the least need of all, and a part of the places is closed to regions that have all their
-//! replicas alive: emptying a store may take all the others, for long.
+//! Balancing has the lowest urgency. Some slots are closed to regions whose replicas are all alive, since emptying a
+//! store may occupy all the others for a long time.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use skerry_proto::types::{RegionId, StoreId};
 
-/// How much a region needs what it waits for: the number of its living replicas, so less is more.
+/// A region's urgency: the number of its live replicas, so lower is more urgent.
 pub type Need = usize;
 
 /// The need of what is done for comfort.
 pub const COMFORT: Need = Need::MAX;
 
-/// Regions that one tick looks at.
+/// Queued regions checked per tick.
 const LOOKS_MAX: usize = 256;
 
-/// What a place is kept for.
+/// A limited resource that can be reserved.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Place {
     /// Among the repairs that run.
@@ -38,7 +36,7 @@ pub enum Place {
     Feeder(StoreId),
 }
 
-/// See the module.
+/// See the module docs.
 #[derive(Debug, Default)]
 pub struct Waiting {
     order: BTreeSet<(Need, RegionId)>,
@@ -55,14 +53,13 @@ impl Waiting {
         self.order.insert((need, region));
     }
 
-    /// Takes a region off the list.
     pub fn remove(&mut self, region: RegionId) {
         if let Some(need) = self.needs.remove(&region) {
             self.order.remove(&(need, region));
         }
     }
 
-    /// Begins a new round: no place is kept any more, and these regions may ask, in this order.
+    /// Clears all reservations and returns the front of the queue, most urgent first.
     pub fn round(&mut self) -> Vec<RegionId> {
         self.kept.clear();
         self.order.iter().map(|(_, region)| *region).take(LOOKS_MAX).collect()

@@ -1,6 +1,6 @@
-//! What PD has and Skerry has not: paths, and balancers. Each is refused with status 412 and one sentence: PD's tools
-//! print that, and people see what to do instead. Where PD itself mostly has nothing to show, the answer is that empty
-//! one. `docs/protocol.md` lists them all.
+//! PD paths and balancers that Skerry does not support. Each gets status 412 and a sentence, which PD's tools print,
+//! saying what to do instead. Where PD's response is usually empty, that empty response is returned. `docs/protocol.md`
+//! lists them all.
 
 use axum::body::Bytes;
 use axum::http::StatusCode;
@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use super::input::parsed;
 use super::{Answer, Api, Refusal};
 
-/// Names, and why nothing is behind them.
+/// Groups of names, each with the reason why it is unsupported.
 type Reasons = &'static [(&'static [&'static str], &'static str)];
 
 /// Paths under `/pd/api/v1`.
@@ -73,7 +73,7 @@ const PATHS: Reasons = &[
 /// Other paths, from the root.
 const OTHER_PATHS: Reasons = &[
     (
-        // pd-ctl doubles the first slash of one.
+        // pd-ctl doubles the leading slash of this path.
         &["/pd/api/v2/ms/{*rest}", "//pd/api/v2/ms/{*rest}", "/pd/api/v2/tso/{*rest}"],
         "there are no microservices: one scheduler gives the timestamps of all keyspaces",
     ),
@@ -101,18 +101,18 @@ const BALANCERS: Reasons = &[
 const RANGES: &str = "ranges are not balanced apart: scatter their regions";
 const MAJORITY: &str = "the only mode of replication is majority";
 
-/// The refusal of something that only PD has.
+/// The error for a PD-only feature.
 pub(super) fn absent(sentence: &str) -> Refusal {
     Refusal(StatusCode::PRECONDITION_FAILED, sentence.to_string())
 }
 
-/// The refusal of a balancer, if only PD has it.
+/// Returns the error for a PD-only balancer.
 pub(super) fn balancer(name: &str) -> Option<Refusal> {
     let short = name.strip_suffix("-scheduler").unwrap_or(name);
     BALANCERS.iter().find(|(names, _)| names.contains(&short)).map(|(_, why)| absent(why))
 }
 
-/// What stands under `/pd/api/v1`.
+/// Routes under `/pd/api/v1`.
 pub(super) fn router() -> Router<Api> {
     let nothing = get(async || Json(json!([{ "info": "No on-going operation" }])));
     let mode = get(async || Json(json!({ "replication-mode": "majority" }))).post(set_mode);
@@ -130,7 +130,7 @@ pub(super) fn router() -> Router<Api> {
         .route("/regions/accelerate-schedule/batch", no_hurry)
 }
 
-/// What stands elsewhere.
+/// Routes outside that prefix.
 pub(super) fn root_router() -> Router<Api> {
     refusing(OTHER_PATHS)
 }

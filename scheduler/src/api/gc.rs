@@ -1,5 +1,5 @@
-//! `/gc`: the safe points and what holds them back, as PD lists it and as people want it; beginning a round, putting up
-//! barriers and taking them away.
+//! `/gc`: shows the safe points and their barriers, in PD's format and in more detail. Also starts rounds, and sets and
+//! deletes barriers.
 
 use axum::body::Bytes;
 use axum::extract::{Path, State};
@@ -28,7 +28,7 @@ pub(super) fn router() -> Router<Api> {
         .route("/gc/barrier/{name}", post(put_up).delete(remove))
 }
 
-/// As PD lists it: services are barriers.
+/// PD's format, in which barriers are service safe points.
 async fn safe_point(State(api): State<Api>) -> Answer<Value> {
     let now = api.shared.now();
     let marks = api.shared.cluster().marks()?.clone();
@@ -103,7 +103,7 @@ async fn run(State(api): State<Api>) -> Answer<&'static str> {
 struct Wanted {
     /// The oldest timestamp that is needed.
     ts: u64,
-    /// For how long; for ever if it is not said.
+    /// The barrier never expires if this is omitted.
     ttl_seconds: Option<i64>,
 }
 
@@ -118,7 +118,7 @@ async fn put_up(
     Ok(Json("the barrier stands"))
 }
 
-/// Takes a barrier away by the name under which it is listed, whatever its scope.
+/// Deletes a barrier by its listed name, whatever its scope.
 async fn remove(State(api): State<Api>, Path(name): Path<String>) -> Answer<&'static str> {
     let decided = api.shared.decide(|cluster, now| {
         let mut barriers = cluster.marks()?.barriers(now.wall_ms);

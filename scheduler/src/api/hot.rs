@@ -1,5 +1,5 @@
 //! `/hotspot`: where the load is. A region is hot when it is among the busiest that its store leads; rates are bytes
-//! and keys a second, as leaders report them. Nothing is kept of the past.
+//! and keys per second, as leaders report them. No history is kept.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -23,10 +23,10 @@ pub(super) fn router() -> Router<Api> {
         .route("/hotspot/buckets", get(async || Json(json!({}))))
 }
 
-/// Regions that are shown of a store.
+/// The most regions listed per store.
 const SHOWN: usize = 20;
 
-/// What a store has to do with its busiest regions.
+/// A store's load from its hot regions.
 #[derive(Default, Serialize)]
 struct HotStore {
     total_flow_bytes: f64,
@@ -62,7 +62,7 @@ async fn regions(State(api): State<Api>, Path(kind): Path<String>, uri: Uri) -> 
             continue;
         }
         add(&mut as_leader, leader, true, &hot, is_write);
-        // What is written is written everywhere; reads are the leader's.
+        // Writes load every replica; reads only the leader.
         let others = hot.region.peers.iter().map(|peer| peer.store());
         for store in others.filter(|store| is_write || *store == leader) {
             add(&mut as_peer, store, store == leader, &hot, is_write);
@@ -74,7 +74,7 @@ async fn regions(State(api): State<Api>, Path(kind): Path<String>, uri: Uri) -> 
     Ok(Json(json!({ "as_peer": as_peer, "as_leader": as_leader })))
 }
 
-/// The busiest regions of each store that leads them, up to `limit` of one.
+/// Up to `limit` of the busiest regions that each store leads.
 fn busiest(api: &Api, limit: usize) -> crate::Result<Vec<(StoreId, Arc<RegionRecord>)>> {
     let cluster = api.shared.cluster();
     let leaders = cluster.stores()?.map(|store| store.id());
@@ -113,7 +113,7 @@ fn add(
     });
 }
 
-/// Rates of whole stores, as their busiest regions make them.
+/// Per-store rates, summed over hot regions only.
 async fn stores(State(api): State<Api>) -> Answer<Value> {
     let (hot, mut answer) = (busiest(&api, usize::MAX)?, json!({}));
     for (way, is_write) in [("read", false), ("write", true)] {

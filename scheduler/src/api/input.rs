@@ -1,7 +1,6 @@
-//! What callers say: ids in paths, parameters behind the question mark, JSON in bodies. All of it is checked here, and
-//! a refusal names what is wrong.
+//! Parses and validates request input: ids in paths, query parameters and JSON bodies. Errors name the problem.
 //!
-//! The type of a body's content is not looked at: `curl -d` and PD's own tools name a wrong one.
+//! Content-Type is ignored, because `curl -d` and PD's own tools send a wrong one.
 
 use std::time::Duration;
 
@@ -18,34 +17,32 @@ use super::text::{from_hexadecimal, percent_decoded};
 use super::{Answer, Refusal};
 use crate::Error;
 
-/// A body as what it should be.
+/// Parses a body that is a JSON object.
 pub(super) fn parsed<T: DeserializeOwned>(body: &Bytes) -> Result<T, Refusal> {
     // PD's tools send no body where everything has a default.
     let text: &[u8] = if body.is_empty() { b"{}" } else { body };
-    // An object by all means: a list would be taken for the fields of a struct in their order.
+    // Insist on an object: serde would accept a list as a struct's fields in order.
     let object: Result<Map<String, Value>, _> = serde_json::from_slice(text);
     object
         .and_then(|object| serde_json::from_value(object.into()))
         .map_err(|error| refused(format!("the body is not what is expected here: {error}")))
 }
 
-/// A body that is a list.
+/// Parses a body that is a JSON list.
 pub(super) fn parsed_list<T: DeserializeOwned>(body: &Bytes) -> Result<Vec<T>, Refusal> {
     serde_json::from_slice(body)
         .map_err(|error| refused(format!("the body is not the list that is expected: {error}")))
 }
 
-/// A request that can never be right.
+/// A 400 error.
 pub(super) fn refused(reason: impl Into<String>) -> Refusal {
     Refusal(StatusCode::BAD_REQUEST, reason.into())
 }
 
-/// The id of a store, as it stands in a path.
 pub(super) fn store_id(text: &str) -> Result<StoreId, Refusal> {
     Ok(StoreId::new(number(text)?))
 }
 
-/// The id of a region, as it stands in a path.
 pub(super) fn region_id(text: &str) -> Result<RegionId, Refusal> {
     Ok(RegionId::new(number(text)?))
 }
@@ -54,11 +51,10 @@ fn number(text: &str) -> Result<u64, Refusal> {
     text.parse().map_err(|_| refused(format!("{text:?} is not an id")))
 }
 
-/// The parameters behind the question mark.
+/// Decoded query parameters.
 pub(super) struct Parameters(Vec<(String, Vec<u8>)>);
 
 impl Parameters {
-    /// Of a request.
     pub(super) fn of(uri: &Uri) -> Parameters {
         let pairs = uri.query().unwrap_or("").split('&').filter(|pair| !pair.is_empty());
         let decoded = |text: &str| percent_decoded(&text.replace('+', " "));
@@ -75,18 +71,18 @@ impl Parameters {
         named.map(|(_, value)| String::from_utf8_lossy(value).into_owned())
     }
 
-    /// Whether a name is there and not switched off.
+    /// Whether a flag is present and not `false` or `0`.
     pub(super) fn is_on(&self, name: &str) -> bool {
         self.texts(name).any(|value| !["false", "0"].contains(&&value[..]))
     }
 
-    /// A key, as its bytes; empty if it is not named.
+    /// A parameter's raw bytes; empty if it is absent.
     pub(super) fn key(&self, name: &str) -> &[u8] {
         let named = self.0.iter().find(|(known, _)| known == name);
         named.map_or(&[], |(_, value)| value)
     }
 
-    /// How many are wanted at most; 0 and less are all, as clients of PD say it.
+    /// The `limit` parameter. As in PD, 0 or less means no limit.
     pub(super) fn limit(&self, default: usize) -> Result<usize, Refusal> {
         let Some(text) = self.texts("limit").next() else { return Ok(default) };
         let wrong = || refused(format!("limit is {text:?}, not a number"));
@@ -101,7 +97,7 @@ impl Parameters {
         text.parse().map(|seconds| Some(Duration::from_secs(seconds))).map_err(wrong)
     }
 
-    /// A number from 1 on.
+    /// A positive integer.
     pub(super) fn number(&self, name: &str, default: u64) -> Result<u64, Refusal> {
         let Some(text) = self.texts(name).next() else { return Ok(default) };
         let wrong = || refused(format!("{name} is {text:?}, not a number from 1 on"));
@@ -109,12 +105,12 @@ impl Parameters {
     }
 }
 
-/// Keys as bodies have them: in hexadecimal.
+/// Decodes hexadecimal keys.
 pub(super) fn keys(texts: &[String]) -> Result<Vec<bytes::Bytes>, Refusal> {
     texts.iter().map(|text| key(text)).collect()
 }
 
-/// One of them.
+/// Decodes a hexadecimal key.
 pub(super) fn key(text: &str) -> Result<bytes::Bytes, Refusal> {
     let wrong = || refused(format!("{text:?} is no key in hexadecimal"));
     from_hexadecimal(text).map(bytes::Bytes::from).ok_or_else(wrong)

@@ -1,6 +1,7 @@
 //! `/pd/api/v2/keyspaces`: the tenants of a cluster of API version 2.
 //!
-//! A keyspace has regions of its own before it is made: a client that scans all of it stops only where a region ends.
+//! Regions are split at a keyspace's bounds before it is created, because a client scanning the whole keyspace stops
+//! only at a region boundary.
 
 use std::collections::BTreeMap;
 
@@ -19,7 +20,7 @@ use super::{Answer, Api, Refusal};
 use crate::cluster::Cluster;
 use crate::server::moves;
 
-/// How long new regions are waited for, in looks.
+/// How many times to poll for the splits.
 const LOOKS: u64 = 100;
 
 pub(super) fn router() -> Router<Api> {
@@ -58,7 +59,7 @@ impl Shape {
 #[derive(Serialize)]
 struct Page {
     keyspaces: Vec<Shape>,
-    /// The number from which the next page begins; empty at the end.
+    /// The first id of the next page; empty on the last page.
     next_page_token: String,
 }
 
@@ -101,13 +102,13 @@ async fn create(State(api): State<Api>, body: Bytes) -> Answer<Shape> {
     let keyspace = api.shared.decide(event).await?;
     let id = keyspace.id.unwrap_or_default();
     if id != planned {
-        // Another one was made meanwhile.
+        // A concurrent request took the planned id.
         cut(&api, id).await?;
     }
     Ok(Shape::new(keyspace))
 }
 
-/// Gives the keyspace with this number regions of its own.
+/// Splits regions at the bounds of keyspace `id`.
 async fn cut(api: &Api, id: u32) -> Result<(), Refusal> {
     let id = KeyspaceId::try_from(id).expect("none is given above");
     let bounds = [KeyMode::Raw, KeyMode::Transactional].map(|mode| keyspace_bounds(mode, id));
@@ -126,7 +127,7 @@ async fn cut(api: &Api, id: u32) -> Result<(), Refusal> {
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Configuration {
-    /// Null takes a name away.
+    /// Null deletes an entry.
     config: BTreeMap<String, Option<String>>,
 }
 

@@ -1,6 +1,6 @@
-//! `/metrics`: what the scheduler knows and does, as Prometheus reads it.
+//! `/metrics`: the scheduler's state in Prometheus format.
 //!
-//! Everything is taken from tallies: the page costs as much as there are stores, however many regions there are.
+//! Everything comes from tallies, so the cost grows with the number of stores, not of regions.
 
 use std::fmt::{Display, Write as _};
 
@@ -53,7 +53,6 @@ const OF_STORES: [OfStore; 8] = [
     }),
 ];
 
-/// The page.
 pub(super) async fn page(State(api): State<Api>) -> impl IntoResponse {
     ([(header::CONTENT_TYPE, "text/plain; version=0.0.4")], text(&api))
 }
@@ -86,7 +85,7 @@ fn text(api: &Api) -> String {
     page.text
 }
 
-/// Lines of a page, one number after the other.
+/// Builds the response text, one metric at a time.
 #[derive(Default)]
 struct Page {
     text: String,

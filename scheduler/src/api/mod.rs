@@ -1,19 +1,21 @@
 //! The JSON interface: HTTP/1.1 (or 2) under `/pd/api/v1` on the port of the gRPC services, for people,
 //! scripts and the tools of clients.
 //!
-//! 1. A request is read by the module of its first word ([`regions`], [`stores`], [`operators`], [`schedulers`],
-//!    [`settings`], [`rules`], [`statistics`], [`gc`]; the scheduler itself is here) and checked ([`input`]).
-//! 2. What only looks asks the cluster; what changes something is a decision like one of gRPC: checked by the cluster,
-//!    durable, then answered.
-//! 3. Answers are [`shapes`] or sentences. A refusal says in a sentence what is wrong, and nothing has changed.
+//! 1. A request is routed to a module by its path ([`regions`], [`stores`], [`operators`], [`schedulers`],
+//!    [`settings`], [`rules`], [`statistics`], [`gc`]; endpoints about the scheduler itself are here) and validated
+//!    ([`input`]).
+//! 2. Queries read the cluster. Changes are decisions, as with gRPC: the cluster validates them, and they are persisted
+//!    before the response.
+//! 3. Responses are [`shapes`] or strings. An error describes the problem in one sentence, and means that nothing
+//!    changed.
 //!
 //! * `/metrics` is for Prometheus ([`metrics`]), and has no prefix.
-//! * Paths and shapes are those that existing tools expect; numbers of keys in hexadecimal are upper case.
-//! * HEAD on a path that has GET is 405: readiness probes of clients count on it.
-//! * What no path matches is 404 in JSON, or UNIMPLEMENTED if the caller speaks gRPC.
+//! * Paths and shapes are those that existing tools expect; hexadecimal keys are upper case.
+//! * HEAD on a path that has GET is 405: clients' readiness probes rely on it.
+//! * An unknown path gets 404 in JSON, or UNIMPLEMENTED for a gRPC request.
 //!
-//! **Invariant.** Nothing is formatted under the cluster's mutex but sentences, and lists of regions not on a thread
-//! that serves connections.
+//! **Invariant.** Only short strings are formatted under the cluster's mutex, and region lists are not built on threads
+//! that serve connections.
 
 mod absent;
 mod gc;
@@ -49,18 +51,17 @@ use self::text::calendar;
 use crate::Error;
 use crate::server::{COMPATIBLE_VERSION, Shared};
 
-/// Where everything is.
 const PREFIX: &str = "/pd/api/v1";
 const PREFIX_OF_KEYSPACES: &str = "/pd/api/v2";
 
-/// What handlers share.
+/// State shared by all handlers.
 #[derive(Clone)]
 struct Api {
     shared: Arc<Shared>,
     member: Arc<Member>,
 }
 
-/// An answer that is no success, or one.
+/// A handler's result.
 type Answer<T> = Result<Json<T>, Refusal>;
 
 /// The router with its fallback, to which the gRPC services are added.
@@ -90,12 +91,12 @@ pub(crate) fn router(shared: Arc<Shared>, member: Member) -> Router {
         .nest(PREFIX, paths)
         .nest(PREFIX_OF_KEYSPACES, keyspaces::router())
         .merge(absent::root_router())
-        // The port is opened when all rows are read.
+        // Always ready: requests are served only after all rows are loaded.
         .route("/pd/api/v2/ready", get(async || ()))
         .route("/pd/ping", get(async || ()))
         .route("/pd/health", get(health))
         .route("/metrics", get(metrics::page))
-        // Where etcd has it, for probes that know no other place.
+        // etcd's health path, for probes that know no other.
         .route("/health", get(async || Json(json!({ "health": "true" }))))
         .fallback(unknown_path)
         .with_state(Api { shared, member: Arc::new(member) })
@@ -112,7 +113,7 @@ async fn refuse_head(request: Request, next: Next) -> Response {
 async fn unknown_path(headers: HeaderMap, uri: Uri) -> Response {
     let kind = headers.get(header::CONTENT_TYPE).map(HeaderValue::as_bytes);
     if kind.is_some_and(|kind| kind.starts_with(b"application/grpc")) {
-        // Not "is not served": by these words the Go client believes that the leader has changed.
+        // Avoid "is not served": the Go client takes those words to mean that the leader has changed.
         let status = tonic::Status::unimplemented(format!("{} does not exist here", uri.path()));
         return status.into_http::<axum::body::Body>();
     }
@@ -120,7 +121,7 @@ async fn unknown_path(headers: HeaderMap, uri: Uri) -> Response {
     Refusal(StatusCode::NOT_FOUND, text).into_response()
 }
 
-/// A status other than 200, with a sentence in JSON.
+/// An error status and its message, sent as JSON.
 struct Refusal(StatusCode, String);
 
 impl IntoResponse for Refusal {
@@ -188,7 +189,7 @@ async fn cluster(State(api): State<Api>) -> Answer<Value> {
     Ok(Json(json!({ "id": settings.id, "max_peer_count": settings.max_peer_count })))
 }
 
-/// `is_initialized` says whether the cluster has the replicas it wants, as far as one region shows it.
+/// `is_initialized` is true once the first region is fully replicated, or there is more than one region.
 async fn cluster_status(State(api): State<Api>) -> Answer<Value> {
     let cluster = api.shared.cluster();
     let wanted = cluster.rules()?.voters_at(b"");

@@ -1,4 +1,4 @@
-//! `/operators`: what is being done about regions, what a person wants done, and why something is not.
+//! `/operators`: lists, creates, cancels and explains operators.
 
 use axum::body::Bytes;
 use axum::extract::{Path, State};
@@ -28,12 +28,12 @@ pub(super) fn router() -> Router<Api> {
         .route("/operators/{region}/explain", get(explain))
 }
 
-/// An operator with its parts, for programs: PD's own form is a sentence.
+/// An operator in structured form. PD returns only a string.
 #[derive(Serialize)]
 struct OperatorShape {
     region_id: u64,
     desc: &'static str,
-    /// Ours: what such an operator is begun for.
+    /// Skerry extension: why operators of this name are started.
     why: &'static str,
     kind: &'static str,
     steps: Vec<String>,
@@ -41,7 +41,7 @@ struct OperatorShape {
     running_seconds: u64,
 }
 
-/// One that is over.
+/// A finished operator.
 #[derive(Serialize)]
 struct EndedShape {
     #[serde(flatten)]
@@ -73,7 +73,7 @@ impl OperatorShape {
     }
 }
 
-/// All that run, as sentences; with `?object=true` as objects; with `?kind=` those of that kind.
+/// Lists running operators as strings, or as objects with `?object=true`. `?kind=` filters by kind.
 async fn operators(State(api): State<Api>, uri: Uri) -> Result<Response, Refusal> {
     let parameters = Parameters::of(&uri);
     let kinds: Vec<String> = parameters.texts("kind").collect();
@@ -91,7 +91,7 @@ async fn operators(State(api): State<Api>, uri: Uri) -> Result<Response, Refusal
     Ok(Json(shapes.collect::<Vec<_>>()).into_response())
 }
 
-/// What an operator of this name is begun for, in words that continue *because*.
+/// The reason for operators of this name, worded to follow "because".
 fn why(name: &str) -> &'static str {
     match name {
         "make-up-replica" => "a replica is missing",
@@ -125,8 +125,8 @@ fn why(name: &str) -> &'static str {
     }
 }
 
-/// Those that have ended, the oldest first, as far as they are remembered: as sentences, or with `?object=true` as
-/// objects; with `?from=` those since this second of 1970.
+/// Lists recently finished operators, oldest first, as strings or, with `?object=true`, as objects. `?from=` gives the
+/// earliest end time in Unix seconds.
 async fn records(State(api): State<Api>, uri: Uri) -> Result<Response, Refusal> {
     let parameters = Parameters::of(&uri);
     let from = match parameters.texts("from").next().as_deref() {
@@ -180,16 +180,16 @@ async fn cancel_all(State(api): State<Api>) -> Answer<String> {
     Ok(Json(format!("{} operators are cancelled.", regions.len())))
 }
 
-/// Ours: why something is, or is not, being done about a region.
+/// Skerry extension: why a region is, or is not, being scheduled.
 async fn explain(State(api): State<Api>, Path(region): Path<String>) -> Answer<Value> {
     let region = region_id(&region)?;
     let lines = api.shared.cluster().explain(region, api.shared.now())?;
     Ok(Json(json!({ "region_id": region.get(), "lines": lines })))
 }
 
-// ---- Wishes -----------------------------------------------------------------------------------------
+// ---- Manual operators -------------------------------------------------------------------------------
 
-/// All that any of the wishes may say, as PD's tools write it.
+/// The union of the fields of all operator requests, as PD's tools send them.
 #[derive(Deserialize, Default)]
 #[serde(deny_unknown_fields, default)]
 struct Request {

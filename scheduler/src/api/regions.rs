@@ -1,4 +1,4 @@
-//! `/regions` and `/region`: looking regions up, and cutting and spreading them.
+//! `/regions` and `/region`: looks up, splits and scatters regions.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -25,10 +25,10 @@ use crate::cluster::looks::Fault;
 use crate::region_tree::RegionRecord;
 use crate::server::moves;
 
-/// Regions that an ordered list names if nobody says how many.
+/// The default `limit` of region lists.
 const TOP: usize = 16;
 
-/// How wide the bars of histograms are if nobody says so.
+/// The default widths of histogram buckets.
 const SIZE_BOUND_MIB: u64 = 10;
 const KEYS_BOUND: u64 = 10_000;
 
@@ -82,7 +82,7 @@ async fn by_range(State(api): State<Api>, uri: Uri) -> Answer<RegionsShape> {
     .await
 }
 
-/// With `?type=` only those whose replica there is of that kind.
+/// Lists the regions on a store. `?type=` filters by the kind of their replica there.
 async fn on_store(
     State(api): State<Api>,
     Path(id): Path<String>,
@@ -106,7 +106,7 @@ async fn on_store(
     .await
 }
 
-/// Those of its raw keys, then those of its transactions.
+/// Lists a keyspace's raw regions, then its transactional regions.
 async fn of_keyspace(
     State(api): State<Api>,
     Path(id): Path<String>,
@@ -129,7 +129,7 @@ async fn of_keyspace(
     .await
 }
 
-/// The regions before and behind one, as far as there is no hole.
+/// The adjacent regions on both sides, where known.
 async fn siblings(State(api): State<Api>, Path(id): Path<String>) -> Answer<RegionsShape> {
     let id = region_id(&id)?;
     let cluster = api.shared.cluster();
@@ -157,17 +157,17 @@ async fn check(State(api): State<Api>, Path(fault): Path<String>) -> Answer<Regi
     .await
 }
 
-/// How many regions are how large, in MiB.
+/// A histogram of region sizes in MiB.
 async fn sizes(State(api): State<Api>, uri: Uri) -> Answer<Vec<Bar>> {
     histogram(api, uri, SIZE_BOUND_MIB, |record| record.size_mib).await
 }
 
-/// How many regions have how many keys.
+/// A histogram of key counts.
 async fn key_counts(State(api): State<Api>, uri: Uri) -> Answer<Vec<Bar>> {
     histogram(api, uri, KEYS_BOUND, |record| record.keys).await
 }
 
-/// Regions of a measure from `start` to `end`.
+/// A histogram bucket from `start` to `end`, inclusive.
 #[derive(Serialize)]
 struct Bar {
     start: u64,
@@ -175,7 +175,7 @@ struct Bar {
     count: u64,
 }
 
-/// The bars that are not empty, each as wide as `bound` says.
+/// Returns the non-empty buckets. `?bound=` sets their width.
 async fn histogram(
     api: Api,
     uri: Uri,
@@ -199,7 +199,7 @@ async fn histogram(
     .await
 }
 
-/// Ranges of which no region is known, as pairs of keys.
+/// The ranges that no known region covers.
 async fn holes(State(api): State<Api>) -> Answer<Vec<[String; 2]>> {
     off_the_server(move || {
         let records = api.shared.regions_in(KeyBounds::ALL, usize::MAX)?;
@@ -217,7 +217,7 @@ async fn holes(State(api): State<Api>) -> Answer<Vec<[String; 2]>> {
     .await
 }
 
-/// The first regions by some measure.
+/// The top regions by the measure named in the path.
 async fn top(State(api): State<Api>, Path(order): Path<String>, uri: Uri) -> Answer<RegionsShape> {
     let measure: fn(&RegionRecord) -> u64 = match &order[..] {
         "writeflow" => |record| record.flow.bytes_written,
@@ -248,11 +248,10 @@ async fn by_id(State(api): State<Api>, Path(id): Path<String>) -> Answer<RegionS
     Ok(Json(RegionShape::new(&record)))
 }
 
-/// The key stands in the path with its bytes escaped, and may be any bytes: the router's own parameter
-/// would have to be UTF-8.
+/// Decodes the key from the raw path: it may be any bytes, and the router's `Path` extractor requires UTF-8.
 async fn by_key(State(api): State<Api>, uri: Uri) -> Answer<RegionShape> {
     let escaped = uri.path().rsplit_once("/region/key/").map_or("", |(_, key)| key);
-    // Clients escape it as a part of a query, where a plus is a space.
+    // Clients use query escaping, where a plus is a space.
     let key = percent_decoded(&escaped.replace('+', " "));
     let found = api.shared.cluster().region_by_key(&key)?;
     let none = || {
@@ -263,7 +262,7 @@ async fn by_key(State(api): State<Api>, uri: Uri) -> Answer<RegionShape> {
     Ok(Json(RegionShape::new(&record)))
 }
 
-// ---- Cutting and spreading --------------------------------------------------------------------------
+// ---- Split and scatter ------------------------------------------------------------------------------
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -285,7 +284,7 @@ async fn split(State(api): State<Api>, body: Bytes) -> Answer<Value> {
     Ok(Json(json!({ "processed-percentage": percentage, "regions-id": ids })))
 }
 
-/// Regions by their ids, or all of a range.
+/// Selects regions by id, or else by range.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields, default)]
 #[derive(Default)]
@@ -293,7 +292,7 @@ struct Scatter {
     regions_id: Vec<u64>,
     start_key: String,
     end_key: String,
-    /// Names what is spread among itself.
+    /// Regions of the same group are spread evenly.
     group: String,
     #[serde(rename = "retry_limit")]
     _retry_limit: u64,

@@ -1,5 +1,5 @@
-//! `/min-resolved-ts`: up to which timestamp replicas are read without their leaders; of the cluster, or of some
-//! stores.
+//! `/min-resolved-ts`: the timestamp up to which replicas serve reads without their leader, for the cluster or by
+//! store.
 
 use std::collections::BTreeMap;
 
@@ -18,8 +18,7 @@ pub(super) fn router() -> Router<Api> {
         .route("/min-resolved-ts/{store}", get(of_store))
 }
 
-/// `scope` is `cluster` or ids with commas. Clients may name a store that is gone; they take the highest number for
-/// *not known*.
+/// `scope` is `cluster` or comma-separated store ids. A missing store gets `u64::MAX`, which clients read as unknown.
 async fn of_scope(State(api): State<Api>, uri: Uri) -> Answer<Value> {
     let scope = Parameters::of(&uri).texts("scope").next().unwrap_or_default();
     let cluster = api.shared.cluster();

@@ -1,6 +1,6 @@
 //! Placement rules ([`crate::rules`]) in the three forms that PD has for them: single rules (`/config/rule`,
 //! `/config/rules`), the order of groups (`/config/rule_group`), and groups with their rules
-//! (`/config/placement-rule`). Each request that changes something becomes a list of edits, made whole or not at all.
+//! (`/config/placement-rule`). Each change becomes a list of edits that is applied atomically.
 
 use axum::body::Bytes;
 use axum::extract::{Path, State};
@@ -128,7 +128,7 @@ async fn fit(State(api): State<Api>, Path(id): Path<String>) -> Answer<Value> {
     Ok(Json(json!({ "rule-fits": fits, "orphan-peers": orphans })))
 }
 
-/// Whether the regions of a range have their replicas: tools ask until they have, after they have set a rule.
+/// Whether the regions of a range are fully replicated. Tools poll this after setting a rule.
 async fn replicated(State(api): State<Api>, uri: Uri) -> Done {
     let parameters = Parameters::of(&uri);
     let named = |name| key(&parameters.texts(name).next().unwrap_or_default());

@@ -1,6 +1,7 @@
-//! `/schedulers`: which balancers are on, turning them on and off, and what they have decided last. And
-//! `/scheduler-config`: the stores of those that are about stores. Where one of them is on, PD's tools add the next
-//! store there.
+//! `/schedulers`: lists, enables and disables balancers, and shows their latest decisions.
+//!
+//! `/scheduler-config`: the store lists of balancers that have one. Once such a balancer is enabled, PD's tools add
+//! further stores here.
 
 use std::time::Duration;
 
@@ -30,7 +31,7 @@ pub(super) fn router() -> Router<Api> {
         .route("/scheduler-config/{name}/delete/{store}", axum::routing::delete(remove_store))
 }
 
-/// The longest pause: a day. A balancer that shall rest for longer can be turned off.
+/// The longest pause is a day. For longer, disable the balancer.
 const PAUSE_SECONDS_MAX: u64 = 86_400;
 
 fn named(text: &str) -> Result<Name, Refusal> {
@@ -41,7 +42,7 @@ fn full_name(name: Name) -> String {
     format!("{}-scheduler", name.text())
 }
 
-/// The names; with `?status=paused` those that pause.
+/// Lists the enabled balancers, or with `?status=paused` the paused ones.
 async fn schedulers(State(api): State<Api>, uri: Uri) -> Answer<Vec<String>> {
     let is_paused = match Parameters::of(&uri).texts("status").next().as_deref() {
         None | Some("") => false,
@@ -57,7 +58,7 @@ async fn schedulers(State(api): State<Api>, uri: Uri) -> Answer<Vec<String>> {
     Ok(Json(wanted.map(|standing| full_name(standing.spec.name)).collect()))
 }
 
-/// What a balancer does, and has decided last.
+/// A balancer's status and latest decision.
 #[derive(Serialize)]
 struct Diagnosis {
     name: String,
@@ -65,7 +66,7 @@ struct Diagnosis {
     summary: String,
     /// When it decided that, in seconds since 1970.
     timestamp: u64,
-    /// Ours, like what follows: what stood in the way.
+    /// The obstacles it met. This and the following fields are Skerry extensions.
     reasons: Vec<String>,
     stores: Vec<u64>,
     paused_seconds: u64,
@@ -107,7 +108,7 @@ struct New {
 }
 
 async fn add(State(api): State<Api>, body: Bytes) -> Answer<String> {
-    // The name first: the balancers that only PD has come with fields of their own.
+    // Check the name first: requests for PD-only balancers have fields that would fail to parse.
     parsed::<Value>(&body)?["name"].as_str().map(named).transpose()?;
     let request: New = parsed(&body)?;
     let (name, store) = (named(&request.name)?, request.store_id.map(StoreId::new));
@@ -115,7 +116,7 @@ async fn add(State(api): State<Api>, body: Bytes) -> Answer<String> {
     Ok(Json("The scheduler is created.".to_string()))
 }
 
-/// Turns one off. The store of one that is about stores may stand behind its name: `evict-leader-scheduler-4`.
+/// Disables a balancer, or removes one store from it if the name ends in an id: `evict-leader-scheduler-4`.
 async fn remove(State(api): State<Api>, Path(text): Path<String>) -> Answer<String> {
     let of_store =
         text.rsplit_once('-').and_then(|(name, store)| Some((name, store.parse().ok()?)));
@@ -127,7 +128,7 @@ async fn remove(State(api): State<Api>, Path(text): Path<String>) -> Answer<Stri
     Ok(Json("The scheduler is removed.".to_string()))
 }
 
-/// The stores of a balancer, each with all keys, as PD writes it; nothing for one that is about no store.
+/// A balancer's stores in PD's format, each with the full key range. Empty if the balancer takes no stores.
 fn stores_of(spec: &Spec) -> Value {
     let all = json!([{ "start-key": "", "end-key": "" }]);
     let stores = spec.stores.iter().map(|store| (store.to_string(), all.clone()));
@@ -182,11 +183,11 @@ async fn remove_store(
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Pause {
-    /// In seconds; 0 lets it go on.
+    /// In seconds; 0 resumes.
     delay: u64,
 }
 
-/// Lets one rest, or with the name `all` every one that is on.
+/// Pauses one balancer, or all of them if the name is `all`.
 async fn pause(State(api): State<Api>, Path(name): Path<String>, body: Bytes) -> Answer<String> {
     let Pause { delay } = parsed(&body)?;
     if delay > PAUSE_SECONDS_MAX {

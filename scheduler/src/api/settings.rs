@@ -1,13 +1,13 @@
-//! `/config`: how placement works, as PD names and groups it.
+//! `/config`: the placement settings, named and grouped as in PD.
 //!
 //! * `replication`: `max-replicas`, `location-labels`, `isolation-level`. All else is `schedule`.
-//! * Labels travel as `zone,host`, times as `10m0s`, as in PD; a list and `max-store-down-time-ms` are read, too.
-//! * A change names what it changes; it is done whole or refused whole. A name may have its group before it:
-//!   `schedule.leader-schedule-limit`. The names of the configuration file are taken, too ([`crate::names`]).
-//! * A change wins over the configuration file, also after a restart; null takes a setting back to what the file says.
-//!   Where something else holds, `file` shows what the file says.
-//! * `?ttlSecond=300` changes for so long only (see [`crate::schedule`]); 0 ends such a change. Both groups show what
-//!   stays, so that nobody who reads and writes them makes durable what was to pass; the rest is `temporary`.
+//! * As in PD, labels are written `zone,host` and durations `10m0s`. A list and `max-store-down-time-ms` also work.
+//! * A request lists only the settings to change, and is applied atomically. A name may be prefixed with its group:
+//!   `schedule.leader-schedule-limit`. The configuration file's names are accepted too ([`crate::names`]).
+//! * A change overrides the configuration file, even after a restart; null resets a setting to the file's value. `file`
+//!   shows the file's values of overridden settings.
+//! * `?ttlSecond=300` makes a change temporary (see [`crate::schedule`]); 0 ends it. Such changes appear only under
+//!   `temporary`, so that a tool that reads a group and writes it back does not make them durable.
 
 use std::time::Duration;
 
@@ -34,10 +34,10 @@ const REPLICAS: &str = "max-replicas";
 /// Always on. PD writes it as text, and its tools look for it before they set a rule.
 const RULES: &str = "enable-placement-rules";
 
-/// Settings of the group `replication` besides that.
+/// The other settings of the group `replication`.
 const REPLICATION: [&str; 2] = ["location-labels", "isolation-level"];
 
-/// The time that is written with its unit, and its name among the settings.
+/// PD's name for the down timeout, whose value has a unit, and its name in [`Settings`].
 const DOWN_TIME: (&str, &str) = ("max-store-down-time", "max-store-down-time-ms");
 
 pub(super) fn router() -> Router<Api> {
@@ -66,22 +66,21 @@ fn groups(settings: &Settings, replicas: u32) -> (Map<String, Value>, Map<String
     (schedule, replication)
 }
 
-/// What holds until it is changed.
+/// Both groups, without temporary overrides.
 fn durable(cluster: &Cluster) -> crate::Result<(Map<String, Value>, Map<String, Value>)> {
     Ok(groups(cluster.schedule().durable(), cluster.settings()?.max_peer_count))
 }
 
-/// A setting for which something else holds than the configuration file says.
+/// A setting whose value differs from the configuration file.
 pub(crate) struct Overridden {
-    /// Its name here.
+    /// Its name in `/config`.
     pub(crate) name: String,
-    /// What holds.
     pub(crate) value: Value,
-    /// What the file says, or the default.
+    /// The file's value, or the default.
     pub(crate) file: Value,
 }
 
-/// All of them. Before there is a cluster there is none.
+/// Lists the overridden settings. Empty before bootstrap.
 pub(crate) fn overridden(cluster: &Cluster, config: &SchedulerConfig) -> Vec<Overridden> {
     let Ok((schedule, replication)) = durable(cluster) else { return Vec::new() };
     let (of_schedule, of_replication) = groups(cluster.schedule().file(), config.replicas_max);
@@ -127,7 +126,7 @@ async fn replication(State(api): State<Api>) -> Answer<Value> {
     Ok(Json(durable(&api.shared.cluster())?.1.into()))
 }
 
-/// The lowest version among the stores: what all of them can do.
+/// The lowest version among the stores.
 async fn cluster_version(State(api): State<Api>) -> Answer<String> {
     Ok(Json(api.shared.cluster().version()?))
 }
@@ -162,18 +161,16 @@ async fn change(State(api): State<Api>, uri: Uri, body: Bytes) -> Answer<String>
     Ok(Json(answer))
 }
 
-/// A change in our own words.
+/// A change request, translated to Skerry's names and units.
 #[derive(Default)]
 struct Translated {
-    /// How many replicas.
     replicas: Option<u32>,
-    /// Settings by their names.
     settings: Map<String, Value>,
     /// Names of PD's settings that do nothing here.
     without_effect: Vec<String>,
 }
 
-/// The configuration file wants `replicas_max` replicas.
+/// Translates a request body. `replicas_max` is the configuration file's value, which null resets to.
 fn translated(body: Map<String, Value>, replicas_max: u32) -> Result<Translated, Refusal> {
     let Translated { mut replicas, mut settings, mut without_effect } = Translated::default();
     let known = Settings::default().by_name();

@@ -1,4 +1,4 @@
-//! The JSON objects, field for field as tools of clients read them. Used by the router.
+//! JSON response types, with the fields that PD's tools expect.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -24,7 +24,6 @@ pub(super) struct MemberShape {
 }
 
 impl MemberShape {
-    /// From the message.
     pub(super) fn new(member: &Member) -> MemberShape {
         MemberShape {
             name: member.name.clone(),
@@ -51,7 +50,7 @@ pub(super) struct RegionShape {
     end_key: String,
     epoch: EpochShape,
     peers: Vec<PeerShape>,
-    /// An empty object while none is known: tools look into it without asking.
+    /// An empty object if unknown: tools dereference it without checking.
     #[serde(serialize_with = "or_empty")]
     leader: Option<PeerShape>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -78,7 +77,7 @@ struct EpochShape {
 pub(super) struct PeerShape {
     id: u64,
     store_id: u64,
-    /// Left out for a voter, as the message leaves zeros out.
+    /// Omitted for a voter, as protobuf omits zeros.
     #[serde(skip_serializing_if = "is_zero")]
     role: i32,
     role_name: &'static str,
@@ -100,7 +99,6 @@ fn or_empty<S: Serializer>(peer: &Option<PeerShape>, to: S) -> Result<S::Ok, S::
 }
 
 impl RegionShape {
-    /// From what is known.
     pub(super) fn new(record: &RegionRecord) -> RegionShape {
         let region = &record.region;
         let epoch = region.epoch();
@@ -147,7 +145,7 @@ fn is_zero(number: &i32) -> bool {
     *number == 0
 }
 
-/// How many replicas may come to a store, and go, in a minute.
+/// Replicas that may be added to and removed from a store per minute.
 #[derive(Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub(super) struct LimitShape {
@@ -169,7 +167,7 @@ pub(super) struct StoresShape {
     pub(super) stores: Vec<StoreShape>,
 }
 
-/// A store: what it is, and how it is.
+/// A store's metadata and status.
 #[derive(Serialize)]
 pub(super) struct StoreShape {
     store: StoreIdentity,
@@ -203,7 +201,7 @@ struct LabelShape {
     value: String,
 }
 
-/// The half that heartbeats tell. Times are left out until the store has spoken.
+/// The half that comes from heartbeats. Times are omitted until they are known.
 #[derive(Serialize)]
 struct StoreStatus {
     capacity: String,
@@ -224,20 +222,19 @@ struct StoreStatus {
     last_heartbeat_ts: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     uptime: Option<String>,
-    /// Ours: how far a store is that is being emptied.
+    /// Skerry extension: set while the store is being emptied.
     #[serde(skip_serializing_if = "Option::is_none")]
     leaving: Option<LeavingShape>,
 }
 
-/// How far a store is with being emptied.
+/// The progress of emptying a store.
 #[derive(Serialize)]
 struct LeavingShape {
     left: usize,
     at_first: usize,
     stuck: usize,
-    /// Why, with how many regions it holds for.
+    /// The number of stuck regions per reason.
     reasons: BTreeMap<String, usize>,
-    /// All of it in a sentence.
     summary: String,
 }
 

@@ -1,4 +1,4 @@
-//! `/stats`: how much lies in a range of keys, and where.
+//! `/stats`: the amount of data in a key range, in total and per store.
 
 use std::collections::BTreeMap;
 
@@ -17,7 +17,7 @@ pub(super) fn router() -> Router<Api> {
     Router::new().route("/stats/region", get(region))
 }
 
-/// Sizes are MiB. What is counted by store is named by its id.
+/// Sizes are in MiB. Maps are keyed by store id.
 #[derive(Default, Serialize)]
 struct RegionStatistics {
     count: usize,
@@ -51,7 +51,7 @@ impl RegionStatistics {
     }
 }
 
-/// Of the regions that meet the range from `start_key` to `end_key`; `?count` asks for their number alone.
+/// Sums the regions that overlap `start_key..end_key`. With `?count`, only counts them.
 async fn region(State(api): State<Api>, uri: Uri) -> Answer<RegionStatistics> {
     let parameters = Parameters::of(&uri);
     off_the_server(move || {

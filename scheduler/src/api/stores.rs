@@ -1,4 +1,4 @@
-//! `/stores` and `/store`: how stores are, and what operators may change about them.
+//! `/stores` and `/store`: the status and administration of stores.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -35,7 +35,7 @@ pub(super) fn router() -> Router<Api> {
         .route("/store/{id}/limit", post(set_limit))
 }
 
-// ---- Looking ----------------------------------------------------------------------------------------
+// ---- Queries ----------------------------------------------------------------------------------------
 
 /// All stores in these states.
 async fn listed(api: Api, states: Vec<Liveness>) -> Answer<StoresShape> {
@@ -48,7 +48,7 @@ async fn listed(api: Api, states: Vec<Liveness>) -> Answer<StoresShape> {
     .await
 }
 
-/// With the numbers of durable states as PD has them: `?state=0&state=1`. Tombstones are only listed on request.
+/// Filters by PD's numeric states: `?state=0&state=1`. Tombstones are only listed on request.
 async fn stores(State(api): State<Api>, uri: Uri) -> Answer<StoresShape> {
     let up = [Liveness::Up, Liveness::Disconnected, Liveness::Down];
     let mut states = Vec::new();
@@ -70,7 +70,7 @@ async fn stores(State(api): State<Api>, uri: Uri) -> Answer<StoresShape> {
     listed(api, states).await
 }
 
-/// With the names of states: `?state=Down`.
+/// Filters by state name: `?state=Down`.
 async fn check(State(api): State<Api>, uri: Uri) -> Answer<StoresShape> {
     let parameters = Parameters::of(&uri);
     let states: Result<_, Refusal> =
@@ -99,7 +99,7 @@ async fn store(State(api): State<Api>, Path(id): Path<String>) -> Answer<StoreSh
     .await
 }
 
-/// Each label that a store has, once.
+/// The distinct labels of all stores.
 async fn labels(State(api): State<Api>) -> Answer<Vec<Value>> {
     let cluster = api.shared.cluster();
     let all = cluster.stores()?.flat_map(|record| &record.store.labels);
@@ -107,7 +107,7 @@ async fn labels(State(api): State<Api>) -> Answer<Vec<Value>> {
     Ok(Json(distinct.iter().map(|(key, value)| json!({ "key": key, "value": value })).collect()))
 }
 
-/// The stores with a label whose key contains `name` and whose value contains `value`, in either case.
+/// The stores with a label whose key contains `name` and whose value contains `value`, ignoring case.
 async fn by_label(State(api): State<Api>, uri: Uri) -> Answer<StoresShape> {
     let parameters = Parameters::of(&uri);
     let [name, value] =
@@ -132,9 +132,9 @@ async fn limits(State(api): State<Api>) -> Answer<BTreeMap<u64, LimitShape>> {
     Ok(Json(alive.map(|look| (look.record.store.id, LimitShape::new(look))).collect()))
 }
 
-// ---- Their life -------------------------------------------------------------------------------------
+// ---- Lifecycle --------------------------------------------------------------------------------------
 
-/// Begins to empty a store; with `?force=true` its disk is taken to be gone.
+/// Starts emptying a store. `?force=true` also declares its disk destroyed.
 async fn remove(State(api): State<Api>, Path(id): Path<String>, uri: Uri) -> Answer<String> {
     let (id, is_destroyed) = (store_id(&id)?, Parameters::of(&uri).is_on("force"));
     empty(&api, id, is_destroyed).await
@@ -172,10 +172,10 @@ async fn remove_tombstones(State(api): State<Api>) -> Answer<String> {
     Ok(Json(format!("{count} tombstones are removed.")))
 }
 
-// ---- What is set about them -------------------------------------------------------------------------
+// ---- Labels, weights and limits ---------------------------------------------------------------------
 
-/// The body has labels and their values; an empty value takes a label away. With `?force=true` all others go, but for
-/// the one by which the store tells its API version.
+/// The body maps labels to values; an empty value deletes a label. `?force=true` deletes all other labels except the
+/// API version label.
 async fn set_labels(
     State(api): State<Api>,
     Path(id): Path<String>,
@@ -232,14 +232,14 @@ async fn set_weights(
     Ok(Json("The store's weight is updated.".to_string()))
 }
 
-/// A limit, for one way or for both.
+/// A store limit for additions, removals or both.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Limit {
     rate: u32,
     #[serde(rename = "type")]
     way: Option<String>,
-    /// Only for stores that have all these.
+    /// Restricts the change to stores with all these labels.
     #[serde(default)]
     labels: BTreeMap<String, String>,
 }

@@ -3,8 +3,7 @@
 use crate::hex::digit;
 pub(super) use crate::hex::{from_hexadecimal, hexadecimal};
 
-/// The bytes that `text` stands for in a path: `%7A` is one byte, a percent sign that no two digits
-/// follow is itself.
+/// Decodes escapes such as `%7A`. A percent sign without two hex digits after it is kept as is.
 pub(super) fn percent_decoded(text: &str) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(text.len());
     let mut rest = text.as_bytes();
@@ -41,7 +40,7 @@ pub(super) fn size(bytes: u64) -> String {
     format!("{number}{}", UNITS[unit])
 }
 
-/// A time in UTC as RFC 3339 has it, which programs parse: `2026-03-01T12:00:00.250Z`.
+/// Formats a time as RFC 3339 in UTC: `2026-03-01T12:00:00.250Z`.
 pub(super) fn calendar(wall_ms: u64) -> String {
     let (seconds, milliseconds) = (wall_ms / 1_000, wall_ms % 1_000);
     let (days, second) = (seconds / 86_400, seconds % 86_400);

@@ -1,16 +1,17 @@
-//! `balance-hot-region`: evens out the load of stores. A leader bears what is read and written
-//! ([`RegionRecord::rate`]), every replica what is written. The cheapest remedy that helps is taken:
+//! `balance-hot-region`: evens out the load of stores. A leader carries reads and writes ([`RegionRecord::rate`]);
+//! every replica carries writes. The cheapest remedy that helps is used:
 //!
-//! 1. The store that leads the most load *hands over* its busiest region that another replica's store can take.
-//! 2. The store that is written most *moves a replica* to a store that is written less.
-//! 3. The store that leads the most load *moves the leader's replica* to a store that leads less.
-//! 4. It *splits* a region of which another store could take half the load, but not all.
+//! 1. *Transfer leadership* from the store with the most leader load, for its busiest region that a follower can take.
+//! 2. *Move a replica* from the store with the most write load to one with less.
+//! 3. *Move the leader's replica* from the store with the most leader load to one with less.
+//! 4. *Split* a region if another store could take half its load, but not all.
 //!
-//! The last three cost a copy or cannot be undone: they are for regions that stay hot ([`Picture::stays_hot`]).
+//! The last three cost a copy or cannot be undone, so they are only for regions that stay hot ([`Picture::stays_hot`]).
 //!
-//! **Invariants.** Each move makes the writes of two stores more alike, or what they lead without making their writes
-//! less alike: so moves come to an end. A split halves the size, and none is asked for below [`SPLIT_MIB_MIN`] or for
-//! a region that the last one has not made smaller: so one hot key, or the end of a queue, costs a few splits.
+//! **Invariants.** Each move narrows the gap in write load between two stores, or narrows the gap in leader load
+//! without widening that in write load, so balancing terminates. A split halves the size, and is not requested below
+//! [`SPLIT_MIB_MIN`] or if the last split did not shrink the region. So one hot key, or the tail of a queue, causes
+//! only a few splits.
 //!
 //! What it does not do: it does not know which keys of a region are hot, and does not count reads at followers.
 
@@ -34,17 +35,17 @@ use crate::rules::Fit;
 /// Percent of the mean by which two stores must differ.
 const TOLERANCE_PERCENT: i64 = 25;
 
-/// Busy regions that are looked at.
+/// The number of busiest regions considered.
 const LOOKED_AT: usize = 32;
 
 /// Smaller regions are not split: sizes are known in whole MiB, and regions are never merged again.
 const SPLIT_MIB_MIN: u64 = 2;
 
-/// Regions whose split was asked for, with their MiB then, and when. One that is no smaller since could not be split,
-/// or grows at its end, where its load stays: another split would not help.
+/// Requested splits, with the region's MiB and the time. A region that has not shrunk since either cannot be split, or
+/// grows at its end, where the load stays. Another split would not help.
 pub(super) type Splits = BTreeMap<RegionId, (u64, Moment)>;
 
-/// A split is remembered for so long, and then for as long as its region stays hot.
+/// A split is remembered this long, and then for as long as its region stays hot.
 const SPLIT_MEMORY: Duration = Duration::from_secs(3_600);
 
 /// One kind of load on the stores.
@@ -71,8 +72,8 @@ impl Loads {
         self.most - self.stores[0].0 <= self.tolerance
     }
 
-    /// The stores that can take a rate from the busiest without having more than that one then. For a load that lasts
-    /// it is enough if the higher of the two falls by the tolerance.
+    /// The stores that can take `rate` from the busiest store without overtaking it. For a lasting load, it is enough
+    /// that the maximum of the two falls by the tolerance.
     fn takers(&self, rate: u64, lasts: bool) -> impl Iterator<Item = StoreId> {
         let rate = i64::try_from(rate).unwrap_or(i64::MAX);
         let limit = self.most - if lasts { rate.min(self.tolerance) } else { rate };
@@ -114,7 +115,7 @@ pub(super) fn plan(
         .or_else(|| lasting().find_map(|record| split(picture, record, &led, splits, report)))
 }
 
-/// Whether the writes of two stores do not differ more when a replica has gone from one to the other.
+/// Whether the move does not widen the gap in write load between the two stores.
 pub(super) fn keeps_writes_even(
     picture: &Picture<'_>,
     record: &RegionRecord,
@@ -125,7 +126,7 @@ pub(super) fn keeps_writes_even(
     rate == 0 || picture.write_score(to).saturating_add(rate) <= picture.write_score(from)
 }
 
-/// The regions with the highest rates that may be touched.
+/// The busiest regions that have neither an operator nor a cooldown.
 fn busiest<'a>(
     picture: &'a Picture<'_>,
     rates: &'a BTreeSet<(u64, RegionId)>,

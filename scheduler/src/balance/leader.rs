@@ -1,14 +1,12 @@
-//! `balance-leader`: as many leaders on every store, by weight.
+//! `balance-leader`: evens out the number of leaders per store, by weight.
 //!
-//! 1. Stores that are up, without those that shall lead nothing or everything, are sorted by their score.
-//! 2. A few regions led from the store with the most are looked at: each would best be led from the one of its voters
-//!    whose store has the fewest.
-//! 3. If none can go, a few regions that the store with the fewest has a voter of are looked at.
-//! 4. Placement rules may tie both of these stores. Then a region of each store between them is looked at.
+//! 1. Sort the stores that are up by score, leaving out those whose leaders are evicted or granted.
+//! 2. Sample regions led by the top store, and transfer one to its voter on the store with the fewest leaders.
+//! 3. Failing that, sample regions with a voter on the bottom store.
+//! 4. Placement rules may pin both of these stores. In that case, try one region of each other store.
 //!
-//! **It undoes nothing of what [`super::hot`] does.** That one evens the load, and the store of one very busy region
-//! may lead little else then. So a busy region goes nowhere for the sake of numbers where the loads would differ more
-//! by it: of the two, each makes its own measure better, and this one never makes the other's worse.
+//! **It never undoes the work of [`super::hot`].** That balancer evens out load, so the store of one very busy region
+//! may lead little else. This one therefore never transfers a busy region if that would widen the gap in load.
 
 use std::collections::BTreeSet;
 
@@ -23,10 +21,10 @@ use crate::operator::{Kind, Plan, Priority, Step, Task};
 use crate::picture::Picture;
 use crate::region_tree::RegionRecord;
 
-/// Fewer leaders than this are not worth a beginning.
+/// Balancing starts only at a difference of more than this many leaders.
 const LEADERS_MIN: f64 = 2.0;
 
-/// What part of the tolerance is left when it ends.
+/// Balancing stops at this fraction of the tolerance.
 const REST: f64 = 0.2;
 
 pub(super) fn plan(
@@ -78,7 +76,7 @@ pub(super) fn plan(
     None
 }
 
-/// The region, if it may be touched.
+/// Returns the region if its leadership may be transferred.
 fn pick<'a>(
     picture: &Picture<'a>,
     id: Option<RegionId>,
@@ -92,7 +90,7 @@ fn pick<'a>(
     Some(record)
 }
 
-/// Leadership for the voter on the one of `stores` with the fewest leaders, if that makes them more alike.
+/// Plans a transfer to the voter with the lowest leader score among `stores`, if that improves the balance.
 fn best_heir(
     picture: &Picture<'_>,
     record: &RegionRecord,
@@ -116,8 +114,7 @@ fn best_heir(
     heirs.into_iter().find_map(|heir| offer(picture, record, heir, "balance-leader", report))
 }
 
-/// Whether the loads of two stores do not differ more when a region has gone from one to the other. What is not busy
-/// does not count.
+/// Whether the transfer does not widen the gap in load between the two stores. Always true unless the region is busy.
 fn keeps_load_even(
     picture: &Picture<'_>,
     record: &RegionRecord,
@@ -129,7 +126,7 @@ fn keeps_load_even(
         || picture.rate_score(to).saturating_add(rate) <= picture.rate_score(from)
 }
 
-/// Leadership for a replica, if it may lead; otherwise it is noted why not.
+/// Plans a transfer to `heir` if it may lead; otherwise notes the reason in `report`.
 pub(super) fn offer(
     picture: &Picture<'_>,
     record: &RegionRecord,
@@ -146,7 +143,7 @@ pub(super) fn offer(
     Some(hand_over(record, heir, name, Kind::Leader))
 }
 
-/// A transfer of leadership for comfort.
+/// A leadership transfer at balancing priority.
 pub(super) fn hand_over(
     record: &RegionRecord,
     heir: &Peer,

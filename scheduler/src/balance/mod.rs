@@ -1,21 +1,21 @@
-//! Balancers: what could be better although nothing is wrong. Each looks at stores as a whole and moves one replica
-//! or one leader at a time; the cluster asks again until it has no more wishes, or a limit is reached.
+//! Balancers improve the distribution of healthy regions. Each compares whole stores and plans to move one replica or
+//! leader at a time. The cluster calls it repeatedly, until it has no plan or a limit is reached.
 //!
 //! | name | what it does | on by default |
 //! | --- | --- | --- |
-//! | `balance-leader` | as many leaders on every store, by weight | yes |
-//! | `balance-region` | as much data on every store, by weight and space | yes |
+//! | `balance-leader` | evens out leader counts, by weight | yes |
+//! | `balance-region` | evens out data, by weight and free space | yes |
 //! | `balance-hot-region` | moves leaders and replicas of regions under load, and splits them | yes |
-//! | `evict-slow-store` | leads nothing from a store that is slow | yes |
-//! | `evict-leader` | leads nothing from some stores | no |
-//! | `grant-leader` | leads everything it can from some stores | no |
-//! | `shuffle-leader`, `shuffle-region` | moves what comes, for tests | no |
+//! | `evict-slow-store` | moves all leaders off a slow store | yes |
+//! | `evict-leader` | moves all leaders off the given stores | no |
+//! | `grant-leader` | moves all possible leaders to the given stores | no |
+//! | `shuffle-leader`, `shuffle-region` | makes random moves, for tests | no |
 //!
-//! **Invariants.** A balancer never touches a region that has an operator. It moves replicas only of regions that are
-//! whole, and leadership only where all replicas follow that are not given up. What it does makes stores more alike
-//! even when all operators under way are counted as done: so it comes to an end, and does not begin again before the
-//! difference is worth it ([`Evenness`]). No balancer undoes what another one has done, and the leadership of a busy
-//! region changes at most once a minute for the sake of balance.
+//! **Invariants.** A balancer never touches a region that has an operator. It moves replicas only in fully replicated,
+//! healthy regions, and leadership only if every replica is healthy or dead. Each move improves the balance even with
+//! all running operators counted as done, so balancing terminates; it resumes only at a significant difference
+//! ([`Hysteresis`]). No balancer undoes another's work, and balancing moves a busy region's leadership at most once a
+//! minute.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -37,40 +37,31 @@ mod shuffle;
 mod slow;
 mod stores;
 
-/// Regions that are looked at on one store before another one is tried.
+/// Regions sampled per store.
 const TRIES: usize = 10;
 
-/// Bytes a second from which on a region counts as busy: well below [`HOT_RATE`], so that one whose rate goes up and
-/// down around that does not go to and fro with it.
+/// Bytes per second at which a region counts as busy. Well below [`HOT_RATE`], so that a region whose rate hovers
+/// around that value is not moved back and forth.
 const BUSY_RATE: u64 = HOT_RATE / 2;
 
-/// Sentences of one decision that are kept.
+/// The most reasons kept per decision.
 const REASONS_MAX: usize = 16;
 
-/// The balancers there are.
+/// The available balancers. See the table in the module docs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Name {
-    /// See the table.
     BalanceLeader,
-    /// See the table.
     BalanceRegion,
-    /// See the table.
     BalanceHotRegion,
-    /// See the table.
     EvictSlowStore,
-    /// See the table.
     EvictLeader,
-    /// See the table.
     GrantLeader,
-    /// See the table.
     ShuffleLeader,
-    /// See the table.
     ShuffleRegion,
 }
 
 impl Name {
-    /// All of them.
     pub(crate) const ALL: [Name; 8] = [
         Name::BalanceLeader,
         Name::BalanceRegion,
@@ -82,7 +73,7 @@ impl Name {
         Name::ShuffleRegion,
     ];
 
-    /// As people and files write it.
+    /// The name in the API and on disk.
     pub fn text(self) -> &'static str {
         match self {
             Name::BalanceLeader => "balance-leader",
@@ -96,7 +87,7 @@ impl Name {
         }
     }
 
-    /// Reads a name, also in PD's form with `-scheduler` at its end.
+    /// Parses a name, with or without PD's `-scheduler` suffix.
     pub fn parse(text: &str) -> Result<Name> {
         let short = text.strip_suffix("-scheduler").unwrap_or(text);
         let known = Name::ALL.into_iter().find(|name| name.text() == short);
@@ -106,7 +97,7 @@ impl Name {
         })
     }
 
-    /// Whether it is told which stores it is about.
+    /// Whether the balancer takes a list of stores.
     pub fn has_stores(self) -> bool {
         matches!(self, Name::EvictLeader | Name::GrantLeader)
     }
@@ -120,24 +111,21 @@ impl Name {
     }
 }
 
-/// A balancer that is on. Durable.
+/// An enabled balancer. Durable.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Spec {
-    /// Which one.
     pub name: Name,
-    /// What stores it is about, if it is about some.
+    /// The stores it applies to, if it takes any.
     #[serde(default)]
     pub stores: BTreeSet<u64>,
 }
 
-/// What a balancer has last decided, and why.
+/// A balancer's latest decision and its reasons.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Report {
-    /// When.
     pub at: Moment,
-    /// In a sentence.
     pub summary: String,
-    /// What stood in the way, a sentence for each region and store.
+    /// The obstacles, one sentence per region and store.
     pub reasons: Vec<String>,
 }
 
@@ -156,7 +144,7 @@ impl Report {
     }
 }
 
-/// Chance that can be replayed.
+/// A deterministic random number generator.
 #[derive(Debug)]
 pub struct Chance {
     seed: u64,
@@ -175,8 +163,8 @@ impl Chance {
     }
 }
 
-/// Keeps a balancer from beginning again over nothing: it begins when the stores differ by the tolerance, and then
-/// goes on until they are as even as moves can make them.
+/// Keeps a balancer from reacting to small differences: it starts when stores differ by the tolerance, and then
+/// continues until they are as even as moves can make them.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Evenness {
     is_moving: bool,
@@ -190,13 +178,13 @@ impl Evenness {
         self.is_moving
     }
 
-    /// Nothing could be moved: it begins anew.
+    /// Returns to the starting threshold, after no move was possible.
     fn rest(&mut self) {
         self.is_moving = false;
     }
 }
 
-/// A balancer with what it remembers.
+/// A balancer and its state.
 #[derive(Debug)]
 struct Balancer {
     spec: Spec,
@@ -205,18 +193,18 @@ struct Balancer {
     report: Report,
 }
 
-/// How a balancer stands, for people.
+/// A balancer's status, for display.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Standing {
     /// Which one, and about what.
     pub spec: Spec,
-    /// How long it still pauses.
+    /// The remaining pause.
     pub pauses_for: Option<Duration>,
-    /// What it last decided.
+    /// The latest decision.
     pub report: Report,
 }
 
-/// All balancers that are on.
+/// All enabled balancers.
 #[derive(Debug)]
 pub struct Balancers {
     on: Vec<Balancer>,
@@ -224,12 +212,12 @@ pub struct Balancers {
     /// A slow store.
     patient: slow::Patient,
     splits: hot::Splits,
-    /// Stores that an eviction is for.
+    /// Stores whose leaders are being evicted.
     no_leaders: BTreeSet<StoreId>,
 }
 
 impl Balancers {
-    /// Those that are on by default.
+    /// Enables the default balancers.
     pub fn new(seed: u64) -> Balancers {
         let on = [
             Name::BalanceLeader,
@@ -249,7 +237,7 @@ impl Balancers {
         balancers
     }
 
-    /// Turns exactly these on. What goes on keeps its memory.
+    /// Enables exactly these balancers. Those already enabled keep their state.
     pub fn install(&mut self, specs: Vec<Spec>) {
         let mut before = std::mem::take(&mut self.on);
         let balancer = |spec: Spec| {
@@ -277,17 +265,16 @@ impl Balancers {
         self.no_leaders = wanted.chain(self.patient.store()).collect();
     }
 
-    /// What is on.
     pub fn specs(&self) -> Vec<Spec> {
         self.on.iter().map(|balancer| balancer.spec.clone()).collect()
     }
 
-    /// Stores that shall lead nothing.
+    /// Stores whose leaders are being evicted.
     pub fn no_leaders(&self) -> &BTreeSet<StoreId> {
         &self.no_leaders
     }
 
-    /// Pauses a balancer until a moment, or lets it go on. False if it is not on.
+    /// Pauses a balancer, or resumes it with `None`. Returns false if it is not enabled.
     pub fn pause(&mut self, name: Name, until: Option<Moment>) -> bool {
         let found = self.on.iter_mut().find(|balancer| balancer.spec.name == name);
         found.map(|balancer| balancer.paused_until = until).is_some()
@@ -306,17 +293,15 @@ impl Balancers {
         self.on.iter().map(standing).collect()
     }
 
-    /// How many are on.
     pub fn len(&self) -> usize {
         self.on.len()
     }
 
-    /// Whether none is on.
     pub fn is_empty(&self) -> bool {
         self.on.is_empty()
     }
 
-    /// What the balancer at this place wants done next, if anything.
+    /// Returns the next plan of the balancer at index `place`, if any.
     pub fn next(&mut self, place: usize, picture: &Picture<'_>) -> Option<Plan> {
         let now = picture.now;
         let granted: BTreeSet<StoreId> = self
@@ -398,12 +383,12 @@ fn mean(scored: &[(StoreId, f64)]) -> f64 {
     scored.iter().map(|(_, score)| score).sum::<f64>() / scored.len().max(1) as f64
 }
 
-/// Whether a region has nothing under way.
+/// Whether the region has no operator.
 fn is_free(picture: &Picture<'_>, id: RegionId) -> bool {
     picture.operators.get(id).is_none()
 }
 
-/// Whether it has also not just changed its leader for balance, if it is busy: each time costs its clients a pause.
+/// Whether the region has no operator and, if busy, no recent leader move by a balancer. Each move stalls its clients.
 fn is_at_rest(picture: &Picture<'_>, record: &RegionRecord) -> bool {
     let id = record.id();
     let is_busy = record.rate() >= BUSY_RATE;

@@ -2,13 +2,13 @@
 //!
 //! 1. Stores that are up are sorted by their score. If fullest and emptiest differ by no more than the tolerance,
 //!    nothing is done.
-//! 2. From the fullest on: a few of its regions are looked at; those whose replica there needs a snapshot anyway
-//!    first, then those that are led from elsewhere, then others.
-//! 3. From the emptiest on: a store that may take the replica, where it stands no closer to the others, and that is
-//!    still emptier than the source when the move is done.
+//! 2. Sources are tried fullest first, sampling a few regions of each: first replicas that need a snapshot anyway, then
+//!    followers, then leaders.
+//! 3. Targets are tried emptiest first. A target must be eligible, no closer to the other replicas, and still emptier
+//!    than the source after the move.
 //!
-//! **It undoes nothing of what [`super::hot`] does.** Of a region that stays hot it moves no leader's replica, and
-//! another one only where the writes of the two stores do not differ more by it.
+//! **It never undoes the work of [`super::hot`].** In a region that stays hot it does not move the leader's replica,
+//! and moves another only if that does not widen the gap in write load.
 
 use skerry_proto::types::{RegionId, StoreId};
 
@@ -20,10 +20,10 @@ use crate::operator::{Goal, Kind, Plan, Priority, Task};
 use crate::picture::Picture;
 use crate::region_tree::RegionRecord;
 
-/// Below so many regions of average size a difference is not worth a beginning.
+/// Balancing starts only at a difference of more than this many average regions.
 const REGIONS_MIN: f64 = 3.0;
 
-/// What part of the tolerance is left when it ends.
+/// Balancing stops at this fraction of the tolerance.
 const REST: f64 = 0.2;
 
 pub(super) fn plan(
@@ -50,7 +50,7 @@ pub(super) fn plan(
     }
     let mut is_possible = false;
     for (place, (source, score)) in scored.iter().enumerate() {
-        // Those below would gain by it.
+        // The stores with a lower score, emptiest first.
         let targets: Vec<StoreId> =
             scored[place + 1..].iter().rev().map(|(target, _)| *target).collect();
         if score - emptiest.1 <= tolerance * REST {
@@ -82,7 +82,7 @@ pub(super) fn plan(
     None
 }
 
-/// See the head of this file.
+/// Whether the move preserves the work of the hot region balancer. See the module docs.
 fn keeps_load(picture: &Picture<'_>, record: &RegionRecord, from: StoreId, to: StoreId) -> bool {
     !picture.stays_hot(record)
         || (!record.is_led_from(from) && keeps_writes_even(picture, record, from, to))
@@ -107,7 +107,7 @@ fn candidates(picture: &Picture<'_>, source: StoreId, chance: &mut Chance) -> Ve
     all.filter(|id| is_free(picture, *id)).collect()
 }
 
-/// The move of a region's replica off `source` to the first of `targets` that may take it, with that store.
+/// Plans a move of the replica on `source` to the first eligible store of `targets`. Returns that store and the goal.
 pub(super) fn move_one(
     picture: &Picture<'_>,
     record: &RegionRecord,

@@ -1,5 +1,4 @@
-//! `shuffle-leader` and `shuffle-region`: move anything anywhere it may stand, for tests. Which region and which store
-//! follows from the scheduler's seed.
+//! `shuffle-leader` and `shuffle-region`: random but valid moves, for tests. The scheduler's seed determines them.
 
 use skerry_proto::metapb::Peer;
 use skerry_proto::types::StoreId;
@@ -50,7 +49,7 @@ pub(super) fn region(
     Some(Plan { region: record.id(), name: "shuffle-region", kind, priority, task })
 }
 
-/// Any region that may be touched.
+/// Picks a random healthy region without an operator.
 fn pick<'a>(
     picture: &Picture<'a>,
     kind: Kind,

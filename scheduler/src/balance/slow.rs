@@ -1,14 +1,15 @@
-//! `evict-slow-store`: leaders leave a store that says that it is slow, such as one whose disk fails, until it has been
-//! well for a while. Each write waits for its leader's disk, and of followers only for the faster half.
+//! `evict-slow-store`: moves leaders off a store that reports being slow, for instance from a failing disk, until it
+//! has been healthy for a while. A write always waits for the leader's disk, but only for the faster half of the
+//! followers.
 //!
-//! 1. Stores tell a score with their heartbeats: 1 is well, from [`SLOW`] on they are slow, 100 is the worst.
-//! 2. The slowest store is taken, if most are not slow: where most are, the load is to blame and not a disk, and
-//!    leaders would only be crowded on the last ones that stand.
-//! 3. It leads nothing more, like a store of `evict-leader`, until it has been [`WELL`] for [`RECOVERY`] without a
-//!    break; then `balance-leader` brings leaders back.
+//! 1. Stores report a score in their heartbeats: 1 is healthy, [`SLOW`] and above is slow, 100 is the worst.
+//! 2. The slowest store is chosen, unless most stores are slow. Then the cause is load rather than a disk, and eviction
+//!    would only crowd leaders onto the remaining stores.
+//! 3. Its leaders are evicted, as with `evict-leader`, until its score has stayed at or below [`WELL`] for
+//!    [`RECOVERY`]. Then `balance-leader` brings leaders back.
 //!
-//! **Invariant.** One store at a time is kept from leading. Slow ones that are not are no targets either
-//! ([`crate::filter`]), but keep what they lead.
+//! **Invariant.** At most one store is evicted at a time. Other slow stores keep their leaders, but get no new ones
+//! ([`crate::filter`]).
 
 use std::time::Duration;
 
@@ -20,17 +21,17 @@ use crate::operator::Plan;
 use crate::picture::Picture;
 use crate::stores::{Liveness, SLOW};
 
-/// Up to this score a store is well.
+/// The highest score that counts as healthy.
 const WELL: u64 = 10;
 
-/// How long it must be so before it leads again: a disk that fails has good minutes.
+/// How long a store must stay healthy before it leads again: even a failing disk has good minutes.
 const RECOVERY: Duration = Duration::from_secs(600);
 
-/// The store that is kept from leading, if there is one.
+/// The slow store that is being evicted, if any.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Patient {
     store: Option<StoreId>,
-    /// Since when it has been well.
+    /// When it became healthy again.
     well_since: Option<Moment>,
 }
 
@@ -40,7 +41,7 @@ impl Patient {
         self.store
     }
 
-    /// Looks at what stores say.
+    /// Picks a slow store, or releases the current one if it has recovered or is gone.
     fn look(&mut self, picture: &Picture<'_>) {
         let Some(store) = self.store else {
             self.store = slowest(picture);
@@ -61,7 +62,7 @@ impl Patient {
     }
 }
 
-/// The slowest of the stores that are slow, if these are not most.
+/// The slowest slow store, unless most stores are slow.
 fn slowest(picture: &Picture<'_>) -> Option<StoreId> {
     let all = stores_up(picture);
     let slow: Vec<StoreId> =

@@ -1,4 +1,4 @@
-//! `evict-leader` and `grant-leader`: leaders away from some stores, or towards them, until it is turned off.
+//! `evict-leader` and `grant-leader`: move leaders off or onto the given stores, until disabled.
 //!
 //! Other balancers respect both: nothing is handed to a store that leaders are evicted from, and a store that is
 //! granted leaders takes no part in `balance-leader`.
@@ -43,7 +43,7 @@ pub(super) fn grant(
     chance: &mut Chance,
     report: &mut Report,
 ) -> Option<Plan> {
-    // Also what another store is granted stays there.
+    // Do not take leaders from another granted store.
     let is_granted =
         |record: &RegionRecord| record.leader.is_none_or(|leader| stores.contains(&leader.store()));
     for store in stores {
@@ -59,7 +59,7 @@ pub(super) fn grant(
     None
 }
 
-/// Some regions out of a bag that may be touched.
+/// Samples regions that have no operator.
 fn a_few<'a>(
     picture: &'a Picture<'_>,
     bag: &'a Bag,

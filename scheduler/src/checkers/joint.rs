@@ -1,5 +1,5 @@
-//! Leaves joint configurations: what a restart of the scheduler, or an operator that was cancelled, has left between
-//! two. Somebody of the new configuration may have to wait for it, and no other change is possible before.
+//! Leaves joint configurations left behind by a scheduler restart or a cancelled operator. Members of the new
+//! configuration may be waiting for this, and no other change is possible until then.
 
 use skerry_raftstore::region::is_joint;
 
@@ -9,7 +9,6 @@ use crate::picture::Picture;
 use crate::planted::Planted;
 use crate::region_tree::RegionRecord;
 
-/// See the module.
 pub fn check(picture: &Picture<'_>, record: &RegionRecord) -> Verdict {
     if !is_joint(&record.region) || picture.planted == Some(Planted::JointNeverLeft) {
         return Verdict::Well;

@@ -1,15 +1,13 @@
-//! Learners that stand without an operator, as a restart of the scheduler leaves them.
+//! Handles learners without an operator, such as those left by a scheduler restart.
 //!
-//! 1. One that has the data, on a store that is up, gets its vote if the region has fewer voters than it should.
-//!    Under placement rules [`super::rule`] decides that.
-//! 2. One whose store is down or being emptied, or that its leader does not hear for as long, goes: it would be waited
-//!    for without end.
-//! 3. So does one that has not got its data in the time that its size needs; its store is given a rest
-//!    ([`crate::stores::Intake`]), and the region gets its replica elsewhere. One that somebody has asked for by hand
-//!    stays.
+//! 1. A learner that has caught up, on a store that is up, is promoted if the region lacks voters. Under placement
+//!    rules [`super::rule`] decides that.
+//! 2. A learner is removed if its store is down or being emptied, or its leader has not heard from it for the down
+//!    timeout. Otherwise the region would wait for it for ever.
+//! 3. A learner is also removed if its data is overdue for its size, unless it was added manually. The failure counts
+//!    against its store ([`crate::stores::Intake`]), and the region gets its replica elsewhere.
 //!
-//! What it does not do: a learner that still needs its data is waited for until then; one that nobody needs is the
-//! business of [`super::replica`].
+//! What it does not do: it leaves a learner alone while it catches up. [`super::replica`] removes surplus learners.
 
 use skerry_proto::metapb::Peer;
 
@@ -19,10 +17,9 @@ use crate::picture::Picture;
 use crate::planted::Planted;
 use crate::region_tree::RegionRecord;
 
-/// What it is called when a learner is given up.
+/// The name of the operator that abandons a learner.
 pub const GIVE_UP: &str = "remove-starved-learner";
 
-/// See the module.
 pub fn check(picture: &Picture<'_>, record: &RegionRecord) -> Verdict {
     let learners = || record.region.peers.iter().filter(|peer| peer.is_learner());
     let plan = |name, task| {
@@ -37,7 +34,7 @@ pub fn check(picture: &Picture<'_>, record: &RegionRecord) -> Verdict {
     if let Some(ready) = learners().find(is_ready).filter(|_| lacks_voters) {
         return plan("promote-learner", Task::Do(Step::Promote(*ready)));
     }
-    // For a learner one witness is enough: nothing rests on it.
+    // For a learner the leader's report alone is enough: no quorum depends on it.
     let is_hopeless = |peer: &&Peer| {
         picture.must_leave(record, peer) || record.silence_of(peer) > picture.patience.down
     };

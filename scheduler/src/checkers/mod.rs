@@ -1,17 +1,15 @@
-//! Checkers: what is wrong with one region, and what to do about it. Asked with every heartbeat and by the patrol.
+//! Checkers find a region's problems and plan repairs. They run on every heartbeat and from the patrol.
 //!
-//! In this order, the first that has something to do:
+//! They run in this order, and the first plan wins:
 //!
-//! 1. [`joint`]: a region between two configurations leaves it; nothing else can be done before.
-//! 2. [`learner`]: a learner that has the data gets its vote if one is missing. One that has become hopeless, or does
-//!    not get its data, goes.
-//! 3. [`replica`]: too many voters, too few, on stores that are down or being emptied, in a worse place than need
-//!    be; and learners that nobody needs. Where placement rules apply, [`rule`] stands in its place.
-//! 4. [`split`]: a region that has grown beyond the size an operator has set.
+//! 1. [`joint`]: leaves a joint configuration, which blocks all other changes.
+//! 2. [`learner`]: promotes a caught-up learner if a voter is missing; removes learners that are dead or get no data.
+//! 3. [`replica`]: fixes the number of voters, replaces those on down or offline stores, improves placement, and
+//!    removes surplus learners. Where placement rules apply, [`rule`] runs instead.
+//! 4. [`split`]: splits a region that exceeds the configured size.
 //!
-//! **Invariant.** The first two follow from the region alone and are done at any time. The others compare stores:
-//! before enough is known ([`Picture::is_prepared`]) they would take the first store that speaks for the only
-//! one.
+//! **Invariant.** The first two depend only on the region and always run. The others compare stores, so they wait for
+//! [`Picture::is_prepared`]; otherwise they would take the first store that reports for the only one.
 
 use std::fmt;
 
@@ -27,25 +25,25 @@ pub mod replica;
 pub mod rule;
 pub mod split;
 
-/// What a checker says.
+/// A checker's result.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Verdict {
     /// Nothing is wrong.
     Well,
-    /// This is to be done.
+    /// This plan should start.
     Do(Plan),
     /// Something is wrong, and nothing can be done about it now.
     Stuck(Trouble),
 }
 
-/// What cannot be done, and why not.
+/// A blocked repair, and the reasons.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Trouble {
     /// What should be done.
     pub wish: String,
-    /// Which stores could not serve for it.
+    /// The stores that were rejected.
     pub refusals: Vec<Refusal>,
-    /// Whether it is a repair that waits for others to end.
+    /// Whether the limit on concurrent repairs blocks it.
     pub is_crowded_out: bool,
 }
 
@@ -62,7 +60,7 @@ impl Trouble {
         Trouble { wish, refusals: Vec::new(), is_crowded_out }
     }
 
-    /// A wish that one store stands against.
+    /// An action blocked by one store.
     pub fn because(
         wish: impl Into<String>,
         store: skerry_proto::types::StoreId,
@@ -127,7 +125,7 @@ impl fmt::Display for Trouble {
     }
 }
 
-/// What is to be done about a region.
+/// Runs the checkers on a region.
 pub fn check(picture: &Picture<'_>, record: &RegionRecord) -> Verdict {
     let at_any_time = [joint::check, learner::check];
     let placement = if picture.is_plain(record) { replica::check } else { rule::check };
@@ -136,7 +134,7 @@ pub fn check(picture: &Picture<'_>, record: &RegionRecord) -> Verdict {
     first_to_do(at_any_time.iter().chain(later).map(|checker| checker(picture, record)))
 }
 
-/// The first verdict with something to do, else the first that is stuck.
+/// The first verdict with a plan, or else the first that is stuck.
 fn first_to_do(verdicts: impl Iterator<Item = Verdict>) -> Verdict {
     let mut stuck = Verdict::Well;
     for verdict in verdicts {

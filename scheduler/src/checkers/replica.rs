@@ -1,22 +1,22 @@
-//! Whether a plain region ([`crate::rules`]) has the replicas it should have, where they should be.
+//! Checks the number and placement of the replicas of a plain region ([`crate::rules`]).
 //!
-//! The first that fits:
+//! The first case that applies wins:
 //!
-//! 1. *Too many voters*: one goes, and the leader only if it alone has to leave its store. One that has to leave goes
-//!    first, then one that does not follow, then the worst placed, then that of the fullest store. So a removal never
-//!    costs a majority that there was.
-//! 2. *Too few*: a replica on the best store, without a vote until it has the data. One at a time: a region of one
-//!    replica would otherwise have to wait, for every write, for one that is still empty.
-//! 3. *Dead*: a voter that neither the scheduler nor its leader hears any more ([`Picture::is_dead`]) is exchanged for
-//!    a new one. With it there are as many voters as before at every moment. If the store speaks again before the new
-//!    one has its data, the old one stays.
-//! 4. *Leaving*: the same for a store that is being emptied; its leaders hand over first.
-//! 5. *Not needed*: learners beyond that go, but for those that somebody has asked for by hand. Before, one that is
-//!    being fed is waited for: it will be what is missing.
-//! 6. *Misplaced*: a voter is exchanged if a store has fewer other replicas close to it, by the location labels. Only
-//!    the patrol looks for that.
+//! 1. *Too many voters*: remove one. Prefer a voter that must leave its store, then an unhealthy one, then the worst
+//!    placed, then the one on the fullest store, so a removal never loses an existing quorum. The leader is removed
+//!    only if it alone must leave.
+//! 2. *Too few*: add a replica on the best store, as a learner until it has the data, and one at a time. Otherwise
+//!    every write to a single-replica region would wait for an empty replica.
+//! 3. *Dead*: replace a voter that neither the scheduler nor its leader hears from ([`Picture::is_dead`]), keeping the
+//!    number of voters constant. If its store returns before the new replica has its data, the old one stays.
+//! 4. *Leaving*: the same for a store that is being emptied; a leader there transfers leadership first.
+//! 5. *Not needed*: remove the remaining learners, except manually added ones.
+//! 6. *Misplaced*: move a voter if another store is farther from the other replicas, by the location labels. Only the
+//!    patrol checks this.
 //!
-//! The best store is the one with the fewest other replicas close to it, of those the one with the lowest score.
+//! Cases 2 to 4 wait while a learner is catching up, since it will become the missing voter.
+//!
+//! The best store has the fewest other replicas nearby, and then the lowest score.
 
 use skerry_proto::metapb::{Peer, PeerRole};
 use skerry_proto::types::StoreId;
@@ -30,10 +30,9 @@ use crate::planted::Planted;
 use crate::region_tree::RegionRecord;
 use crate::stores::StoreRecord;
 
-/// What the exchange of a dead replica is called.
+/// The name of the operator that replaces a dead replica.
 pub const REPLACE_DOWN: &str = "replace-down-replica";
 
-/// See the module.
 pub fn check(picture: &Picture<'_>, record: &RegionRecord) -> Verdict {
     let (voters, wanted) = (record.voters().count(), picture.replicas_max);
     if voters > wanted {
@@ -45,7 +44,7 @@ pub fn check(picture: &Picture<'_>, record: &RegionRecord) -> Verdict {
     };
     let is_needed = voters < wanted || leaving().is_some();
     if is_needed && record.region.peers.iter().any(is_fed) {
-        // It will be what is missing.
+        // A learner is catching up, and will become the missing voter.
         return Verdict::Well;
     }
     if voters < wanted {
@@ -91,7 +90,7 @@ fn remove_voter(picture: &Picture<'_>, record: &RegionRecord) -> Verdict {
     };
     let others = || record.voters().filter(|peer| Some(peer.id) != leader);
     let leaves = |peer: &Peer| picture.must_leave(record, peer);
-    // It would be copied away soon, and a good replica would have gone for it.
+    // Remove the leader if only it must leave. Otherwise a good replica is dropped and the leader's is copied anyway.
     let leader_leaves = record.leader.filter(|leader| {
         leaves(leader) && !others().any(leaves) && heirs.iter().any(|it| *it != leader.store())
     });
@@ -116,7 +115,7 @@ fn add_voter(picture: &Picture<'_>, record: &RegionRecord) -> Verdict {
     }
 }
 
-/// Exchanges a voter for a learner that is there, or for a new replica.
+/// Replaces a voter with an existing learner or a new replica.
 fn replace(
     picture: &Picture<'_>,
     record: &RegionRecord,
@@ -166,7 +165,7 @@ fn misplaced(picture: &Picture<'_>, record: &RegionRecord) -> Verdict {
             }
             let goal = Goal::as_it_is(record).without(worst.id()).with_voter(better);
             let task = Task::Reach(goal.with_heirs(heirs(picture, record)));
-            // For comfort: it takes no place of a repair.
+            // This is an optimisation, so it must not use a repair slot.
             let (kind, priority) = (Kind::Region, Priority::Balance);
             let name = "move-to-better-place";
             Verdict::Do(Plan { region: record.id(), name, kind, priority, task })
@@ -214,7 +213,7 @@ pub fn best_target(
     best.map(|(_, _, store)| store).ok_or(refusals)
 }
 
-/// Stores whose replica may lead while the leader's own moves, the one with the fewest leaders first.
+/// Stores that may take over leadership when the leader's replica moves, fewest leaders first.
 pub fn heirs(picture: &Picture<'_>, record: &RegionRecord) -> Vec<StoreId> {
     let may_lead = |peer: &&Peer| leader_target(picture, record, peer).is_ok();
     let mut heirs: Vec<StoreId> = record.voters().filter(may_lead).map(Peer::store).collect();
@@ -223,8 +222,8 @@ pub fn heirs(picture: &Picture<'_>, record: &RegionRecord) -> Vec<StoreId> {
     heirs
 }
 
-/// Whether the leadership of a region may be moved for comfort: all its replicas are settled and follow, but for those
-/// that are given up. That some are missing does not matter: there may never be stores for them.
+/// Whether a balancer may transfer the region's leadership: every replica is either settled and healthy, or dead.
+/// Missing replicas do not matter, as there may never be stores for them.
 pub fn is_steady(picture: &Picture<'_>, record: &RegionRecord) -> bool {
     let is_well = |peer: &Peer| {
         picture.is_dead(record, peer) || (is_settled(picture, record, peer) && record.is_well(peer))
@@ -233,8 +232,8 @@ pub fn is_steady(picture: &Picture<'_>, record: &RegionRecord) -> bool {
     is_led && record.region.peers.iter().all(is_well)
 }
 
-/// Whether the replicas of a region may be moved for comfort: nobody moves what is not whole. The replica on the store
-/// that it `leaves` may be in a bad way.
+/// Whether the region has exactly the required replicas, all healthy, so that a balancer may move one. The replica on
+/// `leaves` may be unhealthy.
 pub fn is_whole(picture: &Picture<'_>, record: &RegionRecord, leaves: Option<StoreId>) -> bool {
     let peers = &record.region.peers;
     let is_well = |peer: &Peer| {
@@ -248,7 +247,7 @@ pub fn is_whole(picture: &Picture<'_>, record: &RegionRecord, leaves: Option<Sto
     is_led && is_complete && peers.iter().all(is_well)
 }
 
-/// Whether a replica has a role to stay in: it votes, or it is a learner where rules want some.
+/// Whether a replica is in a permanent role: a voter, or a learner where the rules ask for learners.
 fn is_settled(picture: &Picture<'_>, record: &RegionRecord, peer: &Peer) -> bool {
     let wants_learners = || picture.rules.at(&record.region.start_key).any(|rule| !rule.votes());
     peer.role() == PeerRole::Voter || (peer.is_learner() && wants_learners())

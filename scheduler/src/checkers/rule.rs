@@ -1,16 +1,16 @@
-//! Whether a region is as its placement rules want it ([`crate::rules`]). Replicas that are dead, or on a store that is
-//! being emptied, serve no rule. The first of these that can be done:
+//! Checks a region against its placement rules ([`crate::rules`]). Replicas that are dead, or on a store that is being
+//! emptied, serve no rule. The first possible action wins:
 //!
-//! 1. *Split* a region in which different rules apply; nothing else is done about it before.
-//! 2. *Fill* a free seat, of a voter first: with a learner that is there, or on the best store. A voter that is spare
-//!    then is exchanged for the new one.
+//! 1. *Split* a region that spans different rules. Nothing else is done until then.
+//! 2. *Fill* a free seat, voters first, with an existing learner or on the best store. If that makes a voter redundant,
+//!    the new one replaces it.
 //! 3. *Change a role*, if the only stores for a seat have replicas of the other kind.
-//! 4. *Hand leadership* to the replica with the best claim.
+//! 4. *Transfer leadership* to the replica with the best claim.
 //! 5. *Remove* a replica that no rule needs.
-//! 6. *Spread* the replicas of a rule by its location labels. Only the patrol looks for that.
+//! 6. *Spread* the replicas of a rule by its location labels. Only the patrol checks this.
 //!
-//! **Invariant.** A voter goes without a successor only when all seats of voters are taken, and one that follows only
-//! while all others follow, too. So a rule that no store can serve costs no replica and no majority.
+//! **Invariant.** A voter is removed without replacement only when all voter seats are filled, and a healthy voter only
+//! while all others are healthy too. So an unsatisfiable rule costs neither a replica nor the quorum.
 
 use skerry_proto::metapb::Peer;
 use skerry_proto::pdpb::CheckPolicy;
@@ -29,7 +29,6 @@ use crate::stores::StoreRecord;
 /// Keys of one split; the last part is split again if there are more.
 const SPLIT_KEYS_MAX: usize = 64;
 
-/// See the module.
 pub fn check(picture: &Picture<'_>, record: &RegionRecord) -> Verdict {
     let (Some(fit), Some(leader)) = (picture.fit(record), record.leader) else {
         return Verdict::Well;
@@ -99,7 +98,7 @@ impl<'a> Case<'a> {
         }
     }
 
-    /// The fit with a replica, if that fills a seat of the `open` rules and its store may have it.
+    /// Returns the fit with `new` added, if it fills a seat of the `open` rules and its store is eligible.
     fn try_replica(
         &self,
         fit: &Fit<'a>,
@@ -109,7 +108,7 @@ impl<'a> Case<'a> {
         if !open.iter().any(|rule| new.suits(rule)) {
             return Err(Reason::Labels);
         }
-        // A learner that is being fed will do: its vote waits for the data.
+        // A learner that is still catching up will do: its promotion waits for the data.
         let can_rise = |peer: &Peer| {
             let speaks = self.picture.is_up(peer.store()) && !self.record.is_silent(peer);
             new.votes && peer.is_learner() && speaks
@@ -118,7 +117,7 @@ impl<'a> Case<'a> {
             replica_target(self.picture, self.record, new.store, None)?;
         }
         let after = fit.with(new);
-        // A voter that the region lacks is worth the seat of a learner.
+        // Filling a voter seat is worth vacating a learner seat.
         let gains =
             after.seated() > fit.seated() || after.seated_voters() > self.fit.seated_voters();
         match after.new_breach(fit, new.store) {
@@ -136,7 +135,7 @@ impl<'a> Case<'a> {
         goal.map_or(Verdict::Well, |goal| Verdict::Do(self.plan("change-role-by-rule", goal)))
     }
 
-    /// The goal in which a replica has the other role, and another one has its seat if it had one.
+    /// The goal in which a replica switches role, and another replica takes over its seat if it had one.
     fn with_role(&self, changed: Replica<'a>) -> Option<Goal> {
         let (store, after) = (changed.store.id(), self.fit.with(changed));
         let peer = self.record.region.peer_on_store(store)?;
@@ -146,7 +145,7 @@ impl<'a> Case<'a> {
         }
         let goal = Goal::as_it_is(self.record).without(store);
         if after.seated() > self.fit.seated() {
-            // No step takes a vote away alone: the voter goes, and a learner is added afterwards.
+            // There is no standalone demotion step: remove the voter now, and add a learner later.
             return (!changed.votes && self.may_go(peer)).then_some(goal);
         }
         let successor = self.recruit(&after, !changed.votes).ok()?;
@@ -185,7 +184,7 @@ impl<'a> Case<'a> {
         Verdict::Do(self.plan("remove-by-rule", Goal::as_it_is(self.record).without(peer.store())))
     }
 
-    /// Whether a replica may go without a successor: see the invariant.
+    /// Whether a replica may be removed without replacement. See the module's invariant.
     fn may_go(&self, peer: &Peer) -> bool {
         let Case { picture, record, leader, fit } = self;
         if fit.lacking().any(Rule::votes) {
@@ -199,7 +198,7 @@ impl<'a> Case<'a> {
         keeps_majority && (peer.store() != *leader || has_heir())
     }
 
-    /// Of the replicas that `fit` can do without, the one that is missed least.
+    /// The least valuable of the replicas that `fit` can do without.
     fn spare(&self, fit: &Fit<'a>, may_go: impl Fn(&Peer) -> bool) -> Option<&'a Peer> {
         let Case { picture, record, leader, .. } = self;
         let ranked = record.region.peers.iter().filter(|peer| may_go(peer)).filter_map(|peer| {

@@ -1,5 +1,5 @@
-//! Asks for a split of regions that have grown beyond `split-size-mib`. Stores cut regions by a size of their
-//! own; this is for an operator who wants them smaller, everywhere and at once. The store looks for the place.
+//! Requests a split of regions that have reached `split-size-mib`. Stores split at their own threshold; this setting
+//! makes regions smaller across the cluster at once. The store picks the split key.
 
 use skerry_proto::pdpb::CheckPolicy;
 
@@ -8,7 +8,6 @@ use crate::operator::{Kind, Plan, Priority, Step, Task};
 use crate::picture::Picture;
 use crate::region_tree::RegionRecord;
 
-/// See the module.
 pub fn check(picture: &Picture<'_>, record: &RegionRecord) -> Verdict {
     let limit = picture.settings.split_size_mib;
     if limit == 0 || record.size_mib < limit {

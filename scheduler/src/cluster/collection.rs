@@ -1,10 +1,9 @@
-//! Garbage collection as the cluster decides it: raising the marks, barriers before them, rounds of the stores
-//! ([`crate::gc`]).
+//! The cluster's garbage collection decisions: safe points, barriers and rounds ([`crate::gc`]).
 //!
-//! Clients of TiKV may drive collection themselves, and rely on it that nothing goes which they have not asked to go:
-//! JuiceFS wants to keep three hours. So what they ask for is remembered for a day, and the cluster goes no further by
-//! itself ([`Marks::driven_to`]). With PD nobody else moves the marks, so a client that asks for less than is gone
-//! already is answered with the present mark, which it understands, and not refused.
+//! TiKV clients may drive collection themselves, and expect nothing to be collected beyond their target (JuiceFS keeps
+//! three hours). So the target is remembered for a day, and automatic collection does not pass it
+//! ([`Marks::driven_to`]). With PD only clients move the safe points, so a target below the current safe point is not
+//! an error: the client gets the current value, which it can handle.
 
 use std::time::Duration;
 
@@ -22,66 +21,61 @@ use crate::keyspace::is_living;
 use crate::moment::Moment;
 use crate::persist::Change;
 
-/// So far ahead of the clock a safe point may be asked for: timestamps may be ahead of it, after a restart or where it
-/// was set back a little.
+/// How far a safe point may be ahead of the clock. Timestamps can lead the clock after a restart or a small step back.
 const AHEAD_MAX: Duration = Duration::from_secs(60);
 
-/// For how long after its last word a client counts as driving collection, in seconds.
+/// How long after its last request a client counts as driving collection.
 const DRIVES_SECONDS: i64 = 24 * 3_600;
 
-/// A mark before and after it was raised.
+/// A safe point before and after it was raised.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Advance {
-    /// Before.
     pub old: u64,
-    /// Now.
     pub new: u64,
-    /// The barrier that keeps it from going further, with where it stands.
+    /// The barrier that holds it back, and that barrier's timestamp.
     pub blocker: Option<(BarrierName, u64)>,
 }
 
-/// Who holds the lowest barrier, for the older calls.
+/// The lowest barrier, for the legacy service safe point API.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Lowest {
     /// The service.
     pub name: String,
-    /// For how many seconds more.
+    /// The remaining lifetime.
     pub ttl_seconds: i64,
-    /// Where it stands.
     pub ts: u64,
 }
 
-/// All that people want to know of it.
+/// The state of garbage collection, for display.
 #[derive(Clone, Debug)]
 pub struct Look {
     /// The marks with their barriers.
     pub marks: Marks,
-    /// Where the round is.
     pub phase: Phase,
-    /// Up to where it goes.
+    /// The round's safe point.
     pub target: u64,
-    /// For how long it has been going on.
+    /// Time since the round began.
     pub age: Duration,
-    /// The last one that ended in this life of the scheduler.
+    /// The last round finished since the scheduler started.
     pub last: Option<Finished>,
     /// What stores have said last.
     pub stores: Vec<(StoreId, Standing)>,
     /// The first key that may have locks in the way, while they are being resolved.
     pub unresolved: Option<Bytes>,
-    /// What holds it back, in a sentence.
+    /// A description of whatever blocks collection.
     pub obstacle: Option<String>,
     /// When it collects by itself.
     pub habit: Habit,
 }
 
 impl Cluster {
-    /// The marks and the barriers before them.
+    /// The safe points and their barriers.
     pub fn marks(&self) -> Result<&Marks> {
         self.settings()?;
         Ok(&self.collection.marks)
     }
 
-    /// The same as the clients of a scope see them.
+    /// The safe points and barriers as seen from `scope`.
     pub fn marks_of(&self, scope: Scope) -> Result<Marks> {
         let keyspace = scope.map(|id| self.keyspace_by_id(id)).transpose()?;
         if let Some(over) = keyspace.filter(|keyspace| !is_living(keyspace.state())) {
@@ -90,20 +84,20 @@ impl Cluster {
         Ok(self.marks()?.of(scope))
     }
 
-    /// The marks of the cluster, then those of each keyspace that is not archived.
+    /// The safe points of the cluster, then those of each keyspace that is not archived.
     pub fn all_marks(&self) -> Result<Vec<(Scope, Marks)>> {
         let marks = self.marks()?;
         let scopes = [None].into_iter().chain(self.keyspaces.living().map(Some));
         Ok(scopes.map(|scope| (scope, marks.of(scope))).collect())
     }
 
-    /// Versions below it may be gone.
+    /// The gc safe point. Versions below it may be gone.
     pub fn safe_point(&self) -> Result<u64> {
         Ok(self.marks()?.gc())
     }
 
-    /// Raises both marks to `wanted`, or as far as barriers let them, unless the gc safe point is higher already;
-    /// answers what that is then. This is the older call, which cannot say what stands in the way.
+    /// Raises both safe points towards `wanted`, as far as barriers allow, and returns the gc safe point. This is the
+    /// legacy call, which cannot name the blocking barrier.
     pub fn raise_safe_point(
         &self,
         scope: Scope,
@@ -142,8 +136,8 @@ impl Cluster {
         Ok(Decision { answer: Advance { old, new, blocker }, changes })
     }
 
-    /// Raises the gc safe point, at most to the txn safe point. Clients know this refusal, and those below, by PD's
-    /// name for it somewhere in the text.
+    /// Raises the gc safe point, at most to the txn safe point. Clients recognise this error, and those below, by PD's
+    /// error name in the text.
     pub fn advance_gc_safe_point(&self, scope: Scope, target: u64) -> Result<Decision<Advance>> {
         let marks = self.marks_of(scope)?;
         let (old, txn) = (marks.gc(), marks.txn());
@@ -157,7 +151,7 @@ impl Cluster {
         Ok(Decision { answer: Advance { old, new, blocker: None }, changes })
     }
 
-    /// Puts up a barrier for so many seconds, or moves it. What it needs must still be there.
+    /// Creates or moves a barrier. `ts` must not be below the txn safe point.
     pub fn set_barrier(
         &self,
         name: BarrierName,
@@ -182,7 +176,7 @@ impl Cluster {
         Ok(Decision { answer: barrier, changes: vec![Change::Barrier(name, barrier)] })
     }
 
-    /// Takes a barrier away; answers it if it stood.
+    /// Deletes a barrier, and returns it if it was active.
     pub fn delete_barrier(
         &self,
         name: BarrierName,
@@ -193,9 +187,9 @@ impl Cluster {
         Ok(Decision { answer, changes })
     }
 
-    /// The older call for all of the above: a service that needs everything from `ts` on for so many seconds, or no
-    /// longer; or whoever drives collection, which wants to go up to `ts`. Answers the lowest of all. A service that
-    /// asks for what may be gone gets nothing but that answer, and sees that it lies above.
+    /// The legacy call for all of the above. A service sets a barrier at `ts`, or deletes it with a TTL of 0 or less;
+    /// [`DRIVER`] instead raises the txn safe point towards `ts`. Returns the lowest service safe point. If `ts` is
+    /// already below the txn safe point no barrier is set, which the service detects from the higher result.
     pub fn update_service_safe_point(
         &self,
         scope: Scope,
@@ -233,7 +227,7 @@ impl Cluster {
             Some((name, barrier)) if barrier.ts <= driver.ts => Lowest {
                 name: if name.scope == scope { name.name.clone() } else { name.to_string() },
                 ttl_seconds: barrier.seconds_left(now.wall_ms),
-                // A barrier of the cluster may stand below the mark of a keyspace.
+                // A cluster barrier may be below a keyspace's safe point.
                 ts: driver.ts,
             },
             _ => driver,
@@ -241,9 +235,9 @@ impl Cluster {
         Ok(Decision { answer, changes })
     }
 
-    /// A client has wanted collection to go up to `target`. With 0 it only asks where the mark is.
+    /// Records the target of a client that drives collection. A target of 0 is only a query.
     fn driven(&self, scope: Scope, target: u64, now: Moment) -> Vec<Change> {
-        // That of a keyspace is a barrier to the cluster, and none stands below the cluster's mark.
+        // A keyspace's target acts as a barrier for the cluster, so it must not be below the cluster's safe point.
         let floor = scope.map_or(0, |_| self.collection.marks.txn());
         let barrier = Barrier::standing(target.max(floor), DRIVES_SECONDS, now.wall_ms);
         let change = Change::Barrier(BarrierName::within(scope, DRIVER), barrier);
@@ -271,7 +265,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// Whether it is time to raise the txn safe point, by what is known of the time. A timestamp must be drawn for it.
+    /// Whether it appears to be time to raise the txn safe point. If so, the caller must allocate a timestamp.
     pub fn collection_is_due(&self, now: Moment) -> bool {
         let Collection { marks, round } = &self.collection;
         let Habit { life_time, interval } = self.habit;
@@ -286,12 +280,12 @@ impl Cluster {
         round.is_wanted || (is_late && !life_time.is_zero())
     }
 
-    /// Goes on with what is under way: raises the txn safe point when it is time, begins a round when it was raised,
-    /// by whomever, and counts who has heard.
+    /// Advances collection: raises the txn safe point when due, starts a round if it has risen for any reason, and
+    /// checks the stores' acknowledgements.
     ///
-    /// `drawn` is a timestamp that was drawn since [`Cluster::collection_is_due`] has said so. The clock would not do:
-    /// it may be set back, and then nothing is ever due; or be ahead for a moment, and then the safe point would be
-    /// above every timestamp that is drawn after that, for good.
+    /// `drawn` is a timestamp allocated after [`Cluster::collection_is_due`] returned true. The clock is not safe to
+    /// use: set back, it would stall collection; briefly ahead, it would irreversibly put the safe point above later
+    /// timestamps.
     pub fn collection_tick(&mut self, drawn: Option<Ts>, now: Moment) -> Result<Decision<()>> {
         if !self.is_bootstrapped() {
             return Ok(Decision { answer: (), changes: vec![] });
@@ -316,27 +310,26 @@ impl Cluster {
         Ok(Decision { answer: (), changes })
     }
 
-    /// How far all keyspaces have gone, but not beyond what a client that drives the whole cluster has asked for.
+    /// The lowest txn safe point of all keyspaces, capped at the target of a client that drives the whole cluster.
     fn reach_of_keyspaces(&self, now: Moment) -> Option<u64> {
         let marks = &self.collection.marks;
         let lowest = self.keyspaces.living().map(|id| marks.points(id).txn).min()?;
         self.has_keyspaces().then(|| lowest.min(marks.driven_to(now.wall_ms).unwrap_or(u64::MAX)))
     }
 
-    /// Up to where the cluster collects by itself when it is `latest_ms`, in milliseconds since 1970.
+    /// The target of automatic collection at time `latest_ms`, in Unix milliseconds.
     fn own_reach_ms(&self, latest_ms: u64, now: Moment) -> u64 {
         let reach_ms = latest_ms.saturating_sub(milliseconds(self.habit.life_time));
         let driven = self.collection.marks.driven_to(now.wall_ms);
         driven.map_or(reach_ms, |driven| reach_ms.min(Ts::from(driven).physical_ms()))
     }
 
-    /// How late it can be, in milliseconds since 1970: by the clock, or by timestamps where that was set back.
+    /// An upper bound of the current time: the clock, or the timestamp limit if that is later.
     fn latest_ms(&self, now: Moment) -> u64 {
         now.wall_ms.max(self.timestamps_ms)
     }
 
-    /// A store says what it has done, and is told what to do. The order is made when the changes are installed:
-    /// [`Cluster::collection_order`].
+    /// Records a store's progress. Call [`Cluster::collection_order`] for the response once the changes are installed.
     pub fn collection_report(
         &mut self,
         store: StoreId,
@@ -351,7 +344,7 @@ impl Cluster {
         Ok(Decision { answer: (), changes: news.map(Change::SafePoint).into_iter().collect() })
     }
 
-    /// What a store is to do now.
+    /// The current order for all stores.
     pub fn collection_order(&self) -> Result<Order> {
         let marks = self.marks()?;
         Ok(self.collection.round.order(marks.txn(), marks.gc()))
@@ -375,7 +368,7 @@ impl Cluster {
         })
     }
 
-    /// The first thing that stands in the way.
+    /// Describes the first thing that blocks collection.
     fn obstacle(&self, now: Moment) -> Option<String> {
         let Collection { marks, round } = &self.collection;
         let said = round.stores().find(|(_, standing)| !standing.report.obstacle.is_empty());
@@ -405,13 +398,13 @@ impl Cluster {
     }
 }
 
-/// The row that raises the txn safe point of a scope, which has these marks.
+/// The row that raises the txn safe point of `scope`.
 fn raised_txn(scope: Scope, marks: &Marks, txn: u64) -> Change {
     let points = Points { txn, gc: marks.gc() };
     scope.map_or(Change::TxnSafePoint(txn), |id| Change::KeyspacePoints(id, points))
 }
 
-/// The same for the gc safe point, which takes the other along.
+/// The row that raises the gc safe point of `scope`, and the txn safe point if that is lower.
 fn raised_gc(scope: Scope, marks: &Marks, gc: u64) -> Change {
     let points = Points { txn: marks.txn().max(gc), gc };
     scope.map_or(Change::SafePoint(gc), |id| Change::KeyspacePoints(id, points))

@@ -1,8 +1,7 @@
-//! What a person, or a tool, may want of placement: operators by hand, balancers on and off, other settings.
+//! Manual control of placement: operators, balancers and settings.
 //!
-//! **Invariant.** A wish is checked before anything changes, and a refusal says what is wrong with it: the
-//! region, the store, or the rule that the result would break. Limits, which are there for what the scheduler
-//! does by itself, do not bind a person.
+//! **Invariant.** A request is validated before anything changes, and the error names the region, store or rule at
+//! fault. The limits on automatic scheduling do not apply to manual requests.
 
 use std::time::Duration;
 
@@ -23,7 +22,7 @@ use crate::region_tree::RegionRecord;
 use crate::schedule::Schedule;
 use crate::{Error, Result};
 
-/// What is wanted of a region.
+/// A manually requested change to a region.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Wish {
     /// Lead it from this store.
@@ -39,20 +38,20 @@ pub enum Wish {
     TransferRegion {
         /// Exactly these stores have voters.
         voters: Vec<StoreId>,
-        /// This one of them leads; none: any.
+        /// The voter that should lead; `None` for any.
         leader: Option<StoreId>,
     },
-    /// One more voter.
+    /// Add a voter.
     AddPeer(StoreId),
-    /// One more learner. It stays one until it is promoted or removed by hand, or the scheduler starts again.
+    /// Add a learner. It stays a learner until it is promoted or removed manually, or the scheduler restarts.
     AddLearner(StoreId),
-    /// One replica less.
+    /// Remove a replica.
     RemovePeer(StoreId),
-    /// Cut it.
+    /// Split the region.
     Split {
-        /// How to find the place.
+        /// How to find the split key.
         policy: CheckPolicy,
-        /// Where, if the policy says so.
+        /// The split keys, if the policy uses them.
         keys: Vec<Bytes>,
     },
 }
@@ -74,7 +73,7 @@ impl Wish {
 impl Cluster {
     // ---- Operators ----------------------------------------------------------------------------------
 
-    /// Begins what is wanted of a region; answers the operator in words. It replaces one of lower priority.
+    /// Starts an operator, replacing any of lower priority. Returns its description.
     pub fn add_operator(
         &mut self,
         region: RegionId,
@@ -184,7 +183,7 @@ impl Cluster {
         Ok(Task::Do(Step::Transfer(*heir)))
     }
 
-    /// Forgets the wish for learners that have become something else, unless they are still on their way.
+    /// Stops tracking manually added learners that were promoted or removed. Waits while the region has an operator.
     pub(super) fn forget_learners(&mut self, record: &RegionRecord) {
         if self.operators.get(record.id()).is_some() {
             return;
@@ -196,7 +195,7 @@ impl Cluster {
         }
     }
 
-    /// Ends the operator of a region, with the reason that the history keeps.
+    /// Cancels the region's operator and records `reason` in the history.
     pub fn cancel_operator(&mut self, region: RegionId, reason: &str, now: Moment) -> Result<()> {
         self.settings()?;
         match self.operators.end(region, Ending::Cancelled(reason.to_string()), now) {
@@ -225,7 +224,7 @@ impl Cluster {
 
     // ---- Balancers ----------------------------------------------------------------------------------
 
-    /// Turns a balancer on, or tells one that is on about more stores.
+    /// Enables a balancer, or adds a store to an enabled one.
     pub fn add_balancer(&self, name: Name, store: Option<StoreId>) -> Result<Decision<()>> {
         self.settings()?;
         let mut specs = self.balancers.specs();
@@ -246,7 +245,7 @@ impl Cluster {
         Ok(self.turn(specs))
     }
 
-    /// Turns a balancer off, or takes one store from it; with the last store it is off.
+    /// Disables a balancer, or removes one store from it. Removing the last store disables it.
     pub fn remove_balancer(&self, name: Name, store: Option<StoreId>) -> Result<Decision<()>> {
         self.settings()?;
         let mut specs = self.balancers.specs();
@@ -269,7 +268,7 @@ impl Cluster {
         Decision { answer: (), changes }
     }
 
-    /// Lets a balancer rest for a while; no time lets it go on. Not durable.
+    /// Pauses a balancer for `time`; zero resumes it. Not durable.
     pub fn pause_balancer(&mut self, name: Name, time: Duration, now: Moment) -> Result<()> {
         self.settings()?;
         let until = Moment { monotonic: now.monotonic.saturating_add(time), ..now };
@@ -287,13 +286,12 @@ impl Cluster {
 
     // ---- Settings -----------------------------------------------------------------------------------
 
-    /// How placement works, and what of it will pass.
+    /// The placement settings with their overrides.
     pub fn schedule(&self) -> &Schedule {
         &self.schedule
     }
 
-    /// Changes some settings by name, or with null takes them back to what the configuration file says; none if one of
-    /// them is not allowed.
+    /// Changes settings by name, all or nothing. Null resets a setting to the configuration file's value.
     pub fn change_settings(&self, change: &Map<String, Value>) -> Result<Decision<()>> {
         self.settings()?;
         let set = self.schedule.set_with(change)?;
@@ -302,7 +300,7 @@ impl Cluster {
         Ok(Decision { answer: (), changes })
     }
 
-    /// Changes some settings by name until `time` has passed; ends such a change if that is none.
+    /// Overrides settings for `time`; zero clears the overrides.
     pub fn change_settings_for(
         &mut self,
         change: &Map<String, Value>,

@@ -1,5 +1,5 @@
-//! Keys that clients keep at etcd, and the one among them that is not theirs: where client libraries look for the txn
-//! safe point. Whoever writes that one has wanted collection to go so far.
+//! The clients' etcd keys, plus the special key where client libraries look for the txn safe point. Writing that key
+//! requests collection up to its value.
 
 use bytes::Bytes;
 use skerry_proto::etcdserverpb::{RangeRequest, RangeResponse, TxnRequest, TxnResponse};

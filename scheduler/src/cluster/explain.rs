@@ -1,7 +1,7 @@
-//! Why something is, or is not, being done about a region: in sentences, for people.
+//! Human-readable explanations of why a region is, or is not, being scheduled.
 //!
-//! What checkers say is asked anew, so it is never out of date; what balancers and operators have done comes from what
-//! they remember.
+//! The checkers are run again, so their part is always current. The rest comes from the history of balancers and
+//! operators.
 
 use std::time::Duration;
 
@@ -19,14 +19,14 @@ use crate::rules::Fit;
 use crate::stores::StoreRecord;
 use crate::{Error, Result};
 
-/// Ended operators of a region that are named.
+/// The most finished operators listed for a region.
 const ENDED_MAX: usize = 5;
 
 /// A learner that waits for its data for longer is named.
 const HUNGRY: Duration = Duration::from_secs(60);
 
 impl Cluster {
-    /// What is known about a region, one sentence a line.
+    /// Explains a region's state, one sentence per line.
     pub fn explain(&self, region: RegionId, now: Moment) -> Result<Vec<String>> {
         self.settings()?;
         let record = self.regions.get(region).ok_or(Error::UnknownRegion(region.get()))?;
@@ -66,7 +66,7 @@ impl Cluster {
         Ok(lines)
     }
 
-    /// What the balancers have last decided, one sentence a line.
+    /// Explains the balancers' latest decisions, one sentence per line.
     pub fn explain_balancers(&self, now: Moment) -> Result<Vec<String>> {
         let lines = |standing: Standing| {
             let name = standing.spec.name.text();
@@ -100,7 +100,7 @@ impl Cluster {
         Some(format!("no leader: {silent} {is_missing}; nothing can be done before {back}"))
     }
 
-    /// What is known of replicas that are away and waited for, and when that ends.
+    /// Describes the unresponsive replicas, and when each will be replaced.
     fn silences(&self, record: &RegionRecord, now: Moment) -> Vec<String> {
         let picture = self.picture(now);
         let mut sentences = Vec::new();
@@ -123,7 +123,7 @@ impl Cluster {
         sentences
     }
 
-    /// How a replica is away that is waited for, and after how long it is not any more; none: as long as it takes.
+    /// Describes a replica that is unresponsive but not yet dead, with the timeout for replacing it (`None`: never).
     fn absence(
         &self,
         record: &RegionRecord,
@@ -156,7 +156,8 @@ impl Cluster {
         })
     }
 
-    /// What the checkers want; nothing if that is nothing and it was said already what is wrong.
+    /// Describes the checkers' verdict. Returns `None` if they find nothing and a problem was already listed
+    /// (`is_told`).
     fn wish_for(&self, record: &RegionRecord, is_told: bool, now: Moment) -> Option<String> {
         let Some(leader) = record.leader else {
             return Some("nothing can be done before its leader reports".to_string());
@@ -207,7 +208,7 @@ fn hungry(record: &RegionRecord, now: Moment) -> Vec<String> {
     record.region.peers.iter().filter_map(wait).collect()
 }
 
-/// A length of time in its largest whole unit.
+/// Formats a duration in its largest whole unit.
 fn short(length: Duration) -> String {
     match length.as_secs() {
         seconds if seconds > 0 && seconds % 3_600 == 0 => format!("{}h", seconds / 3_600),

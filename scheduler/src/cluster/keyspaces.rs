@@ -1,4 +1,4 @@
-//! Keyspaces: made, found, configured and switched off, by the rules of PD.
+//! Creates, looks up, configures and disables keyspaces, following PD's rules.
 
 use std::collections::BTreeMap;
 
@@ -11,13 +11,11 @@ use crate::moment::Moment;
 use crate::persist::Change;
 
 impl Cluster {
-    /// The keyspace called `name`.
     pub fn keyspace_by_name(&self, name: &str) -> Result<KeyspaceMeta> {
         self.settings()?;
         self.keyspaces.by_name(name)
     }
 
-    /// The keyspace with this number.
     pub fn keyspace_by_id(&self, id: u32) -> Result<KeyspaceMeta> {
         self.settings()?;
         self.keyspaces.by_id(id)
@@ -37,7 +35,7 @@ impl Cluster {
         })
     }
 
-    /// The number that a new keyspace of this name would have.
+    /// Checks that the keyspace can be created, and returns the id it would get.
     pub fn plan_keyspace(&self, name: &str) -> Result<u32> {
         self.settings()?;
         check_name(name)?;
@@ -52,7 +50,6 @@ impl Cluster {
         self.keyspaces.next_id()
     }
 
-    /// Makes a keyspace.
     pub fn create_keyspace(
         &self,
         name: &str,
@@ -71,7 +68,7 @@ impl Cluster {
         Ok(changed(keyspace))
     }
 
-    /// Sets words of a keyspace's configuration, or takes them away. They are for its clients.
+    /// Sets or deletes entries of a keyspace's configuration. Only clients interpret them.
     pub fn configure_keyspace(
         &self,
         name: &str,
@@ -87,8 +84,8 @@ impl Cluster {
         Ok(changed(keyspace))
     }
 
-    /// Switches a keyspace off or on. Clients look at the state when they start; one that is archived does not come
-    /// back and loses its barriers, and a tombstone does not change at all.
+    /// Changes a keyspace's state, which clients check at startup. Archiving is irreversible and drops the keyspace's
+    /// barriers. A tombstone is final.
     pub fn set_keyspace_state(
         &self,
         name: &str,

@@ -1,17 +1,16 @@
-//! The patrol: looks at all regions in turn, whatever their leaders report. It finds what time or a store has changed
-//! about regions in which nothing happens, and whose leaders therefore say nothing.
+//! The patrol sweeps all regions, independently of heartbeats. It finds problems that a timeout or a store change
+//! causes in idle regions, whose leaders have nothing to report.
 //!
-//! 1. While it is *restless*, a tick looks at so many regions that ten thousand are looked at in a second.
-//! 2. A pass over all regions that finds nothing to do makes it calm, and a pass takes ten seconds: looks at ten
-//!    thousand idle regions in every second were most of what they cost the scheduler.
-//! 3. What regions are judged by makes it restless: a store that comes, falls silent, is dead or to be emptied, its
-//!    labels, and settings ([`Outlook`], [`Patrol::unsettle`]). It goes on from where it is, and is not calm before it
-//!    has seen all regions since. One that began anew each time would never see the last ones while a store flaps.
+//! 1. At full speed it checks about ten thousand regions per second.
+//! 2. After a pass that finds nothing it becomes *calm*, and a pass takes ten seconds. Sweeping idle regions at full
+//!    speed was most of their cost to the scheduler.
+//! 3. It returns to full speed when a store joins, a store's state or labels change, or the settings change
+//!    ([`CheckInputs`], [`Patrol::unsettle`]). It continues from its position and stays at full speed until it has seen
+//!    every region since. Restarting the pass would starve the last regions while a store flaps.
 //!
-//! What it finds is begun in the order of need, as far as limits allow, and the rest waits for its turn
-//! ([`crate::waiting`]).
+//! Repairs start in order of urgency as far as the limits allow; the rest are queued ([`crate::waiting`]).
 //!
-//! What changes in a region itself is looked at when its leader reports it, not here.
+//! Changes to a region itself are checked when its leader reports them, not here.
 
 use skerry_proto::metapb::Peer;
 use skerry_proto::types::{RegionId, StoreId};
@@ -26,16 +25,16 @@ use crate::region_tree::RegionRecord;
 use crate::settings::Settings;
 use crate::stores::Liveness;
 
-/// Regions that a tick looks at while the patrol is restless: all of a hundred thousand in ten seconds.
+/// Regions checked per tick at full speed: a hundred thousand in ten seconds.
 const LOOKS_MAX: usize = 1_024;
 
 /// Ticks that a pass takes while it is calm.
 const CALM_TICKS: usize = 100;
 
-/// Where the patrol is.
+/// The patrol's position and speed.
 #[derive(Debug, Default)]
 pub(super) struct Patrol {
-    /// The last region that was looked at.
+    /// The last region checked.
     last: RegionId,
     /// Whether this pass has found something.
     has_found: bool,
@@ -44,7 +43,7 @@ pub(super) struct Patrol {
     outlook: Option<Outlook>,
 }
 
-/// What all regions are judged by, besides what is durable about stores.
+/// The inputs that affect every region's check, apart from durable store metadata.
 #[derive(Debug, PartialEq)]
 struct Outlook {
     stores: Vec<(StoreId, Liveness)>,
@@ -53,7 +52,7 @@ struct Outlook {
 }
 
 impl Patrol {
-    /// Something has changed that may concern every region, also those that this pass has seen.
+    /// Returns to full speed after a change that may affect any region, even those already checked in this pass.
     pub(super) fn unsettle(&mut self) {
         (self.has_found, self.is_calm) = (true, false);
     }
@@ -79,7 +78,7 @@ impl Patrol {
 }
 
 impl Cluster {
-    /// Checks some regions, in turn.
+    /// Retries queued repairs, then checks the next batch of regions.
     pub(super) fn patrol(&mut self, now: Moment) -> Result<Vec<Change>> {
         let outlook = self.outlook(now);
         self.patrol.see(outlook);
@@ -90,7 +89,7 @@ impl Cluster {
         Ok(changes)
     }
 
-    /// Begins what can begin of what these regions want. For those that wait for their turn the next place is kept.
+    /// Starts the repairs that the limits allow. Queues the throttled ones and reserves slots for them.
     fn take_turns(&mut self, regions: Vec<RegionId>, now: Moment) -> Result<Vec<Change>> {
         let (mut changes, mut begun) = (Vec::new(), 0);
         for id in regions {
@@ -119,14 +118,14 @@ impl Cluster {
         Ok(changes)
     }
 
-    /// Whether a region has no operator, and a leader that speaks. To one that is silent nothing can be told; another
-    /// one will report.
+    /// Whether a region has no operator and a reachable leader. If the leader is unreachable, its successor will
+    /// report.
     fn may_be_told(&self, record: &RegionRecord, now: Moment) -> bool {
         let hears = |leader: Peer| self.picture(now).hears(leader.store());
         self.operators.get(record.id()).is_none() && record.leader.is_some_and(hears)
     }
 
-    /// Those of the next regions for which something can be done now or in their turn, in the order of need.
+    /// Checks the next batch of regions. Returns those whose repair can start or is only throttled, most urgent first.
     fn walk(&mut self, now: Moment) -> Vec<RegionId> {
         let (mut found, mut has_found, mut last) = (Vec::new(), false, None);
         let picture = self.picture(now);

@@ -1,5 +1,5 @@
-//! Placement rules as the cluster keeps them ([`crate::rules`]): edits are checked and made durable as a whole, and the
-//! default rule and the settings that it stands for change together.
+//! The cluster's placement rules ([`crate::rules`]). Edits are validated and persisted atomically, and the default rule
+//! is kept in sync with the settings it mirrors.
 
 use serde_json::Map;
 use skerry_proto::metapb;
@@ -13,13 +13,12 @@ use crate::region_tree::RegionRecord;
 use crate::rules::{Edit, Fit, Rule, Rules};
 
 impl Cluster {
-    /// The rules.
     pub fn rules(&self) -> Result<&Rules> {
         self.settings()?;
         Ok(&self.rules)
     }
 
-    /// Makes all edits, or none. A new rule that admits no store is taken for a mistake in typing.
+    /// Applies all edits or none. A new rule that matches no store is rejected as a likely typo.
     pub fn edit_rules(&self, edits: Vec<Edit>) -> Result<Decision<()>> {
         let before = self.rules()?.book();
         let book = before.clone().edited(edits)?;
@@ -43,7 +42,7 @@ impl Cluster {
         self.picture(now).seat(record)
     }
 
-    /// Whether a region has the replicas that it should have, and all of them follow.
+    /// Whether a region has exactly the required replicas, all healthy.
     pub fn is_replicated(&self, record: &RegionRecord, now: Moment) -> bool {
         is_whole(&self.picture(now), record, None)
     }

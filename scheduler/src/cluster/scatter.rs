@@ -1,13 +1,12 @@
 //! Splits and spreads regions on request.
 //!
-//! *Scatter*: regions of one group are spread among themselves, however full stores are otherwise: a table that
-//! is about to be loaded shall be written everywhere at once. For each region in turn the stores are chosen that
-//! have the fewest replicas of the group, and of its voters the one with the fewest leaders of the group leads.
-//! Clients name a group in many requests, often with one region each, so it is remembered until it has not been
-//! named for some minutes. Those who name none share one. A restart forgets all.
-//! Under placement rules only stores are chosen with which the region fits them as well as before.
+//! *Scatter* spreads the regions of one group evenly, regardless of the stores' other data, so that a table about to be
+//! loaded is written everywhere at once. Each region goes to the stores with the fewest replicas of the group, and is
+//! led by the voter with the fewest leaders of the group. Clients often send one request per region, so a group is
+//! remembered until it has been unused for a few minutes, or until a restart. Requests without a group share one. Under
+//! placement rules, the region must fit the rules as well as before.
 //!
-//! *Split*: keys are handed to the regions that contain them, as operators; clients ask again until all are cut.
+//! *Split* starts an operator on each region that contains a key. Clients retry until all splits are done.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -30,7 +29,7 @@ use crate::region_tree::RegionRecord;
 use crate::rules::Fit;
 use crate::stores::StoreRecord;
 
-/// What came of a request for several regions.
+/// The outcome of a request for several regions.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Several {
     /// Regions that are as wanted, or on their way.
@@ -47,13 +46,13 @@ impl Several {
     }
 }
 
-/// How long a group is remembered after it was named last.
+/// How long a group is remembered after its last use.
 const GROUP_LIFE: Duration = Duration::from_secs(180);
 
-/// How many groups are remembered; beyond it those that were named longest ago are forgotten.
+/// Beyond this many groups, the least recently used is dropped.
 const GROUPS_MAX: usize = 1_024;
 
-/// The groups that were named lately.
+/// Recently used scatter groups.
 #[derive(Debug, Default)]
 pub(super) struct Groups {
     named: BTreeMap<String, (Moment, Spread)>,
@@ -82,7 +81,7 @@ struct Place {
     leader: Option<StoreId>,
 }
 
-/// Where the regions of a group were sent, and what of it each store has.
+/// The placement of a group's regions, with counts per store.
 #[derive(Debug, Default)]
 struct Spread {
     places: BTreeMap<RegionId, Place>,
@@ -102,7 +101,7 @@ impl Spread {
         self.places.insert(region, place);
     }
 
-    /// Who is asked for again does not stand in its own way.
+    /// Removes a region from the counts, so that it does not compete with itself when scattered again.
     fn remove(&mut self, region: RegionId) {
         let Some(place) = self.places.remove(&region) else {
             return;
@@ -232,8 +231,8 @@ impl Cluster {
     }
 }
 
-/// The stores for a region's voters: one after the other the one with the fewest of the group, of those the one that
-/// stands farthest from those chosen before, of those one that has a replica.
+/// Picks the stores for a region's voters one by one. Prefers the fewest replicas of the group, then the greatest
+/// distance from earlier picks, then a store that already has a replica.
 fn chosen(picture: &Picture<'_>, record: &RegionRecord, spread: &Spread) -> Vec<StoreId> {
     let has = |store: StoreId| record.region.peer_on_store(store).is_some();
     let may = |store: &&StoreRecord| {
@@ -254,8 +253,8 @@ fn chosen(picture: &Picture<'_>, record: &RegionRecord, spread: &Spread) -> Vec<
     chosen.into_iter().map(StoreRecord::id).collect()
 }
 
-/// The same under placement rules: each replica in turn goes to the store with the fewest of the group that fits as
-/// well.
+/// Like [`chosen`], under placement rules: moves each replica to the store that has the fewest replicas of the group
+/// and fits equally well.
 fn refitted<'a>(
     picture: &Picture<'a>,
     record: &RegionRecord,

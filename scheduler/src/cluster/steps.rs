@@ -1,19 +1,18 @@
-//! From what checkers and balancers want to what leaders are told.
+//! Turns the plans of checkers and balancers into instructions for leaders.
 //!
-//! 1. A heartbeat has been accepted: the region's operator is a step further, or over. [`Cluster::wants_step`] says,
-//!    without changing anything, whether the leader is to be told something; [`Cluster::next_step`] tells it. If the
-//!    region has no operator, the checkers are asked for one.
-//! 2. Ten times a second [`Cluster::tick`] ends what is late or hopeless, lets the [`super::patrol`] begin what has
-//!    waited for its turn and check some regions, asks the balancers, and buries stores that are empty. What it starts
-//!    is told at once ([`Cluster::regions_to_tell`]), not only with the next heartbeat.
-//! 3. New replicas need ids: they are durable before the instruction leaves, like every id.
+//! 1. An accepted heartbeat may advance or finish the region's operator. [`Cluster::wants_step`] checks, read-only,
+//!    whether the leader needs an instruction; [`Cluster::next_step`] produces it. If the region has no operator, the
+//!    checkers run.
+//! 2. Ten times a second [`Cluster::tick`] cancels operators that are late or cannot finish, runs the [`super::patrol`]
+//!    and the balancers, and turns emptied stores into tombstones. New operators are pushed to their leaders
+//!    ([`Cluster::regions_to_tell`]) without waiting for a heartbeat.
+//! 3. The ids of new replicas are durable before the instruction is sent, like every id.
 //!
-//! Every instruction carries the epoch it was decided by, and a leader refuses it at any other. So of all that were
-//! ever given for one configuration, by this life of the scheduler or the one before it, at most one is done; an
-//! operator that was forgotten costs an id.
+//! Every instruction carries the epoch it was based on, and a leader rejects it at any other. So at most one
+//! instruction per configuration takes effect, even across scheduler restarts. A forgotten operator only wastes an id.
 //!
-//! **Invariants.** A region gets an instruction only through the leader that has reported it in this life, and none
-//! from a report that was refused. Each heartbeat is answered by at most one.
+//! **Invariants.** An instruction goes only to a leader that has reported the region since the scheduler started, and
+//! never in response to a rejected report. Each heartbeat gets at most one instruction.
 
 use std::time::Duration;
 
@@ -40,27 +39,23 @@ pub(super) const STARTS_MAX: usize = 64;
 /// Percent of the regions that must have reported before stores are compared.
 const SPOKEN_PERCENT: usize = 80;
 
-/// After this much time what is known has to do: regions that nobody leads never report.
+/// Stop waiting for reports after this long: regions without a leader never report.
 const PREPARING_MAX: Duration = Duration::from_secs(300);
 
 /// One of so many places for repairs is closed to regions that have all their replicas.
 const PLACES_KEPT: usize = 4;
 
-/// What the leader of a region is told to do. Void unless the region has this epoch and this leader.
+/// An order for a region's leader. Void unless the region still has this epoch and this leader.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Instruction {
-    /// The region.
     pub region_id: RegionId,
-    /// The epoch it was decided by.
     pub epoch: RegionEpoch,
-    /// Who is told.
     pub leader: Peer,
-    /// What to do.
     pub order: Order,
 }
 
 impl Cluster {
-    /// Whether the leader of a region is to be told something.
+    /// Whether the region's leader needs an instruction.
     pub fn wants_step(&self, id: RegionId, now: Moment) -> bool {
         let Some(record) = self.regions.get(id) else { return false };
         let picture = self.picture(now);
@@ -71,7 +66,7 @@ impl Cluster {
         }
     }
 
-    /// What the leader of a region, on `store`, is to be told. Nothing if it leads from there no more.
+    /// Returns the next instruction for the region's leader, provided that it is still on `store`.
     pub fn next_step(
         &mut self,
         id: RegionId,
@@ -95,7 +90,7 @@ impl Cluster {
         Ok(Decision { answer, changes })
     }
 
-    /// What time brings. The answer is whether somebody is to be told something.
+    /// Runs periodic work. The answer is whether there are instructions to push.
     pub fn tick(&mut self, now: Moment) -> Result<Decision<bool>> {
         let mut changes = Vec::new();
         if !self.is_bootstrapped() {
@@ -119,12 +114,12 @@ impl Cluster {
         Ok(Decision { answer, changes: with_one_bound(changes) })
     }
 
-    /// The leader of a region is on `store` and is to be told something.
+    /// Queues a push to the region's leader on `store`.
     pub fn tell_soon(&mut self, region: RegionId, store: StoreId) {
         self.operators.tell_soon(region, store);
     }
 
-    /// At most `limit` regions whose leaders on `store` are to be told something without being asked.
+    /// Takes up to `limit` regions from the push queue of `store`.
     pub fn regions_to_tell(&mut self, store: StoreId, limit: usize) -> Vec<RegionId> {
         self.operators.take_to_tell(store, limit)
     }
@@ -134,7 +129,7 @@ impl Cluster {
         self.is_prepared
     }
 
-    /// What decisions see.
+    /// The read-only view for checkers and balancers.
     pub(super) fn picture(&self, now: Moment) -> Picture<'_> {
         Picture {
             stores: &self.stores,
@@ -161,7 +156,7 @@ impl Cluster {
         self.judge(record, &Picture { is_in_passing: true, ..self.picture(now) })
     }
 
-    /// What the checkers say of a region, as far as limits let them.
+    /// Runs the checkers, subject to the operator limits.
     pub(super) fn verdict(&self, record: &RegionRecord, now: Moment) -> Verdict {
         self.judge(record, &self.picture(now))
     }
@@ -182,7 +177,7 @@ impl Cluster {
         }
     }
 
-    /// Makes an operator of a plan.
+    /// Starts an operator for `plan`: allocates its peer ids and charges the store limits.
     pub(super) fn start(
         &mut self,
         plan: Plan,
@@ -230,10 +225,10 @@ impl Cluster {
             || now.since(self.began) >= PREPARING_MAX;
     }
 
-    /// Asks all balancers.
+    /// Runs all balancers.
     fn balance(&mut self, now: Moment) -> Result<Vec<Change>> {
         let mut changes = Vec::new();
-        // They need the picture and change themselves.
+        // Move the balancers out, so that they can be mutated while the view borrows `self`.
         let mut balancers = std::mem::replace(&mut self.balancers, balance::Balancers::new(0));
         let no_leaders = balancers.no_leaders().clone();
         for place in 0..balancers.len() {
@@ -301,14 +296,14 @@ fn has_place(picture: &Picture<'_>, plan: &Plan, record: &RegionRecord) -> bool 
         return running < limit;
     }
     let need = picture.need(record);
-    // Some places are for regions that have lost a replica, however long a store takes to get empty.
+    // Reserve slots for regions that have lost a replica, so that emptying a store cannot starve them.
     let wanted = picture.rules.voters_at(&record.region.start_key);
     let kept = if need < wanted { 0 } else { limit / PLACES_KEPT };
     let is_its_turn = picture.waiting.kept_for(Place::Repair).is_none_or(|first| need <= first);
     running + kept < limit && is_its_turn
 }
 
-/// Of several bounds of ids the last is the highest, and enough.
+/// Keeps only the last id bound, which is the highest.
 pub(super) fn with_one_bound(changes: Vec<Change>) -> Vec<Change> {
     let is_bound = |change: &Change| matches!(change, Change::IdBound(_));
     let last = changes.iter().rposition(is_bound);

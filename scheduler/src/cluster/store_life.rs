@@ -1,17 +1,18 @@
-//! The life of a store after it has registered: labels, weights and limits; being emptied, and buried.
+//! The lifecycle of a registered store: labels, weights, limits and removal.
 //!
 //! ```text
 //!   Up ── remove ──► Offline ── no replica left, by our count and its own ──► Tombstone ── forgotten on request
 //!    ◄── restore ──────┘
 //! ```
 //!
-//! One that was forgotten is not listed any more. Its id stays refused: its old directory may be started again.
+//! A forgotten store is no longer listed. Its id is still rejected, in case its old directory is started again.
 //!
-//! A store whose disk was wiped comes back under its old address with a new id. It may take the old one's place when
-//! nothing is left of that one: it has been silent for `max-store-down-time` and its replicas have been made
-//! anew, or an operator has declared its disk gone. Before, it is told what it waits for.
+//! A store whose disk was wiped comes back with its old address and a new id. It may take over the address once the old
+//! store has been silent for `max-store-down-time` and its replicas have been rebuilt, or once an operator has declared
+//! the old disk destroyed. Until then, the error says what it is waiting for.
 //!
-//! **Invariant.** No store is buried before enough regions have reported: an old picture may lack what it still has.
+//! **Invariant.** No store becomes a tombstone before enough regions have reported: stale records may miss its
+//! replicas.
 
 use std::collections::BTreeMap;
 
@@ -28,19 +29,19 @@ use crate::planted::Planted;
 use crate::stores::{Liveness, StoreRecord, StoreTuning};
 use crate::{Error, Result};
 
-/// Regions of a store that are looked at to say why it does not get empty. Each is compared with all stores.
+/// Regions sampled to explain why a store is not draining. Each is checked against all stores.
 const LOOKED_AT: usize = 256;
 
-/// How far a store is with being emptied.
+/// The progress of emptying a store.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Leaving {
     /// Regions with a replica there.
     pub left: usize,
-    /// As many as there were when it began, or when this scheduler first saw it.
+    /// The region count when this scheduler first saw the store offline.
     pub at_first: usize,
-    /// Those that cannot go now, of the few hundred that were looked at.
+    /// Sampled regions that cannot move now.
     pub stuck: usize,
-    /// Why, with how many it holds for.
+    /// The number of stuck regions per reason.
     pub reasons: BTreeMap<String, usize>,
 }
 
@@ -58,8 +59,8 @@ impl std::fmt::Display for Leaving {
 }
 
 impl Cluster {
-    /// Begins to empty a store, or, with `destroyed`, takes note that its disk is gone. Answers what will keep it
-    /// from coming to an end, if anything does already.
+    /// Starts emptying a store; `destroyed` also declares its disk lost. Returns a warning if too few stores would
+    /// remain to finish.
     pub fn remove_store(
         &self,
         id: StoreId,
@@ -82,7 +83,7 @@ impl Cluster {
         Ok(Decision { answer: self.shortage(record, now), changes: changes_of(record, store) })
     }
 
-    /// The first rule that would have too few stores without this one, in a sentence.
+    /// Describes the first rule that would have too few stores without `leaving`.
     fn shortage(&self, leaving: &StoreRecord, now: Moment) -> Option<String> {
         let picture = self.picture(now);
         let stays = |store: &&StoreRecord| store.id() != leaving.id() && picture.is_up(store.id());
@@ -98,7 +99,7 @@ impl Cluster {
         })
     }
 
-    /// Takes a store back that is being emptied.
+    /// Cancels the removal of a store.
     pub fn restore_store(&self, id: StoreId) -> Result<Decision<()>> {
         let record = self.store(id)?;
         if record.is_tombstone() {
@@ -115,7 +116,7 @@ impl Cluster {
         Ok(Decision { answer: (), changes: changes_of(record, store) })
     }
 
-    /// Sets labels of a store; one with an empty value is taken away. Others stay.
+    /// Sets the given labels and keeps the others. An empty value deletes a label.
     pub fn set_labels(&self, id: StoreId, labels: &[StoreLabel]) -> Result<Decision<()>> {
         let record = self.store(id)?;
         if record.is_tombstone() {
@@ -179,7 +180,7 @@ impl Cluster {
         Ok(Decision { answer: (), changes })
     }
 
-    /// Forgets all tombstones but for their ids; answers how many there were.
+    /// Deletes all tombstones, keeping only their ids. Returns how many there were.
     pub fn remove_tombstones(&self) -> Result<Decision<usize>> {
         let gone: Vec<StoreId> =
             self.stores()?.filter(|record| record.is_tombstone()).map(StoreRecord::id).collect();
@@ -219,7 +220,7 @@ impl Cluster {
         Ok(Some(leaving))
     }
 
-    /// Buries what has been emptied.
+    /// Turns emptied offline stores into tombstones.
     pub(super) fn bury_empty_stores(&mut self, now: Moment) -> Vec<Change> {
         let patience = self.patience();
         let offline: Vec<StoreId> = self
@@ -241,7 +242,7 @@ impl Cluster {
         records.map(|record| Change::Store(buried(&record.store))).collect()
     }
 
-    /// Whether nothing is left of a store, by our count and, unless it will not speak again, its own.
+    /// Whether the store has no replicas, by the scheduler's count and, unless the store is lost, by its own.
     fn is_empty(&self, id: StoreId, now: Moment) -> bool {
         let Some(record) = self.stores.get(id) else { return false };
         let by_itself = record.heartbeat.as_ref().map(|heartbeat| heartbeat.stats.region_count);
@@ -255,7 +256,7 @@ impl Cluster {
             && (by_itself == Some(0) || is_lost)
     }
 
-    /// What a new store changes that comes under the address of another, if it may; nothing if no other has it.
+    /// Registers a new store at the address of an old one, if allowed. Returns `None` if this is not such a takeover.
     pub(super) fn succession(
         &self,
         store: &metapb::Store,
@@ -265,7 +266,7 @@ impl Cluster {
             return Ok(None);
         }
         let patience = self.patience();
-        // Of several only one has not lost its disk; it decides.
+        // At most one store at this address is not destroyed; prefer that one.
         let before = self
             .stores
             .iter()

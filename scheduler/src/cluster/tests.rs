@@ -20,14 +20,14 @@ use crate::stores::Patience;
 
 type Outcome = std::result::Result<String, Box<dyn StdError>>;
 
-/// What a script can do. Regions are written as they print: `"r2 c1v1 [a,m) p3@s1 p4@s2(learner)"`.
+/// Script commands. Regions are written as they print: `"r2 c1v1 [a,m) p3@s1 p4@s2(learner)"`.
 #[derive(goldenscript::Command)]
 enum Command {
-    /// Power fails: what was not synced is gone.
+    /// Power fails, losing unsynced writes.
     Crash,
-    /// The process ends and starts again; what it had written is there.
+    /// The process restarts, keeping all writes.
     Restart,
-    /// Writes what heartbeats have changed about regions, as happens once a second.
+    /// Writes changed regions, as the server does once a second.
     Save,
     /// Lets time pass.
     Advance {
@@ -61,7 +61,7 @@ enum Command {
         #[arg(key)]
         label: Option<String>,
     },
-    /// An operator has buried a store; no event does that yet.
+    /// Makes a store a tombstone directly.
     Bury {
         id: u64,
     },
@@ -69,7 +69,7 @@ enum Command {
         id: u64,
     },
     Stores,
-    /// Heartbeats of stores. The disk is large and empty unless it is said how much of its GiB is free.
+    /// Store heartbeats. The disk is large and empty unless its size and free GiB are given.
     StoreBeat {
         id: u64,
         #[arg(key)]
@@ -77,7 +77,7 @@ enum Command {
         #[arg(key, optional)]
         free: u64,
     },
-    /// A region heartbeat, and what its leader is told.
+    /// A region heartbeat and its response.
     Beat {
         region: String,
         #[arg(key)]
@@ -93,9 +93,9 @@ enum Command {
         #[arg(key)]
         down: Option<String>,
     },
-    /// Lets the scheduler look after everything by itself, and tells the stores what it has decided.
+    /// Ticks the cluster and pushes the resulting instructions.
     Tick,
-    /// Tells a store unasked what a region wants.
+    /// Pushes a region's next instruction to a store.
     Tell {
         region: u64,
         #[arg(key)]
@@ -168,7 +168,7 @@ impl Runner {
         Moment::now(&self.clock)
     }
 
-    /// Does what the server does with a decision. With the tag `lost`, power fails before the write.
+    /// Persists and installs a decision, like the server. With the tag `lost`, power fails before the write.
     fn carry_out<T>(
         &mut self,
         context: &Context,
@@ -343,7 +343,7 @@ impl Runner {
         Ok(String::new())
     }
 
-    /// Questions.
+    /// Queries.
     fn look(&self, command: &Command) -> Outcome {
         match command {
             Command::Settings => {
@@ -474,7 +474,7 @@ fn many(found: Result<Vec<Arc<RegionRecord>>>) -> Outcome {
     Ok(found.iter().map(|record| print_region(record)).collect())
 }
 
-/// What a store with default settings says of a large disk, given in GiB.
+/// The stats that a store with default settings reports for a large disk, given in GiB.
 fn disk_stats(disk: Option<u64>, free: u64) -> StoreStats {
     use skerry_proto::metapb::DiskRoom;
     let Some(disk) = disk else { return StoreStats::default() };

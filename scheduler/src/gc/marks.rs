@@ -1,18 +1,17 @@
-//! The two safe points, and the barriers that whoever needs older data has put before them.
+//! The two safe points, and the barriers by which clients that need older data hold them back.
 
 use std::collections::BTreeMap;
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-/// The name under which clients that drive collection speak of it as of a service.
+/// The service name used by clients that drive collection.
 ///
-/// A barrier of this name is no barrier to clients, who neither put it up nor see it: it stands where the last of them
-/// has wanted collection to go, and the cluster goes no further by itself. That of a keyspace is a barrier to
-/// the cluster.
+/// A barrier with this name is internal: clients neither set nor see it. It records the latest client target, which
+/// automatic collection does not pass. A keyspace's target acts as a barrier for the cluster.
 pub const DRIVER: &str = "gc_worker";
 
-/// What a call is about: the keyspace of this number, or the cluster.
+/// A keyspace id, or `None` for the whole cluster.
 pub type Scope = Option<u32>;
 
 /// The safe points to which clients have raised a keyspace.
@@ -24,14 +23,13 @@ pub struct Points {
     pub gc: u64,
 }
 
-/// Who has put up a barrier. Services of the older calls and barriers of the newer ones are the same.
+/// Identifies a barrier. Service safe points of the legacy API are barriers too.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct BarrierName {
-    /// For all keyspaces at once: listed apart, and otherwise the same.
+    /// Set for all keyspaces at once. Such barriers are listed separately but behave the same.
     pub is_global: bool,
-    /// A barrier of the cluster holds every keyspace, too.
+    /// A cluster barrier also holds back every keyspace.
     pub scope: Scope,
-    /// As its owner calls it.
     pub name: String,
 }
 
@@ -72,12 +70,12 @@ impl fmt::Display for BarrierName {
 pub struct Barrier {
     /// The oldest timestamp that is needed.
     pub ts: u64,
-    /// When it falls by itself, in milliseconds since 1970; nothing: never.
+    /// The expiry in Unix milliseconds; `None` for never.
     pub expires_ms: Option<u64>,
 }
 
 impl Barrier {
-    /// One that stands for so many seconds; the largest number is for ever.
+    /// A barrier that expires after `ttl_seconds`; `i64::MAX` means never.
     pub fn standing(ts: u64, ttl_seconds: i64, wall_ms: u64) -> Barrier {
         let lasting = u64::try_from(ttl_seconds).unwrap_or(0).checked_mul(1_000);
         let expires_ms =
@@ -85,19 +83,19 @@ impl Barrier {
         Barrier { ts, expires_ms }
     }
 
-    /// Whether it still stands.
+    /// Whether the barrier has not expired.
     pub fn stands(&self, wall_ms: u64) -> bool {
         self.expires_ms.is_none_or(|expires| wall_ms < expires)
     }
 
-    /// What is left of its time, in seconds as the wire has them: whole ones, so that nobody relies on it for too long.
+    /// The remaining lifetime, rounded down so that clients do not rely on the barrier for too long.
     pub fn seconds_left(&self, wall_ms: u64) -> i64 {
         let left = |expires: u64| expires.saturating_sub(wall_ms) / 1_000;
         self.expires_ms.map_or(i64::MAX, |expires| i64::try_from(left(expires)).unwrap_or(i64::MAX))
     }
 }
 
-/// See the head of this file. **Invariant.** The gc safe point is never above the txn safe point, and neither falls.
+/// Safe points and barriers. **Invariant.** The gc safe point is never above the txn safe point, and neither falls.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Marks {
     txn: u64,
@@ -109,7 +107,7 @@ pub struct Marks {
 }
 
 impl Marks {
-    /// The marks as the clients of a scope see them. Those of a keyspace are never below those of the cluster.
+    /// The view from `scope`. A keyspace's safe points are never below the cluster's.
     pub fn of(&self, scope: Scope) -> Marks {
         let Some(keyspace) = scope else { return self.clone() };
         let Points { txn, gc } = self.points(keyspace);
@@ -127,22 +125,22 @@ impl Marks {
         Points { txn: own.txn.max(self.txn), gc: own.gc.max(self.gc) }
     }
 
-    /// Reports that the safe points of a keyspace are durable.
+    /// Applies a keyspace's persisted safe points.
     pub fn install_points(&mut self, keyspace: u32, points: Points) {
         self.keyspaces.insert(keyspace, points);
     }
 
-    /// No transaction that began at or below it may read or lock.
+    /// The txn safe point. No transaction that began at or below it may read or lock.
     pub fn txn(&self) -> u64 {
         self.txn
     }
 
-    /// Versions that no read at or above it sees may be gone.
+    /// The gc safe point. Versions that are invisible at or above it may be gone.
     pub fn gc(&self) -> u64 {
         self.gc
     }
 
-    /// Barriers that stand.
+    /// The active barriers.
     pub fn barriers(&self, wall_ms: u64) -> impl Iterator<Item = (&BarrierName, &Barrier)> {
         self.barriers.iter().filter(move |(_, barrier)| barrier.stands(wall_ms))
     }
@@ -154,12 +152,12 @@ impl Marks {
         all.chain(driven).filter(move |(_, it)| !it.stands(wall_ms)).map(|(name, _)| name)
     }
 
-    /// Up to where clients that drive collection have wanted it to go.
+    /// The latest target of a client that drives collection, unless it has expired.
     pub fn driven_to(&self, wall_ms: u64) -> Option<u64> {
         self.driven.filter(|driven| driven.stands(wall_ms)).map(|driven| driven.ts)
     }
 
-    /// The barrier of that name, if it stands.
+    /// Looks up an active barrier.
     pub fn barrier(&self, name: &BarrierName, wall_ms: u64) -> Option<Barrier> {
         self.barriers.get(name).copied().filter(|barrier| barrier.stands(wall_ms))
     }
@@ -170,7 +168,7 @@ impl Marks {
         lowest.map(|(name, barrier)| (name, *barrier))
     }
 
-    /// How far the txn safe point may rise towards `wanted`, and which barrier holds it if that is not all the way.
+    /// Returns how far the txn safe point may rise towards `wanted`, and the blocking barrier, if any.
     pub fn reach(&self, wanted: u64, wall_ms: u64) -> (u64, Option<&BarrierName>) {
         match self.lowest(wall_ms) {
             Some((name, barrier)) if barrier.ts < wanted => (barrier.ts.max(self.txn), Some(name)),
@@ -178,20 +176,20 @@ impl Marks {
         }
     }
 
-    /// Reports that the gc safe point is durable at `gc`, and the other at least there.
+    /// Applies a persisted gc safe point, raising the txn safe point to match.
     pub fn install_gc(&mut self, gc: u64) {
         assert!(gc >= self.gc, "the gc safe point goes back from {} to {gc}", self.gc);
         self.gc = gc;
         self.txn = self.txn.max(gc);
     }
 
-    /// Reports that the txn safe point is durable at `txn`.
+    /// Applies a persisted txn safe point.
     pub fn install_txn(&mut self, txn: u64) {
-        // Rows are read in any order, and the row of the other mark may be above.
+        // Rows load in any order, and the gc safe point's row may be higher.
         self.txn = self.txn.max(txn);
     }
 
-    /// Reports that a barrier is durable.
+    /// Applies a persisted barrier.
     pub fn install_barrier(&mut self, name: BarrierName, barrier: Barrier) {
         match name.is_driver() {
             true => self.driven = Some(barrier),
@@ -199,7 +197,6 @@ impl Marks {
         }
     }
 
-    /// Reports that a barrier is gone.
     pub fn remove_barrier(&mut self, name: &BarrierName) {
         match name.is_driver() {
             true => self.driven = None,

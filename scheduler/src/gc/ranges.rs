@@ -12,20 +12,20 @@ pub struct Ranges {
 }
 
 impl Ranges {
-    /// Adds the keys from `start` up to and without `end`; an empty end is no bound.
+    /// Adds `start..end`. An empty `end` is unbounded.
     pub fn insert(&mut self, start: Bytes, end: &Bytes) {
         let (mut start, mut end) = (start, EndKey::from_wire(end));
         if end <= EndKey::Key(start.clone()) {
             return;
         }
-        // The one before, if it reaches here.
+        // Merge with the preceding range if it reaches `start`.
         let before = self.ends.range(..=start.clone()).next_back();
         if let Some((first, reach)) = before
             && *reach >= EndKey::Key(start.clone())
         {
             (start, end) = (first.clone(), end.max(reach.clone()));
         }
-        // Those that begin inside, or just where it ends.
+        // Absorb the ranges that start at or before `end`.
         while let Some((first, reach)) = self.ends.range(start.clone()..).next() {
             if EndKey::Key(first.clone()) > end {
                 break;
@@ -78,7 +78,7 @@ mod tests {
     }
 
     proptest! {
-        /// Keys of one byte: which numbers are in the set is known.
+        /// Compares against a bitmap of one-byte keys.
         #[test]
         fn it_is_the_union_of_what_was_put_in(parts in proptest::collection::vec((0..9_u8, 0..9_u8), 0..12)) {
             let (mut ranges, mut model) = (Ranges::default(), [false; 9]);

@@ -1,5 +1,5 @@
-//! One round of garbage collection after the other, each up to one safe point: who has heard of it, which keys are
-//! free of locks, who is dropping what. Pure; [`super`] tells the steps.
+//! Tracks rounds of garbage collection, one per safe point: which stores have acknowledged it, which keys are free of
+//! locks, and which stores are still collecting. Pure; [`super`] describes the phases.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -10,13 +10,13 @@ use skerry_proto::types::StoreId;
 use super::ranges::Ranges;
 use crate::moment::Moment;
 
-/// For how long a store may rely on what it was told.
+/// How long a store may rely on the safe point it last received.
 pub const LEASE: Duration = Duration::from_secs(300);
 
-/// After this time nobody relies any more on what was told before: clocks of machines run apart by less than an eighth.
+/// After this long every earlier lease has expired, assuming that clock rates differ by less than an eighth.
 const LEASE_OVER: Duration = Duration::from_secs(300 + 300 / 8);
 
-/// A store that has said nothing for so long is not waited for to see a round ended: others lead what it led.
+/// A round can finish without a store that has been silent this long: its regions have other leaders by then.
 const SILENCE: Duration = Duration::from_secs(60);
 
 /// A step of a round.
@@ -24,7 +24,7 @@ const SILENCE: Duration = Duration::from_secs(60);
 pub enum Phase {
     /// Nothing is being done.
     Idle,
-    /// Stores are to hear of the safe point.
+    /// Waiting for stores to acknowledge the safe point.
     Announce,
     /// Locks of transactions that began at or below it are being resolved.
     Resolve,
@@ -33,7 +33,7 @@ pub enum Phase {
 }
 
 impl Phase {
-    /// As people read it.
+    /// The name for display.
     pub fn name(self) -> &'static str {
         match self {
             Phase::Idle => "idle",
@@ -44,41 +44,41 @@ impl Phase {
     }
 }
 
-/// What a store says.
+/// A store's progress report.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Report {
-    /// The safe point that it keeps.
+    /// The safe point that the store enforces.
     pub kept: u64,
-    /// Up to where `free` is free of locks.
+    /// The timestamp up to which `free` has no locks.
     pub resolved_to: u64,
-    /// Ranges, by start and end.
+    /// Lock-free ranges, as start and end keys.
     pub free: Vec<(Bytes, Bytes)>,
-    /// Up to where it drops old versions, or has.
+    /// The safe point of its current or last collection.
     pub collecting_to: u64,
     /// Regions that it leads.
     pub regions: u64,
     /// Those of them that are not done.
     pub regions_left: u64,
-    /// Since it was started.
+    /// Records dropped since the store started.
     pub dropped: u64,
-    /// What stands in its way.
+    /// Why it is blocked, or empty.
     pub obstacle: String,
 }
 
-/// What a store is told.
+/// The response to a [`Report`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Order {
-    /// To be kept.
+    /// The safe point to enforce.
     pub safe_point: u64,
-    /// To be relied upon for so long.
+    /// How long the store may rely on `safe_point`.
     pub lease: Duration,
-    /// Locks of transactions that began at or below are to go; 0: none.
+    /// Resolve the locks of transactions that began at or below this; 0: none.
     pub resolve_to: u64,
-    /// Versions that no read at or above sees are to go; 0: none.
+    /// Drop the versions that are invisible at or above this; 0: none.
     pub collect_to: u64,
 }
 
-/// What a store has said last.
+/// A store's latest report.
 #[derive(Clone, Debug)]
 pub struct Standing {
     /// The report, without its ranges.
@@ -90,7 +90,6 @@ pub struct Standing {
 /// A round that has ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Finished {
-    /// Up to where.
     pub safe_point: u64,
     /// From its beginning to the last region.
     pub took: Duration,
@@ -102,7 +101,7 @@ pub struct Finished {
 #[derive(Debug)]
 pub struct Round {
     phase: Phase,
-    /// Its safe point. Rounds are told apart by it: each has a higher one than those before.
+    /// The round's safe point. Strictly increasing, so it also identifies the round.
     target: u64,
     began: Moment,
     free: Ranges,
@@ -110,12 +109,12 @@ pub struct Round {
     collectable: u64,
     stores: BTreeMap<StoreId, Standing>,
     last: Option<Finished>,
-    /// Somebody does not want to wait for the next one.
+    /// The next round was requested ahead of schedule.
     pub is_wanted: bool,
 }
 
 impl Round {
-    /// No round was begun since `now`.
+    /// Starts idle.
     pub fn new(now: Moment) -> Round {
         Round {
             phase: Phase::Idle,
@@ -129,22 +128,21 @@ impl Round {
         }
     }
 
-    /// Where it is.
     pub fn phase(&self) -> Phase {
         self.phase
     }
 
-    /// Up to where.
+    /// The round's safe point.
     pub fn target(&self) -> u64 {
         self.target
     }
 
-    /// When it began, or the scheduler did.
+    /// When the round began; before the first round, when the scheduler started.
     pub fn began(&self) -> Moment {
         self.began
     }
 
-    /// The one before.
+    /// The last finished round.
     pub fn last(&self) -> Option<Finished> {
         self.last
     }
@@ -159,12 +157,12 @@ impl Round {
         self.free.first_missing()
     }
 
-    /// Whether another one may begin.
+    /// Whether the next round may begin.
     pub fn may_begin(&self) -> bool {
         matches!(self.phase, Phase::Idle | Phase::Collect)
     }
 
-    /// Begins a round up to `target`, which is durable, if none is under way and the last one did not go so far.
+    /// Begins a round if one may begin and `target` is above the last round's. `target` must be durable.
     pub fn begin(&mut self, target: u64, now: Moment) {
         if target > self.target && self.may_begin() {
             (self.phase, self.target, self.began) = (Phase::Announce, target, now);
@@ -172,7 +170,7 @@ impl Round {
         }
     }
 
-    /// Goes on if everybody of `members` has heard, or time has made up for who has not.
+    /// Moves on to resolving once all `members` have acknowledged the safe point or their leases have expired.
     pub fn tick(&mut self, members: &[StoreId], now: Moment) {
         let has_heard =
             |id: &StoreId| self.stores.get(id).is_some_and(|it| it.report.kept >= self.target);
@@ -183,8 +181,8 @@ impl Round {
         self.stores.retain(|id, _| members.contains(id));
     }
 
-    /// Takes what a store says. Answers a safe point up to which no locks are left any more, if that is news: it may be
-    /// published as the gc safe point, and collected up to when that is durable.
+    /// Records a store's report. Returns the round's safe point if this report completes lock resolution. The caller
+    /// may publish it as the gc safe point; collection starts once that is durable.
     pub fn report(&mut self, store: StoreId, mut report: Report, now: Moment) -> Option<u64> {
         let free = std::mem::take(&mut report.free);
         let is_of_round = self.phase == Phase::Resolve && report.resolved_to == self.target;
@@ -204,7 +202,7 @@ impl Round {
         None
     }
 
-    /// Whether all who speak have dropped what is to go.
+    /// Whether all stores that reported recently have finished collecting.
     fn is_collected(&self, now: Moment) -> bool {
         let speaking = self.stores.values().filter(|it| now.since(it.at) < SILENCE);
         let is_done =
@@ -212,7 +210,7 @@ impl Round {
         speaking.into_iter().all(is_done)
     }
 
-    /// What a store is to do, when `txn` and `gc` are the durable marks.
+    /// The order for stores, given the durable safe points `txn` and `gc`.
     pub fn order(&self, txn: u64, gc: u64) -> Order {
         Order {
             safe_point: txn,
@@ -249,7 +247,7 @@ mod tests {
         assert_eq!(round.report(STORES[0], kept(70), at(2)), None);
         round.tick(&STORES, at(2));
         assert_eq!(round.order(70, 0).resolve_to, 0, "the other has not heard");
-        // What it resolved by itself, before the other had heard, is no use.
+        // Ranges resolved before the other store acknowledged do not count.
         assert_eq!(round.report(STORES[0], free(70, "", ""), at(3)), None);
         round.report(STORES[1], kept(70), at(3));
         round.tick(&STORES, at(3));
@@ -299,7 +297,7 @@ mod tests {
         assert_eq!(round.first_missing(), Some(Bytes::from("m")));
     }
 
-    /// It may have asked just before the round began, and its clock may be slower by a tenth.
+    /// The store may have renewed its lease just before the round began, and its clock may be 10% slow.
     #[test]
     fn a_round_does_not_go_on_while_a_silent_store_relies_on_what_it_was_told() {
         let mut round = Round::new(at(0));

@@ -1,12 +1,12 @@
-//! What stores say and are told, in the form in which it travels (`gcpb.Gc`). Whoever carries it uses this: the
-//! service, the library in one process, the simulator.
+//! Protobuf conversions for reports and orders (`gcpb.Gc`). Shared by the gRPC service, the embedded library and the
+//! simulator.
 
 use skerry_proto::gcpb::{ReportRequest, ReportResponse};
 
 use super::{Order, Report};
 
 impl From<ReportRequest> for Report {
-    /// Whose report it is, is not part of it.
+    /// Drops the store id.
     fn from(request: ReportRequest) -> Report {
         let free = request.free_of_locks.into_iter();
         Report {
@@ -23,7 +23,7 @@ impl From<ReportRequest> for Report {
 }
 
 impl From<Order> for ReportResponse {
-    /// The header is its carrier's.
+    /// The transport fills in the header.
     fn from(order: Order) -> ReportResponse {
         ReportResponse {
             header: None,

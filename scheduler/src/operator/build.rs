@@ -1,15 +1,15 @@
-//! From a goal to steps: an order in which the replicas of a region can safely come to stand where they should.
+//! Turns a goal into a safe sequence of steps.
 //!
-//! 1. A store that shall have a voter and has none gets a learner first; a learner that is there is used.
-//! 2. If a voter shall go, the two are exchanged through a joint configuration, so that there is never one voter
-//!    more or less; otherwise the learner is promoted alone.
-//! 3. A leader never loses its vote: it hands over before, to a voter that stays; if there is none (a region of one
-//!    replica), the new voter is promoted alone and gets the leadership.
-//! 4. What then stands where nothing shall stand is removed, learners last.
-//! 5. At the very end leadership goes where it shall be.
+//! 1. A store that needs a voter first gets a learner, unless it has one.
+//! 2. If another voter is to leave, the two are swapped through a joint configuration, which keeps the number of voters
+//!    constant. Otherwise the learner is simply promoted.
+//! 3. A leader is never demoted or removed: it first transfers leadership to a voter that stays. If there is none (in a
+//!    single-replica region), the new voter is promoted and takes over.
+//! 4. The remaining unwanted replicas are removed, learners last.
+//! 5. Finally, leadership moves to the requested store.
 //!
-//! **Invariant.** The steps lead from the peers of the record to the goal, and no step leaves fewer voters than the
-//! smaller of what there was and what there shall be.
+//! **Invariant.** The steps lead from the record's peers to the goal, and the number of voters never drops below the
+//! smaller of its initial and final values.
 
 use skerry_proto::metapb::{Peer, PeerRole};
 use skerry_proto::types::StoreId;
@@ -17,16 +17,16 @@ use skerry_proto::types::StoreId;
 use super::step::Step;
 use crate::region_tree::RegionRecord;
 
-/// Where the replicas of a region shall stand.
+/// The desired placement of a region's replicas.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Goal {
     /// Stores with a voter.
     pub voters: Vec<StoreId>,
     /// Stores with a learner.
     pub learners: Vec<StoreId>,
-    /// The store of the leader; none: any.
+    /// The leader's store; `None` for any.
     pub leader: Option<StoreId>,
-    /// Stores that may lead while the leader's replica moves, the best first.
+    /// Stores that may take over leadership if the leader's replica moves, best first.
     pub heirs: Vec<StoreId>,
 }
 
@@ -39,14 +39,14 @@ impl Goal {
         Goal { voters: stores(voters), learners: stores(learners), leader: None, heirs: Vec::new() }
     }
 
-    /// With one more voter; a learner there becomes it.
+    /// Adds a voter, promoting the store's learner if it has one.
     pub fn with_voter(mut self, store: StoreId) -> Goal {
         self.learners.retain(|learner| *learner != store);
         self.voters.push(store);
         self
     }
 
-    /// With a voter or a learner on this store, whatever is there now.
+    /// Sets the store's replica to a voter or a learner.
     pub fn with(self, store: StoreId, votes: bool) -> Goal {
         let mut goal = self.without(store);
         match votes {
@@ -56,25 +56,22 @@ impl Goal {
         goal
     }
 
-    /// With a replica on another store, in the role that it has.
+    /// Moves a replica, keeping its role.
     pub fn moved(self, from: StoreId, to: StoreId) -> Goal {
         let votes = !self.learners.contains(&from);
         self.without(from).with(to, votes)
     }
 
-    /// Without any replica on this store.
     pub fn without(mut self, store: StoreId) -> Goal {
         self.voters.retain(|voter| *voter != store);
         self.learners.retain(|learner| *learner != store);
         self
     }
 
-    /// With these to lead meanwhile.
     pub fn with_heirs(self, heirs: Vec<StoreId>) -> Goal {
         Goal { heirs, ..self }
     }
 
-    /// Led from this store.
     pub fn led_from(self, store: StoreId) -> Goal {
         Goal { leader: Some(store), ..self }
     }
@@ -86,8 +83,8 @@ impl Goal {
     }
 }
 
-/// The steps, with these ids for new replicas. The record is of a region that has a leader and is in no joint
-/// configuration. Nothing if the goal cannot be reached.
+/// Builds the steps, taking the ids of new replicas from `ids`. The region must have a leader and not be in a joint
+/// configuration. Returns `None` if the goal is unreachable.
 pub fn steps(
     record: &RegionRecord,
     goal: &Goal,
@@ -154,11 +151,11 @@ impl Builder<'_> {
         learner
     }
 
-    /// Gives a learner its vote: the vote of a voter that leaves, if there is one.
+    /// Promotes a learner, swapping it with a leaving voter if there is one.
     fn give_vote(&mut self, learner: Peer) {
         let Some(leaving) = self.leaving() else { return self.push(Step::Promote(learner)) };
         if leaving.id == self.leader.id {
-            // Without an heir it gives its vote away at the end, when this one can lead.
+            // No other voter can lead. Promote now, and remove the leader later, once the new voter can take over.
             let Some(heir) = self.heir() else { return self.push(Step::Promote(learner)) };
             self.transfer(heir);
         }
@@ -170,7 +167,7 @@ impl Builder<'_> {
         }
     }
 
-    /// A voter that shall not be one, the leader only if there is no other.
+    /// The next voter to remove. The leader comes last.
     fn leaving(&self) -> Option<Peer> {
         let voters = self.peers.iter().filter(|peer| !peer.is_learner());
         let leaving = voters.filter(|peer| !self.goal.voters.contains(&peer.store()));
@@ -184,7 +181,7 @@ impl Builder<'_> {
         };
         let wanted = self.goal.leader.as_slice().iter().chain(&self.goal.heirs);
         let known = wanted.filter(stays).find_map(|store| self.on(*store));
-        // One that these steps have brought has the data.
+        // Fall back to a voter promoted by these steps, which is known to have the data.
         let new = || {
             let is_new = |peer: &&Peer| {
                 self.steps

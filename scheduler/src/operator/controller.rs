@@ -1,7 +1,6 @@
-//! All operators: started, looked at with every heartbeat, ended, remembered for a while.
+//! Tracks all operators: starts them, advances them on heartbeats, ends them, and keeps a short history.
 //!
-//! Everything that a heartbeat needs is found by the region's id. What a decision needs about stores and kinds is
-//! counted as operators come and go.
+//! Operators are indexed by region id. Totals per store and per kind are maintained incrementally.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -17,24 +16,21 @@ use crate::region_tree::{RegionRecord, RegionTree};
 /// How many ended operators are remembered.
 const HISTORY_MAX: usize = 1_000;
 
-/// How long a region rests after its leadership was moved for balance.
+/// The cooldown after a balancer has moved a region's leadership.
 const REST: Duration = Duration::from_secs(60);
 
-/// After this an instruction that has had no effect is given again, without waiting for a heartbeat.
+/// An instruction that has had no effect for this long is resent, without waiting for a heartbeat.
 const TELL_AGAIN: Duration = Duration::from_secs(2);
 
-/// An operator that is over.
+/// A finished operator.
 #[derive(Clone, Debug)]
 pub struct Ended {
-    /// The operator as it was.
     pub operator: Operator,
-    /// How it ended.
     pub ending: Ending,
-    /// When.
     pub at: Moment,
 }
 
-/// See the module.
+/// All running and recently finished operators.
 #[derive(Debug, Default)]
 pub struct Operators {
     by_region: BTreeMap<RegionId, Operator>,
@@ -42,13 +38,12 @@ pub struct Operators {
     effects: BTreeMap<StoreId, Effect>,
     /// The newest last.
     history: VecDeque<Ended>,
-    /// Ended operators so far, by kind and whether all was done.
+    /// The number of finished operators, by kind and success.
     totals: BTreeMap<(Kind, bool), u64>,
-    /// Regions whose leadership was moved for balance in the last minute, and how often; and each time, the newest
-    /// last.
+    /// Leadership moves by balancers in the last minute: counted per region, and queued oldest first.
     moved: BTreeMap<RegionId, usize>,
     moves: VecDeque<(Moment, RegionId)>,
-    /// Regions whose leader, on this store, is to be told without waiting for its heartbeat.
+    /// Per store, the regions whose leader should get an instruction without waiting for a heartbeat.
     to_tell: BTreeMap<StoreId, BTreeSet<RegionId>>,
     planted: Option<Planted>,
 }
@@ -59,32 +54,31 @@ impl Operators {
         self.planted = planted;
     }
 
-    /// The operator of a region.
     pub fn get(&self, region: RegionId) -> Option<&Operator> {
         self.by_region.get(&region)
     }
 
-    /// All that run, by region.
+    /// The running operators, by region id.
     pub fn iter(&self) -> impl Iterator<Item = &Operator> {
         self.by_region.values()
     }
 
-    /// How many of a kind run.
+    /// The number of running operators of a kind.
     pub fn count(&self, kind: Kind) -> usize {
         self.counts.get(&kind).copied().unwrap_or(0)
     }
 
-    /// What those that run will have changed on a store.
+    /// The outstanding effect of all running operators on a store.
     pub fn effect_on(&self, store: StoreId) -> Effect {
         self.effects.get(&store).copied().unwrap_or_default()
     }
 
-    /// Those that are over, the newest first.
+    /// Finished operators, newest first.
     pub fn history(&self) -> impl Iterator<Item = &Ended> {
         self.history.iter().rev()
     }
 
-    /// How many of a kind have ended, done or not.
+    /// The number of operators of a kind that succeeded (`done`) or failed.
     pub fn ended(&self, kind: Kind, done: bool) -> u64 {
         self.totals.get(&(kind, done)).copied().unwrap_or(0)
     }
@@ -94,13 +88,13 @@ impl Operators {
         self.moved.contains_key(&region)
     }
 
-    /// Whether a plan of this kind and priority may start for a region.
+    /// Whether the region has no operator of this priority or higher.
     pub fn has_room(&self, region: RegionId, priority: Priority) -> bool {
         self.by_region.get(&region).is_none_or(|running| running.priority < priority)
     }
 
-    /// Makes an operator of a plan that was made for `record`, with ids for its new replicas. Nothing if the region
-    /// has another one that matters as much, or there is no way to the goal.
+    /// Starts an operator for a plan based on `record`, with `ids` for its new replicas. Returns `None` if the region
+    /// has an operator of at least equal priority, or the goal is unreachable or already met.
     pub fn start(
         &mut self,
         plan: Plan,
@@ -129,7 +123,7 @@ impl Operators {
         Some(self.by_region.entry(region).or_insert(operator))
     }
 
-    /// A leader has reported; its operator may be a step further, or over.
+    /// Advances or ends the region's operator after a heartbeat.
     pub fn heard(&mut self, record: &RegionRecord, now: Moment) {
         let Some(mut operator) = self.by_region.remove(&record.id()) else { return };
         self.count_effects(&operator.effects, -1);
@@ -142,7 +136,7 @@ impl Operators {
         }
     }
 
-    /// Ends operators that are late or whose region is gone, and remembers to tell again what has had no effect.
+    /// Ends operators that have timed out or lost their region, and queues resends of ineffective instructions.
     pub fn tick(&mut self, regions: &RegionTree, now: Moment) {
         self.forget_moves(now);
         let mut over = Vec::new();
@@ -180,7 +174,7 @@ impl Operators {
         }
     }
 
-    /// Another region has reported keys of this one. That is how a split shows if its new part reports first.
+    /// Handles another region taking over this one's keys. A split looks like that if the new part reports first.
     pub fn displaced(&mut self, region: RegionId, by: RegionId, now: Moment) {
         let Some(operator) = self.by_region.get_mut(&region) else { return };
         let ending = match operator.steps[..] {
@@ -219,24 +213,24 @@ impl Operators {
         true
     }
 
-    /// The leader of a region is told now.
+    /// Records that an instruction was sent.
     pub fn told(&mut self, region: RegionId, now: Moment) {
         if let Some(operator) = self.by_region.get_mut(&region) {
             operator.told = Some(now);
         }
     }
 
-    /// The leader of a region, on this store, is to be told something without waiting for its heartbeat.
+    /// Queues a push to the region's leader on `store`.
     pub fn tell_soon(&mut self, region: RegionId, store: StoreId) {
         self.to_tell.entry(store).or_default().insert(region);
     }
 
-    /// The stores whose leaders are to be told something unasked.
+    /// The stores with queued pushes.
     pub fn stores_to_tell(&self) -> impl Iterator<Item = StoreId> {
         self.to_tell.keys().copied()
     }
 
-    /// At most `limit` regions whose leader on this store is to be told something.
+    /// Takes up to `limit` regions from the push queue of `store`.
     pub fn take_to_tell(&mut self, store: StoreId, limit: usize) -> Vec<RegionId> {
         let Some(waiting) = self.to_tell.get_mut(&store) else { return Vec::new() };
         let taken: Vec<RegionId> = waiting.iter().copied().take(limit).collect();

@@ -1,8 +1,8 @@
-//! How many replicas may be begun on a store, and taken from it, in a minute: a bucket of tokens for each.
+//! Token buckets that limit how many replicas are added to, and removed from, each store per minute.
 //!
-//! A replica of usual size costs a whole token, a smaller one less, an empty one a tenth: that it changes its place
-//! costs more than its bytes, and clients want to work meanwhile. A bucket holds what comes in half a minute, so that a
-//! store that was at rest may begin quickly.
+//! A replica of typical size costs one token, a smaller one less, and an empty one a tenth: a move has overhead beyond
+//! its bytes, and competes with clients. A bucket holds half a minute's tokens, so that an idle store can start
+//! quickly.
 
 use std::collections::BTreeMap;
 
@@ -10,21 +10,19 @@ use skerry_proto::types::StoreId;
 
 use crate::moment::Moment;
 
-/// MiB from which on a replica costs a whole token.
+/// The size at which a replica costs a whole token.
 const USUAL_SIZE_MIB: u64 = 20;
 
-/// What a replica counts as at least.
+/// Smaller replicas are charged as this size.
 const SMALLEST_MIB: u64 = 2;
 
-/// Parts of a token.
+/// Fixed-point units per token.
 const TOKEN: u64 = 1_000;
 
-/// What is limited.
+/// Whether a limit applies to adding or to removing replicas.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Way {
-    /// Replicas that come.
     Add,
-    /// Replicas that go.
     Remove,
 }
 
@@ -34,19 +32,19 @@ struct Bucket {
     at: Moment,
 }
 
-/// All buckets. One that is not there is full.
+/// All buckets. A missing bucket counts as full.
 #[derive(Debug, Default)]
 pub struct StoreLimits {
     buckets: BTreeMap<(StoreId, Way), Bucket>,
 }
 
 impl StoreLimits {
-    /// Whether a replica of this size may come or go now, at so many a minute.
+    /// Whether a replica of this size may be added or removed now, at `rate` per minute.
     pub fn allows(&self, store: StoreId, way: Way, size_mib: u64, rate: u32, now: Moment) -> bool {
         self.parts(store, way, rate, now) >= cost(size_mib).min(room(rate))
     }
 
-    /// Takes what the replica costs; a bucket may be left empty, never in debt.
+    /// Charges for a replica. The bucket never goes below zero.
     pub fn take(&mut self, store: StoreId, way: Way, size_mib: u64, rate: u32, now: Moment) {
         let parts = self.parts(store, way, rate, now).saturating_sub(cost(size_mib));
         self.buckets.insert((store, way), Bucket { parts, at: now });
@@ -80,7 +78,7 @@ mod tests {
         Moment { monotonic: Duration::from_secs(seconds), wall_ms: 0 }
     }
 
-    /// How many replicas can be begun at a moment.
+    /// Adds replicas until the limit is reached, and returns their number.
     fn begun(limits: &mut StoreLimits, size_mib: u64, now: Moment) -> usize {
         let mut count = 0;
         while limits.allows(STORE, Way::Add, size_mib, 10, now) {

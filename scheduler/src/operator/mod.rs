@@ -1,21 +1,21 @@
-//! Operators: what is being done about a region, as steps that its leader is told one at a time.
+//! An operator is a change to a region, as a sequence of steps that are sent to its leader one at a time.
 //!
 //! # The life of an operator
 //!
-//! 1. A checker, a balancer or a person makes a [`Plan`]; [`Operators::start`] makes an operator of it, if the
-//!    region has none of at least the same priority and is as the plan found it.
-//! 2. The leader is told the current step, at once and again with every heartbeat: a store has no memory of it, and
-//!    an instruction may be lost.
-//! 3. Heartbeats alone show progress ([`Operator::progress`]). A step is done when the region has exactly the peers
-//!    that follow from it; one that has others is being changed by somebody else, and the operator is cancelled.
-//!    A replica that has fallen behind since it was fed is given no vote before it follows again.
-//! 4. It ends as done, timed out, cancelled with a reason, or replaced, and goes to the history.
+//! 1. A checker, a balancer or a user makes a [`Plan`] from the region's current state. [`Operators::start`] turns it
+//!    into an operator, unless the region has one of at least equal priority.
+//! 2. The current step is sent to the leader immediately, and again with every heartbeat: stores do not remember
+//!    instructions, and messages may be lost.
+//! 3. Only heartbeats show progress ([`Operator::progress`]). A step is done when the region has exactly the expected
+//!    peers. Any other change of peers came from elsewhere, and cancels the operator. A learner that has fallen behind
+//!    again is not promoted until it catches up.
+//! 4. The operator ends as done, timed out, cancelled with a reason, or replaced, and moves to the history.
 //!
-//! While it runs, what it will have changed at its end counts for the stores as if it were so ([`Effect`]): otherwise
-//! all decisions of one moment would choose the same store.
+//! Store scores count a running operator as if it had finished ([`Effect`]). Otherwise concurrent decisions would all
+//! choose the same store.
 //!
-//! **Invariants.** A region has at most one operator. An operator knows nothing that is not in memory: a restart of
-//! the scheduler ends all of them, and what they have left half done follows from the regions.
+//! **Invariants.** A region has at most one operator. Operators are in memory only: a scheduler restart drops them, and
+//! half-finished work is detected from the regions' state.
 
 use std::fmt;
 use std::time::Duration;
@@ -55,7 +55,7 @@ pub fn feed_patience(size_mib: u64) -> Duration {
 /// What an operator is for. Each kind has a limit of its own.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Kind {
-    /// Somebody asked for it by hand.
+    /// Requested manually.
     Admin,
     /// A region has too few, too many or badly placed replicas.
     Replica,
@@ -65,12 +65,12 @@ pub enum Kind {
     Leader,
     /// Hot regions are spread.
     HotRegion,
-    /// A region is cut.
+    /// A region is split.
     Split,
 }
 
 impl Kind {
-    /// As the interfaces have it.
+    /// The name used in the APIs.
     pub fn name(self) -> &'static str {
         match self {
             Kind::Admin => "admin",
@@ -83,38 +83,35 @@ impl Kind {
     }
 }
 
-/// Who gives way to whom, if both want the same region: the lower to the higher.
+/// An operator replaces one of lower priority on the same region.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Priority {
-    /// For comfort.
+    /// An optimisation.
     Balance,
     /// For safety of the data.
     Repair,
-    /// By hand.
+    /// Requested manually.
     Admin,
 }
 
-/// What somebody wants to be done about a region, before ids are given.
+/// A proposed operator, before ids are allocated.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Plan {
-    /// The region.
     pub region: RegionId,
-    /// Who wants it, and what: `balance-leader`.
+    /// Identifies the origin and purpose, such as `balance-leader`.
     pub name: &'static str,
-    /// What limit it falls under.
+    /// Selects the concurrency limit.
     pub kind: Kind,
-    /// How much it matters.
     pub priority: Priority,
-    /// What to do.
     pub task: Task,
 }
 
 /// The content of a plan.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Task {
-    /// Have the replicas stand so.
+    /// Reach this placement.
     Reach(Goal),
-    /// Do one thing that needs no new replica.
+    /// Run one step that needs no new replica.
     Do(Step),
 }
 
@@ -125,9 +122,9 @@ pub enum Ending {
     Done,
     /// A step took too long.
     TimedOut(String),
-    /// It makes no sense any more, or somebody wanted it to end.
+    /// It became obsolete, or was cancelled manually.
     Cancelled(String),
-    /// Another one was more important.
+    /// An operator of higher priority took over.
     Replaced,
 }
 
@@ -142,16 +139,15 @@ impl fmt::Display for Ending {
     }
 }
 
-/// What stores will have more or less of, beyond what heartbeats show already.
+/// The changes that operators will make to a store, beyond those that heartbeats already show.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Effect {
     /// Replicas.
     pub regions: i64,
     /// MiB of replicas.
     pub size_mib: i64,
-    /// MiB of those that come, without those that go: a disk gets its room back later.
+    /// MiB of incoming replicas only, since removals free disk space with a delay.
     pub coming_mib: i64,
-    /// Leaders.
     pub leaders: i64,
     /// Bytes a second of the regions led.
     pub rate: i64,
@@ -159,50 +155,43 @@ pub struct Effect {
     pub write_rate: i64,
     /// Replicas that are on their way here and have no data yet.
     pub arriving: i64,
-    /// Replicas that are being fed from here.
+    /// New replicas that get their snapshot from this store.
     pub feeding: i64,
 }
 
-/// One operator.
+/// A running change to one region.
 #[derive(Clone, Debug)]
 pub struct Operator {
-    /// Its region.
     pub region: RegionId,
-    /// Who wants it.
+    /// See [`Plan::name`].
     pub name: &'static str,
-    /// What limit it falls under.
     pub kind: Kind,
-    /// How much it matters.
     pub priority: Priority,
-    /// All steps.
     pub steps: Vec<Step>,
-    /// How many of them are done.
+    /// The number of completed steps.
     pub done: usize,
-    /// When it began.
     pub created: Moment,
     /// When its current step began, or was seen to be accepted.
     step_since: Moment,
-    /// Whether the current step has come to need nothing but time.
+    /// Whether the current step is only waiting for a replica to catch up.
     is_waiting: bool,
-    /// When its leader was last told.
+    /// When an instruction was last sent.
     pub told: Option<Moment>,
     /// Peers before the current step, by id.
     peers: Vec<Peer>,
     /// Peers at the end.
     peers_at_end: Vec<Peer>,
-    /// Version of the range when it began.
+    /// The region's epoch version when the operator began.
     version: u64,
-    /// What it counts for the stores now.
+    /// The outstanding effect on each store.
     effects: Vec<(StoreId, Effect)>,
     planted: Option<Planted>,
 }
 
-/// What a heartbeat has shown of an operator.
+/// An operator's state after a heartbeat.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Progress {
-    /// It goes on.
     Running,
-    /// It is over.
     Over(Ending),
 }
 
@@ -236,36 +225,36 @@ impl Operator {
         Operator { planted, ..self }
     }
 
-    /// The step that is due; none if all are done.
+    /// The current step; `None` if all are done.
     pub fn step(&self) -> Option<&Step> {
         self.steps.get(self.done)
     }
 
-    /// The replicas that will be gone at its end.
+    /// The replicas that the operator has yet to remove.
     pub fn leaving(&self) -> impl Iterator<Item = &Peer> {
         let stays = |peer: &Peer| self.peers_at_end.iter().any(|it| it.id == peer.id);
         self.peers.iter().filter(move |peer| !stays(peer))
     }
 
-    /// What it counts for the stores.
+    /// The outstanding effect on each store.
     pub fn effects(&self) -> impl Iterator<Item = (StoreId, Effect)> {
         self.effects.iter().copied()
     }
 
-    /// What the leader is to be told, unless it is at it already.
+    /// The order for the leader, unless the current step is only waiting.
     pub fn order(&self, record: &RegionRecord) -> Option<Order> {
         let step = self.step().filter(|step| !self.is_waiting_for(step, record))?;
         Some(step.order())
     }
 
-    /// Whether a step needs nothing but time now.
+    /// Whether `step` is only waiting for a replica to catch up.
     fn is_waiting_for(&self, step: &Step, record: &RegionRecord) -> bool {
         let hasty = [Some(Planted::PromoteBeforeData), Some(Planted::LearnerPromotedUnseen)];
         let is_fed = matches!(step, Step::AddLearner(_));
         step.is_waiting(record) && (is_fed || !hasty.contains(&self.planted))
     }
 
-    /// Looks at what a heartbeat has shown.
+    /// Advances past the steps that `record` shows as done, then checks for conflicts and timeouts.
     fn progress(&mut self, record: &RegionRecord, now: Moment) -> Progress {
         while let Some(step) = self.steps.get(self.done) {
             let is_seen = self.planted == Some(Planted::PromoteBeforeData)
@@ -288,6 +277,7 @@ impl Operator {
             self.is_waiting = true;
             self.step_since = now;
         }
+        // The peers must be those from before or after the current step.
         let current = ordered(&record.region.peers);
         let is_foreign = current != self.peers && current != step.applied(&self.peers);
         if is_foreign && self.planted != Some(Planted::ForeignChangeIgnored) {
@@ -315,7 +305,7 @@ impl Operator {
         Progress::Over(Ending::TimedOut(step.to_string()))
     }
 
-    /// What the stores will have at the end, beyond what the region shows now.
+    /// Computes each store's difference between `record` and the operator's final state.
     fn effects_beyond(&self, record: &RegionRecord) -> Vec<(StoreId, Effect)> {
         let mut effects: Vec<(StoreId, Effect)> = Vec::new();
         let mut add = |store: StoreId, change: &dyn Fn(&mut Effect)| {
@@ -330,6 +320,7 @@ impl Operator {
         let rate = i64::try_from(record.rate()).unwrap_or(i64::MAX);
         let write_rate = i64::try_from(record.write_rate()).unwrap_or(i64::MAX);
         let is_in = |peers: &[Peer], store| peers.iter().any(|peer| peer.store() == store);
+        // Stores that gain or lose a replica.
         for peer in self.peers_at_end.iter().filter(|it| !is_in(&record.region.peers, it.store())) {
             add(peer.store(), &|effect| {
                 (effect.regions, effect.size_mib, effect.coming_mib) = (1, size, size);
@@ -341,6 +332,7 @@ impl Operator {
                 (effect.regions, effect.size_mib, effect.write_rate) = (-1, -size, -write_rate);
             });
         }
+        // Only the last remaining transfer decides which store ends up leading.
         let left = &self.steps[self.done..];
         let heir = left.iter().rev().find_map(|step| match step {
             Step::Transfer(heir) => Some(heir.store()),
@@ -354,6 +346,7 @@ impl Operator {
                 });
             }
         }
+        // Snapshots that have yet to be sent.
         for step in left {
             if let Step::AddLearner(learner) = step {
                 add(learner.store(), &|effect| effect.arriving += 1);

@@ -1,7 +1,7 @@
-//! One step of an operator: what a leader is told, and how a heartbeat shows that it is done.
+//! One step of an operator: the order sent to the leader, and how a heartbeat shows that it is done.
 //!
-//! A step knows the peers that the region has after it ([`Step::applied`]). They are compared whole: so a change
-//! that somebody else made is never taken for ours.
+//! A step computes the region's resulting peers ([`Step::applied`]). The whole list is compared, so that a change from
+//! elsewhere is never mistaken for this step.
 
 use std::fmt;
 
@@ -12,16 +12,14 @@ use skerry_proto::pdpb::{ChangePeer, CheckPolicy};
 
 use crate::region_tree::RegionRecord;
 
-/// What is to be done next.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Step {
-    /// Begin a replica without a vote, and wait until it has the data.
+    /// Add a learner, and wait until it has the data.
     AddLearner(Peer),
-    /// Give a learner a vote.
+    /// Promote a learner to voter.
     Promote(Peer),
-    /// Take a replica away.
     Remove(Peer),
-    /// Hand leadership over.
+    /// Transfer leadership to this peer.
     Transfer(Peer),
     /// Exchange one voter for another in one go, through a joint configuration.
     EnterJoint {
@@ -32,35 +30,35 @@ pub enum Step {
     },
     /// Leave the joint configuration.
     LeaveJoint,
-    /// Cut the region.
+    /// Split the region.
     Split {
-        /// How to find the place.
+        /// How to find the split key.
         policy: CheckPolicy,
-        /// Where, if the policy says so.
+        /// The split keys, if the policy uses them.
         keys: Vec<Bytes>,
     },
 }
 
-/// What a leader is told to do, in the words of the wire.
+/// A step in the terms of the wire protocol.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Order {
     /// One change of the peers.
     Change(ChangePeer),
-    /// Several at once, into a joint configuration; none: leave it.
+    /// Enter a joint configuration with these changes, or leave it if there are none.
     ChangeJointly(Vec<ChangePeer>),
     /// Hand leadership to this peer.
     Transfer(Peer),
-    /// Cut the region.
+    /// Split the region.
     Split {
-        /// How to find the place.
+        /// How to find the split key.
         policy: CheckPolicy,
-        /// Where, if the policy says so.
+        /// The split keys, if the policy uses them.
         keys: Vec<Bytes>,
     },
 }
 
 impl Step {
-    /// The peers after the step, if they are `peers` before it. Ordered by id, like [`ordered`].
+    /// Applies the step to `peers`. The result is sorted by id, like [`ordered`].
     pub fn applied(&self, peers: &[Peer]) -> Vec<Peer> {
         let mut after = peers.to_vec();
         let set = |after: &mut Vec<Peer>, changed: &Peer, role: PeerRole| {
@@ -85,13 +83,13 @@ impl Step {
         ordered(&after)
     }
 
-    /// Whether `record` shows the step done; `peers` are those before it, `version` that of the range.
+    /// Whether `record` shows the step as done, given the `peers` and epoch `version` before it.
     pub fn is_done(&self, record: &RegionRecord, peers: &[Peer], version: u64) -> bool {
         if ordered(&record.region.peers) != self.applied(peers) {
             return false;
         }
         match self {
-            // A vote for a replica without data could keep the region from writing for long.
+            // Promoting a replica without data could block writes for a long time.
             Step::AddLearner(learner) => record.is_well(learner),
             Step::Transfer(heir) => record.leader.is_some_and(|leader| leader.id == heir.id),
             Step::Split { .. } => record.region.epoch().version > version,
@@ -99,8 +97,8 @@ impl Step {
         }
     }
 
-    /// Whether only time is needed: the leader has done what it was told, or must not be told yet, because the
-    /// replica that shall vote has fallen behind or fallen silent since it was fed.
+    /// Whether the step is waiting for a learner to catch up: either the leader has already added it, or it is to be
+    /// promoted but is lagging or silent.
     pub fn is_waiting(&self, record: &RegionRecord) -> bool {
         match self {
             Step::AddLearner(learner) => record.region.peer_by_id(learner.peer_id()).is_some(),
@@ -119,7 +117,7 @@ impl Step {
         }
     }
 
-    /// What the leader is told.
+    /// The order to send to the leader.
     pub fn order(&self) -> Order {
         let add = ConfChangeType::AddLearnerNode;
         match self {
@@ -137,7 +135,7 @@ impl Step {
     }
 }
 
-/// The peer of a change has the role that it gets by it.
+/// Builds a change whose peer carries its new role.
 fn change(kind: ConfChangeType, peer: Peer) -> ChangePeer {
     let role = match kind {
         ConfChangeType::AddNode => PeerRole::Voter,

@@ -1,4 +1,4 @@
-//! What holds of every way to every goal.
+//! Property tests of the steps built for arbitrary goals.
 
 use proptest::prelude::*;
 use skerry_proto::metapb::{PeerRole, Region};
@@ -23,7 +23,7 @@ fn records() -> impl Strategy<Value = RegionRecord> {
     })
 }
 
-/// Voters on some of the stores, and all that vote now may lead.
+/// Voters on some of the stores; every current voter may lead.
 fn goals() -> impl Strategy<Value = Goal> {
     prop::collection::btree_set(1..=6_u64, 1..=5).prop_map(|stores| Goal {
         voters: stores.into_iter().map(StoreId::new).collect(),
@@ -90,7 +90,7 @@ proptest! {
         for (place, step) in made.iter().enumerate() {
             let running = operators.get(record.id()).expect("it is not over");
             prop_assert_eq!((running.done, running.step()), (place, Some(step)));
-            // Nothing has changed: told again, and no further.
+            // Nothing has changed, so the same step is sent again.
             operators.heard(&record, now);
             prop_assert_eq!(operators.get(record.id()).expect("it goes on").done, place);
             record.region.peers = step.applied(&record.region.peers);

@@ -9,33 +9,29 @@ use std::time::Duration;
 use super::HOT_RATE;
 use crate::moment::Moment;
 
-/// What a key weighs at least: 2,048 of them in a second make a region hot.
+/// The minimum weight of a key: 2,048 keys per second make a region hot.
 const KEY_BYTES_MIN: u64 = 128;
 /// The shortest time over which a rate is measured: reports come in bunches when something changes.
 const RATE_MS_MIN: u64 = 1_000;
-/// Time between two reports of a region that is awake, in which nothing happens to it.
+/// The heartbeat interval of a region that is awake and unchanged.
 const USUAL_MS: u64 = 60_000;
 
 /// Load of a region over one interval, or in a second.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Flow {
-    /// Bytes written.
     pub bytes_written: u64,
-    /// Bytes read.
     pub bytes_read: u64,
-    /// Keys written.
     pub keys_written: u64,
-    /// Keys read.
     pub keys_read: u64,
 }
 
 impl Flow {
-    /// What the writes weigh: every replica bears that.
+    /// The write load, which falls on every replica.
     pub fn write_weight(&self) -> u64 {
         self.bytes_written.max(self.keys_written.saturating_mul(KEY_BYTES_MIN))
     }
 
-    /// What reads and writes weigh: the leader bears that.
+    /// The read and write load, which falls on the leader.
     pub fn weight(&self) -> u64 {
         let read = self.bytes_read.max(self.keys_read.saturating_mul(KEY_BYTES_MIN));
         read.saturating_add(self.write_weight())
@@ -51,29 +47,28 @@ impl Flow {
     }
 }
 
-/// See the module.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Load {
     /// When the last heartbeat came; none before the first.
     heard: Option<Moment>,
-    /// Counted since the last measurement, and in how many milliseconds.
+    /// The flow and the time accumulated since the last measurement.
     counted: Flow,
     milliseconds: u64,
-    /// In a second, half of it from the newest measurement.
+    /// A per-second moving average, in which the newest measurement has half the weight.
     pub(super) rates: Flow,
     /// For how long every measurement has been hot. The rates would not do: they stay high long after a burst.
     pub(super) hot_ms: u64,
 }
 
 impl Load {
-    /// With what another heartbeat has counted, in the time that it tells. If it tells none, in the time since the one
-    /// before: then a heartbeat that got lost, or was late, makes the region look busier or calmer than it is.
+    /// Adds a heartbeat's flow over its reported interval `told`. Without an interval, uses the time since the previous
+    /// heartbeat; a lost or late heartbeat then distorts the rate.
     pub(super) fn and(self, flow: Flow, told: Option<Duration>, now: Moment) -> Load {
         let heard = Some(now);
         let passed = match (told, self.heard) {
             (Some(told), _) => told,
             (None, Some(before)) => now.since(before),
-            // What the first heartbeat counts may have come in any time.
+            // The first heartbeat covers an unknown period.
             (None, None) => return Load { heard, ..self },
         };
         let passed = u64::try_from(passed.as_millis()).unwrap_or(u64::MAX);
@@ -83,12 +78,12 @@ impl Load {
             return Load { heard, counted, milliseconds, ..self };
         }
         let per_second = |count: u64| count.saturating_mul(1_000) / milliseconds;
-        // A region that sleeps is reported less often: what it was before counts as little then as otherwise.
+        // A hibernating region reports less often, so decay the old rate once per usual interval.
         let halvings = (milliseconds / USUAL_MS).clamp(1, u64::from(u64::BITS));
         let rates = self.rates.combined(counted, |rate, count| {
             (0..halvings).fold(rate, |rate, _| rate.midpoint(per_second(count)))
         });
-        // Once hot it stays so down to half the rate. A long interval may hold nothing but a burst at its end.
+        // A hot region stays hot down to half the rate. A long interval is capped: it may hold only a final burst.
         let threshold = if self.hot_ms > 0 { HOT_RATE / 2 } else { HOT_RATE };
         let is_hot = per_second(counted.weight()) >= threshold;
         let hot_ms = if is_hot { self.hot_ms + milliseconds.min(USUAL_MS) } else { 0 };

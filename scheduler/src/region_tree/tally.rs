@@ -1,5 +1,5 @@
-//! What each store holds, counted as regions come and go: so that a score costs a look-up and a random region
-//! of a store one step, however many regions there are. Owned by the tree.
+//! Per-store totals, maintained incrementally so that scoring a store or picking one of its regions at random is cheap
+//! however many regions there are. Owned by the tree.
 //!
 //! **Invariant.** The tallies are those of the regions in the tree: every change is one [`Tallies::remove`] of the
 //! old record and one [`Tallies::add`] of the new one.
@@ -11,10 +11,10 @@ use skerry_proto::types::{RegionId, StoreId};
 
 use super::RegionRecord;
 
-/// Bytes a second from which on a region is looked at as hot.
+/// Bytes per second at which a region counts as hot.
 pub const HOT_RATE: u64 = 256 << 10;
 
-/// What one store holds.
+/// The totals of one store.
 #[derive(Debug, Default)]
 pub struct Tally {
     /// Regions with a replica here.
@@ -23,15 +23,15 @@ pub struct Tally {
     pub leaders: Bag,
     /// MiB of all replicas; each counts for at least one.
     pub size_mib: u64,
-    /// The same as leaders report it: 0 of an empty one.
+    /// MiB of all replicas as reported, without that minimum.
     pub reported_mib: u64,
-    /// And of it, what is led from here.
+    /// The part of `reported_mib` that is led from here.
     pub led_mib: u64,
     /// Regions whose replica here needs a snapshot first.
     pub pending: BTreeSet<RegionId>,
     /// MiB of these.
     pub pending_mib: u64,
-    /// Bytes a second that the regions led from here take and give.
+    /// Bytes per second read and written in the regions led from here.
     pub rate: u64,
     /// The busiest of them, by rate.
     pub hot: BTreeSet<(u64, RegionId)>,
@@ -47,7 +47,7 @@ impl Tally {
     }
 }
 
-/// All stores that hold something.
+/// The tallies of all stores that have replicas.
 #[derive(Debug, Default)]
 pub struct Tallies {
     by_store: BTreeMap<StoreId, Tally>,
@@ -55,7 +55,6 @@ pub struct Tallies {
 }
 
 impl Tallies {
-    /// What a store holds.
     pub fn get(&self, store: StoreId) -> &Tally {
         self.by_store.get(&store).unwrap_or(&self.nothing)
     }
@@ -89,7 +88,7 @@ impl Tallies {
         }
     }
 
-    /// Takes a region out, as it was counted.
+    /// Reverses `add` for the same record.
     pub(super) fn remove(&mut self, record: &RegionRecord) {
         const COUNTED: &str = "it was counted when it came";
         let id = record.id();
@@ -122,7 +121,7 @@ impl Tallies {
     }
 }
 
-/// A set of regions out of which any one can be picked in one step.
+/// A set of regions with constant-time random selection.
 #[derive(Debug, Default)]
 pub struct Bag {
     items: Vec<RegionId>,
@@ -130,12 +129,10 @@ pub struct Bag {
 }
 
 impl Bag {
-    /// How many there are.
     pub fn len(&self) -> usize {
         self.items.len()
     }
 
-    /// Whether there is none.
     pub fn is_empty(&self) -> bool {
         self.items.is_empty()
     }
@@ -147,7 +144,7 @@ impl Bag {
         self.items.get(usize::try_from(place).expect("below a count")).copied()
     }
 
-    /// All of them, in no order that means anything.
+    /// Iterates in arbitrary order.
     pub fn iter(&self) -> impl Iterator<Item = RegionId> {
         self.items.iter().copied()
     }

@@ -9,19 +9,17 @@ use crate::{Error, Result};
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Bundle {
-    /// Its name.
     pub group_id: String,
-    /// Its place in the order of groups.
+    /// The group's sort order.
     pub group_index: i64,
     /// Whether its rules replace those of earlier groups, in their ranges.
     pub group_override: bool,
-    /// Its rules.
     #[serde(deserialize_with = "list")]
     pub rules: Vec<Rule>,
 }
 
 impl Bundle {
-    /// A group of which nothing is set.
+    /// A group with no rules and default settings.
     pub fn empty(id: &str) -> Bundle {
         Bundle { group_id: id.to_string(), ..Bundle::default() }
     }
@@ -34,16 +32,13 @@ pub enum Edit {
     Put(Rule),
     /// Deletes rules of a group.
     Delete {
-        /// The group.
         group: String,
-        /// The rule.
         id: String,
-        /// Whether all rules go whose id starts with `id`.
+        /// Whether to delete every rule whose id starts with `id`.
         is_prefix: bool,
     },
-    /// Sets how a group stands to the others; its rules stay.
+    /// Sets a group's precedence, keeping its rules.
     Order {
-        /// The group.
         group: String,
         /// See [`Bundle::group_index`].
         index: i64,
@@ -56,7 +51,7 @@ pub enum Edit {
     Clear,
 }
 
-/// **Invariant.** Groups and rules stand in the order in which they apply, and no group is [`Bundle::empty`].
+/// All groups. **Invariant.** Groups and rules are sorted in order of application, and no group is [`Bundle::empty`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Book(Vec<Bundle>);
 
@@ -69,17 +64,14 @@ impl Default for Book {
 }
 
 impl Book {
-    /// All groups.
     pub fn bundles(&self) -> &[Bundle] {
         &self.0
     }
 
-    /// The group of this name.
     pub fn bundle(&self, id: &str) -> Option<&Bundle> {
         self.0.iter().find(|bundle| bundle.group_id == id)
     }
 
-    /// All rules.
     pub fn rules(&self) -> impl Iterator<Item = &Rule> {
         self.0.iter().flat_map(|bundle| &bundle.rules)
     }
@@ -88,7 +80,7 @@ impl Book {
         self.0.iter_mut().flat_map(|bundle| &mut bundle.rules)
     }
 
-    /// The book after these edits. Each rule is checked here, all together by [`super::Rules::new`].
+    /// Applies edits. Validates individual rules; [`super::Rules::new`] validates their combination.
     pub fn edited(mut self, edits: Vec<Edit>) -> Result<Book> {
         edits.into_iter().try_for_each(|edit| self.apply(edit))?;
         self.0.retain(|bundle| *bundle != Bundle::empty(&bundle.group_id));
@@ -135,7 +127,7 @@ impl Book {
         Ok(())
     }
 
-    /// The group of this name, which is made if there is none.
+    /// Returns the group, creating it if necessary.
     fn group(&mut self, id: &str) -> Result<&mut Bundle> {
         if id.is_empty() {
             return Err(Error::InvalidValue("a group of rules needs an id".to_string()));

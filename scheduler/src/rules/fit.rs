@@ -5,7 +5,7 @@
 //! augmenting paths. Checkers and filters judge a change by comparing the fits before and after it.
 //!
 //! **Invariant.** A fit depends on the rules and on the set of replicas alone, not on the leader or on any history. So
-//! changes that each improve it cannot go round in a circle.
+//! a series of improvements cannot cycle.
 //!
 //! What it does not do: where several rules admit the same stores, it does not look for the matching that keeps the
 //! replicas of each farthest apart.
@@ -16,10 +16,9 @@ use super::{Role, Rule};
 use crate::location::{Crowding, Places, broken_isolation};
 use crate::stores::StoreRecord;
 
-/// A replica that there is, or that there could be.
+/// An existing or hypothetical replica.
 #[derive(Clone, Copy, Debug)]
 pub struct Replica<'a> {
-    /// Where.
     pub store: &'a StoreRecord,
     /// Whether it is a voter.
     pub votes: bool,
@@ -43,7 +42,7 @@ pub enum Claim {
     Leader,
 }
 
-/// See the module.
+/// A matching of replicas to rules. See the module docs.
 #[derive(Clone, Debug)]
 pub struct Fit<'a> {
     rules: Vec<&'a Rule>,
@@ -99,7 +98,7 @@ impl<'a> Fit<'a> {
         self.seats.iter().flatten().count()
     }
 
-    /// How many of them by voters.
+    /// How many seats are taken by voters.
     pub fn seated_voters(&self) -> usize {
         self.seats.iter().flatten().filter(|rule| self.rules[**rule].votes()).count()
     }
@@ -109,8 +108,8 @@ impl<'a> Fit<'a> {
         (0..self.rules.len()).filter(|rule| self.has_room(*rule)).map(|rule| self.rules[rule])
     }
 
-    /// The rules through which a new replica would fill a free seat: those that lack one, and those with a replica
-    /// that could change over to such a rule.
+    /// The rules through which a new replica would fill a free seat: those with a free seat, and those with a replica
+    /// that could switch to such a rule.
     pub fn open(&self) -> Vec<&'a Rule> {
         let mut open: Vec<&Rule> = self.lacking().collect();
         let mut next = 0;
@@ -124,7 +123,7 @@ impl<'a> Fit<'a> {
         open
     }
 
-    /// The replicas that stand against the isolation level of their rule, each with the place that it shares.
+    /// The replicas that violate their rule's isolation level, each with the shared location.
     pub fn breaches(&self) -> Vec<(StoreId, String)> {
         let mut breaches = Vec::new();
         for (rule, stores) in self.served() {
@@ -136,7 +135,7 @@ impl<'a> Fit<'a> {
         breaches
     }
 
-    /// If there are more breaches than `before` a replica came to `new`: the place that is shared.
+    /// Returns the shared location if the replica on `new` has added a violation compared with `before`.
     pub fn new_breach(&self, before: &Fit<'_>, new: &StoreRecord) -> Option<String> {
         let (_, any) = self.breaches().into_iter().nth(before.breaches().len())?;
         let own = self.served().find(|(_, stores)| stores.iter().any(|it| it.id() == new.id()));
@@ -182,7 +181,8 @@ impl<'a> Fit<'a> {
         }
     }
 
-    /// Finds a seat for a replica, if need be by sending another one on to a rule that was not `tried` yet.
+    /// Finds a seat for a replica, if necessary by moving another replica to a rule not yet `tried` (an augmenting
+    /// path).
     fn seat(&mut self, replica: usize, fixed: Option<usize>, tried: &mut [bool]) -> bool {
         for rule in 0..self.rules.len() {
             if tried[rule] || !self.replicas[replica].suits(self.rules[rule]) {

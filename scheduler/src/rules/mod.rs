@@ -1,17 +1,17 @@
-//! Placement rules: how many replicas of which role a range of keys has, and on stores with which labels. Their form
-//! and their order are those of PD.
+//! Placement rules set the number and roles of a key range's replicas, and the labels that their stores must have.
+//! Format and precedence follow PD.
 //!
-//! 1. A [`Rule`] belongs to a group; a group with its rules is a [`Bundle`]. All bundles are the [`Book`], which is
-//!    what operators edit and what is stored.
+//! 1. A [`Rule`] belongs to a group; a group with its rules is a [`Bundle`]. All bundles form the [`Book`], which is
+//!    edited by users and persisted.
 //! 2. [`Rules`] is the book prepared for look-ups: the keys are divided into spans in which the same rules apply. Rules
 //!    are ordered by index and id of their group, then by their own. They add up, unless one overrides those before it
 //!    in its group, or a group overrides the groups before it.
-//! 3. A [`Fit`] says which replica of a region serves which rule. [`crate::checkers::rule`] repairs what does not fit,
-//!    and [`crate::filter`] keeps balancers from making it worse.
+//! 3. A [`Fit`] says which replica of a region serves which rule. [`crate::checkers::rule`] repairs a bad fit, and
+//!    [`crate::filter`] keeps balancers from making a fit worse.
 //!
 //! The rule `pd/default` is there from the start. Its count, location labels and isolation level *are* the settings
 //! `max-replicas`, `location-labels` and `isolation-level`. Where it applies alone and without constraints, a region is
-//! *plain*: [`crate::checkers::replica`] looks after it, and no fit is computed.
+//! *plain*: [`crate::checkers::replica`] checks it, and no fit is computed.
 //!
 //! **Invariant.** Every key has a rule for a replica that may lead, and at most one for a leader.
 //!
@@ -34,7 +34,7 @@ pub use self::book::{Book, Bundle, Edit};
 pub use self::fit::{Claim, Fit, Replica};
 pub use self::rule::{Constraint, Role, Rule};
 
-/// Rules of a cluster: all are written as one row, and prepared under the cluster's mutex.
+/// Limits the number of rules, since all are written as one row and indexed under the cluster's mutex.
 const RULES_MAX: usize = 4_096;
 
 /// Rules that may cover one key, overridden ones included: a fit is computed with every heartbeat.
@@ -48,7 +48,7 @@ struct Span {
     applied: Vec<usize>,
 }
 
-/// See the module.
+/// The rules, indexed by key range.
 #[derive(Clone, Debug)]
 pub struct Rules {
     book: Book,
@@ -64,7 +64,7 @@ impl Default for Rules {
 }
 
 impl Rules {
-    /// Prepares a book, or refuses one that breaks the invariant or a limit.
+    /// Indexes a book. Fails if it breaks the invariant or a limit.
     pub fn new(book: Book) -> Result<Rules> {
         let ordered: Vec<Rule> = book.rules().cloned().collect();
         if ordered.len().max(book.bundles().len()) > RULES_MAX {
@@ -81,7 +81,7 @@ impl Rules {
         let overriding: BTreeSet<&str> = overriding.map(|bundle| &bundle.group_id[..]).collect();
         let (mut covering, mut spans) = (BTreeSet::new(), Vec::<Span>::new());
         for (start, positions) in edges {
-            // A rule is named twice: where it starts, and where it ends.
+            // A rule appears at its start and at its end, so toggling it tracks the rules that cover this key.
             covering = &covering ^ &BTreeSet::from_iter(positions);
             let applied = applied(&ordered, &covering, &overriding).map_err(|problem| {
                 Error::InvalidValue(format!("keys from {:?} on {problem}", hexadecimal(&start)))
@@ -113,7 +113,7 @@ impl Rules {
         self.spans[self.span_of(key)].applied.iter().map(|position| &self.ordered[*position])
     }
 
-    /// The rules that apply to any key.
+    /// The rules that apply to at least one key.
     pub fn applying(&self) -> impl Iterator<Item = &Rule> {
         let positions: BTreeSet<&usize> = self.spans.iter().flat_map(|it| &it.applied).collect();
         positions.into_iter().map(|position| &self.ordered[*position])
@@ -125,7 +125,7 @@ impl Rules {
         later.take_while(move |start| is_before_end(start, range.end))
     }
 
-    /// Whether nothing but the settings applies to a range.
+    /// Whether only the default rule, without constraints, applies to a range.
     pub fn is_plain(&self, range: KeyBounds<'_>) -> bool {
         let is_plain = |rule: &Rule| rule.is_default() && rule.label_constraints.is_empty();
         self.at(range.start).all(is_plain) && self.boundaries(range).next().is_none()
@@ -146,7 +146,7 @@ impl Rules {
     }
 }
 
-/// Those of the rules covering a key that are not overridden, or what is wrong with them.
+/// Returns the `covering` rules that are not overridden, or an error if they are invalid together.
 fn applied(
     ordered: &[Rule],
     covering: &BTreeSet<usize>,

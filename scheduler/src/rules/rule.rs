@@ -1,4 +1,4 @@
-//! One placement rule, in the JSON of PD: so it travels over HTTP, and so it is stored.
+//! One placement rule. PD's JSON format is used both over HTTP and on disk.
 
 use std::fmt;
 
@@ -11,10 +11,10 @@ use crate::hex::hexadecimal;
 use crate::location::Places;
 use crate::stores::StoreRecord;
 
-/// Group and id of the rule that stands for the settings.
+/// Group and id of the rule that mirrors the settings.
 pub(super) const DEFAULT: (&str, &str) = ("pd", "default");
 
-/// What the replicas of a rule do.
+/// The role of a rule's replicas.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Role {
@@ -29,12 +29,12 @@ pub enum Role {
     Learner,
 }
 
-/// How a constraint looks at a label.
+/// The comparison of a label constraint.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 enum Test {
     In,
-    /// Also passed by a store without the label.
+    /// Also matches a store without the label.
     NotIn,
     Exists,
     NotExists,
@@ -62,15 +62,14 @@ impl Constraint {
     }
 }
 
-/// So many replicas of one role for a range of keys.
+/// Requires `count` replicas of one role for a key range.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Rule {
-    /// Its group.
     pub group_id: String,
-    /// Its name in the group.
+    /// Unique within the group.
     pub id: String,
-    /// Its place in the order of the group.
+    /// The sort order within the group.
     #[serde(skip_serializing_if = "is_unset")]
     pub index: i64,
     /// Whether it replaces the earlier rules of its group, in its range.
@@ -79,28 +78,26 @@ pub struct Rule {
     /// The first key, as a region boundary.
     #[serde(with = "crate::hex")]
     pub start_key: Bytes,
-    /// The first key behind the range; empty if there is none.
+    /// The exclusive end; empty if unbounded.
     #[serde(with = "crate::hex")]
     pub end_key: Bytes,
-    /// What its replicas do.
     pub role: Role,
-    /// Read so that it can be refused.
+    /// Parsed only to be rejected.
     pub is_witness: bool,
-    /// How many replicas.
     pub count: u32,
-    /// What their stores must be like.
+    /// Conditions that the replicas' stores must meet.
     #[serde(deserialize_with = "list", skip_serializing_if = "is_unset")]
     pub label_constraints: Vec<Constraint>,
     /// Labels by which its replicas are kept apart, from the largest unit to the smallest.
     #[serde(deserialize_with = "list", skip_serializing_if = "is_unset")]
     pub location_labels: Vec<String>,
-    /// The label of which no two of its replicas may have the same value.
+    /// The label whose value no two of its replicas may share.
     #[serde(skip_serializing_if = "is_unset")]
     pub isolation_level: String,
 }
 
 impl Rule {
-    /// Whether it is the rule that stands for the settings.
+    /// Whether this is the rule that mirrors the settings.
     pub fn is_default(&self) -> bool {
         (&self.group_id[..], &self.id[..]) == DEFAULT
     }
@@ -110,7 +107,6 @@ impl Rule {
         self.role != Role::Learner
     }
 
-    /// Its range.
     pub fn bounds(&self) -> KeyBounds<'_> {
         KeyBounds::new(&self.start_key, &self.end_key)
     }
@@ -120,7 +116,7 @@ impl Rule {
         self.label_constraints.iter().all(|constraint| constraint.holds_for(store))
     }
 
-    /// What is wrong with it, in words that follow its name.
+    /// Returns the reason if the rule is invalid, worded to follow its name.
     pub(super) fn problem(&self) -> Option<String> {
         let level = &self.isolation_level;
         let is_level = level.is_empty() || self.location_labels.contains(level);
@@ -155,7 +151,7 @@ impl fmt::Display for Rule {
 }
 
 /// Regions are split at the keys of rules. Transactional clients fail on a boundary that they cannot decode, and one
-/// with bytes behind the encoded key would separate the versions of that key.
+/// with bytes after the encoded key would separate the versions of that key.
 fn key_problem(key: &[u8]) -> Option<String> {
     let is_boundary = key.is_empty() || decode_bytes(key).is_ok_and(|(_, rest)| rest.is_empty());
     (!is_boundary).then(|| {

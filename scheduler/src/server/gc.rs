@@ -1,7 +1,7 @@
-//! Garbage collection on the wire: the calls of `pdpb.PD` about safe points and barriers, which [`super::placement`]
-//! hands over, and the service by which stores take part (`gcpb.Gc`).
+//! Garbage collection RPCs: the safe point and barrier calls of `pdpb.PD`, delegated by [`super::placement`], and the
+//! stores' service (`gcpb.Gc`).
 //!
-//! A call that names a keyspace is about the marks and barriers of that keyspace ([`crate::gc`]).
+//! A call that names a keyspace applies to that keyspace's safe points and barriers ([`crate::gc`]).
 
 use std::sync::Arc;
 
@@ -17,10 +17,10 @@ use crate::cluster::Cluster;
 use crate::cluster::collection::Advance;
 use crate::gc::{Barrier, BarrierName, Marks, Report, Scope};
 
-/// The number by which clients say that they have no keyspace.
+/// The id sent by clients without a keyspace.
 const NO_KEYSPACE: u32 = u32::MAX;
 
-/// Clients built on the older definition leave the number out when it is 0.
+/// Clients built on the older protobuf definition omit the id when it is 0.
 fn scope_of(keyspace_id: Option<u32>) -> Scope {
     Some(keyspace_id.unwrap_or_default()).filter(|id| *id != NO_KEYSPACE)
 }
@@ -318,7 +318,8 @@ impl Gc for Rounds {
         admit(shared, request.header.as_ref())?;
         let store = StoreId::new(request.store_id);
         let report = Report::from(request);
-        // Were something else decided in between, the store could be told what it has heard already, and be silent.
+        // Read the order in the same turn. With another decision in between, the store could get an order it already
+        // has, and stay silent.
         let event = |cluster: &mut Cluster, now| cluster.collection_report(store, report, now);
         let taken = shared.decide_and_look(event, Cluster::collection_order).await;
         let order = taken.and_then(|((), order)| order);

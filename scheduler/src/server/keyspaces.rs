@@ -1,5 +1,5 @@
-//! `keyspacepb.Keyspace`: what number a keyspace's name stands for. Clients of API version 2 ask once, when
-//! they start. Tools also switch keyspaces off and on here.
+//! `keyspacepb.Keyspace`: maps keyspace names to ids. Clients of API version 2 ask once, at startup. Tools also enable
+//! and disable keyspaces here.
 
 use std::sync::Arc;
 
@@ -15,13 +15,11 @@ use super::Shared;
 use super::reply::{Reply, admit, reply};
 use crate::Error;
 
-/// The service.
 pub(super) struct Keyspaces {
     shared: Arc<Shared>,
 }
 
 impl Keyspaces {
-    /// The service over the shared state.
     pub(super) fn new(shared: Arc<Shared>) -> Keyspaces {
         Keyspaces { shared }
     }

@@ -1,27 +1,26 @@
-//! The scheduler as a service: gRPC (`pdpb.PD`, `keyspacepb.Keyspace`, `gcpb.Gc`, and what clients expect beside
-//! them, `company.rs`) and HTTP/1.1 with JSON on one port, over the pure [`crate::cluster`] and [`crate::tso`].
+//! The scheduler as a service: gRPC (`pdpb.PD`, `keyspacepb.Keyspace`, `gcpb.Gc`, and those of `etcd_compat.rs`) and
+//! HTTP/1.1 with JSON on one port, over the pure [`crate::cluster`] and [`crate::tso`].
 //!
 //! # How
 //!
 //! 1. [`Scheduler::open`] reads the rows, restores cluster and oracle, and chooses a cluster id if the
 //!    engine is new.
 //! 2. [`Scheduler::serve`] takes a bound listener. Connections that speak HTTP/2 with gRPC reach the
-//!    services; HTTP/1.1 reaches [`crate::api`]; what is neither gets 400 and is closed, and an unknown
+//!    services; HTTP/1.1 reaches [`crate::api`]; anything else gets 400 and is closed, and an unknown
 //!    gRPC method gets UNIMPLEMENTED.
-//! 3. A call that only looks, and a heartbeat, takes the cluster's mutex for microseconds; one that looks at many
-//!    regions takes it again and again (`parts.rs`). A decision also waits for its turn, writes, and answers after that
-//!    (`shared.rs`).
+//! 3. Queries and heartbeats hold the cluster's mutex for microseconds; large scans take it once per chunk
+//!    (`parts.rs`). A decision also waits for the write permit, and is written before it is answered (`shared.rs`).
 //! 4. Timestamps have a mutex of their own; one task keeps their window ahead (`timestamps.rs`).
-//! 5. A second task writes what heartbeats have changed about regions once a second.
-//! 6. A third lets the cluster look after balance ten times a second; what it decides is told on the streams.
-//! 7. When told to stop, streams end with UNAVAILABLE, open calls are answered, and after a grace period
-//!    what is still open is cut.
+//! 5. A second task writes changed regions once a second.
+//! 6. A third ticks the cluster ten times a second; the resulting instructions go out on the heartbeat streams.
+//! 7. On shutdown, streams end with UNAVAILABLE and open calls are answered. Any still open after a grace period are
+//!    dropped.
 //!
 //! # Invariants
 //!
 //! * No mutex is held across an await, and no disk is touched under one.
-//! * A failed write ends the process: nobody has been told what was not written.
-//! * Every answer of `pdpb` has a header with the cluster id, also refusals and stream messages.
+//! * A failed write ends the process before any client sees its result.
+//! * Every `pdpb` response has a header with the cluster id, including errors and stream messages.
 //!
 //! What it does not do: TLS, several members, and the methods that `proto/proto/pdpb/service.proto` lists
 //! beyond those in `placement.rs`.
@@ -68,11 +67,10 @@ use crate::names::Pair;
 use crate::persist::{Change, Storage};
 use crate::{Error, Result, api};
 
-/// How long a stop waits for clients to take their last answers.
+/// How long shutdown waits for clients to receive their last responses.
 const STOP_GRACE: Duration = Duration::from_secs(3);
 
-/// Silence after which a client is asked whether it is still there, and how long it may take to answer:
-/// a client whose machine has died must not hold its streams for ever.
+/// The HTTP/2 keepalive interval and timeout. A client whose machine has died must not hold its streams for ever.
 const PING_INTERVAL: Duration = Duration::from_secs(30);
 const PING_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -112,7 +110,6 @@ impl Scheduler {
         Ok(Scheduler { shared: Arc::new(shared) })
     }
 
-    /// The id of the cluster, which does not change any more.
     pub fn cluster_id(&self) -> ClusterId {
         self.shared.id
     }
@@ -141,7 +138,7 @@ impl Scheduler {
                 shared.stop.send_replace(true);
             });
         let overdue = async {
-            // The sender lives in `shared`: waiting ends only because of what is sent.
+            // This cannot fail: the sender lives in `shared`.
             let _ = stopping.wait_for(|stop| *stop).await;
             tokio::time::sleep(STOP_GRACE).await;
         };
@@ -219,12 +216,12 @@ fn advertised(config: &SchedulerConfig, listener: &TcpListener) -> Result<String
     Ok(address.to_string())
 }
 
-/// Not 0, which means *none*, and positive also for clients that read it as a signed number.
+/// Never 0, which means *none*, and positive even for clients that read it as signed.
 fn new_cluster_id() -> ClusterId {
     ClusterId::new((entropy() >> 1).max(1))
 }
 
-/// The error and what caused it: tonic keeps the cause to itself.
+/// Formats an error with its chain of causes, which tonic's `Display` omits.
 fn describe(error: &dyn std::error::Error) -> String {
     match error.source() {
         Some(source) => format!("{error}: {}", describe(source)),

@@ -1,5 +1,4 @@
-//! Splitting and spreading regions on request, and what is being done about one: the longer halves of these calls of
-//! `placement.rs`.
+//! Split, scatter and operator status: the bodies of these RPCs of `placement.rs`.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,10 +13,10 @@ use crate::cluster::scatter::Several;
 use crate::operator::Ending;
 use crate::{Error, Result};
 
-/// Between two looks at whether regions have been cut.
+/// The interval between polls for finished splits.
 const SPLIT_PAUSE: Duration = Duration::from_millis(100);
 
-/// How often it is looked at least, and at most, whatever the client says.
+/// Bounds on the client's number of polls.
 const SPLIT_LOOKS_MIN: u64 = 10;
 const SPLIT_LOOKS_MAX: u64 = 100;
 
@@ -35,7 +34,7 @@ pub(crate) async fn split(shared: &Arc<Shared>, keys: &[Bytes], looks: u64) -> R
     }
 }
 
-/// Begins to spread regions of a group.
+/// Starts scattering the regions of a group.
 pub(crate) async fn scatter(
     shared: &Arc<Shared>,
     group: &str,
@@ -46,7 +45,7 @@ pub(crate) async fn scatter(
     Ok(several)
 }
 
-/// What is being done about a region, or was done last.
+/// The region's running operator, or else its last finished one.
 pub(super) fn operator(
     cluster: &Cluster,
     region: RegionId,

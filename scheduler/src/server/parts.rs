@@ -1,7 +1,7 @@
-//! Looks at many regions, in parts: for pages of the HTTP interface, and for whatever asks for all regions.
+//! Reads many regions in chunks, for the HTTP API and other large scans.
 //!
-//! The cluster's mutex is held for one part at a time, so heartbeats and look-ups of keys go on between two. What comes
-//! out is therefore no picture of one moment: a region that is cut meanwhile may be seen as it was, or in its parts.
+//! The cluster's mutex is released between chunks, so that heartbeats and key lookups can proceed. The result is
+//! therefore not a consistent view: a region that splits meanwhile may appear whole or in parts.
 
 use std::sync::Arc;
 
@@ -13,7 +13,7 @@ use super::Shared;
 use crate::Result;
 use crate::region_tree::RegionRecord;
 
-/// Regions of one part: some hundred microseconds.
+/// Regions per chunk: a few hundred microseconds of work.
 const PART: usize = 2_048;
 
 impl Shared {
@@ -67,7 +67,7 @@ mod tests {
     use crate::config::SchedulerConfig;
     use crate::persist::{Change, Storage};
 
-    /// Regions that make several parts, and end within one.
+    /// Enough for several chunks and a partial one.
     const COUNT: u64 = 2 * PART as u64 + 9;
 
     fn key(number: u64) -> Bytes {

@@ -1,5 +1,5 @@
-//! `pdpb.PD`: one short method a call. Each checks the header, asks the cluster, and shapes the answer.
-//! Methods of the service that are not here answer UNIMPLEMENTED.
+//! `pdpb.PD`: one short method per RPC. Each checks the header, calls the cluster and builds the response. The other
+//! methods of the service return UNIMPLEMENTED.
 
 use std::sync::Arc;
 
@@ -21,19 +21,18 @@ use crate::region_tree::RegionRecord;
 use crate::stores::StoreRecord;
 use crate::tso::LOGICAL_MAX;
 
-/// The service.
 pub(super) struct Placement {
     shared: Arc<Shared>,
     member: Member,
 }
 
 impl Placement {
-    /// The service over the shared state; `member` is how this process is listed.
+    /// `member` is this process's entry in member lists.
     pub(super) fn new(shared: Arc<Shared>, member: Member) -> Placement {
         Placement { shared, member }
     }
 
-    /// One region out of the cluster, as an answer.
+    /// Serves a lookup of one region.
     fn region(
         &self,
         header: Option<&RequestHeader>,
@@ -56,7 +55,7 @@ impl Placement {
 
 #[tonic::async_trait]
 impl Pd for Placement {
-    // ---- The scheduler itself. The first two must not ask for a cluster id: this is how it is learnt.
+    // ---- The scheduler itself. The first two must not require a cluster id: clients learn it from them.
 
     async fn get_members(&self, _: Request<GetMembersRequest>) -> Reply<GetMembersResponse> {
         Ok(Response::new(GetMembersResponse {
@@ -158,7 +157,7 @@ impl Pd for Placement {
         admit(&self.shared, request.header.as_ref())?;
         let (id, address) =
             request.store.as_ref().map_or((0, String::new()), |it| (it.id, it.address.clone()));
-        // A store says so again whenever something about it has changed.
+        // A store registers again whenever its metadata changes. Log only a new store or address.
         let is_known = |record: &StoreRecord| record.store.address == address;
         let is_known = self.shared.cluster().store(StoreId::new(id)).is_ok_and(is_known);
         let done = self.shared.decide(|cluster, now| cluster.put_store(request.store, now)).await;
@@ -340,7 +339,7 @@ impl Pd for Placement {
         reply(&self.shared, done, |header, _| ReportBatchSplitResponse { header })
     }
 
-    // ---- Regions: cutting and spreading them on request.
+    // ---- Regions: splitting and scattering on request.
 
     async fn split_regions(
         &self,
@@ -362,14 +361,14 @@ impl Pd for Placement {
     ) -> Reply<ScatterRegionResponse> {
         let request = request.into_inner();
         admit(&self.shared, request.header.as_ref())?;
-        // The older form names one.
+        // The legacy form names a single region.
         let named = match request.regions_id.is_empty() {
             true => vec![request.region_id],
             false => request.regions_id,
         };
         let named: Vec<RegionId> = named.into_iter().map(RegionId::new).collect();
         let done = moves::scatter(&self.shared, &request.group, &named).await;
-        // Clients look at the header alone, and come again: a region that was just made is told of a little later.
+        // Clients check only the header, and retry on error. A new region may not have been reported yet.
         let is_known =
             |id: &RegionId| matches!(self.shared.cluster().region_by_id(*id), Ok(Some(_)));
         let done = done.and_then(|several| match named.iter().any(is_known) {
@@ -528,8 +527,7 @@ impl Pd for Placement {
     }
 }
 
-/// Answers requests for timestamps that have arrived together. The first one that is refused ends the
-/// stream.
+/// Serves a batch of timestamp requests. The first invalid one ends the stream.
 async fn give_timestamps(
     shared: Arc<Shared>,
     requests: Vec<TsoRequest>,
@@ -577,7 +575,7 @@ fn query_regions(
     answer.map(Response::into_inner)
 }
 
-/// Everything that a QueryRegion asks for; 0 stands for what is not known.
+/// Runs all lookups of a QueryRegion request. Region id 0 means not found.
 fn find_regions(
     cluster: &Cluster,
     request: &QueryRegionRequest,
@@ -609,8 +607,7 @@ fn find_regions(
     Ok(QueryRegionResponse { key_id_map: key_ids, prev_key_id_map: previous_ids, ..answer })
 }
 
-/// Regions as scans list them. Where no leader is known the field holds an empty peer in the older form
-/// of the answer, and nothing here.
+/// Converts records for a scan response. An unknown leader is `None` here, but an empty peer in the legacy field.
 fn regions(records: Vec<Arc<RegionRecord>>) -> Vec<Region> {
     let region = |record: Arc<RegionRecord>| Region {
         region: Some(record.region.clone()),

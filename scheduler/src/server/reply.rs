@@ -1,4 +1,4 @@
-//! The rules of headers: who may ask, what every answer carries, and which errors are gRPC statuses.
+//! Checks request headers, builds response headers, and decides which errors become gRPC statuses.
 //! Used by every method of both services.
 
 use skerry_proto::pdpb::{Member, RequestHeader, ResponseHeader};
@@ -8,10 +8,9 @@ use tonic::{Code, Response, Status};
 use super::Shared;
 use crate::{Error, Result};
 
-/// What a method of the service answers with.
 pub(super) type Reply<T> = std::result::Result<Response<T>, Status>;
 
-/// The version on the wire whose behaviour we follow. Clients switch features on by it.
+/// The PD version whose behaviour Skerry follows. Clients use it to enable features.
 pub(crate) const COMPATIBLE_VERSION: &str = "8.5.5";
 
 /// Refuses a request for another cluster, and one that names none.
@@ -24,12 +23,12 @@ pub(super) fn admit(
     if asked == own { Ok(()) } else { Err(status(&Error::WrongCluster { own, asked })) }
 }
 
-/// The header of a good answer.
+/// The header of a successful response.
 pub(super) fn header(shared: &Shared) -> Option<ResponseHeader> {
     Some(ResponseHeader { cluster_id: shared.id.get(), error: None })
 }
 
-/// Makes an answer of `result`: `build` gets the header and, if all went well, the value.
+/// Turns `result` into a response. `build` gets the header and, on success, the value.
 pub(super) fn reply<T, R>(
     shared: &Shared,
     result: Result<T>,
@@ -43,7 +42,7 @@ pub(super) fn reply<T, R>(
     Ok(Response::new(build(Some(header), value)))
 }
 
-/// An error for which there is no answer to put it into.
+/// Converts an error that cannot be sent in a response header.
 pub(super) fn status(error: &Error) -> Status {
     let code = match error {
         Error::WrongCluster { .. } => Code::FailedPrecondition,
@@ -53,7 +52,7 @@ pub(super) fn status(error: &Error) -> Status {
     Status::new(code, error.to_string())
 }
 
-/// How an open stream learns that the server goes away.
+/// The status that ends open streams at shutdown.
 pub(super) fn stopping() -> Status {
     Status::unavailable("the scheduler is stopping")
 }

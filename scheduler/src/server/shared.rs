@@ -1,14 +1,13 @@
-//! What all calls share: the cluster under its mutex, and the one way to make a decision durable.
+//! State shared by all calls: the cluster under its mutex, and the only way to make a decision durable.
 //!
 //! A decision takes its *turn* (a semaphore with one permit), then:
 //!
 //! 1. under the mutex: the cluster decides;
 //! 2. without it: the changes are written and synced on a thread that may block;
-//! 3. under the mutex: the changes are installed; the turn ends, the answer leaves.
+//! 3. under the mutex: the changes are installed; the turn ends and the response is sent.
 //!
-//! Steps 2 and 3 run to their end even if the client hangs up in the middle: what is on disk is always
-//! installed before the next decision. Calls that only look, heartbeats and timestamps take no turn; a heartbeat
-//! whose region wants a step takes one for the answer.
+//! Steps 2 and 3 complete even if the client disconnects, so written changes are always installed before the next
+//! decision. Queries, heartbeats and timestamps take no turn, but an instruction in response to a heartbeat does.
 
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
@@ -37,9 +36,9 @@ pub(crate) struct Shared {
     pub(super) timestamps: Timestamps,
     /// Set once, when the server is told to stop; streams end then.
     pub(super) stop: watch::Sender<bool>,
-    /// Changes when a store is to be told something unasked.
+    /// Signalled when there are instructions to push to a store.
     pub(super) news: watch::Sender<()>,
-    /// Rings when regions may have waited for something that has just come.
+    /// Requests an early tick, after an event that regions may have been waiting for.
     look: Notify,
     clock: Arc<dyn Clock>,
     /// Guards the whole state. Held for a lookup or an insertion, never across an await, a write or a
@@ -50,7 +49,7 @@ pub(crate) struct Shared {
 }
 
 impl Shared {
-    /// State as `rows` describe it.
+    /// Restores the state from `rows`.
     pub(super) fn new(
         config: SchedulerConfig,
         id: ClusterId,
@@ -81,19 +80,18 @@ impl Shared {
         }
     }
 
-    /// The cluster, for a moment.
+    /// Locks the cluster. Hold the guard only briefly.
     pub(crate) fn cluster(&self) -> MutexGuard<'_, Cluster> {
         self.cluster
             .lock()
             .unwrap_or_else(|_| fatal("a call panicked while it changed the cluster"))
     }
 
-    /// The time, to be handed to the cluster.
     pub(crate) fn now(&self) -> Moment {
         Moment::now(&*self.clock)
     }
 
-    /// Lets the cluster decide, makes the decision durable, and then answers.
+    /// Runs `event` on the cluster, persists and installs its changes, and returns its answer.
     pub(crate) async fn decide<T, F>(self: &Arc<Self>, event: F) -> Result<T>
     where
         F: FnOnce(&mut Cluster, Moment) -> Result<Decision<T>>,
@@ -127,7 +125,7 @@ impl Shared {
         Ok((answer, looked))
     }
 
-    /// Keeps everything from being decided, as a write does that does not end.
+    /// Blocks all decisions, like a hung write.
     #[cfg(test)]
     pub(super) async fn hang(&self) -> tokio::sync::OwnedSemaphorePermit {
         Arc::clone(&self.turn).acquire_owned().await.expect("never closed")
@@ -184,7 +182,7 @@ impl Shared {
         self.news.send_replace(());
     }
 
-    /// Saves regions again and again; never returns.
+    /// Saves changed regions periodically.
     pub(super) async fn keep_regions_saved(self: &Arc<Self>) -> ! {
         let period = Duration::from_millis(self.config.region_save_ms);
         let mut ticks = tokio::time::interval(period);
@@ -202,14 +200,14 @@ impl Shared {
     }
 }
 
-/// Does `work` on a thread that may block, to its end even if nobody waits for it any more.
+/// Runs `work` on the blocking thread pool. It completes even if the future is dropped.
 pub(super) async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
     match spawn_blocking(work).await {
         Ok(value) => value,
         Err(error) if error.is_panic() => {
             fatal("a thread of the scheduler panicked while it wrote")
         }
-        // The runtime is going away, and with it everybody who could wait for the work.
+        // The runtime is shutting down, and will drop the caller too.
         Err(_) => std::future::pending().await,
     }
 }

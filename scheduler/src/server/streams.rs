@@ -1,12 +1,11 @@
-//! The streams: request by request (Tso, QueryRegion), and heartbeats of regions.
+//! Streaming RPCs: request-response streams (Tso, QueryRegion) and region heartbeats.
 //! Used by `placement.rs`.
 //!
-//! A store has one stream of heartbeats, for all regions that it leads. On it the scheduler says four things:
-//! that a heartbeat is refused, what its leader shall do, the same unasked when something has been decided, and,
-//! when it has had nothing to say for long, that it is alive.
+//! A store has one heartbeat stream for all the regions it leads. The scheduler sends four things on it: rejections of
+//! heartbeats, instructions in response to heartbeats, pushed instructions, and keep-alives.
 //!
-//! What a leader shall do may have to be written first. A task of its own waits for that, so that a slow disk of the
-//! scheduler holds up no report.
+//! An instruction may need a disk write first. A separate task waits for that, so that a slow scheduler disk does not
+//! delay heartbeats.
 
 use std::collections::VecDeque;
 use std::future::Future;
@@ -34,24 +33,21 @@ use crate::Error;
 use crate::cluster::Instruction;
 use crate::operator::Order;
 
-/// Requests that are answered together, so that a client that sends faster than it is answered costs
-/// less for each.
+/// The most requests served as one batch. Batching lowers the cost per request for a fast sender.
 const GATHERED_MAX: usize = 128;
 
-/// Messages that wait for a store to read them. When it is full a message is dropped: the store will
-/// report again, and be told again.
+/// The capacity of a store's outbound queue. Overflow is dropped: the next heartbeat gets the instruction again.
 const HEARTBEAT_ANSWERS_MAX: usize = 64;
 
 /// The answers to a batch of requests, in their order; after an error there are no more.
 type Work<A> = Pin<Box<dyn Future<Output = Vec<Result<A, Status>>> + Send>>;
 
-/// Answers each request of a stream, in order. As a value it is ready at once, so that the client gets
-/// its response headers before it has asked anything.
+/// Answers each request of a stream, in order. Creating it does not wait, so the client gets the response headers
+/// before its first request.
 ///
-/// It takes what has arrived, answers all of it, and only then reads on: a client that does not read its
-/// answers is not read from.
+/// It answers all requests that have arrived before reading more, so a client that does not read gets backpressure.
 pub(super) struct Answers<Q, A> {
-    /// None when the client has sent its last request, or an error was answered.
+    /// `None` after the client's last request, or after an error.
     inbound: Option<Streaming<Q>>,
     work: Box<dyn Fn(Vec<Q>) -> Work<A> + Send>,
     working: Option<Work<A>>,
@@ -78,13 +74,13 @@ impl<Q, A> Answers<Q, A> {
         }
     }
 
-    /// What has arrived. Empty if the stream is at its end.
+    /// Takes the requests that have arrived. Empty at the end of the stream.
     fn poll_gather(&mut self, context: &mut Context<'_>) -> Poll<Vec<Q>> {
         let mut gathered = Vec::new();
         while let Some(inbound) = &mut self.inbound {
             match Pin::new(inbound).poll_next(context) {
                 Poll::Ready(Some(Ok(request))) => gathered.push(request),
-                // A client that breaks off is not told why.
+                // Treat a broken stream as ended.
                 Poll::Ready(Some(Err(_)) | None) => self.inbound = None,
                 Poll::Pending if gathered.is_empty() => return Poll::Pending,
                 Poll::Pending => break,
@@ -134,8 +130,7 @@ impl<Q, A: Unpin> Stream for Answers<Q, A> {
     }
 }
 
-/// Reads a store's heartbeats of regions in a task of their own; answers the stream of what the store is
-/// told.
+/// Spawns a task that reads a store's region heartbeats. Returns the response stream.
 pub(super) fn heartbeats(
     shared: Arc<Shared>,
     inbound: Streaming<RegionHeartbeatRequest>,
@@ -145,7 +140,7 @@ pub(super) fn heartbeats(
     ReceiverStream::new(receiver)
 }
 
-/// What makes a stream of heartbeats say something.
+/// An event that may produce a response on a heartbeat stream.
 enum StreamEvent {
     Report(Box<RegionHeartbeatRequest>),
     Quiet,
@@ -159,7 +154,7 @@ async fn read_heartbeats(
 ) {
     let mut stop = shared.stop.subscribe();
     let speaker = watch::Sender::new(None);
-    // It ends with this function.
+    // Dropping the set aborts the task when this function returns.
     let mut teller = JoinSet::new();
     teller.spawn(tell(Arc::clone(&shared), speaker.subscribe(), outbound.clone()));
     let mut keep_alive = tokio::time::interval(Duration::from_millis(shared.config.keep_alive_ms));
@@ -198,7 +193,7 @@ async fn read_heartbeats(
     }
 }
 
-/// Records one heartbeat. It is answered if it is refused; if its leader has something to do it is told soon.
+/// Records one heartbeat, and queues an instruction if the leader needs one. Returns a response only on rejection.
 fn on_report(
     shared: &Shared,
     report: RegionHeartbeatRequest,
@@ -236,8 +231,8 @@ fn on_report(
     Some(refusal.map(tonic::Response::into_inner))
 }
 
-/// Tells the store that speaks on a stream what its leaders shall do: whenever it has reported, and when something has
-/// been decided. What finds no room is told later.
+/// Sends instructions to the stream's store, after heartbeats and after decisions. Those that do not fit in the
+/// outbound queue are sent later.
 async fn tell(
     shared: Arc<Shared>,
     mut speaker: watch::Receiver<Option<StoreId>>,
@@ -261,13 +256,13 @@ async fn tell(
     }
 }
 
-/// What the leader of `region`, on the store that the stream belongs to, shall do; it is durable then.
+/// Returns the next instruction for the leader of `region` on this stream's store, once its ids are durable.
 async fn next_step(
     shared: &Arc<Shared>,
     region: RegionId,
     speaker: StoreId,
 ) -> Option<RegionHeartbeatResponse> {
-    // It may have come to nothing meanwhile: then no turn is waited for.
+    // The step may have become unnecessary; then avoid waiting for the write permit.
     if !shared.cluster().wants_step(region, shared.now()) {
         return None;
     }

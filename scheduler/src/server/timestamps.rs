@@ -20,14 +20,13 @@ const USED_UP_WAIT: Duration = Duration::from_millis(1);
 
 /// The source of timestamps of one process.
 ///
-/// The mutex guards arithmetic only. A caller that finds the window used up wakes the keeper and waits for
-/// `saved`; everybody else goes on. The keeper is the only one that writes, so limits reach the disk in
-/// ascending order.
+/// The mutex guards arithmetic only. A caller that finds the window used up wakes the `keep_window` task and waits for
+/// `saved`, without blocking other callers. Only that task writes, so limits reach the disk in ascending order.
 pub(super) struct Timestamps {
     oracle: Mutex<Oracle>,
     clock: Arc<dyn Clock>,
     window_ms: u64,
-    /// Somebody needs a higher limit.
+    /// Signalled when a caller needs a higher limit.
     wanted: Notify,
     /// The limit after each save.
     saved: watch::Sender<u64>,
@@ -46,13 +45,13 @@ impl Timestamps {
         }
     }
 
-    /// The largest of `count` timestamps, for each of `counts` (1 to [`crate::tso::LOGICAL_MAX`]) in order.
-    /// One lock and one reading of the clock for all of them, unless the oracle makes somebody wait.
+    /// Allocates a run of timestamps for each of `counts` (1 to [`crate::tso::LOGICAL_MAX`]), and returns the largest
+    /// of each run. Locks and reads the clock only once, unless it has to wait.
     pub(super) async fn allocate(&self, counts: &[u32]) -> Vec<Ts> {
         let mut granted = Vec::with_capacity(counts.len());
         self.take(counts, &mut granted);
         while granted.len() < counts.len() {
-            // Subscribed before asking once more, so that no save is missed.
+            // Subscribe before retrying, so that no save is missed.
             let mut saved = self.saved.subscribe();
             match self.take(&counts[granted.len()..], &mut granted) {
                 Some(Allocation::NeedsWindow) => {
@@ -67,7 +66,7 @@ impl Timestamps {
         granted
     }
 
-    /// Keeps the limit ahead for as long as it is polled; `told` hears of every one that is durable.
+    /// Keeps the saved limit ahead of use. Calls `told` with each limit once it is durable.
     pub(super) async fn keep_window(&self, storage: &Storage, told: impl Fn(Change)) -> ! {
         let mut ticks = tokio::time::interval(Duration::from_millis(self.window_ms / 6));
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -92,7 +91,7 @@ impl Timestamps {
         }
     }
 
-    /// Takes timestamps until one is refused; answers that refusal.
+    /// Allocates until a request cannot be granted, and returns the reason.
     fn take(&self, counts: &[u32], granted: &mut Vec<Ts>) -> Option<Allocation> {
         let now = Moment::now(&*self.clock);
         let mut oracle = self.oracle();

@@ -1,4 +1,4 @@
-//! Golden scripts of `src/scripts/tso`, and the promise under random clocks, restarts and lost writes.
+//! Golden scripts of `src/scripts/tso`, and the invariants under random clocks, restarts and lost writes.
 
 use std::error::Error;
 
@@ -10,16 +10,16 @@ use super::*;
 
 const WINDOW_MS: u64 = 3_000;
 
-/// What a script can do. Times are milliseconds.
+/// Script commands. Times are milliseconds.
 #[derive(goldenscript::Command)]
 enum Command {
     /// Asks for timestamps as a client does; with the tag `wait` saves the limit if it has to.
     Take { count: u32 },
-    /// What the keeper does on its tick.
+    /// One tick of the task that saves the limit.
     Keep,
     /// Time passes.
     Advance { milliseconds: u64 },
-    /// Somebody sets the calendar.
+    /// Sets the wall clock.
     Set { wall_ms: u64 },
     /// The process dies and comes back with the saved limit.
     Restart,
@@ -104,7 +104,7 @@ fn scripts() {
 enum Happening {
     Take(u32),
     Keep,
-    /// A limit reaches the disk, but the process dies before it hears of it.
+    /// A limit reaches the disk, but the process dies before the write returns.
     DieWhileSaving,
     Restart,
     Advance(u64),
@@ -128,8 +128,8 @@ fn happenings() -> impl Strategy<Value = Happening> {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(512))]
 
-    /// Whatever happens: timestamps ascend strictly, each stays below what was on disk when it was handed
-    /// out, and the lead over the wall clock is no larger than a window and what was forced upon us.
+    /// Timestamps ascend strictly and stay below the saved limit. Their lead over the wall clock is at most a window,
+    /// plus the lead forced by restarts and clock steps.
     #[test]
     fn timestamps_only_ascend(happenings in prop::collection::vec(happenings(), 1..300)) {
         let mut runner = Runner { clock: ManualClock::at(1_000_000), ..Runner::new() };
@@ -177,7 +177,7 @@ proptest! {
         }
     }
 
-    /// Whoever keeps asking is served in the end, however far the clock was set back.
+    /// A caller that keeps retrying is eventually served, however far the clock was set back.
     #[test]
     fn nobody_waits_for_ever(back_ms in 0..10_000_000u64, count in 1..=LOGICAL_MAX) {
         let mut runner = Runner { clock: ManualClock::at(20_000_000), ..Runner::new() };

@@ -1,4 +1,4 @@
-//! Stories about garbage collection as the cluster decides it, over an engine that can lose its power.
+//! Tests of the cluster's garbage collection decisions, on an engine that can lose power.
 
 use super::*;
 use crate::gc::{Barrier, BarrierName, Phase, Report};
@@ -21,7 +21,7 @@ impl World {
         world
     }
 
-    /// Makes a decision durable and true, as the server does.
+    /// Persists and installs a decision, like the server.
     fn make_true<T>(&mut self, decision: Result<Decision<T>>) -> T {
         let Decision { answer, changes } = decision.expect("this is allowed");
         self.0.storage().write(&changes, Durability::Synced).expect("memory takes it");
@@ -47,7 +47,7 @@ impl World {
         }
     }
 
-    /// Time passes, and the scheduler looks after things.
+    /// Advances time and ticks.
     fn pass(&mut self, seconds: u64) {
         self.0.clock.advance_ms(seconds * 1_000);
         self.tick();
@@ -66,7 +66,7 @@ impl World {
         self.decide(|cluster, now| cluster.collection_report(StoreId::new(store), report, now));
     }
 
-    /// Both stores do what they are told until there is nothing to do.
+    /// Both stores execute orders until there are none.
     fn collect(&mut self) {
         for _ in 0..4 {
             let order = self.order();
@@ -144,7 +144,7 @@ fn a_barrier_holds_it_back_until_it_falls() {
     world.tick();
     world.collect();
     assert_eq!(world.order().collect_to, needed, "what a client raises passes no barrier either");
-    // The barrier has fallen, and nobody drives any more.
+    // The barrier and the client's target have both expired.
     world.pass(DAY_SECONDS + 1);
     world.collect();
     assert_eq!(world.marks().1, world.ten_minutes_ago());
@@ -237,7 +237,7 @@ fn the_older_calls_answer_the_lowest_of_all_services() {
     assert_eq!(world.marks(), (90, 0));
 }
 
-/// Just that is not gone yet.
+/// Data exactly at the safe point is still there.
 #[test]
 fn a_service_may_need_everything_from_the_safe_point_on() {
     let mut world = World::new();
@@ -262,7 +262,7 @@ fn a_store_that_was_removed_keeps_no_round_waiting() {
     assert_eq!(world.order().resolve_to, 50);
 }
 
-/// Timestamps go on when the clock is set back, and what is collected follows them.
+/// Timestamps keep rising when the clock is set back, and collection follows them.
 #[test]
 fn a_clock_that_was_set_back_puts_no_round_off() {
     let mut world = World::new();
@@ -276,7 +276,7 @@ fn a_clock_that_was_set_back_puts_no_round_off() {
     assert_eq!(world.marks().0, Ts::compose(ahead_ms - 600_000, 0).get());
 }
 
-/// Timestamps go on from where they were when the clock is set back, and safe points with them.
+/// Timestamps keep rising when the clock is set back, and so do safe points.
 #[test]
 fn a_clock_that_was_set_back_refuses_no_safe_point_that_has_come() {
     let mut world = World::new();

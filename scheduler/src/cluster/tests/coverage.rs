@@ -1,11 +1,10 @@
-//! Golden scripts show everything that acts and everything that stands in its way: what is new here and in no script
-//! is found.
+//! Checks that every operator name and every rejection reason appears in some golden script.
 
 use crate::balance::Name;
 use crate::filter::Reason;
 use crate::operator::limits::Way;
 
-/// What checkers call what they want.
+/// The operator names of checkers.
 const CHECKS: [&str; 17] = [
     "split-by-rule",
     "add-by-rule",
@@ -26,10 +25,10 @@ const CHECKS: [&str; 17] = [
     "split-by-size",
 ];
 
-/// What balancers call what they want, besides their own names.
+/// The operator names of balancers, besides the balancers' own names.
 const FOR_LOAD: [&str; 3] = ["move-hot-replica", "move-hot-leader", "split-hot-region"];
 
-/// All scripts of placement in a row.
+/// All placement scripts, concatenated.
 fn scripts() -> String {
     let files = std::fs::read_dir("src/scripts/placement").expect("the folder is there");
     let text = |file: std::io::Result<std::fs::DirEntry>| {
@@ -38,7 +37,7 @@ fn scripts() -> String {
     files.map(text).collect()
 }
 
-/// How a reason begins or ends, without what changes. The match makes sure that a new one comes by here.
+/// The fixed part of a reason's text. The exhaustive match forces new reasons to be added here.
 fn words(reason: &Reason) -> &'static str {
     match reason {
         Reason::Gone => "is not part of the cluster",

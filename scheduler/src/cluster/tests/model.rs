@@ -1,4 +1,4 @@
-//! A region that does what its leader is told, for the scripts of placement.
+//! A model of a region that executes orders, for the placement scripts.
 
 use std::collections::BTreeSet;
 
@@ -6,16 +6,15 @@ use skerry_proto::pdpb::RegionHeartbeatRequest;
 
 use crate::operator::{Order, Step, ordered};
 
-/// A region as its leader has it.
+/// A region's state at its leader.
 #[derive(Clone)]
 pub(super) struct Truth {
-    /// What its leader says.
     pub(super) report: RegionHeartbeatRequest,
     /// Learners that have no data yet.
     pub(super) empty: BTreeSet<u64>,
 }
 
-/// Changes a region as its leader is told; false if it could not.
+/// Executes an order. Returns false if that is not possible.
 pub(super) fn apply(truth: &mut Truth, order: &Order) -> bool {
     let region = truth.report.region.as_mut().expect("it has one");
     let (kind, changes) = match order {

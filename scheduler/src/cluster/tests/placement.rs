@@ -1,6 +1,6 @@
-//! Runs the golden scripts of `src/scripts/placement`: a whole cluster that does what it is told, as a table. Leaders
-//! carry out instructions at once, unless the script wants to see them; learners have their data with the next beat
-//! but one. Time passes in tenths of a second; stores speak every second unless they are silent.
+//! Runs the golden scripts of `src/scripts/placement` on a model cluster. Leaders execute instructions immediately,
+//! unless the script wants to see them; learners have their data two heartbeats later. Time passes in tenths of a
+//! second; stores send a heartbeat every second unless silenced.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -16,10 +16,10 @@ use crate::balance::Name;
 use crate::cluster::control::Wish;
 use crate::operator::limits::Way;
 
-/// What a script can do.
+/// Script commands.
 #[derive(goldenscript::Command)]
 pub(super) enum Command {
-    /// A cluster of so many stores, of which regions have replicas on `on`, led from the first of them or in turn.
+    /// Creates a cluster. Regions have replicas on the stores `on`, led from the first of them or round-robin.
     Begin {
         stores: u64,
         #[arg(key)]
@@ -34,13 +34,13 @@ pub(super) enum Command {
         #[arg(key, optional)]
         but_one: bool,
     },
-    /// Every store has a disk of so many GiB, with nothing on it but its replicas.
+    /// Gives every store a disk of this many GiB, holding only its replicas.
     Disks {
         size: u64,
     },
     /// How much of its disk each store uses.
     Used,
-    /// A store joins, or says something new about itself.
+    /// Adds a store, or changes its reported state.
     Store {
         id: u64,
         #[arg(key)]
@@ -53,7 +53,7 @@ pub(super) enum Command {
         busy: bool,
         #[arg(key, optional)]
         stopping: bool,
-        /// How slow it says it is.
+        /// Its slow score.
         #[arg(key, optional)]
         slow: u64,
         #[arg(key, optional)]
@@ -65,19 +65,19 @@ pub(super) enum Command {
         #[arg(key)]
         address: Option<String>,
     },
-    /// Stores fall silent, or speak again. Leaders notice.
+    /// Stores fall silent, or come back. Leaders notice.
     Silence(Vec<u64>),
     Speak(Vec<u64>),
-    /// Stores cannot reach the scheduler; leaders hear them.
+    /// Partitions stores from the scheduler, but not from leaders.
     Cut(Vec<u64>),
-    /// Stores answer and take no snapshot, or take them again.
+    /// Stores stay responsive but reject snapshots, or accept them again.
     Refuse(Vec<u64>),
     Accept(Vec<u64>),
-    /// The scheduler itself is not there for a while.
+    /// Suspends the scheduler for a while.
     Pause {
         seconds: u64,
     },
-    /// Says how a region is, as its leader would; answers what it is told. Nothing is carried out.
+    /// Sends a region heartbeat and prints the instruction, without executing it.
     Region {
         region: String,
         #[arg(key)]
@@ -93,7 +93,7 @@ pub(super) enum Command {
         #[arg(key, optional)]
         written: u64,
     },
-    /// The regions with these ids are as large, or as busy, as said.
+    /// Sets the size or load of these regions.
     Load {
         regions: String,
         #[arg(key)]
@@ -103,7 +103,7 @@ pub(super) enum Command {
         #[arg(key)]
         read: Option<u64>,
     },
-    /// What clients do to each of these regions: see [`Traffic`].
+    /// Sets the [`Traffic`] of each of these regions.
     Traffic {
         regions: String,
         #[arg(key, optional)]
@@ -113,13 +113,13 @@ pub(super) enum Command {
         #[arg(key)]
         one_key: Option<u64>,
     },
-    /// Lets the scheduler look after everything once; answers what is told. Nothing is carried out.
+    /// Ticks once and prints the instructions, without executing them.
     Tick,
-    /// Lets time pass, with everything carried out; answers what has ended, or only how many if there are many.
+    /// Advances time and executes instructions. Prints the finished operators, or counts if there are many.
     Run {
         seconds: u64,
     },
-    /// Lets time pass, and nothing happen but beats of stores and ticks.
+    /// Advances time with only store heartbeats and ticks.
     Wait {
         seconds: u64,
     },
@@ -137,7 +137,7 @@ pub(super) enum Command {
     Explain {
         region: u64,
     },
-    /// What the balancers have decided last.
+    /// The balancers' latest decisions.
     Why,
     Wish {
         region: u64,
@@ -158,7 +158,7 @@ pub(super) enum Command {
     Set {
         name: String,
         value: String,
-        /// For so long only; none ends it.
+        /// Makes the change temporary; 0 ends it.
         #[arg(key)]
         seconds: Option<u64>,
     },
@@ -263,7 +263,7 @@ impl goldenscript::Runner for World {
 }
 
 impl World {
-    /// Something goes wrong, or is right again.
+    /// Injects or heals a fault.
     fn disturb(&mut self, command: &Command) -> Outcome {
         match command {
             Command::Silence(stores) => {
@@ -443,7 +443,7 @@ impl World {
         counts.into_iter().map(|(name, count)| format!("{count} x {name}\n")).collect()
     }
 
-    /// What a person may want; else [`World::look`].
+    /// Manual requests; else [`World::look`].
     fn want(&mut self, command: &Command) -> Outcome {
         let now = self.now();
         let cluster = &mut self.cluster;
@@ -628,8 +628,8 @@ fn scripts() -> Vec<std::path::PathBuf> {
     scripts
 }
 
-/// What is still being done a day later, or was begun in its last hour: two parts of the scheduler that undo what the
-/// other does, or something that is tried again and again.
+/// Lists the operators that are still running a day later, or started in its last hour. They point to endless retries,
+/// or to two parts of the scheduler undoing each other's work.
 fn restlessness(world: &mut World) -> Vec<String> {
     if !world.cluster.is_bootstrapped() {
         return Vec::new();
@@ -643,7 +643,7 @@ fn restlessness(world: &mut World) -> Vec<String> {
     running.chain(ended.map(|it| format!("{}: {}", it.operator, it.ending))).collect()
 }
 
-/// Each script does what is recorded, and the cluster that it leaves comes to rest.
+/// Each script produces its recorded output, and leaves a cluster that settles.
 #[test]
 fn scripts_of_placement() {
     for script in scripts() {

@@ -1,4 +1,4 @@
-//! Placement rules in the scripts of placement, and random rules in their world.
+//! Rule commands for the placement scripts, and tests with random rules.
 
 use proptest::prelude::*;
 use serde_json::json;
@@ -56,7 +56,7 @@ impl World {
 
 const ZONES: [&str; 7] = ["a", "a", "a", "b", "b", "c", "c"];
 
-/// Whether each seat can have a store of its own, by trying every way.
+/// Whether each seat can have its own store, by brute force.
 fn can_be_seated(seats: &[&Rule], stores: &[u64], suits: &dyn Fn(&Rule, u64) -> bool) -> bool {
     let Some((first, rest)) = seats.split_first() else { return true };
     stores.iter().filter(|store| suits(first, **store)).any(|taken| {

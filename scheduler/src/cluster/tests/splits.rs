@@ -1,5 +1,5 @@
-//! Splits in the world of the scripts of placement: the parts share size and traffic equally, and the last one keeps
-//! the id. It also keeps all traffic that is about one key.
+//! Splits for the placement scripts. The parts share size and traffic equally. The last part keeps the id, and all
+//! single-key traffic.
 
 use super::world::{Traffic, World};
 use super::*;

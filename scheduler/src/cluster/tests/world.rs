@@ -1,5 +1,5 @@
-//! The world of the scripts of placement: stores that speak, leaders that do what they are told, and time, which passes
-//! in tenths of a second.
+//! The simulated cluster of the placement scripts: stores send heartbeats, leaders execute instructions, and time
+//! passes in tenths of a second.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,18 +8,17 @@ use super::*;
 use crate::balance::Name;
 use crate::operator::Order;
 
-/// What clients do to a region in every second.
+/// A region's client traffic per second.
 #[derive(Clone, Copy)]
 pub(super) struct Traffic {
     pub(super) written: u64,
     pub(super) keys_read: u64,
-    /// If all of it is about the last key: the MiB that the versions of that key take.
+    /// If all traffic goes to the last key: the MiB of that key's versions.
     pub(super) one_key: Option<u64>,
-    /// Up to which tenth of a second it is reported.
+    /// The time up to which it has been reported, in tenths of a second.
     pub(super) told: u64,
 }
 
-/// See the module.
 pub(super) struct World {
     pub(super) engine: Arc<MemoryEngine>,
     pub(super) clock: ManualClock,
@@ -58,7 +57,7 @@ impl World {
         Moment::now(&self.clock)
     }
 
-    /// Makes a decision durable and true.
+    /// Persists and installs a decision.
     pub(super) fn take<T>(
         &mut self,
         decision: Result<Decision<T>>,
@@ -98,7 +97,7 @@ impl World {
         }
     }
 
-    /// What the replicas on a store take of its disk: nothing before they have their data.
+    /// The disk usage of a store's replicas. A replica counts once it has its data.
     pub(super) fn bytes_on(&self, store: u64) -> u64 {
         let size = |truth: &Truth| {
             let peers = truth.report.region.iter().flat_map(|region| &region.peers);
@@ -109,7 +108,7 @@ impl World {
         self.regions.values().map(size).sum()
     }
 
-    /// The leader of a region reports, unless its store is silent; answers what it is told.
+    /// Sends a region heartbeat, unless the leader's store is silent. Returns the instruction.
     pub(super) fn report(&mut self, id: RegionId) -> Option<Instruction> {
         let mut report = self.regions[&id].report.clone();
         let store = report.leader?.store();
@@ -126,7 +125,7 @@ impl World {
         self.tell(id, store)
     }
 
-    /// Leaders do not hear the replicas on these stores any more, or again, and say so.
+    /// Makes leaders report the replicas on these stores as down, or as back up.
     pub(super) fn miss(&mut self, stores: &[u64], is_missing: bool) {
         let is_there = |peer: &Peer| stores.contains(&peer.store_id);
         let mut told = Vec::new();
@@ -158,7 +157,7 @@ impl World {
         self.take(decision?).expect("no refusal")
     }
 
-    /// What is told unasked.
+    /// Ticks the cluster and returns the pushed instructions.
     pub(super) fn tick(&mut self) -> Vec<Instruction> {
         let decision = self.cluster.tick(self.now());
         self.take(decision).expect("no refusal");
@@ -173,7 +172,7 @@ impl World {
         told
     }
 
-    /// Does what a leader is told, and what follows from it.
+    /// Executes an instruction and any that follow from it.
     pub(super) fn carry_out(&mut self, mut instruction: Instruction) {
         loop {
             let id = instruction.region_id;
@@ -191,7 +190,7 @@ impl World {
         }
     }
 
-    /// A tenth of a second.
+    /// Advances by a tenth of a second.
     pub(super) fn pass(&mut self, is_quiet: bool) {
         self.clock.advance_ms(100);
         self.tenths += 1;
@@ -201,7 +200,7 @@ impl World {
         self.work(is_quiet);
     }
 
-    /// So many hours, in which the scheduler and the stores are slow. What never comes to rest is turned off.
+    /// Advances by `count` hours in coarse steps. Disables the balancers that never settle.
     pub(super) fn hours(&mut self, count: u64) {
         for name in [Name::ShuffleLeader, Name::ShuffleRegion] {
             let decision = self.cluster.remove_balancer(name, None);
@@ -218,7 +217,7 @@ impl World {
         }
     }
 
-    /// The scheduler looks after everything, and leaders do what they are told, unless it is quiet.
+    /// Ticks the cluster. Leaders execute the instructions unless `is_quiet`.
     pub(super) fn work(&mut self, is_quiet: bool) {
         let told = self.tick();
         if is_quiet {

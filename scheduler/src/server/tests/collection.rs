@@ -15,7 +15,7 @@ use super::harness::Served;
 use super::http::{get, tell};
 use crate::config::SchedulerConfig;
 
-/// What store 1 is told when it reports this.
+/// Sends a report as store 1 and returns the response.
 async fn report(served: &Served, request: ReportRequest) -> ReportResponse {
     let mut client = GcClient::connect(served.url()).await.expect("connect");
     let request = ReportRequest { header: served.header(), store_id: 1, ..request };
@@ -24,7 +24,7 @@ async fn report(served: &Served, request: ReportRequest) -> ReportResponse {
     answer
 }
 
-/// Repeats a report until the scheduler, which looks after things ten times a second, answers as wanted.
+/// Repeats a report until the scheduler, which ticks ten times a second, gives the expected response.
 async fn report_until(
     served: &Served,
     request: ReportRequest,
@@ -150,7 +150,7 @@ async fn what_was_set_survives(served: Served) {
         let deleted = client.delete_global_gc_barrier(delete).await.expect("delete").into_inner();
         assert_eq!(deleted.deleted_barrier_info.is_some(), is_there);
     }
-    // People take away by one command what is in the way, whatever its scope.
+    // One command deletes a barrier of any scope.
     for is_there in [true, false] {
         let (status, answer) = tell(&served, "DELETE", "/gc/barrier/all", "").await;
         assert_eq!(status == 200, is_there, "{answer}");
@@ -219,7 +219,7 @@ async fn old_versions_go_by_themselves_when_they_have_had_their_time() {
     assert_eq!(Ts::from(order.safe_point).physical_ms(), a_minute_ago);
 }
 
-/// Timestamps go on where they were, and clients that drive collection go by them.
+/// Timestamps keep rising, and clients derive their safe points from them.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_clock_that_is_set_back_refuses_no_safe_point_that_was_a_timestamp() {
     let served = Served::start().await;

@@ -1,4 +1,4 @@
-//! What clients expect beside the scheduler: health, and the little of etcd.
+//! The health service and the etcd stand-in.
 
 use skerry_proto::etcdserverpb::cluster_client::ClusterClient;
 use skerry_proto::etcdserverpb::kv_client::KvClient;
@@ -43,7 +43,7 @@ async fn read(etcd: &mut KvClient<Channel>, key: &'static str) -> RangeResponse 
     etcd.range(asked).await.expect("an answer").into_inner()
 }
 
-/// Older client libraries know the safe point from there, and end a read that is too old with an error of their own.
+/// Older client libraries read the safe point from etcd, and abort reads that are too old themselves.
 #[tokio::test(flavor = "multi_thread")]
 async fn clients_read_and_write_the_safe_point_among_keys_of_their_own() {
     let served = Served::start().await;
@@ -74,7 +74,7 @@ async fn clients_read_and_write_the_safe_point_among_keys_of_their_own() {
 async fn a_client_that_looks_for_other_services_is_told_at_once_that_there_are_none() {
     let served = Served::start().await;
     let mut storage = MetaStorageClient::connect(served.url()).await.expect("connect");
-    // What the Go client asks when it is opened.
+    // The Go client's request at startup.
     let key = format!("/ms/{}/router/registry/", served.cluster_id);
     let range_end = format!("/ms/{}/router/registry0", served.cluster_id);
     let asked = GetRequest { key: key.clone().into(), range_end: range_end.into() };

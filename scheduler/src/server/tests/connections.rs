@@ -1,4 +1,4 @@
-//! What a connection may do, and what is left when a client goes.
+//! Connection limits, and cleanup after a client disconnects.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -30,10 +30,10 @@ async fn served_with(config: SchedulerConfig) -> Served {
     served
 }
 
-/// Gc, too: a store that leads many regions has much to report.
+/// This includes the Gc service: a store that leads many regions sends large reports.
 #[tokio::test(flavor = "multi_thread")]
 async fn requests_may_be_as_large_as_the_configuration_says_and_no_larger() {
-    // More than gRPC libraries take by themselves.
+    // Above the default limit of gRPC libraries.
     let config =
         SchedulerConfig { request_size_max: ByteSize::mib(5), ..SchedulerConfig::default() };
     let served = served_with(config).await;
@@ -96,7 +96,7 @@ async fn nothing_is_left_of_the_streams_of_a_client_that_goes() {
     let served = Served::start().await;
     let mut client = served.client().await;
     client.get_members(GetMembersRequest::default()).await.expect("it serves");
-    // What works for a stream listens for the stop of the server.
+    // Every stream task subscribes to the stop signal.
     let listening = || served.shared.stop.receiver_count();
     let becomes = |wanted| {
         within_patience(async move {
@@ -119,10 +119,10 @@ async fn nothing_is_left_of_the_streams_of_a_client_that_goes() {
     becomes(before).await;
 }
 
-/// The beginning of HTTP/2, with settings as they are.
+/// The HTTP/2 preface with default settings.
 const HELLO: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
 
-/// A machine that has lost its power says nothing, also not that it is gone.
+/// A machine that loses power does not close its connections.
 #[tokio::test(start_paused = true)]
 async fn a_connection_whose_client_answers_no_ping_is_closed() {
     let served = Served::start().await;
@@ -130,11 +130,11 @@ async fn a_connection_whose_client_answers_no_ping_is_closed() {
     client.write_all(HELLO).await.expect("it is read");
     let (minute, mut said) = (Duration::from_secs(60), Vec::new());
     let closed = tokio::time::timeout(minute, client.read_to_end(&mut said)).await;
-    // However it is closed.
+    // Any kind of close will do.
     drop(closed.expect("it would stay open for ever"));
 }
 
-/// It takes the three seconds that clients are given to take their last answers.
+/// Takes three seconds, the shutdown grace period.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_client_that_never_comes_to_the_end_of_its_request_holds_up_no_stop() {
     let served = Served::start().await;
@@ -142,7 +142,7 @@ async fn a_client_that_never_comes_to_the_end_of_its_request_holds_up_no_stop() 
     let mut client = TcpStream::connect(served.address).await.expect("connect");
     let half = b"POST /pd/api/v1/config HTTP/1.1\r\nHost: a\r\nContent-Length: 9\r\n\r\n{";
     client.write_all(half).await.expect("it is read");
-    // By then it is being read.
+    // After this round trip, the server is reading the unfinished request.
     served.region("any").await;
     served.stop().await.expect("a clean stop");
 }

@@ -1,7 +1,6 @@
-//! What a person changes over HTTP: operators, stores, balancers, settings. What is refused leaves everything as it
-//! was.
+//! Manual changes over HTTP: operators, stores, balancers, settings. A rejected request changes nothing.
 //!
-//! The scheduler does nothing by itself here: scheduling is halted, so what is seen is what was asked for.
+//! Scheduling is halted in these tests, so every change comes from a request.
 
 use serde_json::{Value, json};
 use skerry_proto::metapb::Peer;
@@ -35,8 +34,7 @@ pub(super) async fn cluster_of_four() -> Served {
     served
 }
 
-/// Checks that each request is refused with this status, that its sentence has these words, and that none of them
-/// has changed anything.
+/// Checks that each request fails with the given status and message fragment, and changes nothing.
 pub(super) async fn assert_refused(served: &Served, refusals: &[(&str, &str, &str, u16, &str)]) {
     let before = whole_state(served).await;
     for (method, path, body, wanted, words) in refusals {
@@ -72,7 +70,7 @@ async fn an_operator_is_created_listed_and_cancelled() {
     assert_eq!(object[0]["why"], "somebody asked for it");
     assert_eq!(get(&served, "/operators/records").await, json!([]));
 
-    // One operator a region.
+    // One operator per region.
     let again = r#"{"name": "remove-peer", "region_id": 2, "store_id": 3}"#;
     let second = [("POST", "/operators", again, 400, "has an operator already")];
     assert_refused(&served, &second).await;
@@ -121,7 +119,7 @@ async fn all_kinds_of_operators_are_understood() {
 #[tokio::test(flavor = "multi_thread")]
 async fn an_operator_that_makes_no_sense_is_refused_by_name() {
     let served = cluster_of_four().await;
-    // Stores 3 and 4 stand in one zone, of which no region may have two replicas.
+    // Stores 3 and 4 share a zone, and a region may have only one replica per zone.
     for (id, zone) in [(1, "a"), (2, "b"), (3, "c"), (4, "c")] {
         let path = format!("/store/{id}/label");
         assert_done(&served, "POST", &path, json!({ "zone": zone })).await;
@@ -187,7 +185,7 @@ async fn a_store_is_emptied_taken_back_and_tuned() {
     assert_done(&served, "POST", "/store/3/state?state=Up", Value::Null).await;
     assert_eq!(get(&served, "/store/3").await["store"]["state_name"], "Up");
     assert_eq!(get(&served, "/store/3").await["status"].get("leaving"), None);
-    // Too few are left: it is said at once.
+    // The response warns that too few stores remain.
     assert_done(&served, "DELETE", "/store/4", Value::Null).await;
     let warned = assert_done(&served, "POST", "/store/3/state?state=Offline", Value::Null).await;
     assert!(warned.as_str().expect("text").contains("3 replicas are wanted"), "{warned}");
@@ -331,7 +329,7 @@ async fn settings_are_changed_whole_or_not_at_all() {
     assert_eq!(get(&served, "/config").await, whole);
 }
 
-/// What was set beats the file until it is taken back; what was not set follows the file.
+/// An override beats the file until it is reset; other settings follow the file.
 #[tokio::test(flavor = "multi_thread")]
 async fn what_is_set_wins_over_the_file_until_it_is_taken_back() {
     let served = cluster_of_four().await;
@@ -361,8 +359,7 @@ async fn what_is_set_wins_over_the_file_until_it_is_taken_back() {
     assert_eq!(whole["file"], json!({ "halt-scheduling": false }));
 }
 
-/// A file that was changed since may forbid what was set. The scheduler starts all the same: without it nothing can be
-/// taken back.
+/// An edited file may conflict with the overrides. The scheduler must still start, or they could never be reset.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_file_that_contradicts_what_was_set_holds_alone() {
     let served = cluster_of_four().await;
@@ -405,7 +402,7 @@ async fn settings_are_known_by_their_names_in_the_file_too() {
     assert_refused(&served, &refusals).await;
 }
 
-/// Tools that move much data quiet the scheduler for some minutes, and may die meanwhile.
+/// Bulk tools throttle the scheduler for a few minutes, and may crash meanwhile.
 #[tokio::test(flavor = "multi_thread")]
 async fn settings_are_changed_for_a_while() {
     let served = cluster_of_four().await;
@@ -502,7 +499,7 @@ async fn regions_are_found_by_what_is_wrong_with_them() {
         assert_done(&served, "POST", "/regions/scatter", json!({ "regions_id": [77] })).await;
     assert_eq!(scattered["processed-percentage"], 0);
     assert!(scattered["failed"]["77"].as_str().expect("a reason").contains("unknown"));
-    // Clients of the wire look at the header alone.
+    // gRPC clients check only the header.
     let scatter = |regions_id| ScatterRegionRequest {
         header: served.header(),
         regions_id,
@@ -516,7 +513,7 @@ async fn regions_are_found_by_what_is_wrong_with_them() {
     }
 }
 
-/// It takes the second in which most stores have done it.
+/// Takes one second, the minimum wait for a split.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_cut_that_no_store_makes_is_given_up() {
     let served = cluster_of_four().await;

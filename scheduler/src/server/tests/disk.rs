@@ -1,5 +1,5 @@
-//! What is told is on disk, and one thing is decided after the other: stories over a disk that a test holds up. But for
-//! the last one there are no sockets, and one thread besides that of the disk, so each has one course.
+//! Tests that decisions are serialised, and durable before their response, using a disk that the test can block. All
+//! but the last test are deterministic: they use no sockets, and only one thread besides the disk's.
 
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Condvar, Mutex};
@@ -25,7 +25,7 @@ use crate::server::{Scheduler, Shared};
 
 type EngineResult<T> = skerry_raftstore::Result<T>;
 
-/// A memory engine whose writes do not end while a test holds it.
+/// A memory engine whose writes block while a test holds it.
 struct HeldEngine {
     memory: MemoryEngine,
     is_held: Mutex<bool>,
@@ -34,7 +34,7 @@ struct HeldEngine {
     begun: watch::Sender<usize>,
 }
 
-/// Lets the writes go on when it is dropped, also by a test that fails.
+/// Unblocks writes when dropped, even if the test fails.
 struct Hold<'a>(&'a HeldEngine);
 
 impl HeldEngine {
@@ -44,7 +44,7 @@ impl HeldEngine {
         Hold(self)
     }
 
-    /// Ready when a write has begun since the disk is held.
+    /// Waits until a write has started on the held disk.
     async fn is_written_to(&self) {
         let mut begun = self.begun.subscribe();
         within_patience(begun.wait_for(|count| *count > 0)).await.expect("it is still there");
@@ -123,7 +123,7 @@ impl Inside {
         Inside { engine, clock, shared: Arc::new(shared) }
     }
 
-    /// What a loss of power would leave.
+    /// The rows that would survive a power loss.
     fn on_disk(&self) -> Vec<Change> {
         let left = Arc::new(self.engine.memory.crash(0));
         Storage::new(left).load().expect("the rows are good")
@@ -148,7 +148,7 @@ impl Inside {
     }
 }
 
-/// Every task has done all that it can do now.
+/// Yields until all tasks are idle.
 async fn rest() {
     for _ in 0..64 {
         yield_now().await;
@@ -174,7 +174,7 @@ async fn nothing_is_told_or_seen_before_a_loss_of_power_would_leave_it() {
     assert!(inside.on_disk().contains(&Change::SafePoint(50)));
 }
 
-/// Also if the caller hangs up in the middle: what is being written is true before anything else is decided.
+/// A write is installed before the next decision, even if its caller disconnects.
 #[tokio::test]
 async fn of_two_stores_that_want_one_address_at_once_the_first_gets_it() {
     for hangs_up in [false, true] {

@@ -22,7 +22,7 @@ use crate::Result;
 use crate::config::SchedulerConfig;
 use crate::server::{Scheduler, Shared};
 
-/// What a test that would otherwise hang waits at most.
+/// The timeout that keeps tests from hanging.
 const PATIENCE: Duration = Duration::from_secs(20);
 
 /// A running scheduler.
@@ -37,12 +37,12 @@ pub(super) struct Served {
 }
 
 impl Served {
-    /// A new cluster at a quiet moment of 2023.
+    /// A new cluster, with the clock stopped in 2023.
     pub(super) async fn start() -> Served {
         Served::open(Arc::new(MemoryEngine::new()), ManualClock::at(1_700_000_000_000)).await
     }
 
-    /// A scheduler over what `engine` holds.
+    /// Starts a scheduler on an existing engine.
     pub(super) async fn open(engine: Arc<MemoryEngine>, clock: ManualClock) -> Served {
         // Short, so that a test sees a keep-alive message without waiting for a minute.
         let config = SchedulerConfig { keep_alive_ms: 50, ..SchedulerConfig::default() };
@@ -69,13 +69,13 @@ impl Served {
         Served { address, cluster_id, engine, clock, shared, stop, served }
     }
 
-    /// Stops it cleanly; what it answers.
+    /// Stops the scheduler cleanly and returns its result.
     pub(super) async fn stop(self) -> Result<()> {
         self.stop.send(()).expect("it runs");
         within_patience(self.served).await.expect("serving does not panic")
     }
 
-    /// Stops it and starts another over what a loss of power would leave.
+    /// Restarts the scheduler after a simulated power loss.
     pub(super) async fn lose_power(self) -> Served {
         let engine = Arc::new(self.engine.crash(0));
         let clock = self.clock.clone();
@@ -103,12 +103,12 @@ impl Served {
         KeyspaceClient::connect(self.url()).await.expect("connect")
     }
 
-    /// The header of every good request.
+    /// A valid request header.
     pub(super) fn header(&self) -> Option<RequestHeader> {
         Some(RequestHeader { cluster_id: self.cluster_id, ..RequestHeader::default() })
     }
 
-    /// Store 1 brings region 2 with peer 3.
+    /// Bootstraps with store 1, region 2 and peer 3.
     pub(super) async fn bootstrap(&self) {
         let request = BootstrapRequest {
             header: self.header(),
@@ -119,7 +119,7 @@ impl Served {
         assert_eq!(answer.header.expect("always").error, None);
     }
 
-    /// A store says that it is alive.
+    /// Sends a store heartbeat.
     pub(super) async fn store_beat(&self, id: u64) {
         let stats = StoreStats { store_id: id, ..StoreStats::default() };
         let request = StoreHeartbeatRequest { header: self.header(), stats: Some(stats) };

@@ -10,13 +10,13 @@ use skerry_proto::pdpb::*;
 
 use super::harness::{Served, region, within_patience};
 
-/// Sends `bytes` on a connection of their own and reads until the server closes it; with `hang_up` it is
-/// told that there will be no more. (It answers no whole request then.)
+/// Sends `bytes` on a new connection and reads until the server closes it. `hang_up` first closes the sending side, in
+/// which case the server does not answer even a complete request.
 async fn send(address: SocketAddr, bytes: Vec<u8>, hang_up: bool) -> Vec<u8> {
     let exchange = tokio::task::spawn_blocking(move || {
         let mut connection = TcpStream::connect(address).expect("connect");
         connection.set_read_timeout(Some(Duration::from_secs(20))).expect("a setting");
-        // The server may have closed already: what it makes of the bytes is its own business.
+        // The server may already have closed the connection.
         let _ = connection.write_all(&bytes);
         if hang_up {
             let _ = connection.shutdown(Shutdown::Write);
@@ -41,7 +41,7 @@ pub(super) async fn ask(served: &Served, method: &str, path: &str) -> (u16, Stri
 /// Status and JSON of a request under `/pd/api/v1` with a body.
 pub(super) async fn tell(served: &Served, method: &str, path: &str, body: &str) -> (u16, Value) {
     let length = body.len();
-    // As `curl -d` does it: with a type that is not JSON's.
+    // Like `curl -d`, send a content type other than JSON.
     let request = format!(
         "{method} /pd/api/v1{path} HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\
          Content-Type: application/x-www-form-urlencoded\r\nContent-Length: {length}\r\n\r\n{body}"
@@ -60,7 +60,7 @@ pub(super) async fn get(served: &Served, path: &str) -> Value {
     serde_json::from_str(&body).expect("JSON")
 }
 
-/// All that a scheduler shows of its state: what a refusal must leave as it was.
+/// All visible state, which a rejected request must leave unchanged.
 pub(super) async fn whole_state(served: &Served) -> Vec<(&'static str, Value)> {
     const PATHS: [&str; 11] = [
         "/config/placement-rule",
@@ -186,7 +186,7 @@ async fn regions_have_the_shape_that_tools_read() {
     assert_eq!(get(&served, "/region/key/r%00").await["id"], 2);
     let all = get(&served, "/regions").await;
     assert_eq!((&all["count"], &all["regions"][1]), (&json!(2), &expected));
-    // A region without a leader has no such field, rather than an empty one.
+    // A region without a leader has an empty object there.
     assert_eq!(all["regions"][0]["leader"], json!({}));
     assert_eq!(get(&served, "/regions/count").await, json!({ "count": 2 }));
 
@@ -232,7 +232,7 @@ async fn regions_are_ordered_by_what_is_asked_for_and_a_hole_is_named() {
     assert_eq!(get(&served, "/regions/range-holes").await, json!([["6B", "70"]]));
 }
 
-/// What a playground waits for: who leads, who is a replica, and who of them does not work.
+/// A playground waits on this information: the leader, the replicas, and which of them are unhealthy.
 #[tokio::test(flavor = "multi_thread")]
 async fn replicas_that_lag_or_are_silent_are_shown_everywhere() {
     let served = Served::start().await;
@@ -297,7 +297,7 @@ async fn stores_have_the_shape_that_tools_read() {
     assert_eq!(get(&served, "/stores").await["stores"][0]["store"]["state_name"], "Disconnected");
 }
 
-/// Broken callers get an error or a closed connection, and nobody else notices.
+/// Broken callers get an error or a closed connection, without affecting other clients.
 #[tokio::test(flavor = "multi_thread")]
 async fn garbage_harms_nobody() {
     let served = Served::start().await;

@@ -33,7 +33,7 @@ async fn advance(served: &Served, id: u32, target: u64) -> AdvanceTxnSafePointRe
     served.client().await.advance_txn_safe_point(request).await.expect("an answer").into_inner()
 }
 
-/// Returns whether the barrier stands.
+/// Returns whether the barrier was set.
 async fn hold(served: &Served, id: u32, barrier_ts: u64) -> bool {
     let request = SetGcBarrierRequest {
         header: served.header(),

@@ -87,7 +87,7 @@ async fn regions_are_found_by_key_by_id_and_by_range() {
     let report = ReportBatchSplitRequest { header: served.header(), regions: regions.clone() };
     let report = client.report_batch_split(report).await.expect("report").into_inner();
     assert_eq!(refusal(report.header), None);
-    // The leader of the last one speaks, so scans have one known leader and two that are not.
+    // Only the last region reports, so scans show one known leader and two unknown.
     let (beats, _answers) = served.heartbeats().await;
     beats.send(served.report(regions[2].clone())).await.expect("open");
     while served.region("z").await.leader.is_none() {
@@ -135,7 +135,7 @@ async fn regions_are_found_by_key_by_id_and_by_range() {
     assert_eq!((refusal(scan.header.clone()), ids(&scan.regions)), (None, vec![2, 4]));
 }
 
-/// Clients read of followers as well, and have to know which of them lag.
+/// Clients also read from followers, and need to know which ones lag.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_region_is_told_whole_whatever_it_is_looked_up_by() {
     let served = Served::start().await;
@@ -235,7 +235,7 @@ async fn the_default_keyspace_is_there_from_bootstrap_on() {
     assert_eq!(refused.code(), Code::FailedPrecondition);
 }
 
-/// Everything that was answered holds after the power fails, without a clean stop.
+/// Every acknowledged change survives a power loss.
 #[tokio::test(flavor = "multi_thread")]
 async fn what_was_told_survives_power_loss() {
     let served = Served::start().await;
@@ -254,8 +254,7 @@ async fn what_was_told_survives_power_loss() {
     let settings = skerry_proto::metapb::Cluster { id: cluster_id, max_peer_count: 5 };
     let settings = PutClusterConfigRequest { header: served.header(), cluster: Some(settings) };
     client.put_cluster_config(settings).await.expect("settings");
-    // A minute later the limit of timestamps has to be saved again, and no other write follows that would
-    // sync it by the way.
+    // A minute later the timestamp limit is saved again, with no later write that could sync it by accident.
     served.clock.advance_ms(60_000);
     let (requests, mut answers) = served.timestamps().await;
     requests.send(TsoRequest { header: served.header(), count: 7 }).await.expect("open");

@@ -1,5 +1,5 @@
-//! The service over real sockets: header rules, a store's life, streams, what survives power loss, and
-//! callers that speak no protocol at all. The clock stands still unless a test moves it.
+//! The service over real sockets: headers, the store lifecycle, streams, power loss and garbage input. The clock stands
+//! still unless a test moves it.
 
 #![allow(clippy::needless_update, reason = "some requests have no field but the header")]
 
@@ -25,14 +25,14 @@ use tonic::Code;
 
 use self::harness::Served;
 
-/// Calls `$method` of the client with the header `$header`, and answers its result.
+/// Calls `$method` of the client with the header `$header`, and returns its result.
 macro_rules! call {
     ($served:expr, $header:expr, $method:ident, $request:ident) => {
         $served.client().await.$method($request { header: $header, ..$request::default() }).await
     };
 }
 
-/// Runs `$check` on the result of every unary method that is served, but the two that need no header.
+/// Runs `$check` on the result of every unary method that is served, except the two that need no header.
 macro_rules! every_call {
     ($served:expr, $header:expr, $check:ident) => {
         $check!(

@@ -1,6 +1,6 @@
-//! What stores and clients may say wrongly over gRPC: it is refused with a reason, and leaves everything as it was.
+//! Invalid gRPC requests are rejected with a reason, and change nothing.
 //!
-//! What people may say wrongly over HTTP is in `control.rs`.
+//! Invalid HTTP requests are tested in `control.rs`.
 
 use skerry_proto::gcpb::ReportRequest;
 use skerry_proto::gcpb::gc_client::GcClient;
@@ -13,7 +13,7 @@ use super::control::cluster_of_four;
 use super::harness::{Served, region, store, within_patience};
 use super::http::{get, tell, whole_state};
 
-/// Region 2 as all know it: three replicas, led from store 1.
+/// The valid state of region 2: three replicas, led from store 1.
 fn whole() -> Region {
     let mut whole = region(2, 1, "", "");
     whole.peers.extend((2..=3).map(|store_id| Peer { id: 10 + store_id, store_id, role: 0 }));
@@ -100,7 +100,7 @@ async fn heartbeats_of_regions_that_cannot_be_are_refused() {
 #[tokio::test(flavor = "multi_thread")]
 async fn stores_that_are_unknown_or_gone_are_not_listened_to() {
     let served = cluster_of_four().await;
-    // Store 4 has nothing, so it is buried at once.
+    // Store 4 is empty, so it becomes a tombstone at once.
     assert_eq!(tell(&served, "DELETE", "/store/4", "").await.0, 200);
     while get(&served, "/store/4").await["store"]["state_name"] != "Tombstone" {
         tokio::task::yield_now().await;
@@ -112,7 +112,7 @@ async fn stores_that_are_unknown_or_gone_are_not_listened_to() {
         let answer = served.client().await.store_heartbeat(request).await.expect("StoreHeartbeat");
         let heard = reason(answer.into_inner().header);
         assert!(heard.contains(words), "{heard}");
-        // What it says of its locks would let versions go that others need.
+        // Accepting its lock report could drop versions that are still needed.
         let report = ReportRequest { header: served.header(), store_id: id, ..Default::default() };
         let mut gc = GcClient::connect(served.url()).await.expect("connect");
         let heard = reason(gc.report(report).await.expect("Report").into_inner().header);
@@ -188,7 +188,7 @@ async fn splits_and_settings_that_cannot_be_are_refused() {
             "no peers",
         ),
         (vec![with_epoch(Some(RegionEpoch::default()))], "has no epoch"),
-        // Overtaken: nobody did anything wrong, and nothing happens.
+        // An outdated report is ignored without an error.
         (vec![region(2, 1, "", "g"), region(4, 1, "g", "")], ""),
     ];
     for (regions, words) in reports {

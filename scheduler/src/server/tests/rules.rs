@@ -1,4 +1,4 @@
-//! Placement rules over HTTP. What they make the scheduler do is in the scripts of placement.
+//! Placement rules over HTTP. The placement scripts test their effect on scheduling.
 
 use serde_json::{Value, json};
 

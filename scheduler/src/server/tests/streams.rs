@@ -181,7 +181,7 @@ async fn a_heartbeat_is_seen_at_once_and_a_stale_one_is_refused_on_the_stream() 
     assert_eq!(refused.code(), Code::FailedPrecondition);
 }
 
-/// The next message that is more than a sign of life.
+/// The next message that is not a keep-alive.
 async fn told(answers: &mut tonic::Streaming<RegionHeartbeatResponse>) -> RegionHeartbeatResponse {
     loop {
         let answer = within_patience(answers.message()).await.expect("good").expect("open");
@@ -207,7 +207,7 @@ async fn a_leader_is_told_when_a_store_comes_up_and_whenever_it_reports() {
     while served.region("any").await.leader.is_none() {
         tokio::task::yield_now().await;
     }
-    // Nothing was wanted of it until now.
+    // The region needed no operator until now.
     let join = PutStoreRequest { header: served.header(), store: Some(store(4)) };
     served.client().await.put_store(join).await.expect("PutStore");
     served.store_beat(4).await;
@@ -223,7 +223,7 @@ async fn a_leader_is_told_when_a_store_comes_up_and_whenever_it_reports() {
     beats.send(report).await.expect("open");
     assert_eq!(told(&mut answers).await.change_peer, Some(change), "the same again");
 
-    // Between two configurations.
+    // A joint configuration.
     let mut joint = region(2, 3, "", "");
     joint.region_epoch = Some(RegionEpoch { conf_ver: 3, version: 3 });
     joint.peers[0].set_role(PeerRole::DemotingVoter);
@@ -232,7 +232,7 @@ async fn a_leader_is_told_when_a_store_comes_up_and_whenever_it_reports() {
     let leave = told(&mut answers).await;
     assert_eq!((leave.change_peer, leave.change_peer_v2), (None, Some(ChangePeerV2::default())));
 
-    // Nobody else was told anything, and the id is not given twice.
+    // No other store got an instruction, and the id is not reused.
     other_beats.send(RegionHeartbeatRequest::default()).await.expect("open");
     while let Ok(answer) = within_patience(other_answers.message()).await {
         assert_eq!(answer.expect("it ends with an error").region_id, 0);
@@ -259,7 +259,7 @@ async fn a_leader_is_told_whom_to_hand_over_to_and_which_replicas_to_exchange() 
     let wish = r#"{"name": "transfer-peer", "region_id": 2, "from_store_id": 3, "to_store_id": 4}"#;
     assert_eq!(tell(&served, "POST", "/operators", wish).await.0, 200);
     let learner = loop {
-        // The transfer may be told once more.
+        // The transfer may be resent.
         if let Some(change) = told(&mut answers).await.change_peer {
             break change.peer.expect("named");
         }
@@ -277,7 +277,7 @@ async fn a_leader_is_told_whom_to_hand_over_to_and_which_replicas_to_exchange() 
     assert_eq!(exchange.changes.iter().map(change).collect::<Vec<_>>(), wanted);
 }
 
-/// What a leader is to do has to be written before it is told; reports do not wait for that.
+/// Instructions wait for a disk write; heartbeats must not.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_disk_of_the_scheduler_that_hangs_holds_up_no_report() {
     let served = Served::start().await;

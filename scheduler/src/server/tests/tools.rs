@@ -1,4 +1,4 @@
-//! What PD's own control program asks for, beyond stores and regions.
+//! Requests of pd-ctl other than those about stores and regions.
 
 use serde_json::{Value, json};
 use skerry_proto::pdpb::{RegionHeartbeatRequest, TimeInterval};
