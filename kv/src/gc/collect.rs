@@ -1,12 +1,11 @@
-//! Drops the old versions of a region, piece by piece, at the pace that the caller allows.
+//! Removes a region's old versions in small steps, at a pace set by the caller.
 //!
-//! 1. A look at the region, on the read pool, finds some keys with garbage ([`CollectRegion`]).
-//! 2. A command drops what is theirs: decided under their latches, written through raft like any other write, as many
-//!    times as it takes ([`CollectGarbage`](crate::txn::garbage::CollectGarbage)).
-//! 3. Between them the caller is told how many bytes were read and written, and may let time pass.
+//! 1. A scan on the read pool finds some keys with garbage ([`CollectRegion`]).
+//! 2. A command removes that garbage under the keys' latches and through raft, like any other write. It is repeated
+//!    until none is left ([`CollectGarbage`](crate::txn::garbage::CollectGarbage)).
+//! 3. After each step the caller gets the number of bytes read or written, and may pause.
 //!
-//! A region that is cut or led by another meanwhile ends it with an error, and nothing is lost: what is dropped is
-//! dropped, and whoever leads it goes on.
+//! A split or leader change ends the run with an error. No work is lost: the current leader removes the rest.
 
 use std::future::Future;
 
@@ -18,11 +17,11 @@ use crate::txn::error::Result;
 use crate::txn::garbage::CollectRegion;
 use crate::txn::planted::Planted;
 
-/// Room that one command asks for.
+/// Permit size for one command.
 const STEP_BYTES: usize = 64 << 10;
 
-/// Drops what no read at or above `safe_point` sees; answers how many records. `pace` is told of bytes that were read
-/// or written, and is waited for.
+/// Removes the versions that no read at or above `safe_point` can see. Returns the number of records removed. Awaits
+/// `pace` with the bytes read or written by each step.
 pub async fn collect_region<P, F>(
     store: &TxnStore,
     context: &RequestContext,

@@ -1,15 +1,14 @@
-//! `[gc]`: a store's part in garbage collection. When the cluster collects, and what, stands in `[scheduler]`.
+//! `[gc]`: garbage collection settings of a store. When and what the cluster collects is set in `[scheduler]`.
 
 use serde::{Deserialize, Serialize};
 use skerry_raftstore::config::{ByteSize, Check, Knob};
 
-/// The section.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case", deny_unknown_fields, default)]
 pub struct GcConfig {
-    /// From one question to the scheduler to the next.
+    /// The interval between polls of the scheduler.
     pub poll_interval_ms: u64,
-    /// Read and written in a second; 0 is no limit.
+    /// Bytes read and written per second; 0 means no limit.
     pub io_rate: ByteSize,
 }
 
@@ -23,9 +22,9 @@ impl GcConfig {
     /// The TOML table.
     pub const SECTION: &'static str = "gc";
 
-    /// What is wrong with these values, each as a sentence.
+    /// Returns one sentence for each invalid value.
     pub fn problems(&self) -> Vec<String> {
-        // What the scheduler says counts for five minutes: many questions must fit in.
+        // The safe point lease lasts five minutes, and must span many polls.
         let mut check = Check::of(Self::SECTION);
         check.within("poll-interval-ms", self.poll_interval_ms, 50..=15_000);
         check.problems

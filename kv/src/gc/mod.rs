@@ -1,19 +1,18 @@
-//! A store's part in garbage collection: old versions of what transactions wrote go when nobody can read them.
+//! Garbage collection on a store: removes old transactional versions once they can no longer be read.
 //!
-//! The scheduler says up to where, and when (`scheduler/src/gc.rs` tells the steps of a round). A store
+//! The scheduler chooses the safe point and starts each round (see `scheduler/src/gc.rs`). A store then
 //!
-//! 1. *keeps* the safe point ([`SafePoints`]): it refuses reads below it and locks of transactions that began at or
-//!    below it, and says so when nothing that it let in before is under way any more;
-//! 2. *resolves* ([`resolve`]): in the regions that it leads it ends what locks of such transactions are left, by
-//!    asking at their primary keys what became of them;
-//! 3. *collects* ([`collect`]): it drops, key by key and through raft, what no read at or above the safe point sees
-//!    ([`crate::txn::garbage`]).
+//! 1. *keeps* the safe point ([`SafePoints`]): it rejects reads below it and locks of transactions that started at or
+//!    below it, and reports this once all writes admitted earlier have finished;
+//! 2. *resolves* ([`resolve`]) the remaining locks of such transactions in the regions it leads, by checking each
+//!    transaction's status at its primary key;
+//! 3. *collects* ([`collect`]), key by key and through raft, the versions that no read at or above the safe point can
+//!    see ([`crate::txn::garbage`]).
 //!
-//! [`part`] is what a store has done of that and what comes next; the task that turns it is at the edge
-//! ([`crate::net::collector`]). Transactions, views and latches
-//! are the executor's ([`crate::txn::executor`]), which asks [`SafePoints`] for every command.
+//! [`worker`] tracks the progress, driven by a task in [`crate::net::collector`]. Transactions, views and latches
+//! belong to [`crate::txn::executor`], which consults [`SafePoints`] for every command.
 //!
-//! **Invariant.** Nothing is dropped above a safe point that this store keeps itself.
+//! **Invariant.** A store never collects above the safe point that it keeps itself.
 
 pub mod collect;
 pub mod config;

@@ -1,17 +1,18 @@
-//! The safe point that the store keeps: who may still read, and who may still lock.
+//! Enforces the safe point on a store: decides which transactions may still read and lock.
 //!
-//! Elsewhere old versions may be gone as soon as all stores keep the safe point. So what a store has heard counts for
-//! a while only, its *lease*: without news nobody is served until there are some. The scheduler waits that long for
-//! a silent store, and no longer.
+//! Old versions may be removed as soon as all stores keep the safe point. A store therefore trusts the safe point it
+//! knows only for a limited time, its *lease*. Once that expires, requests wait for its renewal. The scheduler waits
+//! that long for a silent store, and no longer.
 //!
-//! * A read takes its view first and asks then ([`SafePoints::admits_read`]): what it sees was complete when it asked.
-//! * A lock is let in ([`SafePoints::admit_lock`]) with an [`Admission`] that it holds until its write has ended in
-//!   whatever way. The safe point counts as *kept* when all that were let in under lower ones are gone: then a look at
-//!   the locks shows all that there will ever be.
+//! * A read takes its view first and checks afterwards ([`SafePoints::admits_read`]), which proves that the view was
+//!   complete.
+//! * A command that locks gets an [`Admission`] ([`SafePoints::admit_lock`]) and holds it until its write ends,
+//!   successfully or not. A safe point is *kept* once all admissions under lower ones are dropped. From then on, a scan
+//!   finds every lock that will ever exist at or below it.
 //!
-//! **Invariant.** The safe point never falls.
+//! **Invariant.** The safe point never decreases.
 //!
-//! What it does not do: it asks nobody, and it knows no regions.
+//! What it does not do: it sends no requests and knows no regions.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
@@ -23,42 +24,42 @@ use skerry_raftstore::time::{Clock, ManualClock};
 
 use crate::txn::error::{Error, Result};
 
-/// When a lease ends that never does.
+/// The `lease_end` of a lease that never expires.
 const NEVER: u64 = u64::MAX;
 
-/// See the head of this file. One for a store.
+/// The safe point and its lease. One per store.
 pub struct SafePoints {
     clock: Arc<dyn Clock>,
-    /// What was heard last.
+    /// The highest safe point received.
     announced: AtomicU64,
-    /// When that was, in milliseconds of the monotonic clock.
+    /// When `announced` last rose, in milliseconds of the monotonic clock.
     announced_at: AtomicU64,
-    /// Up to when that counts, in milliseconds of the monotonic clock.
+    /// In milliseconds of the monotonic clock.
     lease_end: AtomicU64,
-    /// Nothing is awaited under it.
+    /// Never held across an await.
     state: Mutex<State>,
 }
 
 #[derive(Default)]
 struct State {
-    /// Whoever is let in now holds a copy.
+    /// Cloned into every admission under the current safe point.
     present: Arc<()>,
-    /// Those who were let in under lower safe points.
+    /// The admissions under lower safe points.
     earlier: Vec<Weak<()>>,
     /// The highest safe point that was kept so far.
     kept: Ts,
-    /// Those who wait for news.
+    /// Requests waiting for the lease to be renewed.
     waiting: Vec<oneshot::Sender<()>>,
 }
 
-/// The right of a command to lock; held until its write has ended.
+/// A command's permission to lock, held until its write has ended.
 #[derive(Clone, Debug)]
 pub struct Admission(
     #[allow(dead_code, reason = "held for others to see that it is held")] Arc<()>,
 );
 
 impl SafePoints {
-    /// Nothing was heard yet.
+    /// Starts without a lease, so requests wait for the first [`SafePoints::update`].
     pub fn new(clock: Arc<dyn Clock>) -> Arc<SafePoints> {
         let zero = AtomicU64::default;
         let (announced, announced_at, lease_end) = (zero(), zero(), zero());
@@ -66,7 +67,7 @@ impl SafePoints {
         Arc::new(SafePoints { clock, announced, announced_at, lease_end, state })
     }
 
-    /// Those of a store without garbage collection: everybody is served for ever.
+    /// For a store without garbage collection: admits every request, forever.
     pub fn none() -> Arc<SafePoints> {
         let points = SafePoints::new(Arc::new(ManualClock::default()));
         points.lease_end.store(NEVER, Ordering::SeqCst);
@@ -81,29 +82,29 @@ impl SafePoints {
             let former = std::mem::take(&mut state.present);
             state.earlier.push(Arc::downgrade(&former));
             self.announced_at.store(milliseconds(self.clock.monotonic()), Ordering::Relaxed);
-            // Before the lease: see `admits_read`.
+            // Stored before the lease is extended: see `admits_read`.
             self.announced.store(safe_point.get(), Ordering::SeqCst);
         }
         let end = lease.map_or(NEVER, |lease| milliseconds(asked_at.saturating_add(lease)));
         self.lease_end.fetch_max(end, Ordering::SeqCst);
         state.waiting.drain(..).for_each(|waiter| {
-            // Whoever has given up waits no longer.
+            // The waiter may have given up.
             let _ = waiter.send(());
         });
     }
 
-    /// What was heard last.
+    /// Returns the highest safe point received.
     pub fn announced(&self) -> Ts {
         Ts::from(self.announced.load(Ordering::SeqCst))
     }
 
-    /// For how long it has been announced.
+    /// Returns the time since the safe point last rose.
     pub fn age(&self) -> Duration {
         let since = Duration::from_millis(self.announced_at.load(Ordering::Relaxed));
         self.clock.monotonic().saturating_sub(since)
     }
 
-    /// The safe point below which nothing is under way.
+    /// Returns the safe point below which no admitted write is still in flight.
     pub fn kept(&self) -> Ts {
         let mut state = self.lock();
         state.earlier.retain(|admitted| admitted.strong_count() > 0);
@@ -132,8 +133,8 @@ impl SafePoints {
         }
     }
 
-    /// Whether a read at `ts` may be answered from a view that was taken before this call; `false`: not until there are
-    /// news, and then from a new view.
+    /// Checks a read at `ts` whose view was taken before this call. Fails below the safe point. Returns `false` if the
+    /// lease has expired: wait for it, then take a new view.
     pub fn admits_read(&self, ts: Ts) -> Result<bool> {
         // First the lease: while it runs, a safe point that is not known here is not kept everywhere.
         let counts = self.counts();
@@ -141,8 +142,7 @@ impl SafePoints {
         Ok(counts)
     }
 
-    /// Lets in a command of the transaction that began at `start_ts`, which may lock; nothing: not until there are
-    /// news.
+    /// Admits a command that may lock for transaction `start_ts`. Returns `None` if the lease has expired.
     pub fn admit_lock(&self, start_ts: Ts) -> Result<Option<Admission>> {
         let state = self.lock();
         let counts = self.counts();
@@ -230,7 +230,7 @@ mod tests {
         points.hear(ts(50), clock.monotonic(), LEASE);
         assert!(points.admits_read(ts(60)).unwrap());
         assert_eq!(points.age(), Duration::from_secs(60), "it was heard again, and did not rise");
-        // The next answer is long on its way, and the scheduler waits from the question on.
+        // The next response is slow, and the lease counts from the request.
         let asked_at = clock.monotonic();
         clock.advance_ms(59_000);
         points.hear(ts(50), asked_at, LEASE);

@@ -1,4 +1,4 @@
-//! What a command does to locks, records and values, as one batch for the engine.
+//! A command's changes to locks, records and values, as one engine batch.
 
 use bytes::Bytes;
 use skerry_proto::types::Ts;
@@ -6,29 +6,27 @@ use skerry_raftstore::engine::{ColumnFamily, KeyRange, WriteBatch};
 
 use super::{Key, Lock, LockKind, SHORT_VALUE_BYTES_MAX, Write};
 
-/// Collects changes. They happen together, in the order in which they came.
+/// Collects changes, which are applied atomically and in order.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Changes {
     batch: WriteBatch,
 }
 
 impl Changes {
-    /// No change.
     pub fn new() -> Changes {
         Changes::default()
     }
 
-    /// The batch for the engine.
     pub fn into_batch(self) -> WriteBatch {
         self.batch
     }
 
-    /// How many there are.
+    /// The number of engine operations.
     pub fn count(&self) -> usize {
         self.batch.operations().len()
     }
 
-    /// Bytes of their keys and values.
+    /// The total size of the keys and values.
     pub fn byte_size(&self) -> usize {
         self.batch.byte_size()
     }
@@ -38,7 +36,6 @@ impl Changes {
         self.batch.put(ColumnFamily::Lock, key.to_bytes(), lock.encode());
     }
 
-    /// Takes the lock of `key` away.
     pub fn delete_lock(&mut self, key: &Key) {
         self.batch.delete(ColumnFamily::Lock, key.to_bytes());
     }
@@ -48,13 +45,13 @@ impl Changes {
         self.batch.put(ColumnFamily::Write, key.at(ts), write.encode());
     }
 
-    /// Takes the record of `key` at `ts` away.
+    /// Deletes the record of `key` at `ts`.
     pub fn delete_write(&mut self, key: &Key, ts: Ts) {
         self.batch.delete(ColumnFamily::Write, key.at(ts));
     }
 
-    /// Puts `value` where it belongs: answers it if it is short and goes into lock and record, and stores it as the
-    /// long value of `start_ts` otherwise.
+    /// Returns a short `value`, for the caller to inline in a lock or record. Stores a long one at `start_ts` and
+    /// returns `None`.
     pub fn place_value(&mut self, key: &Key, start_ts: Ts, value: Bytes) -> Option<Bytes> {
         if value.len() <= SHORT_VALUE_BYTES_MAX {
             return Some(value);
@@ -68,12 +65,12 @@ impl Changes {
         self.batch.put(ColumnFamily::Default, key.at(start_ts), value);
     }
 
-    /// Takes a long value away.
+    /// Deletes a long value.
     pub fn delete_value(&mut self, key: &Key, start_ts: Ts) {
         self.batch.delete(ColumnFamily::Default, key.at(start_ts));
     }
 
-    /// Takes away the long value that `lock` on `key` refers to, if it does.
+    /// Deletes the long value that `lock` refers to, if any.
     pub fn delete_value_of(&mut self, key: &Key, lock: &Lock) {
         if lock.kind == LockKind::Put && lock.short_value.is_none() {
             self.delete_value(key, lock.start_ts);

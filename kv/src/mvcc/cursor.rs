@@ -1,35 +1,34 @@
-//! A cursor that steps to what is near and seeks what is far, and counts both.
+//! A cursor that steps to nearby keys and seeks to distant ones, and counts both.
 //!
-//! Versions of one key, and keys that follow each other, are mostly neighbours: a step costs a tenth of a seek. But a
-//! key may have thousands of versions. So every movement to a target first takes up to [`STEPS_BEFORE_SEEK`] steps
-//! towards it, and seeks only if it has not arrived.
+//! The next version or key is usually close by, and a step costs a tenth of a seek. But a key may have thousands of
+//! versions. So each move takes up to [`STEPS_BEFORE_SEEK`] steps towards its target, and seeks only if it has not
+//! arrived.
 //!
-//! **Invariant.** Where it stands after a movement depends on the target alone: whether to step is decided by the key
-//! on which it really stands, so it may be moved in any direction, in any order.
+//! **Invariant.** The position after a move depends only on the target. The cursor decides from its actual key whether
+//! to step, so it may be moved in any direction and in any order.
 
 use skerry_raftstore::engine::Cursor;
 use skerry_raftstore::extent::FlowTally;
 
 use crate::error::Result;
 
-/// Steps after which a target counts as far away. A seek costs about as much as so many steps.
+/// Steps to try before seeking. A seek costs about this many steps.
 pub const STEPS_BEFORE_SEEK: usize = 10;
 
-/// What a read did cost.
+/// The cost of a read.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Statistics {
-    /// Movements by a search through the engine's index.
+    /// Searches through the engine's index.
     pub seeks: u64,
-    /// Movements by one.
+    /// Moves to an adjacent key.
     pub steps: u64,
-    /// Versions that became part of the answer, or that said that there is none.
+    /// Versions that were returned, or that showed a key to be deleted.
     pub processed_versions: u64,
     /// Bytes of their keys and values.
     pub processed_bytes: u64,
 }
 
 impl Statistics {
-    /// Adds what another read did cost.
     pub fn add(&mut self, other: Statistics) {
         self.seeks += other.seeks;
         self.steps += other.steps;
@@ -37,13 +36,13 @@ impl Statistics {
         self.processed_bytes += other.processed_bytes;
     }
 
-    /// Counts, for the scheduler, what was read of a region.
+    /// Adds this read to the region's read flow, which is reported to the scheduler.
     pub fn note(&self, reads: &FlowTally) {
         reads.count(self.processed_versions, self.processed_bytes);
     }
 }
 
-/// See the head of this file.
+/// An engine cursor that tries a few steps before it seeks.
 pub struct SteppingCursor<'view> {
     inner: Box<dyn Cursor + 'view>,
     stands: bool,
@@ -52,22 +51,21 @@ pub struct SteppingCursor<'view> {
 }
 
 impl<'view> SteppingCursor<'view> {
-    /// Begins nowhere.
+    /// Creates an unpositioned cursor.
     pub fn new(inner: Box<dyn Cursor + 'view>) -> SteppingCursor<'view> {
         SteppingCursor { inner, stands: false, statistics: Statistics::default() }
     }
 
-    /// The pair on which it stands.
+    /// Returns the current key and value.
     pub fn pair(&self) -> Option<(&[u8], &[u8])> {
         self.stands.then(|| (self.inner.key(), self.inner.value()))
     }
 
-    /// The key on which it stands.
     pub fn key(&self) -> Option<&[u8]> {
         self.stands.then(|| self.inner.key())
     }
 
-    /// Moves to the first key at or behind `target`.
+    /// Moves to the first key at or after `target`.
     pub fn seek(&mut self, target: &[u8]) -> Result<bool> {
         let ahead = self.key().is_some_and(|key| key <= target);
         for _ in 0..if ahead { STEPS_BEFORE_SEEK } else { 0 } {
@@ -115,7 +113,7 @@ impl<'view> SteppingCursor<'view> {
         Ok(self.stands)
     }
 
-    /// Moves one key up; stays nowhere if it stands nowhere.
+    /// Moves to the next key. Does nothing if unpositioned.
     pub fn forward(&mut self) -> Result<bool> {
         if self.stands {
             self.statistics.steps += 1;
@@ -124,7 +122,7 @@ impl<'view> SteppingCursor<'view> {
         Ok(self.stands)
     }
 
-    /// Moves one key down; stays nowhere if it stands nowhere.
+    /// Moves to the previous key. Does nothing if unpositioned.
     pub fn back(&mut self) -> Result<bool> {
         if self.stands {
             self.statistics.steps += 1;
@@ -144,7 +142,7 @@ mod tests {
     use super::*;
 
     proptest! {
-        /// However it got where it stands, a movement ends where a fresh cursor's would.
+        /// From any position, a move ends where that of a fresh cursor would.
         #[test]
         fn stepping_ends_where_seeking_does(
             keys in vec(any::<u8>(), 0..60), moves in vec((any::<u8>(), 0..4_u8), 1..30),

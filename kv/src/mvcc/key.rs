@@ -1,13 +1,13 @@
-//! Transactional keys: where locks and versions of a user's key lie in the engine.
+//! Transactional keys: the engine keys for the lock and the versions of a user key.
 //!
 //! ```text
-//! user key        what a client sends; of API V2 with mode and keyspace
+//! user key        as sent by the client; in API V2, including mode and keyspace
 //! lock            'z' memcomparable(user key)
 //! version         'z' memcomparable(user key)  inverted timestamp (8 bytes, big-endian)
 //! ```
 //!
-//! The part behind `z` is what boundaries of regions are compared with. Since the encoding ends by itself, all versions
-//! of a key stand together, newest first, directly behind the place where its lock would be.
+//! Region boundaries are compared with the part after `z`. The encoding is self-terminating, so all versions of a key
+//! are adjacent, newest first, and sort directly after the key of its lock.
 
 use bytes::Bytes;
 use skerry_proto::codec;
@@ -20,32 +20,32 @@ use crate::error::Result;
 /// Bytes of a timestamp in a key.
 const TS_BYTES: usize = 8;
 
-/// A user's key as it lies in the engine, without a timestamp: the key of its lock.
+/// A user key encoded for the engine, without a timestamp. This is also the key of its lock.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Key(Bytes);
 
 impl Key {
-    /// The key of what a client calls `user`.
+    /// Encodes a user key.
     pub fn of(user: &[u8]) -> Key {
         Key(keys::data_key(&codec::encode_bytes(user)))
     }
 
-    /// The key that these bytes of family `lock` are, or these bytes of a version without its timestamp.
+    /// Wraps a key of the `lock` family, or a version's key without its timestamp.
     pub fn from_engine(bytes: &[u8]) -> Key {
         Key(Bytes::copy_from_slice(bytes))
     }
 
-    /// As it lies in the engine.
+    /// Returns the encoded key.
     pub fn as_bytes(&self) -> &[u8] {
         &self.0
     }
 
-    /// The same, shared: the key of its lock, and of its latch.
+    /// Returns the encoded key without copying. It identifies both the lock and the latch.
     pub fn to_bytes(&self) -> Bytes {
         self.0.clone()
     }
 
-    /// What a client calls it.
+    /// Decodes the user key.
     pub fn user_key(&self) -> Result<Bytes> {
         let encoded = keys::region_key(&self.0).ok_or_else(|| damaged("no data prefix"))?;
         match codec::decode_bytes(encoded) {
@@ -55,7 +55,7 @@ impl Key {
         }
     }
 
-    /// Where the version of this timestamp lies.
+    /// Returns the engine key of the version at `ts`.
     pub fn at(&self, ts: Ts) -> Bytes {
         let mut bytes = Vec::with_capacity(self.0.len() + TS_BYTES);
         bytes.extend_from_slice(&self.0);
@@ -63,7 +63,7 @@ impl Key {
         bytes.into()
     }
 
-    /// Where all versions lie: from the newest possible one to the first key behind the oldest.
+    /// Returns the range that covers all versions of this key.
     pub fn versions(&self) -> KeyRange {
         KeyRange { start: self.at(Ts::MAX), end: self.behind() }
     }
@@ -77,7 +77,7 @@ impl Key {
         bytes.into()
     }
 
-    /// The timestamp of a version, if it is one of this key.
+    /// Returns the timestamp of `version`, if it belongs to this key.
     pub fn ts_of(&self, version: &[u8]) -> Option<Ts> {
         let suffix = version.strip_prefix(&self.0[..])?;
         let bytes: [u8; TS_BYTES] = suffix.try_into().ok()?;
@@ -85,7 +85,7 @@ impl Key {
     }
 }
 
-/// The key of a version, as bytes, and its timestamp.
+/// Splits a version's engine key into the encoded key and the timestamp.
 pub fn split_version(version: &[u8]) -> Result<(&[u8], Ts)> {
     let (key, ts) = version
         .split_last_chunk::<TS_BYTES>()
@@ -93,7 +93,7 @@ pub fn split_version(version: &[u8]) -> Result<(&[u8], Ts)> {
     Ok((key, Ts::from(!u64::from_be_bytes(*ts))))
 }
 
-/// Shows the user key: what people know it by.
+/// Shows the user key rather than its encoding.
 impl std::fmt::Debug for Key {
     fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self.user_key() {

@@ -1,6 +1,6 @@
-//! The lock of a key: a transaction that has not ended yet, and what it is about to do.
+//! The lock on a key: which unfinished transaction holds it, and what that transaction intends to write.
 //!
-//! A lock's bytes, after format and kind (see [`super::record`] for the form):
+//! The encoding, after format and kind (see [`super::record`]):
 //!
 //! | part | bytes | when |
 //! | --- | --- | --- |
@@ -26,7 +26,7 @@ pub enum LockKind {
     Put,
     /// Remove the key.
     Delete,
-    /// Nothing: keep others from writing.
+    /// Change nothing, only keep other transactions from writing.
     Lock,
     /// Not decided: a pessimistic transaction has reserved the key.
     Pessimistic,
@@ -48,39 +48,38 @@ impl LockKind {
     }
 }
 
-/// A lock.
+/// An entry of the `lock` family.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Lock {
-    /// What its owner is about to do.
     pub kind: LockKind,
     /// The user key whose lock decides for the whole transaction.
     pub primary: Bytes,
-    /// Which transaction.
+    /// Identifies the owning transaction.
     pub start_ts: Ts,
     /// Milliseconds after the physical part of `start_ts` for which the owner counts as alive.
     pub ttl_ms: u64,
-    /// Number of keys of the transaction, as its client said: it comes back to clients as they sent it.
+    /// The transaction's number of keys, according to its client. Only passed on to other clients.
     pub txn_size: u64,
     /// Version up to which a pessimistic transaction has seen this key; 0 for an optimistic one.
     pub for_update_ts: Ts,
     /// The transaction will not commit before this; 0 if nothing is known.
     pub min_commit_ts: Ts,
-    /// The value of a put, if it is short. A longer one stands in family `default` at `start_ts`.
+    /// The value of a put, if it is short. A long one is stored in the `default` family at `start_ts`.
     pub short_value: Option<Bytes>,
-    /// The transaction is committed as soon as all its locks stand.
+    /// The transaction is committed as soon as all its locks are written.
     pub use_async_commit: bool,
-    /// With async commit, in the lock of the primary key: the user keys of all others.
+    /// The transaction's other user keys. Set only in the primary lock of an async commit.
     pub secondaries: Vec<Bytes>,
     /// Which flush of a pipelined transaction wrote it; 0 for other transactions.
     pub generation: u64,
-    /// Of a shared lock: the locks of its other holders, which may be none. Nothing for an exclusive one.
+    /// The other holders of a shared lock, possibly none. `None` for an exclusive lock.
     pub shared_with: Option<Vec<Lock>>,
-    /// Commits without ever being written: such a lock exists in memory only ([`crate::txn::concurrency`]).
+    /// The lock belongs to a one-phase commit, and exists only in memory ([`crate::txn::concurrency`]).
     pub one_phase: bool,
 }
 
 impl Lock {
-    /// A lock that only says whose it is. Callers fill in what else there is to say.
+    /// Creates a lock with all optional fields unset.
     pub fn new(kind: LockKind, primary: Bytes, start_ts: Ts, ttl_ms: u64) -> Lock {
         Lock {
             kind,
@@ -99,7 +98,7 @@ impl Lock {
         }
     }
 
-    /// Whether nothing was decided about the key yet.
+    /// Whether the key is only reserved, not yet prewritten.
     pub fn is_pessimistic(&self) -> bool {
         self.kind == LockKind::Pessimistic
     }
@@ -114,13 +113,12 @@ impl Lock {
         self.for_update_ts != Ts::ZERO
     }
 
-    /// Whether its owner counts as dead at `now`. [`Ts::MAX`] asks for it to be.
+    /// Whether the TTL has run out at `now`. [`Ts::MAX`] forces expiry.
     pub fn is_expired(&self, now: Ts) -> bool {
         now == Ts::MAX
             || self.start_ts.physical_ms().saturating_add(self.ttl_ms) < now.physical_ms()
     }
 
-    /// As it is kept on disk.
     pub fn encode(&self) -> Bytes {
         assert!(!self.one_phase, "a lock of a one-phase commit is never written");
         let mut bytes = Vec::with_capacity(64 + self.primary.len());
@@ -161,7 +159,6 @@ impl Lock {
         bytes.into()
     }
 
-    /// From what is kept on disk.
     pub fn decode(bytes: &[u8]) -> Result<Lock> {
         let mut fields = Fields::of("a lock", bytes)?;
         let letter = fields.byte()?;

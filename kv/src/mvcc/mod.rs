@@ -1,46 +1,90 @@
-//! Many versions of every key: what a transaction wrote, when, and what it is about to write.
+//! Multi-version concurrency control (MVCC): how locks and versions are stored, and which version a read sees.
 //!
-//! Transactions here are Percolator's. A key has at most one *lock*, which may be [`shared`], and any number of
-//! *records*. Three column families hold them:
+//! Transactions follow Percolator. The scheduler issues unique, increasing timestamps. A transaction is identified by
+//! its *start timestamp*, reads the data as of that timestamp, and writes in two phases:
 //!
-//! | family | key | value |
+//! 1. *Prewrite* puts a *lock* on every key and stores the new values. Each lock names the same *primary key*.
+//! 2. *Commit* replaces each lock with a *record* at the *commit timestamp*, which makes the value visible. The primary
+//!    key goes first, and its record decides for the whole transaction.
+//!
+//! A rollback instead replaces each lock with a rollback record at the start timestamp, so that a delayed prewrite
+//! fails. Async commit and one-phase commit are faster variants in which stores choose the commit timestamp.
+//!
+//! # Layout
+//!
+//! | column family | key | value |
 //! | --- | --- | --- |
-//! | `lock` | user key | [`Lock`]: whose, of which kind, and the value if it is short |
-//! | `write` | user key, commit timestamp | [`Write`]: which transaction, of which kind, and the value if it is short |
-//! | `default` | user key, start timestamp | a value too long to stand in lock and record |
+//! | `lock` | user key | [`Lock`]: kind, start timestamp, primary key, and the value if it is short |
+//! | `write` | user key, commit timestamp | a record ([`Write`]): kind, start timestamp, and the value if short |
+//! | `default` | user key, start timestamp | a value longer than [`SHORT_VALUE_BYTES_MAX`] |
 //!
-//! Timestamps are inverted in keys ([`key`]), so the newest version of a key comes first.
+//! Timestamps are inverted in keys ([`key`]), so the newest version of a key sorts first.
 //!
-//! ```text
-//! key a:   time →      5     7        12    14
-//!          default     v1             v2               written by the transactions that began at 5 and 12
-//!          write             P@5            D@12       P@5 at 7: "the value of the one that began at 5"
-//!          lock                                        empty: nobody is about to write a
-//! ```
+//! # Example
 //!
-//! # How a read at timestamp `ts` goes
+//! T8 is the transaction that started at 8. Three transactions have committed, T35 was rolled back, and T40 has only
+//! prewritten:
 //!
-//! 1. [`rules`] look at the key's lock: one that could still commit at or below `ts` stands in the way.
-//! 2. [`Reader`] seeks the newest record at or below `ts`. A put leads to a value, a delete to none; records that
-//!    changed nothing (locks and rollbacks) are passed over.
-//! 3. [`ForwardScan`] and [`ReverseScan`] do this key by key with one cursor each for locks and records. They step over
-//!    a few versions and seek past many, so the cost of a key does not grow with its history.
+//! | key | record at 10 | record at 20 | record at 30 | record at 35  | lock        |
+//! | --- | ------------ | ------------ | ------------ | ------------- | ----------- |
+//! | a   | T8: put a1   |              | T25: put a2  |               |             |
+//! | b   | T8: put b1   | T15: delete  |              |               |             |
+//! | c   |              | T15: put c1  |              | T35: rollback | T40: put c2 |
 //!
-//! # What is written
+//! A read sees the newest put or delete at or below its timestamp:
 //!
-//! [`Changes`] collects what one command does to the three families. It is the one place where records, locks and
-//! values become engine operations.
+//! | read at | a  | b  | c      | why                                                           |
+//! | ------- | -- | -- | ------ | ------------------------------------------------------------- |
+//! | 9       | -  | -  | -      | T8 had started, but only the commit timestamp counts          |
+//! | 10      | a1 | b1 | -      | both writes of T8 appear at once                              |
+//! | 27      | a1 | -  | c1     | the delete hides b1; a2 was committed later                   |
+//! | 36      | a2 | -  | c1     | the rollback is skipped; T40 cannot commit below its start    |
+//! | 45      | a2 | -  | locked | T40 may commit at or below 45, so the value could be c1 or c2 |
 //!
-//! **Invariant.** A record is never overwritten by another of a different transaction: a rollback that meets a commit
-//! at its own timestamp is noted *in* that commit ([`Write::overlapped_rollback`]), and a commit that meets a
-//! rollback takes over its note. Only a commit whose timestamp was chosen by a store can meet one: those that the
-//! scheduler gives out are all different.
+//! The client that reads at 45 looks up T40 at its primary key, then retries. It sees c2 if T40 committed at 42, and c1
+//! if T40 committed at 50 or was rolled back.
 //!
-//! **Invariant.** A value longer than [`SHORT_VALUE_BYTES_MAX`] stands in `default` exactly as long as a lock or record
-//! refers to it.
+//! # Reading at timestamp `ts`
 //!
-//! What this module does not do: it takes no decision about transactions ([`crate::txn`]), knows no regions but for the
-//! range it is given, and no latches.
+//! 1. [`rules`] checks the key's lock. It blocks the read if it could still commit a change at or below `ts`.
+//! 2. [`Reader`] seeks the newest record at or below `ts`. A put yields a value, a delete none. Records that changed
+//!    nothing (rollbacks, and commits that only locked the key) are skipped.
+//! 3. [`ForwardScan`] and [`ReverseScan`] do this key by key, with one cursor over locks and one over records. They
+//!    step over a few versions and seek past many, so the cost of a key does not grow with its history.
+//!
+//! # Writing
+//!
+//! [`Changes`] collects a command's changes to the three families in one atomic batch. It is the only place where
+//! records, locks and values become engine operations.
+//!
+//! # Invariants
+//!
+//! Reads rely on these. Most are enforced by the commands that write, in [`crate::txn`].
+//!
+//! 1. A key has at most one lock, although transactions that do not write the key may hold it together ([`shared`]).
+//!    `Prewrite::check` and `PessimisticLock::decide` never overwrite another transaction's lock, and
+//!    `TxnStore::decide` runs only one command per key at a time.
+//! 2. A commit timestamp is above the start timestamp, and not below the lock's `min_commit_ts`. This is why a read may
+//!    ignore a later lock. `Finalizer::commit_lock` checks it; for a one-phase commit, `Prewrite::publish` chooses such
+//!    a timestamp.
+//! 3. A transaction either commits a key or rolls it back, never both. `Finalizer::commit` fails if it finds neither
+//!    the lock nor a commit record, `Finalizer::roll_back_missing` leaves a commit alone, and `Prewrite::check_newest`
+//!    rejects a prewrite that finds its own rollback.
+//! 4. No update is lost: a transaction cannot write over a version newer than the one it has seen.
+//!    `Prewrite::check_newest` and `PessimisticLock::lock_first_time` report the conflict.
+//! 5. A snapshot read is repeatable: after a key was read at `ts`, no unseen change commits at or below `ts`. For
+//!    existing locks, [`ReadRules::check_lock`] blocks the read. A transaction that locks later gets a higher commit
+//!    timestamp, from the scheduler or from `Concurrency::publish`.
+//! 6. A commit and a rollback never overwrite each other. A commit timestamp chosen by a store can equal another
+//!    transaction's start timestamp, so both can need the same slot. `Finalizer::put_commit` and
+//!    `Finalizer::put_rollback` then keep the commit, flagged with [`Write::overlapped_rollback`].
+//! 7. A long value is in `default` exactly as long as a lock or record refers to it. [`Changes::place_value`] adds it,
+//!    and [`Changes::delete_value_of`] or `CollectGarbage::collect` removes it, in the same batch as the reference.
+//! 8. Garbage collection never changes the result of a read. `CollectGarbage::collect` keeps every value that is
+//!    visible at or above the *safe point*, and `SafePoints::admits_read` rejects reads below it.
+//!
+//! What it does not do: it makes no decisions about transactions, takes no latches, and knows a region only as the key
+//! range it is given.
 
 pub mod changes;
 pub mod cursor;
@@ -62,8 +106,8 @@ pub use rules::{Isolation, Meeting, ReadRules};
 pub use scan::{ForwardScan, Found, ReverseScan};
 pub use write::{Write, WriteKind, WriteRef};
 
-/// Bytes of the longest value that stands in its lock and record. A longer one would make walks over records slow, and
-/// the length of a short one fits a byte.
+/// The longest value that is stored inline in its lock and record. Longer ones would slow down scans over records, and
+/// this length fits in a byte.
 pub const SHORT_VALUE_BYTES_MAX: usize = 255;
 
 #[cfg(test)]

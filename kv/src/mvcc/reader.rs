@@ -1,8 +1,7 @@
 //! Reads locks, records and values of single keys.
 //!
-//! One reader serves one request on one view. It has a single cursor over the records of the range that it was given,
-//! which moves from key to key; locks and long values are read by key. What it costs is counted
-//! ([`Reader::statistics`]).
+//! A reader serves one request on one view. It moves a single cursor over the records of its keys, and fetches locks
+//! and long values by point lookup. It tracks its cost ([`Reader::statistics`]).
 
 use bytes::Bytes;
 use skerry_proto::types::Ts;
@@ -17,48 +16,43 @@ use crate::error::Result;
 pub struct Version {
     /// The value; empty if only keys were asked for.
     pub value: Bytes,
-    /// When it was committed; 0 if it was seen through a lock, whose owner committed at a timestamp not known here.
+    /// 0 if the value was read from the lock of a committed transaction, whose commit timestamp is not known here.
     pub commit_ts: Ts,
 }
 
-/// What the records of a key say about one transaction.
+/// A transaction's outcome according to the records of one key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum TxnRecord {
-    /// It committed the key.
     Committed {
-        /// When.
         commit_ts: Ts,
-        /// What it did.
         kind: WriteKind,
     },
-    /// It was given up.
     RolledBack,
-    /// Nothing.
+    /// The transaction has left no record.
     None {
-        /// A commit of another transaction at just the timestamp at which this one began: a rollback would have to be
-        /// noted in it.
+        /// Another transaction's commit at exactly this start timestamp. A rollback would have to be flagged in it.
         overlapped: Option<Write>,
     },
 }
 
-/// See the head of this file.
+/// Point reads on one view.
 pub struct Reader<'view> {
     view: &'view dyn View,
     range: KeyRange,
-    /// Whether the range has no more than the versions of one key.
+    /// Whether `range` covers the versions of a single key.
     is_of_one_key: bool,
-    /// Made when first used.
+    /// Created on first use.
     writes: Option<SteppingCursor<'view>>,
     processed: Statistics,
 }
 
 impl<'view> Reader<'view> {
-    /// Reads `key`.
+    /// Creates a reader that can read only `key`.
     pub fn of_key(view: &'view dyn View, key: &Key) -> Reader<'view> {
         Reader::of_keys(view, [key])
     }
 
-    /// Reads any of `keys`.
+    /// Creates a reader that can read any of `keys`.
     pub fn of_keys<'a>(
         view: &'view dyn View,
         keys: impl IntoIterator<Item = &'a Key>,
@@ -77,7 +71,7 @@ impl<'view> Reader<'view> {
         Reader { view, range, is_of_one_key, writes: None, processed: Statistics::default() }
     }
 
-    /// What was done so far.
+    /// Returns the cost so far.
     pub fn statistics(&self) -> Statistics {
         let mut total = self.processed;
         if let Some(writes) = &self.writes {
@@ -86,43 +80,43 @@ impl<'view> Reader<'view> {
         total
     }
 
-    /// The lock of `key`.
+    /// Returns the lock on `key`, whichever transaction holds it.
     pub fn load_lock(&self, key: &Key) -> Result<Option<Lock>> {
         let bytes = self.view.get(ColumnFamily::Lock, key.as_bytes())?;
         bytes.map(|bytes| Lock::decode(&bytes)).transpose()
     }
 
-    /// The lock that the transaction which began at `start_ts` has on `key`.
+    /// Returns the lock on `key` if transaction `start_ts` holds it.
     pub fn lock_of(&self, key: &Key, start_ts: Ts) -> Result<Option<Lock>> {
         Ok(self.load_lock(key)?.and_then(|lock| lock.held_by(start_ts)))
     }
 
-    /// The newest record of `key` at or below `ts`, and when it was committed.
+    /// Returns the newest record of `key` at or below `ts`, with its timestamp.
     pub fn seek_write(&mut self, key: &Key, ts: Ts) -> Result<Option<(Ts, Write)>> {
         let writes = self.writes()?;
         writes.seek(&key.at(ts))?;
         Ok(record_of(writes, key)?.map(|(commit_ts, write)| (commit_ts, write.to_owned())))
     }
 
-    /// The record of `key` at exactly this timestamp.
+    /// Returns the record of `key` at exactly `ts`.
     pub fn record_at(&self, key: &Key, ts: Ts) -> Result<Option<Write>> {
         let bytes = self.view.get(ColumnFamily::Write, &key.at(ts))?;
         bytes.map(|bytes| WriteRef::decode(&bytes).map(WriteRef::to_owned)).transpose()
     }
 
-    /// The newest put or delete of `key` at or below `ts`, passing over what changed nothing.
+    /// Returns the newest put or delete of `key` at or below `ts`.
     pub fn seek_data(&mut self, key: &Key, ts: Ts) -> Result<Option<(Ts, Write)>> {
         let writes = self.writes()?;
         writes.seek(&key.at(ts))?;
         seek_data_from(writes, key)
     }
 
-    /// The put of `key` that a read at `ts` sees; none if there is no value.
+    /// Returns the put that a read at `ts` sees, or `None` if the key has no value then.
     pub fn get_write(&mut self, key: &Key, ts: Ts) -> Result<Option<(Ts, Write)>> {
         Ok(self.seek_data(key, ts)?.filter(|(_, write)| write.kind == WriteKind::Put))
     }
 
-    /// The value that a put wrote.
+    /// Returns the value of a put record.
     pub fn load_value(&mut self, key: &Key, write: Write) -> Result<Bytes> {
         assert_eq!(write.kind, WriteKind::Put, "only puts have values");
         let value = match write.short_value {
@@ -134,14 +128,14 @@ impl<'view> Reader<'view> {
         Ok(value)
     }
 
-    /// The value of `key` at `ts`, whatever locks there are.
+    /// Returns the value of `key` at `ts`, ignoring locks.
     pub fn get(&mut self, key: &Key, ts: Ts) -> Result<Option<Version>> {
         let Some((commit_ts, write)) = self.get_write(key, ts)? else { return Ok(None) };
         let value = self.load_value(key, write)?;
         Ok(Some(Version { value, commit_ts }))
     }
 
-    /// The value of `key` for a read with `rules`, or the lock that stands in its way.
+    /// Returns the value of `key` under `rules`, or the lock that blocks the read.
     pub fn read(
         &mut self,
         key: &Key,
@@ -160,14 +154,14 @@ impl<'view> Reader<'view> {
         self.get(key, rules.ts).map(Ok)
     }
 
-    /// The value that the owner of `lock` is about to write; none if it writes none.
+    /// Returns the value that the owner of `lock` has prewritten, if any.
     pub fn value_under(&mut self, key: &Key, lock: Lock) -> Result<Option<Bytes>> {
         self.processed.processed_versions += 1;
         value_of_lock(self.view, key, lock)
     }
 
-    /// What the records of `key` say about the transaction that began at `start_ts`. They are searched from the newest
-    /// down to that timestamp, below which it can have left none.
+    /// Finds the record of transaction `start_ts` on `key`. Searches from the newest record down to `start_ts`, below
+    /// which the transaction cannot have left one.
     pub fn txn_record(&mut self, key: &Key, start_ts: Ts) -> Result<TxnRecord> {
         let writes = self.writes()?;
         writes.seek(&key.at(Ts::MAX))?;
@@ -204,7 +198,7 @@ impl<'view> Reader<'view> {
     }
 }
 
-/// The record on which the cursor stands, if it is one of `key`.
+/// Returns the record under the cursor, if it belongs to `key`.
 pub(super) fn record_of<'a>(
     writes: &'a SteppingCursor<'_>,
     key: &Key,
@@ -214,7 +208,7 @@ pub(super) fn record_of<'a>(
     Ok(Some((ts, WriteRef::decode(value)?)))
 }
 
-/// The first put or delete of `key` at or behind where the cursor stands.
+/// Returns the first put or delete of `key` at or after the cursor.
 pub(super) fn seek_data_from(
     writes: &mut SteppingCursor<'_>,
     key: &Key,
@@ -228,7 +222,7 @@ pub(super) fn seek_data_from(
     Ok(None)
 }
 
-/// A value that is too long for its record.
+/// Loads a value that is too long to be inlined.
 pub(super) fn long_value(view: &dyn View, key: &Key, start_ts: Ts) -> Result<Bytes> {
     view.get(ColumnFamily::Default, &key.at(start_ts))?.ok_or_else(|| {
         let what = format!("the value of {key:?} written at {start_ts}");
@@ -236,7 +230,7 @@ pub(super) fn long_value(view: &dyn View, key: &Key, start_ts: Ts) -> Result<Byt
     })
 }
 
-/// What its owner is about to write under `lock`, for readers that know it to be committed.
+/// Returns the value that the owner of `lock` has prewritten, if any.
 pub(super) fn value_of_lock(view: &dyn View, key: &Key, lock: Lock) -> Result<Option<Bytes>> {
     match (lock.kind, lock.short_value) {
         (LockKind::Put, Some(value)) => Ok(Some(value)),

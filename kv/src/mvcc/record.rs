@@ -1,4 +1,4 @@
-//! The bytes that locks and records are made of: a fixed head, then tagged fields.
+//! The encoding shared by locks and records: a fixed header, then tagged fields.
 //!
 //! ```text
 //! format  1 byte, now 1
@@ -7,8 +7,8 @@
 //! tag     1 byte, a letter; then its bytes. Repeated, ascending, until the end
 //! ```
 //!
-//! Numbers are 8 bytes, big-endian. Byte strings have their length before them as a 4-byte number. A format or tag
-//! that is not known is refused: it was written by a newer version, and leaving it out could undo a transaction.
+//! Numbers are 8 bytes, big-endian. Byte strings have a 4-byte length prefix. An unknown format or tag is an error: a
+//! newer version wrote it, and ignoring it could undo a transaction.
 
 #![deny(clippy::indexing_slicing, reason = "input is whatever a disk has kept")]
 
@@ -20,14 +20,14 @@ use crate::error::Result;
 /// First byte of every lock and record.
 pub const FORMAT: u8 = 1;
 
-/// Takes the fields off the bytes of a lock or record, one after the other.
+/// Decodes the fields of a lock or record in order.
 pub struct Fields<'a> {
     what: &'static str,
     rest: &'a [u8],
 }
 
 impl<'a> Fields<'a> {
-    /// Begins with `bytes`, which are a `what`, and checks their format.
+    /// Checks the format byte and starts decoding. `what` names the input in errors.
     pub fn of(what: &'static str, bytes: &'a [u8]) -> Result<Fields<'a>> {
         let mut fields = Fields { what, rest: bytes };
         match fields.byte()? {
@@ -36,19 +36,17 @@ impl<'a> Fields<'a> {
         }
     }
 
-    /// Whether all was taken.
+    /// Whether all input is consumed.
     pub fn is_empty(&self) -> bool {
         self.rest.is_empty()
     }
 
-    /// One byte.
     pub fn byte(&mut self) -> Result<u8> {
         let (first, rest) = self.rest.split_first().ok_or_else(|| self.damaged("it is cut off"))?;
         self.rest = rest;
         Ok(*first)
     }
 
-    /// A number.
     pub fn number(&mut self) -> Result<u64> {
         let (first, rest) =
             self.rest.split_first_chunk::<8>().ok_or_else(|| self.damaged("it is cut off"))?;
@@ -56,12 +54,11 @@ impl<'a> Fields<'a> {
         Ok(u64::from_be_bytes(*first))
     }
 
-    /// A timestamp.
     pub fn ts(&mut self) -> Result<Ts> {
         self.number().map(Ts::from)
     }
 
-    /// A byte string.
+    /// Reads a length-prefixed byte string.
     pub fn bytes(&mut self) -> Result<&'a [u8]> {
         let (length, rest) =
             self.rest.split_first_chunk::<4>().ok_or_else(|| self.damaged("it is cut off"))?;
@@ -72,12 +69,12 @@ impl<'a> Fields<'a> {
         Ok(bytes)
     }
 
-    /// A byte string in an allocation of its own.
+    /// Like [`Fields::bytes`], but returns a copy.
     pub fn owned(&mut self) -> Result<Bytes> {
         self.bytes().map(Bytes::copy_from_slice)
     }
 
-    /// The error for a letter that has no meaning.
+    /// Returns the error for an unknown kind or tag.
     pub fn unknown(&self, of: &str, letter: u8) -> crate::Error {
         self.damaged(&format!("{of} '{}' is not known", letter.escape_ascii()))
     }
@@ -98,7 +95,7 @@ pub fn put_ts(target: &mut Vec<u8>, ts: Ts) {
     target.put_u64(ts.get());
 }
 
-/// Appends a byte string. Longer than 4 GiB it cannot have come through any request.
+/// Appends a length-prefixed byte string.
 pub fn put_bytes(target: &mut Vec<u8>, bytes: &[u8]) {
     let length = u32::try_from(bytes.len()).expect("requests are far smaller than 4 GiB");
     target.put_u32(length);

@@ -1,20 +1,20 @@
-//! Which locks stand in the way of a read.
+//! Decides which locks block a read.
 //!
-//! A read at `ts` must see every transaction that commits at or below `ts`. One that holds a lock may still do so, and
-//! then the read cannot be answered: it is told of the lock, finds out what became of the transaction, and comes again.
+//! A read at `ts` must see every transaction that commits at or below `ts`. A lock's owner may still do so, in which
+//! case the read fails with the lock. The client then looks up that transaction's status and retries.
 //!
-//! A lock stands in the way unless one of these holds:
+//! A lock blocks the read unless:
 //!
-//! 1. Its owner changes nothing: the lock only keeps others from writing.
-//! 2. Its owner began, or will commit, above `ts`.
-//! 3. The reader knows that its owner was rolled back or commits above `ts` (`resolved`).
-//! 4. The read is of the newest version (`ts` is the highest possible) and the lock is that of the primary key in a
-//!    commit of two phases: then the transaction is not committed, and the read may come before it. With async commit
-//!    it may be committed already.
+//! 1. It changes no data, and only keeps other transactions from writing.
+//! 2. Its owner started, or will commit, above `ts`.
+//! 3. The client knows that its owner was rolled back or commits above `ts` (`resolved`).
+//! 4. The read asks for the newest version (`Ts::MAX`) and this is the primary lock of a two-phase commit. The
+//!    transaction is then uncommitted, and the read can be ordered before it. An async commit, by contrast, may be
+//!    committed already.
 //!
-//! If the reader knows that its owner has committed at or below `ts` (`committed`), it reads what the lock holds.
+//! If the client knows that the owner committed at or below `ts` (`committed`), the read returns the lock's value.
 //!
-//! At isolation level *read committed* locks do not matter.
+//! The isolation level *read committed* ignores locks.
 
 use std::collections::BTreeSet;
 
@@ -23,22 +23,21 @@ use skerry_proto::types::Ts;
 use super::{Key, Lock};
 use crate::error::Result;
 
-/// What a read may see.
+/// The isolation level of a read.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Isolation {
-    /// Everything that was committed before its timestamp.
+    /// Sees every transaction that commits at or below the read timestamp.
     #[default]
     Snapshot,
-    /// The newest that is committed and below its timestamp; locks do not matter.
+    /// Sees the newest commit record at or below the read timestamp, and ignores locks.
     ReadCommitted,
 }
 
-/// How a read wants to be answered.
+/// A read's timestamp, and how it treats locks.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ReadRules {
-    /// The timestamp that it reads at. [`Ts::MAX`] means the newest.
+    /// The read timestamp. [`Ts::MAX`] reads the newest version.
     pub ts: Ts,
-    /// What it may see.
     pub isolation: Isolation,
     /// Start timestamps of transactions that are known to be rolled back or to commit above `ts`.
     pub resolved: BTreeSet<Ts>,
@@ -46,14 +45,14 @@ pub struct ReadRules {
     pub committed: BTreeSet<Ts>,
 }
 
-/// What a lock means for a read.
+/// The effect of a lock on a read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Meeting {
     /// Nothing: the key's records decide.
     Pass,
-    /// The read cannot be answered for this key.
+    /// The key cannot be read until the owner's status is known.
     Blocked,
-    /// What the lock holds is the newest version.
+    /// The owner has committed, so the lock holds the newest version.
     SeeThrough,
 }
 

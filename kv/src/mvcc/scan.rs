@@ -1,16 +1,14 @@
-//! Walks a range and shows what a read sees of each key, upwards or downwards.
+//! Scans a range, forward or in reverse, and yields the visible version of each key.
 //!
-//! Both directions work alike, with one cursor over locks and one over records:
+//! Both directions use one cursor over locks and one over records:
 //!
-//! 1. The nearer of the two decides which key is next; both may stand on the same.
-//! 2. A lock is looked at by the rules of the read. If it stands in the way, the key is shown as locked and the walk
-//!    goes on behind it.
-//! 3. The version at the read's timestamp is found: upwards by moving to it, downwards by stepping over the versions
-//!    from the oldest, and if there are many, by seeking it.
-//! 4. The records' cursor moves past the key's other versions: a few steps, or a seek.
+//! 1. The next key is the nearer of the two cursors' keys. Both may be on the same key.
+//! 2. If a lock blocks the read, the key is yielded as locked and the scan continues after it.
+//! 3. Otherwise the scan finds the version at the read timestamp. A forward scan moves straight to it. A reverse scan
+//!    steps up from the oldest version, and seeks if there are many.
+//! 4. The record cursor skips the key's remaining versions, with a few steps or a seek.
 //!
-//! A key without a value at the timestamp is not shown. What ends a walk early (limits, size of an answer) is up to who
-//! walks.
+//! Keys without a value at the timestamp are skipped. Limits on count and size are up to the caller.
 
 use bytes::Bytes;
 use skerry_proto::types::Ts;
@@ -22,16 +20,16 @@ use super::reader::{long_value, record_of, seek_data_from, value_of_lock};
 use super::{Key, Lock, Meeting, ReadRules, Version, Write, WriteKind};
 use crate::error::Result;
 
-/// What a walk shows.
+/// One item of a scan.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Found {
     /// A key and the value that the read sees.
     Value(Key, Version),
-    /// A key that cannot be read, and the lock that stands in the way.
+    /// A key and the lock that blocks reading it.
     Locked(Key, Lock),
 }
 
-/// What both directions share.
+/// The state shared by both scan directions.
 struct Walk<'view> {
     view: &'view dyn View,
     locks: SteppingCursor<'view>,
@@ -42,7 +40,7 @@ struct Walk<'view> {
 }
 
 impl<'view> Walk<'view> {
-    /// `range` is of data keys without timestamps, as boundaries of regions are.
+    /// `range` is in data keys without timestamps, like region boundaries.
     fn new(
         view: &'view dyn View,
         range: &KeyRange,
@@ -59,7 +57,7 @@ impl<'view> Walk<'view> {
         })
     }
 
-    /// The next key: of the two on which the cursors stand, the one that comes first.
+    /// Returns whichever of the two cursors' keys comes first.
     fn next_key(&self, comes_first: fn(&[u8], &[u8]) -> bool) -> Result<Option<Key>> {
         let written = self.writes.key().map(split_version).transpose()?.map(|(key, _)| key);
         let nearer = match (written, self.locks.key()) {
@@ -117,13 +115,13 @@ impl<'view> Walk<'view> {
     }
 }
 
-/// A walk upwards.
+/// A scan in ascending key order.
 pub struct ForwardScan<'view> {
     walk: Walk<'view>,
 }
 
 impl<'view> ForwardScan<'view> {
-    /// Begins at the lower end of `range`, which is of data keys without timestamps.
+    /// Starts at the lower end of `range`, given in data keys without timestamps.
     pub fn new(
         view: &'view dyn View,
         range: &KeyRange,
@@ -136,7 +134,7 @@ impl<'view> ForwardScan<'view> {
         Ok(ForwardScan { walk })
     }
 
-    /// What is found next; nothing at the end of the range.
+    /// Returns the next item, or `None` at the end of the range.
     pub fn find_next(&mut self) -> Result<Option<Found>> {
         let walk = &mut self.walk;
         while let Some(key) = walk.next_key(|one, other| one < other)? {
@@ -162,19 +160,19 @@ impl<'view> ForwardScan<'view> {
         Ok(None)
     }
 
-    /// What the walk did cost so far.
+    /// Returns the cost so far.
     pub fn statistics(&self) -> Statistics {
         self.walk.statistics()
     }
 }
 
-/// A walk downwards.
+/// A scan in descending key order.
 pub struct ReverseScan<'view> {
     walk: Walk<'view>,
 }
 
 impl<'view> ReverseScan<'view> {
-    /// Begins at the upper end of `range`, which is of data keys without timestamps.
+    /// Starts at the upper end of `range`, given in data keys without timestamps.
     pub fn new(
         view: &'view dyn View,
         range: &KeyRange,
@@ -187,7 +185,7 @@ impl<'view> ReverseScan<'view> {
         Ok(ReverseScan { walk })
     }
 
-    /// What is found next; nothing at the end of the range.
+    /// Returns the next item, or `None` at the end of the range.
     pub fn find_next(&mut self) -> Result<Option<Found>> {
         while let Some(key) = self.walk.next_key(|one, other| one > other)? {
             let lock = self.walk.meet(&key)?;
@@ -203,7 +201,7 @@ impl<'view> ReverseScan<'view> {
                     self.walk.shown(key.clone(), record)?
                 }
             };
-            // No version has the key without a timestamp, so this is the oldest version of the key before.
+            // The bare key sorts before all its versions, so this lands on the previous key's oldest version.
             self.walk.writes.seek_for_previous(key.as_bytes())?;
             if found.is_some() {
                 return Ok(found);
@@ -212,12 +210,12 @@ impl<'view> ReverseScan<'view> {
         Ok(None)
     }
 
-    /// What the walk did cost so far.
+    /// Returns the cost so far.
     pub fn statistics(&self) -> Statistics {
         self.walk.statistics()
     }
 
-    /// The newest put or delete at or below the read's timestamp, from a cursor on the oldest version of `key`.
+    /// Returns the newest put or delete at or below the read timestamp. The cursor starts on the oldest version.
     fn visible(&mut self, key: &Key) -> Result<Option<(Ts, Write)>> {
         let (ts, writes) = (self.walk.rules.ts, &mut self.walk.writes);
         let mut newest = None;

@@ -1,21 +1,21 @@
 //! Shared locks: several pessimistic transactions hold one key, and none may write it until all have ended.
 //!
-//! A key still has one entry in the family `lock`. It is the [`Lock`] of one holder, with those of the others in
-//! [`Lock::shared_with`]. A command turns it so that its own transaction is in front ([`Lock::held_by`]), treats it as
-//! any lock, and writes it back with the others still in it.
+//! A key still has a single entry in the `lock` family: the [`Lock`] of one holder, with the others in
+//! [`Lock::shared_with`]. A command moves its own transaction to the front ([`Lock::held_by`]), treats the result like
+//! any lock, and writes it back with the other holders included.
 //!
-//! **Invariants.** No holder changes data, so readers pass a shared lock. A transaction holds it at most once. The
+//! **Invariants.** No holder changes data, so reads ignore a shared lock. A transaction holds it at most once. The
 //! locks in `shared_with` have no `shared_with` of their own.
 
 use skerry_proto::types::Ts;
 
 use super::Lock;
 
-/// Transactions that may share a key; further ones wait. Each change rewrites the locks of all.
+/// The most transactions that may share a key; further ones wait. Every change rewrites all holders' locks.
 pub const HOLDERS_MAX: usize = 256;
 
 impl Lock {
-    /// The shared lock of these holders, the first in front; nothing if there are none.
+    /// Combines `holders` into one shared lock, with the first in front. Returns `None` if there are none.
     pub fn shared_by(holders: Vec<Lock>) -> Option<Lock> {
         let mut holders = holders.into_iter();
         let first = holders.next()?;
@@ -27,12 +27,12 @@ impl Lock {
         self.shared_with.is_some()
     }
 
-    /// The holders but the one in front.
+    /// Returns all holders except the one in front.
     pub fn other_holders(&self) -> &[Lock] {
         self.shared_with.as_deref().unwrap_or_default()
     }
 
-    /// The lock of each holder by itself, the oldest first. An exclusive lock has one holder.
+    /// Splits into one lock per holder, oldest first. An exclusive lock has one holder.
     pub fn into_holders(mut self) -> Vec<Lock> {
         let mut holders = self.shared_with.take().unwrap_or_default();
         holders.push(self);
@@ -50,7 +50,7 @@ impl Lock {
         Lock::shared_by(holders).expect("a lock has a holder")
     }
 
-    /// The same lock with this transaction in front; nothing if it is no holder.
+    /// Moves transaction `start_ts` to the front. Returns `None` if it is not a holder.
     pub fn held_by(self, start_ts: Ts) -> Option<Lock> {
         Some(self.turned_to(start_ts)).filter(|lock| lock.start_ts == start_ts)
     }

@@ -68,7 +68,7 @@ enum Command {
     },
     /// Puts of values `1`, `2`... to one key, committed at 10, 20...
     History { key: String, versions: u64 },
-    /// Draws all there is.
+    /// Draws all records and locks.
     Draw,
     /// Reads keys.
     Get {
@@ -100,7 +100,7 @@ enum Command {
         #[arg(key, optional)]
         cost: bool,
     },
-    /// What a key's records say about a transaction.
+    /// Looks up a transaction's record on a key.
     Record { key: String, start: u64 },
 }
 
@@ -284,7 +284,7 @@ impl Runner {
     }
 }
 
-/// The first `limit` things that a walk shows, and what it cost.
+/// Returns the first `limit` items of a scan, and its cost.
 fn scan(
     view: &dyn skerry_raftstore::engine::View,
     range: &KeyRange,

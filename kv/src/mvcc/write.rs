@@ -1,6 +1,6 @@
-//! The record of a version: that a transaction committed a key, or that it never will.
+//! Write records: each states that a transaction has committed a key, or that it never will.
 //!
-//! A record's bytes, after format and kind (see [`super::record`] for the form):
+//! The encoding, after format and kind (see [`super::record`]):
 //!
 //! | part | bytes | when |
 //! | --- | --- | --- |
@@ -9,9 +9,10 @@
 //! | `p` protected | | a rollback that must stay |
 //! | `v` short value | string | a put with a short value |
 //!
-//! A rollback stands at its own start timestamp. Another transaction may have committed the key at just that timestamp;
-//! then the rollback becomes the note `o` in that commit. A later rollback of the same key may take an unprotected one
-//! away: whoever began earlier then meets the later one. A protected one stays until it is garbage.
+//! A rollback is stored at its transaction's start timestamp. If another transaction committed the key at exactly that
+//! timestamp, the rollback becomes the flag `o` in that commit. A later rollback on the same key may remove an
+//! unprotected one, since a delayed prewrite then conflicts with the later one. A protected rollback stays until
+//! garbage collection.
 
 use bytes::Bytes;
 use skerry_proto::types::Ts;
@@ -28,7 +29,7 @@ pub enum WriteKind {
     Delete,
     /// It held the key, and changed nothing.
     Lock,
-    /// It was given up.
+    /// It was rolled back.
     Rollback,
 }
 
@@ -47,39 +48,37 @@ impl WriteKind {
         all.into_iter().find(|kind| kind.letter() == letter)
     }
 
-    /// Whether it decides what a reader sees; the others are passed over.
+    /// Whether the record changes the key's value. Reads skip all other records.
     pub fn is_data(self) -> bool {
         matches!(self, WriteKind::Put | WriteKind::Delete)
     }
 }
 
-/// A record.
+/// A record: an entry of the `write` family.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Write {
-    /// What was done.
     pub kind: WriteKind,
-    /// By which transaction.
+    /// Identifies the transaction.
     pub start_ts: Ts,
-    /// The value of a put, if it is short. A longer one stands in family `default` at `start_ts`.
+    /// The value of a put, if it is short. A long one is stored in the `default` family at `start_ts`.
     pub short_value: Option<Bytes>,
-    /// The transaction that began at the timestamp of this record, another one than committed it, was rolled back.
+    /// This commit doubles as the rollback record of another transaction, which started at its commit timestamp.
     pub overlapped_rollback: bool,
-    /// Of a rollback: no later rollback may take it away.
+    /// For a rollback: later rollbacks must not remove it.
     pub protected: bool,
 }
 
 impl Write {
-    /// The record of a commit.
+    /// Creates a commit record.
     pub fn new(kind: WriteKind, start_ts: Ts, short_value: Option<Bytes>) -> Write {
         Write { kind, start_ts, short_value, overlapped_rollback: false, protected: false }
     }
 
-    /// The record that the transaction was rolled back.
+    /// Creates a rollback record.
     pub fn rollback(start_ts: Ts, protected: bool) -> Write {
         Write { protected, ..Write::new(WriteKind::Rollback, start_ts, None) }
     }
 
-    /// As it is kept on disk.
     pub fn encode(&self) -> Bytes {
         let value_bytes = self.short_value.as_ref().map_or(0, Bytes::len);
         let mut bytes = Vec::with_capacity(17 + value_bytes);
@@ -99,23 +98,17 @@ impl Write {
     }
 }
 
-/// A record that lies in an engine's memory: walks look at many and copy few.
+/// A [`Write`] borrowed from the engine's memory. Scans inspect many records and copy few.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct WriteRef<'a> {
-    /// As [`Write::kind`].
     pub kind: WriteKind,
-    /// As [`Write::start_ts`].
     pub start_ts: Ts,
-    /// As [`Write::short_value`].
     pub short_value: Option<&'a [u8]>,
-    /// As [`Write::overlapped_rollback`].
     pub overlapped_rollback: bool,
-    /// As [`Write::protected`].
     pub protected: bool,
 }
 
 impl<'a> WriteRef<'a> {
-    /// From what is kept on disk.
     pub fn decode(bytes: &'a [u8]) -> Result<WriteRef<'a>> {
         let mut fields = Fields::of("a commit record", bytes)?;
         let letter = fields.byte()?;
@@ -135,7 +128,6 @@ impl<'a> WriteRef<'a> {
         Ok(write)
     }
 
-    /// A copy that lives on.
     pub fn to_owned(self) -> Write {
         Write {
             kind: self.kind,

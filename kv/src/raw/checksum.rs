@@ -1,9 +1,7 @@
-//! RawChecksum: a number that is equal for equal data, whatever the order in which regions are
-//! asked.
+//! RawChecksum: a checksum of the data that does not depend on the order in which regions are visited.
 //!
-//! Each pair has the CRC-64/XZ of its key, as clients know it, followed by its value; the checksum
-//! is the exclusive or of all. Parts of different regions can be combined in the same way, so a
-//! client compares whole clusters or a backup without reading them.
+//! It is the XOR, over all pairs, of the CRC-64/XZ of the client's key followed by the value. Results from different
+//! regions combine the same way, so a client can compare whole clusters or backups without fetching them.
 
 use std::collections::VecDeque;
 use std::ops::ControlFlow;
@@ -21,7 +19,7 @@ use crate::storage::{RegionView, RequestContext};
 /// The checksum of some ranges.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Checksum {
-    /// See above.
+    /// The XOR of the pairs' CRCs.
     pub checksum: u64,
     /// Live pairs.
     pub total_pairs: u64,
@@ -30,7 +28,7 @@ pub struct Checksum {
 }
 
 impl RawStore {
-    /// The checksum of the parts of `ranges` that lie in the region.
+    /// Returns the checksum of the parts of `ranges` inside the region.
     pub async fn checksum(
         &self,
         context: &RequestContext,
@@ -65,7 +63,7 @@ impl Checksum {
 
 struct ChecksumJob {
     view: RegionView,
-    /// The ranges that are not finished; the first is under way.
+    /// The unfinished ranges. The first is in progress.
     walks: VecDeque<Walk>,
     keys: KeyForm,
     now_seconds: u64,
@@ -94,14 +92,14 @@ mod tests {
 
     #[test]
     fn the_checksum_is_the_one_of_other_stores() {
-        // CRC-64/XZ of "123456789" as its catalogue has it.
+        // The published check value of CRC-64/XZ, for "123456789".
         let mut sum = Checksum::default();
         sum.add(b"1234", b"56789");
         assert_eq!(
             sum,
             Checksum { checksum: 0x995D_C9BB_DF19_39FA, total_pairs: 1, total_bytes: 9 }
         );
-        // The same pair again takes itself out, but is counted.
+        // Adding the same pair again cancels its CRC, but still counts.
         sum.add(b"1234", b"56789");
         assert_eq!(sum, Checksum { checksum: 0, total_pairs: 2, total_bytes: 18 });
     }

@@ -1,13 +1,12 @@
-//! RawCompareAndSwap: writes a key if it has the value that the application believes it has.
+//! RawCompareAndSwap: writes a key if it has the expected value.
 //!
-//! 1. Take the key's latch: from here on no other compare-and-swap and no `for_cas` write touches
-//!    it.
-//! 2. Read the key from a view. What has expired counts as not there.
-//! 3. If the value differs from the expected one: answer it, nothing is written.
-//! 4. Else write, with the term of the view, and answer when it is durable. The latch goes with the
-//!    write: a client that hangs up now does not release it before the write is in.
+//! 1. Take the key's latch, which excludes other compare-and-swaps and `for_cas` writes.
+//! 2. Read the key from a view. An expired value counts as absent.
+//! 3. If the value is not the expected one, return without writing.
+//! 4. Otherwise write with the view's term, and return once the write is durable. The write owns the latch, so a client
+//!    that disconnects cannot release it early.
 //!
-//! The previous value is answered in both cases.
+//! Both cases return the previous value.
 
 use bytes::Bytes;
 use skerry_raftstore::engine::{ColumnFamily, WriteBatch};
@@ -17,23 +16,21 @@ use super::value::StoredValue;
 use crate::error::Result;
 use crate::storage::{Permit, RequestContext};
 
-/// What is asked for.
+/// A compare-and-swap request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CompareAndSwap {
     /// As the client sent it.
     pub key: Bytes,
-    /// The value that must be there; `None` if none may be there.
+    /// `None` if the key must be absent.
     pub expected: Option<Bytes>,
-    /// What happens if it is.
     pub swap: Swap,
 }
 
 /// What a compare-and-swap does when it succeeds.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Swap {
-    /// Writes a value that expires after so many seconds; 0 for never.
+    /// Writes a value.
     Put {
-        /// The new value.
         value: Bytes,
         /// Seconds until it expires; 0 for never.
         ttl_seconds: u64,
@@ -42,17 +39,17 @@ pub enum Swap {
     Delete,
 }
 
-/// What became of it.
+/// The result of a compare-and-swap.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Swapped {
-    /// Whether the expected value was there and the new one is now.
+    /// Whether the value matched and was swapped.
     pub succeeded: bool,
-    /// The value before, in any case.
+    /// The value found, whether or not it matched.
     pub previous: Option<Bytes>,
 }
 
 impl RawStore {
-    /// See the steps above.
+    /// Runs the steps listed at the top of this file.
     pub async fn compare_and_swap(
         &self,
         context: &RequestContext,
@@ -81,7 +78,7 @@ impl RawStore {
             Swap::Delete => batch.delete(ColumnFamily::Raw, key),
         }
         let context = RequestContext { term: Some(view.term), ..*context };
-        // A view holds back space and must not be kept across the wait for the disk.
+        // A view pins old data, so do not hold it while waiting for the disk.
         drop(view);
         self.storage.async_write(&context, batch, permit.keeping(latch)).await?;
         Ok(Swapped { succeeded: true, previous })

@@ -7,8 +7,8 @@ use crate::error::{Error, Result};
 use crate::storage::{Permit, RequestContext};
 
 impl RawStore {
-    /// Removes the part of the range that lies in the region. It must begin there; an end behind
-    /// the region is clamped, as everywhere, and the client goes on in the next.
+    /// Removes the part of the range that is inside the region. The range must start there. An end beyond the region is
+    /// clamped, and the client continues in the next region.
     pub async fn delete_range(
         &self,
         context: &RequestContext,

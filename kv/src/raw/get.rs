@@ -10,14 +10,14 @@ use crate::error::{Error, Result};
 use crate::storage::read_pool::ReadJob;
 use crate::storage::{RegionView, RequestContext};
 
-/// What a pair of an answer takes beside its bytes.
+/// The size of a reply pair in addition to its key and value.
 const PAIR_OVERHEAD_BYTES: usize = 64;
 
-/// Keys of a large batch that are read before another request has its turn.
+/// Keys of a large batch to read before yielding to another request.
 const SLICE_KEYS: usize = 256;
 
 impl RawStore {
-    /// The value of `key`, without taking a view.
+    /// Returns the value of `key`, without taking a view.
     pub async fn get(
         &self,
         context: &RequestContext,
@@ -27,8 +27,7 @@ impl RawStore {
         Ok(self.get_live(context, family, key).await?.map(|(value, _)| value.user))
     }
 
-    /// The values of those `keys` that are there, in the order of the request: clients compare
-    /// positions. All are of one moment.
+    /// Returns the pairs that exist, all from one view. They are in request order, which clients rely on.
     pub async fn batch_get(
         &self,
         context: &RequestContext,
@@ -59,7 +58,7 @@ impl RawStore {
         }
     }
 
-    /// The value of `key`, if it is there, and the second in which it was found to be.
+    /// Returns the unexpired value of `key`, and the time in seconds at which its expiry was checked.
     pub(super) async fn get_live(
         &self,
         context: &RequestContext,
@@ -74,7 +73,7 @@ impl RawStore {
     }
 }
 
-/// The pairs of an answer, which may not grow without end.
+/// The pairs of a reply, with a size limit.
 pub(super) struct BoundedPairs {
     pub(super) pairs: Vec<KvPair>,
     pub(super) bytes: usize,
@@ -82,7 +81,7 @@ pub(super) struct BoundedPairs {
 }
 
 impl BoundedPairs {
-    /// Adds a pair, or refuses the whole answer.
+    /// Adds a pair. Fails if the reply becomes too large.
     pub(super) fn push(&mut self, key: Bytes, value: Bytes) -> Result<()> {
         self.bytes += key.len() + value.len() + PAIR_OVERHEAD_BYTES;
         if self.bytes > self.bytes_max {
@@ -95,7 +94,7 @@ impl BoundedPairs {
 
 struct BatchGet {
     view: RegionView,
-    /// What is still to be read: as the client knows it, and as it lies in the engine.
+    /// The keys left to read, each as client key and data key.
     keys: std::vec::IntoIter<(Bytes, Bytes)>,
     now_seconds: u64,
     reply: BoundedPairs,

@@ -1,4 +1,4 @@
-//! Raw keys: what clients send, what may be sent, and where it lies in the engine.
+//! Raw keys: validates the keys that clients send, and maps them to engine keys.
 //!
 //! | | API V1 | API V2 |
 //! | --- | --- | --- |
@@ -6,13 +6,12 @@
 //! | in the region's form | the same | memcomparable of it |
 //! | in the engine | data key of the region's form | data key of the region's form |
 //!
-//! A *point* key names one pair and must not be empty; with V2 this is said of the part behind the
-//! keyspace, which is what the application chose. A *range* of V2 stays within one keyspace: it
-//! starts with the prefix of one and ends in it or at its upper bound. Both ends must be given,
-//! because "to the end" would mean the end of everybody's data. A V1 range with an empty end has no
-//! upper bound.
+//! A *point* key names one pair and must not be empty. In V2 this applies to the application's part, after the
+//! keyspace. A V2 *range* stays within one keyspace: it starts with the keyspace's prefix, and ends inside it or at its
+//! upper bound. Both ends are required, because an open end would reach into other keyspaces. A V1 range with an empty
+//! end has no upper bound.
 //!
-//! **Invariant.** Both forms order keys as clients do, so ranges need no second look.
+//! **Invariant.** Both encodings preserve the order of client keys, so the results of a range need no filtering.
 
 use bytes::Bytes;
 use skerry_proto::codec::{self, KeyMode};
@@ -25,36 +24,35 @@ use crate::storage::ApiVersion;
 /// Bytes of mode and keyspace before an application's key of API V2.
 const PREFIX_BYTES: usize = 4;
 
-/// Forms and checks keys as a cluster's API version wants them.
+/// Validates and encodes keys for the cluster's API version.
 #[derive(Clone, Copy, Debug)]
 pub struct KeyForm {
     /// Fixed at bootstrap.
     pub version: ApiVersion,
-    /// Bytes of the longest key that is taken, as the client sends it.
+    /// The longest key accepted, as sent by the client.
     pub key_bytes_max: usize,
-    /// The map that a request names by its column family.
+    /// The data space selected by the request's column family.
     pub space: DataSpace,
 }
 
 /// The ends of a range in the form of region boundaries.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RawRange {
-    /// The first key inside.
+    /// Inclusive.
     pub start: Bytes,
-    /// The first key outside; empty for no bound.
+    /// Exclusive; empty for no bound.
     pub end: Bytes,
 }
 
 impl RawRange {
-    /// The same, borrowed.
     pub fn bounds(&self) -> KeyBounds<'_> {
         KeyBounds::new(&self.start, &self.end)
     }
 }
 
 impl KeyForm {
-    /// The form for a request that names a column family. With API V1 each of TiKV's three holds pairs of
-    /// its own; V2 has one.
+    /// Selects the data space for a request's column family. In API V1 each of TiKV's three families holds its own
+    /// pairs; V2 has only one.
     pub fn in_family(self, family: &str) -> Result<KeyForm> {
         let space = match (family, self.version) {
             ("" | "default", _) => DataSpace::Main,
@@ -65,7 +63,7 @@ impl KeyForm {
         Ok(KeyForm { space, ..self })
     }
 
-    /// The data key of one pair.
+    /// Validates a point key and returns its data key.
     pub fn point(&self, key: &[u8]) -> Result<Bytes> {
         let (bytes, bytes_max) = (key.len(), self.key_bytes_max);
         if bytes > bytes_max {
@@ -83,8 +81,8 @@ impl KeyForm {
         }
     }
 
-    /// The range from `start` up to but without `end`. Their length is free: a client that goes on
-    /// behind the longest key it may write starts at a longer one.
+    /// Validates and encodes `start..end`. The bounds have no length limit: a client that resumes after a key of
+    /// maximum length starts at a longer one.
     pub fn range(&self, start: &[u8], end: &[u8]) -> Result<RawRange> {
         if self.version == ApiVersion::V1 {
             let (start, end) = (Bytes::copy_from_slice(start), Bytes::copy_from_slice(end));
@@ -99,7 +97,7 @@ impl KeyForm {
         Ok(RawRange { start: encode(start), end: encode(end) })
     }
 
-    /// The key that a client knows a data key by.
+    /// Decodes a data key into the client's key.
     pub fn client_key(&self, data_key: &[u8]) -> Result<Bytes> {
         let damaged = |reason: String| skerry_raftstore::Error::Damaged {
             what: "a raw key".to_string(),
@@ -118,19 +116,19 @@ impl KeyForm {
     }
 }
 
-/// Mode and keyspace of a raw key of API V2; none for any other bytes.
+/// Returns the mode and keyspace prefix, or `None` if `key` is not a raw key of API V2.
 fn keyspace_of(key: &[u8]) -> Option<[u8; PREFIX_BYTES]> {
     let prefix = key.first_chunk::<PREFIX_BYTES>()?;
     (prefix[0] == KeyMode::Raw.byte()).then_some(*prefix)
 }
 
-/// The first four bytes behind a keyspace, which clients write as the open end of a range.
+/// Returns the first prefix after `keyspace`, which clients send as the end of an open range.
 fn upper_bound(keyspace: [u8; PREFIX_BYTES]) -> [u8; PREFIX_BYTES] {
-    // The first byte is 'r', so this cannot run over.
+    // The first byte is 'r', so this cannot overflow.
     (u32::from_be_bytes(keyspace) + 1).to_be_bytes()
 }
 
-/// The prefix for an error message. Not more: the rest of a key belongs to the user.
+/// Formats a key's prefix for an error message. The rest of the key is user data and is left out.
 fn prefix_text(key: &[u8]) -> String {
     match &key[..key.len().min(PREFIX_BYTES)] {
         [] => "nothing".to_string(),

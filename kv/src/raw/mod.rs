@@ -1,44 +1,40 @@
-//! The raw API: pairs without transactions. One key is linearizable, one request is atomic, and
-//! nothing spans two requests but compare-and-swap.
+//! The raw API: key-value pairs without transactions. Each key is linearizable and each request is atomic. Only
+//! compare-and-swap can make a write depend on an earlier read.
 //!
 //! # How a request is served
 //!
-//! 1. [`RawStore::admit`] refuses clients of the other API version and column families that raw
-//!    data has not.
-//! 2. [`key`] checks the form of every key and turns it into a data key. Only then is the storage
-//!    asked, which checks region, epoch and leadership ([`crate::storage`]).
-//! 3. **Reads** ([`get`], [`scan`], [`ttl`], [`checksum`]) decode values ([`value`]) and leave out
-//!    what has expired by the clock at their beginning. Point reads and up to [`INLINE_KEYS_MAX`]
-//!    keys run on the caller's thread; larger reads go to the read pool, in slices.
-//! 4. **Writes** ([`put`], [`delete_range`], [`compare_and_swap`]) become one batch, atomic in
-//!    their region, and are answered when it is durable. They bring a permit of
-//!    [`RawStore::permits`].
+//! 1. [`RawStore::admit`] rejects the wrong API version and unknown column families.
+//! 2. [`key`] validates every key and turns it into a data key. The storage then checks region, epoch and leadership
+//!    ([`crate::storage`]).
+//! 3. **Reads** ([`get`], [`scan`], [`ttl`], [`checksum`]) decode values ([`value`]) and skip those that had expired
+//!    when the read began. Reads of up to [`INLINE_KEYS_MAX`] keys run on the caller's thread; larger ones run on the
+//!    read pool, in slices.
+//! 4. **Writes** ([`put`], [`delete_range`], [`compare_and_swap`]) become one batch, atomic within the region, and
+//!    return once it is durable. Each needs a permit from [`RawStore::permits`].
 //!
-//! # Who waits for whom
+//! # Ordering of writes
 //!
-//! Plain writes wait for nobody: two puts to one key both succeed and one of them is the last. A
-//! compare-and-swap and every write with `for_cas` first take the latches of their keys
-//! ([`crate::storage::latches`]) and keep them until the write is in. So an application that swaps a key must write
-//! it with `for_cas` everywhere; its client library has a switch for that. A `DeleteRange` takes no
-//! latches: it is atomic, but not ordered with a compare-and-swap that is under way.
+//! Plain writes do not wait for each other: two puts to one key both succeed, and the last one wins. A
+//! compare-and-swap, and any write with `for_cas`, holds its keys' latches ([`crate::storage::latches`]) until the
+//! write completes. An application that swaps a key must therefore always write it with `for_cas`; client libraries
+//! have an option for that. `DeleteRange` takes no latches: it is atomic, but not ordered with a compare-and-swap in
+//! flight.
 //!
 //! # Expiry
 //!
-//! A pair has gone for every reader in the second in which it expires. Its bytes go later: the data
-//! engine drops expired pairs when it compacts, asking [`value::expiry_of`], so removal needs no
-//! write, no latch and cannot hit a newer value of the same key.
+//! A pair disappears for all readers in the second it expires. Its space is reclaimed later, when the data engine
+//! compacts and consults [`value::expiry_of`]. Removal thus needs no write and no latch, and cannot hit a newer value
+//! of the same key.
 //!
-//! # Answers that are too large
+//! # Oversized replies
 //!
-//! A scan is answered in full or refused, never cut. Clients take fewer pairs than they asked for
-//! as the end of the region and would lose data in silence. The limit protects the store; it lies
-//! far above the 4 MiB that some clients accept, and who scans large values asks for fewer of them
-//! at a time, as with TiKV.
+//! A scan is returned in full or rejected, never truncated. Clients treat a short reply as the end of the region, and
+//! would silently miss data. The limit protects the store, and is far above the 4 MiB that some clients accept. As with
+//! TiKV, a client that scans large values should request fewer at a time.
 //!
-//! **Invariant.** An expired pair is not there: for get, scan, checksum, TTL and compare-and-swap
-//! alike.
+//! **Invariant.** An expired pair is absent for get, scan, checksum, TTL and compare-and-swap alike.
 //!
-//! What it does not do: no coprocessor, no change feed; and no retry.
+//! What it does not do: no coprocessor, no change feed, no retries.
 
 use std::sync::Arc;
 
@@ -66,20 +62,19 @@ pub use scan::Scan;
 
 use key::KeyForm;
 
-/// Keys that are read on the caller's thread. More of them would hold up the other requests of that
-/// thread.
+/// The most keys to read on the caller's thread. More would delay that thread's other requests.
 pub const INLINE_KEYS_MAX: usize = 64;
 
-/// What one raw request may ask for, and what serves the large ones.
+/// Limits for raw requests, and the size of the read pool.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RawLimits {
-    /// Bytes of a key, with mode and keyspace if it has them.
+    /// The longest key, including any mode and keyspace prefix.
     pub key_bytes_max: usize,
-    /// Bytes of one answer, because it is in memory as a whole. See above on what is over it.
+    /// The largest reply, which is built in memory. A request that exceeds it fails.
     pub reply_bytes_max: usize,
     /// Threads for scans, checksums and large batches.
     pub read_threads: usize,
-    /// Such reads at a time; later ones wait.
+    /// The most reads in the pool at once; further ones wait.
     pub pending_reads_max: usize,
 }
 
@@ -126,12 +121,12 @@ impl RawStore {
         }
     }
 
-    /// The room for writes: each brings a permit for the bytes of its keys and values.
+    /// The permits that limit writes in flight. Each write needs one for the size of its keys and values.
     pub fn permits(&self) -> &Arc<Permits> {
         self.storage.permits()
     }
 
-    /// The threads for large reads, for whoever else has some. Stopped by [`RawStore::stop`].
+    /// The read pool, which other components may share. Stopped by [`RawStore::stop`].
     pub fn read_pool(&self) -> &Arc<ReadPool> {
         &self.reads
     }
@@ -141,13 +136,12 @@ impl RawStore {
         self.keys.version
     }
 
-    /// Finishes the large reads that were accepted and ends their threads. The storage is stopped
-    /// by whoever started it, after this.
+    /// Finishes the accepted large reads and stops the read pool. The storage's owner stops the storage afterwards.
     pub fn stop(&self) {
         self.reads.stop();
     }
 
-    /// Refuses what no key could make right; answers how the request's keys are formed.
+    /// Checks the API version and column family, and returns the encoder for the request's keys.
     fn admit(&self, context: &RequestContext, family: &str) -> Result<KeyForm> {
         self.keys.version.check(context.api_version)?;
         self.keys.in_family(family)

@@ -1,4 +1,4 @@
-//! RawPut, RawBatchPut, RawDelete and RawBatchDelete: writes that do not look at what was there.
+//! RawPut, RawBatchPut, RawDelete and RawBatchDelete: writes that do not read the old value.
 
 use bytes::Bytes;
 use skerry_raftstore::engine::{ColumnFamily, WriteBatch};
@@ -13,30 +13,29 @@ use crate::storage::{Permit, RequestContext};
 pub struct Put {
     /// As the client sent it.
     pub key: Bytes,
-    /// May be empty, which is not the same as not there.
+    /// May be empty, which is different from absent.
     pub value: Bytes,
     /// Seconds until it expires; 0 for never.
     pub ttl_seconds: u64,
 }
 
-/// What a write is ordered with.
+/// Whether a write takes latches.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Ordering {
-    /// With nothing: of two writes to one key one is the last.
+    /// No latches: the last write to a key wins.
     Plain,
-    /// With every compare-and-swap on its keys (`for_cas` on the wire).
+    /// Serialized with every compare-and-swap on its keys (`for_cas` on the wire).
     ForCas,
 }
 
 impl Ordering {
-    /// From the field `for_cas`.
     pub fn from_wire(for_cas: bool) -> Ordering {
         if for_cas { Ordering::ForCas } else { Ordering::Plain }
     }
 }
 
 impl RawStore {
-    /// Writes all pairs or none. Of two pairs with one key the later counts.
+    /// Writes all pairs atomically. If a key appears twice, the last value wins.
     pub async fn put(
         &self,
         context: &RequestContext,
@@ -59,7 +58,7 @@ impl RawStore {
         self.write(context, batch, keys, ordering, permit).await
     }
 
-    /// Removes all keys or none. That a key is not there is no error.
+    /// Removes all keys atomically. A missing key is not an error.
     pub async fn delete(
         &self,
         context: &RequestContext,
@@ -95,8 +94,8 @@ impl RawStore {
     }
 }
 
-/// The TTL of each of `pairs` pairs, from what a RawBatchPut says: `ttls` has none (then `ttl`,
-/// which old clients send, is for all), one for all, or one for each.
+/// Returns one TTL per pair of a RawBatchPut. `ttls` holds one for each pair, one for all, or none. In the last case
+/// `ttl`, which old clients send, applies to all.
 pub fn spread_ttls(ttls: &[u64], ttl: u64, pairs: usize) -> Result<Vec<u64>> {
     match ttls {
         each if each.len() == pairs => Ok(each.to_vec()),

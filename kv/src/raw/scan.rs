@@ -1,8 +1,8 @@
-//! RawScan and RawBatchScan: the first pairs of one or more ranges, upwards or downwards.
+//! RawScan and RawBatchScan: the first pairs of one or more ranges, forward or in reverse.
 //!
-//! A range may end outside the region and is then clamped: the client goes on in the next region
-//! itself. It gets at most `limit` pairs of each range, and fewer only if there are no more. Of several ranges,
-//! one without an end goes as far as the next one begins, as in TiKV, where it comes before that.
+//! A range that ends outside the region is clamped, and the client continues in the next region. Each range yields
+//! `limit` pairs, or fewer only if it has no more. As in TiKV, an open-ended range stops at the start of the next
+//! range, if that lies ahead of it.
 
 use std::collections::VecDeque;
 use std::mem;
@@ -19,22 +19,21 @@ use crate::error::Result;
 use crate::storage::read_pool::ReadJob;
 use crate::storage::{RegionView, RequestContext};
 
-/// What a scan asks for.
+/// A scan request.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Scan {
-    /// Where each range begins and where it ends. A reverse one begins at its upper bound, which is
-    /// exclusive, and ends with its lower bound, which is inclusive.
+    /// The start and end of each range. A reverse range starts at its exclusive upper bound and ends at its inclusive
+    /// lower bound.
     pub ranges: Vec<(Bytes, Bytes)>,
-    /// Pairs of each range; 0 asks for nothing.
+    /// The most pairs per range; 0 returns nothing.
     pub limit: u32,
     /// Leaves the values empty.
     pub key_only: bool,
-    /// Downwards.
     pub reverse: bool,
 }
 
 impl Scan {
-    /// Where the range at a place ends.
+    /// Returns the effective end of the range at index `at`.
     fn end_of(&self, at: usize) -> &[u8] {
         let (start, end) = &self.ranges[at];
         let Some((next, _)) = self.ranges.get(at + 1).filter(|_| end.is_empty()) else {
@@ -50,7 +49,7 @@ impl Scan {
 }
 
 impl RawStore {
-    /// The pairs of all ranges, range after range, all of one moment.
+    /// Returns the pairs of each range in turn, all from one view.
     pub async fn scan(
         &self,
         context: &RequestContext,
@@ -84,13 +83,13 @@ impl RawStore {
 
 struct ScanJob {
     view: RegionView,
-    /// The ranges that are not finished; the first is under way.
+    /// The unfinished ranges. The first is in progress.
     walks: VecDeque<Walk>,
     keys: KeyForm,
     now_seconds: u64,
     limit: u32,
     key_only: bool,
-    /// Pairs of the range that is under way.
+    /// Pairs taken from the current range.
     taken: u32,
     reply: BoundedPairs,
 }

@@ -1,8 +1,8 @@
-//! Stories about the raw API, told once and run with API V1 and with V2: the scripts name keys as
-//! an application does, and the runner forms them as client libraries do for each version.
+//! Raw API scripts, each run with both API V1 and V2. Scripts name keys as an application does, and the runner encodes
+//! them as client libraries do for each version.
 //!
-//! The store has three regions, cut at `g` and `p` (ids 1, 2, 3), over an engine in memory, and a
-//! clock that is moved by hand and begins at second 1,000.
+//! The store has three regions, split at `g` and `p` (ids 1, 2, 3), an in-memory engine, and a manual clock that starts
+//! at second 1,000.
 
 use std::error::Error as StdError;
 use std::fmt::Write as _;
@@ -27,7 +27,7 @@ mod races;
 
 /// Mode and keyspace of the DEFAULT keyspace, as clients write it before every raw key of V2.
 const PREFIX: &[u8] = b"r\0\0\0";
-/// What they write for the end of the keyspace.
+/// The bound that clients send for the end of the keyspace.
 const PREFIX_END: &[u8] = b"r\0\0\x01";
 const STORE: u64 = 7;
 
@@ -79,7 +79,7 @@ impl World {
         vec![region(1, "", "g"), region(2, "g", "p"), region(3, "p", "")]
     }
 
-    /// The context of a client that knows everything.
+    /// The context of a client with up-to-date routing.
     fn context(&self, region_id: u64) -> RequestContext {
         RequestContext::from(&kvrpcpb::Context {
             region_id,
@@ -125,7 +125,7 @@ impl World {
         block_on(self.raw.permits().acquire(1))
     }
 
-    /// What lies in the engine, expired or not.
+    /// Returns the engine's contents, including expired pairs.
     fn dump(&self) -> String {
         let view = self.engine.view();
         let mut cursor = view.cursor(ColumnFamily::Raw, &KeyRange::default()).expect("cursor");
@@ -155,7 +155,7 @@ impl Drop for World {
     }
 }
 
-/// What a script may ask. Where `region` is left out the client asks the region of the first key.
+/// The script commands. Without `region`, a request goes to the region of its first key.
 #[derive(goldenscript::Command)]
 enum Command {
     Get {
@@ -182,7 +182,7 @@ enum Command {
         #[arg(key)]
         region: Option<u64>,
     },
-    /// Ranges are written `from..to`. Of a reverse scan too `from` is the lower bound.
+    /// Ranges are written `from..to`. `from` is the lower bound even in a reverse scan.
     Scan {
         #[arg(pos, many)]
         ranges: Vec<String>,
@@ -218,9 +218,9 @@ enum Command {
     },
     /// Lets milliseconds pass.
     Pass(u64),
-    /// What lies in the engine, expired or not.
+    /// Prints the engine's contents, including expired pairs.
     Dump,
-    /// What the following commands say of themselves, until the next `client`.
+    /// Sets the request context of the following commands, until the next `client`.
     Client {
         #[arg(key)]
         api_version: Option<i32>,
@@ -476,7 +476,7 @@ fn a_batch_of_a_hundred_thousand_keys_is_answered_in_the_order_of_the_request() 
     assert_eq!(pairs.iter().map(|pair| pair.key.clone()).collect::<Vec<_>>(), wanted);
 }
 
-/// Puts so many pairs, of which those chosen have expired; answers the numbers that a scan finds.
+/// Writes numbered pairs, the chosen ones already expired. Returns the numbers that a scan finds.
 fn scan_of_many(
     version: ApiVersion,
     expired: fn(usize) -> bool,

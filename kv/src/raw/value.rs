@@ -1,19 +1,18 @@
-//! How a raw value lies in the engine: what the user wrote, when it ends, and a byte of flags.
+//! The stored form of a raw value: the user's bytes, the expiry time, and a byte of flags.
 //!
 //! ```text
 //! user value ‖ expiry: 8 bytes, big-endian, seconds since 1970 ‖ flags: bit 0 = has an expiry
 //! ```
 //!
-//! Every value has the nine bytes, with API V1 as with V2, so that a TTL works for every client and
-//! the form never has to be guessed. Without an expiry its eight bytes are zero.
+//! Every value has the nine-byte suffix, in both API versions, so TTLs work for every client and the format never has
+//! to be guessed. Without an expiry, its eight bytes are zero.
 //!
-//! **Invariant.** A pair has *expired* when its second has come: `expiry <= now`. From then on
-//! every read path treats it as not there, whether or not its bytes have been removed yet. Decoding
-//! is strict: other bytes than an encoder writes are damage and are reported, never guessed at.
+//! **Invariant.** A pair has *expired* when `expiry <= now`. From then on every read treats it as absent, whether or
+//! not it has been physically removed. Decoding is strict: bytes that the encoder cannot have written are reported as
+//! corruption.
 //!
-//! Expiry is measured against the wall clock of the store, because a TTL must outlive a restart. A
-//! clock that is set back lengthens lives by as much, and can show a pair again whose bytes are
-//! still there.
+//! Expiry uses the store's wall clock, because a TTL must survive a restart. Setting the clock back extends TTLs by the
+//! same amount, and can revive an expired pair that has not been removed yet.
 
 use bytes::Bytes;
 use skerry_raftstore::time::Clock;
@@ -22,27 +21,26 @@ use crate::error::Result;
 
 /// Bytes after the user's value.
 const SUFFIX_BYTES: usize = 9;
-/// The one flag there is.
+/// The only flag.
 const HAS_EXPIRY: u8 = 1;
 
 /// A value as it was stored.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StoredValue {
-    /// What the user wrote.
+    /// The user's value.
     pub user: Bytes,
-    /// The second since 1970 in which it ends; none for one that stays.
+    /// In seconds since 1970; `None` if the value never expires.
     pub expiry: Option<u64>,
 }
 
 impl StoredValue {
-    /// A value that ends `ttl_seconds` after `now_seconds`; 0 for one that stays. A TTL beyond the
-    /// end of time counts as the end of time.
+    /// Creates a value that expires `ttl_seconds` after `now_seconds`, saturating. A TTL of 0 never expires.
     pub fn new(user: Bytes, ttl_seconds: u64, now_seconds: u64) -> StoredValue {
         let expiry = (ttl_seconds > 0).then(|| now_seconds.saturating_add(ttl_seconds));
         StoredValue { user, expiry }
     }
 
-    /// The bytes for the engine, in one allocation.
+    /// Encodes the value, with one allocation.
     pub fn encode(&self) -> Bytes {
         let mut bytes = Vec::with_capacity(self.user.len() + SUFFIX_BYTES);
         bytes.extend_from_slice(&self.user);
@@ -58,19 +56,18 @@ impl StoredValue {
         Ok(StoredValue { user, expiry })
     }
 
-    /// What a read at `now_seconds` sees of it.
+    /// Returns the value unless it has expired at `now_seconds`.
     pub fn live_at(self, now_seconds: u64) -> Option<StoredValue> {
         is_live(self.expiry, now_seconds).then_some(self)
     }
 
-    /// Seconds left at `now_seconds`; 0 for a value that stays.
+    /// Returns the seconds left at `now_seconds`, or 0 if the value never expires.
     pub fn ttl_at(&self, now_seconds: u64) -> u64 {
         self.expiry.map_or(0, |expiry| expiry.saturating_sub(now_seconds))
     }
 }
 
-/// The user's part and the expiry of a stored value, borrowed: for scans, which copy only what they
-/// answer.
+/// Splits a stored value into the user's bytes and the expiry. It borrows, so scans copy only what they return.
 pub fn split(stored: &[u8]) -> Result<(&[u8], Option<u64>)> {
     let damaged = |reason: String| skerry_raftstore::Error::Damaged {
         what: "a raw value".to_string(),
@@ -89,18 +86,18 @@ pub fn split(stored: &[u8]) -> Result<(&[u8], Option<u64>)> {
     }
 }
 
-/// The second in which a stored value ends. For whoever removes the expired: none if it stays, and
-/// none if the bytes are damaged, because what cannot be read must be found and not cleared away.
+/// Returns the expiry of a stored value, for compaction. Returns `None` if it never expires, and also if it is corrupt:
+/// corruption must be noticed, not cleaned up.
 pub fn expiry_of(stored: &[u8]) -> Option<u64> {
     split(stored).ok().and_then(|(_, expiry)| expiry)
 }
 
-/// Whether a pair with that expiry is still there.
+/// Whether a pair with this expiry is still visible.
 pub fn is_live(expiry: Option<u64>, now_seconds: u64) -> bool {
     expiry.is_none_or(|expiry| expiry > now_seconds)
 }
 
-/// The second of the wall clock, against which expiry is measured.
+/// Returns the wall-clock time in seconds, against which expiry is measured.
 pub fn now_seconds(clock: &dyn Clock) -> u64 {
     clock.wall_ms() / 1_000
 }

@@ -1,4 +1,4 @@
-//! Walks the live pairs of a range, a bounded slice at a time: the loop under scans and checksums.
+//! Iterates over the live pairs of a range, one bounded slice at a time. Used by scans and checksums.
 
 use std::ops::ControlFlow;
 
@@ -10,25 +10,24 @@ use super::value;
 use crate::error::{Error, Result};
 use crate::storage::RegionView;
 
-/// Pairs after which another request has its turn, expired ones included: a range full of them must
-/// not hold a thread either.
+/// Pairs to visit before yielding to another request. Expired pairs count, so that they cannot hog a thread either.
 const SLICE_PAIRS: usize = 1_024;
-/// Bytes after which it has, for ranges of large values.
+/// Bytes to visit before yielding, for ranges of large values.
 const SLICE_BYTES: usize = 1 << 20;
 
 /// A walk through one range.
 pub(super) struct Walk {
-    /// What has not been walked, as data keys: shrinks from the side where the walk is.
+    /// The data keys not yet visited.
     remaining: KeyRange,
     reverse: bool,
 }
 
 impl Walk {
-    /// The walk for a range of a request, clamped to the region; `None` for an empty range. `start`
-    /// is where the walk begins: of a reverse one it is the upper bound.
+    /// Starts a walk over a request's range, clamped to the region. Returns `None` for an empty range. In a reverse
+    /// walk, `start` is the upper bound.
     ///
-    /// A forward walk must begin in the region, where the client looked it up. A reverse one is
-    /// looked up by either bound, depending on the client, so it need only meet the region.
+    /// A forward walk must start in the region, because clients route it by its start. They route a reverse walk by
+    /// either bound, so it only has to overlap the region.
     pub(super) fn over(
         view: &RegionView,
         keys: KeyForm,
@@ -48,8 +47,8 @@ impl Walk {
         }
     }
 
-    /// Shows the next pairs that are live at `now_seconds` to `visit`, as data key and user value.
-    /// `true` when the range is at its end or `visit` broke off; `false` after a slice.
+    /// Calls `visit` with the data key and user value of each live pair in the next slice. Returns `true` if the range
+    /// is exhausted or `visit` stopped the walk.
     pub(super) fn slice(
         &mut self,
         view: &RegionView,
@@ -78,7 +77,7 @@ impl Walk {
                 if self.reverse {
                     self.remaining.end = Bytes::copy_from_slice(last);
                 } else {
-                    // The first key behind `last`.
+                    // The first key after `last`.
                     self.remaining.start = [last, &[0]].concat().into();
                 }
                 break false;

@@ -1,8 +1,8 @@
-//! CheckSecondaryLocks: whether an async-commit transaction has all its locks, asked by somebody who found its
-//! primary lock standing.
+//! CheckSecondaryLocks: checks whether an async-commit transaction has written all its locks. Sent by a client that
+//! found the primary key still locked.
 //!
-//! If all are there it is committed. One that is missing was committed already, or can never come: a protected
-//! rollback is left in its place, and with it the transaction cannot commit any more.
+//! If all locks exist, the transaction is committed. A missing lock was either committed already, or is now ruled out
+//! by a protected rollback record, so that the transaction can never commit.
 
 use std::sync::Arc;
 
@@ -16,28 +16,25 @@ use super::{Effect, WriteCommand};
 use crate::mvcc::{Changes, Key, Lock, Reader};
 use crate::storage::RegionView;
 
-/// See the head of this file.
 #[derive(Clone, Debug)]
 pub struct CheckSecondaryLocks {
     /// Some of the transaction's keys.
     pub keys: Vec<Key>,
-    /// Which transaction.
     pub start_ts: Ts,
 }
 
-/// What became of the transaction at those keys.
+/// The transaction's status at the checked keys.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum SecondaryLocks {
-    /// All are locked.
+    /// All keys are locked.
     Locked(Vec<(Key, Lock)>),
-    /// One was committed, so it is committed.
+    /// One key is committed, and therefore the transaction.
     Committed(Ts),
-    /// One is rolled back, so it is rolled back.
+    /// One key is rolled back, and therefore the transaction.
     RolledBack,
 }
 
 impl SecondaryLocks {
-    /// As clients see it.
     pub fn to_wire(&self) -> Result<CheckSecondaryLocksResponse> {
         let (locks, commit_ts) = match self {
             SecondaryLocks::Locked(locks) => (lock_infos(locks)?, Ts::ZERO),
@@ -59,7 +56,7 @@ impl WriteCommand for CheckSecondaryLocks {
         self.keys.clone()
     }
 
-    /// No commit of another transaction may take the timestamp at which a rollback is left here.
+    /// Keeps other transactions from committing at the timestamp of the rollback record.
     fn raises_to(&self) -> Ts {
         self.start_ts
     }
@@ -86,7 +83,7 @@ impl WriteCommand for CheckSecondaryLocks {
                     locks.push((key.clone(), lock));
                     continue;
                 }
-                // Never prewritten, or prewritten and committed before this lock was asked for.
+                // A pessimistic lock: the key was never prewritten, or a delayed request locked it after the commit.
                 Some(lock) => {
                     ending.unlock(key, &lock, Ts::ZERO);
                     ending.roll_back_missing(key, self.start_ts, true)?

@@ -1,22 +1,22 @@
-//! CheckTxnStatus: what became of a transaction, asked at its primary key by somebody who met one of its locks. If
-//! nothing did yet and its owner seems dead, it is rolled back here and now.
+//! CheckTxnStatus: looks up a transaction's status at its primary key, for a caller blocked by one of its locks. Rolls
+//! the transaction back if it is undecided and its client appears dead.
 //!
-//! | at the primary key is | done | answered |
+//! | the primary key has | action | result |
 //! | --- | --- | --- |
-//! | its commit record | nothing | committed |
-//! | its rollback record | nothing | rolled back |
-//! | nothing, and the asker may roll back | a protected rollback | rolled back, *lock did not exist* |
-//! | nothing, and a pessimistic lock was met | nothing | *lock did not exist, nothing done* |
-//! | nothing, and the asker may not | nothing | error: not found |
-//! | its lock, which names another primary key | nothing (see below) | error: mismatch |
-//! | its lock, with async commit | nothing: the other locks decide | alive |
+//! | its commit record | none | committed |
+//! | its rollback record | none | rolled back |
+//! | nothing, and the caller may roll back | a protected rollback | rolled back, *lock did not exist* |
+//! | the same, but the blocking lock is pessimistic | none | *lock did not exist, nothing done* |
+//! | nothing, and the caller may not roll back | none | error: not found |
+//! | its lock, naming another primary key | none (see below) | error: mismatch |
+//! | its lock, with async commit | none: the secondary locks decide | alive |
 //! | its lock, expired | a protected rollback | rolled back, *expired* |
-//! | the same, and like the lock that was met pessimistic | no record, the lock goes | rolled back, *pessimistic* |
-//! | its lock, alive | its `min_commit_ts` raised above the asker | alive, *pushed* |
+//! | the same, and both locks are pessimistic | unlock without a record | rolled back, *pessimistic* |
+//! | its lock, alive | push `min_commit_ts` above the caller | alive, *pushed* |
 //!
-//! A pessimistic lock here that names another primary key, while a prewritten lock that names this one was met: it
-//! was left by a lock request that came late, and the transaction chose another primary key since. It goes, and the
-//! rest of the table holds as if it had not been there.
+//! There is one exception to the mismatch. If the lock here is pessimistic and the blocking lock is prewritten, this
+//! one was left by a delayed lock request, and the transaction has changed its primary key since. It is removed, and
+//! the table applies as if it had not existed.
 
 use std::sync::Arc;
 
@@ -31,44 +31,40 @@ use super::{Effect, WriteCommand};
 use crate::mvcc::{Changes, Key, Lock, Reader, TxnRecord};
 use crate::storage::RegionView;
 
-/// From here on a timestamp is none: the asker reads the newest, or says that the lock's life is over. The Go client
-/// says so with the last of all, the Java client with the last that is not negative to it.
+/// Timestamps from here on are sentinels for "read the newest version" or "treat the lock as expired". The Go client
+/// sends `u64::MAX`, the Java client `i64::MAX`.
 const END_OF_TIME: Ts = Ts::compose(i64::MAX as u64 >> Ts::LOGICAL_BITS, 0);
 
-/// See the head of this file.
 #[derive(Clone, Debug)]
 pub struct CheckTxnStatus {
-    /// The primary key, as the lock says that was met.
+    /// The primary key named by the blocking lock.
     pub primary: Key,
-    /// Which transaction.
+    /// The transaction to check.
     pub start_ts: Ts,
-    /// The asker's timestamp: the other shall not commit at or below it. [`Ts::MAX`]: the asker reads the newest and
-    /// may come before any commit.
+    /// The transaction should commit above this. With [`Ts::MAX`] the caller reads the newest version, and can be
+    /// ordered before any commit.
     pub caller_start_ts: Ts,
-    /// Against which the lock's life is measured; [`Ts::MAX`]: it is over.
+    /// The time against which the lock's TTL is checked. [`Ts::MAX`] forces expiry.
     pub current_ts: Ts,
-    /// Roll back if there is nothing.
+    /// Roll back if there is neither a lock nor a record.
     pub rollback_if_not_exist: bool,
-    /// Treat a lock with async commit as any other.
+    /// Treat an async-commit lock like any other.
     pub force_sync_commit: bool,
-    /// The lock that was met is a pessimistic one.
+    /// The blocking lock is pessimistic.
     pub resolving_pessimistic_lock: bool,
     /// Refuse if the lock names another primary key.
     pub verify_is_primary: bool,
 }
 
-/// What became of the transaction.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum TxnStatus {
-    /// It committed.
     Committed(Ts),
-    /// It is rolled back, by this action if any.
+    /// With the action that this command took, if any.
     RolledBack(Action),
-    /// It goes on.
     Alive {
-        /// Its primary lock as it is now.
+        /// The current primary lock.
         lock: Box<Lock>,
-        /// Whether it can no longer commit at or below the asker's timestamp.
+        /// Whether the transaction can no longer commit at or below the caller's timestamp.
         is_pushed: bool,
     },
 }
@@ -84,7 +80,7 @@ impl WriteCommand for CheckTxnStatus {
         vec![self.primary.clone()]
     }
 
-    /// What is answered must stay true: no commit at or below these timestamps may be chosen later.
+    /// The result must stay true, so later commit timestamps must be chosen above all of these.
     fn raises_to(&self) -> Ts {
         let of_asker = [self.caller_start_ts, self.current_ts].into_iter();
         of_asker.filter(|ts| *ts < END_OF_TIME).fold(self.start_ts, Ts::max)
@@ -113,7 +109,7 @@ impl WriteCommand for CheckTxnStatus {
 }
 
 impl TxnStatus {
-    /// As clients see it; `primary` is the user key.
+    /// Builds the response. `primary` is the user key.
     pub fn to_wire(&self, primary: &Bytes) -> CheckTxnStatusResponse {
         match self {
             TxnStatus::Committed(at) => {
@@ -136,7 +132,7 @@ impl TxnStatus {
 }
 
 impl CheckTxnStatus {
-    /// What a request asks about the transaction with this primary key.
+    /// Builds the command from a request and its encoded primary key.
     pub fn asked(primary: Key, request: &CheckTxnStatusRequest) -> CheckTxnStatus {
         CheckTxnStatus {
             primary,
@@ -176,8 +172,8 @@ impl CheckTxnStatus {
             ending.roll_back_lock(&self.primary, &lock, true)?;
             return Ok(TxnStatus::RolledBack(Action::TtlExpireRollback));
         }
-        // A lock without a lower bound belongs to a client that does not expect to have one. Who reads the newest has
-        // no timestamp that a commit could be pushed above.
+        // Push the commit above the caller, which can then read past the lock. A lock without `min_commit_ts` belongs
+        // to a client that does not expect this, and a read of the newest version has no timestamp to push above.
         let caller = self.caller_start_ts;
         let is_newest = caller >= END_OF_TIME;
         if lock.min_commit_ts != Ts::ZERO && !is_newest && caller >= lock.min_commit_ts {

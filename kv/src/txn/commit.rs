@@ -1,5 +1,5 @@
-//! Commit: turns locks of a transaction into records. The primary key's commit is the commit of the transaction; all
-//! others may follow at any time.
+//! Commit: turns a transaction's locks into records. Committing the primary key commits the transaction; the other keys
+//! may follow at any time.
 
 use std::sync::Arc;
 
@@ -12,19 +12,15 @@ use super::{Effect, WriteCommand};
 use crate::mvcc::{Changes, Key, Reader};
 use crate::storage::RegionView;
 
-/// See the head of this file.
 #[derive(Clone, Debug)]
 pub struct Commit {
-    /// The keys to commit.
     pub keys: Vec<Key>,
-    /// Of which transaction.
     pub start_ts: Ts,
-    /// When.
     pub commit_ts: Ts,
 }
 
 impl WriteCommand for Commit {
-    /// The timestamp that was asked for.
+    /// The requested commit timestamp.
     type Answer = Ts;
 
     fn name(&self) -> &'static str {

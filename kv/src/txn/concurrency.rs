@@ -1,24 +1,22 @@
-//! What reads and shortcut commits must know of each other: the highest timestamp that was read, and locks that are not
-//! written yet.
+//! Orders reads against async and one-phase commits, using the highest timestamp read (`max_ts`) and in-memory locks.
 //!
-//! In two phases a commit timestamp is drawn from the scheduler after all locks stand, so every read below it met a
-//! lock. Async commit and one-phase commit choose it on the store, *while* they write their locks. It must lie above
-//! every read that did not see those locks:
+//! A two-phase commit gets its timestamp from the scheduler after all its locks are written, so no read above that
+//! timestamp can miss them. Async and one-phase commits choose the timestamp on the store, *while* writing their locks.
+//! It must be above every read that did not see those locks:
 //!
 //! | | a reader at `ts` | a writer |
 //! | --- | --- | --- |
-//! | 1 | raises `max_ts` to `ts` | takes its latches and its view, checks everything |
-//! | 2 | is refused if a lock in memory is in its way | in one step: reads `max_ts`, shows its locks ([`Published`]) |
-//! | 3 | takes its view | writes; when that is done, takes its locks out of memory |
+//! | 1 | raises `max_ts` to `ts` | takes its latches and its view, runs its checks |
+//! | 2 | fails if an in-memory lock blocks it | atomically reads `max_ts` and publishes its locks ([`Published`]) |
+//! | 3 | takes its view | writes, then removes its locks from memory |
 //!
-//! **Invariant.** Whichever of reader's 2 and writer's 2 comes first: if the writer's, the reader meets the lock; if
-//! the reader's, `max_ts` was raised before, and the writer commits above `ts`. A lock leaves memory only when views
-//! show it.
+//! **Invariant.** If the writer reaches step 2 first, the reader sees the lock. If the reader does, `max_ts` is already
+//! raised and the writer commits above `ts`. A lock leaves memory only once new views contain it.
 //!
-//! Both sides are in the same order only on one store: a new leader must learn a timestamp above all reads of its
-//! predecessors before it publishes ([`crate::txn::WriteCommand::needs_fresh_max_ts`]).
+//! This works only within one store. A new leader must raise `max_ts` above all reads of its predecessors before it
+//! publishes ([`crate::txn::WriteCommand::needs_fresh_max_ts`]).
 //!
-//! What it does not do: nobody waits here. Regions matter only to reads at other replicas, which ask about a whole one.
+//! What it does not do: it never waits. Regions matter only for follower reads, which check a whole region at once.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -35,26 +33,25 @@ use super::error::{Error, Result};
 use super::planted::Planted;
 use crate::mvcc::{Key, Lock, Meeting, ReadRules};
 
-/// One for a store.
+/// `max_ts` and the in-memory lock table. One per store.
 #[derive(Debug, Default)]
 pub struct Concurrency {
-    /// The highest timestamp that somebody has read at.
+    /// The highest timestamp read on this store.
     max_ts: AtomicU64,
-    /// Locks that are being written. At most one transaction has one for a key, because it has the key's latch.
+    /// Locks that are being written. There is at most one per key, because its writer holds the key's latch.
     locks: RwLock<BTreeMap<Key, Arc<Lock>>>,
-    /// How many there are. Changes under `locks`, and is read without it: nearly always there are none.
+    /// The size of `locks`. Updated under its write lock, but read without locking: it is nearly always 0.
     count: AtomicUsize,
     /// The bug that a test has planted.
     planted: Option<Planted>,
 }
 
 impl Concurrency {
-    /// Nothing was read and nothing is being written.
     pub fn new() -> Arc<Concurrency> {
         Arc::new(Concurrency::default())
     }
 
-    /// The same, with a bug.
+    /// Like `new`, with a planted bug.
     pub fn with_planted(planted: Option<Planted>) -> Arc<Concurrency> {
         Arc::new(Concurrency { planted, ..Concurrency::default() })
     }
@@ -64,23 +61,23 @@ impl Concurrency {
         self.planted
     }
 
-    /// The highest timestamp that somebody has read at.
+    /// The highest timestamp read on this store.
     pub fn max_ts(&self) -> Ts {
         Ts::from(self.max_ts.load(Ordering::SeqCst))
     }
 
-    /// Makes every shortcut commit from now on choose a timestamp above `ts`. [`Ts::MAX`] means *the newest* and raises
-    /// nothing: such a read meets every lock that may be committed.
+    /// Makes all later async and one-phase commits choose a timestamp above `ts`. [`Ts::MAX`] means "newest" and raises
+    /// nothing: such a read is blocked by every lock that may already be committed.
     pub fn raise_max_ts(&self, ts: Ts) {
         if ts != Ts::MAX && self.planted != Some(Planted::MaxTsNotRaised) {
             self.max_ts.fetch_max(ts.get(), Ordering::SeqCst);
         }
     }
 
-    /// Refuses a read of `key` that a lock in memory stands in the way of. Call after [`Concurrency::raise_max_ts`].
+    /// Fails if an in-memory lock blocks a read of `key`. Call after [`Concurrency::raise_max_ts`].
     pub fn check_key(&self, key: &Key, rules: &ReadRules) -> Result<()> {
-        // Sequential consistency of `count` and `max_ts` carries the invariant: a writer that is not counted yet will
-        // see our timestamp.
+        // Safe because `count` and `max_ts` are sequentially consistent: a writer that is not counted yet will see our
+        // timestamp.
         if self.count.load(Ordering::SeqCst) == 0 {
             return Ok(());
         }
@@ -93,7 +90,7 @@ impl Concurrency {
         self.locks_in(range).iter().try_for_each(|(key, lock)| meet(key, lock, rules))
     }
 
-    /// All locks in memory in a range of data keys, by key.
+    /// Returns the in-memory locks in a range of data keys, in key order.
     pub fn locks_in(&self, range: &KeyRange) -> Vec<(Key, Arc<Lock>)> {
         if self.count.load(Ordering::SeqCst) == 0 || range.is_empty() {
             return Vec::new();
@@ -111,9 +108,9 @@ impl Concurrency {
         self.locks_in(range).iter().any(|(_, lock)| is_below(lock))
     }
 
-    /// Raises `min_commit_ts` of all locks to one timestamp above all reads so far, not below `at_least`, and shows the
-    /// locks to all reads that follow; they stay until what is answered is dropped. Nothing happens and nothing is
-    /// answered if that timestamp would be above `max_commit_ts` (0: no bound). The caller has the latches of all keys.
+    /// Makes `locks` visible to reads until the returned guard is dropped. They all get the same `min_commit_ts`, above
+    /// every read so far and not below `at_least`. Does nothing and returns `None` if that would exceed `max_commit_ts`
+    /// (0 for no bound). The caller must hold the keys' latches.
     pub fn publish(
         self: &Arc<Self>,
         locks: Vec<(Key, Lock)>,
@@ -161,8 +158,8 @@ fn meet(key: &Key, lock: &Lock, rules: &ReadRules) -> Result<()> {
 }
 
 impl ReadGuard for Concurrency {
-    /// Reader's 1 and 2 for a read at another replica. Who is in its way is not told but waited for: its lock will be
-    /// in the log.
+    /// The reader's steps 1 and 2, on behalf of a follower read. Returns `false` if a lock blocks it. The read then
+    /// waits for that lock to reach the log instead of failing.
     fn prepare(&self, region: &metapb::Region, timestamp: u64) -> bool {
         let ts = Ts::from(timestamp);
         self.raise_max_ts(ts);
@@ -171,8 +168,8 @@ impl ReadGuard for Concurrency {
     }
 }
 
-/// Locks that are being written. Keep it until the write is done, whatever its end; unknown is an end only when
-/// nobody can apply the write any more.
+/// Keeps locks in memory until dropped. Hold it until the write succeeds or fails. If the outcome is unknown, hold it
+/// until the write can no longer be applied.
 #[derive(Debug)]
 pub struct Published {
     concurrency: Arc<Concurrency>,
@@ -181,7 +178,7 @@ pub struct Published {
 }
 
 impl Published {
-    /// What all these locks have as the lower bound of their commit: above every read that did not see them.
+    /// The locks' common `min_commit_ts`, which is above every read that did not see them.
     pub fn min_commit_ts(&self) -> Ts {
         self.min_commit_ts
     }

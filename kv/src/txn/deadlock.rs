@@ -1,19 +1,19 @@
-//! Finds circles among the waits of all stores: the graph of who waits for whom, as stores tell it.
+//! The cluster's deadlock detector: finds cycles in the wait-for graph of all stores.
 //!
-//! One store of a cluster is the *detector*: the one that leads the region of the empty key. The others tell it of
-//! every wait ([`super::telling`]):
+//! The *detector* runs on the store that leads the region of the empty key. Stores report every wait to it
+//! ([`super::deadlock_reporter`]):
 //!
-//! 1. A wait is an edge, from a transaction at a key to the one that holds the key. If it closes a circle it is not
-//!    taken in, and its store is told the circle; the request that waits is refused with it.
-//! 2. Waits are told again while they last. One that is not told for [`EDGE_LIFE`] is forgotten: its store has died, or
-//!    takes another store for the detector.
-//! 3. A lock that changes hands changes the edges of those who go on waiting. That may close a circle as well, and is
-//!    looked at like a new edge; an edge that is told again unchanged is not.
+//! 1. A wait is an edge from a transaction at a key to the key's holder. An edge that would close a cycle is not added.
+//!    The cycle is sent back instead, and the waiting request fails with it.
+//! 2. Waits are reported repeatedly while they last. An edge not refreshed for [`EDGE_LIFE`] expires: its store has
+//!    died, or reports to another detector.
+//! 3. When a lock changes hands, the edges of the remaining waiters change. That can close a cycle too, so a changed
+//!    edge is checked like a new one. An unchanged edge is not checked again.
 //!
-//! A detector begins with nothing. What its predecessor knew it hears again from those who still wait, and whichever
-//! edge comes last closes the circle.
+//! A new detector starts empty. The repeated reports rebuild the graph, and the last edge to arrive closes the cycle.
 //!
-//! What it does not do: it has no clock and no streams, it asks nobody, and does not know whether it is the detector.
+//! What it does not do: it has no clock and no streams, sends no requests, and does not know whether it is the active
+//! detector.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -27,28 +27,25 @@ use skerry_proto::types::Ts;
 use super::error::key_hash;
 use super::planted::Planted;
 
-/// After so long without being told of it an edge is forgotten.
+/// An edge expires if it is not reported again within this time.
 pub const EDGE_LIFE: Duration = Duration::from_secs(3);
 
-/// Edges after which no more are taken in: their waits end by time-out.
+/// Further edges are ignored, and their waits end by timeout.
 const EDGES_MAX: usize = 20_000;
 
-/// That a transaction waits for another one.
+/// One transaction waiting for another.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WaitEdge {
-    /// The one that waits.
     pub waiter: Ts,
-    /// The one that holds the key.
     pub holder: Ts,
     /// The user key.
     pub key: Bytes,
-    /// What the waiting client has given with its request.
+    /// The client's tag for the waiting request.
     pub tag: Bytes,
-    /// For how long it waits.
     pub waited_ms: u64,
 }
 
-/// The graph.
+/// The wait-for graph.
 #[derive(Debug, Default)]
 pub struct Detector {
     /// By who waits, and at which key. A transaction may wait at many keys.
@@ -65,12 +62,12 @@ struct Known {
 }
 
 impl Detector {
-    /// Knows of nobody, and has a bug.
+    /// Creates an empty detector with a planted bug.
     pub fn with_planted(planted: Option<Planted>) -> Detector {
         Detector { planted, ..Detector::default() }
     }
 
-    /// Does what a store asks for. Answers only if a wait closes a circle.
+    /// Handles a store's request. Returns a response only if a wait closes a cycle.
     pub fn take(&mut self, request: DeadlockRequest, now: Duration) -> Option<DeadlockResponse> {
         let kind = request.tp();
         let entry = request.entry?;
@@ -86,8 +83,7 @@ impl Detector {
         None
     }
 
-    /// Takes an edge in. If it would close a circle, answers the edges that lead back, from the one of its holder to
-    /// the one of whoever waits for its waiter.
+    /// Adds an edge. If it would close a cycle, returns the path from its holder back to its waiter instead.
     pub fn detect(&mut self, edge: WaitEdge, now: Duration) -> Option<Vec<WaitEdge>> {
         let place = (edge.waiter, edge.key.clone());
         if self.planted == Some(Planted::DetectorEdgeForgotten)
@@ -114,27 +110,26 @@ impl Detector {
         None
     }
 
-    /// The transaction does not wait at this key any more.
+    /// Removes the transaction's edge at `key`.
     fn clean_up_wait(&mut self, waiter: Ts, key: &Bytes) {
         self.edges.remove(&(waiter, key.clone()));
     }
 
-    /// The transaction does not wait any more.
+    /// Removes all edges of a waiting transaction.
     fn clean_up(&mut self, waiter: Ts) {
         self.edges.retain(|(known, _), _| *known != waiter);
     }
 
-    /// Knows nothing any more.
     pub fn clear(&mut self) {
         self.edges.clear();
     }
 
-    /// Forgets what was not told for long.
+    /// Removes expired edges.
     fn forget_old(&mut self, now: Duration) {
         self.edges.retain(|_, known| is_live(known, now));
     }
 
-    /// All edges, with how long their waiters have waited by now.
+    /// Returns all live edges, with their wait times as of `now`.
     pub fn entries(&self, now: Duration) -> Vec<WaitForEntry> {
         let live = self.edges.values().filter(|known| is_live(known, now));
         live.map(|known| aged(known, now).to_wire()).collect()
@@ -144,7 +139,7 @@ impl Detector {
         self.edges.get(place).filter(|known| is_live(known, now))
     }
 
-    /// The shortest way along edges from one transaction to another.
+    /// Returns the shortest path from one transaction to another.
     fn path(&self, from: Ts, to: Ts, now: Duration) -> Option<Vec<WaitEdge>> {
         // By which edge a transaction was reached.
         let mut reached: BTreeMap<Ts, &Known> = BTreeMap::new();
@@ -191,7 +186,7 @@ impl WaitEdge {
     }
 }
 
-/// The answer about an edge that closes a circle, with the way back.
+/// Builds the response for an edge that closes a cycle. `back` is the rest of the cycle.
 fn response(refused: WaitForEntry, back: &[WaitEdge]) -> DeadlockResponse {
     let last = back.last().map_or_else(|| refused.key.clone(), |edge| edge.key.clone());
     DeadlockResponse {
@@ -210,7 +205,7 @@ fn is_live(known: &Known, now: Duration) -> bool {
 fn aged(known: &Known, now: Duration) -> WaitEdge {
     let since = now.saturating_sub(known.told_at).as_millis();
     let since = u64::try_from(since).unwrap_or(u64::MAX);
-    // What was told is some store's word.
+    // Saturate: the reported time comes from another store and could be anything.
     let waited_ms = known.edge.waited_ms.saturating_add(since);
     WaitEdge { waited_ms, ..known.edge.clone() }
 }
@@ -242,7 +237,7 @@ mod tests {
         let found = detector.detect(edge(3, 1, "a"), at(10));
         assert_eq!(found.as_ref().map(|edges| edges[0].waited_ms), Some(15));
         assert_eq!(chain(found), [(1, 2), (2, 3)]);
-        // It was not taken in: whoever was refused does not wait.
+        // The rejected edge was not added, because its request does not wait.
         assert_eq!(detector.entries(at(10)).len(), 3);
         assert_eq!(
             chain(detector.detect(edge(3, 1, "a"), at(10))),
@@ -287,11 +282,11 @@ mod tests {
         assert_eq!(detector.detect(edge(3, 1, "a"), at(3_000)), None, "1 waits no longer");
         detector.forget_old(at(3_000));
         assert_eq!(detector.edges.len(), 2);
-        // The other one comes back, and closes the circle.
+        // The expired edge is reported again, and closes the cycle.
         assert_eq!(chain(detector.detect(edge(1, 2, "b"), at(3_100))), [(2, 3), (3, 1)]);
     }
 
-    /// Stores that died have left so many waits that there is room for no more.
+    /// Dead stores have left enough edges to fill the detector.
     #[test]
     fn a_detector_that_is_full_forgets_the_dead_and_finds_circles_again() {
         let (mut detector, mut count) = (Detector::default(), 0);

@@ -1,12 +1,10 @@
-//! DeleteRange and UnsafeDestroyRange: removes all locks, records and values of a range, whatever transactions there
-//! are.
+//! DeleteRange and UnsafeDestroyRange: remove all locks, records and values in a range, ignoring transactions.
 //!
-//! DeleteRange is a write like any other, for one region, and is replicated. UnsafeDestroyRange is for a whole store
-//! and its regions' replicas there, beside raft, and gives the space back at once; clients send it to every store
-//! when they drop a table that nobody will read again, and SurrealDB in the middle of its work. So the store waits
-//! until its replicas have all that was acknowledged before ([`UnsafeDestroyRange::meets`]): what came later would be
-//! there again when another store leads. It takes raw pairs of these keys along, as with TiKV, where both lie in the
-//! same place.
+//! DeleteRange is an ordinary replicated write to one region. UnsafeDestroyRange acts on all replicas of one store,
+//! bypasses raft, and frees the space at once. Clients send it to every store when they drop a table that will never be
+//! read again; SurrealDB sends it in the middle of its work. The store therefore first waits until the affected
+//! replicas ([`UnsafeDestroyRange::overlaps`]) have all acknowledged writes: one applied later would reappear after a
+//! leader change. Raw pairs in the range are removed too, as in TiKV, which stores both kinds together.
 
 use bytes::Bytes;
 use skerry_proto::metapb::Region;
@@ -19,25 +17,25 @@ use super::{encode_bound, range_in, range_of};
 use crate::mvcc::Changes;
 use crate::storage::{ApiVersion, RegionView};
 
-/// Removes a range in one region, with the latches of all its keys: were a value removed between the decision of its
-/// commit and the record of that, the record would have no value, and nobody could read over it.
+/// Removes a range within one region. Needs the latches of the whole range: otherwise a commit in flight could write a
+/// record whose value was just deleted, and every read of that record would fail.
 #[derive(Clone, Debug)]
 pub struct DeleteRange {
     /// The first user key; must be in the region.
     pub start: Bytes,
-    /// The first user key that stays; empty, or behind the region: the region's end.
+    /// The exclusive end, as a user key. If empty or beyond the region, the region's end.
     pub end: Bytes,
 }
 
 impl DeleteRange {
-    /// The data keys that go, if there can be any.
+    /// Returns the range of data keys to delete, or `None` if it is empty.
     pub fn range(&self, view: &RegionView) -> Result<Option<KeyRange>> {
         let whole = range_of(&self.start, &self.end);
         view.check_key(&whole.start)?;
         Ok(range_in(view, &self.start, &self.end).filter(|range| !range.is_empty()))
     }
 
-    /// What to write.
+    /// Returns the batch that deletes the range.
     pub fn run(&self, view: &RegionView) -> Result<WriteBatch> {
         let mut changes = Changes::new();
         self.range(view)?.iter().for_each(|range| changes.delete_range(range));
@@ -50,7 +48,7 @@ impl DeleteRange {
 pub struct UnsafeDestroyRange {
     /// The first user key.
     pub start: Bytes,
-    /// The first user key that stays.
+    /// The exclusive end, as a user key.
     pub end: Bytes,
 }
 
@@ -64,8 +62,8 @@ impl UnsafeDestroyRange {
         region.overlaps(&transactional) || region.overlaps(&raw)
     }
 
-    /// What to destroy in which family of the data engine ([`skerry_raftstore::engine::Engine::destroy_range`]), before
-    /// the request is answered. Both ends must be given: without one it would be everybody's data.
+    /// Returns the ranges to destroy in each column family ([`skerry_raftstore::engine::Engine::destroy_range`]) before
+    /// replying. Both ends are required: an open range would destroy unrelated data.
     pub fn ranges(&self, version: ApiVersion) -> Result<Vec<(ColumnFamily, KeyRange)>> {
         if self.start.is_empty() || self.end.is_empty() {
             let text = "a range to be destroyed has a start and an end";
@@ -76,7 +74,7 @@ impl UnsafeDestroyRange {
             return Err(Error::Invalid(text.to_string()));
         }
         let range = range_of(&self.start, &self.end);
-        // Locks first: what has no lock any more is not waited for while its records go.
+        // Locks first, so that no request waits for a lock while the key's records are being removed.
         let families = [ColumnFamily::Lock, ColumnFamily::Write, ColumnFamily::Default];
         let transactional = families.map(|family| (family, range.clone()));
         Ok(transactional.into_iter().chain(self.raw_ranges(version)).collect())

@@ -1,17 +1,17 @@
-//! How a transaction ends at one key: the steps that all commands share which commit or roll back.
+//! Commits or rolls back a transaction at one key. Shared by all commands that do either.
 //!
-//! A key is in one of four states for a transaction, and each step is safe in all of them, any number of times:
+//! For a given transaction, a key is in one of four states. Both operations are safe and idempotent in each:
 //!
-//! | at the key is | commit | roll back |
+//! | the key has | commit | roll back |
 //! | --- | --- | --- |
-//! | its lock | record, lock gone | rollback record, lock and value gone |
-//! | its commit record | done already | refused: too late |
-//! | its rollback record | refused | done already |
-//! | nothing | refused | rollback record: a prewrite that is still on its way must fail |
+//! | its lock | write a record, remove the lock | write a rollback record, remove lock and value |
+//! | its commit record | already done | rejected: too late |
+//! | its rollback record | rejected | already done |
+//! | nothing | rejected | write a rollback record, so that a delayed prewrite fails |
 //!
-//! **Protection.** Unprotected rollback records are taken away by the next rollback of the same key, so that a key
-//! which many try to write does not collect them. What must not be forgotten is protected: the rollback of a primary
-//! key, which decides for the whole transaction, and every rollback on which an answer to somebody else rests.
+//! **Protection.** The next rollback on a key removes an unprotected rollback record, so that they do not pile up on a
+//! contended key. Two kinds must survive and are protected: the rollback of a primary key, which decides for the whole
+//! transaction, and any rollback that was reported to another transaction.
 
 use skerry_proto::types::Ts;
 
@@ -20,7 +20,7 @@ use super::error::{Error, Result};
 use super::planted::Planted;
 use crate::mvcc::{Changes, Key, Lock, LockKind, Reader, TxnRecord, Write, WriteKind};
 
-/// What a transaction turned out to be at a key.
+/// The outcome of trying to roll back a transaction at a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum End {
     /// It had committed.
@@ -61,8 +61,8 @@ impl Ending<'_, '_> {
             LockKind::Put => WriteKind::Put,
             LockKind::Delete => WriteKind::Delete,
             LockKind::Lock => WriteKind::Lock,
-            // It was never prewritten, so there is nothing to commit: it is the left-over of a lock request that came
-            // late. As a record it would pretend that the transaction had written here.
+            // Left by a delayed lock request and never prewritten, so there is nothing to commit. A record would
+            // wrongly claim that the transaction wrote here.
             LockKind::Pessimistic => {
                 self.unlock(key, lock, Ts::ZERO);
                 return Ok(());
@@ -75,17 +75,15 @@ impl Ending<'_, '_> {
         let write = Write::new(kind, start_ts, lock.short_value.clone());
         match lock.use_async_commit {
             true => self.put_commit(key, commit_ts, write)?,
-            // Drawn from the scheduler after all locks stood: no other transaction has this timestamp, so nothing
-            // stands there.
+            // The scheduler issued this timestamp to no other transaction, so no record can exist at it.
             false => self.changes.put_write(key, commit_ts, &write),
         }
         self.unlock(key, lock, commit_ts);
         Ok(())
     }
 
-    /// Sets a commit record at a timestamp that a store has chosen: async commit and one-phase commit choose some that
-    /// others may have begun at. If the transaction that began at just `commit_ts` was rolled back, the record says so
-    /// from now on.
+    /// Writes a commit record at a timestamp chosen by a store (async or one-phase commit). Another transaction may
+    /// have started at exactly `commit_ts`; its rollback record, if any, is preserved as a flag.
     pub(super) fn put_commit(&mut self, key: &Key, commit_ts: Ts, write: Write) -> Result<()> {
         let overlapped_rollback = match self.reader.record_at(key, commit_ts)? {
             None => false,
@@ -102,8 +100,7 @@ impl Ending<'_, '_> {
         Ok(())
     }
 
-    /// Rolls the transaction back at `key`, which has `lock` if that is of this transaction, unless it has committed
-    /// there.
+    /// Rolls the transaction back at `key`, with or without a lock, unless it has committed there.
     pub(super) fn roll_back(&mut self, key: &Key, start_ts: Ts, protect: bool) -> Result<End> {
         match self.reader.lock_of(key, start_ts)? {
             Some(lock) => {
@@ -123,7 +120,7 @@ impl Ending<'_, '_> {
                 self.changes.delete_value_of(key, lock);
             }
             TxnRecord::RolledBack => self.changes.delete_value_of(key, lock),
-            // The left-over of a lock request that came late: it goes, and what was committed stays.
+            // Left by a delayed lock request. Remove the lock and keep the commit.
             TxnRecord::Committed { .. } => {}
         }
         self.unlock(key, lock, Ts::ZERO);
@@ -140,7 +137,7 @@ impl Ending<'_, '_> {
         match self.reader.txn_record(key, start_ts)? {
             TxnRecord::Committed { commit_ts, .. } => Ok(End::Committed(commit_ts)),
             TxnRecord::RolledBack => {
-                // From now on somebody relies on it.
+                // The caller is about to rely on this rollback, so upgrade it to a protected one.
                 if let Some(record) = self.reader.record_at(key, start_ts)?
                     && protect
                     && record.kind == WriteKind::Rollback
@@ -157,7 +154,7 @@ impl Ending<'_, '_> {
         }
     }
 
-    /// Takes a transaction's lock away. Other holders of a shared one keep theirs.
+    /// Removes a transaction's lock. The other holders of a shared lock keep theirs.
     pub(super) fn unlock(&mut self, key: &Key, lock: &Lock, commit_ts: Ts) {
         let rest = Lock::shared_by(lock.other_holders().to_vec());
         match rest.filter(|_| self.planted != Some(Planted::SharersForgotten)) {
@@ -183,8 +180,8 @@ impl Ending<'_, '_> {
             self.changes.put_write(key, start_ts, &marked);
             return Ok(());
         }
-        // Whoever began before the one that is taken away here meets this one instead, or need not meet any
-        // (`super::prewrite`, keys that were not locked in advance).
+        // Collapse the previous rollback into this one. A delayed prewrite of that older transaction conflicts with
+        // this record instead, or needs none (see `super::prewrite`, for keys not locked in advance).
         if let Some((ts, newest)) = self.reader.seek_write(key, start_ts)?
             && newest.kind == WriteKind::Rollback
             && !newest.protected

@@ -1,14 +1,13 @@
-//! Why a command of a transaction was not done, by who must act, and how each reason looks on the wire.
+//! Errors of transaction commands, and their wire form. Grouped by what happens next:
 //!
-//! * **The client resolves** ([`Error::Locked`]): it finds out what became of the other transaction, and comes again.
+//! * **The client resolves the lock** ([`Error::Locked`]): it looks up the other transaction's status and retries.
 //! * **The client takes a newer timestamp** ([`Error::CommitTsExpired`], and conflicts of a pessimistic lock).
 //! * **The application repeats its transaction** ([`Error::WriteConflict`], [`Error::TxnLockNotFound`]).
 //! * **The application decides** ([`Error::AlreadyExists`], [`Error::AssertionFailed`]).
-//! * **The transaction is over**, or the request could never be right: the others.
+//! * **The transaction is over**, or the request is invalid: the other variants.
 //! * **It is not about a key** ([`Error::Other`]): see [`crate::Error`].
 //!
-//! **Invariant.** Every error says that nothing was written. The conversion to [`kvrpcpb::KeyError`] is in this file
-//! and nowhere else.
+//! **Invariant.** Every key error means that nothing was written. Only this file converts to [`kvrpcpb::KeyError`].
 
 use bytes::Bytes;
 use skerry_proto::kvrpcpb;
@@ -22,10 +21,10 @@ use crate::mvcc::{Key, Lock, LockKind};
 /// The result of everything in [`crate::txn`] that can fail.
 pub type Result<T> = std::result::Result<T, Error>;
 
-/// One reason. Keys are as the client sent them.
+/// Why a command failed. Keys are user keys, as sent by the client.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// Another transaction's lock is in the way.
+    /// Blocked by another transaction's lock.
     #[error("key \"{}\" is locked by the transaction that began at {}", .key.escape_ascii(), .lock.start_ts)]
     Locked {
         /// The locked key.
@@ -34,21 +33,21 @@ pub enum Error {
         lock: Box<Lock>,
     },
 
-    /// Another transaction was faster.
+    /// Another transaction wrote the key first.
     #[error(
         "write conflict ({:?}) on key \"{}\": the transaction that began at {} met a record of {}, committed at {}",
         .0.reason, .0.key.escape_ascii(), .0.start_ts, .0.conflict_start_ts, .0.conflict_commit_ts
     )]
     WriteConflict(Box<WriteConflict>),
 
-    /// A key that must not exist does.
+    /// A key that must be absent exists.
     #[error("key \"{}\" exists", .key.escape_ascii())]
     AlreadyExists {
         /// The key.
         key: Bytes,
     },
 
-    /// The commit timestamp is below one that a reader was promised.
+    /// The commit timestamp is below the lock's `min_commit_ts`, which readers may have relied on.
     #[error(
         "commit at {commit_ts} on key \"{}\" is refused: the lock promises not to commit before {min_commit_ts}",
         .key.escape_ascii()
@@ -64,7 +63,7 @@ pub enum Error {
         min_commit_ts: Ts,
     },
 
-    /// Neither lock nor record of the transaction is at its primary key.
+    /// The primary key has neither a lock nor a record of the transaction.
     #[error("nothing is known of the transaction that began at {start_ts} at \"{}\"", .primary.escape_ascii())]
     TxnNotFound {
         /// The transaction.
@@ -104,7 +103,7 @@ pub enum Error {
         reason: &'static str,
     },
 
-    /// A pessimistic lock was asked for by a transaction that is over.
+    /// A transaction requested a pessimistic lock after it was committed or rolled back.
     #[error("the transaction that began at {start_ts} is over at key \"{}\"", .key.escape_ascii())]
     TxnIsOver {
         /// The key.
@@ -113,7 +112,7 @@ pub enum Error {
         start_ts: Ts,
     },
 
-    /// The transaction has a lock of another kind than the command takes it to have.
+    /// The transaction's lock is not of the kind that the command expects.
     #[error("the lock on key \"{}\" of {start_ts} is of another kind: {found:?}", .key.escape_ascii())]
     LockKindMismatch {
         /// The key.
@@ -124,42 +123,40 @@ pub enum Error {
         found: LockKind,
     },
 
-    /// A holder of a shared lock wants the key for itself while others share it.
+    /// A shared lock cannot become exclusive while it has other holders.
     #[error("key \"{}\" is shared with other transactions: its lock cannot become exclusive", .key.escape_ascii())]
     StillShared {
         /// The key.
         key: Bytes,
     },
 
-    /// What the transaction would have to see may be gone: it has lived for longer than old versions are kept.
+    /// The transaction is older than the safe point, so versions that it needs may be gone.
     #[error(
         "GC life time is shorter than transaction duration: timestamp {ts} is below the safe point {safe_point}"
     )]
     TooOld {
-        /// Of the read, or of the start of the transaction.
+        /// The read timestamp, or the transaction's start timestamp.
         ts: Ts,
-        /// Below which versions may be gone.
         safe_point: Ts,
     },
 
-    /// Nobody can have this timestamp from the scheduler yet. What is read at it could not stay true without harm to
-    /// others.
+    /// The scheduler cannot have issued this timestamp yet. Serving it would push other commits into the future.
     #[error(
         "the scheduler has not given timestamp {ts} to anybody, its newest is {newest}: take timestamps from the \
          scheduler of this cluster"
     )]
     NotGiven {
-        /// What the request named.
+        /// The timestamp in the request.
         ts: Ts,
-        /// What the scheduler has answered.
+        /// The scheduler's latest timestamp.
         newest: Ts,
     },
 
-    /// Waiting for the lock would close a circle. Its edges, from the refused one to the one that leads back.
+    /// Waiting for the lock would close a cycle. Lists its edges in order, starting with the rejected one.
     #[error("deadlock: the transaction that began at {} would wait for itself, by {} others", .0[0].waiter, .0.len() - 1)]
     Deadlock(Vec<WaitsFor>),
 
-    /// What the client believed about a key is wrong.
+    /// The client's assertion that a key does or does not exist is wrong.
     #[error("assertion {:?} on key \"{}\" failed", .0.assertion, .0.key.escape_ascii())]
     AssertionFailed(Box<AssertionFailed>),
 
@@ -172,7 +169,7 @@ pub enum Error {
         lock: Box<Lock>,
     },
 
-    /// A request that could not be right under any circumstances.
+    /// A request that can never be valid.
     #[error("{0}")]
     Invalid(String),
 
@@ -184,45 +181,37 @@ pub enum Error {
 /// See [`Error::WriteConflict`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WriteConflict {
-    /// The key.
     pub key: Bytes,
     /// The transaction that fails.
     pub start_ts: Ts,
     /// Its primary key.
     pub primary: Bytes,
-    /// The one that was faster.
+    /// The transaction that wrote first.
     pub conflict_start_ts: Ts,
-    /// When that one committed.
     pub conflict_commit_ts: Ts,
-    /// By which check it was found.
+    /// The check that found the conflict.
     pub reason: Reason,
 }
 
 /// One edge of a deadlock.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WaitsFor {
-    /// The transaction that waits.
     pub waiter: Ts,
-    /// The transaction that has the lock.
     pub holder: Ts,
-    /// On this key.
     pub key: Bytes,
-    /// Of the waiting request.
+    /// The client's tag for the waiting request.
     pub tag: Bytes,
-    /// For how long it has been waiting, as far as is known.
+    /// The wait time so far; 0 if unknown.
     pub waited_ms: u64,
 }
 
 /// See [`Error::AssertionFailed`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AssertionFailed {
-    /// The key.
     pub key: Bytes,
-    /// The transaction.
     pub start_ts: Ts,
-    /// What was believed.
     pub assertion: kvrpcpb::Assertion,
-    /// The transaction and the commit that contradict; zeros if there is none.
+    /// The start and commit timestamps of the contradicting record; zeros if there is none.
     pub existing: (Ts, Ts),
 }
 
@@ -239,7 +228,7 @@ impl From<skerry_raftstore::Error> for Error {
 }
 
 impl Error {
-    /// That `lock` on `key` is in the way.
+    /// Returns the error for a request blocked by `lock` on `key`.
     pub fn locked(key: &Key, lock: &Lock) -> Error {
         match key.user_key() {
             Ok(key) => Error::Locked { key, lock: Box::new(lock.clone()) },
@@ -253,7 +242,7 @@ impl Error {
         edges.collect::<Result<Vec<WaitsFor>>>().map(Error::Deadlock)
     }
 
-    /// As clients understand it; what is not about a key is given back.
+    /// Converts to the wire form. An error that is not about a key is returned as `Err`.
     pub fn to_wire(&self) -> std::result::Result<kvrpcpb::KeyError, &crate::Error> {
         let text = self.to_string();
         let mut wire = kvrpcpb::KeyError::default();
@@ -261,7 +250,7 @@ impl Error {
             Error::Locked { key, lock } => wire.locked = Some(lock_info(key, lock)),
             Error::WriteConflict(conflict) => {
                 wire.conflict = Some(conflict.to_wire());
-                // Clients from before `conflict` look for this one.
+                // Clients that predate `conflict` read this field.
                 wire.retryable = text;
             }
             Error::AlreadyExists { key } => {
@@ -283,7 +272,7 @@ impl Error {
             }
             Error::TxnLockNotFound { key, .. } => {
                 wire.txn_lock_not_found = Some(kvrpcpb::TxnLockNotFound { key: key.clone() });
-                // By this word JuiceFS knows that it may run the transaction again.
+                // JuiceFS retries the transaction if it finds this word.
                 wire.retryable = format!("TxnLockNotFound: {text}");
             }
             Error::Deadlock(circle) => wire.deadlock = Some(deadlock_to_wire(circle)),
@@ -322,7 +311,7 @@ impl WriteConflict {
     }
 }
 
-/// One who waits, for people who look.
+/// Converts a wait to its wire form, for diagnostics.
 pub fn wait_for_entry(edge: &Edge) -> Result<skerry_proto::deadlock::WaitForEntry> {
     WaitsFor::of(edge).map(|edge| edge.to_wire())
 }
@@ -364,7 +353,7 @@ fn deadlock_to_wire(circle: &[WaitsFor]) -> kvrpcpb::Deadlock {
     }
 }
 
-/// By which clients find out whether a deadlock is at a key of their present statement, which they then repeat.
+/// Clients use this hash to recognize a deadlock on a key of their current statement, which they then retry.
 pub fn key_hash(key: &[u8]) -> u64 {
     farmhash::fingerprint64(key)
 }
@@ -381,8 +370,8 @@ impl AssertionFailed {
     }
 }
 
-/// A lock as clients see it; `key` is the user key. A shared one lists all its holders; a client that does not know
-/// the list finds one of them in the usual fields, and resolves them one by one.
+/// Converts a lock to its wire form; `key` is the user key. A shared lock lists all its holders. A client that does not
+/// know that list finds one holder in the usual fields, and resolves them one by one.
 pub fn lock_info(key: &Bytes, lock: &Lock) -> kvrpcpb::LockInfo {
     let holders = if lock.is_shared() { lock.clone().into_holders() } else { Vec::new() };
     kvrpcpb::LockInfo {
@@ -401,12 +390,12 @@ pub fn lock_info(key: &Bytes, lock: &Lock) -> kvrpcpb::LockInfo {
     }
 }
 
-/// Locks at keys as clients see them.
+/// Like [`lock_info`], for many locks.
 pub fn lock_infos(locks: &[(Key, Lock)]) -> Result<Vec<kvrpcpb::LockInfo>> {
     locks.iter().map(|(key, lock)| Ok(lock_info(&key.user_key()?, lock))).collect()
 }
 
-/// What clients call a kind of lock.
+/// Converts a lock kind to its wire form.
 pub fn lock_op(kind: LockKind) -> kvrpcpb::Op {
     match kind {
         LockKind::Put => kvrpcpb::Op::Put,
@@ -422,7 +411,7 @@ mod tests {
 
     #[test]
     fn keys_of_a_deadlock_have_the_fingerprint_that_clients_compute() {
-        // Of nothing, as FarmHash has it.
+        // FarmHash's fingerprint of the empty string.
         assert_eq!(key_hash(b""), 0x9ae1_6a3b_2f90_404f);
         assert_ne!(key_hash(b"a"), key_hash(b"b"));
     }
@@ -455,7 +444,7 @@ mod tests {
         assert_eq!(wire.locked, Some(expected));
     }
 
-    /// Clients go on by these numbers.
+    /// Clients act on these fields.
     #[test]
     fn each_error_names_its_key_and_its_timestamps_where_clients_look_for_them() {
         let (key, [start_ts, commit_ts, min_commit_ts]) =

@@ -1,43 +1,44 @@
-//! Runs the commands of transactions over a [`Storage`]: views, latches, permits, writes, waits.
+//! Runs transaction commands over a [`Storage`]. Commands only compute; the executor does all waiting and writing.
+//!
+//! `max_ts` is the highest timestamp read on this store. Async and one-phase commits choose their commit timestamp
+//! above it, and *publish* their locks in memory while they are being written ([`Concurrency`]).
 //!
 //! # A read
 //!
-//! 1. Its timestamp must be one that the scheduler can have given ([`Horizon`]). It raises `max_ts` and looks at the
-//!    locks in memory.
-//! 2. It takes a view, and asks whether versions of its timestamp are all there ([`SafePoints`]).
-//! 3. It reads: single keys and small batches on the caller's thread ([`TxnStore::read`]), all else on the read pool
-//!    ([`TxnStore::read_at_length`]).
+//! 1. Reject a timestamp that the scheduler cannot have issued ([`Horizon`]). Raise `max_ts` and check the in-memory
+//!    locks, so that no commit slips in below the read.
+//! 2. Take a view, then check that garbage collection cannot have removed the versions it needs ([`SafePoints`]).
+//! 3. Read: single keys and small batches on the caller's thread ([`TxnStore::read`]), everything else on the read pool
+//!    ([`TxnStore::read_long`]).
 //!
-//! If the client has allowed it, Get, BatchGet and Scan are served by the replica that is asked. Async commits of the
-//! region are decided at its leader, so the replica asks there first, which raises `max_ts` and lets locks in memory
-//! become locks in the log ([`Storage::async_snapshot_at`], [`Concurrency`]). A stale read at a resolved timestamp
-//! does not ask ([`ResolvedTs`]).
+//! If the client allows it, any replica serves Get, BatchGet and Scan. Async commits are decided at the leader, so the
+//! replica contacts it first. The leader raises `max_ts` and waits for its in-memory locks to reach the log
+//! ([`Storage::async_snapshot_at`]). A stale read at a resolved timestamp needs no leader ([`ResolvedTs`]).
 //!
 //! # A write
 //!
-//! 1. Its caller brings a permit: room for the write. The timestamps that it names must be such as the scheduler can
-//!    have given. While a write waits for the scheduler, here or below, others have the room.
-//! 2. It takes the latches of its keys ([`Latches`]): lines, first come, first served.
-//! 3. It raises `max_ts` if it reads, takes a view, and decides. If it may lock, it is let in ([`SafePoints`]). If
-//!    it may choose a commit timestamp, `max_ts` must be fresh for the term and version of that view
-//!    ([`freshness`](super::freshness)); if it is not, the latches are given back meanwhile. Values are refused while a
-//!    disk is nearly full ([`crate::storage::room`]).
-//! 4. Its batch is written with the view's term, so that it is refused if there was another leader in between. The
-//!    permit takes latches, admission, locks in memory and the wake-up along: they go when the write is in, also if the
-//!    caller has long gone. Then the answer is given.
+//! 1. The caller brings a permit, which reserves write capacity. Reject timestamps that the scheduler cannot have
+//!    issued. Any wait for the scheduler, here or below, releases the permit so that other writes can proceed.
+//! 2. Take the keys' latches ([`Latches`]), first come, first served, so that commands on a key run one at a time.
+//! 3. Raise `max_ts` if the command reads, take a view, and compute the batch. A command that may lock must be above
+//!    the safe point ([`SafePoints`]). One that may choose a commit timestamp needs a `max_ts` that covers the reads of
+//!    earlier leaders ([`freshness`](super::freshness)), and releases its latches to get one. New values are rejected
+//!    while a disk is nearly full ([`crate::storage::room`]).
+//! 4. Write the batch with the view's term, so that it is rejected if the leader has changed in between. The permit
+//!    takes over the latches, admission, in-memory locks and wake-up, so that they last until the write completes even
+//!    if the caller is cancelled. Then return the answer.
 //!
-//! A command without a batch is answered from its view.
+//! A command with an empty batch is answered from its view.
 //!
 //! # A lock request that waits
 //!
-//! It is given back to its caller as a [`LockWait`], without permit and latches: what waits for another transaction
-//! must not keep the room that this one needs to end. The caller decides how long, and asks again with its turn
-//! ([`super::lock_waits`]).
+//! A blocked request is returned to the caller as a [`LockWait`], without permit or latches: the lock holder needs them
+//! to finish. The caller decides how long to wait, and retries when its turn comes ([`super::lock_waits`]).
 //!
-//! **Invariant.** Latches, `Published` and the view's term belong together: no other command decides about a key
-//! between the view and the end of the write, in whatever way that ends.
+//! **Invariant.** Latches, `Published` and the view's term work together: between a command's view and the end of its
+//! write, successful or not, no other command decides about its keys.
 //!
-//! What it does not do: it knows no wire, keeps no deadlines, and repeats nothing but steps 2 and 3.
+//! What it does not do: it knows no wire format, tracks no deadlines, and retries nothing but steps 2 and 3.
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -68,7 +69,7 @@ use crate::storage::{
     ApiVersion, Latch, Latches, Permit, Permits, ReadPool, RegionView, RequestContext, Storage,
 };
 
-/// Room that a step of a walk over a region asks for: about what its keys and records take.
+/// Permit size for one step of a region-wide command: roughly the size of its keys and records.
 const STEP_BYTES: usize = 64 << 10;
 
 /// Serves transactions over a [`Storage`].
@@ -89,15 +90,14 @@ pub struct TxnStore {
     reads: Arc<ReadPool>,
 }
 
-/// What one request may ask for.
+/// Per-request limits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TxnLimits {
-    /// Bytes of a key, with mode and keyspace if it has them.
+    /// The longest key, including any mode and keyspace prefix.
     pub key_bytes_max: usize,
-    /// Bytes of one answer.
     pub reply_bytes_max: usize,
-    /// How long a lock request waits at most. Then its client is told of the lock, looks whether its owner lives, and
-    /// asks again where the region is led by then.
+    /// The longest wait for a lock. After that the client gets the lock as an error, checks whether its owner is alive,
+    /// and retries at the region's current leader.
     pub lock_wait: Duration,
 }
 
@@ -105,17 +105,17 @@ pub struct TxnLimits {
 pub enum Locking {
     /// In the order of the request.
     Done(Vec<KeyLocked>),
-    /// Another transaction's lock is in the way.
+    /// Blocked by another transaction's lock.
     Wait {
-        /// Where it stands in line.
+        /// The request's place in the wait queue.
         wait: LockWait,
-        /// What to answer if it waits no longer.
+        /// The error to return if the wait times out.
         locked: Error,
     },
 }
 
 impl TxnStore {
-    /// Serves clients of this version. `reads` belongs to the caller, who stops it.
+    /// Serves clients of API `version`. The caller owns `reads` and must stop it.
     pub fn new(
         storage: Arc<dyn Storage>,
         version: ApiVersion,
@@ -150,7 +150,7 @@ impl TxnStore {
         TxnStore { detecting: Some(detecting), ..self }
     }
 
-    /// The same, with a bug.
+    /// Plants a bug, for tests.
     pub fn with_planted(self, planted: Option<Planted>) -> TxnStore {
         let waits = LockWaits::with_planted(planted);
         TxnStore { concurrency: Concurrency::with_planted(planted), waits, ..self }
@@ -162,7 +162,7 @@ impl TxnStore {
         TxnStore { resolved, ..self }
     }
 
-    /// Its resolved timestamps, if it keeps them.
+    /// Returns the resolved timestamps, if they are tracked.
     pub fn resolved(&self) -> Option<&Arc<ResolvedTs>> {
         self.resolved.as_ref()
     }
@@ -172,52 +172,49 @@ impl TxnStore {
         self.horizon.newest().await
     }
 
-    /// Above all timestamps that can have been given by now; nothing before the scheduler was heard.
+    /// Returns an upper bound on all timestamps issued so far, or `None` until the scheduler has responded once.
     pub fn horizon(&self) -> Option<Ts> {
         self.horizon.reach()
     }
 
-    /// The safe point that is kept here.
     pub fn safe_points(&self) -> &SafePoints {
         &self.safe_points
     }
 
-    /// The form of keys.
+    /// Returns the validator for client keys.
     pub fn keys(&self) -> TxnKeys {
         self.keys
     }
 
-    /// Bytes of the largest answer.
     pub fn reply_bytes_max(&self) -> usize {
         self.reply_bytes_max
     }
 
-    /// How long a lock request may wait.
+    /// The longest time a lock request may wait.
     pub fn lock_wait(&self) -> Duration {
         self.lock_wait
     }
 
-    /// The room for writes.
+    /// The permits that limit writes in flight.
     pub fn permits(&self) -> &Arc<Permits> {
         self.storage.permits()
     }
 
-    /// The highest timestamp that somebody has read at.
+    /// The highest timestamp read on this store.
     pub fn max_ts(&self) -> Ts {
         self.concurrency.max_ts()
     }
 
-    /// How many lock requests wait.
+    /// The number of waiting lock requests.
     pub fn waiting(&self) -> usize {
         self.waits.waiting()
     }
 
-    /// What shortcut commits on this store and reads must know of each other.
     pub fn concurrency(&self) -> &Arc<Concurrency> {
         &self.concurrency
     }
 
-    /// Who waits for whose lock on this store.
+    /// Returns this store's wait-for graph.
     pub fn lock_waits(&self) -> Vec<Edge> {
         self.waits.edges()
     }
@@ -246,7 +243,7 @@ impl TxnStore {
         self.on_read_pool(move || command.run(&view)).await
     }
 
-    /// Runs what reads the engines for long, away from the caller's thread.
+    /// Runs `read` on the read pool, so that it does not block the caller's thread.
     pub async fn on_read_pool<T: Send + 'static>(
         &self,
         read: impl FnMut() -> Result<T> + Send + 'static,
@@ -254,12 +251,12 @@ impl TxnStore {
         self.reads.run(LongRead(read)).await?
     }
 
-    /// Everything that is stored about a key.
+    /// Returns everything stored about a key.
     pub async fn history(&self, context: &RequestContext, key: &Key) -> Result<MvccInfo> {
         history::of_key(&self.view(context).await?, key)
     }
 
-    /// Everything that is stored about the first key of the region that a transaction touched.
+    /// Returns everything stored about the first key in the region that the transaction touched.
     pub async fn history_of(
         &self,
         context: &RequestContext,
@@ -280,7 +277,7 @@ impl TxnStore {
         self.finish(context, decided).await
     }
 
-    /// Runs a lock request until it is done or has to wait. `turn` is the one that it waited for, if it did.
+    /// Runs a lock request until it succeeds or has to wait. `turn` is set when retrying after a wait.
     pub async fn lock(
         &self,
         context: &RequestContext,
@@ -291,7 +288,7 @@ impl TxnStore {
         self.lock_tagged(context, command, &Bytes::new(), turn, permit).await
     }
 
-    /// The same with what the client wants to read about the request in the chain of a deadlock.
+    /// Like [`TxnStore::lock`], with a client tag that identifies the request in a deadlock report.
     pub async fn lock_tagged(
         &self,
         context: &RequestContext,
@@ -309,6 +306,8 @@ impl TxnStore {
         let Effect { batch, answer, published, released } = effect;
         let (key, lock) = match answer {
             PessimisticLocked::Done(answer) => {
+                // As in TiKV, a request that has waited gets a conflict, and its client reruns the statement at a new
+                // timestamp. The batch is discarded, and the turn passes to the next waiter.
                 if let Some(turn) = turn.as_ref().filter(|_| !command.force)
                     && let Some(key) = turn.key()
                 {
@@ -317,7 +316,7 @@ impl TxnStore {
                 let effect = Effect { batch, answer, published, released };
                 let decided = Decided { effect, term, latch, admission, permit };
                 let results = self.finish(context, decided).await?;
-                // A key without a value may have stayed free, a shared one be joined: the next in line has its turn.
+                // The key may still be free or shareable. In that case drop the turn, which wakes the next waiter.
                 let is_taken = !command.lock_only_if_exists && !command.is_shared();
                 if let Some(turn) = turn.filter(|_| is_taken) {
                     turn.keep(command.start_ts);
@@ -329,6 +328,7 @@ impl TxnStore {
             }
             PessimisticLocked::Wait { key, lock } => (key, lock),
         };
+        // Join the queue while holding the latch. Unlocking needs the latch too, so no wake-up can be missed.
         let waiter = command.start_ts;
         let wait = match self.waits.join(&key, lock.start_ts, waiter, tag) {
             Ok(wait) => wait,
@@ -342,20 +342,22 @@ impl TxnStore {
             None => wait,
         };
         drop(latch);
+        // Another transaction took the key first. Passing the turn on would wake the other waiters for nothing.
         if let Some(turn) = turn.filter(|turn| turn.key() == Some(&key)) {
             turn.keep(lock.start_ts);
         }
         Ok(Locking::Wait { wait, locked: Error::locked(&key, &lock) })
     }
 
-    /// Runs a command for a whole region, step by step, with a permit for each.
+    /// Runs a region-wide command in small steps, each with its own permit.
     pub async fn walk<S: Steps>(&self, context: &RequestContext, mut steps: S) -> Result<()> {
         loop {
             let view = self.view(context).await?;
             let Some(command) = steps.next(&view)? else { return Ok(()) };
+            // This view was taken without latches and only selects keys. The command takes its own.
             drop(view);
             if command.keys().is_empty() {
-                // It has looked at many locks that do not matter.
+                // The search reached its limit without finding a relevant key.
                 continue;
             }
             let permit = self.permits().acquire(STEP_BYTES).await;
@@ -363,7 +365,7 @@ impl TxnStore {
         }
     }
 
-    /// The next command of a walk, looked for on the read pool.
+    /// Searches for the next step of a region-wide command, on the read pool.
     pub async fn next_step<S>(
         &self,
         context: &RequestContext,
@@ -390,6 +392,7 @@ impl TxnStore {
         command: &DeleteRange,
         permit: Permit,
     ) -> Result<()> {
+        // The first view only clamps the range to the region, to know what to latch.
         let Some(range) = command.range(&self.view(context).await?)? else { return Ok(()) };
         let permit = permit.keeping(self.latches.acquire_range(range).await);
         let view = self.view(context).await?;
@@ -398,7 +401,7 @@ impl TxnStore {
         self.write_batch(context, batch, term, permit).await
     }
 
-    /// Steps 1 to 3.
+    /// Steps 1 to 3 of a write: takes the latches and computes the command's effect.
     async fn decide<C: WriteCommand>(
         &self,
         context: &RequestContext,
@@ -410,13 +413,17 @@ impl TxnStore {
             let (room, admitted) = permit.aside(self.admit(command)).await;
             admitted?;
             permit = room;
+            // Latch before taking the view, so that the view includes every earlier write to these keys.
             let keys = command.keys();
             let latch = self.latches.acquire(keys.iter().map(Key::to_bytes)).await;
+            // Raise `max_ts` before taking the view, so that what the command reads stays true.
             command.prepare(&self.concurrency);
             let view = self.view(context).await?;
+            // Garbage collection waits for the admission to be dropped, so its lock scan cannot miss this write.
             let admission = match command.locks_for() {
                 None => None,
                 Some(start_ts) => match self.safe_points.admit_lock(start_ts)? {
+                    // The safe point lease has expired since `admit`, which will wait for its renewal.
                     None => continue,
                     admission => admission,
                 },
@@ -428,7 +435,7 @@ impl TxnStore {
                 continue;
             }
             let effect = command.run(&view, &self.concurrency)?;
-            // Not before: what was done already is answered as it was.
+            // Check disk space last: a retry of a completed command writes nothing, and must succeed again.
             if command.adds_data() && !effect.batch.is_empty() {
                 self.storage.admit_data(context)?;
             }
@@ -436,7 +443,7 @@ impl TxnStore {
         }
     }
 
-    /// Waits for what the scheduler must have said before a write takes its latches.
+    /// Step 1 of a write: the checks that may have to wait for the scheduler.
     async fn admit<C: WriteCommand>(&self, command: &C) -> Result<()> {
         if command.locks_for().is_some() {
             self.safe_points.until_heard().await;
@@ -454,7 +461,7 @@ impl TxnStore {
         self.freshness.learn(reign);
     }
 
-    /// Step 4.
+    /// Step 4 of a write: writes the batch, then releases everything the command holds.
     async fn finish<A>(&self, context: &RequestContext, decided: Decided<A>) -> Result<A> {
         let Decided { effect, term, latch, admission, permit } = decided;
         let Effect { batch, answer, published, released } = effect;
@@ -480,6 +487,8 @@ impl TxnStore {
         if batch.is_empty() {
             return Ok(());
         }
+        // Latches are local to this store. The term rejects the write if another leader may have changed the keys since
+        // the view was taken.
         let term = Some(term).filter(|_| !self.has(Planted::StaleTerm));
         let context = RequestContext { term, ..*context };
         Ok(self.storage.async_write(&context, batch, permit).await?)
@@ -494,40 +503,47 @@ impl TxnStore {
         self.concurrency.planted() == Some(bug)
     }
 
-    /// Steps 1 and 2 of a read: a view in which all versions are that it may have to see, at the leader or where the
-    /// client has asked.
+    /// Steps 1 and 2 of a read: returns a view with every version that the read may need.
     async fn view_for<C: ReadCommand>(
         &self,
         context: &RequestContext,
         command: &mut C,
     ) -> Result<RegionView> {
+        // A made-up timestamp would push `max_ts`, and later commits with it, into the future. `Ts::MAX` just means
+        // "newest" and raises nothing.
         if command.raises_to() != Ts::MAX {
             self.admit_ts(command.raises_to()).await?;
         }
+        // Nothing can still commit at or below a resolved timestamp, so such a read skips the rest.
         if let Some(view) = self.resolved_view(context, command)? {
             return Ok(view);
         }
+        // Check memory before taking the view. A lock moves from memory to the engine, so the other order could miss it
+        // in both.
         command.prepare(&self.concurrency)?;
         let ts = command.reads_at();
         loop {
+            // Without a lease, our safe point may be out of date.
             if ts.is_some() {
                 self.safe_points.until_heard().await;
             }
             let view = match command.replica_rules().map(|rules| rules.ts) {
+                // This may be a follower, so pass `ts` on: the leader must raise its own `max_ts`.
                 Some(ts) => {
                     self.keys.version.check(context.api_version)?;
                     self.storage.async_snapshot_at(context, ts).await?
                 }
                 None => self.view(context).await?,
             };
-            // In this order: what the view shows was complete when it was asked.
+            // Check after taking the view, or garbage collection could run between the two. Retry if the lease has
+            // expired meanwhile.
             if ts.map_or(Ok(true), |ts| self.safe_points.admits_read(ts))? {
                 return Ok(view);
             }
         }
     }
 
-    /// The view for a read that needs no leader.
+    /// Returns a local view for a stale read at a resolved timestamp, or `None` if the read must go through the leader.
     fn resolved_view<C: ReadCommand>(
         &self,
         context: &RequestContext,
@@ -542,19 +558,20 @@ impl TxnStore {
         if view.is_none() || !self.safe_points.admits_read(rules.ts)? {
             return Ok(None);
         }
-        // Every lock here commits above the read, and to ask about one would take a leader.
+        // Ignore locks: they all commit above the read, and checking their status would need a leader.
         rules.isolation = Isolation::ReadCommitted;
         Ok(view)
     }
 
     async fn view(&self, context: &RequestContext) -> Result<RegionView> {
         self.keys.version.check(context.api_version)?;
+        // Only the leader's latches and in-memory locks are meaningful, whatever the client allows.
         let context = RequestContext { replica_read: false, ..*context };
         Ok(self.storage.async_snapshot(&context).await?)
     }
 }
 
-/// A command that has decided and not written.
+/// A command whose effect is computed but not yet written.
 struct Decided<A> {
     effect: Effect<A>,
     term: Term,
@@ -585,7 +602,7 @@ impl Drop for Wake {
     }
 }
 
-/// A read in one slice: what it may read is bounded by its limits.
+/// A read job that runs in a single slice. The request's limits bound its work.
 struct LongRead<F>(F);
 
 impl<F, T> ReadJob for LongRead<F>

@@ -1,7 +1,7 @@
-//! The form of transactional keys: what a client may send, by API version.
+//! Validates transactional keys for the cluster's API version.
 //!
-//! With V1 any bytes but none. With V2 `x`, keyspace id (3 bytes), and at least one byte more. Ends of ranges are free:
-//! whatever lies outside the region is cut off, and no family of a transaction holds anything else.
+//! V1 accepts any non-empty key. V2 requires `x`, a 3-byte keyspace id, and at least one more byte. Range bounds are
+//! not checked: they are clamped to the region, and the transactional column families hold no other keys.
 
 use skerry_proto::codec::KeyMode;
 
@@ -12,17 +12,17 @@ use crate::storage::ApiVersion;
 /// Bytes of mode and keyspace before an application's key of API V2.
 const PREFIX_BYTES: usize = 4;
 
-/// Forms and checks keys as a cluster's API version wants them.
+/// Validates and encodes user keys.
 #[derive(Clone, Copy, Debug)]
 pub struct TxnKeys {
     /// Fixed at bootstrap.
     pub version: ApiVersion,
-    /// Bytes of the longest key that is taken, as the client sends it.
+    /// The longest key accepted, as sent by the client.
     pub key_bytes_max: usize,
 }
 
 impl TxnKeys {
-    /// The key that a client calls `user`.
+    /// Validates and encodes one user key.
     pub fn key(&self, user: &[u8]) -> Result<Key> {
         let (bytes, bytes_max) = (user.len(), self.key_bytes_max);
         if bytes > bytes_max {

@@ -1,18 +1,17 @@
-//! Whether the store's `max_ts` is above all reads that others have answered for a region.
+//! Tracks whether this store's `max_ts` is above all reads that other stores have served for a region.
 //!
-//! Async commit and one-phase commit choose their timestamp above `max_ts`, which knows the reads of this store only
-//! ([`super::concurrency`]). Another store may have led the region before, or led what is in the region now. So:
+//! Async and one-phase commits choose their timestamp above `max_ts`, which covers only this store's reads
+//! ([`super::concurrency`]). But another store may have led the region, or some of its keys, before. So:
 //!
-//! 1. The command takes a view. It is given out by the leader of a term, when no leader of an earlier term can answer
-//!    a read any more.
-//! 2. If nothing was learnt for this term and this version of the region, a timestamp is drawn from the scheduler, who
-//!    gives it after all that those reads may have had, and `max_ts` is raised to it.
-//! 3. The command begins again. Its next view is of the same term and version, or this is done once more.
+//! 1. The command takes a view. A leader provides one only when no earlier leader can still serve reads.
+//! 2. If this term and region version are not marked fresh, the store raises `max_ts` to a new timestamp from the
+//!    scheduler, which is above those of all earlier reads.
+//! 3. The command starts over. If its next view has another term or version, the steps repeat.
 //!
-//! Nothing is learnt in advance: most regions never see such a command.
+//! This is done lazily, because most regions never see such a command.
 //!
-//! What it does not do: it does not answer *not synced*, which clients hand to the application. Whoever has no
-//! scheduler waits for it, until its deadline.
+//! What it does not do: it never returns *max timestamp not synced*, which clients pass on to the application. If the
+//! scheduler is unreachable, the request waits until its deadline.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -21,17 +20,17 @@ use skerry_proto::types::Term;
 
 use crate::storage::RegionView;
 
-/// Regions after which all is forgotten, which costs each a timestamp. More than a store leads.
+/// The table is cleared at this size, which costs each region one new timestamp. A store leads fewer regions.
 const REGIONS_MAX: usize = 65_536;
 
-/// For which regions `max_ts` is fresh. One for a store.
+/// The regions for which `max_ts` is fresh. One per store.
 #[derive(Default)]
 pub struct Freshness {
     /// By region. Nothing is awaited under it.
     learnt: Mutex<BTreeMap<u64, Reign>>,
 }
 
-/// Who led which range: a term of a region at a version.
+/// One leader's term over one key range. The region version identifies the range.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Reign {
     region_id: u64,

@@ -1,20 +1,21 @@
 //! GC: drops versions that no read at or above the safe point can see.
 //!
-//! Of each key, among its records at or below the safe point, from new to old:
+//! For each key, the records at or below the safe point are handled from newest to oldest:
 //!
-//! 1. Records that changed nothing go, rollbacks too: nobody who began so long ago may still write.
-//! 2. The first put stays: it is what reads at the safe point see. Everything older goes, with its value.
-//! 3. The first delete goes with everything older, and goes last: without it an older put would be seen again.
+//! 1. Records that changed nothing are dropped. That includes rollbacks: a transaction this old can no longer write.
+//! 2. If the newest change is a put, it stays, because reads at the safe point see it. All older records and their
+//!    values are dropped.
+//! 3. If it is a delete, it is dropped too, but last: otherwise an older put would become visible again.
 //!
-//! [`CollectRegion`] searches for keys with garbage without latches and makes one [`CollectGarbage`] after the other.
-//! Each is run, with a new view, until its answer says that nothing is left. It goes on where it stopped: to walk once
-//! more over what it has dropped of a key would cost more with each time.
+//! [`CollectRegion`] searches for keys with garbage, without latches, and yields [`CollectGarbage`] commands. Each is
+//! rerun with a new view until nothing is left. It resumes where it stopped, because iterating over the already deleted
+//! records would get slower with every run.
 //!
-//! **Before** this all locks of transactions that began at or below the safe point must have been resolved, in all
-//! regions: one that still commits would need its key's older version, or its rollback record.
+//! **Beforehand**, all locks of transactions that started at or below the safe point must be resolved, in all regions.
+//! An unfinished transaction could still need an older version or a rollback record.
 //!
-//! It runs under latches like any other write, and is replicated: so a record that a rollback is about to be noted in
-//! cannot vanish in between, and records need no fence against coming back.
+//! GC runs under latches and is replicated, like any other write. So a record cannot vanish while a rollback is being
+//! flagged in it, and records need no fence against being written back.
 
 use std::sync::Arc;
 
@@ -28,9 +29,9 @@ use crate::mvcc::key::split_version;
 use crate::mvcc::{Changes, Key, WriteKind, WriteRef};
 use crate::storage::RegionView;
 
-/// Records that one command drops, so that its write stays small.
+/// The most records that one command drops, to keep its write small.
 const RECORDS_IN_A_COMMAND: usize = 512;
-/// Bytes of keys after which it ends all the same: keys may be long.
+/// The batch size at which a command stops early, since keys may be long.
 const BYTES_IN_A_COMMAND: usize = 256 << 10;
 /// Keys that one command latches.
 const KEYS_IN_A_COMMAND: usize = 64;
@@ -40,35 +41,34 @@ const RECORDS_IN_A_LOOK: usize = 16_384;
 /// Drops garbage of some keys.
 #[derive(Clone, Debug)]
 pub struct CollectGarbage {
-    /// The keys.
     pub keys: Vec<Key>,
     /// Reads below it are refused everywhere.
     pub safe_point: Ts,
-    /// Records after which it ends, for now.
+    /// Stop after dropping this many records.
     pub records_max: usize,
-    /// Bytes of its batch after which it does.
+    /// Stop when the batch reaches this size.
     pub bytes_max: usize,
     /// Where it goes on.
     pub from: Option<Place>,
 }
 
-/// A record at which a command stopped, with what it knew there.
+/// The record at which a command stopped, and the state needed to resume there.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Place {
     /// Which of its keys.
     key: usize,
     ts: Ts,
     judge: Judge,
-    /// The delete that hides what is older: dropped only after all of it.
+    /// The delete that hides the older records, and must be dropped after them.
     hiding: Option<Ts>,
 }
 
-/// What was dropped.
+/// The result of one run of [`CollectGarbage`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Collected {
     /// Records that were dropped.
     pub records: usize,
-    /// Bytes that are written for it.
+    /// The size of the batch.
     pub bytes: usize,
     /// Where the command has to go on; nothing: the keys have no more garbage.
     pub left: Option<Place>,
@@ -104,7 +104,7 @@ impl WriteCommand for CollectGarbage {
 }
 
 impl CollectGarbage {
-    /// Drops the garbage of one key from a place on; answers another one if there is more than may be dropped.
+    /// Drops one key's garbage, starting at `place`. Returns where to resume if a limit is reached.
     fn collect(
         &self,
         view: &RegionView,
@@ -149,7 +149,7 @@ impl CollectGarbage {
 /// Decides about the records of one key at or below the safe point, from new to old.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct Judge {
-    /// What reads at the safe point see was found.
+    /// Whether the newest put or delete has been seen.
     has_data: bool,
 }
 
@@ -174,20 +174,19 @@ impl Judge {
 #[derive(Clone, Debug)]
 pub struct CollectRegion {
     safe_point: Ts,
-    /// Where to go on; nothing at the beginning.
+    /// Where to resume; `None` at the start.
     from: Option<Key>,
     is_done: bool,
-    /// Looked at and not told yet.
+    /// Bytes scanned since the last `take_bytes`.
     bytes: u64,
 }
 
 impl CollectRegion {
-    /// A search for what no read at or above `safe_point` can see.
     pub fn new(safe_point: Ts) -> CollectRegion {
         CollectRegion { safe_point, from: None, is_done: false, bytes: 0 }
     }
 
-    /// How many bytes were looked at since this was asked last.
+    /// Returns the bytes scanned since the last call.
     pub fn take_bytes(&mut self) -> u64 {
         std::mem::take(&mut self.bytes)
     }

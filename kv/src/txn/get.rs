@@ -1,7 +1,7 @@
-//! Get and BatchGet: what a transaction sees of single keys.
+//! Get and BatchGet: a transaction's point reads.
 //!
-//! A lock in the way fails a Get. A BatchGet answers it in the place of its key, and reads on: the client resolves all
-//! such locks together.
+//! A blocking lock fails a Get. BatchGet returns the lock in place of the value and continues, so that the client can
+//! resolve all such locks together.
 
 use skerry_proto::types::Ts;
 
@@ -14,18 +14,14 @@ use crate::storage::RegionView;
 /// Reads one key.
 #[derive(Clone, Debug)]
 pub struct Get {
-    /// The key.
     pub key: Key,
-    /// At which timestamp, and how.
     pub rules: ReadRules,
 }
 
-/// What a Get found, and what it did cost.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Gotten {
     /// The value; none if the key has none at this timestamp.
     pub version: Option<Version>,
-    /// What it did cost.
     pub statistics: Statistics,
 }
 
@@ -65,19 +61,16 @@ impl ReadCommand for Get {
 pub struct BatchGet {
     /// The keys, in any order.
     pub keys: Vec<Key>,
-    /// At which timestamp, and how.
     pub rules: ReadRules,
-    /// Bytes of values after which the request is refused: its answer is in memory as a whole.
+    /// The request fails if its reply, which is built in memory, exceeds this size.
     pub reply_bytes_max: usize,
 }
 
-/// What a BatchGet found, and what it did cost.
 #[derive(Debug)]
 pub struct BatchGotten {
     /// In the order of the request: keys with their value, or with the lock in the way. Those without a value are
     /// left out.
     pub found: Vec<(Key, Result<Version>)>,
-    /// What it did cost.
     pub statistics: Statistics,
 }
 

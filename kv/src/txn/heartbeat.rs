@@ -1,4 +1,4 @@
-//! TxnHeartBeat: the owner of a transaction is alive, and its primary lock shall live on.
+//! TxnHeartBeat: extends the TTL of a transaction's primary lock, to show that its client is alive.
 
 use std::sync::Arc;
 
@@ -10,21 +10,18 @@ use super::{Effect, WriteCommand};
 use crate::mvcc::{Changes, Key, Reader};
 use crate::storage::RegionView;
 
-/// See the head of this file.
 #[derive(Clone, Debug)]
 pub struct HeartBeat {
-    /// The primary key.
     pub primary: Key,
-    /// Which transaction.
     pub start_ts: Ts,
-    /// Milliseconds for which the lock shall live at least.
+    /// Raises the lock's TTL to at least this.
     pub ttl_ms: u64,
-    /// Raise the lower bound of the commit timestamp to this; 0: leave it.
+    /// Raises the lock's `min_commit_ts` to at least this.
     pub min_commit_ts: Ts,
 }
 
 impl WriteCommand for HeartBeat {
-    /// Milliseconds for which the lock lives now.
+    /// The lock's resulting TTL in milliseconds.
     type Answer = u64;
 
     fn name(&self) -> &'static str {
@@ -46,7 +43,7 @@ impl WriteCommand for HeartBeat {
             let (start_ts, primary) = (self.start_ts, self.primary.user_key()?);
             return Err(Error::TxnNotFound { start_ts, primary });
         };
-        // Readers rely on the lower bound of an async commit only as far as it is at all locks.
+        // An async commit derives its timestamp from all its locks, so the bound must not be raised on just one.
         let raises = !lock.use_async_commit && lock.min_commit_ts < self.min_commit_ts;
         let prolongs = lock.ttl_ms < self.ttl_ms;
         let mut changes = Changes::new();

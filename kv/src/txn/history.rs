@@ -1,4 +1,4 @@
-//! MvccGetByKey and MvccGetByStartTs: everything that is stored about a key, for people who look for a mistake.
+//! MvccGetByKey and MvccGetByStartTs: everything stored about a key, for debugging.
 
 use std::collections::BTreeSet;
 
@@ -12,7 +12,7 @@ use crate::mvcc::key::split_version;
 use crate::mvcc::{Key, Lock, WriteKind, WriteRef};
 use crate::storage::RegionView;
 
-/// Everything stored about `key`, newest first. It reads what lies there at the view's moment, and raises nothing.
+/// Returns everything that the view holds for `key`, newest first. Does not raise `max_ts`.
 pub fn of_key(view: &RegionView, key: &Key) -> Result<MvccInfo> {
     view.check_key(key.as_bytes())?;
     let mut info = MvccInfo::default();
@@ -31,8 +31,8 @@ pub fn of_key(view: &RegionView, key: &Key) -> Result<MvccInfo> {
     Ok(info)
 }
 
-/// Everything stored about the first key in the region that the transaction touched which began at `start_ts`;
-/// nothing if it touched none. Reads the whole region.
+/// Returns everything stored about the first key in the region that transaction `start_ts` touched, if any. May scan
+/// the whole region.
 pub fn of_transaction(view: &RegionView, start_ts: Ts) -> Result<Option<(Key, MvccInfo)>> {
     let Some(range) = range_in(view, b"", b"") else { return Ok(None) };
     let mut touched = BTreeSet::new();
@@ -57,7 +57,7 @@ pub fn of_transaction(view: &RegionView, start_ts: Ts) -> Result<Option<(Key, Mv
     Ok(Some((first, info)))
 }
 
-/// Walks from the beginning until `visit` says that it has found what it wanted.
+/// Iterates from the start until `visit` returns `true`.
 fn find(
     cursor: &mut dyn Cursor,
     mut visit: impl FnMut(&[u8], &[u8]) -> Result<bool>,
@@ -104,7 +104,7 @@ fn wire_write(commit_ts: Ts, write: WriteRef<'_>) -> MvccWrite {
         WriteKind::Lock => Op::Lock,
         WriteKind::Rollback => Op::Rollback,
     };
-    // Whether a rollback is protected is shown as TiKV's tools expect it: by its value.
+    // TiKV's tools expect a protected rollback to have the value "p".
     let protected = if write.protected { &b"p"[..] } else { &b""[..] };
     MvccWrite {
         r#type: op.into(),

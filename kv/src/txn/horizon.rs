@@ -1,25 +1,25 @@
-//! How far timestamps may have gone: who comes with one that the scheduler cannot have given is refused.
+//! Rejects timestamps that the scheduler cannot have issued yet.
 //!
-//! What reads learn stays true because later commits are chosen above it ([`super::concurrency`]). One read from far
-//! ahead, by a client with a bug, would lift all commits by a shortcut there: acknowledged, and seen by nobody before
-//! the scheduler has come so far. So:
+//! Reads are repeatable because later commits get higher timestamps ([`super::concurrency`]). So a single read far in
+//! the future, from a buggy client, would push all async and one-phase commits there. They would be acknowledged, yet
+//! invisible until the scheduler caught up. To prevent that:
 //!
-//! 1. What the scheduler gave last, the time that has passed since, and an [`ALLOWANCE`] make the *horizon*. A
-//!    timestamp below it is let in, and nobody is asked: once it was heard of, those that it has given are served also
-//!    while it is away.
-//! 2. For one beyond the horizon the scheduler is asked. All that it has given is below its answer, whatever clocks
-//!    did meanwhile. One question is out at a time; those who come meanwhile share the next.
-//! 3. One beyond the horizon of that answer is refused.
+//! 1. The *horizon* is the last timestamp fetched from the scheduler, plus the time elapsed since, plus an
+//!    [`ALLOWANCE`]. Timestamps up to it are accepted locally. After the first fetch, this works even while the
+//!    scheduler is down.
+//! 2. A timestamp beyond the horizon triggers a new fetch. The result is above everything issued so far, whatever the
+//!    clocks did. One fetch is in flight at a time, and callers that arrive meanwhile share the next.
+//! 3. A timestamp that is still beyond the horizon is rejected.
 //!
-//! The same answers serve whoever needs a fresh timestamp ([`super::freshness`]), and a store looks at the scheduler's
-//! time now and then ([`crate::net::timestamps`]), so that what clocks run wrong does not add up.
+//! The same fetches serve [`super::freshness`]. The store also fetches periodically ([`crate::net::timestamps`]), so
+//! that clock drift does not accumulate.
 //!
-//! **Invariant.** A timestamp of the scheduler is never refused.
+//! **Invariant.** A timestamp issued by the scheduler is never rejected.
 //!
-//! What it does not do: it does not know the scheduler's time exactly. A timestamp that is ahead by less than the
-//! allowance is let in, and so is one ahead by what this clock has run too fast, or the scheduler's was set back, since
-//! it answered: commits by a shortcut may then be as far ahead. A read that another replica has let in is believed; a
-//! lock that rests on what another store has chosen is judged by this one's horizon.
+//! What it does not do: it does not know the scheduler's exact time. Accepted timestamps, and so commits, can be ahead
+//! by the allowance, plus however much the local clock gained or the scheduler's was set back since the last fetch. A
+//! read accepted by another replica is trusted. A lock based on a timestamp that another store chose is checked against
+//! this store's horizon.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -33,23 +33,23 @@ use skerry_proto::types::Ts;
 use super::error::{Error, Result};
 use crate::storage::Latches;
 
-/// Above what is expected of the scheduler by now: spares a question for each small difference of clocks, and is how
-/// far ahead the clock of a client may be that makes a timestamp out of a time.
+/// Slack above the scheduler's estimated time. It saves a fetch for every small clock difference, and is how far ahead
+/// a client may be if it derives timestamps from its own clock.
 const ALLOWANCE: Duration = Duration::from_secs(1);
 
-/// Where timestamps come from: the scheduler, and the time between two of its answers.
+/// A source of scheduler timestamps, with a clock to measure the time between them.
 pub trait Timestamps: Send + Sync {
-    /// A timestamp above all that were given out before. Waits for as long as nobody can say.
+    /// Returns a timestamp above all those issued before. Waits while the scheduler is unreachable.
     fn newest(&self) -> Pin<Box<dyn Future<Output = Ts> + Send + '_>>;
 
-    /// Time that only goes forward, from any beginning.
+    /// Returns monotonic time since an arbitrary origin.
     fn passed(&self) -> Duration;
 }
 
-/// See the head of this file. One for a store.
+/// An upper bound on the timestamps issued so far. One per store.
 pub struct Horizon {
     source: Arc<dyn Timestamps>,
-    /// Where it was when somebody looked last. Most requests need no more than this. Written under `heard`.
+    /// The last computed horizon, which is enough for most requests. Written while holding `fetched`.
     seen: AtomicU64,
     heard: Mutex<Heard>,
     /// How many questions were begun. Some were given up.
@@ -67,14 +67,13 @@ struct Heard {
 }
 
 impl Horizon {
-    /// Nothing was heard yet.
     pub fn new(source: Arc<dyn Timestamps>) -> Horizon {
         let heard = Heard { newest: Ts::ZERO, at: source.passed(), question: 0 };
         let (seen, begun) = (AtomicU64::new(0), AtomicU64::new(0));
         Horizon { source, seen, heard: Mutex::new(heard), begun, line: Latches::new() }
     }
 
-    /// Refuses a timestamp that the scheduler has not given; waits for it if it must be asked.
+    /// Rejects a timestamp that the scheduler cannot have issued. May wait for the scheduler.
     pub async fn admit(&self, ts: Ts) -> Result<()> {
         if ts.get() <= self.seen.load(Ordering::Relaxed) || ts <= self.look(&self.lock()) {
             return Ok(());
@@ -83,7 +82,7 @@ impl Horizon {
         if ts <= self.look(&self.lock()) { Ok(()) } else { Err(Error::NotGiven { ts, newest }) }
     }
 
-    /// A timestamp of the scheduler, above all that it had given before this call.
+    /// Returns a scheduler timestamp above all those issued before this call.
     pub async fn newest(&self) -> Ts {
         let begun = self.begun.load(Ordering::SeqCst);
         let _turn = self.line.acquire([Bytes::new()]).await;
@@ -101,7 +100,7 @@ impl Horizon {
         newest
     }
 
-    /// Above all timestamps that can have been given by now; nothing before the scheduler was heard.
+    /// Returns the horizon, or `None` before the first fetch.
     pub fn reach(&self) -> Option<Ts> {
         let heard = self.lock();
         (heard.newest > Ts::ZERO).then(|| self.look(&heard))
@@ -154,7 +153,7 @@ mod tests {
     struct Slow(Mutex<Option<oneshot::Sender<Ts>>>);
 
     impl Slow {
-        /// Whether somebody waits for this answer.
+        /// Completes the pending fetch. Returns whether its caller was still waiting.
         fn answer(&self, ms: u64) -> bool {
             let asked = self.0.lock().unwrap().take().expect("one question is out at a time");
             asked.send(at(ms)).is_ok()
@@ -204,7 +203,7 @@ mod tests {
     #[test]
     fn what_was_not_given_is_refused_and_moves_nothing() {
         let (horizon, source) = horizon();
-        // A commit above a read a few seconds ahead would be seen by nobody for as long.
+        // A commit above a read a few seconds ahead would be invisible for that long.
         for made_up in [Ts::from(u64::MAX - 1), at(1_000_060_000), at(1_000_004_000)] {
             let refused = block_on(horizon.admit(made_up)).unwrap_err();
             let Error::NotGiven { ts, newest } = refused else {
@@ -223,7 +222,7 @@ mod tests {
         let mut task = Context::from_waker(Waker::noop());
         let mut asks: Vec<_> = (0..5).map(|_| Box::pin(horizon.newest())).collect();
         assert!(asks.iter_mut().all(|ask| ask.as_mut().poll(&mut task).is_pending()));
-        // The one who has asked gives up, and its question counts for nobody.
+        // The fetching caller gives up, so its fetch serves none of the others.
         drop(asks.remove(0));
         assert!(!source.answer(7));
         assert!(asks.iter_mut().all(|ask| ask.as_mut().poll(&mut task).is_pending()));
@@ -231,7 +230,7 @@ mod tests {
         for mut ask in asks {
             assert_eq!(ask.as_mut().poll(&mut task), Poll::Ready(at(8)), "of one question");
         }
-        // It was asked before this one came.
+        // The last fetch started before this caller arrived, and cannot be reused.
         let mut late = Box::pin(horizon.newest());
         assert!(late.as_mut().poll(&mut task).is_pending());
         assert!(source.answer(9));

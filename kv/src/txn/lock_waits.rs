@@ -1,25 +1,26 @@
-//! Who waits for whose lock: pessimistic transactions that want keys which others have locked.
+//! Wait queues for pessimistic lock requests that are blocked by another transaction's lock.
 //!
-//! 1. A lock request that meets another's lock joins the line of that key ([`LockWaits::join`]), while it still has the
-//!    key's latch. Whoever takes the lock away needs the latch too, so its call comes later.
-//! 2. When a lock is gone, the *oldest* transaction in the line gets the [`Turn`]; the others go on waiting. It asks
-//!    again, with all checks.
-//! 3. If it got the lock, or somebody else did meanwhile, the others wait for that one now. In every other case - a
-//!    conflict, an error, a client that is gone - its turn goes to the next in line when it is dropped.
+//! 1. A blocked request joins the key's queue ([`LockWaits::join`]) while it still holds the key's latch. Removing the
+//!    lock needs the latch too, so the wake-up cannot be missed.
+//! 2. When the lock is released, the *oldest* transaction in the queue gets the [`Turn`] and retries its request, with
+//!    all checks. The others keep waiting.
+//! 3. If it gets the lock, or another transaction got there first, the queue waits for the new holder. Otherwise (a
+//!    conflict, an error, a disconnected client) the turn is dropped, which passes it to the next waiter.
 //!
 //! # Deadlocks
 //!
-//! Lines are also a graph: each waiter waits for the transaction that has the key. A wait that would close a circle is
-//! refused with the whole circle. What this does not find - circles over several stores, and those that close because
-//! a lock changes hands - somebody may look for who hears of the waits of all stores ([`Detecting`],
-//! [`super::telling`]): a wait ends with its turn or with a circle ([`LockWait::turn_or_circle`]).
+//! The queues form a wait-for graph, with an edge from each waiter to the key's holder. A wait that would close a cycle
+//! is rejected with that cycle. This misses cycles that span stores, or that form when a lock changes hands. The
+//! cluster's detector finds those ([`DeadlockWatcher`], [`super::deadlock_reporter`]), so a wait ends with either a
+//! turn or a deadlock ([`LockWait::turn_or_deadlock`]).
 //!
-//! At a shared lock the line waits for the oldest holder, then for the next. A circle through a younger holder is found
-//! when the older ones have ended; until then the waiter could not have gone on anyway.
+//! On a shared lock, the queue waits for the oldest holder, then the next. A cycle through a younger holder is found
+//! once the older ones have finished; the waiter could not have proceeded before then anyway.
 //!
-//! **Invariant.** A waiter is in its line or has had its turn sent. A turn is kept, or dropped and passed on.
+//! **Invariant.** A waiter is either in its queue or has been sent its turn. A turn is either kept or passed on.
 //!
-//! What it does not do: it has no clock. Whoever waits decides for how long, and leaves the line by dropping its wait.
+//! What it does not do: it has no clock. The caller decides how long to wait, and leaves the queue by dropping its
+//! wait.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::future::{Future, poll_fn};
@@ -34,14 +35,14 @@ use skerry_proto::types::Ts;
 use super::planted::Planted;
 use crate::mvcc::Key;
 
-/// All lines of a store.
+/// All wait queues of a store.
 #[derive(Default)]
 pub struct LockWaits {
     /// Nothing is awaited or sent under it.
     lines: Mutex<Lines>,
 }
 
-/// **Invariant.** No line is empty, and `places` has exactly who stands in lines.
+/// **Invariant.** No queue is empty, and `places` lists exactly the waiters in the queues.
 #[derive(Default)]
 struct Lines {
     /// Numbers the waits; never used twice.
@@ -49,7 +50,7 @@ struct Lines {
     by_key: BTreeMap<Key, Line>,
     /// Where a transaction waits, and the tag of its request. It may wait at many keys.
     places: BTreeMap<(Ts, u64), (Key, Bytes)>,
-    /// Those of the places that wait for a shared lock.
+    /// The waits that ask for a shared lock.
     sharing: BTreeSet<(Ts, u64)>,
     /// The bug that a test has planted.
     planted: Option<Planted>,
@@ -62,35 +63,31 @@ struct Line {
     waiters: BTreeMap<(Ts, u64), oneshot::Sender<Turn>>,
 }
 
-/// One edge of a circle.
+/// An edge of the wait-for graph.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Edge {
-    /// The transaction that waits.
     pub waiter: Ts,
-    /// The transaction that has the lock.
     pub holder: Ts,
-    /// On this key.
     pub key: Key,
-    /// What the client of the waiting transaction has given with its request: people tell statements apart by it.
+    /// The client's tag for the waiting request, which identifies the statement.
     pub tag: Bytes,
-    /// For how long it has been waiting, as far as is known.
+    /// The wait time so far; 0 if unknown.
     pub waited_ms: u64,
 }
 
 impl LockWaits {
-    /// Nobody waits.
     pub fn new() -> Arc<LockWaits> {
         Arc::new(LockWaits::default())
     }
 
-    /// The same, with a bug.
+    /// Like `new`, with a planted bug.
     pub fn with_planted(planted: Option<Planted>) -> Arc<LockWaits> {
         let lines = Lines { planted, ..Lines::default() };
         Arc::new(LockWaits { lines: Mutex::new(lines) })
     }
 
-    /// Puts `waiter` into the line of `key`, which `holder` has locked. If that would close a circle, answers it: from
-    /// this edge to the one that leads back. The caller has the latch of the key.
+    /// Queues `waiter` for `key`, which `holder` has locked. If that would close a cycle, returns the cycle instead,
+    /// starting with this edge. The caller must hold the key's latch.
     pub fn join(
         self: &Arc<Self>,
         key: &Key,
@@ -120,13 +117,13 @@ impl LockWaits {
         Ok(LockWait { turn, watch: None, _place: Place { waits: self.clone(), place } })
     }
 
-    /// Gives the oldest in the line of `key` its turn: the lock is gone.
+    /// Gives the oldest waiter its turn. Called when the lock on `key` is released.
     pub fn wake(self: &Arc<Self>, key: &Key) {
         let holder = self.holder(key);
         self.hand_on(key, holder.unwrap_or(Ts::ZERO));
     }
 
-    /// The same, with the transaction that had the lock.
+    /// Like `wake`, given the transaction that released the lock.
     fn hand_on(self: &Arc<Self>, key: &Key, released_by: Ts) {
         let mut lines = self.lock();
         let oldest = lines.by_key.get(key).and_then(|line| line.waiters.keys().next().copied());
@@ -138,12 +135,12 @@ impl LockWaits {
         drop(lines);
         if let Some(sender) = sender {
             let turn = Turn { waits: self.clone(), key: Some(key.clone()), released_by };
-            // If the other end has just gone, the turn comes back in the error and is passed on by its drop.
+            // If the waiter has just left, the turn comes back in the error, and dropping it passes it on.
             let _ = sender.send(turn);
         }
     }
 
-    /// Who waits for whom now, by age of the waiter.
+    /// Returns the current wait-for edges, oldest waiter first.
     pub fn edges(&self) -> Vec<Edge> {
         let lines = self.lock();
         let edge = |(&(waiter, _), (key, tag)): (&(Ts, u64), &(Key, Bytes))| {
@@ -153,19 +150,19 @@ impl LockWaits {
         lines.places.iter().map(edge).collect()
     }
 
-    /// The transaction that has a key; nothing if no request waits for it.
+    /// Returns the holder of `key`, or `None` if no request waits for it.
     fn holder(&self, key: &Key) -> Option<Ts> {
         self.lock().by_key.get(key).map(|line| line.holder)
     }
 
-    /// Whether a request waits that wants `key` for itself.
+    /// Whether any request is waiting for an exclusive lock on `key`.
     pub fn has_writer(&self, key: &Key) -> bool {
         let lines = self.lock();
         let mut places = lines.by_key.get(key).into_iter().flat_map(|line| line.waiters.keys());
         places.any(|place| !lines.sharing.contains(place))
     }
 
-    /// How many requests wait.
+    /// The number of waiting requests.
     pub fn waiting(&self) -> usize {
         self.lock().places.len()
     }
@@ -187,9 +184,9 @@ impl Lines {
         sender
     }
 
-    /// The shortest way along waiting edges from one transaction to another.
+    /// Returns the shortest path of wait-for edges from one transaction to another.
     fn path(&self, from: Ts, to: Ts) -> Option<Vec<Edge>> {
-        // By which edge a transaction was reached.
+        // Breadth-first search, recording the edge by which each transaction was reached.
         let mut reached: BTreeMap<Ts, Edge> = BTreeMap::new();
         let mut next = VecDeque::from([from]);
         while let Some(waiter) = next.pop_front() {
@@ -224,29 +221,27 @@ pub trait Detecting: Send + Sync {
     fn watch(&self, waiting: Waiting) -> Watch;
 }
 
-/// See [`Detecting::watch`].
+/// See [`DeadlockWatcher::watch`].
 pub type Watch = Pin<Box<dyn Future<Output = Vec<Edge>> + Send>>;
 
-/// A wait, for whoever watches it.
+/// Describes a wait to a [`DeadlockWatcher`].
 #[derive(Clone)]
 pub struct Waiting {
-    /// The transaction that waits.
     pub waiter: Ts,
-    /// For this key.
     pub key: Key,
-    /// Of its request.
+    /// The client's tag for the request.
     pub tag: Bytes,
     waits: Arc<LockWaits>,
 }
 
 impl Waiting {
-    /// For whom it waits now; nothing if it does no more.
+    /// Returns the key's current holder, or `None` if its queue is gone.
     pub fn holder(&self) -> Option<Ts> {
         self.waits.holder(&self.key)
     }
 }
 
-/// A place in the line of a key, given up on drop.
+/// A place in a key's wait queue, given up on drop.
 pub struct LockWait {
     turn: oneshot::Receiver<Turn>,
     watch: Option<Watch>,
@@ -254,12 +249,12 @@ pub struct LockWait {
 }
 
 impl LockWait {
-    /// Notes that it waits for a shared lock, and so keeps no other sharer out.
+    /// Marks this as a wait for a shared lock, which does not hold back other shared requests.
     pub fn shares(&self) {
         self._place.waits.lock().sharing.insert(self._place.place);
     }
 
-    /// The same, watched.
+    /// Has `watcher` check this wait for deadlocks.
     pub fn watched(
         self,
         detecting: &dyn Detecting,
@@ -275,7 +270,7 @@ impl LockWait {
     /// Waits for the turn, or until it turns out that it would never come.
     pub async fn turn_or_circle(mut self) -> std::result::Result<Turn, Vec<Edge>> {
         poll_fn(|task| {
-            // First the turn: a circle that is open again is none.
+            // Poll the turn first: if it has come, any reported cycle is already broken.
             if let Poll::Ready(turn) = Pin::new(&mut self.turn).poll(task) {
                 return Poll::Ready(Ok(turn.expect(LEAVES)));
             }
@@ -308,18 +303,18 @@ impl Drop for Place {
     }
 }
 
-/// The right to be the next to ask for the lock of a key.
+/// The right to request a key's lock next. Dropping it wakes the next waiter.
 pub struct Turn {
     waits: Arc<LockWaits>,
-    /// Empty when the turn was used.
+    /// `None` if there is nothing to pass on.
     key: Option<Key>,
     /// The transaction that had the lock.
     released_by: Ts,
 }
 
 impl Turn {
-    /// The key is locked again, by `holder`: the others go on waiting, for that one. Only what it has asked twice has
-    /// its turn, too.
+    /// Consumes the turn without passing it on, because `holder` has locked the key. The queue now waits for `holder`,
+    /// except for duplicate requests of `holder` itself, which are woken.
     pub fn keep(mut self, holder: Ts) {
         let Some(key) = self.key.take() else { return };
         let mut lines = self.waits.lock();
@@ -330,13 +325,12 @@ impl Turn {
         let senders: Vec<_> = own.into_iter().filter_map(|place| lines.leave(place)).collect();
         drop(lines);
         for sender in senders {
-            // It has nothing to pass on: the lock is there.
+            // No key: the lock is held, so this turn must not be passed on.
             let (waits, released_by) = (self.waits.clone(), self.released_by);
             let _ = sender.send(Turn { waits, key: None, released_by });
         }
     }
 
-    /// Of which key.
     pub fn key(&self) -> Option<&Key> {
         self.key.as_ref()
     }
@@ -430,7 +424,7 @@ mod tests {
         );
     }
 
-    /// Says what it was told to.
+    /// Always reports the given cycle.
     struct Found(Vec<Edge>);
 
     impl Detecting for Found {
@@ -466,7 +460,7 @@ mod tests {
         assert!(circle.is_err(), "30 waits for 20 now");
     }
 
-    /// The newer one had no turn: it came when the key was free for a moment.
+    /// The new holder never queued: it arrived while the key was briefly free.
     #[test]
     fn whoever_finds_a_new_owner_says_so_to_all_in_the_line() {
         let waits = LockWaits::new();
@@ -483,7 +477,7 @@ mod tests {
         let (mut next, _behind) = (wait(&waits, "k", 10, 20), wait(&waits, "k", 10, 30));
         waits.wake(&key("k"));
         let turn = poll(&mut next).expect("its turn");
-        // Before the next one has the lock the former owner wants what the other one has.
+        // Before the woken waiter takes the lock, the old holder requests a key of the remaining waiter.
         assert!(waits.join(&key("m"), Ts::from(30), Ts::from(10), &Bytes::new()).is_ok());
         let circle = waits.join(&key("n"), Ts::from(30), Ts::from(20), &Bytes::new());
         assert!(circle.is_err(), "30 waits for 20, which has the turn");

@@ -1,48 +1,48 @@
-//! Transactions: Percolator's commands, each a function of a view and of what it was asked for.
+//! Transactions: Percolator's commands, each a function of a request and a view.
 //!
-//! A transaction is known by its start timestamp. It reads at that timestamp, then writes in two phases: *prewrite*
-//! locks all keys and stores the values, *commit* turns the locks into records, the primary key's first. Whoever
-//! meets a lock asks at its primary key what became of the transaction. `docs/transactions.md` tells the whole story.
+//! A transaction is identified by its start timestamp. It reads at that timestamp, then writes in two phases:
+//! *prewrite* locks all keys and stores the values, and *commit* turns the locks into records, primary key first. A
+//! client that hits a lock looks up the owner's status at the primary key. See [`crate::mvcc`] for an example, and
+//! `docs/transactions.md` for the whole protocol.
 //!
 //! # The commands
 //!
-//! | file | commands | answers |
+//! | file | commands | purpose |
 //! | --- | --- | --- |
-//! | [`get`], [`scan`] | Get, BatchGet, Scan | values at a timestamp |
-//! | [`prewrite`] | Prewrite, with async commit and in one phase | locked, or committed at once |
-//! | [`pipelined`] | Flush, BufferBatchGet | locked once more; the transaction's own changes |
-//! | [`commit`], [`rollback`] | Commit; BatchRollback, Cleanup | the end |
-//! | [`check_txn_status`], [`check_secondary_locks`] | what became of a transaction | ... and it is decided now |
-//! | [`resolve_lock`] | ResolveLock by keys, and a walk over a region | locks turned into their end |
-//! | [`heartbeat`] | TxnHeartBeat | a longer life |
-//! | [`pessimistic_lock`], [`pessimistic_rollback`] | locks in advance | locked, or whom to wait for |
-//! | [`scan_lock`], [`history`] | ScanLock, MvccGetByKey, MvccGetByStartTs | what lies there |
-//! | [`read_index`] | ReadIndex | how far another replica must be, to read |
-//! | [`delete_range`], [`garbage`] | DeleteRange, UnsafeDestroyRange, GC | less lies there |
+//! | [`get`], [`scan`] | Get, BatchGet, Scan | read values at a timestamp |
+//! | [`prewrite`] | Prewrite, including async and one-phase commit | lock keys, or commit at once |
+//! | [`pipelined`] | Flush, BufferBatchGet | prewrite incrementally, and read those writes back |
+//! | [`commit`], [`rollback`] | Commit; BatchRollback, Cleanup | finish a transaction |
+//! | [`check_txn_status`], [`check_secondary_locks`] | CheckTxnStatus, CheckSecondaryLocks | find or force an outcome |
+//! | [`resolve_lock`] | ResolveLock, by keys or for a region | commit or roll back leftover locks |
+//! | [`heartbeat`] | TxnHeartBeat | extend a lock's TTL |
+//! | [`pessimistic_lock`], [`pessimistic_rollback`] | PessimisticLock, PessimisticRollback | reserve and release keys |
+//! | [`scan_lock`], [`history`] | ScanLock, MvccGetByKey, MvccGetByStartTs | inspect locks and versions |
+//! | [`read_index`] | ReadIndex | find the index that a replica must apply before reading |
+//! | [`delete_range`], [`garbage`] | DeleteRange, UnsafeDestroyRange, GC | remove data |
 //!
 //! # How a command runs
 //!
-//! Whoever runs commands (the [`executor`]) does this, and needs to know nothing else about them:
+//! The [`executor`] runs commands through three traits:
 //!
-//! 1. Reads ([`ReadCommand`]): refuse a timestamp that nobody was given ([`horizon`]); `prepare` with the store's
-//!    [`Concurrency`]; take a view; refuse what is below the safe point ([`crate::gc::SafePoints`]); `run`.
-//! 2. Writes ([`WriteCommand`]): refuse such a timestamp; take the latches of `keys`; `prepare`; take a view; let in
-//!    what may lock, until its write has ended; if the command needs it, see that `max_ts` is fresh for this view, or
-//!    make it so and begin again; `run`; if it adds data, see that disks have room; write [`Effect::batch`] with the
-//!    view's term; then drop [`Effect::published`] and the latches, wake whoever waits for [`Effect::released`], and
-//!    give the answer.
-//! 3. Commands for a whole region ([`Steps`]): take a view without latches and ask for the `next` command, run it as
-//!    above, and so on until there is none.
+//! 1. Reads ([`ReadCommand`]): reject a timestamp that was never issued ([`horizon`]); `prepare` with the store's
+//!    [`Concurrency`]; take a view; reject a read below the safe point ([`crate::gc::SafePoints`]); `run`.
+//! 2. Writes ([`WriteCommand`]): check timestamps likewise; latch the `keys`; `prepare`; take a view; get a safe point
+//!    admission if the command may lock; refresh `max_ts` and start over if necessary; `run`; check disk space if it
+//!    adds data; write [`Effect::batch`] with the view's term; drop [`Effect::published`], the latches and the
+//!    admission; wake the waiters for [`Effect::released`]; return the answer.
+//! 3. Region-wide commands ([`Steps`]): take a view without latches, get the `next` command, run it as above, and
+//!    repeat until there is none.
 //!
-//! **Invariant.** A command reads only keys whose latches are held, or that no decision depends on. So between its view
-//! and its write nothing that it relied on has changed.
+//! **Invariant.** A command bases its decision only on keys whose latches it holds. So nothing it relies on changes
+//! between its view and its write.
 //!
-//! **Invariant.** Every command may arrive twice, late, and in any order: it answers the same and does nothing the
-//! second time, or refuses.
+//! **Invariant.** Any command may arrive twice, late, or out of order. A duplicate either returns the same result
+//! without changing anything, or fails.
 //!
-//! What a command does not do: it waits for nobody, takes no latches, proposes nothing, and knows no clock: all
-//! timestamps come with it. Latches and waiting are the executor's, with [`freshness`], [`horizon`],
-//! [`lock_waits`], [`patience`], [`resolved`], [`telling`] and [`deadlock`] beside it.
+//! What a command does not do: it never waits, takes latches, proposes, or reads a clock; all timestamps come with the
+//! request. Latches and waiting belong to the executor, helped by [`freshness`], [`horizon`], [`lock_waits`],
+//! [`lock_retry`], [`resolved`], [`deadlock_reporter`] and [`deadlock`].
 
 use std::sync::Arc;
 
@@ -93,49 +93,46 @@ pub use horizon::Timestamps;
 
 /// A command that writes nothing.
 pub trait ReadCommand {
-    /// What it answers.
     type Answer;
 
-    /// At which timestamp it shows data. Not below the safe point: there versions may be gone.
+    /// The timestamp at which the command reads data, if any. It must not be below the safe point.
     fn reads_at(&self) -> Option<Ts> {
         None
     }
 
-    /// At which timestamp it looks: nothing that it has not seen may be committed at or below it later.
+    /// The timestamp to raise `max_ts` to, so that no change the command has missed can commit at or below it.
     fn raises_to(&self) -> Ts;
 
     /// Looks at locks in memory, when `max_ts` is raised.
     fn meet_locks(&mut self, concurrency: &Concurrency) -> Result<()>;
 
-    /// Raises `max_ts` and looks at locks in memory. Always before the view is taken.
+    /// Raises `max_ts` and checks the in-memory locks. Must be called before the view is taken.
     fn prepare(&mut self, concurrency: &Concurrency) -> Result<()> {
         concurrency.raise_max_ts(self.raises_to());
         self.meet_locks(concurrency)
     }
 
-    /// How it reads, if any replica may serve it; none if only the leader may.
+    /// Returns the read rules if any replica may serve the command, or `None` if only the leader may.
     fn replica_rules(&mut self) -> Option<&mut ReadRules> {
         None
     }
 
-    /// Reads.
     fn run(&self, view: &RegionView) -> Result<Self::Answer>;
 }
 
 /// A command that may write.
 pub trait WriteCommand {
-    /// What it answers.
     type Answer;
 
     /// For logs and metrics.
     fn name(&self) -> &'static str;
 
-    /// The keys that it reads and writes: all must be in the region, and their latches be held from before the view
-    /// until after the write. May name a key twice.
+    /// The keys that the command reads and writes, possibly with duplicates. All must be in the region, and latched
+    /// from before the view until after the write.
     fn keys(&self) -> Vec<Key>;
 
-    /// The transaction for which it may lock or write something new. That must have begun above the safe point: what
-    /// would tell it of conflicts, and of its own end, may be gone.
+    /// The transaction for which the command may create locks or versions. It must have started above the safe point,
+    /// or the records of its conflicts and of its own outcome may be gone.
     fn locks_for(&self) -> Option<Ts> {
         None
     }
@@ -146,36 +143,36 @@ pub trait WriteCommand {
         self.raises_to().max(self.locks_for().unwrap_or(Ts::ZERO))
     }
 
-    /// Whether it brings values. Such a command is refused while a disk is nearly full; all others are few bytes, and
-    /// end transactions or delete.
+    /// Whether the command writes values, and so is rejected while a disk is nearly full. All other commands are small,
+    /// and finish transactions or delete data.
     fn adds_data(&self) -> bool {
         false
     }
 
-    /// Whether it may choose a commit timestamp by itself. Then the store must know a timestamp above all reads that
-    /// former leaders of the region have answered, learned in this term and for this version of the region.
+    /// Whether the command may choose a commit timestamp. If so, `max_ts` must have been refreshed in this term and
+    /// region version, to cover the reads served by earlier leaders.
     fn needs_fresh_max_ts(&self) -> bool {
         false
     }
 
-    /// At which timestamp it reads what must stay true; 0 if it does not.
+    /// The timestamp to raise `max_ts` to, if the command reads something that must stay true. Otherwise 0.
     fn raises_to(&self) -> Ts {
         Ts::ZERO
     }
 
-    /// Raises `max_ts` for what it is about to read. Always before the view is taken.
+    /// Raises `max_ts`. Must be called before the view is taken.
     fn prepare(&self, concurrency: &Concurrency) {
         concurrency.raise_max_ts(self.raises_to());
     }
 
-    /// Decides, for keys that are in the region.
+    /// Computes the command's effect. All keys are known to be in the region.
     fn decide(
         &self,
         view: &RegionView,
         concurrency: &Arc<Concurrency>,
     ) -> Result<Effect<Self::Answer>>;
 
-    /// Refuses keys of other regions and decides.
+    /// Rejects keys outside the region, then calls `decide`.
     fn run(
         &self,
         view: &RegionView,
@@ -188,55 +185,53 @@ pub trait WriteCommand {
     }
 }
 
-/// A command for a whole region, as a row of commands for some of its keys each. What it finds without latches is only
-/// where to look: each command looks again.
+/// A region-wide command, split into a series of commands for a few keys each. The search runs without latches and only
+/// selects keys; each command rechecks them.
 pub trait Steps {
-    /// What it consists of.
     type Command: WriteCommand;
 
-    /// The command to run next; nothing when all is done.
+    /// Returns the next command, or `None` when done.
     fn next(&mut self, view: &RegionView) -> Result<Option<Self::Command>>;
 }
 
-/// What a command wants done.
+/// The result of a write command, for the executor to carry out.
 #[derive(Debug)]
 pub struct Effect<A> {
     /// To be written with the view's term. Nothing needs to be written if it is empty.
     pub batch: WriteBatch,
-    /// To be answered when the batch is durable.
+    /// Returned once the batch is durable.
     pub answer: A,
     /// Locks that are in memory until the batch is durable.
     pub published: Option<Published>,
-    /// Locks that are gone when the batch is durable, for those who wait for them.
+    /// Locks that the batch removes. Their waiters are woken once it is durable.
     pub released: Vec<Released>,
 }
 
 impl<A> Effect<A> {
-    /// Nothing is to be written.
+    /// An effect that writes nothing.
     pub fn answer(answer: A) -> Effect<A> {
         Effect { batch: WriteBatch::new(), answer, published: None, released: Vec::new() }
     }
 }
 
-/// A lock that a command takes away.
+/// A lock that a command removes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Released {
-    /// The key that was locked.
     pub key: Key,
-    /// The transaction that had it.
+    /// The transaction that held the lock.
     pub start_ts: Ts,
     /// When that transaction committed; 0 if it did not.
     pub commit_ts: Ts,
 }
 
-/// The data keys between two user keys; an empty `end` is no bound.
+/// Converts a range of user keys to data keys. An empty `end` is unbounded.
 pub(crate) fn range_of(start: &[u8], end: &[u8]) -> KeyRange {
     let (start, end) = (encode_bound(start), encode_bound(end));
     let (start, end) = data_range(&start, &end);
     KeyRange { start, end }
 }
 
-/// The part of the data keys between two user keys that lies in the region.
+/// Like [`range_of`], clamped to the region.
 pub(crate) fn range_in(view: &RegionView, start: &[u8], end: &[u8]) -> Option<KeyRange> {
     let (start, end) = (encode_bound(start), encode_bound(end));
     view.clamp(DataSpace::Main, &KeyBounds::new(&start, &end))

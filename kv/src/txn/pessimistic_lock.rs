@@ -1,23 +1,21 @@
 //! PessimisticLock: reserves keys before they are written, so that a statement sees their newest version and keeps it.
 //!
-//! All keys of a request are locked or none. For each key, in this order:
+//! A request locks all its keys or none. Each key is checked in this order:
 //!
-//! 1. Another transaction's lock: the request may wait for it ([`PessimisticLocked::Wait`]); who waits and how long
-//!    is up to the executor.
-//! 2. The own lock: fine, its `for_update_ts` and life are raised.
-//! 3. A version newer than `for_update_ts`: a conflict, and the client asks again with a newer timestamp. With
-//!    *force*, the lock is taken nevertheless, at that version's timestamp, and its value is answered.
-//! 4. A rollback of the own transaction: it is over, somebody gave it up.
-//! 5. A value where none may be: the key exists.
-//! 6. Otherwise it is locked; where a key without value shall stay free, it is left so.
+//! 1. Another transaction's lock: the request may wait ([`PessimisticLocked::Wait`]), which the executor handles.
+//! 2. The transaction's own lock: raise its `for_update_ts` and TTL.
+//! 3. A version newer than `for_update_ts`: a conflict, and the client retries with a newer timestamp. With *force*,
+//!    the key is locked anyway, at that version's timestamp, and its value is returned.
+//! 4. The transaction's own rollback record: fail, because the transaction is over.
+//! 5. A value where the key must be absent: fail, because the key exists.
+//! 6. Otherwise lock the key, unless it has no value and `lock_only_if_exists` is set.
 //!
-//! A request that has waited is told of a conflict when its turn comes, as with TiKV, also where nothing was written
-//! ([`PessimisticLock::must_ask_again`]): its client counts on that to run the statement again at a new timestamp. With
-//! *force* it gets the lock.
+//! As in TiKV, a request that has waited gets a conflict when its turn comes, even if nothing was written
+//! ([`PessimisticLock::retry_error`]). Clients rely on this to rerun the statement at a new timestamp. With *force*,
+//! the request gets the lock instead.
 //!
-//! A request for a shared lock ([`crate::mvcc::shared`]) joins other holders of one instead of waiting, unless a
-//! writer waits there already: a stream of sharers would starve it. A shared lock becomes exclusive only for its last
-//! holder.
+//! A request for a shared lock ([`crate::mvcc::shared`]) joins the existing holders, unless a writer is already
+//! waiting: a stream of shared requests would starve it. Only a sole holder can make a shared lock exclusive.
 
 use std::borrow::Cow;
 use std::collections::BTreeSet;
@@ -34,30 +32,27 @@ use crate::mvcc::shared::HOLDERS_MAX;
 use crate::mvcc::{Changes, Key, Lock, LockKind, Reader, TxnRecord, Write, WriteKind};
 use crate::storage::RegionView;
 
-/// See the head of this file.
 #[derive(Clone, Debug)]
 pub struct PessimisticLock {
     /// The keys, and whether each must not exist.
     pub keys: Vec<(Key, bool)>,
     /// The user key whose lock decides for the whole transaction.
     pub primary: Bytes,
-    /// Which transaction.
     pub start_ts: Ts,
-    /// Milliseconds after the physical part of `start_ts` for which the lock lives.
+    /// The lock's TTL, counted from the physical part of `start_ts`.
     pub ttl_ms: u64,
     /// The newest version that the statement has seen.
     pub for_update_ts: Ts,
     /// Lower bound of the commit timestamp; 0 for none.
     pub min_commit_ts: Ts,
-    /// Answer the values.
     pub return_values: bool,
-    /// Answer whether there are values.
+    /// Return whether each key has a value.
     pub check_existence: bool,
     /// Leave keys without a value unlocked.
     pub lock_only_if_exists: bool,
-    /// Lock also over a newer version. One key only.
+    /// Lock even if there is a newer version. Allowed for a single key only.
     pub force: bool,
-    /// Rather be refused than wait, also where a wait would close a circle.
+    /// Fail with the blocking lock instead of waiting, even if the wait would be a deadlock.
     pub no_wait: bool,
     /// Whether other transactions may hold the keys too.
     pub mode: LockMode,
@@ -71,7 +66,7 @@ pub enum LockMode {
     Exclusive,
     /// Together with others that do not write them either.
     Shared {
-        /// Keys whose holders may not be joined, because a writer waits there. The executor fills it in.
+        /// Keys whose holders must not be joined, because a writer is waiting. Filled in by the executor.
         queued: BTreeSet<Key>,
     },
 }
@@ -87,10 +82,10 @@ impl LockMode {
     }
 }
 
-/// What came of it.
+/// The result of a [`PessimisticLock`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum PessimisticLocked {
-    /// In the order of the request.
+    /// One result per key, in request order.
     Done(Vec<KeyLocked>),
     /// Another transaction's lock is in the way. Nothing was written; run the command again when the lock is gone.
     Wait {
@@ -101,14 +96,14 @@ pub enum PessimisticLocked {
     },
 }
 
-/// What came of one key.
+/// The result for one key.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct KeyLocked {
-    /// Its newest value, if it was asked for or the lock was taken over a newer version.
+    /// The newest value, if it was requested or the lock was forced over a newer version.
     pub value: Option<Bytes>,
     /// Whether it has a value, if that is known.
     pub exists: Option<bool>,
-    /// When the newer version was committed over which the lock was taken; 0 if there is none.
+    /// The commit timestamp of the newer version that the lock was forced over; 0 if there is none.
     pub locked_with_conflict_ts: Ts,
 }
 
@@ -127,8 +122,7 @@ impl WriteCommand for PessimisticLock {
         Some(self.start_ts)
     }
 
-    /// The request reads the newest values at `for_update_ts`, and its answer must stay true: also that of a check
-    /// that a key does not exist.
+    /// The request reads values, or checks their absence, at `for_update_ts`. That result must stay true.
     fn raises_to(&self) -> Ts {
         self.for_update_ts
     }
@@ -184,7 +178,7 @@ impl PessimisticLock {
             let text = "a lock that is taken over newer versions is for one key";
             return Err(Error::Invalid(text.to_string()));
         }
-        // Earlier than the start it may be: what was written between the two is a conflict like any other.
+        // `for_update_ts` may be below `start_ts`. A write between the two is an ordinary conflict.
         if self.for_update_ts == Ts::ZERO {
             let text = "a pessimistic lock needs a for_update_ts";
             return Err(Error::Invalid(text.to_string()));
@@ -192,7 +186,7 @@ impl PessimisticLock {
         Ok(())
     }
 
-    /// A request that was repeated, or a later statement.
+    /// Handles a key that the transaction has already locked: a duplicate request, or a later statement.
     fn lock_again(
         &self,
         reader: &mut Reader<'_>,
@@ -207,13 +201,13 @@ impl PessimisticLock {
         if !self.is_shared() && !lock.other_holders().is_empty() {
             return Err(Error::StillShared { key: key.user_key()? });
         }
-        // The answer to the first request was lost: it had been locked over a newer version.
+        // An earlier attempt forced the lock over a newer version, but its response was lost.
         let was_forced = self.force && lock.for_update_ts > self.for_update_ts;
         let for_update_ts = self.for_update_ts.max(lock.for_update_ts);
         let newest = reader.get_write(key, for_update_ts)?;
         let conflict_ts = if was_forced { lock.for_update_ts } else { Ts::ZERO };
         let result = self.result(reader, key, must_not_exist, newest, conflict_ts)?;
-        // A later statement may have chosen another primary key, after its first one was refused that key.
+        // A later statement may have chosen a new primary key, if the first statement failed to lock the old one.
         let is_later = self.for_update_ts > lock.for_update_ts;
         let raised = Lock {
             primary: if is_later { self.primary.clone() } else { lock.primary.clone() },
@@ -242,7 +236,7 @@ impl PessimisticLock {
         let conflict_ts = newer.as_ref().map_or(Ts::ZERO, |(commit_ts, _)| *commit_ts);
         let is_older = newest.as_ref().is_none_or(|(commit_ts, _)| *commit_ts < self.start_ts);
         if !is_older {
-            // A record of this transaction itself: the request is late, somebody has ended it.
+            // If the transaction has its own record here, it is already over and this request is late.
             let record = reader.txn_record(key, self.start_ts)?;
             if !matches!(record, TxnRecord::None { .. }) {
                 return Err(Error::TxnIsOver { key: key.user_key()?, start_ts: self.start_ts });
@@ -257,7 +251,8 @@ impl PessimisticLock {
             None => None,
         };
         let exists = data.is_some();
-        // Over a newer version nothing is promised that is not locked: the statement has to run again.
+        // A forced request that would leave the key unlocked can promise nothing about the newer version, so the
+        // statement must run again.
         let is_refused = if exists { must_not_exist } else { self.lock_only_if_exists };
         if let Some((commit_ts, write)) = newer.filter(|_| is_refused) {
             return Err(self.conflict(key, commit_ts, &write)?);

@@ -1,7 +1,7 @@
-//! PessimisticRollback: releases locks that were taken in advance, without a trace: the transaction may lock these keys
-//! again, or end without them.
+//! PessimisticRollback: releases pessimistic locks without leaving a record. The transaction may lock these keys again,
+//! or finish without them.
 //!
-//! Clients name keys, or none: then the region is searched for all pessimistic locks of the transaction
+//! If the client names no keys, the region is searched for all pessimistic locks of the transaction
 //! ([`PessimisticRollbackRegion`]).
 
 use std::sync::Arc;
@@ -19,11 +19,9 @@ use crate::storage::RegionView;
 /// Releases the locks of some keys.
 #[derive(Clone, Debug)]
 pub struct PessimisticRollback {
-    /// The keys.
     pub keys: Vec<Key>,
-    /// Which transaction.
     pub start_ts: Ts,
-    /// Locks that were taken with a later one stay: the request that took them came after this one.
+    /// Locks with a higher `for_update_ts` stay, because a later request took them.
     pub for_update_ts: Ts,
 }
 

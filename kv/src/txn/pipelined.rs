@@ -1,11 +1,11 @@
 //! Pipelined transactions: too large for their client's memory, they prewrite while they run.
 //!
 //! 1. The client *flushes* its changes from time to time. A flush is a prewrite with a generation
-//!    ([`super::prewrite::Way::Pipelined`]); it replaces the locks of earlier generations.
+//!    ([`super::prewrite::CommitMode::Pipelined`]); it replaces the locks of earlier generations.
 //! 2. It reads its own changes back from these locks ([`BufferBatchGet`]).
 //! 3. It commits the primary key, and has all other locks resolved region by region ([`super::resolve_lock`]).
 //!
-//! **Invariant.** The generation of a lock never falls: a flush that comes late changes nothing.
+//! **Invariant.** A lock's generation never decreases, so a delayed flush changes nothing.
 //!
 //! What it does not do: there is no scan over what was flushed, and no pessimistic lock.
 
@@ -23,17 +23,16 @@ use crate::storage::RegionView;
 pub struct BufferBatchGet {
     /// The keys, in any order.
     pub keys: Vec<Key>,
-    /// Which transaction.
     pub start_ts: Ts,
-    /// Bytes after which the request is refused: its answer is in memory as a whole.
+    /// The request fails if its reply, which is built in memory, exceeds this size.
     pub reply_bytes_max: usize,
 }
 
 impl ReadCommand for BufferBatchGet {
-    /// The keys that the transaction has changed, in the order of the request. One that it has deleted has no value.
+    /// The keys that the transaction has changed, in request order. A deleted key has no value.
     type Answer = Vec<(Key, Option<Bytes>)>;
 
-    /// Below the safe point its locks may have been rolled back, which must not read as *never written*.
+    /// Below the safe point the locks may have been rolled back, which must not look like "never written".
     fn reads_at(&self) -> Option<Ts> {
         Some(self.start_ts)
     }

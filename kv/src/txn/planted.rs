@@ -1,52 +1,50 @@
-//! Bugs of transactions that a test plants, to show that the simulator would find them.
+//! Transaction bugs that tests plant, to show that the simulator would find them.
 //!
-//! Each sits where it would really be made. A store's executor is given at most one
-//! ([`TxnStore::with_planted`](super::TxnStore::with_planted)), and never one outside of tests: there the question is
-//! one comparison. `docs/testing.md` has the table of what caught which.
+//! Each is placed where the real mistake would be made. An executor has at most one
+//! ([`TxnStore::with_planted`](super::TxnStore::with_planted)), and none in production, where each check costs one
+//! comparison. `docs/testing.md` lists which check catches which bug.
 
-/// A bug.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Planted {
-    /// A rollback takes the lock away and leaves no record.
+    /// A rollback removes the lock but leaves no record.
     RollbackForgotten,
-    /// A rollback on which an answer rests may be taken away by a later one.
+    /// A rollback that another transaction relies on can be removed by a later one.
     RollbackUnprotected,
     /// Reads do not raise `max_ts`.
     MaxTsNotRaised,
-    /// Shortcut commits choose the timestamp of the newest read, instead of one above it.
+    /// Async and one-phase commits choose `max_ts` itself, instead of a timestamp above it.
     CommitAtRead,
-    /// Timestamps that the scheduler has not given are read at.
+    /// Timestamps that the scheduler has not issued are accepted.
     HorizonForgotten,
-    /// Shortcut commits are decided without knowing what former leaders have read.
+    /// Async and one-phase commits ignore the reads served by earlier leaders.
     MaxTsNotFresh,
-    /// A one-phase commit passes over the locks of others.
+    /// A one-phase commit ignores other transactions' locks.
     OnePhaseIgnoresLock,
-    /// Latches are given back when a command has decided, before its write is in.
+    /// Latches are released before the command's write completes.
     LatchReleasedEarly,
     /// A write does not carry the term of the view that it was computed from.
     StaleTerm,
-    /// Of all who stand in the line of a key only the first is an edge of the graph.
+    /// Only the first waiter in each queue counts as an edge of the wait-for graph.
     DeadlockEdgeForgotten,
-    /// The detector of the cluster keeps a wait as it was told first: that the lock has changed hands is forgotten.
+    /// The cluster's detector does not update an edge when the lock changes hands.
     DetectorEdgeForgotten,
-    /// Who ends old locks takes each transaction for dead, and does not ask at its primary key.
+    /// GC rolls back old locks without checking their transaction's status at the primary key.
     ResolveUnasked,
     /// Versions are dropped up to the newest read instead of the safe point.
     CollectAboveSafePoint,
-    /// A flush that comes late replaces what a later one has written.
+    /// A delayed flush overwrites a later one.
     GenerationIgnored,
-    /// The first holder of a shared lock that ends takes the locks of all with it.
+    /// The first holder to release a shared lock releases it for all holders.
     SharersForgotten,
-    /// A resolved timestamp passes the locks of its region.
+    /// A resolved timestamp advances past the locks of its region.
     ResolvedPastLocks,
     /// A leader resolves a timestamp without a majority.
     ResolvedUnconfirmed,
-    /// A follower takes a resolved timestamp before it has applied what belongs to it.
+    /// A follower adopts a resolved timestamp before it has applied the matching index.
     ResolvedUnapplied,
 }
 
 impl Planted {
-    /// All of them.
     pub const ALL: [Planted; 18] = [
         Planted::RollbackForgotten,
         Planted::RollbackUnprotected,

@@ -1,12 +1,11 @@
-//! ReadIndex: up to which index must another replica of the region have applied before it may answer a read of a
-//! transaction?
+//! ReadIndex: returns the index that another replica must have applied before it may serve a transactional read.
 //!
-//! It is asked at the leader, as a read: it raises `max_ts`, so that nothing commits at or below the read's timestamp
-//! any more that is not in the log yet, and is refused by a lock that is only in memory. After that, all that the read
-//! may have to see is applied here, since it was acknowledged, or stands as a lock; the leader's applied index says so.
+//! It runs on the leader, as a read. It raises `max_ts`, so that nothing outside the log can still commit at or below
+//! the read timestamp, and it fails on a blocking in-memory lock. Every write that the read must see is then applied on
+//! the leader, as an acknowledged commit or as a lock, so the leader's applied index is enough.
 //!
-//! What it does not do: it promises nothing about reads without a timestamp. Another replica may have applied more than
-//! its leader; raft's own ReadIndex keeps the leader from falling behind that.
+//! What it does not do: it guarantees nothing for reads without a timestamp. A follower may have applied more than its
+//! leader; only raft's own ReadIndex keeps the leader from falling behind that.
 
 use bytes::Bytes;
 use prost::Message as _;
@@ -21,17 +20,16 @@ use super::{ReadCommand, range_of};
 use crate::mvcc::ReadRules;
 use crate::storage::RegionView;
 
-/// See the head of this file.
 #[derive(Clone, Debug)]
 pub struct ReadIndex {
-    /// How the read that is to follow reads.
+    /// The rules of the upcoming read.
     pub rules: ReadRules,
-    /// User keys between which it reads.
+    /// The ranges of user keys that it will read.
     pub ranges: Vec<(Bytes, Bytes)>,
 }
 
 impl ReadCommand for ReadIndex {
-    /// 0 on a store without a log.
+    /// The applied index; 0 on a store without a log.
     type Answer = u64;
 
     fn raises_to(&self) -> Ts {

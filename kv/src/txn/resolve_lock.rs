@@ -1,8 +1,8 @@
-//! ResolveLock: ends what dead transactions left, when their end is known from the primary key.
+//! ResolveLock: commits or rolls back leftover locks, once their transaction's outcome is known from its primary key.
 //!
-//! Clients name keys (*lite*), or let the whole region be searched for the locks of one transaction or of many. The
-//! search ([`ResolveRegion`]) looks without latches and makes one [`ResolveLocks`] after the other, each for some
-//! keys; each looks again under its latches, and leaves alone what has ended meanwhile.
+//! Clients either name the keys (*lite*), or have the whole region searched for the locks of some transactions. The
+//! search ([`ResolveRegion`]) runs without latches and yields [`ResolveLocks`] commands for a few keys each. Each
+//! command rechecks its keys under their latches, and skips locks that were resolved meanwhile.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -17,20 +17,18 @@ use super::{Effect, Steps, WriteCommand, range_in};
 use crate::mvcc::{Changes, Key, Lock, Reader};
 use crate::storage::RegionView;
 
-/// Locks that one command ends, so that its latches and its write stay small.
+/// The most locks that one command resolves, to keep its latches few and its write small.
 const LOCKS_IN_A_COMMAND: usize = 256;
 /// Locks that a search looks at before it gives up its view.
 const LOCKS_IN_A_LOOK: usize = 4_096;
 
-/// Transactions and when they committed; 0 for those that were rolled back.
+/// Maps each transaction's start timestamp to its commit timestamp, or to 0 if it was rolled back.
 pub type Ends = BTreeMap<Ts, Ts>;
 
-/// Ends the locks of some transactions at some keys, if they are still there.
+/// Resolves those locks on `keys` that belong to the transactions in `ends`.
 #[derive(Clone, Debug)]
 pub struct ResolveLocks {
-    /// Where.
     pub keys: Vec<Key>,
-    /// How.
     pub ends: Ends,
 }
 
@@ -74,7 +72,7 @@ impl ResolveLocks {
                 commit_ts => ending.commit_lock(key, holder, commit_ts)?,
             }
         }
-        // Each has ended as if it held the key alone, so that the rest of a shared lock is written only once.
+        // Each holder was resolved as if it were alone, which deleted the lock. Write the remaining holders back once.
         if !ended.is_empty()
             && let Some(rest) = Lock::shared_by(left)
         {
@@ -84,15 +82,13 @@ impl ResolveLocks {
     }
 }
 
-/// Ends one transaction at the keys that the client names: *lite*. Other than a search it knows that the transaction
-/// was to write these keys, so a missing lock matters: a rollback is recorded, a commit refused.
+/// Resolves one transaction at the keys that the client names. Unlike a search, it knows that the transaction meant to
+/// write these keys, so a missing lock matters: a rollback leaves a record, and a commit fails.
 #[derive(Clone, Debug)]
 pub struct ResolveLite {
-    /// Where.
     pub keys: Vec<Key>,
-    /// Which transaction.
     pub start_ts: Ts,
-    /// When it committed; 0 if it was rolled back.
+    /// 0 to roll back.
     pub commit_ts: Ts,
 }
 
@@ -141,7 +137,6 @@ pub struct ResolveRegion {
 }
 
 impl ResolveRegion {
-    /// A search for locks of these transactions.
     pub fn new(ends: Ends) -> ResolveRegion {
         ResolveRegion { ends, search: LockSearch::default() }
     }
@@ -166,7 +161,7 @@ pub(super) struct LockSearch {
 }
 
 impl LockSearch {
-    /// The next keys whose locks are `wanted`; may be none although there are more. Nothing at the end.
+    /// Returns the next keys with `wanted` locks, or `None` at the end. An empty list does not mean the end.
     pub(super) fn next_keys(
         &mut self,
         view: &RegionView,

@@ -1,7 +1,7 @@
-//! Rollback (which clients call BatchRollback) and Cleanup: give a transaction up.
+//! Rollback (BatchRollback on the wire) and Cleanup: abort a transaction.
 //!
-//! Both leave records also where the transaction has no lock: a prewrite of it that is still on its way must find
-//! that it is too late. Cleanup is an older way of [`super::check_txn_status`] and asks about one key.
+//! Both leave a rollback record even where the transaction has no lock, so that a delayed prewrite fails. Cleanup is
+//! the predecessor of [`super::check_txn_status`], and handles one key.
 
 use std::sync::Arc;
 
@@ -14,12 +14,10 @@ use super::{Effect, Released, WriteCommand};
 use crate::mvcc::{Changes, Key, Reader};
 use crate::storage::RegionView;
 
-/// Gives a transaction up at some keys, as its owner.
+/// Rolls back some keys, on behalf of the transaction's own client.
 #[derive(Clone, Debug)]
 pub struct Rollback {
-    /// The keys.
     pub keys: Vec<Key>,
-    /// Which transaction.
     pub start_ts: Ts,
 }
 
@@ -43,14 +41,12 @@ impl WriteCommand for Rollback {
     }
 }
 
-/// Gives a transaction up at one key, as somebody whom its lock hinders.
+/// Rolls back one key, on behalf of a client that the transaction blocks. Fails if the lock has not expired.
 #[derive(Clone, Debug)]
 pub struct Cleanup {
-    /// The key.
     pub key: Key,
-    /// Which transaction.
     pub start_ts: Ts,
-    /// Against which the lock's life is measured; 0: it is over.
+    /// The time against which the lock's TTL is checked. 0 forces expiry.
     pub current_ts: Ts,
 }
 

@@ -1,7 +1,7 @@
-//! Scan: what a transaction sees of a range, upwards or downwards.
+//! Scan: a transaction's range read, forward or in reverse.
 //!
-//! A locked key is a pair with an error, and the scan goes on behind it. A lock that is only in memory fails the
-//! scan, if it lies where the scan came by: the value behind it is in no view yet.
+//! A locked key is returned as a pair with an error, and the scan continues. A blocking in-memory lock within the
+//! scanned part fails the whole scan, because its value is not in any view yet.
 
 use std::sync::Arc;
 
@@ -20,36 +20,32 @@ use crate::storage::RegionView;
 /// Reads a range.
 #[derive(Clone, Debug)]
 pub struct Scan {
-    /// The lower bound, as the client sent it; inside.
+    /// The inclusive lower bound, as a user key.
     pub start: Bytes,
-    /// The upper bound, outside. Empty, or behind the region: the region's end.
+    /// The exclusive upper bound. If empty or beyond the region, the region's end.
     pub end: Bytes,
-    /// Pairs after which the scan ends.
+    /// The most pairs to return.
     pub limit: usize,
-    /// Bytes of keys and values after which the request is refused: its answer is in memory as a whole.
+    /// The request fails if its reply, which is built in memory, exceeds this size.
     pub reply_bytes_max: usize,
-    /// From high to low.
     pub reverse: bool,
-    /// Without values.
     pub key_only: bool,
-    /// Only every so-many-th pair, beginning with the first; 0 and 1 are all.
+    /// Returns every n-th pair, starting with the first. 0 and 1 return all.
     pub sample_step: usize,
-    /// At which timestamp, and how.
     pub rules: ReadRules,
     in_memory: Vec<(Key, Arc<Lock>)>,
 }
 
-/// What a scan found, and what it did cost.
+/// The result of a [`Scan`].
 #[derive(Debug)]
 pub struct Scanned {
-    /// Keys with their value or with the lock in the way, in the order of the scan.
+    /// Each key with its value or blocking lock, in scan order.
     pub found: Vec<(Key, Result<Version>)>,
-    /// What it did cost.
     pub statistics: Statistics,
 }
 
 impl Scan {
-    /// A scan upwards over all pairs from `start` up to and without `end`.
+    /// Creates a forward scan of `start..end`.
     pub fn new(start: Bytes, end: Bytes, limit: usize, rules: ReadRules) -> Scan {
         Scan {
             start,
@@ -64,8 +60,8 @@ impl Scan {
         }
     }
 
-    /// The part of the range that lies in the region. A scan upwards must begin in the region, where the client
-    /// looked it up; one downwards need only meet it.
+    /// Clamps the range to the region. A forward scan must start in the region, because clients route it by its start.
+    /// A reverse scan only has to overlap the region.
     fn clamp(&self, view: &RegionView) -> Result<KeyRange> {
         let whole = range_of(&self.start, &self.end);
         if !self.reverse {
@@ -78,7 +74,7 @@ impl Scan {
         Ok(range_in(view, &self.start, &self.end).ok_or_else(outside)?)
     }
 
-    /// The first of the locks in memory that lies between the scan's beginning and `last`, if it is in the way.
+    /// Fails if an in-memory lock blocks a key between the scan's start and `last` (`None` for the whole range).
     fn check_memory(&self, range: &KeyRange, last: Option<&Key>) -> Result<()> {
         for (key, lock) in &self.in_memory {
             let is_reached = match last {

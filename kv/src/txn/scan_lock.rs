@@ -1,10 +1,10 @@
-//! ScanLock: lists the locks of transactions that began at or below a timestamp, for whoever is about to end them:
-//! before old versions are dropped no transaction may be left that could still read or commit below.
+//! ScanLock: lists the locks of transactions that started at or below a timestamp, so that the caller can resolve them.
+//! Before old versions are dropped, no transaction may remain that could still read or commit below it.
 //!
-//! Locks that are only in memory are listed too: they will stand when their write is done. Those of one-phase commits
-//! are not: they never stand, and commit above every timestamp that was read, this one included.
+//! In-memory locks are included, since they are about to be written. Those of one-phase commits are not: they are never
+//! written, so there is nothing to resolve.
 //!
-//! Each holder of a shared lock is listed as a lock of its own, which clients of any age can resolve.
+//! Each holder of a shared lock is listed as a separate lock, which even old clients can resolve.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -19,22 +19,20 @@ use super::{ReadCommand, range_in, range_of};
 use crate::mvcc::{Key, Lock};
 use crate::storage::RegionView;
 
-/// See the head of this file.
 #[derive(Clone, Debug)]
 pub struct ScanLock {
-    /// Start timestamps up to and with this.
+    /// The highest start timestamp to include.
     pub max_ts: Ts,
-    /// The lower bound, as the client sent it; empty for the region's.
+    /// The inclusive lower bound, as a user key; empty for the region's start.
     pub start: Bytes,
-    /// The upper bound, outside. Empty, or behind the region: the region's end.
+    /// The exclusive upper bound. If empty or beyond the region, the region's end.
     pub end: Bytes,
-    /// Locks after which the list ends; 0 for all.
+    /// The most locks to return; 0 for all.
     pub limit: usize,
     in_memory: Vec<(Key, Arc<Lock>)>,
 }
 
 impl ScanLock {
-    /// A list of the locks in a range.
     pub fn new(max_ts: Ts, start: Bytes, end: Bytes, limit: usize) -> ScanLock {
         ScanLock { max_ts, start, end, limit, in_memory: Vec::new() }
     }

@@ -1,5 +1,5 @@
-//! Stories about transactions (`scripts/`), told command by command as an executor would run them, over an engine in
-//! memory and one region, whose keys are below `x`.
+//! Transaction scripts (`scripts/`), run command by command as the executor would. They use an in-memory engine and one
+//! region, whose keys are below `x`.
 //!
 //! Timestamps are written as a number, or as milliseconds and a number (`1000.5`); a mutation as `"put a 1"`.
 
@@ -46,7 +46,7 @@ struct World {
     engine: MemoryEngine,
     concurrency: Arc<Concurrency>,
     region: Arc<metapb::Region>,
-    /// A write that is under way: not in the engine yet, its locks in memory.
+    /// A write in flight: its locks are in memory, but it is not in the engine yet.
     under_way: Option<(WriteBatch, Option<Published>)>,
 }
 
@@ -75,7 +75,7 @@ impl World {
         command.run(&self.view())
     }
 
-    /// What a command wants done, which is not done yet.
+    /// Computes a command's effect without applying it.
     fn decide<C: WriteCommand>(&self, command: &C) -> Result<Effect<C::Answer>> {
         command.prepare(&self.concurrency);
         command.run(&self.view(), &self.concurrency)
@@ -91,7 +91,7 @@ impl World {
         Ok((effect.answer, effect.released))
     }
 
-    /// Runs a command for a whole region to its end; answers how many commands it took.
+    /// Runs a region-wide command to completion. Returns the number of steps.
     fn walk<S: Steps>(&self, mut steps: S) -> Result<usize> {
         let mut count = 0;
         while let Some(command) = steps.next(&self.view())? {
@@ -110,7 +110,7 @@ fn keys(users: &[String]) -> Vec<Key> {
     users.iter().map(|user| key(user)).collect()
 }
 
-/// A timestamp of a script.
+/// Parses a script's timestamp.
 fn ts(text: &str) -> Ts {
     let number = |text: &str| text.parse::<u64>().expect("a timestamp is a number or two");
     match text.split_once('.') {
@@ -121,7 +121,7 @@ fn ts(text: &str) -> Ts {
     }
 }
 
-/// A mutation as scripts write it: what, key, and value or assertion.
+/// Parses a script's mutation: operation, key, and value or assertion.
 fn mutation(text: &str, check: &str, expected: &str) -> Mutation {
     let mut words = text.split(' ');
     let mut word = || words.next().unwrap_or_default();
@@ -150,7 +150,7 @@ fn mutation(text: &str, check: &str, expected: &str) -> Mutation {
     Mutation { assertion, pessimistic, expected_for_update_ts, ..Mutation::new(key(user), change) }
 }
 
-/// Whether a command succeeded, and what it said.
+/// A command's output or error.
 type Told = std::result::Result<String, Error>;
 
 impl World {

@@ -1,4 +1,4 @@
-//! Draws what lies in an engine as a grid of keys and times; scripts of commands use it too.
+//! Draws an engine's contents as a grid of keys and timestamps. The transaction scripts use it too.
 
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
@@ -89,7 +89,7 @@ pub(crate) fn cell(write: &Write) -> String {
     if write.overlapped_rollback { cell + " +r" } else { cell }
 }
 
-/// Kind, transaction and value, and what else there is to say.
+/// Formats a lock: kind, transaction, value and any optional fields.
 pub(crate) fn show_lock(lock: &Lock) -> String {
     let mut shown = format!("{:?} {}", lock.kind, number(lock.start_ts)).to_lowercase();
     if let Some(value) = lock.short_value.as_deref().filter(|value| !value.is_empty()) {

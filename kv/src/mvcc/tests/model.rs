@@ -1,5 +1,4 @@
-//! Random histories, read by this module and by the simplest thing that could have the same answers: a list of
-//! records for each key, searched from the beginning for each question.
+//! Compares reads of random histories with a trivial model: a list of records per key, searched linearly.
 
 use std::collections::BTreeMap;
 
@@ -8,14 +7,14 @@ use proptest::prelude::*;
 
 use super::*;
 
-/// Few keys, with one that is another's prefix, one that holds a zero and one of more than a group of the encoding.
+/// A few keys, including a prefix of another, one with a zero byte, and one longer than an encoding group.
 const KEYS: [&str; 6] = ["a", "a\0", "ab", "b", "b1234567x", "c"];
 
-/// Between the timestamps of two records.
+/// The gap between the timestamps of two records.
 const SPACING: u64 = 10;
 
-/// A record: what was done, how long before its commit it began, its value, whether the value is long.
-/// Records stand at multiples of [`SPACING`], so that transactions begin between them.
+/// A record: its kind, the time from start to commit, its value, and whether the value is long. Records are at
+/// multiples of [`SPACING`], so that transactions start between them.
 #[derive(Clone, Debug)]
 struct Entry {
     kind: WriteKind,
@@ -24,7 +23,7 @@ struct Entry {
     long: bool,
 }
 
-/// All that is known of one key: its records by their timestamps, and its lock.
+/// One key's records by timestamp, and its lock.
 #[derive(Clone, Debug)]
 struct History {
     entries: BTreeMap<u64, Entry>,
@@ -94,7 +93,7 @@ fn lock_of(history: &History) -> Option<Lock> {
     })
 }
 
-/// What a read at `ts` must see of a key.
+/// Returns the expected result of reading a key.
 fn expected(user: &str, history: &History, rules: &ReadRules, key_only: bool) -> Option<Found> {
     let key = Key::of(user.as_bytes());
     let shown = |value: Bytes| if key_only { Bytes::new() } else { value };

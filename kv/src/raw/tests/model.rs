@@ -1,6 +1,5 @@
-//! Random operations on the raw API and on the simplest thing that could have the same answers: an
-//! ordered map from keys to a value and the second in which it ends. Afterwards the power goes, and
-//! the map must still be right.
+//! Compares random raw operations with a trivial model: an ordered map from key to value and expiry. The two must still
+//! agree after a power loss.
 
 use std::collections::BTreeMap;
 
@@ -22,8 +21,7 @@ enum Operation {
     Pass(u64),
 }
 
-/// Few keys, all in the first region, so that operations meet; one contains a zero and one is
-/// another's prefix.
+/// A few keys, all in the first region, so that operations collide. One has a zero byte; one is a prefix of another.
 fn key() -> impl Strategy<Value = String> {
     prop_oneof![
         Just("a".to_string()),
@@ -66,7 +64,7 @@ fn operation() -> impl Strategy<Value = Operation> {
     ]
 }
 
-/// Keys with their value and the second in which it ends.
+/// Maps each key to its value and expiry.
 #[derive(Default)]
 struct Model {
     pairs: BTreeMap<String, (String, u64)>,
@@ -173,7 +171,7 @@ impl Pair {
         }
     }
 
-    /// A range as far as it is walked: clients of version 2 always say where it ends.
+    /// The range that is actually scanned. V2 clients always send an explicit end.
     fn walked<'a>(
         &self,
         ranges: &'a [(String, String)],
@@ -209,7 +207,7 @@ impl Pair {
                 let got = block_on(raw.key_ttl(context, "", &self.world.key(key))).expect("read");
                 let left = |end: u64| if end == u64::MAX { None } else { Some(end - model.now) };
                 let wanted = model.pairs.get(key).map(|(_, end)| left(*end));
-                // The end of time is what a pair without an end has in the model.
+                // The model represents "never expires" as the maximum time.
                 let got = got.map(|seconds| (1..10).contains(&seconds).then_some(seconds));
                 assert_eq!(got, wanted);
             }
@@ -251,7 +249,7 @@ impl Pair {
         }
     }
 
-    /// What a restart after power loss finds.
+    /// Returns the pairs found on restart after a power loss.
     fn after_crash(&self) -> Vec<(String, String)> {
         let engine = Arc::new(self.world.engine.crash(0));
         let storage = LocalStorage::start(

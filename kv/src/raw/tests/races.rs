@@ -1,5 +1,5 @@
-//! Who waits for whom: compare-and-swap, `for_cas` writes, and clients that hang up in the middle.
-//! The writer is turned by hand, so that every moment between two steps can be looked at.
+//! Races between compare-and-swap, `for_cas` writes, and clients that disconnect midway. The writer is driven by hand,
+//! so the state between any two steps can be inspected.
 
 use std::future::Future;
 use std::pin::pin;

@@ -1,5 +1,5 @@
-//! Stories about commands that meet: over local storage whose writer is turned by hand, so that a write is under way
-//! for exactly as long as the story wants.
+//! Concurrent commands over local storage. The writer is driven by hand, so a write stays in flight for exactly as long
+//! as the test wants.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -43,14 +43,14 @@ mod waits;
 
 type Going<T> = Pin<Box<dyn Future<Output = T>>>;
 
-/// A scheduler that answers when the story says so.
+/// A scheduler that responds only when the test says so.
 #[derive(Default)]
 struct Scheduler {
     asked: Mutex<Vec<oneshot::Sender<Ts>>>,
 }
 
 impl Scheduler {
-    /// Answers all who have asked; says how many.
+    /// Responds to all pending requests, and returns their number.
     fn answer(&self, ts: u64) -> usize {
         let asked = std::mem::take(&mut *self.asked.lock().unwrap());
         let count = asked.len();
@@ -104,7 +104,7 @@ impl World {
         World { store, scheduler, engine, storage, writer, reads }
     }
 
-    /// Begins a write, as far as it goes by itself.
+    /// Starts a write and runs it until it blocks.
     fn begin<C>(&self, command: C) -> Going<Result<C::Answer>>
     where
         C: WriteCommand + 'static,
@@ -145,7 +145,7 @@ impl World {
         poll(&mut going).expect("nothing is in its way")
     }
 
-    /// Does all work of the store until a task has ended.
+    /// Drives the store until the task completes.
     fn finish<T>(&mut self, mut going: Going<T>) -> T {
         loop {
             if let Some(done) = poll(&mut going) {
@@ -156,7 +156,7 @@ impl World {
         }
     }
 
-    /// Begins to wait for another's lock.
+    /// Starts waiting for another transaction's lock.
     fn wait(&mut self, command: PessimisticLock) -> Going<Turn> {
         match self.lock(command, None) {
             Ok(Locking::Wait { wait, .. }) => begin(wait.turn()),
@@ -175,7 +175,7 @@ impl World {
     }
 }
 
-/// A future that was polled once, so that it stands where it has to wait.
+/// Polls a future once, so that it runs up to its first wait.
 fn begin<T: 'static>(future: impl Future<Output = T> + 'static) -> Going<T> {
     let mut future = Box::pin(future) as Going<T>;
     match poll(&mut future) {
@@ -241,7 +241,7 @@ fn scan_at(ts: Ts) -> Scan {
     Scan::new(Bytes::new(), Bytes::new(), 1, ReadRules::at(ts))
 }
 
-/// Only whether it was done.
+/// Discards the answer, keeping only success or failure.
 fn told<T: 'static>(going: Going<Result<T>>) -> Going<Result<()>> {
     Box::pin(async { going.await.map(drop) })
 }
@@ -357,7 +357,7 @@ fn a_commit_in_one_phase_first_learns_a_fresh_timestamp_and_shows_its_lock_while
     assert_eq!(world.scheduler.answer(0), 0);
 }
 
-/// What reads of one client do to commits of another, if nobody knows the time.
+/// Without the horizon, one client's reads could push another's commits into the future.
 #[test]
 fn who_reads_at_a_timestamp_that_nobody_was_given_is_refused_and_lifts_no_commit() {
     let mut world = World::new();
@@ -379,7 +379,7 @@ fn who_reads_at_a_timestamp_that_nobody_was_given_is_refused_and_lifts_no_commit
         told(world.begin(secondaries)),
         told(world.begin(check)),
         told(world.begin_lock(lock("k", 10, far.get()), None)),
-        // What these would leave is in everybody's way.
+        // These would leave locks or records that block all other transactions.
         told(world.begin_lock(lock("k", 10, u64::MAX), None)),
         told(world.begin(put("k", far.get(), Way::TwoPhases))),
         told(world.begin(Prewrite { min_commit_ts: far, ..put("k", 10, Way::OnePhase) })),
@@ -439,7 +439,7 @@ fn a_lock_request_waits_without_room_and_is_to_ask_again_when_the_lock_is_gone()
     let mut waiting = world.wait(lock("k", 11, 11));
     assert!(poll(&mut waiting).is_none());
     assert_eq!(world.store.waiting(), 1);
-    // All the room is free for those who could end the wait.
+    // All permits are free for the commands that could end the wait.
     let permits: Vec<_> = (0..4).map(|_| begin(acquire(world.storage.permits().clone()))).collect();
     assert!(permits.into_iter().all(|mut permit| poll(&mut permit).is_some()));
     world.write(unlock("k", 10)).unwrap();
@@ -486,7 +486,7 @@ fn who_is_woken_by_a_commit_meets_a_conflict_and_leaves_its_turn_to_the_next() {
     assert!(poll(&mut young).is_some());
 }
 
-/// The first statement was refused its primary key and given up; what it had locked is locked again by the next one.
+/// The first statement failed to lock its primary key and was abandoned. The next one locks its other keys again.
 #[test]
 fn a_lock_follows_its_transaction_to_another_primary_key_and_not_back() {
     let mut world = World::new();
@@ -508,7 +508,7 @@ fn two_that_want_what_the_other_has_are_told_of_the_deadlock() {
     assert!(matches!(world.lock(lock("a", 10, 10), None), Ok(Locking::Done(_))));
     assert!(matches!(world.lock(lock("b", 11, 11), None), Ok(Locking::Done(_))));
     let _waiting = world.wait(lock("b", 10, 12));
-    // Who does not wait closes no circle.
+    // A request that does not wait closes no cycle.
     let refused = world.lock(PessimisticLock { no_wait: true, ..lock("a", 11, 13) }, None);
     assert!(matches!(refused, Err(Error::Locked { .. })));
     let Err(error) = world.lock(lock("a", 11, 13), None) else { panic!("they wait in a circle") };
@@ -548,7 +548,7 @@ fn a_client_of_the_other_version_is_refused() {
     assert!(error.to_string().contains("API V1"), "{error}");
 }
 
-/// Knows that every transaction was rolled back, but for one.
+/// Reports every transaction but one as rolled back.
 struct AllButOne(u64);
 
 impl Elsewhere for AllButOne {

@@ -1,20 +1,20 @@
-//! What must be true of a key before a transaction may lock it for writing.
+//! The checks that a key must pass before a transaction may prewrite it.
 //!
-//! | at the key is | optimistic | pessimistic, locked in advance | pessimistic, not locked |
+//! | the key has | optimistic | pessimistic, locked in advance | pessimistic, not locked |
 //! | --- | --- | --- | --- |
-//! | another's lock | locked | the own lock is gone: refused | locked, to be resolved at once |
-//! | the own lock, prewritten | done before | done before | done before |
-//! | the own lock, of an earlier flush | replaced | | |
-//! | the own pessimistic lock | refused | free | checked as if there were none |
-//! | no lock, a newer version | conflict if above start | refused if above start | conflict if above `for_update_ts` |
-//! | no lock, another's rollback | as a newer version | as a newer version | passed over |
-//! | no lock, the own rollback | conflict: rolled back | refused | conflict: rolled back |
+//! | another's lock | locked | rejected: our lock is lost | locked, to be resolved at once |
+//! | our lock, prewritten | already done | already done | already done |
+//! | our lock, from an earlier flush | replaced | | |
+//! | our pessimistic lock | rejected | free | checked as if there were none |
+//! | no lock, a newer version | conflict if above start | rejected if above start | conflict if above `for_update_ts` |
+//! | no lock, another's rollback | like a newer version | like a newer version | skipped |
+//! | no lock, our rollback | conflict: rolled back | rejected | conflict: rolled back |
 //!
-//! A pessimistic lock that is gone was ended by somebody who took the transaction for dead. If nothing was written
-//! since, the transaction may go on nevertheless.
+//! A pessimistic lock is lost when another client presumes the transaction dead and removes it. The transaction may
+//! still proceed if the key has not been written since.
 //!
-//! A version counts as newer by its record, also if it changed nothing: another transaction held the key meanwhile,
-//! and what this one read under that assumption may be wrong.
+//! A record counts as a newer version even if it changed no data: another transaction held the key in the meantime, so
+//! this transaction's reads may be out of date.
 
 use skerry_proto::kvrpcpb::prewrite_request::PessimisticAction;
 use skerry_proto::kvrpcpb::{Assertion, AssertionLevel};
@@ -25,18 +25,18 @@ use super::super::planted::Planted;
 use super::{Change, Mutation, Prewrite, Way};
 use crate::mvcc::{Key, Lock, LockKind, Reader, Write, WriteKind};
 
-/// A key that no other transaction stands in the way of.
+/// The result for a key that passed the checks.
 pub(super) enum Checked {
-    /// It may be locked.
+    /// The key may be locked.
     Free {
-        /// The transaction's own lock that is there now: a pessimistic one, or that of an earlier flush.
+        /// The transaction's existing lock: a pessimistic one, or that of an earlier flush.
         reserved: Option<Lock>,
-        /// The newest record was looked at: no record stands above what the transaction has seen.
+        /// Whether the check proved that no record is newer than the transaction has seen.
         is_newest_seen: bool,
     },
-    /// It is locked: this request was served before.
+    /// Already prewritten by an earlier attempt.
     Own(Lock),
-    /// Nothing is to be written to it.
+    /// The mutation writes nothing.
     Nothing,
 }
 
@@ -68,7 +68,7 @@ impl Prewrite {
         };
         let must_be_reserved =
             self.is_pessimistic() && mutation.pessimistic == PessimisticAction::DoPessimisticCheck;
-        // The newest record, if it had to be looked at, and whether none at all stands above what was seen.
+        // A pessimistic lock has kept other writers out. Otherwise, look for a conflict in the newest record.
         let (newest, is_newest_seen) = match (&reserved, must_be_reserved) {
             (Some(_), true) => (None, false),
             (None, true) => (Some(self.check_unchanged(reader, mutation)?), true),
@@ -90,8 +90,8 @@ impl Prewrite {
         }
     }
 
-    /// Checks a key that this transaction has prewritten. Only a later flush changes it. No other transaction can have
-    /// written since, and assertions are about what the first flush found.
+    /// Checks a key that this transaction has already prewritten, which only a later flush may change. No other
+    /// transaction can have written it since, and assertions apply to the first flush only.
     fn check_own(
         &self,
         reader: &mut Reader<'_>,
@@ -120,19 +120,19 @@ impl Prewrite {
             Change::Put(_) | Change::Insert(_) | Change::Delete => {
                 Checked::Free { reserved: Some(lock), is_newest_seen: false }
             }
-            // To hold a key must not undo what was written to it.
+            // Merely locking a key must not undo an earlier write to it.
             _ => Checked::Own(lock),
         })
     }
 
-    /// The error for a lock of another transaction.
+    /// Returns the error for another transaction's lock.
     fn in_the_way(&self, mutation: &Mutation, mut lock: Lock) -> Result<Error> {
         if self.is_pessimistic() {
             if mutation.pessimistic == PessimisticAction::DoPessimisticCheck {
                 return self.lost(&mutation.key, "another transaction has locked the key");
             }
-            // The owner of this lock cannot win: this transaction holds the rows. Time to live 0 tells the client not
-            // to wait for it. Holders of a shared lock write nothing here, and may well commit.
+            // The lock's owner cannot commit, because this transaction has locked the rows. A TTL of 0 makes the client
+            // resolve it without waiting. Holders of a shared lock write nothing here, and may still commit.
             if !lock.is_shared() {
                 lock.ttl_ms = 0;
             }
@@ -157,8 +157,8 @@ impl Prewrite {
         }
     }
 
-    /// A pessimistic lock that is gone matters if the key was written since the transaction began. With which
-    /// timestamp it had been taken cannot be known any more, so a client that insists on one is refused.
+    /// Tolerates a lost pessimistic lock if the key was not written since the transaction started. The lock's
+    /// `for_update_ts` is lost with it, so a request that expects a specific one fails.
     fn check_unchanged(&self, reader: &mut Reader<'_>, mutation: &Mutation) -> Result<Newest> {
         let newest = reader.seek_write(&mutation.key, Ts::MAX)?;
         let is_newer = newest.as_ref().is_some_and(|(commit_ts, _)| *commit_ts >= self.start_ts);
@@ -168,7 +168,7 @@ impl Prewrite {
         Ok(newest)
     }
 
-    /// Checks that nobody was faster; the newest record below those that do not count, and whether there are none.
+    /// Checks for a write conflict. Returns the newest record that counts, and `true` if no newer one was skipped.
     fn check_newest(&self, reader: &mut Reader<'_>, mutation: &Mutation) -> Result<(Newest, bool)> {
         let (seen, reason) = match mutation.pessimistic {
             _ if !self.is_pessimistic() => (self.start_ts, Reason::Optimistic),
@@ -178,9 +178,9 @@ impl Prewrite {
         let mut newest = reader.seek_write(&mutation.key, Ts::MAX)?;
         let mut is_newest_seen = true;
         if reason == Reason::NotLockedKeyConflict {
-            // Of others who had to give way: this transaction holds the rows. One of them may have taken the place of
-            // this transaction's own rollback here; then its primary key is rolled back, which had to be locked in
-            // advance, or the own one is protected and stays.
+            // Skip the rollbacks of transactions that lost to this one, which has locked the rows. This is safe even if
+            // one of them replaced our own rollback record. An unprotected record means that our primary key, which had
+            // to be locked in advance, is rolled back too; a protected one is never replaced.
             while let Some((commit_ts, write)) = &newest
                 && *commit_ts > seen
                 && write.kind == WriteKind::Rollback
@@ -214,7 +214,7 @@ impl Prewrite {
         Ok((newest, is_newest_seen))
     }
 
-    /// Checks what the client believes about the key. On level *fast* only against what was read anyway.
+    /// Checks the client's assertion that the key does or does not exist. Level *fast* uses only records already read.
     fn check_assertion(
         &self,
         reader: &mut Reader<'_>,
@@ -250,7 +250,7 @@ impl Prewrite {
 /// The newest record of a key and its timestamp, if it has one.
 type Newest = Option<(Ts, Write)>;
 
-/// The newest record at or below `newest` that decides what a reader sees.
+/// Returns the newest put or delete at or below `newest`.
 fn data_below(reader: &mut Reader<'_>, key: &Key, newest: &Newest) -> Result<Newest> {
     match newest {
         Some((ts, write)) if !write.kind.is_data() => Ok(reader.seek_data(key, *ts)?),

@@ -1,26 +1,25 @@
-//! Prewrite: locks all keys of a transaction and stores its values; with it the transaction is ready to commit, or,
-//! by one of two shortcuts, committed.
+//! Prewrite: locks a transaction's keys and stores its values. The transaction is then ready to commit. With one of the
+//! two *shortcuts*, async commit and one-phase commit, it is already committed.
 //!
-//! # How it goes
+//! # Steps
 //!
-//! 1. Every key is checked ([`checks`]): is another transaction in the way, or was one faster?
-//! 2. A request that comes late finds its own record and is answered as the first one was.
-//! 3. If all keys are free, the locks are made, in one of three ways:
+//! 1. Check every key for other transactions' locks and for write conflicts ([`checks`]).
+//! 2. A delayed duplicate that finds its own commit record gets the same result as the original.
+//! 3. If all keys are free, create the locks in one of three modes:
 //!
 //! | | locks | commit timestamp |
 //! | --- | --- | --- |
-//! | two phases | written | drawn by the client afterwards |
+//! | two phases | written | fetched by the client afterwards |
 //! | async commit | written; the primary's names all others | chosen here: the largest `min_commit_ts` of all locks |
 //! | one phase | only in memory, records are written at once | chosen here |
 //!
 //! 4. For the shortcuts the locks are published in memory first, which chooses the timestamp
 //!    ([`super::concurrency`]).
 //!
-//! A shortcut is given up for two phases, in silence, if its timestamp would be above the one that the client allows,
-//! if a lock is shared, or if an earlier attempt at the same request left locks of two phases. All is done or nothing.
+//! A shortcut silently falls back to two-phase commit if its timestamp would exceed `max_commit_ts`, if a lock is
+//! shared, or if an earlier attempt left two-phase locks. A request writes all its keys or none.
 //!
-//! A flush of a pipelined transaction is a prewrite of two phases that may replace its own locks
-//! ([`super::pipelined`]).
+//! A pipelined transaction's flush is a two-phase prewrite that may replace its own locks ([`super::pipelined`]).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -41,24 +40,22 @@ use crate::storage::RegionView;
 
 mod checks;
 
-/// See the head of this file.
 #[derive(Clone, Debug)]
 pub struct Prewrite {
-    /// What is to be done. If a key is named twice the last counts.
+    /// If a key appears twice, the last mutation wins.
     pub mutations: Vec<Mutation>,
     /// The user key whose lock decides for the whole transaction.
     pub primary: Bytes,
-    /// Which transaction.
     pub start_ts: Ts,
-    /// Milliseconds after the physical part of `start_ts` for which the locks live.
+    /// The locks' TTL, counted from the physical part of `start_ts`.
     pub ttl_ms: u64,
-    /// Number of keys of the whole transaction, as its client says.
+    /// The number of keys in the whole transaction, according to its client.
     pub txn_size: u64,
     /// The newest version that a pessimistic transaction has seen; 0 for an optimistic one.
     pub for_update_ts: Ts,
     /// Lower bound of the commit timestamp; 0 for none.
     pub min_commit_ts: Ts,
-    /// Above this the shortcuts are given up; 0 for no bound.
+    /// Fall back to two-phase commit if the commit timestamp would exceed this; 0 for no bound.
     pub max_commit_ts: Ts,
     /// How thoroughly assertions are checked.
     pub assertion_level: AssertionLevel,
@@ -71,28 +68,25 @@ pub struct Prewrite {
 pub enum Way {
     /// In two phases.
     TwoPhases,
-    /// As soon as all locks stand. The user keys of all locks but the primary's; they matter where the primary is
-    /// written.
+    /// Committed as soon as all locks are written. Holds the secondary user keys, to be stored in the primary lock.
     Async(Vec<Bytes>),
-    /// With this request, which has all keys.
+    /// Committed by this request, which contains all keys.
     OnePhase,
-    /// In two phases, the first of them in many flushes.
+    /// Two-phase commit, with the prewrite spread over many flushes.
     Pipelined {
         /// Counts the flushes, from 1.
         generation: u64,
     },
 }
 
-/// What is to be done to one key.
+/// The change to one key, and the checks it needs.
 #[derive(Clone, Debug)]
 pub struct Mutation {
-    /// The key.
     pub key: Key,
-    /// What is to be done.
     pub change: Change,
-    /// What the client believes about the key.
+    /// The client's assertion that the key does or does not exist.
     pub assertion: Assertion,
-    /// Of a pessimistic transaction: what to check.
+    /// The check to run, in a pessimistic transaction.
     pub pessimistic: PessimisticAction,
     /// The pessimistic lock must have been taken with exactly this timestamp.
     pub expected_for_update_ts: Option<Ts>,
@@ -103,34 +97,34 @@ pub struct Mutation {
 pub enum Change {
     /// Sets a value.
     Put(Bytes),
-    /// Sets a value where none may be.
+    /// Sets a value. Fails if the key exists.
     Insert(Bytes),
     /// Removes the key.
     Delete,
     /// Changes nothing: keeps others from writing until the commit.
     Lock,
-    /// The same beside other transactions. The key must have been locked in advance.
+    /// Like `Lock`, but shared with other transactions. The key must have been locked in advance.
     SharedLock,
-    /// Writes nothing: there may be no value.
+    /// Writes nothing. Fails if the key exists.
     CheckNotExists,
 }
 
-/// What came of it. The timestamps are 0 where they have no meaning.
+/// The result of a [`Prewrite`]. If both timestamps are 0, the client must commit in two phases.
 #[derive(Debug)]
 pub enum Prewritten {
     /// All keys are locked, or the transaction is committed.
     Done {
-        /// With async commit: lower bound found for these keys. 0: commit in two phases.
+        /// For async commit, the lowest commit timestamp that these keys allow. Otherwise 0.
         min_commit_ts: Ts,
-        /// With one phase: when it was committed. 0: commit in two phases.
+        /// For one-phase commit, the commit timestamp. Otherwise 0.
         one_phase_commit_ts: Ts,
     },
-    /// Locks of other transactions are in the way: an [`Error::Locked`] for each. Nothing was written.
+    /// Blocked by other transactions, with one [`Error::Locked`] per lock. Nothing was written.
     Locked(Vec<Error>),
 }
 
 impl Mutation {
-    /// A change of an optimistic transaction, about which nothing is asserted.
+    /// Creates an optimistic mutation without an assertion.
     pub fn new(key: Key, change: Change) -> Mutation {
         Mutation {
             key,
@@ -191,7 +185,7 @@ impl WriteCommand for Prewrite {
         self.start_ts.max(self.for_update_ts).max(self.min_commit_ts)
     }
 
-    /// That a key exists which must not is told, as to a read, and must stay true.
+    /// An existence check is a read, and its result must stay true.
     fn raises_to(&self) -> Ts {
         let reads = self.mutations.iter().any(|mutation| mutation.change.must_not_exist());
         if reads { self.start_ts } else { Ts::ZERO }
@@ -210,9 +204,9 @@ impl WriteCommand for Prewrite {
         for mutation in last.into_values() {
             match self.check(&mut reader, mutation, concurrency.planted()) {
                 Ok(found) => checked.push((mutation, found)),
-                // An alarm for people; what else is wrong may be the reason for it.
+                // Report this last: it alarms people, and another error may be its real cause.
                 Err(error @ Error::AssertionFailed(_)) => failed = failed.or(Some(error)),
-                // What is in the way may have come after the transaction had committed.
+                // This may be a duplicate request, and the conflict may have arisen after the transaction committed.
                 Err(
                     error @ (Error::Locked { .. }
                     | Error::WriteConflict(_)
@@ -246,7 +240,7 @@ impl Prewrite {
         self.for_update_ts != Ts::ZERO
     }
 
-    /// Which flush this is; 0 if it is none.
+    /// Returns the flush's generation, or 0 if this is not a flush.
     fn generation(&self) -> u64 {
         match self.way {
             Way::Pipelined { generation } => generation,
@@ -254,7 +248,7 @@ impl Prewrite {
         }
     }
 
-    /// The answer to a request that finds its work done, with this timestamp.
+    /// Returns the result for a request whose work is already done, at `commit_ts`.
     fn done_before(&self, commit_ts: Ts) -> Prewritten {
         let when = |asked| if asked { commit_ts } else { Ts::ZERO };
         Prewritten::Done {
@@ -263,7 +257,7 @@ impl Prewrite {
         }
     }
 
-    /// Makes the locks, all keys being free.
+    /// Creates the locks, once all keys have passed the checks.
     fn finish(
         &self,
         reader: &mut Reader<'_>,
@@ -282,15 +276,15 @@ impl Prewrite {
                     own_min_commit_ts = own_min_commit_ts.max(lock.min_commit_ts);
                 }
                 Checked::Free { reserved, is_newest_seen } => {
-                    // Two holders could choose the same commit timestamp, and their records the same place.
+                    // Two holders could choose the same commit timestamp, and their records would collide.
                     shortcut &= mutation.change != Change::SharedLock;
                     locks.push(self.lock(mutation, reserved, is_newest_seen));
                 }
             }
         }
         if shortcut && locks.is_empty() {
-            // Nothing new stands, so nothing new is promised: whoever looks at the locks that stand must come to the
-            // same commit timestamp as the client does.
+            // No new lock is written, so do not choose a new timestamp. A resolver that reads the existing locks must
+            // derive the same commit timestamp as the client.
             let at_least = self.start_ts.next().max(self.min_commit_ts);
             let min_commit_ts =
                 if own_min_commit_ts == Ts::ZERO { at_least } else { own_min_commit_ts };
@@ -313,7 +307,7 @@ impl Prewrite {
         Ok(Effect { batch: changes.into_batch(), answer, published, released: Vec::new() })
     }
 
-    /// The lock for one free key; `before` is the transaction's own lock that it replaces.
+    /// Builds the lock for a free key. `before` is the transaction's own lock that it replaces.
     fn lock(&self, mutation: &Mutation, before: Option<Lock>, is_newest_seen: bool) -> ToLock {
         let kind = mutation.change.lock_kind().expect("what writes nothing is never free");
         let mut lock = Lock {
@@ -324,7 +318,7 @@ impl Prewrite {
             ..Lock::new(kind, self.primary.clone(), self.start_ts, self.ttl_ms)
         };
         if let Some(before) = &before {
-            // A heart-beat may have prolonged it, a reader raised its bound.
+            // A heartbeat may have extended the TTL, and a reader may have pushed `min_commit_ts`.
             lock.ttl_ms = lock.ttl_ms.max(before.ttl_ms);
             lock.min_commit_ts = lock.min_commit_ts.max(before.min_commit_ts);
             lock.shared_with =
@@ -342,7 +336,7 @@ impl Prewrite {
         Ok(Lock { use_async_commit: true, secondaries, ..lock })
     }
 
-    /// Shows the locks to readers; nothing if the shortcut must be given up.
+    /// Makes the locks visible to readers. Returns `None` if the prewrite must fall back to two-phase commit.
     fn publish(&self, locks: &[ToLock], concurrency: &Arc<Concurrency>) -> Option<Published> {
         let at_least = self.start_ts.max(self.for_update_ts).next().max(self.min_commit_ts);
         let one_phase = self.way == Way::OnePhase;
@@ -399,14 +393,14 @@ impl Prewrite {
     }
 }
 
-/// A lock that is to be written, without its value.
+/// A lock to be written, with its value still separate.
 struct ToLock {
     key: Key,
     lock: Lock,
     value: Option<Bytes>,
     /// The transaction's own lock that it replaces.
     before: Option<Lock>,
-    /// As [`Checked::Free`] says.
+    /// See [`Checked::Free`].
     is_newest_seen: bool,
 }
 

@@ -1,21 +1,21 @@
-//! Resolved timestamps: up to which timestamp a replica has every commit, so that it can be read without its leader.
+//! Resolved timestamps. A replica has every commit up to its resolved timestamp, and serves such reads on its own.
 //!
-//! 1. From time to time a store begins a [`Round`] for the regions that it leads. For each it finds a *read state*: a
+//! 1. A store periodically starts a [`Round`] for the regions it leads. For each it computes a *read state*: any
 //!    replica that has applied this index has all commits at or below this timestamp.
-//! 2. It asks the other stores whether it still leads ([`ResolvedTs::check`]). A majority makes the read state true.
-//! 3. The question of the next round carries it to the other replicas. Each takes it when it has applied the index.
-//! 4. A stale read is served at once, by any replica, if its timestamp is resolved ([`ResolvedTs::view_at`]). It
-//!    passes all locks. A newer one asks the leader, as it would without all this.
+//! 2. It asks the other stores to confirm its leadership ([`ResolvedTs::check`]). A majority validates the read state.
+//! 3. The next round's request carries the read state to the followers. Each adopts it once it has applied the index.
+//! 4. Any replica serves a stale read at once if its timestamp is resolved ([`ResolvedTs::view_at`]), ignoring all
+//!    locks. A newer read goes through the leader as usual.
 //!
 //! Everything is read from the engines ([`StoredReplicas`]): writes pay nothing for it, and quiet regions advance
 //! without being woken.
 //!
-//! **Invariant.** A read state that was true stays true for every replica of its region, because a region only ever
-//! loses keys. (A merge of regions would have to forget it.)
+//! **Invariant.** A valid read state stays valid for every replica of its region, because a region only ever loses
+//! keys. (A region merge would have to discard it.)
 //!
-//! What it does not do: it keeps nothing on disk, so a store that starts and a region that was split off have no
-//! resolved timestamp for two rounds. It ends no locks: one that its client has left holds its region back until a
-//! reader or garbage collection resolves it. It has no clock and no network ([`crate::net::resolved`]).
+//! What it does not do: it persists nothing, so a restarted store or a newly split region has no resolved timestamp for
+//! two rounds. It resolves no locks: an abandoned lock holds its region back until a reader or garbage collection
+//! resolves it. It has no clock and no network ([`crate::net::resolved`]).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -35,21 +35,21 @@ mod round;
 
 pub use round::Round;
 
-/// See the module. One for a store.
+/// The resolved timestamps of all replicas on a store.
 pub struct ResolvedTs {
     store_id: StoreId,
     replicas: Arc<dyn StoredReplicas>,
     concurrency: Arc<Concurrency>,
-    /// No engine is read under it.
+    /// Never held while reading an engine.
     progress: Mutex<BTreeMap<RegionId, Progress>>,
 }
 
 /// The read states of one replica.
 #[derive(Default)]
 struct Progress {
-    /// The newest whose index it has applied.
+    /// The newest state whose index is applied.
     reached: ReadState,
-    /// The oldest whose index it has not. A replica that always lags a little would never reach the newest.
+    /// The oldest state whose index is not applied yet. A replica that always lags would never reach the newest.
     awaited: Option<ReadState>,
 }
 
@@ -66,7 +66,6 @@ impl Progress {
 }
 
 impl ResolvedTs {
-    /// Nothing is resolved yet.
     pub fn new(
         store_id: StoreId,
         replicas: Arc<dyn StoredReplicas>,
@@ -103,15 +102,15 @@ impl ResolvedTs {
         Ok(confirmed)
     }
 
-    /// Ends a round: what a majority has confirmed is resolved.
+    /// Ends a round, adopting the read states that a majority has confirmed.
     pub fn finish(&self, round: Round) {
         for (region_id, state) in round.confirmed(self.has(Planted::ResolvedUnconfirmed)) {
             self.progress().entry(region_id).or_default().learn(state, state.applied_index);
         }
     }
 
-    /// Step 4: a view with all commits at or below `ts`. Returns nothing if the read has to go the usual way, which
-    /// also tells the client what is wrong with its context.
+    /// Step 4: returns a view with all commits at or below `ts`. Returns `None` if the read must take the normal path,
+    /// which also reports any error in the request's context.
     pub fn view_at(&self, context: &RequestContext, ts: Ts) -> Result<Option<RegionView>> {
         let state = self.reached(context.region_id);
         if ts.get() > state.safe_ts || context.store_id != self.store_id {
@@ -130,8 +129,8 @@ impl ResolvedTs {
         Ts::from(self.reached(region_id).safe_ts)
     }
 
-    /// The lowest resolved timestamp of the replicas here between two user keys; 0 if there are none. An empty `end` is
-    /// no bound.
+    /// Returns the lowest resolved timestamp of the local replicas in a range of user keys, or 0 if there are none. An
+    /// empty `end` is unbounded.
     pub fn of_range(&self, start: &[u8], end: &[u8]) -> Ts {
         let (start, end) = (encode_bound(start), encode_bound(end));
         let (bounds, regions) = (KeyBounds::new(&start, &end), self.replicas.stored_regions());

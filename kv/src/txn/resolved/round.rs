@@ -1,12 +1,12 @@
-//! One round at a leader: a read of whole regions at the timestamp `now`, in the order of any other read
-//! ([`crate::txn::concurrency`]).
+//! One round of advancing resolved timestamps on a leader. It acts as a read of whole regions at `now`, and follows the
+//! same steps as any other read ([`crate::txn::concurrency`]).
 //!
 //! | a transaction that has not committed in the view | commits above the resolved timestamp, because |
 //! | --- | --- |
 //! | has a lock in memory or in the view | the timestamp is kept below that lock |
-//! | locks later, in two phases | it draws its commit timestamp after `now` |
-//! | locks later, by a shortcut | `max_ts` was raised to `now` |
-//! | locks at another leader | a majority confirms that there was none yet, and a new one learns a fresh `max_ts` |
+//! | locks later, in two phases | it fetches its commit timestamp after `now` |
+//! | locks later, with async or one-phase commit | `max_ts` was raised to `now` |
+//! | locks at a newer leader | a majority confirms that there is none yet, and a new one refreshes its `max_ts` |
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -20,18 +20,18 @@ use skerry_raftstore::keys::data_range;
 use super::{Planted, ResolvedTs, Result};
 use crate::mvcc::Lock;
 
-/// Locks of a region that a round looks at. A region with more does not advance: it is in a large transaction, which
+/// The most locks to examine per region. A region with more does not advance: it is part of a large transaction, which
 /// would hold it back anyway.
 pub(super) const LOCKS_MAX: usize = 8_192;
 
-/// See the module.
+/// The read states of one round, awaiting confirmation.
 pub struct Round {
-    /// What each other store is to be asked.
+    /// The request to send to each other store.
     pub questions: BTreeMap<StoreId, Vec<LeaderInfo>>,
     candidates: BTreeMap<RegionId, Candidate>,
 }
 
-/// A read state that is true if a majority confirms its leader.
+/// A read state that becomes valid once a majority confirms the leader.
 struct Candidate {
     region: Arc<Region>,
     state: ReadState,
@@ -51,7 +51,7 @@ impl Round {
     fn add(&mut self, store: &ResolvedTs, region: &Region, now: Ts) -> Result<()> {
         let (start, end) = data_range(&region.start_key, &region.end_key);
         let (region_id, range) = (region.region_id(), KeyRange { start, end });
-        // Before the view: a lock leaves memory only when views show it.
+        // Check memory before taking the view: a lock leaves memory only once new views contain it.
         let in_memory = store.concurrency.locks_in(&range);
         let Some(replica) = store.replicas.replica(region_id)?.filter(|it| it.leads) else {
             return Ok(());
@@ -76,7 +76,7 @@ impl Round {
         Ok(())
     }
 
-    /// A store has confirmed these regions.
+    /// Records that a store has confirmed our leadership of `regions`.
     pub fn answered(&mut self, store_id: StoreId, regions: &[u64]) {
         for region_id in regions {
             if let Some(candidate) = self.candidates.get_mut(&RegionId::new(*region_id)) {
@@ -85,7 +85,7 @@ impl Round {
         }
     }
 
-    /// The read states that are true; with a planted bug, all.
+    /// Returns the read states that a majority has confirmed, or all of them with the planted bug.
     pub(super) fn confirmed(self, is_planted: bool) -> impl Iterator<Item = (RegionId, ReadState)> {
         let all = self.candidates.into_iter();
         all.filter(move |(_, it)| is_planted || it.has_majority()).map(|(id, it)| (id, it.state))
@@ -93,7 +93,7 @@ impl Round {
 }
 
 impl Candidate {
-    /// While voters change places it takes a majority of the old ones and one of the new ones.
+    /// Joint consensus needs a majority of both the old and the new voters.
     fn has_majority(&self) -> bool {
         [PeerRole::DemotingVoter, PeerRole::IncomingVoter].into_iter().all(|side| {
             let peers = self.region.peers.iter();
@@ -104,7 +104,7 @@ impl Candidate {
     }
 }
 
-/// The highest timestamp at which the owner of a lock cannot change data.
+/// Returns the highest timestamp at which the lock's owner cannot commit a change.
 fn below(lock: &Lock) -> Ts {
     match lock.changes_data() {
         true => lock.start_ts.next().max(lock.min_commit_ts).previous(),
@@ -112,7 +112,7 @@ fn below(lock: &Lock) -> Ts {
     }
 }
 
-/// The same for all locks in a range; 0 if they are too many to look at.
+/// Returns the minimum of [`below`] over the locks in a range, or 0 if there are too many.
 fn below_all(view: &dyn View, range: &KeyRange) -> Result<Ts> {
     let mut cursor = view.cursor(ColumnFamily::Lock, range)?;
     let (mut stands, mut lowest) = (cursor.seek_to_first()?, Ts::MAX);

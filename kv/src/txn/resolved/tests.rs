@@ -1,5 +1,4 @@
-//! Stores with one region, whose replicas are what the story says. Store 1 leads. Real replicas under faults are in the
-//! simulator.
+//! Stores with one region and fake replicas. Store 1 leads. The simulator covers real replicas under faults.
 
 use bytes::Bytes;
 use skerry_proto::metapb::PeerRole::{self, DemotingVoter, IncomingVoter, Learner, Voter};

@@ -2,8 +2,8 @@
 //! their locks to others; requests arrive twice and late; writes stay under way while others read. Whatever happens:
 //!
 //! * every transaction is committed at all its keys, at one timestamp, or at none;
-//! * what a client was told holds: committed or rolled back;
-//! * what every committed transaction read was the newest when it committed (no lost update);
+//! * the outcome reported to a client is the real one;
+//! * the values that a committed transaction read were still the newest when it committed (no lost update);
 //! * every view of all accounts shows the same total, and shows the same again when it is read again later.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -16,7 +16,7 @@ use crate::mvcc::{Lock, Reader, TxnRecord};
 
 const ACCOUNTS: [&str; 5] = ["a", "b", "c", "d", "e"];
 const BALANCE: u64 = 100;
-/// Milliseconds, of which every step takes one.
+/// Each step takes one millisecond.
 const TTL_MS: u64 = 12;
 
 /// Random choices from one seed.
@@ -53,7 +53,7 @@ impl Style {
     }
 }
 
-/// What whoever runs the commands does wrong.
+/// A deliberate bug in how commands are run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Mistake {
     /// Reads neither raise `max_ts` nor look at locks in memory.
@@ -62,7 +62,7 @@ enum Mistake {
     LocksShownTooShort,
     /// Commands run while another one holds the latches of their keys.
     NoLatches,
-    /// A transaction is said to be rolled back, and nothing is written.
+    /// A transaction is reported as rolled back, but nothing is written.
     RollbackForgotten,
 }
 
@@ -89,7 +89,7 @@ struct Transfer {
     /// All that was prewritten so far can commit at `min_commit_ts`.
     is_async: bool,
     resolved: BTreeSet<Ts>,
-    /// What the application was told: when it committed, or 0 if it did not.
+    /// The outcome reported to the application: the commit timestamp, or 0 for a rollback.
     told: Option<Ts>,
 }
 
@@ -313,7 +313,7 @@ impl Bank {
         }
         let is_slow = self.slow.is_none() && self.dice.roll(3) == 0;
         if is_slow {
-            // The client dies while its write is under way. Whether that is done will show.
+            // The client dies while its write is in flight. The write may or may not be applied.
             command.prepare(&self.world.concurrency);
             if let Ok(effect) = command.run(&self.world.view(), &self.world.concurrency) {
                 let is_shown = !self.does(Mistake::LocksShownTooShort);
@@ -376,7 +376,7 @@ impl Bank {
         }
     }
 
-    /// What a client does about a lock in its way; whether it may read past it.
+    /// Handles a blocking lock as a client would. Returns whether the client may read past it.
     fn resolve(&mut self, key: &Key, lock: &Lock, caller_start_ts: Ts) -> bool {
         let current_ts = self.tick();
         let mut check = CheckTxnStatus {
@@ -428,7 +428,7 @@ impl Bank {
         false
     }
 
-    /// Reads all accounts at one timestamp; nothing if a lock is in the way.
+    /// Reads all accounts at one timestamp. Returns `None` if a lock blocks the read.
     fn look(&mut self, ts: Ts) -> Option<Vec<(Key, Bytes)>> {
         let found =
             match self.read_with(Scan::new(Bytes::new(), Bytes::new(), 100, ReadRules::at(ts))) {
@@ -459,7 +459,7 @@ impl Bank {
         match self.dice.roll(12) {
             0 if self.transfers.len() < 60 => self.begin(),
             1 if !self.transfers.is_empty() => {
-                // Dies, and tells nobody.
+                // A client dies silently.
                 let index = self.dice.roll(self.transfers.len() as u64) as usize;
                 self.transfers[index].stage = Stage::Over;
             }
@@ -497,7 +497,7 @@ impl Bank {
         }
     }
 
-    /// All clients are gone; somebody who reads everything ends what they left.
+    /// After all clients are gone, reads every key and resolves the leftover locks.
     fn settle(&mut self) {
         if let Some((_, batch, published)) = self.slow.take() {
             self.world.apply(batch);
@@ -573,7 +573,7 @@ fn seeds() -> impl Iterator<Item = u64> {
     (1..).map(|number: u64| number.wrapping_mul(0x9E37_79B9_7F4A_7C15))
 }
 
-/// The bank notices what whoever runs the commands could do wrong.
+/// The bank detects each deliberate bug.
 #[test]
 fn mistakes_around_the_commands_are_noticed() {
     use Mistake::*;
@@ -583,7 +583,7 @@ fn mistakes_around_the_commands_are_noticed() {
     }
 }
 
-/// The test must be able to see something: most kinds of ends happen.
+/// Guards against a vacuous test: most kinds of outcome must occur.
 #[test]
 fn the_bank_is_busy() {
     let (mut committed, mut rolled_back, mut views) = (BTreeMap::new(), 0, 0);

@@ -1,4 +1,4 @@
-//! What is read by transactions is counted in the view that it is read through.
+//! Transactional reads are counted in the read flow of their view.
 
 use super::*;
 use crate::mvcc::{Changes, Write, WriteKind};

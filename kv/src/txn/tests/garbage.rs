@@ -1,5 +1,4 @@
-//! Garbage collection beside the simplest thing that could have the same answers: random histories, a list of records
-//! for each key, and the rules in one sentence each.
+//! Compares garbage collection of random histories with a trivial model: a list of records per key.
 
 use proptest::collection::{btree_map, vec};
 use proptest::prelude::*;
@@ -29,7 +28,7 @@ fn history() -> impl Strategy<Value = History> {
     btree_map((1..LAST / 10).prop_map(|number| number * 10), (kind, any::<bool>()), 0..10)
 }
 
-/// A value that tells where it stands.
+/// A value that identifies its key and version.
 fn value(user: &str, commit_ts: u64, is_long: bool) -> Bytes {
     let text = format!("{user}@{commit_ts};");
     text.repeat(if is_long { 100 } else { 1 }).into()
@@ -56,14 +55,14 @@ fn world(histories: &[History]) -> World {
     world
 }
 
-/// What a read sees: the newest put or delete at or below its timestamp.
+/// Returns the value of the newest put or delete at or below `ts`.
 fn expected(user: &str, history: &History, ts: u64) -> Option<Bytes> {
     let data = |(_, (kind, _)): &(&u64, &(WriteKind, bool))| kind.is_data();
     let (commit_ts, (kind, is_long)) = history.range(..=ts).rev().find(data)?;
     (*kind == WriteKind::Put).then(|| value(user, *commit_ts, *is_long))
 }
 
-/// What is left: everything above the safe point, and of what is below, the put that a read at the safe point sees.
+/// Returns the records that must survive: all above the safe point, and the put visible at the safe point.
 fn survivors(history: &History, safe_point: u64) -> BTreeSet<u64> {
     let above = history.range(safe_point + 1..).map(|(commit_ts, _)| *commit_ts);
     let data = |(_, (kind, _)): &(&u64, &(WriteKind, bool))| kind.is_data();
@@ -109,7 +108,7 @@ proptest! {
             loop {
                 let (collected, _) = world.write(&command).expect("memory");
                 prop_assert!(collected.records <= records_max + 1);
-                // It may be interrupted here for ever.
+                // Collection could stop here for good, so reads must be correct.
                 check_reads(&world, &histories, safe_point);
                 if collected.left.is_none() {
                     break;
@@ -134,7 +133,7 @@ proptest! {
     }
 }
 
-/// The rules are checked by their absence: what a reader would meet who is let in below.
+/// Shows why the safe point is enforced: what a read would see if it were admitted below it.
 #[test]
 fn a_read_below_the_safe_point_would_see_something_else() {
     let history = History::from([(10, (WriteKind::Put, false)), (20, (WriteKind::Put, false))]);

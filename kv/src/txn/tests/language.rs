@@ -31,13 +31,13 @@ pub(super) enum Command {
         expected: String,
         #[arg(key, optional)]
         strict: bool,
-        /// The write stays under way until `land` or `lose`.
+        /// The write stays in flight until `land` or `lose`.
         #[arg(key, optional)]
         slow: bool,
     },
-    /// The write that is under way is done.
+    /// Completes the write in flight.
     Land,
-    /// It certainly never will be.
+    /// Discards the write in flight.
     Lose,
     Commit {
         start: String,
@@ -140,7 +140,7 @@ pub(super) enum Command {
         #[arg(key, optional)]
         committed_only: bool,
     },
-    /// What a pipelined transaction has flushed.
+    /// Reads a pipelined transaction's flushed changes.
     Flushed {
         start: String,
         #[arg(pos, many)]
@@ -167,7 +167,7 @@ pub(super) enum Command {
     DeleteRange(String),
     History(String),
     HistoryOf(String),
-    /// The highest timestamp that somebody has read at.
+    /// Prints the highest timestamp read.
     MaxTs,
     Draw,
 }

@@ -1,4 +1,4 @@
-//! The order in which reads and shortcut commits meet, also on real threads.
+//! The ordering of reads against async and one-phase commits, including on real threads.
 
 use std::sync::Barrier;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -130,8 +130,7 @@ fn two_transactions_cannot_publish_one_key() {
     let _second = concurrency.publish(vec![(key("a"), lock(20))], Ts::ZERO, Ts::ZERO);
 }
 
-/// A reader and a writer at the same moment, many times: either the reader meets the lock, or the writer commits
-/// above it.
+/// Races a reader against a writer many times. Either the reader sees the lock, or the writer commits above the read.
 #[test]
 fn readers_and_writers_on_threads_never_miss_each_other() {
     const ROUNDS: u64 = 3_000;

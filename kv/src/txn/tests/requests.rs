@@ -1,4 +1,4 @@
-//! What a request says arrives where it matters: in locks, where others read it, and in what is refused.
+//! Request fields take effect: they reach the locks that other clients read, and decide what is rejected.
 
 use skerry_proto::kvrpcpb::{Action, CheckTxnStatusRequest};
 
@@ -26,7 +26,7 @@ fn put(user: &str, value: &str) -> Vec<Mutation> {
     vec![Mutation::new(key(user), Change::Put(Bytes::copy_from_slice(value.as_bytes())))]
 }
 
-/// A request for the lock of `k`, whose primary key is another.
+/// A lock request for `k`, with a different primary key.
 fn reserve(start_ts: Ts) -> PessimisticLock {
     PessimisticLock {
         keys: vec![(key("k"), false)],
@@ -74,7 +74,7 @@ fn a_lock_says_all_that_its_client_has_said() {
     assert_eq!(only_lock(&world), written);
 }
 
-/// What somebody asks at `k` about the transaction that began there at 1000.0.
+/// Checks, at `k`, the status of the transaction that started at 1000.0.
 fn ask(world: &World, request: CheckTxnStatusRequest) -> Result<TxnStatus> {
     let request = CheckTxnStatusRequest { lock_ts: Ts::compose(1_000, 0).get(), ..request };
     world.write(&CheckTxnStatus::asked(key("k"), &request)).map(|(status, _)| status)
@@ -120,7 +120,7 @@ fn whoever_asks_about_a_transaction_is_answered_what_was_asked() {
     assert_eq!(lock.min_commit_ts, reader.next(), "the reader goes on before it");
 }
 
-/// No time to live and no commit is how clients know a rollback.
+/// Clients recognize a rollback by a zero TTL and a zero commit timestamp.
 #[test]
 fn the_ends_of_a_transaction_look_different_to_clients() {
     let told = |status: TxnStatus| {
@@ -136,7 +136,7 @@ fn the_ends_of_a_transaction_look_different_to_clients() {
     assert_eq!(told(rolled_back), (0, 0, Action::TtlExpireRollback));
 }
 
-/// It holds its rows, so the other one must give way; and whoever sees no time to live does not wait for it.
+/// The pessimistic transaction has locked its rows, so the other must yield. A zero TTL keeps the client from waiting.
 #[test]
 fn only_an_optimistic_transaction_waits_for_a_lock_that_its_prewrite_meets() {
     let world = World::new();
@@ -149,7 +149,7 @@ fn only_an_optimistic_transaction_waits_for_a_lock_that_its_prewrite_meets() {
     }
 }
 
-/// It would be in memory as a whole.
+/// The whole reply would have to be held in memory.
 #[test]
 fn an_answer_that_is_too_large_is_refused_and_fewer_keys_are_answered() {
     let world = World::new();

@@ -1,5 +1,5 @@
-//! A store's part in garbage collection, over production's executor: however clients have died, what they have left
-//! comes to one end, and what is reported as done is done.
+//! Garbage collection over the real executor. Wherever a client dies, its transaction is resolved to a single outcome,
+//! and work reported as done really is done.
 
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
@@ -12,7 +12,7 @@ use crate::gc::part::{Means, Part};
 use crate::mvcc::tests::drawing::{locks, records};
 use crate::mvcc::{Changes, Lock, LockKind, Write, WriteKind};
 
-/// Every key is led by this store, each in a region of its own as far as questions go.
+/// Sends all status checks to this store, treating each key as its own region.
 struct Here(Arc<TxnStore>);
 
 impl Here {
@@ -78,7 +78,7 @@ fn whatever_clients_have_left_comes_to_the_end_that_its_transaction_has() {
     // One of three was never written.
     world.write(part_of("lacking", "lacking", 11, with(&["lacking 2", "lacking 3"]))).unwrap();
     world.write(part_of("lacking", "lacking 2", 11, with(&["lacking 2", "lacking 3"]))).unwrap();
-    // The shortcut was given up at one key.
+    // One key fell back to two-phase commit.
     world.write(part_of("mixed", "mixed", 12, with(&["mixed 2"]))).unwrap();
     world.write(part_of("mixed", "mixed 2", 12, Way::TwoPhases)).unwrap();
     // Somebody has ended the other key.
@@ -117,7 +117,7 @@ fn whatever_clients_have_left_comes_to_the_end_that_its_transaction_has() {
     assert_eq!(committed, expected.map(told));
 }
 
-/// So many locked keys: those that are wanted by transaction 10, the others by 11.
+/// Locks `count` keys: the wanted ones for transaction 10, the others for 11.
 fn many_locks(world: &World, count: usize, is_wanted: impl Fn(usize) -> bool) {
     let mut changes = Changes::new();
     for number in 0..count {
@@ -163,12 +163,12 @@ fn many_versions(world: &World, count: usize, is_overwritten: impl Fn(usize) -> 
     world.engine.write(changes.into_batch(), Durability::Synced).unwrap();
 }
 
-/// What a store is told, and what it tells, while its only region is looked after.
+/// A GC worker for a store with one region.
 struct Round {
     part: Arc<Part>,
     region: Arc<Region>,
     news: Arc<AtomicUsize>,
-    /// Bytes that were read and written, as far as the pace was asked for.
+    /// The total bytes passed to `pace`.
     paced: Arc<AtomicU64>,
 }
 
@@ -189,7 +189,7 @@ impl Round {
         Round { part: Arc::new(part), region, news, paced: Arc::default() }
     }
 
-    /// Goes over all regions; answers how many records were dropped, and whether there is something to tell.
+    /// Runs one pass. Returns the number of records dropped, and whether there is progress to report.
     fn pass(&self, world: &mut World) -> (u64, bool) {
         let (part, paced) = (self.part.clone(), self.paced.clone());
         let pace = move |bytes| {
@@ -200,7 +200,7 @@ impl Round {
         (dropped, self.news.swap(0, Ordering::Relaxed) > 0)
     }
 
-    /// The ranges that are said to be free of locks.
+    /// Returns the ranges reported as free of locks.
     fn told_free(&self) -> (u64, Vec<KeyRange>) {
         let report = self.part.report();
         (report.resolved_to, report.free_of_locks)

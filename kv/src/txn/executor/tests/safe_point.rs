@@ -1,5 +1,4 @@
-//! The safe point as requests meet it: nothing is read or locked below it, and nobody believes for ever in what was
-//! heard once.
+//! The safe point as requests see it: nothing is read or locked below it, and its lease expires.
 
 use skerry_raftstore::time::{Clock, ManualClock};
 

@@ -1,4 +1,4 @@
-//! Shared locks where requests wait: which are let in, which are woken, and what ends many holders at once.
+//! Waiting on shared locks: which requests join, which are woken, and resolving many holders at once.
 
 use super::*;
 use crate::mvcc::shared::HOLDERS_MAX;
@@ -16,7 +16,7 @@ fn shared_by(holders: impl IntoIterator<Item = u64>) -> World {
     world
 }
 
-/// The holders of `k` as a client is told of them.
+/// Returns the holders of `k`, as reported to a client.
 fn holders(world: &mut World) -> Vec<u64> {
     let refused = world.lock(PessimisticLock { no_wait: true, ..lock("k", 999, 999) }, None);
     let info = refused.err().and_then(|error| error.to_wire().unwrap().locked).expect("locked");

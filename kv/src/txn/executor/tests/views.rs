@@ -1,4 +1,4 @@
-//! Between the view that a command sees and what it does others go on: stories about that gap.
+//! Races in the gap between a command's view and its write.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -8,7 +8,7 @@ use super::*;
 use crate::storage::local::tests::deposed::Deposed;
 use crate::storage::{Answer, Replies, Reply};
 
-/// Storage whose views are handed out when the story says so.
+/// Storage that returns views only when the test says so.
 struct Late {
     inner: Arc<LocalStorage>,
     is_late: AtomicBool,
@@ -55,7 +55,7 @@ impl Storage for Late {
 }
 
 impl World {
-    /// The same over other storage.
+    /// Replaces the storage.
     fn over(self, storage: Arc<dyn Storage>) -> World {
         let keys = self.store.keys();
         let limits = TxnLimits {
@@ -91,7 +91,7 @@ fn what_commits_while_a_view_is_on_its_way_to_a_reader_commits_above_it() {
     assert!(one_phase_commit_ts > Ts::from(50), "who reads at 50 again must see the same");
 }
 
-/// Another store leads the region when the write comes, and may have changed what it rests on.
+/// Another store leads the region when the write arrives, and may have changed the keys it depends on.
 #[test]
 fn what_was_decided_in_a_former_term_is_written_in_none() {
     let world = World::new();
@@ -115,7 +115,7 @@ fn what_was_decided_in_a_former_term_is_written_in_none() {
     assert!(!world.writer.try_round().unwrap());
 }
 
-/// Its value would be gone, and the record of its commit be there: nobody could read over it any more.
+/// Otherwise the commit record would have no value, and every read of it would fail.
 #[test]
 fn no_range_is_removed_between_the_decision_of_a_commit_and_its_record() {
     let mut world = World::new();

@@ -1,8 +1,8 @@
-//! Who waits for a lock gets on as soon as it can: whatever takes the lock away, whatever others do with their turn.
+//! A waiter proceeds as soon as it can, however the lock is released and whatever other waiters do with their turn.
 
 use super::*;
 
-/// Ends what transaction 10 has at `k`.
+/// Releases transaction 10's lock on `k`.
 type End = fn(&mut World);
 
 const ENDS: [(&str, End); 10] = [
@@ -58,7 +58,7 @@ fn whoever_waits_has_its_turn_however_the_lock_has_gone() {
     }
 }
 
-/// It had its turn, and did not take the lock.
+/// A waiter gets its turn but does not take the lock.
 #[test]
 fn a_key_that_stays_free_is_the_next_ones() {
     let mut world = World::new();
@@ -81,7 +81,7 @@ fn a_key_that_stays_free_is_the_next_ones() {
     assert!(poll(&mut third).is_some(), "the second one waits for another key by now");
 }
 
-/// It had its turn, and somebody else was faster.
+/// A waiter gets its turn, but another transaction takes the lock first.
 #[test]
 fn a_lock_that_another_one_has_taken_meanwhile_wakes_nobody() {
     let mut world = World::new();
