@@ -1,5 +1,5 @@
-//! The engines alone: buffered and synced puts by 1 and 64 threads, gets, scans, and the raft logs, each
-//! beside plain RocksDB or one fdatasync in the same run.
+//! The engines alone: buffered and synced puts from 1 and 64 threads, gets, scans, and the raft logs. Each is compared
+//! with plain RocksDB or one fdatasync in the same run.
 
 use std::hint::black_box;
 use std::sync::Arc;
@@ -24,12 +24,11 @@ use tempfile::TempDir;
 
 /// Pairs that reads choose from.
 const PAIRS: u64 = 100_000;
-/// Pairs of one scan.
 const SCAN_PAIRS: usize = 100;
 
 type Group<'a> = BenchmarkGroup<'a, WallTime>;
 
-/// A RocksDB engine and a plain RocksDB in directories of their own.
+/// Our RocksDB engine and a plain RocksDB, in separate directories.
 struct Pair {
     engine: Arc<RocksEngine>,
     plain: rocksdb::DB,
@@ -45,7 +44,7 @@ impl Pair {
         Pair { engine: Arc::new(engine), plain, directory }
     }
 
-    /// Both hold the same pairs.
+    /// Opens both and loads the same pairs.
     fn filled() -> Pair {
         let pair = Pair::open();
         for number in 0..PAIRS {
@@ -207,7 +206,7 @@ fn scans(criterion: &mut Criterion, pair: &Pair) {
     group.finish();
 }
 
-/// One region appends one entry a write, each synced: what a lone client of a replicated store waits for.
+/// Synced appends of one entry to one region: the wait that a single client of a replicated store sees.
 fn raft_logs(criterion: &mut Criterion) {
     let directory = tempfile::tempdir().expect("a temporary directory");
     let mut group = criterion.benchmark_group("raft log, append synced");

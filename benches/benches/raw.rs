@@ -1,5 +1,5 @@
-//! Raw puts and gets through gRPC against the real binary, one client and 64, beside the least that the
-//! same disk could do in the same run: one sync, and RocksDB as a library with synced puts by 64 threads.
+//! Raw puts and gets over gRPC against the real binary, with 1 and 64 clients. The references, on the same disk in the
+//! same run, are one sync and plain RocksDB's synced puts from as many threads.
 
 use std::hint::black_box;
 use std::time::Duration;
@@ -13,7 +13,7 @@ use tokio::runtime::{Builder, Runtime};
 
 /// Pairs that gets choose from.
 const PAIRS: u64 = 10_000;
-/// Requests of one connection that are under way at a time.
+/// Requests in flight per connection.
 const TASKS_PER_CONNECTION: u64 = 16;
 
 /// A playground and clients connected to it.
@@ -38,7 +38,7 @@ impl Playground {
         Playground { runtime, clients, _process: process, _ground: ground }
     }
 
-    /// `iterations` requests by `tasks` clients at once, each waiting for one answer at a time.
+    /// Times `iterations` requests from `tasks` closed-loop clients.
     fn run<F>(&self, tasks: u64, iterations: u64, request: fn(RawClient, u64) -> F) -> Duration
     where
         F: Future<Output = ()> + Send + 'static,

@@ -1,10 +1,10 @@
-//! What many regions on one store cost: the time from opening the store until every region has a leader, and what
-//! they take while nobody asks for anything.
+//! The cost of many regions on one store: the time from startup until every region has a leader, and idle CPU and
+//! memory.
 //!
-//! For each number of regions the store is made, stopped and started again; the second start is what counts. Idle
-//! figures are differences to a store of one region in the same run.
+//! For each region count the store is created, stopped and restarted; the restart is measured. Per-region figures
+//! subtract those of a one-region store in the same run.
 //!
-//! `make bench-regions ARGS="regions=1000,10000 seconds=10"` chooses.
+//! Options: `make bench-regions ARGS="regions=1000,10000 seconds=10"`.
 
 use std::time::Duration;
 
@@ -14,14 +14,13 @@ use skerry_raftstore::time::{Clock, SystemClock};
 use skerry_tests::local_cluster::{Layout, LocalCluster};
 use skerry_tests::wait::{let_pass, until};
 
-/// As in the binary.
+/// The same allocator as in the binary.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-/// What a store of so many regions costs.
 struct Cost {
     start: Duration,
-    /// Of one core.
+    /// As a fraction of one core.
     idle_cpu: f64,
     resident: u64,
 }

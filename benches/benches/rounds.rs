@@ -1,12 +1,11 @@
-//! What a put costs three stores in processor time, alone: the stores are turned by hand on one thread, as in the
-//! simulator, on real engines. Nobody waits for anybody, so that the figure hardly depends on what else the
-//! machine does, and a profiler sees nothing but the way of a put.
+//! The CPU cost of a put across three stores. The stores use real engines but are driven on one thread, as in the
+//! simulator. With no waiting between threads, the result hardly depends on other load, and a profile shows only the
+//! write path.
 //!
-//! In each round every one of 256 clients puts one pair into a region chosen uniformly; the stores are turned until
-//! all are answered. With one region the puts of a round share an entry; with a thousand hardly any two do. Waiting
-//! for the disk does not count.
+//! In each round, each of 256 clients puts one pair into a uniformly chosen region, and the stores run until all puts
+//! complete. With one region a round's puts share an entry; with a thousand, few do. Disk waits are not counted.
 //!
-//! `make bench-rounds`, or with choices: `make bench-rounds ARGS="regions=1,1000 clients=256 rounds=200 engines=real"`.
+//! Options: `make bench-rounds ARGS="regions=1,1000 clients=256 rounds=200 engines=real"`.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -32,14 +31,14 @@ use skerry_raftstore::time::{ManualClock, splitmix64};
 use skerry_tests::local_cluster::even_regions;
 use slog::{Discard, Logger, o};
 
-/// As in the binary.
+/// The same allocator as in the binary.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 /// Stores of the cluster, each with a replica of every region.
 const STORES: u64 = 3;
 
-/// Stores that are turned by hand.
+/// Manually driven stores.
 struct Cluster {
     stores: BTreeMap<u64, Store>,
     regions: Vec<Region>,
@@ -70,7 +69,7 @@ impl Cluster {
         cluster
     }
 
-    /// Turns everything until nothing is left to do. Messages between stores are encoded and decoded.
+    /// Runs all stores until they are idle. Messages between stores are encoded and decoded.
     fn settle(&mut self) {
         loop {
             let mut sent = Vec::new();
@@ -111,7 +110,7 @@ impl Cluster {
         leader.command(put_into(region, self.next, VALUE_BYTES, reply));
     }
 
-    /// Processor time of a put in microseconds, over all rounds.
+    /// Returns the mean CPU time per put, in microseconds.
     fn measure(&mut self, rounds: usize, clients: u64) -> f64 {
         let before = cpu_seconds(None);
         for _ in 0..rounds {

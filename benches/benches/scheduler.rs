@@ -1,15 +1,13 @@
-//! What one scheduler can take: heartbeats of many regions, and requests for timestamps.
+//! The capacity of one scheduler: region heartbeats and timestamp requests.
 //!
-//! 1. *Regions*: the pure cluster on one thread. Every report comes as bytes, is decoded, taken in, and answered, as on
-//!    a store's stream; ten times a simulated second the cluster ticks, and what it has to save is taken. Measured
-//!    are the first report of each region, reports that repeat it with other figures, and the same while a store
-//!    that has just come is being filled: then there are operators, and leaders are told something. The memory is
-//!    that of the process beyond the reports themselves.
-//! 2. *Timestamps*: the served scheduler in this process, asked over sockets; clients keep requests of one size in
-//!    flight on some connections. A real client gathers what its callers want into one request. Processor time is that
-//!    of both sides.
+//! 1. *Regions*: the pure cluster state on one thread. Each heartbeat is decoded, handled and answered, as on a store's
+//!    stream. Ten times per simulated second, the cluster ticks and its unsaved changes are drained. Three passes are
+//!    timed: first heartbeats, repeated ones with new statistics, and the same while a new store is being filled, which
+//!    adds operators and instructions to leaders. The memory figure excludes the encoded heartbeats.
+//! 2. *Timestamps*: a scheduler server in this process, called over sockets. Clients keep fixed-size requests in flight
+//!    on a few connections; a real client batches its callers' requests like this. CPU time includes both sides.
 //!
-//! `make bench-scheduler ARGS="regions=100000 seconds=5"` chooses.
+//! Options: `make bench-scheduler ARGS="regions=100000 seconds=5"`.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -34,25 +32,25 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
 use tokio_stream::wrappers::ReceiverStream;
 
-/// As in the binary.
+/// The same allocator as in the binary.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-/// Stores, but the one that comes later.
+/// Initial number of stores. One more joins later.
 const STORES: u64 = 10;
 
 /// How often each region reports in a minute.
 const REPORTS_A_MINUTE: u64 = 1;
 
-/// Requests for timestamps in flight on each connection, and connections.
+/// Timestamp requests in flight per connection.
 const IN_FLIGHT: usize = 64;
 const CONNECTIONS: u64 = 4;
 
-/// The pure scheduler, and the time by its own clock.
+/// The scheduler's pure core, with a simulated clock.
 struct Pure {
     cluster: Cluster,
     now: Duration,
-    /// Reports between two ticks, if reports come as evenly as they do.
+    /// Heartbeats between two ticks, assuming that they arrive evenly.
     reports_a_tick: u64,
     heard: u64,
     told: u64,
@@ -73,7 +71,7 @@ impl Pure {
         let first = region(1, b"", b"", &[1]);
         pure.decide(|cluster, now| cluster.bootstrap(Some(store(1)), Some(first), now));
         (2..=STORES).for_each(|id| pure.add_store(id));
-        // No plan may ask for an id that a report has made up.
+        // Skip the low ids, so the scheduler never allocates one that this benchmark made up.
         pure.decide(|cluster, _| cluster.allocate_ids(1_000));
         pure
     }
@@ -94,7 +92,7 @@ impl Pure {
         self.decide(|cluster, now| cluster.put_store(Some(store(id)), now));
     }
 
-    /// Hears each of the reports once; how long that took.
+    /// Handles each heartbeat once. Returns how long that took.
     fn hear(&mut self, reports: &[Vec<u8>], stores: u64) -> Duration {
         let clock = SystemClock;
         let began = clock.monotonic();
@@ -107,7 +105,7 @@ impl Pure {
             let report = RegionHeartbeatRequest::decode(&bytes[..]).expect("it was encoded here");
             let leader = report.leader.expect("it was given one").store();
             let id = RegionId::new(report.region.as_ref().map_or(0, |region| region.id));
-            // One whose region was moved meanwhile, as the operator's steps would be told.
+            // If the region is being moved, fetch the operator's next step for its leader.
             let is_taken = self.cluster.region_heartbeat(report, now).is_ok();
             if is_taken && self.cluster.wants_step(id, now) {
                 let told = self.decide(|cluster, now| cluster.next_step(id, leader, now));
@@ -117,7 +115,7 @@ impl Pure {
         clock.monotonic() - began
     }
 
-    /// A tenth of a second has passed.
+    /// Advances the clock by 100 ms.
     fn tick(&mut self, stores: u64) {
         self.now += Duration::from_millis(100);
         for store_id in 1..=stores {
@@ -141,7 +139,7 @@ fn store(id: u64) -> metapb::Store {
 }
 
 fn region(id: u64, start: &[u8], end: &[u8], stores: &[u64]) -> Region {
-    // Far above the ids that the scheduler gives.
+    // Far above the ids that the scheduler allocates.
     let peer = |store_id: &u64| Peer {
         id: (1 << 40) + id * 100 + store_id,
         store_id: *store_id,
@@ -156,7 +154,7 @@ fn region(id: u64, start: &[u8], end: &[u8], stores: &[u64]) -> Region {
     }
 }
 
-/// Reports of all regions by their leaders, spread evenly; figures differ from round to round.
+/// Encodes one heartbeat per region. Replicas are spread evenly, and the statistics vary with `round`.
 fn reports(regions: u64, round: u64) -> Vec<Vec<u8>> {
     let key = |place: u64| match place {
         0 => Vec::new(),
@@ -204,14 +202,14 @@ fn measure_regions(regions: u64) {
     println!("| longest tick then | {:.1} ms |", pure.ticking.as_secs_f64() * 1e3);
 }
 
-/// Timestamps that were given in the time that it took, and the processor time for them.
+/// The number of timestamps issued, with the wall and CPU time taken.
 struct Stamped {
     count: u64,
     took: Duration,
     cpu: f64,
 }
 
-/// Keeps requests of `size` timestamps in flight on one connection until `stop`; how many were given.
+/// Keeps requests for `size` timestamps in flight on one connection until `ends`. Returns the timestamp count.
 async fn ask(url: String, cluster_id: u64, size: u32, ends: Duration) -> u64 {
     let mut client = PdClient::connect(url).await.expect("it listens");
     let (requests, receiver) = mpsc::channel(IN_FLIGHT);

@@ -1,17 +1,15 @@
-//! Puts through three replicas in one process: closed-loop clients against real engines and real threads, beside
-//! what the same disk does in the same run without us.
+//! Puts through three replicas in one process: closed-loop clients against real engines and threads, compared with the
+//! same disk without Skerry.
 //!
-//! For each combination of raft log, regions, clients and value size: puts per second, median and 99th percentile of
-//! the time of a put, syncs of one store's raft log per second, processor time of all stores and clients for a put,
-//! and bytes that went to one replica's raft log for each byte of keys and values. Before and after each: one
-//! fdatasync, and RocksDB's synced puts by 64 threads. A row is told with both; where they differ by over a quarter,
-//! it says so.
+//! For each combination of raft log, regions, clients and value size, it prints: puts per second, p50 and p99 latency,
+//! one store's raft log syncs per second, total CPU time per put, and one replica's raft log bytes per user byte. Two
+//! references are measured before and after each row: one fdatasync, and RocksDB's synced puts from 64 threads. A row
+//! is marked noisy if the two RocksDB rates differ by over a quarter.
 //!
-//! A second table has the profile of each row ([`skerry_benches::profile`]), and the part of the time that one store's
-//! log writer spends in syncs if each takes as long as the reference. Where neither the processors nor the syncs are
-//! busy, threads wait for each other.
+//! A second table has each row's profile ([`skerry_benches::profile`]) and the share of time that one log writer spends
+//! syncing, estimated from the reference. If neither CPUs nor syncs are saturated, threads are waiting for each other.
 //!
-//! `make bench-store ARGS="regions=1,64 clients=64 values=100 seconds=3 stores=3 logs=raft-engine"` chooses.
+//! Options: `make bench-store ARGS="regions=1,64 clients=64 values=100 seconds=3 stores=3 logs=raft-engine"`.
 
 use std::sync::atomic::Ordering;
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
@@ -26,14 +24,13 @@ use skerry_raftstore::time::{Clock, SystemClock, splitmix64};
 use skerry_tests::local_cluster::{Layout, LocalCluster};
 use skerry_tests::wait::until;
 
-/// As in the binary.
+/// The same allocator as in the binary.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-/// How far two references of one row may lie apart.
+/// The largest relative difference between the references before and after a row.
 const REFERENCE_TOLERANCE: f64 = 0.25;
 
-/// What is measured.
 #[derive(Clone)]
 struct Choice {
     logs: Vec<String>,
@@ -71,7 +68,7 @@ impl Choice {
     }
 }
 
-/// What the machine does without us.
+/// The machine's performance without Skerry.
 struct Reference {
     sync_us: f64,
     rocks_puts: f64,
@@ -92,13 +89,13 @@ fn reference() -> Reference {
     Reference { sync_us, rocks_puts: puts as f64 / took.as_secs_f64() }
 }
 
-/// One client's put that has ended.
+/// Signals that a client's put has finished.
 struct Ended {
     client: usize,
     done: bool,
 }
 
-/// Clients that put one pair after the other.
+/// Closed-loop clients.
 struct Clients<'a> {
     cluster: &'a LocalCluster,
     regions: &'a [Region],
@@ -115,7 +112,7 @@ impl Clients<'_> {
         let ended = self.ended.clone();
         let reply = self.cluster.replies().reply(move |outcome| {
             let done = matches!(outcome, Outcome::Done(_));
-            // After the measurement nobody listens.
+            // The receiver is gone after the measurement.
             let _ = ended.send(Ended { client, done });
         });
         let leader = self.cluster.leader(region.id).unwrap_or(1);
@@ -124,7 +121,7 @@ impl Clients<'_> {
     }
 }
 
-/// What a row shows.
+/// One row of results.
 struct Row {
     median_ms: f64,
     slow_ms: f64,
@@ -166,7 +163,7 @@ fn measure(layout: &Layout, clients: u64, value_bytes: usize, seconds: u64) -> R
     }
 }
 
-/// Lets every client put for a while; answers how long each put took.
+/// Runs the clients for `time`. Returns the latency of each successful put.
 fn drive(
     all: &mut Clients<'_>,
     answers: &Receiver<Ended>,
@@ -205,7 +202,7 @@ fn wait_for_leaders(cluster: &LocalCluster) {
     });
 }
 
-/// Whether the words on the command line, which choose among all benchmarks by name, leave this one out.
+/// Whether the name filter on the command line excludes this benchmark.
 fn is_left_out() -> bool {
     let is_word = |argument: &String| !argument.starts_with("--") && !argument.contains('=');
     let mut words = std::env::args().skip(1).filter(is_word);

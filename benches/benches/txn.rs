@@ -1,26 +1,26 @@
-//! Transactions through three replicas in one process, beside raw puts of the same size and RocksDB's cached gets.
+//! Transactions through three replicas in one process, compared with raw puts of the same size and RocksDB's cached
+//! gets.
 //!
-//! What runs is what serves clients, without the wire: the transactional and the raw API over replicated storage, on
-//! the stores of `make bench-store`. Clients are closed loops on one thread; each transaction writes a fresh random
-//! key of each region that it is about.
+//! This runs the production code without the network: the transactional and raw APIs over replicated storage, on the
+//! stores of `make bench-store`. Clients are closed loops on one thread. Each transaction writes a fresh random key in
+//! each region it touches.
 //!
-//! Absolute figures on a shared machine mean little. So everything is measured for a moment in each of a few
-//! rounds, one after the other, and what counts is the median of a round's ratio to the reference of the same round:
+//! Absolute figures on a shared machine mean little. So every case runs briefly in each of several rounds, and the
+//! result is the median of its ratio to the same round's reference:
 //!
 //! | line | reference | ratio |
 //! | --- | --- | --- |
 //! | one phase; two phases over two regions; pessimistic | raw puts | transactions to puts, per second |
-//! | raw puts in that shape: two at once, then one, and one that nobody waits for | raw puts | operations to puts |
+//! | raw puts in that shape: two at once, then one, then one in the background | raw puts | operations to puts |
 //! | gets by key, in batches of 64, at a timestamp | RocksDB's gets by one thread, cached | keys per second |
 //! | scans of 100 keys with ten versions | the same with one version | time, so less is better |
 //!
-//! The line of raw puts in that shape tells what two phases could reach if each of their four writes cost a put, and
-//! nothing else was done.
+//! "Raw puts in that shape" shows the rate of two-phase commit if it cost nothing but four puts.
 //!
-//! A second table tells which threads the processor time of each line goes to, over all rounds.
+//! A second table breaks down each line's CPU time by thread, over all rounds.
 //!
-//! `make bench-txn ARGS="clients=64 seconds=1 rounds=5 keys=100000"` chooses; `only=raw,1pc` leaves lines out, for a
-//! profiler.
+//! Options: `make bench-txn ARGS="clients=64 seconds=1 rounds=5 keys=100000"`. `only=raw,1pc` selects lines, for
+//! profiling.
 
 use std::cell::{Cell, RefCell};
 use std::future::Future;
@@ -53,18 +53,17 @@ use skerry_tests::wait::until;
 use tokio::runtime::Builder;
 use tokio::task::{JoinHandle, LocalSet, spawn_local};
 
-/// As in the binary.
+/// The same allocator as in the binary.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 const STORES: u64 = 3;
-/// Bytes of a value.
 const VALUE_BYTES: usize = 100;
-/// Keys of one batch of gets; so many are read on the caller's thread.
+/// Keys per batch get: few enough to be read on the caller's thread.
 const BATCH: usize = 64;
-/// Keys of one scan.
+/// Keys per scan.
 const SCAN: usize = 100;
-/// Versions of every key in the second half of what is read.
+/// Versions per key in the multi-version half of the data.
 const VERSIONS: u64 = 10;
 /// Keys that one transaction loads.
 const LOAD: u64 = 500;
@@ -112,7 +111,7 @@ impl Choice {
     }
 }
 
-/// Timestamps without a scheduler: what they cost is not asked here.
+/// A local timestamp counter: the scheduler's cost is not measured here.
 #[derive(Default)]
 struct Oracle(AtomicU64);
 
@@ -145,7 +144,7 @@ struct World {
     oracle: Arc<Oracle>,
     /// Numbers the keys that are written.
     next: Cell<u64>,
-    /// Commits that nobody waits for.
+    /// Background commits.
     following: RefCell<Vec<JoinHandle<()>>>,
 }
 
@@ -153,7 +152,7 @@ impl World {
     fn start(home: &std::path::Path, oracle: Arc<Oracle>) -> Rc<World> {
         let large = ByteSize::gib(64);
         let config = RaftConfig {
-            // The regions stay as they are: what is measured is not how they are cut.
+            // Prevent splits, which are not measured here.
             region_size_max: large,
             split_size: large,
             region_keys_max: 1_000_000_000,
@@ -189,7 +188,7 @@ impl World {
         Rc::new(World { cluster, apis, oracle, next, following })
     }
 
-    /// Who leads a region, and how it is asked.
+    /// Returns the APIs of a region's leader, and the request context.
     fn region(&self, number: usize) -> (&Apis, RequestContext) {
         let region = &self.cluster.regions()[number];
         let leader = self.cluster.leader(region.id).unwrap_or(1);
@@ -207,7 +206,7 @@ impl World {
         (&self.apis[leader as usize - 1], context)
     }
 
-    /// A key that nobody has written, in a region.
+    /// Returns an unused key in `region`.
     fn fresh_key(&self, region: usize) -> Bytes {
         let number = self.next.get();
         self.next.set(number + 1);
@@ -220,7 +219,7 @@ impl World {
         self.raw_put_in(0).await;
     }
 
-    /// Four puts, in the order in which two phases write.
+    /// Four puts in the write pattern of two-phase commit.
     async fn four_raw_puts(self: Rc<World>) {
         tokio::join!(self.raw_put_in(0), self.raw_put_in(1));
         self.raw_put_in(0).await;
@@ -277,7 +276,7 @@ impl World {
         self.run_prewrite(0, command).await;
     }
 
-    /// Both regions are locked at the same time; the second one's commit is not waited for, as clients do it.
+    /// Prewrites both regions concurrently. The secondary commits in the background, as with real clients.
     async fn two_phases(self: Rc<World>) {
         let (keys, start_ts) = ([self.fresh_key(0), self.fresh_key(1)], self.oracle.next());
         let lock = |region: usize| {
@@ -293,7 +292,7 @@ impl World {
         self.following.borrow_mut().push(second);
     }
 
-    /// Waits for what nobody has waited for.
+    /// Waits for the background commits.
     async fn settle(&self) {
         let following = self.following.take();
         for second in following {
@@ -328,7 +327,7 @@ impl World {
         self.run_prewrite(0, command).await;
     }
 
-    /// Writes what is read: keys with one version, and keys with many.
+    /// Loads the data for the reads: keys with one version, and keys with many.
     async fn load(&self, keys: u64) {
         for (many, versions) in [(false, 1), (true, VERSIONS)] {
             for _ in 0..versions {
@@ -368,7 +367,7 @@ impl World {
         let (apis, context) = self.region(0);
         let start = read_key(many, draw % (keys - SCAN as u64));
         let rules = ReadRules::at(self.oracle.next());
-        // Ends with its kind of keys.
+        // Stay within this set of keys.
         let end = read_key(many, u64::from(u32::MAX));
         let command = Scan::new(start, end, SCAN, rules);
         let scanned = apis.txn.read(&context, command).await.expect("a scan");
@@ -376,7 +375,7 @@ impl World {
     }
 }
 
-/// A key that is read; `many` have many versions. Their order is that of their numbers.
+/// Returns a key of the single-version set or, if `many`, the multi-version set. Keys sort by `number`.
 fn read_key(many: bool, number: u64) -> Bytes {
     format!("{}{number:012}", if many { "many" } else { "once" }).into()
 }
@@ -408,7 +407,7 @@ async fn rate<F: Future<Output = ()> + 'static>(
     watch.profile(done)
 }
 
-/// What RocksDB does with the same keys on one thread.
+/// The reference: plain RocksDB gets of the same keys, on one thread.
 fn rocks_gets(rocks: &rocksdb::DB, keys: u64, seconds: f64) -> Profile {
     let watch = Watch::start();
     let end = SystemClock.monotonic() + Duration::from_secs_f64(seconds);
@@ -426,10 +425,10 @@ fn rocks_gets(rocks: &rocksdb::DB, keys: u64, seconds: f64) -> Profile {
 /// One line of the result, over all rounds.
 struct Line {
     name: String,
-    /// What the goal is about: the ratio in words.
+    /// Names the ratio's denominator.
     of: &'static str,
     rates: Vec<f64>,
-    /// Of all rounds.
+    /// Summed over all rounds.
     profile: Profile,
     ratios: Vec<f64>,
     /// Goal and floor; less is better if the goal is above 1.
@@ -442,7 +441,7 @@ fn median(numbers: &[f64]) -> f64 {
     numbers.get(numbers.len() / 2).copied().unwrap_or(f64::NAN)
 }
 
-/// All lines, in the order in which they first came.
+/// All lines, in insertion order.
 #[derive(Default)]
 struct Table(Vec<Line>);
 
@@ -559,7 +558,7 @@ async fn reads(world: &Rc<World>, choice: &Choice, rocks: &rocksdb::DB, table: &
     }
 }
 
-/// Whether the words on the command line, which choose among all benchmarks by name, leave this one out.
+/// Whether the name filter on the command line excludes this benchmark.
 fn is_left_out() -> bool {
     let is_word = |argument: &String| !argument.starts_with("--") && !argument.contains('=');
     let mut words = std::env::args().skip(1).filter(is_word);
@@ -586,7 +585,7 @@ fn main() {
         }
         rocks.flush().expect("it writes its file");
     }
-    // Opened again, both have what is read in files and in the cache, not in the buffers of fresh writes.
+    // After reopening, both read from files and the block cache rather than from memtables.
     let world = World::start(home.path(), oracle);
     let rocks = plain_rocks(&rocks_home);
     let mut table = Table::default();

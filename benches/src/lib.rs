@@ -1,11 +1,10 @@
-//! What the benchmarks share: data, threads, and the references that every figure stands beside.
+//! Shared benchmark helpers: data, threads, and the references that results are compared with.
 //!
-//! Absolute figures on a shared machine mean little. So each group of benchmarks measures, in the same
-//! run and next to ours, what the machine can do without us: one `fdatasync` of a small write
-//! ([`SyncProbe`]) and RocksDB as a plain library with the same batch ([`plain_rocks`]). Ratios are
-//! what `docs/benchmarks.md` reports.
+//! Absolute figures on a shared machine mean little. So each benchmark group also measures, in the same run, one
+//! `fdatasync` of a small write ([`SyncProbe`]) and plain RocksDB with the same batch ([`plain_rocks`]).
+//! `docs/benchmarks.md` reports the ratios.
 //!
-//! Values are random bytes, so that compression does not flatter anybody.
+//! Values are random bytes, so compression cannot skew the results.
 
 pub mod compare;
 pub mod page;
@@ -25,17 +24,17 @@ use skerry_raftstore::message::{Command, CommandContext, CommandKind, Written};
 use skerry_raftstore::reply::Reply;
 use skerry_raftstore::time::{Clock, SystemClock, splitmix64};
 
-/// Bytes of a value in every benchmark that does not say otherwise.
+/// The default value size.
 pub const VALUE_BYTES: usize = 100;
 
-/// The key of pair `number`: short, of one length, spread over the whole key space.
+/// The key of pair `number`: short, fixed-length and uniformly spread.
 pub fn key(number: u64) -> Vec<u8> {
     let mut key = b"z-bench-".to_vec();
     key.extend_from_slice(&splitmix64(number).to_be_bytes());
     key
 }
 
-/// `bytes` random bytes that belong to `number`.
+/// Returns `bytes` pseudo-random bytes, seeded by `number`.
 pub fn value(number: u64, bytes: usize) -> Vec<u8> {
     let words = (0..).map(|word| splitmix64(number ^ splitmix64(word)));
     words.flat_map(u64::to_le_bytes).take(bytes).collect()
@@ -75,29 +74,29 @@ impl SyncProbe {
         SyncProbe { file }
     }
 
-    /// One write of a record with its sync.
+    /// Appends and syncs one record.
     pub fn sync_once(&mut self) {
         self.file.write_all(&[7; 128]).expect("the disk takes 128 bytes");
         self.file.sync_data().expect("the disk syncs");
     }
 }
 
-/// RocksDB as it comes, with its defaults: what our data engine is compared with.
+/// Opens RocksDB with default options, as the reference for our data engine.
 pub fn plain_rocks(directory: &Path) -> rocksdb::DB {
     let mut options = rocksdb::Options::default();
     options.create_if_missing(true);
     rocksdb::DB::open(&options, directory).expect("an empty directory opens")
 }
 
-/// How a plain RocksDB write is made durable.
+/// Options for a synced write to plain RocksDB.
 pub fn synced() -> rocksdb::WriteOptions {
     let mut options = rocksdb::WriteOptions::default();
     options.set_sync(true);
     options
 }
 
-/// Runs `work(thread, iteration)` `iterations` times in all, spread over `threads` threads that start
-/// together; answers how long all of it took.
+/// Runs `work(thread, iteration)` `iterations` times in all, spread over `threads` threads that start together. Returns
+/// the elapsed time.
 pub fn in_parallel(
     threads: u64,
     iterations: u64,

@@ -1,5 +1,5 @@
-//! Where the processor time of a benchmark goes, by kinds of threads: a profile beside each figure, out of the kernel's
-//! own books. It costs nothing and needs no tool; where it leaves a question, `perf` has the answer.
+//! Breaks down a benchmark's CPU time by kind of thread, using the kernel's accounting. This adds no overhead and needs
+//! no tools; use `perf` for more detail.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -7,7 +7,7 @@ use std::time::Duration;
 use skerry_kv::metrics::thread_seconds;
 use skerry_raftstore::time::{Clock, SystemClock};
 
-/// Columns, and the threads that each stands for. Clients run on the first thread; *rest* is everybody else.
+/// (column name, thread kind). Clients run on the main thread, and unlisted threads count as *rest*.
 const COLUMNS: [(&str, &str); 6] = [
     ("clients", "main"),
     ("raft workers", "raft"),
@@ -24,7 +24,7 @@ pub struct Watch {
     before: BTreeMap<&'static str, f64>,
 }
 
-/// Processor time that all threads have taken in some time, for so many operations.
+/// The CPU time that each kind of thread spent on a number of operations.
 #[derive(Clone, Debug, Default)]
 pub struct Profile {
     seconds: f64,
@@ -33,12 +33,11 @@ pub struct Profile {
 }
 
 impl Watch {
-    /// Begins to look.
     pub fn start() -> Watch {
         Watch { before: thread_seconds(), began: SystemClock.monotonic() }
     }
 
-    /// What so many operations have taken since. Threads that have ended are not in it: nothing may be stopped before.
+    /// Returns the profile since the start. Call it before stopping any threads: exited threads are not counted.
     pub fn profile(&self, operations: u64) -> Profile {
         let mut taken = thread_seconds();
         for (kind, before) in &self.before {
@@ -59,29 +58,28 @@ impl Profile {
         }
     }
 
-    /// The same, where each operation counts as so many.
+    /// Returns a copy in which each operation counts as `parts` operations.
     pub fn counted_as(&self, parts: u64) -> Profile {
         Profile { operations: self.operations * parts, ..self.clone() }
     }
 
-    /// Operations a second.
+    /// Operations per second.
     pub fn rate(&self) -> f64 {
         self.operations as f64 / self.seconds
     }
 
-    /// Processor time of one operation in microseconds, of all threads. It tells more than the rate where others use
-    /// the machine.
+    /// CPU microseconds per operation, over all threads. On a shared machine this is more reliable than the rate.
     pub fn cpu_us(&self) -> f64 {
         self.taken.values().sum::<f64>() * 1e6 / self.operations as f64
     }
 
-    /// The heads of the cells.
+    /// The column headings for [`Profile::cells`].
     pub fn heads() -> String {
         let names = COLUMNS.iter().map(|(name, _)| *name);
         ["cores"].into_iter().chain(names).chain(["rest"]).collect::<Vec<_>>().join(" | ")
     }
 
-    /// Processors that were busy on average; then microseconds of each kind of thread for one operation.
+    /// The average number of busy cores, then microseconds per operation for each kind of thread.
     pub fn cells(&self) -> String {
         let of_kind = |kind: &str| self.taken.get(kind).copied().unwrap_or(0.0);
         let all: f64 = self.taken.values().sum();

@@ -1,14 +1,13 @@
-//! The store as a library: two threads put, get, update and remove at random; the database is closed and opened again,
-//! and everything is as a model in memory says.
+//! The store as a library: two threads put, get, update and remove at random. The database is then reopened and
+//! compared with an in-memory model.
 //!
-//! 1. Each thread works on keys of its own with a model of them ([`work`]): so after every call it knows what the
-//!    database must answer, and checks it.
-//! 2. At the same time both move money between the same accounts in transactions ([`transfer`]): whatever they do to
-//!    each other, the sum stays.
-//! 3. The database is closed. A second one in the same directory had been refused; now one opens, and has all of it.
+//! 1. Each thread has its own keys and a model of them ([`work`]), so it can check the result of every call.
+//! 2. Meanwhile both move money between shared accounts in transactions ([`transfer`]). The total never changes,
+//!    however they interleave.
+//! 3. The directory cannot be opened twice. After the database is closed, it reopens with all its data.
 //!
 //! Run it: `cargo build --workspace --all-targets && target/debug/examples/embedded`, with the path of a YAML file
-//! as an argument to open what that describes (`docs/embedded.md`).
+//! as an optional argument to configure the database (`docs/embedded.md`).
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -17,18 +16,17 @@ use std::thread;
 use skerry_kv::embedded::{Db, Error, Transaction};
 use skerry_raftstore::time::splitmix64;
 
-/// Calls of each thread.
+/// Calls per thread.
 const CALLS: u64 = 2_000;
-/// Keys of each thread: few, so that each is there and gone many times.
+/// Keys per thread: few, so that each is created and removed many times.
 const KEYS: u64 = 50;
-/// One call in so many is a transfer.
 const CALLS_PER_TRANSFER: u64 = 20;
 /// Accounts that both threads share.
 const ACCOUNTS: u64 = 5;
-/// What each has in the beginning.
+/// The initial balance of each account.
 const BALANCE: u64 = 100;
 
-/// What a thread believes to be in the database.
+/// The pairs that a thread expects in the database.
 type Model = BTreeMap<String, String>;
 
 fn main() -> Result<(), Error> {
@@ -74,9 +72,9 @@ fn open(config: Option<&Path>, home: &Path) -> Result<Db, Error> {
     }
 }
 
-/// The life of a thread: random calls on its own keys, each checked against its model, which it hands back.
+/// Makes random calls on the thread's own keys, checking each against the model. Returns the model.
 fn work(db: &Db, thread: u64) -> Result<Model, Error> {
-    // What an earlier run has left of its keys.
+    // Start from the pairs that an earlier run left.
     let mut model = pairs_of(db, thread)?;
     let mut draw = splitmix64(thread);
     for call in 0..CALLS {
@@ -91,7 +89,7 @@ fn work(db: &Db, thread: u64) -> Result<Model, Error> {
             1 => assert_eq!(db.get(&key)?.map(text), model.get(&key).cloned(), "{key}"),
             2 => assert_eq!(db.remove(&key)?, model.remove(&key).is_some(), "{key}"),
             _ => {
-                // What is not there cannot be updated, and stays away.
+                // Updating a missing key does not create it.
                 let is_there = model.contains_key(&key);
                 assert_eq!(db.update(&key, value.clone())?, is_there, "{key}");
                 if is_there {
@@ -107,7 +105,7 @@ fn work(db: &Db, thread: u64) -> Result<Model, Error> {
     Ok(model)
 }
 
-/// Moves one coin, if there is one. Run again from the beginning if the other thread was faster.
+/// Moves one coin, if there is one. `Db::transaction` reruns this after a conflict with the other thread.
 fn transfer(txn: &mut Transaction<'_>, from: u64, to: u64) -> Result<(), Error> {
     let rich = balance(txn, from)?;
     if rich == 0 || from == to {
@@ -128,7 +126,7 @@ fn sum_of(txn: &mut Transaction<'_>) -> Result<u64, Error> {
     Ok(accounts.into_iter().map(|(_, value)| text(value).parse::<u64>().expect("a number")).sum())
 }
 
-/// What the database has of a thread's keys.
+/// Reads a thread's pairs from the database.
 fn pairs_of(db: &Db, thread: u64) -> Result<Model, Error> {
     let found = db.scan(format!("{thread}/"), format!("{thread}0"), 1_000)?;
     Ok(found.into_iter().map(|(key, value)| (text(key), text(value))).collect())

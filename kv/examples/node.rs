@@ -1,22 +1,20 @@
-//! A replicated store of one's own: Skerry's parts put together by hand, without a scheduler and without gRPC.
+//! A custom replicated store: Skerry's parts assembled by hand, without a scheduler or gRPC.
 //!
-//! Whoever embeds the store reads this: what a [`Store`] needs of the world around it, and how it is started, asked
-//! and stopped.
+//! Read this before embedding the store. It shows what a [`Store`] depends on, and how to start, call and stop it.
 //!
 //! # The parts
 //!
-//! 1. [`Node::start`] opens the engines and the store. The node with the lowest id founds the cluster when its
+//! 1. [`Node::start`] opens the engines and the store. The node with the lowest id bootstraps the cluster if its
 //!    directory is empty: one region with one replica. The others start empty and wait.
-//! 2. [`Wire`] brings raft messages, snapshots and puts to the other nodes: length-prefixed frames over TCP
-//!    (`node/wire.rs`).
-//! 3. [`run_membership`] stands in for the scheduler: on the leader it looks for nodes that have no replica, adds each
-//!    as a learner, and makes it a voter when it has caught up.
-//! 4. [`Wire::execute`] takes a put or a get on any node, with a deadline. A put goes to the leader; a get is served
-//!    where it is asked, after hearing from the leader how far it must have applied. Either may have to be tried again
-//!    while a leader is elected; a put that was proposed never is, because that could undo a later one.
-//! 5. [`Node::stop`] is the start read backwards.
+//! 2. [`Wire`] carries raft messages, snapshots and puts between nodes, as length-prefixed TCP frames (`node/wire.rs`).
+//! 3. [`run_membership`] stands in for the scheduler: on the leader it finds nodes that have no replica, adds each as a
+//!    learner, and promotes it once it has caught up.
+//! 4. [`Wire::execute`] takes a put or a get on any node, with a deadline. A put is forwarded to the leader; a get is
+//!    served locally, after getting a read index from the leader. Both are retried during an election, except a put
+//!    that was already proposed: repeating it could overwrite a later one.
+//! 5. [`Node::stop`] reverses the start.
 //!
-//! Without arguments it plays the whole story in one process and checks each step. With them it is one node:
+//! Without arguments it runs a three-node scenario in one process and checks each step. With them it runs one node:
 //!
 //! ```text
 //! cargo build --workspace --all-targets; cd target/debug/examples
@@ -27,10 +25,10 @@
 //! get apple
 //! ```
 //!
-//! **Invariant.** *Done* is said after a majority has a put on disk, and *not done* of what will never happen.
+//! **Invariant.** `Done` means that a majority has the put on disk. `NotDone` means that it will never be applied.
 //!
-//! What it does not do: it removes no node and cuts no region; connections are neither authenticated nor counted; and
-//! the founder must not be started again with an empty directory, because it would found a second cluster.
+//! What it does not do: remove nodes, split regions, or authenticate or limit connections. The first node must not be
+//! restarted with an empty directory, because it would bootstrap a second cluster.
 
 use std::collections::BTreeMap;
 use std::error::Error;
@@ -68,28 +66,27 @@ use slog::{Discard, Logger, o};
 
 use crate::wire::{Kind, Wire, accept, read_frame, store_in, write_frame};
 
-// Beside a file of its own name cargo would take it for another example.
+// Kept in a subdirectory: cargo would treat `examples/wire.rs` as another example.
 #[path = "node/wire.rs"]
 mod wire;
 
 /// The only region. It holds every key.
 const REGION: RegionId = RegionId::new(1);
-/// Between two attempts, and between two looks at the membership.
+/// Delay between retries, and between membership checks.
 const PAUSE: Duration = Duration::from_millis(50);
 /// How long a put or a get may take.
 const REQUEST_TIME: Duration = Duration::from_secs(10);
-/// How long the story waits for what must happen, and a stop for readers to let go.
+/// Timeout for each wait in the scenario, and for readers to finish at shutdown.
 const PATIENCE: Duration = Duration::from_secs(60);
 
 type Result<T> = std::result::Result<T, Box<dyn Error + Send + Sync>>;
 
 // ---- 1. A node -------------------------------------------------------------------------------------------------
 
-/// Who a node is and whom it knows.
 #[derive(Clone)]
 struct Settings {
     id: u64,
-    /// Of every node, itself included.
+    /// The address of every node, including this one.
     addresses: BTreeMap<u64, String>,
     directory: PathBuf,
 }
@@ -122,7 +119,7 @@ impl Node {
             snapshots: directory.join("snapshots"),
             clock: Arc::new(SystemClock),
             config: config(),
-            // Nodes must not seek election at the same moments.
+            // Different seeds keep nodes from starting elections at the same time.
             seed: *id,
             logger: Logger::root(Discard, o!()),
             planted: None,
@@ -139,24 +136,24 @@ impl Node {
         Ok(Node { wire, engine, running, stop, threads })
     }
 
-    /// Takes nothing more, answers everybody who waits, and closes the files.
+    /// Stops accepting requests, replies to the pending ones, and closes the files.
     fn stop(self) -> Result<()> {
         let Node { wire, engine, running, stop, threads } = self;
         drop(stop);
         wire.stopping.store(true, Ordering::Relaxed);
-        // Wakes the thread that accepts.
+        // Wake the accept thread.
         let _ = wire.connect(wire.id);
         for thread in threads {
             thread.join().expect("a panic ends the process");
         }
         running.stop();
         engine.close(PATIENCE)?;
-        // A connection that is in the middle of a frame holds the store until it has passed it on.
+        // A connection thread holds the store until it has handled its current frame.
         wait_until("the store is let go", || Arc::strong_count(&engine) == 1);
         Ok(())
     }
 
-    /// How far this replica has applied, and what it has of the log.
+    /// Reads this replica's applied index and log truncation point.
     fn apply_state(&self) -> RaftApplyState {
         let stored = self.engine.get(ColumnFamily::Raft, &keys::apply_state(REGION.get()));
         let stored = stored.expect("the engine reads").unwrap_or_default();
@@ -168,7 +165,7 @@ impl Node {
     }
 }
 
-/// The whole key space, held by the founder alone. A node's replica has the node's id.
+/// The initial region: all keys, with one replica on `founder`. A replica's id is its node's id.
 fn first_region(founder: u64) -> metapb::Region {
     let epoch = metapb::RegionEpoch { conf_ver: 1, version: 1 };
     metapb::Region {
@@ -196,7 +193,7 @@ fn config() -> RaftConfig {
     }
 }
 
-/// Nobody wants reports; a region that wants to be cut stays whole.
+/// Ignores region reports and split requests, so the region never splits.
 struct NoScheduler;
 
 impl SchedulerClient for NoScheduler {
@@ -207,8 +204,8 @@ impl SchedulerClient for NoScheduler {
 
 // ---- 2. The membership -----------------------------------------------------------------------------------------
 
-/// Gives every node a replica, as long as this one leads. What is refused is tried again: a learner that has not
-/// caught up, a change while another is under way.
+/// While this node leads, gives every node a voting replica. Refused changes are retried: the learner may not have
+/// caught up, or another change may be in progress.
 fn run_membership(wire: &Wire, stopped: &Receiver<()>) {
     while stopped.recv_timeout(PAUSE) == Err(RecvTimeoutError::Timeout) {
         let Some(store) = store_in(&wire.slot) else { return };
@@ -242,11 +239,11 @@ impl Wire {
         let request =
             admin_request::Command::ChangePeerV2(ChangePeerV2Request { changes: vec![change] });
         let make = |reply| CommandKind::Admin { request, reply };
-        // The region is looked at again, whatever the answer.
+        // Ignore the outcome: the next membership check retries if needed.
         let _ = self.ask(store, region, REQUEST_TIME, make);
     }
 
-    /// Gives the store a command and waits for its outcome. Nothing: time has run out.
+    /// Submits a command to the store and waits for its outcome. Returns `None` on a timeout.
     fn ask<T: Send + 'static>(
         &self,
         store: &StoreHandle,
@@ -256,7 +253,7 @@ impl Wire {
     ) -> Option<Outcome<T>> {
         let (answer, outcomes) = bounded(1);
         let reply = self.replies.reply(move |outcome| {
-            // Whoever asked may have lost patience.
+            // The caller may have timed out.
             let _ = answer.send(outcome);
         });
         let context =
@@ -274,7 +271,7 @@ enum Request {
     Get { key: String },
 }
 
-/// A request that another node was given.
+/// A request forwarded by another node.
 #[derive(Serialize, Deserialize)]
 struct Forwarded {
     request: Request,
@@ -284,24 +281,24 @@ struct Forwarded {
 
 #[derive(Debug, PartialEq, Serialize, Deserialize)]
 enum Answer {
-    /// It was done; for a get with the value, if there is one.
+    /// The request succeeded. For a get, holds the value if there is one.
     Done(Option<String>),
-    /// It was not done and will not be.
+    /// The request was not applied and never will be.
     NotDone(String),
-    /// It may have been done, or may still be.
+    /// The request may have been applied, or may still be.
     Unknown(String),
 }
 
-/// What came of asking a store once.
+/// The result of one attempt.
 enum Attempt {
     Answered(Answer),
     AskLeader(u64),
-    /// It was not done; what follows is why.
+    /// Not applied, so safe to retry. Holds the reason.
     Again(String),
 }
 
 impl Wire {
-    /// Does it wherever it must be done, within `time`.
+    /// Executes `request` within `time`, forwarding and retrying as needed.
     fn execute(&self, request: &Request, time: Duration) -> Answer {
         let deadline = SystemClock.monotonic() + time;
         let mut reason = "there was no time".to_string();
@@ -323,7 +320,7 @@ impl Wire {
         }
     }
 
-    /// Asks this node's store.
+    /// Tries the request on this node's store.
     fn attempt(&self, request: &Request, left: Duration) -> Attempt {
         let Some(store) = store_in(&self.slot) else {
             return Attempt::Answered(Answer::NotDone("the node stops".to_string()));
@@ -353,7 +350,7 @@ impl Wire {
                         read(view.view.get(ColumnFamily::Default, &key))
                     }
                     Some(Outcome::Refused(refusal)) => Attempt::Again(refusal.to_string()),
-                    // A read changes nothing: it may be repeated.
+                    // A read changes nothing, so it is safe to retry.
                     Some(Outcome::Unknown(reason)) => Attempt::Again(reason.to_string()),
                     None => Attempt::Again("it took too long".to_string()),
                 }
@@ -370,7 +367,7 @@ impl Wire {
         }
     }
 
-    /// Asks another node. What it was not sent, or has refused, was not done.
+    /// Forwards the request to node `id`. A retry is safe only if it was never sent or was refused.
     fn forward(&self, id: u64, request: &Request, left: Duration) -> Attempt {
         let mut stream = match self.connect(id) {
             Ok(stream) => stream,
@@ -409,7 +406,7 @@ fn pause(time: Duration) {
     let _ = never::<()>().recv_timeout(time);
 }
 
-/// Looks again and again until it is so.
+/// Polls until `holds`. Panics on a timeout.
 fn wait_until(what: &str, holds: impl Fn() -> bool) {
     let deadline = SystemClock.monotonic() + PATIENCE;
     while !holds() {
@@ -420,10 +417,10 @@ fn wait_until(what: &str, holds: impl Fn() -> bool) {
 
 // ---- 4. One node, for a user -----------------------------------------------------------------------------------
 
-/// A node of a small cluster; without arguments, the whole story of three.
+/// Runs one node of a small cluster or, without arguments, a scenario with three.
 #[derive(Parser)]
 struct Arguments {
-    /// The number of this node; the lowest founds the cluster
+    /// This node's id; the node with the lowest id bootstraps the cluster
     #[arg(long, requires = "address")]
     id: Option<u64>,
     /// Where this node listens, HOST:PORT
@@ -432,7 +429,7 @@ struct Arguments {
     /// The other nodes, ID=HOST:PORT
     #[arg(long, value_delimiter = ',', value_parser = parse_peer, requires = "id")]
     peers: Vec<(u64, String)>,
-    /// Where its data lies; node-ID in this directory if nothing is said
+    /// The data directory; default: ./node-ID
     #[arg(long, requires = "id")]
     data_dir: Option<PathBuf>,
 }
@@ -513,7 +510,7 @@ impl Story {
         println!("{count} puts through nodes {:?}", self.nodes.keys());
     }
 
-    /// Every running node answers every key.
+    /// Checks that every running node returns every key.
     fn check(&self) {
         for (id, node) in &self.nodes {
             for number in 0..self.puts {
@@ -545,8 +542,7 @@ impl Story {
     }
 }
 
-/// Below the range from which the system takes ports of outgoing connections. Stories that are told at the same
-/// time begin their search far from each other.
+/// Yields free ports below the ephemeral range. Concurrent runs start searching far apart.
 fn free_addresses() -> impl Iterator<Item = String> {
     let first = 12_000 + std::process::id().wrapping_mul(37) % 8_000;
     let all = (first..20_000).chain(12_000..first).map(|port| format!("127.0.0.1:{port}"));
@@ -572,7 +568,7 @@ fn story(directory: &Path) -> Result<()> {
     println!("node {heir} leads");
     story.put(100);
     story.check();
-    // What the stopped node lacks is in nobody's log any more.
+    // Wait until all logs have dropped the entries that the stopped node lacks.
     let truncated = |node: &Node| node.apply_state().truncated_state.map_or(0, |end| end.index);
     wait_until("the logs are cut", || {
         story.nodes.values().all(|node| truncated(node) > applied + 20)

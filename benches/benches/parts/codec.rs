@@ -1,5 +1,5 @@
-//! The memcomparable codec, beside a plain copy of the same bytes: every key of API version 2 and of
-//! every transaction goes through it. And the records of transactions, which every read of one decodes.
+//! The memcomparable codec, used for every transactional or API version 2 key, compared with a plain copy. Also lock
+//! and write records, which every transactional read decodes.
 
 use std::hint::black_box;
 

@@ -1,4 +1,4 @@
-//! Latches that nobody else wants, and that somebody hands over, beside the lock under which they lie.
+//! Uncontended latches and a latch handover, compared with a plain mutex.
 
 use std::future::Future;
 use std::hint::black_box;
@@ -12,7 +12,7 @@ use futures_executor::block_on;
 use skerry_benches::key;
 use skerry_kv::storage::Latches;
 
-/// Keys that others hold meanwhile.
+/// Unrelated latches held throughout.
 const HELD: u64 = 1_000;
 
 pub(crate) fn benches(criterion: &mut Criterion) {

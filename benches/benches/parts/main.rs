@@ -1,16 +1,15 @@
-//! The hot inner parts, each alone: what a put, a get and a transaction spend their processor time on, without a
-//! socket, a second store or a disk that syncs.
+//! Microbenchmarks of the hot paths of puts, gets and transactions, without sockets, replication or disk syncs.
 //!
 //! | group | part |
 //! | --- | --- |
 //! | `codec` | the memcomparable codec of keys, records of transactions |
 //! | `write path` | a raft worker that checks and proposes, an apply worker that applies |
 //! | `mvcc` | gets and scans over versions |
-//! | `latches` | who may read a key and then write it |
+//! | `latches` | per-key serialisation of read-modify-writes |
 //! | `routing` | the leader's read registry, the scheduler's regions by key |
 //!
-//! `make bench ARGS="mvcc"` measures, `make bench-smoke` runs everything once, which CI does: a part that does not
-//! work any more, or that nobody can build, is found there and not when somebody wants to measure it.
+//! `make bench ARGS="mvcc"` measures. `make bench-smoke` runs everything once; CI uses it to catch benchmarks that no
+//! longer build or run.
 
 use std::time::Duration;
 
@@ -22,7 +21,7 @@ mod mvcc;
 mod routing;
 mod write_path;
 
-/// As in the binary.
+/// The same allocator as in the binary.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 

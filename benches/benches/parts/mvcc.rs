@@ -1,4 +1,4 @@
-//! Reads over versions, beside a plain read of the same record: what finding the right version costs.
+//! MVCC reads compared with a plain read of the same record, which shows the cost of finding the right version.
 
 use std::hint::black_box;
 
@@ -13,14 +13,13 @@ use skerry_raftstore::engine::{ColumnFamily, Durability, Engine, KeyRange};
 use skerry_raftstore::keys::data_range;
 use tempfile::TempDir;
 
-/// Keys that are there.
 const KEYS: u64 = 10_000;
-/// Keys of one scan.
+/// Keys per scan.
 const SCANNED: usize = 100;
-/// Keys whose versions are written together.
+/// Keys per write batch while loading.
 const CHUNK: u64 = 1_000;
 
-/// Keys with so many versions each, committed at 10, 20...
+/// Keys with `versions` versions each, committed at 10, 20...
 struct History {
     engine: RocksEngine,
     versions: u64,
@@ -56,7 +55,7 @@ impl History {
         history
     }
 
-    /// After the last commit.
+    /// A timestamp after the last commit.
     fn now(&self) -> Ts {
         Ts::from(10 * self.versions + 1)
     }

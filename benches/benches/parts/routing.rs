@@ -1,5 +1,5 @@
-//! Finding the way: the registry through which a leader serves reads on the caller's thread, and the scheduler's
-//! regions by key, among one region and among ten thousand.
+//! Routing, with one region and with ten thousand: the registry through which a leader serves reads on the caller's
+//! thread, and the scheduler's region lookup by key.
 
 use std::hint::black_box;
 use std::sync::Arc;
@@ -18,7 +18,6 @@ use skerry_raftstore::time::ManualClock;
 use skerry_scheduler::region_tree::{RegionRecord, RegionTree};
 use skerry_tests::local_cluster::even_regions;
 
-/// The term in which the leader leads.
 const TERM: u64 = 6;
 
 pub(crate) fn benches(criterion: &mut Criterion) {
@@ -29,7 +28,6 @@ pub(crate) fn benches(criterion: &mut Criterion) {
     }
 }
 
-/// A key in each region.
 fn key_in(region: &Region) -> Vec<u8> {
     let mut key = region.start_key.to_vec();
     key.resize(3, 7);

@@ -1,10 +1,10 @@
-//! Two stages of a put by themselves, on one store that is turned by hand: the raft worker that checks and proposes,
-//! and the apply worker that turns committed entries into data. Everything between them runs, but is not timed.
+//! Times two stages of a put on a manually driven store: proposing in the raft worker, and applying in the apply
+//! worker. The steps in between run but are not timed.
 //!
-//! 1. 256 puts are handed to the store, into one region or spread over as many.
-//! 2. The raft worker takes them: checks, an entry for each region, raft, a log task. That is *proposal*.
-//! 3. The log, in memory here, is written; the worker hears of it, and the entries are committed.
-//! 4. The apply worker takes them: one batch for RocksDB, buffered, and an answer for each put. That is *apply*.
+//! 1. 256 puts are submitted, to one region or to 256.
+//! 2. The raft worker checks them, proposes one entry per region, and emits a log task. That is *proposal*.
+//! 3. The in-memory log is written, the worker is notified, and the entries commit.
+//! 4. The apply worker writes one buffered RocksDB batch and replies to each put. That is *apply*.
 //!
 //! In one region all puts share an entry; in 256 none does.
 
@@ -26,7 +26,7 @@ use skerry_tests::local_cluster::even_regions;
 use slog::{Discard, Logger, o};
 use tempfile::TempDir;
 
-/// Puts of a round, and regions when each has its own.
+/// Puts per round, and the region count of the many-region case.
 const PUTS: u64 = 256;
 
 /// The actors of a store with one worker of each kind, as [`Store::turn`] numbers them.
@@ -34,7 +34,7 @@ const WORKER: usize = 0;
 const LOG_WRITER: usize = 1;
 const APPLIER: usize = 2;
 
-/// What is timed.
+/// The stage to time.
 #[derive(Clone, Copy)]
 enum Stage {
     Proposal,
@@ -101,14 +101,14 @@ impl ByHand {
         by_hand
     }
 
-    /// Puts go their whole way; how long a stage of it took.
+    /// Runs a round of puts to completion. Returns the duration of the `timed` stage.
     fn round(&mut self, timed: Stage) -> Duration {
         (0..PUTS).for_each(|_| self.put());
         let proposal = self.turn(WORKER);
         self.turn(LOG_WRITER);
         self.turn(WORKER);
         let apply = self.turn(APPLIER);
-        // Without ticks the log would never be shortened.
+        // Without ticks the log would never be truncated.
         self.clock.advance_ms(RaftConfig::default().tick_ms);
         self.store.tick();
         self.settle();
@@ -127,7 +127,7 @@ impl ByHand {
         self.store.command(put_into(region, self.next, VALUE_BYTES, reply));
     }
 
-    /// Turns an actor as long as something waits for it.
+    /// Runs an actor until it is idle. Returns how long that took.
     fn turn(&mut self, actor: usize) -> Duration {
         let clock = SystemClock;
         let began = clock.monotonic();
@@ -137,7 +137,7 @@ impl ByHand {
         clock.monotonic() - began
     }
 
-    /// Turns all of them until nothing is left to do.
+    /// Runs all actors until they are idle.
     fn settle(&mut self) {
         while (0..self.store.actors()).any(|actor| self.store.has_work(actor)) {
             for actor in 0..self.store.actors() {

@@ -11,7 +11,7 @@ use skerry_benches::page;
 use skerry_raftstore::time::spawn;
 use tokio::signal::unix::{SignalKind, signal};
 
-/// Measures Skerry beside its peers, and writes docs/benchmarks.md.
+/// Compares Skerry with etcd and Redis, and writes docs/benchmarks.md.
 #[derive(Debug, Parser)]
 struct CommandLine {
     #[command(subcommand)]
@@ -22,7 +22,7 @@ struct CommandLine {
 enum Command {
     /// Measure everything, then write the page
     Run(Run),
-    /// Write the page of the newest results
+    /// Write the page from the newest results
     Page,
 }
 
@@ -34,7 +34,7 @@ struct Run {
     /// Seconds of each workload
     #[arg(long, default_value_t = 3, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..))]
     seconds: u32,
-    /// Measure on a busy machine, too; the results are marked
+    /// Measure even on a busy machine; the results are marked
     #[arg(long)]
     force: bool,
     /// Only jobs and scenarios whose name contains one of these words; the page is not written then
@@ -62,7 +62,7 @@ fn main() -> ExitCode {
     }
 }
 
-/// The checkout that this is run in. Where it was compiled says nothing: build folders are shared.
+/// Returns the current checkout. The compile-time path is unreliable, because checkouts share build directories.
 fn root() -> Result<PathBuf> {
     let here = std::env::current_dir().map_err(|error| error.to_string())?;
     match here.join(page::PAGE).is_file() {
@@ -97,13 +97,13 @@ fn measure(arguments: Run) -> Result<()> {
     if is_usual { page::write(&root) } else { Ok(()) }
 }
 
-/// Turns true with the first signal that asks to stop. A second one ends the process at once, and what it has started
-/// with it.
+/// Returns a flag that is set by the first SIGINT or SIGTERM. A second signal ends the process and its children at
+/// once.
 fn interrupts() -> Result<Arc<AtomicBool>> {
     let failed = |error: std::io::Error| format!("signals cannot be caught: {error}");
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime.map_err(failed)?;
-    // Caught from here on, not from when the thread comes to it.
+    // Install the handlers now, not whenever the thread gets to run.
     let caught = runtime.block_on(async {
         Ok((signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?))
     });

@@ -1,4 +1,4 @@
-//! The machine: what it is, and whether it is quiet enough to be believed.
+//! Describes the machine, and checks that it is idle enough for reliable results.
 
 use std::path::Path;
 use std::process::Command;
@@ -10,33 +10,31 @@ use skerry_tests::wait::let_pass;
 
 use super::Result;
 
-/// How long it is watched at a time.
+/// The length of one CPU load sample.
 const WATCHED: Duration = Duration::from_secs(3);
 /// Looks before it counts as busy: what has just been compiled may still be written to the disk.
 pub const LOOKS: u32 = 10;
 /// The part of all cores that others may use.
 const BUSY_MAX: f64 = 0.1;
 
-/// What was measured, and on what.
+/// The hardware and software of a run.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Machine {
     /// The day, as in `2026-11-21`.
     pub day: String,
-    /// Of the source.
+    /// The git commit measured.
     pub commit: String,
     /// Cores that may be used.
     pub cores: usize,
     /// MiB.
     pub memory: u64,
-    /// The name of the processor.
     pub processor: String,
-    /// The release of the kernel.
     pub kernel: String,
     /// Programs with their versions.
     pub programs: Vec<(String, String)>,
 }
 
-/// Asks the system and the programs.
+/// Collects the machine's details and the programs' versions.
 pub fn describe(skerry: &Path) -> Result<Machine> {
     let skerry_version = first_line(Command::new(skerry).arg("--version"));
     let skerry_version = skerry_version.ok_or_else(|| {
@@ -72,7 +70,7 @@ pub fn describe(skerry: &Path) -> Result<Machine> {
 fn first_line(command: &mut Command) -> Option<String> {
     let output = command.output().ok()?;
     let text = String::from_utf8_lossy(&output.stdout);
-    // Redis goes on with how it was built.
+    // Drop the build details that Redis appends.
     Some(text.lines().next()?.split(" sha=").next()?.trim().to_string())
 }
 
@@ -82,7 +80,7 @@ fn field(path: &str, name: &str) -> Option<String> {
     Some(line.trim().to_string())
 }
 
-/// The calendar day of so many days since 1970, by the method of Howard Hinnant.
+/// Converts days since 1970 to a date, using Howard Hinnant's algorithm.
 fn day(days: u64) -> String {
     // Years begin in March here: the leap day is the last of a year.
     let shifted = days + 719_468;
@@ -110,7 +108,7 @@ pub fn wait_until_quiet(scratch: &Path, looks: u32) -> Result<()> {
         let after = processors(&std::fs::read_to_string("/proc/stat").unwrap_or_default());
         busy = match (before, after) {
             (Some(before), Some(after)) => share(before, after),
-            // Nobody says: believe it.
+            // Without statistics, assume that the machine is idle.
             _ => return Ok(()),
         };
         if busy <= BUSY_MAX {
@@ -130,7 +128,7 @@ fn filesystem<'a>(mounts: &'a str, path: &Path) -> Option<&'a str> {
     mounts.max_by_key(|(length, _)| *length).map(|(_, kind)| kind)
 }
 
-/// Ticks that processors worked, and all ticks, since the system started.
+/// Returns the busy and total CPU ticks since boot.
 fn processors(stat: &str) -> Option<(u64, u64)> {
     let line = stat.lines().next()?.strip_prefix("cpu ")?;
     let ticks: Vec<u64> =

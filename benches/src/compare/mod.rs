@@ -1,16 +1,16 @@
-//! `make bench-compare`: Skerry beside its peers on this machine, in one run.
+//! `make bench-compare`: compares Skerry with its peers, etcd and Redis, in one run on this machine.
 //!
-//! 1. A machine that others use is refused ([`machine`]): what it says is worth nothing.
-//! 2. Rounds: in each, every job of the [`plan`] runs once, ours and the peers' in turn, on servers of its own that it
-//!    starts and ends. Before and after a round the references are taken: what disk and RocksDB do without anybody
-//!    ([`references`]). A round whose references differ too much is not counted.
-//! 3. Then what needs no rounds: sweeps for the pictures, and the scenarios, which have trials of their own.
-//! 4. All of it goes to a file ([`results`]), after each step. While it is not whole its name ends in `.partial`, so
-//!    that it never takes the place of a whole one. The page is made of whole ones ([`crate::page`]).
+//! 1. A busy machine is refused ([`machine`]), because its results would be unreliable.
+//! 2. Each round runs every job of the [`plan`] once on fresh servers, alternating between the systems. The bare disk
+//!    and plain RocksDB are measured before and after ([`references`]). If those differ too much, the round is not
+//!    counted.
+//! 3. Then come the sweeps for the charts, and the scenarios, which run their own trials.
+//! 4. The [`results`] are saved after each step. The file name ends in `.partial` until the run completes, so it never
+//!    replaces a complete run. Only complete runs feed the page ([`crate::page`]).
 //!
-//! The load itself is `skerry bench`, for ours and for peers; this only calls it. An interrupt is passed on to the call
-//! that is under way, which stops its servers, and loses only that call: the round it belongs to ends with its
-//! references, and what was found is kept. If this process is killed, each call ends with it (`skerry guarded`).
+//! All load comes from `skerry bench` subprocesses. An interrupt is forwarded to the running one, which stops its
+//! servers. Only that job is lost: the round still takes its final references, and the results so far are kept. If this
+//! process is killed, the subprocess dies with it (`skerry guarded`).
 
 use std::fs::File;
 use std::io::{Read as _, Seek as _};
@@ -34,15 +34,14 @@ pub mod plan;
 pub mod references;
 pub mod results;
 
-/// What can go wrong: a sentence for whoever started it.
+/// Errors are messages for the user.
 pub type Result<T> = std::result::Result<T, String>;
 
-/// Between two looks at whether a call has ended.
+/// Polling interval while waiting for a subprocess.
 const PAUSE: Duration = Duration::from_millis(10);
-/// How long an interrupted call may take to stop its servers; then it is killed, and they with it.
+/// How long an interrupted subprocess may take to stop its servers before it is killed, along with them.
 const STOP_TIME_MAX: Duration = Duration::from_secs(20);
 
-/// How it is run.
 #[derive(Clone, Debug)]
 pub struct Options {
     /// The binary `skerry`.
@@ -55,11 +54,11 @@ pub struct Options {
     pub rounds: usize,
     /// Seconds of each workload.
     pub seconds: u32,
-    /// Measure on a busy machine, too, and say so in the results.
+    /// Measures even on a busy machine, and marks the results.
     pub is_forced: bool,
     /// Only jobs and scenarios whose name contains one of these; all, if there are none.
     pub only: Vec<String>,
-    /// Set when whoever started it has seen enough.
+    /// Set when the user interrupts the run.
     pub is_interrupted: Arc<AtomicBool>,
 }
 
@@ -76,7 +75,7 @@ impl Options {
         if self.is_interrupted() { Err("interrupted".to_string()) } else { Ok(()) }
     }
 
-    /// Where results lie that are not whole.
+    /// The path for incomplete results.
     fn partial(&self) -> PathBuf {
         let mut path = self.results.clone().into_os_string();
         path.push(".partial");
@@ -84,7 +83,7 @@ impl Options {
     }
 }
 
-/// Runs everything. Answers the results, which are in the file, too.
+/// Runs the comparison, saves the results and returns them.
 pub fn run(options: &Options) -> Result<Results> {
     let clock = SystemClock;
     let began = clock.monotonic();
@@ -107,7 +106,7 @@ pub fn run(options: &Options) -> Result<Results> {
     Ok(results)
 }
 
-/// Everything, as far as it gets.
+/// Runs the rounds, sweeps and scenarios, up to the first error.
 fn steps(options: &Options, results: &mut Results) -> Result<()> {
     let mut absent = Vec::new();
     for number in 1..=options.rounds {
@@ -121,7 +120,7 @@ fn steps(options: &Options, results: &mut Results) -> Result<()> {
     scenarios(options, results, &absent)
 }
 
-/// Every job once, between two looks at the references.
+/// Runs every job once, measuring the references before and after.
 fn round(options: &Options, results: &mut Results, absent: &mut Vec<String>) -> Result<()> {
     let before = References::take(&options.scratch)?;
     let mut samples = Vec::new();
@@ -134,7 +133,7 @@ fn round(options: &Options, results: &mut Results, absent: &mut Vec<String>) -> 
         }
         match load(options, job, &[]) {
             Ok(found) => samples.extend(found.into_iter().map(|sample| (job, sample))),
-            // That is no failure of the job.
+            // An interrupt is not a failure of the job.
             Err(_) if options.is_interrupted() => {}
             Err(reason) => note_failure(results, absent, job, &reason),
         }
@@ -152,7 +151,7 @@ fn round(options: &Options, results: &mut Results, absent: &mut Vec<String>) -> 
     options.go_on()
 }
 
-/// A peer that is not installed is left out from then on; everything else is told and tried again.
+/// Records a failed job. A system that is not installed is skipped from now on; other jobs run again next round.
 fn note_failure(results: &mut Results, absent: &mut Vec<String>, job: &Job, reason: &str) {
     say(&format!("{} on {}: {reason}", job.name, job.system));
     let line = format!("{} on {}: {reason}", job.name, job.system);
@@ -180,7 +179,7 @@ fn doubt(results: &mut Results, options: &Options) -> Result<()> {
         return Err(format!("{reason}: the machine is not quiet, there is nothing to report"));
     }
     results.doubts.push(reason);
-    // They are all there is.
+    // With so few steady rounds, count the others too.
     results.measurements.iter_mut().for_each(Measurement::count_all);
     Ok(())
 }
@@ -245,7 +244,7 @@ fn load(options: &Options, job: &Job, more: &[&str]) -> Result<Vec<Sample>> {
 fn called(options: &Options, job: &Job, words: &[&str]) -> Result<Value> {
     say(&format!("{} on {}", job.name, job.system));
     let failed = |error: std::io::Error| format!("{}: {error}", options.skerry.display());
-    // Files, not pipes: nobody empties a pipe while its end is waited for.
+    // Use files: pipes could fill up, since they are not read until the child exits.
     let file = || tempfile::tempfile_in(&options.scratch).map_err(failed);
     let (mut stdout, mut stderr) = (file()?, file()?);
     let mut child = Command::new(&options.skerry)
@@ -280,7 +279,7 @@ fn said(file: &mut File) -> std::io::Result<String> {
     Ok(text)
 }
 
-/// Waits until a call ends. If we are interrupted, so is it: who asks a process by its number asks only us.
+/// Waits for the child to exit. Forwards an interrupt, because a signal sent to our pid does not reach the child.
 fn end_of(child: &mut Child, options: &Options) -> std::io::Result<ExitStatus> {
     let clock = SystemClock;
     let mut asked = None;
@@ -301,7 +300,7 @@ fn end_of(child: &mut Child, options: &Options) -> std::io::Result<ExitStatus> {
     }
 }
 
-/// Tells whoever waits.
+/// Prints progress.
 fn say(line: &str) {
     eprintln!("bench-compare: {line}");
 }
@@ -315,6 +314,6 @@ pub fn newest(directory: &Path) -> Result<Option<Results>> {
         let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
         name.starts_with("compare-") && name.ends_with(".json")
     };
-    // Their names are dates.
+    // The names contain dates, so the greatest is the newest.
     paths.filter(is_one).max().map(|path| Results::load(&path)).transpose()
 }

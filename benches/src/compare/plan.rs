@@ -1,16 +1,16 @@
-//! What is measured: calls of `skerry bench`, each with the goals that it is for (`docs/benchmarks.md`).
+//! The `skerry bench` invocations to run, each with the goals it measures (`docs/benchmarks.md`).
 //!
-//! Ours always runs as separate processes, as peers do: three stores and a scheduler beside three members of etcd.
+//! Skerry always runs as separate processes, like the others: three stores and a scheduler against three etcd members.
 //! Keys have at least 21 bytes.
 
-/// One call.
+/// One invocation of `skerry bench`.
 #[derive(Clone, Copy, Debug)]
 pub struct Job {
-    /// What it is called in the results.
+    /// The job's name in the results.
     pub name: &'static str,
-    /// Whose servers.
+    /// The system under test.
     pub system: &'static str,
-    /// The words behind `skerry bench`.
+    /// The arguments to `skerry bench`.
     pub words: &'static [&'static str],
 }
 
@@ -18,10 +18,10 @@ const fn job(name: &'static str, system: &'static str, words: &'static [&'static
     Job { name, system, words }
 }
 
-/// The shape in which etcd measures itself (`etcdctl check perf`): P1, P24.
+/// The load of etcd's own benchmark (`etcdctl check perf`): P1, P24.
 pub const LARGE: &str = "puts of 1 KiB, 500 clients";
-/// P1 again, as client libraries of TiKV do it unless they are told otherwise. etcd has no such thing: it is measured
-/// once, with [`LARGE`].
+/// P1 over batch streams, the default of TiKV's client libraries. etcd has no equivalent, so it is measured only with
+/// [`LARGE`].
 pub const LARGE_STREAMS: &str = "puts of 1 KiB, 500 clients, streams of batches";
 /// P4.
 pub const ALONE: &str = "one client";
@@ -45,7 +45,7 @@ pub const BATCH_1000: &str = "puts in batches, 1000 regions";
 /// P12.
 pub const BATCH_10000: &str = "puts in batches, 10000 regions";
 
-/// Everything that is run in every round, in its order: the sides of a comparison right after each other.
+/// The jobs of each round, in order. The two sides of a comparison run back to back.
 pub fn jobs() -> &'static [Job] {
     const JOBS: &[Job] = &[
         job(
@@ -115,7 +115,7 @@ pub fn jobs() -> &'static [Job] {
 /// A name, a job, the flag that changes from point to point, and its values.
 pub type SweepPlan = (&'static str, Job, &'static str, &'static [u64]);
 
-/// What the pictures show, besides the scenarios.
+/// The parameter sweeps for the charts.
 pub fn sweeps() -> [SweepPlan; 4] {
     const CLIENTS: &[u64] = &[1, 4, 16, 64, 256];
     const RATES: &[u64] = &[500, 1_000, 2_000, 4_000, 8_000, 12_000, 16_000];
@@ -127,7 +127,7 @@ pub fn sweeps() -> [SweepPlan; 4] {
     ]
 }
 
-/// Events, once; they repeat themselves.
+/// Each scenario runs once, because it has its own trials.
 pub fn scenarios() -> [Job; 15] {
     [
         job("failover", "skerry", &["failover", "--trials", "5", "--seconds", "2"]),

@@ -1,5 +1,5 @@
-//! What the machine can do without anybody: one `fdatasync`, RocksDB as a plain library. Taken before and after each
-//! round, so that ratios stand beside it and a machine that changed its mind is found out.
+//! The machine's baseline: one `fdatasync`, and RocksDB as a plain library. Measured before and after each round, to
+//! compute ratios and to detect changes in the machine's performance.
 
 use std::path::Path;
 use std::time::Duration;
@@ -15,28 +15,27 @@ const SYNCS: usize = 300;
 /// Threads that share RocksDB's synced writes, and how many each does.
 const WRITERS: u64 = 64;
 const WRITES: u64 = 300;
-/// Pairs that are there for reads, and how many reads and scanned pairs there are.
+/// Pairs loaded for the read tests; below, the number of gets and of scanned pairs.
 const PAIRS: u64 = 50_000;
 const READS: u64 = 100_000;
 const SCANNED: usize = 500_000;
-/// Bytes of a value.
 const VALUE_BYTES: usize = 100;
 
-/// One look.
+/// One baseline measurement.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 pub struct References {
     /// The median of an append of 128 bytes and its `fdatasync`, in microseconds.
     pub fdatasync_us: f64,
-    /// Synced puts of 64 threads a second.
+    /// Synced puts per second from 64 threads.
     pub rocks_puts: f64,
-    /// Gets of one thread a second, from memory.
+    /// Cached gets per second from one thread.
     pub rocks_gets: f64,
-    /// Pairs that one thread's iterator passes a second.
+    /// Pairs scanned per second by one thread.
     pub rocks_scanned: f64,
 }
 
 impl References {
-    /// Takes all of them, in about two seconds.
+    /// Measures all references, in about two seconds.
     pub fn take(scratch: &Path) -> Result<References> {
         let directory = tempfile::Builder::new().prefix("skerry-reference-").tempdir_in(scratch);
         let directory = directory.map_err(|error| format!("{}: {error}", scratch.display()))?;
@@ -48,7 +47,7 @@ impl References {
         for number in 0..PAIRS {
             rocks.put(key(number), value(number, VALUE_BYTES)).expect("the disk takes it");
         }
-        // Into a file, as most of a database's pairs are.
+        // Flush, because most of a real database is in files.
         rocks.flush().expect("the disk takes it");
         let reads = in_parallel(1, READS, |_, number| {
             let found = rocks.get_pinned(key(splitmix64(number) % PAIRS)).expect("it is open");

@@ -1,4 +1,4 @@
-//! What was found, as it lies in `docs/results/compare-*.json`. The page is made of nothing else.
+//! The format of `docs/results/compare-*.json`, the only input of the generated page.
 
 use std::path::Path;
 
@@ -8,52 +8,44 @@ use super::Result;
 use super::machine::Machine;
 use super::references::References;
 
-/// How far the references before and after a round may be apart.
+/// The largest relative difference between the references before and after a round.
 pub const STEADY_MAX: f64 = 0.25;
 
-/// Everything of one run.
+/// All results of one run.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Results {
-    /// On what.
     pub machine: Machine,
-    /// How long it took.
+    /// The duration of the run.
     pub minutes: f64,
-    /// Whether it came to its end.
     pub is_complete: bool,
-    /// Why these figures should not be believed.
+    /// Reasons why these figures are unreliable.
     pub doubts: Vec<String>,
     /// What could not be measured, and why.
     pub failures: Vec<String>,
     /// References of each round.
     pub rounds: Vec<Round>,
-    /// Rates and times.
+    /// Throughput and latency.
     pub measurements: Vec<Measurement>,
-    /// For pictures.
+    /// Data for the charts.
     pub sweeps: Vec<Sweep>,
-    /// Events.
     pub scenarios: Vec<Scenario>,
 }
 
 /// The references around a round.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Round {
-    /// Before its first job.
     pub before: References,
-    /// After its last.
     pub after: References,
 }
 
 /// A workload of a job, over all rounds.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Measurement {
-    /// The job.
     pub job: String,
-    /// Whose servers.
     pub system: String,
-    /// What was done.
     pub workload: String,
-    /// One a round.
+    /// One per round.
     pub samples: Vec<Counted>,
 }
 
@@ -64,39 +56,32 @@ pub struct Counted {
     pub round: usize,
     /// Whether the references of its round agree.
     pub is_counted: bool,
-    /// What was found.
     pub sample: Sample,
 }
 
-/// What `skerry bench` says about a workload; what it says besides is not kept.
+/// The part of `skerry bench`'s output for one workload that is kept.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Sample {
-    /// What was done.
     pub workload: String,
-    /// Operations that were done, a second.
+    /// Successful operations per second.
     pub per_second: f64,
-    /// Times of operations.
     pub p50_ms: f64,
-    /// The same.
     pub p99_ms: f64,
-    /// The same.
     pub max_ms: f64,
     /// Operations that failed.
     pub failed: u64,
-    /// Processor time of the client.
     pub client_cpu_us_per_operation: f64,
-    /// Processor time of all servers.
+    /// Summed over all servers.
     pub servers_cpu_us_per_operation: f64,
-    /// What they took in all.
     pub servers: Servers,
-    /// Bytes that all servers wrote to disks, for a byte of keys and values.
+    /// Disk bytes written by all servers, per byte of keys and values.
     pub disk_bytes_per_user_byte: Option<f64>,
-    /// Bytes of raft logs, of all replicas, for a byte of keys and values.
+    /// Raft log bytes of all replicas, per byte of keys and values.
     pub raft_log_bytes_per_user_byte: Option<f64>,
 }
 
-/// What servers took.
+/// The resource usage of the servers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Servers {
@@ -107,57 +92,47 @@ pub struct Servers {
 /// A workload at several settings.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Sweep {
-    /// What changes.
+    /// The parameter that varies.
     pub name: String,
-    /// Whose servers.
     pub system: String,
-    /// The setting, and what was found there.
+    /// Each parameter value with its result.
     pub points: Vec<(f64, Sample)>,
 }
 
-/// What `skerry bench scenario` says.
+/// The output of `skerry bench scenario`.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Scenario {
-    /// Its name.
     pub scenario: String,
-    /// Goals that it is for.
+    /// The ids of the goals that it measures.
     pub goals: String,
-    /// Whose servers.
+    /// The system under test.
     pub target: String,
-    /// Regions that there were.
     pub regions: u64,
-    /// Stores that there were.
     pub stores: u64,
-    /// What was found.
     pub figures: Vec<Figure>,
-    /// Seconds since the event, and operations a second then.
+    /// Throughput over time: (seconds since the event, operations per second).
     pub rates: Vec<(f64, f64)>,
 }
 
-/// One number.
+/// A labelled number with its unit.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Figure {
-    /// Of what.
     pub what: String,
-    /// How much.
     pub value: f64,
-    /// Of which unit.
     pub unit: String,
 }
 
-/// The middle of some values, and their ends.
+/// The median, minimum and maximum of some values.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Spread {
-    /// The middle one; the upper of two.
+    /// For an even count, the upper of the two middle values.
     pub median: f64,
-    /// The smallest.
     pub least: f64,
-    /// The largest.
     pub most: f64,
 }
 
 impl Spread {
-    /// Nothing of nothing.
+    /// Returns `None` if `values` is empty.
     pub fn of(mut values: Vec<f64>) -> Option<Spread> {
         values.sort_by(f64::total_cmp);
         let (least, most) = (*values.first()?, *values.last()?);
@@ -166,7 +141,7 @@ impl Spread {
 }
 
 impl Round {
-    /// How far the two are apart, for what is most sensitive to others: the disk and the processors.
+    /// The largest relative change among the disk and CPU references, which are the most sensitive to other load.
     fn apart(&self) -> f64 {
         let apart = |one: f64, other: f64| one.max(other) / one.min(other) - 1.0;
         apart(self.before.fdatasync_us, self.after.fdatasync_us)
@@ -174,37 +149,36 @@ impl Round {
             .max(apart(self.before.rocks_gets, self.after.rocks_gets))
     }
 
-    /// Whether what was measured in between can be believed.
+    /// Whether the round's measurements are reliable.
     pub fn is_steady(&self) -> bool {
         self.apart() <= STEADY_MAX
     }
 
-    /// In words.
+    /// Describes the change in the references.
     pub fn difference(&self) -> String {
         format!("its references before and after are {:.0}% apart", 100.0 * self.apart())
     }
 }
 
 impl Measurement {
-    /// Of the rounds that count.
+    /// Returns the spread of one metric over the counted rounds.
     pub fn spread(&self, of: impl Fn(&Sample) -> Option<f64>) -> Option<Spread> {
         let counted = self.samples.iter().filter(|it| it.is_counted);
         Spread::of(counted.filter_map(|it| of(&it.sample)).collect())
     }
 
-    /// Believes all rounds.
+    /// Counts all rounds, steady or not.
     pub(super) fn count_all(&mut self) {
         self.samples.iter_mut().for_each(|it| it.is_counted = true);
     }
 }
 
 impl Results {
-    /// Empty.
     pub fn begin(machine: Machine) -> Results {
         Results { machine, ..Results::default() }
     }
 
-    /// Adds what a job found in the round that is under way.
+    /// Adds a job's sample to the current round.
     pub fn add(&mut self, job: &str, system: &str, sample: Sample, is_counted: bool) {
         let workload = sample.workload.clone();
         let same =
@@ -221,14 +195,13 @@ impl Results {
         }
     }
 
-    /// Reads a file.
     pub fn load(path: &Path) -> Result<Results> {
         let text = std::fs::read_to_string(path);
         let text = text.map_err(|error| format!("{}: {error}", path.display()))?;
         serde_json::from_str(&text).map_err(|error| format!("{}: {error}", path.display()))
     }
 
-    /// Writes a file; never half of one.
+    /// Replaces the file atomically.
     pub fn save(&self, path: &Path) -> Result<()> {
         let text = serde_json::to_string_pretty(self).map_err(|error| error.to_string())?;
         let (failed, new) =

@@ -1,10 +1,9 @@
-//! The goals that this project has set itself ([`list`]), each with its floor, and what a run found. A ratio is taken
-//! in each round and the middle one told: what slows a round down slows both sides. Some figures have a floor and
-//! nothing beyond it, some a goal that nobody has promised to reach.
+//! Compares a run with the project's performance goals ([`list`]). A figure has a floor that it must reach, a goal that
+//! it should reach, or both. Ratios are computed per round and the median is reported, because a slow round slows both
+//! sides.
 //!
-//! A figure under its floor, or beside the only thing it could reach, is told a second time, below the table: with the
-//! processor time that its operations took in this run, if it is a rate or a time of operations, and with the sentence
-//! that stands beside its goal. Nothing is left out, so no figure is hidden.
+//! A figure that misses its floor, or its goal if it has no floor, is repeated below the table with the goal's
+//! explanation and, for rates and latencies, the CPU time per operation. No figure is omitted.
 
 use self::list::{BACK, FILLED, GOALS};
 use super::{rounded, spread};
@@ -16,59 +15,58 @@ mod list;
 
 /// Replicas whose logs are counted together.
 const REPLICAS: f64 = 3.0;
-/// Pairs of a scan.
 const SCAN_PAIRS: f64 = 100.0;
 
-/// What is good.
+/// Whether higher or lower values are better.
 #[derive(Clone, Copy, PartialEq)]
 enum Good {
     Much,
     Little,
 }
 
-/// How a figure is found.
+/// How a figure is computed. A peer is etcd or Redis.
 #[derive(Clone, Copy)]
 enum Source {
-    /// Rate of a job's workload, of a peer's.
+    /// The rate of a job's workload, relative to a peer's.
     Peer(&'static str, &'static str, &'static str),
-    /// Rate of a job's workload, of a peer's in another job: what the peer has only one way to do.
+    /// The same, but the peer's rate comes from another job, because the peer has no equivalent of this one.
     PeerElsewhere(&'static str, &'static str, (&'static str, &'static str)),
-    /// Median time of a job's workload, of a peer's.
+    /// The median latency of a job's workload, relative to a peer's.
     PeerTime(&'static str, &'static str, &'static str),
-    /// Time of 99 of 100 puts at half of our own peak, of a peer's at the same rate.
+    /// The p99 put latency at half of our peak rate, relative to a peer's at the same rate.
     AtHalfPeak(&'static str),
-    /// Rate of a job's puts, of RocksDB's synced ones.
+    /// A job's put rate, relative to RocksDB's synced puts.
     RocksPuts(&'static str),
-    /// Rate of a job's gets, of RocksDB's.
+    /// A job's get rate, relative to RocksDB's.
     RocksGets(&'static str),
-    /// Pairs that a job scans, of those that RocksDB's iterator passes.
+    /// A job's scanned pairs per second, relative to RocksDB's iterator.
     RocksScanned(&'static str),
-    /// Median time of a job's puts, of one sync of the disk.
+    /// A job's median put latency, relative to one disk sync.
     Sync(&'static str),
-    /// Rate of a kind of transactions, of puts in the same job.
+    /// The rate of a transactional workload, relative to puts in the same job.
     OwnPuts(&'static str),
-    /// Rate of a job's puts, of those into one region.
+    /// A job's put rate, relative to puts into one region.
     OneRegion(&'static str),
-    /// Bytes of one replica's raft log in a job, for a byte of keys and values.
+    /// One replica's raft log bytes per byte of keys and values.
     RaftLog(&'static str),
-    /// Time until so many regions take writes, of etcd's.
+    /// The failover time with this many regions, relative to etcd's.
     Failover(u64),
-    /// A figure of a scenario with so many regions, that begins so.
+    /// A scenario's figure: (scenario, region count, prefix of the figure's label).
     Event(&'static str, u64, &'static str),
-    /// What two stores are filled with, of what the disk takes.
+    /// The rate of filling two stores, relative to the disk's write rate.
     FillOfDisk,
-    /// KiB of an idle replica, by what ten thousand regions need more than one.
+    /// KiB per idle replica, from the difference between ten thousand regions and one.
     IdleReplica,
 }
 
-/// What is wanted of a figure.
+/// The thresholds for a figure.
 #[derive(Clone, Copy)]
 enum Bounds {
-    /// What it must reach, and what it should.
+    /// A floor and a goal.
     Both(f64, f64),
-    /// What it must reach, and no more.
+    /// Only a floor, which must be reached.
     Floor(f64),
-    /// What it should reach, and need not.
+    /// Only a goal, which need not be reached.
     Aim(f64),
 }
 
@@ -88,8 +86,7 @@ impl Bounds {
     }
 }
 
-/// A goal: its number, what it is about, its unit, what is good, how much of it, where its figure comes from, and what
-/// is said if it misses its floor, or itself if it has none: what limits it, and what would be done next.
+/// A performance goal. `limit` is printed on a miss, and names the bottleneck and the next step.
 struct Goal {
     id: &'static str,
     what: &'static str,
@@ -141,7 +138,7 @@ impl Goal {
         }
     }
 
-    /// The line about a figure that misses its floor, or its goal if that is all it has, without its sentence.
+    /// Describes a miss of the floor (or of the goal, if there is no floor), without the explanation.
     fn miss(&self, results: &Results) -> Option<String> {
         let (name, bound) = match self.bounds {
             Bounds::Both(floor, _) | Bounds::Floor(floor) => ("floor", floor),
@@ -173,7 +170,7 @@ impl Goal {
     }
 }
 
-/// All of them.
+/// Renders the table of all goals.
 pub(super) fn table(results: &Results) -> String {
     let heading = ["goal", "what", "floor", "goal", "found", "reached"];
     let mut cells: Vec<Vec<String>> = GOALS.iter().map(|goal| goal.cells(results)).collect();
@@ -182,7 +179,7 @@ pub(super) fn table(results: &Results) -> String {
     super::table(&heading, cells)
 }
 
-/// What limits each figure that misses its floor, or its goal if it has no floor, and the next step.
+/// Lists each miss with its bottleneck and next step.
 pub(super) fn misses(results: &Results) -> String {
     let (mut misses, mut told) = (String::new(), "");
     for goal in GOALS {
@@ -198,7 +195,7 @@ pub(super) fn misses(results: &Results) -> String {
     }
 }
 
-/// What an operation took of the processors in this run.
+/// Describes the CPU cost of one operation in this run.
 fn price(results: &Results, from: Source) -> Option<String> {
     let (job, workload) = match from {
         Source::Peer(job, workload, _)
@@ -225,7 +222,7 @@ fn price(results: &Results, from: Source) -> Option<String> {
     ))
 }
 
-/// At the largest rate of the sweep that is no more than half of what our own clients reached.
+/// Returns our p99 relative to the peer's, at the highest swept rate that is at most half of our peak.
 fn at_half_peak(results: &Results, peer: &str) -> Option<f64> {
     let sweep = |name: &str, system: &str| {
         results.sweeps.iter().find(|sweep| sweep.name == name && sweep.system == system)
@@ -302,7 +299,7 @@ fn found<'a>(
     results.measurements.iter().find(is_it)
 }
 
-/// Of each round that counts.
+/// Returns the spread of ours / theirs over the counted rounds.
 fn ratio(
     ours: Option<&Measurement>,
     theirs: Option<&Measurement>,
@@ -316,7 +313,7 @@ fn ratio(
     Spread::of(ours.samples.iter().filter(|it| it.is_counted).filter_map(both).collect())
 }
 
-/// The same, with the references around a round.
+/// Like [`ratio`], against the mean of each round's references.
 fn share(
     results: &Results,
     ours: Option<&Measurement>,
@@ -340,7 +337,7 @@ fn single(value: f64) -> Spread {
     Spread { median: value, least: value, most: value }
 }
 
-/// A figure of a scenario whose description begins so.
+/// Returns the scenario figure whose label starts with `what`.
 fn event(results: &Results, scenario: &str, system: &str, regions: u64, what: &str) -> Option<f64> {
     let is_it =
         |it: &&Scenario| it.scenario == scenario && it.target == system && it.regions == regions;

@@ -1,7 +1,7 @@
-//! The tables and pictures of `docs/benchmarks.md`, made of the newest results and of nothing else.
+//! Generates the tables and charts of `docs/benchmarks.md` from the newest results.
 //!
-//! The page is written by hand but for sections between two marks, `<!-- made: NAME -->` and `<!-- end -->`. [`write`]
-//! makes those anew, and the pictures beside the results; a test wants that this changes nothing.
+//! The page is hand-written, except for sections between `<!-- made: NAME -->` and `<!-- end -->`. [`write`]
+//! regenerates those and the charts. A test checks that the committed files are up to date.
 
 use std::path::Path;
 
@@ -12,15 +12,15 @@ use crate::compare::{Result, newest};
 mod goals;
 mod pictures;
 
-/// The page, from the root of the repository.
+/// Relative to the repository root.
 pub const PAGE: &str = "docs/benchmarks.md";
-/// Where results and pictures lie.
+/// The directory of results and charts.
 const RESULTS: &str = "docs/results";
 
-/// What stands where nothing was measured yet.
+/// The placeholder used until a run is recorded.
 const NOTHING: &str = "No run is recorded yet: `make bench-compare` makes one.\n";
 
-/// Everything that is made: paths from the root, and what they hold.
+/// Returns each generated file as (path from the root, contents).
 pub fn made(root: &Path) -> Result<Vec<(String, String)>> {
     let page = std::fs::read_to_string(root.join(PAGE));
     let page = page.map_err(|error| format!("{PAGE}: {error}"))?;
@@ -34,7 +34,7 @@ pub fn made(root: &Path) -> Result<Vec<(String, String)>> {
     Ok(files)
 }
 
-/// Writes it.
+/// Writes the generated files.
 pub fn write(root: &Path) -> Result<()> {
     for (path, text) in made(root)? {
         std::fs::write(root.join(&path), text).map_err(|error| format!("{path}: {error}"))?;
@@ -42,7 +42,7 @@ pub fn write(root: &Path) -> Result<()> {
     Ok(())
 }
 
-/// What a terminal is told of a run.
+/// Summarises a run for the terminal.
 pub fn told(results: &Results) -> String {
     let goals = [goals::table(results), goals::misses(results)];
     [run(results), goals.join("\n"), figures(results), events(results)].join("\n")
@@ -65,7 +65,7 @@ fn sections(results: Option<&Results>, pictures: &[Picture]) -> Sections {
     ]
 }
 
-/// The page with its sections made anew.
+/// Returns `page` with its generated sections replaced.
 fn filled(page: &str, sections: &Sections) -> Result<String> {
     let (mut text, mut rest, mut used) = (String::new(), page, 0);
     while let Some((before, behind)) = rest.split_once("<!-- made: ") {
@@ -93,7 +93,7 @@ fn table(heading: &[&str], rows: Vec<Vec<String>>) -> String {
     [heading, dashes].iter().chain(&rows).map(|cells| line(cells)).collect()
 }
 
-/// A figure with three digits, or whole if it is large.
+/// Rounds to about three digits, or to an integer if the value is large.
 fn rounded(value: f64) -> String {
     match value.abs() {
         0.0 => "0".to_string(),
@@ -114,7 +114,7 @@ fn spread(found: Option<Spread>) -> String {
     }
 }
 
-/// What was measured, when, on what; and what is wrong with it.
+/// Describes the run: date, machine, versions and caveats.
 fn run(results: &Results) -> String {
     let machine = &results.machine;
     let steady = results.rounds.iter().filter(|round| round.is_steady()).count();
@@ -145,7 +145,7 @@ fn run(results: &Results) -> String {
     text
 }
 
-/// Every measurement.
+/// Renders the table of all measurements.
 fn figures(results: &Results) -> String {
     let heading = [
         "job",
@@ -235,7 +235,7 @@ mod tests {
     use crate::compare::references::References;
     use crate::compare::results::{Round, Scenario, Sweep};
 
-    /// Results of a run that never was: ours is four times as fast as etcd.
+    /// Made-up results in which Skerry is four times as fast as etcd.
     fn invented() -> Results {
         let mut results =
             Results::begin(Machine { day: "2000-01-01".into(), ..Machine::default() });

@@ -1,4 +1,4 @@
-//! Pictures of a run, as SVG: throughput against clients, latency against rate, rate over time around a failover.
+//! SVG charts of a run: throughput against clients, latency against rate, and rate over time around a failover.
 
 use plotters::prelude::*;
 
@@ -7,33 +7,30 @@ use crate::compare::results::{Results, Sample};
 
 /// Pixels.
 const SIZE: (u32, u32) = (760, 380);
-/// One for each line, told apart without their hue, too.
+/// One per curve, distinguishable in greyscale too.
 const COLOURS: [RGBColor; 4] =
     [RGBColor(0, 90, 160), RGBColor(210, 110, 0), RGBColor(90, 90, 90), RGBColor(150, 0, 90)];
 
-/// A picture.
 pub(super) struct Picture {
-    /// Its file, without its ending.
+    /// The file name, without its extension.
     pub(super) name: &'static str,
     pub(super) title: &'static str,
     pub(super) svg: String,
 }
 
-/// A line of a picture.
 struct Curve {
     name: String,
     points: Vec<(f64, f64)>,
 }
 
-/// What its axes are.
 struct Axes {
     x: &'static str,
     y: &'static str,
-    /// Whether each step of x is twice the one before.
+    /// Whether the x axis is logarithmic, base 2.
     is_doubling: bool,
 }
 
-/// All for which there are figures.
+/// Draws every chart for which the run has data.
 pub(super) fn all(results: &Results) -> Result<Vec<Picture>> {
     let sweep = |name: &str, of: fn(&Sample) -> f64, part: &str| {
         let sweeps = results.sweeps.iter().filter(|sweep| sweep.name == name);
@@ -81,13 +78,12 @@ pub(super) fn all(results: &Results) -> Result<Vec<Picture>> {
     Ok(pictures)
 }
 
-/// Draws lines over each other.
+/// Draws the curves in one chart.
 fn drawn(
     title: &str,
     axes: &Axes,
     curves: &[Curve],
 ) -> std::result::Result<String, Box<dyn std::error::Error>> {
-    // On a doubling axis equal steps are powers of two.
     let place = |x: f64| if axes.is_doubling { x.max(1.0).log2() } else { x };
     let points = || curves.iter().flat_map(|curve| curve.points.iter().copied());
     let least = points().map(|(x, _)| place(x)).fold(f64::INFINITY, f64::min);

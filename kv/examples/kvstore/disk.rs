@@ -1,10 +1,9 @@
-//! What raft must find again: a file of records, and in memory what they come to, where raft reads.
+//! Raft's durable state: a file of records, and an in-memory copy that raft reads.
 //!
-//! The first record is the newest snapshot, the others are entries, and term and vote. With each snapshot a new file
-//! takes the place of the old one as a whole. So only the last record can be unfinished after a crash, and nobody was
-//! told of that one.
+//! The first record is the newest snapshot; the rest are entries and hard states (term and vote). Each snapshot
+//! replaces the file atomically. So a crash can tear only the last record, which was never acknowledged.
 //!
-//! What it does not do: a record is a line of JSON, without a checksum. A log for more than an example has one.
+//! What it does not do: checksum records, as a real log must. A record is a line of JSON.
 
 use std::fs::{self, File};
 use std::io::Write as _;
@@ -18,19 +17,18 @@ use serde::{Deserialize, Serialize};
 
 use super::{MEMBERS, Result};
 
-/// Entries in front of a snapshot that stay in memory, for members that are only a little behind.
+/// Entries kept in memory below the snapshot index, for members that lag only a little.
 const KEPT_ENTRIES: u64 = 5;
 
-/// See the head of this file.
 pub(super) struct Disk {
     path: PathBuf,
     file: File,
     memory: MemStorage,
-    /// The newest one; its index is 0 if there is none.
+    /// The newest snapshot; its index is 0 if there is none.
     snapshot: Snapshot,
 }
 
-/// A line of the file, with raft's own form of what it holds.
+/// A line of the file, holding one of raft's protobuf messages.
 #[derive(Serialize, Deserialize)]
 enum Record {
     Snapshot(Vec<u8>),
@@ -57,7 +55,7 @@ impl Disk {
         &self.snapshot
     }
 
-    /// Adds entries, which may replace others, and remembers term, vote and commit index. They are synced.
+    /// Appends and syncs entries, which may overwrite earlier ones, and the term, vote and commit index.
     pub(super) fn append(&mut self, entries: &[Entry], state: Option<&HardState>) -> Result<()> {
         let mut lines = Vec::new();
         for entry in entries {
@@ -75,12 +73,13 @@ impl Disk {
         Ok(())
     }
 
-    /// More is committed. It is on disk with what is written next: a commit index that is forgotten is learnt again.
+    /// Advances the commit index in memory. It reaches the disk with a later write; if it is lost, raft learns it
+    /// again.
     pub(super) fn commit(&mut self, index: u64) {
         self.memory.wl().mut_hard_state().commit = index;
     }
 
-    /// Another member's snapshot takes the place of everything.
+    /// Replaces the log with a snapshot from the leader.
     pub(super) fn install(&mut self, snapshot: &Snapshot, state: Option<&HardState>) -> Result<()> {
         self.memory.wl().apply_snapshot(snapshot.clone())?;
         if let Some(state) = state {
@@ -89,7 +88,7 @@ impl Disk {
         self.begin_with(snapshot.clone())
     }
 
-    /// Keeps the map as it is after the entry `index`, and cuts the log.
+    /// Saves `map` as the snapshot at `index`, and truncates the log.
     pub(super) fn save(&mut self, index: u64, map: Vec<u8>) -> Result<()> {
         let mut snapshot = Snapshot { data: map.into(), ..Snapshot::default() };
         snapshot.mut_metadata().index = index;
@@ -106,7 +105,7 @@ impl Disk {
     }
 }
 
-/// Writes a new file: the snapshot and what lies behind it. A crash leaves the old file or the new one.
+/// Writes a new file with the snapshot and the entries after it. A crash leaves either the old file or the new one.
 fn begin(path: &Path, snapshot: &Snapshot, memory: &MemStorage) -> Result<File> {
     let mut lines = Vec::new();
     add(&mut lines, &Record::Snapshot(snapshot.write_to_bytes()?))?;
@@ -134,7 +133,7 @@ fn add(lines: &mut Vec<u8>, record: &Record) -> Result<()> {
     Ok(())
 }
 
-/// Takes a file into memory; answers its snapshot.
+/// Loads the file into `memory`, skipping a torn last line. Returns the snapshot.
 fn replay(file: &[u8], memory: &MemStorage) -> Result<Snapshot> {
     let mut snapshot = None;
     let lines = file.split_inclusive(|byte| *byte == b'\n');
@@ -153,7 +152,7 @@ fn replay(file: &[u8], memory: &MemStorage) -> Result<Snapshot> {
     snapshot.ok_or("it has no snapshot".into())
 }
 
-/// How raft reads. The snapshot is the only thing that raft's own storage in memory does not keep.
+/// Delegates to `MemStorage`, except for the snapshot, whose data `MemStorage` does not keep.
 impl Storage for Disk {
     fn initial_state(&self) -> raft::Result<RaftState> {
         self.memory.initial_state()

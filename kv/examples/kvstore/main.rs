@@ -1,28 +1,27 @@
-//! The smallest replicated map: three members in one process, on the `raft` crate and nothing above it.
+//! A minimal replicated map: three members in one process, built directly on the `raft` crate.
 //!
-//! Read it from top to bottom to learn how a program is built on raft, then `disk.rs`. This is what flows between its
-//! parts:
+//! Read it from top to bottom to learn how a program uses raft, then read `disk.rs`. Data flows like this:
 //!
 //! ```text
 //!   put --proposals--> RaftNode --messages--> Network --messages--> RaftNode of the others
 //!                      |      |
-//!                      Disk   +--commits--> KvStore, which says "done" for each batch
+//!                      Disk   +--commits--> KvStore, which acknowledges each batch
 //! ```
 //!
-//! 1. [`KvStore`] is the map. A `put` is proposed and is not in the map yet; it is answered when it comes back
-//!    *committed*, which means that a majority has it on disk. What is committed arrives in the same order everywhere.
-//! 2. [`RaftNode`] turns raft: ticks, messages and proposals go in, and each [`Ready`](raft::Ready) says what to
-//!    write, to send and to apply. It knows nothing of maps: it calls `save` for a snapshot, once the map has said
-//!    "done" for all that was committed before.
-//! 3. [`Disk`] keeps what raft must not forget: entries, its term and vote, and the newest snapshot of the map.
-//! 4. [`Network`] is a table of queues. [`Member`] is one of each, on two threads, with a channel on which either says
-//!    why it had to end.
-//! 5. [`main`] lets three of them live through a story (`story.rs`).
+//! 1. [`KvStore`] is the map. A `put` only proposes a change. It returns once the change is *committed* (on a
+//!    majority's disks) and applied. All members apply committed changes in the same order.
+//! 2. [`RaftNode`] drives raft: ticks, messages and proposals go in, and each [`Ready`](raft::Ready) says what to
+//!    write, send and apply. It knows nothing about maps: for a snapshot it calls `save`, once the map has acknowledged
+//!    all committed entries.
+//! 3. [`Disk`] keeps raft's durable state: entries, term and vote, and the newest snapshot of the map.
+//! 4. [`Network`] is a table of queues. A [`Member`] runs a map and a raft node on two threads, which report fatal
+//!    errors on a channel.
+//! 5. [`main`] takes three members through a scripted scenario (`story.rs`).
 //!
-//! **Invariants.** Nothing that depends on an entry or a vote is sent before it is synced. The log is cut only up to
-//! what a synced snapshot holds.
+//! **Invariants.** An entry or a vote is synced before any message that depends on it is sent. The log is truncated
+//! only up to a synced snapshot.
 //!
-//! What it does not do: reads are those of the member that is asked, which may be behind; members never change.
+//! What it does not do: linearizable reads (a get is local and may be stale) or membership changes.
 //!
 //! Run it: `cargo build --workspace --all-targets && target/debug/examples/kvstore`.
 
@@ -48,7 +47,7 @@ use disk::Disk;
 
 /// The members, which never change.
 const MEMBERS: [u64; 3] = [1, 2, 3];
-/// Raft's unit of time. A follower that hears nothing for 10 to 20 of them seeks election.
+/// Raft's unit of time. A follower that hears nothing for 10 to 20 ticks starts an election.
 const TICK: Duration = Duration::from_millis(50);
 /// Entries after which the map is saved as a snapshot.
 const SNAPSHOT_EVERY: u64 = 20;
@@ -62,30 +61,30 @@ type Result<T> = std::result::Result<T, Failure>;
 
 // ---- 1. The map ------------------------------------------------------------------------------------------------
 
-/// What a log entry holds.
+/// The payload of a log entry.
 #[derive(Serialize, Deserialize)]
 struct Put {
-    /// By which the member that proposed it knows that it is its own.
+    /// Lets the proposing member recognise its own put.
     id: u64,
     key: String,
     value: String,
 }
 
-/// From raft to the map, in the order of the log.
+/// Sent from raft to the map, in log order.
 struct Commit {
     change: Change,
-    /// Told when the map holds it.
+    /// Signalled once the map has applied the change.
     done: Sender<()>,
 }
 
 enum Change {
     /// Apply these entries.
     Entries(Vec<Vec<u8>>),
-    /// Forget everything and be this.
+    /// Replace the map with this snapshot.
     Load(Vec<u8>),
 }
 
-/// The map of one member, and the way to change that of all.
+/// One member's copy of the map, and the channel for proposing changes.
 #[derive(Clone)]
 struct KvStore {
     proposals: Sender<Vec<u8>>,
@@ -95,12 +94,12 @@ struct KvStore {
 #[derive(Default)]
 struct Shared {
     map: BTreeMap<String, String>,
-    /// Puts of this member that are under way.
+    /// This member's pending puts, by id.
     waiting: BTreeMap<u64, Sender<()>>,
 }
 
 impl KvStore {
-    /// Changes the map of every member. An error means that nobody knows: it may still happen.
+    /// Replicates a put to every member. After an error the outcome is unknown: the put may still be applied.
     fn put(&self, key: &str, value: &str) -> Result<()> {
         let put = Put { id: entropy(), key: key.to_string(), value: value.to_string() };
         let (applied, wait) = bounded(1);
@@ -112,7 +111,7 @@ impl KvStore {
         answer
     }
 
-    /// What this member knows.
+    /// Reads the local copy, which may be stale.
     fn get(&self, key: &str) -> Option<String> {
         lock(&self.shared).map.get(key).cloned()
     }
@@ -122,14 +121,14 @@ impl KvStore {
         Ok(serde_json::to_vec(&lock(&self.shared).map)?)
     }
 
-    /// Applies what is committed until raft ends.
+    /// Applies commits until the raft thread stops.
     fn apply_all(&self, commits: &Receiver<Commit>) -> Result<()> {
         for Commit { change, done } in commits {
             match change {
                 Change::Entries(entries) => self.apply(&entries)?,
                 Change::Load(saved) => lock(&self.shared).map = serde_json::from_slice(&saved)?,
             }
-            // Raft may have moved on to a later batch and not listen for this one.
+            // The raft thread keeps only the receiver of the latest batch.
             let _ = done.send(());
         }
         Ok(())
@@ -141,7 +140,7 @@ impl KvStore {
             let Put { id, key, value } = serde_json::from_slice(entry)?;
             shared.map.insert(key, value);
             if let Some(applied) = shared.waiting.remove(&id) {
-                // Whoever lost patience does not listen any more.
+                // The caller may have timed out.
                 let _ = applied.send(());
             }
         }
@@ -159,37 +158,36 @@ struct RaftNode {
     group: RawNode<Disk>,
     network: Arc<Network>,
     commits: Sender<Commit>,
-    /// Gives the map for a snapshot.
+    /// Serialises the map for a snapshot.
     save: Box<dyn Fn() -> Result<Vec<u8>> + Send>,
     /// The last entry that was handed to the map.
     committed: u64,
-    /// Where the map says "done" for the last batch that it was handed.
+    /// Receives the map's acknowledgement of the latest batch.
     last_done: Option<Receiver<()>>,
     status: Arc<Status>,
 }
 
-/// What others may know of a member's raft.
+/// Raft state that other threads may read.
 #[derive(Default)]
 struct Status {
-    /// Whom it follows; 0: nobody.
+    /// The known leader, or 0 if there is none.
     leader: AtomicU64,
-    /// Snapshots that it was sent.
     snapshots_received: AtomicU64,
 }
 
-/// What goes into a member's raft.
+/// The raft thread's input channels.
 struct Inputs {
     proposals: Receiver<Vec<u8>>,
     messages: Receiver<Message>,
-    /// Closed to stop it.
+    /// Closed to stop the thread.
     stop: Receiver<()>,
 }
 
 impl RaftNode {
-    /// Turns raft until it is stopped.
+    /// Drives raft until it is stopped.
     fn run(mut self, inputs: &Inputs) -> Result<()> {
         let ticks = tick(TICK);
-        // The map starts from the snapshot; the entries behind it come when they are known to be committed.
+        // Restore the map from the snapshot. Later entries follow once they are known to be committed.
         let saved = self.group.store().newest().clone();
         if !saved.is_empty() {
             self.load(&saved)?;
@@ -198,12 +196,12 @@ impl RaftNode {
             select! {
                 recv(ticks) -> _ => { self.group.tick(); }
                 recv(inputs.messages) -> message => match message {
-                    // A message that raft refuses is as good as lost, which raft expects.
+                    // A rejected message is like a lost one, which raft tolerates.
                     Ok(message) => { let _ = self.group.step(message); }
                     Err(_) => return Ok(()),
                 },
                 recv(inputs.proposals) -> data => match data {
-                    // Without a leader it is dropped, and the caller loses patience. A follower sends it on.
+                    // A follower forwards the proposal. Without a leader it is dropped, and the put times out.
                     Ok(data) => { let _ = self.group.propose(vec![], data); }
                     Err(_) => return Ok(()),
                 },
@@ -217,10 +215,10 @@ impl RaftNode {
         }
     }
 
-    /// Does what raft wants, in the order that it needs.
+    /// Processes one `Ready`, in the order that raft requires.
     fn handle_ready(&mut self) -> Result<()> {
         let mut ready = self.group.ready();
-        // A leader's entries may leave before they are on its own disk: others' disks count as well.
+        // A leader may send entries before syncing them itself: any majority of disks can commit them.
         self.send(ready.take_messages());
         if !ready.snapshot().is_empty() {
             self.group.mut_store().install(ready.snapshot(), ready.hs())?;
@@ -229,7 +227,7 @@ impl RaftNode {
         }
         self.group.mut_store().append(ready.entries(), ready.hs())?;
         self.publish(ready.take_committed_entries())?;
-        // Votes and "I have it": only now is that true.
+        // Votes and append responses may be sent only now, after the sync.
         self.send(ready.take_persisted_messages());
         let mut light = self.group.advance(ready);
         if let Some(commit) = light.commit_index() {
@@ -245,7 +243,7 @@ impl RaftNode {
         for message in messages {
             let (to, kind) = (message.to, message.get_msg_type());
             let sent = self.network.send(message);
-            // Until it hears how a snapshot fared, raft sends that member nothing else.
+            // Raft pauses replication to a member until it learns the snapshot's outcome.
             if kind == MessageType::MsgSnapshot {
                 let fate = if sent { SnapshotStatus::Finish } else { SnapshotStatus::Failure };
                 self.group.report_snapshot(to, fate);
@@ -255,7 +253,7 @@ impl RaftNode {
         }
     }
 
-    /// Hands committed entries to the map. A new leader's first entry is empty and none of the map's business.
+    /// Hands committed entries to the map, skipping the empty entry that each new leader appends.
     fn publish(&mut self, entries: Vec<Entry>) -> Result<()> {
         let Some(last) = entries.last() else { return Ok(()) };
         self.committed = last.index;
@@ -274,7 +272,7 @@ impl RaftNode {
         self.commits.send(Commit { change, done }).map_err(|_| "the map has ended".into())
     }
 
-    /// Saves the map when the log has grown, after the map has caught up with it.
+    /// Takes a snapshot if the log has grown enough, after waiting for the map to catch up.
     fn save_if_due(&mut self) -> Result<()> {
         if self.committed < self.group.store().newest().get_metadata().index + SNAPSHOT_EVERY {
             return Ok(());
@@ -290,14 +288,14 @@ impl RaftNode {
 
 // ---- 3. The members and their network --------------------------------------------------------------------------
 
-/// Who can be reached.
+/// The inboxes of the reachable members.
 #[derive(Default)]
 struct Network {
     inboxes: Mutex<BTreeMap<u64, Sender<Message>>>,
 }
 
 impl Network {
-    /// Whether it arrived. Raft repeats what did not.
+    /// Returns whether the message was delivered. Raft retries lost messages.
     fn send(&self, message: Message) -> bool {
         let inboxes = lock(&self.inboxes);
         inboxes.get(&message.to).is_some_and(|inbox| inbox.try_send(message).is_ok())
@@ -309,7 +307,7 @@ struct Member {
     id: u64,
     store: KvStore,
     status: Arc<Status>,
-    /// Why it had to end.
+    /// Fatal errors from the member's threads.
     errors: Receiver<Failure>,
     stop: Sender<()>,
     threads: [JoinHandle<()>; 2],
@@ -348,7 +346,7 @@ impl Member {
         Member { id, store, status, errors, stop, threads: [raft, apply] }
     }
 
-    /// Ends it at once. What is synced is all that it finds when it starts again.
+    /// Stops the member abruptly. Only synced state survives a restart.
     fn kill(self) {
         drop(self.stop);
         for thread in self.threads {
@@ -357,14 +355,14 @@ impl Member {
     }
 }
 
-/// Raft as this member left it.
+/// Restores a member's raft node from disk.
 fn open(id: u64, directory: &Path) -> Result<RawNode<Disk>> {
     let disk = Disk::open(directory)?;
     let config = raft::Config {
         id,
         election_tick: 10,
         heartbeat_tick: 2,
-        // What is in the snapshot is not handed out again.
+        // Entries covered by the snapshot are not applied again.
         applied: disk.newest().get_metadata().index,
         max_inflight_msgs: ROOM,
         max_size_per_msg: 1 << 20,
@@ -377,7 +375,7 @@ fn open(id: u64, directory: &Path) -> Result<RawNode<Disk>> {
 
 fn report(ended: Result<()>, errors: &Sender<Failure>) {
     if let Err(failure) = ended {
-        // The story may have ended before.
+        // The receiver may be gone already.
         let _ = errors.try_send(failure);
     }
 }

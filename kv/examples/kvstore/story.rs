@@ -1,4 +1,4 @@
-//! The story that [`main`](super::main) tells, and checks at each step.
+//! The scenario that [`main`](super::main) runs, with checks at each step.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -11,7 +11,7 @@ use crossbeam_channel::RecvTimeoutError;
 
 use super::{MEMBERS, Member, Network, Result, lock};
 
-/// How often a condition is looked at, and how many times before the story fails.
+/// The polling interval and, below, the number of polls before a wait fails.
 const PAUSE: Duration = Duration::from_millis(20);
 const LOOKS: u32 = 3_000;
 
@@ -19,7 +19,7 @@ struct Story {
     directory: PathBuf,
     network: Arc<Network>,
     members: BTreeMap<u64, Member>,
-    /// What must be in every map.
+    /// The expected contents of every map.
     expected: BTreeMap<String, String>,
 }
 
@@ -38,7 +38,7 @@ impl Story {
         self.members.remove(&id).expect("it runs").kill();
     }
 
-    /// Looks again and again until it is so. A member that reports an error ends the story.
+    /// Polls until `holds` is true for every member. Panics on a timeout or a member's error.
     fn wait_until(&self, what: &str, holds: impl Fn(&Member) -> bool) {
         for member in self.members.values() {
             let mut looks = 0;
@@ -51,7 +51,7 @@ impl Story {
         }
     }
 
-    /// Waits until all that run follow one that runs.
+    /// Waits until every running member follows a running leader.
     fn wait_for_leader(&self) -> u64 {
         let leader_of = |member: &Member| member.status.leader.load(Ordering::Relaxed);
         let is_alive = |member: &Member| self.members.contains_key(&leader_of(member));
@@ -61,7 +61,7 @@ impl Story {
         leader
     }
 
-    /// Puts through each member in turn. A put that is unknown is said again: twice is the same as once.
+    /// Puts through each member in turn. These puts are idempotent, so one with an unknown outcome is retried.
     fn put(&mut self, numbers: std::ops::Range<u64>) {
         for number in numbers.clone() {
             let (key, value) = (format!("key-{number:03}"), format!("value-{number}"));
@@ -75,7 +75,7 @@ impl Story {
         println!("put keys {numbers:?} through members {:?}", self.members.keys());
     }
 
-    /// Every running member has all that was ever put, and nothing else.
+    /// Waits until every running member has exactly the expected pairs.
     fn check_maps(&self) {
         self.wait_until("its map is complete", |member| {
             lock(&member.store.shared).map == self.expected
@@ -102,7 +102,7 @@ pub(super) fn tell() -> Result<()> {
     let heir = story.wait_for_leader();
     assert_ne!(heir, leader);
     story.put(10..70);
-    // By now what the dead member lacks is in nobody's log any more.
+    // By now the others have truncated the entries that the dead member lacks.
     story.start(leader);
     story.check_maps();
     let received = story.members[&leader].status.snapshots_received.load(Ordering::Relaxed);

@@ -1,12 +1,12 @@
-//! The wire of the example `node`: length-prefixed frames over TCP between the nodes.
+//! The transport of the `node` example: length-prefixed frames over TCP.
 //!
-//! 1. Each other node has a *line*: a bounded queue, and a thread that writes what is in it to one connection.
-//! 2. What does not fit into the line or cannot be written is dropped, and the store is told; raft repeats it.
-//! 3. A snapshot has a thread and a connection of its own: the message, then its files in chunks, then an end that is
-//!    answered. Whatever happens, raft is told whether it arrived, because it waits for that.
-//! 4. A put that must go to the leader is one frame on a connection of its own, and its answer another.
+//! 1. Each remote node has a bounded queue, and a thread that writes the queue to one connection.
+//! 2. A message that cannot be queued or written is dropped and the peer reported unreachable; raft retries.
+//! 3. A snapshot gets its own thread and connection: the message, its files in chunks, then an end frame, which is
+//!    acknowledged. The outcome is always reported to raft, which waits for it.
+//! 4. A put forwarded to the leader gets its own connection, with one frame each way.
 //!
-//! **Invariant.** Raft hears of a snapshot only when all its files are here.
+//! **Invariant.** Raft receives a snapshot message only after all its files have arrived.
 
 use std::collections::BTreeMap;
 use std::io::{Read as _, Write as _};
@@ -32,20 +32,20 @@ const LINE_ROOM: usize = 1_024;
 /// How long a node may take to accept a connection, and to take or give a frame that is waited for.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 const FRAME_TIMEOUT: Duration = Duration::from_secs(5);
-/// The longest frame that is believed.
+/// Longer frames are rejected.
 const FRAME_BYTES_MAX: u32 = 32 << 20;
 
-/// What a frame holds. On the wire: this byte, four bytes of length, the content.
+/// The frame type. On the wire: this byte, a four-byte length, then the content.
 #[derive(Clone, Copy, Debug, PartialEq)]
 #[repr(u8)]
 pub(super) enum Kind {
     /// A raft message.
     Raft = 1,
-    /// A raft message that brings a snapshot; its files follow.
+    /// A raft snapshot message; its files follow.
     Snapshot = 2,
-    /// A piece of these files.
+    /// A chunk of the snapshot's files.
     Chunk = 3,
-    /// They are complete; or, as an answer, they have arrived.
+    /// Ends the files or, as a response, acknowledges them.
     End = 4,
     /// A [`Forwarded`] request.
     Request = 5,
@@ -85,7 +85,7 @@ pub(super) fn store_in(slot: &Slot) -> Option<StoreHandle> {
     slot.get().and_then(WeakStoreHandle::upgrade)
 }
 
-/// A node's way to the others and to its own store.
+/// A node's connections to the other nodes, and a handle to its own store.
 pub(super) struct Wire {
     pub(super) id: u64,
     pub(super) addresses: BTreeMap<u64, String>,
@@ -122,7 +122,7 @@ impl Wire {
         connect(self.addresses.get(&id).ok_or("an unknown node")?)
     }
 
-    /// Sends a snapshot aside, and tells raft how it went: until then raft waits.
+    /// Sends a snapshot in the background and reports the outcome to raft, which waits for it.
     fn send_snapshot(&self, message: RaftMessage) {
         let Some(store) = store_in(&self.slot) else { return };
         let to = message.to_peer.unwrap_or_default();
@@ -214,7 +214,7 @@ fn receive_snapshot(stream: &mut TcpStream, wire: &Wire, message: RaftMessage) -
     write_frame(stream, Kind::End, &[])
 }
 
-/// Takes connections until the node stops.
+/// Accepts connections until the node stops.
 pub(super) fn accept(listener: &TcpListener, wire: &Arc<Wire>) {
     for stream in listener.incoming() {
         if wire.stopping.load(Ordering::Relaxed) {
@@ -222,12 +222,12 @@ pub(super) fn accept(listener: &TcpListener, wire: &Arc<Wire>) {
         }
         let Ok(mut stream) = stream else { continue };
         let wire = wire.clone();
-        // A connection that fails is closed; whoever opened it opens another.
+        // A failed connection is closed; the sender reconnects.
         spawn("connection", move || while serve(&mut stream, &wire).is_ok() {});
     }
 }
 
-/// Takes one frame.
+/// Handles one frame.
 fn serve(stream: &mut TcpStream, wire: &Wire) -> Result<()> {
     let (kind, content) = read_frame(stream)?;
     match kind {
@@ -241,7 +241,7 @@ fn serve(stream: &mut TcpStream, wire: &Wire) -> Result<()> {
             let Forwarded { request, left_ms } = serde_json::from_slice(&content)?;
             let answer = match wire.attempt(&request, Duration::from_millis(left_ms)) {
                 Attempt::Answered(answer) => answer,
-                // Not sent on once more: the node that was asked first tries again.
+                // Do not forward again: the originating node retries.
                 Attempt::AskLeader(id) => Answer::NotDone(format!("node {id} leads")),
                 Attempt::Again(reason) => Answer::NotDone(reason),
             };

@@ -1,21 +1,20 @@
-//! `skerry bench`: what a cluster does for its clients, through the protocol that they speak, and what peers do.
+//! `skerry bench`: measures a cluster through its client protocol, and etcd or Redis for comparison.
 //!
-//! 1. Without `--scheduler-addr` servers are started for the run and stopped afterwards: a playground, separate
-//!    processes with `--separate`, or with `--target` those of a peer ([`servers`]).
-//! 2. Keys are loaded, if a workload reads; accounts are opened, if money is to move ([`bank`]).
-//! 3. Each workload runs for its time with closed-loop clients, or at a given rate ([`run`]). At a given rate an
-//!    operation's time counts from the moment it was due, not from when its client got round to it: otherwise a stall
-//!    would hide all operations that waited behind it.
-//! 4. Every second a line on stderr tells how it goes; at the end a table, or JSON, tells all.
-//! 5. What was written into a running cluster is removed ([`removal`]), unless a later run shall find it.
+//! 1. Without `--scheduler-addr`, servers are started for the run and stopped afterwards: a playground, separate
+//!    processes with `--separate`, or another system with `--target` ([`servers`]).
+//! 2. Keys are loaded if a workload reads, and accounts are opened for the [`bank`] workload.
+//! 3. Each workload runs with closed-loop clients or at a fixed rate ([`run`]). At a fixed rate, latency counts from
+//!    when an operation was due, not when it was sent: otherwise a stall would hide the operations queued behind it.
+//! 4. Progress goes to stderr every second. The results are printed as a table or as JSON.
+//! 5. Keys written to an existing cluster are removed ([`removal`]), unless they are kept for a later run.
 //!
 //! `skerry bench scenario` measures events instead of rates ([`scenario`]).
 //!
-//! An interrupt ends the run early, and so does the end of a server that was started for it: what was measured until
-//! then is told, and marked. If this process is killed, the kernel ends the servers ([`super::guarded`]).
+//! The run ends early on an interrupt or if one of its servers exits; the results so far are printed and marked as
+//! partial. If this process is killed, the kernel kills the servers ([`super::guarded`]).
 //!
-//! What it does not do: it draws no conclusions. Rates of machines that others use too mean little alone; `make
-//! bench-compare` puts peers and references of the same run beside them (`docs/benchmarks.md`).
+//! What it does not do: interpret results. Rates from a shared machine mean little alone; `make bench-compare` adds
+//! other systems and baselines from the same run (`docs/benchmarks.md`).
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -60,17 +59,17 @@ mod txn;
 mod vitals;
 mod workload;
 
-/// Stores that are started if nothing is said.
+/// Default number of stores.
 const STORES: u16 = 3;
-/// Pairs that are loaded with one request, if they are small.
+/// Maximum pairs per request while loading.
 const LOAD_BATCH: u64 = 256;
-/// Keys that one request may have. Peers that are started are told to take as many.
+/// Maximum keys per request. etcd is configured to accept as many.
 const BATCH_SIZE_MAX: u64 = 1_024;
-/// Bytes of keys and values that a request of many may have: less than the least that any of the systems takes.
+/// Maximum key and value bytes per batch request: below the limit of every measured system.
 const REQUEST_BYTES_MAX: u64 = 1 << 20;
-/// Places among the keys at which regions are looked for.
+/// Keys sampled to find out whether the key space spans several regions.
 const PLACES: u32 = 64;
-/// Requests of the load that are under way at a time.
+/// Concurrent requests while loading.
 const LOADERS: usize = 8;
 
 #[derive(Debug, Args)]
@@ -90,65 +89,65 @@ enum Events {
 
 #[derive(Debug, Args)]
 struct LoadArguments {
-    /// What to measure, one after the other
+    /// Workloads to run, in order
     #[arg(value_enum, default_values = ["put", "get", "scan"])]
     workloads: Vec<Workload>,
-    /// Whose servers to measure; peers are started for the run
+    /// The system to measure; etcd and Redis are started for the run
     #[arg(long, value_enum, default_value = "skerry")]
     target: System,
-    /// The schedulers of a running cluster, separated by commas; default: those in SKERRY_SCHEDULER_ADDR, if nothing is
-    /// said about servers to start, or else servers are started
+    /// The schedulers of a running cluster, separated by commas; default: SKERRY_SCHEDULER_ADDR, unless other flags ask
+    /// to start servers. With neither, servers are started
     #[arg(long, value_name = "HOST:PORT,...", conflicts_with_all = ["separate", "stores", "scratch"])]
     scheduler_addr: Option<String>,
-    /// The configuration of servers that are started
+    /// Configuration file for the servers that are started
     #[arg(long, value_name = "FILE", conflicts_with = "scheduler_addr")]
     config: Option<PathBuf>,
-    /// Start a process for each store and one for the scheduler, not one for all
+    /// Run each store and the scheduler in its own process
     #[arg(long)]
     separate: bool,
-    /// Stores, or members of a peer, that are started; default: 3
+    /// Stores (or etcd members) to start; default: 3
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u16).range(1..=9))]
     stores: Option<u16>,
-    /// Cut the keys into so many regions before
+    /// Split the keys into this many regions first
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u64).range(1..=100_000))]
     regions: Option<u64>,
     /// Where servers that are started keep their data
     #[arg(long, value_name = "DIR")]
     scratch: Option<PathBuf>,
-    /// How commands travel
+    /// How requests are sent
     #[arg(long, value_enum, default_value = "unary")]
     api: Api,
     /// Clients, each with one operation at a time
     #[arg(long, default_value_t = 64, value_name = "COUNT", value_parser = clap::value_parser!(u16).range(1..=10_000))]
     clients: u16,
-    /// Keys of a request, which is one operation still: of put, get, mixed, ycsb-a, -b, -c, -d and -f
+    /// Keys per request, which still counts as one operation; for put, get, mixed, ycsb-a, -b, -c, -d and -f
     #[arg(long, default_value_t = 1, value_name = "KEYS", value_parser = clap::value_parser!(u64).range(1..=BATCH_SIZE_MAX))]
     batch_size: u64,
-    /// Connections to each store that they share
+    /// Connections to each store, shared by all clients
     #[arg(long, default_value_t = 4, value_name = "COUNT", value_parser = clap::value_parser!(u8).range(1..))]
     connections: u8,
-    /// Keys that are there
+    /// Number of keys
     #[arg(long, default_value_t = 100_000, value_name = "COUNT", value_parser = clap::value_parser!(u64).range(1..=1_000_000_000))]
     keys: u64,
-    /// Bytes of a key, at least 21
+    /// Key size, at least 21
     #[arg(long, default_value_t = 21, value_name = "BYTES", value_parser = clap::value_parser!(u16).range(21..=4_096))]
     key_size: u16,
-    /// Bytes of a value
+    /// Value size
     #[arg(long, default_value_t = 100, value_name = "BYTES", value_parser = clap::value_parser!(u32).range(1..=4 << 20))]
     value_size: u32,
-    /// Get at every replica in turn, not at leaders alone: as linearizable, by asking the leader how far to be
+    /// Spread gets over all replicas; they stay linearizable by asking the leader for a read index
     #[arg(long)]
     replica_read: bool,
-    /// Which keys are taken; default: as the workload has it, or uniform
+    /// Key distribution; default: the workload's own, or uniform
     #[arg(long, value_enum)]
     distribution: Option<Distribution>,
-    /// Reads of a hundred operations of `mixed`
+    /// Percentage of reads in `mixed`
     #[arg(long, default_value_t = 50, value_name = "PERCENT", value_parser = clap::value_parser!(u8).range(0..=100))]
     reads: u8,
-    /// Accounts of `bank`
+    /// Number of accounts in `bank`
     #[arg(long, default_value_t = 100, value_name = "COUNT", value_parser = clap::value_parser!(u64).range(..=10_000))]
     accounts: u64,
-    /// Pairs of a scan
+    /// Pairs per scan
     #[arg(long, default_value_t = 100, value_name = "COUNT")]
     scan_length: u32,
     /// How long each workload runs
@@ -157,22 +156,22 @@ struct LoadArguments {
     /// How long clients work before they are measured
     #[arg(long, default_value_t = 0, value_name = "SECONDS")]
     warm_up: u32,
-    /// End a workload after so many operations (requests, whatever --batch-size is), if its time is not over before
+    /// End a workload early after this many operations (requests, regardless of --batch-size)
     #[arg(long, value_name = "COUNT")]
     operations: Option<u64>,
-    /// Operations a second, all clients together; default: as many as go
+    /// Operations per second across all clients; default: unlimited
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u64).range(1..))]
     rate: Option<u64>,
-    /// How long an operation is repeated before it counts as failed
+    /// How long an operation is retried before it counts as failed
     #[arg(long, default_value_t = 10, value_name = "SECONDS", value_parser = clap::value_parser!(u32).range(1..))]
     patience: u32,
-    /// Do not load keys: they are there from a run before
+    /// Do not load keys; use those of an earlier run
     #[arg(long)]
     no_load: bool,
-    /// Leave what was written in a running cluster, for a later run with --no-load or for one beside this
+    /// Leave the written keys in a running cluster, for a later run with --no-load or a concurrent one
     #[arg(long, requires = "scheduler_addr")]
     keep: bool,
-    /// Where chance begins
+    /// Random seed
     #[arg(long, default_value_t = 1)]
     seed: u64,
     /// Print JSON instead of a table
@@ -180,11 +179,11 @@ struct LoadArguments {
     json: bool,
 }
 
-/// What a run is like, whatever it does.
+/// Parameters of a run, common to all workloads.
 #[derive(Clone, Debug)]
 struct Shape {
     clients: usize,
-    /// Keys of an operation, where it may have many.
+    /// Keys per operation, for workloads that support batches.
     batch_size: usize,
     keys: u64,
     key_size: usize,
@@ -197,7 +196,7 @@ struct Shape {
     operations: Option<u64>,
     rate: Option<u64>,
     seed: u64,
-    /// Whether nothing is said while it goes.
+    /// Suppresses progress output.
     is_quiet: bool,
 }
 
@@ -225,7 +224,7 @@ impl LoadArguments {
         self.stores.unwrap_or(STORES)
     }
 
-    /// With the cluster that the environment names, unless something is said about servers to start.
+    /// Takes the scheduler addresses from the environment, unless the flags name a cluster or ask to start one.
     fn in_environment(mut self) -> LoadArguments {
         let is_own = self.separate || self.stores.is_some();
         let has_place = self.scratch.is_some() || self.config.is_some();
@@ -262,7 +261,7 @@ impl LoadArguments {
         }
     }
 
-    /// Refuses requests of more keys than can be chosen, or carried.
+    /// Rejects a batch size that the workload, the key count or the request size limit does not allow.
     fn check_batches(&self) -> Result<()> {
         let (size, keys) = (self.batch_size, self.keys);
         if size == 1 {
@@ -288,7 +287,7 @@ impl LoadArguments {
         }
     }
 
-    /// Refuses what the target cannot do, before anything is started.
+    /// Rejects options that the target does not support, before anything is started.
     fn check(&self) -> Result<()> {
         let refused = |reason: String| Err(Error::Startup(reason));
         let name = self.target.name();
@@ -324,7 +323,7 @@ impl Shape {
         (self.key_size + self.value_size) as u64
     }
 
-    /// Pairs that are loaded together.
+    /// Pairs per request while loading.
     fn load_batch(&self) -> u64 {
         (REQUEST_BYTES_MAX / self.pair_bytes()).clamp(1, LOAD_BATCH)
     }
@@ -408,7 +407,7 @@ fn tell(arguments: &LoadArguments, outcomes: &[Outcome], is_whole: bool) {
     }
 }
 
-/// A table of rows that all have the same names.
+/// Formats rows of (column name, cell) as a table. All rows have the same columns.
 fn named_columns(rows: Vec<Vec<(&str, String)>>) -> String {
     let names = rows.first().into_iter().map(|row| row.iter().map(|it| it.0.into()).collect());
     let names: Vec<Vec<String>> = names.collect();
@@ -438,7 +437,7 @@ fn interrupted_early() -> Error {
     Error::Startup("interrupted before it began".to_string())
 }
 
-/// Runs all workloads. Answers what was found, and as an error why that is not all.
+/// Runs all workloads. Returns their outcomes, with an error if the run ended early.
 async fn measure(
     arguments: &LoadArguments,
     mut servers: Option<&mut Servers>,
@@ -491,7 +490,7 @@ async fn measure(
     Ok((outcomes, ended))
 }
 
-/// The target as it is to be measured.
+/// Connects to the target, splits it if requested, and checks that it can run the workloads.
 async fn prepared(arguments: &LoadArguments, addresses: &[String]) -> Result<Arc<Target>> {
     let connect = || Target::connect(arguments.target, addresses, arguments.reach());
     let mut target = connect().await?;

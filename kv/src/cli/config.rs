@@ -1,4 +1,4 @@
-//! `skerry config`: is a file right, which keys are there, what do they mean, what are their defaults.
+//! `skerry config`: validates configuration files, and prints the keys with their meanings and defaults.
 
 use std::path::PathBuf;
 
@@ -10,14 +10,14 @@ use crate::error::{Error, Result};
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Command {
-    /// Say whether FILE can be used, and if not everything that is wrong with it, a line each
+    /// Validate FILE and print every problem, one per line
     Check {
         /// The TOML file
         file: PathBuf,
     },
-    /// Say what keys mean, and whether they can be changed while the cluster runs
+    /// Explain keys, and whether they can be changed while the cluster runs
     Explain {
-        /// A key with its section or without, or a whole section; default: all
+        /// A key, with or without its section, or a whole section; default: all
         #[arg(value_name = "KEY")]
         keys: Vec<String>,
     },

@@ -1,11 +1,11 @@
-//! `skerry ctl`: asks and changes a running cluster, as a client would.
+//! `skerry ctl`: inspects and changes a running cluster, as a client.
 //!
-//! On a cluster of API version 2 raw commands work in the keyspace DEFAULT: its prefix is added to keys and
-//! taken off again. Keys and values are text; bytes that no terminal shows are written as `\xNN`, in both
-//! directions. With `--json` every command prints one JSON value.
+//! With API version 2, raw commands use the keyspace DEFAULT, adding and stripping its key prefix. Keys and values are
+//! text; unprintable bytes are written as `\xNN` in input and output. With `--json` every command prints one JSON
+//! value.
 //!
-//! Pairs, regions and timestamps are asked for as client libraries do, over gRPC; what only people want ([`store`],
-//! [`operator`], [`balancer`], [`gc`]), over the JSON interface of the same port ([`super::http`]).
+//! Pairs, regions and timestamps are requested over gRPC, as client libraries do. Admin commands ([`store`],
+//! [`operator`], [`balancer`], [`gc`]) use the JSON API on the same port ([`super::http`]).
 
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
@@ -33,13 +33,12 @@ mod raw;
 mod ready;
 mod store;
 
-/// Where a scheduler is when nobody says otherwise.
 pub(super) const DEFAULT_SCHEDULER: &str = "127.0.0.1:2379";
 
-/// The port of a scheduler that was given without one.
+/// Appended to a scheduler address that has no port.
 pub(super) const SCHEDULER_PORT: &str = ":2379";
 
-/// More regions than a list for people has any use for.
+/// Maximum number of regions listed.
 const REGIONS_MAX: i32 = 100_000;
 
 #[derive(Debug, Args)]
@@ -56,29 +55,29 @@ pub(super) struct Arguments {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Pairs without transactions
+    /// Read and write pairs without transactions
     #[command(subcommand)]
     Raw(raw::Command),
-    /// Stores
+    /// List and manage stores
     Store(Stores),
-    /// Regions
+    /// Show regions
     Region(Regions),
-    /// What is done about regions, by itself or by hand
+    /// List, add and cancel operators, the changes in progress on regions
     #[command(subcommand)]
     Operator(operator::Command),
-    /// Balancers
+    /// List and manage balancers
     #[command(subcommand)]
     Scheduler(balancer::Command),
-    /// How placement works
+    /// Show and change placement settings
     #[command(subcommand)]
     Config(balancer::Settings),
-    /// Garbage collection: old versions of what transactions wrote
+    /// Inspect and control garbage collection of old transaction versions
     #[command(subcommand)]
     Gc(gc::Command),
-    /// Say whether all is well, also by the exit code
+    /// Report whether the cluster is healthy, also in the exit code
     #[command(visible_alias = "status")]
     Health,
-    /// Say whether clients are served, or wait until they are
+    /// Report whether the cluster serves clients, or wait until it does
     Ready(ready::Arguments),
     /// Print a timestamp of the cluster
     Tso,
@@ -101,11 +100,11 @@ struct Regions {
 
 #[derive(Debug, Subcommand)]
 enum List {
-    /// List all of them; long keys whole with --json
+    /// List all regions; --json shows long keys in full
     List,
 }
 
-/// What a command answers, in both forms; which one is printed is decided in one place.
+/// A command's output in both formats. [`run`] chooses which to print.
 struct Answer {
     text: String,
     json: Value,
@@ -153,12 +152,12 @@ async fn connected(addresses: &[String]) -> Result<SchedulerClient> {
     Ok(scheduler)
 }
 
-/// What the scheduler says about something it has done.
+/// Passes the scheduler's response through as the command's output.
 fn said(answer: Value) -> Answer {
     Answer { text: shown(&answer) + "\n", json: answer }
 }
 
-/// A value in a table: text without its quotes, nothing for what is not there.
+/// Formats a table cell: strings without quotes, null as empty.
 fn shown(value: &Value) -> String {
     match value {
         Value::Null => String::new(),
@@ -213,7 +212,7 @@ async fn regions(scheduler: &SchedulerClient, wanted: Option<u64>) -> Result<Ans
     Ok(Answer { text: table(&rows) + &why_several(&regions), json: Value::from(list) })
 }
 
-/// Why a cluster without any pairs has more than one region.
+/// Explains why a new cluster has several regions. Returns an empty string once the boundaries have changed.
 fn why_several(regions: &[pdpb::Region]) -> String {
     let cuts = regions.iter().skip(1).filter_map(|found| found.region.as_ref());
     let cuts: Vec<_> = cuts.map(|region| region.start_key.clone()).collect();

@@ -1,12 +1,12 @@
-//! `skerry demo`: three short stories of what a cluster does by itself, to watch.
+//! `skerry demo`: three short live demos of a cluster managing itself.
 //!
 //! * *split*: clients write, and one region becomes many;
-//! * *balance*: a store joins and another one dies, and regions flow;
-//! * *failover*: the store that leads most is killed while clients write, and nothing acknowledged is lost.
+//! * *balance*: a store joins, another dies, and replicas are rebalanced;
+//! * *failover*: the store with the most leaders is killed while clients write, and no acknowledged write is lost.
 //!
 //! Each starts its own cluster in a scratch directory ([`stage`]), shows it as the scheduler reports it ([`picture`],
-//! [`frame`]), and ends by itself with a summary; nothing is left behind. On a terminal it is drawn, else it is told in
-//! lines ([`screen`]). What happens is up to the acts ([`split`], [`balance`], [`failover`]) and the [`director`].
+//! [`frame`]), prints a summary and cleans up. Output is full-screen on a terminal and plain text otherwise
+//! ([`screen`]). The [`director`] runs the steps in [`split`], [`balance`] and [`failover`].
 
 use clap::{Args, ValueEnum};
 
@@ -25,28 +25,28 @@ mod screen;
 mod split;
 mod stage;
 
-/// Replicas of a region: the default of every cluster.
+/// The default number of replicas per region.
 const REPLICAS: usize = 3;
 
-/// Of every demo: heartbeats come often, so that the picture moves.
+/// Configuration of every demo: frequent heartbeats keep the display current.
 const COMMON: &str =
     "[server]\nstore-heartbeat-interval-ms = 200\nregion-heartbeat-interval-ms = 500\n";
 
 #[derive(Debug, Args)]
 pub(super) struct Arguments {
-    /// Which one
+    /// The demo to run
     #[arg(value_enum)]
     demo: Story,
-    /// How many stores there are at first
+    /// Initial number of stores
     #[arg(long, default_value_t = 3, value_name = "COUNT", value_parser = clap::value_parser!(u16).range(3..=8))]
     stores: u16,
-    /// Where chance begins: what clients write, and which store dies where any would do
+    /// Random seed; decides what clients write and, where any would do, which store dies
     #[arg(long, default_value_t = 1)]
     seed: u64,
-    /// Tell it in lines, also on a terminal
+    /// Print plain text, even on a terminal
     #[arg(long)]
     plain: bool,
-    /// Print the last picture as JSON; lines go to stderr
+    /// Print the final state as JSON; progress goes to stderr
     #[arg(long)]
     json: bool,
     /// Keep the cluster at the end, until q or an interrupt
@@ -56,9 +56,9 @@ pub(super) struct Arguments {
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
 enum Story {
-    /// Load makes one region into many
+    /// One region splits into many under load
     Split,
-    /// A store joins, another one dies, regions flow
+    /// A store joins, another dies, and replicas are rebalanced
     Balance,
     /// A store is killed while clients write: the gap is measured, nothing is lost
     Failover,
@@ -85,7 +85,7 @@ impl Story {
 pub(super) fn run(arguments: Arguments) -> Result<()> {
     let runtime = super::runtime(0)?;
     let shown = runtime.block_on(show(&arguments));
-    // The terminal and the cluster are gone by now.
+    // By now the terminal is restored and the cluster stopped.
     match shown {
         Ok(words) => say(&words),
         Err(Stop::Left) => {
@@ -96,7 +96,7 @@ pub(super) fn run(arguments: Arguments) -> Result<()> {
     Ok(())
 }
 
-/// Runs the story; answers what is to be said when all is over.
+/// Runs the demo. Returns the text to print at the end.
 async fn show(arguments: &Arguments) -> std::result::Result<String, Stop> {
     let Arguments { demo, stores, seed, .. } = *arguments;
     let config = [COMMON, demo.config()].concat();

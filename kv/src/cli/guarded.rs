@@ -1,11 +1,10 @@
-//! `skerry guarded`: runs a program that ends when the one that started it ends, however that ends.
+//! `skerry guarded`: runs a program that dies with its parent, however the parent ends.
 //!
-//! A measurement starts servers, its own and those of peers. If it is killed, nobody is left to stop them. So each is
-//! started through this command (hidden: it is no contract), which asks the kernel for a signal at the end of its
-//! parent and then becomes the program. What was asked for stays in force over `exec`.
+//! A benchmark that is killed cannot stop its servers. So it starts each through this hidden, internal command, which
+//! asks the kernel for a parent-death signal and then execs the program. The setting survives `exec`.
 //!
-//! **Invariant.** Servers are started from a thread that lives as long as the process, the main one: to the kernel the
-//! parent is the thread.
+//! **Invariant.** Servers are started from the main thread, because the kernel sends the signal when the parent
+//! *thread* exits.
 
 use std::ffi::OsString;
 use std::os::unix::process::CommandExt as _;
@@ -18,7 +17,7 @@ use crate::error::{Error, Result};
 
 #[derive(Debug, Args)]
 pub(super) struct Arguments {
-    /// The process that must live
+    /// The parent's process id
     parent: i32,
     /// What to run
     #[arg(required = true, trailing_var_arg = true, allow_hyphen_values = true)]
@@ -27,7 +26,7 @@ pub(super) struct Arguments {
 
 pub(super) fn run(arguments: Arguments) -> Result<()> {
     ends_with_parent()?;
-    // It may have ended before the kernel was asked.
+    // The parent may have exited before the signal was set up.
     if getppid().map(|parent| parent.as_raw_pid()) != Some(arguments.parent) {
         return Err(Error::Startup(format!("process {} has ended", arguments.parent)));
     }
@@ -36,7 +35,7 @@ pub(super) fn run(arguments: Arguments) -> Result<()> {
     Err(Error::Startup(format!("{} cannot be run: {failure}", program.display())))
 }
 
-/// Data of a measurement is thrown away: nobody needs to end gently.
+/// Uses SIGKILL: benchmark data is discarded, so a clean shutdown is not needed.
 #[cfg(any(target_os = "linux", target_os = "freebsd"))]
 fn ends_with_parent() -> Result<()> {
     use rustix::process::{Signal, set_parent_process_death_signal};
@@ -44,13 +43,13 @@ fn ends_with_parent() -> Result<()> {
         .map_err(|error| Error::Startup(format!("the kernel will not guard a process: {error}")))
 }
 
-/// Other systems have nothing like it; there only an orderly end stops the servers.
+/// Other systems have no parent-death signal; there, only a clean exit stops the servers.
 #[cfg(not(any(target_os = "linux", target_os = "freebsd")))]
 fn ends_with_parent() -> Result<()> {
     Ok(())
 }
 
-/// A command that runs `program` so.
+/// Returns a command that runs `program` through `skerry guarded`.
 pub(super) fn command(program: impl Into<OsString>) -> std::io::Result<Command> {
     let mut command = Command::new(std::env::current_exe()?);
     command.arg("guarded").arg(std::process::id().to_string()).arg("--").arg(program.into());

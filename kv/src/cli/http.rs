@@ -1,7 +1,6 @@
-//! What commands for people ask the scheduler, and status pages, over HTTP: one connection a request, the whole answer,
-//! JSON.
+//! A minimal HTTP client for the scheduler's JSON API and the stores' status pages, with one connection per request.
 //!
-//! HTTP/1.0, so that an answer ends where the connection does. No client library knows less, and none is needed.
+//! It speaks HTTP/1.0, where a response ends when the connection closes, so no client library is needed.
 
 use std::io::ErrorKind;
 
@@ -27,22 +26,19 @@ pub(in crate::cli) struct Http {
 }
 
 impl Http {
-    /// The first address that answers is used.
+    /// Requests go to the first address that accepts a connection.
     pub(in crate::cli) fn new(addresses: Vec<String>) -> Http {
         Http { addresses }
     }
 
-    /// Looks.
     pub(in crate::cli) async fn get(&self, path: &str) -> Result<Value> {
         self.send("GET", path, None).await
     }
 
-    /// Changes something; answers what the scheduler says about it.
     pub(in crate::cli) async fn post(&self, path: &str, body: &Value) -> Result<Value> {
         self.send("POST", path, Some(body)).await
     }
 
-    /// Takes something away.
     pub(in crate::cli) async fn delete(&self, path: &str) -> Result<Value> {
         self.send("DELETE", path, None).await
     }
@@ -88,7 +84,7 @@ fn no_scheduler() -> Error {
     Error::Startup(reason.to_string())
 }
 
-/// The JSON of a good answer, or the sentence of a refusal.
+/// Returns the JSON body of a successful response, or the scheduler's error message.
 fn parsed(answer: &[u8]) -> Result<Value> {
     let text = String::from_utf8_lossy(answer);
     let (head, body) = text.split_once("\r\n\r\n").ok_or_else(no_scheduler)?;

@@ -1,4 +1,4 @@
-//! `skerry completions` and `skerry man`: what a shell and `man` want to know, made from the command line itself.
+//! `skerry completions` and `skerry man`: shell completions and manual pages, generated from the clap definitions.
 
 use std::path::{Path, PathBuf};
 
@@ -11,7 +11,7 @@ use crate::error::{Error, Result};
 
 #[derive(Debug, Args)]
 pub(super) struct Completions {
-    /// The shell that is to complete commands
+    /// The shell to generate completions for
     shell: Shell,
 }
 
@@ -22,7 +22,7 @@ pub(super) struct Manual {
     directory: Option<PathBuf>,
 }
 
-/// Prints the script that a shell reads.
+/// Prints the completion script.
 pub(super) fn completions(arguments: Completions) -> Result<()> {
     let mut script = Vec::new();
     clap_complete::generate(arguments.shell, &mut CommandLine::command(), "skerry", &mut script);

@@ -1,10 +1,9 @@
 //! The command line. Its commands, flags and messages are a contract: scripts depend on them.
 //!
-//! * A failure is one line on stderr that begins with `skerry:`, with exit code 1; a wrong command line is
-//!   clap's business, with exit code 2.
-//! * What a process says on stdout is for programs: a line that begins with `Ready:`, or what was asked for.
-//!   Logs go to stderr.
-//! * SIGINT and SIGTERM stop a process cleanly, a second one ends it at once.
+//! * A failure is one line on stderr that begins with `skerry:`, with exit code 1. Clap reports usage errors, with exit
+//!   code 2.
+//! * Stdout is for programs: a line that begins with `Ready:`, or the requested output. Logs go to stderr.
+//! * SIGINT and SIGTERM stop a process cleanly; a second signal ends it at once.
 
 use std::io::Write;
 use std::path::{Path, PathBuf};
@@ -44,13 +43,13 @@ mod recover;
 mod server;
 mod text;
 
-/// Threads that serve requests where the configuration does not say: one a core, but no more than these.
+/// Caps the default number of request threads, which is one per core.
 const WORKER_THREADS_MAX: usize = 4;
 
-/// How long the end of a process waits for tasks that hold on to nothing any more.
+/// How long shutdown waits for leftover tasks, which no longer hold any resources.
 const RUNTIME_STOP_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The version, and the commit where the build was told one, as `packaging/dist` tells it.
+/// The version, with the commit if the build set one (`packaging/dist` does).
 static VERSION: LazyLock<String> = LazyLock::new(|| match option_env!("SKERRY_GIT_HASH") {
     Some(commit) => format!("{} ({commit})", env!("CARGO_PKG_VERSION")),
     None => env!("CARGO_PKG_VERSION").to_string(),
@@ -62,7 +61,7 @@ const PAIR_VERBS: [&str; 6] = ["get", "put", "set", "delete", "del", "scan"];
 /// Signals that come within this time are one: `timeout` sends two, and so does a hand that slips.
 const SAME_WISH: Duration = Duration::from_millis(400);
 
-/// Names the schedulers for every command that takes `--scheduler-addr`, which wins over it.
+/// The environment variable that supplies the default for `--scheduler-addr`.
 const SCHEDULER_VARIABLE: &str = "SKERRY_SCHEDULER_ADDR";
 
 /// A replicated, transactional key-value store that speaks TiKV's protocol.
@@ -84,9 +83,9 @@ enum Command {
     /// Check or explain configuration files
     #[command(subcommand)]
     Config(config::Command),
-    /// Ask and change a running cluster
+    /// Inspect and change a running cluster
     Ctl(ctl::Arguments),
-    /// Measure a running cluster, or one that is started for it
+    /// Benchmark a running cluster, or one started for the purpose
     Bench(bench::Arguments),
     /// Watch a cluster split, balance itself or survive the death of a store
     Demo(demo::Arguments),
@@ -99,18 +98,18 @@ enum Command {
     Guarded(guarded::Arguments),
 }
 
-/// What every process that serves takes.
+/// Flags shared by all server commands.
 #[derive(Debug, Args)]
 struct Common {
-    /// Read settings from this TOML file; flags win over it
+    /// Read settings from this TOML file; flags override it
     #[arg(long, value_name = "FILE")]
     config: Option<PathBuf>,
-    /// The least important log line that is written
+    /// The lowest level that is logged
     #[arg(long, value_enum, value_name = "LEVEL")]
     log_level: Option<LogLevel>,
 }
 
-/// All commands with their flags and help, for what compares documents with them.
+/// Returns all commands with their flags and help, for tests that check the documentation.
 pub fn grammar() -> clap::Command {
     <CommandLine as clap::CommandFactory>::command()
 }
@@ -128,7 +127,7 @@ pub fn main() -> ExitCode {
     }
 }
 
-/// Adds advice to what is wrong with a command line, for words that are habits from etcd or Redis.
+/// Adds a suggestion to a usage error if the subcommand is one from etcd or Redis.
 fn with_advice(mut error: clap::Error) -> clap::Error {
     let Some(ContextValue::String(word)) = error.get(ContextKind::InvalidSubcommand) else {
         return error;
@@ -159,7 +158,7 @@ fn run(command: Command) -> Result<()> {
 }
 
 impl Common {
-    /// The configuration as the file says it, and what of it the file really said.
+    /// Loads the configuration, and records which keys were set explicitly.
     fn load(&self) -> Result<Loaded> {
         let mut loaded = load::read(self.config.as_deref())?;
         if let Some(level) = self.log_level {
@@ -170,7 +169,7 @@ impl Common {
     }
 }
 
-/// The API version that the operator asked for by `flag` or in the file; none if either would do.
+/// Returns the API version set by `flag` or in the file, or `None` if neither sets it.
 fn wanted_version(loaded: &mut Loaded, flag: Option<u32>) -> Option<u32> {
     if flag.is_some() {
         loaded.given.insert("storage.api-version".to_string());
@@ -180,21 +179,20 @@ fn wanted_version(loaded: &mut Loaded, flag: Option<u32>) -> Option<u32> {
     asked.then_some(loaded.config.storage.api_version)
 }
 
-/// Refuses a configuration that cannot work, naming everything that is wrong with it at once.
+/// Validates the configuration, reporting all problems at once.
 fn checked(config: Config) -> Result<Config> {
     let config = config.with_plain_addresses();
     let problems = config.problems();
     if problems.is_empty() { Ok(config) } else { Err(Error::Startup(problems.join("; "))) }
 }
 
-/// Prints what a program or a person asked for. Whoever has closed our output has heard enough.
+/// Prints to stdout. Ignores errors, such as a closed pipe.
 fn say(text: &str) {
     let mut output = std::io::stdout().lock();
     let _ = output.write_all(text.as_bytes()).and_then(|()| output.flush());
 }
 
-/// The schedulers that a flag or the environment names, in any form in which addresses are written. A host alone has
-/// the port that schedulers have unless they are told another.
+/// Parses a list of scheduler addresses. A host without a port gets the default port.
 fn schedulers(addresses: &str) -> Result<Vec<String>> {
     let mut schedulers = listed(addresses);
     for host in schedulers.iter_mut().filter(|it| !it.is_empty() && !it.contains(':')) {
@@ -209,20 +207,20 @@ fn schedulers(addresses: &str) -> Result<Vec<String>> {
     }
 }
 
-/// What [`SCHEDULER_VARIABLE`] names, for a command whose other options decide whether it counts.
+/// Reads [`SCHEDULER_VARIABLE`], for a command whose other flags decide whether it applies.
 #[allow(clippy::disallowed_methods)] // The variable is a flag that need not be typed.
 fn schedulers_in_environment() -> Option<String> {
     std::env::var(SCHEDULER_VARIABLE).ok().filter(|addresses| !addresses.is_empty())
 }
 
-/// Replaces a setting by a flag that was given.
+/// Overrides a setting if the flag was given.
 fn set<T>(setting: &mut T, flag: Option<T>) {
     if let Some(value) = flag {
         *setting = value;
     }
 }
 
-/// Where one of several processes keeps its data when only their common directory is named.
+/// Returns a process's default data directory, below the shared `storage.data-dir`.
 fn data_directory(storage: &StorageConfig, name: &str) -> PathBuf {
     Path::new(&storage.data_dir).join(name)
 }
@@ -236,7 +234,7 @@ where
     let logging: Logging = logging::start(&config.log);
     let runtime = runtime(config.server.worker_threads)?;
     let served = runtime.block_on(serving(logging.logger.clone()));
-    // Whatever still runs belongs to connections that were cut off.
+    // Any remaining tasks belong to dropped connections.
     runtime.shutdown_timeout(RUNTIME_STOP_TIMEOUT);
     served
 }
@@ -254,11 +252,11 @@ fn runtime(threads: u32) -> Result<Runtime> {
     built.map_err(|error| Error::Startup(format!("the runtime cannot be started: {error}")))
 }
 
-/// The signals that ask a process to stop, caught from its first moment on.
+/// Handles SIGINT and SIGTERM from the start of the process.
 struct StopSignals {
     interrupt: Signal,
     terminate: Signal,
-    /// What must not be left behind by an end at once.
+    /// A directory to remove even on a forced exit.
     temporary: Option<PathBuf>,
 }
 
@@ -270,7 +268,6 @@ impl StopSignals {
         Ok(StopSignals { interrupt, terminate, temporary: None })
     }
 
-    /// Waits for the next one.
     async fn next(&mut self) {
         tokio::select! {
             _ = self.interrupt.recv() => {}
@@ -278,7 +275,7 @@ impl StopSignals {
         }
     }
 
-    /// Runs `starting`; a signal turns `halt` to true, and then it is waited for.
+    /// Runs `starting`. On a signal, sets `halt` and waits for `starting` to return.
     async fn halting<T>(
         &mut self,
         halt: &watch::Sender<bool>,
@@ -299,7 +296,7 @@ impl StopSignals {
             () = self.another_wish() => {
                 eprintln!("skerry: asked twice, ending at once");
                 if let Some(temporary) = &self.temporary {
-                    // Threads may still write there: what they add is removed by a second attempt.
+                    // Try twice, because other threads may still be creating files.
                     let _ = std::fs::remove_dir_all(temporary).or_else(|_| std::fs::remove_dir_all(temporary));
                 }
                 std::process::exit(1)

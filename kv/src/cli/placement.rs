@@ -13,22 +13,22 @@ use crate::node::scheduler::{self, Opened, bind};
 pub(super) struct Arguments {
     #[command(flatten)]
     common: Common,
-    /// Where to listen, for gRPC and HTTP alike; port 0 is any free one
+    /// Where to listen for both gRPC and HTTP; port 0 picks a free port
     #[arg(long, value_name = "HOST:PORT")]
     addr: Option<String>,
-    /// Where clients and stores are told to come, if that is another address
+    /// The address given to clients and stores, if it differs from --addr
     #[arg(long, value_name = "HOST:PORT")]
     advertise_addr: Option<String>,
     /// Keep data here; default `scheduler` below `storage.data-dir`
     #[arg(long, value_name = "DIR")]
     data_dir: Option<PathBuf>,
-    /// The last scheduler's data is lost: begin with what these stores know, all that there are. Their status ports
+    /// Rebuild lost scheduler data from the stores; list the status addresses of all of them
     #[arg(long, value_name = "HOST:PORT,...", value_delimiter = ',')]
     recover: Vec<String>,
     /// Stores that will not come back, by id; only with --recover
     #[arg(long, value_name = "ID,...", value_delimiter = ',', requires = "recover")]
     lost: Vec<u64>,
-    /// Write this file when it is ready: lines of name=value for scripts. Removed at the end
+    /// Write this file when ready: name=value lines for scripts. Removed on exit
     #[arg(long, value_name = "FILE")]
     ready_file: Option<PathBuf>,
 }

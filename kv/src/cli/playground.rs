@@ -1,11 +1,11 @@
-//! `skerry playground`: a whole cluster in one process, for a laptop, a test, a first look.
+//! `skerry playground`: a whole cluster in one process, for development, tests and trying Skerry out.
 //!
-//! 1. The [`plan`] says how many stores there are to be and where they listen. Every port is bound, then the scheduler
-//!    and the stores open their data at the same time ([`crate::node::together`]), then the stores start as they would
-//!    anywhere: they speak to the scheduler and to each other over the loopback.
+//! 1. The [`plan`] sets the number of stores and their addresses. All ports are bound, then the scheduler and the
+//!    stores open their data concurrently ([`crate::node::together`]). The stores then start as usual, and talk to the
+//!    scheduler and each other over loopback.
 //! 2. `Ready:` is printed when every region has its replicas and a leader ([`ready`]), with three commands that
 //!    can be pasted ([`invitation`]).
-//! 3. A signal stops the stores first, then the scheduler; also while some of them are still being started.
+//! 3. A signal stops the stores first, then the scheduler, even during startup.
 
 use std::path::{Path, PathBuf};
 
@@ -32,7 +32,7 @@ mod ready;
 
 use plan::{Plan, STORES_MAX};
 
-/// What to do about a taken port that this flag names.
+/// The hint shown when the port of this flag is in use.
 macro_rules! instead_of {
     ($flag:literal) => {
         concat!(
@@ -57,22 +57,22 @@ pub(super) struct Arguments {
     /// One store without replication
     #[arg(long, conflicts_with = "stores")]
     standalone: bool,
-    /// Where the scheduler listens; port 0 is any free one, here and below
+    /// Where the scheduler listens; port 0 picks a free port, here and below
     #[arg(long, value_name = "HOST:PORT")]
     scheduler_addr: Option<String>,
-    /// Where the first store answers clients; the others listen on the ports behind it
+    /// Where the first store serves clients; the others use the following ports
     #[arg(long, value_name = "HOST:PORT")]
     store_addr: Option<String>,
-    /// Where the first store answers /metrics, /status and /config
+    /// Where the first store serves /metrics, /status and /config
     #[arg(long, value_name = "HOST:PORT")]
     status_addr: Option<String>,
     /// Add this to every port
     #[arg(long, default_value_t = 0, value_name = "NUMBER")]
     port_offset: u16,
-    /// Take any free port where no other flag names one; the line `Ready:` says which
+    /// Pick free ports unless another flag sets them; the `Ready:` line shows which
     #[arg(long, conflicts_with = "port_offset")]
     any_port: bool,
-    /// Let others in, who reach this machine by this name or address; `auto` is its own address
+    /// Accept remote clients, which reach this machine by this name or address; `auto` detects the address
     #[arg(long, env = "SKERRY_ADVERTISE_HOST", value_name = "HOST")]
     advertise_host: Option<String>,
     /// Keep data below this directory; default `./data`
@@ -84,7 +84,7 @@ pub(super) struct Arguments {
     /// 1 or 2; fixed when the data directory is made
     #[arg(long, value_name = "VERSION")]
     api_version: Option<u32>,
-    /// Write this file when all is ready: lines of name=value for scripts. Removed at the end
+    /// Write this file when ready: name=value lines for scripts. Removed on exit
     #[arg(long, value_name = "FILE")]
     ready_file: Option<PathBuf>,
 }
@@ -106,7 +106,7 @@ pub(super) fn run(arguments: Arguments) -> Result<()> {
     serve(&plan.first().clone(), async |logger| play(plan, &place, logger).await)
 }
 
-/// What lies outside of the process.
+/// The playground's files on disk.
 struct Place {
     data: PathBuf,
     /// Whether the data is removed at the end.
@@ -124,7 +124,7 @@ async fn play(mut plan: Plan, place: &Place, logger: Logger) -> Result<()> {
         move || OpenedScheduler::open(&config, &directory, logger)
     });
     let members = together::open(members, plan.mode).await;
-    // If both fail it is for the same reason.
+    // If both fail, the cause is the same, so one error is enough.
     let opened = opening.await.map_err(|error| {
         Error::Startup(format!("the scheduler failed while it was opened: {error}"))
     })??;
@@ -152,7 +152,7 @@ async fn play(mut plan: Plan, place: &Place, logger: Logger) -> Result<()> {
     played.and(stopped)
 }
 
-/// Binds every port; from then on the plan says which they are.
+/// Binds every port and records the actual addresses in `plan`.
 async fn bind(plan: &mut Plan, data: &Path, logger: &Logger) -> Result<(TcpListener, Vec<Member>)> {
     let mut config = plan.first().scheduler.clone();
     let port = scheduler::bind(&mut config, SCHEDULER_PORT).await?;
@@ -172,7 +172,7 @@ async fn bind(plan: &mut Plan, data: &Path, logger: &Logger) -> Result<(TcpListe
     Ok((port, members))
 }
 
-/// Starts the stores and says when they are ready. A signal ends it at any moment; what was started is in `nodes`.
+/// Starts the stores, announces readiness, and returns on a signal at any point. Started stores are left in `nodes`.
 async fn until_asked_to_stop(
     plan: &Plan,
     members: Vec<(Member, Opened)>,

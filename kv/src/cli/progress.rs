@@ -1,7 +1,7 @@
-//! How far something is that takes long, for whoever waits for it.
+//! Progress display for long-running commands.
 //!
-//! On a terminal it is one line with a bar, written over in place and never wider than the terminal. Elsewhere each
-//! change is a line of its own, without a bar: a log of it can be read.
+//! On a terminal it is one line with a bar, redrawn in place and truncated to fit. Otherwise each change is printed as
+//! a new line without a bar, so logs stay readable.
 
 use std::io::{IsTerminal, Write, stdout};
 use std::time::Duration;
@@ -11,25 +11,23 @@ use skerry_raftstore::time::{Clock, SystemClock};
 
 /// Columns of the bar.
 const BAR_WIDTH: u64 = 30;
-/// Of a terminal that does not say how wide it is.
+/// Used if the terminal's width is unknown.
 const USUAL_WIDTH: usize = 80;
-/// Progress that was watched for less says nothing about the time that is left.
+/// How long progress must be observed before the time left is estimated.
 const WATCHED_MIN: Duration = Duration::from_secs(1);
 
-/// How far it is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Part {
     pub(super) done: u64,
     pub(super) all: u64,
 }
 
-/// See the module. Nothing is shown where only the end is wanted.
 pub(super) struct Progress {
     is_terminal: bool,
     is_silent: bool,
-    /// What was shown last.
+    /// The last line shown.
     last: String,
-    /// When it was first looked at, and how far it was then.
+    /// The time and value of the first update.
     first: Option<(Duration, Part)>,
 }
 
@@ -43,7 +41,7 @@ impl Progress {
         }
     }
 
-    /// Shows how far it is; `sentence` says it in words.
+    /// Updates the display; `sentence` describes the progress.
     pub(super) fn show(&mut self, part: Part, sentence: &str) {
         let now = SystemClock.monotonic();
         let (began, first) = *self.first.get_or_insert((now, part));
@@ -58,7 +56,7 @@ impl Progress {
             return;
         }
         let mut output = stdout().lock();
-        // Whoever has closed our output has seen enough.
+        // Ignore errors, such as a closed pipe.
         let _ = match self.is_terminal {
             true => write!(output, "\r\x1b[K{line}"),
             false => writeln!(output, "{line}"),
@@ -67,20 +65,20 @@ impl Progress {
         self.last = line;
     }
 
-    /// What has to be printed before anything else: the line on a terminal has not been ended.
+    /// Returns the newline, if any, that must end the progress line before other output.
     pub(super) fn ending(&self) -> &'static str {
         if self.is_terminal && !self.last.is_empty() { "\n" } else { "" }
     }
 }
 
-/// By the pace since it was first looked at; nothing if there is none yet.
+/// Extrapolates from the rate since the first update. Returns `None` if there is no rate yet.
 fn time_left(first: Part, now: Part, watched: Duration) -> Option<Duration> {
     let gained = now.done.checked_sub(first.done).filter(|gained| *gained > 0)?;
     let left = now.all.checked_sub(now.done).filter(|left| *left > 0)?;
     (watched >= WATCHED_MIN).then(|| watched.mul_f64(left as f64 / gained as f64))
 }
 
-/// The line of a terminal of this width.
+/// Renders the line for a terminal of `width` columns.
 fn drawn(part: Part, left: Option<Duration>, sentence: &str, width: usize) -> String {
     let Part { done, all } = part;
     let done = done.min(all);
@@ -89,7 +87,7 @@ fn drawn(part: Part, left: Option<Duration>, sentence: &str, width: usize) -> St
     let bar = "█".repeat(filled as usize) + &"░".repeat((BAR_WIDTH - filled) as usize);
     let left = left.map_or(String::new(), |left| format!(", about {} s", left.as_secs().max(1)));
     let line = format!("{bar} {percent:>3}%  {sentence}{left}");
-    // A line that is longer than the terminal could not be written over.
+    // A line that wraps cannot be redrawn in place.
     line.chars().take(width.saturating_sub(1)).collect()
 }
 

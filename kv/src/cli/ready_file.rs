@@ -1,8 +1,8 @@
-//! The file of `--ready-file`: what the line `Ready:` says, in a form that a script reads.
+//! `--ready-file`: the contents of the `Ready:` line, in a form for scripts.
 //!
-//! Lines of `name=value`, which a shell can read by `.`; values with blanks are quoted. The file appears as a whole
-//! when the process is ready, and goes when it ends. One that a killed process has left is removed at the next start,
-//! so a script that waits for the file never reads an old one.
+//! The file has `name=value` lines that a shell can source; values with spaces are quoted. It appears atomically when
+//! the process is ready and is removed on exit. A file left by a killed process is removed at the next start, so a
+//! waiting script never reads a stale one.
 //!
 //! | name | value |
 //! | --- | --- |
@@ -18,10 +18,10 @@ use std::path::{Path, PathBuf};
 
 use crate::error::{Error, Result};
 
-/// See the module. Removes the file when it is dropped.
+/// Removes the file when dropped.
 pub(super) struct ReadyFile(Option<PathBuf>);
 
-/// What is written; names without a value are left out.
+/// The file's contents. Empty values are omitted.
 #[derive(Default)]
 pub(super) struct Told {
     pub(super) scheduler: String,
@@ -31,7 +31,7 @@ pub(super) struct Told {
 }
 
 impl ReadyFile {
-    /// The file that was asked for, if one was. What an earlier process has left there is removed.
+    /// Removes any file that an earlier process left at `path`.
     pub(super) fn at(path: Option<PathBuf>) -> Result<ReadyFile> {
         let file = ReadyFile(path);
         match &file.0 {
@@ -61,7 +61,7 @@ impl ReadyFile {
 
 impl Drop for ReadyFile {
     fn drop(&mut self) {
-        // What cannot be removed now is removed by the next start.
+        // If this fails, the next start removes the file.
         let _ = self.remove();
     }
 }
@@ -72,7 +72,7 @@ fn failed(path: &Path, error: &io::Error) -> Error {
 
 impl Told {
     fn lines(&self) -> String {
-        // A script may stand in another directory.
+        // The script may have a different working directory.
         let data = std::path::absolute(&self.data).unwrap_or_else(|_| self.data.clone());
         let values = [
             ("scheduler", self.scheduler.clone()),
@@ -86,7 +86,7 @@ impl Told {
     }
 }
 
-/// A word as a shell takes it for one word.
+/// Quotes `word` for a shell, if needed.
 pub(super) fn quoted(word: &str) -> String {
     let plain = |byte: u8| byte.is_ascii_alphanumeric() || b"/._-+:,[]".contains(&byte);
     match word.bytes().all(plain) {

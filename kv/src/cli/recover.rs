@@ -15,7 +15,7 @@ use skerry_scheduler::keyspace::VERSION_LABEL;
 /// How long a store may take to answer.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// What the stores whose status pages are there know. All must answer.
+/// Reads the status page of each store. All must respond.
 pub(super) async fn ask(addresses: &[String]) -> Result<Vec<Witness>> {
     let mut witnesses = Vec::new();
     for address in addresses {

@@ -16,7 +16,7 @@ use crate::node::opened::Opened;
 use crate::node::{Listeners, Mode, Node, PortFlags};
 use crate::storage::ApiVersion;
 
-/// From the port of a store to that of its status.
+/// The default offset from a store's port to its status port.
 const STATUS_PORT_ABOVE: u16 = 20;
 
 #[derive(Debug, Args)]
@@ -26,13 +26,13 @@ pub(super) struct Arguments {
     /// Keep data on this store alone, without replicas
     #[arg(long)]
     standalone: bool,
-    /// Where clients are answered; port 0 is any free one
+    /// Where to serve clients; port 0 picks a free port
     #[arg(long, value_name = "HOST:PORT")]
     addr: Option<String>,
-    /// Where clients are told to come, if that is another address
+    /// The address given to clients, if it differs from --addr
     #[arg(long, value_name = "HOST:PORT")]
     advertise_addr: Option<String>,
-    /// Where /metrics, /status and /config are answered; default: 127.0.0.1, 20 ports above --addr
+    /// Where to serve /metrics, /status and /config; default: 127.0.0.1, 20 ports above --addr
     #[arg(long, value_name = "HOST:PORT")]
     status_addr: Option<String>,
     /// The schedulers, separated by commas
@@ -44,7 +44,7 @@ pub(super) struct Arguments {
     /// 1 or 2; fixed when the store is made
     #[arg(long, value_name = "VERSION")]
     api_version: Option<u32>,
-    /// Write this file when the store is ready: lines of name=value for scripts. Removed at the end
+    /// Write this file when ready: name=value lines for scripts. Removed on exit
     #[arg(long, value_name = "FILE")]
     ready_file: Option<PathBuf>,
 }
@@ -89,12 +89,12 @@ pub(super) fn run(arguments: Arguments) -> Result<()> {
     })
 }
 
-/// Where the status of a store is when nothing else is said, so that several on one machine do not want the same port.
-/// Nothing if there is no such port.
+/// Derives the default status address from the store's, so that stores on one machine do not collide. Returns `None` if
+/// the port would be out of range.
 fn status_beside(address: &str) -> Option<String> {
     let port: u16 = address.rsplit_once(':')?.1.parse().ok()?;
     match port {
-        // The system chooses both.
+        // The OS picks both ports.
         0 => Some("127.0.0.1:0".to_string()),
         port => port.checked_add(STATUS_PORT_ABOVE).map(|port| format!("127.0.0.1:{port}")),
     }

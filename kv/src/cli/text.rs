@@ -1,15 +1,14 @@
-//! Keys and values as text on a terminal, there and back.
+//! Escapes keys and values for a terminal, and parses them back.
 //!
-//! Text is printed as it is, in any language. Control characters and bytes that are no text are printed as `\xNN`,
-//! and a backslash is doubled where it would be read otherwise. [`unescape`] reads the same, so what one command
-//! printed can be pasted into the next. What else stands behind a backslash stands for itself: `C:\temp`.
+//! UTF-8 text is printed as is. Control characters and invalid bytes are printed as `\xNN`, and a backslash is doubled
+//! where it would be ambiguous. [`unescape`] is the inverse, so one command's output can be pasted into the next. Any
+//! other backslash is literal: `C:\temp`.
 
 use serde_json::Value;
 
 /// Characters of a key that a table shows.
 const COLUMN: usize = 32;
 
-/// Bytes as they are printed.
 pub(super) fn escape(bytes: &[u8]) -> String {
     let mut printed = Printed::default();
     for chunk in bytes.utf8_chunks() {
@@ -24,12 +23,12 @@ pub(super) fn escape(bytes: &[u8]) -> String {
     printed.text
 }
 
-/// Bytes for a column of a table: of long ones the beginning.
+/// Like [`escape`], but truncates to fit a table column.
 pub(super) fn escape_briefly(bytes: &[u8]) -> String {
     let text = escape(bytes);
     let Some((end, _)) = text.char_indices().nth(COLUMN) else { return text };
     let shown = &text[..end];
-    // A byte is shown whole or not at all.
+    // Do not truncate inside an escape sequence.
     let whole = shown.rfind("\\x").filter(|at| end - at < r"\xff".len());
     let whole = whole.or_else(|| shown.ends_with('\\').then_some(end - 1));
     format!("{}...", &shown[..whole.unwrap_or(end)])
@@ -38,7 +37,7 @@ pub(super) fn escape_briefly(bytes: &[u8]) -> String {
 #[derive(Default)]
 struct Printed {
     text: String,
-    /// Whether it ends with a backslash that stands for itself.
+    /// Whether `text` ends with a literal backslash.
     is_open: bool,
 }
 
@@ -56,12 +55,12 @@ impl Printed {
     }
 }
 
-/// Bytes in JSON: exactly the text that they are, or if they are none, as they are printed.
+/// Returns a JSON string: the bytes unchanged if they are UTF-8, otherwise escaped.
 pub(super) fn in_json(bytes: &[u8]) -> Value {
     std::str::from_utf8(bytes).map_or_else(|_| escape(bytes).into(), Value::from)
 }
 
-/// The bytes that `text` stands for.
+/// The inverse of [`escape`].
 pub(super) fn unescape(text: &str) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(text.len());
     let mut rest = text.as_bytes();
@@ -84,7 +83,7 @@ fn digit(byte: u8) -> Option<u8> {
     char::from(byte).to_digit(16).and_then(|digit| u8::try_from(digit).ok())
 }
 
-/// Lines with their columns under each other; the first one is the heading.
+/// Formats rows with aligned columns. The first row is the heading.
 pub(super) fn table(rows: &[Vec<String>]) -> String {
     let columns = rows.iter().map(Vec::len).max().unwrap_or(0);
     let width = |column: usize| {

@@ -1,24 +1,24 @@
-//! Every goal in the order of their numbers, with the sentence about it that is told if a run misses its floor: what
-//! limits it, by which profile, and what would be done next.
+//! All goals, by number. Each has an explanation that is printed on a miss: the bottleneck, the profile that shows it,
+//! and the next step.
 //!
-//! A sentence holds no figure that a run would change; those are told beside it.
+//! Explanations contain no figures that vary between runs; those are printed next to them.
 
 use super::Bounds::{Aim, Both, Floor};
 use super::{Goal, Source, little, much};
 use crate::compare::plan;
 
-/// What a scenario calls the longest operation of its clients.
+/// The label of a scenario's worst client latency.
 const STALL: &str = "longest operation, most";
 const KEY_STALL: &str = "longest operation of a key around a cut";
 const CUT_STALL: &str = "longest operation around a cut, most";
 const FAILED: &str = "failed operations";
-/// What a failover calls its length.
+/// The label of the failover time.
 pub(super) const BACK: &str = "until every region takes writes, median";
 const BACK_MOST: &str = "until every region takes writes, most";
 pub(super) const FILLED: &str = "into two empty stores";
 const ROCKS: &str = "x RocksDB synced by 64 threads";
 
-// Sentences that stand for several goals. The profiles are in `docs/benchmarks.md`, "Where the time goes".
+// Explanations shared by several goals. The profiles are in `docs/benchmarks.md`, "Where the time goes".
 const PUTS: &str = "The limit is processor time, not the disk: by the profile three fifths of it go into the \
     calls themselves, HTTP/2 and its encoding at the client and at the leader, which share two cores with \
     three stores; appliers take a seventh, log writers an eighth, raft workers a sixteenth. Next: answers of \
@@ -58,7 +58,7 @@ const SNAPSHOTS: &str = "The reference writes every byte once, and its sync ends
 const STARTS: &str = "A start reads the state of every region and begins its replica, one after the other. \
     Next: read them in one pass of the engine's cursor.";
 
-/// Said of every store event that must not fail an operation.
+/// The explanation for every event that must not fail an operation.
 const MUST_NOT_FAIL: &str = "An operation is repeated for a minute before it counts as failed, so this is an \
     error of ours and not slowness: `skerry bench scenario` names the reasons. Next: replay it in the \
     simulator.";

@@ -1,14 +1,12 @@
-//! The bank: money moves between accounts, by transactions, and nothing else may change how much there is.
+//! The bank workload: transactions move money between accounts, and the total must never change.
 //!
-//! 1. Accounts lie at even distances among all keys, so that every region has as many. Each begins with the same
-//!    balance, or with `--no-load` with what it has.
-//! 2. A transfer reads two accounts at one timestamp and writes both, in two phases. If it meets another transaction
-//!    it reads anew.
-//! 3. A look reads all accounts at one timestamp. Their sum must be what it was at the beginning. Clients look now and
-//!    then while others move money, and a last look follows when all is over.
+//! 1. Accounts are spread evenly over the key space, and so over the regions. Each starts with the same balance, or
+//!    keeps its balance with `--no-load`.
+//! 2. A transfer reads two accounts at one timestamp and writes both with two-phase commit. It restarts on a conflict.
+//! 3. An audit reads all accounts at one timestamp. Their sum must equal the initial total. Clients audit occasionally
+//!    while others transfer, and a final audit follows the run.
 //!
-//! **Invariant.** A sum that is another ends the run, which then fails and tells it: whatever rates were measured are
-//! those of a broken store.
+//! **Invariant.** A wrong sum ends the run with an error: the measured rates are those of a broken store.
 
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -23,18 +21,16 @@ use super::keys::{Dice, key_at};
 use super::txn::{ATTEMPTS_MAX, met_too_often};
 use crate::error::{Error, Result};
 
-/// What every account holds at first.
 const FIRST_BALANCE: u64 = 1_000;
-/// The most that moves at a time.
+/// Largest amount of a transfer.
 const AMOUNT_MAX: u64 = 10;
-/// Accounts that are opened, or read, at the same time.
+/// Accounts opened or read concurrently.
 const TOGETHER: usize = 16;
 
-/// See the module.
 #[derive(Debug)]
 pub(super) struct Bank {
     accounts: u64,
-    /// What all accounts hold together.
+    /// The expected sum of all balances.
     total: u64,
     /// How often they were summed.
     looks: AtomicU64,
@@ -43,7 +39,7 @@ pub(super) struct Bank {
 }
 
 impl Bank {
-    /// Refuses what is no bank, before anything is started.
+    /// Rejects fewer than two accounts, before anything is started.
     pub(super) fn check(accounts: u64) -> Result<()> {
         match accounts < 2 {
             false => Ok(()),
@@ -53,7 +49,7 @@ impl Bank {
         }
     }
 
-    /// Opens the accounts, or sums those that are there.
+    /// Opens the accounts, or sums the existing ones.
     pub(super) async fn open(cluster: &Cluster, accounts: u64, is_new: bool) -> Result<Bank> {
         let (looks, broken) = (AtomicU64::new(0), OnceLock::new());
         let mut bank = Bank { accounts, total: accounts * FIRST_BALANCE, looks, broken };
@@ -114,7 +110,7 @@ impl Bank {
         Ok(())
     }
 
-    /// The last look. An end at which nobody can say what there is, is no good end.
+    /// Runs the final audit. Being unable to read the accounts counts as a failure.
     pub(super) async fn close(&self, cluster: &Cluster) {
         if let Err(error) = self.look(cluster).await {
             let reason = format!("the accounts cannot be summed at the end: {error}");
@@ -134,7 +130,7 @@ impl Bank {
     fn judge(&self, at: Ts, sum: u64) {
         self.looks.fetch_add(1, Ordering::Relaxed);
         if sum != self.total {
-            // Only the first is told.
+            // Only the first failure is kept.
             let _ = self.broken.set(format!(
                 "the {} accounts hold {sum} at timestamp {at}, and not {}",
                 self.accounts, self.total
@@ -146,7 +142,6 @@ impl Bank {
         self.broken.get().is_some()
     }
 
-    /// What is known about it now.
     pub(super) fn verdict(&self) -> Verdict {
         Verdict {
             accounts: self.accounts,
@@ -157,7 +152,7 @@ impl Bank {
     }
 }
 
-/// What became of the money.
+/// The result of the audits.
 #[derive(Clone, Debug)]
 pub(super) struct Verdict {
     accounts: u64,
@@ -167,7 +162,7 @@ pub(super) struct Verdict {
 }
 
 impl Verdict {
-    /// An error if some was lost or made.
+    /// Fails if money was lost or created.
     pub(super) fn check(&self) -> Result<()> {
         self.broken.as_ref().map_or(Ok(()), |reason| Err(Error::Startup(format!("bank: {reason}"))))
     }
@@ -191,7 +186,6 @@ impl Verdict {
     }
 }
 
-/// What an account holds at a timestamp.
 async fn balance(cluster: &Cluster, account: &Bytes, at: Ts) -> Result<u64> {
     let found = cluster.read_at(account, at).await?;
     let text = found.ok_or_else(|| {

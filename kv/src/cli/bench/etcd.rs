@@ -1,14 +1,12 @@
-//! A client of etcd, as much of it as a measurement asks for: put, range, a transaction of puts or of ranges, who
-//! leads.
+//! A minimal etcd client for benchmarks: put, range, transactions of puts or ranges, and finding the leader.
 //!
-//! Messages are written here by hand, from the public definition of its version 3 (`etcdserverpb.KV` and
-//! `Maintenance`), and sent through the same gRPC library as ours, so that the client's share of the costs is alike on
-//! both sides. The published client library needs `protoc` to be built, which this project does without
-//! (`docs/benchmarks.md`, "Beside peers").
+//! The messages are hand-written from the public v3 API (`etcdserverpb.KV` and `Maintenance`) and sent through the same
+//! gRPC library as ours, so client overhead is comparable. The published client library needs `protoc` to build, which
+//! this project avoids (`docs/benchmarks.md`, "Beside peers").
 //!
-//! Requests take turns on the members, as those of many clients would, and move on to the next when one fails. Where
-//! the death of a leader is measured, an attempt is given up early: a put that a member has passed on to the dead
-//! leader would be answered only after seven seconds, long after the next leader takes puts.
+//! Requests go to the members round-robin, like those of many clients, and move to the next member on failure. When
+//! failover is measured, attempts time out early: a put forwarded to the dead leader would return only after seven
+//! seconds, long after the new leader accepts writes.
 
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
@@ -23,7 +21,7 @@ use tonic_prost::ProstCodec;
 
 use crate::error::{Error, Result};
 
-/// Between two attempts.
+/// Delay between attempts.
 const PAUSE: Duration = Duration::from_millis(2);
 #[derive(Clone, PartialEq, prost::Message)]
 struct PutRequest {
@@ -33,7 +31,7 @@ struct PutRequest {
     value: Bytes,
 }
 
-/// Of answers only what is looked at is read.
+/// A message whose fields are ignored. Responses declare only the fields that are used.
 #[derive(Clone, PartialEq, prost::Message)]
 struct Nothing {}
 
@@ -41,7 +39,7 @@ struct Nothing {}
 struct RangeRequest {
     #[prost(bytes = "bytes", tag = "1")]
     key: Bytes,
-    /// Empty: the key alone. One zero byte: to the end of everything.
+    /// Empty: only `key`. One zero byte: unbounded.
     #[prost(bytes = "bytes", tag = "2")]
     range_end: Bytes,
     #[prost(int64, tag = "3")]
@@ -62,14 +60,14 @@ struct Pair {
     value: Bytes,
 }
 
-/// Puts or ranges that happen together; the real message can do more.
+/// An atomic list of puts or ranges; a subset of the real message.
 #[derive(Clone, PartialEq, prost::Message)]
 struct TransactionRequest {
     #[prost(message, repeated, tag = "2")]
     success: Vec<OneOperation>,
 }
 
-/// One of the two.
+/// Exactly one field is set.
 #[derive(Clone, PartialEq, prost::Message)]
 struct OneOperation {
     #[prost(message, optional, tag = "1")]
@@ -109,9 +107,8 @@ const RANGE: &str = "/etcdserverpb.KV/Range";
 const TRANSACTION: &str = "/etcdserverpb.KV/Txn";
 const STATUS: &str = "/etcdserverpb.Maintenance/Status";
 
-/// See the module.
 pub(super) struct Etcd {
-    /// Connections, those of one member never next to each other.
+    /// Interleaved by member, so a retry goes to a different one.
     channels: Vec<Channel>,
     next: AtomicUsize,
     patience: Duration,
@@ -121,7 +118,7 @@ pub(super) struct Etcd {
 }
 
 impl Etcd {
-    /// A client with so many connections to each member.
+    /// Creates a client with `connections` connections to each member.
     pub(super) fn connect(
         members: &[String],
         connections: usize,
@@ -134,7 +131,7 @@ impl Etcd {
         Ok(Etcd { channels, next, patience, attempt, repeated })
     }
 
-    /// Attempts that had to be repeated so far.
+    /// Retries so far.
     pub(super) fn repeated(&self) -> u64 {
         self.repeated.load(Ordering::Relaxed)
     }
@@ -152,7 +149,7 @@ impl Etcd {
         Ok(answer.pairs.into_iter().next().map(|pair| pair.value))
     }
 
-    /// A linearizable read of up to so many pairs from a key on.
+    /// A linearizable read of up to `limit` pairs, starting at `key`.
     pub(super) async fn scan(&self, key: &[u8], limit: u32) -> Result<usize> {
         let (key, range_end) = (Bytes::copy_from_slice(key), Bytes::from_static(&[0]));
         let request = RangeRequest { key, range_end, limit: limit.into() };
@@ -168,7 +165,7 @@ impl Etcd {
         self.patiently::<_, Nothing>(TRANSACTION, request).await.map(drop)
     }
 
-    /// A linearizable read of many keys with one transaction. Answers how many are there.
+    /// A linearizable read of many keys in one transaction. Returns how many exist.
     pub(super) async fn get_many(&self, keys: Vec<Vec<u8>>) -> Result<usize> {
         let range = |key: Vec<u8>| RangeRequest { key: key.into(), ..RangeRequest::default() };
         let ranges =
@@ -229,7 +226,7 @@ where
     Ok(answer.into_inner())
 }
 
-/// The place of the member that leads, if all of these that answer agree on one of them.
+/// Returns the leader's index in `members`. Fails unless all members respond and agree.
 pub(super) async fn leader(members: &[String]) -> Result<usize> {
     let (mut ids, mut named) = (Vec::new(), Vec::new());
     for member in members {
@@ -270,7 +267,7 @@ mod tests {
         let answer = b"\x0a\x02\x10\x05\x12\x0c\x0a\x01k\x10\x02\x18\x02\x20\x01\x2a\x01v\x20\x01";
         let answer = RangeResponse::decode(&answer[..]).expect("well-formed");
         assert_eq!(answer.pairs, [Pair { key: key(), value: Bytes::from_static(b"v") }]);
-        // A header, that it succeeded, and the answer to one range: one pair of key and value.
+        // A header, the `succeeded` flag, and one range response with one pair.
         let answer = b"\x0a\x02\x10\x05\x10\x01\x1a\x0a\x0a\x08\x12\x06\x0a\x01k\x2a\x01v";
         let answer = TransactionResponse::decode(&answer[..]).expect("well-formed");
         let found = answer.answers[0].range.as_ref().expect("a range").pairs.clone();

@@ -1,11 +1,11 @@
-//! Which key an operation takes: uniformly, or as the web asks for things.
+//! Key distributions, and the bytes of generated keys and values.
 //!
 //! * *uniform*: every key is as likely as any other.
 //! * *zipfian*: the key of rank r is chosen about 1/r as often as the first, as YCSB does it (constant 0.99), by the
 //!   method of Gray et al. for a generator without tables. Ranks are scattered over all keys.
 //! * *latest*: zipfian, but the newest key has rank one.
 //!
-//! Keys are numbers; their bytes are a mix of the number, so that neighbours in time are none in the store.
+//! Keys are numbered. Their bytes are a hash of the number, so consecutive keys are not adjacent in the store.
 
 use clap::ValueEnum;
 use skerry_raftstore::time::splitmix64;
@@ -13,23 +13,21 @@ use skerry_raftstore::time::splitmix64;
 /// How skewed the choice is: YCSB's constant.
 const SKEW: f64 = 0.99;
 
-/// What every key begins with.
 pub(super) const KEY_PREFIX: &str = "bench";
-/// Digits behind it, at least.
+/// Minimum number of digits after the prefix.
 const DIGITS_MIN: usize = 16;
 
-/// See the module.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(super) enum Distribution {
     /// Every key is as likely as any other
     Uniform,
-    /// A few keys take most, as in YCSB
+    /// A few keys get most requests, as in YCSB
     Zipfian,
-    /// As zipfian; the newest keys take most
+    /// Like zipfian; the newest keys get most requests
     Latest,
 }
 
-/// A source of numbers that depends on its seed alone.
+/// A deterministic random number generator.
 #[derive(Clone, Debug)]
 pub(in crate::cli) struct Dice {
     state: u64,
@@ -40,13 +38,12 @@ impl Dice {
         Dice { state: splitmix64(seed) }
     }
 
-    /// Any number.
     pub(in crate::cli) fn number(&mut self) -> u64 {
         self.state = self.state.wrapping_add(1);
         splitmix64(self.state)
     }
 
-    /// From 0 to 1, without 1.
+    /// Returns a number in `0.0..1.0`.
     pub(super) fn share(&mut self) -> f64 {
         // The upper 53 bits: as many as a float keeps.
         (self.number() >> 11) as f64 / (1_u64 << 53) as f64
@@ -86,7 +83,7 @@ impl Zipfian {
     }
 }
 
-/// Chooses among keys that are there.
+/// Chooses among existing keys.
 #[derive(Clone, Debug)]
 pub(super) struct Chooser {
     distribution: Distribution,
@@ -94,7 +91,7 @@ pub(super) struct Chooser {
 }
 
 impl Chooser {
-    /// For so many keys at the beginning.
+    /// `keys` is the initial key count.
     pub(super) fn new(distribution: Distribution, keys: u64) -> Chooser {
         let is_skewed = distribution != Distribution::Uniform;
         Chooser { distribution, zipfian: is_skewed.then(|| Zipfian::new(keys)) }
@@ -113,8 +110,8 @@ impl Chooser {
     }
 }
 
-/// The bytes of a key, as text: a prefix that nobody else uses, then hexadecimal digits. Those of a long key differ,
-/// too: a row of equal bytes would be compressed away.
+/// Returns the key for `number`: the prefix, then hex digits. Long keys are padded with random digits, because repeated
+/// bytes would be compressed away.
 pub(super) fn key_bytes(number: u64, length: usize) -> Vec<u8> {
     let mut word = splitmix64(number);
     let mut key = format!("{KEY_PREFIX}{word:016x}").into_bytes();
@@ -127,12 +124,12 @@ pub(super) fn key_bytes(number: u64, length: usize) -> Vec<u8> {
     key
 }
 
-/// The key at a place among all keys, from 0 to 1.
+/// Returns the key at the fraction `place` (0 to 1) of the key space.
 pub(super) fn key_at(place: f64) -> Vec<u8> {
     format!("{KEY_PREFIX}{:016x}", (place * u64::MAX as f64) as u64).into_bytes()
 }
 
-/// Whether a key has the form of those that are made here.
+/// Whether `key` has the form of a benchmark key.
 pub(super) fn is_key(key: &[u8]) -> bool {
     let digits = key.strip_prefix(KEY_PREFIX.as_bytes()).unwrap_or_default();
     digits.len() >= DIGITS_MIN && digits.iter().all(|it| matches!(it, b'0'..=b'9' | b'a'..=b'f'))

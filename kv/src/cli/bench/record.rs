@@ -1,7 +1,7 @@
-//! Times of operations, as they are measured and as they are told.
+//! Records and reports operation latencies.
 //!
-//! Every client has a window of its own, which nobody else writes; the reporter takes all of them once a second.
-//! Times are kept in a histogram with three digits, up to a minute.
+//! Each client writes to its own window, and the reporter drains all windows once a second. Latencies are kept in a
+//! histogram with three significant digits, up to a minute.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
@@ -16,12 +16,12 @@ use super::vitals::Vitals;
 /// Longer operations count as this long.
 const LONGEST_US: u64 = 60_000_000;
 
-/// What clients did in a while.
+/// The operations of one time interval.
 #[derive(Clone, Debug)]
 pub(super) struct Window {
-    /// Microseconds of each operation that was done.
+    /// Latencies of successful operations, in microseconds.
     times: Histogram<u64>,
-    /// Reasons of those that failed, and how often.
+    /// Failure counts by reason.
     failures: BTreeMap<String, u64>,
 }
 
@@ -47,17 +47,16 @@ impl Window {
         }
     }
 
-    /// Operations that were done.
+    /// The number of successful operations.
     pub(super) fn count(&self) -> u64 {
         self.times.len()
     }
 
-    /// Operations that failed.
     pub(super) fn failure_count(&self) -> u64 {
         self.failures.values().sum()
     }
 
-    /// Reasons of failures, the most frequent first.
+    /// Failure reasons, the most frequent first.
     pub(super) fn failures(&self) -> Vec<(&str, u64)> {
         let mut all: Vec<(&str, u64)> =
             self.failures.iter().map(|(reason, count)| (reason.as_str(), *count)).collect();
@@ -65,7 +64,7 @@ impl Window {
         all
     }
 
-    /// Milliseconds that `part` of the operations did not exceed.
+    /// The latency at quantile `part`.
     pub(super) fn at_ms(&self, part: f64) -> f64 {
         self.times.value_at_quantile(part) as f64 / 1e3
     }
@@ -74,7 +73,7 @@ impl Window {
 /// The window of one client.
 pub(super) type Slot = Mutex<Window>;
 
-/// Takes what all clients did since the last time.
+/// Drains the windows of all clients into one.
 pub(super) fn take(slots: &[Slot]) -> Window {
     let mut all = Window::new();
     for slot in slots {
@@ -86,27 +85,26 @@ pub(super) fn take(slots: &[Slot]) -> Window {
     all
 }
 
-/// A workload that has ended, or was interrupted.
+/// The results of a finished or interrupted workload.
 #[derive(Debug)]
 pub(super) struct Outcome {
     pub(super) workload: String,
     pub(super) clients: usize,
     pub(super) took: Duration,
     pub(super) window: Window,
-    /// Attempts that had to be repeated.
+    /// Number of retries.
     pub(super) repeated: u64,
     pub(super) regions: usize,
-    /// Processor seconds of this process.
+    /// CPU seconds used by this process.
     pub(super) client_cpu: f64,
     /// What the servers took, if they were started for the run.
     pub(super) servers: Option<Vitals>,
     /// What all of our own stores together wrote to their raft logs.
     pub(super) raft_log_bytes: Option<u64>,
-    /// Keys of an operation; nothing where a scan or a transaction has as many as it has.
+    /// Keys per operation; `None` for scans and transactions.
     pub(super) batch: Option<u64>,
     /// Bytes of keys and values that one operation writes.
     pub(super) user_bytes: u64,
-    /// What a bank says about its accounts.
     pub(super) bank: Option<Verdict>,
 }
 
@@ -115,23 +113,23 @@ impl Outcome {
         self.window.count() as f64 / self.took.as_secs_f64()
     }
 
-    /// Keys a second, however many an operation has.
+    /// Keys per second.
     fn key_rate(&self) -> Option<f64> {
         self.batch.map(|batch| self.rate() * batch as f64)
     }
 
-    /// Processor microseconds of an operation.
+    /// Converts total CPU seconds to microseconds per operation.
     fn each_us(&self, seconds: f64) -> f64 {
         seconds * 1e6 / self.window.count().max(1) as f64
     }
 
-    /// So many bytes, of all servers, for a byte that a client has written.
+    /// Write amplification: `bytes` written by all servers, per byte written by clients.
     fn of_user_bytes(&self, bytes: Option<u64>) -> Option<f64> {
         let written = self.window.count() * self.user_bytes;
         bytes.filter(|_| written > 0).map(|bytes| bytes as f64 / written as f64)
     }
 
-    /// What clients saw: a column's name and its figure.
+    /// Throughput and latency, as (column name, cell).
     pub(super) fn speed(&self) -> Vec<(&'static str, String)> {
         let ms = |part| format!("{:.2}", self.window.at_ms(part));
         vec![
@@ -147,7 +145,7 @@ impl Outcome {
         ]
     }
 
-    /// What it took.
+    /// Resource usage, as (column name, cell).
     pub(super) fn cost(&self) -> Vec<(&'static str, String)> {
         let servers = self.servers;
         vec![
@@ -191,7 +189,7 @@ impl Outcome {
     }
 }
 
-/// A figure of a table, if there is one.
+/// Formats a table cell; `None` is a dash.
 fn shown(figure: Option<f64>, digits: usize) -> String {
     figure.map_or_else(|| "-".to_string(), |figure| format!("{figure:.digits$}"))
 }

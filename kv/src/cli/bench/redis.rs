@@ -1,7 +1,7 @@
-//! Clients of Redis, through the `redis` crate: one request at a time on a connection of each client's own, as
-//! `redis-benchmark` does it.
+//! Redis clients, using the `redis` crate. As in `redis-benchmark`, each client has its own connection and one request
+//! in flight.
 //!
-//! A connection is made when it is first wanted, and made anew after anything has failed on it but a refusal.
+//! A connection is opened on first use, and reopened after any failure other than an error reply.
 
 use std::time::Duration;
 
@@ -16,11 +16,10 @@ use tokio::sync::Mutex;
 
 use crate::error::{Error, Result};
 
-/// See the module.
 pub(super) struct Redis {
     server: Client,
     address: String,
-    /// One a client.
+    /// One per client.
     connections: Vec<Mutex<Option<MultiplexedConnection>>>,
     patience: Duration,
 }
@@ -29,7 +28,7 @@ impl Redis {
     pub(super) fn connect(address: &str, clients: usize, patience: Duration) -> Result<Redis> {
         let wrong = |error| Error::Startup(format!("{address} is no address: {error}"));
         let place = format!("redis://{address}").into_connection_info().map_err(wrong)?;
-        // A request leaves at once, as on all other connections here, and nothing else is said.
+        // Set TCP_NODELAY, as on all other benchmark connections, and send no extra commands.
         let place = place.set_tcp_settings(TcpSettings::default().set_nodelay(true));
         let place =
             place.set_redis_settings(RedisConnectionInfo::default().set_skip_set_lib_name());
@@ -53,7 +52,7 @@ impl Redis {
         self.ask(client, &Cmd::mset(&pairs)).await
     }
 
-    /// Reads many keys with one command. Answers how many are there.
+    /// Reads many keys with one command. Returns how many exist.
     pub(super) async fn get_many(&self, client: usize, keys: &[Vec<u8>]) -> Result<usize> {
         let values: Vec<Option<Bytes>> = self.ask(client, &Cmd::mget(keys)).await?;
         Ok(values.iter().flatten().count())
@@ -64,7 +63,7 @@ impl Redis {
             Error::Startup(format!("redis at {} does not answer: {reason}", self.address))
         };
         let mut held = self.connections[client % self.connections.len()].lock().await;
-        // Taken out: a connection that is given up in the middle is not used again.
+        // Take the connection out of its slot, so it is not reused after a timeout in mid-request.
         let exchange = async {
             let mut connection = match held.take() {
                 Some(connection) => connection,
@@ -81,7 +80,7 @@ impl Redis {
                 *held = Some(connection);
                 Ok(answer)
             }
-            // It has a code if the server has given it.
+            // Only error replies from the server have a code.
             Err(error) if error.code().is_some() => {
                 *held = Some(connection);
                 Err(Error::Startup(format!("redis refuses: {error}")))
@@ -91,7 +90,7 @@ impl Redis {
     }
 
     async fn open(&self) -> std::result::Result<MultiplexedConnection, RedisError> {
-        // How long anything may take is the caller's.
+        // The caller applies the timeout.
         let settings = AsyncConnectionConfig::new().set_connection_timeout(None);
         let settings = settings.set_response_timeout(None);
         self.server.get_multiplexed_async_connection_with_config(&settings).await
@@ -107,8 +106,8 @@ mod tests {
 
     const PATIENCE: Duration = Duration::from_millis(200);
 
-    /// A client of a server that takes what it is told and says these things, one for each request, on one connection
-    /// after the other. The last of them stays open.
+    /// Returns a client of a fake server that sends these replies: one list per connection, one reply per request. The
+    /// last connection stays open.
     async fn client_of(connections: Vec<Vec<&'static [u8]>>) -> Redis {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port is free");
         let address = listener.local_addr().expect("it is bound").to_string();

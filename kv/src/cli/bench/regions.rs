@@ -1,4 +1,4 @@
-//! Cuts an own cluster into regions of which every one holds as many of the benchmark's keys, before it is measured.
+//! Pre-splits a Skerry cluster into regions that hold equal shares of the benchmark's keys.
 
 use std::time::Duration;
 
@@ -11,14 +11,14 @@ use super::keys::key_at;
 use super::servers::is_whole;
 use crate::error::{Error, Result};
 
-/// Keys of one request to the scheduler.
+/// Maximum split keys per scheduler request.
 const CUTS_MAX: usize = 500;
-/// Between two looks.
+/// Polling interval.
 const PAUSE: Duration = Duration::from_millis(100);
 /// How long a cluster may take until every region has its replicas and a leader.
 const TIME_MAX: Duration = Duration::from_secs(300);
 
-/// Cuts at `count - 1` keys, and waits until every region has its `replicas` and a leader.
+/// Splits at `count - 1` keys, and waits until every region has its `replicas` and a leader.
 pub(super) async fn cut(
     schedulers: &[String],
     cluster: &Cluster,

@@ -1,7 +1,7 @@
-//! Takes away what a benchmark has written into a cluster that others use, too.
+//! Removes the benchmark's keys from a shared cluster.
 //!
-//! Keys are looked for and not remembered, so what an earlier run has left goes as well. Only keys of the form that
-//! [`super::keys`] makes are touched.
+//! Keys are found by scanning, so leftovers of earlier runs are removed too. Only keys of the form that [`super::keys`]
+//! generates are touched.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -18,7 +18,7 @@ const LOOKS_AT_LOCKS: u32 = 50;
 /// Between two looks.
 const PAUSE: Duration = Duration::from_millis(100);
 
-/// Removes all of it and says so, or says how to.
+/// Removes all benchmark keys. Prints the count or, on failure, how to remove them by hand.
 pub(super) async fn remove(cluster: &Cluster, interrupted: &AtomicBool) {
     match removed(cluster, interrupted).await {
         Ok(0) => {}
@@ -57,7 +57,7 @@ async fn remove_pairs(cluster: &Cluster, interrupted: &AtomicBool) -> Result<u64
     Ok(count)
 }
 
-/// Removes what transactions have written, by transactions. Its versions go when garbage is collected.
+/// Deletes transactional keys, using transactions. Garbage collection drops their versions later.
 async fn remove_versions(cluster: &Cluster, interrupted: &AtomicBool) -> Result<u64> {
     let first = Bytes::from_static(KEY_PREFIX.as_bytes());
     let end = Bytes::from(next_prefix(&first));
@@ -72,6 +72,7 @@ async fn remove_versions(cluster: &Cluster, interrupted: &AtomicBool) -> Result<
             cluster.remove_in_one_phase(listed.keys).await?;
         }
         next = listed.next;
+        // Locked keys may be missing from the listing: resolve the locks and scan this part again.
         if !listed.locks.is_empty() {
             looks += 1;
             if looks == LOOKS_AT_LOCKS {

@@ -1,7 +1,6 @@
-//! One workload under way: clients that do one operation after the other, a line on stderr every second, an
-//! [`Outcome`].
+//! Runs one workload: drives the clients, prints progress on stderr every second, and returns an [`Outcome`].
 //!
-//! With batches an operation is a request still, about as many different keys; their rate is told beside its own.
+//! A batch request counts as one operation. Keys per second are reported alongside operations per second.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -22,19 +21,18 @@ use super::{Shape, txn};
 use crate::error::{Error, Result};
 use crate::metrics::cpu_seconds;
 
-/// How long a client rests whose operation has failed.
+/// Backoff after a failed operation.
 const AFTER_FAILURE: Duration = Duration::from_millis(10);
 /// How long operations may go on after an interrupt.
 const GRACE: Duration = Duration::from_secs(1);
 /// Keys that are looked at to find one in another region.
 const LOOKS_FOR_ANOTHER_REGION: u32 = 200;
 
-/// See the module.
 pub(super) struct Run {
     workload: Workload,
     target: Arc<Target>,
     interrupted: Arc<AtomicBool>,
-    /// For a workload that moves money.
+    /// Set for the bank workload.
     bank: Option<Bank>,
     plan: Plan,
     slots: Vec<Slot>,
@@ -71,7 +69,7 @@ impl Run {
         })
     }
 
-    /// Runs it for its time, or until a server that was started for it has ended.
+    /// Runs the workload to its end, or until one of `servers` exits.
     pub(super) async fn measure(self: Arc<Run>, mut servers: Option<&mut Servers>) -> Outcome {
         let clock = SystemClock;
         let statuses = servers.as_deref().map(Servers::status_addresses).unwrap_or_default();
@@ -86,6 +84,7 @@ impl Run {
         let log_before = raft_log_bytes(&statuses).await;
         let (before, repeated_before) = (taken(servers.as_deref()), self.target.repeated());
         let began = clock.monotonic();
+        // Report every second until time is up, the clients finish, or the run must stop early.
         let (mut all, mut have_ended) = (Window::new(), false);
         let mut seconds = tokio::time::interval(Duration::from_secs(1));
         seconds.tick().await;
@@ -106,7 +105,7 @@ impl Run {
         self.end(clients, have_ended).await;
         let took = clock.monotonic() - began;
         all.add(&record::take(&self.slots));
-        // What has ended is not counted any more.
+        // Resource usage cannot be read once a server has exited.
         let after = taken(servers.as_deref().filter(|_| !have_ended));
         let log_after = raft_log_bytes(&statuses).await;
         if let (Some(bank), Ok(cluster)) = (&self.bank, self.target.own()) {
@@ -138,19 +137,19 @@ impl Run {
         self.workload.writes() * self.shape.batch_size as u64 * self.shape.pair_bytes()
     }
 
-    /// Keys of an operation, if that is ours to say.
+    /// Keys per operation; `None` for scans and transactions.
     fn batch(&self) -> Option<u64> {
         self.workload.takes_batches().then_some(self.shape.batch_size as u64)
     }
 
-    /// Lets clients finish what they are at. Whoever has interrupted the run does not wait for a cluster that does not
-    /// answer, and nobody for servers that have ended.
+    /// Waits for operations in flight. After an interrupt or a server's exit, waits at most [`GRACE`], because the
+    /// cluster may not respond.
     async fn end(&self, mut clients: JoinSet<()>, have_ended: bool) {
         self.is_over.store(true, Ordering::Relaxed);
         let drained = async { while clients.join_next().await.is_some() {} };
         match have_ended || self.interrupted.load(Ordering::Relaxed) {
             false => drained.await,
-            // Those that are left end with the set.
+            // Dropping the set aborts the remaining clients.
             true => drop(tokio::time::timeout(GRACE, drained).await),
         }
     }
@@ -159,7 +158,7 @@ impl Run {
     fn tell(&self, all: &mut Window, passed: Duration) {
         let window = record::take(&self.slots);
         if !self.is_quiet {
-            // Without batches this would be the same number.
+            // Without batches, keys/s equals ops/s.
             let keys = self
                 .batch()
                 .filter(|batch| *batch > 1)
@@ -211,7 +210,7 @@ impl Run {
             Ok(()) => slot().done(time),
             Err(error) => {
                 slot().failed(error.to_string());
-                // What fails at once would otherwise leave nobody else a processor.
+                // Without a backoff, immediate failures would hog the CPU.
                 tokio::time::sleep(AFTER_FAILURE).await;
             }
         }
@@ -246,7 +245,7 @@ impl Run {
         }
     }
 
-    /// The same, for many keys with one request; a read-modify-write is two.
+    /// Like `operate`, for a batch of keys in one request (two for a read-modify-write).
     async fn operate_on_many(
         &self,
         client: usize,
@@ -298,7 +297,7 @@ fn taken(servers: Option<&Servers>) -> (f64, Option<Vitals>) {
     (cpu_seconds(None), servers.map(Servers::vitals))
 }
 
-/// A key that lies right behind this one.
+/// Returns a key that sorts just after `key`.
 fn neighbour(key: &[u8]) -> Vec<u8> {
     let mut other = key.to_vec();
     let last = other.last_mut().expect("a key has bytes");

@@ -1,23 +1,22 @@
-//! `skerry bench scenario`: what an event costs those who use the cluster, measured from outside.
+//! `skerry bench scenario`: measures, from outside the cluster, how an event affects clients.
 //!
-//! 1. Servers are started as separate processes; keys are cut into regions.
-//! 2. The event happens, while clients write or right before they do.
-//! 3. Each figure is a line of a table, or of JSON, with the number of the goal that it belongs to
-//!    (`docs/benchmarks.md`).
+//! 1. Servers are started as separate processes, and the keys are split into regions.
+//! 2. The event happens while clients write, or just before.
+//! 3. Each figure is printed, as a table row or JSON, with the id of its goal in `docs/benchmarks.md`.
 //!
-//! | scenario | what happens | who |
+//! | scenario | what happens | module |
 //! | --- | --- | --- |
 //! | `failover` | the store with the most leaders is killed | [`dead_store`] |
-//! | `leader-eviction` | a store is asked to lead nothing | [`moves`] |
-//! | `split` | the region that all write to is cut, again and again | [`moves`] |
-//! | `cut` | one region that all write to is cut into many at once | [`moves`] |
-//! | `restart` | a store is killed and started | [`restart`] |
+//! | `leader-eviction` | all leaders are evicted from a store | [`moves`] |
+//! | `split` | a region under write load is split repeatedly | [`moves`] |
+//! | `cut` | a region under write load is split into many at once | [`moves`] |
+//! | `restart` | a store is killed and restarted | [`restart`] |
 //! | `fill` | two empty stores join one that has data | [`fill`] |
-//! | `fill-unlimited` | the same, with nothing that slows snapshots down for the sake of others | [`fill`] |
+//! | `fill-unlimited` | the same, without the snapshot rate limit | [`fill`] |
 //! | `idle` | nothing | [`quiet`] |
-//! | `timestamps` | many clients want timestamps | [`quiet`] |
+//! | `timestamps` | many clients request timestamps | [`quiet`] |
 //!
-//! An interrupt ends it; figures that are there by then are told.
+//! An interrupt ends the scenario and prints the figures so far.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -41,36 +40,36 @@ mod moves;
 mod quiet;
 mod restart;
 
-/// How long an operation is repeated: longer than any event may take.
+/// How long an operation is retried: longer than any event may take.
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// How long one attempt at a peer may take.
+/// Timeout of one etcd attempt.
 const ATTEMPT: Duration = Duration::from_millis(250);
 
 #[derive(Debug, Args)]
 pub(super) struct Arguments {
-    /// What happens
+    /// The scenario to run
     #[arg(value_enum)]
     name: Name,
-    /// Whose servers; of peers only `failover` of etcd is measured
+    /// The system to measure; etcd supports only `failover`, Redis no scenario
     #[arg(long, value_enum, default_value = "skerry")]
     target: System,
-    /// Regions that the keys are cut into
+    /// Split the keys into this many regions
     #[arg(long, default_value_t = 1, value_name = "COUNT", value_parser = clap::value_parser!(u64).range(1..=100_000))]
     regions: u64,
-    /// Stores; default: as the scenario needs them
+    /// Number of stores; the default depends on the scenario
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u16).range(1..=9))]
     stores: Option<u16>,
-    /// How often it happens
+    /// How many times the event happens
     #[arg(long, default_value_t = 3, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..=1_000))]
     trials: u32,
     /// Clients, each with one operation at a time
     #[arg(long, default_value_t = 16, value_name = "COUNT", value_parser = clap::value_parser!(u16).range(1..=10_000))]
     clients: u16,
-    /// How long it is watched before and after
+    /// How long to observe before and after the event
     #[arg(long, default_value_t = 3, value_name = "SECONDS", value_parser = clap::value_parser!(u32).range(1..))]
     seconds: u32,
-    /// Data of `fill`, in MiB
+    /// Amount of data for `fill`, in MiB
     #[arg(long, default_value_t = 256, value_name = "COUNT", value_parser = clap::value_parser!(u64).range(1..=1 << 20))]
     data: u64,
     /// The configuration of the servers
@@ -88,21 +87,21 @@ pub(super) struct Arguments {
 enum Name {
     /// A store is killed: how long until every region takes writes again
     Failover,
-    /// A store gives its leaders away: how long an operation takes at worst, and how many fail
+    /// Leaders are evicted from a store: the worst latency, and how many operations fail
     LeaderEviction,
-    /// The region that all write to is cut: the same
+    /// A region is split under write load: the worst latency, and how many operations fail
     Split,
-    /// One region is cut into as many as --regions says: how long until all of them serve
+    /// One region is split into as many as --regions says: how long until all of them serve
     Cut,
-    /// A store is killed and started: how long until it serves
+    /// A store is killed and restarted: how long until it serves
     Restart,
     /// Two empty stores join one: how fast they get the data
     Fill,
-    /// The same, and servers do not limit how fast snapshots travel
+    /// Like fill, without the snapshot rate limit
     FillUnlimited,
-    /// Nothing happens: what it costs
+    /// Nothing happens: the resources that an idle cluster uses
     Idle,
-    /// How many timestamps many clients get
+    /// Timestamp throughput with many clients
     Timestamps,
 }
 
@@ -114,11 +113,11 @@ struct Figure {
     unit: &'static str,
 }
 
-/// What a scenario has found so far.
+/// A scenario's results so far.
 #[derive(Clone, Debug, Default)]
 struct Report {
     figures: Vec<Figure>,
-    /// Seconds since the event, and operations a second then.
+    /// Throughput over time: (seconds since the event, operations per second).
     rates: Vec<(f64, f64)>,
 }
 
@@ -127,7 +126,7 @@ impl Report {
         self.figures.push(Figure { what: what.into(), value, unit });
     }
 
-    /// The middle and the largest of several trials.
+    /// Adds the median and the maximum of several trials.
     fn add_trials(&mut self, what: &str, mut values: Vec<f64>, unit: &'static str) {
         values.sort_by(f64::total_cmp);
         let (Some(middle), Some(most)) = (values.get(values.len() / 2), values.last()) else {
@@ -143,7 +142,7 @@ impl Name {
         self.to_possible_value().map_or_else(String::new, |value| value.get_name().to_string())
     }
 
-    /// The goals that its figures belong to.
+    /// The scenario's goals in `docs/benchmarks.md`.
     fn goals(self) -> &'static str {
         match self {
             Name::Failover => "P16",
@@ -167,7 +166,7 @@ impl Name {
         }
     }
 
-    /// The configuration of its servers, where none is given.
+    /// The default server configuration.
     fn settings(self) -> &'static str {
         match self {
             Name::FillUnlimited => "[raftstore]\nsnapshot-bytes-per-second = \"0B\"\n",
@@ -176,7 +175,7 @@ impl Name {
     }
 }
 
-/// The stage of a scenario.
+/// The servers and the client that a scenario runs with.
 struct Scene<'a> {
     arguments: &'a Arguments,
     servers: Servers,
@@ -188,7 +187,7 @@ impl Scene<'_> {
         Duration::from_secs(self.arguments.seconds.into())
     }
 
-    /// Clients that know the servers as they are now.
+    /// Connects a new client, with an up-to-date view of the servers.
     async fn connect(&self) -> Result<Arc<Target>> {
         connect(self.arguments, &self.servers).await
     }
@@ -236,7 +235,7 @@ async fn play(
     report: &mut Report,
 ) -> Result<()> {
     let mut target = connect(arguments, &servers).await?;
-    // To be cut is what is measured there.
+    // The `cut` scenario measures this split, so it does it itself.
     if arguments.regions > 1 && arguments.name != Name::Cut {
         let replicas = usize::from(stores.min(3));
         let (addresses, regions) = (servers.addresses(), arguments.regions);
@@ -291,7 +290,7 @@ fn tell(arguments: &Arguments, stores: u16, report: &Report, is_whole: bool) {
     say(&table(&std::iter::once(heading).chain(rows).collect::<Vec<_>>()));
 }
 
-/// A figure with three digits, or whole if it is large.
+/// Rounds to about three digits, or to an integer if the value is large.
 fn rounded(value: f64) -> String {
     match value.abs() {
         size if size >= 100.0 => format!("{value:.0}"),

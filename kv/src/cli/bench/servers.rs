@@ -1,11 +1,11 @@
-//! Servers that are started for a measurement and end with it: our own, in one process or in several, and those of
-//! peers ([`commands`] knows how each is called).
+//! Server processes that live for one benchmark: Skerry (one process or several), etcd or Redis. Their command lines
+//! are in [`commands`].
 //!
-//! 1. [`Servers::start`] makes a scratch directory and starts every process in it, through [`super::guarded`], so that
-//!    none outlives this one. What they say goes to files there.
+//! 1. [`Servers::start`] makes a scratch directory and starts every process through [`super::guarded`], so that none
+//!    outlives this one. Their output goes to files in that directory.
 //! 2. [`Servers::ready`] waits until clients can be served.
 //! 3. A scenario may [`Servers::kill`] and [`Servers::restart`] one of them.
-//! 4. Dropping the value kills what runs and removes the directory.
+//! 4. Dropping [`Servers`] kills the processes and removes the directory.
 //!
 //! **Invariant.** Processes are started by the main thread (see [`super::guarded`]).
 
@@ -30,31 +30,31 @@ use crate::net::SchedulerClient;
 
 mod commands;
 
-/// Between two looks at whether servers are ready.
+/// Polling interval while waiting for readiness.
 const PAUSE: Duration = Duration::from_millis(20);
 /// How long servers may take until they serve.
 const START_TIME_MAX: Duration = Duration::from_secs(60);
-/// Where ports are looked for: below those of outgoing connections.
+/// The range searched for free ports: below the ephemeral ports.
 const FIRST_PORT: u16 = 21_000;
 const LAST_PORT: u16 = 32_000;
-/// More regions than are ever looked at.
+/// High enough to list all regions.
 const REGIONS_MAX: i32 = 1 << 20;
 
-/// What is to be started.
+/// Describes the servers to start.
 #[derive(Clone, Debug)]
 pub(super) struct Wanted {
     pub(super) system: System,
-    /// Stores or members.
+    /// Number of stores or etcd members.
     pub(super) stores: u16,
-    /// A process for each part, as in production; otherwise a playground.
+    /// One process per server, as in production; otherwise a playground.
     pub(super) is_separate: bool,
-    /// The configuration of our own servers, as TOML.
+    /// Skerry's configuration, as TOML.
     pub(super) settings: String,
     /// Where the scratch directory is made.
     pub(super) scratch: PathBuf,
 }
 
-/// How a server is called, and where it is.
+/// A server's command line and addresses.
 #[derive(Clone, Debug)]
 struct Call {
     name: String,
@@ -74,7 +74,6 @@ struct Server {
     child: Option<Child>,
 }
 
-/// See the module.
 pub(super) struct Servers {
     wanted: Wanted,
     /// Before the directory: the processes end first.
@@ -99,7 +98,7 @@ impl Servers {
         Ok(servers)
     }
 
-    /// Where clients begin: the scheduler, or all members.
+    /// The addresses that clients connect to first: the scheduler's, or those of all members.
     pub(super) fn addresses(&self) -> Vec<String> {
         let all = self.servers.iter().map(|server| server.call.address.clone());
         match self.wanted.system {
@@ -108,7 +107,7 @@ impl Servers {
         }
     }
 
-    /// Names of what holds data, in their order.
+    /// The names of the servers that hold data, in start order.
     pub(super) fn stores(&self) -> Vec<String> {
         let names = self.servers.iter().map(|server| server.call.name.clone());
         names.filter(|name| name != commands::SCHEDULER).collect()
@@ -131,22 +130,20 @@ impl Servers {
         Ok(Vitals::of(&child.map(Child::id).into_iter().collect::<Vec<_>>()))
     }
 
-    /// Where our own stores tell figures.
     pub(super) fn status_addresses(&self) -> Vec<String> {
         self.servers.iter().flat_map(|server| server.call.statuses.clone()).collect()
     }
 
-    /// Where all data is.
     pub(super) fn directory(&self) -> &Path {
         self.directory.path()
     }
 
-    /// Fails if one has ended by itself.
+    /// Fails if a server has exited unexpectedly.
     pub(super) fn expect_running(&mut self) -> Result<()> {
         self.first_unready().map(drop)
     }
 
-    /// Waits until clients can be served by all: every region has its replicas and a leader.
+    /// Waits until all servers are ready and every region has its replicas and a leader.
     pub(super) async fn ready(&mut self) -> Result<()> {
         let clock = SystemClock;
         let began = clock.monotonic();
@@ -164,14 +161,14 @@ impl Servers {
         }
     }
 
-    /// Ends one as `kill -9` does.
+    /// Kills a server with SIGKILL.
     pub(super) fn kill(&mut self, name: &str) -> Result<()> {
         let place = self.place(name)?;
         self.servers[place].kill();
         Ok(())
     }
 
-    /// Starts one again that was killed, on its data; answers before it is ready.
+    /// Restarts a killed server on its data, without waiting for it to be ready.
     pub(super) fn restart(&mut self, name: &str) -> Result<()> {
         let place = self.place(name)?;
         let child = spawned(&self.servers[place].call, self.directory.path())?;
@@ -179,7 +176,7 @@ impl Servers {
         Ok(())
     }
 
-    /// Starts one more of our own stores; answers its name.
+    /// Starts another Skerry store and returns its name.
     pub(super) fn add_store(&mut self) -> Result<String> {
         let scheduler = self.address(commands::SCHEDULER)?;
         let number = self.stores().len() as u16 + 1;
@@ -191,7 +188,7 @@ impl Servers {
         Ok(name)
     }
 
-    /// Whether a port was given to one of them, which may not listen yet.
+    /// Whether `port` is assigned to a server, which may not be listening yet.
     fn holds(&self, port: u16) -> bool {
         let end = format!(":{port}");
         self.servers.iter().any(|server| {
@@ -205,7 +202,7 @@ impl Servers {
         place.ok_or_else(|| Error::Startup(format!("no server {name} was started")))
     }
 
-    /// The first that has not said what it says when it is ready. One that has ended is an error.
+    /// Returns the first server that has not printed its ready line. Fails if a server has exited.
     fn first_unready(&mut self) -> Result<Option<String>> {
         let directory = self.directory.path();
         for server in &mut self.servers {
@@ -245,7 +242,7 @@ impl Servers {
 impl Server {
     fn kill(&mut self) {
         if let Some(mut child) = self.child.take() {
-            // It may have ended by itself; then there is nothing to kill.
+            // The process may have exited already.
             let _ = child.kill();
             let _ = child.wait();
         }
@@ -290,14 +287,14 @@ fn spawned(call: &Call, directory: &Path) -> Result<Child> {
     let mut command = guarded::command(&call.program).map_err(failed)?;
     command.args(&call.words).stdin(Stdio::null());
     command.stdout(file("stdout").map_err(failed)?).stderr(file("stderr").map_err(failed)?);
-    // An interrupt from the terminal is for us: the servers end when all is measured.
+    // A separate process group keeps Ctrl-C from the servers: they must run until measuring ends.
     command.process_group(0).spawn().map_err(failed)
 }
 
-/// The first of a run of ports that nobody listens on now and that are not given away.
+/// Returns the first of `count` consecutive ports that are neither bound nor assigned.
 fn free_ports(count: u16, is_taken: impl Fn(u16) -> bool) -> Result<u16> {
     let is_free = |port| !is_taken(port) && TcpListener::bind(("127.0.0.1", port)).is_ok();
-    // Two measurements at a time begin to look in different places.
+    // Concurrent benchmarks start searching at different ports.
     let begin = FIRST_PORT + (std::process::id() % 500) as u16 * 20;
     let runs = (begin..LAST_PORT).chain(FIRST_PORT..begin).step_by(usize::from(count));
     let mut free = runs.filter(|first| (0..count).all(|port| is_free(first + port)));

@@ -1,4 +1,4 @@
-//! What is measured: our own cluster, or a peer. The load is the same; only what carries it differs.
+//! One client interface for Skerry, etcd and Redis, so that all three get the same load.
 
 use std::time::Duration;
 
@@ -11,10 +11,10 @@ use super::line::Api;
 use super::redis::Redis;
 use crate::error::{Error, Result};
 
-/// Whose servers.
+/// The system under test.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(super) enum System {
-    /// This one
+    /// Skerry itself
     Skerry,
     /// etcd: linearizable reads and writes, three members
     Etcd,
@@ -28,16 +28,15 @@ impl System {
     }
 }
 
-/// How clients reach it.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Reach {
     pub(super) api: Api,
     /// Connections to each server that all clients share.
     pub(super) connections: usize,
-    /// For Redis, whose clients share none.
+    /// For Redis, which gets one connection per client.
     pub(super) clients: usize,
     pub(super) patience: Duration,
-    /// Our own gets take turns at all replicas.
+    /// Spreads Skerry's gets over all replicas.
     pub(super) replica_read: bool,
     /// How long an attempt at etcd may take ([`super::etcd`] says why).
     pub(super) attempt: Duration,
@@ -51,7 +50,6 @@ pub(super) enum Target {
 }
 
 impl Target {
-    /// Finds the servers that are behind these addresses.
     pub(super) async fn connect(
         system: System,
         addresses: &[String],
@@ -71,7 +69,7 @@ impl Target {
         })
     }
 
-    /// Our own cluster; whatever only it can do asks so.
+    /// Returns the Skerry client, or an error if the target is another system.
     pub(super) fn own(&self) -> Result<&Cluster> {
         match self {
             Target::Skerry(cluster) => Ok(cluster),
@@ -103,7 +101,7 @@ impl Target {
         }
     }
 
-    /// Writes many pairs with one request: of ours, one for each region that they lie in, side by side.
+    /// Writes many pairs in one request. For Skerry, that is one concurrent request per region.
     pub(super) async fn put_many(&self, client: usize, pairs: Vec<(Vec<u8>, Bytes)>) -> Result<()> {
         match self {
             Target::Skerry(cluster) => cluster.put_many(pairs).await,
@@ -112,7 +110,7 @@ impl Target {
         }
     }
 
-    /// Reads many keys in the same way. Answers how many are there.
+    /// Reads many keys, batched like `put_many`. Returns how many exist.
     pub(super) async fn get_many(&self, client: usize, keys: Vec<Vec<u8>>) -> Result<usize> {
         match self {
             Target::Skerry(cluster) => cluster.get_many(keys).await,
@@ -121,7 +119,7 @@ impl Target {
         }
     }
 
-    /// Attempts that had to be repeated so far.
+    /// Retries so far.
     pub(super) fn repeated(&self) -> u64 {
         match self {
             Target::Skerry(cluster) => cluster.repeated(),
@@ -130,7 +128,7 @@ impl Target {
         }
     }
 
-    /// Parts that are written independently of each other.
+    /// The number of independently written shards.
     pub(super) fn regions(&self) -> usize {
         match self {
             Target::Skerry(cluster) => cluster.regions(),

@@ -1,16 +1,16 @@
-//! What processes take of the machine, as the kernel counts it, and what our own stores count themselves.
+//! Resource usage of processes, from the kernel's counters and the stores' metrics.
 
 use serde_json::{Value, json};
 
 use crate::cli::http::page;
 use crate::metrics::{cpu_seconds, resident_bytes_of, written_bytes};
 
-/// What some processes have taken since they began.
+/// The resources that a set of processes has used since they started.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub(super) struct Vitals {
     /// Seconds of processors.
     pub(super) cpu: f64,
-    /// Bytes that were written to disks.
+    /// Bytes written to disk.
     pub(super) written: u64,
     /// Bytes in memory now.
     pub(super) resident: u64,
@@ -42,8 +42,8 @@ impl Vitals {
     }
 }
 
-/// Bytes that the stores whose status pages are at `addresses` have written to their raft logs, together; nothing if
-/// one does not say.
+/// Returns the total raft log bytes written by the stores at these status addresses, or `None` if one does not report
+/// them.
 pub(super) async fn raft_log_bytes(addresses: &[String]) -> Option<u64> {
     let mut sum = 0;
     for address in addresses {

@@ -1,4 +1,4 @@
-//! What clients do: an operation after the other, chosen by a mix.
+//! Workloads: the mix from which each client draws its next operation.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -7,7 +7,7 @@ use clap::ValueEnum;
 
 use super::keys::{Chooser, Dice, Distribution};
 
-/// A mix of operations. Those of YCSB are what its core workloads are known for.
+/// A mix of operations. The `Ycsb` variants follow YCSB's core workloads.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(super) enum Workload {
     /// Overwrite keys
@@ -22,7 +22,7 @@ pub(super) enum Workload {
     YcsbA,
     /// 95% reads, 5% overwrites, zipfian
     YcsbB,
-    /// Reads alone, zipfian
+    /// Reads only, zipfian
     YcsbC,
     /// 95% reads of the latest, 5% inserts
     YcsbD,
@@ -34,11 +34,10 @@ pub(super) enum Workload {
     TxnOneRegion,
     /// Transactions that write two keys of two regions, in two phases
     TxnTwoRegions,
-    /// Transactions that move money between accounts; 1% sum all of them, and the sum must stay
+    /// Transactions that move money between accounts; 1% check that the total is unchanged
     Bank,
 }
 
-/// What is done to a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Operation {
     Get,
@@ -46,9 +45,9 @@ pub(super) enum Operation {
     Insert,
     Scan,
     ReadModifyWrite,
-    /// A transaction with the next key, too.
+    /// A transaction that writes the key and its neighbour.
     WriteTogether,
-    /// A transaction with a key of another region, too.
+    /// A transaction that writes the key and one in another region.
     WriteApart,
     /// Money moves between two accounts.
     Transfer,
@@ -56,7 +55,7 @@ pub(super) enum Operation {
     Look,
 }
 
-/// Parts of a hundred, and what is done in each.
+/// Operations with their percentages.
 type Mix = [(u64, Operation); 2];
 
 impl Workload {
@@ -64,7 +63,7 @@ impl Workload {
         self.to_possible_value().map_or_else(String::new, |value| value.get_name().to_string())
     }
 
-    /// Whether keys must be there before it begins.
+    /// Whether keys must be loaded first.
     pub(super) fn reads(self) -> bool {
         self != Workload::Put && !self.is_transactional()
     }
@@ -73,17 +72,17 @@ impl Workload {
         matches!(self, Workload::TxnOneRegion | Workload::TxnTwoRegions | Workload::Bank)
     }
 
-    /// Whether keys must be in an order.
+    /// Whether the target must keep keys ordered.
     pub(super) fn scans(self) -> bool {
         matches!(self, Workload::Scan | Workload::YcsbE)
     }
 
-    /// Whether one operation may take many keys: a scan and a transaction have keys of their own choice.
+    /// Whether `--batch-size` applies. Scans and transactions choose their own keys.
     pub(super) fn takes_batches(self) -> bool {
         !self.scans() && !self.is_transactional()
     }
 
-    /// Pairs that every operation writes without batches; 0 where only some do.
+    /// Pairs written per operation, without batches; 0 if not every operation writes.
     pub(super) fn writes(self) -> u64 {
         match self {
             Workload::Put => 1,
@@ -111,7 +110,7 @@ impl Workload {
         }
     }
 
-    /// The distribution that belongs to it; nothing if any would do.
+    /// The workload's default distribution, if it has one.
     fn distribution(self) -> Option<Distribution> {
         match self {
             Workload::YcsbD => Some(Distribution::Latest),
@@ -122,17 +121,17 @@ impl Workload {
     }
 }
 
-/// What all clients of a run share.
+/// Generates operations. Shared by all clients of a run.
 #[derive(Debug)]
 pub(super) struct Plan {
     mix: Mix,
     chooser: Chooser,
-    /// Keys that are there.
+    /// The current key count.
     keys: AtomicU64,
 }
 
 impl Plan {
-    /// `distribution` is what was asked for, if anything was.
+    /// `distribution` overrides the workload's default.
     pub(super) fn new(
         workload: Workload,
         keys: u64,
@@ -154,13 +153,13 @@ impl Plan {
 
     fn key(&self, operation: Operation, dice: &mut Dice) -> u64 {
         match operation {
-            // It counts as there a moment before it is: a read may find nothing, which is no error.
+            // The key is counted before it is written, so a read may miss it. That is not an error.
             Operation::Insert => self.keys.fetch_add(1, Ordering::Relaxed),
             _ => self.chooser.choose(dice, self.keys.load(Ordering::Relaxed)),
         }
     }
 
-    /// So many different keys for one operation, this one among them.
+    /// Returns `count` distinct key numbers, including `first`.
     pub(super) fn keys_with(
         &self,
         operation: Operation,
@@ -209,7 +208,7 @@ mod tests {
         }
     }
 
-    /// How many of 10,000 operations take the one key of a thousand that is taken most, and which key that is.
+    /// Draws 10,000 operations over 1,000 keys. Returns the hottest key's count and its number.
     fn favourite(workload: Workload, asked: Option<Distribution>) -> (usize, u64) {
         let (plan, mut dice) = (Plan::new(workload, 1_000, 50, asked), Dice::new(3));
         let mut counts = std::collections::BTreeMap::<u64, usize>::new();

@@ -1,6 +1,6 @@
-//! Which stores answer, found out by asking each as a client would, and what follows from it for regions.
+//! Probes stores directly to find the unreachable ones, and the regions that have lost their quorum as a result.
 //!
-//! The scheduler knows of a dead store only after some missed heartbeats. A person who asks what is wrong asks earlier.
+//! The scheduler notices a dead store only after several missed heartbeats, and a user may ask sooner than that.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -13,10 +13,10 @@ use skerry_proto::metapb::{PeerRole, Region, Store};
 use tonic::Code;
 use tonic::transport::Endpoint;
 
-/// How long a store may take to say that it serves. One whose process is gone is found out at once.
+/// Health check timeout. A dead process is detected at once.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Those of the stores that do not answer, by id.
+/// Returns the ids of the stores that fail a health check.
 pub(super) async fn silent(stores: &[Store]) -> BTreeSet<u64> {
     let answers = join_all(stores.iter().map(|store| answers(&store.address))).await;
     let silent = stores.iter().zip(answers).filter(|(_, answers)| !answers);
@@ -35,7 +35,7 @@ async fn answers(address: &str) -> bool {
     matches!(tokio::time::timeout(ANSWER_TIMEOUT, asked).await, Ok(Some(true)))
 }
 
-/// The silent stores for whose sake a region can have no leader; none if it can have one.
+/// If the region has lost its quorum, returns the stores of its unreachable voters. Otherwise returns none.
 pub(super) fn missing_for_a_leader(region: &Region, silent: &BTreeSet<u64>) -> Vec<u64> {
     let lacks_majority = |other_voters: PeerRole| {
         let votes = |role| role == PeerRole::Voter || role == other_voters;
@@ -43,7 +43,7 @@ pub(super) fn missing_for_a_leader(region: &Region, silent: &BTreeSet<u64>) -> V
         let gone = voters.clone().filter(|peer| silent.contains(&peer.store_id)).count();
         gone > 0 && voters.count() <= 2 * gone
     };
-    // While the members change, the old ones and the new ones must agree.
+    // A joint configuration needs a majority of both the old and the new voters.
     let is_stuck =
         [PeerRole::IncomingVoter, PeerRole::DemotingVoter].into_iter().any(lacks_majority);
     let voters = region.peers.iter().filter(|peer| peer.role() != PeerRole::Learner);
@@ -92,7 +92,7 @@ mod tests {
         assert_eq!(missing(&[(1, Voter), (8, Voter)], &[8]), [8]);
         assert_eq!(missing(&[(1, Voter)], &[]), NONE);
         assert_eq!(missing(&[(1, Voter), (8, Learner)], &[8]), NONE, "a learner has no vote");
-        // Store 11 takes the place of 8: those before and those after must have a majority each.
+        // Store 11 replaces store 8: the old and the new voters each need a majority.
         let changing = [(1, Voter), (2, Voter), (8, DemotingVoter), (11, IncomingVoter)];
         assert_eq!(missing(&changing, &[2]), NONE);
         assert_eq!(missing(&changing, &[2, 11]), [2, 11]);

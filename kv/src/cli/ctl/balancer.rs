@@ -1,4 +1,4 @@
-//! `skerry ctl scheduler` and `config`: the balancers, which PD's tools call schedulers, and how placement works.
+//! `skerry ctl scheduler` and `config`: the balancers, which PD's tools call schedulers, and placement settings.
 
 use clap::Subcommand;
 use serde_json::{Map, Value, json};
@@ -11,52 +11,52 @@ use crate::error::{Error, Result};
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Command {
-    /// List those that are on
+    /// List the enabled balancers
     List,
-    /// Turn one on: balance-leader, balance-region, balance-hot-region, evict-slow-store, evict-leader, ...
+    /// Enable a balancer: balance-leader, balance-region, balance-hot-region, evict-slow-store, evict-leader, ...
     Add {
-        /// Its name
+        /// The balancer
         name: String,
-        /// The store it is about, if it is about one
+        /// The store, for balancers that take one
         store: Option<StoreName>,
     },
-    /// Turn one off, or take a store from it
+    /// Disable a balancer, or remove a store from it
     Remove {
-        /// Its name
+        /// The balancer
         name: String,
         /// The store
         store: Option<StoreName>,
     },
-    /// Let one rest for so many seconds; 0 lets it go on; the name `all` means every one
+    /// Pause a balancer for SECONDS; 0 resumes it
     Pause {
-        /// Its name
+        /// The balancer, or `all`
         name: String,
-        /// How long
+        /// How long to pause
         seconds: u64,
     },
-    /// Say what they have decided last, and what stood in the way
+    /// Show each balancer's last decision, and what blocked it
     Explain,
 }
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Settings {
-    /// Print them
+    /// Print all settings
     Show,
-    /// Print the value of one
+    /// Print one setting
     Get {
-        /// Its name, here or in the configuration file
+        /// The setting, named as in `show` or in the configuration file
         key: String,
     },
-    /// Change one, durably: from now on it wins over the configuration file
+    /// Change a setting durably; the new value overrides the configuration file
     Set {
-        /// Its name, here or in the configuration file
+        /// The setting, named as in `show` or in the configuration file
         key: String,
         /// Its new value
         value: String,
     },
-    /// Take some back to what the configuration file says, or to the default
+    /// Reset settings to their values in the configuration file, or to their defaults
     Unset {
-        /// Their names, here or in the configuration file
+        /// The settings, named as in `show` or in the configuration file
         #[arg(required = true, value_name = "KEY")]
         keys: Vec<String>,
     },
@@ -154,7 +154,7 @@ pub(super) async fn settings(command: Settings, http: &Http) -> Result<Answer> {
     }
 }
 
-/// A value in a sentence, or where an empty cell would say that there is none.
+/// Formats a value, spelling an empty one as "nothing" so that it does not look absent.
 fn told(value: &Value) -> String {
     match shown(value) {
         empty if empty.is_empty() => "nothing".to_string(),
@@ -162,7 +162,7 @@ fn told(value: &Value) -> String {
     }
 }
 
-/// One of the settings that the scheduler has answered, by either of its names and in the unit of that.
+/// Looks up a setting in the scheduler's response by its live name or its file name, in the unit of that name.
 fn setting(found: &Value, key: &str) -> Result<Value> {
     let refused = |reason: String| Error::Startup(reason);
     let short = key.rsplit_once('.').map_or(key, |(_, short)| short);

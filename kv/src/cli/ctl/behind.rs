@@ -1,5 +1,5 @@
-//! Which stores lack much of what others have, and how long it will take them: asked of all stores, because each knows
-//! it of the regions that it leads.
+//! Finds stores that lag far behind, and their time to catch up. Queries every store, because each knows the lag only
+//! in the regions it leads.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -10,25 +10,25 @@ use skerry_proto::metapb::Store;
 
 use crate::cli::http::page;
 
-/// A store may hang, too.
+/// Bounds the wait for a hung store.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// What one store lacks.
+/// The total lag of one store's replicas.
 #[derive(Debug, Default, PartialEq)]
 pub(super) struct Behind {
     replicas: u64,
     bytes: u64,
-    /// Nothing if one of the replicas does not come nearer.
+    /// `None` if one of the replicas is not catching up.
     seconds_left: Option<u64>,
 }
 
-/// By id of the store that is behind.
+/// Returns the lag of each lagging store, by id.
 pub(super) async fn behind(stores: &[Store]) -> BTreeMap<u64, Behind> {
     let pages = join_all(stores.iter().map(|store| replicas_behind(&store.status_address))).await;
     summed(pages.iter().flat_map(|page| page.as_array().into_iter().flatten()))
 }
 
-/// What the store whose status page is there knows; nothing if it does not say.
+/// Returns the lagging replicas listed on a store's status page, or null if the store does not respond.
 async fn replicas_behind(address: &str) -> Value {
     let asked = tokio::time::timeout(ANSWER_TIMEOUT, page(address, "/status")).await;
     let body = asked.ok().and_then(Result::ok);

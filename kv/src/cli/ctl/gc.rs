@@ -1,4 +1,4 @@
-//! `skerry ctl gc`: how far garbage collection is, what holds it back, and barriers before it.
+//! `skerry ctl gc`: shows the progress of garbage collection, starts rounds, and manages barriers.
 
 use clap::Subcommand;
 use serde_json::{Value, json};
@@ -10,11 +10,11 @@ use crate::error::Result;
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Command {
-    /// Say how far it is, what holds it back, and what each store has done
+    /// Show the progress, what holds it back, and what each store has done
     Status,
-    /// Begin a round now instead of when it is time
+    /// Start a round now, ahead of schedule
     Run,
-    /// What must not be collected
+    /// Protect old versions from collection
     #[command(subcommand)]
     Barrier(Barrier),
 }
@@ -23,17 +23,17 @@ pub(super) enum Command {
 pub(super) enum Barrier {
     /// Keep everything from a timestamp on, for a backup or a long read
     Set {
-        /// Who needs it
+        /// A name for the barrier
         name: String,
-        /// From here on, as `ctl tso` prints it
+        /// The timestamp, as `ctl tso` prints it
         ts: u64,
-        /// For so many seconds; for ever if it is not said
+        /// Expire after this many seconds; default: never
         #[arg(long, value_name = "SECONDS")]
         ttl: Option<u64>,
     },
-    /// Need it no longer
+    /// Remove a barrier
     Delete {
-        /// Who needed it
+        /// The name of the barrier
         name: String,
     },
 }
@@ -52,7 +52,7 @@ pub(super) async fn run(command: Command, http: &Http) -> Result<Answer> {
     }
 }
 
-/// A timestamp with the moment it stands for.
+/// Formats a timestamp with its physical time.
 fn moment(ts: &Value) -> String {
     match ts.as_u64() {
         None | Some(0) => "none".to_string(),

@@ -1,7 +1,7 @@
-//! `skerry ctl health`: whether all is well, in the first line and in the exit code, and what is behind it.
+//! `skerry ctl health`: reports the cluster's health in the first line and the exit code, followed by details.
 //!
-//! Stores are asked themselves, as clients would ask them from here: so a dead one shows at once. What they say of
-//! their disks comes from their heartbeats.
+//! Stores are probed directly, as a client on this machine would reach them, so a dead store shows at once. Disk states
+//! come from their heartbeats.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,10 +18,10 @@ use super::{Answer, REGIONS_MAX, shown, table, titled};
 use crate::error::{Error, Result};
 use crate::net::SchedulerClient;
 
-/// What may be wrong with a region by what the scheduler knows, in its words.
+/// The names of the scheduler's region checks.
 const FAULTS: [&str; 3] = ["miss-peer", "down-peer", "pending-peer"];
 
-/// What is to be printed, and an error if not all is well.
+/// Returns the report, with an error if the cluster is unhealthy.
 pub(super) async fn health(
     http: &Http,
     scheduler: &SchedulerClient,
@@ -48,7 +48,7 @@ pub(super) async fn health(
     };
     let first = [first].into_iter().chain(warnings.clone()).collect::<Vec<_>>().join("; ");
     let mut rows = rows(&members, &stores, &counts, &silent);
-    // What a store lacks that does not answer is no news, and cannot be counted.
+    // An unreachable store is expected to lag, and its lag cannot be measured.
     let catching_up = behind.iter().filter(|(store, _)| !silent.contains(store));
     rows.extend(catching_up.map(|(store, behind)| {
         vec!["behind".to_string(), format!("store {store}"), behind.sentence()]
@@ -71,7 +71,7 @@ pub(super) async fn health(
     Ok((Answer { text: format!("{first}\n{}", table(&rows)), json }, verdict))
 }
 
-/// Stores whose disks lack room, by what they told last.
+/// Returns the stores that were low on disk space at their last heartbeat.
 async fn disks(scheduler: &SchedulerClient, stores: &[metapb::Store]) -> BTreeMap<u64, DiskRoom> {
     let told = stores.iter().map(|store| async move {
         let found = scheduler.store_and_stats(StoreId::new(store.id)).await.ok()?;
@@ -81,20 +81,20 @@ async fn disks(scheduler: &SchedulerClient, stores: &[metapb::Store]) -> BTreeMa
     told.filter(|(_, room)| *room > DiskRoom::Enough).collect()
 }
 
-/// What is wrong with disks.
+/// Returns a problem for each full disk.
 fn full(disks: &BTreeMap<u64, DiskRoom>) -> Vec<String> {
     let full = disks.iter().filter(|(_, room)| **room >= DiskRoom::Full);
     full.map(|(id, _)| format!("the disk of store {id} is full, so its regions take deletes only"))
         .collect()
 }
 
-/// What will be wrong with disks.
+/// Returns a warning for each nearly full disk.
 fn short(disks: &BTreeMap<u64, DiskRoom>) -> Vec<String> {
     let short = disks.iter().filter(|(_, room)| **room == DiskRoom::Short);
     short.map(|(id, _)| format!("room on the disk of store {id} is short")).collect()
 }
 
-/// Regions have what they can have, and that is less than what was asked for.
+/// Returns a warning if regions lack replicas because there are too few stores.
 fn too_few_stores(counts: &Map<String, Value>, stores: &Value, wanted: u64) -> Option<String> {
     let stores = stores["stores"].as_array().map_or(0, Vec::len) as u64;
     let lack = stores < wanted && counts["miss-peer"].as_u64() > Some(0);
@@ -108,7 +108,7 @@ fn has_no_leader(found: &pdpb::Region, silent: &BTreeSet<u64>) -> bool {
         || !missing_for_a_leader(region, silent).is_empty()
 }
 
-/// What is wrong, the worst first. A replica that lags behind is usual while replicas move.
+/// Returns the problems, worst first. A lagging replica is not one: that is normal while replicas move.
 fn problems(
     counts: &Map<String, Value>,
     stores: &Value,
@@ -121,7 +121,7 @@ fn problems(
         Some(count) => Some(format!("{count} regions {several}")),
     };
     let stores: Vec<&Value> = stores["stores"].as_array().into_iter().flatten().collect();
-    // Where there are fewer stores than replicas are wanted, the regions have what they can have.
+    // With fewer stores than configured replicas, missing replicas are expected.
     let can_be_whole = stores.len() as u64 >= replicas_wanted;
     let is_unheard = |store: &&&Value| {
         let id = store["store"]["id"].as_u64().unwrap_or(0);
@@ -139,7 +139,7 @@ fn problems(
         .extend(regions("miss-peer", "lacks a replica", "lack a replica").filter(|_| can_be_whole));
     let replicas = "a replica that does not answer its leader";
     let down = regions("down-peer", &format!("has {replicas}"), &format!("have {replicas}"));
-    // Those on silent stores are no news.
+    // Unreachable stores, reported above, already explain down replicas.
     problems.extend(down.filter(|_| silent.is_empty()));
     problems
 }

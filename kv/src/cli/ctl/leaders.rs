@@ -1,11 +1,10 @@
-//! Asks the leaders of regions, for commands about pairs.
+//! Routes the requests of `skerry ctl raw` to region leaders.
 //!
-//! 1. The region of a key, or those of a range one after the other, are looked up at the scheduler, and the leader of
-//!    each is asked.
-//! 2. A leader that has changed, or is about to, is looked up again and the question repeated for some seconds: a
-//!    person has nothing better to do about it. What is written may be written twice.
-//! 3. After the first miss the stores of the region are asked whether they answer. Where too few do, repeating is in
-//!    vain, and the person is told which are missing.
+//! 1. Looks up the region of a key, or the regions of a range, at the scheduler, and sends the request to each leader
+//!    in turn.
+//! 2. On a leader change, looks the leader up again and retries for a few seconds. A write may be applied twice.
+//! 3. After a failed attempt, probes the region's stores. If too few respond, stops retrying and names the missing
+//!    ones.
 
 use std::time::Duration;
 
@@ -25,39 +24,37 @@ use super::answering::{do_not_answer, missing_for_a_leader, silent};
 use crate::error::{Error, Result};
 use crate::net::SchedulerClient;
 
-/// How long a question is repeated: longer than stores need to choose another leader.
+/// How long a request is retried: longer than an election takes.
 const PATIENCE: Duration = Duration::from_secs(5);
-/// How long one answer may take. A leader that has lost its majority gives none.
+/// Timeout of one attempt. A leader that has lost its quorum does not respond.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
-/// Between two attempts.
+/// Delay between attempts.
 const PAUSE: Duration = Duration::from_millis(100);
 
-/// See the module.
 pub(super) struct Leaders<'a> {
     pub(super) scheduler: &'a SchedulerClient,
     pub(super) space: RawSpace,
 }
 
-/// A store and what to tell it about the region that is asked.
+/// A client for a region's leader, with the request context.
 pub(super) struct Target {
     pub(super) store: TikvClient<Channel>,
     pub(super) context: Option<Context>,
-    /// Where the region ends, as requests carry keys; empty at the end of everything.
+    /// The region's end key, in request encoding; empty if unbounded.
     pub(super) end: Bytes,
 }
 
-/// Why a question has no answer.
+/// Why an attempt failed.
 pub(super) enum Miss {
-    /// It may have one soon.
+    /// A retry may succeed.
     Now(String),
-    /// It will have none.
+    /// A retry cannot help.
     Never(Error),
 }
 
-/// What one attempt answers.
 pub(super) type Attempt<T> = std::result::Result<T, Miss>;
 
-/// Keys of a range as requests carry them; an empty end is the end of everything.
+/// A key range in request encoding; an empty end is unbounded.
 pub(super) type Range = (Bytes, Bytes);
 
 impl From<Error> for Miss {
@@ -78,7 +75,7 @@ impl From<Status> for Miss {
     }
 }
 
-/// What the answer of a store says about the attempt. A region error mostly passes: regions move while one types.
+/// Classifies the errors in a store's response. Most region errors are transient, because regions move.
 pub(super) fn checked(region_error: Option<errorpb::Error>, error: &str) -> Attempt<()> {
     match region_error {
         Some(found) if found.raft_entry_too_large.is_some() || found.disk_full.is_some() => {
@@ -91,7 +88,7 @@ pub(super) fn checked(region_error: Option<errorpb::Error>, error: &str) -> Atte
 }
 
 impl Leaders<'_> {
-    /// Asks about a key.
+    /// Calls `ask` on the leader of the region that contains `key`, with retries.
     pub(super) async fn at<T>(
         &self,
         key: &[u8],
@@ -109,8 +106,8 @@ impl Leaders<'_> {
         }
     }
 
-    /// Asks about the parts of a range, region by region, upwards or in reverse, as long as `ask` answers true. What it
-    /// is given ends where the range does; stores answer for their part. Answers how many regions were asked.
+    /// Calls `ask` for each region of `range`, in order or in reverse, while it returns true. `ask` gets the whole
+    /// remaining range; the store limits it to the region. Returns the number of regions visited.
     pub(super) async fn over(
         &self,
         mut range: Range,
@@ -125,6 +122,7 @@ impl Leaders<'_> {
                 Ok(wants_more) => {
                     asked += 1;
                     began = SystemClock.monotonic();
+                    // Shrink the range, so that a retry does not revisit finished regions.
                     let region = found.region.unwrap_or_default();
                     match reverse {
                         true => range.1 = self.space.key_at(&region.start_key),
@@ -143,7 +141,7 @@ impl Leaders<'_> {
         Ok(asked)
     }
 
-    /// The regions of a range, the first to be asked last.
+    /// Returns the regions of a range as a stack: the first to visit comes last.
     async fn regions(&self, (start, end): &Range, reverse: bool) -> Result<Vec<pdpb::Region>> {
         let (low, high) = (self.space.region_key(start), self.space.region_key_of_end(end));
         let range = KeyBounds::new(&low, &high);
@@ -183,7 +181,7 @@ impl Leaders<'_> {
         Ok(self.scheduler.stores().await?)
     }
 
-    /// Waits a moment if another attempt may do better; else says why not.
+    /// Backs off if a retry may succeed; otherwise returns the error.
     async fn bear(&self, miss: Miss, region: Option<&Region>, began: Duration) -> Result<()> {
         let reason = match miss {
             Miss::Never(error) => return Err(error),

@@ -1,7 +1,7 @@
 //! `skerry ctl raw load`: puts the pairs of a file, in batches that each go to one region.
 //!
-//! A line is what `scan` prints: the key, a tab, the value. The pairs of a batch are written together; a load that
-//! fails half way has written what comes before, and can be repeated.
+//! Lines have the format that `scan` prints: key, tab, value. Each batch is atomic. A load that fails midway leaves the
+//! earlier batches written, and can be repeated.
 
 use std::collections::BTreeMap;
 
@@ -13,10 +13,10 @@ use super::leaders::{Attempt, Leaders, Target, checked};
 use super::{Answer, unescape};
 use crate::error::{Error, Result};
 
-/// How many bytes a batch may have, if it has more than one pair: far below what a store takes in one message.
+/// Size limit for a batch of several pairs: far below a store's message size limit.
 const BATCH_BYTES: usize = 1 << 20;
 
-/// Puts the pairs in `lines`. Where a key stands twice, the last one counts.
+/// Puts the pairs in `lines`. For a duplicate key, the last value wins.
 pub(super) async fn load(leaders: &Leaders<'_>, lines: &[u8]) -> Result<Answer> {
     let pairs = parse(lines)?.into_iter().map(|(key, value)| (leaders.space.key(&key), value));
     let mut pairs: BTreeMap<Bytes, Bytes> = pairs.collect();
@@ -38,7 +38,7 @@ pub(super) async fn load(leaders: &Leaders<'_>, lines: &[u8]) -> Result<Answer> 
     Ok(Answer { text: format!("{count} pairs\n"), json: json!({ "ok": true, "pairs": count }) })
 }
 
-/// The first pairs that lie before `end` and have room together.
+/// Returns the first pairs below `end` that fit in one batch, but at least one.
 fn batch(pairs: &BTreeMap<Bytes, Bytes>, end: &Bytes) -> Vec<KvPair> {
     let mut bytes = 0;
     let here = pairs.iter().take_while(|(key, value)| {

@@ -1,4 +1,4 @@
-//! Stores as people name them: by id, or by the address that lists, logs and their own command line show.
+//! Lets users name a store by its id or its address.
 
 use std::convert::Infallible;
 use std::str::FromStr;
@@ -11,7 +11,6 @@ use super::shown;
 use crate::config::address::plain;
 use crate::error::{Error, Result};
 
-/// The name of one store.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum StoreName {
     Id(u64),
@@ -26,7 +25,7 @@ impl FromStr for StoreName {
     }
 }
 
-/// In the body of a request: [`with_ids`] puts ids in the place of addresses.
+/// For request bodies. [`with_ids`] then replaces addresses with ids.
 impl Serialize for StoreName {
     fn serialize<S: Serializer>(&self, serializer: S) -> std::result::Result<S::Ok, S::Error> {
         match self {
@@ -37,7 +36,7 @@ impl Serialize for StoreName {
 }
 
 impl StoreName {
-    /// The id of the store, for which the scheduler is asked if it must be.
+    /// Returns the store's id, resolving an address through the scheduler.
     pub(super) async fn id(&self, http: &Http) -> Result<u64> {
         match self {
             StoreName::Id(id) => Ok(*id),
@@ -46,7 +45,7 @@ impl StoreName {
     }
 }
 
-/// The body of a request with ids wherever a store was named by its address.
+/// Replaces the store addresses in a request body with ids.
 pub(super) async fn with_ids(mut body: Value, http: &Http) -> Result<Value> {
     let fields = body.as_object_mut().into_iter().flatten();
     let of_stores = fields.filter(|(name, _)| name.contains("store_id")).map(|(_, value)| value);
@@ -72,7 +71,7 @@ async fn stores(http: &Http) -> Result<Value> {
     http.get("/stores?state=0&state=1&state=2").await
 }
 
-/// The store at this address. Those that are gone for good may have had it before: the last one counts.
+/// Returns the id of the store at `address`. Removed stores may have had the same address, so the newest wins.
 fn id_at(address: &str, stores: &Value) -> Result<u64> {
     let stores = stores["stores"].as_array().map(Vec::as_slice).unwrap_or_default();
     let at = stores.iter().map(|store| &store["store"]).filter(|store| store["address"] == address);

@@ -1,4 +1,4 @@
-//! `skerry ctl operator`: what is being done about regions, what somebody wants done, and why something is not.
+//! `skerry ctl operator`: lists, adds, cancels and explains operators.
 
 use clap::{Subcommand, ValueEnum};
 use serde_json::{Value, json};
@@ -10,9 +10,9 @@ use crate::error::Result;
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Command {
-    /// List all that run
+    /// List the running operators
     List,
-    /// Begin one; a store is named by its id or its address
+    /// Start an operator; a store is named by its id or its address
     #[command(subcommand)]
     Add(Wish),
     /// End the one of a region
@@ -20,7 +20,7 @@ pub(super) enum Command {
         /// The region
         region: u64,
     },
-    /// Say why something is, or is not, being done about a region
+    /// Explain why a region has an operator, or has none
     Explain {
         /// The region
         region: u64,
@@ -33,59 +33,59 @@ pub(super) enum Wish {
     AddPeer {
         /// The region
         region: u64,
-        /// Where
+        /// The store
         store: StoreName,
     },
-    /// One more learner, on STORE; it stays one until it is promoted (add-peer) or removed
+    /// Add a learner on STORE; it stays a learner until it is promoted (add-peer) or removed
     AddLearner {
         /// The region
         region: u64,
-        /// Where
+        /// The store
         store: StoreName,
     },
-    /// No replica on STORE
+    /// Remove the replica on STORE
     RemovePeer {
         /// The region
         region: u64,
-        /// Where
+        /// The store
         store: StoreName,
     },
-    /// Lead it from STORE
+    /// Transfer leadership to STORE
     TransferLeader {
         /// The region
         region: u64,
-        /// Where to
+        /// The new leader's store
         store: StoreName,
     },
     /// Move the replica on FROM to TO
     TransferPeer {
         /// The region
         region: u64,
-        /// Where it is
+        /// The source store
         from: StoreName,
-        /// Where it shall be
+        /// The destination store
         to: StoreName,
     },
-    /// Have voters on exactly these stores
+    /// Place the voters on exactly these stores
     TransferRegion {
         /// The region
         region: u64,
-        /// All of them
+        /// The stores
         #[arg(required = true)]
         stores: Vec<StoreName>,
     },
-    /// Cut it
+    /// Split a region
     SplitRegion {
         /// The region
         region: u64,
-        /// How to find the place
+        /// How to find the split key
         #[arg(long, value_enum, default_value = "approximate")]
         policy: Policy,
-        /// Where, with `--policy usekey`
+        /// A split key, for `--policy usekey`
         #[arg(long, value_name = "KEY")]
         key: Vec<String>,
     },
-    /// Spread it over the stores, whatever they have else
+    /// Scatter a region over the stores, regardless of what else they hold
     ScatterRegion {
         /// The region
         region: u64,

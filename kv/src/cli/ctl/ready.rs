@@ -1,10 +1,10 @@
 //! `skerry ctl ready`: whether the cluster serves clients, for scripts and the health checks of containers.
 //!
-//! 1. The scheduler must know as many regions as every cluster has, and a leader for each; with `--replicas` also so
-//!    many replicas that follow it. A new cluster begins with one, and loses its data with that store.
-//! 2. One key is read, which a leader answers only if a majority of the replicas hears it.
+//! 1. The scheduler must know at least the initial regions, each with a leader and `--replicas` caught-up replicas. A
+//!    new cluster starts with one replica, so losing that store would lose its data.
+//! 2. One key is read, which succeeds only if the leader has a quorum.
 //!
-//! With `--wait` both are tried again until they succeed or the time is over. Nothing is written.
+//! With `--wait` both are retried until they succeed or time runs out. Nothing is written.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -22,19 +22,19 @@ use super::{Answer, REGIONS_MAX, connected};
 use crate::error::{Error, Result};
 use crate::storage::ApiVersion;
 
-/// Between two attempts.
+/// Delay between attempts.
 const PAUSE: Duration = Duration::from_millis(50);
-/// How long one attempt may take: a health check that hangs is no answer.
+/// A health check must not hang.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(5);
-/// The key that is read; whether it is there does not matter.
+/// The key that is read. It need not exist.
 const KEY: &[u8] = b"ready";
 
 #[derive(Debug, Args)]
 pub(super) struct Arguments {
-    /// Try again for so many seconds
+    /// Retry for up to this many seconds
     #[arg(long, default_value_t = 0, value_name = "SECONDS")]
     wait: u32,
-    /// Only if each region has so many replicas that are up to date: 3 survive the loss of any store
+    /// Require this many up-to-date replicas per region; 3 survive the loss of any store
     #[arg(long, default_value_t = 1, value_name = "COUNT")]
     replicas: usize,
 }
@@ -62,11 +62,11 @@ pub(super) async fn run(arguments: Arguments, addresses: &[String]) -> Result<An
     }
 }
 
-/// Returns how many regions there are, and how many replicas each has at least, if all is well.
+/// Returns the region count and the lowest replica count, if the cluster is ready.
 async fn attempt(addresses: &[String], replicas_wanted: usize) -> Result<(usize, usize)> {
     let scheduler = connected(addresses).await?;
     let regions = scheduler.regions(b"", REGIONS_MAX).await?;
-    // A new cluster is cut into its first regions right after it was founded.
+    // A new cluster splits into its initial regions just after bootstrap.
     let (count, fewest) = (regions.len(), ApiVersion::V1.region_count());
     if count < fewest {
         return Err(Error::Startup(format!("{count} of {fewest} regions are there")));
@@ -103,9 +103,9 @@ async fn attempt(addresses: &[String], replicas_wanted: usize) -> Result<(usize,
     }
 }
 
-/// Those that answer their leader and lack nothing.
+/// Counts the replicas that are neither down nor pending.
 fn replicas(found: &pdpb::Region) -> usize {
-    // One that has been away for long is in both lists.
+    // A replica that has been down for long is in both lists.
     let down = found.down_peers.iter().filter_map(|down| down.peer.as_ref());
     let unwell: BTreeSet<u64> = down.chain(&found.pending_peers).map(|peer| peer.id).collect();
     let peers = found.region.iter().flat_map(|region| &region.peers);

@@ -1,4 +1,4 @@
-//! `skerry ctl store`: how stores are, emptying them, and what is set about them.
+//! `skerry ctl store`: lists, drains and configures stores.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -21,57 +21,57 @@ const PATIENT_LOOKS: u32 = 20;
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Command {
-    /// List all of them, with where they keep their data and what is set about them
+    /// List all stores, with their data directories and settings
     List,
-    /// Empty a store and take it out of the cluster; waits until it is empty
+    /// Drain a store and remove it from the cluster; waits until it is empty
     Offline {
         /// The store: its id or its address
         #[arg(value_name = "STORE")]
         name: StoreName,
-        /// Only begin
+        /// Start draining, but do not wait
         #[arg(long)]
         no_wait: bool,
-        /// Its disk is gone: nothing of it will come back
+        /// The store's disk is lost for good
         #[arg(long)]
         destroyed: bool,
     },
-    /// Take a store back that is being emptied
+    /// Stop draining a store and put it back in service
     CancelOffline {
         /// The store: its id or its address
         #[arg(value_name = "STORE")]
         name: StoreName,
     },
-    /// Set labels; KEY= takes one away
+    /// Set labels; KEY= removes one
     Label {
         /// The store: its id or its address
         #[arg(value_name = "STORE")]
         name: StoreName,
-        /// What to set
+        /// The labels
         #[arg(required = true, value_name = "KEY=VALUE")]
         labels: Vec<String>,
     },
-    /// Set the share of leaders and of replicas that it gets, beside stores of weight 1
+    /// Set a store's share of leaders and replicas, relative to a store of weight 1
     Weight {
         /// The store: its id or its address
         #[arg(value_name = "STORE")]
         name: StoreName,
-        /// Of leaders
+        /// The weight for leaders
         leader: f64,
-        /// Of replicas
+        /// The weight for replicas
         region: f64,
     },
-    /// Set how many replicas may come, and go, in a minute
+    /// Limit how many replicas a store may gain, and lose, per minute
     Limit {
         /// The store: its id or its address
         #[arg(value_name = "STORE")]
         name: StoreName,
-        /// How many
+        /// Replicas per minute
         rate: u32,
-        /// Only those that come (add-peer) or go (remove-peer)
+        /// Limit only additions (add-peer) or removals (remove-peer)
         #[arg(long = "type", value_name = "WAY")]
         way: Option<String>,
     },
-    /// Forget all that were emptied
+    /// Forget all stores that were removed
     RemoveTombstones,
 }
 
@@ -158,7 +158,7 @@ async fn list(http: &Http) -> Result<Answer> {
     Ok(Answer { text: table(&rows), json: Value::from(list) })
 }
 
-/// Those that do not answer. The scheduler counts a store as up for a while after it has died.
+/// Returns the unreachable stores. The scheduler reports a dead store as up for a while.
 async fn silent_of(stores: &[Value]) -> BTreeSet<u64> {
     let members = stores.iter().filter(|found| found["store"]["state_name"] != "Tombstone");
     let members: Vec<Store> = members
@@ -171,7 +171,7 @@ async fn silent_of(stores: &[Value]) -> BTreeSet<u64> {
     answering::silent(&members).await
 }
 
-/// Of the program. In `version` stores tell clients which TiKV they are like.
+/// Returns the store's Skerry version. The `version` field holds the TiKV version that it reports to clients.
 fn version(store: &Value) -> String {
     let told = shown(&store["git_hash"]);
     told.strip_prefix("skerry-").map_or_else(|| shown(&store["version"]), String::from)
@@ -181,7 +181,7 @@ fn one_label(label: &Value) -> String {
     format!("{}={}", shown(&label["key"]), shown(&label["value"]))
 }
 
-/// Shows how far a store is, until it is empty or somebody takes it back.
+/// Shows progress until the store is drained or draining is cancelled.
 async fn follow(http: &Http, id: u64, is_json: bool) -> Result<Answer> {
     let mut progress = Progress::new(is_json);
     let (mut left_before, mut looks_in_vain) = (u64::MAX, 0);

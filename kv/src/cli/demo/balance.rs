@@ -1,9 +1,9 @@
-//! `skerry demo balance`: a store joins, another one dies, and regions flow.
+//! `skerry demo balance`: a store joins, another dies, and replicas are rebalanced.
 //!
-//! 1. Some stores start, with twelve regions for each. A few clients write all the time.
-//! 2. One more store joins: the scheduler moves replicas to it until all hold alike.
-//! 3. A store is killed, chosen by the seed. After four seconds of silence it counts as down: what it held is made anew
-//!    from the other replicas, on stores that live.
+//! 1. The cluster starts with twelve regions per store. A few clients write throughout.
+//! 2. Another store joins, and the scheduler moves replicas to it until the stores are balanced.
+//! 3. A store chosen by the seed is killed. After four seconds of silence it counts as down, and its replicas are
+//!    rebuilt on the surviving stores.
 
 use std::time::Duration;
 
@@ -16,7 +16,7 @@ use super::director::{Director, Stop};
 use super::picture::{Picture, Region};
 use crate::error::Error;
 
-/// Stores are given up sooner than anybody would in earnest, and replicas move so few at a time that one can see it.
+/// Declares stores down much sooner than in production, and moves few replicas at a time so that they can be watched.
 pub(super) const CONFIG: &str = "
 [scheduler]
 store-disconnected-ms = 2000
@@ -86,7 +86,7 @@ pub(super) async fn play(director: &mut Director, stores: u16) -> Result<String,
     ))
 }
 
-/// Starts, cuts the keys into so many regions, and waits until they stand evenly.
+/// Waits for the cluster to start, splits the keys into `regions` regions, and waits until they are balanced.
 pub(super) async fn begin(
     director: &mut Director,
     stores: usize,
@@ -95,7 +95,7 @@ pub(super) async fn begin(
     director.act(format!("a scheduler and {stores} stores start, with a region or two"));
     director.until(|picture, _| picture.up().count() == stores && is_whole(picture)).await?;
     director.act(format!("the keys are cut into {regions} regions, and these are spread"));
-    // Clients write keys of hexadecimal digits: equal steps through those.
+    // Client keys are hex digits, so split that range evenly.
     let cut = |number: usize| {
         let digits = format!("{:04x}", number * 0x1_0000 / regions);
         digits.bytes().map(|byte| format!("{byte:02X}")).collect::<String>()

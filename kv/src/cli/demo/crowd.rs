@@ -1,12 +1,12 @@
-//! Clients of a demo, and what they saw.
+//! The clients of a demo and their statistics.
 //!
-//! 1. Each has keys of its own and writes one at a time: a number that grows, and filler. So what was acknowledged last
-//!    is known for every key.
-//! 2. They go to leaders by themselves and repeat what fails, as every client does ([`Cluster`]).
-//! 3. At the end every key is read back: the number that was acknowledged last, or a later one whose answer was lost.
-//!    Anything else is a loss.
+//! 1. Each client has its own keys and writes one at a time: an increasing number plus padding. So the last
+//!    acknowledged value of every key is known.
+//! 2. Like any client, they find leaders and retry failures ([`Cluster`]).
+//! 3. At the end every key is read back. It must hold the last acknowledged number, or a later one whose response was
+//!    lost. Anything else is data loss.
 //!
-//! All of it depends on the seed but the times.
+//! The seed determines everything except timing.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -22,25 +22,24 @@ use super::super::bench::keys::{Dice, value_bytes};
 use super::super::bench::line::Api;
 use crate::error::Result;
 
-/// How long a write is repeated before its client gives up on it.
+/// How long a write is retried.
 const PATIENCE: Duration = Duration::from_secs(30);
 /// Connections to each store.
 const CONNECTIONS: usize = 2;
-/// Rates that are kept, one for each [`SAMPLE`].
+/// Throughput samples kept, one per [`SAMPLE`].
 const SAMPLES_MAX: usize = 120;
-/// How often rates are taken.
+/// Sampling interval.
 const SAMPLE: Duration = Duration::from_millis(250);
 
-/// What clients do.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Habit {
     /// How many of them.
     pub(super) clients: usize,
-    /// Keys of each; a client that has written all begins anew.
+    /// Keys per client, written round-robin.
     pub(super) keys: u64,
-    /// Bytes of a value.
+    /// In bytes.
     pub(super) value_size: usize,
-    /// Between two writes of a client.
+    /// Delay between a client's writes.
     pub(super) pause: Duration,
 }
 
@@ -60,33 +59,32 @@ struct Shared {
     is_over: AtomicBool,
     acknowledged: AtomicU64,
     failed: AtomicU64,
-    /// The longest that a write took since [`Crowd::mark`], in microseconds.
+    /// The longest that a write took since [`DemoClients::mark`], in microseconds.
     longest_us: AtomicU64,
     ledger: Mutex<BTreeMap<Bytes, Written>>,
 }
 
-/// Numbers that were written to a key.
+/// The last numbers written to a key.
 #[derive(Clone, Copy, Debug, Default)]
 struct Written {
     acknowledged: u64,
     tried: u64,
 }
 
-/// What the clients have seen so far.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct Count {
     pub(super) acknowledged: u64,
-    /// Writes of which nobody knows whether they were done.
+    /// Writes with an unknown outcome.
     pub(super) failed: u64,
     /// The longest wait for an acknowledgement since the last mark.
     pub(super) longest: Duration,
-    /// Acknowledged writes a second, the newest last.
+    /// Acknowledged writes per second, the newest last.
     pub(super) rates: Vec<u64>,
-    /// After all was read back.
+    /// Set once the keys have been read back.
     pub(super) check: Option<Check>,
 }
 
-/// What was found when all was read back.
+/// The result of reading all keys back.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Check {
     pub(super) keys: usize,
@@ -116,7 +114,7 @@ impl Crowd {
         Ok(Crowd { shared, tasks, sampled_at, sampled: 0, rates: Vec::new() })
     }
 
-    /// From now on the longest wait is measured anew. Writes under way count with all of their time.
+    /// Resets the longest wait. Writes in flight count with their full duration.
     pub(super) fn mark(&self) {
         self.shared.longest_us.store(0, Ordering::Relaxed);
     }
@@ -143,13 +141,13 @@ impl Crowd {
         }
     }
 
-    /// Lets them end what they are at.
+    /// Stops the clients after their current writes.
     pub(super) async fn stop(&mut self) {
         self.shared.is_over.store(true, Ordering::Relaxed);
         while self.tasks.join_next().await.is_some() {}
     }
 
-    /// Reads back what was acknowledged.
+    /// Reads back every key with an acknowledged write.
     pub(super) async fn check(&self) -> Result<Check> {
         let ledger = self.shared.ledger.lock().expect("no holder panics").clone();
         let mut check = Check::default();

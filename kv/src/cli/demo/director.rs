@@ -1,10 +1,10 @@
-//! Runs a demo: looks at the cluster ten times a second, shows it, and waits for what an act is about.
+//! Runs a demo: polls and displays the cluster ten times a second, until each step's condition holds.
 //!
 //! 1. [`Director::begin`] starts the cluster and opens the screen.
-//! 2. An act is a sentence and a condition: [`Director::until`] shows the cluster until the condition holds in a
-//!    picture. One that does not come to hold in good time fails the demo, with what was seen last.
-//! 3. Whoever watches may leave at any moment ([`Stop::Left`]); dropping the director ends the cluster and gives the
-//!    terminal back.
+//! 2. A step has a caption and a condition. [`Director::until`] displays the cluster until the condition holds. On a
+//!    timeout the demo fails and reports the last state.
+//! 3. The user may quit at any time ([`Stop::Quit`]). Dropping the director stops the cluster and restores the
+//!    terminal.
 
 use std::time::Duration;
 
@@ -25,10 +25,10 @@ use crate::error::{Error, Result};
 const LOOK_INTERVAL: Duration = Duration::from_millis(100);
 /// What an act may take: many times what it takes anywhere.
 const PATIENCE: Duration = Duration::from_secs(120);
-/// Nothing is under way for so long, and then it counts as quiet: longer than balancers take to think of something.
+/// The cluster is quiet after this long without operators: longer than balancers need to create one.
 const QUIET: Duration = Duration::from_millis(1_500);
 
-/// Why a demo does not go on.
+/// Why a demo stops early.
 #[derive(Debug)]
 pub(super) enum Stop {
     /// Whoever watches has seen enough.
@@ -43,7 +43,6 @@ impl From<Error> for Stop {
     }
 }
 
-/// See the module.
 pub(super) struct Director {
     // Dropped in this order: the clients, then the terminal, then the cluster.
     crowd: Option<Crowd>,
@@ -75,7 +74,7 @@ impl Signals {
 }
 
 impl Director {
-    /// Starts so many stores.
+    /// Starts a cluster of `stores` stores.
     pub(super) fn begin(
         title: &str,
         seed: u64,
@@ -106,12 +105,11 @@ impl Director {
         &mut self.stage
     }
 
-    /// The cluster as it was seen last.
+    /// The cluster's state at the last poll.
     pub(super) fn picture(&self) -> &Picture {
         &self.scene.picture
     }
 
-    /// Where chance begins.
     pub(super) fn seed(&self) -> u64 {
         self.scene.seed
     }
@@ -121,22 +119,22 @@ impl Director {
         self.scene.count.clone().or_else(|| self.last_count.clone()).unwrap_or_default()
     }
 
-    /// Since the demo began.
+    /// Time since the demo began.
     fn passed(&self) -> Duration {
         SystemClock.monotonic() - self.began
     }
 
-    /// Notes something for the summary.
+    /// Records a result for the JSON summary.
     pub(super) fn note(&mut self, name: &str, fact: impl Into<Value>) {
         self.facts.insert(name.to_string(), fact.into());
     }
 
-    /// What is being shown from here on.
+    /// Sets the caption of the current step.
     pub(super) fn act(&mut self, sentence: impl Into<String>) {
         self.scene.act = sentence.into();
     }
 
-    /// Shows the cluster until `holds`; answers how long that took.
+    /// Displays the cluster until `holds`. Returns how long that took.
     pub(super) async fn until(
         &mut self,
         mut holds: impl FnMut(&Picture, &Count) -> bool,
@@ -161,14 +159,14 @@ impl Director {
         }
     }
 
-    /// Shows it for a while.
+    /// Displays the cluster for `time`.
     pub(super) async fn pass(&mut self, time: Duration) -> std::result::Result<(), Stop> {
         let end = SystemClock.monotonic() + time;
         self.until(|_, _| SystemClock.monotonic() >= end).await.map(drop)
     }
 
-    /// Shows the cluster until `holds` and the scheduler has had nothing to do for a while; answers how long it took
-    /// until then, without the while.
+    /// Displays the cluster until `holds` has been true, with no operator running, for [`QUIET`]. Returns how long that
+    /// took, excluding the quiet period.
     pub(super) async fn until_quiet(
         &mut self,
         mut holds: impl FnMut(&Picture) -> bool,
@@ -197,7 +195,7 @@ impl Director {
             seen = Picture::look(&self.http) => seen,
             () = self.signals.next() => return Err(Stop::Left),
         };
-        // Until the first store has come there is no cluster, before that no scheduler.
+        // Polling fails until the scheduler is up and the first store has joined.
         let is_seen = seen.is_ok();
         self.scene.picture = seen.unwrap_or_else(|_| std::mem::take(&mut self.scene.picture));
         self.scene.passed = SystemClock.monotonic() - self.began;
@@ -209,7 +207,7 @@ impl Director {
         Ok(is_seen)
     }
 
-    /// Changes something through the scheduler, as anybody could.
+    /// Posts a request to the scheduler's public API.
     pub(super) async fn ask(
         &mut self,
         path: &str,
@@ -228,7 +226,7 @@ impl Director {
         Ok(())
     }
 
-    /// From now on the longest wait is measured anew.
+    /// Resets the clients' longest wait.
     pub(super) fn mark(&self) {
         self.crowd.iter().for_each(Crowd::mark);
     }
@@ -263,7 +261,7 @@ impl Director {
         is_free
     }
 
-    /// Stays until somebody wants out.
+    /// Displays the cluster until the user quits.
     pub(super) async fn hold(&mut self) -> Stop {
         loop {
             if let Err(stop) = self.pass(PATIENCE / 2).await {
@@ -272,7 +270,7 @@ impl Director {
         }
     }
 
-    /// What was shown, for programs: what was noted, and the last picture.
+    /// Returns the recorded results and the last cluster state.
     pub(super) fn json(&self) -> Value {
         json!({
             "demo": self.scene.title,

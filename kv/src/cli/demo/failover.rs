@@ -1,10 +1,10 @@
-//! `skerry demo failover`: the store that leads most is killed while clients write.
+//! `skerry demo failover`: the store with the most leaders is killed while clients write.
 //!
-//! 1. Some stores start, with four regions for each, and clients write all over them.
-//! 2. The store that leads most is killed. Its regions elect other leaders; clients find those and go on. How long the
-//!    unluckiest write had to wait is measured.
-//! 3. The store is started again and catches up.
-//! 4. Everything that was ever acknowledged is read back: lost: 0.
+//! 1. The cluster starts with four regions per store, and clients write to all of them.
+//! 2. The store with the most leaders is killed. Its regions elect new leaders, and clients find them. The demo
+//!    measures the slowest write.
+//! 3. The store restarts and catches up.
+//! 4. Every acknowledged write is read back, and none is lost.
 
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ use super::crowd::Habit;
 use super::director::{Director, Stop};
 use super::picture::{Picture, Store};
 
-/// A store that is silent is soon shown as disconnected; its replicas are waited for.
+/// Shows a silent store as disconnected quickly, but does not replace its replicas.
 pub(super) const CONFIG: &str = "
 [scheduler]
 store-disconnected-ms = 1000
@@ -24,7 +24,7 @@ const REGIONS_PER_STORE: usize = 4;
 const HABIT: Habit =
     Habit { clients: 16, keys: 100, value_size: 256, pause: Duration::from_millis(20) };
 
-/// Writing before the kill, and after.
+/// How long clients write before the kill, and after it.
 const WRITING: Duration = Duration::from_secs(3);
 
 pub(super) async fn play(director: &mut Director, stores: u16) -> Result<String, Stop> {
@@ -82,7 +82,7 @@ pub(super) async fn play(director: &mut Director, stores: u16) -> Result<String,
     ))
 }
 
-/// Of several, the seed chooses.
+/// Returns the store with the most leaders. The seed breaks ties.
 fn leads_most(picture: &Picture, seed: u64) -> Store {
     let most = picture.stores.iter().map(|store| picture.leaders(store.id)).max().unwrap_or(0);
     let mut candidates: Vec<_> =

@@ -1,15 +1,15 @@
-//! How a demo looks: a picture of the cluster as a frame of the terminal, or as a line of text. Pure: the same scene
-//! gives the same frame.
+//! Renders a demo as a terminal frame or a line of text. Pure: the same scene gives the same frame.
 //!
 //! ```text
-//!   what is being shown, and the act that it is at
-//!   stores    a line each: how it stands, bars of what it leads and holds
-//!   regions   a line for each store, a column for each region, in the order of their keys
+//!   the demo's title and the caption of the current step
+//!   stores    a line each: its state, and bars for its leaders and replicas
+//!   regions   a line per store and a column per region, in key order
 //!   scheduler what is being done and why, what the balancers say, what was done
 //!   clients   writes, their rate, the longest wait
 //! ```
 //!
-//! Regions that do not fit beside each other go on in further bands; what fits nowhere is counted in the title.
+//! Regions that do not fit across the screen wrap into further bands. Those that still do not fit are counted in the
+//! title.
 
 use std::time::Duration;
 
@@ -22,14 +22,14 @@ use ratatui::widgets::{Block, BorderType, Paragraph};
 use super::crowd::Count;
 use super::picture::{Kind, Operator, Picture, Region, Store};
 
-/// Columns in front of what is drawn for a store.
+/// Width of the store name column.
 const NAME_WIDTH: usize = 12;
-/// A region has at most so many columns.
+/// Maximum columns per region.
 const REGION_WIDTH_MAX: usize = 4;
-/// Stores have a colour each, in turn.
+/// Assigned to stores round-robin.
 const COLOURS: [Color; 6] =
     [Color::Cyan, Color::Green, Color::Magenta, Color::Yellow, Color::Blue, Color::LightRed];
-/// Heights of bars, from nothing to all.
+/// Bar heights, from empty to full.
 const LEVELS: [&str; 9] = [" ", "▁", "▂", "▃", "▄", "▅", "▆", "▇", "█"];
 
 /// One moment of a demo.
@@ -37,23 +37,22 @@ const LEVELS: [&str; 9] = [" ", "▁", "▂", "▃", "▄", "▅", "▆", "▇",
 pub(super) struct Scene {
     pub(super) title: String,
     pub(super) seed: u64,
-    /// Since it began.
+    /// Time since the demo began.
     pub(super) passed: Duration,
-    /// What is being shown now.
+    /// The caption of the current step.
     pub(super) act: String,
     pub(super) picture: Picture,
     /// What the clients saw, if there are any.
     pub(super) count: Option<Count>,
 }
 
-/// Draws all of it.
 pub(super) fn draw(frame: &mut Frame, scene: &Scene) {
     let picture = &scene.picture;
     let area = frame.area();
     let inner = usize::from(area.width.saturating_sub(2));
     let stores = rows(picture.stores.len().max(1));
     let clients = if scene.count.is_some() { 3 } else { 0 };
-    // The scheduler has at least four lines, whatever regions would like.
+    // Reserve four lines for the scheduler panel, however many regions there are.
     let taken = 3 + stores + 2 + clients + 6 + 1;
     let space = usize::from(area.height.saturating_sub(taken));
     let bands = Bands::new(picture, inner.saturating_sub(NAME_WIDTH), space);
@@ -140,7 +139,7 @@ fn store_lines(picture: &Picture, width: usize) -> Vec<Line<'static>> {
         picture.stores.iter().map(|store| count(picture, store.id)).max().unwrap_or(0).max(1)
     };
     let (leaders_most, replicas_most) = (most(Picture::leaders), most(Picture::replicas));
-    // Name and state, two words, two numbers.
+    // Leave room for the name, the state and two labelled counts.
     let bar_width = width.saturating_sub(NAME_WIDTH + 14 + 2 * 14) / 2;
     let line = |store: &Store| {
         let colour = colour(picture, store.id);
@@ -163,7 +162,7 @@ fn name(picture: &Picture, store: u64) -> Span<'static> {
     Span::styled(format!("{text:<NAME_WIDTH$}"), Style::new().fg(colour(picture, store)))
 }
 
-/// A bar of eighths.
+/// Draws a bar with a resolution of an eighth of a column.
 fn bar(count: usize, most: usize, width: usize) -> String {
     const PARTS: [&str; 8] = ["", "▏", "▎", "▍", "▌", "▋", "▊", "▉"];
     let eighths = count * width * 8 / most.max(1);
@@ -173,7 +172,7 @@ fn bar(count: usize, most: usize, width: usize) -> String {
 
 // ---- Regions ----------------------------------------------------------------------------------------
 
-/// How regions are laid out: bands of so many, each with a line for every store.
+/// The layout of the region panel: bands of `per_band` regions, each with one line per store.
 struct Bands {
     regions: usize,
     stores: usize,
@@ -188,7 +187,7 @@ impl Bands {
         let (regions, stores) = (picture.regions.len(), picture.stores.len());
         let region_width = (width / regions.max(1)).clamp(1, REGION_WIDTH_MAX);
         let per_band = (width / region_width).max(1);
-        // A band is as high as there are stores, with an empty line before the next.
+        // A band has one line per store, and a blank line before the next band.
         let fitting = ((height + 1) / (stores + 1)).max(1);
         let bands = regions.div_ceil(per_band).clamp(1, fitting);
         Bands { regions, stores, region_width, per_band, bands }
@@ -233,7 +232,7 @@ impl Bands {
             Some(Kind::Lost) => ("×", Style::new().fg(Color::Red)),
             None => ("·", Style::new().fg(Color::DarkGray)),
         };
-        // Where there is room, regions are parted.
+        // Leave a gap between regions if there is room.
         let gap = usize::from(self.region_width > 1);
         let wide = match symbol {
             "·" => symbol.to_string() + &" ".repeat(self.region_width - 1 - gap),
@@ -245,7 +244,7 @@ impl Bands {
 
 // ---- The scheduler ----------------------------------------------------------------------------------
 
-/// What runs takes half of the lines at most, what balancers say comes next, what was done fills the rest.
+/// Lists running operators (at most half of the lines), then balancer decisions, then finished operators.
 fn scheduler_lines(picture: &Picture, height: usize) -> Vec<Line<'static>> {
     let mut lines: Vec<Line> = Vec::new();
     let running = picture.operators.len();
@@ -315,7 +314,7 @@ fn count_line(count: &Count, width: usize) -> Line<'static> {
     ])
 }
 
-/// Rates as heights.
+/// Draws the rates as a sparkline.
 fn sparks(rates: &[u64]) -> String {
     let most = rates.iter().max().copied().unwrap_or(0).max(1);
     let level = |rate: &u64| LEVELS[usize::try_from(rate * 8 / most).unwrap_or(8)];
@@ -324,7 +323,7 @@ fn sparks(rates: &[u64]) -> String {
 
 // ---- As text ----------------------------------------------------------------------------------------
 
-/// The scene in one line, for what is no terminal.
+/// Renders the scene as one line, for plain output.
 pub(super) fn line(scene: &Scene) -> String {
     let picture = &scene.picture;
     let store = |store: &Store| {

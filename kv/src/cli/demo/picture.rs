@@ -1,7 +1,7 @@
-//! What the scheduler says of its cluster at one moment: stores, regions, what it does and why.
+//! The cluster's state as the scheduler reports it: stores, regions, operators and balancer decisions.
 //!
-//! Nothing else comes into it: a demo shows what anybody can ask for. Stores and regions are two answers; how much a
-//! store holds and leads is counted from the regions, so that a picture never contradicts itself.
+//! A demo uses only the public API. Stores and regions come from separate requests, so each store's replica and leader
+//! counts are derived from the regions, which keeps the display consistent.
 
 use serde_json::{Value, json};
 use skerry_raftstore::time::{Clock, SystemClock};
@@ -9,20 +9,19 @@ use skerry_raftstore::time::{Clock, SystemClock};
 use super::super::http::Http;
 use crate::error::Result;
 
-/// Ended operators are shown for so long, and no more of them than fit anywhere.
+/// How long finished operators are shown, and (below) how many at most.
 const ENDED_SECONDS: u64 = 20;
 const ENDED_MAX: usize = 32;
 
-/// See the module.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct Picture {
-    /// By id.
+    /// Sorted by id.
     pub(super) stores: Vec<Store>,
-    /// By key.
+    /// Sorted by key.
     pub(super) regions: Vec<Region>,
-    /// That run.
+    /// Running operators.
     pub(super) operators: Vec<Operator>,
-    /// That have ended, the newest first.
+    /// Finished operators, the newest first.
     pub(super) ended: Vec<Operator>,
     /// What each balancer decided last.
     pub(super) balancers: Vec<Balancer>,
@@ -46,7 +45,7 @@ pub(super) struct Region {
     pub(super) version: u64,
     /// The store that leads it.
     pub(super) leader: Option<u64>,
-    /// By store.
+    /// Sorted by store.
     pub(super) replicas: Vec<Replica>,
 }
 
@@ -56,7 +55,6 @@ pub(super) struct Replica {
     pub(super) kind: Kind,
 }
 
-/// How a replica stands.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Kind {
     Leader,
@@ -74,7 +72,7 @@ pub(super) struct Operator {
     pub(super) why: String,
     pub(super) steps: Vec<String>,
     pub(super) done: usize,
-    /// If it is over.
+    /// The outcome, once finished.
     pub(super) ending: Option<String>,
 }
 
@@ -82,7 +80,7 @@ pub(super) struct Operator {
 pub(super) struct Balancer {
     pub(super) name: String,
     pub(super) summary: String,
-    /// The first thing that stood in the way.
+    /// The first reason that blocked the balancer.
     pub(super) obstacle: Option<String>,
 }
 
@@ -108,7 +106,7 @@ impl Picture {
         Ok(picture)
     }
 
-    /// A replica on a store that is silent follows nobody, whether its leader has noticed or not.
+    /// Marks replicas on disconnected stores as lost, even if their leaders have not noticed yet.
     pub(super) fn mark_lost(&mut self) {
         let is_silent = |store: &&Store| ["Disconnected", "Down"].contains(&&store.state[..]);
         let silent: Vec<u64> = self.stores.iter().filter(is_silent).map(|it| it.id).collect();
@@ -129,12 +127,11 @@ impl Picture {
         self.regions.iter().filter(|region| region.replica(store).is_some()).count()
     }
 
-    /// The stores that speak.
     pub(super) fn up(&self) -> impl Iterator<Item = &Store> {
         self.stores.iter().filter(|store| store.state == "Up")
     }
 
-    /// Regions that have a leader and exactly so many replicas, all of which follow.
+    /// Counts the regions that have a leader and exactly `replicas` replicas, all caught up.
     pub(super) fn whole(&self, replicas: usize) -> usize {
         let is_well = |replica: &Replica| matches!(replica.kind, Kind::Leader | Kind::Follower);
         let is_whole = |region: &&Region| {
@@ -145,14 +142,13 @@ impl Picture {
         self.regions.iter().filter(is_whole).count()
     }
 
-    /// The difference between the store that speaks and has most of something, and the one that has least.
+    /// Returns the difference between the highest and lowest `count` among the stores that are up.
     pub(super) fn unevenness(&self, count: impl Fn(&Picture, u64) -> usize) -> usize {
         let counts: Vec<usize> = self.up().map(|store| count(self, store.id)).collect();
         let most = counts.iter().max().copied().unwrap_or(0);
         most - counts.iter().min().copied().unwrap_or(0)
     }
 
-    /// Stores and regions, for programs.
     pub(super) fn json(&self) -> Value {
         let store = |store: &Store| {
             json!({
@@ -175,13 +171,12 @@ impl Picture {
 }
 
 impl Region {
-    /// Its replica on a store.
     pub(super) fn replica(&self, store: u64) -> Option<&Replica> {
         self.replicas.iter().find(|replica| replica.store == store)
     }
 }
 
-// ---- Reading answers --------------------------------------------------------------------------------
+// ---- Parsing responses ------------------------------------------------------------------------------
 
 fn list<T>(value: &Value, read: impl Fn(&Value) -> T) -> Vec<T> {
     value.as_array().into_iter().flatten().map(read).collect()

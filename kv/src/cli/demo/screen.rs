@@ -1,6 +1,6 @@
-//! Where a demo is shown: a terminal that it has for itself, or lines of text.
+//! A demo's output: a full-screen terminal, or lines of text.
 //!
-//! **Invariant.** However the demo ends, the terminal is as it was before: also when it panics.
+//! **Invariant.** The terminal is restored however the demo ends, even on a panic.
 
 use std::io::{IsTerminal, stdout};
 use std::time::Duration;
@@ -12,18 +12,16 @@ use super::super::say;
 use super::frame::{self, Scene};
 use crate::error::{Error, Result};
 
-/// Between two lines of the same act.
+/// Minimum interval between status lines.
 const LINE_INTERVAL: Duration = Duration::from_millis(500);
 
-/// See the module.
 pub(super) enum Screen {
-    /// All of a terminal.
     Terminal(Box<DefaultTerminal>),
-    /// A line when something has changed.
+    /// Prints a line whenever something has changed.
     Lines(Lines),
 }
 
-/// What was said last.
+/// The last output, kept to skip repeats.
 #[derive(Debug, Default)]
 pub(super) struct Lines {
     /// Lines go to stderr, because stdout is for a program.
@@ -34,7 +32,7 @@ pub(super) struct Lines {
 }
 
 impl Screen {
-    /// A terminal if there is one and nobody wants it plain.
+    /// Goes full-screen if stdout is a terminal, unless plain or JSON output was requested.
     pub(super) fn open(is_plain: bool, is_json: bool) -> Result<Screen> {
         if is_plain || is_json || !stdout().is_terminal() {
             return Ok(Screen::Lines(Lines { is_aside: is_json, ..Lines::default() }));
@@ -42,7 +40,6 @@ impl Screen {
         Ok(Screen::Terminal(Box::new(ratatui::try_init().map_err(failed)?)))
     }
 
-    /// Shows a scene.
     pub(super) fn show(&mut self, scene: &Scene) -> Result<()> {
         match self {
             Screen::Terminal(terminal) => {
@@ -84,7 +81,7 @@ impl Lines {
             self.say(&format!("{:>5.1} s  {}", scene.passed.as_secs_f64(), scene.act));
         }
         let line = frame::line(scene);
-        // Behind the time.
+        // Compare without the leading time.
         let (_, news) = line.split_once(" s  ").unwrap_or(("", &line));
         if news != self.line && scene.passed.saturating_sub(self.said_at) >= LINE_INTERVAL {
             self.say(&line);
@@ -101,7 +98,7 @@ impl Lines {
     }
 }
 
-/// In this mode an interrupt is a key like others.
+/// In raw mode, Ctrl-C arrives as a key rather than a signal.
 fn ends(key: KeyEvent) -> bool {
     let is_interrupt = key.modifiers.contains(KeyModifiers::CONTROL)
         && matches!(key.code, KeyCode::Char('c') | KeyCode::Char('d'));

@@ -1,11 +1,9 @@
-//! `skerry demo split`: clients write ever new keys, and few regions become many.
+//! `skerry demo split`: clients keep writing new keys, and a few regions become many.
 //!
-//! 1. A scheduler and some stores start: one region, and a second for keys that nobody uses, with replicas on three of
-//!    them.
-//! 2. Clients write. A region that has grown beyond its size is cut in two by its leader, which asks the scheduler for
-//!    ids; the scheduler spreads the parts and their leaders.
-//! 3. When there are eight regions for every store the clients stop, the scheduler comes to rest, and every pair that
-//!    was acknowledged is read back.
+//! 1. The cluster starts with one region, plus one above all keys in use, each with three replicas.
+//! 2. Clients write. When a region outgrows its size limit, its leader gets ids from the scheduler and splits it. The
+//!    scheduler balances the new regions and their leaders.
+//! 3. At eight regions per store the clients stop, every acknowledged write is read back, and the scheduler settles.
 
 use std::time::Duration;
 
@@ -14,7 +12,7 @@ use super::crowd::Habit;
 use super::director::{Director, Stop};
 use super::picture::Picture;
 
-/// Regions are cut at a two-hundredth of their usual size.
+/// Regions split at a two-hundredth of their usual size.
 pub(super) const CONFIG: &str = r#"
 [raftstore]
 split-check-size = "64KiB"
@@ -22,7 +20,7 @@ split-size = "320KiB"
 region-size-max = "448KiB"
 "#;
 
-/// Regions for every store, and then it has been seen.
+/// The clients stop at this count.
 const REGIONS_PER_STORE: usize = 8;
 
 const HABIT: Habit =

@@ -1,10 +1,10 @@
 //! The cluster of a demo: a scheduler and stores, each a process of its own, with their data in one scratch directory.
 //!
-//! Processes, because stores of a demo are killed as `kill -9` does it. They are this very binary, in process groups of
-//! their own: an interrupt from the terminal is for the demo, which then ends them. What they log goes to files in
-//! the scratch directory; its end is shown if one of them dies unasked.
+//! Separate processes let a demo kill a store with SIGKILL. They run this same binary, each in its own process group,
+//! so Ctrl-C reaches only the demo, which then stops them. Their logs go to the scratch directory; the last line is
+//! shown if a process dies unexpectedly.
 //!
-//! **Invariant.** Dropping the stage ends every process and removes the directory.
+//! **Invariant.** Dropping [`DemoCluster`] kills every process and removes the directory.
 
 use std::fs::File;
 use std::net::TcpListener;
@@ -16,8 +16,7 @@ use tempfile::TempDir;
 
 use crate::error::{Error, Result};
 
-/// Where free ports are looked for: below those that outgoing connections take, so that a store that was killed finds
-/// its own again.
+/// The range searched for free ports: below the ephemeral ports, so a killed store can bind its port again.
 const FIRST_PORT: u16 = 10_000;
 const LAST_PORT: u16 = 20_000;
 
@@ -43,7 +42,7 @@ impl Stage {
     pub(super) fn start(stores: u16, config: &str) -> Result<Stage> {
         let scratch = tempfile::Builder::new().prefix("skerry-demo-").tempdir().map_err(failed)?;
         std::fs::write(scratch.path().join("skerry.toml"), config).map_err(failed)?;
-        // Demos that run side by side begin their search apart from each other.
+        // Concurrent demos start searching at different ports.
         let spread = (std::process::id() % 500) as u16 * 16;
         let mut stage = Stage {
             scheduler: Actor::new("scheduler", String::new()),
@@ -61,7 +60,7 @@ impl Stage {
         Ok(stage)
     }
 
-    /// One more store joins; answers its address.
+    /// Starts another store and returns its address.
     pub(super) fn add_store(&mut self) -> Result<String> {
         let (address, status) = (self.free_address()?, self.free_address()?);
         let mut store = Actor::new(&format!("store-{}", self.stores.len() + 1), address.clone());
@@ -74,12 +73,12 @@ impl Stage {
         Ok(address)
     }
 
-    /// Kills the store at an address, unasked and at once.
+    /// Kills the store at `address` with SIGKILL.
     pub(super) fn kill(&mut self, address: &str) {
         self.stores.iter_mut().filter(|store| store.address == address).for_each(Actor::end);
     }
 
-    /// Starts it again, with what it had on disk.
+    /// Restarts a killed store on its data.
     pub(super) fn revive(&mut self, address: &str) -> Result<()> {
         let scratch = self.scratch.path();
         let mut killed = self.stores.iter_mut().filter(|store| store.address == address);
@@ -91,7 +90,7 @@ impl Stage {
         &self.scheduler.address
     }
 
-    /// Fails if a process has ended that nobody killed.
+    /// Fails if a process has exited unexpectedly.
     pub(super) fn check(&mut self) -> Result<()> {
         let scratch = self.scratch.path();
         for actor in self.stores.iter_mut().chain([&mut self.scheduler]) {
@@ -147,7 +146,7 @@ impl Actor {
 
     fn end(&mut self) {
         if let Some(mut child) = self.child.take() {
-            // It may have ended by itself; then there is nothing to kill.
+            // The process may have exited already.
             let _ = child.kill();
             let _ = child.wait();
         }

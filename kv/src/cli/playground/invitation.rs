@@ -1,4 +1,4 @@
-//! What a playground says when it is ready: the line that programs wait for, and three commands for people.
+//! The playground's startup banner: the `Ready:` line that programs wait for, and three example commands.
 
 use std::path::{Path, PathBuf};
 
@@ -7,10 +7,10 @@ use crate::cli::ready_file::quoted;
 use crate::config::Config;
 use crate::config::address::port_of;
 
-/// Of a playground of these stores, whose data is in `data`. That is gone with it if `is_ephemeral`.
+/// Returns the banner. `is_ephemeral` means that `data` is removed on exit.
 pub(super) fn invitation(stores: &[Config], data: &Path, is_ephemeral: bool) -> String {
     let binary = std::env::current_exe().unwrap_or_else(|_| PathBuf::from("skerry"));
-    // Both whole, because the other terminal may stand in another directory.
+    // Use absolute paths: the commands may be pasted in another working directory.
     let binary = quoted(&binary.display().to_string());
     let scheduler = stores[0].scheduler.advertised();
     let ctl = match scheduler == DEFAULT_SCHEDULER {
@@ -35,7 +35,7 @@ pub(super) fn invitation(stores: &[Config], data: &Path, is_ephemeral: bool) -> 
     )
 }
 
-/// The first by its address, the others by theirs unless they are on the ports behind it.
+/// Lists the stores' addresses, abbreviated if their ports are consecutive.
 fn of_stores(stores: &[Config]) -> String {
     let addresses: Vec<&str> = stores.iter().map(|config| config.server.advertised()).collect();
     let ports = addresses.iter().map(|address| u32::from(port_of(address)));

@@ -1,9 +1,9 @@
 //! What a playground starts: how many stores, on which ports, with which settings.
 //!
-//! * Store 2 listens one port above store 1, and so on; `--port-offset` moves all. Port 0 is any free one, for each
-//!   store its own.
-//! * A directory keeps the number of its stores: they are as many as it has unless more are asked for. Fewer are
-//!   refused, because regions have replicas on all.
+//! * Store 2 listens one port above store 1, and so on; `--port-offset` shifts all ports. With port 0, each store picks
+//!   a free port.
+//! * An existing data directory keeps its store count unless more stores are requested. Fewer are refused, because all
+//!   of them hold replicas.
 
 use std::path::Path;
 
@@ -18,14 +18,12 @@ use crate::logging::LogLevel;
 use crate::node::Mode;
 use crate::storage::ApiVersion;
 
-/// Stores of a new playground, if nothing is said about it.
+/// Default number of stores in a new playground.
 const STORES: u16 = 3;
-/// The most that may be asked for.
 pub(super) const STORES_MAX: u16 = 9;
 
-/// What is to be started.
 pub(super) struct Plan {
-    /// Of each store; the first has the scheduler's too.
+    /// One per store; the first also configures the scheduler.
     pub(super) stores: Vec<Config>,
     pub(super) mode: Mode,
     /// The API version that was asked for.
@@ -33,7 +31,7 @@ pub(super) struct Plan {
 }
 
 impl Plan {
-    /// Of a playground whose data is in `data`, or in the directory that the configuration names.
+    /// `data` overrides the configured data directory.
     pub(super) fn of(arguments: &Arguments, data: Option<&Path>) -> Result<Plan> {
         let (config, wanted) = configured(arguments)?;
         let data = data.unwrap_or(Path::new(&config.storage.data_dir));
@@ -45,7 +43,7 @@ impl Plan {
         Ok(Plan { stores: stores.collect::<Result<Vec<Config>>>()?, mode, wanted })
     }
 
-    /// Of the first store, and of the scheduler.
+    /// The configuration of the first store and the scheduler.
     pub(super) fn first(&self) -> &Config {
         &self.stores[0]
     }
@@ -56,7 +54,7 @@ pub(super) fn directory_name(number: usize) -> String {
     format!("store-{number}")
 }
 
-/// How many stores there are to be.
+/// Returns the number of stores to start.
 fn count(asked: Option<u16>, data: &Path) -> Result<u16> {
     let is_there = |number: &u16| data.join(directory_name(usize::from(*number))).exists();
     let present = (1..=STORES_MAX).rev().find(is_there).unwrap_or(0);
@@ -72,7 +70,7 @@ fn count(asked: Option<u16>, data: &Path) -> Result<u16> {
     }
 }
 
-/// The configuration of a store, from that of the first.
+/// Derives a store's configuration from the first store's.
 fn store_config(first: &Config, number: u16) -> Result<Config> {
     let mut config = first.clone();
     config.server.addr = shift(&config.server.addr, number)?;
@@ -89,15 +87,15 @@ fn configured(arguments: &Arguments) -> Result<(Config, Option<ApiVersion>)> {
     let wanted = wanted_version(&mut loaded, arguments.api_version);
     let mut config = loaded.config;
     if !loaded.given.contains("log.level") {
-        // The terminal belongs to the one who plays.
+        // Keep the user's terminal quiet.
         config.log.level = LogLevel::Warn;
     }
     if !loaded.given.contains("storage.disk-reserve-size") {
-        // All its stores would keep one on the same disk, which belongs to the one who plays.
+        // Otherwise every store would reserve space on the user's one disk.
         config.storage.disk_reserve_size = ByteSize(0);
     }
     if !loaded.given.contains("storage.disk-free-min") {
-        // Laptops and runners of CI often have only a few gibibytes left, and a playground has little to compact.
+        // Laptops and CI runners often have only a few GiB free, and a playground has little to compact.
         config.storage.disk_free_min = ByteSize::mib(512);
     }
     let addresses = [
@@ -109,7 +107,7 @@ fn configured(arguments: &Arguments) -> Result<(Config, Option<ApiVersion>)> {
         if arguments.any_port && !loaded.given.contains(key) {
             *address = format!("{}:0", host_of(address));
         }
-        // Others are to come in, so it must not be the loopback interface.
+        // Remote clients cannot reach loopback, so listen on all interfaces.
         let is_open = arguments.advertise_host.as_ref().is_some_and(|host| !is_loopback(host));
         if is_open && !loaded.given.contains(key) {
             *address = format!("0.0.0.0:{}", port_of(address));
@@ -144,7 +142,7 @@ pub(super) fn shifted(mut config: Config, offset: u16) -> Result<Config> {
     Ok(config)
 }
 
-/// The address so many ports further on. Any port stays any.
+/// Adds `offset` to the port. Port 0 stays 0.
 fn shift(address: &str, offset: u16) -> Result<String> {
     let port = match port_of(address) {
         0 => 0,

@@ -1,19 +1,19 @@
-//! By which host others reach a playground that listens on every interface, as one in a container does.
+//! Finds the host to advertise for a playground that listens on all interfaces, as in a container.
 //!
-//! Clients dial the addresses that the scheduler names, so those must lead to it from where the clients are. A
-//! container does not know its address before it runs: its image says `auto`.
+//! Clients dial the addresses that the scheduler returns, so those must be reachable from outside. A container does not
+//! know its address in advance, so its image passes `auto`.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
 
 use crate::error::{Error, Result};
 
-/// What stands for the machine's own address.
+/// Stands for the machine's own address.
 const AUTO: &str = "auto";
 
-/// An address that is reserved for documents: where it would be decides by which interface one leaves this machine.
+/// An address reserved for documentation. The route to it identifies the outbound interface.
 const ELSEWHERE: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1)), 9);
 
-/// The host that `--advertise-host` means.
+/// Resolves the value of `--advertise-host`.
 pub(super) fn host(said: &str) -> Result<String> {
     if said != AUTO {
         return Ok(said.to_string());
@@ -26,7 +26,7 @@ pub(super) fn host(said: &str) -> Result<String> {
     Ok(own.to_string())
 }
 
-/// The address by which this machine reaches others. Nothing is sent.
+/// Returns the address of the outbound interface. Sends no packets.
 fn own_address() -> std::io::Result<IpAddr> {
     let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))?;
     socket.connect(ELSEWHERE)?;

@@ -1,7 +1,7 @@
-//! Waits until a playground is what was asked for: every region has its replicas and a leader.
+//! Waits until every region of a playground has its replicas and a leader.
 //!
-//! The scheduler is asked what it knows, again and again. If it takes longer than a person expects, a line on stderr
-//! says what is missing, and why if it is the disk: a store that is nearly full is given no replicas.
+//! Polls the scheduler. If that takes long, a line on stderr says what is missing, and whether the disk is the cause: a
+//! nearly full store gets no replicas.
 
 use std::path::Path;
 use std::time::Duration;
@@ -17,15 +17,14 @@ use crate::metrics::Metrics;
 use crate::net::SchedulerClient;
 use crate::storage::ApiVersion;
 
-/// Between two questions.
+/// Polling interval.
 const PAUSE: Duration = Duration::from_millis(5);
-/// Questions between two lines on stderr: one every five seconds.
+/// Polls between lines on stderr: one line every five seconds.
 const QUESTIONS_PER_LINE: u32 = 1_000;
 /// More regions than a playground will have.
 const REGIONS_MAX: i32 = 1 << 20;
 
-/// Returns when every region has a leader and as many replicas as are wanted and as there are `stores` for. They
-/// keep their files in `data`.
+/// Waits until every region has a leader and the configured number of replicas, capped at `stores`.
 pub(super) async fn until_ready(
     config: &Config,
     stores: usize,
@@ -42,7 +41,7 @@ pub(super) async fn until_ready(
         let regions = scheduler.patiently(logger, || scheduler.regions(b"", REGIONS_MAX)).await;
         let missing = match regions {
             Ok(regions) => missing(&regions, version, replicas),
-            // It has no region yet.
+            // The scheduler has no region yet.
             Err(failure) => Some(failure.to_string()),
         };
         let Some(missing) = missing else { return Ok(()) };
@@ -54,7 +53,7 @@ pub(super) async fn until_ready(
     }
 }
 
-/// What is still missing, in words.
+/// Describes what is still missing, if anything.
 fn missing(regions: &[pdpb::Region], version: ApiVersion, replicas: usize) -> Option<String> {
     let (count, wanted) = (regions.len(), version.region_count());
     if count < wanted {
@@ -68,7 +67,7 @@ fn missing(regions: &[pdpb::Region], version: ApiVersion, replicas: usize) -> Op
     })
 }
 
-/// Why replicas may be missing, in words, if the disk is nearly full.
+/// Returns a hint if the disk is nearly full.
 fn full_disk(data: &Path, config: &Config) -> Option<String> {
     let free = Disk::of(data).ok()?.free;
     (free < config.storage.disk_free_min.bytes()).then(|| {

@@ -1,4 +1,4 @@
-//! Clients that write while something happens, and what they saw of it.
+//! Background clients that write during an event, and the latencies they record.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -13,11 +13,10 @@ use crate::cli::bench::keys::{Dice, key_at, key_bytes, value_bytes};
 use crate::cli::bench::target::Target;
 use crate::error::{Error, Result};
 
-/// Keys that are written.
+/// Number of distinct keys written.
 const KEYS: u64 = 100_000;
-/// Bytes of a value.
 const VALUE_BYTES: usize = 100;
-/// Width of a point of the rate over time.
+/// Time resolution of the throughput series.
 const BUCKET: Duration = Duration::from_millis(100);
 
 /// One operation.
@@ -29,14 +28,13 @@ struct Seen {
     is_done: bool,
 }
 
-/// Clients under way.
 pub(super) struct Background {
     clients: JoinSet<Vec<Seen>>,
     is_over: Arc<AtomicBool>,
 }
 
 impl Background {
-    /// So many begin to put random keys, one after the other.
+    /// Starts closed-loop clients that put random keys.
     pub(super) fn start(target: &Arc<Target>, clients: u16) -> Background {
         let is_over = Arc::new(AtomicBool::new(false));
         let mut tasks = JoinSet::new();
@@ -105,12 +103,12 @@ impl Witness {
         self.seen.iter().filter(|it| !it.is_done).count()
     }
 
-    /// Operations a second over time, with seconds counted from `zero`.
+    /// Operations per second over time, with seconds counted from `zero`.
     pub(super) fn rates(&self, zero: Duration) -> Vec<(f64, f64)> {
         let ends = || self.seen.iter().filter(|it| it.is_done).map(|it| it.began + it.took);
         let (Some(first), Some(last)) = (ends().min(), ends().max()) else { return Vec::new() };
         let place = |at: Duration| ((at - first).as_nanos() / BUCKET.as_nanos()) as usize;
-        // The last bucket is not a whole one.
+        // Drop the last, partial bucket.
         let mut counts = vec![0_u64; place(last)];
         for end in ends() {
             if let Some(count) = counts.get_mut(place(end)) {
@@ -126,8 +124,8 @@ impl Witness {
     }
 }
 
-/// One put in the middle of each of `parts` equal parts of all keys, all at the same time. Answers how long each took,
-/// repetitions included.
+/// Divides the key space into `parts` equal parts and concurrently puts a key in the middle of each. Returns the
+/// latencies, including retries.
 pub(super) async fn put_everywhere(target: &Arc<Target>, parts: u64) -> Result<Vec<Duration>> {
     let clock = SystemClock;
     let began = clock.monotonic();

@@ -1,7 +1,7 @@
-//! The store that leads most is killed. From that moment a put is tried in every region until it is accepted; the
-//! longest of them is the failover. Meanwhile other clients write, for the picture.
+//! Kills the store with the most leaders, then retries a put in every region until it succeeds. The slowest put gives
+//! the failover time. Background clients record throughput for the chart.
 //!
-//! Between trials the store is started again, and everything is whole before the next.
+//! Between trials the store is restarted and the cluster recovers fully.
 
 use std::collections::BTreeMap;
 
@@ -17,7 +17,7 @@ use crate::error::{Error, Result};
 use crate::metrics::Metrics;
 use crate::net::SchedulerClient;
 
-/// More regions than are ever looked at.
+/// High enough to list all regions.
 const REGIONS_MAX: i32 = 1 << 20;
 
 pub(super) async fn play(scene: &mut Scene<'_>, report: &mut Report) -> Result<()> {
@@ -51,7 +51,7 @@ pub(super) async fn play(scene: &mut Scene<'_>, report: &mut Report) -> Result<(
     Ok(())
 }
 
-/// The server that leads most.
+/// Returns the name of the server with the most leaders.
 async fn leading(scene: &Scene<'_>) -> Result<String> {
     let addresses = scene.servers.addresses();
     if scene.arguments.target == System::Etcd {
@@ -64,7 +64,7 @@ async fn leading(scene: &Scene<'_>) -> Result<String> {
     found.ok_or_else(|| Error::Startup(format!("the store at {address} was not started here")))
 }
 
-/// The store that leads most of the regions in which clients write: its number and its address.
+/// Returns the id and address of the store that leads the most regions with benchmark keys.
 pub(super) async fn leading_store(
     schedulers: &[String],
     cluster: &Cluster,

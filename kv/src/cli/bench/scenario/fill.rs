@@ -1,5 +1,5 @@
-//! One store has data; two empty stores join it, and every region gets a replica on both, through snapshots. Beside
-//! it, what the disk takes when the same bytes are simply written and synced.
+//! Two empty stores join one that has data, and receive every region through snapshots. The baseline is the disk's rate
+//! when the same number of bytes is simply written and synced.
 
 use std::io::Write as _;
 use std::sync::Arc;
@@ -15,14 +15,13 @@ use crate::cli::bench::servers::is_whole;
 use crate::cli::bench::{Shape, load};
 use crate::error::{Error, Result};
 
-/// Bytes of a value.
 const VALUE_BYTES: usize = 4 << 10;
 const KEY_BYTES: usize = 21;
-/// Between two looks.
+/// Polling interval.
 const PAUSE: Duration = Duration::from_millis(50);
-/// How long they may take.
+/// Timeout for filling the stores.
 const TIME_MAX: Duration = Duration::from_secs(600);
-/// How much is written at a time in the reference.
+/// Size of each write of the baseline.
 const CHUNK: usize = 1 << 20;
 
 pub(super) async fn play(scene: &mut Scene<'_>, report: &mut Report) -> Result<()> {
@@ -72,7 +71,7 @@ pub(super) async fn play(scene: &mut Scene<'_>, report: &mut Report) -> Result<(
     Ok(())
 }
 
-/// MiB a second of one file that is written and synced.
+/// Returns the rate of writing and syncing one file, in MiB/s.
 fn disk_rate(scene: &Scene<'_>, bytes: u64) -> Result<f64> {
     let clock = SystemClock;
     let path = scene.servers.directory().join("reference");
@@ -80,7 +79,7 @@ fn disk_rate(scene: &Scene<'_>, bytes: u64) -> Result<f64> {
     let mut written = || -> std::io::Result<()> {
         let mut file = std::fs::File::create(&path)?;
         for number in 0..bytes / CHUNK as u64 {
-            // No two chunks are alike, so that nobody below us can write one for all.
+            // Make each chunk unique, so the storage cannot deduplicate them.
             chunk[..8].copy_from_slice(&number.to_le_bytes());
             file.write_all(&chunk)?;
         }
@@ -89,7 +88,7 @@ fn disk_rate(scene: &Scene<'_>, bytes: u64) -> Result<f64> {
     let began = clock.monotonic();
     written().map_err(|error| Error::Startup(format!("the disk takes no file: {error}")))?;
     let took = (clock.monotonic() - began).as_secs_f64();
-    // What cannot be removed now goes with the directory.
+    // If this fails, the file is removed with the directory.
     let _ = std::fs::remove_file(&path);
     Ok(bytes as f64 / took / f64::from(1 << 20))
 }

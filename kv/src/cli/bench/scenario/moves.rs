@@ -1,5 +1,5 @@
-//! What clients feel when regions change under them: leaders that go away, a region that is cut, once or into many. All
-//! beside the longest operation of an equally long while in which nothing happened.
+//! Client latency during leader eviction and region splits, compared with the worst latency of an equally long quiet
+//! period.
 
 use std::time::Duration;
 
@@ -14,16 +14,16 @@ use crate::cli::bench::regions;
 use crate::cli::http::Http;
 use crate::error::{Error, Result};
 
-/// How long after a cut its effects are looked for.
+/// How long latency is observed after a split.
 const AFTER_CUT: Duration = Duration::from_millis(500);
-/// Between two looks.
+/// Polling interval.
 const PAUSE: Duration = Duration::from_millis(10);
-/// Cuts for each trial: one shows nothing of how often it goes badly.
+/// Splits per trial: a single one would not show how often a split is slow.
 const CUTS: u32 = 10;
-/// How long leaders may take to go.
+/// Timeout for evicting the leaders.
 const LEAVE_TIME_MAX: Duration = Duration::from_secs(60);
 
-/// A store is asked to lead nothing, as before it is stopped for maintenance.
+/// Evicts all leaders from a store, as before maintenance.
 pub(super) async fn evict(scene: &mut Scene<'_>, report: &mut Report) -> Result<()> {
     let (clock, watched) = (SystemClock, scene.watched());
     let schedulers = scene.servers.addresses();
@@ -66,7 +66,7 @@ async fn leads(http: &Http, store: u64) -> Result<bool> {
     Ok(all.any(|region| region["leader"]["store_id"].as_u64() == Some(store)))
 }
 
-/// Regions that all write to are cut, one after the other.
+/// Splits regions under write load, one at a time.
 pub(super) async fn split(scene: &mut Scene<'_>, report: &mut Report) -> Result<()> {
     let (clock, watched) = (SystemClock, scene.watched());
     let http = Http::new(scene.servers.addresses());
@@ -76,7 +76,7 @@ pub(super) async fn split(scene: &mut Scene<'_>, report: &mut Report) -> Result<
     let mut cuts = Vec::new();
     let count = CUTS * scene.arguments.trials;
     for number in 1..=count {
-        // Never twice at the same place, and mostly in large regions.
+        // Golden-ratio steps never repeat a split point, and mostly land in large regions.
         let place = (f64::from(number) * 0.618_034).fract();
         let key: String =
             cluster.boundary(&key_at(place)).iter().map(|byte| format!("{byte:02X}")).collect();
@@ -103,7 +103,7 @@ pub(super) async fn split(scene: &mut Scene<'_>, report: &mut Report) -> Result<
     Ok(())
 }
 
-/// One region that all write to is cut into many at once; until each of them has its replicas and a leader.
+/// Splits one region under write load into many, and times how long until each has its replicas and a leader.
 pub(super) async fn cut(scene: &mut Scene<'_>, report: &mut Report) -> Result<()> {
     let (clock, watched) = (SystemClock, scene.watched());
     let (schedulers, count) = (scene.servers.addresses(), scene.arguments.regions);

@@ -1,4 +1,4 @@
-//! What servers cost while nobody asks for anything; and how many timestamps they give while everybody does.
+//! Measures the resource usage of idle servers, and timestamp throughput.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -10,14 +10,14 @@ use tokio::task::JoinSet;
 use super::{Report, Scene};
 use crate::error::Result;
 
-/// Servers are watched once they have written next to nothing for as long: until then leaders and replicas are on their
-/// way.
+/// Measuring starts once the servers have written almost nothing for this long. Until then, leaders and replicas are
+/// still moving.
 const SETTLE: Duration = Duration::from_secs(5);
-/// What is written in that time at rest: stores draw timestamps, so the scheduler saves its limit of them.
+/// Bytes an idle cluster may write in that time: stores fetch timestamps, so the scheduler persists its limit.
 const SETTLED_BYTES: u64 = 40 << 10;
-/// How often that is awaited.
+/// Maximum number of [`SETTLE`] periods to wait.
 const SETTLE_MAX: usize = 36;
-/// Connections of the clients that want timestamps.
+/// Connections shared by the timestamp clients.
 const CONNECTIONS: usize = 4;
 
 pub(super) async fn idle(scene: &mut Scene<'_>, report: &mut Report) -> Result<()> {
@@ -39,7 +39,7 @@ pub(super) async fn idle(scene: &mut Scene<'_>, report: &mut Report) -> Result<(
     Ok(())
 }
 
-/// Clients that each want one timestamp after the other; what is wanted at the same time travels together.
+/// Runs closed-loop clients that request timestamps. Concurrent requests are batched.
 pub(super) async fn timestamps(scene: &mut Scene<'_>, report: &mut Report) -> Result<()> {
     let (clock, watched) = (SystemClock, scene.watched());
     let mut lines = Vec::new();

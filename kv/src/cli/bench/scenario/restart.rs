@@ -1,5 +1,4 @@
-//! A store is killed and started again on its data: how long until it says that it is ready, and until it takes writes
-//! in its regions.
+//! Kills and restarts a store, and measures the time until it reports ready and until its regions accept writes.
 
 use skerry_raftstore::time::{Clock, SystemClock};
 
@@ -7,7 +6,7 @@ use super::clients::put_everywhere;
 use super::{Report, Scene};
 use crate::error::Result;
 
-/// Regions that are written to, at most; of more, these are evenly spread.
+/// Maximum number of regions written to, spread evenly over the key space.
 const PLACES_MAX: u64 = 1_000;
 
 pub(super) async fn play(scene: &mut Scene<'_>, report: &mut Report) -> Result<()> {

@@ -1,10 +1,10 @@
-//! How the servers of each system are called: with everything synced before it is acknowledged, on the loopback.
+//! The command lines of each system's servers. All listen on loopback and sync writes before acknowledging them.
 //!
 //! | system | processes | durability |
 //! | --- | --- | --- |
 //! | Skerry, playground | one | always |
-//! | Skerry, separate | a scheduler, and one a store | always |
-//! | etcd | one a member | always (no `--unsafe-no-fsync`) |
+//! | Skerry, separate | a scheduler, and one per store | always |
+//! | etcd | one per member | always (no `--unsafe-no-fsync`) |
 //! | Redis | one, without replicas | `appendfsync always` |
 
 use std::ffi::OsString;
@@ -15,9 +15,9 @@ use super::{Call, Wanted, free_ports};
 use crate::cli::bench::{BATCH_SIZE_MAX, System};
 use crate::error::{Error, Result};
 
-/// The name of our own scheduler among servers.
+/// The scheduler's name in the list of servers.
 pub(super) const SCHEDULER: &str = "scheduler";
-/// The file that our own servers read their settings from.
+/// The configuration file of Skerry servers.
 const SETTINGS: &str = "settings.toml";
 /// What our own servers print when they are ready.
 const PROMISE: &str = "Ready:";
@@ -96,7 +96,7 @@ fn separate(wanted: &Wanted, directory: &Path) -> Result<Vec<Call>> {
     Ok(calls)
 }
 
-/// One of our own stores.
+/// Returns the command for a Skerry store.
 pub(super) fn store(
     number: u16,
     scheduler: &str,
@@ -133,9 +133,9 @@ fn etcd(wanted: &Wanted, directory: &Path) -> Result<Vec<Call>> {
         words.extend(["--advertise-client-urls", &client].map(OsString::from));
         words.extend(["--listen-peer-urls", &peer].map(OsString::from));
         words.extend(["--initial-advertise-peer-urls", &peer].map(OsString::from));
-        // Without it a run that writes more than two gigabytes would end with its database full.
+        // With the default quota, etcd is full after two gigabytes.
         words.extend(["--quota-backend-bytes", "8589934592"].map(OsString::from));
-        // As many puts in a transaction as a request of ours has; 128 if nobody says.
+        // Allow transactions as large as our batches; the default is 128.
         words.extend(["--max-txn-ops".into(), BATCH_SIZE_MAX.to_string().into()]);
         words.extend(["--logger", "zap", "--log-level", "error"].map(OsString::from));
         words.extend(["--data-dir".into(), directory.join(name(number)).into_os_string()]);
@@ -161,7 +161,7 @@ fn redis(directory: &Path) -> Result<Call> {
     })
 }
 
-/// Refuses with the name of the package if a peer's program is not there.
+/// Fails, naming the package to install, if `program` cannot be run.
 fn installed(program: &str, package: &str) -> Result<()> {
     let mut command = Command::new(program);
     let found = command.arg("--version").stdout(Stdio::null()).stderr(Stdio::null()).status();

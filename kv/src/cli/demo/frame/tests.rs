@@ -1,4 +1,4 @@
-//! Frames as recorded pictures: a script builds a scene and draws it in a terminal of some size.
+//! Golden tests of frames: a script builds a scene and draws it at a given terminal size.
 
 use std::error::Error;
 
@@ -11,7 +11,7 @@ use super::*;
 
 #[derive(goldenscript::Command)]
 enum Command {
-    /// Begins anew.
+    /// Starts a new scene.
     Scene {
         title: String,
         seconds: u64,
@@ -21,18 +21,18 @@ enum Command {
         id: u64,
         state: String,
     },
-    /// A region with replicas on these stores: `1L` leads, `2F` is fed, `3X` is lost.
+    /// A region with replicas on these stores: `1L` leads, `2F` is catching up, `3X` is lost.
     Region {
         id: u64,
         #[arg(many)]
         stores: Vec<String>,
     },
-    /// So many regions with replicas on three of so many stores, in turn.
+    /// `count` regions with three replicas each, placed round-robin on `stores` stores.
     Regions {
         count: u64,
         stores: u64,
     },
-    /// An operator that runs, or has ended.
+    /// A running or finished operator.
     Operator {
         region: u64,
         name: String,
@@ -49,24 +49,24 @@ enum Command {
         #[arg(key)]
         obstacle: Option<String>,
     },
-    /// What clients saw, with these rates.
+    /// Client statistics.
     Clients {
         acknowledged: u64,
         longest: u64,
         #[arg(many)]
         rates: Vec<u64>,
     },
-    /// What was found when all was read back.
+    /// The result of reading all keys back.
     Read {
         keys: usize,
         lost: usize,
     },
-    /// Draws.
+    /// Renders a frame.
     Draw {
         width: u16,
         height: u16,
     },
-    /// Says it in a line.
+    /// Renders a line of text.
     Line,
 }
 
