@@ -1,17 +1,15 @@
-//! What can go wrong in a request or at the start of a process, arranged by who must act.
+//! Errors of requests and of process startup, grouped by the action they call for.
 //!
-//! * **The client redirects**: it asked the wrong store, or its picture of a region is old. Leaves
-//!   as a `region_error`; client libraries look the region up again and repeat.
-//! * **The client waits and repeats**: also a `region_error`.
-//! * **The application changes its request**: it can never succeed as it is. Leaves as the `error`
-//!   text of a raw reply.
-//! * **Nobody knows** ([`Error::Unknown`]): the request may or may not have happened, or may still
-//!   happen. It leaves as a gRPC status and never as a region error, which clients would take as
-//!   proof that nothing happened and repeat a compare-and-swap on.
+//! * **The client redirects**: it asked the wrong store, or its cached region is stale. Sent as a `region_error`;
+//!   client libraries look the region up again and retry.
+//! * **The client waits and retries**: also a `region_error`.
+//! * **The application changes its request**: it can never succeed as it is. Sent as the `error` text of a raw reply.
+//! * **The outcome is unknown** ([`Error::Unknown`]): the request may have taken effect, or may still do so. Sent as a
+//!   gRPC status. Clients would take a region error as proof that nothing happened, and retry a compare-and-swap.
 //! * **The operator acts**: the message is a full sentence for a terminal.
 //!
-//! **Invariant.** Every variant but [`Error::Unknown`] says *certainly not done*. The conversions
-//! to the wire are in this file and nowhere else.
+//! **Invariant.** Every variant but [`Error::Unknown`] means *certainly not done*. All conversions to the wire are in
+//! this file.
 
 use std::sync::Arc;
 
@@ -20,10 +18,9 @@ use skerry_proto::{errorpb, metapb};
 
 use crate::storage::ApiVersion;
 
-/// The result of everything in this crate that can fail.
 pub type Result<T> = std::result::Result<T, Error>;
 
-/// One error of a request or of the process.
+/// An error of a request or of the process.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// Redirect: the request was meant for another store.
@@ -31,16 +28,14 @@ pub enum Error {
     StoreNotMatch {
         /// The store of the request's peer; 0 if the request names none.
         requested: u64,
-        /// The store that was asked.
         actual: u64,
     },
 
     /// Redirect: another replica leads the region.
     #[error("region {region_id} is led by another replica")]
     NotLeader {
-        /// The region.
         region_id: u64,
-        /// Whom to ask instead, if one is known.
+        /// The leader, if known.
         leader: Option<metapb::Peer>,
     },
 
@@ -48,7 +43,7 @@ pub enum Error {
     #[error("region {0} is not on this store")]
     RegionNotFound(u64),
 
-    /// Redirect: the region is here, but as another replica than the request names.
+    /// Redirect: the region is on this store, but its peer id differs from the request's.
     #[error("the request is for peer {requested}, the peer on this store is {actual}")]
     PeerNotMatch {
         /// The peer of the request.
@@ -60,46 +55,45 @@ pub enum Error {
     /// Redirect: the region was split or merged since the client looked it up.
     #[error("the region's version is not that of the request")]
     EpochNotMatch {
-        /// The regions that now cover what the client believed to be one.
+        /// The regions that now cover the requested region's range.
         current: Vec<Arc<metapb::Region>>,
     },
 
     /// Redirect: a key to be read or written, or the start of a range, lies outside the region.
-    /// Never answered for the far end of a range: that is clamped.
+    /// Never returned for the end of a range, which is clamped instead.
     #[error("a key is not in region {}", .region.id)]
     KeyNotInRegion {
-        /// The key in the form in which boundaries are written.
+        /// Encoded like a region boundary.
         key: Bytes,
-        /// The region as it is.
         region: Arc<metapb::Region>,
     },
 
-    /// Repeat: leadership changed since the view was taken on which the request rests.
+    /// Retry: leadership changed after the request's view was taken.
     #[error("the term of the request has passed")]
     StaleCommand,
 
-    /// Repeat soon: the region is between two states, such as two leaders. Not *busy*, which common clients hand
-    /// to the application: they repeat this one by themselves.
+    /// Retry soon: the region is in transition, for example between leaders. Common clients retry this error
+    /// themselves, whereas they pass `ServerIsBusy` on to the application.
     #[error("not now: {0}")]
     NotNow(&'static str),
 
-    /// Repeat later: the request waited for room until its deadline. Common clients hand this to
-    /// the application, so nothing short of the deadline answers it.
+    /// Retry later: the request was queued until its deadline. Common clients pass this on to the application, so it is
+    /// never returned before the deadline.
     #[error("the store is busy: {0}")]
     ServerIsBusy(&'static str),
 
-    /// Repeat later: a disk that would have to take the write is nearly full. Common clients repeat it for as long as
-    /// they repeat anything, then hand it to the application.
+    /// Retry later: a disk that would store the write is nearly full. Common clients retry up to their usual limit,
+    /// then pass the error on to the application.
     #[error(
         "no room on the disk of {}: only what frees space is taken, such as deletes, until there is more",
         named(.stores)
     )]
     DiskFull {
-        /// Whose disks.
+        /// The stores that lack space.
         stores: Vec<u64>,
     },
 
-    /// Repeat later: the store is shutting down and takes nothing new.
+    /// Retry later: the store is shutting down and accepts no new requests.
     #[error("the store is stopping")]
     Stopping,
 
@@ -108,11 +102,9 @@ pub enum Error {
         "a write of {bytes} bytes is over the limit of {bytes_max} bytes (setting storage.entry-size-max)"
     )]
     EntryTooLarge {
-        /// The region of the write.
         region_id: u64,
-        /// Bytes of its keys and values.
+        /// Total size of the keys and values.
         bytes: usize,
-        /// The limit.
         bytes_max: usize,
     },
 
@@ -122,13 +114,12 @@ pub enum Error {
         cluster.client_hint()
     )]
     ApiVersionNotMatch {
-        /// What the request says, for example "API V1".
+        /// The request's version, for example "API V1".
         request: &'static str,
-        /// What the cluster was bootstrapped with.
         cluster: ApiVersion,
     },
 
-    /// Change the request: a key without a single byte.
+    /// Change the request: an empty key.
     #[error("the key is empty: a key must have at least one byte (0-byte keys are refused)")]
     EmptyKey,
 
@@ -137,7 +128,6 @@ pub enum Error {
     KeyTooLong {
         /// Bytes of the key as the client sent it.
         bytes: usize,
-        /// The limit.
         bytes_max: usize,
     },
 
@@ -169,7 +159,7 @@ pub enum Error {
         family: String,
     },
 
-    /// Change the request: TTLs that do not fit the pairs.
+    /// Change the request: the number of TTLs does not match the number of pairs.
     #[error("{ttls} TTLs for {pairs} pairs: give none, one for all, or one for each")]
     TtlCount {
         /// How many TTLs came.
@@ -178,8 +168,8 @@ pub enum Error {
         pairs: usize,
     },
 
-    /// Change the request: an answer so large that it would endanger the store. It is refused and
-    /// not cut, because clients take a short answer as the end of the region.
+    /// Change the request: the response is so large that it would endanger the store. It is not truncated, because
+    /// clients take a short response for the end of the region.
     #[error("the answer would be over {bytes_max} bytes: ask for fewer pairs at a time")]
     ReplyTooLarge {
         /// The limit.
@@ -190,15 +180,15 @@ pub enum Error {
     #[error("checksum algorithm {0} is not known: the only one is 0 (Crc64_Xor)")]
     UnknownAlgorithm(i32),
 
-    /// Change the request: an administrator's command that makes no sense for the region as it is.
+    /// Change the request: an admin command that is invalid in the region's current state.
     #[error("{0}")]
     Admin(String),
 
-    /// Nobody knows: the request was accepted and its end was not seen.
+    /// The request was accepted, but its outcome was not observed.
     #[error("the outcome is unknown: {0}")]
     Unknown(String),
 
-    /// The operator must act, or nobody can (see [`skerry_raftstore::Error`]).
+    /// A storage error that needs the operator, or is unrecoverable (see [`skerry_raftstore::Error`]).
     #[error(transparent)]
     Store(#[from] skerry_raftstore::Error),
 
@@ -207,7 +197,7 @@ pub enum Error {
     Startup(String),
 }
 
-/// How an error leaves the store.
+/// How an error is sent to the client.
 #[derive(Debug)]
 pub enum Leaving {
     /// In the reply's `region_error`.
@@ -242,7 +232,7 @@ impl Error {
         }
     }
 
-    /// The wire form of those errors that make a client redirect, wait or give up on a region.
+    /// Returns the region error, for errors that make a client redirect, wait or give up on a region.
     fn region_error(&self) -> Option<errorpb::Error> {
         let mut wire = errorpb::Error { message: self.to_string(), ..Default::default() };
         match self {
@@ -254,7 +244,7 @@ impl Error {
             &Error::NotLeader { region_id, leader } => {
                 wire.not_leader = Some(errorpb::NotLeader { region_id, leader });
             }
-            // Only the message: clients look the region up again and repeat.
+            // Message only: clients look the region up again and retry.
             Error::NotNow(_) => {}
             &Error::RegionNotFound(region_id) => {
                 wire.region_not_found = Some(errorpb::RegionNotFound { region_id });

@@ -1,16 +1,16 @@
-//! The store that clients speak to: storage, the raw API, the gRPC server, and the binary around them.
+//! The client-facing store: storage, the raw API, the gRPC server, and the binary around them.
 //!
 //! Layer map, from the bottom:
 //!
-//! | module | what it is | may name |
+//! | module | purpose | may depend on |
 //! | --- | --- | --- |
 //! | [`error`] | the one error enum of the crate and its wire forms | `storage` for one type |
 //! | [`storage`] | the seam between requests and regions; the standalone implementation | `error` |
 //! | [`mvcc`] | versions of keys: locks, records, values, and how they are read | `error` |
 //! | [`txn`] | the commands of transactions, as functions of a view | `mvcc`, `storage`, `error` |
-//! | [`gc`] | old versions go: the safe point that is kept, locks that are ended, what is dropped | `txn`, `storage` |
+//! | [`gc`] | garbage collection: safe points, lock resolution, dropping old versions | `txn`, `storage` |
 //! | [`raw`] | the raw API: pairs without transactions | `storage`, `error` |
-//! | [`logging`], [`metrics`] | what the process says about itself | nothing |
+//! | [`logging`], [`metrics`] | logs and Prometheus metrics | nothing |
 //! | [`config`] | one TOML file, one struct | `logging`, limits of `raw` and `storage` |
 //! | [`net`] | the client of the scheduler | `error`, `metrics` |
 //! | [`server`] | gRPC and HTTP: services, limits, status pages | all above |
@@ -18,8 +18,8 @@
 //! | [`embedded`] | the library: a database in this process | all above, and the scheduler |
 //! | [`cli`] | the command line | all above, and the scheduler |
 //!
-//! **Invariant.** tokio, tonic and axum are named in `server`, `net`, `cli` and by the assembly in `node` and
-//! `embedded`, and nowhere else: everything below can run under a simulator.
+//! **Invariant.** Only `server`, `net`, `cli` and the assembly code in `node` and `embedded` use tokio, tonic and axum,
+//! so every layer below them can run in a simulator.
 
 pub mod cli;
 pub mod config;

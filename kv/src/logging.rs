@@ -1,9 +1,8 @@
-//! Structured logs on stderr: one line an event, as text for people or as JSON for machines.
+//! Structured logs on stderr: one line per event, as text or JSON.
 //!
-//! Keys and values of users never reach a log unless the operator asks (`log.redact = false`): whoever
-//! logs one wraps it in [`Redacted`], which prints a question mark. Everything is handed to one
-//! writer thread through a bounded queue; when the terminal is too slow lines are dropped and counted,
-//! a request never waits for a log line.
+//! User keys and values are logged only if the operator sets `log.redact = false`: call sites wrap them in
+//! [`Redacted`], which prints a question mark. Lines go through a bounded queue to one writer thread. If the terminal
+//! is too slow, lines are dropped and counted, so a request never waits for logging.
 
 use std::io::Write;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -14,22 +13,22 @@ use slog::{Drain, KV, Key, Level, Logger, Never, OwnedKVList, Record};
 /// How many lines may wait for the writer thread; above that they are dropped and counted.
 const LINES_WAITING_MAX: usize = 4_096;
 
-/// Whether [`Redacted`] hides. One switch for the process, set once before anything is logged: a store
-/// never shows some users' keys and hides others'.
+/// Whether [`Redacted`] hides its bytes. Process-wide and set once before anything is logged, so it applies to all keys
+/// alike.
 static HIDE: AtomicBool = AtomicBool::new(true);
 
-/// The least important line that is still written.
+/// The lowest severity that is logged.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, clap::ValueEnum)]
 #[serde(rename_all = "lowercase")]
 pub enum LogLevel {
-    /// A human must look.
+    /// Needs an operator's attention.
     Error,
     /// Unexpected, but the process carried on.
     Warn,
     /// Changes of state.
     #[default]
     Info,
-    /// Single messages.
+    /// Individual messages.
     Debug,
 }
 
@@ -44,18 +43,17 @@ impl LogLevel {
     }
 }
 
-/// What a line looks like.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum LogFormat {
     /// Time, level, message, then `key: value` pairs; in colour on a terminal.
     #[default]
     Text,
-    /// One JSON object a line.
+    /// One JSON object per line.
     Json,
 }
 
-/// What `[log]` in the configuration says.
+/// The `[log]` section of the configuration.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case", deny_unknown_fields, default)]
 pub struct LogConfig {
@@ -73,15 +71,14 @@ impl Default for LogConfig {
     }
 }
 
-/// The logger and what keeps its writer alive. Dropping it writes out every waiting line.
+/// The logger and the guard of its writer thread. Dropping it flushes all queued lines.
 pub struct Logging {
-    /// Hand clones of this to whoever logs.
     pub logger: Logger,
     // Dropped last: joins the writer thread after it has emptied its queue.
     _writer: slog_async::AsyncGuard,
 }
 
-/// Starts logging to stderr as `config` says. Once a process, before anything else is started.
+/// Starts logging to stderr. Call once per process, before starting anything else.
 pub fn start(config: &LogConfig) -> Logging {
     HIDE.store(config.redact, Ordering::SeqCst);
     match config.format {
@@ -94,7 +91,7 @@ pub fn start(config: &LogConfig) -> Logging {
     }
 }
 
-/// Puts the queue and the level filter before a drain that writes.
+/// Wraps `drain` in the queue and the level filter.
 fn asynchronous<D>(drain: D, level: LogLevel) -> Logging
 where
     D: Drain<Ok = (), Err = Never> + Send + 'static,
@@ -108,8 +105,7 @@ where
     Logging { logger: Logger::root(filtered, slog::o!()), _writer: writer }
 }
 
-/// Bytes of a user, a key or a value, as a log line may show them: `?` unless the operator asked for
-/// more.
+/// A user key or value in a log line. Displays as `?` unless redaction is off.
 pub struct Redacted<'a>(pub &'a [u8]);
 
 impl std::fmt::Display for Redacted<'_> {
@@ -121,7 +117,7 @@ impl std::fmt::Display for Redacted<'_> {
     }
 }
 
-/// Bytes as a terminal may show them: printable ASCII as it is, the backslash doubled, everything else
+/// Displays bytes safely on a terminal: printable ASCII unchanged, backslashes doubled, everything else
 /// as `\xNN`. Nothing in a key can move the cursor or break a line.
 pub struct Escaped<'a>(pub &'a [u8]);
 
@@ -153,10 +149,10 @@ impl<W: Write> Drain for JsonLines<W> {
     type Ok = ();
     type Err = Never;
 
-    /// A line that cannot be written is lost: there is nowhere left to say so.
+    /// Ignores write errors: there is nowhere to report them.
     fn log(&self, record: &Record<'_>, values: &OwnedKVList) -> Result<(), Never> {
         let mut fields = JsonFields(serde_json::Map::new());
-        // The record's own pairs first: a pair of the logger with the same name does not replace one.
+        // The record's pairs go first, so they win over the logger's pairs of the same name.
         let _ = record.kv().serialize(record, &mut fields);
         let _ = values.serialize(record, &mut fields);
         let mut line = fields.0;
@@ -214,7 +210,7 @@ impl slog::Serializer for JsonFields {
 mod tests {
     use super::*;
 
-    /// The only test that turns the switch, so that no other test sees it half way.
+    /// The only test that changes `HIDE`, so that tests do not race on it.
     #[test]
     fn keys_are_hidden_until_the_operator_asks() {
         assert_eq!(Redacted(b"password").to_string(), "?");

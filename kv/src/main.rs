@@ -1,9 +1,9 @@
-//! The binary `skerry`: every command of it is in [`skerry_kv::cli`].
+//! The `skerry` binary. All commands are in [`skerry_kv::cli`].
 
 use std::process::ExitCode;
 
-/// A write allocates a few dozen small things, on one thread, and frees most of them on another: the allocator of
-/// the system takes a fifth of its processor time.
+/// A write makes a few dozen small allocations on one thread and frees most of them on another. With the system
+/// allocator, that takes a fifth of the write's CPU time.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 

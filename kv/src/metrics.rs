@@ -1,8 +1,9 @@
-//! What `/metrics` shows: one registry a process, and the few measurements this crate takes itself.
+//! The `/metrics` page: one registry per process, and the few metrics this crate records itself.
 //!
-//! Counters live where the counted thing happens; numbers that somebody else keeps (engines, storage,
-//! the process) are read when they are asked for, by a [`Source`] registered at start.
-//! **Invariant.** No label value comes from a client: their number is bounded by the code.
+//! Counters live next to the code they count. Values kept by other components (engines, storage, the process) are read
+//! at scrape time by a [`Source`] registered at startup.
+//!
+//! **Invariant.** No label value comes from a client, so cardinality is bounded.
 
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -20,48 +21,46 @@ pub use process::{
     cpu_seconds, resident_bytes, resident_bytes_of, started, thread_seconds, written_bytes,
 };
 
-/// Upper ends of the buckets for durations, in seconds: from a read out of memory to a stuck disk.
+/// Upper bounds of the duration buckets, in seconds: from an in-memory read to a stuck disk.
 const SECONDS: &[f64] = &[
     0.000_05, 0.000_1, 0.000_25, 0.000_5, 0.001, 0.002_5, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5,
     1.0, 2.5, 10.0,
 ];
 
-/// A number that somebody else keeps, as it is now.
+/// The current value of a metric that another component keeps.
 #[derive(Clone, Copy, Debug)]
 pub struct Reading {
-    /// The metric. Readings of one name stand next to each other; those that only rise end in `_total`.
+    /// Readings with the same name must be adjacent. Counter names end in `_total`.
     pub name: &'static str,
-    /// What it means, the same for all readings of one name.
+    /// The same for all readings with this name.
     pub help: &'static str,
     /// Name and value of a label, for several readings of one name.
     pub label: Option<(&'static str, &'static str)>,
-    /// The number.
     pub value: f64,
 }
 
 impl Reading {
-    /// A reading that is the only one of its name.
+    /// Creates a reading without a label.
     pub fn new(name: &'static str, help: &'static str, value: u64) -> Reading {
         Reading { name, help, label: None, value: value as f64 }
     }
 }
 
-/// Reads what it can at the moment.
+/// Returns the readings that are currently available.
 pub type Source = Box<dyn Fn() -> Vec<Reading> + Send + Sync>;
 
-/// The registry and the measurements of this crate. Shared by everything that measures.
+/// The shared registry and this crate's own metrics.
 pub struct Metrics {
     registry: Registry,
     rpc_requests: IntCounterVec,
     rpc_seconds: HistogramVec,
     scheduler_requests: IntCounterVec,
-    /// 1 while the last exchange with the scheduler went well.
+    /// 1 if the scheduler responded to the last call.
     pub scheduler_connected: IntGauge,
     sources: Mutex<Vec<Source>>,
 }
 
 impl Metrics {
-    /// An empty registry with the measurements of this crate.
     pub fn new() -> Arc<Metrics> {
         let rpc_requests = Opts::new(
             "skerry_rpc_requests_total",
@@ -97,7 +96,7 @@ impl Metrics {
         Arc::new(metrics)
     }
 
-    /// Adds a measurement that is kept elsewhere in this crate. Panics on a name used twice.
+    /// Registers a metric kept elsewhere in this crate. Panics on a duplicate name.
     pub fn register(&self, collector: impl Collector + 'static) {
         let registered = self.registry.register(Box::new(collector));
         registered.expect("every metric has a name of its own");
@@ -108,12 +107,12 @@ impl Metrics {
         self.sources.lock().unwrap_or_else(PoisonError::into_inner).push(source);
     }
 
-    /// Reads nothing any more: what a source holds may be about to close.
+    /// Drops all sources, because they may hold components that are about to close.
     pub fn forget_sources(&self) {
         self.sources.lock().unwrap_or_else(PoisonError::into_inner).clear();
     }
 
-    /// Counts one answered request. `method` is a name the server knows, never what a client sent.
+    /// Counts a completed request. `method` must be a name the server knows, never raw client input.
     pub fn rpc_answered(&self, method: &str, code: &str, duration: Duration) {
         self.rpc_requests.with_label_values(&[method, code]).inc();
         self.rpc_seconds.with_label_values(&[method]).observe(duration.as_secs_f64());
@@ -125,7 +124,7 @@ impl Metrics {
         self.scheduler_connected.set(i64::from(result != "unreachable"));
     }
 
-    /// Everything, in the text form that Prometheus reads.
+    /// Renders all metrics in the Prometheus text format.
     pub fn render(&self) -> String {
         let mut families = self.registry.gather();
         let mut readings = Vec::new();
@@ -143,7 +142,7 @@ impl Metrics {
     }
 }
 
-/// The readings of one name in the form of the registry.
+/// Converts readings that share a name to a metric family.
 fn family(readings: &[Reading]) -> Vec<MetricFamily> {
     const WELL_FORMED: &str = "names and labels of readings are constants, well formed";
     let first = &readings[0];

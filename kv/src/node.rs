@@ -1,21 +1,21 @@
-//! A store, put together: the one place that knows all its parts.
+//! Assembles a store. This is the only module that knows all its components.
 //!
-//! [`Node::start`] goes in this order, and [`Node::stop`] in the opposite one:
+//! [`Node::start`] runs these steps in order, and [`Node::stop`] undoes them in reverse:
 //!
-//! 1. bind the ports, so that a taken one is found out before any data is touched;
-//! 2. open the data directory and the engines ([`opened`]): whatever is wrong with them ends the start;
-//! 3. learn or read who the store is ([`identity`]), and for a replicated one found or join its cluster
-//!    ([`membership`]) and make sure that no other store bears its name ([`claim`]);
-//! 4. what keeps the data ([`core`]), the raw and the transactional API;
-//! 5. serve clients, and the status pages; look after the disk ([`disk`]);
-//! 6. register with the scheduler and begin to beat ([`crate::net::heartbeats`]): clients come from now on.
+//! 1. bind the ports, so that a port conflict is detected before any data is touched;
+//! 2. open the data directory and the engines ([`opened`]); any error aborts startup;
+//! 3. load or obtain the store's identity ([`identity`]); a replicated store also bootstraps or joins its cluster
+//!    ([`membership`]) and checks that no other store uses its id ([`claim`]);
+//! 4. start the storage backend ([`core`]) and the raw and transactional APIs;
+//! 5. serve clients and the status pages, and monitor the disk ([`disk`]);
+//! 6. register with the scheduler and start heartbeats ([`crate::net::heartbeats`]); clients now find the store.
 //!
-//! A start that waits for the scheduler can be halted (steps 3 and 6); what it has opened is then closed as by a stop.
+//! Startup can be halted while it waits for the scheduler (steps 3 and 6). It then cleans up like a normal shutdown.
 //!
-//! Several stores of one process are started by [`together`].
+//! [`together`] starts several stores in one process.
 //!
-//! **Invariant.** A part is stopped only after everything that uses it: when the engine closes nothing can
-//! reach it any more. Each step of a stop has a bound, so a stop ends.
+//! **Invariant.** A component stops only after all its users, so the engine is unreachable by the time it closes. Every
+//! shutdown step is bounded, so shutdown terminates.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -69,20 +69,20 @@ use identity::StoreIdentity;
 use opened::Opened;
 use vitals::StoreVitals;
 
-/// The version that stores tell the scheduler: that of the TiKV whose protocol is spoken. Clients and the
-/// real PD decide by it what they may ask for.
+/// The version that stores report to the scheduler: the TiKV release whose protocol they speak. Clients and the real PD
+/// use it to decide which features are available.
 pub const PROTOCOL_VERSION: &str = "8.5.5";
 
-/// How long a stop waits for reads that still hold a view of the engine.
+/// How long shutdown waits for reads that still hold a view of the engine.
 pub const VIEWS_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How long a stop waits for the scheduler to have heard of it.
+/// How long shutdown waits for the scheduler to acknowledge the final heartbeat.
 const FAREWELL_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// How long a start waits for the scheduler to have heard of the regions.
 const KNOWN_PATIENCE: Duration = Duration::from_secs(10);
 
-/// Between two questions whether it has.
+/// The poll interval during that wait.
 const KNOWN_PAUSE: Duration = Duration::from_millis(10);
 
 /// Ports of a store, bound and not yet served.
@@ -93,17 +93,15 @@ pub struct Listeners {
     pub status: TcpListener,
 }
 
-/// The flags that change the ports, for messages: they differ between commands.
+/// The names of the port flags, for error messages. They differ between commands.
 #[derive(Clone, Copy, Debug)]
 pub struct PortFlags {
-    /// Of the port for clients.
     pub store: &'static str,
-    /// Of the status port.
     pub status: &'static str,
 }
 
 impl Listeners {
-    /// Binds what the configuration says, and writes into it which ports they became where it says 0.
+    /// Binds the configured addresses, and replaces port 0 in `config` with the assigned port.
     pub async fn bind(config: &mut Config, flags: PortFlags) -> Result<Listeners> {
         let ServerConfig { addr, advertise_addr, status_addr, .. } = &mut config.server;
         let store = server::listen(addr, flags.store).await?;
@@ -113,12 +111,10 @@ impl Listeners {
     }
 }
 
-/// Whether others hold the same data.
+/// Whether the store's regions are replicated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Mode {
-    /// No.
     Standalone,
-    /// Yes: its regions are replicated.
     Replicated,
 }
 
@@ -131,7 +127,7 @@ pub struct Node {
     txn: Arc<TxnStore>,
     timestamps: Arc<PatientTimestamps>,
     metrics: Arc<Metrics>,
-    /// Turns to true when the store stops; both servers listen to it.
+    /// Set to true at shutdown; both servers watch it.
     stopping: watch::Sender<bool>,
     servers: Vec<JoinHandle<()>>,
     /// Once the store is registered.
@@ -141,21 +137,21 @@ pub struct Node {
     /// Looks after the disk. Ends by itself when the store stops.
     disk_keeper: JoinHandle<()>,
     logger: Logger,
-    /// Released last: the lock must outlive everything that writes below it.
+    /// Dropped last: the directory lock must outlive all writers.
     _directory: DataDirectory,
 }
 
 /// What tells the scheduler that the store lives.
 struct Heart {
     beats: JoinHandle<()>,
-    /// For the last one, which says that it stops.
+    /// For the final heartbeat, which announces the shutdown.
     last: (Arc<SchedulerClient>, Arc<StoreVitals>),
 }
 
 impl Node {
-    /// Starts a store over what was opened; when this returns, clients are served and the scheduler knows it.
-    /// `wanted` is the API version that the operator asked for; a store that has one keeps it. Nothing is answered
-    /// if `halted` became true meanwhile: then the store has been stopped again.
+    /// Starts a store on the opened engines. On return, it serves clients and the scheduler knows of it. `wanted` is
+    /// the API version the operator asked for; an existing store keeps its own. If `halted` becomes true during
+    /// startup, stops the store again and returns `None`.
     pub async fn start(
         config: Config,
         wanted: Option<ApiVersion>,
@@ -255,27 +251,26 @@ impl Node {
         Ok(Some((node, Beginning { config, scheduler, vitals, reports: Some(reports) })))
     }
 
-    /// The store's id in its cluster.
     pub fn store_id(&self) -> u64 {
         self.identity.store_id.get()
     }
 
-    /// What keeps its data, for who calls it without the wire; to be let go before it stops.
+    /// The storage, for in-process callers. They must drop it before the node stops.
     pub(crate) fn storage(&self) -> Arc<dyn Storage> {
         self.core.storage()
     }
 
-    /// The raw API, as [`Node::storage`].
+    /// The raw API. Must be dropped before the node stops.
     pub(crate) fn raw(&self) -> Arc<RawStore> {
         Arc::clone(&self.raw)
     }
 
-    /// The transactional API, as [`Node::storage`].
+    /// The transactional API. Must be dropped before the node stops.
     pub(crate) fn transactions(&self) -> Arc<TxnStore> {
         Arc::clone(&self.txn)
     }
 
-    /// Where its timestamps come from, as [`Node::storage`].
+    /// The timestamp source. Must be dropped before the node stops.
     pub(crate) fn timestamps(&self) -> Arc<PatientTimestamps> {
         Arc::clone(&self.timestamps)
     }
@@ -287,7 +282,7 @@ impl Node {
         let registration = vitals.registration();
         let regions = match &registration {
             Registration::Alone(_, regions) => regions.clone(),
-            // Whoever waits for replicas asks the scheduler: other stores decide who leads.
+            // Leadership depends on other stores. A caller that needs leaders must poll the scheduler itself.
             Registration::Member(_) => Vec::new(),
         };
         let registered = match register(scheduler, registration).await {
@@ -318,7 +313,7 @@ impl Node {
         let Some(Heart { beats, last: (scheduler, vitals) }) = self.heart.take() else { return };
         end(beats).await;
         let stats = StoreStats { is_stopping: true, ..vitals.store_stats() };
-        // Without it the scheduler finds out by the silence.
+        // If this fails, the scheduler notices the missing heartbeats.
         let _ = tokio::time::timeout(FAREWELL_TIMEOUT, scheduler.store_heartbeat(stats)).await;
     }
 
@@ -327,14 +322,15 @@ impl Node {
         self.core.expect_end();
     }
 
-    /// Stops everything, answering first what was accepted. If the other stores go on, they lead first.
+    /// Stops the store after finishing accepted requests. If other stores keep running, transfers leadership to them
+    /// first.
     pub async fn stop(mut self) -> Result<()> {
         self.say_farewell().await;
         self.core.hand_over(&self.logger).await;
         self.expect_end();
         self.stopping.send_replace(true);
         for server in self.servers {
-            // Its own errors have ended the process already.
+            // A server error would already have terminated the process.
             let _ = server.await;
         }
         for task in self.tasks {
@@ -358,7 +354,7 @@ impl Node {
 /// Ends a task. What it holds of the store must be gone before the store is.
 async fn end(task: JoinHandle<()>) {
     task.abort();
-    // It ends with an error: it was aborted.
+    // An aborted task returns an error.
     let _ = task.await;
 }
 
@@ -371,14 +367,14 @@ struct Beginning {
     reports: Option<mpsc::Receiver<RegionHeartbeatRequest>>,
 }
 
-/// What both modes start from.
+/// Startup inputs common to both modes.
 struct Parts<'a> {
     opened: &'a Opened,
     scheduler: &'a Arc<SchedulerClient>,
     stopping: watch::Receiver<bool>,
 }
 
-/// Who the store is, what keeps its data, and where replicas report.
+/// The store's identity, its storage backend, and the receiver of its replicas' heartbeats.
 type Started = (StoreIdentity, Core, mpsc::Receiver<RegionHeartbeatRequest>);
 
 async fn start_alone(
@@ -391,7 +387,7 @@ async fn start_alone(
     let (identity, regions) =
         identity::establish(directory, &**engine, scheduler, wanted, logger).await?;
     let engine = Arc::clone(engine) as Arc<dyn Engine>;
-    // Nobody reports: the other end is dropped.
+    // A standalone store has no replica reports, so the sender is dropped.
     let (_, reports) = mpsc::channel(1);
     Ok((identity, Core::standalone(engine, &identity, regions, config), reports))
 }
@@ -419,7 +415,7 @@ async fn start_replicas(
     Ok((identity, core, reports))
 }
 
-/// The transactional API beside the raw one, with which it shares the threads for large reads.
+/// Builds the transactional API. It shares the raw API's read pool.
 fn transactions(
     core: &Core,
     identity: &StoreIdentity,
@@ -436,12 +432,12 @@ fn transactions(
     Arc::new(store.keeping(safe_points).detecting(Arc::new(detecting)))
 }
 
-/// Which regions this store leads.
+/// Returns a predicate for whether this store leads a region.
 fn leads(core: &Core) -> Leads {
     let reporter = core.reporter();
     Box::new(move |region_id| match &reporter {
         Some(reporter) => reporter.store().is_some_and(|store| store.led(region_id).is_some()),
-        // Nobody else does.
+        // A standalone store leads all its regions.
         None => true,
     })
 }
@@ -468,7 +464,7 @@ fn around(
     }
 }
 
-/// Whether this store looks for deadlocks: it leads the region of the empty key.
+/// Returns a predicate for whether this store is the deadlock detector, that is, leads the first region.
 fn is_detector(core: &Core) -> IsDetector {
     let (storage, leads) = (core.storage(), leads(core));
     Arc::new(move || {
@@ -477,7 +473,7 @@ fn is_detector(core: &Core) -> IsDetector {
     })
 }
 
-/// Starts garbage collection, resolved timestamps, and the looks at the scheduler's time.
+/// Starts the tasks that collect garbage, advance resolved timestamps, and poll the scheduler's time.
 fn start_tasks(
     core: &Core,
     identity: &StoreIdentity,
@@ -513,7 +509,7 @@ fn start_tasks(
     ]
 }
 
-/// The result of `work`, or nothing if the start is halted meanwhile.
+/// Returns the result of `work`, or `None` if startup is halted first.
 async fn unless_halted<T>(
     halted: &watch::Receiver<bool>,
     work: impl Future<Output = T>,
@@ -521,7 +517,7 @@ async fn unless_halted<T>(
     let mut halted = halted.clone();
     let halt = async {
         if halted.wait_for(|halted| *halted).await.is_err() {
-            // Nobody is left who could halt it.
+            // The sender is gone, so startup can no longer be halted.
             std::future::pending::<()>().await;
         }
     };
@@ -562,12 +558,12 @@ fn serve_clients(
 fn told(stopping: &watch::Sender<bool>) -> impl Future<Output = ()> + Send + 'static {
     let mut stopping = stopping.subscribe();
     async move {
-        // An error means that the node is gone, which is a stop as well.
+        // An error means the node was dropped, which also counts as stopping.
         let _ = stopping.wait_for(|stop| *stop).await;
     }
 }
 
-/// A server that fails takes the process with it: a store that cannot be reached must not look alive.
+/// A server failure terminates the process: an unreachable store must not look alive.
 fn spawn_server(serving: impl Future<Output = Result<()>> + Send + 'static) -> JoinHandle<()> {
     tokio::spawn(async move {
         if let Err(error) = serving.await {

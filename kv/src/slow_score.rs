@@ -1,11 +1,11 @@
-//! How slow a store is, from 1 (it is well) to 100 (nobody should ask it): told to clients with their answers, and to
-//! the scheduler, which from 80 on gives it no leaders.
+//! A store's slow score, from 1 (healthy) to 100 (avoid it). It is sent to clients with responses, and to the
+//! scheduler, which moves no leaders to a store that scores 80 or more.
 //!
-//! It is the worst of these:
+//! The score is the worst of these:
 //!
-//! | what | 1 | 100 |
+//! | signal | 1 | 100 |
 //! | --- | --- | --- |
-//! | writes that wait for room | none | as many as there is room for |
+//! | writes waiting for a permit | none | as many as there are permits |
 //! | a sync of the raft log, on average | 0.1 s | 0.5 s |
 //! | the disk has finished nothing | for 0.5 s | for 2 s |
 
@@ -15,7 +15,7 @@ use skerry_raftstore::store::threads::StoreHandle;
 
 use crate::storage::Storage;
 
-/// See the module. A store without replicas has no raft log.
+/// Computes the score. `store` is `None` for a standalone store, which has no raft log.
 pub(crate) fn slow_score(storage: &dyn Storage, store: Option<&StoreHandle>) -> u32 {
     let permits = storage.permits();
     let ratio = |value: Duration, from: Duration, to: Duration| {
@@ -30,7 +30,7 @@ pub(crate) fn slow_score(storage: &dyn Storage, store: Option<&StoreHandle>) -> 
     score(waiting.max(of_disk))
 }
 
-/// From 0 (well) and 1 (as bad as it gets) to a score.
+/// Maps a fraction from 0 (healthy) to 1 (worst) to a score.
 fn score(part: f64) -> u32 {
     1 + (part.clamp(0.0, 1.0) * 99.0) as u32
 }

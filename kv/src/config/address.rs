@@ -1,14 +1,13 @@
-//! Addresses, `HOST:PORT`, in the forms in which people write them: with `http://` before and a slash behind, and
-//! several with commas between them. Clients of PD and etcd take all of them, so every place does that takes an
-//! address.
+//! Parses `HOST:PORT` addresses, with an optional `http://` prefix and trailing slash, and comma-separated lists of
+//! them. PD and etcd clients accept all these forms, so Skerry does too.
 //!
-//! What is no address has no port, and is refused by the check of the configuration.
+//! A malformed address has no port and fails configuration validation.
 
 use std::net::{IpAddr, Ipv4Addr};
 
 const HTTP: &str = "http://";
 
-/// An address as it is used: without `http://` before it and slashes behind it.
+/// Normalizes an address by stripping `http://` and trailing slashes.
 pub fn plain(address: &str) -> String {
     let address = address.trim();
     let bare = match address.get(..HTTP.len()) {
@@ -18,12 +17,12 @@ pub fn plain(address: &str) -> String {
     bare.trim_end_matches('/').to_string()
 }
 
-/// The addresses of a list, each as it is used.
+/// Splits a comma-separated list into normalized addresses.
 pub fn listed(addresses: &str) -> Vec<String> {
     addresses.split(',').map(plain).collect()
 }
 
-/// Whether it is a host and a port, as it is used.
+/// Whether `address` is a normalized `HOST:PORT`.
 pub fn is_address(address: &str) -> bool {
     address.rsplit_once(':').is_some_and(|(host, port)| {
         let is_name = |byte: u8| byte.is_ascii_graphic() && !b"/,".contains(&byte);
@@ -36,24 +35,23 @@ pub fn host_of(address: &str) -> &str {
     address.rsplit_once(':').map_or(address, |(host, _)| host)
 }
 
-/// The port; 0 leaves it open.
+/// The port, or 0 if unspecified.
 pub fn port_of(address: &str) -> u16 {
     address.rsplit_once(':').and_then(|(_, port)| port.parse().ok()).unwrap_or(0)
 }
 
-/// Whether it means every interface of the machine: a place to listen, and none to connect to.
+/// Whether this is a wildcard address, which can be listened on but not connected to.
 pub fn is_every_interface(address: &str) -> bool {
     let host = host_of(address).trim_start_matches('[').trim_end_matches(']');
     host.parse().is_ok_and(|host: IpAddr| host.is_unspecified())
 }
 
-/// Whether a host means this machine alone.
 pub fn is_loopback(host: &str) -> bool {
     let bare = host.trim_start_matches('[').trim_end_matches(']');
     host == "localhost" || bare.parse().is_ok_and(|host: IpAddr| host.is_loopback())
 }
 
-/// Where this process itself reaches what it listens on.
+/// Returns the address at which this process can reach its own listener.
 pub fn from_here(address: &str) -> String {
     match is_every_interface(address) {
         true => format!("{}:{}", Ipv4Addr::LOCALHOST, port_of(address)),

@@ -1,12 +1,12 @@
-//! Reads a configuration file and says everything that is wrong with it at once, in words that can be acted on.
+//! Reads a configuration file and reports all its problems at once, with actionable messages.
 //!
-//! 1. Bytes to TOML: an error names file and line.
-//! 2. Names: settings that `skerry ctl config` calls otherwise may have that name here, too; the value is converted
-//!    (see [`skerry_scheduler::names`]).
-//! 3. Keys: unknown ones are named with the nearest key that exists.
-//! 4. Values: each of the wrong type is named and taken out, until the rest can be read.
-//! 5. Only if something was wrong: what [`Config::problems`] says about the rest. Else flags may still change values,
-//!    and whoever starts something asks when they have.
+//! 1. Parse the TOML. A syntax error names the file and line.
+//! 2. Resolve aliases: a setting may use its `skerry ctl config` name, and its value is then converted (see
+//!    [`skerry_scheduler::names`]).
+//! 3. Report unknown keys, suggesting the closest known key.
+//! 4. Report and remove values of the wrong type, until the rest deserializes.
+//! 5. If there were problems, also run [`Config::problems`] on the rest. Otherwise the caller runs it later, after
+//!    applying command-line flags.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -22,16 +22,16 @@ use super::Config;
 use super::suggest::{known, suggestion};
 use crate::error::{Error, Result};
 
-/// A configuration and which of its keys the file gave, as `section.key`.
+/// A configuration and the keys that its file set.
 #[derive(Debug, Default)]
 pub struct Loaded {
     /// Defaults, overridden by the file.
     pub config: Config,
-    /// The keys that stand in the file: some defaults depend on the command that is run.
+    /// The keys set in the file, as `section.key`. Needed because some defaults depend on the command.
     pub given: BTreeSet<String>,
 }
 
-/// Reads `path`; without one, answers the defaults.
+/// Reads `path`, or returns the defaults if it is `None`.
 pub fn read(path: Option<&Path>) -> Result<Loaded> {
     let Some(path) = path else { return Ok(Loaded::default()) };
     let (name, text) = text_of(path)?;
@@ -41,13 +41,13 @@ pub fn read(path: Option<&Path>) -> Result<Loaded> {
     Ok(loaded)
 }
 
-/// Everything that is wrong with the file at `path` as it stands, each with its place.
+/// Returns all problems in the file at `path`, each with its location.
 pub fn check(path: &Path) -> Result<Vec<String>> {
     let (name, text) = text_of(path)?;
     Ok(problems(&name, &text))
 }
 
-/// Everything that is wrong with `text`, which came from the file `name`.
+/// Returns all problems in `text`, the contents of the file `name`.
 pub fn problems(name: &str, text: &str) -> Vec<String> {
     let mut reader = Reader::new(name, text);
     let config = reader.read();
@@ -63,7 +63,7 @@ fn text_of(path: &Path) -> Result<(String, String)> {
     }
 }
 
-/// Understands `text`, which came from the file `name`; answers everything that is wrong with it.
+/// Parses `text`, the contents of the file `name`. On failure, returns all its problems.
 pub fn parse(name: &str, text: &str) -> std::result::Result<Loaded, Vec<String>> {
     let mut reader = Reader::new(name, text);
     let config = reader.read();
@@ -74,11 +74,11 @@ pub fn parse(name: &str, text: &str) -> std::result::Result<Loaded, Vec<String>>
     Ok(Loaded { config, given: reader.given.into_keys().collect() })
 }
 
-/// One file while it is read.
+/// Parser state for one file.
 struct Reader<'a> {
     name: &'a str,
     text: &'a str,
-    /// The keys that stand in it, as `section.key`, with their positions.
+    /// The keys set in the file, as `section.key`, with their positions.
     given: BTreeMap<String, usize>,
     /// Keys whose values could not be read.
     unread: BTreeSet<String>,
@@ -92,7 +92,7 @@ impl<'a> Reader<'a> {
         Reader { name, text, given, unread, problems: Vec::new() }
     }
 
-    /// All that can be read; the rest is at its default, and a problem is noted for it.
+    /// Reads all valid settings. An invalid one keeps its default and is recorded as a problem.
     fn read(&mut self) -> Config {
         let table = match DeTable::parse(self.text) {
             Ok(table) => table,
@@ -111,7 +111,7 @@ impl<'a> Reader<'a> {
         self.values(table)
     }
 
-    /// Settings of the scheduler that have the name by which they are changed while it runs.
+    /// Finds scheduler settings written under their `skerry ctl config` alias.
     fn other_names(&mut self, table: &DeTable<'_>) -> Vec<Renamed> {
         let section = table.get(SchedulerConfig::SECTION).and_then(|it| it.get_ref().as_table());
         let Some(section) = section else { return Vec::new() };
@@ -137,7 +137,7 @@ impl<'a> Reader<'a> {
         renamed
     }
 
-    /// Notes the keys of a table and of those in it; takes out what nothing reads.
+    /// Records the keys of a table, recursively. Reports and removes unknown keys.
     fn take_keys(&mut self, section: &str, table: &mut DeTable<'_>) {
         let known = known();
         let mut unknown = Vec::new();
@@ -150,7 +150,7 @@ impl<'a> Reader<'a> {
             let is_section = known.iter().any(|known| known.starts_with(&format!("{path}.")));
             match value.get_mut() {
                 DeValue::Table(inner) if is_section => self.take_keys(&path, inner),
-                // A section that is no table: its type is refused when it is read as one.
+                // A section that is not a table fails later, in deserialization.
                 _ if is_section || known.contains(&path) => {
                     self.given.insert(path, position);
                 }
@@ -166,7 +166,7 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// The values; those of the wrong type are taken out one after the other.
+    /// Deserializes the table, removing values of the wrong type one at a time.
     fn values(&mut self, mut table: Spanned<DeTable<'_>>) -> Config {
         loop {
             let error = match Config::deserialize(Deserializer::from(table.clone())) {
@@ -174,7 +174,7 @@ impl<'a> Reader<'a> {
                 Err(error) => error,
             };
             let at = error.span().map_or(0, |span| span.start);
-            // The value that the error points into: the last key that begins before it.
+            // The error belongs to the last key that starts before it.
             let before = self.given.iter().filter(|(_, start)| **start <= at);
             let key = before.max_by_key(|(_, start)| **start).map(|(key, _)| key.clone());
             let Some(key) = key.filter(|key| take_out(table.get_mut(), key)) else {
@@ -187,7 +187,7 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// Notes what is wrong with values that could be read, but not what follows from one that could not.
+    /// Validates the values. Skips problems that involve a key whose value could not be read.
     fn note_values(&mut self, config: &Config) {
         for problem in config.problems() {
             let keys = keys_in(&problem);
@@ -211,16 +211,16 @@ impl<'a> Reader<'a> {
     }
 }
 
-/// A setting that stands in the file under its other name.
+/// A setting written under its alias.
 struct Renamed {
     live: &'static str,
     file: &'static str,
-    /// The value for the name of the file, in TOML; none if there is none.
+    /// The converted value as TOML, or `None` if the conversion failed.
     text: Option<String>,
 }
 
 impl Renamed {
-    /// Puts the setting where it is read, at the place where it was written.
+    /// Moves the setting to its canonical key, keeping its source position.
     fn apply<'t>(&'t self, table: &mut DeTable<'t>) {
         let section = table.get_mut(SchedulerConfig::SECTION).map(Spanned::get_mut);
         let Some(DeValue::Table(section)) = section else { return };
@@ -233,12 +233,12 @@ impl Renamed {
     }
 }
 
-/// A value as the table of names converts it.
+/// Converts a value to JSON, the form that the alias table takes.
 fn json(value: &Spanned<DeValue<'_>>) -> Value {
     Value::deserialize(ValueDeserializer::from(value.clone())).unwrap_or_default()
 }
 
-/// Takes `section.key`, or a whole section, out of a table; whether it was there.
+/// Removes `section.key`, or a whole section. Returns whether it was present.
 fn take_out(table: &mut DeTable<'_>, path: &str) -> bool {
     let Some((section, key)) = path.split_once('.') else { return table.remove(path).is_some() };
     match table.get_mut(section).map(Spanned::get_mut) {
@@ -247,7 +247,8 @@ fn take_out(table: &mut DeTable<'_>, path: &str) -> bool {
     }
 }
 
-/// The keys that a sentence about values names. It begins with one and names others of the same section without it.
+/// Returns the keys that a problem message may mention. A message starts with a full `section.key`, and names other
+/// keys of that section without the prefix.
 fn keys_in(problem: &str) -> Vec<String> {
     let is_word = |letter: char| letter.is_ascii_alphanumeric() || "-.".contains(letter);
     let words = problem.split(|letter| !is_word(letter)).filter(|word| !word.is_empty());
@@ -259,8 +260,7 @@ fn line_of(text: &str, position: usize) -> usize {
     1 + text.bytes().take(position).filter(|byte| *byte == b'\n').count()
 }
 
-/// Messages of the parser may have several lines; ours have one. The name of a struct says nothing to who
-/// writes a file.
+/// Joins a parser message into one line, and removes Rust struct names, which mean nothing to users.
 fn one_line(message: &str) -> String {
     let line = message.lines().map(str::trim).collect::<Vec<_>>().join(", ");
     match line.split_once("expected struct ") {

@@ -1,18 +1,18 @@
 //! Everything a user may set, in one TOML file with one struct: [`Config`].
 //!
-//! How a setting travels:
+//! A setting goes through these steps:
 //!
-//! 1. [`load`] reads the file, refuses keys that nothing reads (naming file, line and the nearest key
-//!    that exists) and values of the wrong type, all at once;
-//! 2. the command line overrides what it has flags for;
-//! 3. [`Config::problems`] checks every value and every relation between values, once, before anything
-//!    is opened or bound: what it lets through is never checked again;
-//! 4. the struct is handed to those who need a part of it and never changes again.
+//! 1. [`load`] reads the file and reports, all at once, unknown keys (with file, line and the closest known key) and
+//!    values of the wrong type;
+//! 2. command-line flags override the file;
+//! 3. [`Config::problems`] validates all values and the constraints between them, once, before anything is opened or
+//!    bound; they are never checked again;
+//! 4. each component receives its part of the struct, which never changes afterwards.
 //!
-//! Each section is a struct with its defaults, a check and a list of [`Knob`]s; [`reference`] prints the
-//! lists as `docs/configuration.md`, and a test compares them with what serde really reads.
+//! Each section is a struct with defaults, validation and a list of [`Knob`]s. [`reference`] prints the lists as
+//! `docs/configuration.md`, and a test compares them with the keys that serde accepts.
 //!
-//! What it does not do: it does not look at the machine (files, memory); that happens at start.
+//! What it does not do: it does not inspect the machine (files, memory); that happens at startup.
 
 use skerry_raftstore::config::{Knob, RaftConfig, RaftEngineConfig, RocksConfig};
 use skerry_scheduler::config::SchedulerConfig;
@@ -38,9 +38,9 @@ pub use sections::{AnswerCompression, ServerConfig, StorageConfig};
 pub struct Config {
     /// Logs on stderr.
     pub log: LogConfig,
-    /// The gRPC and status servers of a store, and its talk with the scheduler.
+    /// A store's gRPC and status servers, and its connection to the scheduler.
     pub server: ServerConfig,
-    /// Where data lies and what clients may store.
+    /// The data directory, and limits on client requests.
     pub storage: StorageConfig,
     /// The data engine of a store.
     pub rocksdb: RocksConfig,
@@ -54,19 +54,18 @@ pub struct Config {
     pub scheduler: SchedulerConfig,
 }
 
-/// A section of the file as the reference introduces it.
+/// A section of the configuration reference.
 pub struct Section {
     /// The TOML table.
     pub name: &'static str,
-    /// What it is about, in a sentence or two.
+    /// A description in one or two sentences.
     pub about: &'static str,
-    /// One knob a key, in the order of the struct.
+    /// One knob per key, in field order.
     pub knobs: Vec<Knob>,
 }
 
 impl Config {
-    /// Everything that is wrong with the values, each as one sentence that names the key. Empty when the
-    /// configuration can be used.
+    /// Validates the values. Returns one sentence per problem, naming the key.
     pub fn problems(&self) -> Vec<String> {
         let mut problems = Vec::new();
         problems.extend(self.server.problems());
@@ -80,7 +79,7 @@ impl Config {
         problems
     }
 
-    /// The same with every address as it is used, in whichever form it was written.
+    /// Normalizes all addresses.
     pub fn with_plain_addresses(mut self) -> Config {
         let (server, scheduler) = (&mut self.server, &mut self.scheduler);
         let addresses = [
@@ -97,7 +96,7 @@ impl Config {
         self
     }
 
-    /// What must hold between values of different sections.
+    /// Checks constraints that span sections.
     fn relations(&self) -> Vec<String> {
         let mut problems = Vec::new();
         let (entry, request) = (self.storage.entry_size_max, self.server.request_size_max);

@@ -10,7 +10,7 @@ use skerry_scheduler::names::{PAIRS, Pair, live_name};
 use super::suggest::suggestion;
 use super::{Config, Section};
 
-/// `docs/configuration.md`, whole.
+/// Renders `docs/configuration.md`.
 pub fn markdown() -> String {
     let mut text = String::from(HEAD);
     for section in Config::sections() {
@@ -29,8 +29,8 @@ pub fn markdown() -> String {
     text
 }
 
-/// What keys mean, for a terminal. Each is named with its section or without, by either of its names; or a whole
-/// section is. None means all. A key that does not exist is refused with the nearest one.
+/// Describes `keys` for a terminal, or all keys if the list is empty. Each item is a key or its alias, with or without
+/// the section, or a whole section. An unknown key fails with a suggestion.
 pub fn explained(keys: &[String]) -> Result<String, String> {
     let sections = Config::sections();
     let knobs = || sections.iter().flat_map(|section| &section.knobs);
@@ -58,7 +58,7 @@ fn explain(text: &mut String, knob: &Knob) {
     let Knob { section, name, default, description } = knob;
     push(text, format_args!("{section}.{name} = {default}\n"));
     let live = (*section == "scheduler").then(|| live_name(name)).flatten();
-    // In a line of its own: a command that is broken in two cannot be copied.
+    // On its own line, because a wrapped command cannot be copied.
     let change = live.map(|live| {
         let other = if live == *name { "" } else { " (its other name)" };
         format!("`skerry ctl config set {live} VALUE`{other} changes it while the cluster runs.")
@@ -100,7 +100,7 @@ fn push(text: &mut String, arguments: std::fmt::Arguments<'_>) {
     text.write_fmt(arguments).expect("writing to a string cannot fail");
 }
 
-/// Breaks a sentence into lines of comments.
+/// Word-wraps a description.
 fn wrapped(sentence: &str) -> Vec<String> {
     const COLUMNS: usize = 96;
     let mut lines = vec![String::new()];

@@ -1,6 +1,6 @@
 //! The sections that belong to the binary: `[log]`, `[server]` and `[storage]`.
 //!
-//! Those of the engines and of the scheduler stand beside what they configure.
+//! The engine and scheduler sections are defined next to the code they configure.
 
 use std::fmt::Display;
 use std::time::Duration;
@@ -14,24 +14,23 @@ use crate::raw::RawLimits;
 use crate::storage::LocalLimits;
 use crate::txn::TxnLimits;
 
-/// Whether answers are compressed.
+/// Whether responses are compressed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum AnswerCompression {
-    /// As they are.
     #[default]
     None,
     /// With gzip, for clients that accept it.
     Gzip,
 }
 
-/// `[server]`: the gRPC and status servers of a store, and its talk with the scheduler.
+/// `[server]`: a store's gRPC and status servers, and its connection to the scheduler.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case", deny_unknown_fields, default)]
 pub struct ServerConfig {
-    /// Where clients are answered.
+    /// The listen address for clients.
     pub addr: String,
-    /// Where clients are told to come; empty is `addr`.
+    /// The address advertised to clients; empty means `addr`.
     pub advertise_addr: String,
     /// Where `/metrics`, `/status` and `/config` are answered.
     pub status_addr: String,
@@ -39,9 +38,9 @@ pub struct ServerConfig {
     pub scheduler_addr: String,
     /// Whether answers are compressed.
     pub answer_compression: AnswerCompression,
-    /// The longest request.
+    /// The maximum size of a request.
     pub request_size_max: ByteSize,
-    /// All long requests that are arriving or being served.
+    /// The memory budget for large requests that are arriving or being served.
     pub requests_in_flight_size_max: ByteSize,
     /// Requests that one connection may have open at a time.
     pub streams_per_connection_max: u32,
@@ -49,7 +48,7 @@ pub struct ServerConfig {
     pub keepalive_interval_s: u32,
     /// Seconds a client has to answer that.
     pub keepalive_timeout_s: u32,
-    /// Threads that serve requests; 0 is one a core, at most four.
+    /// Threads that serve requests; 0 means one per core, at most four.
     pub worker_threads: u32,
     /// How long a stop waits for requests that are being served.
     pub stop_timeout_ms: u32,
@@ -81,18 +80,17 @@ impl Default for ServerConfig {
 }
 
 impl ServerConfig {
-    /// The schedulers, one by one.
+    /// Returns the scheduler addresses.
     pub fn schedulers(&self) -> Vec<String> {
         listed(&self.scheduler_addr)
     }
 
-    /// Where clients are told to come.
+    /// Returns the address advertised to clients.
     pub fn advertised(&self) -> &str {
         if self.advertise_addr.is_empty() { &self.addr } else { &self.advertise_addr }
     }
 
-    /// Where others are told to look for the status pages: at `status-addr`, or where clients are told to come if that
-    /// is every interface.
+    /// Returns the advertised status address: `status-addr`, with a wildcard host replaced by the advertised host.
     pub fn advertised_status(&self) -> String {
         match is_every_interface(&self.status_addr) {
             true => format!("{}:{}", host_of(self.advertised()), port_of(&self.status_addr)),
@@ -100,7 +98,7 @@ impl ServerConfig {
         }
     }
 
-    /// What is wrong with these values, each as a sentence.
+    /// Validates the section. Returns one sentence per problem.
     pub fn problems(&self) -> Vec<String> {
         let mut check = Check::of("server");
         address(&mut check, "addr", &self.addr);
@@ -134,7 +132,7 @@ impl ServerConfig {
         check.within("keepalive-timeout-s", self.keepalive_timeout_s, 1..=86_400);
         check.within("worker-threads", self.worker_threads, 0..=1_024);
         check.within("stop-timeout-ms", self.stop_timeout_ms, 0..=600_000);
-        // The scheduler takes a store for disconnected after 20 s without a heartbeat.
+        // The scheduler considers a store disconnected after 20 s without a heartbeat.
         let store = self.store_heartbeat_interval_ms;
         check.within("store-heartbeat-interval-ms", store, 100..=10_000);
         let region = self.region_heartbeat_interval_ms;
@@ -142,7 +140,7 @@ impl ServerConfig {
         check.problems
     }
 
-    /// One line for every field, in order.
+    /// Returns one reference entry per field, in order.
     pub fn reference() -> Vec<Knob> {
         let default = ServerConfig::default();
         let knob =
@@ -216,7 +214,7 @@ const STORE_HEARTBEAT: &str = "How often the store tells the scheduler that it i
 const REGION_HEARTBEAT: &str = "How often the store tells the scheduler about each of its regions when \
     nothing has changed; changes are told at once. Of a replicated store's regions those that are awake.";
 
-/// `[storage]`: where data lies and what clients may store.
+/// `[storage]`: the data directory, and limits on client requests.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case", deny_unknown_fields, default)]
 pub struct StorageConfig {
@@ -226,9 +224,9 @@ pub struct StorageConfig {
     pub api_version: u32,
     /// The longest key.
     pub key_size_max: ByteSize,
-    /// Keys and values of one write request.
+    /// The maximum size of the keys and values in one write request.
     pub entry_size_max: ByteSize,
-    /// Keys and values of one answer.
+    /// The maximum size of the keys and values in one response.
     pub reply_size_max: ByteSize,
     /// Threads for large reads.
     pub read_threads: u32,
@@ -236,17 +234,17 @@ pub struct StorageConfig {
     pub pending_reads_max: u32,
     /// Writes that are accepted at a time.
     pub pending_writes_max: u32,
-    /// Keys and values of those writes.
+    /// The maximum total size of those writes.
     pub pending_writes_size_max: ByteSize,
-    /// Keys and values after which no further write shares a sync.
+    /// The size at which a group commit takes no more writes.
     pub merged_writes_size_max: ByteSize,
     /// How long a lock request waits for another transaction.
     pub lock_wait_ms: u32,
-    /// Between two rounds that advance resolved timestamps.
+    /// How often resolved timestamps advance.
     pub resolved_ts_interval_ms: u32,
-    /// Of the disk, what those leave free who add data.
+    /// The free disk space below which writes that add data are rejected.
     pub disk_free_min: ByteSize,
-    /// Of the disk, what is kept for when it is full.
+    /// Disk space set aside, to be released when the disk is full.
     pub disk_reserve_size: ByteSize,
 }
 
@@ -272,7 +270,7 @@ impl Default for StorageConfig {
 }
 
 impl StorageConfig {
-    /// What a standalone storage may hold at a time.
+    /// Limits on pending writes.
     pub fn local_limits(&self) -> LocalLimits {
         LocalLimits {
             pending_commands_max: self.pending_writes_max as usize,
@@ -282,7 +280,7 @@ impl StorageConfig {
         }
     }
 
-    /// What one raw request may ask for.
+    /// Limits on raw requests.
     pub fn raw_limits(&self) -> RawLimits {
         RawLimits {
             key_bytes_max: self.key_size_max.length(),
@@ -292,7 +290,7 @@ impl StorageConfig {
         }
     }
 
-    /// Of transactional requests.
+    /// Limits on transactional requests.
     pub fn txn_limits(&self) -> TxnLimits {
         TxnLimits {
             key_bytes_max: self.key_size_max.length(),
@@ -301,7 +299,7 @@ impl StorageConfig {
         }
     }
 
-    /// What is wrong with these values, each as a sentence.
+    /// Validates the section. Returns one sentence per problem.
     pub fn problems(&self) -> Vec<String> {
         let mut check = Check::of("storage");
         if self.data_dir.is_empty() {
@@ -330,7 +328,7 @@ impl StorageConfig {
         check.problems
     }
 
-    /// One line for every field, in order.
+    /// Returns one reference entry per field, in order.
     pub fn reference() -> Vec<Knob> {
         let default = StorageConfig::default();
         let knob =
@@ -389,7 +387,7 @@ const DISK_RESERVE: &str = "Size of the file `reserve` in a data directory, of a
 const MERGED_SIZE: &str = "Writes that wait at the same time share one sync of the disk, up to this many \
     bytes of keys and values.";
 
-/// One line for every field of `[log]`, in order.
+/// Returns one reference entry per field of `[log]`, in order.
 pub fn log_reference() -> Vec<Knob> {
     let default = LogConfig::default();
     let knob = |name, default, description| Knob { section: "log", name, default, description };
@@ -406,7 +404,7 @@ const FORMAT: &str = "`text` for people or `json` for machines, one object a lin
 const REDACT: &str = "Hides keys and values of users, who may not want them in a log. Turn it off only to \
     look for a fault.";
 
-/// Wants a host and a port. Names are not resolved here: a name may appear later.
+/// Requires `HOST:PORT`. Does not resolve the host, whose name may only exist later.
 fn address(check: &mut Check, name: &str, address: &str) {
     if !is_address(address) {
         check.problems.push(format!(
@@ -415,7 +413,7 @@ fn address(check: &mut Check, name: &str, address: &str) {
     }
 }
 
-/// A TOML string. What is quoted here contains nothing that would need escaping.
+/// Formats a TOML string. `value` must not need escaping.
 fn quoted(value: impl Display) -> String {
     format!("\"{value}\"")
 }

@@ -1,4 +1,4 @@
-//! Which key was probably meant by one that does not exist.
+//! Suggests the closest known key for an unknown one.
 
 use skerry_raftstore::config::spelling::{edits, edits_max};
 use skerry_scheduler::names::{PAIRS, live_name};
@@ -26,7 +26,7 @@ pub(super) fn suggestion(key: &str) -> String {
     let mut nearest: Option<(usize, String)> = None;
     for candidate in candidates {
         let (its_section, its_name) = candidate.rsplit_once('.').unwrap_or(("", &candidate));
-        // A right name in a wrong section is nearer than a similar name.
+        // The right name in the wrong section ranks above a similar name.
         let distance = if name == its_name {
             1
         } else if section == its_section {

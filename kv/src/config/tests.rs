@@ -1,12 +1,11 @@
-//! Stories about configuration files: what is understood, what is refused and in which words; and that the
-//! reference tells the truth.
+//! Tests which configuration files are accepted, the error messages for the others, and that the reference is accurate.
 
 use std::collections::BTreeSet;
 use std::error::Error;
 
 use super::*;
 
-/// Understands one file a command.
+/// Parses one file per command.
 struct Runner;
 
 #[derive(goldenscript::Command)]
@@ -115,7 +114,7 @@ fn the_default_file_reads_as_the_defaults() {
     assert_eq!(loaded.given.len(), settings(&Config::default()).len(), "every key stands in it");
 }
 
-/// Regenerated, as golden scripts are, when UPDATE_GOLDENFILES is 1.
+/// Like the golden scripts, the reference is regenerated when UPDATE_GOLDENFILES is 1.
 #[test]
 #[allow(clippy::disallowed_methods)] // The same variable as of golden scripts.
 fn the_documented_reference_is_what_the_binary_prints() {

@@ -1,13 +1,13 @@
-//! Keeps what a transaction sees for longer than old versions live, by a barrier before garbage collection.
+//! Garbage collection barriers, which let a transaction outlive the normal lifetime of old versions.
 
 use std::time::Duration;
 
 use super::{Db, Error, Result, Servers, Transaction};
 
-/// A barrier outlives the death of its process, and then only its time ends it.
+/// The longest TTL. A barrier survives a crash of its process, and then only expiry removes it.
 const TIME_MAX: Duration = Duration::from_secs(7 * 86_400);
 
-/// Holds garbage collection back until it is dropped or its time is over. See [`Db::keep`].
+/// Holds garbage collection back until it is dropped or expires. See [`Db::keep`].
 #[must_use = "dropping it lets old versions go"]
 pub struct Barrier<'db> {
     db: &'db Db,
@@ -15,8 +15,8 @@ pub struct Barrier<'db> {
 }
 
 impl Db {
-    /// Lets a transaction live for `time` from now, however short the life of old versions is. Meanwhile no version
-    /// goes that it can see. Returns [`Error::TooOld`] at once if it is too late for that.
+    /// Keeps `txn` usable for `time` from now, regardless of the lifetime of old versions: no version it can see is
+    /// collected. Returns [`Error::TooOld`] if the safe point has already reached its start.
     pub fn keep(&self, txn: &Transaction<'_>, time: Duration) -> Result<Barrier<'_>> {
         if time > TIME_MAX {
             return Err(Error::Invalid("a transaction is kept for a week at most".to_string()));
@@ -37,7 +37,7 @@ impl Db {
 }
 
 impl Barrier<'_> {
-    /// Puts it at `ts` for so many seconds; 0 takes it away. Returns the lowest timestamp that is kept.
+    /// Sets the barrier at `ts` for `seconds`; 0 removes it. Returns the lowest timestamp that is kept.
     fn set(&self, ts: u64, seconds: i64) -> Result<u64> {
         match &self.db.open.as_ref().expect("only the end takes it").servers {
             Servers::Alone(alone) => Ok(alone.placement.set_barrier(&self.name, ts, seconds)?),
@@ -52,7 +52,7 @@ impl Barrier<'_> {
 
 impl Drop for Barrier<'_> {
     fn drop(&mut self) {
-        // If this fails it ends with its time.
+        // If this fails, the barrier expires later.
         let _ = self.set(0, 0);
     }
 }

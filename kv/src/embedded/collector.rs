@@ -1,5 +1,5 @@
 //! Old versions go from a database of one server too: both sides of a round of garbage collection on one thread, the
-//! store's ([`Part`]) and the scheduler's ([`Placement::confer`]).
+//! store's ([`GcWorker`]) and the scheduler's ([`Placement::confer`]).
 //!
 //! 1. The store tells what it has done and hears what is next. There is nobody else to wait for, so a round goes as
 //!    fast as the two can talk: announce, resolve, collect.

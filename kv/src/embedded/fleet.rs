@@ -1,17 +1,16 @@
-//! A database of several servers: each a whole store with its ports, and a scheduler, all in this process. They speak
-//! gRPC with each other, as a playground's do, and clients of TiKV may come too.
+//! An embedded database with several servers: full stores and a scheduler, all in this process. They talk gRPC to each
+//! other, as in a playground, and TiKV clients can connect too.
 //!
-//! 1. A thread of its own has the runtime on which they live. It binds all ports, opens the scheduler, starts the
-//!    stores ([`crate::node::together`]) and waits until every region has its replicas and a leader; then the database
-//!    is open.
-//! 2. The library calls the stores directly: what leads a region may be any of them.
-//! 3. The thread waits until it is told to stop, stops the stores, then the scheduler, and ends.
+//! 1. A dedicated thread owns their runtime. It binds all ports, opens the scheduler, starts the stores
+//!    ([`crate::node::together`]) and waits until every region has its replicas and a leader. The database is then
+//!    open.
+//! 2. The library calls the stores directly. Any of them may lead a region.
+//! 3. On shutdown the thread stops the stores, then the scheduler, and exits.
 //!
-//! Ports: those of the servers from `port` on, then the scheduler's, then one for each server's status page; or, if
-//! `port` is 0, any that are free.
+//! Ports are consecutive from `port`: the servers', the scheduler's, then each server's status port. If `port` is 0,
+//! free ports are picked.
 //!
-//! What it does not do: number and data of servers grow or shrink by a scheduler's orders in a real cluster; here a
-//! directory keeps the number that it has.
+//! What it does not do: add or remove servers, as a real cluster can. A directory keeps its server count.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -44,37 +43,37 @@ use crate::node::together::{self, Manner, Member as Starting};
 use crate::node::{Listeners, Mode, Node, PortFlags};
 use crate::storage::ApiVersion;
 
-/// What to do about a taken port.
+/// The hint shown when a port is in use.
 const PORT: &str = "`port` in the configuration";
-/// The version of all data of the library.
+/// The API version of all embedded databases.
 const VERSION: ApiVersion = ApiVersion::V1;
-/// Threads that serve requests of all servers.
+/// Request threads, shared by all servers.
 const WORKER_THREADS: usize = 2;
-/// How long the end waits for tasks that hold on to nothing any more.
+/// How long shutdown waits for leftover tasks, which no longer hold any resources.
 const RUNTIME_STOP_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long the start waits for replicas and leaders. Later they come by themselves.
+/// How long startup waits for replicas and leaders. After that, replication continues in the background.
 const REPLICAS_TIMEOUT: Duration = Duration::from_secs(30);
 /// Between two looks at them.
 const LOOK_PAUSE: Duration = Duration::from_millis(20);
 /// More regions than a library will have.
 const REGIONS_MAX: i32 = 1 << 20;
 
-/// See the head of this file.
+/// A handle to the thread that runs the servers.
 pub(super) struct Fleet {
     pub(super) scheduler: Arc<SchedulerClient>,
     stop: oneshot::Sender<()>,
     thread: JoinHandle<crate::Result<()>>,
 }
 
-/// What is to be started.
+/// Describes the servers to start.
 struct Plan {
-    /// Of each store; the first has the scheduler's too.
+    /// One per store; the first also configures the scheduler.
     stores: Vec<Config>,
     path: PathBuf,
     logger: Logger,
 }
 
-/// What the library calls.
+/// The handles through which the library calls the running stores.
 struct Running {
     members: Vec<Member>,
     timestamps: Arc<PatientTimestamps>,
@@ -97,7 +96,7 @@ fn store_name(number: u16) -> String {
 }
 
 impl Fleet {
-    /// Starts all servers; answers who reaches them.
+    /// Starts all servers and returns them with a client.
     pub(super) fn open(settings: &Settings, logger: Logger) -> Result<(Fleet, Client)> {
         refuse_other_count(&settings.path, settings.servers)?;
         let plan = Plan::of(settings, logger)?;
@@ -110,7 +109,7 @@ impl Fleet {
                 let client = Client::new(members, timestamps, Waiter::on(runtime), Ts::ZERO);
                 Ok((Fleet { scheduler, stop, thread }, client))
             }
-            // It has ended instead, and says why.
+            // The thread exited during startup; its result has the reason.
             Err(_ended) => Err(match thread.join() {
                 Ok(Err(error)) => Error::from(error),
                 _ => Error::Open("the servers ended while they were started".to_string()),
@@ -118,9 +117,9 @@ impl Fleet {
         }
     }
 
-    /// Stops all servers. The client must be gone.
+    /// Stops all servers. The client must be dropped first.
     pub(super) fn stop(self) -> Result<()> {
-        // An error means that it has ended already; it says why below.
+        // Sending fails if the thread has already exited; `join` returns the reason.
         let _ = self.stop.send(());
         match self.thread.join() {
             Ok(ended) => Ok(ended?),
@@ -141,7 +140,7 @@ impl Plan {
             let mut config = Config::default();
             config.server.addr = at(number);
             config.server.status_addr = at(servers + 1 + number);
-            // The disk is the application's.
+            // Reserve no space: the disk belongs to the application.
             config.storage.disk_reserve_size = ByteSize(0);
             config.scheduler = SchedulerConfig { addr: at(*servers), ..scheduler.clone() };
             config
@@ -173,7 +172,7 @@ fn live(
     lived
 }
 
-/// The scheduler with everything else inside its life.
+/// Runs the servers until `stopped`. The scheduler starts first and stops last.
 async fn serve(
     plan: &Plan,
     started: &Sender<Running>,
@@ -195,14 +194,14 @@ async fn serve(
     let opened = Opened::open(&scheduler, &plan.path.join("scheduler"), logger)?;
     let (stop, stop_scheduler) = oneshot::channel::<()>();
     let scheduler = tokio::spawn(async {
-        // An error means that the sender is gone: all is ending.
+        // An error means that the sender was dropped, which is also a shutdown.
         opened.serve(port, async { stop_scheduler.await.unwrap_or_default() }).await
     });
     let mut nodes = Vec::new();
     let served = match start_stores(plan, members, &mut nodes).await {
         Ok(()) => {
             let running = running(&nodes);
-            // An error of either means that the library has lost interest.
+            // An error on either channel means that the library dropped its end, so shut down.
             if started.send(running).is_ok() {
                 let _ = stopped.await;
             }
@@ -218,20 +217,20 @@ async fn serve(
     served.and(stopping).and(ended?)
 }
 
-/// Starts the stores, and waits until they hold together. What was started is in `nodes`.
+/// Starts the stores and waits for replication. Started stores are left in `nodes`, even on an error.
 async fn start_stores(
     plan: &Plan,
     members: Vec<Starting>,
     nodes: &mut Vec<Node>,
 ) -> crate::Result<()> {
-    // Nobody halts a start: who opens a database waits for it.
+    // Startup is never cancelled: the caller blocks until the database is open.
     let (_halt, halted) = watch::channel(false);
     let manner = Manner { wanted: Some(VERSION), halted };
     let schedulers = members[0].config.server.schedulers();
     let members = together::open(members, Mode::Replicated).await?;
     together::start(members, &manner, nodes).await?;
     let replicated = until_replicated(plan, &schedulers);
-    // What is still missing comes by itself; calls wait for it.
+    // On a timeout, replication continues in the background and calls wait as needed.
     let _ = tokio::time::timeout(REPLICAS_TIMEOUT, replicated).await;
     Ok(())
 }

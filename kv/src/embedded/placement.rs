@@ -1,13 +1,12 @@
-//! The scheduler of a database with one server: ids, timestamps, and the picture of its only store, from the same pure
-//! parts as the scheduler that is a process, without its sockets and tasks.
+//! The scheduler of a single-server database: ids, timestamps and the metadata of the only store. It uses the same pure
+//! core as the scheduler process, without sockets or tasks.
 //!
-//! 1. What decides is [`Cluster`] and [`Oracle`]; both know no disk and no clock.
-//! 2. A decision is written and synced, then installed, then answered, all by the thread that asked and under one
-//!    mutex: there is one store, and it asks a handful of times in its life. Timestamps are asked for all the time, but
-//!    need the disk only once a second.
-//! 3. The store's part in garbage collection confers with it ([`Placement::confer`]): the same rounds as in a cluster.
+//! 1. [`Cluster`] and [`Oracle`] make the decisions. Neither touches a disk or a clock.
+//! 2. The calling thread syncs a decision, installs it and returns it, all under one mutex. That is enough for one
+//!    store, which needs few decisions. Timestamps are requested constantly, but need the disk only once a second.
+//! 3. The store's GC worker reports here ([`Placement::confer`]), and runs the same rounds as in a cluster.
 //!
-//! Its data lies where that of a playground's scheduler would, in the same form.
+//! The data has the same location and format as that of a playground's scheduler.
 
 use std::future::{Future, ready};
 use std::path::Path;
@@ -36,7 +35,7 @@ use crate::txn::Timestamps;
 /// The wait when the timestamps of a millisecond are used up.
 const USED_UP_WAIT: Duration = Duration::from_millis(1);
 
-/// See the head of this file.
+/// The in-process scheduler.
 pub(super) struct Placement {
     state: Mutex<State>,
     storage: Storage,
@@ -52,7 +51,7 @@ struct State {
 }
 
 impl Placement {
-    /// Opens or begins what lies in `path`.
+    /// Opens or creates the scheduler's data in `path`.
     pub(super) fn open(
         path: &Path,
         config: &SchedulerConfig,
@@ -70,7 +69,7 @@ impl Placement {
         let id = match known {
             Some(id) => id,
             None => {
-                // Not 0, and positive also for clients that read it as a signed number.
+                // Non-zero, and positive even for clients that read it as a signed number.
                 let id = ClusterId::new((entropy() >> 1).max(1));
                 storage.write(&[Change::ClusterId(id)], Durability::Synced).map_err(said)?;
                 rows.push(Change::ClusterId(id));
@@ -89,21 +88,20 @@ impl Placement {
         Ok(Arc::new(Placement { state, storage, engine, clock, _directory: directory }))
     }
 
-    /// The id of the cluster.
     pub(super) fn cluster_id(&self) -> u64 {
         self.state().cluster.id().get()
     }
 
-    /// `count` ids that nobody has.
+    /// Returns `count` unused ids.
     pub(super) fn allocate_ids(&self, count: u64) -> Result<Vec<u64>> {
         let last = self.decide(|cluster, _| cluster.allocate_ids(count))?;
         Ok((last + 1 - count..=last).collect())
     }
 
-    /// Makes the store and its regions known. Repeating it changes nothing. A cluster of another store is refused.
+    /// Registers the store and its regions. Idempotent. Fails if the cluster was bootstrapped without this store.
     pub(super) fn register(&self, store: Store, regions: &[Region]) -> Result<()> {
         if !self.state().cluster.is_bootstrapped() {
-            // A cluster is born with one region over all keys, which makes way for those that are really served.
+            // Bootstrap needs one region over all keys. The real regions replace it below.
             let mut first = regions.first().expect("a store has a region").clone();
             (first.start_key, first.end_key) = Default::default();
             let store = store.clone();
@@ -123,7 +121,7 @@ impl Placement {
         self.storage.write(&changes, Durability::Buffered).map_err(said)
     }
 
-    /// A timestamp above all that were given out before, also in earlier lives.
+    /// Returns a timestamp above all earlier ones, even across restarts.
     pub(super) fn timestamp(&self) -> Ts {
         loop {
             let mut state = self.state();
@@ -133,15 +131,15 @@ impl Placement {
                 Allocation::NeedsWindow => self.save_limit(&mut state, now),
                 Allocation::NeedsTime => {
                     drop(state);
-                    // Nobody sends: this is a wait for the time alone.
+                    // The channel never delivers, so this is a sleep.
                     let _ = crossbeam_channel::never::<()>().recv_timeout(USED_UP_WAIT);
                 }
             }
         }
     }
 
-    /// The safe point: no read below it is answered. What was never collected is collected at once, not after the first
-    /// interval: many a process does not live so long.
+    /// Returns the safe point, below which reads are refused. If garbage collection has never run, requests a round
+    /// now: many processes exit before the first interval ends.
     pub(super) fn safe_point(&self) -> Result<Ts> {
         let mut state = self.state();
         let safe_point = state.cluster.marks().map_err(said)?.txn();
@@ -151,8 +149,8 @@ impl Placement {
         Ok(Ts::from(safe_point))
     }
 
-    /// Takes what the store has done of garbage collection, goes on with the round or begins the next one if it is due,
-    /// and answers what the store is to do.
+    /// Records the store's GC progress, advances the round or starts one that is due, and returns the store's next
+    /// task.
     pub(super) fn confer(&self, report: ReportRequest) -> Result<ReportResponse> {
         let store = StoreId::new(report.store_id);
         self.decide(|cluster, now| cluster.collection_report(store, report.into(), now))?;
@@ -162,14 +160,14 @@ impl Placement {
         self.state().cluster.collection_order().map(ReportResponse::from).map_err(said)
     }
 
-    /// Keeps everything from `ts` on for so many seconds. Returns the lowest timestamp that is kept.
+    /// Keeps everything from `ts` on for `seconds`. Returns the lowest timestamp that is kept.
     pub(super) fn set_barrier(&self, name: &str, ts: u64, seconds: i64) -> Result<u64> {
         let lowest = self
             .decide(|cluster, now| cluster.update_service_safe_point(None, name, seconds, ts, now));
         Ok(lowest?.ts)
     }
 
-    /// Saves a higher limit of timestamps: until it is on disk nobody gets one.
+    /// Persists a higher timestamp limit. No timestamp is issued until it is on disk.
     fn save_limit(&self, state: &mut State, now: Moment) {
         let Some(limit_ms) = state.oracle.wanted_limit(now) else { return };
         let change = vec![Change::TimestampLimit(limit_ms)];
@@ -180,7 +178,7 @@ impl Placement {
         state.oracle.saved(limit_ms);
     }
 
-    /// Lets the cluster decide, makes the decision durable, and then answers.
+    /// Runs `event`, syncs and installs its changes, and only then returns its result.
     fn decide<T>(
         &self,
         event: impl FnOnce(&mut Cluster, Moment) -> skerry_scheduler::Result<Decision<T>>,
@@ -195,7 +193,7 @@ impl Placement {
         Ok(answer)
     }
 
-    /// Closes the engine; nobody may ask any more.
+    /// Closes the engine. No calls may follow.
     pub(super) fn close(&self) -> Result<()> {
         Ok(self.engine.close(VIEWS_TIMEOUT)?)
     }

@@ -10,7 +10,7 @@
 //! gcLifeTimeMs: 600000      # for how long old versions can be read: the longest life of a transaction
 //! ```
 //!
-//! A file is refused as a whole: for what is no YAML, for a key that nobody reads, for a value that cannot be.
+//! The whole file is rejected if it has invalid YAML, an unknown key or an invalid value.
 
 use std::path::{Path, PathBuf};
 
@@ -20,40 +20,40 @@ use skerry_scheduler::config::SchedulerConfig;
 use super::error::{Error, Result};
 use crate::config::address::plain;
 
-/// How many servers there may be: one, or so many that a majority survives the loss of one or two.
+/// The allowed server counts. Three and five survive the loss of one and two servers.
 pub const SERVERS: [u16; 3] = [1, 3, 5];
 
-/// The longest life time of versions: a year. Who wants more wants 0.
+/// The longest lifetime of old versions: a year. Use 0 to keep them forever.
 const LIFE_TIME_MS_MAX: u64 = 365 * 86_400_000;
 
-/// From one round of garbage collection to the next, at least.
+/// Minimum interval between garbage collection rounds.
 const INTERVAL_MS_MIN: u64 = 1_000;
 
-/// Which values count.
+/// Selects where the settings come from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Mode {
-    /// The built-in ones ([`Settings::default`]), whatever else the file says.
+    /// The built-in values ([`Settings::default`]), regardless of the file's other keys.
     Default,
-    /// Those of the file.
+    /// The values in the file.
     Config,
 }
 
-/// How a database is made of servers.
+/// The settings of an embedded database.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Settings {
-    /// One server is called directly, without any socket. Several replicate: each has all data.
+    /// The number of servers. A single one is called directly, without sockets. With several, each has all data.
     pub servers: u16,
-    /// Where several servers listen.
+    /// The host that the servers listen on, if there are several.
     pub address: String,
-    /// Of the first server. Those of the others follow, then the scheduler's, then one for each server's status page.
-    /// 0: any free ports.
+    /// The first server's port. The other servers' ports follow, then the scheduler's, then each server's status port.
+    /// 0 picks free ports.
     pub port: u16,
-    /// Where the data lies.
+    /// The data directory.
     pub path: PathBuf,
     /// Whether changes of state are logged on stderr.
     pub debug: bool,
-    /// For how long, in milliseconds, old versions can be read, and so the longest life of a transaction; 0: for ever.
+    /// How long old versions stay readable, which limits the length of a transaction. 0 means forever.
     pub gc_life_time_ms: u64,
 }
 
@@ -70,7 +70,7 @@ impl Default for Settings {
     }
 }
 
-/// The file.
+/// The YAML schema.
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 struct File {
@@ -89,7 +89,7 @@ impl Settings {
         Settings { path: path.into(), ..Settings::default() }
     }
 
-    /// Reads a file.
+    /// Reads and validates a YAML file.
     pub fn read(file: &Path) -> Result<Settings> {
         let name = file.display();
         let text = std::fs::read_to_string(file).map_err(|error| {
@@ -98,7 +98,6 @@ impl Settings {
         Settings::parse(&text).map_err(|reason| Error::Open(format!("{name}: {reason}")))
     }
 
-    /// What a file with this text says, or what is wrong with it.
     fn parse(text: &str) -> std::result::Result<Settings, String> {
         let file: File = serde_saphyr::from_str(text)
             .map_err(|error| one_line(&error.without_snippet().to_string()))?;
@@ -118,7 +117,7 @@ impl Settings {
         })
     }
 
-    /// Says what is wrong with these values.
+    /// Validates the settings and returns the first problem.
     pub(super) fn check(&self) -> std::result::Result<(), String> {
         if !SERVERS.contains(&self.servers) {
             return Err(format!("serversNum is {}; it can be 1, 3 or 5", self.servers));
@@ -145,11 +144,11 @@ impl Settings {
         Ok(())
     }
 
-    /// Of the scheduler of these servers, what it has from here.
+    /// Derives the scheduler's configuration.
     pub(super) fn scheduler(&self) -> SchedulerConfig {
         let default = SchedulerConfig::default();
         let gc_life_time_ms = self.gc_life_time_ms;
-        // Who wants versions to go soon does not want to wait for long.
+        // A short lifetime needs an equally short interval to take effect.
         let gc_interval_ms = gc_life_time_ms.clamp(INTERVAL_MS_MIN, default.gc_interval_ms);
         let replicas_max = u32::from(self.servers);
         SchedulerConfig { replicas_max, gc_life_time_ms, gc_interval_ms, ..default }

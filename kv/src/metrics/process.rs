@@ -1,6 +1,6 @@
-//! What the kernel knows of this process, and of others that this user has started: memory, age, processor time.
+//! Kernel statistics of this process and the user's other processes: memory, uptime, CPU time.
 //!
-//! Where the system does not say, a reading is missing or 0; nobody here depends on one.
+//! If the system does not provide a value, the reading is missing or 0. Nothing depends on them.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -10,8 +10,7 @@ use skerry_raftstore::time::{Clock, SystemClock};
 
 use super::Reading;
 
-/// Threads by the beginning of their names, with what they do. The first thread of a process, which has its name, is
-/// `main`, and whoever is not here is `other`.
+/// Maps thread name prefixes to kinds. The process's first thread is `main`; unlisted threads are `other`.
 const THREAD_KINDS: [(&str, &str); 8] = [
     ("skerry-edge", "edge"),
     ("raft-", "raft"),
@@ -23,7 +22,7 @@ const THREAD_KINDS: [(&str, &str); 8] = [
     ("rocksdb", "rocksdb"),
 ];
 
-/// Memory, files, age and processor time of this process.
+/// Memory, open files, uptime and CPU time of this process.
 pub(super) fn readings() -> Vec<Reading> {
     let uptime = SystemClock.monotonic().saturating_sub(started());
     let mut readings = vec![Reading {
@@ -51,12 +50,12 @@ pub(super) fn readings() -> Vec<Reading> {
     readings
 }
 
-/// Memory of this process that is in RAM, where the system says so.
+/// Resident memory of this process, if available.
 pub fn resident_bytes() -> Option<u64> {
     resident("self")
 }
 
-/// Memory of another process that is in RAM, where the system says so.
+/// Resident memory of another process, if available.
 pub fn resident_bytes_of(process: u32) -> Option<u64> {
     resident(&process.to_string())
 }
@@ -68,11 +67,10 @@ fn resident(process: &str) -> Option<u64> {
     Some(kibibytes << 10)
 }
 
-/// Clock ticks of the kernel in a second, in which it counts the time of processes.
+/// Kernel clock ticks per second, the unit of process CPU times.
 const KERNEL_TICKS: f64 = 100.0;
 
-/// Time on processors that a process has taken, this one if none is named, in seconds; 0 where the system does not
-/// say so.
+/// CPU time used by `process`, or by this process if `None`. Returns 0 if unavailable.
 pub fn cpu_seconds(process: Option<u32>) -> f64 {
     let process = process.map_or("self".to_string(), |process| process.to_string());
     seconds_in(&PathBuf::from(format!("/proc/{process}/stat")))
@@ -80,28 +78,27 @@ pub fn cpu_seconds(process: Option<u32>) -> f64 {
 
 fn seconds_in(stat: &Path) -> f64 {
     let stat = std::fs::read_to_string(stat).unwrap_or_default();
-    // The name of the process ends so, and may hold anything.
+    // Skip the process name, which may contain any character.
     let fields = stat.rsplit_once(") ").map_or("", |(_, fields)| fields);
-    // In user mode and in the kernel: fields 14 and 15, counted from 1 and with the two before these.
+    // User and kernel time are fields 14 and 15 (1-based); the first two fields are already stripped.
     let ticks = fields.split(' ').skip(11).take(2);
     ticks.map(|ticks| ticks.parse().unwrap_or(0.0)).sum::<f64>() / KERNEL_TICKS
 }
 
-/// Bytes that a process has had written to disks, where the system says so.
+/// Bytes that a process has written to disk, if available.
 pub fn written_bytes(process: u32) -> Option<u64> {
     let counts = std::fs::read_to_string(format!("/proc/{process}/io")).ok()?;
     let count = counts.lines().find_map(|line| line.strip_prefix("write_bytes:"))?;
     count.trim().parse().ok()
 }
 
-/// When this was first asked, which `main` does at once: the reading uptimes are measured from.
+/// The time of the first call, which `main` makes immediately. Uptime is measured from it.
 pub fn started() -> Duration {
     static STARTED: std::sync::OnceLock<Duration> = std::sync::OnceLock::new();
     *STARTED.get_or_init(|| SystemClock.monotonic())
 }
 
-/// Time on processors that the threads of this process have taken, by what they do, in seconds. What threads took that
-/// have ended is not in it.
+/// CPU time of this process's threads, by kind. Excludes threads that have exited.
 pub fn thread_seconds() -> BTreeMap<&'static str, f64> {
     let mut seconds = BTreeMap::new();
     let Ok(tasks) = std::fs::read_dir("/proc/self/task") else { return seconds };

@@ -1,16 +1,16 @@
-//! Makes a replicated store known before it takes part in anything, and refuses to when its directory is a copy.
+//! Registers a replicated store before its replicas start, and fails if its data directory is a copy.
 //!
-//! A directory carries the identity of its store. If it was copied, there are two stores of one name, and a raft
-//! group that lets both speak may elect two leaders. So before its replicas begin, a store
+//! A data directory holds its store's identity. Copying it creates two stores with the same id, and a raft group that
+//! hears from both may elect two leaders. So before starting its replicas, a store
 //!
-//! 1. asks the scheduler where the store of its name was last;
-//! 2. if that is elsewhere, asks there whether a store of that name is still running: then this one is a copy;
-//! 3. registers. The scheduler refuses an address that another store has, so a directory that was exchanged
-//!    with that of another store is found as well. So is a new directory where another store is still counted on:
-//!    the scheduler says what that one is waited for, and what to do if its disk is gone.
+//! 1. asks the scheduler for the last address of its store id;
+//! 2. if that address differs, probes it: if a store with this id still runs there, this one is a copy;
+//! 3. registers. The scheduler rejects an address that belongs to another store. This catches swapped directories, and
+//!    a new directory at the address of a store that is still needed. The scheduler's error then explains why that
+//!    store is needed and what to do if its disk is lost.
 //!
-//! What it does not do: without a scheduler nobody can be asked, and the store begins. Nor does it find a copy
-//! whose original is not running: that is a move, and as good as any if the original never comes back.
+//! What it does not do: if the scheduler is unreachable, the store starts unchecked. Nor does it detect a copy whose
+//! original is not running: that is a move, which is safe if the original never comes back.
 
 use std::time::Duration;
 
@@ -27,17 +27,17 @@ use super::scheduler_client::{Failure, SchedulerClient};
 use super::transport::CLUSTER_HEADER;
 use crate::error::{Error, Result};
 
-/// How long the other address may take to answer.
+/// Timeout for probing the previous address.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// See the module. `store` is how this one makes itself known.
+/// Checks that this store is not a copy, then registers `store`.
 pub async fn claim(
     cluster_id: u64,
     store: metapb::Store,
     scheduler: &SchedulerClient,
 ) -> Result<()> {
     let (id, address) = (store.id, store.address.clone());
-    // One that is not known yet cannot have a copy that is.
+    // If the scheduler does not know this id, there is no previous address to probe.
     let known = scheduler.store(StoreId::new(id)).await.map(|known| known.address);
     let before = known.ok().filter(|before| !before.is_empty() && *before != address);
     if let Some(before) = &before
@@ -60,7 +60,7 @@ pub async fn claim(
     }
 }
 
-/// What can be done about a refusal, beyond what the scheduler says: it does not know what directory this is.
+/// Returns advice about the data directory, which the scheduler's own error cannot give.
 fn advice(failure: &Failure, has_moved: bool) -> &'static str {
     match failure {
         Failure::Refused(error) if error.r#type() == ErrorType::StoreTombstone => {
@@ -74,7 +74,7 @@ fn advice(failure: &Failure, has_moved: bool) -> &'static str {
     }
 }
 
-/// Whether a store of this name takes raft messages at `address`. The message says nothing and comes from nobody.
+/// Whether store `id` accepts raft messages at `address`. Probes with an empty message without a sender.
 async fn is_running(cluster_id: u64, id: u64, address: &str) -> bool {
     let Ok(endpoint) = Endpoint::from_shared(format!("http://{address}")) else { return false };
     let Ok(channel) = endpoint.connect_timeout(ANSWER_TIMEOUT).connect().await else {
@@ -97,7 +97,7 @@ mod tests {
     use super::super::stage::{CLUSTER, StandIn, StoppedTime, port};
     use super::*;
 
-    /// The machine on which it was last hangs, or another program has its port.
+    /// The old machine hangs, or another program has taken the port.
     #[tokio::test]
     async fn a_store_that_has_moved_does_not_wait_for_long_for_what_was_there_before() {
         let (_silent, before) = port().await;

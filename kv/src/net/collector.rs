@@ -1,13 +1,14 @@
-//! The task by which a store takes part in garbage collection ([`crate::gc`]).
+//! A store's garbage collection task ([`crate::gc`]).
 //!
-//! It does two things at a time:
+//! It runs two loops concurrently:
 //!
-//! * **It asks** the scheduler, every few seconds and as soon as there is something to tell: what it keeps, which
-//!   ranges are free of locks, how far it is with collecting. The answer says up to where to keep, resolve and collect.
-//! * **It works** on the regions that it leads, pass after pass ([`Part`]), within a limit of bytes a second.
+//! * **It reports** to the scheduler, every few seconds and whenever it makes progress: its safe point, the ranges that
+//!   are free of locks, and how far it has collected. The response gives the timestamps up to which to enforce the safe
+//!   point, resolve locks and collect.
+//! * **It works** on the regions that it leads, pass after pass ([`GcWorker`]), within a limit of bytes a second.
 //!
-//! A scheduler that does not know the service is a PD whose cluster has a driver of its own, a client that resolves
-//! locks before it raises the safe point: then the store asks for that, keeps it and collects up to it.
+//! A scheduler without this service is a PD. Its cluster has its own GC driver, a client that resolves locks before
+//! raising the safe point. The store then polls that safe point, enforces it and collects up to it.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -26,49 +27,41 @@ use crate::gc::resolve::Elsewhere;
 use crate::storage::Storage;
 use crate::txn::TxnStore;
 
-/// Between two questions while there is something to tell, or the scheduler is awaited.
+/// The report interval while there is progress to report or the scheduler is unreachable.
 const SOON: Duration = Duration::from_millis(100);
-/// Between two passes over the regions while something could not be done, or others may lead them.
+/// The pause between passes over the regions. A new pass picks up failed work and leadership changes.
 const PASS_PAUSE: Duration = Duration::from_millis(500);
 
 /// Whether this store leads a region.
 pub type Leads = Box<dyn Fn(RegionId) -> bool + Send + Sync>;
 
-/// See the module.
+/// The garbage collection task.
 pub struct Collector {
     scheduler: Arc<SchedulerClient>,
     part: Part,
     poll_interval: Duration,
     rate: RateLimit,
-    /// There is something to tell.
+    /// Notified when there is progress to report.
     news: Arc<Notify>,
-    /// There is something to do.
+    /// Notified when there is new work.
     orders: Notify,
     logger: Logger,
 }
 
-/// What a collector works with.
+/// The dependencies of a [`Collector`].
 pub struct CollectorParts {
-    /// Who arranges it.
     pub scheduler: Arc<SchedulerClient>,
-    /// Whose part it is.
     pub store_id: StoreId,
-    /// Runs commands.
     pub txn: Arc<TxnStore>,
-    /// Knows the regions.
     pub storage: Arc<dyn Storage>,
-    /// Knows which are led here.
     pub leads: Leads,
-    /// Where primary keys are asked.
+    /// Looks up the status of transactions at their primary keys.
     pub elsewhere: Arc<dyn Elsewhere>,
-    /// How often to ask, how much to do.
     pub config: GcConfig,
-    /// Where it says what it did.
     pub logger: Logger,
 }
 
 impl Collector {
-    /// Ready to [`run`](Collector::run).
     pub fn new(parts: CollectorParts) -> Collector {
         let CollectorParts { scheduler, store_id, txn, storage, leads, elsewhere, config, logger } =
             parts;
@@ -97,7 +90,7 @@ impl Collector {
         }
     }
 
-    /// Asks and works for ever; ended by dropping the future.
+    /// Runs until the future is dropped.
     pub async fn run(self) {
         tokio::join!(self.ask(), self.work());
     }

@@ -1,14 +1,13 @@
-//! Carries what this store tells of its waits to the detector of the cluster ([`crate::txn::telling`]), and its answers
-//! back.
+//! Sends this store's lock waits to the cluster's deadlock detector ([`crate::txn::deadlock`]), and receives the
+//! responses.
 //!
-//! The detector is the store that leads the region of the empty key. One task has one stream to it
-//! (`deadlock.Deadlock/Detect`):
+//! The detector is the store that leads the first region. One task keeps one stream to it (`deadlock.Deadlock/Detect`):
 //!
-//! 1. When there is something to tell and no stream, the task asks the scheduler who leads that region, and connects.
-//! 2. When the stream breaks, or is silent for too long, or its other end does not lead that region any more, the task
-//!    waits a little, forgets what was to be told meanwhile - it is told again - and begins anew.
+//! 1. When there is a message but no stream, the task asks the scheduler for that region's leader and connects.
+//! 2. When the stream breaks or times out, or the other store no longer leads that region, the task pauses, discards
+//!    the queued messages (waits are reported repeatedly) and starts over.
 //!
-//! While nobody waits, nothing is sent and nobody is looked for.
+//! While no transaction waits, the task neither sends nor connects.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -30,8 +29,7 @@ const WORDS_MAX: usize = 4_096;
 /// After a stream that broke.
 const PAUSE: Duration = Duration::from_millis(200);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
-/// A silent stream is asked after this time whether it still works, and given up after as long again: a detector whose
-/// machine is gone must not be told for minutes.
+/// The keep-alive interval and timeout. Short, so that reports do not go to a dead machine for minutes.
 const KEEP_ALIVE: Duration = Duration::from_millis(500);
 
 /// Tells the detector that the scheduler knows, by a task on this runtime. It ends with whoever tells.
@@ -85,7 +83,7 @@ impl Line {
         }
     }
 
-    /// Sends until the stream breaks, or nobody is left.
+    /// Sends until the stream breaks or the queue closes.
     async fn stream(&mut self, first: DeadlockRequest) -> Result<(), String> {
         let mut client = self.connect().await?;
         let (requests, outgoing) = mpsc::channel(WORDS_MAX);
@@ -100,7 +98,7 @@ impl Line {
                 },
                 request = self.waiting.recv() => match request {
                     None => return Ok(()),
-                    // A full stream is a slow one: what is dropped is told again.
+                    // If the stream is full, drop the message: waits are reported again.
                     Some(request) => drop(requests.try_send(request)),
                 },
             }
@@ -110,7 +108,7 @@ impl Line {
     async fn connect(&self) -> Result<DeadlockClient<Channel>, String> {
         let found = self.scheduler.region(b"").await.map_err(|failure| failure.to_string())?;
         let leader = found.leader.ok_or("the first region has no leader")?.store();
-        // A store that has moved must not be looked for where it was.
+        // Refresh the address, in case the store has moved.
         self.resolver.doubt(leader);
         let address = self.resolver.address(leader).await.map_err(|failure| failure.to_string())?;
         let endpoint = Endpoint::from_shared(format!("http://{address}"));

@@ -1,16 +1,16 @@
-//! Tells the scheduler that the store lives, how full it is and which regions it serves.
+//! Reports the store's liveness, disk usage and regions to the scheduler.
 //!
-//! One task for the life of the store:
+//! One task runs for the life of the store:
 //!
-//! 1. after every silence of the scheduler, the store registers again (its address may be new, and the
-//!    scheduler may be a new process) and opens a new stream for regions;
-//! 2. on a fresh stream all regions are told at once, later on their tick, unless they sleep;
-//! 3. the store is told on its own, shorter tick;
-//! 4. what replicas report of themselves goes out as it comes, if the stream takes it: they report again;
-//! 5. what the scheduler says on the stream is handed to whom it concerns.
+//! 1. after every scheduler outage, it registers the store again (the address may have changed, or the scheduler
+//!    restarted) and opens a new region heartbeat stream;
+//! 2. on a new stream it reports all regions at once, and from then on periodically those that are awake;
+//! 3. it sends store heartbeats on their own, shorter interval;
+//! 4. it forwards replicas' reports as they arrive, or drops them if the stream is full: replicas report again;
+//! 5. it dispatches the instructions that the scheduler sends on the stream.
 //!
-//! A scheduler that is away costs a log line when it goes and one when it is back; reads and writes go on. One
-//! of another cluster is told nothing: it is an error that a person must look at.
+//! An outage is logged once when it starts and once when it ends; reads and writes continue. A scheduler of another
+//! cluster gets no reports: that error needs an operator.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,38 +22,36 @@ use tokio::sync::mpsc;
 
 use super::scheduler_client::{Failure, Outcome, RegionHeartbeats, SchedulerClient};
 
-/// What heartbeats say; asked for each time.
+/// Supplies the contents of heartbeats.
 pub trait Vitals: Send + Sync {
     /// Capacity, use and load of the store.
     fn store_stats(&self) -> pdpb::StoreStats;
-    /// One heartbeat for each region that reports only when it is asked, without header. Others are reminded to
-    /// report: those that sleep only if there is a new stream, whose scheduler may know nothing of them.
+    /// Returns a heartbeat, without header, for each region that does not report on its own, and prompts the others to
+    /// report. Sleeping regions are prompted only on a new stream, whose scheduler may not know them.
     fn region_heartbeats(&self, is_new_stream: bool) -> Vec<pdpb::RegionHeartbeatRequest>;
-    /// How the store makes itself known.
     fn registration(&self) -> Registration;
-    /// The scheduler has answered a region's heartbeat.
+    /// Handles the scheduler's response to a region heartbeat.
     fn instructed(&self, answer: pdpb::RegionHeartbeatResponse);
 }
 
-/// How a store makes itself known.
+/// How a store registers with the scheduler.
 #[derive(Clone, Debug)]
 pub enum Registration {
-    /// Alone in its cluster, which it begins with its first region.
+    /// A standalone store, which bootstraps the cluster with its first region.
     Alone(metapb::Store, Vec<metapb::Region>),
-    /// One of several, in a cluster that has begun.
+    /// A replicated store in a bootstrapped cluster.
     Member(metapb::Store),
 }
 
-/// How often to tell what.
+/// Heartbeat intervals.
 #[derive(Clone, Copy, Debug)]
 pub struct Intervals {
-    /// About the store.
     pub store: Duration,
-    /// About its regions, when nothing has changed.
+    /// For regions that have not changed.
     pub region: Duration,
 }
 
-/// How a beat ended.
+/// The result of a heartbeat.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Standing {
     /// The scheduler took it.
@@ -64,24 +62,23 @@ enum Standing {
     Refused,
 }
 
-/// The task and what it remembers between ticks.
+/// The heartbeat task.
 pub struct Heartbeats {
     scheduler: Arc<SchedulerClient>,
     vitals: Arc<dyn Vitals>,
     intervals: Intervals,
     logger: Logger,
-    /// What replicas report; nothing more comes when it is closed.
+    /// Reports from replicas. May be closed.
     reports: mpsc::Receiver<pdpb::RegionHeartbeatRequest>,
     /// Open while the scheduler answers.
     stream: Option<RegionHeartbeats>,
-    /// Time left until regions are told again.
+    /// Time until the next periodic region report.
     until_regions: Duration,
     /// How the last beat ended, so that only changes are logged.
     standing: Standing,
 }
 
 impl Heartbeats {
-    /// Ready to [`run`](Heartbeats::run).
     pub fn new(
         scheduler: Arc<SchedulerClient>,
         vitals: Arc<dyn Vitals>,
@@ -102,7 +99,7 @@ impl Heartbeats {
         }
     }
 
-    /// Beats for ever; ended by dropping the future.
+    /// Runs until the future is dropped.
     pub async fn run(mut self) {
         let mut ticks = tokio::time::interval(self.intervals.store);
         ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
@@ -117,7 +114,7 @@ impl Heartbeats {
         }
     }
 
-    /// Sends what a replica reports. Without a stream, or with a full one, it is dropped: the replica reports again.
+    /// Forwards a replica's report. Drops it if the stream is missing or full: the replica reports again.
     fn forward(&self, mut report: pdpb::RegionHeartbeatRequest) {
         report.header = self.scheduler.header();
         if let Some(stream) = &self.stream {
@@ -125,7 +122,7 @@ impl Heartbeats {
         }
     }
 
-    /// One beat. The first tick after a silence registers and tells everything.
+    /// Sends one heartbeat. After an outage, first registers the store and reports all regions.
     async fn tick(&mut self) -> Outcome<()> {
         if self.stream.as_ref().is_none_or(RegionHeartbeats::is_closed) {
             self.stream = None;
@@ -186,7 +183,7 @@ impl Heartbeats {
     }
 }
 
-/// Makes a store known. Repeating it changes nothing.
+/// Registers a store. Idempotent.
 pub async fn register(scheduler: &SchedulerClient, registration: Registration) -> Outcome<()> {
     match registration {
         Registration::Alone(store, regions) => register_alone(scheduler, store, &regions).await,
@@ -225,7 +222,7 @@ async fn register_alone(
     scheduler.put_store(store).await
 }
 
-/// The heartbeat of a region that this store leads alone.
+/// Builds the heartbeat of a standalone store's region.
 pub fn of_region(
     region: &metapb::Region,
     store_id: StoreId,

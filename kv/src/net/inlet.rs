@@ -1,11 +1,11 @@
-//! What other stores send to this one: raft messages and snapshots.
+//! Receives raft messages and snapshots from other stores.
 //!
-//! A stream says which store speaks and where it is, so that it is found although the scheduler is away.
+//! Each stream carries its sender's store id and address, so the sender can be reached while the scheduler is down.
 //!
-//! A stream that names another cluster is refused; a message for another store ends its stream and is counted. What is
-//! left goes to the worker that owns the region, which looks at it closely before raft sees it. A store that
-//! cannot keep up drops messages: raft repeats. One that stops ends the streams, or it would wait for them. One whose
-//! disk has no room for a snapshot refuses it: raft offers it again.
+//! A stream from another cluster is rejected. A message for another store closes its stream and is counted. All other
+//! messages go to the region's worker, which validates them before raft sees them. An overloaded store drops messages,
+//! and a store without disk space rejects snapshots; raft retries both. A stopping store closes the streams, or its
+//! shutdown would wait for them.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -26,14 +26,14 @@ use super::transport::{CLUSTER_HEADER, SENDER_HEADER};
 use crate::config::address::is_address;
 use crate::storage::Room;
 
-/// See the module. Clones share everything.
+/// The receiving side of the raft transport. Cheap to clone.
 #[derive(Clone)]
 pub struct RaftInlet {
     cluster_id: u64,
     store_id: StoreId,
     store: StoreHandle,
     resolver: Arc<Resolver>,
-    /// On its disk and on those of the others.
+    /// Disk space of this store and the others.
     room: Arc<Room>,
     /// True when this store stops.
     stopping: watch::Receiver<bool>,
@@ -42,7 +42,7 @@ pub struct RaftInlet {
 }
 
 impl RaftInlet {
-    /// Takes messages for a running store until it is `stopping`.
+    /// Accepts messages for a running store until `stopping` is true.
     pub fn new(
         cluster_id: u64,
         store_id: StoreId,
@@ -61,7 +61,7 @@ impl RaftInlet {
         self.misdirected.load(Ordering::Relaxed)
     }
 
-    /// Takes messages until the other store ends the stream, or this one stops.
+    /// Receives messages until the sender closes the stream or this store stops.
     pub async fn batch_raft(
         &self,
         request: Request<Streaming<BatchRaftMessage>>,
@@ -81,7 +81,7 @@ impl RaftInlet {
             let misdirected = batch.msgs.iter().filter(|message| is_misdirected(message)).count();
             if misdirected > 0 {
                 self.misdirected.fetch_add(misdirected as u64, Ordering::Relaxed);
-                // The other store has an old address: it looks again when the stream ends.
+                // The sender has a stale address. It resolves the address again when the stream closes.
                 return Err(Status::failed_precondition(format!("this is {}", self.store_id)));
             }
             if let Some(sender) = batch.msgs.first().and_then(|message| message.from_peer) {
@@ -91,7 +91,7 @@ impl RaftInlet {
         }
     }
 
-    /// Takes one snapshot.
+    /// Receives one snapshot.
     pub async fn snapshot(
         &self,
         request: Request<Streaming<SnapshotChunk>>,

@@ -1,17 +1,17 @@
 //! Connections between processes: to the scheduler, and between stores.
 //!
-//! | file | what |
+//! | module | purpose |
 //! | --- | --- |
 //! | [`scheduler_client`] | calls to the scheduler |
-//! | [`claim`] | makes a replicated store known before it begins, and finds copies of a directory |
-//! | [`heartbeats`] | tells the scheduler that the store lives, and which regions it leads |
-//! | [`collector`] | takes part in garbage collection |
-//! | [`deadlocks`] | tells the deadlock detector of the cluster who waits here |
-//! | [`elsewhere`] | asks other regions what became of transactions |
-//! | [`reporter`] | what raftstore tells the scheduler, and what the scheduler wants of regions |
+//! | [`claim`] | registers a replicated store before it starts, and detects copied directories |
+//! | [`heartbeats`] | store and region heartbeats to the scheduler |
+//! | [`collector`] | the garbage collection task |
+//! | [`deadlocks`] | reports local lock waits to the cluster's deadlock detector |
+//! | [`elsewhere`] | asks other regions for the status of transactions |
+//! | [`reporter`] | raftstore's reports to the scheduler, and the scheduler's instructions to regions |
 //! | [`resolved`] | advances resolved timestamps |
-//! | [`resolver`] | where other stores are |
-//! | [`timestamps`] | timestamps for whoever cannot go on without one |
+//! | [`resolver`] | resolves store ids to addresses |
+//! | [`timestamps`] | fetches timestamps, retrying until it succeeds |
 //! | [`transport`] | raft messages to other stores |
 //! | [`inlet`] | raft messages from other stores |
 //! | [`snapshots`] | snapshots, both ways |

@@ -1,21 +1,20 @@
-//! What raftstore tells the scheduler, and what the scheduler wants of regions.
+//! Passes raftstore's reports to the scheduler, and the scheduler's instructions to regions.
 //!
-//! 1. *Reports* of leaders go, as heartbeats, to the task that owns the stream ([`super::heartbeats`]). One that
-//!    finds no room is dropped: the leader reports again.
-//! 2. *Splits*: a leader that wants to cut its region needs ids for the parts. They are asked for, and the cut
-//!    comes back as a command. One question a region at a time; without an answer the leader asks again.
-//!    A client may want its own cuts, and is answered when they are made.
-//! 3. *Fixed cuts*: some boundaries must exist in every cluster (those around the data of an API version). A
-//!    leader whose region still spans one is asked to cut there, whenever it reports; so they come to be
-//!    after the first start, whatever crashes.
-//! 4. *Instructions* in the answers to heartbeats become commands for the leader's replica, with the epoch that
-//!    the scheduler saw: whatever is outdated is refused there. What finds it busy is tried again for a second.
+//! 1. *Reports* from leaders go, as heartbeats, to the task that owns the stream ([`super::heartbeats`]). If its queue
+//!    is full, the report is dropped: the leader reports again.
+//! 2. *Splits*: a leader that wants to split needs ids for the new regions. The reporter requests them and sends the
+//!    leader a split command. Each region has at most one request in flight; if it fails, the leader asks again. A
+//!    client can also request a split, and gets its response when the split is done.
+//! 3. *Fixed boundaries*: every cluster must be split around the data of its API version. Whenever a leader reports a
+//!    region that spans such a boundary, it is asked to split there, so the splits happen despite any crashes.
+//! 4. *Instructions* in heartbeat responses become commands for the leader. They carry the epoch that the scheduler
+//!    saw, so the leader rejects stale ones. If the leader is busy, the command is retried for a second.
 //!
-//! **Invariant.** Nothing here waits for the scheduler but tasks of its own: a scheduler that is away keeps no
-//! region from serving.
+//! **Invariant.** Only tasks spawned here wait for the scheduler, so a scheduler outage never stops a region from
+//! serving.
 //!
-//! What it does not do: it decides nothing about placement, and it keeps no list of what is under way: the
-//! scheduler sees from heartbeats what came of its instructions.
+//! What it does not do: it makes no placement decisions and does not track operations in progress. The scheduler sees
+//! their results in heartbeats.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -44,25 +43,25 @@ use tokio::sync::{mpsc, oneshot};
 use super::scheduler_client::SchedulerClient;
 use crate::storage::replicated::result_of;
 
-/// How often a command that finds the leader busy is given again: for a second in all.
+/// How often a command is retried while the leader is busy: about a second in total.
 const ORDER_TRIES: u32 = 14;
-/// The first pause before that: about as long as an election takes to be followed by its first entry. Each is twice the
-/// one before, up to the longest.
+/// The initial backoff: roughly the time from an election to the new leader's first entry. It doubles up to the
+/// maximum.
 const ORDER_PAUSE_MIN: Duration = Duration::from_millis(5);
 const ORDER_PAUSE_MAX: Duration = Duration::from_millis(100);
-/// Reports that may wait for the stream.
+/// Capacity of the report queue.
 const REPORTS_WAITING_MAX: usize = 16_384;
 
-/// See the module. Shared by the store, which reports, and the stream, which brings instructions.
+/// Shared by the store, which reports, and the heartbeat stream, which delivers instructions.
 pub struct Reporter {
     scheduler: Arc<SchedulerClient>,
     /// Set when the store runs. Weak, because the store holds its reporter.
     store: OnceLock<WeakStoreHandle>,
     settings: ReporterSettings,
     reports: mpsc::Sender<RegionHeartbeatRequest>,
-    /// Regions for which ids are being asked for.
+    /// Regions with a request for split ids in flight.
     asking: Mutex<BTreeSet<RegionId>>,
-    /// What was written to the regions led from here, and read of them, since the store last reported.
+    /// Write and read traffic of the regions led here, since the last store heartbeat.
     written: FlowTally,
     read: FlowTally,
     counted: Since,
@@ -71,25 +70,24 @@ pub struct Reporter {
     logger: Logger,
 }
 
-/// What a reporter must know of the configuration.
 #[derive(Clone, Debug)]
 pub struct ReporterSettings {
-    /// Where every cluster of this API version is cut, in ascending order.
+    /// The boundaries that every cluster of this API version must have, in ascending order.
     pub fixed_cuts: Vec<Bytes>,
-    /// Whether the right part of a cut region keeps its id.
+    /// Whether the right part of a split keeps the region id.
     pub right_derive: bool,
     /// Length of a tick of raftstore.
     pub tick: Duration,
 }
 
-/// What a store has taken in and given out in an interval.
+/// A store's traffic during an interval.
 #[derive(Clone, Debug)]
 pub struct StoreFlow {
     /// Written to the regions that it leads.
     pub written: Extent,
-    /// Read of them, and of those that it follows.
+    /// Read from its leaders and followers.
     pub read: Extent,
-    /// Without it the scheduler could make no rate of these.
+    /// Lets the scheduler compute rates.
     pub interval: pdpb::TimeInterval,
 }
 
@@ -107,7 +105,7 @@ impl StoreFlow {
     }
 }
 
-/// When something was counted last.
+/// The start of the current measurement interval.
 #[derive(Debug)]
 struct Since(Mutex<Duration>);
 
@@ -116,7 +114,7 @@ impl Since {
         Since(Mutex::new(clock.monotonic()))
     }
 
-    /// The time that has passed, which is counted from its end on.
+    /// Returns the current interval and starts the next.
     fn take(&self, clock: &dyn Clock) -> Range<Duration> {
         let now = clock.monotonic();
         let mut since = self.0.lock().expect("nothing panics while it holds this lock");
@@ -125,7 +123,7 @@ impl Since {
 }
 
 impl Reporter {
-    /// A reporter, and the end at which its heartbeats come out.
+    /// Returns a reporter and the receiver of its region heartbeats.
     pub fn new(
         scheduler: Arc<SchedulerClient>,
         settings: ReporterSettings,
@@ -148,13 +146,12 @@ impl Reporter {
         (Arc::new(reporter), heartbeats)
     }
 
-    /// From now on commands go to this store.
+    /// Sets the store that receives commands.
     pub fn serve(&self, store: &StoreHandle) {
         assert!(self.store.set(store.downgrade()).is_ok(), "a reporter serves one store");
     }
 
-    /// What was written and what was read here since the last time: as leaders have reported it, and of reads those
-    /// that followers have served.
+    /// Returns the traffic since the last call: the leaders' reported traffic plus follower reads.
     pub fn take_flow(&self) -> StoreFlow {
         let of_followers = self.store().map(|store| store.take_follower_reads());
         StoreFlow {
@@ -169,13 +166,13 @@ impl Reporter {
         self.store.get()?.upgrade()
     }
 
-    /// The fixed cuts inside a region.
+    /// Returns the fixed boundaries inside `region`.
     fn cuts_missing(&self, region: &metapb::Region) -> Vec<Bytes> {
         let inside = |cut: &&Bytes| **cut > region.start_key && region.contains_key(cut);
         self.settings.fixed_cuts.iter().filter(inside).cloned().collect()
     }
 
-    /// Asks for ids in a task of its own, unless that is being done for the region.
+    /// Spawns a task to request split ids, unless one is already running for the region.
     fn ask(self: &Arc<Self>, ask: SplitAsk) {
         let region_id = ask.region.region_id();
         if !self.asking.lock().expect("nothing panics while it holds this lock").insert(region_id) {
@@ -205,13 +202,13 @@ impl Reporter {
 
     async fn split(self: &Arc<Self>, ask: SplitAsk) {
         let SplitAsk { region, peer, keys } = ask;
-        // Without ids the region asks again; that the scheduler is away is told by the heartbeats.
+        // On failure the region asks again. The heartbeat task logs scheduler outages.
         if let Some(command) = self.split_command(&region, keys).await {
             self.order(Order::new(&region, peer, command));
         }
     }
 
-    /// The command that cuts a region, with ids of the scheduler, if it gives some.
+    /// Builds a split command with ids from the scheduler. Returns `None` if it gets none.
     async fn split_command(
         &self,
         region: &metapb::Region,
@@ -273,7 +270,7 @@ impl Reporter {
 
     /// Hands a command to the replica that leads the region.
     fn order(self: &Arc<Self>, order: Order) {
-        // A store that has stopped is told nothing: nobody waits for it.
+        // If the store has stopped, drop the command: no caller waits for it.
         let Some(store) = self.store() else { return };
         let (context, request) = (order.context, order.command.clone());
         let reporter = self.clone();
@@ -281,7 +278,7 @@ impl Reporter {
         store.command(Command { context, kind: CommandKind::Admin { request, reply } });
     }
 
-    /// A leader that has just been elected, or that is at another change, will do it in a moment.
+    /// Retries after a backoff. A leader that was just elected, or is applying another change, is only briefly busy.
     fn order_again(self: &Arc<Self>, order: Order) {
         let reporter = self.clone();
         self.runtime.spawn(async move {
@@ -302,7 +299,7 @@ impl Reporter {
                 }
             }
             Outcome::Refused(Refusal::Busy(_)) if order.tries_left > 0 => self.order_again(order),
-            // Common: what the scheduler saw has changed meanwhile. It sees that, too.
+            // Common: the scheduler acted on stale state. It will see the new state too.
             Outcome::Refused(refusal) => {
                 debug!(self.logger, "not done for the scheduler"; "what" => kind, "reason" => %refusal);
             }
@@ -313,17 +310,17 @@ impl Reporter {
         }
     }
 
-    /// Clients find the parts as soon as the scheduler knows them, before their leaders report.
+    /// Reports a split at once, so that clients find the new regions before their leaders send heartbeats.
     fn report_split(self: &Arc<Self>, done: AdminDone) {
         let regions = done.regions.iter().map(|region| metapb::Region::clone(region)).collect();
         let scheduler = self.scheduler.clone();
         self.runtime.spawn(async move {
-            // Heartbeats say the same a little later.
+            // If this fails, heartbeats report the regions a little later.
             let _ = scheduler.report_split(regions).await;
         });
     }
 
-    /// The scheduler has answered a heartbeat.
+    /// Carries out the instruction in a heartbeat response, if any.
     pub fn instructed(self: &Arc<Self>, answer: RegionHeartbeatResponse) {
         let Some(leader) = answer.target_peer else { return };
         if answer.header.as_ref().is_some_and(|header| header.error.is_some()) {
@@ -373,17 +370,16 @@ impl Reporter {
     }
 }
 
-/// Before a command is given again, after which so many tries are left.
+/// Returns the backoff before a retry that leaves `tries_left` more.
 fn pause(tries_left: u32) -> Duration {
     let doublings = ORDER_TRIES - 1 - tries_left;
     (ORDER_PAUSE_MIN * 2_u32.saturating_pow(doublings)).min(ORDER_PAUSE_MAX)
 }
 
-/// A command of the scheduler on its way to a region.
+/// An admin command on its way to a region.
 struct Order {
     context: CommandContext,
     command: AdminCommand,
-    /// How often it may be given again.
     tries_left: u32,
 }
 
@@ -399,7 +395,7 @@ impl Order {
     }
 }
 
-/// What raftstore reports through: a reporter that is shared.
+/// Adapts a shared [`Reporter`] to raftstore's scheduler interface.
 pub struct ReportTo(pub Arc<Reporter>);
 
 impl outside::SchedulerClient for ReportTo {
@@ -412,7 +408,7 @@ impl outside::SchedulerClient for ReportTo {
             }
             self.0.written.count(report.written.keys, report.written.bytes);
             self.0.read.count(report.read.keys, report.read.bytes);
-            // No room: the leader will report again.
+            // If the queue is full, the leader will report again.
             let _ =
                 self.0.reports.try_send(heartbeat_of(report, self.0.settings.tick, &SystemClock));
         }
@@ -437,7 +433,7 @@ fn name_of(command: &AdminCommand) -> &'static str {
     }
 }
 
-/// A report as the wire has it; the header is added when it is sent.
+/// Converts a report to its wire form. The header is added when it is sent.
 fn heartbeat_of(report: RegionReport, tick: Duration, clock: &dyn Clock) -> RegionHeartbeatRequest {
     let RegionReport { region, leader, term, pending, down, size, written, read, interval } =
         report;

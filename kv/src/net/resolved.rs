@@ -1,8 +1,7 @@
 //! The task that advances a store's resolved timestamps ([`crate::txn::resolved`]) and reports them to the scheduler.
 //!
-//! A round costs a few reads for each region. So that a store with very many regions stays idle when its clients are,
-//! the pause after a round grows with the time that it took. A read above the resolved timestamp is served all the
-//! same.
+//! A round costs a few reads per region. The pause after a round grows with the round's duration, so that an idle store
+//! with many regions stays idle. Reads above the resolved timestamp are still served.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,26 +21,21 @@ use crate::txn::{Result, TxnStore};
 const FIRST_INTERVAL: Duration = Duration::from_millis(50);
 /// How long a round waits for another store.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
-/// The pause after a round is at least so many times as long as the round has read,
+/// The pause after a round is at least this multiple of the round's read time.
 const PAUSE_PER_WORK: u32 = 2_000;
-/// but is not stretched beyond this.
+/// The limit for that stretched pause.
 const STRETCHED_PAUSE_MAX: Duration = Duration::from_secs(20);
 
-/// See the module.
+/// The task that advances resolved timestamps.
 pub struct Advancer {
-    /// The cluster.
     pub cluster_id: u64,
-    /// This store.
     pub store_id: StoreId,
-    /// Its transactions.
     pub txn: Arc<TxnStore>,
-    /// Reaches the other stores.
+    /// The client for other stores.
     pub stores: Arc<RegionCalls>,
-    /// Is told the result.
     pub scheduler: Arc<SchedulerClient>,
-    /// The least pause between two rounds; 0 for no rounds.
+    /// The minimum pause between rounds; 0 disables them.
     pub interval: Duration,
-    /// Where failures are told.
     pub logger: Logger,
 }
 
@@ -69,7 +63,7 @@ impl Advancer {
         }
     }
 
-    /// Returns for how long it has read the engines.
+    /// Runs one round. Returns the time spent reading the engines.
     async fn round(&self, resolved: &Arc<ResolvedTs>) -> Result<Duration> {
         let (now, leader) = (self.txn.look_at_time().await, Arc::clone(resolved));
         let begin = move || {
@@ -91,7 +85,7 @@ impl Advancer {
     }
 }
 
-/// By the shorter of the last two rounds: one may have lost its core for a moment.
+/// Uses the shorter of the last two rounds, since one may have been preempted.
 fn pause(interval: Duration, [one, other]: [Duration; 2]) -> Duration {
     (one.min(other) * PAUSE_PER_WORK).min(STRETCHED_PAUSE_MAX).max(interval)
 }

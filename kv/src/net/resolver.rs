@@ -1,10 +1,10 @@
-//! Where the other stores are.
+//! Resolves store ids to addresses.
 //!
-//! 1. The scheduler is asked for an address once. A store that speaks to this one says itself where it is.
-//! 2. An address at which nobody answers, or somebody else, is doubted: the scheduler is asked again. If it does not
-//!    answer either, the old address is tried again and again; the receiver refuses what is for another store.
-//! 3. Addresses can be kept in the store's engine. All stores of a cluster find each other again after a start, though
-//!    the scheduler may be gone for good.
+//! 1. An address is fetched from the scheduler once and cached. Incoming streams also carry their sender's address.
+//! 2. If an address is unreachable, or another store responds there, it is marked stale and fetched again. If the
+//!    scheduler is unreachable too, the old address stays in use; a receiver rejects messages for another store.
+//! 3. Addresses can be persisted in the store's engine, so stores find each other after a restart even if the scheduler
+//!    is gone for good.
 //!
 //! **Invariant.** An address is forgotten only when the scheduler says that the store has left.
 
@@ -20,23 +20,23 @@ use tokio::runtime::Handle;
 
 use super::scheduler_client::{Failure, Outcome, SchedulerClient};
 
-/// How long the scheduler may take where there is an old address to go on with.
+/// Timeout for the scheduler when there is an old address to fall back on.
 const ANSWER_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// See the module. Shared by everything that connects to stores.
+/// Shared by all components that connect to stores.
 pub struct Resolver {
     scheduler: Arc<SchedulerClient>,
     book: Arc<Book>,
 }
 
-/// What is known.
+/// The address cache.
 #[derive(Default)]
 struct Book {
     /// Guards the map alone; nobody is asked under it.
     known: Mutex<BTreeMap<StoreId, Known>>,
-    /// Where it is kept.
+    /// Where addresses are persisted, if anywhere.
     engine: Option<Arc<dyn Engine>>,
-    /// Held by the task that writes, so that the last change is the last to be written.
+    /// Serializes writes, so that the latest change is written last.
     writing: Mutex<()>,
 }
 
@@ -47,12 +47,12 @@ struct Known {
 }
 
 impl Resolver {
-    /// A resolver that asks `scheduler` for what it does not know, and knows nothing yet.
+    /// Creates a resolver with an empty in-memory cache.
     pub fn new(scheduler: Arc<SchedulerClient>) -> Resolver {
         Resolver { scheduler, book: Arc::default() }
     }
 
-    /// One that knows what the last one has kept in `engine`.
+    /// Creates a resolver that loads its cache from `engine` and persists it there.
     pub fn kept(
         scheduler: Arc<SchedulerClient>,
         engine: Arc<dyn Engine>,
@@ -62,7 +62,6 @@ impl Resolver {
         Ok(Resolver { scheduler, book: Arc::new(book) })
     }
 
-    /// The address of a store.
     pub async fn address(&self, store_id: StoreId) -> Outcome<String> {
         let old = self.book.known().get(&store_id).cloned();
         let Some(old) = old else {
@@ -89,14 +88,14 @@ impl Resolver {
         Ok(store.address)
     }
 
-    /// Nobody answered there, or another store did: it may have moved.
+    /// Marks the address for refresh: it was unreachable, or another store responded there.
     pub fn doubt(&self, store_id: StoreId) {
         if let Some(known) = self.book.known().get_mut(&store_id) {
             known.is_doubted = true;
         }
     }
 
-    /// The store is there: the scheduler says so, or the store itself.
+    /// Records an address reported by the scheduler or by the store itself.
     pub fn learn(&self, store_id: StoreId, address: &str) {
         let new = Known { address: address.to_string(), is_doubted: false };
         let old = self.book.known().insert(store_id, new);
@@ -127,7 +126,7 @@ impl Book {
             Some(known) => batch.put(ColumnFamily::Raft, key, known.address.clone()),
             None => batch.delete(ColumnFamily::Raft, key),
         }
-        // What is lost is asked for or told again. An engine that fails for good ends the process where it matters.
+        // A lost address is learned again. If the engine is broken, a more important write terminates the process.
         let _ = engine.write(batch, Durability::Synced);
     }
 }
@@ -156,12 +155,12 @@ mod tests {
 
     const STORE: StoreId = StoreId::new(8);
 
-    /// Nobody answers for the scheduler.
+    /// A resolver whose scheduler is unreachable.
     fn resolver(engine: &Arc<dyn Engine>) -> Resolver {
         Resolver::kept(nobody(), Arc::clone(engine)).expect("memory is read")
     }
 
-    /// Before, a line that broke was never mended while the scheduler was away.
+    /// Regression test: a broken connection was never restored while the scheduler was down.
     #[tokio::test]
     async fn a_doubted_address_is_used_on_while_the_scheduler_is_away_and_outlives_a_start() {
         let engine: Arc<dyn Engine> = Arc::new(MemoryEngine::new());

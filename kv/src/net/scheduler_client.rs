@@ -1,14 +1,14 @@
-//! Talks to the scheduler: several addresses, time limits, and one word for each way to fail.
+//! The scheduler client: address failover, timeouts, and classification of failures.
 //!
-//! 1. Connections are opened when they are first needed and again after they broke.
-//! 2. A call goes to the address that answered last; if nobody is there, to the next, once round.
-//! 3. Every request names the cluster once it is known; every answer is compared with it.
-//! 4. [`SchedulerClient::patiently`] repeats a call with growing pauses until somebody answers: for the
-//!    first start, which cannot go on without. Everybody else takes [`Failure::Unreachable`] for what it
-//!    is, goes on without the scheduler and comes back on its next tick.
+//! 1. Connections are opened lazily, and reopened after they break.
+//! 2. A call goes to the address that responded last, then to each other address once.
+//! 3. Once the cluster id is known, every request carries it and every response is checked against it.
+//! 4. [`SchedulerClient::patiently`] retries a call with backoff until it gets a response. It is for callers that
+//!    cannot proceed without one, such as the first startup. Others accept [`Failure::Unreachable`], continue without
+//!    the scheduler and retry on their next tick.
 //!
-//! **Invariant.** A call that may have been carried out is repeated only if carrying it out twice does no
-//! harm: ids that were allocated and lost are not missed, and all else says what is, not what changes.
+//! **Invariant.** A call that may have taken effect is retried only if repeating it is harmless. Leaked ids do no harm,
+//! and all other calls report state rather than changes.
 
 use std::future::Future;
 use std::sync::Arc;
@@ -32,30 +32,30 @@ use crate::metrics::Metrics;
 
 /// How long one address may take to accept a connection.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long one address may take to answer. Longer than a sync on a slow disk, which ids may cost.
+/// The response timeout per address. Longer than a sync on a slow disk, which allocating ids may need.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
-/// Silence on a connection with open calls after which it is asked whether it still works: a machine that lost its
-/// power says no goodbye. Not more often, because PD takes that for abuse.
+/// The keep-alive interval of a connection with open calls: a machine that loses power does not close its connections.
+/// PD treats more frequent pings as abuse.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(10);
-/// The first pause between two rounds over all addresses; each is twice the one before.
+/// The initial backoff between rounds over all addresses. It doubles each time.
 const PAUSE_MIN: Duration = Duration::from_millis(50);
-/// The longest such pause.
+/// The maximum backoff.
 const PAUSE_MAX: Duration = Duration::from_secs(2);
-/// After so many rounds in vain, and again after so many more, the log says what is being waited for.
+/// A warning is logged once per this many failed rounds.
 const ROUNDS_PER_COMPLAINT: u32 = 5;
-/// Heartbeats of regions that may wait for the stream; above that the sender waits.
+/// Capacity of the region heartbeat queue. When it is full, the sender waits.
 const HEARTBEATS_WAITING_MAX: usize = 16_384;
 
-/// Why a call has no answer. Not an error of the crate yet: who called decides what it means.
+/// Why a call failed. Not a crate [`Error`], because the caller decides how serious it is.
 #[derive(Debug)]
 pub enum Failure {
-    /// Nobody answered, or answered that it cannot now. The call may have been carried out.
+    /// No scheduler responded, or it is temporarily unavailable. The call may have taken effect.
     Unreachable(String),
-    /// The scheduler answered no.
+    /// The scheduler rejected the request.
     Refused(pdpb::Error),
-    /// The scheduler answered that what it is asked about is not there.
+    /// The requested item does not exist.
     Gone(String),
-    /// The scheduler belongs to another cluster than this process, or its cluster to another store.
+    /// The scheduler belongs to another cluster, or its cluster belongs to another store.
     WrongCluster(String),
 }
 
@@ -79,10 +79,9 @@ impl From<Failure> for Error {
     }
 }
 
-/// What a call answers.
 pub type Outcome<T> = std::result::Result<T, Failure>;
 
-/// The scheduler's addresses and what is known about it. Shared by everything that talks to it.
+/// Shared by all components that call the scheduler.
 pub struct SchedulerClient {
     endpoints: Vec<(String, Channel)>,
     /// Which address answered last.
@@ -119,12 +118,12 @@ impl SchedulerClient {
         addresses.join(",")
     }
 
-    /// From now on every request names `cluster_id`, and no other cluster's answer is taken.
+    /// Sends `cluster_id` with all later requests, and rejects responses from other clusters.
     pub fn expect_cluster(&self, cluster_id: u64) {
         self.cluster_id.store(cluster_id, Ordering::SeqCst);
     }
 
-    /// Repeats `call` until somebody answers, yes or no. Says in the log what it waits for.
+    /// Retries `call` until the scheduler accepts or rejects it. Logs periodically while waiting.
     pub async fn patiently<T, F>(&self, logger: &Logger, call: impl Fn() -> F) -> Outcome<T>
     where
         F: Future<Output = Outcome<T>>,
@@ -160,7 +159,7 @@ impl SchedulerClient {
         Ok(cluster_id)
     }
 
-    /// `count` new ids that nobody in the cluster has or had.
+    /// Allocates `count` ids that have never been used in the cluster.
     pub async fn allocate_ids(&self, count: u32) -> Outcome<Vec<u64>> {
         let request = pdpb::AllocIdRequest { header: self.header(), count };
         let call = |mut client: PdClient<Channel>| {
@@ -169,7 +168,7 @@ impl SchedulerClient {
         };
         let header = |answer: &pdpb::AllocIdResponse| answer.header.clone();
         let answer = self.exchange("alloc_id", call, header).await?;
-        // The answer names the largest of `count` consecutive ids.
+        // The response holds the largest of `count` consecutive ids.
         let first = answer.id.checked_sub(u64::from(count) - 1).filter(|first| *first > 0);
         let first = first.ok_or_else(|| {
             Failure::Unreachable(format!("it answered {} as the last of {count} ids", answer.id))
@@ -177,8 +176,8 @@ impl SchedulerClient {
         Ok((first..=answer.id).collect())
     }
 
-    /// Makes this cluster's first store and region known. `false` if another store was first, or this one
-    /// did it before.
+    /// Registers the cluster's first store and region. Returns `false` if the cluster was already bootstrapped, by this
+    /// store or another.
     pub async fn bootstrap(&self, store: metapb::Store, region: metapb::Region) -> Outcome<bool> {
         let request = pdpb::BootstrapRequest {
             header: self.header(),
@@ -212,7 +211,7 @@ impl SchedulerClient {
         self.exchange("put_store", call, header).await.map(|_| ())
     }
 
-    /// Says that the store is alive, and how full it is.
+    /// Reports the store's liveness and usage.
     pub async fn store_heartbeat(&self, stats: pdpb::StoreStats) -> Outcome<()> {
         let request = pdpb::StoreHeartbeatRequest { header: self.header(), stats: Some(stats) };
         let call = |mut client: PdClient<Channel>| {
@@ -223,7 +222,7 @@ impl SchedulerClient {
         self.exchange("store_heartbeat", call, header).await.map(|_| ())
     }
 
-    /// Keeps all versions from `ts` on for so many seconds. Returns the lowest timestamp that is kept.
+    /// Protects all versions from `ts` on from GC for `seconds`. Returns the lowest protected timestamp.
     pub async fn set_barrier(&self, name: &str, ts: u64, seconds: i64) -> Outcome<u64> {
         let call = |mut client: PdClient<Channel>| {
             let request = pdpb::UpdateServiceGcSafePointRequest {
@@ -254,7 +253,7 @@ impl SchedulerClient {
             .map(drop)
     }
 
-    /// The region that holds `key`, in the form of boundaries, and its leader.
+    /// Returns the region that contains `key` (encoded like a boundary), and its leader.
     pub async fn region(&self, key: &[u8]) -> Outcome<pdpb::GetRegionResponse> {
         let region_key = bytes::Bytes::copy_from_slice(key);
         let request = pdpb::GetRegionRequest { header: self.header(), region_key };
@@ -265,7 +264,7 @@ impl SchedulerClient {
         self.exchange("get_region", call, |answer| answer.header.clone()).await
     }
 
-    /// The region with an id, and its leader.
+    /// Returns the region and its leader.
     pub async fn region_by_id(&self, region_id: u64) -> Outcome<pdpb::GetRegionResponse> {
         let request = pdpb::GetRegionByIdRequest { header: self.header(), region_id };
         let call = |mut client: PdClient<Channel>| {
@@ -275,7 +274,7 @@ impl SchedulerClient {
         self.exchange("get_region_by_id", call, |answer| answer.header.clone()).await
     }
 
-    /// At most `limit` regions from the one that holds `start_key` on, with their leaders.
+    /// Returns up to `limit` regions with their leaders, starting at the one that contains `start_key`.
     pub async fn regions(&self, start_key: &[u8], limit: i32) -> Outcome<Vec<pdpb::Region>> {
         let request = pdpb::ScanRegionsRequest {
             header: self.header(),
@@ -291,13 +290,12 @@ impl SchedulerClient {
         Ok(self.exchange("scan_regions", call, header).await?.regions)
     }
 
-    /// The store with an id.
     pub async fn store(&self, store_id: StoreId) -> Outcome<metapb::Store> {
         let found = self.store_and_stats(store_id).await?.store;
         found.ok_or_else(|| Failure::Gone(format!("the scheduler does not know {store_id}")))
     }
 
-    /// The same with what it told last of itself.
+    /// Returns a store and its last reported statistics.
     pub async fn store_and_stats(&self, store_id: StoreId) -> Outcome<pdpb::GetStoreResponse> {
         let request = pdpb::GetStoreRequest { header: self.header(), store_id: store_id.get() };
         let call = |mut client: PdClient<Channel>| {
@@ -307,7 +305,6 @@ impl SchedulerClient {
         self.exchange("get_store", call, |answer| answer.header.clone()).await
     }
 
-    /// Whether the cluster has begun.
     pub async fn is_bootstrapped(&self) -> Outcome<bool> {
         let request = pdpb::IsBootstrappedRequest { header: self.header() };
         let call = |mut client: PdClient<Channel>| {
@@ -318,7 +315,7 @@ impl SchedulerClient {
         Ok(self.exchange("is_bootstrapped", call, header).await?.bootstrapped)
     }
 
-    /// Ids for the regions and replicas that cutting `region` in `count` places makes.
+    /// Allocates the region and peer ids needed to split `region` at `count` keys.
     pub async fn ask_split(
         &self,
         region: metapb::Region,
@@ -338,7 +335,7 @@ impl SchedulerClient {
         Ok(self.exchange("ask_batch_split", call, header).await?.ids)
     }
 
-    /// A region has become these, from left to right.
+    /// Reports the regions that resulted from a split, in key order.
     pub async fn report_split(&self, regions: Vec<metapb::Region>) -> Outcome<()> {
         let request = pdpb::ReportBatchSplitRequest { header: self.header(), regions };
         let call = |mut client: PdClient<Channel>| {
@@ -361,7 +358,7 @@ impl SchedulerClient {
         Ok(self.exchange("get_all_stores", call, header).await?.stores)
     }
 
-    /// A timestamp above all that were given out before.
+    /// Returns a timestamp greater than all issued before.
     pub async fn timestamp(&self) -> Outcome<pdpb::Timestamp> {
         let request = pdpb::TsoRequest { header: self.header(), count: 1 };
         let call = |mut client: PdClient<Channel>| {
@@ -377,8 +374,8 @@ impl SchedulerClient {
         Ok(self.exchange("tso", call, header).await?.timestamp.unwrap_or_default())
     }
 
-    /// Says what this store does for garbage collection, and is told what to do; nothing if the scheduler does not
-    /// arrange it.
+    /// Reports this store's GC progress and returns its instructions, or `None` if the scheduler does not coordinate
+    /// GC.
     pub async fn report_collection(
         &self,
         request: &gcpb::ReportRequest,
@@ -404,7 +401,7 @@ impl SchedulerClient {
         self.exchange_over("report_collection", call, header).await
     }
 
-    /// Below which old versions may be gone.
+    /// Returns the timestamp below which old versions may be dropped.
     pub async fn gc_safe_point(&self) -> Outcome<u64> {
         let request = pdpb::GetGcSafePointRequest { header: self.header() };
         let call = |mut client: PdClient<Channel>| {
@@ -415,7 +412,7 @@ impl SchedulerClient {
         Ok(self.exchange("get_gc_safe_point", call, header).await?.safe_point)
     }
 
-    /// Opens a stream for heartbeats of regions. `instructed` is told whatever the scheduler says on it.
+    /// Opens a region heartbeat stream. Calls `instructed` with each response.
     pub fn region_heartbeats(
         &self,
         instructed: impl Fn(pdpb::RegionHeartbeatResponse) + Send + 'static,
@@ -423,8 +420,8 @@ impl SchedulerClient {
         let (sender, receiver) = mpsc::channel(HEARTBEATS_WAITING_MAX);
         let index = self.current.load(Ordering::Relaxed);
         let mut client = PdClient::new(self.endpoints[index].1.clone());
-        // Some schedulers send their headers only with their first message, perhaps a minute later: nobody
-        // waits for them.
+        // Do not wait for the response headers: some schedulers send them only with their first message, perhaps a
+        // minute later.
         let stream = tokio::spawn(async move {
             let mut answers =
                 client.region_heartbeat(ReceiverStream::new(receiver)).await?.into_inner();
@@ -456,7 +453,7 @@ impl SchedulerClient {
         self.exchange_over(kind, |channel| call(PdClient::new(channel)), header).await
     }
 
-    /// One call, to each address until one answers.
+    /// Tries a call on each address in turn until one responds.
     async fn exchange_over<T, F, A>(
         &self,
         kind: &'static str,
@@ -511,7 +508,7 @@ impl SchedulerClient {
         Err(Failure::Unreachable(reasons.join("; ")))
     }
 
-    /// Refuses the answers of other clusters and those that say no.
+    /// Fails if the response is from another cluster or carries an error.
     fn check(&self, address: &str, header: pdpb::ResponseHeader) -> Outcome<()> {
         let expected = self.cluster_id.load(Ordering::SeqCst);
         if expected != 0 && header.cluster_id != expected {
@@ -527,14 +524,14 @@ impl SchedulerClient {
     }
 }
 
-/// Whether a store answers there: people mix the ports up.
+/// Whether the endpoint is a store, since users mix up the ports.
 async fn is_store(channel: Channel) -> bool {
     let request = HealthCheckRequest { service: "tikvpb.Tikv".to_string() };
     let mut client = HealthClient::new(channel);
     matches!(tokio::time::timeout(ANSWER_TIMEOUT, client.check(request)).await, Ok(Ok(_)))
 }
 
-/// A status in words, with the reason beneath it when there is one: *transport error* alone says nothing.
+/// Formats a status with its chain of causes: "transport error" alone is not helpful.
 pub(super) fn shown(status: &Status) -> String {
     let mut text = status.message().to_string();
     let mut source = std::error::Error::source(status);
@@ -555,18 +552,17 @@ pub struct RegionHeartbeats {
 }
 
 impl RegionHeartbeats {
-    /// Sends one; `false` when the stream has ended and a new one must be opened.
+    /// Sends a heartbeat. Returns `false` if the stream has closed and must be reopened.
     pub async fn send(&self, heartbeat: pdpb::RegionHeartbeatRequest) -> bool {
         self.sender.send(heartbeat).await.is_ok()
     }
 
-    /// Sends one, if there is room.
+    /// Sends a heartbeat unless the queue is full.
     pub fn offer(&self, heartbeat: pdpb::RegionHeartbeatRequest) {
-        // What finds no room is told again by its next report.
+        // The region's next report replaces a dropped one.
         let _ = self.sender.try_send(heartbeat);
     }
 
-    /// Whether the stream has ended.
     pub fn is_closed(&self) -> bool {
         self.sender.is_closed()
     }

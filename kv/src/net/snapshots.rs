@@ -1,21 +1,21 @@
-//! Brings raft snapshots to other stores and takes those of others: the RPC `Snapshot`.
+//! Sends and receives raft snapshots: the `Snapshot` RPC.
 //!
 //! The first chunk of a stream carries the raft message, which lists the files; the others carry their bytes. The
 //! receiver
 //!
-//! 1. looks whether its replica needs it: one that has applied as much is told at once, and answers its leader; one
-//!    that knows a newer leader refuses;
-//! 2. registers, or answers that too many snapshots are on their way already;
-//! 3. writes the files, which checks their sizes and checksums, and syncs them;
-//! 4. only then hands the message to raft, and answers.
+//! 1. checks whether its replica needs the snapshot. A replica that has already applied that far gets the message at
+//!    once and responds to its leader; one that knows a newer leader rejects it;
+//! 2. registers the transfer, or rejects it if too many are in progress;
+//! 3. writes the files, verifies their sizes and checksums, and syncs them;
+//! 4. only then hands the message to raft, and responds.
 //!
-//! Whatever happens, the sender tells its raft whether the snapshot arrived: without that word raft would
-//! wait for ever. A transfer that broke is begun anew by raft after its own pause. One that stands still counts
-//! as broken, on both sides: else a disk that hangs there would keep a place here while the connection lives.
+//! The sender always reports the result to raft, which would otherwise wait forever. Raft retries a failed transfer
+//! after its own pause. Both sides fail a stalled transfer; otherwise a hung disk on one side would occupy a transfer
+//! slot on the other for as long as the connection lives.
 //!
-//! **Invariant.** Raft hears of a snapshot only when all its files are here for good.
+//! **Invariant.** Raft receives a snapshot that it needs only after all its files are durable.
 //!
-//! What it does not do: it opens no snapshot (see `raftstore/src/snapshot`), and it repeats nothing.
+//! What it does not do: it does not interpret snapshots (see `raftstore/src/snapshot`), and it never retries.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -46,7 +46,7 @@ const PATIENCE: Duration = Duration::from_secs(60);
 /// What is said then.
 const STANDS_STILL: &str = "the snapshot has stood still for a minute";
 
-/// Sends the snapshot that `message` brings, and tells raft how it went.
+/// Sends the snapshot in `message`, and reports the result to raft.
 pub(super) async fn send(shared: Arc<Shared>, message: RaftMessage) {
     let Some(store) = shared.store() else { return };
     let (region_id, to) = (RegionId::new(message.region_id), message.to_peer.unwrap_or_default());
@@ -54,7 +54,7 @@ pub(super) async fn send(shared: Arc<Shared>, message: RaftMessage) {
     send_and_tell(&shared, &store, message, tell).await;
 }
 
-/// The same; `tell` hears whether it arrived, whatever happens.
+/// Sends the snapshot, and always calls `tell` with whether it arrived.
 pub(super) async fn send_and_tell(
     shared: &Shared,
     store: &StoreHandle,
@@ -67,7 +67,7 @@ pub(super) async fn send_and_tell(
         Ok(()) => info!(shared.logger, "a snapshot has arrived";
             "region" => region_id, "store" => to.store_id),
         Err(reason) => {
-            // Whoever answers there may be another store.
+            // The address may now belong to another store.
             shared.resolver.doubt(to.store());
             warn!(shared.logger, "a snapshot was not sent; raft will try again";
                 "region" => region_id, "store" => to.store_id, "reason" => reason);
@@ -103,7 +103,7 @@ async fn try_send(
     };
     let read = reading.await.map_err(|error| error.to_string())?;
     drop(registration);
-    // A file that could not be read explains a stream that ended early.
+    // Report a read error first: it explains why the stream ended early.
     read?;
     answer.map(|_| ()).map_err(|status| shown(&status))
 }
@@ -116,7 +116,7 @@ async fn stands_still(moved: &AtomicU64) {
     }
 }
 
-/// How far a transfer was when it was looked at last.
+/// A transfer's progress at the last check.
 #[derive(Default)]
 struct Seen(Option<u64>);
 
@@ -126,8 +126,7 @@ impl Seen {
     }
 }
 
-/// Reads the files into the stream, and counts the chunks that were taken. Ends early and well if nobody takes them
-/// any more.
+/// Reads the files into the stream, counting sent chunks in `moved`. Returns `Ok` early if the stream closes.
 fn read(
     mut outgoing: Outgoing,
     first: SnapshotChunk,
@@ -152,7 +151,7 @@ fn read(
     Ok(())
 }
 
-/// Takes a snapshot for this store.
+/// Receives a snapshot for this store.
 pub(super) async fn receive(
     store_id: StoreId,
     store: &StoreHandle,
@@ -190,14 +189,14 @@ pub(super) async fn receive(
         move || {
             let incoming = Incoming::begin(&directory, id, &data)?;
             write(incoming, &store, arriving)?;
-            // Held by who writes: the sender may go away at any moment, and another one come.
+            // The writer holds the registration: the sender may disconnect at any time, and another may connect.
             Ok::<_, skerry_raftstore::Error>(registration)
         }
     });
     let overdue = || Status::deadline_exceeded(STANDS_STILL);
     while let Some(chunk) = timeout(PATIENCE, stream.message()).await.map_err(|_| overdue())?? {
         if chunks.send(chunk.data).await.is_err() {
-            // The writer has ended; its reason is told below.
+            // The writer has exited; its result is handled below.
             break;
         }
     }
@@ -225,7 +224,7 @@ fn write(
         && let Some(bytes) = arriving.blocking_recv()
     {
         if !store.pause(rates.receiving.take(bytes.len() as u64)) {
-            // What is here is not complete, and is removed.
+            // The incomplete files are removed.
             break;
         }
         incoming.write(&bytes)?;

@@ -1,5 +1,4 @@
-//! What unit tests play on: a scheduler that knows what the test has told it, a store without regions, and time that
-//! only the test turns.
+//! Unit test fixtures: a fake scheduler, a store without regions, and manually advanced time.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -34,18 +33,18 @@ use tonic::{Request, Response, Status, Streaming};
 use super::scheduler_client::SchedulerClient;
 use crate::metrics::Metrics;
 
-/// The cluster of all who play.
+/// The cluster id of all fixtures.
 pub(crate) const CLUSTER: u64 = 7;
 
 /// How long something that happens in milliseconds may take on a busy machine.
 const PATIENCE: Duration = Duration::from_secs(10);
 
-/// Says nothing to anybody.
+/// A logger that discards everything.
 pub(crate) fn silence() -> Logger {
     Logger::root(Discard, o!())
 }
 
-/// Waits for what other tasks do, by a clock that nobody stops.
+/// Polls until the condition holds, with a timeout in real time.
 pub(crate) async fn until(what: &str, mut is_so: impl FnMut() -> bool) {
     let end = SystemClock.monotonic() + PATIENCE;
     while !is_so() {
@@ -54,14 +53,14 @@ pub(crate) async fn until(what: &str, mut is_so: impl FnMut() -> bool) {
     }
 }
 
-/// A port of this machine, and how others write it.
+/// Binds a free local port. Returns the listener and its address.
 pub(crate) async fn port() -> (TcpListener, String) {
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
     let address = listener.local_addr().expect("it is bound").to_string();
     (listener, address)
 }
 
-/// Tokio's time from now on: it passes only when the test says so, also while sockets are waited for.
+/// Pauses tokio's clock. Only the test advances it, even while tasks wait on sockets.
 pub(crate) struct StoppedTime {
     _busy: crossbeam_channel::Sender<Infallible>,
 }
@@ -70,12 +69,12 @@ impl StoppedTime {
     pub(crate) fn now() -> StoppedTime {
         let (busy, ended) = crossbeam_channel::bounded::<Infallible>(0);
         tokio::time::pause();
-        // While a thread is busy the clock does not go ahead to the next timer by itself.
+        // Tokio does not auto-advance its clock while a blocking task runs.
         tokio::task::spawn_blocking(move || ended.recv());
         StoppedTime { _busy: busy }
     }
 
-    /// Lets time pass in small steps, after each of which everybody does what is due.
+    /// Advances time in small steps, letting due tasks run after each.
     pub(crate) async fn pass(&self, time: Duration) {
         let step = (time / 40).max(Duration::from_millis(50));
         let mut left = time;
@@ -89,7 +88,7 @@ impl StoppedTime {
     }
 }
 
-/// Nobody else is there.
+/// A no-op stand-in for the rest of the cluster.
 pub(crate) struct Alone;
 
 impl Transport for Alone {
@@ -101,7 +100,7 @@ impl outside::SchedulerClient for Alone {
     fn ask_splits(&self, _: Vec<SplitAsk>) {}
 }
 
-/// What a store in memory is made of, whose snapshots lie in `home`. Its clock stands still.
+/// The parts of an in-memory store with a stopped clock and snapshots in `home`.
 pub(crate) fn store_parts(home: &Path) -> StoreParts {
     StoreParts {
         store_id: StoreId::new(1),
@@ -116,7 +115,7 @@ pub(crate) fn store_parts(home: &Path) -> StoreParts {
     }
 }
 
-/// A store without regions, whose snapshots go at this rate.
+/// Starts a store without regions, with the given snapshot rate limit.
 pub(crate) fn empty_store(home: &Path, snapshot_rate: u64) -> RunningStore {
     let snapshot_bytes_per_second = ByteSize(snapshot_rate);
     let config = RaftConfig { snapshot_bytes_per_second, ..RaftConfig::default() };
@@ -124,41 +123,41 @@ pub(crate) fn empty_store(home: &Path, snapshot_rate: u64) -> RunningStore {
     store.expect("an empty store opens").run(Arc::new(Alone), Arc::new(Alone))
 }
 
-/// What a scheduler knows, and what it was asked.
+/// The fake scheduler's state and call log.
 #[derive(Default)]
 pub(crate) struct Knowledge {
     pub(crate) stores: BTreeMap<u64, metapb::Store>,
     /// With their leaders.
     pub(crate) regions: Vec<(Region, Peer)>,
-    /// The last one that was given out.
+    /// The last allocated id.
     pub(crate) last_id: u64,
     pub(crate) has_begun: bool,
-    /// It answers that it cannot now.
+    /// Calls fail as unavailable.
     pub(crate) is_away: bool,
-    /// It begins the cluster, and its answer does not arrive.
+    /// Bootstrap succeeds, but its response is lost.
     pub(crate) loses_answer: bool,
-    /// What stores are to do about old versions, and how long it takes to say so.
+    /// The response to GC reports, and its delay.
     pub(crate) order: ReportResponse,
     pub(crate) order_takes: Duration,
-    /// Calls in their order.
+    /// The calls received, in order.
     pub(crate) asked: Vec<&'static str>,
-    /// What leaders have reported.
+    /// The region heartbeats received.
     pub(crate) beats: Vec<RegionHeartbeatRequest>,
 }
 
-/// A scheduler in the hands of the test. Clones share everything.
+/// A scheduler that the test controls. Clones share state.
 #[derive(Clone, Default)]
 pub(crate) struct StandIn(Arc<Mutex<Knowledge>>);
 
 type Reply<T> = Result<Response<T>, Status>;
 
 impl StandIn {
-    /// What it knows, for the test to see and to change.
+    /// The state, for the test to inspect and change.
     pub(crate) fn knows(&self) -> MutexGuard<'_, Knowledge> {
         self.0.lock().expect("no holder panics")
     }
 
-    /// Serves on a port of its own; answers its address.
+    /// Serves on a new port and returns the address.
     pub(crate) async fn serve(&self) -> String {
         let (listener, address) = port().await;
         let service = Server::builder()
@@ -173,7 +172,7 @@ impl StandIn {
         client_of(&[self.serve().await])
     }
 
-    /// How often it was asked this.
+    /// How often `call` was received.
     pub(crate) fn count(&self, call: &str) -> usize {
         self.knows().asked.iter().filter(|asked| **asked == call).count()
     }
@@ -197,7 +196,7 @@ pub(crate) fn client_of(addresses: &[String]) -> Arc<SchedulerClient> {
     Arc::new(client)
 }
 
-/// A client to which nobody answers.
+/// A client whose scheduler is unreachable.
 pub(crate) fn nobody() -> Arc<SchedulerClient> {
     client_of(&["127.0.0.1:1".to_string()])
 }

@@ -1,4 +1,4 @@
-//! Timestamps of the scheduler for whoever cannot go on without one, and a look at its time now and then.
+//! Fetches timestamps from the scheduler, retrying until it succeeds, and periodically polls the scheduler's time.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -12,25 +12,23 @@ use slog::{Logger, warn};
 use super::scheduler_client::SchedulerClient;
 use crate::txn::{Timestamps, TxnStore};
 
-/// After an answer that is none.
+/// The pause after a rejection or an empty response.
 const REFUSED_PAUSE: Duration = Duration::from_secs(1);
 
 /// Between two looks at the scheduler's time.
 const LOOK_INTERVAL: Duration = Duration::from_secs(30);
 
-/// Asks until it is told: who waits has a deadline of its own.
+/// A timestamp source that retries forever. Callers enforce their own deadlines.
 pub struct PatientTimestamps {
     scheduler: Arc<SchedulerClient>,
     logger: Logger,
 }
 
 impl PatientTimestamps {
-    /// Timestamps of this scheduler.
     pub fn new(scheduler: Arc<SchedulerClient>, logger: Logger) -> Arc<PatientTimestamps> {
         Arc::new(PatientTimestamps { scheduler, logger })
     }
 
-    /// The scheduler that it asks.
     pub fn scheduler(&self) -> Arc<SchedulerClient> {
         Arc::clone(&self.scheduler)
     }
@@ -49,7 +47,7 @@ impl Timestamps for PatientTimestamps {
                     Ok(_) => "it answers without one".to_string(),
                     Err(failure) => failure.to_string(),
                 };
-                // As one of another cluster does. Somebody else may answer next time.
+                // For example, a scheduler of another cluster. A different one may respond next time.
                 warn!(self.logger, "the scheduler refuses timestamps, it is asked again"; "reason" => reason);
                 tokio::time::sleep(REFUSED_PAUSE).await;
             }
@@ -61,8 +59,8 @@ impl Timestamps for PatientTimestamps {
     }
 }
 
-/// Keeps a store near the scheduler's time, so that it tells by itself which timestamps can have been given, also one
-/// that nobody has read at yet. For ever; ended by dropping the future.
+/// Keeps a store close to the scheduler's time, so that it can judge locally whether a timestamp could have been
+/// issued, even before any read. Runs until the future is dropped.
 pub async fn keep_time(store: Arc<TxnStore>) {
     loop {
         store.look_at_time().await;
@@ -86,7 +84,7 @@ mod tests {
     use super::*;
     use crate::metrics::Metrics;
 
-    /// A scheduler that refuses first, then answers nothing, and then a timestamp.
+    /// A scheduler that first rejects, then sends an empty response, then a timestamp.
     #[derive(Default)]
     struct Reluctant {
         asked: AtomicU32,

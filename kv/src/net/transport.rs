@@ -1,23 +1,22 @@
-//! Brings raft messages to other stores, over gRPC.
+//! Sends raft messages to other stores over gRPC.
 //!
-//! There is one *line* to each store, with one task and one stream (`BatchRaft`):
+//! There is one connection per store, with a queue, a task and a `BatchRaft` stream:
 //!
-//! 1. A raft worker puts all that a round has for a store into its line at once and goes on: the task wakes to the
-//!    whole of it, not to the first message. A line that is full drops what does not fit, counts it
-//!    ([`RaftTransport::unsent`]) and says so: raft repeats what matters and sends less to whom it cannot reach.
-//! 2. The task takes what has gathered, as one batch, and writes it to the stream. While the stream is slow,
-//!    more gathers.
-//! 3. A stream that broke is opened again after a pause that grows; meanwhile what comes is dropped and
-//!    reported. The address is doubted, because the store may have moved (see [`super::resolver`]).
+//! 1. A raft worker enqueues all of a round's messages for a store at once, without blocking, so the task wakes up to
+//!    the whole round. A full queue drops the excess, counts it ([`RaftTransport::unsent`]) and reports it: raft
+//!    resends what matters, and sends less to unreachable peers.
+//! 2. The task writes the queued messages to the stream as one batch. A slower stream gets larger batches.
+//! 3. A broken stream is reopened with backoff; meanwhile messages are dropped and reported. The address is marked
+//!    stale, because the store may have moved (see [`super::resolver`]).
 //!
-//! Every batch says how much room there is on this store's disk (see [`crate::storage::room`]).
+//! Every batch carries this store's disk space state (see [`crate::storage::room`]).
 //!
-//! Snapshots travel on a connection of their own (see [`super::snapshots`]), so that they hold nobody up.
+//! Snapshots use their own connection (see [`super::snapshots`]), so that they do not delay other messages.
 //!
-//! **Invariant.** Messages of one stream arrive in the order in which they were sent, or not at all. Those of a stream
-//! that broke may still arrive among those of the next: raft bears that.
+//! **Invariant.** Messages on one stream arrive in order or not at all. Messages from a broken stream may interleave
+//! with those of the next, which raft tolerates.
 //!
-//! What it does not do: it repeats nothing, and it does not know whether a message was understood.
+//! What it does not do: it never retries, and does not know whether a message was processed.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
@@ -44,9 +43,9 @@ use super::scheduler_client::shown;
 use super::snapshots;
 use crate::storage::Room;
 
-/// The header by which a stream between stores names its cluster.
+/// The header with the cluster id of a stream between stores.
 pub const CLUSTER_HEADER: &str = "skerry-cluster-id";
-/// The header by which it names the store that speaks, and where that is: `8 HOST:PORT`.
+/// The header with the sender's store id and address: `8 HOST:PORT`.
 pub const SENDER_HEADER: &str = "skerry-sender";
 
 /// Messages that may wait in a line.
@@ -55,22 +54,22 @@ const LINE_MESSAGES_MAX: usize = 16_384;
 const LINE_BYTES_MAX: usize = 64 << 20;
 /// Messages of one batch.
 const BATCH_MESSAGES_MAX: usize = 1_024;
-/// Bytes after which a batch takes no further message.
+/// A batch exceeds this only if it holds a single message.
 const BATCH_BYTES_MAX: usize = 4 << 20;
-/// Rounds of raft workers that are taken out of a line together.
+/// Raft worker rounds dequeued at a time.
 const ROUNDS_TAKEN_MAX: usize = 16;
-/// Batches that may wait for the stream; what waits longer gathers in the line, where it is bounded.
+/// Batches buffered for the stream. Further messages stay in the bounded queue.
 const BATCHES_WAITING_MAX: usize = 2;
 /// How long a store may take to accept a connection.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
-/// A silent connection is asked after this time whether it still works, and given up after as long again.
+/// The keep-alive interval and timeout.
 const KEEP_ALIVE: Duration = Duration::from_secs(2);
-/// The first pause before a line is opened again; each is twice the one before.
+/// The initial reconnect backoff. It doubles each time.
 const PAUSE_MIN: Duration = Duration::from_millis(50);
-/// The longest such pause.
+/// The maximum backoff.
 const PAUSE_MAX: Duration = Duration::from_secs(1);
 
-/// See the module.
+/// The sending side of the raft transport.
 pub struct RaftTransport {
     shared: Arc<Shared>,
     /// Guards the map alone: lines are bounded queues that never wait.
@@ -78,28 +77,28 @@ pub struct RaftTransport {
     runtime: Handle,
 }
 
-/// What lines and snapshots need.
+/// State shared by connections and snapshot transfers.
 pub(super) struct Shared {
     cluster_id: u64,
-    /// How this store is named in [`SENDER_HEADER`].
+    /// This store's value for [`SENDER_HEADER`].
     sender: MetadataValue<Ascii>,
     pub(super) resolver: Arc<Resolver>,
-    /// Of this store.
+    /// This store's disk space.
     room: Arc<Room>,
     /// Set when the store runs. Weak, because the store holds its transport.
     store: OnceLock<WeakStoreHandle>,
-    /// Told of each replica that a message did not reach.
+    /// Called for each replica that a message did not reach.
     unreachable: OnceLock<Unreachable>,
     /// Messages that were dropped.
     unsent: AtomicU64,
-    /// Whether this store or the others are about to end: that a line breaks is no news then.
+    /// Whether this store or the others are shutting down, so that broken connections are expected.
     is_ending: AtomicBool,
     pub(super) logger: Logger,
 }
 
 type Unreachable = Box<dyn Fn(RegionId, PeerId) + Send + Sync>;
 
-/// The way to one store.
+/// The sending end of the queue to one store.
 #[derive(Clone)]
 struct Line {
     /// What a round of a raft worker had for the store. Bounded by the load.
@@ -107,7 +106,7 @@ struct Line {
     load: Arc<Load>,
 }
 
-/// What waits in a line.
+/// The size of a connection's queue.
 #[derive(Default)]
 struct Load {
     messages: AtomicUsize,
@@ -115,7 +114,7 @@ struct Load {
 }
 
 impl RaftTransport {
-    /// A transport without lines, whose tasks run on this runtime. The store that sends is reached at `address`.
+    /// Creates a transport whose tasks run on the current runtime. `address` is this store's own address.
     pub fn new(
         cluster_id: u64,
         (store_id, address): (StoreId, &str),
@@ -142,8 +141,8 @@ impl RaftTransport {
         })
     }
 
-    /// How many messages were dropped: they found no room, or no way to their store. Of those that were written to a
-    /// stream nobody knows.
+    /// How many messages were dropped because a queue was full or a store unreachable. Excludes messages lost after
+    /// they were written to a stream.
     pub fn unsent(&self) -> u64 {
         self.shared.unsent.load(Ordering::Relaxed)
     }
@@ -158,7 +157,7 @@ impl RaftTransport {
         self.shared.is_ending.load(Ordering::Relaxed)
     }
 
-    /// From now on the store is told what could not be sent.
+    /// Sets the store that is notified of undelivered messages.
     pub fn serve(&self, store: &StoreHandle) {
         let store = store.downgrade();
         let told = store.clone();
@@ -210,7 +209,7 @@ impl Line {
         (Line { rounds, load }, task)
     }
 
-    /// Adds messages as far as there is room, and hands back the others.
+    /// Enqueues the messages that fit, and returns the rest.
     fn offer(&self, messages: Vec<RaftMessage>) -> Vec<RaftMessage> {
         let (fit, mut lost): (Vec<_>, Vec<_>) =
             messages.into_iter().partition(|message| self.load.take_on(message));
@@ -255,7 +254,7 @@ impl Shared {
         assert!(self.unreachable.set(unreachable).is_ok(), "one store is told");
     }
 
-    /// Counts what is dropped, and tells the store whom it did not reach, each once.
+    /// Counts dropped messages, and reports each unreachable replica to the store once.
     fn report_lost(&self, messages: &[RaftMessage]) {
         self.unsent.fetch_add(messages.len() as u64, Ordering::Relaxed);
         let receiver =
@@ -267,7 +266,6 @@ impl Shared {
         }
     }
 
-    /// A client of a store, connected.
     pub(super) async fn connect(
         &self,
         store_id: StoreId,
@@ -305,9 +303,9 @@ struct LineTask {
     store_id: StoreId,
     waiting: mpsc::Receiver<Vec<RaftMessage>>,
     load: Arc<Load>,
-    /// Before the next attempt.
+    /// The backoff before the next attempt.
     pause: Duration,
-    /// The other store, or this one, has ended the last stream because it stops. That it does not answer is no news.
+    /// The last stream closed because one of the two stores is stopping, so failures to reconnect are expected.
     has_stopped: bool,
 }
 
@@ -318,7 +316,7 @@ impl LineTask {
             let broken = match self.shared.connect(self.store_id).await {
                 Ok(client) => {
                     let broken = self.stream(client, first).await;
-                    // Whoever answers there now may be another store.
+                    // The address may now belong to another store.
                     self.shared.resolver.doubt(self.store_id);
                     broken
                 }
@@ -332,7 +330,7 @@ impl LineTask {
         }
     }
 
-    /// Says in the log that there is no line, and why.
+    /// Logs why the connection is down.
     fn tell(&self, reason: &str) {
         let (logger, store) = (&self.shared.logger, self.store_id.get());
         let next_try_ms = u64::try_from(self.pause.as_millis()).expect("at most a second");
@@ -344,7 +342,7 @@ impl LineTask {
         }
     }
 
-    /// What has gathered; nothing when the transport is gone.
+    /// Waits for queued messages. Returns `None` when the transport is dropped.
     async fn take(&mut self) -> Option<Vec<RaftMessage>> {
         let mut rounds = Vec::new();
         let count = self.waiting.recv_many(&mut rounds, ROUNDS_TAKEN_MAX).await;
@@ -353,7 +351,7 @@ impl LineTask {
         (count > 0).then_some(messages)
     }
 
-    /// Sends until the stream breaks or the transport is gone; answers why it ended.
+    /// Sends until the stream breaks or the transport is dropped. Returns the reason.
     async fn stream(&mut self, mut client: TikvClient<Channel>, first: Vec<RaftMessage>) -> String {
         info!(self.shared.logger, "a line to a store is open"; "store" => self.store_id.get());
         self.has_stopped = false;
@@ -373,7 +371,7 @@ impl LineTask {
                     };
                 }
                 room = batches.reserve(), if !waiting.is_empty() => {
-                    // A closed stream ends the call, which is looked at first.
+                    // If the stream is closed, the call ends, and the branch above handles it.
                     if let Ok(room) = room {
                         let disk_room = self.shared.room.own().into();
                         room.send(BatchRaftMessage { disk_room, ..batch_of(&mut waiting) });
@@ -385,14 +383,14 @@ impl LineTask {
                         return "this store stops".to_string();
                     };
                     waiting = taken.into();
-                    // What went before was taken: the line works.
+                    // The stream accepted the previous messages, so reset the backoff.
                     self.pause = PAUSE_MIN;
                 }
             }
         }
     }
 
-    /// Drops what comes until the next attempt is due, or the transport is gone.
+    /// Drops messages until the backoff expires or the transport is dropped.
     async fn drop_for_a_while(&mut self) {
         let mut due = std::pin::pin!(tokio::time::sleep(self.pause));
         self.pause = (2 * self.pause).min(PAUSE_MAX);
@@ -409,7 +407,7 @@ impl LineTask {
     }
 }
 
-/// As many of these as one batch holds, at least one.
+/// Takes as many messages as fit in a batch, at least one.
 fn batch_of(waiting: &mut VecDeque<RaftMessage>) -> BatchRaftMessage {
     let (mut count, mut bytes) = (0, 0);
     while count < BATCH_MESSAGES_MAX

@@ -1,6 +1,6 @@
-//! What keeps a store's data: regions that are alone, or replicas of regions that others hold too.
+//! A store's storage backend: standalone or replicated regions.
 //!
-//! **Invariant.** A core stops before its engines are closed, and answers everybody who still waits.
+//! **Invariant.** The backend stops before its engines close, and responds to all pending requests.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -33,15 +33,13 @@ use crate::net::resolver::Resolver;
 use crate::net::transport::RaftTransport;
 use crate::storage::{LocalStorage, Permits, ReplicatedStorage, Room, Storage};
 
-/// See the module.
+/// The storage backend.
 pub(super) enum Core {
-    /// Regions that are alone.
     Standalone(Arc<LocalStorage>),
-    /// Replicas of regions.
     Replicated(Box<Replicas>),
 }
 
-/// A running store of raftstore and what surrounds it.
+/// A running raftstore and the components around it.
 pub(super) struct Replicas {
     running: RunningStore,
     storage: Arc<ReplicatedStorage>,
@@ -49,11 +47,11 @@ pub(super) struct Replicas {
     reporter: Arc<Reporter>,
     inlet: RaftInlet,
     transport: Arc<RaftTransport>,
-    /// Of the log's engine; it is closed by being dropped.
+    /// The log engine closes when dropped.
     _log: Arc<dyn LogEngine>,
 }
 
-/// The engines of a replicated store and where its snapshots lie.
+/// The engines and snapshot directory of a replicated store.
 pub(super) struct Engines<'a> {
     pub(super) data: Arc<dyn Engine>,
     pub(super) log: Arc<dyn LogEngine>,
@@ -61,7 +59,7 @@ pub(super) struct Engines<'a> {
 }
 
 impl Core {
-    /// Starts a store whose regions are alone.
+    /// Starts a standalone backend.
     pub(super) fn standalone(
         engine: Arc<dyn Engine>,
         identity: &StoreIdentity,
@@ -72,8 +70,8 @@ impl Core {
         Core::Standalone(LocalStorage::start(engine, identity.store_id, regions, limits))
     }
 
-    /// Starts the replicas of a store, which takes messages of others until it is `stopping`. The second part of the
-    /// answer is where their heartbeats come out.
+    /// Starts a store's replicas, which accept raft messages until `stopping` is true. Also returns the receiver of
+    /// their heartbeats.
     pub(super) fn replicated(
         engines: Engines<'_>,
         identity: &StoreIdentity,
@@ -102,7 +100,7 @@ impl Core {
             snapshots: snapshots.to_path_buf(),
             clock: Arc::new(SystemClock),
             config: raft,
-            // Stores must not seek election at the same moments.
+            // Stores need different seeds, so that they do not campaign at the same time.
             seed: splitmix64(cluster_id ^ SystemClock.wall_ms()).wrapping_add(store_id.get()),
             logger: logger.clone(),
             planted: None,
@@ -124,7 +122,6 @@ impl Core {
         Ok((Core::Replicated(Box::new(replicas)), heartbeats))
     }
 
-    /// What clients use.
     pub(super) fn storage(&self) -> Arc<dyn Storage> {
         match self {
             Core::Standalone(storage) => storage.clone(),
@@ -132,7 +129,7 @@ impl Core {
         }
     }
 
-    /// Its replicas as the engines have them.
+    /// The replicas' state as stored in the engines.
     pub(super) fn stored(&self) -> Arc<dyn StoredReplicas> {
         match self {
             Core::Standalone(storage) => storage.clone(),
@@ -140,7 +137,7 @@ impl Core {
         }
     }
 
-    /// Room on its disk, and what others have told of theirs.
+    /// Disk space of this store, and as reported by the others.
     pub(super) fn room(&self) -> Arc<Room> {
         match self {
             Core::Standalone(storage) => storage.room().clone(),
@@ -148,14 +145,14 @@ impl Core {
         }
     }
 
-    /// From now on reads of transactions at other replicas are prepared here.
+    /// Installs the guard that prepares transactional reads served by other replicas.
     pub(super) fn guard_reads(&self, guard: Arc<dyn ReadGuard>) {
         if let Core::Replicated(replicas) = self {
             replicas.running.handle().guard_reads(guard);
         }
     }
 
-    /// Who talks to the scheduler about regions, if they are replicated.
+    /// `None` for a standalone store.
     pub(super) fn reporter(&self) -> Option<Arc<Reporter>> {
         match self {
             Core::Standalone(_) => None,
@@ -163,7 +160,7 @@ impl Core {
         }
     }
 
-    /// Where messages of other stores come in, if there are others.
+    /// The receiver of raft messages; `None` for a standalone store.
     pub(super) fn inlet(&self) -> Option<RaftInlet> {
         match self {
             Core::Standalone(_) => None,
@@ -171,7 +168,7 @@ impl Core {
         }
     }
 
-    /// What `/metrics` shows of it.
+    /// Returns the backend's source for `/metrics`.
     pub(super) fn source(&self) -> Box<dyn Fn() -> Vec<Reading> + Send + Sync> {
         match self {
             Core::Standalone(storage) => {
@@ -215,7 +212,7 @@ impl Core {
         }
     }
 
-    /// Lets others lead what is led here, unless they are about to end as well.
+    /// Transfers leadership to other stores, unless they are stopping too.
     pub(super) async fn hand_over(&self, logger: &Logger) {
         if let Core::Replicated(replicas) = self
             && !replicas.transport.expects_end()
@@ -231,7 +228,7 @@ impl Core {
         }
     }
 
-    /// Takes nothing more and answers everything accepted. Blocks until its threads have ended.
+    /// Rejects new requests and responds to accepted ones. Blocks until all threads have exited.
     pub(super) fn stop(self) {
         match self {
             Core::Standalone(storage) => storage.stop(),

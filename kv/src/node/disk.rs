@@ -1,20 +1,19 @@
-//! Looks after the disk of a store, and of a scheduler, so that it never fills up to the last block: a process that
-//! cannot write has to end, and could not start again.
+//! Monitors the disk of a store or scheduler so that it never fills up completely. A process that cannot write must
+//! exit, and could not restart.
 //!
-//! | free of the disk | what is done |
+//! | free space | action |
 //! | --- | --- |
-//! | less than one and a half of `storage.disk-free-min` | it is said: *short* |
-//! | less than that | *full*: clients add nothing ([`crate::storage::room`]); what was deleted is cleared at once |
-//! | less than half of the reserve | the reserve is given back |
-//! | hardly any | *exhausted*: no client writes anything until some is free again |
+//! | below 1.5 times `storage.disk-free-min` | *short*: log a warning |
+//! | below `storage.disk-free-min` | *full*: reject new data ([`crate::storage::room`]), reclaim deleted data at once |
+//! | below half the reserve | release the reserve |
+//! | almost none | *exhausted*: reject all client writes until space is freed |
 //!
-//! 1. The disk is looked at ten times a second when it could fill up soon, else once a second.
-//! 2. The reserve ([`Reserve`]) is made when there is plenty of room, and again when there is.
-//! 3. Whoever has given the reserve back counts as if it were still to be made: what it gave is for deletes and for
-//!    merges, not for new data.
-//! 4. A scheduler writes next to nothing: its disk is filled by others. It has a reserve, and says when room is short.
+//! 1. The disk is checked ten times a second if it could fill up soon, otherwise once a second.
+//! 2. The reserve ([`Reserve`]) is created, or recreated, when there is plenty of space.
+//! 3. A released reserve still counts as used: its space is for deletes and compactions, not for new data.
+//! 4. A scheduler writes very little, but other processes can fill its disk. It keeps a reserve and logs warnings.
 //!
-//! **Invariant.** A state is left only when an eighth more is free than led into it, so it does not flicker.
+//! **Invariant.** A state is left only when free space is an eighth above its threshold, so states do not flap.
 
 use std::path::{Path, PathBuf};
 use std::pin::pin;
@@ -31,44 +30,42 @@ use tokio::task::{JoinHandle, spawn_blocking};
 use crate::config::StorageConfig;
 use crate::storage::Room;
 
-/// Between two looks at a disk that could fill up soon.
+/// The check interval for a disk that could fill up soon.
 const SOON: Duration = Duration::from_millis(100);
-/// Between two looks at any other.
+/// The check interval otherwise.
 const LATER: Duration = Duration::from_secs(1);
 /// Looks until the next step, after one that has found nothing.
 const RESTING_LOOKS: u32 = 5;
 /// Between two purges of the log while the disk is full: about a second.
 const STEPS_PER_PURGE: u32 = 10;
-/// Of a small disk at most this part is kept free.
+/// At most 1/N of a disk is kept free.
 const FREE_PART: u64 = 5;
-/// Of a small disk at most this part is the reserve.
+/// At most 1/N of a disk is used for the reserve.
 const RESERVE_PART: u64 = 10;
-/// All that a scheduler needs.
+/// The largest reserve that a scheduler needs.
 const SCHEDULER_RESERVE: u64 = 64 << 20;
 
-/// What is to be kept of a disk, in bytes.
+/// Disk space limits, in bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Limits {
-    /// Left free by those who add data; 0 for none.
+    /// Space that writes adding data must leave free; 0 disables the limit.
     free_min: u64,
-    /// In the reserve; 0 for none.
+    /// The size of the reserve; 0 for none.
     reserve: u64,
 }
 
 impl Limits {
-    /// Of a store.
     pub(super) fn of_store(config: &StorageConfig) -> Limits {
         let (free_min, reserve) = (config.disk_free_min, config.disk_reserve_size);
         Limits { free_min: free_min.bytes(), reserve: reserve.bytes() }
     }
 
-    /// Of a scheduler.
     pub(super) fn of_scheduler(config: &StorageConfig) -> Limits {
         let limits = Limits::of_store(config);
         Limits { reserve: limits.reserve.min(SCHEDULER_RESERVE), ..limits }
     }
 
-    /// On a disk of this size.
+    /// Caps the limits for a disk of size `capacity`.
     fn on(self, capacity: u64) -> Limits {
         Limits {
             free_min: self.free_min.min(capacity / FREE_PART),
@@ -76,12 +73,12 @@ impl Limits {
         }
     }
 
-    /// Below which room is short.
+    /// The threshold of [`DiskRoom::Short`].
     fn short(self) -> u64 {
         self.free_min + self.free_min / 2
     }
 
-    /// Below which the store needs all that is left.
+    /// The threshold of [`DiskRoom::Exhausted`]: the store itself needs the remaining space.
     fn exhausted(self) -> u64 {
         (self.reserve / 4).max(self.free_min / 16)
     }
@@ -104,20 +101,20 @@ impl Limits {
     }
 }
 
-/// What a store can clear by itself.
+/// The engines from which a store can reclaim space.
 pub(super) struct Clearable {
     pub(super) engine: Arc<RocksEngine>,
-    /// Of a replicated store.
+    /// `None` for a standalone store.
     pub(super) log: Option<Arc<dyn LogEngine>>,
 }
 
 impl Clearable {
-    /// Takes a step; answers whether there may be more to clear. Blocks on the disk. In only some steps the log is
-    /// asked to give files back: when it has been asked too often in vain, it copies what still holds them.
+    /// Runs one blocking reclaim step. Returns whether there may be more to reclaim. Only some steps purge the log:
+    /// after too many fruitless purges, the log engine rewrites the entries that pin its files.
     fn clear(&self, step: u32, logger: &Logger) -> bool {
         let log = self.log.as_ref().filter(|_| step.is_multiple_of(STEPS_PER_PURGE));
         let purged = log.map_or(Ok(Vec::new()), |log| log.purge());
-        // Whatever is wrong with an engine shows in its writes, which end the process.
+        // Only warn: a broken engine also fails its writes, which terminates the process.
         match purged.and_then(|_| self.engine.reclaim()) {
             Ok(any) => any,
             Err(error) => {
@@ -128,22 +125,22 @@ impl Clearable {
     }
 }
 
-/// When a full disk is cleared.
+/// Schedules reclaim steps while the disk is full.
 #[derive(Default)]
 struct Pace {
-    /// That were taken.
+    /// Steps taken so far.
     steps: u32,
-    /// Looks at the disk that are left until the next.
+    /// Disk checks left until the next step.
     rest: u32,
 }
 
 impl Pace {
-    /// A step has ended. One that has found nothing will find something only when clients have deleted more.
+    /// Records a finished step. If it found nothing, pauses: clients must first delete more.
     fn ended(&mut self, has_found: bool) {
         self.rest = if has_found { 0 } else { RESTING_LOOKS + 1 };
     }
 
-    /// After a look at the disk: the number of the step to take now.
+    /// Called after each disk check. Returns the number of the step to run now, if any.
     fn next(&mut self, may_clear: bool) -> Option<u32> {
         self.rest = self.rest.saturating_sub(1);
         (may_clear && self.rest == 0).then(|| {
@@ -195,7 +192,7 @@ impl DiskKeeper {
                 () = tokio::time::sleep(pause) => {}
             }
         }
-        // The engines must be let go of before they are closed.
+        // A running step holds the engines, and must finish before they close.
         if let Some(step) = step {
             let _ = step.await;
         }
@@ -216,7 +213,7 @@ impl DiskKeeper {
         let (limits, held) = (self.limits.on(capacity), self.reserve.held());
         self.enter(limits.judge(free, held, self.state), free);
         let wanted = if free < held / 2 { 0 } else { limits.reserve };
-        // It must not bring the disk itself near what the scheduler takes for nearly full.
+        // Creating the reserve must not make the disk look nearly full to the scheduler.
         let has_room = free >= 2 * limits.free_min.max(limits.reserve) + limits.reserve;
         if held != wanted && (wanted == 0 || has_room) {
             self.hold(wanted).await;
@@ -225,7 +222,7 @@ impl DiskKeeper {
         if is_close { SOON } else { LATER }
     }
 
-    /// Makes a reserve of so many bytes, or gives it back.
+    /// Creates a reserve of `bytes`, or releases it if `bytes` is 0.
     async fn hold(&self, bytes: u64) {
         let reserve = self.reserve.clone();
         let change = move || match bytes {
@@ -241,7 +238,7 @@ impl DiskKeeper {
             Ok(Err(error)) => {
                 warn!(self.logger, "the reserve on the disk cannot be changed"; "reason" => %error);
             }
-            // The runtime ends.
+            // The runtime is shutting down.
             Err(_) => {}
         }
     }
@@ -284,7 +281,7 @@ mod tests {
         let limits = Limits { free_min: 800, reserve: 160 };
         let mut state = DiskRoom::Enough;
         let mut seen = Vec::new();
-        // The reserve is given back at 79 and there again at the end.
+        // The reserve is released at 79 and restored at the end.
         let looks = [
             (1_200, 160),
             (1_199, 160),
@@ -331,7 +328,7 @@ mod tests {
         assert_eq!(limits.judge(0, 0, DiskRoom::Enough), DiskRoom::Enough);
     }
 
-    /// Without it a store on a full disk can neither delete nor start.
+    /// Without a reserve, a store on a full disk can neither delete nor start.
     #[tokio::test]
     async fn a_reserve_is_made_where_there_is_room_and_given_back_when_the_disk_is_nearly_full() {
         let directory = tempfile::tempdir().expect("a temporary directory can be made");

@@ -1,9 +1,9 @@
-//! Before a store stops in good order it gives its leaderships away, while it still serves: clients are sent on to the
-//! new leaders, and nobody waits for an election.
+//! Transfers leadership away before a graceful shutdown, while the store still serves. Clients are redirected to the
+//! new leaders and do not wait for an election.
 //!
-//! 1. The scheduler has been told that the store stops, so that it moves no leadership here any more.
-//! 2. For each region that is led here all other voters are named. The leader takes the one that follows closest.
-//! 3. What is still led here after [`PATIENCE`] is given up with the store: there nobody follows, or nobody answers.
+//! 1. The scheduler already knows that the store is stopping, so it moves no more leaders here.
+//! 2. Each leader gets all other voters as candidates, and picks the most up-to-date one.
+//! 3. After [`TRANSFER_TIMEOUT`] the store stops anyway: the remaining regions have no caught-up, responsive follower.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,7 +24,7 @@ const PAUSE: Duration = Duration::from_millis(10);
 /// A transfer that has come to nothing is tried again after so many looks.
 const LOOKS_PER_TRY: u32 = 50;
 
-/// See the module.
+/// Transfers leadership of all regions to other stores.
 pub(super) async fn hand_over(store: &StoreHandle, logger: &Logger) {
     let begun = led(store).len();
     let replies = Replies::new();
@@ -64,7 +64,7 @@ fn give(store: &StoreHandle, region: &metapb::Region, replies: &Arc<Replies>) {
         epoch: region.epoch(),
         ..CommandContext::default()
     };
-    // Whether it was done is seen by who leads.
+    // Ignore the outcome: the caller polls for leadership.
     let reply = replies.reply(|_| ());
     let request = AdminCommand::TransferLeader(request);
     store.command(Command { context, kind: CommandKind::Admin { request, reply } });

@@ -1,13 +1,12 @@
-//! Who a store is: its cluster, its id; of a standalone store, its regions. Learned once from the scheduler, kept
-//! for ever. How a replicated store learns it is in [`super::membership`].
+//! A store's identity: its cluster id, its store id and, if standalone, its regions. Obtained from the scheduler once
+//! and kept forever. For replicated stores, see [`super::membership`].
 //!
-//! The first start of a standalone store goes in steps, each durable before the next, and a crash between any two of
-//! them is repaired by going through them again:
+//! A standalone store's first startup runs these steps, each durable before the next. After a crash it repeats them:
 //!
-//! 1. ids for the store, its regions and their peers are allocated (ids that get lost are not missed);
-//! 2. the regions are written into the data engine, over whatever an interrupted start left there;
-//! 3. the manifest gets cluster, store and API version: from here on the store has its identity;
-//! 4. the cluster is bootstrapped with the first region, or the store joins one that is
+//! 1. allocate ids for the store, its regions and their peers (leaked ids are harmless);
+//! 2. write the regions to the data engine, replacing any left by an interrupted startup;
+//! 3. write the cluster id, store id and API version to the manifest, which fixes the identity;
+//! 4. bootstrap the cluster with the first region, or join it if it is already bootstrapped
 //!    ([`crate::net::heartbeats::register`]).
 //!
 //! Every later start repeats step 4, which changes nothing the second time. **Invariant.** An identity in the
@@ -27,19 +26,16 @@ use crate::net::scheduler_client::{Failure, SchedulerClient};
 use crate::storage::ApiVersion;
 use crate::storage::regions::fixed_regions;
 
-/// A store that knows who it is.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct StoreIdentity {
-    /// The cluster it belongs to.
     pub cluster_id: u64,
-    /// Its id in that cluster.
     pub store_id: StoreId,
     /// Fixed at bootstrap.
     pub api_version: ApiVersion,
 }
 
-/// The identity of an earlier start, if there was one. `wanted` is the API version that the operator asked for,
-/// if any; a contradiction is told before the scheduler is asked anything.
+/// Returns the identity saved by an earlier startup, if any. `wanted` is the API version the operator asked for; a
+/// mismatch fails before the scheduler is contacted.
 pub(super) async fn known(
     directory: &DataDirectory,
     scheduler: &SchedulerClient,
@@ -95,7 +91,7 @@ pub(super) async fn establish(
     Ok((StoreIdentity { cluster_id, store_id, api_version }, regions))
 }
 
-/// Refuses a scheduler of another cluster. One that does not answer is asked again by the heartbeats.
+/// Fails if the scheduler belongs to another cluster. If it is unreachable, the heartbeats check later.
 async fn check_cluster(directory: &DataDirectory, scheduler: &SchedulerClient) -> Result<()> {
     match scheduler.cluster_id().await {
         Ok(cluster_id) => {
@@ -119,7 +115,7 @@ pub(crate) fn write_regions(engine: &dyn Engine, regions: &[metapb::Region]) -> 
     Ok(engine.write(batch, Durability::Synced)?)
 }
 
-/// The regions of an earlier start. Those of another store mean that somebody has swapped directories.
+/// Reads the regions saved by an earlier startup. Regions of another store mean that directories were swapped.
 pub(crate) fn read_regions(engine: &dyn Engine, store_id: StoreId) -> Result<Vec<metapb::Region>> {
     let damaged = |reason: String| {
         let what = "the store's list of regions".to_string();
@@ -156,7 +152,7 @@ mod tests {
 
     use super::*;
 
-    /// The manifest says next that the store has regions.
+    /// The regions must be durable before the manifest claims that they exist.
     #[test]
     fn the_regions_of_a_new_store_survive_a_power_cut_and_those_of_a_start_before_it_go() {
         let engine = MemoryEngine::new();

@@ -1,19 +1,19 @@
-//! What this process asks of the operating system.
+//! Operating system settings for this process.
 //!
-//! * Open files: as many as it lets us have, and the engine is kept below that, because an engine that runs out of
-//!   files in the middle of a merge stops all writes.
-//! * Memory in small pages. The allocator asks for huge ones, and then every 2 MiB of which a few bytes are used are
-//!   filled: a store has dozens of threads that each begin a piece of their own.
+//! * Open files: the limit is raised to the maximum, and the engine is capped below it. An engine that runs out of file
+//!   descriptors during a compaction stops all writes.
+//! * Transparent huge pages are disabled. The allocator requests them, so touching a few bytes commits 2 MiB, and a
+//!   store has dozens of threads that each allocate from their own segment.
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 /// Files for everything but the data engine: connections, logs, the manifest, the other engine.
 const RESERVED_FILES: u64 = 512;
-/// What the engine gets even where hardly anything is allowed.
+/// The engine's minimum, however low the limit is.
 const ENGINE_FILES_MIN: u64 = 64;
 
-/// Raises the soft limit to the hard one; answers what is allowed now. A system that refuses keeps its
-/// limit, and the engine is capped by it.
+/// Raises the soft limit to the hard limit, and returns the limit now in effect. On failure the old limit stays and
+/// caps the engine.
 pub fn raise_open_files() -> u64 {
     let limit = getrlimit(Resource::Nofile);
     // Setting it cannot make anything worse: on failure the old limit stays.
@@ -21,14 +21,13 @@ pub fn raise_open_files() -> u64 {
     getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX)
 }
 
-/// Memory of this process and of those that it starts comes in small pages from now on. A system that refuses, or has
-/// no huge ones, is left as it is: memory alone suffers.
+/// Disables transparent huge pages for this process and its children. Failure is ignored: it only costs memory.
 pub fn use_small_pages() {
     #[cfg(target_os = "linux")]
     let _ = rustix::thread::disable_transparent_huge_pages(true);
 }
 
-/// How many files the engine may keep open when `allowed` are in all and `wanted` are configured.
+/// Returns the engine's open file limit, given the process limit `allowed` and the configured limit `wanted`.
 pub fn engine_files(allowed: u64, wanted: u32) -> u32 {
     let room = allowed.saturating_sub(RESERVED_FILES).max(ENGINE_FILES_MIN);
     wanted.min(u32::try_from(room).unwrap_or(u32::MAX))

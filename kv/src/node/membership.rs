@@ -1,19 +1,18 @@
-//! How a replicated store comes to belong to a cluster: it founds one, or joins one.
+//! Bootstraps or joins a cluster, for a replicated store.
 //!
-//! The first start goes in steps, each durable before the next, and a crash between any two of them is
-//! repaired by going through them again:
+//! The first startup runs these steps, each durable before the next. After a crash it repeats them:
 //!
-//! 1. [`establish`]: cluster, store id and API version are learned and written into the manifest (an id that
-//!    gets lost is not missed);
-//! 2. [`found`]: while the cluster has no region, this store writes one and offers it (see
-//!    `raftstore/src/store/bootstrap.rs`). If another store's offer was taken, its own is withdrawn: it joins,
-//!    and gets replicas when the scheduler gives it some.
+//! 1. [`establish`] obtains the cluster id, store id and API version and writes them to the manifest (a leaked id is
+//!    harmless);
+//! 2. if the cluster has no region yet, [`found`] writes one and offers it to the scheduler (see
+//!    `raftstore/src/store/bootstrap.rs`). If another store's offer wins, this store withdraws its own and joins. The
+//!    scheduler assigns it replicas later.
 //!
-//! The API version of a cluster is that of its first store. Stores tell it in a label, so that one that
-//! joins takes it over, or refuses to if it was asked for another.
+//! The first store determines the cluster's API version. Stores publish the version in a label. A joining store adopts
+//! it, or fails if the operator asked for a different one.
 //!
-//! **Invariant.** An identity in the manifest never changes. A store with regions and without an unfinished offer
-//! starts and serves whether or not the scheduler answers.
+//! **Invariant.** An identity in the manifest never changes. A store with regions and no pending offer starts and
+//! serves even if the scheduler is unreachable.
 
 use skerry_proto::metapb;
 use skerry_proto::types::StoreId;
@@ -30,8 +29,8 @@ use crate::error::{Error, Result};
 use crate::net::scheduler_client::SchedulerClient;
 use crate::storage::ApiVersion;
 
-/// Reads who the store is, or learns it on the first start (step 1). `wanted` is the API version that the
-/// operator asked for, if any.
+/// Loads the store's identity, or obtains it on the first startup (step 1). `wanted` is the API version the operator
+/// asked for, if any.
 pub(super) async fn establish(
     directory: &DataDirectory,
     scheduler: &SchedulerClient,
@@ -59,7 +58,7 @@ pub(super) async fn establish(
     Ok(StoreIdentity { cluster_id, store_id, api_version })
 }
 
-/// The API version of a cluster that has begun, as its other stores tell it.
+/// Returns the API version of a bootstrapped cluster, from the labels of its other stores.
 async fn version_of_cluster(
     scheduler: &SchedulerClient,
     own: Option<StoreId>,
@@ -92,7 +91,7 @@ async fn version_of_cluster(
     }
 }
 
-/// Sees to it that the cluster has a first region (step 2). `store` is how this one makes itself known.
+/// Ensures that the cluster has a first region (step 2). `store` is this store's registration record.
 pub(super) async fn found(
     identity: &StoreIdentity,
     engine: &dyn Engine,
@@ -108,7 +107,7 @@ pub(super) async fn found(
     let begun = scheduler.patiently(logger, || scheduler.is_bootstrapped()).await?;
     let region = match (prepared, begun) {
         (None, true) => {
-            // It joins; another store may have founded the cluster since this one chose its version.
+            // Join. Check the version again: another store may have bootstrapped since this one chose its version.
             let wanted = Some(identity.api_version);
             let own = Some(identity.store_id);
             return version_of_cluster(scheduler, own, wanted, logger).await.map(|_| ());
@@ -133,7 +132,7 @@ pub(super) async fn found(
     version_of_cluster(scheduler, own, Some(identity.api_version), logger).await.map(|_| ())
 }
 
-/// Whether the cluster was begun with the region that this store has offered: then the answer got lost.
+/// Whether the cluster was bootstrapped with this store's region, which means that the response was lost.
 async fn is_ours(
     region: &metapb::Region,
     scheduler: &SchedulerClient,
@@ -167,7 +166,7 @@ mod tests {
     use super::*;
     use crate::net::stage::{CLUSTER, StandIn, silence};
 
-    /// A store of a replicated cluster, as it makes itself known.
+    /// The registration record of a replicated store.
     fn store(id: u64) -> metapb::Store {
         let label = metapb::StoreLabel { key: VERSION_LABEL.to_string(), value: "1".to_string() };
         metapb::Store { id, labels: vec![label], ..Default::default() }
@@ -188,7 +187,7 @@ mod tests {
             store_id: StoreId::new(1),
             api_version: ApiVersion::V1,
         };
-        // What had happened, whether the next answer is lost, and whether the store has founded the cluster.
+        // The prior state, whether the next response is lost, and whether this store bootstraps the cluster.
         let cases = [
             (Before::Nothing, false, true),
             (Before::Nothing, true, true),

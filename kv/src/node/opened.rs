@@ -1,5 +1,5 @@
-//! What a store has on its disk, open: its directory and its engines. That needs nobody else, so the stores of a
-//! process are opened at the same time (see [`super::together`]).
+//! Opens a store's data directory and engines. This needs no other server, so the stores of a process are opened in
+//! parallel (see [`super::together`]).
 
 use std::path::Path;
 use std::sync::Arc;
@@ -15,31 +15,31 @@ use crate::config::Config;
 use crate::error::Result;
 use crate::raw::value::expiry_of;
 
-/// See the module.
+/// A store's open data directory and engines.
 pub struct Opened {
     pub(super) engine: Arc<RocksEngine>,
-    /// Of a replicated store.
+    /// `None` for a standalone store.
     pub(super) log: Option<Arc<dyn LogEngine>>,
-    /// Released last: the lock must outlive everything that writes below it.
+    /// Dropped last: the directory lock must outlive all writers.
     pub(super) directory: DataDirectory,
 }
 
 impl Opened {
-    /// Opens or begins what lies in `path`; whatever is wrong with it ends the start. Blocks on the disk.
+    /// Opens or creates the store at `path`. Any error aborts startup. Blocks on the disk.
     pub fn open(config: &Config, mode: Mode, path: &Path, logger: &Logger) -> Result<Opened> {
         let directory = DataDirectory::open(path, purpose(mode, config))?;
         let open_log = || match mode {
             Mode::Standalone => Ok(None),
             Mode::Replicated => directory.open_log(&config.raft_engine, &config.rocksdb).map(Some),
         };
-        // Each syncs many files when it is new, and reads its logs when it is not.
+        // In parallel: a new engine syncs many files, and an existing one replays its logs.
         let (log, engine) =
             side_by_side("open-log", open_log, || open_engine(config, mode, &directory, logger));
         let engine = Arc::new(engine?);
         Ok(Opened { engine, log: log?, directory })
     }
 
-    /// Closes what was not used. Blocks on the disk.
+    /// Closes a store that was never started. Blocks on the disk.
     pub(super) fn close(self) -> Result<()> {
         Ok(self.engine.close(VIEWS_TIMEOUT)?)
     }

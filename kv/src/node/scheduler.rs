@@ -1,4 +1,4 @@
-//! A scheduler with its data, for whoever runs one in the process: `skerry scheduler`, a playground, the library.
+//! Runs a scheduler in this process, for `skerry scheduler`, playgrounds and the library.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -22,8 +22,8 @@ use crate::config::StorageConfig;
 use crate::error::{Error, Result};
 use crate::server;
 
-/// Binds the port of a scheduler, and writes into its configuration which one it became where that says 0. `flag` is
-/// the one that changes it.
+/// Binds a scheduler's port, and replaces port 0 in `config` with the assigned port. `flag` is the address flag to name
+/// in errors.
 pub(crate) async fn bind(config: &mut SchedulerConfig, flag: &str) -> Result<TcpListener> {
     let bound = server::listen(&mut config.addr, flag).await?;
     server::settle_port(&mut config.advertise_addr, &bound)?;
@@ -42,7 +42,7 @@ pub(crate) struct Opened {
 }
 
 impl Opened {
-    /// Opens or begins the data in `directory`.
+    /// Opens or creates the data in `directory`.
     pub(crate) fn open(
         config: &SchedulerConfig,
         directory: &Path,
@@ -58,7 +58,7 @@ impl Opened {
         Ok(Opened { scheduler, engine, disk_keeper: None, logger, directory })
     }
 
-    /// The same, with a reserve on its disk as it is configured: for a scheduler in a process of its own.
+    /// Enables the configured disk reserve, for a scheduler in its own process.
     pub(crate) fn keeping_reserve(self, config: &StorageConfig) -> Opened {
         let (limits, logger) = (Limits::of_scheduler(config), self.logger.clone());
         let disk_keeper = Some(DiskKeeper::new(self.directory.path(), limits, logger));
@@ -86,7 +86,7 @@ fn data_in(directory: &Path) -> Result<(DataDirectory, Arc<RocksEngine>)> {
     Ok((directory, engine))
 }
 
-/// Begins the data in `directory`, which must be empty, with what stores know: that of the last scheduler is lost.
+/// Rebuilds a lost scheduler's data from the stores' reports. `directory` must be empty.
 pub(crate) fn recover(
     witnesses: &[Witness],
     lost: &BTreeSet<u64>,

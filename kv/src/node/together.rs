@@ -1,10 +1,10 @@
-//! Several stores of one cluster in one process: how a playground and the library start theirs.
+//! Runs several stores of one cluster in one process, for playgrounds and the library.
 //!
-//! 1. All are opened at once ([`open`]). A new store syncs files some fifty times, one after the other; several that
-//!    do it side by side share most of what the disk does.
-//! 2. The first is started alone ([`start`]): if there is no cluster yet it founds one, and nobody offers another.
-//! 3. The others are started side by side. None waits for the replicas of another.
-//! 4. They are stopped one after the other ([`stop`]).
+//! 1. [`open`] opens all stores in parallel. A new store does about fifty syncs in sequence, and concurrent stores
+//!    share most of that disk work.
+//! 2. [`start`] starts the first store alone, so that it can bootstrap the cluster without competition.
+//! 3. The others start in parallel, without waiting for each other's replicas.
+//! 4. [`stop`] stops them one at a time.
 
 use std::path::PathBuf;
 
@@ -21,26 +21,24 @@ use crate::storage::ApiVersion;
 
 /// A store that is to be started.
 pub(crate) struct Member {
-    /// Its own, with the ports that it listens on.
+    /// This store's configuration, with the ports it listens on.
     pub(crate) config: Config,
-    /// Where its data lies.
     pub(crate) directory: PathBuf,
-    /// Its ports.
     pub(crate) listeners: Listeners,
-    /// Says which store it is.
+    /// Tagged with the store.
     pub(crate) logger: Logger,
 }
 
-/// How all of them are started.
+/// Startup options common to all stores.
 #[derive(Clone)]
 pub(crate) struct Manner {
     /// The API version that was asked for.
     pub(crate) wanted: Option<ApiVersion>,
-    /// Turns to true when the start is to end.
+    /// Set to true to halt startup.
     pub(crate) halted: watch::Receiver<bool>,
 }
 
-/// Opens the data of all. If that of one cannot be opened, it is that one's error.
+/// Opens the data of all stores, or returns the first error.
 pub(crate) async fn open(members: Vec<Member>, mode: Mode) -> Result<Vec<(Member, Opened)>> {
     let open = |member: Member| {
         spawn_blocking(move || {
@@ -52,7 +50,7 @@ pub(crate) async fn open(members: Vec<Member>, mode: Mode) -> Result<Vec<(Member
     all(members.into_iter().map(open).collect()).await.into_iter().collect()
 }
 
-/// Starts all, unless the start is halted. What was started is in `nodes`, also if another one failed.
+/// Starts all stores, unless halted. Started stores are added to `nodes` even if another one fails.
 pub(crate) async fn start(
     members: Vec<(Member, Opened)>,
     manner: &Manner,
@@ -72,7 +70,7 @@ pub(crate) async fn start(
     failure
 }
 
-/// Stops all, one after the other: what was accepted is answered, and for that a majority is needed.
+/// Stops the stores one at a time, because finishing accepted requests needs a majority.
 pub(crate) async fn stop(nodes: Vec<Node>) -> Result<()> {
     nodes.iter().for_each(Node::expect_end);
     let mut stopped = Ok(());
@@ -82,7 +80,7 @@ pub(crate) async fn stop(nodes: Vec<Node>) -> Result<()> {
     stopped
 }
 
-/// Adds those that were started; answers the first failure.
+/// Adds the started stores to `nodes`. Returns the first failure.
 fn keep(started: Vec<Result<Option<Node>>>, nodes: &mut Vec<Node>) -> Result<()> {
     let mut failure = Ok(());
     for one in started {
@@ -94,7 +92,7 @@ fn keep(started: Vec<Result<Option<Node>>>, nodes: &mut Vec<Node>) -> Result<()>
     failure
 }
 
-/// What all of these come to, in their order. None is left running.
+/// Waits for all tasks, and returns their results in order.
 async fn all<T>(tasks: Vec<JoinHandle<T>>) -> Vec<T> {
     let mut results = Vec::new();
     for task in tasks {

@@ -1,4 +1,4 @@
-//! What a store knows of itself: for heartbeats, for `/status` and for `/metrics`.
+//! A store's statistics, for heartbeats, `/status` and `/metrics`.
 
 use std::path::{Path, PathBuf, absolute};
 use std::sync::Arc;
@@ -28,18 +28,18 @@ use crate::storage::{Room, Storage};
 use crate::txn::TxnStore;
 use skerry_scheduler::keyspace::VERSION_LABEL;
 
-/// Answers the heartbeat task.
+/// Supplies the contents of heartbeats and of `/status`.
 pub(super) struct StoreVitals {
     identity: StoreIdentity,
     engine: Arc<RocksEngine>,
     txn: Arc<TxnStore>,
     storage: Arc<dyn Storage>,
     room: Arc<Room>,
-    /// Of a replicated store.
+    /// `None` for a standalone store.
     reporter: Option<Arc<Reporter>>,
     config: ServerConfig,
     directory: PathBuf,
-    /// The second at which the process started, which tells clients that a store was restarted.
+    /// The process start time in Unix seconds. Lets clients detect a restart.
     start_seconds: u64,
 }
 
@@ -64,7 +64,7 @@ impl StoreVitals {
         })
     }
 
-    /// Bytes of a region's raw pairs; 0 when the engine cannot say, which the scheduler reads as *tiny*.
+    /// Estimates the size of a region's raw pairs. Returns 0 on engine errors, which the scheduler treats as tiny.
     fn size_of(&self, region: &metapb::Region) -> u64 {
         let size = |space: DataSpace| {
             let (start, end) = space.range(&region.start_key, &region.end_key);
@@ -74,13 +74,13 @@ impl StoreVitals {
     }
 }
 
-/// The second at which the process started.
+/// The process start time in Unix seconds.
 fn started_at() -> u64 {
     let uptime = SystemClock.monotonic().saturating_sub(metrics::started());
     (SystemClock.wall_ms() / 1_000).saturating_sub(uptime.as_secs())
 }
 
-/// How a store makes itself known to the scheduler.
+/// Builds the record with which a store registers at the scheduler.
 pub(super) fn store_record(
     identity: &StoreIdentity,
     config: &ServerConfig,
@@ -98,7 +98,7 @@ pub(super) fn store_record(
         status_address: config.advertised_status(),
         git_hash: format!("skerry-{}", env!("CARGO_PKG_VERSION")),
         start_timestamp: i64::try_from(started_at()).unwrap_or(i64::MAX),
-        // It is read in other directories.
+        // Absolute, because its readers have other working directories.
         deploy_path: absolute(directory).as_deref().unwrap_or(directory).display().to_string(),
         labels: match mode {
             Mode::Standalone => vec![version, standalone_label()],
@@ -108,7 +108,7 @@ pub(super) fn store_record(
     }
 }
 
-/// Replicas elsewhere that lack much of what is led here.
+/// Lists the followers that lag far behind leaders on this store.
 fn behind_status(store: &StoreHandle) -> Value {
     let list = store.behind().list().into_iter().map(|(region_id, peer_id, lag)| {
         json!({
@@ -123,7 +123,7 @@ fn behind_status(store: &StoreHandle) -> Value {
     list.collect()
 }
 
-/// What regions are doing with snapshots.
+/// Lists the snapshot operations in progress.
 fn snapshots_status(store: &StoreHandle) -> Value {
     let manager = store.snapshots();
     let list = manager.list().into_iter().map(|(id, activity)| {
@@ -192,7 +192,7 @@ impl StoreVitals {
             "data_dir": self.directory,
             "start_timestamp": self.start_seconds,
             "uptime_seconds": uptime.as_secs(),
-            // A scheduler that is put together again goes on above these.
+            // A recovered scheduler resumes above these values.
             "now_ms": SystemClock.wall_ms(),
             "newest_timestamp": self.txn.horizon().map(Ts::get),
             "gc_safe_point": self.txn.safe_points().kept().get(),
@@ -212,7 +212,7 @@ impl StoreVitals {
 }
 
 impl StoreVitals {
-    /// What does not depend on when it was told last.
+    /// Returns the statistics that do not depend on the time of the last report.
     fn stats(&self) -> pdpb::StoreStats {
         let disk = Disk::of(&self.directory).unwrap_or_default();
         let regions = self.storage.regions();
@@ -271,18 +271,18 @@ impl Vitals for StoreVitals {
     }
 
     fn instructed(&self, answer: pdpb::RegionHeartbeatResponse) {
-        // A store whose regions are fixed can do nothing of what a scheduler wants.
+        // A standalone store has fixed regions and ignores instructions.
         self.reporter.iter().for_each(|reporter| reporter.instructed(answer.clone()));
     }
 }
 
-/// What `/metrics` shows of engine, storage and disk.
+/// Returns the `/metrics` source for engine, storage and disk.
 pub(super) fn readings(engine: Arc<RocksEngine>, core: &Core, directory: &Path) -> Source {
     let (room, directory, core) = (core.room(), directory.to_path_buf(), core.source());
     Box::new(move || {
         let mut readings = core();
         readings.extend(of_disk(&directory, &room));
-        // A failing engine shows in its writes, which end the process; the page shows the rest.
+        // Skip errors: a broken engine also fails its writes, which terminates the process.
         if let Ok(statistics) = engine.statistics() {
             readings.extend(of_engine(&statistics));
         }
@@ -389,7 +389,7 @@ mod tests {
     use crate::storage::ApiVersion;
     use crate::storage::regions::fixed_regions;
 
-    /// By this the scheduler sends replicas and clients here, or does not.
+    /// The scheduler uses these values to decide whether to send replicas and clients here.
     #[tokio::test]
     async fn what_a_store_tells_of_itself_is_so() {
         let home = tempfile::tempdir().expect("a temporary directory can be made");

@@ -1,26 +1,26 @@
 //! Bounds the memory that requests occupy while they arrive and are served.
 //!
-//! Clients may send messages of any size up to a cap, many at a time, so a limit on the size of one
-//! message alone bounds nothing. [`AdmissionLayer`] reads along as the bytes of a request pass:
+//! Clients may send many messages at a time, so a per-message size cap does not bound memory. [`AdmissionLayer`]
+//! inspects each request's bytes as they pass:
 //!
-//! 1. every gRPC message begins with five bytes, a flag and its length;
-//! 2. a message of up to [`FREE_BYTES`] passes at once: small requests are bounded by the number of
-//!    streams, and nobody who sends huge ones can hold them up;
-//! 3. a longer one waits, before its last header byte is passed on, until the budget has room for its
-//!    whole length: nothing of it has been buffered yet, so two half-received messages never wait for
-//!    each other, and HTTP/2 flow control keeps the rest with the client;
-//! 4. the room is given back when the answer is ready and the message has been consumed or, on a
-//!    stream, when the next message begins.
+//! 1. every gRPC message starts with a five-byte header: a flag and the length;
+//! 2. a message of up to [`FREE_BYTES`] passes at once: small requests are bounded by the number of streams, and large
+//!    ones cannot delay them;
+//! 3. a larger message is held before its last header byte until its whole length is reserved from the budget. None of
+//!    it is buffered yet, so two half-received messages cannot deadlock, and HTTP/2 flow control keeps the rest at the
+//!    client;
+//! 4. the reservation is released when the message is consumed and the response is ready or, on a stream, when the next
+//!    message starts.
 //!
-//! Streams between stores are not measured: see [`BETWEEN_STORES`]. A stream of commands goes on with the next message
-//! while those of the last are still served, so it takes the room over ([`Room::take`]) and keeps it until they are.
+//! Streams between stores are exempt: see [`BETWEEN_STORES`]. A `BatchCommands` stream reads the next message while
+//! earlier commands still run, so it takes over the reservation ([`Reservation::take`]) and holds it until they finish.
 //!
-//! **Invariant.** The lengths of all long messages inside the server never exceed the budget, except
-//! that one message longer than the whole budget may be there alone.
+//! **Invariant.** The total length of large messages in the server never exceeds the budget, except that a message
+//! larger than the whole budget is admitted alone.
 //!
-//! What it does not do: it does not refuse a message longer than the cap (the decoder does, before it
-//! reserves memory), it counts a compressed message as [`COMPRESSION_FACTOR`] times its length rather
-//! than by what it unpacks to, and it does not count answers.
+//! What it does not do: it does not reject a message over the cap (the decoder does, before allocating). It counts a
+//! compressed message as [`COMPRESSION_FACTOR`] times its length, not by its real size, and it does not count
+//! responses.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -37,29 +37,29 @@ use tonic::Status;
 use tonic::body::Body;
 use tower::{Layer, Service};
 
-/// Messages up to this length need no room in the budget.
+/// Messages up to this length need no reservation.
 pub const FREE_BYTES: usize = 64 << 10;
 
-/// How much larger than its compressed length a message is taken to be.
+/// The assumed ratio of uncompressed to compressed size.
 pub const COMPRESSION_FACTOR: usize = 8;
 
-/// How long a message may wait for room. Clients that set a deadline give up on their own, sooner.
+/// How long a message may wait for memory. Clients that set a deadline give up sooner.
 const WAIT_MAX: Duration = Duration::from_secs(10);
 
-/// Calls between stores: they bound their own memory, and pass at once. Writes of clients hold room until raft has
-/// replicated them: if raft waited for that room, both would wait for ever.
+/// Calls between stores bound their own memory and bypass admission. Client writes hold their reservations until they
+/// are replicated, so making raft wait for the same budget would deadlock.
 pub(super) const BETWEEN_STORES: [&str; 2] = ["/tikvpb.Tikv/BatchRaft", "/tikvpb.Tikv/Snapshot"];
 
 /// The stream whose messages are served beside each other. It finds its [`Room`] among the request's extensions.
 const TAKES_ROOM_OVER: &str = "/tikvpb.Tikv/BatchCommands";
 
-/// Permits of the semaphore are this many bytes each, so that their number fits its counter.
+/// The unit of the semaphore, chosen so that the permit count fits its counter.
 const BYTES_PER_PERMIT: usize = 1 << 10;
 
 /// Length of the header of a gRPC message.
 const HEADER_BYTES: usize = 5;
 
-/// Puts [`AdmissionService`] before every service of a server.
+/// Wraps every service of a server in an [`AdmissionService`].
 #[derive(Clone)]
 pub struct AdmissionLayer {
     budget: Arc<Budget>,
@@ -125,21 +125,21 @@ where
         let body = Body::new(axum::body::Body::from_stream(measured));
         let answer = self.inner.call(Request::from_parts(parts, body));
         Box::pin(async move {
-            // A unary handler has dropped its body long before it answers: this clone keeps the room.
+            // A unary handler drops its body long before it responds, so this clone holds the reservation.
             let _room = room;
             answer.await
         })
     }
 }
 
-/// What all connections share.
+/// The memory budget shared by all connections.
 struct Budget {
     semaphore: Arc<Semaphore>,
     permits: u32,
 }
 
 impl Budget {
-    /// Waits for room for a message of `bytes`.
+    /// Waits to reserve memory for a message of `bytes`.
     async fn take(self: Arc<Self>, bytes: usize) -> Result<OwnedSemaphorePermit, Status> {
         let wanted = u32::try_from(bytes.div_ceil(BYTES_PER_PERMIT)).unwrap_or(u32::MAX);
         let permits = wanted.min(self.permits);
@@ -157,7 +157,7 @@ impl Budget {
     }
 }
 
-/// The room that the present message of one request holds, shared by its body and its answer.
+/// The memory reserved for a request's current message. Shared by the request body and the response future.
 #[derive(Clone, Default)]
 pub struct Room(Arc<Mutex<Option<OwnedSemaphorePermit>>>);
 
@@ -174,13 +174,13 @@ impl Room {
 
 type Waiting = Pin<Box<dyn Future<Output = Result<OwnedSemaphorePermit, Status>> + Send>>;
 
-/// The body of a request, passed on piece by piece as there is room.
+/// A request body that is forwarded piece by piece as the budget allows.
 struct MeasuredBody {
     inner: BodyDataStream,
     frames: FrameReader,
-    /// What has arrived and was not passed on yet.
+    /// Bytes received but not yet forwarded.
     chunk: Bytes,
-    /// Set while a long message waits for room.
+    /// Set while a large message waits for memory.
     waiting: Option<Waiting>,
     budget: Arc<Budget>,
     room: Room,
@@ -205,7 +205,7 @@ impl Stream for MeasuredBody {
             if !this.chunk.is_empty() {
                 let step = this.frames.advance(&this.chunk);
                 if step.starts_message {
-                    // Whatever came before has been consumed, or the next would not be read.
+                    // The previous message has been consumed, or this one would not be read.
                     this.room.replace(None);
                 }
                 if step.room_needed > 0 {
@@ -231,9 +231,9 @@ impl Stream for MeasuredBody {
 /// What [`FrameReader::advance`] found at the front of a chunk.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct Step {
-    /// So many bytes may be passed on.
+    /// The number of bytes that may be forwarded.
     passed: usize,
-    /// If not 0, the rest must wait for this much room.
+    /// If not 0, the bytes to reserve before forwarding the rest.
     room_needed: usize,
     /// Whether a header began among the bytes passed.
     starts_message: bool,
@@ -245,15 +245,14 @@ struct FrameReader {
     header: [u8; HEADER_BYTES],
     /// How much of `header` has been read.
     header_filled: usize,
-    /// Bytes of the present message that are still to come.
+    /// Remaining bytes of the current message.
     payload_left: usize,
-    /// Set from when room for a long message was asked for, its header then being withheld by one byte,
-    /// until the message has passed.
+    /// Set from when a large message requests memory (with its last header byte withheld) until it has passed.
     holds_room: bool,
 }
 
 impl FrameReader {
-    /// Reads as far into `chunk` as may be passed on. What is not passed is given again next time.
+    /// Consumes as much of `chunk` as may be forwarded. The caller must pass the rest in again.
     fn advance(&mut self, chunk: &[u8]) -> Step {
         let mut step = Step::default();
         while step.passed < chunk.len() {
@@ -262,7 +261,7 @@ impl FrameReader {
                 self.payload_left -= length;
                 step.passed += length;
                 if self.payload_left == 0 && std::mem::take(&mut self.holds_room) {
-                    // The next message is looked at only when this one was consumed.
+                    // Do not start the next message until this one is consumed.
                     return step;
                 }
                 continue;
@@ -272,6 +271,7 @@ impl FrameReader {
             if self.header_filled + 1 == HEADER_BYTES {
                 let room = self.room_for_message();
                 if room > FREE_BYTES && !self.holds_room {
+                    // Withhold the last header byte, so that the decoder cannot allocate yet.
                     self.holds_room = true;
                     step.room_needed = room;
                     return step;
@@ -317,7 +317,7 @@ mod tests {
         bytes
     }
 
-    /// Feeds `bytes` in pieces of `piece` bytes; answers what passed and which rooms were asked for.
+    /// Feeds `bytes` in pieces of `piece` bytes. Returns the bytes passed, the reservations and the message starts.
     fn feed(bytes: &[u8], piece: usize) -> (usize, Vec<usize>, usize) {
         let mut reader = FrameReader::default();
         let (mut passed, mut rooms, mut starts) = (0, Vec::new(), 0);
@@ -384,7 +384,7 @@ mod tests {
         let _room = second.await.expect("the first has gone");
     }
 
-    /// Reads what it is asked, and answers when the test lets it. Of a stream of commands it keeps the room.
+    /// Reads each request, and responds when the test allows. Holds the reservations of a `BatchCommands` stream.
     #[derive(Clone, Default)]
     struct Slow {
         read: Arc<AtomicUsize>,

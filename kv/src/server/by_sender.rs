@@ -1,8 +1,8 @@
-//! Two limits for one service.
+//! Separate message size limits for clients and stores.
 //!
-//! Clients and other stores call the same service, `tikvpb.Tikv`. How long a message of a client may be is for the user
-//! to say (`server.request-size-max`); replication must go on whatever that is. So calls of other stores, which their
-//! paths tell, go to a copy of the service with a limit of its own.
+//! Both call the same service, `tikvpb.Tikv`. The user sets the limit for clients (`server.request-size-max`), but
+//! replication must work with any value. So calls from stores are routed, by path, to a copy of the service with its
+//! own limit.
 
 use std::convert::Infallible;
 use std::task::{Context, Poll};
@@ -15,12 +15,10 @@ use tower::Service;
 use super::admission::BETWEEN_STORES;
 use super::kv_service::KvService;
 
-/// See the module.
+/// Routes each call to the service for clients or for stores.
 #[derive(Clone)]
 pub(super) struct BySender {
-    /// For clients.
     pub(super) clients: TikvServer<KvService>,
-    /// For other stores.
     pub(super) stores: TikvServer<KvService>,
 }
 

@@ -1,8 +1,7 @@
-//! `deadlock.Deadlock`: the detector's end of the streams on which stores tell who waits for whom
-//! ([`crate::txn::deadlock`]).
+//! `deadlock.Deadlock`: the detector's end of the streams on which stores report lock waits ([`crate::txn::deadlock`]).
 //!
-//! Every store serves it, and is the detector for as long as it leads the region of the empty key. One that does not
-//! refuses and forgets what it knew: its successor hears it anew.
+//! Every store runs the service, but only the leader of the first region is the detector. Any other store rejects calls
+//! and clears its wait-for graph; the waits are reported again to the new detector.
 
 use std::sync::{Arc, Mutex, MutexGuard};
 
@@ -18,16 +17,16 @@ use tonic::{Request, Response, Status, Streaming};
 
 use crate::txn::deadlock::Detector;
 
-/// Circles that may wait for a store to take them.
+/// Deadlock responses queued per stream.
 const ANSWERS_MAX: usize = 1_024;
 
 /// Whether this store is the detector now.
 pub type IsDetector = Arc<dyn Fn() -> bool + Send + Sync>;
 
-/// Serves the streams. Clones share everything.
+/// Serves the streams. Clones share state.
 #[derive(Clone)]
 pub struct DeadlockService {
-    /// Nothing is awaited under it.
+    /// Never held across an await.
     detector: Arc<Mutex<Detector>>,
     is_detector: IsDetector,
     /// True when this store stops.
@@ -35,12 +34,12 @@ pub struct DeadlockService {
 }
 
 impl DeadlockService {
-    /// Knows of no waits yet. Streams end when this store is `stopping`.
+    /// Starts with an empty graph. Streams close when `stopping` is true.
     pub fn new(is_detector: IsDetector, stopping: watch::Receiver<bool>) -> DeadlockService {
         DeadlockService { detector: Arc::default(), is_detector, stopping }
     }
 
-    /// The graph, if it is kept here.
+    /// Locks the wait-for graph. If this store is not the detector, clears the graph and fails.
     fn detector(&self) -> Result<MutexGuard<'_, Detector>, Status> {
         let mut detector = self.detector.lock().expect("nothing panics while it holds this lock");
         if (self.is_detector)() {
@@ -50,7 +49,7 @@ impl DeadlockService {
         Err(Status::failed_precondition("this store does not lead the region of the empty key"))
     }
 
-    /// The answer to one message, if there is one.
+    /// Handles one message and returns its response, if any.
     fn take(&self, request: DeadlockRequest) -> Result<Option<DeadlockResponse>, Status> {
         Ok(self.detector()?.take(request, SystemClock.monotonic()))
     }
@@ -70,7 +69,7 @@ impl Deadlock for DeadlockService {
         &self,
         request: Request<Streaming<DeadlockRequest>>,
     ) -> Result<Response<BoxStream<DeadlockResponse>>, Status> {
-        // A store that asks the wrong one shall know at once.
+        // Fail at once if this store is not the detector.
         drop(self.detector()?);
         let (service, mut requests) = (self.clone(), request.into_inner());
         let mut stopping = self.stopping.clone();
@@ -89,7 +88,7 @@ impl Deadlock for DeadlockService {
                     Err(status) => Err(status),
                 };
                 let is_over = answer.is_err();
-                // A store that does not take its answers tells of the same waits again.
+                // If the queue is full, drop the response: the store reports the same waits again.
                 let _ = answers.try_send(answer);
                 if is_over {
                     return;
@@ -114,7 +113,7 @@ mod tests {
     use super::*;
     use crate::net::stage::port;
 
-    /// A store that leads the first region for as long as the test says, and what stops it.
+    /// Serves a store that is the detector while `leads` is true. Returns a client and the stop signal.
     async fn served(leads: &Arc<AtomicBool>) -> (DeadlockClient<Channel>, watch::Sender<bool>) {
         let (listener, address) = port().await;
         let (stop, stopping) = watch::channel(false);
@@ -133,7 +132,7 @@ mod tests {
         DeadlockRequest { entry: Some(entry), ..Default::default() }
     }
 
-    /// Others have told its successor of all that has happened since.
+    /// The graph is stale: all later changes went to the new detector.
     #[tokio::test]
     async fn a_store_that_is_the_detector_no_longer_says_so_and_forgets_what_it_knew() {
         let leads = Arc::new(AtomicBool::new(true));

@@ -1,8 +1,7 @@
-//! `grpc.health.v1`: whether this store serves. Clients ask before they trust a store again that has failed them, or
-//! watch it.
+//! `grpc.health.v1`: whether this store is serving. Clients watch it, or check it before using a failed store again.
 //!
-//! It serves for as long as it can answer this, until it is told to stop: from then on it finishes what is under way.
-//! A client that watches hears so at once and goes elsewhere, and its stream ends, so that no stop waits for it.
+//! The store reports SERVING until shutdown starts, after which it only finishes pending requests. Watchers are
+//! notified at once so that they can go elsewhere, and their streams close so that shutdown does not wait for them.
 
 use skerry_proto::health::health_check_response::ServingStatus;
 use skerry_proto::health::health_server::Health;
@@ -15,17 +14,16 @@ use tonic::{Request, Response, Status};
 /// Names that clients may ask for: the process as a whole, and its service.
 const SERVED: [&str; 2] = ["", "tikvpb.Tikv"];
 
-/// The present status and its end.
+/// A watcher gets at most the current status and the shutdown notice.
 const WATCHED_MAX: usize = 2;
 
-/// Answers for the process.
+/// The health service.
 pub struct Probe {
-    /// True from when it stops.
     stopping: watch::Receiver<bool>,
 }
 
 impl Probe {
-    /// Of a process that serves until `stopping` is true.
+    /// Reports SERVING until `stopping` is true.
     pub fn new(stopping: watch::Receiver<bool>) -> Probe {
         Probe { stopping }
     }
@@ -62,12 +60,12 @@ impl Health for Probe {
         told.try_send(tell(now)).expect("there is room for the first");
         tokio::spawn(async move {
             let is_stopping = tokio::select! {
-                // An error means that the server is gone, which is a stop as well.
+                // An error means the server is gone, which also counts as stopping.
                 _ = stopping.wait_for(|stopping| *stopping) => true,
                 () = told.closed() => false,
             };
             if is_stopping && now == ServingStatus::Serving {
-                // Whoever went since is told nothing.
+                // The watcher may have disconnected.
                 let _ = told.try_send(tell(ServingStatus::NotServing));
             }
         });
@@ -86,7 +84,7 @@ mod tests {
 
     use super::*;
 
-    /// Serves the probe as [`super::super::serve`] does; the other end stops it.
+    /// Serves the probe as [`super::super::serve`] does. The returned sender stops it.
     async fn served() -> (HealthClient<Channel>, watch::Sender<bool>, tokio::task::JoinHandle<()>) {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
         let address = listener.local_addr().expect("it is bound");

@@ -2,15 +2,15 @@
 //!
 //! 1. [`Call::open`] takes region, version and deadline out of the request.
 //! 2. The call runs on [`RawStore`]; writes first wait for their permit.
-//! 3. [`finish`] turns the result into a reply: a value, a `region_error`, an `error` text, or a
-//!    gRPC status for outcomes that nobody knows. Replies without a text of their own carry it in
-//!    the `error` of their first pair, where clients look for it.
+//! 3. [`finish`] turns the result into a reply: a value, a `region_error`, an `error` text, or a gRPC status if the
+//!    outcome is unknown. A reply without an `error` field carries the text in its first pair, where clients look for
+//!    it.
 //!
-//! Transactional calls are the same over [`TxnStore`], in [`txn`]; those about regions and the store are in [`store`].
-//! All that clients may send through one stream come in by [`batch`], which calls the methods here.
+//! Transactional calls do the same on [`TxnStore`], in [`txn`]. Region and store calls are in [`store`].
+//! `BatchCommands` streams are handled by [`batch`], which calls the methods here.
 //!
-//! Calls that are not served answer UNIMPLEMENTED by the defaults of the generated trait. What
-//! a call means is said in [`crate::raw`] and [`crate::txn`]; nothing is decided here.
+//! Unsupported calls return UNIMPLEMENTED, the default of the generated trait. This module only translates: the
+//! semantics are in [`crate::raw`] and [`crate::txn`].
 
 use std::sync::Arc;
 
@@ -43,7 +43,7 @@ use store::StoreCalls;
 pub use store::Surroundings;
 use txn::TxnCalls;
 
-/// Serves the calls of clients. Clones share everything.
+/// Serves client calls. Cheap to clone.
 #[derive(Clone)]
 pub struct KvService {
     raw: Arc<RawStore>,
@@ -397,7 +397,7 @@ impl Tikv for KvService {
         &self,
         _: Request<BroadcastTxnStatusRequest>,
     ) -> Reply<BroadcastTxnStatusResponse> {
-        // A hint, for stores that remember how transactions ended.
+        // Ignored: this is a hint for stores that cache transaction statuses.
         Ok(Response::new(BroadcastTxnStatusResponse {}))
     }
 
@@ -459,9 +459,9 @@ fn plain_ranges(ranges: Vec<KeyRange>) -> Vec<(Bytes, Bytes)> {
     ranges.into_iter().map(|range| (range.start_key, range.end_key)).collect()
 }
 
-/// The reply of a call that answers raw pairs. Clients do not look for errors in them, and would take a pair with one
-/// for all that there is. So an answer that is too large is a region error, of the kind that clients hand to the
-/// application and do not repeat.
+/// Builds the reply of a call that returns raw pairs. Clients do not check these pairs for errors, and would take an
+/// error pair for the complete result. So an oversized reply becomes a region error of a kind that clients pass on to
+/// the application without retrying.
 fn finish_pairs<R>(
     result: std::result::Result<Vec<KvPair>, Refused>,
     form: impl Fn(Option<errorpb::Error>, Vec<KvPair>) -> R,
@@ -478,7 +478,7 @@ fn finish_pairs<R>(
     finish(result, |pairs| form(None, pairs), refused)
 }
 
-/// The text of an error as replies of pairs carry it; no pair for no text.
+/// Wraps an error text in a pair. Returns no pair if the text is empty.
 fn error_pair(error: String) -> Vec<KvPair> {
     if error.is_empty() {
         return Vec::new();

@@ -1,15 +1,13 @@
-//! The edge of a store: the gRPC service with its limits, and the status pages.
+//! A store's servers: the gRPC service with its limits, and the status pages.
 //!
-//! 1. [`listen`] binds a port, before any data is touched: a taken port costs nothing but a sentence.
-//! 2. [`serve`] runs the gRPC service. From the outside in, a request passes [`observe`] (counted),
-//!    [`admission`] (its memory is bounded) and [`kv_service`] (understood).
-//!    [`by_sender`] tells clients from other stores, whose messages may be longer.
-//!    [`health`] says that it is there, and when it ends; [`deadlocks`] hears which transactions of all stores wait
-//!    for which.
-//! 3. [`status`] answers `/metrics`, `/status` and `/config` over plain HTTP on a port of its own.
+//! 1. [`listen`] binds a port before any data is touched, so a port conflict only costs an error message.
+//! 2. [`serve`] runs the gRPC service. A request passes through [`observe`] (metrics), [`admission`] (memory budget)
+//!    and [`kv_service`] (handlers). [`by_sender`] gives other stores a larger message limit than clients. [`health`]
+//!    reports liveness and shutdown, and [`deadlocks`] receives the lock waits of all stores.
+//! 3. [`status`] serves `/metrics`, `/status` and `/config` over plain HTTP on its own port.
 //!
-//! **Invariant.** What arrives can only harm its sender: bytes that are no HTTP/2 end their connection,
-//! messages that cannot be decoded end their call, and memory is reserved within a budget.
+//! **Invariant.** Bad input can only harm its sender: invalid HTTP/2 closes its connection, an undecodable message
+//! fails its call, and memory is reserved within a budget.
 //!
 //! What it does not do: no TLS and no authentication.
 
@@ -44,21 +42,21 @@ use health::Probe;
 use kv_service::KvService;
 use observe::ObserveLayer;
 
-/// The longest message about a wait: a key, and what a client says about its request.
+/// The size limit of a lock wait report: a key plus the client's tag.
 const WAIT_BYTES_MAX: usize = 128 << 10;
 
-/// What other stores may send in one message at least, whatever clients may.
+/// The minimum size limit for messages from other stores, whatever the limit for clients.
 const REPLICATION_BYTES_MIN: usize = 64 << 20;
-/// What is around the longest entry of such a message.
+/// The allowance for overhead around the largest entry in such a message.
 const REPLICATION_BYTES_MORE: usize = 8 << 20;
 
-/// Binds `address`. Port 0 asks the system for any; then the one that it gave is written into the address. `flag` is
-/// the one that changes it, with what else helps: it ends the sentence that says why the address cannot be bound.
+/// Binds `address`, and replaces port 0 in it with the assigned port. `flag` ends the error message: it is the flag
+/// that sets the address, optionally followed by advice.
 pub async fn listen(address: &mut String, flag: &str) -> Result<TcpListener> {
     let bound = TcpListener::bind(address.as_str()).await.map_err(|error| {
         let (reason, flag) = match error.kind() {
             std::io::ErrorKind::AddrInUse => ("address in use".to_string(), flag),
-            // What helps two that want the same port does not help here.
+            // The advice after the flag applies only to port conflicts.
             _ => (error.to_string(), flag.split(". ").next().unwrap_or(flag)),
         };
         Error::Startup(format!("cannot listen on {address}: {reason}; choose another with {flag}"))
@@ -67,7 +65,7 @@ pub async fn listen(address: &mut String, flag: &str) -> Result<TcpListener> {
     Ok(bound)
 }
 
-/// Gives an address that leaves its port open (0) that of `bound`.
+/// Replaces port 0 in `address` with the port of `bound`.
 pub fn settle_port(address: &mut String, bound: &TcpListener) -> Result<()> {
     if let Some(host) = address.strip_suffix(":0") {
         let local = bound.local_addr();
@@ -77,8 +75,7 @@ pub fn settle_port(address: &mut String, bound: &TcpListener) -> Result<()> {
     Ok(())
 }
 
-/// Serves clients on `listener` until `stop` is ready, then finishes what is under way, within the time that
-/// the configuration allows.
+/// Serves clients on `listener` until `stop` resolves, then drains pending requests within the configured timeout.
 pub async fn serve(
     listener: TcpListener,
     service: KvService,
@@ -95,7 +92,7 @@ pub async fn serve(
     if config.answer_compression == AnswerCompression::Gzip {
         clients = clients.send_compressed(CompressionEncoding::Gzip);
     }
-    // An entry of the log is shorter than a request may be.
+    // A log entry is smaller than the request size limit.
     let between_stores = request_size_max.max(REPLICATION_BYTES_MIN) + REPLICATION_BYTES_MORE;
     let stores = TikvServer::new(service).max_decoding_message_size(between_stores);
     let service = BySender { clients, stores };
@@ -118,7 +115,7 @@ pub async fn serve(
             },
         );
     let overdue = async {
-        // An error means that the server has ended, and then nobody waits for this.
+        // An error means the server has exited, and this future is no longer needed.
         let _ = stopped.wait_for(|stopping| *stopping).await;
         tokio::time::sleep(Duration::from_millis(u64::from(config.stop_timeout_ms))).await;
     };

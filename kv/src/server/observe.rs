@@ -1,8 +1,7 @@
-//! Measures every request at the edge of the gRPC server: a count by method and status, a duration.
+//! Records metrics for every gRPC request: a count by method and status, and a duration.
 //!
-//! The status is read from the header of the answer, where a failed unary call carries it; a stream
-//! that fails after it began counts as begun well. Methods that no service has are counted as `other`,
-//! so that a client cannot fill the page with names.
+//! The status comes from the response header, where a failed unary call carries it; a stream that fails later counts as
+//! a success. Unknown methods are counted as `other`, so that clients cannot create label values.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -15,17 +14,16 @@ use tower::{Layer, Service};
 
 use crate::metrics::Metrics;
 
-/// gRPC's number for a method or service that the server has not.
+/// The gRPC status code for an unknown method or service.
 const UNIMPLEMENTED: &str = "12";
 
-/// Puts [`ObserveService`] before every service of a server.
+/// Wraps every service of a server in an [`ObserveService`].
 #[derive(Clone)]
 pub struct ObserveLayer {
     metrics: Arc<Metrics>,
 }
 
 impl ObserveLayer {
-    /// Counts into `metrics`.
     pub fn new(metrics: Arc<Metrics>) -> ObserveLayer {
         ObserveLayer { metrics }
     }
@@ -39,7 +37,7 @@ impl<S> Layer<S> for ObserveLayer {
     }
 }
 
-/// Counts what `inner` answers.
+/// Records metrics for the responses of `inner`.
 #[derive(Clone)]
 pub struct ObserveService<S> {
     inner: S,

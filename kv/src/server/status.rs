@@ -1,7 +1,7 @@
-//! What a store says about itself over plain HTTP: `/metrics` for Prometheus, `/status` for people and
-//! probes, `/config` for clients and the scheduler, who read how regions are split from it.
+//! A store's HTTP status pages: `/metrics` for Prometheus, `/status` for operators and probes, and `/config`, from
+//! which clients and the scheduler read the region split settings.
 //!
-//! Only GET is served; everything else is 404 or 405 in JSON. Nothing here changes anything.
+//! The pages are read-only. Only GET is served; everything else is 404 or 405 in JSON.
 
 use std::future::Future;
 use std::sync::Arc;
@@ -18,19 +18,19 @@ use crate::config::Config;
 use crate::error::{Error, Result};
 use crate::metrics::Metrics;
 
-/// What the pages show.
+/// The contents of the pages.
 #[derive(Clone)]
 pub struct Pages {
     /// For `/metrics`.
     pub metrics: Arc<Metrics>,
-    /// Makes `/status` when it is asked for.
+    /// Builds `/status` on demand.
     pub status: Arc<dyn Fn() -> Value + Send + Sync>,
     /// `/config`: the effective configuration ([`config_page`]), which never changes.
     pub config: Arc<Value>,
 }
 
-/// The effective configuration, and beside our own names those that clients and a real PD read: how regions are
-/// split, which engine this is, and that values may expire.
+/// Returns the effective configuration, plus the TiKV keys that clients and a real PD read: the split settings, the
+/// engine type and TTL support.
 pub fn config_page(config: &Config) -> Value {
     let mut page = serde_json::to_value(config).expect("a configuration is plain data");
     let raftstore = &config.raftstore;

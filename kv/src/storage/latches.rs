@@ -1,24 +1,21 @@
-//! Latches: who may read a key and then write what it read, one after the other.
+//! Latches: per-key mutual exclusion for read-modify-write requests.
 //!
-//! A compare-and-swap reads before it writes, and so does nearly every command of a transaction.
-//! Between the two no other of its kind may touch the key. Each of them takes the latches of all
-//! its keys first:
+//! A compare-and-swap reads before it writes, as does nearly every transactional command. No other such request may
+//! touch the key in between, so each first takes the latches of all its keys:
 //!
-//! 1. [`Latches::acquire`] puts the request into the line of each of its keys, all under one mutex,
-//!    so that any two requests stand in the same order in every line they share. Nobody can wait in
-//!    a circle.
-//! 2. It holds its latches when it is the first in all its lines. Until then it is a future that
-//!    waits; no thread does.
-//! 3. The [`Latch`] leaves all lines when it is dropped, also when its owner gave up waiting, and
-//!    wakes those who have become first everywhere.
+//! 1. [`Latches::acquire`] appends the request to the queue of each key, all under one mutex. Any two requests thus
+//!    have the same order in every queue they share, and cannot deadlock.
+//! 2. A request holds its latches once it is first in all its queues. Until then its future is pending; no thread
+//!    blocks.
+//! 3. Dropping the [`Latch`], even while it still waits, removes it from all queues and wakes the requests that are now
+//!    first in all of theirs.
 //!
-//! Lines are first come, first served. A key without a line costs nothing, so memory follows the
-//! number of requests that are under way.
+//! Queues are FIFO. A key without a queue costs nothing, so memory is proportional to the requests in progress.
 //!
-//! A request for a whole *range* of keys ([`Latches::acquire_range`]) stands in the lines of all of them: in those that
-//! there are, and first in each that begins while it is there. Ranges come one after the other, by a line of their own.
+//! A request for a *range* ([`Latches::acquire_range`]) joins every existing queue in the range, and is put first in
+//! each queue created there later. Range requests also share one extra queue, so they run one at a time.
 //!
-//! *Latch* is in memory and lasts for one request; a *lock* is Percolator's and lies on disk.
+//! A *latch* is in memory and lasts for one request; a *lock* is Percolator's and is stored on disk.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -27,40 +24,38 @@ use bytes::Bytes;
 use futures_channel::oneshot;
 use skerry_raftstore::engine::KeyRange;
 
-/// In which requests for ranges stand: no key is empty.
+/// The key of the queue shared by range requests. No real key is empty.
 const RANGES: Bytes = Bytes::new();
 
-/// All lines. One for all raw requests of a store, one for all its transactions: their keys have
-/// nothing in common.
+/// A latch table. A store has one for raw requests and one for transactions, whose keys are disjoint.
 #[derive(Default)]
 pub struct Latches {
     /// Nothing is awaited, sent or read from the engine under it.
     lines: Mutex<Lines>,
 }
 
-/// **Invariant.** A ticket is in `waiting` if and only if it is not the first of every line it
-/// stands in. No line is empty. Whoever is in `ranges` stands in every line of its range.
+/// **Invariant.** A ticket is in `waiting` if and only if it is not first in all its queues. No queue is empty. A
+/// ticket in `ranges` is in every queue within its range.
 #[derive(Default)]
 struct Lines {
     /// Numbers the requests; never used twice.
     next_ticket: u64,
-    /// For each key the tickets of those who want it, in the order in which they came.
+    /// Each key's queue of tickets, in arrival order.
     by_key: BTreeMap<Bytes, VecDeque<u64>>,
-    /// Those who do not hold their latches yet.
+    /// Requests that do not hold their latches yet.
     waiting: BTreeMap<u64, Waiter>,
-    /// Those who want all keys of a range, or have them.
+    /// Range requests, both waiting and granted.
     ranges: BTreeMap<u64, KeyRange>,
 }
 
 struct Waiter {
-    /// In how many lines somebody stands before this one.
+    /// The number of queues in which this request is not first.
     behind: usize,
-    /// Tells that it is the first everywhere.
+    /// Fires when the request is first in all its queues.
     first: oneshot::Sender<()>,
 }
 
 impl Latches {
-    /// No latch is held.
     pub fn new() -> Arc<Latches> {
         Arc::new(Latches::default())
     }
@@ -72,7 +67,7 @@ impl Latches {
         held(self.stand_in_line(Wanted::Keys(keys))).await
     }
 
-    /// The same for all keys of a range, also those that nobody has wanted yet.
+    /// Latches all keys in `range`, including keys that have no queue yet.
     pub async fn acquire_range(self: &Arc<Self>, range: KeyRange) -> Latch {
         held(self.stand_in_line(Wanted::Range(range))).await
     }
@@ -118,7 +113,7 @@ impl Latches {
         };
         drop(lines);
         for first in woken {
-            // Whoever gave up at this moment drops its latch and wakes the next.
+            // If the waiter was just cancelled, dropping its latch wakes the next one.
             let _ = first.send(());
         }
     }
@@ -132,6 +127,7 @@ impl Lines {
     /// Enters the line of `key`; answers whether somebody stands before.
     fn join(&mut self, ticket: u64, key: &Bytes) -> bool {
         if !self.by_key.contains_key(key) {
+            // A new queue starts with the range requests that cover its key.
             let ranges = self.ranges.iter().filter(|(_, range)| is_in(range, key));
             let line: VecDeque<u64> = ranges.map(|(ticket, _)| *ticket).collect();
             for behind in line.iter().skip(1) {
@@ -145,13 +141,13 @@ impl Lines {
         line.len() > 1
     }
 
-    /// The lines in which a request for a range stands.
+    /// Returns the keys of the queues that a range request belongs in.
     fn keys_in(&self, range: &KeyRange) -> Vec<Bytes> {
         let keys = self.by_key.keys().filter(|key| is_in(range, key));
         std::iter::once(RANGES).chain(keys.cloned()).collect()
     }
 
-    /// Takes `ticket` out of the line of `key`; answers whom this makes the first everywhere.
+    /// Removes `ticket` from the queue of `key`. Returns the waiter that is now first in all its queues, if any.
     fn leave(&mut self, ticket: u64, key: &Bytes) -> Option<oneshot::Sender<()>> {
         let line =
             self.by_key.get_mut(key).expect("a latch stands in the line of each of its keys");
@@ -184,7 +180,7 @@ fn is_in(range: &KeyRange, key: &Bytes) -> bool {
     *key != RANGES && range.contains(key)
 }
 
-/// The latches of some keys, or a place in the lines for them. Released on drop.
+/// A request's latches, or its place in their queues. Released on drop.
 pub struct Latch {
     latches: Arc<Latches>,
     ticket: u64,
@@ -311,8 +307,8 @@ mod tests {
     }
 
     proptest! {
-        /// Whatever is wanted, granted and dropped in whatever order: no key has two holders,
-        /// nobody is forgotten, and on one key nobody overtakes.
+        /// For any order of requests, grants and drops: no key has two holders, no request starves, and each key is
+        /// granted in FIFO order.
         #[test]
         fn every_request_gets_its_turn(
             wants in vec((btree_set(0_usize..4, 1..4), 0..5), 1..20),

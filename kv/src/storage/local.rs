@@ -1,29 +1,26 @@
-//! [`Storage`] over one engine, without raft: `--standalone`. A permanent second implementation
-//! beside the replicated one, and the one under which everything above the trait is tested.
+//! [`Storage`] over one engine, without raft: `--standalone`. It is a permanent alternative to the replicated storage,
+//! and all layers above the trait are tested on it.
 //!
 //! # Writes
 //!
-//! 1. The caller's thread checks the request against its region and puts it, with its permit, into
-//!    the queue. The queue has as many places as there are permits, so this cannot fail.
-//! 2. One writer thread takes the first request, then all that arrived meanwhile, up to a number of
-//!    bytes, and merges them into **one** batch in the order of arrival.
-//! 3. It writes the batch **synced** and answers everybody. While it waits for the disk the next
-//!    requests gather: the slower the disk, the more of them share one sync, with no delay when
-//!    there is only one.
-//! 4. If the engine fails, everything accepted is answered *unknown* and the process ends: nobody
-//!    can say what a disk kept that failed to sync, and nothing is retried over it.
+//! 1. The caller's thread checks the request against its region and enqueues it with its permit. The queue has one slot
+//!    per permit, so this cannot fail.
+//! 2. One writer thread merges the queued requests, up to a size limit, into **one** batch in arrival order.
+//! 3. It writes and **syncs** the batch, then responds to all its requests. New requests queue up meanwhile: the slower
+//!    the disk, the more of them share a sync, and a lone request is not delayed.
+//! 4. If the engine fails, all accepted requests get an *unknown* outcome and the process exits. The disk's contents
+//!    are unknown after a failed sync, so nothing is retried.
 //!
 //! # Reads
 //!
-//! The engine shows a write from the moment it returns, which is before the answer to the writer.
-//! So a read on the caller's thread sees everything that was answered before it began: no lease, no
-//! hop.
+//! A write is visible in the engine before it is acknowledged. So a read on the caller's thread sees every write
+//! acknowledged before it began, without a lease or a thread hop.
 //!
-//! **Invariant.** Everything accepted is answered: [`LocalStorage::stop`] closes the queue, the
-//! writer drains it, and only then does the thread end.
+//! **Invariant.** Every accepted request gets a response: [`LocalStorage::stop`] closes the queue, and the writer
+//! drains it before exiting.
 //!
-//! What it does not do: regions never change here, so there is no split, no log and no leader; the
-//! term is that of a freshly bootstrapped region, for ever.
+//! What it does not do: regions never change, so there are no splits, no log and no leader. The term is always that of
+//! a freshly bootstrapped region.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -46,22 +43,22 @@ use super::room::{Room, Weight};
 use super::{RegionView, RequestContext, Storage, check_key};
 use crate::error::{Error, Result};
 
-/// The term of every region here: that of a bootstrapped region which had no election since.
+/// The term of every standalone region: that of a bootstrapped region before any election.
 pub const STANDALONE_TERM: Term = Term::new(5);
 
-/// What a [`LocalStorage`] may hold at a time.
+/// Write limits of a [`LocalStorage`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LocalLimits {
-    /// Writes that are accepted and not yet answered. Later ones wait at the edge.
+    /// Accepted writes that have not finished. Further writes wait for a permit.
     pub pending_commands_max: usize,
-    /// Bytes of keys and values of those writes; the memory that waiting writes may take.
+    /// Total key and value bytes of those writes.
     pub pending_bytes_max: usize,
     /// Bytes after which no further request is merged into an engine write. Larger values save
     /// syncs only when single requests are large; the sync, not the copying, should be the longer
     /// part of a write.
     pub merged_bytes_max: usize,
-    /// Bytes of one request, as large as an entry of the raft log may be: what works on a
-    /// standalone store must work on a replicated one.
+    /// The size limit of one request. Equals the raft entry limit, so that a request that works on a standalone store
+    /// also works on a replicated one.
     pub entry_bytes_max: usize,
 }
 
@@ -76,7 +73,7 @@ impl Default for LocalLimits {
     }
 }
 
-/// What was done so far; only ever rises.
+/// Cumulative write counters.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct WriteCounts {
     /// Requests that were written.
@@ -102,16 +99,15 @@ pub struct LocalStorage {
     room: Arc<Room>,
     replies: Arc<Replies>,
     counters: Arc<Counters>,
-    /// Nobody asks for it: a store that is alone has nothing to balance.
+    /// Never read: a standalone store has nothing to balance.
     reads: Arc<FlowTally>,
-    /// Taken out by `stop`, which closes the queue. Held for reading only while a request is put
-    /// in.
+    /// Taken by `stop`, which closes the queue. Read-locked only while enqueuing.
     queue: RwLock<Option<Sender<Pending>>>,
     /// Taken out by `stop`.
     writer: Mutex<Option<JoinHandle<()>>>,
 }
 
-/// A write that was accepted. Dropping it answers *unknown* and gives its room back.
+/// An accepted write. Dropping it responds *unknown* and releases its permit.
 struct Pending {
     batch: WriteBatch,
     reply: Reply<()>,
@@ -140,7 +136,7 @@ impl LocalStorage {
         storage
     }
 
-    /// The storage and its writer, for whoever turns the crank by hand.
+    /// Returns the storage and its writer without starting a thread. The caller drives the writer.
     pub fn by_hand(
         engine: Arc<dyn Engine>,
         store_id: StoreId,
@@ -173,18 +169,17 @@ impl LocalStorage {
         (Arc::new(storage), writer)
     }
 
-    /// Takes nothing more, answers everything accepted, ends the writer thread. Reads go on
-    /// working.
+    /// Rejects new writes, finishes accepted ones and joins the writer thread. Reads keep working.
     pub fn stop(&self) {
         self.queue.write().unwrap_or_else(PoisonError::into_inner).take();
         let thread = self.writer.lock().unwrap_or_else(PoisonError::into_inner).take();
         if let Some(thread) = thread {
-            // A panic in it has already ended the process.
+            // A panic in the thread would already have terminated the process.
             let _ = thread.join();
         }
     }
 
-    /// Room on its disk, for whoever looks at that.
+    /// The disk space state, which the disk monitor updates.
     pub fn room(&self) -> &Arc<Room> {
         &self.room
     }
@@ -202,9 +197,8 @@ impl LocalStorage {
         self.replies.unanswered()
     }
 
-    /// The region that `context` is about, if the client's picture of it is right. The order of the
-    /// checks is that of the answers: a client that speaks to the wrong store learns nothing about
-    /// regions.
+    /// Returns the request's region if `context` is up to date. The order of the checks matters: a client that reaches
+    /// the wrong store learns nothing about regions.
     fn region(&self, context: &RequestContext) -> Result<&Arc<metapb::Region>> {
         if context.store_id != self.store_id {
             let (requested, actual) = (context.store_id.get(), self.store_id.get());
@@ -219,7 +213,7 @@ impl LocalStorage {
         if requested != actual {
             return Err(Error::PeerNotMatch { requested, actual });
         }
-        // Only the version counts: replicas that come and go do not move keys.
+        // Only the version matters: membership changes do not move keys.
         if context.epoch.version != region.epoch().version {
             return Err(Error::EpochNotMatch { current: vec![region.clone()] });
         }
@@ -229,7 +223,7 @@ impl LocalStorage {
         Ok(region)
     }
 
-    /// All that can be refused is refused before the first key is written.
+    /// Validates the whole batch before any key is written.
     fn check_write(&self, context: &RequestContext, batch: &WriteBatch) -> Result<()> {
         let region = self.region(context)?;
         for operation in batch.operations() {
@@ -317,7 +311,7 @@ impl Storage for LocalStorage {
             return Answer::ready(Err(Error::Stopping));
         };
         let (reply, answer) = self.replies.pair();
-        // A closed queue drops the request, which answers it.
+        // A closed queue drops the request, which responds *unknown*.
         if let Err(refused) = queue.try_send(Pending { batch, reply, permit }) {
             assert!(refused.is_disconnected(), "there are as many places as permits");
         }
@@ -340,9 +334,8 @@ pub struct Writer {
 }
 
 impl Writer {
-    /// Waits for a request, then writes it with all others that are there. `false` when the storage
-    /// was stopped and everything is answered. After an error, which all concerned have been told
-    /// is *unknown*, the process must end.
+    /// Waits for a request, then writes it together with the other queued requests. Returns `false` once the storage is
+    /// stopped and drained. On error, all pending requests get *unknown*, and the process must exit.
     pub fn round(&mut self) -> skerry_raftstore::Result<bool> {
         match self.queue.recv() {
             Ok(first) => self.write_with_all_others(first).map(|()| true),
@@ -350,7 +343,7 @@ impl Writer {
         }
     }
 
-    /// As [`Writer::round`], but `false` also when no request is there.
+    /// Like [`Writer::round`], but also returns `false` if the queue is empty.
     pub fn try_round(&mut self) -> skerry_raftstore::Result<bool> {
         match self.queue.try_recv() {
             Ok(first) => self.write_with_all_others(first).map(|()| true),
@@ -372,11 +365,11 @@ impl Writer {
                 self.counters.commands.fetch_add(waiting.len() as u64, Ordering::Relaxed);
                 self.counters.engine_writes.fetch_add(1, Ordering::Relaxed);
             }
-            // Nothing more is written, so those behind them may know now.
+            // Nothing more will be written, so fail the queued requests too.
             Err(_) => waiting.extend(self.queue.try_iter().map(|next| (next.reply, next.permit))),
         }
         for (reply, permit) in waiting {
-            // First what it keeps: whoever is answered must not meet its own locks in memory.
+            // Release the permit's guards first, so that the client cannot run into its own in-memory locks.
             drop(permit);
             reply.answer(written.as_ref().copied().map_err(|error| {
                 Error::Unknown(format!("the store failed while writing: {error}"))

@@ -1,41 +1,36 @@
-//! Where requests meet regions: the one seam between what users ask (the raw API,
-//! transactions) and what keeps their data. Its names are those of TiKV's RaftKV; what it hands out
-//! is a *view*.
+//! The [`Storage`] trait: the interface between the request APIs (raw and transactional) and the regions that hold the
+//! data. Method names follow TiKV's RaftKV, whose snapshots are called *views* here.
 //!
-//! [`replicated`] implements it over raft groups; [`local`] over one engine without raft, for
-//! `--standalone`. Whatever is written against this trait runs on both.
+//! [`replicated`] implements it over raft groups; [`local`] over one engine without raft, for `--standalone`. Code
+//! written against the trait runs on both.
 //!
-//! # How a request goes through
+//! # The path of a request
 //!
-//! 1. The edge waits for a [`Permit`] of [`Storage::permits`] until the request's deadline. Only a
-//!    deadline turns into `ServerIsBusy`.
-//! 2. A write that adds data is refused while a disk on which it would lie is nearly full ([`room`]).
-//! 3. The request names a region and how the client believes it to be ([`RequestContext`]). The
-//!    storage checks store, region, peer, epoch and term, in that order, then that every key to be
-//!    read or written lies in the region. Each refusal is precise, so that the client knows what to
-//!    look up again.
-//! 4. Reads are answered from a view or, for single keys, without one. Writes are answered when
-//!    they are **durable**, never before.
+//! 1. The server waits for a [`Permit`] from [`Storage::permits`]. It returns `ServerIsBusy` only when the request's
+//!    deadline passes.
+//! 2. A write that adds data is rejected while a disk that would store it is nearly full ([`room`]).
+//! 3. The request carries the client's information about the region ([`RequestContext`]). The storage checks store,
+//!    region, peer, epoch and term, in that order, and then that every key is in the region. Each error is specific, so
+//!    that the client knows what to look up again.
+//! 4. Reads are served from a view or, for single keys, without one. Writes are acknowledged only when **durable**.
 //!
 //! # The contract
 //!
-//! 1. **Reads are linearizable**: they see every write that was answered before they began.
-//! 2. **A batch is atomic** and lies in one region. Either all of its keys are in the region or
-//!    nothing is done.
-//! 3. **Exactly one answer** for every call. It says *done* (`Ok`), *certainly not done* (every
-//!    error but one) or *unknown* ([`crate::Error::Unknown`]).
-//! 4. **Dropping an [`Answer`]** takes nothing back: an accepted write happens. Its [`Permit`], and
-//!    with it the latches that the permit keeps, stay taken until it has.
-//! 5. **A write that was computed from a view** carries the view's term in its context, and is
-//!    refused if leadership has changed since.
-//! 6. Only starts of ranges and single keys are checked against the region. **Ends are clamped**
-//!    ([`RegionView::clamp`]): clients send the end of their whole range to every region on the
-//!    way.
+//! 1. **Reads are linearizable**: they see every write that was acknowledged before they began.
+//! 2. **A batch is atomic** and belongs to one region. If any key is outside the region, nothing is written.
+//! 3. **Exactly one answer** for every call: *done* (`Ok`), *unknown* ([`crate::Error::Unknown`]) or *certainly not
+//!    done* (any other error).
+//! 4. **Dropping an [`Answer`]** does not cancel an accepted write. Its [`Permit`], and the latches that the permit
+//!    holds, stay taken until the write finishes.
+//! 5. **A write computed from a view** carries the view's term in its context, and is rejected if leadership has
+//!    changed since.
+//! 6. Only single keys and range starts are checked against the region. **Range ends are clamped**
+//!    ([`RegionView::clamp`]), because clients send the end of their whole range to every region it covers.
 //!
-//! **Invariant.** Keys and [`KeyRange`]s here are *data keys*: as they lie in the engine, with the
-//! data prefix. Boundaries of regions, and [`KeyBounds`], are without it.
+//! **Invariant.** Keys and [`KeyRange`]s here are *data keys*: they have the data prefix, as in the engine. Region
+//! boundaries and [`KeyBounds`] do not.
 //!
-//! What it does not do: it knows no API version, no expiry, no timestamps, and never retries.
+//! What it does not do: it knows nothing of API versions, expiry or timestamps, and never retries.
 
 use std::sync::Arc;
 
@@ -70,7 +65,7 @@ pub use room::{Room, Weight};
 /// See the contract above. Shared by all threads; no call blocks on anything but the engine's own
 /// reads.
 pub trait Storage: Send + Sync {
-    /// The room for writes. Whoever writes waits here first.
+    /// Every write must first acquire one of these permits.
     fn permits(&self) -> &Arc<Permits>;
 
     /// The newest value of one key, without the cost of a view.
@@ -81,8 +76,8 @@ pub trait Storage: Send + Sync {
         key: &[u8],
     ) -> Answer<Option<Bytes>>;
 
-    /// Refuses, while a disk that would have to take it is nearly full, what adds data to the region. For those who
-    /// write, who alone know whether a write does; one that frees space need not ask.
+    /// Fails if a disk that stores the region is nearly full. Call it before a write that adds data, which only the
+    /// caller can know. Writes that free space skip it.
     fn admit_data(&self, _context: &RequestContext) -> Result<()> {
         Ok(())
     }
@@ -90,14 +85,14 @@ pub trait Storage: Send + Sync {
     /// A consistent view of the region at a moment after the call began.
     fn async_snapshot(&self, context: &RequestContext) -> Answer<RegionView>;
 
-    /// A view for a transaction that reads at `ts`: at the replica that is asked, if the context allows it and this
-    /// storage can see to it that nothing commits at or below `ts` unseen; otherwise at the leader.
+    /// Returns a view for a transactional read at `ts`. This replica serves it if the context allows that and the
+    /// storage can guarantee that the view misses no commit at or below `ts`. Otherwise only the leader can.
     fn async_snapshot_at(&self, context: &RequestContext, _ts: Ts) -> Answer<RegionView> {
         self.async_snapshot(&RequestContext { replica_read: false, ..*context })
     }
 
-    /// Writes `batch`; answers when it is durable. `permit` is held until then, and told of it first
-    /// ([`Permit::hand_over`]): before that the write has certainly not happened.
+    /// Writes `batch`, and holds `permit` until the write is durable and acknowledged. Implementations call
+    /// [`Permit::mark_submitted`] first; before that, the write has certainly not happened.
     fn async_write(
         &self,
         context: &RequestContext,
@@ -109,30 +104,30 @@ pub trait Storage: Send + Sync {
     fn regions(&self) -> Vec<Arc<metapb::Region>>;
 }
 
-/// What a request says about the region it is for: the part of its `kvrpcpb.Context` that is used.
+/// A request's routing information: the fields of `kvrpcpb.Context` that the storage uses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RequestContext {
     /// The region that the client looked up.
     pub region_id: RegionId,
-    /// How old that look-up is. Zeros, which no region has, if the request says nothing.
+    /// The epoch at that lookup. All zeros, which matches no region, if the request has none.
     pub epoch: metapb::RegionEpoch,
-    /// The replica that the client believes to lead.
+    /// The replica that the client believes is the leader.
     pub peer_id: PeerId,
-    /// The store that the client believes to speak to.
+    /// The store that the client meant to reach.
     pub store_id: StoreId,
-    /// The term in which a view was taken on which the request rests. Most requests rest on none.
+    /// The term of the view that the request was computed from. `None` for most requests.
     pub term: Option<Term>,
-    /// The number that the client wrote, which may be one that no version has.
+    /// The raw wire value, which may be invalid.
     pub api_version: i32,
-    /// Whether a read may be served by the replica that is asked, even if another one leads.
+    /// Whether a follower may serve the read.
     pub replica_read: bool,
-    /// Whether that replica need not ask its leader if the read's timestamp is resolved.
+    /// Whether the follower may skip asking its leader if the read's timestamp is resolved.
     pub stale_read: bool,
 }
 
 impl RequestContext {
-    /// For somebody in this process who has just seen `region`: to its replica on `store_id`, as the client of the wire
-    /// would name it who believes that it leads. What has changed since is refused.
+    /// Builds the context for an in-process request to the replica of `region` on `store_id`, assumed to be the leader.
+    /// The request is rejected if the region has changed since.
     pub fn inside(
         region: &metapb::Region,
         store_id: StoreId,
@@ -162,23 +157,23 @@ impl From<&kvrpcpb::Context> for RequestContext {
             store_id: peer.store(),
             term: (wire.term != 0).then_some(Term::new(wire.term)),
             api_version: wire.api_version,
-            // A stale read that is too new for its replica is served with the leader's word.
+            // A stale read that is too new for its replica falls back to a replica read.
             replica_read: wire.replica_read || wire.stale_read,
             stale_read: wire.stale_read,
         }
     }
 }
 
-/// A consistent view of a region, and which region it was at that moment.
+/// A consistent view of a region, with the region's metadata at that moment.
 #[derive(Clone)]
 pub struct RegionView {
-    /// Shows the whole engine: whoever reads stays inside the region by [`RegionView::clamp`].
+    /// Covers the whole engine. Readers use [`RegionView::clamp`] to stay inside the region.
     pub view: Arc<dyn View>,
     /// The region when the view was taken.
     pub region: Arc<metapb::Region>,
     /// The term in which it was taken (contract, 5).
     pub term: Term,
-    /// Where reads that clients ask for are counted, for the scheduler.
+    /// Counts client reads, for the scheduler.
     pub reads: Arc<FlowTally>,
 }
 

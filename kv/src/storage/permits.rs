@@ -1,16 +1,14 @@
-//! Room for requests: an asynchronous, fair semaphore over commands and bytes.
+//! Request permits: a fair, asynchronous semaphore over commands and bytes.
 //!
-//! Common clients hand `ServerIsBusy` straight to the application, so a store that is merely behind
-//! lets requests *wait*, at the edge, for a [`Permit`]. A permit is held until the request is
-//! answered and equals a place in the queue behind it: whoever has one can send without being
-//! refused.
+//! Common clients pass `ServerIsBusy` straight to the application, so a store that is merely behind makes requests
+//! *wait* for a [`Permit`]. A permit is held until the request finishes. It guarantees a slot in the downstream queue,
+//! so its holder can always enqueue.
 //!
-//! 1. Requests get permits strictly in the order in which they asked; a large one at the head is
-//!    waited for, not overtaken, or it would starve.
-//! 2. A request larger than all the room waits until everything is free and then takes all of it.
-//! 3. Dropping the wait gives the place in the line up, dropping the permit gives the room back.
+//! 1. Permits are granted in strict FIFO order. A large request at the head is not overtaken, or it would starve.
+//! 2. A request larger than the capacity waits until all of it is free, then takes it all.
+//! 3. Dropping the future leaves the wait queue; dropping the permit releases its capacity.
 //!
-//! What waits here is bounded by the edge: each waiter is one request of one connection.
+//! The server's limits bound the number of waiters: each is one request on one connection.
 
 use std::collections::VecDeque;
 use std::future::Future;
@@ -21,15 +19,15 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use futures_channel::oneshot;
 use futures_util::FutureExt as _;
 
-/// The room and the line before it.
+/// The semaphore and its wait queue.
 pub struct Permits {
     commands_max: usize,
     bytes_max: usize,
-    /// Guards the counts and the line only: nothing is sent, awaited or written under it.
+    /// Never held across a send, an await or a write.
     state: Mutex<State>,
 }
 
-/// **Invariant.** If anybody waits, the first in line does not fit into what is free.
+/// **Invariant.** The first waiter, if any, does not fit into the free capacity.
 struct State {
     commands_free: usize,
     bytes_free: usize,
@@ -42,7 +40,7 @@ struct Waiter {
 }
 
 impl Permits {
-    /// Room for `commands_max` requests of together `bytes_max` bytes.
+    /// Allows `commands_max` concurrent requests, with `bytes_max` bytes in total.
     pub fn new(commands_max: usize, bytes_max: usize) -> Arc<Permits> {
         assert!(commands_max > 0 && bytes_max > 0, "a store without room would wait for ever");
         let state =
@@ -50,12 +48,12 @@ impl Permits {
         Arc::new(Permits { commands_max, bytes_max, state: Mutex::new(state) })
     }
 
-    /// How many permits there can be at a time: the length that the queue behind them must have.
+    /// The maximum number of permits, and so the capacity that the downstream queue needs.
     pub fn commands_max(&self) -> usize {
         self.commands_max
     }
 
-    /// How many requests stand in the line.
+    /// The number of waiting requests.
     pub fn waiting(&self) -> usize {
         self.lock().line.iter().filter(|waiter| !waiter.granted.is_canceled()).count()
     }
@@ -65,7 +63,7 @@ impl Permits {
         self.lock().line.len()
     }
 
-    /// Waits for room for one request of `bytes`.
+    /// Waits for a permit for one request of `bytes`.
     pub async fn acquire(self: &Arc<Self>, bytes: usize) -> Permit {
         let bytes = bytes.min(self.bytes_max);
         let in_line;
@@ -84,7 +82,7 @@ impl Permits {
         permit.expect("the line lives as long as these permits, which this wait borrows")
     }
 
-    /// Gives back the room of one permit and hands it to those in line whom it suffices.
+    /// Releases a permit's capacity, and grants it to the waiters that now fit.
     fn release(self: &Arc<Self>, bytes: usize) {
         let mut state = self.lock();
         state.commands_free += 1;
@@ -93,7 +91,7 @@ impl Permits {
         self.advance(state);
     }
 
-    /// Serves the line from its head until somebody does not fit.
+    /// Grants permits from the head of the queue until a waiter does not fit.
     fn advance(self: &Arc<Self>, mut state: MutexGuard<'_, State>) {
         let mut granted = Vec::new();
         while let Some(first) = state.line.front() {
@@ -109,8 +107,7 @@ impl Permits {
         }
         drop(state);
         for (sender, bytes) in granted {
-            // Whoever gave up since: the permit comes back in the error and is released by its
-            // drop.
+            // If the waiter was just cancelled, the permit comes back in the error and is dropped.
             let _ = sender.send(self.permit(bytes));
         }
     }
@@ -144,17 +141,17 @@ impl State {
     }
 }
 
-/// Room for one request, given back on drop.
+/// Capacity for one request, released on drop.
 pub struct Permit {
     permits: Arc<Permits>,
     bytes: usize,
-    /// What [`Permit::keeping`] attached.
+    /// Guards attached by [`Permit::holding`].
     kept: Option<Box<dyn Send>>,
     /// Whom to tell that the write is on its way.
     handed_over: Option<HandedOver>,
 }
 
-/// Whether a write has been given to the storage. Until then it has certainly not happened.
+/// Whether a write has been submitted to the storage. Until then it has certainly not happened.
 #[derive(Clone, Debug, Default)]
 pub struct HandedOver(Arc<AtomicBool>);
 
@@ -205,7 +202,7 @@ impl Permit {
         }
     }
 
-    /// Whether this is room of `permits` and not of some other queue.
+    /// Whether this permit came from `permits`.
     pub fn is_of(&self, permits: &Arc<Permits>) -> bool {
         Arc::ptr_eq(&self.permits, permits)
     }
@@ -213,7 +210,7 @@ impl Permit {
 
 impl Drop for Permit {
     fn drop(&mut self) {
-        // First what was kept: the next request may need it as much as the room.
+        // Drop the guards first: the next request may need them too.
         self.kept = None;
         self.permits.release(self.bytes);
     }
@@ -279,7 +276,7 @@ mod tests {
         let mut patient = pin!(permits.acquire(1));
         assert!(poll(patient.as_mut()).is_none());
         drop(held);
-        // Granted but not yet taken, then given up: the room must come back all the same.
+        // A permit that is granted but cancelled before it is received must still be released.
         assert!(poll(pin!(permits.acquire(1))).is_none());
         assert!(poll(patient.as_mut()).is_some());
         assert!(poll(pin!(permits.acquire(1))).is_some());

@@ -1,13 +1,11 @@
-//! Threads for reads that are too large for the thread of their caller: scans, checksums, large
-//! batches.
+//! A thread pool for reads too large for the caller's thread: scans, checksums, large batches.
 //!
-//! A read is a [`ReadJob`] that does a bounded *slice* of its work at a time. After each slice it
-//! goes to the back of the queue, so a scan of a million pairs delays a scan of ten by one slice
-//! and not by itself. A read whose caller has gone (deadline, closed connection) ends at its next
-//! slice.
+//! A read is a [`ReadJob`] that does a bounded *slice* of its work at a time, then goes to the back of the queue. So a
+//! scan of a million pairs delays a scan of ten by only one slice. A read whose caller is gone (deadline, closed
+//! connection) stops at its next slice.
 //!
-//! The queue never refuses: a job has a [`Permit`] while it lives, and whoever finds no permit
-//! waits. The threads only call [`ReadPool::turn`]; a simulator may call it instead of them.
+//! The queue never overflows: each job holds a [`Permit`], and callers wait for one. A simulator can call
+//! [`ReadPool::turn`] in place of the threads.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
@@ -21,15 +19,13 @@ use crate::error::{Error, Result};
 
 /// A read in slices.
 pub trait ReadJob: Send + 'static {
-    /// What the read answers.
     type Output: Send + 'static;
 
-    /// Does the next bounded part; `None` while there is more to do. Not called again after an
-    /// answer.
+    /// Runs the next bounded slice. Returns `None` while work remains. Not called again after a result.
     fn slice(&mut self) -> Result<Option<Self::Output>>;
 }
 
-/// The pool. Stopped by [`ReadPool::stop`], which its owner calls.
+/// The owner must call [`ReadPool::stop`].
 pub struct ReadPool {
     permits: Arc<Permits>,
     replies: Arc<Replies>,
@@ -37,11 +33,11 @@ pub struct ReadPool {
     threads: Mutex<Vec<JoinHandle<()>>>,
 }
 
-/// What the threads see of the pool.
+/// State shared with the threads.
 struct Shared {
     /// Guards the queue and the flag; no slice runs under it.
     queue: Mutex<Queue>,
-    /// Signalled once for each job that is put in, and to all when the pool stops.
+    /// Signals one thread per new job, and all threads when the pool stops.
     arrived: Condvar,
 }
 
@@ -49,13 +45,13 @@ struct Shared {
 struct Queue {
     /// At most as many as there are permits.
     jobs: VecDeque<Box<dyn Task>>,
-    /// Set once: nothing new is taken, what is in is finished.
+    /// Once set, new jobs are rejected and queued ones finish.
     stopping: bool,
 }
 
-/// A job with its reply, whatever it answers.
+/// A type-erased job with its reply.
 trait Task: Send {
-    /// One slice; the task itself if there is more to do.
+    /// Runs one slice. Returns the task if work remains.
     fn turn(self: Box<Self>) -> Option<Box<dyn Task>>;
 }
 
@@ -81,8 +77,7 @@ impl<J: ReadJob> Task for Running<J> {
 }
 
 impl ReadPool {
-    /// A pool of `threads` threads which holds at most `jobs_max` reads at a time. Without threads
-    /// somebody must call [`ReadPool::turn`].
+    /// Starts a pool that holds at most `jobs_max` reads. If `threads` is 0, the caller must call [`ReadPool::turn`].
     pub fn start(threads: usize, jobs_max: usize) -> Arc<ReadPool> {
         let shared =
             Arc::new(Shared { queue: Mutex::new(Queue::default()), arrived: Condvar::new() });
@@ -100,7 +95,7 @@ impl ReadPool {
         })
     }
 
-    /// Runs `job` to its end.
+    /// Runs `job` to completion.
     pub async fn run<J: ReadJob>(&self, job: J) -> Result<J::Output> {
         let permit = self.permits.acquire(1).await;
         let (reply, answer) = self.replies.pair();
@@ -116,7 +111,7 @@ impl ReadPool {
         answer.await
     }
 
-    /// One slice of the read at the head of the queue; `false` if there is none.
+    /// Runs one slice of the first queued read. Returns `false` if the queue is empty.
     pub fn turn(&self) -> bool {
         let task = self.shared.lock().jobs.pop_front();
         let some = task.is_some();
@@ -126,13 +121,13 @@ impl ReadPool {
         some
     }
 
-    /// Finishes what is in the queue, refuses what comes later, and waits for the threads.
+    /// Finishes queued jobs, rejects new ones, and joins the threads.
     pub fn stop(&self) {
         self.shared.lock().stopping = true;
         self.shared.arrived.notify_all();
         let mut threads = self.threads.lock().unwrap_or_else(PoisonError::into_inner);
         for thread in threads.drain(..) {
-            // A panic in it has already ended the process.
+            // A panic in the thread would already have terminated the process.
             let _ = thread.join();
         }
         drop(threads);
@@ -141,7 +136,7 @@ impl ReadPool {
 }
 
 impl Shared {
-    /// The life of a thread.
+    /// A thread's main loop.
     fn run(&self) {
         loop {
             let mut queue = self.lock();

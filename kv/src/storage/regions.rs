@@ -1,7 +1,7 @@
 //! The API version of a cluster, and the fixed regions of a standalone store that follow from it.
 //!
 //! A standalone store never splits, so its regions are made once, when the cluster is bootstrapped.
-//! With API V1 one region holds every key that anybody uses, and a second what lies above eight bytes of
+//! With API V1 one region holds all keys in practical use, and a second the keys above eight bytes of
 //! 0xFF. With API V2 the DEFAULT keyspace (id 0) has a region of its own for raw data and one for
 //! transactions, with three more around them:
 //!
@@ -10,10 +10,10 @@
 //!  before     raw data      between       transactions      after
 //! ```
 //!
-//! The cuts at `enc(r000001)` and, with V1, at [`V1_LAST_CUT`] are not for balance. A client that scans
-//! goes on from region to region until a boundary reaches the end of its range; if the raw data ended in
-//! an open region it would start again at the empty key, and answer pairs twice or never stop. A V1 scan
-//! *without* an end has no such boundary: what its client then does is the client's.
+//! The boundaries at `enc(r000001)` and, with V1, at [`V1_LAST_CUT`] are not for balancing. A scanning client moves
+//! from region to region until a boundary reaches the end of its range. If the raw data ended in an unbounded region,
+//! the client would restart at the empty key, and return pairs twice or never stop. A V1 scan *without* an end has no
+//! such boundary, and its behaviour is up to the client.
 
 use std::fmt;
 
@@ -24,21 +24,21 @@ use skerry_proto::{kvrpcpb, metapb};
 
 use crate::error::{Error, Result};
 
-/// What the last region of API V1 begins with, encoded: transactional clients decode every boundary.
+/// The start key of the last API V1 region. It is stored encoded, since transactional clients decode every boundary.
 const V1_LAST_CUT: [u8; 8] = [0xFF; 8];
 
 /// How keys are formed on the wire and in the engine. Fixed when the cluster is bootstrapped.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub enum ApiVersion {
-    /// Raw keys are whatever the application sends, and lie in the engine as they are.
+    /// Raw keys are arbitrary bytes, stored unchanged.
     #[default]
     V1,
-    /// Keys carry a mode and a keyspace, and lie in the engine in memcomparable form.
+    /// Keys carry a mode and a keyspace, and are stored in memcomparable form.
     V2,
 }
 
 impl ApiVersion {
-    /// The version of that number, as in `--api-version`.
+    /// Parses the number used by `--api-version`.
     pub fn from_number(number: u32) -> Option<ApiVersion> {
         match number {
             1 => Some(ApiVersion::V1),
@@ -47,7 +47,7 @@ impl ApiVersion {
         }
     }
 
-    /// The number of this version.
+    /// The number used by `--api-version`.
     pub fn number(self) -> u32 {
         match self {
             ApiVersion::V1 => 1,
@@ -63,8 +63,7 @@ impl ApiVersion {
         }
     }
 
-    /// Refuses a request whose context has another version than this. V1 and V1TTL are one here: every value can have
-    /// a TTL.
+    /// Rejects a request with a different API version. V1 and V1TTL are equivalent, since every value can have a TTL.
     pub fn check(self, api_version: i32) -> Result<()> {
         use kvrpcpb::ApiVersion as Wire;
         let (of_client, request) = match Wire::try_from(api_version) {
@@ -79,7 +78,7 @@ impl ApiVersion {
         Err(Error::ApiVersionNotMatch { request, cluster: self })
     }
 
-    /// What somebody with the wrong client should do.
+    /// Describes the right kind of client, for error messages.
     pub fn client_hint(self) -> &'static str {
         match self {
             ApiVersion::V1 => "a client without a keyspace",
@@ -87,8 +86,7 @@ impl ApiVersion {
         }
     }
 
-    /// Where the regions of a standalone store are cut, in ascending order and in the form of
-    /// boundaries.
+    /// Returns the region boundaries of a standalone store, in ascending order.
     pub fn boundaries(self) -> Vec<Bytes> {
         match self {
             ApiVersion::V1 => vec![codec::encode_bytes(&V1_LAST_CUT).into()],

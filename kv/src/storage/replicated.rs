@@ -1,25 +1,23 @@
-//! [`Storage`] over replicated regions: what a client asks becomes a command of raftstore, whose answer
-//! becomes the client's.
+//! [`Storage`] over replicated regions: converts requests to raftstore commands, and their outcomes to results.
 //!
 //! # Reads
 //!
-//! 1. A replica that leads with a valid lease serves them on the caller's thread: a point from the engine
-//!    directly, all else from a view. Nobody else is involved.
-//! 2. Otherwise the region's worker is asked. It serves from its lease or asks the other replicas; then the
-//!    answer comes from its thread.
-//! 3. A read that the client has allowed to any replica (`replica_read`) goes to the worker of the replica that
-//!    was asked, which asks its leader how far it must have applied. A transaction's names its timestamp, for the
-//!    leader to see to it that nothing commits below it unseen.
+//! 1. A leader with a valid lease serves reads entirely on the caller's thread: point reads directly from the engine,
+//!    others from a view.
+//! 2. Otherwise the read goes to the region's worker, which uses its lease or confirms leadership with the other
+//!    replicas, and responds from its own thread.
+//! 3. A `replica_read` goes to the local replica's worker, which asks the leader for a read index. A transactional read
+//!    includes its timestamp, so that the leader can ensure that the read misses no commit below it.
 //!
 //! # Writes
 //!
-//! The region's worker proposes them; they are answered when they are applied here, which is after a
-//! majority of replicas has synced them. The permit is held until then and goes just before the answer.
+//! The region's worker proposes a write, and responds once it is applied here, which is after a majority has synced it.
+//! The permit is released just before the response.
 //!
 //! **Invariant.** Each outcome of raftstore keeps its meaning: *done*, *refused* (certainly not done) or
 //! *unknown*, which alone becomes [`Error::Unknown`].
 //!
-//! What it does not do: it never retries; a client that is sent elsewhere goes there.
+//! What it does not do: it never retries; clients follow redirects themselves.
 
 use std::sync::Arc;
 
@@ -38,12 +36,12 @@ use super::room::{Room, Weight};
 use super::{RegionView, RequestContext, Storage, check_key};
 use crate::error::{Error, Result};
 
-/// Where commands for regions go: the queues of a store, whoever turns it.
+/// A store's command queues, whether threads or a simulator drive the store.
 pub trait Commands: Send + Sync {
-    /// Hands a command to the region's worker, who answers it.
+    /// Sends a command to the region's worker, which responds to it.
     fn command(&self, command: Command);
 
-    /// The regions here.
+    /// The regions on this store.
     fn regions(&self) -> Vec<Arc<metapb::Region>>;
 }
 
@@ -57,21 +55,21 @@ impl Commands for StoreHandle {
     }
 }
 
-/// See the module.
+/// The storage of a replicated store.
 pub struct ReplicatedStorage {
     store_id: StoreId,
     store: Arc<dyn Commands>,
     reader: LocalReader,
     permits: Arc<Permits>,
     room: Arc<Room>,
-    /// Of the answers to callers.
+    /// Tracks replies to callers.
     replies: Arc<Replies>,
-    /// Of the answers that raftstore gives.
+    /// Tracks replies from raftstore.
     outcomes: Arc<reply::Replies>,
 }
 
 impl ReplicatedStorage {
-    /// Storage over a running store, with these permits for writes and as much room on disks.
+    /// Creates a storage over a running store.
     pub fn new(
         store_id: StoreId,
         store: StoreHandle,
@@ -82,7 +80,7 @@ impl ReplicatedStorage {
         ReplicatedStorage::in_room(store_id, Arc::new(store), reader, permits, room)
     }
 
-    /// Storage over a store that others turn: its queues, and its reads on the caller's thread.
+    /// Creates a storage over an externally driven store, from its queues and its local reader.
     pub fn over(
         store_id: StoreId,
         store: Arc<dyn Commands>,
@@ -117,7 +115,7 @@ impl ReplicatedStorage {
         Ok(CommandContext { region_id, peer_id, epoch, term })
     }
 
-    /// Asks the region's worker; `then` makes the caller's answer from its view.
+    /// Requests a view from the region's worker. `then` computes the result from the view.
     fn ask<T: Send + 'static>(
         &self,
         context: CommandContext,
@@ -182,7 +180,7 @@ impl Storage for ReplicatedStorage {
     }
 
     fn async_snapshot_at(&self, context: &RequestContext, ts: Ts) -> Answer<RegionView> {
-        // The newest is what the leader has.
+        // A read of the latest version (`Ts::MAX`) needs the leader.
         if !context.replica_read || ts == Ts::MAX {
             return self.async_snapshot(&RequestContext { replica_read: false, ..*context });
         }
@@ -214,7 +212,7 @@ impl Storage for ReplicatedStorage {
         };
         let (reply, answer): (Reply<()>, Answer<()>) = self.replies.pair();
         let reply = self.outcomes.reply(move |outcome| {
-            // First what it keeps: whoever is answered must not meet its own locks in memory.
+            // Release the permit's guards first, so that the client cannot run into its own in-memory locks.
             drop(permit);
             reply.answer(result_of(outcome).map(|_: message::Written| ()));
         });
@@ -242,7 +240,7 @@ fn consistency(context: &RequestContext) -> Consistency {
     }
 }
 
-/// What raftstore has answered, as this crate says it.
+/// Converts a raftstore outcome to this crate's result.
 pub(crate) fn result_of<T>(outcome: Outcome<T>) -> Result<T> {
     match outcome {
         Outcome::Done(value) => Ok(value),

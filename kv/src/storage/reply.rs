@@ -1,12 +1,10 @@
-//! The two ends of one answer: [`Reply`] at the side that answers, [`Answer`] at the side that
-//! asked.
+//! A one-shot response channel: [`Reply`] is the sender and [`Answer`] the receiver.
 //!
-//! A reply answers exactly once, in whatever way it leaves the program: by [`Reply::answer`], or by
-//! being dropped (a stopping actor, a cleared queue), which answers [`Error::Unknown`] and is
-//! counted. It never panics on being dropped: a panic while another unwinds would hide the first.
-//! The count is 0 in a healthy store; tests and the simulator ask for it.
+//! A reply responds exactly once: through [`Reply::answer`], or with [`Error::Unknown`] when it is dropped (a stopping
+//! actor, a cleared queue). A drop is counted instead of panicking, because a panic during unwinding would hide the
+//! first one. The count is 0 in a healthy store; tests and the simulator check it.
 //!
-//! An answer is a future of the standard library. One that is known at once allocates nothing.
+//! An answer is a standard future. One that is ready immediately does not allocate.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -21,17 +19,15 @@ use crate::error::{Error, Result};
 /// Makes replies and counts those that were dropped.
 #[derive(Debug, Default)]
 pub struct Replies {
-    /// Raised by the drop of an unanswered reply, never lowered.
     unanswered: AtomicU64,
 }
 
 impl Replies {
-    /// A maker that has counted nothing.
     pub fn new() -> Arc<Replies> {
         Arc::new(Replies::default())
     }
 
-    /// Both ends of one answer.
+    /// Creates a channel.
     pub fn pair<T>(self: &Arc<Self>) -> (Reply<T>, Answer<T>) {
         let (sender, receiver) = oneshot::channel();
         (Reply { sender: Some(sender), replies: self.clone() }, Answer::Waiting(receiver))
@@ -43,23 +39,23 @@ impl Replies {
     }
 }
 
-/// The end that answers.
+/// The sending end.
 #[derive(Debug)]
 pub struct Reply<T> {
-    /// Taken by the one answer.
+    /// `None` once the result is sent.
     sender: Option<oneshot::Sender<Result<T>>>,
     replies: Arc<Replies>,
 }
 
 impl<T> Reply<T> {
-    /// Answers. That nobody waits any more is no error.
+    /// Sends the result. A dropped receiver is not an error.
     pub fn answer(mut self, result: Result<T>) {
         if let Some(sender) = self.sender.take() {
             let _ = sender.send(result);
         }
     }
 
-    /// Whether the other end is gone: work whose only result is the answer may stop.
+    /// Whether the receiver was dropped, so that work without side effects can stop.
     pub fn is_abandoned(&self) -> bool {
         self.sender.as_ref().is_none_or(oneshot::Sender::is_canceled)
     }
@@ -67,24 +63,23 @@ impl<T> Reply<T> {
 
 impl<T> Drop for Reply<T> {
     fn drop(&mut self) {
-        // The other end reads a channel that closed without a word as *unknown*.
+        // The receiver treats a closed channel as *unknown*.
         if self.sender.is_some() {
             self.replies.unanswered.fetch_add(1, Ordering::Relaxed);
         }
     }
 }
 
-/// The end that asked. Dropping it takes nothing back: an accepted write still happens.
+/// The receiving end. Dropping it does not cancel an accepted write.
 #[derive(Debug)]
 pub enum Answer<T> {
-    /// Known at once; empty once it was taken.
+    /// Ready immediately; `None` once taken.
     Ready(Option<Result<T>>),
     /// To be sent by the [`Reply`].
     Waiting(oneshot::Receiver<Result<T>>),
 }
 
 impl<T> Answer<T> {
-    /// An answer that is known at once.
     pub fn ready(result: Result<T>) -> Answer<T> {
         Answer::Ready(Some(result))
     }

@@ -1,22 +1,21 @@
-//! Who may still write: room on the disk of this store and of those that replicate with it.
+//! Admits or rejects writes based on the disk space of this store and its peers.
 //!
-//! | room | writes that add data | others: deletes, ends of transactions |
+//! | disk state | writes that add data | others: deletes, commits, rollbacks |
 //! | --- | --- | --- |
-//! | enough, short | go on | go on |
-//! | full | refused | go on: they need little, and free much |
-//! | exhausted | refused | refused, until the store has made room by itself |
+//! | enough, short | allowed | allowed |
+//! | full | rejected | allowed: they need little space and free a lot |
+//! | exhausted | rejected | rejected, until the store has reclaimed space itself |
 //!
-//! 1. The store looks at its own disk ([`Room::set_own`]); what that means is decided there.
-//! 2. Stores tell each other with every batch of raft messages ([`Room::heard`]), which come several times a second
-//!    even while all regions sleep. What was told is forgotten after [`TOLD_FOR`]: a dead store keeps nobody from
-//!    writing.
-//! 3. The leader refuses a write before raft hears of it, if its store or any other that has a replica of the region
-//!    lacks room: what a leader accepts, all of them have to store. Whoever does not lead has another answer.
+//! 1. The store's disk monitor determines the local state ([`Room::set_own`]).
+//! 2. Stores send their state with every batch of raft messages ([`Room::heard`]), several times a second even while
+//!    all regions sleep. A report expires after [`REPORT_TTL`], so a dead store does not block writes.
+//! 3. The leader rejects a write before proposing it if any store with a replica of the region lacks space, since all
+//!    of them must store it. A replica that is not the leader returns a different error.
 //!
-//! **Invariant.** A refused write has certainly not happened.
+//! **Invariant.** A rejected write has certainly not happened.
 //!
-//! What it does not do: raft goes on as before. Snapshots, logs that others send and what the store writes for itself
-//! need the room that is left.
+//! What it does not do: it does not limit raft. Snapshots, replicated entries and the store's internal writes use the
+//! remaining space.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicI32, AtomicU64, Ordering};
@@ -32,17 +31,17 @@ use crate::error::{Error, Result};
 /// How long what another store has told counts.
 const TOLD_FOR: Duration = Duration::from_secs(10);
 
-/// What a write does to the disks in the end.
+/// A write's eventual effect on disk usage.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Weight {
-    /// It adds data.
+    /// Adds data.
     Adds,
-    /// It adds little, if anything, or lets others be removed.
+    /// Adds little or nothing, or allows other data to be removed.
     Frees,
 }
 
 impl Weight {
-    /// From how little room on such writes are refused.
+    /// The first disk state in which such writes are rejected.
     fn refused_from(self) -> DiskRoom {
         match self {
             Weight::Adds => DiskRoom::Full,
@@ -51,21 +50,21 @@ impl Weight {
     }
 }
 
-/// See the module.
+/// The disk states of this store and its peers.
 pub struct Room {
     store_id: StoreId,
     /// A [`DiskRoom`].
     own: AtomicI32,
-    /// Whether `others` has any: every write looks at this, and hardly one at those.
+    /// Whether `others` is non-empty. Lets almost all writes skip the mutex.
     others_lack: AtomicBool,
-    /// Stores that lack room, and when they said so.
+    /// Stores that lack space, and when they reported it.
     others: Mutex<BTreeMap<StoreId, (DiskRoom, Duration)>>,
     refused: AtomicU64,
     clock: Arc<dyn Clock>,
 }
 
 impl Room {
-    /// Of this store, which has enough until somebody looks.
+    /// Assumes enough space until the disk is first checked.
     pub fn new(store_id: StoreId) -> Arc<Room> {
         Room::with_clock(store_id, Arc::new(SystemClock))
     }
@@ -81,17 +80,17 @@ impl Room {
         })
     }
 
-    /// On the disk of this store.
+    /// The state of this store's disk.
     pub fn own(&self) -> DiskRoom {
         DiskRoom::try_from(self.own.load(Ordering::Relaxed)).unwrap_or_default()
     }
 
-    /// The store has looked.
+    /// Records the state of this store's disk.
     pub fn set_own(&self, room: DiskRoom) {
         self.own.store(room.into(), Ordering::Relaxed);
     }
 
-    /// Another store has told.
+    /// Records the state that another store reported.
     pub fn heard(&self, store_id: StoreId, room: DiskRoom) {
         let lacks = room >= DiskRoom::Full;
         if !lacks && !self.others_lack.load(Ordering::Relaxed) {
@@ -110,7 +109,7 @@ impl Room {
         self.refused.load(Ordering::Relaxed)
     }
 
-    /// Refuses a write for which there is no room. `region` is the one that it is for, if this store leads it.
+    /// Rejects a write if a replica's disk lacks space. `region` returns the write's region if this store leads it.
     pub fn admit(
         &self,
         weight: Weight,
@@ -134,7 +133,7 @@ impl Room {
         Err(Error::DiskFull { stores })
     }
 
-    /// The other stores of a region that have said lately that they have so little room.
+    /// Returns the region's other stores that recently reported `refused_from` or worse.
     fn others_without(&self, region: &Region, refused_from: DiskRoom) -> Vec<u64> {
         let now = self.clock.monotonic();
         let mut others = self.lock();
@@ -163,7 +162,7 @@ mod tests {
         Arc::new(Region { id: 1, peers: stores.iter().map(peer).collect(), ..Region::default() })
     }
 
-    /// The stores that keep a write from happening; none if it may.
+    /// Returns the stores that block a write; empty if it is allowed.
     fn refusing(room: &Room, weight: Weight, stores: &[u64]) -> Vec<u64> {
         match room.admit(weight, || Some(region(stores))) {
             Ok(()) => Vec::new(),

@@ -1,4 +1,4 @@
-//! For how long a store may rely on what it was told of the safe point.
+//! Tests how long a store may rely on a safe point it received.
 
 use skerry_proto::types::Ts;
 use skerry_raftstore::engine::memory::MemoryEngine;
@@ -15,7 +15,7 @@ use crate::txn::TxnLimits;
 
 const VERSION: ApiVersion = ApiVersion::V1;
 
-/// A collector of a store that has heard nothing yet, and its safe points.
+/// Returns a collector that has not contacted the scheduler yet, and its safe points.
 async fn collector(scheduler: &StandIn) -> (Collector, Arc<SafePoints>) {
     let store_id = StoreId::new(1);
     let regions = fixed_regions(VERSION, store_id, &[2, 3, 4, 5]);
@@ -43,7 +43,7 @@ async fn collector(scheduler: &StandIn) -> (Collector, Arc<SafePoints>) {
     (Collector::new(parts), safe_points)
 }
 
-/// When it is over others may have dropped what this store would still show.
+/// After the lease expires, other stores may have dropped versions that this store would still serve.
 #[tokio::test]
 async fn what_a_store_was_told_counts_from_when_it_asked_and_not_for_ever() {
     let scheduler = StandIn::default();

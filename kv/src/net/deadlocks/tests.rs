@@ -1,4 +1,4 @@
-//! How long a detector is waited for that says nothing.
+//! Tests how long a store waits for an unresponsive detector.
 
 use skerry_proto::metapb::{Peer, Region, Store};
 
@@ -17,7 +17,7 @@ async fn line_to(scheduler: &StandIn, address: String) -> Line {
     Line { scheduler, resolver, waiting, watched: Arc::default(), logger: silence() }
 }
 
-/// Its machine is gone. Until another one is told, circles stay.
+/// The detector's machine is gone. Deadlocks persist until the waits reach a new detector.
 #[tokio::test]
 async fn a_detector_that_falls_silent_is_left_within_seconds() {
     let (_silent, address) = port().await;

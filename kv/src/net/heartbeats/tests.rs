@@ -1,11 +1,11 @@
-//! When a store tells what, beat by beat. The test makes it beat.
+//! Tests the contents of each heartbeat. The tests drive the ticks.
 
 use std::sync::Mutex;
 
 use super::super::stage::{CLUSTER, StandIn, silence, until};
 use super::*;
 
-/// A store with one region. It notes the beat in which it is asked for its regions, and whether the stream is new.
+/// A store with one region. Records on which tick its regions are requested, and whether the stream is new.
 #[derive(Default)]
 struct Present {
     beats: Mutex<u32>,
@@ -36,7 +36,7 @@ impl Vitals for Present {
     fn instructed(&self, _: pdpb::RegionHeartbeatResponse) {}
 }
 
-/// Regions are told on every third beat.
+/// Regions are reported on every third tick.
 async fn heartbeats() -> (Heartbeats, StandIn, Arc<Present>) {
     let (scheduler, present) = (StandIn::default(), Arc::new(Present::default()));
     let intervals = Intervals { store: Duration::from_secs(1), region: Duration::from_secs(3) };
@@ -72,7 +72,7 @@ async fn a_store_tells_of_itself_with_each_beat_and_of_its_regions_at_once_and_t
     assert!(told[0].approximate_size > 0, "0 is a size that is not known");
 }
 
-/// It may be another process, which knows nothing.
+/// The scheduler may have restarted and know nothing.
 #[tokio::test]
 async fn a_scheduler_that_was_away_is_told_everything_anew() {
     let (mut heartbeats, scheduler, present) = heartbeats().await;

@@ -1,5 +1,5 @@
-//! What a store learns from those who speak to it, what it refuses, and that its end waits for nobody. It has no
-//! regions: what raft does with messages is told elsewhere.
+//! Tests that a store learns from incoming streams, rejects invalid ones, and does not wait for them at shutdown. The
+//! store has no regions: raft's message handling is tested elsewhere.
 
 use skerry_proto::metapb::{Peer, Region};
 use skerry_proto::tikvpb::tikv_client::TikvClient;
@@ -79,7 +79,7 @@ impl World {
     }
 }
 
-/// As the other store says it, from its new address.
+/// Wraps `message` in a request from the other store's new address.
 fn said<T>(message: T) -> Request<T> {
     let mut request = Request::new(message);
     request.metadata_mut().insert(CLUSTER_HEADER, CLUSTER.into());
@@ -131,7 +131,7 @@ async fn a_store_that_stops_lets_go_of_all_who_speak_to_it() {
     let speaks = client.batch_raft(said(ReceiverStream::new(speaking)));
     let sends = other.snapshot(said(ReceiverStream::new(sending)));
     let stops = async {
-        // Both are taken before.
+        // Both streams are accepted before the store stops.
         let _ = batches.reserve().await.expect("the first was taken");
         stop.send_replace(true);
     };

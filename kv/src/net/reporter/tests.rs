@@ -1,4 +1,4 @@
-//! What a store tells the scheduler, and how what the scheduler wants of its regions is tried.
+//! Tests a store's reports to the scheduler, and how it carries out instructions.
 
 use skerry_proto::eraftpb::ConfChangeType;
 use skerry_raftstore::config::RaftConfig;
@@ -69,7 +69,7 @@ fn intervals_are_told_in_seconds_that_add_up_whatever_is_done_to_the_calendar() 
     assert_eq!((seconds(&told), told.end_timestamp), (30, 1_000_000_000));
 }
 
-/// A reporter of a store without regions, and what it sends.
+/// Returns a reporter for a store without regions, and the receiver of its heartbeats.
 async fn reporter(
     scheduler: &StandIn,
     fixed_cuts: &[&'static str],
@@ -103,7 +103,7 @@ fn report() -> RegionReport {
     }
 }
 
-/// By these the scheduler decides which replicas may go, and which must be made anew.
+/// The scheduler uses these to decide which replicas to remove or replace.
 #[tokio::test]
 async fn what_the_leader_of_a_region_knows_the_scheduler_is_told() {
     let (reporter, mut heartbeats) = reporter(&StandIn::default(), &[]).await;
@@ -130,7 +130,7 @@ async fn what_the_leader_of_a_region_knows_the_scheduler_is_told() {
     assert_eq!(reporter.take_flow().written, Extent::default(), "it is told once");
 }
 
-/// Leaders ask again until they are cut.
+/// A leader keeps asking until its region is split.
 #[tokio::test]
 async fn ids_for_a_region_are_asked_for_once_at_a_time_and_again_later() {
     let scheduler = StandIn::default();
@@ -166,7 +166,7 @@ async fn leading(home: &TempDir, reporter: &Arc<Reporter>) -> RunningStore {
     running
 }
 
-/// What the scheduler says to the region, having seen it with these versions.
+/// An instruction from a scheduler that saw the region at this epoch.
 fn instruction(conf_ver: u64, version: u64) -> RegionHeartbeatResponse {
     RegionHeartbeatResponse {
         region_id: 7,
@@ -176,7 +176,7 @@ fn instruction(conf_ver: u64, version: u64) -> RegionHeartbeatResponse {
     }
 }
 
-/// What it wants may have been undone, or be done already.
+/// A stale instruction may already have been carried out, or undone.
 #[tokio::test]
 async fn the_scheduler_is_obeyed_in_what_it_has_decided_by_the_newest_picture() {
     let (scheduler, home) = (StandIn::default(), tempfile::tempdir().expect("a directory"));
@@ -207,7 +207,7 @@ async fn the_scheduler_is_obeyed_in_what_it_has_decided_by_the_newest_picture() 
     store.stop();
 }
 
-/// Its group has gone on without it, and nobody is left who could tell it.
+/// The group has moved on without the replica, and no peer is left to notify it.
 #[tokio::test]
 async fn a_replica_that_the_scheduler_does_not_count_any_more_goes() {
     let (scheduler, home) = (StandIn::default(), tempfile::tempdir().expect("a directory"));

@@ -1,4 +1,4 @@
-//! Which scheduler is asked, for how long, and whose answer counts.
+//! Tests failover, timeouts and response validation.
 
 use std::sync::atomic::AtomicU32;
 
@@ -25,7 +25,7 @@ async fn if_one_address_does_not_answer_the_next_is_asked_and_first_from_then_on
     assert_eq!(asked(), [3, 3], "behind the last comes the first");
 }
 
-/// An id that is taken twice makes two replicas of one name.
+/// Using an id twice would create two replicas with the same id.
 #[tokio::test]
 async fn of_new_ids_all_are_taken_that_were_given_and_no_other() {
     let scheduler = StandIn::default();

@@ -1,5 +1,5 @@
-//! What becomes of the bytes of a snapshot between two disks: who pays for them, and what is there when they stop to
-//! come. The stores are real and turned by threads; the network between them is a channel in the hands of the test.
+//! Tests snapshot transfers: which rate limits they are charged to, and what an interrupted one leaves behind. The
+//! stores are real and run on threads; the network is a channel that the test controls.
 
 use std::path::Path;
 use std::thread::JoinHandle;
@@ -25,12 +25,12 @@ use super::super::stage::{StoppedTime, empty_store, port, silence, until};
 use super::*;
 
 const ID: SnapshotId = SnapshotId { region_id: 7, term: 6, index: 120 };
-/// Bytes a second: one takes a microsecond.
+/// Bytes per second: one byte per microsecond.
 const RATE: u64 = 1_000_000;
-/// What goes without a wait, at that rate.
+/// Bytes that pass without waiting at that rate.
 const BURST: u64 = RATE / 10;
 
-/// Builds a snapshot of about 20 KiB. A store that starts removes those of regions that it does not have.
+/// Builds a snapshot of about 20 KiB. At startup, a store removes snapshots of regions that it does not have.
 fn build(home: &Path) -> RaftSnapshotData {
     let engine = MemoryEngine::new();
     let mut batch = WriteBatch::new();
@@ -66,10 +66,10 @@ fn pieces(home: &Path) -> Vec<Bytes> {
     pieces
 }
 
-/// The network's end, and the thread that takes what comes from it.
+/// The sending end of the network, and the receiver's thread.
 type Receiving = (mpsc::Sender<Bytes>, JoinHandle<skerry_raftstore::Result<()>>);
 
-/// Lets a store take what the test sends.
+/// Starts a receiver for the bytes that the test sends.
 fn receiving(home: &Path, store: &RunningStore, data: &RaftSnapshotData) -> Receiving {
     let incoming = Incoming::begin(home, ID, data).expect("it is acceptable");
     let (bytes, arriving) = mpsc::channel(CHUNKS_WAITING_MAX);
@@ -83,19 +83,19 @@ fn send(bytes: &mpsc::Sender<Bytes>, pieces: &[Bytes]) {
     }
 }
 
-/// Whether raft may hear of the snapshot: its list is written last.
+/// Whether the snapshot may be handed to raft: its file list is written last.
 fn is_complete(home: &Path) -> bool {
     names(home).iter().any(|name| name.starts_with("rev_") && name.ends_with(".meta"))
 }
 
-/// What a receiver has in its directory.
+/// Lists the files in a receiver's directory.
 fn names(home: &Path) -> Vec<String> {
     let entries = std::fs::read_dir(home).expect("a directory");
     let name = |entry: std::fs::DirEntry| entry.file_name().to_string_lossy().into_owned();
     entries.map(|entry| name(entry.expect("an entry"))).collect()
 }
 
-/// Before, one limit served all three, and a store that was sent a snapshot could send none.
+/// Regression test: building, sending and receiving shared one limit, so a receiving store could not send.
 #[test]
 fn who_sends_pays_for_sending_and_who_receives_for_receiving() {
     let (from, to) = (home(), home());
@@ -119,7 +119,7 @@ fn who_sends_pays_for_sending_and_who_receives_for_receiving() {
     writing.join().expect("no panic").expect("it is received");
     assert!(is_complete(to.path()) && (20_000..BURST).contains(&size));
 
-    // Whoever takes the burst now waits for what was taken before.
+    // Taking the burst now has to wait for the bytes charged earlier.
     let owed = |store: &RunningStore| {
         let rates = store.handle().snapshot_rates();
         [&rates.building, &rates.sending, &rates.receiving].map(|limit| limit.take(BURST))
@@ -170,7 +170,7 @@ fn a_sender_that_goes_in_the_middle_leaves_nothing_and_the_next_one_begins_anew(
     receiver.stop();
 }
 
-/// A receiver that waits for its pace, for hours, when its store stops.
+/// The store stops while the receiver faces hours of waiting for its rate limit.
 #[test]
 fn a_receiver_that_stops_in_the_middle_refuses_and_its_next_life_begins_anew() {
     let (from, to) = (home(), home());
@@ -194,7 +194,7 @@ fn a_receiver_that_stops_in_the_middle_refuses_and_its_next_life_begins_anew() {
     receiver.stop();
 }
 
-/// What it answers is told to raft, which sends that replica nothing else before.
+/// Raft sends the replica nothing else until it gets this result.
 #[test]
 fn a_sender_that_stops_in_the_middle_says_that_it_has_failed() {
     let from = home();
@@ -263,7 +263,7 @@ fn offered(data: &RaftSnapshotData) -> RaftMessage {
     }
 }
 
-/// There are few places for snapshots, and a connection can live for ever.
+/// Transfer slots are few, and a connection can live forever.
 #[tokio::test]
 async fn a_sender_that_falls_silent_loses_its_place() {
     let (from, to) = (home(), home());

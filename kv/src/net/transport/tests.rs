@@ -1,5 +1,5 @@
-//! What becomes of messages to other stores: on which line they wait, what arrives, and what raft is told of the rest.
-//! The other ends are in the hands of the test, and so is time where it matters.
+//! Tests how messages to other stores are queued and delivered, and how losses are reported to raft. The tests control
+//! the receivers and, where it matters, time.
 
 use futures_util::FutureExt as _;
 use skerry_proto::metapb::{self, DiskRoom};
@@ -16,16 +16,16 @@ use crate::net::stage::{CLUSTER, StandIn, StoppedTime, empty_store, nobody, port
 
 const OTHER: StoreId = StoreId::new(2);
 
-/// Whom it could not reach: region and replica.
+/// The region and peer ids reported as unreachable.
 type Told = Arc<Mutex<Vec<(u64, u64)>>>;
 
-/// A transport to stores that nobody answers for, and whom it could not reach. Its tasks run when the test awaits: what
-/// is put into a line before stays there.
+/// Returns a transport whose peers are all unreachable, and its loss reports. Its tasks run only when the test awaits;
+/// until then, messages stay queued.
 fn transport() -> (Arc<RaftTransport>, Told) {
     transport_by(nobody())
 }
 
-/// The same with a scheduler that knows the way.
+/// Like `transport`, but resolves addresses through `scheduler`.
 fn transport_by(scheduler: Arc<SchedulerClient>) -> (Arc<RaftTransport>, Told) {
     let transport = RaftTransport::new(
         CLUSTER,
@@ -64,7 +64,7 @@ async fn a_full_line_drops_exactly_what_does_not_fit_and_tells_raft_of_each_repl
     assert_eq!((transport.unsent(), taken(&told)), (4, vec![(1, 20), (4, 20)]));
     transport.send(messages(9, 1, 2, 0));
     assert_eq!((transport.unsent(), taken(&told)), (13, vec![(1, 20)]));
-    // Another store has a line of its own.
+    // Each store has its own queue.
     transport.send(messages(5, 1, 3, 0));
     assert_eq!((transport.unsent(), taken(&told)), (13, vec![]));
 }
@@ -86,7 +86,7 @@ async fn a_line_is_full_by_bytes_too_and_has_room_again_for_what_is_taken_out() 
     assert_eq!(refused(fit + 1), 1, "what was refused holds no room either");
 }
 
-/// Without that word it would wait for its follower for ever.
+/// Without the report, the leader would wait for its follower forever.
 #[tokio::test]
 async fn raft_is_told_of_a_snapshot_that_was_not_sent() {
     let (transport, _) = transport();
@@ -117,7 +117,7 @@ fn a_batch_holds_so_many_messages_and_so_many_bytes_but_always_one() {
 /// A region whose messages end the stream on which they come.
 const GOODBYE: u64 = 666;
 
-/// The other store's end: hands what comes to the test.
+/// The receiving store. Forwards batches to the test.
 struct Ear {
     heard: mpsc::Sender<(String, BatchRaftMessage)>,
 }
@@ -153,7 +153,7 @@ fn listen(listener: TcpListener) -> Heard {
     batches
 }
 
-/// The receiver learns from it where the sender is, and to whom it may give data.
+/// This is how the receiver learns the sender's address, and whether the sender can take more data.
 #[tokio::test]
 async fn messages_arrive_in_their_order_with_the_name_of_their_sender_and_the_room_on_its_disk() {
     let (transport, _) = transport();
@@ -173,7 +173,7 @@ async fn messages_arrive_in_their_order_with_the_name_of_their_sender_and_the_ro
     assert_eq!(arrived, sent);
 }
 
-/// Raft sends less to whom it cannot reach, and must not wait for long when it can again.
+/// Raft sends less to an unreachable peer, and must resume soon after the peer is back.
 #[tokio::test]
 async fn raft_is_told_of_a_store_that_is_away_and_reaches_it_soon_after_it_is_back() {
     let (transport, told) = transport();
@@ -194,7 +194,7 @@ async fn raft_is_told_of_a_store_that_is_away_and_reaches_it_soon_after_it_is_ba
     let (listener, address) = port().await;
     let mut heard = listen(listener);
     transport.shared.resolver.learn(OTHER, &address);
-    // How often it sends until it is heard, ten times a second.
+    // Counts the sends, ten per second, until one arrives.
     let mut tries_until_heard = async || {
         while heard.try_recv().is_ok() {}
         for tries in 1..100 {
@@ -215,7 +215,7 @@ async fn raft_is_told_of_a_store_that_is_away_and_reaches_it_soon_after_it_is_ba
     assert!(tries <= 5, "{tries}: it had been there until now");
 }
 
-/// It had a connection, and no word comes that it has ended.
+/// The connection dies without being closed.
 #[tokio::test]
 async fn a_store_that_vanishes_without_a_word_is_looked_for_again_within_seconds() {
     let (transport, _) = transport();
@@ -230,13 +230,13 @@ async fn a_store_that_vanishes_without_a_word_is_looked_for_again_within_seconds
     until("it comes again", || listener.accept().now_or_never().is_some()).await;
 }
 
-/// A machine that is gone refuses nothing: a connection to it is awaited.
+/// A dead machine does not refuse connections, so connecting hangs.
 #[tokio::test]
 async fn messages_wait_for_no_machine_that_is_gone() {
     let (transport, told) = transport();
     let socket = TcpSocket::new_v4().expect("a socket");
     socket.bind("127.0.0.1:0".parse().expect("an address")).expect("a free port");
-    // It takes one connection, which nobody accepts, and answers no other.
+    // The backlog holds one connection, which is never accepted. Further attempts hang.
     let listener = socket.listen(0).expect("it listens");
     let address = listener.local_addr().expect("it is bound");
     let _only = TcpStream::connect(address).await.expect("there is room for one");

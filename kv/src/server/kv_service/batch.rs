@@ -1,30 +1,28 @@
-//! BatchCommands: a stream of many commands, each answered as it is done, in any order.
+//! `BatchCommands`: a stream of commands, each answered when it finishes, in any order.
 //!
-//! 1. A *frame* arrives: commands, and for each a number that its client has chosen. It waits until the server has
-//!    room for it ([`CommandRoom`]).
-//! 2. Its commands begin, at most [`COMMANDS_MAX`] of a stream at a time. Each is the same call as outside of a stream
+//! 1. A *frame* arrives: a list of commands, each with a client-chosen id. It waits for memory ([`CommandBudget`]).
+//! 2. Its commands start, at most [`COMMANDS_MAX`] per stream at a time. Each runs like the unary call
 //!    ([`super::commands`]): same code, same permits, same errors.
-//! 3. Answers that are ready at the same moment leave in one frame. None waits for another.
+//! 3. Responses that are ready together are sent in one frame. No response waits for another.
 //!
-//! One task drives a stream and all of its commands: a command costs no task of its own, and those that wait are asked
-//! again only when they are woken. The task goes on asking them when its client does not read: a command that was
-//! given a permit or a latch and is not driven on would hold up everybody else.
+//! One task drives a stream and all its commands, and polls a command only when it is woken. The task keeps polling
+//! even if the client does not read: a stalled command that holds a permit or latch would block other clients.
 //!
-//! # When it does not go well
+//! # Failures
 //!
-//! * A client that does not read its answers, and one that has [`COMMANDS_MAX`] commands under way, is not read from:
-//!   HTTP/2 flow control keeps the rest with it.
-//! * A frame that cannot be read, or names more or fewer numbers than commands, ends its stream with an error. So does
-//!   the end of the store, after the commands under way are answered.
-//! * A client that goes away is not answered: its reads are dropped, its accepted writes happen.
-//! * What a call outside of a stream ends with a gRPC status becomes a region error in its own answer.
-//! * A write whose outcome nobody knows has no answer, and its stream ends with an error. The other commands have
-//!   [`LAST_MOMENT`] for theirs. The client takes a new stream and repeats on it what was not answered.
+//! * The server stops reading from a client that does not read its responses or has [`COMMANDS_MAX`] commands in
+//!   flight. HTTP/2 flow control keeps the rest at the client.
+//! * A frame that cannot be decoded, or whose id count differs from its command count, fails the stream. So does
+//!   shutdown, after the running commands are answered.
+//! * If the client disconnects, its reads are dropped and its accepted writes still take effect.
+//! * Where a unary call would fail with a gRPC status, the command's response carries a region error.
+//! * A write with an unknown outcome gets no response and fails the stream. The other commands have [`GRACE_PERIOD`] to
+//!   finish. The client retries unanswered commands on a new stream.
 //!
 //! **Invariant.** Every command of a frame that was read is answered exactly once, unless the stream ends first.
 //!
-//! What it does not do: no order between commands, no deadline of its own (each has its own), no limit on answers that
-//! a slow client leaves behind but their number.
+//! What it does not do: commands are not ordered, the stream has no deadline (each command has its own), and a slow
+//! client's unread responses are limited only by count.
 
 use std::collections::VecDeque;
 use std::future::poll_fn;
@@ -49,21 +47,21 @@ use super::KvService;
 use super::commands::{self, Lost};
 use crate::server::admission::Room;
 
-/// Commands of one stream that are under way or answered and not taken by the client.
+/// Commands per stream that are running or have an unsent response.
 pub(super) const COMMANDS_MAX: usize = 4_096;
-/// Commands that begin, one after another, before others of the same thread have their turn.
+/// Commands started in a row before yielding to other tasks.
 const BEGUN_MAX: usize = 128;
-/// Answers in one frame.
+/// Responses per frame.
 const ANSWERS_MAX: usize = 128;
-/// Frames of answers between the task of a stream and its connection.
+/// Response frames queued between a stream's task and its connection.
 const FRAMES_WAITING_MAX: usize = 2;
 /// How long the other commands of a stream may take that must end. Their client is not read from meanwhile, and waits
 /// with everything that it has for this store.
 const LAST_MOMENT: Duration = Duration::from_millis(100);
 /// What a command takes while it is under way, besides the frame that it came in.
 const COMMAND_BYTES: usize = 1 << 10;
-/// Room for the commands of all streams of a server. A frame takes room for its bytes and for its commands and gives
-/// it back when the last of them is done, because they share its bytes. Clones share it.
+/// The memory budget for the commands of all streams. A frame reserves memory for its bytes and commands, and releases
+/// it when the last command finishes, because the commands share the frame's bytes. Clones share the budget.
 #[derive(Clone)]
 pub(super) struct CommandRoom {
     /// Permits are [`COMMAND_BYTES`] each, so that their number fits its counter.
@@ -77,8 +75,8 @@ impl CommandRoom {
         CommandRoom { semaphore: Arc::new(Semaphore::new(permits)), permits }
     }
 
-    /// A frame that was long enough to bring `room` for its bytes needs only that for its commands. One that needs more
-    /// than there is waits until it has all of it.
+    /// Reserves memory for a frame. If admission has already reserved its bytes (`room`), only the commands are
+    /// charged. A frame larger than the budget waits for the whole budget.
     async fn take(self, frame: Frame, room: Option<OwnedSemaphorePermit>) -> (Frame, Held) {
         let bytes = if room.is_some() { 0 } else { frame.bytes };
         let permits = frame.commands.len().min(COMMANDS_MAX) + bytes.div_ceil(COMMAND_BYTES);
@@ -88,7 +86,7 @@ impl CommandRoom {
     }
 }
 
-/// What a frame holds until its last command is done.
+/// The reservations that a frame holds until its last command finishes.
 struct Held {
     _permit: OwnedSemaphorePermit,
     _room: Option<OwnedSemaphorePermit>,
@@ -122,6 +120,7 @@ where
     let mut told_score = 0;
     let mut end = None;
     loop {
+        // Unsent responses count against the limit, which throttles a client that does not read.
         let room = COMMANDS_MAX - running.len() - done.len();
         for (command, id, held) in intake.by_ref().take(room.min(BEGUN_MAX)) {
             running.push(run(&service, id, command, held));
@@ -149,6 +148,7 @@ where
                 intake.close();
                 end = Some(Status::unavailable("the store is stopping"));
             }
+            // The frame has more commands to start, but other tasks run first.
             () = tokio::task::yield_now(), if has_room && intake.has_next() => {}
             read = intake.read(), if has_room && intake.may_read() => if let Err(status) = read {
                 end = Some(status);
@@ -156,10 +156,10 @@ where
             },
         }
     }
-    // What is not driven on must not keep what others wait for.
+    // Commands that are no longer polled must release their permits and latches.
     drop(running);
     if let Some(status) = end {
-        // Whoever is gone needs no reason.
+        // The client may have disconnected.
         let _ = outbound.send(Err(status)).await;
     }
 }
@@ -167,14 +167,14 @@ where
 async fn run(service: &KvService, id: u64, command: Command, held: Arc<Held>) -> Ended {
     let answer = match command.cmd {
         Some(command) => commands::run(service, command).await?,
-        // One that does not exist here. Clients know what an answer without anything means.
+        // Unsupported command. Clients recognize the empty response.
         None => Answer { cmd: None },
     };
     drop(held);
     Ok((id, answer))
 }
 
-/// Waits until a command is done, and takes all that are. An error says that one of them has no answer.
+/// Waits for a command to finish, then collects all finished ones. Fails if any has an unknown outcome.
 async fn gather<F>(
     running: &mut FuturesUnordered<F>,
     done: &mut VecDeque<(u64, Answer)>,
@@ -196,7 +196,7 @@ where
     .await
 }
 
-/// The next frame of answers. The store's health is told when it has changed.
+/// Builds the next response frame. Includes health feedback if the slow score has changed.
 fn frame(
     service: &KvService,
     done: &mut VecDeque<(u64, Answer)>,
@@ -210,7 +210,7 @@ fn frame(
     BatchCommandsResponse { responses, request_ids, health_feedback, ..Default::default() }
 }
 
-/// A frame that was read and found to be one.
+/// A validated request frame.
 struct Frame {
     commands: Vec<Command>,
     ids: Vec<u64>,
@@ -220,16 +220,16 @@ struct Frame {
 
 type Waiting = Pin<Box<dyn Future<Output = (Frame, Held)> + Send>>;
 
-/// Where commands come in: one frame at a time.
+/// Reads commands from the stream, one frame at a time.
 struct Intake<S> {
-    /// None when nothing more is read.
+    /// `None` once reading has stopped.
     inbound: Option<S>,
     /// Of the frame that was read last.
     room: Room,
     command_room: CommandRoom,
     /// A frame that waits for room.
     waiting: Option<Waiting>,
-    /// What has not begun of the frame that has room.
+    /// The admitted frame's commands that have not started.
     commands: Zip<std::vec::IntoIter<Command>, std::vec::IntoIter<u64>>,
     held: Option<Arc<Held>>,
 }
@@ -243,7 +243,7 @@ where
         Intake { inbound: Some(inbound), room, command_room, waiting: None, commands, held: None }
     }
 
-    /// Reads nothing more, and forgets what has not begun.
+    /// Stops reading, and discards commands that have not started.
     fn close(&mut self) {
         (self.inbound, self.waiting, self.held) = (None, None, None);
         self.commands = Vec::new().into_iter().zip(Vec::new());
@@ -253,7 +253,7 @@ where
         self.inbound.is_some() || self.waiting.is_some()
     }
 
-    /// Whether commands of the last frame have not begun.
+    /// Whether the last frame has commands that have not started.
     fn has_next(&self) -> bool {
         self.commands.len() > 0
     }
@@ -266,8 +266,7 @@ where
         !self.is_open() && !self.has_next()
     }
 
-    /// Reads a frame and waits for room for it, when all commands of the last one have begun. Giving the wait up loses
-    /// nothing.
+    /// Reads a frame and reserves memory for it. Call only after all earlier commands have started. Cancel-safe.
     async fn read(&mut self) -> Result<(), Status> {
         loop {
             if let Some(waiting) = &mut self.waiting {
@@ -293,7 +292,6 @@ where
 impl<S> Iterator for Intake<S> {
     type Item = (Command, u64, Arc<Held>);
 
-    /// The next command to begin.
     fn next(&mut self) -> Option<(Command, u64, Arc<Held>)> {
         let Some((command, id)) = self.commands.next() else {
             self.held = None;

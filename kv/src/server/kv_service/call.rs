@@ -1,14 +1,11 @@
-//! One call from its arrival to its reply: how long it may take, its permit, and the form of its
-//! errors.
+//! The handling common to all calls: deadline, write permit and error conversion.
 //!
-//! The time a call may take is the least of what its gRPC deadline leaves, what its context says,
-//! and [`BUDGET_MAX`]. What running out of it means depends on how far the call is:
+//! A call's time limit is the minimum of its gRPC deadline, the limit in its context, and [`BUDGET_MAX`]. The result of
+//! a timeout depends on how far the call got:
 //!
-//! * a write that still waits, for its permit, for latches, for a view or for the scheduler, has
-//!   certainly not happened: `ServerIsBusy`;
-//! * a write that was given to the storage may happen: DEADLINE_EXCEEDED, whose outcome is unknown
-//!   to the client;
-//! * a read has changed nothing: DEADLINE_EXCEEDED. Its work ends at its next slice.
+//! * a write still waiting for its permit, latches, a view or the scheduler has certainly not happened: `ServerIsBusy`;
+//! * a write submitted to the storage has an unknown outcome: DEADLINE_EXCEEDED;
+//! * a read has changed nothing: DEADLINE_EXCEEDED. Its work stops at the next slice.
 
 use std::future::Future;
 use std::pin::pin;
@@ -24,23 +21,21 @@ use crate::error::{Error, Leaving};
 use crate::storage::{HandedOver, Permit, Permits, RequestContext};
 use crate::txn;
 
-/// Longest life of a call whose client set no deadline, so that a stuck disk does not gather calls
-/// for ever.
+/// The time limit of a call without a deadline, so that calls do not pile up forever behind a stuck disk.
 const BUDGET_MAX: Duration = Duration::from_secs(60);
 
-/// A call under way.
+/// A call in progress.
 pub(super) struct Call {
-    /// The region it is for, and what the client believes of it.
+    /// The target region, as the client knows it.
     pub(super) context: RequestContext,
-    /// When its client has gone, or soon will be; on the system's clock.
+    /// The deadline, on the monotonic clock.
     end: Duration,
 }
 
-/// A call that did not succeed.
+/// Why a call failed.
 pub(super) enum Refused<E = Error> {
-    /// An error with one of the forms that replies have.
     Error(E),
-    /// The time was up.
+    /// The deadline passed.
     Late(&'static str),
 }
 
@@ -51,8 +46,8 @@ impl<E> From<E> for Refused<E> {
 }
 
 impl Call {
-    /// Separates what all requests have from what this one asks. A request without a context is for
-    /// no store and is refused as such; one that names another cluster than this one (0: any) here.
+    /// Extracts the context and deadline from a request. Rejects a request for another cluster (id 0 matches any). A
+    /// request without a context names no store, so the storage rejects it later.
     pub(super) fn open<T>(
         cluster_id: u64,
         request: Request<T>,
@@ -71,7 +66,7 @@ impl Call {
         Ok((Call { context: RequestContext::from(wire), end }, request))
     }
 
-    /// How long a call may wait that wants to wait for so long.
+    /// Caps `wanted` at the time left before the deadline.
     pub(super) fn at_most(&self, wanted: Duration) -> Duration {
         wanted.min(self.left())
     }
@@ -81,7 +76,7 @@ impl Call {
         self.end.saturating_sub(SystemClock.monotonic())
     }
 
-    /// Runs a read.
+    /// Runs a read until the deadline.
     pub(super) async fn read<T, E>(
         &self,
         read: impl Future<Output = std::result::Result<T, E>>,
@@ -92,7 +87,7 @@ impl Call {
         }
     }
 
-    /// Waits for room for a write of `bytes`, then runs it.
+    /// Waits for a permit for a write of `bytes`, then runs the write.
     pub(super) async fn write<T, E, F>(
         &self,
         permits: &Arc<Permits>,
@@ -127,7 +122,7 @@ impl Call {
     }
 }
 
-/// The reply of a call: `done` forms it from a value, `refused` from a region error or a text.
+/// Builds a call's reply: with `done` from a value, or with `refused` from a region error or an error text.
 pub(super) fn finish<T, R>(
     result: std::result::Result<T, Refused>,
     done: impl FnOnce(T) -> R,
@@ -171,8 +166,8 @@ pub(super) fn finish_about_keys<T, R>(
     })
 }
 
-/// How long a call may take. A tenth of the client's time is kept for the way back: an answer that
-/// says what happened is worth more than the client's own timeout.
+/// Returns a call's time limit. A tenth of the client's timeout is left for the response to travel back: a precise
+/// error is more useful than a client-side timeout.
 fn budget(from_client: Option<Duration>, max_execution_duration_ms: u64) -> Duration {
     let execution =
         (max_execution_duration_ms > 0).then(|| Duration::from_millis(max_execution_duration_ms));
@@ -180,7 +175,7 @@ fn budget(from_client: Option<Duration>, max_execution_duration_ms: u64) -> Dura
     [from_client, execution].into_iter().flatten().fold(BUDGET_MAX, Duration::min)
 }
 
-/// The header `grpc-timeout`: at most eight digits and a unit. Anything else is no deadline.
+/// Parses the `grpc-timeout` header: up to eight digits and a unit. Returns `None` for anything else.
 fn grpc_timeout(metadata: &MetadataMap) -> Option<Duration> {
     let text = metadata.get("grpc-timeout")?.to_str().ok()?;
     let (digits, unit) = text.split_at_checked(text.len().checked_sub(1)?)?;

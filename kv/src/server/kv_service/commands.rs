@@ -1,19 +1,19 @@
-//! Which command of a stream is which call: one table, and how a call's end becomes an answer inside a stream.
+//! Dispatches the commands of a `BatchCommands` stream to the unary handlers, and converts their results.
 //!
-//! Outside of a stream a call can end with a gRPC status. Inside, a status would end the stream, with all commands
-//! under way on it. So each status but one becomes the region error that makes clients do what the status would:
+//! A unary call can fail with a gRPC status, but on a stream a status would end all commands in flight. So where
+//! possible, a status becomes a region error that makes clients react in the same way:
 //!
-//! | status | of | region error | the client |
+//! | status | command | region error | the client |
 //! | --- | --- | --- | --- |
-//! | UNKNOWN, DEADLINE_EXCEEDED | a write | none: its stream ends | repeats it, and knows that it may be done |
-//! | DEADLINE_EXCEEDED | a read | `server_is_busy` | asks again, perhaps elsewhere |
-//! | UNIMPLEMENTED | any | none: an answer without anything | knows that the command does not exist here |
-//! | any other | any | only a message | looks the region up and asks again |
+//! | UNKNOWN, DEADLINE_EXCEEDED | a write | none: the stream ends | retries, knowing that the write may be done |
+//! | DEADLINE_EXCEEDED | a read | `server_is_busy` | retries, perhaps elsewhere |
+//! | UNIMPLEMENTED | any | none: an empty response | knows that the command is unsupported |
+//! | any other | any | message only | looks the region up and retries |
 //!
-//! There is a region error for an unknown outcome, `undetermined_result`. On it the Go client gives up, though the
-//! repetition of a transaction's command finds out what came of the first; older ones take it for *not done*.
+//! The region error for an unknown outcome, `undetermined_result`, is not used. The Go client gives up on it, although
+//! retrying a transaction's command would reveal the first attempt's outcome. Older clients take it for *not done*.
 //!
-//! **Invariant.** What may have happened is never answered by an error that says that it has not.
+//! **Invariant.** A command that may have taken effect never gets an error that says it did not.
 
 use std::time::Duration;
 
@@ -29,26 +29,24 @@ use tonic::{Code, Request, Status};
 
 use super::{KvService, Reply};
 
-/// The longest wait that a client may ask for by the command that does nothing.
+/// The longest delay that an `Empty` command may request.
 const DELAY_MAX: Duration = Duration::from_secs(60);
 
 /// Whether a command that was not answered may have changed something.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Kind {
-    /// No.
     Read,
-    /// Yes.
     Write,
 }
 
-/// Nobody knows whether a write has happened: its stream has to end without an answer.
+/// A write's outcome is unknown, so its stream must end without a response to it.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Lost;
 
-/// Makes [`run`] of lines: command, whether it writes, its name outside of a stream, its method, its answer.
+/// Generates [`run`] from rows of: command, kind, unary RPC name, handler, response type.
 macro_rules! table {
     ($($command:ident $kind:ident $name:literal $method:ident $answer:ident;)*) => {
-        /// Runs one command to its answer.
+        /// Runs one command and returns its response.
         pub(super) async fn run(
             service: &KvService,
             command: Command,
@@ -137,14 +135,14 @@ fn told<R>(
 fn region_error(kind: Kind, status: &Status) -> errorpb::Error {
     let mut error = errorpb::Error { message: status.message().to_string(), ..Default::default() };
     if (kind, status.code()) == (Kind::Read, Code::DeadlineExceeded) {
-        // The words by which clients know it.
+        // Clients match on this exact text.
         let reason = "deadline is exceeded".to_string();
         error.server_is_busy = Some(errorpb::ServerIsBusy { reason, ..Default::default() });
     }
     error
 }
 
-/// The code as the header of an answer outside of a stream writes it.
+/// Formats `code` as in the `grpc-status` header of a unary response.
 fn code_text(code: Code) -> &'static str {
     match code {
         Code::Ok => "0",

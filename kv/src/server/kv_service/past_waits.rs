@@ -1,5 +1,5 @@
-//! Waits for locks that have ended lately, for people who look for what made transactions slow (`GetLockWaitHistory`).
-//! So many of the newest are kept; nothing is decided by them.
+//! Recently finished lock waits, for diagnosing slow transactions (`GetLockWaitHistory`). Only the newest are kept, and
+//! no decision depends on them.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -14,18 +14,17 @@ use crate::mvcc::Key;
 use crate::txn::error::{Error, wait_for_entry};
 use crate::txn::lock_waits::Edge;
 
-/// Waits that are kept.
 const KEPT_MAX: usize = 512;
-/// A longer tag is left out: clients may write what they like.
+/// Longer tags are dropped, since clients control their size.
 const TAG_BYTES_MAX: usize = 1_024;
 
-/// See the module. One for a store.
+/// A store's lock wait history.
 #[derive(Default)]
 pub(super) struct PastWaits {
     ended: Mutex<VecDeque<WaitForEntry>>,
 }
 
-/// A wait that goes on; it has ended when this is dropped.
+/// A wait in progress. Dropping it adds the wait to the history.
 pub(super) struct Waiting {
     edge: Edge,
     since: Duration,
@@ -33,7 +32,7 @@ pub(super) struct Waiting {
 }
 
 impl PastWaits {
-    /// A transaction waits for the lock that is in its way, if that is what the error says.
+    /// Starts timing a wait. Returns `None` unless `in_the_way` is a lock conflict.
     pub(super) fn begin(
         self: &Arc<Self>,
         waiter: Ts,
@@ -46,7 +45,7 @@ impl PastWaits {
         Some(Waiting { edge, since: SystemClock.monotonic(), past: Arc::clone(self) })
     }
 
-    /// The newest last.
+    /// Returns the waits, oldest first.
     pub(super) fn list(&self) -> Vec<WaitForEntry> {
         self.ended().iter().cloned().collect()
     }
@@ -60,7 +59,7 @@ impl Drop for Waiting {
     fn drop(&mut self) {
         let waited = SystemClock.monotonic().saturating_sub(self.since).as_millis();
         self.edge.waited_ms = u64::try_from(waited).unwrap_or(u64::MAX);
-        // A key that is none stands in nobody's line.
+        // Fails only for an invalid key, which cannot have waiters.
         let Ok(entry) = wait_for_entry(&self.edge) else { return };
         let mut ended = self.past.ended();
         if ended.len() == KEPT_MAX {

@@ -1,12 +1,10 @@
-//! Calls about regions and the store itself rather than about pairs, and what surrounds the service: the store it
-//! belongs to.
+//! Calls about regions and the store itself, and the service's handles to its store.
 //!
-//! * UnsafeDestroyRange is for the whole store, beside raft. When the replicas here have what was acknowledged before,
-//!   it goes to the data engine, on a thread that may block, and is answered when it is durable.
-//! * SplitRegion cuts a region at keys that a client names. It must be led from here; ids for the parts come from the
-//!   scheduler.
-//! * GetStoreSafeTS tells, and CheckLeader advances, [resolved timestamps](crate::txn::resolved).
-//! * Health is told as a [slow score](crate::slow_score).
+//! * UnsafeDestroyRange applies to the whole store and bypasses raft. It waits for local replicas to apply all
+//!   acknowledged writes, deletes from the data engine on a blocking thread, and responds when that is durable.
+//! * SplitRegion splits a region at the client's keys. This store must lead it; the new ids come from the scheduler.
+//! * GetStoreSafeTS returns, and CheckLeader advances, [resolved timestamps](crate::txn::resolved).
+//! * Health is reported as a [slow score](crate::slow_score).
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -37,33 +35,29 @@ use crate::txn::delete_range::UnsafeDestroyRange;
 use crate::txn::error::wait_for_entry;
 use crate::txn::read_index::ReadIndex;
 
-/// What one SplitRegion may ask for: it becomes one entry of the log.
+/// Limits on a SplitRegion request, which becomes one log entry.
 const SPLIT_KEYS_MAX: usize = 4_096;
 const SPLIT_BYTES_MAX: usize = 1 << 20;
 
-/// How long a replica may take to get what was acknowledged before a range is destroyed. One without a leader would
-/// take for ever.
+/// How long a replica may take to catch up before a range is destroyed. One without a leader would take forever.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
-/// Replicas that are asked at the same time.
+/// Replicas that catch up concurrently.
 const CATCH_UP_TOGETHER: usize = 64;
 
 /// The store that a service belongs to.
 pub struct Surroundings {
     /// Its cluster; 0 if clients of all clusters are served.
     pub cluster_id: u64,
-    /// Its id.
     pub store_id: StoreId,
-    /// Its data.
     pub engine: Arc<dyn Engine>,
-    /// Its regions.
     pub storage: Arc<dyn Storage>,
-    /// Where other stores send raft messages; a standalone store has no others.
+    /// Receives raft messages. `None` for a standalone store.
     pub inlet: Option<RaftInlet>,
-    /// Who asks the scheduler for ids; a standalone store is never cut.
+    /// Gets split ids from the scheduler. `None` for a standalone store, which never splits.
     pub reporter: Option<Arc<Reporter>>,
-    /// True when it stops.
+    /// Set to true at shutdown.
     pub stopping: watch::Receiver<bool>,
-    /// Where commands of streams are counted.
+    /// Counts the commands of streams.
     pub metrics: Arc<Metrics>,
     /// Memory for the commands of all streams.
     pub command_bytes_max: usize,
@@ -90,7 +84,7 @@ impl Surroundings {
     }
 }
 
-/// See the module.
+/// Handles region and store calls.
 pub(super) struct StoreCalls {
     cluster_id: u64,
     store_id: StoreId,
@@ -102,7 +96,7 @@ pub(super) struct StoreCalls {
     pub(super) metrics: Arc<Metrics>,
     pub(super) command_room: CommandRoom,
     stopping: watch::Receiver<bool>,
-    /// Numbers what is told of the store's health.
+    /// The sequence number of the last health feedback.
     feedbacks: AtomicU64,
 }
 
@@ -123,15 +117,15 @@ impl StoreCalls {
         }
     }
 
-    /// Ready when the store stops.
+    /// Resolves when the store stops.
     pub(super) async fn stop(&self) {
         if self.stopping.clone().wait_for(|stopping| *stopping).await.is_err() {
-            // Nobody is left who could stop it.
+            // The sender is gone, so the store can no longer be stopped.
             std::future::pending::<()>().await;
         }
     }
 
-    /// What the store says of its health.
+    /// Returns the store's current health.
     pub(super) fn feedback(&self) -> HealthFeedback {
         let store = self.reporter.as_ref().and_then(|reporter| reporter.store());
         let score = slow_score(self.storage.as_ref(), store.as_ref());
@@ -169,7 +163,7 @@ impl StoreCalls {
         )
     }
 
-    /// Waits until the replicas of a range have all that was acknowledged when this was called.
+    /// Waits until the range's local replicas have applied all writes acknowledged before this call.
     async fn catch_up(&self, command: &UnsafeDestroyRange) {
         let version = self.txn.keys().version;
         let regions = self.storage.regions().into_iter().filter(|region| command.meets(region));
@@ -179,7 +173,7 @@ impl StoreCalls {
                 self.storage.async_snapshot(&RequestContext { replica_read: true, ..context });
             tokio::time::timeout(CATCH_UP_TIMEOUT, view)
         });
-        // A replica that cannot tell is left behind: the command is called unsafe for a reason.
+        // Skip replicas that fail or time out: the command is called unsafe for a reason.
         stream::iter(views).buffer_unordered(CATCH_UP_TOGETHER).for_each(|_| async {}).await;
     }
 
@@ -226,7 +220,7 @@ impl StoreCalls {
     ) -> Result<Vec<metapb::Region>> {
         self.txn.keys().version.check(context.api_version)?;
         let context = RequestContext { replica_read: false, ..*context };
-        // Its region is the one that the client means, led from here.
+        // Taking a view checks that the client's region is current and that this store leads it.
         let region = self.storage.async_snapshot(&context).await?.region;
         keys.sort();
         keys.dedup();
@@ -271,7 +265,7 @@ impl StoreCalls {
             |region_error, error| {
                 let (locked, words) = error.map(|error| (error.locked, error.abort)).unzip();
                 let (locked, message) = (locked.flatten(), words.unwrap_or_default());
-                // Words have no other place here, and without any this would be an index.
+                // The response has no field for an error text, and without an error it would pass for an index.
                 let said = || errorpb::Error { message, ..Default::default() };
                 let region_error = region_error.or_else(|| locked.is_none().then(said));
                 ReadIndexResponse { region_error, locked, ..Default::default() }

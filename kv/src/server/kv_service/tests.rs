@@ -1,5 +1,5 @@
-//! The shapes of replies: where a value, a region error, a text and a status stand in each of them.
-//! What the calls mean is told in `raw/scripts`.
+//! Tests where each reply carries its value, region error, error text or status. The semantics of the calls are tested
+//! in `raw/scripts`.
 
 use std::pin::Pin;
 use std::time::Duration;
@@ -22,7 +22,7 @@ mod batch;
 mod outcomes;
 mod served;
 
-/// These stories choose no timestamps.
+/// These tests need no timestamps from a scheduler.
 struct NoScheduler;
 
 impl Timestamps for NoScheduler {
@@ -35,7 +35,7 @@ impl Timestamps for NoScheduler {
     }
 }
 
-/// A service of API V1 over a storage with room for one write, whose writer is turned by hand.
+/// An API V1 service over a storage with one write permit and a manually driven writer.
 struct World {
     service: KvService,
     storage: Arc<LocalStorage>,
@@ -54,7 +54,7 @@ impl World {
         World::with(lock_wait, 1)
     }
 
-    /// One with room for so many writes.
+    /// A world with `pending_commands_max` write permits.
     fn with(lock_wait: Duration, pending_commands_max: usize) -> World {
         let regions = fixed_regions(ApiVersion::V1, StoreId::new(1), &[2, 3, 4, 5]);
         let limits = LocalLimits { pending_commands_max, ..LocalLimits::default() };
@@ -81,7 +81,7 @@ impl World {
         KvService::new(self.raw.clone(), self.txn.clone(), surroundings)
     }
 
-    /// Runs a write, turning the writer once it has been accepted.
+    /// Runs a write, driving the writer once the write is accepted.
     async fn write<T>(&mut self, call: impl Future<Output = Reply<T>>) -> T {
         let mut call = std::pin::pin!(call);
         tokio::select! {
@@ -109,7 +109,7 @@ fn context() -> Option<Context> {
     })
 }
 
-/// A context that knows nothing of this store.
+/// A context that does not match this store.
 fn stranger() -> Option<Context> {
     Some(Context::default())
 }
@@ -255,7 +255,7 @@ async fn fields_with_two_meanings_are_read_as_clients_mean_them() {
     assert!(reply.not_found);
 }
 
-/// Their clients look at region errors alone, and take what else comes for all that there is.
+/// Raw clients check only region errors, and take any other reply for the complete result.
 #[tokio::test]
 async fn an_answer_of_pairs_that_is_too_large_is_an_error_that_clients_see() {
     let mut world = World::new();
@@ -288,7 +288,7 @@ async fn an_answer_of_pairs_that_is_too_large_is_an_error_that_clients_see() {
     seen(reply.region_error, reply.kvs);
 }
 
-/// The deadlines are real and short; what comes out does not depend on which of them is met first.
+/// The deadlines are real and short. The result does not depend on which expires first.
 #[tokio::test]
 async fn a_write_that_found_no_room_is_busy_and_one_that_did_is_unknown() {
     let mut world = World::new();
@@ -297,20 +297,20 @@ async fn a_write_that_found_no_room_is_busy_and_one_that_did_is_unknown() {
     by_header.metadata_mut().insert("grpc-timeout", "2m".parse().expect("a header"));
     let mut by_context = put("k", "v");
     by_context.get_mut().context.get_or_insert_default().max_execution_duration_ms = 1;
-    // Nobody turns the writer: the first takes the only place, and its time runs out there.
+    // The writer is not driven: the first write takes the only permit and times out holding it.
     let (accepted, waiting) = tokio::join!(service.raw_put(by_header), service.raw_put(by_context));
     let status = accepted.expect_err("its outcome is unknown");
     assert_eq!(status.code(), Code::DeadlineExceeded);
     assert!(status.message().contains("outcome is unknown"), "{status}");
     let error = waiting.expect("a reply").into_inner().region_error.expect("certainly not done");
     assert!(error.server_is_busy.is_some());
-    // And indeed: the one is done later, the other never.
+    // The first write is applied later, the second never.
     assert!(world.writer.try_round().expect("written"));
     assert!(!world.writer.try_round().expect("nothing is left"));
     assert_eq!(world.storage.counts().commands, 1);
 }
 
-/// It chooses its commit timestamp itself, for which it must hear of the scheduler, and there is none.
+/// The write picks its own commit timestamp, which needs the scheduler, and there is none.
 #[tokio::test]
 async fn a_write_whose_time_ends_before_it_began_is_busy_and_has_kept_no_room() {
     let mut world = World::new();
@@ -334,7 +334,7 @@ async fn a_write_whose_time_ends_before_it_began_is_busy_and_has_kept_no_room() 
 #[tokio::test]
 async fn a_lost_request_is_unknown_and_a_stopped_store_is_unavailable() {
     let World { service, storage, writer, .. } = World::new();
-    // The queue is closed and thrown away with what was accepted: nothing else can lose a request.
+    // Drop the queue with the accepted write in it: this is the only way to lose a request.
     let lose = async {
         storage.stop();
         drop(writer);
@@ -403,7 +403,7 @@ async fn a_transaction_is_read_when_it_has_committed_and_its_lock_is_shown_befor
     let reply = service.kv_get(get_at("k", 19)).await.expect("a reply").into_inner();
     assert!(reply.not_found && reply.error.is_none());
 
-    // A level that wants to hear of everything newer is refused: nobody here would tell.
+    // RCCheckTS is rejected, because the store does not report newer versions.
     let mut checked = get_at("k", 15);
     checked.get_mut().context.get_or_insert_default().isolation_level =
         IsolationLevel::RcCheckTs.into();
@@ -415,8 +415,7 @@ async fn a_transaction_is_read_when_it_has_committed_and_its_lock_is_shown_befor
     assert_eq!(late.errors[0].conflict.as_ref().map(|found| found.conflict_commit_ts), Some(20));
 }
 
-/// Whoever meets its locks asks at these keys: one that nobody can ask at would keep the lock, and what is collected,
-/// for ever.
+/// Lock resolution queries these keys. An invalid one would leave the lock in place and block GC forever.
 #[tokio::test]
 async fn keys_at_which_others_will_ask_must_be_keys() {
     let world = World::new();
@@ -431,7 +430,7 @@ async fn keys_at_which_others_will_ask_must_be_keys() {
     }
 }
 
-/// Asks for the lock of one key, the same in all.
+/// A pessimistic lock request, always for the same key.
 fn lock(start_version: u64, wait_timeout: i64) -> Request<PessimisticLockRequest> {
     let mutation =
         Mutation { op: Op::PessimisticLock.into(), key: "k".into(), ..Default::default() };
@@ -447,8 +446,8 @@ fn lock(start_version: u64, wait_timeout: i64) -> Request<PessimisticLockRequest
     })
 }
 
-/// The owner may have died, or the region may be led elsewhere by now, where its locks are taken away: the client
-/// alone can find out, and only when it is answered.
+/// The holder may have died, or released its locks at a new leader. Only the client can find out, and only after it
+/// gets a response.
 #[tokio::test]
 async fn a_lock_request_waits_no_longer_than_the_store_lets_it_whatever_its_client_says() {
     let mut world = World::where_locks_are_waited_for(Duration::from_millis(1));
@@ -462,7 +461,7 @@ async fn a_lock_request_waits_no_longer_than_the_store_lets_it_whatever_its_clie
     }
 }
 
-/// A reader that knows the end of a transaction reads through its lock, which does not say when it was committed.
+/// A reader can read through the lock of a committed transaction, but the lock has no commit timestamp.
 #[tokio::test]
 async fn who_wants_to_know_when_a_value_was_committed_is_told_of_the_lock() {
     let mut world = World::new();
@@ -489,7 +488,7 @@ async fn a_lock_request_that_does_not_wait_is_answered_with_the_lock() {
     assert_eq!((reply.values.len(), reply.not_founds, reply.results.len()), (1, vec![true], 0));
     let reply = service.kv_pessimistic_lock(lock(11, -1)).await.expect("a reply").into_inner();
     assert_eq!(reply.errors[0].locked.as_ref().map(|lock| lock.lock_version), Some(10));
-    // Clients that lock over newer versions want to hear of each key, also that it failed.
+    // Force-lock clients expect a result for each key, even on failure.
     let mut force = lock(11, -1);
     force.get_mut().wake_up_mode = PessimisticLockWakeUpMode::WakeUpModeForceLock.into();
     let reply = service.kv_pessimistic_lock(force).await.expect("a reply").into_inner();
@@ -514,7 +513,7 @@ async fn a_lock_request_that_does_not_wait_is_answered_with_the_lock() {
     assert!(reply.errors[0].conflict.is_some(), "it is to ask again: {reply:?}");
 }
 
-/// Go clients hear of the safe point every ten seconds, and then end the scan themselves, so that it can go on.
+/// Go clients poll the safe point every ten seconds, and then fail the scan themselves with a resumable error.
 #[tokio::test(start_paused = true)]
 async fn a_scan_that_is_too_old_is_refused_when_its_client_knows_why() {
     let world = World::new();

@@ -1,11 +1,11 @@
-//! The transactional calls: each makes a command of its request ([`super::txn_wire`]), has it run by [`TxnStore`], and
-//! forms the answer.
+//! The transactional calls. Each converts its request to a command ([`super::txn_wire`]), runs it on [`TxnStore`], and
+//! builds the response.
 //!
-//! What is about a key stands in the answer's `error` or `errors`, all else leaves as for raw calls. Answers of pairs
-//! carry an error of the whole request in their first pair too, where older clients look for it.
+//! Key errors go in the response's `error` or `errors`; other errors are sent as for raw calls. A response with pairs
+//! repeats a request-level error in its first pair, where older clients look for it.
 //!
-//! A lock request that has to wait is asked again with each turn, with a permit of its own, until it is done or has
-//! waited for as long as its client wants or can ([`crate::txn::patience`]).
+//! A blocked lock request is retried on each of its turns, with a new permit each time, until it succeeds or has
+//! waited for as long as its client wants or can ([`crate::txn::lock_retry`]).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -42,12 +42,12 @@ use crate::txn::{TxnStore, WriteCommand};
 
 mod pipelined;
 
-/// Go clients ask for the safe point every ten seconds. A scan below it they end by themselves when its answer comes,
-/// with the error by which JuiceFS knows that it may go on at a new timestamp; a refusal of ours would be the end. So a
-/// refusal comes when they must have heard.
+/// Go clients poll the safe point every ten seconds. When a scan below it returns, they fail the scan themselves, with
+/// an error that lets JuiceFS resume at a new timestamp. The store's own error would be fatal, so it is delayed until
+/// clients must know the safe point.
 const CLIENTS_KNOW_AFTER: Duration = Duration::from_secs(12);
 
-/// The calls of transactions.
+/// Handles transactional calls.
 #[derive(Clone)]
 pub(super) struct TxnCalls {
     store: Arc<TxnStore>,
@@ -56,7 +56,6 @@ pub(super) struct TxnCalls {
     past_waits: Arc<PastWaits>,
 }
 
-/// What became of a call.
 type Outcome<T> = std::result::Result<T, Refused<Error>>;
 
 impl TxnCalls {
@@ -64,7 +63,7 @@ impl TxnCalls {
         TxnCalls { store, cluster_id, past_waits: Arc::default() }
     }
 
-    /// Runs a write whose command can be made; `bytes` is what it takes.
+    /// Runs a write command of size `bytes`, or returns the error from building it.
     async fn write<C: WriteCommand>(
         &self,
         call: &Call,
@@ -204,7 +203,7 @@ impl TxnCalls {
         )
     }
 
-    /// Asks for locks until it has them or the time for waiting is over.
+    /// Retries a lock request until it succeeds or the wait times out.
     async fn lock(
         &self,
         call: &Call,
@@ -296,7 +295,7 @@ impl TxnCalls {
         let command = key.map(|key| Cleanup { key, start_ts, current_ts });
         let cleaned = match self.write(&call, request.key.len(), command).await {
             Ok(()) => Ok(Ts::ZERO),
-            // Here it is an answer.
+            // For cleanup, "already committed" is a result, not an error.
             Err(Refused::Error(Error::Committed { commit_ts, .. })) => Ok(commit_ts),
             Err(other) => Err(other),
         };
@@ -480,8 +479,8 @@ impl TxnCalls {
     }
 }
 
-/// Since when a lock has been seen in the way of a request that waits. Clients leave a lock alone for a moment that was
-/// taken or renewed just now.
+/// Tracks how long the same lock has blocked a request. Clients briefly hold off resolving a lock that was just taken
+/// or renewed.
 #[derive(Default)]
 struct Holding {
     seen: Option<(Ts, Duration)>,
@@ -526,7 +525,7 @@ fn mutation_sizes(mutations: &[Mutation]) -> usize {
     mutations.iter().map(|one| one.key.len() + one.value.len()).sum()
 }
 
-/// What was found at keys: values, and locks in the way.
+/// Converts read results to pairs, each with a value or a lock error.
 fn pairs(found: Vec<(Key, Result<Version>)>, need_commit_ts: bool) -> Result<Vec<KvPair>> {
     let pair = |(key, answer): (Key, Result<Version>)| {
         let key = key.user_key()?;
@@ -544,7 +543,7 @@ fn pairs(found: Vec<(Key, Result<Version>)>, need_commit_ts: bool) -> Result<Vec
     found.into_iter().map(pair).collect()
 }
 
-/// The wire form of an error about a key; any other comes back.
+/// Converts a key error to its wire form. Returns any other error as `Err`.
 fn about_key(error: Error) -> Result<KeyError> {
     match error {
         Error::Other(error) => Err(Error::Other(error)),
@@ -573,7 +572,7 @@ fn prewritten_to_wire(keys: TxnKeys, prewritten: Prewritten) -> Result<PrewriteR
     }
 }
 
-/// What stands beside the error of a request that takes locks over newer versions: clients want to hear of each key.
+/// Returns the per-key results that clients expect with the error of a force-lock request.
 fn failed_results(request: &PessimisticLockRequest) -> Vec<PessimisticLockKeyResult> {
     let force = PessimisticLockWakeUpMode::WakeUpModeForceLock as i32;
     let keys = if request.wake_up_mode == force { request.mutations.len() } else { 0 };
@@ -581,8 +580,7 @@ fn failed_results(request: &PessimisticLockRequest) -> Vec<PessimisticLockKeyRes
     vec![PessimisticLockKeyResult { r#type: kind, ..Default::default() }; keys]
 }
 
-/// Lists are empty or have an entry for each key. `results` is for requests that take locks over newer versions, and
-/// only for them.
+/// Each list is empty or has one entry per key. Only force-lock requests get `results`.
 fn locked_to_wire(command: &PessimisticLock, locked: Vec<KeyLocked>) -> PessimisticLockResponse {
     let mut response = PessimisticLockResponse::default();
     for KeyLocked { value, exists, locked_with_conflict_ts } in locked {

@@ -1,7 +1,7 @@
-//! From requests to commands: what each field of a transactional request means here.
+//! Converts transactional requests to commands.
 //!
-//! Keys are checked and formed by [`TxnKeys`]; fields that this store does not need are left out. What cannot be right
-//! is refused in words ([`Error::Invalid`]).
+//! [`TxnKeys`] validates and encodes the keys. Fields that this store does not need are ignored. Invalid requests fail
+//! with [`Error::Invalid`].
 
 use std::collections::BTreeMap;
 
@@ -18,8 +18,8 @@ use crate::txn::pessimistic_lock::{LockMode, PessimisticLock};
 use crate::txn::prewrite::{Change, Mutation, Prewrite, Way};
 use crate::txn::scan::Scan;
 
-/// How a read at `version` wants to be answered. The level *RCCheckTS* reads at an old timestamp and wants to hear of
-/// all that is newer; it is refused, as nobody here would tell.
+/// Returns the rules for a read at `version`. Rejects the isolation level RCCheckTS, which requires reporting all newer
+/// versions.
 pub(super) fn rules(context: &Option<kvrpcpb::Context>, version: u64) -> Result<ReadRules> {
     let none = kvrpcpb::Context::default();
     let context = context.as_ref().unwrap_or(&none);
@@ -89,7 +89,7 @@ pub(super) fn prewrite(keys: TxnKeys, request: kvrpcpb::PrewriteRequest) -> Resu
     let level = request.assertion_level;
     let assertion_level = AssertionLevel::try_from(level)
         .map_err(|_| Error::Invalid(format!("assertion level {level} is not known")))?;
-    // The list of other keys is there also if the shortcut is not asked for.
+    // Clients send the secondaries even when they do not ask for async commit.
     let way = match (request.try_one_pc, request.use_async_commit) {
         (true, _) => Way::OnePhase,
         (false, true) => Way::Async(secondaries(keys, request.secondaries)?),
@@ -165,8 +165,9 @@ pub(super) fn pessimistic_lock(
     })
 }
 
-/// With keyspaces the Go client leaves their prefix on the keys in the list of a shared lock's holders. It would ask
-/// about a primary key that does not exist, and roll back what is committed. Without the list it resolves one by one.
+/// With keyspaces, the Go client does not strip the prefix from the keys in a shared lock's holder list. It would query
+/// a nonexistent primary key and roll back a committed transaction. Without the list it resolves the holders one by
+/// one.
 pub(super) fn fit_to_client(keys: TxnKeys, mut error: kvrpcpb::KeyError) -> kvrpcpb::KeyError {
     if let Some(locked) = error.locked.as_mut().filter(|_| keys.version == ApiVersion::V2) {
         locked.shared_lock_infos.clear();
@@ -174,13 +175,13 @@ pub(super) fn fit_to_client(keys: TxnKeys, mut error: kvrpcpb::KeyError) -> kvrp
     error
 }
 
-/// Everybody who meets a lock of the transaction will ask at this key, so it must be one.
+/// Validates the primary key, which is queried to resolve any of the transaction's locks.
 fn primary(keys: TxnKeys, primary: Bytes) -> Result<Bytes> {
     keys.key(&primary)?;
     Ok(primary)
 }
 
-/// The same of its other keys, if it commits asynchronously.
+/// Validates the secondary keys of an async commit, which are queried likewise.
 fn secondaries(keys: TxnKeys, secondaries: Vec<Bytes>) -> Result<Vec<Bytes>> {
     secondaries.into_iter().map(|key| primary(keys, key)).collect()
 }
@@ -210,7 +211,7 @@ mod tests {
 
     const KEYS: TxnKeys = TxnKeys { version: ApiVersion::V1, key_bytes_max: 100 };
 
-    /// Everything that a request can say is said, each time differently.
+    /// Sets every request field, each to a distinct value.
     #[test]
     fn what_a_client_says_about_its_locks_is_what_they_become() {
         let wire = |op: Op, key: &'static str, assertion: Assertion| kvrpcpb::Mutation {
@@ -306,7 +307,7 @@ mod tests {
         assert_eq!((made.min_commit_ts.get(), made.ttl_ms, made.txn_size), (41, 7, u64::MAX));
     }
 
-    /// Through the lock of a transaction that has committed its value is seen; past any other lock, what was before.
+    /// The reader sees the new value of a committed transaction's lock, and the old value under any other lock.
     #[test]
     fn a_reader_that_knows_how_transactions_have_ended_is_believed() {
         let context = kvrpcpb::Context {

@@ -1,5 +1,5 @@
-//! Stories about the standalone storage: who is refused, who waits, what one sync carries, what a
-//! crash leaves. The writer is turned by hand, so that each story has one course.
+//! Tests the standalone storage: rejections, waiting, group commit and crashes. The writer is driven manually, so each
+//! script is deterministic.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::error::Error as StdError;
@@ -140,9 +140,9 @@ enum Command {
     },
     /// Breaks the disk.
     Break,
-    /// Stops the storage, the queue being left to the next rounds.
+    /// Stops the storage. Later rounds drain the queue.
     Stop,
-    /// What a crash now would leave.
+    /// Shows the data that would survive a crash now.
     Crash,
 }
 
@@ -171,7 +171,7 @@ impl Runner {
         Runner { engine, storage, writer: Some(writer), waiting: BTreeMap::new() }
     }
 
-    /// Polls all clients and says who was answered what.
+    /// Polls all clients and prints their responses.
     fn poll(&mut self, output: &mut String) -> std::fmt::Result {
         let mut polling = Context::from_waker(Waker::noop());
         let mut answered = Vec::new();

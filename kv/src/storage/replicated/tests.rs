@@ -1,4 +1,4 @@
-//! What becomes of a request on its way to the worker of its region, and back. The worker is the story itself.
+//! Tests a request's path to the region's worker and back. The test plays the worker.
 
 use std::future::Future;
 use std::pin::{Pin, pin};
@@ -16,19 +16,19 @@ use skerry_raftstore::time::ManualClock;
 use super::*;
 use crate::storage::{HandedOver, LocalLimits, LocalStorage};
 
-/// Keeps what it is asked for.
+/// Records the commands it receives.
 #[derive(Default)]
 struct Worker(Mutex<Vec<Command>>);
 
 impl Worker {
-    /// The only command that has come since.
+    /// Takes the only command received since the last call.
     fn asked(&self) -> Command {
         let mut commands = std::mem::take(&mut *self.0.lock().unwrap());
         assert_eq!(commands.len(), 1);
         commands.remove(0)
     }
 
-    /// Who may serve the read that has come since.
+    /// Takes the pending read and returns its consistency level.
     fn consistency(&self) -> Consistency {
         match self.asked().kind {
             CommandKind::Read { consistency, .. } => consistency,
@@ -57,7 +57,7 @@ impl Commands for Worker {
 const STORE: StoreId = StoreId::new(7);
 const WRITTEN: message::Written = message::Written { index: 9, term: Term::new(6) };
 
-/// Of the keys from `b` up to `d`.
+/// The region `[b, d)`.
 fn region() -> Arc<metapb::Region> {
     let peer = Peer { id: 5, store_id: STORE.get(), ..Peer::default() };
     let region_epoch = Some(RegionEpoch { conf_ver: 1, version: 3 });
@@ -65,7 +65,7 @@ fn region() -> Arc<metapb::Region> {
     Arc::new(metapb::Region { id: 2, start_key, end_key, region_epoch, peers: vec![peer] })
 }
 
-/// Storage with room for one write, over a store that leads nothing yet.
+/// A storage with one write permit, over a store that leads nothing yet.
 fn setting() -> (Arc<ReplicatedStorage>, Arc<Worker>, Arc<Registry>) {
     let (worker, registry) = (Arc::new(Worker::default()), Arc::new(Registry::default()));
     let (engine, clock) = (Arc::new(MemoryEngine::new()), Arc::new(ManualClock::default()));
@@ -172,7 +172,7 @@ fn done_refused_and_unknown_stay_what_they_are() {
     }
 }
 
-/// Looks, in the moment in which somebody is answered, whether there is room for the next.
+/// Checks whether a permit is free at the moment a response is sent.
 struct Looks {
     permits: Arc<Permits>,
     found_room: AtomicBool,
@@ -184,7 +184,7 @@ impl Wake for Looks {
     }
 }
 
-/// Else a client would meet its own latches and locks in memory.
+/// Otherwise a client would run into its own latches and in-memory locks.
 #[test]
 fn a_write_has_given_everything_back_when_its_client_is_answered() {
     let has_room = |storage: Arc<dyn Storage>, context: RequestContext, write: &mut dyn FnMut()| {

@@ -1,6 +1,6 @@
-//! Streams of commands: what is answered when, what ends a stream, and that nobody holds up others.
+//! Tests command streams: response timing, stream termination, and that clients cannot block each other.
 //!
-//! The runtime has one thread and time is not waited for: [`settle`] lets every task go as far as it can.
+//! The runtime has one thread and the tests do not sleep: [`settle`] runs every task until it blocks.
 
 use skerry_proto::tikvpb::batch_commands_request::Request as Sent;
 use skerry_proto::tikvpb::batch_commands_request::request::Cmd as Command;
@@ -16,7 +16,7 @@ use crate::storage::Storage;
 
 type Frames = mpsc::Sender<Result<BatchCommandsRequest, Status>>;
 
-/// Both ends of a stream, as its client has them.
+/// The client's side of a stream.
 struct Line {
     frames: Frames,
     answers: ReceiverStream<Result<BatchCommandsResponse, Status>>,
@@ -38,7 +38,7 @@ impl Line {
         self.frames.send(Ok(frame)).await.expect("the stream is open");
     }
 
-    /// Numbers and answers of the next frame.
+    /// Returns the ids and responses of the next frame.
     async fn next(&mut self) -> Vec<(u64, Option<Answer>)> {
         let frame = self.answers.next().await.expect("a frame").expect("answers");
         assert_eq!(frame.request_ids.len(), frame.responses.len());
@@ -51,7 +51,7 @@ impl Line {
     }
 }
 
-/// Lets all tasks go as far as they can.
+/// Runs all tasks until they block.
 async fn settle() {
     for _ in 0..100 {
         tokio::task::yield_now().await;
@@ -89,7 +89,7 @@ async fn what_is_ready_leaves_together_and_waits_for_nothing_else() {
     let mut world = World::new();
     world.put("k", "v").await;
     let mut line = Line::open(&world.service);
-    // Nobody turns the writer: the put waits.
+    // The writer is not driven, so the put waits.
     line.send([(7, raw_put("slow", "w")), (8, raw_get("k")), (9, nothing(5)), (10, None)]).await;
     let mut answers = line.next().await;
     answers.sort_by_key(|(id, _)| *id);
@@ -150,8 +150,8 @@ async fn a_frame_that_is_none_ends_its_stream_and_no_other() {
     assert_eq!(other.next().await.len(), 1);
 }
 
-/// Each of a thousand commands waits for the only permit. Whoever does not take its answers gets no more of them, and
-/// keeps the permit no longer for that.
+/// A thousand commands wait for the only permit. A client that does not read gets no more responses, but that must not
+/// make it hold the permit longer.
 #[tokio::test]
 async fn a_client_that_does_not_read_holds_up_nobody() {
     let mut world = World::new();
@@ -269,15 +269,15 @@ async fn a_store_that_stops_answers_what_is_under_way_and_says_so() {
     assert_eq!(line.end().await.expect("an error").code(), Code::Unavailable);
 }
 
-/// A write that may take a millisecond. Nobody turns the writer, so nobody knows what comes of it.
+/// A write with a 1 ms deadline. The writer is not driven, so the outcome is unknown.
 fn late_put() -> Option<Command> {
     let mut late = put("late", "v").into_inner();
     late.context.get_or_insert_default().max_execution_duration_ms = 1;
     Some(Command::RawPut(Box::new(late)))
 }
 
-/// Clients repeat what a broken stream has left unanswered, and are told the truth by the repetition. A region error
-/// that says *unknown* makes them give up.
+/// Clients retry the unanswered commands of a broken stream, and so learn their outcome. A region error that says
+/// *unknown* would make them give up.
 #[tokio::test]
 async fn a_write_whose_outcome_is_unknown_ends_its_stream_after_the_other_answers() {
     let mut world = World::new();
@@ -292,7 +292,7 @@ async fn a_write_whose_outcome_is_unknown_ends_its_stream_after_the_other_answer
     assert!(line.answers.next().await.is_none());
 }
 
-/// Others may wait for a lock for long, and what the client sends meanwhile is not read.
+/// Other commands may wait long for a lock, and meanwhile the stream is not read.
 #[tokio::test(start_paused = true)]
 async fn a_stream_that_must_end_does_not_wait_for_long() {
     let mut world = World::new();
@@ -307,7 +307,7 @@ async fn a_stream_that_must_end_does_not_wait_for_long() {
     assert_eq!(end.code(), Code::Unavailable);
 }
 
-/// What is not read stays with its client; what is takes memory here.
+/// Unread commands stay at the client and use no server memory.
 #[tokio::test]
 async fn a_client_with_very_many_commands_under_way_is_not_read_from() {
     let mut world = World::new();

@@ -1,4 +1,4 @@
-//! What clients are told of their writes when time runs out, and what has happened when they are told that it has.
+//! Tests the responses to writes that time out, and the effects of acknowledged writes.
 
 use futures_util::FutureExt as _;
 use skerry_proto::tikvpb::batch_commands_request::request::Cmd as Command;
@@ -9,7 +9,7 @@ use skerry_raftstore::time::{Clock as _, SystemClock};
 use super::super::commands::{self, Lost};
 use super::*;
 
-/// Lets a call go on, and turns the writer for as long as it wants that.
+/// Runs a call to completion, driving the writer as needed.
 async fn served<T>(world: &mut World, call: impl Future<Output = Reply<T>>) -> T {
     let mut call = std::pin::pin!(call);
     let end = SystemClock.monotonic() + Duration::from_secs(10);
@@ -25,7 +25,7 @@ async fn served<T>(world: &mut World, call: impl Future<Output = Reply<T>>) -> T
     }
 }
 
-/// A lock that is taken before its transaction writes.
+/// A pessimistic lock request.
 fn early_lock(key: &'static str) -> Request<PessimisticLockRequest> {
     let mut request = lock(10, 0);
     request.get_mut().mutations[0].key = key.into();
@@ -33,8 +33,7 @@ fn early_lock(key: &'static str) -> Request<PessimisticLockRequest> {
     request
 }
 
-/// Each writes if `k` is prewritten by the transaction that began at 10 and `p` is locked by it, and may take a
-/// millisecond.
+/// Commands with a 1 ms deadline. Each one writes, provided that transaction 10 has prewritten `k` and locked `p`.
 #[allow(clippy::needless_update)] // Some of these requests have no other fields.
 fn writes() -> Vec<Command> {
     let context = || {
@@ -87,7 +86,7 @@ fn writes() -> Vec<Command> {
     ]
 }
 
-/// Inside a stream an answer says that the command is done, or that it is certainly not.
+/// On a stream, a response means that the command is either done or certainly not done.
 #[tokio::test(start_paused = true)]
 async fn no_write_is_answered_that_may_have_happened_or_not() {
     for write in writes() {
@@ -102,7 +101,7 @@ async fn no_write_is_answered_that_may_have_happened_or_not() {
     }
 }
 
-/// Nobody has set a deadline, and the disk hangs.
+/// The client sets no deadline, and the disk hangs.
 #[tokio::test(start_paused = true)]
 async fn a_client_waits_for_a_disk_that_hangs_and_not_for_ever() {
     let world = World::new();
@@ -137,7 +136,7 @@ async fn a_request_for_another_cluster_changes_nothing_here() {
     }
 }
 
-/// Whoever destroys a range relies on it: the keys may be given to somebody else.
+/// Callers rely on this, because the keys may be reused.
 #[tokio::test]
 async fn a_destroyed_range_does_not_come_back_after_a_power_cut() {
     let mut world = World::new();
@@ -153,8 +152,8 @@ async fn a_destroyed_range_does_not_come_back_after_a_power_cut() {
     assert!(!is_there(&world.engine.crash(0)));
 }
 
-/// What a client does about transactions that it finds in its way: looks for them, hears whether they live, and ends
-/// them as they have ended elsewhere.
+/// A client handles conflicting transactions: it scans for their locks, checks their status, and resolves the locks
+/// accordingly.
 #[tokio::test]
 async fn transactions_that_are_in_the_way_are_found_and_each_ends_in_its_own_way() {
     let mut world = World::new();
@@ -195,7 +194,7 @@ async fn transactions_that_are_in_the_way_are_found_and_each_ends_in_its_own_way
     assert!(read("c").await.error.is_some(), "nothing is known of this one");
 }
 
-/// A write that was on its way, and that the swap did not see, would be lost or lose the other.
+/// If the swap missed a write in flight, one of the two would be lost.
 #[tokio::test]
 async fn writes_that_ask_for_it_take_turns_with_swaps() {
     let key = || Bytes::from("k");

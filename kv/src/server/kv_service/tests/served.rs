@@ -1,4 +1,4 @@
-//! The service behind a port, as clients and other stores reach it: how long their messages may be, and how it ends.
+//! Tests the service over a real port: message size limits for clients and stores, and shutdown.
 
 use futures_util::FutureExt as _;
 use skerry_proto::metapb::Peer;
@@ -41,12 +41,12 @@ async fn serve(service: KvService, config: ServerConfig) -> Served {
     Served { address, client, stop, serving }
 }
 
-/// Whether the only write that there is room for is under way.
+/// Whether the only write permit is taken.
 fn is_at_work(world: &World) -> bool {
     world.storage.permits().acquire(1).now_or_never().is_none()
 }
 
-/// An entry of the log holds what a client has sent, and more is around it.
+/// A raft message holds a client's whole write, plus overhead.
 #[tokio::test]
 async fn other_stores_may_send_more_at_once_than_clients() {
     let world = World::new();
@@ -103,7 +103,7 @@ async fn a_server_that_stops_waits_for_seconds_for_what_does_not_end() {
     until("it has ended", || serving.is_finished()).await;
 }
 
-/// What a client says first in HTTP/2, and that it has no settings.
+/// The HTTP/2 client preface and an empty SETTINGS frame.
 const GREETING: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
 
 #[tokio::test]

@@ -1,9 +1,9 @@
-//! Storage that is led by another replica each time when a write comes that was computed from a view: such a write must
-//! be refused, or it would undo what the new leader has done since.
+//! A storage whose leadership always changes between a view and the write computed from it. Such a write must be
+//! rejected, or it would undo the new leader's writes.
 
 use super::super::*;
 
-/// Shows views of the term before the present one.
+/// Returns views from the previous term.
 pub(crate) struct Deposed(pub(crate) Arc<LocalStorage>);
 
 impl Storage for Deposed {
