@@ -5,7 +5,7 @@
 //! nothing: tests want to see each answer. Requests that it has no method for are made from its
 //! [`RawClient::context`] and sent through its [`RawClient::store`].
 //!
-//! [`call_with_body`] sends a gRPC body byte by byte, and [`shout`] sends bytes that are no HTTP at all.
+//! [`call_with_body`] sends a gRPC body byte by byte, and [`send_raw`] sends bytes that are no HTTP at all.
 
 use std::fmt;
 use std::future::poll_fn;
@@ -34,7 +34,7 @@ pub use skerry_proto::kvrpcpb::ApiVersion;
 /// What every raw key of the keyspace DEFAULT begins with on an API V2 cluster.
 pub const DEFAULT_KEYSPACE: &[u8] = b"r\0\0\0";
 
-/// Why a request was not answered with what it asked for.
+/// Why a request failed.
 #[derive(Debug)]
 pub enum Failure {
     /// gRPC itself: no connection, a time-out, a refusal to look at the request. The outcome of a write
@@ -42,7 +42,7 @@ pub enum Failure {
     Status(Status),
     /// The region is elsewhere or has changed. Certainly nothing was done.
     Region(Box<errorpb::Error>),
-    /// The store says no, in words. Certainly nothing was done.
+    /// The store returned an error message. Certainly nothing was done.
     Refused(String),
 }
 
@@ -66,10 +66,9 @@ impl From<Status> for Failure {
     }
 }
 
-/// An answer, or why there is none.
 pub type Answer<T> = Result<T, Failure>;
 
-/// A connection that is made when it is first used and made again when it was lost.
+/// Returns a channel that connects lazily and reconnects when needed.
 pub fn channel(address: impl fmt::Display) -> Channel {
     Endpoint::from_shared(format!("http://{address}"))
         .expect("an address of the system makes a valid URI")
@@ -88,13 +87,13 @@ pub fn store(address: impl fmt::Display) -> TikvClient<Channel> {
     TikvClient::new(channel(address)).max_decoding_message_size(usize::MAX)
 }
 
-/// The number of the cluster, which every other request to its scheduler carries.
+/// Fetches the cluster id, which every other request to the scheduler carries.
 pub async fn cluster_id(scheduler: &mut PdClient<Channel>) -> Answer<u64> {
     let members = scheduler.get_members(GetMembersRequest::default()).await?.into_inner();
     Ok(members.header.unwrap_or_default().cluster_id)
 }
 
-/// The store that leads the region of a key, and what every request to that region carries.
+/// The store that leads a key's region, and the context for requests to that region.
 #[derive(Clone, Debug)]
 pub struct Leader {
     /// Its bare service.
@@ -104,7 +103,7 @@ pub struct Leader {
 }
 
 impl Leader {
-    /// Of a key as transactions, and raw requests of API V2, write it; found through the scheduler at `address`.
+    /// Asks the scheduler at `address` for the leader of `key`, encoded as for transactions and API V2 raw requests.
     pub async fn of(address: SocketAddr, key: &[u8], api_version: ApiVersion) -> Answer<Leader> {
         let region_key = Bytes::from(skerry_proto::codec::encode_bytes(key));
         Leader::of_region(address, region_key, api_version).await
@@ -129,13 +128,12 @@ impl Leader {
         Ok(Leader { store: store(home.address), context })
     }
 
-    /// The store that leads.
     pub fn store_id(&self) -> u64 {
         self.context.peer.map_or(0, |peer| peer.store_id)
     }
 }
 
-/// Cuts the regions at these keys, as transactions write them, and waits until it is done.
+/// Splits regions at these keys, encoded as for transactions, and waits until it is done.
 pub async fn cut(address: SocketAddr, keys: &[&str]) -> Answer<()> {
     let mut scheduler = scheduler(address);
     let cluster_id = cluster_id(&mut scheduler).await?;
@@ -159,19 +157,19 @@ impl RawClient {
     /// Finds the region and its store through the scheduler at `address`.
     pub async fn connect(address: SocketAddr, api_version: ApiVersion) -> Answer<RawClient> {
         let prefix = if api_version == ApiVersion::V2 { DEFAULT_KEYSPACE } else { b"" };
-        // V2 regions are cut at encoded keys; the first region of V1 holds any key in use.
+        // V2 regions are split at encoded keys; the first region of V1 holds any key in use.
         let Leader { store, context } = Leader::of(address, prefix, api_version).await?;
         Ok(RawClient { store, context, prefix })
     }
 
-    /// The same for the region of one key of an API V1 cluster that is cut.
+    /// The same for the region of one key, in an API V1 cluster that has been split.
     pub async fn leading(address: SocketAddr, key: &Bytes) -> Answer<RawClient> {
         let Leader { store, context } =
             Leader::of_region(address, key.clone(), ApiVersion::V1).await?;
         Ok(RawClient { store, context, prefix: b"" })
     }
 
-    /// What every request to the region carries.
+    /// The context for requests to the region.
     pub fn context(&self) -> Option<kvrpcpb::Context> {
         Some(self.context.clone())
     }
@@ -181,7 +179,7 @@ impl RawClient {
         self.store.clone()
     }
 
-    /// The key as it stands on the wire: with the keyspace before it, where there is one.
+    /// Returns the wire form of a key: with the keyspace prefix, if there is one.
     pub fn key(&self, key: impl AsRef<[u8]>) -> Bytes {
         Bytes::from([self.prefix, key.as_ref()].concat())
     }
@@ -200,7 +198,7 @@ impl RawClient {
         self.put_with_ttl(key, value, 0).await
     }
 
-    /// Sets `key` for so many seconds; zero means for ever.
+    /// Sets `key` for `ttl` seconds; zero means forever.
     pub async fn put_with_ttl(
         &self,
         key: impl AsRef<[u8]>,
@@ -213,7 +211,6 @@ impl RawClient {
         check(answer.region_error, answer.error)
     }
 
-    /// Removes `key`.
     pub async fn delete(&self, key: impl AsRef<[u8]>) -> Answer<()> {
         let (context, key) = (self.context(), self.key(key));
         let request = kvrpcpb::RawDeleteRequest { context, key, ..Default::default() };
@@ -300,7 +297,7 @@ fn check(region_error: Option<errorpb::Error>, error: String) -> Answer<()> {
     }
 }
 
-/// Calls the gRPC method at `path` with a body made by hand and answers how gRPC judged it. The body is
+/// Calls the gRPC method at `path` with a handmade body and returns the status code. The body is
 /// text, which can hold the bytes from 0 to 127: enough for frames and fields that are cut short.
 pub async fn call_with_body(address: SocketAddr, path: &str, body: &str) -> Code {
     let request = Request::builder()
@@ -338,7 +335,7 @@ fn code_in(headers: &HeaderMap) -> Option<Code> {
 /// side closed. `None` when it did not close in time: it still holds what a broken client left behind.
 pub fn shout(address: SocketAddr, bytes: &[u8]) -> Option<Vec<u8>> {
     let mut stream = connect(address);
-    // The other side may hang up in the middle of it: that is one of its good answers.
+    // The server may hang up midway, which is a valid response.
     let _ = stream.write_all(bytes);
     let _ = stream.shutdown(Shutdown::Write);
     read_to_close(&mut stream)
@@ -375,7 +372,7 @@ fn read_to_close(stream: &mut TcpStream) -> Option<Vec<u8>> {
     let mut heard = Vec::new();
     match stream.read_to_end(&mut heard) {
         Err(error) if error.kind() == std::io::ErrorKind::WouldBlock => None,
-        // A reset after what could be read is a closed connection as well.
+        // A reset also counts as closed.
         _ => Some(heard),
     }
 }

@@ -1,7 +1,7 @@
 //! A client of BatchCommands: many commands through one stream, as the Go client sends them.
 //!
-//! It numbers commands, sends them in the frames that it is given, and hands out answers as they come. It repeats
-//! nothing and checks nothing: tests want to see each answer.
+//! It numbers commands, sends them in the frames that it is given, and returns answers as they come. It neither retries
+//! nor checks: tests want to see each answer.
 
 use skerry_proto::tikvpb::batch_commands_request::Request;
 use skerry_proto::tikvpb::batch_commands_request::request::Cmd as Command;
@@ -13,10 +13,9 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::Channel;
 use tonic::{Status, Streaming};
 
-/// Frames between the test and its connection.
+/// The capacity of the outgoing frame queue.
 const FRAMES_WAITING_MAX: usize = 64;
 
-/// A stream and its next number.
 pub struct CommandStream {
     frames: mpsc::Sender<BatchCommandsRequest>,
     answers: Streaming<BatchCommandsResponse>,
@@ -27,15 +26,14 @@ pub struct CommandStream {
 pub type Answers = Vec<(u64, Option<Answer>)>;
 
 impl CommandStream {
-    /// Opens a stream.
     pub async fn open(mut store: TikvClient<Channel>) -> Result<CommandStream, Status> {
         let (frames, outbound) = mpsc::channel(FRAMES_WAITING_MAX);
         let answers = store.batch_commands(ReceiverStream::new(outbound)).await?.into_inner();
         Ok(CommandStream { frames, answers, next_id: 1 })
     }
 
-    /// Sends commands in one frame; answers the number of the first, which the others follow. A stream that the
-    /// store has ended takes them and drops them: its answers say why it has.
+    /// Sends commands in one frame, with consecutive ids, and returns the first id. If the store has closed the stream
+    /// they are dropped, and the next read returns the reason.
     pub async fn send(&mut self, commands: impl IntoIterator<Item = Command>) -> u64 {
         let first = self.next_id;
         let requests: Vec<_> =

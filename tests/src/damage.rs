@@ -1,15 +1,14 @@
-//! Files of a stopped store, damaged as disks and operators do it, and made good again.
+//! Damages the files of a stopped store as disks and operators do, and restores them.
 //!
-//! What it does not do: it judges nothing.
+//! What it does not do: it does not check how the store reacts.
 
 use std::fs;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
-/// What is done to a file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Damage {
-    /// One bit is another, in the middle of what was written.
+    /// One bit is flipped in the middle of the written data.
     BitInTheMiddle,
     /// The same in the last bytes that were written.
     BitAtTheEnd,
@@ -28,10 +27,9 @@ pub struct Damaged {
     before: Vec<u8>,
 }
 
-/// Damages a file.
 pub fn damage(path: &Path, damage: Damage) -> Damaged {
     let before = fs::read(path).expect("a file of the store");
-    // Behind it lies space that the store has allocated ahead.
+    // Ignore trailing zeros: the store preallocates space.
     let written = before.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1);
     assert!(written > 2 * END, "{} holds too little to be damaged", path.display());
     let mut after = before.clone();
@@ -48,7 +46,7 @@ pub fn damage(path: &Path, damage: Damage) -> Damaged {
     Damaged { path: path.to_path_buf(), before }
 }
 
-/// Changes bytes in their places: whoever has the file open never finds it shorter than it is to become.
+/// Overwrites in place, so that a process with the file open never sees it shorter than its final length.
 fn replace(path: &Path, after: &[u8]) -> std::io::Result<()> {
     let file = fs::File::options().write(true).open(path)?;
     file.write_all_at(after, 0)?;
@@ -56,18 +54,18 @@ fn replace(path: &Path, after: &[u8]) -> std::io::Result<()> {
 }
 
 impl Damaged {
-    /// The name of the file, by which a message must call it.
+    /// The file name, which error messages must mention.
     pub fn name(&self) -> String {
         self.path.file_name().expect("a file").to_string_lossy().into_owned()
     }
 
-    /// Puts back what was there.
+    /// Restores the original content.
     pub fn undo(self) {
         fs::write(&self.path, self.before).expect("a file can be written");
     }
 }
 
-/// The files of a directory with this ending, by name; for numbered files that is by age.
+/// Returns a directory's files with this extension, sorted by name; for numbered files that is by age.
 pub fn files(directory: &Path, ending: &str) -> Vec<PathBuf> {
     let entries = fs::read_dir(directory).expect("a directory of the store");
     let paths = entries.map(|entry| entry.expect("an entry").path());
@@ -97,7 +95,7 @@ pub fn copy_directory(from: &Path, to: &Path) {
     }
 }
 
-/// Gives each of two files or directories the name of the other.
+/// Swaps two files or directories.
 pub fn exchange(one: &Path, other: &Path) {
     let aside = one.with_extension("aside");
     fs::rename(one, &aside).expect("a rename");

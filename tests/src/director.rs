@@ -1,11 +1,11 @@
-//! A scheduler's place taken by the test: stores talk to it, and it says which stores hold what.
+//! A proxy for the scheduler that lets a test decide which stores hold replicas.
 //!
-//! It stands between the stores and a real scheduler and hands everything on, but for one thing: once the test has
-//! said where replicas are to be ([`Director::place`]), leaders hear only its orders. From each heartbeat of a
-//! region it sees the next step, as an operator would give it by hand: add a learner, give it a vote, hand the
-//! leadership over, remove a replica. Orders are counted, for a test wants to know that each kind was given.
+//! It forwards everything between the stores and a real scheduler, with one exception: after [`Director::place`],
+//! leaders get only the director's orders. From each region heartbeat it derives the next step, as an operator would by
+//! hand: add a learner, promote it, transfer leadership, remove a replica. Orders are counted, so that a test can check
+//! that each kind was given.
 //!
-//! What it does not do: it remembers nothing. An order that was lost or refused is given again with the next
+//! What it does not do: it keeps no state per region. An order that was lost or refused is given again with the next
 //! heartbeat, if it is still due.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -31,10 +31,10 @@ use crate::process::free_port;
 /// Messages that may wait on a stream of heartbeats.
 const WAITING_MAX: usize = 1_024;
 
-/// What was ordered, how often.
+/// Counts of orders, by kind.
 type Orders = Arc<Mutex<BTreeMap<&'static str, usize>>>;
 
-/// See the module. Dropping it closes its port.
+/// Dropping it closes its port.
 pub struct Director {
     /// A thread of its own: a test blocks its threads while processes start.
     runtime: Option<Runtime>,
@@ -97,7 +97,7 @@ struct Service {
 
 type Reply<T> = Result<Response<T>, Status>;
 
-/// The service: calls that are handed on as they are, and the one that is not.
+/// Implements the service: forwards the listed calls unchanged, and intercepts region heartbeats.
 macro_rules! service {
     ($($call:ident: $request:ident -> $response:ident,)*) => {
         #[tonic::async_trait]
@@ -150,7 +150,7 @@ impl Service {
         Response::new(Box::pin(ReceiverStream::new(outgoing)))
     }
 
-    /// Carries the heartbeats of one store, and answers them.
+    /// Forwards one store's heartbeats and responds to them.
     async fn converse(
         self,
         mut incoming: Streaming<RegionHeartbeatRequest>,
@@ -181,7 +181,7 @@ impl Service {
         }
     }
 
-    /// The next step of a region to where it is to be.
+    /// Returns the next step that moves a region to the `wanted` stores.
     async fn order(
         &self,
         beat: &RegionHeartbeatRequest,
@@ -203,7 +203,7 @@ impl Service {
             order.change_peer = change(ConfChangeType::AddLearnerNode, learner);
             "add"
         } else if let Some(learner) = region.peers.iter().find(|peer| is_learner(peer)) {
-            // One that is fed still gets its vote later.
+            // A learner that is still catching up is promoted later.
             let is_ready = !beat.pending_peers.iter().any(|pending| pending.id == learner.id);
             let voter = Peer { role: PeerRole::Voter.into(), ..*learner };
             order.change_peer = change(ConfChangeType::AddNode, voter).filter(|_| is_ready);
@@ -216,7 +216,7 @@ impl Service {
         Some(order)
     }
 
-    /// A replica that is to go: removed, or relieved of its leadership first.
+    /// Removes an unwanted replica, or first transfers its leadership.
     fn give_up(
         &self,
         region: &Region,

@@ -1,4 +1,4 @@
-//! Go with the client of today, compiled below the target directory.
+//! Builds the test program for the current Go client, below the target directory.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -11,7 +11,7 @@ pub fn compiler() -> Option<&'static str> {
     places.into_iter().find(|go| Command::new(go).arg("version").output().is_ok())
 }
 
-/// Compiles the program of `tests/clients/go`; or tells why it cannot.
+/// Compiles `tests/clients/go`. Returns the program's path, or the compiler's error.
 pub fn with_client(compiler: &str) -> Result<PathBuf, String> {
     let program = target_directory().join("go-client");
     let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("clients/go");

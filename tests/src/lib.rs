@@ -1,40 +1,40 @@
-//! What the tests of the whole system stand on, and which kind of test to write when.
+//! Support code for the system tests, and a guide to which kind of test to write.
 //!
 //! | to show that | write | in |
 //! | --- | --- | --- |
 //! | one module does what its header says | a golden script or a unit test | that crate |
-//! | threads may meet in any order | a story of two to four threads | `tests/interleavings.rs` |
+//! | threads may interleave in any order | a scenario of two to four threads | `tests/interleavings.rs` |
 //! | two implementations agree | one script for both, and a mirror under random operations | that crate |
 //! | the course's tests hold, by name | a lab: `test_..._1` | `tests/labs.rs` |
-//! | an engine keeps its word when the power goes | a power cut over its files | `tests/processes/power_loss.rs` |
-//! | so does a store that is killed or has a full disk | a story of a process | `tests/processes/crashes.rs` |
-//! | a cluster serves on when disks are full | a drill | `tests/drills/full_disks.rs` |
-//! | a cluster keeps its word when its stores are killed | a story of processes | `tests/chaos.rs` |
-//! | old versions go | a story with a real process | `tests/processes/gc.rs` |
-//! | transactions that wait for each other are told | the same | `tests/processes/deadlocks.rs` |
-//! | damaged files are found and not served | a story of processes | `tests/processes/damage.rs` |
-//! | the binary behaves: flags, messages, signals, `kill -9` | a story of a process | `tests/processes/program.rs` |
-//! | clusters come and go on free ports, many at once | a story of processes | `tests/processes/starts.rs` |
-//! | many commands go through one stream | a story with a real process | `tests/processes/wire.rs` |
-//! | strangers' requests harm nobody | a story with a real process | `tests/processes/bad_input.rs` |
-//! | what a person watches is drawn and leaves nothing behind | the same, in a terminal | `tests/processes/demo.rs` |
-//! | a cluster goes on with what stays away, hangs or fills up | a drill | `tests/drills.rs` |
-//! | the scheduler places replicas of real stores | a story of processes | `tests/placement.rs` |
-//! | what people are told to type works | nothing: it is found | `tests/processes/typed.rs` |
-//! | clients that were not written here work | the same, through that client | `tests/processes/clients.rs` |
-//! | they work also while stores die and leaders move | a story in the storm | `tests/soak.rs` |
-//! | what is handed out fits together | a comparison, or a story of a script | `tests/processes/packaging.rs` |
-//! | the library keeps its word | a story in its process, or of one that is killed | `tests/processes/embedded.rs` |
+//! | an engine is durable under power loss | a power cut over its files | `tests/processes/power_loss.rs` |
+//! | so is a store that is killed or has a full disk | a process test | `tests/processes/crashes.rs` |
+//! | a cluster keeps serving when disks are full | a drill | `tests/drills/full_disks.rs` |
+//! | a cluster keeps its guarantees when stores are killed | a process test | `tests/chaos.rs` |
+//! | old versions are collected | a process test | `tests/processes/gc.rs` |
+//! | deadlocks are detected | a process test | `tests/processes/deadlocks.rs` |
+//! | damaged files are found and not served | a process test | `tests/processes/damage.rs` |
+//! | the binary behaves: flags, messages, signals, `kill -9` | a process test | `tests/processes/program.rs` |
+//! | many clusters start and stop at once on free ports | a process test | `tests/processes/starts.rs` |
+//! | many commands go through one stream | a process test | `tests/processes/wire.rs` |
+//! | malformed requests do no harm | a process test | `tests/processes/bad_input.rs` |
+//! | the demo draws and cleans up after itself | a process test in a terminal | `tests/processes/demo.rs` |
+//! | a cluster survives parts that stay down, hang or fill up | a drill | `tests/drills.rs` |
+//! | the scheduler places replicas of real stores | a process test | `tests/placement.rs` |
+//! | documented commands work | nothing: they are found automatically | `tests/processes/typed.rs` |
+//! | third-party clients work | a process test through that client | `tests/processes/clients.rs` |
+//! | they also work while stores die and leaders move | a soak scenario | `tests/soak.rs` |
+//! | release files are consistent | a comparison, or a run of a script | `tests/processes/packaging.rs` |
+//! | the library keeps its guarantees | a test in-process, or with a killed process | `tests/processes/embedded.rs` |
 //! | a rule of style that a machine can check | a rule | `tests/tidy.rs` |
 //!
-//! [`sim`] is a cluster in virtual time; [`lab`] lets a test drive one. [`checker`] looks at histories.
+//! [`sim`] is a cluster in virtual time; [`lab`] lets a test drive one. [`checker`] checks histories.
 //!
-//! The modules here serve those files: [`process`] starts the binary, [`client`] and [`commands`] talk to it,
-//! [`power_loss`] takes its power away, [`slow_disk`] its speed (both by [`preload`]), [`chaos`] runs a cluster of
-//! processes, [`director`] gives its stores orders, [`proxy`] cuts the lines between them, [`damage`] harms their
-//! files, [`small_disk`] is soon full, [`terminal`] is one to draw in, [`python`] has a client of its own, [`wait`] is
-//! the only clock. A process test costs a second and can meet a busy machine, so whatever can be shown without one is
-//! shown without one.
+//! The other modules serve process tests: [`process`] starts the binary, [`client`] and [`commands`] talk to it,
+//! [`power_loss`] cuts its power, [`slow_disk`] delays its syncs (both by [`preload`]), [`chaos`] runs a cluster of
+//! processes, [`director`] places its replicas, [`proxy`] partitions its stores, [`damage`] corrupts their files,
+//! [`small_disk`] fills up, [`terminal`] is a pseudo-terminal, [`python`] installs the Python client, and [`wait`] is
+//! the only clock. A process test costs a second and is sensitive to machine load, so write one only where nothing
+//! cheaper will do.
 
 pub mod chaos;
 pub mod checker;
@@ -76,11 +76,11 @@ pub fn number_from_environment(name: &str) -> Option<u64> {
     Some(text.parse().unwrap_or_else(|_| panic!("{name}={text} is not a number")))
 }
 
-/// Says in one loud line what is not tested on this machine and why; fails where nobody reads it.
+/// Prints a warning that something is not tested on this machine, and why. Fails in CI.
 #[track_caller]
 pub fn not_tested(what: &str, why: &str) {
     let line = format!("NOT TESTED: {what}: {why}");
     assert!(!is_unattended(), "{line}");
-    // Past the capture of the test runner: a passing test shows nothing of what it prints.
+    // Bypass the test runner's capture, which hides the output of passing tests.
     let _ = std::io::Write::write_all(&mut std::io::stderr(), format!("\n{line}\n").as_bytes());
 }

@@ -1,8 +1,8 @@
-//! A replicated cluster in one process: stores on real engines, turned by threads, with no socket between.
+//! A replicated cluster in one process: stores with real engines and threads, but no sockets.
 //!
 //! For benchmarks and for tests that must show on real threads what the simulator shows in virtual time. The
 //! first regions are written to every store before they start ([`LocalCluster::start`]); messages go from one
-//! store's queue to another's; a scheduler that gives ids is a counter.
+//! store's queue to another's; the scheduler's id allocator is a counter.
 //!
 //! What it does not do: no faults. The simulator has them.
 
@@ -41,9 +41,9 @@ const FIRST_NEW_ID: u64 = 1_000_000;
 pub struct Layout {
     /// Stores, each with a replica of every region.
     pub stores: u64,
-    /// Regions, cut at even distances of the first two bytes of keys.
+    /// Regions, split evenly by the first two bytes of keys.
     pub regions: u64,
-    /// Whether the raft log lies in raft-engine; otherwise in RocksDB.
+    /// Whether the raft log is in raft-engine; otherwise in RocksDB.
     pub raft_engine: bool,
     /// Settings of replication.
     pub config: RaftConfig,
@@ -115,7 +115,6 @@ impl LocalCluster {
         self.world.reports.read().expect("no holder panics").len()
     }
 
-    /// A store.
     pub fn store(&self, store_id: u64) -> StoreHandle {
         self.world.stores.read().expect("no holder panics")[&store_id].0.clone()
     }
@@ -125,15 +124,15 @@ impl LocalCluster {
         &self.world.replies
     }
 
-    /// Stops every store, and lets go of its engines.
+    /// Stops every store and closes its engines.
     pub fn stop(self) {
         self.running.into_iter().for_each(RunningStore::stop);
-        // Stores hold this world as their network, and it holds them.
+        // Break the reference cycle between the stores and the world.
         self.world.stores.write().expect("no holder panics").clear();
     }
 }
 
-/// Regions that are cut at even distances of the first two bytes of keys, with a replica on every store.
+/// Returns regions split evenly by the first two bytes of keys, with a replica on every store.
 pub fn even_regions(stores: u64, regions: u64) -> Vec<metapb::Region> {
     let boundary = |number: u64| -> Bytes {
         let point = (number << 16) / regions;
@@ -144,7 +143,7 @@ pub fn even_regions(stores: u64, regions: u64) -> Vec<metapb::Region> {
         }
     };
     let region = |number: u64| {
-        // As ids come from a scheduler: a region's and those of its replicas follow each other.
+        // As with a real scheduler, a region and its replicas get consecutive ids.
         let id = 1 + number * (stores + 1);
         let peer =
             |store_id| metapb::Peer { id: id + store_id, store_id, ..metapb::Peer::default() };
@@ -171,7 +170,7 @@ fn open_store(store_id: u64, home: &Path, layout: &Layout, regions: &[metapb::Re
             Arc::new(RocksLog::open(&home.join("log"), &RocksConfig::default()).expect("a log"))
         }
     };
-    // A directory that was used before has them.
+    // A reused directory is already bootstrapped.
     if engine
         .get(ColumnFamily::Raft, &keys::region_state(regions[0].id))
         .expect("it reads")

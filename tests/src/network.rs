@@ -1,14 +1,14 @@
 //! Stores as if on machines of their own: each in a network namespace, all at one bridge.
 //!
-//! 1. [`Network::new`] makes the bridge, if the machine allows it; the test itself and the scheduler speak from there.
-//! 2. [`Network::join`] makes a namespace with an address. Whoever is started in it has no other network.
-//! 3. [`Network::cut`] takes the route from one member to another: packets in this direction are lost, in whatever
-//!    connection they belong to, and nobody is told. Clients and the scheduler still reach everybody.
-//! 4. [`Network::mend`] gives all routes back. What was lost is sent again when TCP sees fit.
+//! 1. [`Network::new`] creates the bridge, if the machine allows it. The test and the scheduler use its address.
+//! 2. [`Network::join`] creates a namespace with an address. A process started in it has no other network.
+//! 3. [`Network::cut`] blackholes the route from one member to another: all packets in this direction are silently
+//!    dropped. Clients and the scheduler still reach every member.
+//! 4. [`Network::mend`] restores all routes. TCP retransmits lost packets in its own time.
 //!
-//! That is what the proxies of `proxy.rs` cannot do: lose acknowledgements, and leave connections half open.
+//! Unlike the proxies of `proxy.rs`, this can lose acknowledgements and leave connections half open.
 //!
-//! **Invariant.** Dropping it leaves nothing behind; what a test that was killed has left goes with the next network.
+//! **Invariant.** Dropping it leaves nothing behind; the leftovers of a killed test are removed by the next network.
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::path::Path;
@@ -16,17 +16,16 @@ use std::process::Command;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Mutex, PoisonError};
 
-/// Names of bridges and namespaces begin so, and go on with the process whose they are.
+/// Name prefixes of bridges and namespaces, followed by the owner's process id.
 const BRIDGE: &str = "skb";
 const NAMESPACE: &str = "skn";
-/// The end of a cable that is in the namespace.
+/// The end of the veth pair inside the namespace.
 const INSIDE: &str = "eth0";
 /// The last number of the bridge's address; members count from one.
 const BRIDGE_HOST: u8 = 254;
 
-/// See the module.
 pub struct Network {
-    /// The process whose it is, and its number there.
+    /// The owner's process id and a sequence number.
     tag: String,
     /// The first three numbers of all addresses.
     prefix: [u8; 3],
@@ -36,7 +35,7 @@ pub struct Network {
 }
 
 impl Network {
-    /// A network without members, or why there can be none.
+    /// Creates a network without members. Fails if the machine does not allow it.
     pub fn new() -> Result<Network, String> {
         static MADE: AtomicU32 = AtomicU32::new(0);
         remove_remains();
@@ -59,7 +58,7 @@ impl Network {
         self.address(BRIDGE_HOST)
     }
 
-    /// The next member: its namespace and its address.
+    /// Adds a member. Returns its namespace and its address.
     pub fn join(&self) -> Result<(String, IpAddr), String> {
         let mut members = self.members.lock().unwrap_or_else(PoisonError::into_inner);
         *members += 1;
@@ -74,7 +73,7 @@ impl Network {
         Ok((namespace, address))
     }
 
-    /// Loses everything that one member sends to another. They count from zero here, as stores of a cluster do.
+    /// Drops everything that one member sends to another. Members count from zero here, like a cluster's stores.
     pub fn cut(&self, from: usize, to: usize) {
         let mut cuts = self.cuts.lock().unwrap_or_else(PoisonError::into_inner);
         if !cuts.contains(&(from, to)) {
@@ -83,7 +82,7 @@ impl Network {
         }
     }
 
-    /// Mends everything.
+    /// Restores all routes.
     pub fn mend(&self) {
         let cuts = std::mem::take(&mut *self.cuts.lock().unwrap_or_else(PoisonError::into_inner));
         cuts.into_iter().for_each(|(from, to)| self.route("del", from, to));
@@ -117,7 +116,7 @@ impl Drop for Network {
     }
 }
 
-/// Removes what belongs to processes that are no more.
+/// Removes the leftovers of dead processes.
 fn remove_remains() {
     remove(|name| {
         let tag = name.strip_prefix(NAMESPACE).or_else(|| name.strip_prefix(BRIDGE));
@@ -126,20 +125,20 @@ fn remove_remains() {
     });
 }
 
-/// Removes the namespaces and bridges with these names. Cables go with the namespaces.
+/// Removes the matching namespaces and bridges. Veth pairs go with their namespaces.
 fn remove(is_meant: impl Fn(&str) -> bool) {
     for (directory, kind) in [("/var/run/netns", "netns"), ("/sys/class/net", "link")] {
         let entries = std::fs::read_dir(directory).into_iter().flatten().flatten();
         for name in entries.filter_map(|entry| entry.file_name().into_string().ok()) {
             if is_meant(&name) {
-                // Somebody else may have been quicker.
+                // Another process may have removed it already.
                 let _ = ip(&format!("{kind} del {name}"));
             }
         }
     }
 }
 
-/// Runs `ip` with these words.
+/// Runs `ip` with these space-separated arguments.
 fn ip(words: &str) -> Result<(), String> {
     let ran = Command::new("ip").args(words.split(' ')).output();
     let ran = ran.map_err(|error| format!("the program ip cannot be run: {error}"))?;

@@ -1,11 +1,11 @@
-//! Small libraries in C that are loaded into a process under test, to stand between it and the operating system.
+//! Small C libraries that are preloaded into a process under test to intercept its calls to the operating system.
 
 use std::path::PathBuf;
 use std::process::Command;
 
 use skerry_raftstore::time::splitmix64;
 
-/// Compiles a library when the first test needs it; answers where it is, or why there is none.
+/// Compiles a library on first use and returns its path.
 pub fn compiled(name: &str, text: &str) -> Result<PathBuf, String> {
     if !cfg!(target_os = "linux") {
         return Err(format!("the library {name} is for Linux"));
@@ -30,7 +30,7 @@ pub fn compiled(name: &str, text: &str) -> Result<PathBuf, String> {
     if !compiled.status.success() {
         return Err(String::from_utf8_lossy(&compiled.stderr).into_owned());
     }
-    // Two test binaries may both have compiled it; the renaming makes either one's whole.
+    // Two test binaries may compile it at once; the atomic rename leaves one complete copy.
     std::fs::rename(&unfinished, &library).map_err(|error| error.to_string())?;
     Ok(library)
 }

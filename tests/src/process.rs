@@ -1,20 +1,19 @@
 //! The real binary, started, killed and started again.
 //!
-//! 1. [`Ground::new`] takes a turn (few process tests run at once, or two cores would be fought over by
-//!    twenty stores) and makes a temporary directory.
+//! 1. [`Ground::new`] waits for a turn (few process tests run at once, or twenty stores would fight over two cores) and
+//!    creates a temporary directory.
 //! 2. [`Ground::playground`], [`Ground::scheduler`] and [`Ground::server`] prepare a [`Launch`]: arguments, a data
-//!    directory below the ground, three ports that nobody holds. A launch can be repeated: the same ports
-//!    and the same directory are how a restart is made.
-//! 3. [`Launch::start`] runs the binary until its line `Ready:` and hands out a [`Process`].
-//!    [`Launch::run_to_end`] is for what must not come up: it waits for the end and hands out [`Ended`].
-//! 4. A process ends by [`Process::stop`] (SIGTERM), [`Process::kill`] (SIGKILL) or, when a test fails before
-//!    that, by being dropped: then what it said on stderr is shown.
+//!    directory and three free ports. Starting a launch again is a restart, with the same ports and directory.
+//! 3. [`Launch::start`] runs the binary until it prints `Ready:` and returns a [`Process`]. [`Launch::run_to_end`] is
+//!    for commands that must exit: it waits and returns [`Ended`].
+//! 4. A process ends by [`Process::stop`] (SIGTERM), [`Process::kill`] (SIGKILL) or, when a test fails first, by being
+//!    dropped, which prints its stderr.
 //!
-//! **Invariants.** No process outlives its [`Process`]. Ports are below the range from which the system takes
-//! ports of outgoing connections, so a client of the last run cannot hold the port of the next.
+//! **Invariants.** No process outlives its [`Process`]. Ports are below the ephemeral range, so a client of the last
+//! run cannot hold a port of the next.
 //!
-//! What this does not do: it speaks no protocol (`client.rs` does), and it never starts one by a timer:
-//! being ready is a line that the process prints.
+//! What this does not do: it speaks no protocol (`client.rs` does), and it never uses a timer to guess that a process
+//! is ready.
 
 use std::ffi::OsString;
 use std::io::{BufRead, BufReader, Read};
@@ -36,28 +35,28 @@ use crate::wait::{self, PATIENCE, Stopwatch};
 
 /// Process tests that run at the same time in one test binary.
 const TURNS: usize = 2;
-/// Stores that a playground may be asked for: so many ports in a row are kept for it.
+/// The most stores that a playground may have. This many consecutive ports are reserved for it.
 const STORES_MAX: u16 = 4;
 /// Lines of stdout that wait for a reader; the binary prints a handful.
 const STDOUT_LINES: usize = 256;
-/// The first port that tests give out, above what services are registered for.
+/// The first port that tests use, above those of common services.
 const FIRST_PORT: u16 = 20_300;
-/// How many ports tests choose from: up to 32,300, below the ports of outgoing connections.
+/// How many ports tests choose from: up to 32,300, below the ephemeral range.
 const PORTS: u16 = 12_000;
 
-/// `skerry ctl` against the scheduler at `address`, with these words.
+/// Runs `skerry ctl` with these space-separated arguments against the scheduler at `address`.
 #[track_caller]
 pub fn ctl(address: SocketAddr, words: &str) -> Ended {
     let launch = Launch::of("ctl").with("--scheduler-addr", address.to_string());
     words.split(' ').fold(launch, |launch, word| launch.argument(word)).run_to_end()
 }
 
-/// Where the binary under test lies: beside the running test, in the target directory.
+/// Returns the path of the binary under test, in the target directory.
 pub fn binary() -> PathBuf {
     built("skerry")
 }
 
-/// Where another program of the project lies.
+/// Returns the path of another binary of the project.
 pub fn built(program: &str) -> PathBuf {
     let test = std::env::current_exe().expect("a running test knows its own path");
     let folder = test.parent().and_then(Path::parent).expect("tests lie in the folder deps/");
@@ -70,13 +69,13 @@ pub fn built(program: &str) -> PathBuf {
     binary
 }
 
-/// The directory that holds what is built, for what tests keep between runs.
+/// Returns cargo's target directory, where tests cache files between runs.
 pub fn target_directory() -> PathBuf {
     let folder = binary().parent().and_then(Path::parent).map(Path::to_path_buf);
     folder.expect("the binary lies two folders below")
 }
 
-/// A port on 127.0.0.1 that nobody holds now and that this test binary gives out only once.
+/// Returns a free port on 127.0.0.1 that this test binary has not used yet.
 pub fn free_port() -> u16 {
     static NEXT: AtomicU16 = AtomicU16::new(0);
     // Test binaries that run at the same time start their search far from each other.
@@ -91,11 +90,11 @@ pub fn free_port() -> u16 {
     panic!("no port from {FIRST_PORT} on is free");
 }
 
-/// The first of `count` ports in a row that nobody holds now.
+/// Returns the first of `count` consecutive free ports.
 pub fn free_ports(count: u16) -> u16 {
     for _ in 0..PORTS {
         let first = free_port();
-        // Those behind it are given out, too.
+        // This reserves the following ports too.
         if (1..count).all(|step| free_port() == first + step) {
             return first;
         }
@@ -103,7 +102,7 @@ pub fn free_ports(count: u16) -> u16 {
     panic!("no {count} ports in a row are free");
 }
 
-/// How many turns are taken, and the bell for those who wait.
+/// A semaphore that limits concurrent process tests.
 struct Turns {
     taken: Mutex<usize>,
     given_back: Condvar,
@@ -133,15 +132,14 @@ impl Drop for Turn {
     }
 }
 
-/// One test's place: a temporary directory and a turn. A test makes exactly one, so that two tests can
-/// never wait for each other's turns.
+/// One test's temporary directory and turn. A test creates exactly one, so that tests cannot deadlock on turns.
 pub struct Ground {
     directory: TempDir,
     _turn: Turn,
 }
 
 impl Drop for Ground {
-    /// With `SKERRY_KEEP_FAILED` set, what a failed test leaves can be looked at.
+    /// Keeps the directory of a failed test if `SKERRY_KEEP_FAILED` is set.
     fn drop(&mut self) {
         if std::thread::panicking() && crate::text_from_environment("SKERRY_KEEP_FAILED").is_some()
         {
@@ -165,7 +163,7 @@ impl Ground {
         self.directory.path().join(name)
     }
 
-    /// Writes a file below the directory and answers its path.
+    /// Writes a file below the directory and returns its path.
     pub fn file(&self, name: &str, text: &str) -> PathBuf {
         let path = self.path(name);
         std::fs::write(&path, text).expect("a file can be written below the temporary directory");
@@ -185,8 +183,8 @@ impl Ground {
     }
 
     /// A scheduler and three stores in one process, with three replicas of every region; `--stores` may say four.
-    /// Leaders are not balanced: tests that speak to a leader by hand want it to stay where it was found. Requests for
-    /// locks wait as long as they like, so that they can be looked at.
+    /// Leaders are not balanced, so that they stay where a test found them. Lock requests may wait for a minute, so
+    /// that tests can observe them.
     pub fn replicated_playground(&self) -> Launch {
         let port = |first| SocketAddr::from(([127, 0, 0, 1], first));
         let store = port(free_ports(STORES_MAX));
@@ -238,7 +236,7 @@ impl Ground {
     }
 }
 
-/// Where the parts of a process listen. A process that has not all parts uses some of them only.
+/// The listen addresses of a process. A lone scheduler or store uses only some of them.
 #[derive(Clone, Copy, Debug)]
 pub struct Addresses {
     /// gRPC and HTTP of the scheduler.
@@ -250,7 +248,7 @@ pub struct Addresses {
 }
 
 impl Addresses {
-    /// Three addresses on 127.0.0.1 that nobody holds.
+    /// Three free addresses on 127.0.0.1.
     pub fn free() -> Addresses {
         let free = || SocketAddr::from(([127, 0, 0, 1], free_port()));
         Addresses { scheduler: free(), store: free(), status: free() }
@@ -268,14 +266,14 @@ pub struct Launch {
 }
 
 impl Launch {
-    /// `skerry` with these words and nothing else; addresses are only noted, not passed.
+    /// `skerry VERB` with no flags. Addresses are allocated but not passed.
     pub fn of(verb: &str) -> Launch {
         let arguments = vec![OsString::from(verb)];
         let addresses = Addresses::free();
         Launch { namespace: None, arguments, environment: Vec::new(), addresses }
     }
 
-    /// Adds one word to the command line.
+    /// Appends one argument.
     pub fn argument(mut self, word: impl Into<OsString>) -> Launch {
         self.arguments.push(word.into());
         self
@@ -290,7 +288,7 @@ impl Launch {
         self.argument(flag).argument(value)
     }
 
-    /// Sets variables of the environment of the process alone.
+    /// Sets environment variables for the child process only.
     pub fn environment<N, V>(mut self, variables: impl IntoIterator<Item = (N, V)>) -> Launch
     where
         N: Into<OsString>,
@@ -335,7 +333,7 @@ impl Launch {
         Ok(process)
     }
 
-    /// Runs the binary and waits until it says `words` on stderr, ready or not.
+    /// Runs the binary and waits until its stderr contains `words`, ready or not.
     #[track_caller]
     pub fn start_until(&self, words: &str) -> Process {
         let mut process = Process::spawn(self);
@@ -346,7 +344,7 @@ impl Launch {
         process
     }
 
-    /// Runs the binary and waits until it ends by itself, as every wrong call must.
+    /// Runs the binary and waits until it exits by itself.
     #[track_caller]
     pub fn run_to_end(&self) -> Ended {
         Process::spawn(self).end()
@@ -362,7 +360,7 @@ pub struct Process {
     readers: Vec<JoinHandle<()>>,
     ready_line: String,
     start_time: Duration,
-    /// Set by whoever has reaped the child: nothing is left to kill or to show.
+    /// Whether the child has been reaped.
     ended: bool,
 }
 
@@ -371,7 +369,7 @@ impl Process {
         let mut command = match &launch.namespace {
             None => Command::new(binary()),
             Some(namespace) => {
-                // It becomes the binary: the child that is started here is the one that is killed.
+                // `ip` execs the binary, so killing this child kills the binary.
                 let mut command = Command::new("ip");
                 command.args(["netns", "exec", namespace]).arg(binary());
                 command
@@ -379,7 +377,7 @@ impl Process {
         };
         let mut child = command
             .args(&launch.arguments)
-            // Of whoever runs the tests; it would lead them to another cluster.
+            // The developer's own setting would point the test at another cluster.
             .env_remove("SKERRY_SCHEDULER_ADDR")
             .envs(launch.environment.iter().map(|(name, value)| (name, value)))
             .stdin(Stdio::null())
@@ -413,7 +411,7 @@ impl Process {
         self.addresses
     }
 
-    /// The line that said it was ready.
+    /// Its `Ready:` line.
     pub fn ready_line(&self) -> &str {
         &self.ready_line
     }
@@ -423,7 +421,7 @@ impl Process {
         self.start_time
     }
 
-    /// The number of the process, by which the system knows it.
+    /// The process id.
     pub fn id(&self) -> u32 {
         self.child.id()
     }
@@ -444,7 +442,7 @@ impl Process {
         }
     }
 
-    /// What it has said on stderr so far.
+    /// Its stderr so far.
     pub fn stderr(&self) -> String {
         self.stderr.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
@@ -454,25 +452,24 @@ impl Process {
         self.child.try_wait().expect("a child can be asked").is_none()
     }
 
-    /// Ends it as `kill -9` or the kernel does: at once and unasked.
+    /// Sends SIGKILL and waits for the exit.
     pub fn kill(mut self) -> ExitStatus {
         self.child.kill().expect("a child that was not waited for can be killed");
         self.reap().status
     }
 
-    /// Sends the signal that asks it to stop, without waiting.
+    /// Sends SIGTERM without waiting.
     pub fn ask_to_stop(&self) {
         self.signal(Signal::TERM);
     }
 
-    /// Sends any signal.
     pub fn signal(&self, signal: Signal) {
         let id = i32::try_from(self.child.id()).ok().and_then(Pid::from_raw);
         kill_process(id.expect("a child has a positive number"), signal)
             .expect("a child can be sent a signal");
     }
 
-    /// Asks it to stop and waits for its end.
+    /// Sends SIGTERM and waits for the exit.
     #[track_caller]
     pub fn stop(self) -> Ended {
         self.ask_to_stop();
@@ -488,7 +485,7 @@ impl Process {
 
     fn reap(&mut self) -> Ended {
         let status = self.child.wait().expect("a child can be waited for");
-        // Both pipes are closed now, so the readers come to their ends.
+        // Both pipes are closed now, so the reader threads finish.
         let stdout: Vec<String> = self.stdout.iter().collect();
         for reader in self.readers.drain(..) {
             // A reader that failed has ended the test process already.
@@ -513,7 +510,7 @@ impl Drop for Process {
     }
 }
 
-/// Hands lines on until the pipe closes or nobody listens.
+/// Forwards lines until the pipe or the channel closes.
 fn read_lines(pipe: impl Read, lines: &SyncSender<String>) {
     for line in BufReader::new(pipe).lines() {
         let Ok(line) = line else { return };
@@ -535,10 +532,9 @@ fn read_text(mut pipe: impl Read, text: &Mutex<String>) {
     }
 }
 
-/// A process that has come to its end, and what it said.
+/// The exit status and output of a finished process.
 #[derive(Debug)]
 pub struct Ended {
-    /// How it ended.
     pub status: ExitStatus,
     /// Everything on stdout that was not read before.
     pub stdout: String,
@@ -552,13 +548,12 @@ impl Ended {
         self.status.signal() == Some(Signal::KILL.as_raw())
     }
 
-    /// The lines on stderr that are meant for the user: logs and panics do not begin so.
+    /// Returns the error messages on stderr, as opposed to logs and panics.
     pub fn complaints(&self) -> Vec<&str> {
         self.stderr.lines().filter(|line| line.starts_with("skerry: ")).collect()
     }
 
-    /// Checks that it failed as a good program fails: exit code 1, one line that says why and holds each
-    /// of `words`, no panic, and nobody was told that it was ready.
+    /// Checks that it refused to start: exit code 1, one error line containing all `words`, no panic, no `Ready:`.
     #[track_caller]
     pub fn assert_refused(&self, words: &[&str]) {
         self.assert_failed(words);
@@ -577,7 +572,7 @@ impl Ended {
         }
     }
 
-    /// Checks that it ended as asked: exit code 0 and not a word of complaint.
+    /// Checks for exit code 0, with no error message and no panic.
     #[track_caller]
     pub fn assert_clean(&self) {
         assert!(self.status.success(), "{self:#?}");

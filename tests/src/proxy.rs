@@ -1,11 +1,11 @@
-//! Lines between processes that a test can cut: partitions without root and without a second machine.
+//! TCP proxies between processes: partitions without root and without a second machine.
 //!
 //! Every store advertises the address of a proxy of its own, and others, clients too, reach it only through that.
-//! For each connection the proxy finds out which store is at the other end: the system tells which process has the
-//! socket. So a test can cut single directions between single stores.
+//! For each connection the proxy looks up in `/proc` which store owns the other end, so a test can cut one direction
+//! between two stores.
 //!
-//! A cut holds back what is on its way, as a broken cable does with TCP above it: nothing is told to either side, and
-//! what was sent meanwhile arrives when the cut is mended, late and in order, unless one side has given up.
+//! A cut stalls traffic, like a broken cable under TCP: neither side is notified, and the data arrives late and in
+//! order when the cut is healed, unless one side has given up.
 //!
 //! What it does not do: it cuts no connections to the scheduler, and loses or reorders nothing by itself.
 
@@ -20,10 +20,10 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::runtime::{Builder, Runtime};
 use tokio::sync::watch;
 
-/// Bytes that are carried at once.
+/// The size of the copy buffer.
 const PIECE: usize = 64 << 10;
 
-/// Who is at an end of a line: a store by its place in the cluster, or anybody else.
+/// One end of a connection: a store's index, or `None` for any other process.
 pub type End = Option<usize>;
 
 /// The lines of a cluster. Dropping it ends them all.
@@ -48,8 +48,8 @@ impl Lines {
         }
     }
 
-    /// Opens a proxy for the next store, which keeps its data in `directory` and will listen at `store`. Answers
-    /// where the proxy listens.
+    /// Opens a proxy for the next store, which keeps its data in `directory` and will listen at `store`. Returns the
+    /// proxy's address.
     pub fn open(&self, directory: PathBuf, store: SocketAddr) -> SocketAddr {
         let mut number = 0;
         self.directories.send_modify(|directories| {
@@ -58,7 +58,7 @@ impl Lines {
         });
         let runtime = self.runtime.as_ref().expect("it is there until the end");
         let address = SocketAddr::from(([127, 0, 0, 1], crate::process::free_port()));
-        // Bound before anybody hears of it, and on the thread that will accept.
+        // Bind before the address is published.
         let listener = std::net::TcpListener::bind(address).expect("a free port");
         listener.set_nonblocking(true).expect("a socket can be switched");
         let (cuts, directories) = (self.cuts.subscribe(), self.directories.subscribe());
@@ -83,7 +83,7 @@ impl Lines {
         self.cuts.send_modify(|cuts| cuts.extend([(from, to)]));
     }
 
-    /// Mends everything.
+    /// Heals all cuts.
     pub fn mend(&self) {
         self.cuts.send_modify(BTreeSet::clear);
     }
@@ -106,7 +106,7 @@ async fn carry(
     cuts: &Cuts,
 ) -> io::Result<()> {
     let mut watched = cuts.clone();
-    // A cable that is cut lets no connection be made either.
+    // A cut also blocks new connections.
     until_mended(&mut watched, (from, to)).await;
     let outgoing = TcpStream::connect(store).await?;
     incoming.set_nodelay(true)?;
@@ -137,7 +137,7 @@ async fn one_way(
 }
 
 async fn until_mended(cuts: &mut Cuts, direction: (End, End)) {
-    // An error means that all lines end.
+    // An error means that the proxies are shutting down.
     let _ = cuts.wait_for(|cuts| !cuts.contains(&direction)).await;
 }
 
@@ -163,7 +163,7 @@ fn is_path(path: &Path, word: &[u8]) -> bool {
     path.as_os_str().as_encoded_bytes() == word
 }
 
-/// The number of the socket in the system's table of connections.
+/// Finds the socket's inode in `/proc/net/tcp`.
 fn inode_of(table: &str, from: SocketAddr, to: SocketAddr) -> Option<&str> {
     // Addresses are in hexadecimal; all are on this machine, so ports say enough.
     let ends_with = |field: &str, port: u16| field.ends_with(&format!(":{port:04X}"));
@@ -191,7 +191,7 @@ mod tests {
         let mine = fs::read_dir("/proc/self/fd").expect("open files").flatten();
         let links: Vec<PathBuf> = mine.filter_map(|it| fs::read_link(it.path()).ok()).collect();
         assert!(links.contains(&PathBuf::from(format!("socket:[{inode}]"))));
-        // Nobody was started with such a directory.
+        // No process was started with this directory.
         assert_eq!(owner(from, to, &[PathBuf::from("/no/such/directory")]), None);
     }
 }

@@ -20,11 +20,11 @@ fn python() -> Option<PathBuf> {
     })
 }
 
-/// The interpreter of a virtual environment that has the package, made when it is not there; or why it cannot be made.
+/// Returns the interpreter of a virtual environment with the package, creating the environment if necessary.
 pub fn with_client() -> Result<PathBuf, String> {
     let home = target_directory().join("python-client");
     let interpreter = home.join("bin").join("python");
-    // Written last: an environment whose making was interrupted is made again.
+    // Written last, so that an interrupted setup is redone.
     let complete = home.join(format!("complete-{PACKAGE}"));
     if complete.exists() {
         return Ok(interpreter);

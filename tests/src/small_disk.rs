@@ -8,13 +8,13 @@ use std::process::Command;
 /// Written at a time by [`SmallDisk::fill`].
 const PIECE: usize = 64 << 10;
 
-/// A mounted one, unmounted when dropped.
+/// A mounted tmpfs, unmounted when dropped.
 pub struct SmallDisk {
     path: PathBuf,
 }
 
 impl SmallDisk {
-    /// Mounts one at `path`, which is made, with a size such as `24m`; nothing where that is not allowed.
+    /// Creates `path` and mounts a disk of a size such as `24m` there. Returns `None` if mounting is not allowed.
     pub fn mount(path: PathBuf, size: &str) -> Option<SmallDisk> {
         std::fs::create_dir(&path).expect("a directory below the temporary one can be made");
         let options = format!("size={size}");
@@ -26,19 +26,18 @@ impl SmallDisk {
         mounted.then_some(SmallDisk { path })
     }
 
-    /// Where it is.
     pub fn path(&self) -> &Path {
         &self.path
     }
 
-    /// Gives it another size, with what is on it.
+    /// Resizes the disk, keeping its contents.
     pub fn resize(&self, size: &str) {
         let options = format!("remount,size={size}");
         let status = Command::new("mount").args(["-o", &options]).arg(&self.path).status();
         assert!(status.is_ok_and(|status| status.success()), "a mounted disk can be resized");
     }
 
-    /// Takes every byte that is left, as a log of somebody else would; answers the file that has them.
+    /// Fills all free space with one file, as another program's log might, and returns its path.
     pub fn fill(&self) -> PathBuf {
         let path = self.path.join("somebody-elses");
         let mut file = File::create(&path).expect("a file");

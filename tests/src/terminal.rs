@@ -1,7 +1,7 @@
-//! The binary in a terminal of its own: what it draws, and keys that are pressed.
+//! Runs the binary in a pseudo-terminal, to read its output and press keys.
 //!
 //! A pseudo-terminal has two ends: the process has one for its input and output, the test reads and writes the other.
-//! What comes out are the bytes that a terminal would interpret; tests look for words and control sequences in them.
+//! The output is the bytes that a terminal would interpret; tests look for text and control sequences in them.
 
 use std::fs::File;
 use std::io::{Read, Write};
@@ -18,16 +18,16 @@ use skerry_raftstore::time::spawn;
 use crate::process::binary;
 use crate::wait;
 
-/// What programs send that want the terminal for themselves.
+/// The sequence that enters the alternate screen.
 pub const ENTERS: &str = "\x1b[?1049h";
-/// What they send when they give it back.
+/// The sequence that leaves it.
 pub const LEAVES: &str = "\x1b[?1049l";
 
-/// See the module. Dropping it kills the process.
+/// Dropping it kills the process.
 pub struct Terminal {
     child: Child,
     keyboard: File,
-    /// The end of the process, held so that its settings can be looked at.
+    /// The process's end of the terminal, kept open to inspect its settings.
     line: OwnedFd,
     settings_before: Termios,
     shown: Arc<Mutex<String>>,
@@ -35,7 +35,7 @@ pub struct Terminal {
 }
 
 impl Terminal {
-    /// Runs the binary with these words in a terminal of this size, with this directory for temporary files.
+    /// Runs the binary with these arguments in a terminal of this size, with this directory for temporary files.
     pub fn run(words: &[&str], columns: u16, rows: u16, temporary: &std::path::Path) -> Terminal {
         let master = openpt(OpenptFlags::RDWR | OpenptFlags::NOCTTY).expect("a pseudo-terminal");
         grantpt(&master).expect("it is ours");
@@ -72,12 +72,12 @@ impl Terminal {
         Terminal { child, keyboard, line, settings_before, shown, reader: Some(reader) }
     }
 
-    /// Everything that came out so far.
+    /// The output so far.
     pub fn shown(&self) -> String {
         self.shown.lock().expect("no holder panics").clone()
     }
 
-    /// Waits until `words` have come out.
+    /// Waits until the output contains `words`.
     #[track_caller]
     pub fn until(&mut self, words: &str) {
         wait::until(words, || {
@@ -98,7 +98,7 @@ impl Terminal {
         kill_process(id, signal).expect("a child can be sent a signal");
     }
 
-    /// Waits until the process has ended; answers how, and all that came out. The terminal must be as it was.
+    /// Waits for the exit, checks that the terminal modes were restored, and returns the status and all output.
     #[track_caller]
     pub fn end(mut self) -> (ExitStatus, String) {
         let ended = || self.child.try_wait().expect("a child can be asked");
@@ -113,9 +113,9 @@ impl Terminal {
         (status, all)
     }
 
-    /// Closes our ends, so that the reader comes to its own.
+    /// Waits until no more output arrives, and returns it.
     fn settle(&mut self) -> String {
-        // What the process wrote last is read before the line is gone.
+        // Read the last output before the terminal is closed.
         wait::until("all was read", || {
             let before = self.shown().len();
             wait::let_pass(std::time::Duration::from_millis(50));
@@ -130,7 +130,7 @@ impl Drop for Terminal {
         // It may have ended by itself; then there is nothing to kill.
         let _ = self.child.kill();
         let _ = self.child.wait();
-        // The reader ends when the last end of the line is closed, which this value holds until after this.
+        // Do not join: the reader ends only when `self.line` is closed, which happens after this.
         drop(self.reader.take());
     }
 }

@@ -1,4 +1,4 @@
-//! The one place of all tests that looks at a clock and sleeps: polling with a deadline.
+//! The only place in the tests that reads a real clock or sleeps: polling with a deadline.
 //!
 //! Only tests that start processes, or stores with threads, come here. Everything else turns a `ManualClock` by
 //! hand. A wait names what it waits for, and its limit is many times what a slow machine needs: reaching it is a
@@ -8,10 +8,10 @@ use std::time::Duration;
 
 use skerry_raftstore::time::{Clock, SystemClock};
 
-/// How long anything a process does at once may take on a machine that is busy with other tests.
+/// The timeout for anything that a process should do promptly, allowing for a machine busy with other tests.
 pub const PATIENCE: Duration = Duration::from_secs(60);
 
-/// Between two looks. Short beside everything that is waited for, long beside the look itself.
+/// The polling interval: short compared with the waits, long compared with a probe.
 const PAUSE: Duration = Duration::from_millis(10);
 
 /// Asks `probe` until it answers, for at most `limit`; `None` when it never did.
@@ -29,13 +29,13 @@ pub fn poll<T>(limit: Duration, mut probe: impl FnMut() -> Option<T>) -> Option<
     }
 }
 
-/// Asks `probe` until it answers; panics with `what` when it has not within [`PATIENCE`].
+/// Polls `probe` until it returns `Some`. Panics, mentioning `what`, after [`PATIENCE`].
 #[track_caller]
 pub fn until<T>(what: &str, probe: impl FnMut() -> Option<T>) -> T {
     poll(PATIENCE, probe).unwrap_or_else(|| panic!("waited {PATIENCE:?} in vain until {what}"))
 }
 
-/// Like [`until`], for questions that are put over a connection.
+/// Like [`until`], for async probes.
 pub async fn until_async<T>(what: &str, mut probe: impl AsyncFnMut() -> Option<T>) -> T {
     let watch = Stopwatch::start();
     while watch.elapsed() < PATIENCE {
@@ -58,19 +58,17 @@ pub async fn let_pass_async(time: Duration) {
     tokio::time::sleep(time).await;
 }
 
-/// How long something took, on the clock that never goes back.
+/// Measures elapsed time on the monotonic clock.
 #[derive(Clone, Copy, Debug)]
 pub struct Stopwatch {
     started: Duration,
 }
 
 impl Stopwatch {
-    /// Starts measuring.
     pub fn start() -> Stopwatch {
         Stopwatch { started: SystemClock.monotonic() }
     }
 
-    /// The time since the start.
     pub fn elapsed(&self) -> Duration {
         SystemClock.monotonic() - self.started
     }

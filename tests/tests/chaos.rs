@@ -1,5 +1,5 @@
-//! Stores of a cluster of real processes are killed, frozen, parted and started again, again and again, while clients
-//! work: nothing acknowledged is lost, every history has an order, and writes go on soon.
+//! Store processes are repeatedly killed, frozen, partitioned and restarted while clients work: no acknowledged write
+//! is lost, every history is linearizable, and writes resume soon.
 //!
 //! `make test` runs this for half a minute; `make chaos` for ten, and keeps what it counted in `docs/results/`.
 
@@ -10,14 +10,13 @@ use skerry_tests::chaos::{Cluster, Ledger, Load};
 use skerry_tests::wait::{Stopwatch, let_pass_async, until_async};
 use skerry_tests::{number_from_environment, text_from_environment};
 
-/// How long it goes on when nobody says how long.
+/// The default duration.
 const SECONDS: u64 = 30;
-/// Clients at work.
 const CLIENTS: usize = 8;
 /// How soon after its leader has died a region must take writes again, at the default configuration.
 const PAUSE_MAX: Duration = Duration::from_secs(3);
 
-/// What is done to a cluster, one thing at a time.
+/// A fault. One is injected at a time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Mishap {
     /// `kill -9` of the store that leads.
@@ -26,7 +25,7 @@ enum Mishap {
     StoreKilled,
     /// `kill -9` of all of them at once.
     AllKilled,
-    /// The leader stands still for longer than its lease, and does not know.
+    /// The leader is suspended for longer than its lease.
     LeaderFrozen,
     /// `kill -9` of the scheduler.
     SchedulerKilled,
@@ -50,7 +49,7 @@ impl Mishap {
         Mishap::PairParted,
     ];
 
-    /// The one that comes after so many. In turn, so that a short run has them all.
+    /// Returns the fault with this sequence number. They rotate, so that a short run has them all.
     fn after(number: usize) -> Mishap {
         match number % 12 {
             1 => Mishap::LeaderCutOff,
@@ -66,7 +65,7 @@ impl Mishap {
     }
 }
 
-/// Does it, and undoes it after a while. Answers when it was done, by the clock of the load.
+/// Injects a fault and ends it after a while. Returns when it began, by the load's clock.
 async fn happen(cluster: &mut Cluster, load: &Load, mishap: Mishap, draw: u64) -> u64 {
     let stores = cluster.stores();
     let any = (draw >> 8) as usize % stores;
@@ -93,7 +92,7 @@ async fn happen(cluster: &mut Cluster, load: &Load, mishap: Mishap, draw: u64) -
     moment
 }
 
-/// Cuts what `mishap` says.
+/// Sets up the partition for `mishap`.
 fn cut_lines(cluster: &Cluster, leader: usize, mishap: Mishap, draw: u64) {
     let stores = cluster.stores();
     let one_side = (draw >> 40).is_multiple_of(2);
@@ -166,7 +165,7 @@ async fn killed_stores_lose_nothing_and_every_history_has_an_order() {
     assert!(pauses.last().is_none_or(|longest| *longest < PAUSE_MAX), "{pauses:?}");
 }
 
-/// What is cut is what the stores speak over: without it a leader is not followed, and another is elected.
+/// Checks that partitions really affect the stores' traffic: an isolated leader is replaced.
 async fn assert_succeeded(cluster: Cluster) {
     let mut ledger = Ledger::default();
     ledger.write(&cluster, 0..20, 100).await;

@@ -1,21 +1,20 @@
-//! Drills: something stays away, hangs or is slow, in a cluster of real processes with clients at work, and the rest
-//! goes on.
+//! Drills: one part of a cluster of real processes stays down, hangs or is slow, and the rest must keep serving.
 //!
-//! `make drills` runs them at full size and with the default settings; `make test` in a short form. Each prints what it
-//! has seen, in a line that begins with `drill:`.
+//! `make drills` runs them at full size and with the default settings; `make test` in a short form. Each prints its
+//! measurements in a line that begins with `drill:`.
 //!
-//! | what stays | accepted |
+//! | fault | accepted |
 //! | --- | --- |
-//! | the scheduler is dead, stores are started anew, lines break | raw clients that know their way pause at most 3 s |
+//! | the scheduler is dead, stores restart, connections break | raw clients with cached routes pause at most 3 s |
 //! | a store is away while a gibibyte is written | it has caught up after 20 s; p99 of others at most doubles |
-//! | a store is away until its disk would be full of what it lacks | the others keep to their budgets |
-//! | the leader's disk hangs for ever | writes go on within 5 s, and the process ends by itself |
-//! | one store's syncs take half a second, then four | after 10 s clients have 70 % of the rate before |
+//! | a store is away until its backlog would fill a disk | the others keep to their budgets |
+//! | the leader's disk hangs forever | writes resume within 5 s, and the process exits by itself |
+//! | one store's syncs take half a second, then four | after 10 s clients have 70 % of their previous rate |
 //! | all disks fill up | every write is answered, and writes go on after a quarter was deleted |
-//! | the scheduler's data is lost | another one goes on from what the stores know |
+//! | the scheduler's data is lost | a new one recovers from the stores |
 //! | rolling restarts, ten rounds | no failed write, 99.9 % under 200 ms, the longest 1 s |
 //!
-//! Times are checked at full size only: a machine that runs all other tests beside may be slower than any limit.
+//! Times are checked at full size only: a machine that also runs the other tests may be arbitrarily slow.
 
 use std::time::Duration;
 
@@ -30,12 +29,12 @@ mod drills {
     mod scheduler_lost;
 }
 
-/// Whether this is more than a look whether it works.
+/// Whether this is a full run rather than a smoke test.
 fn is_full_size() -> bool {
     text_from_environment("DRILLS").is_some()
 }
 
-/// Fails at full size if something took longer than accepted; says it in any case.
+/// Prints a duration, and at full size fails if it exceeds the limit.
 #[track_caller]
 fn accept(what: &str, took: Duration, accepted: Duration) {
     println!("drill: {what}: {took:.2?}, accepted {accepted:?}");

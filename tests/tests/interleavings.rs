@@ -1,15 +1,15 @@
-//! What threads share, in thousands of orders of their steps.
+//! Tests the state that threads share under thousands of interleavings.
 //!
-//! The locks, condition variables, atomics and threads here are those of the crate `shuttle`: it runs one thread at a
-//! time, and chooses before each of these steps which one goes on. Production's own files stand on them
-//! (`tests/build.rs` writes them so), each in its place in a module that is its crate otherwise.
+//! The locks, condition variables, atomics and threads here come from the crate `shuttle`: it runs one thread at a
+//! time, and picks the next before each of these operations. `tests/build.rs` rewrites production files to use them,
+//! and each is included in a module that otherwise re-exports its crate.
 //!
-//! A story starts two to four threads and says what must hold. It is told in the same orders every time: some that are
-//! chosen blindly, and some with few changes between threads, which is how most mistakes happen. A thread that waits
-//! for ever is found by itself. `docs/testing.md` says how to repeat an order that has failed.
+//! A test starts two to four threads and asserts an invariant. It runs under the same schedules every time: some
+//! random, and some with few context switches, which is enough to expose most bugs. Deadlocks are detected
+//! automatically. `docs/testing.md` explains how to replay a failed schedule.
 //!
-//! What is not found here: mistakes that need a weaker order of memory than `SeqCst`, which is the only one `shuttle`
-//! has, and those between two steps that are none for it, such as of a `DashMap`.
+//! What is not found here: bugs that need a memory ordering weaker than `SeqCst`, the only one `shuttle` models, and
+//! races between operations that it does not intercept, such as those of a `DashMap`.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -40,21 +40,21 @@ mod room;
 #[path = "interleavings/safe_points.rs"]
 mod safe_points;
 
-/// Orders of each of the two kinds in which a story is told when nobody says how many.
+/// The default number of schedules of each of the two kinds.
 const ORDERS: u64 = 2_000;
-/// Which ones: any number would do.
+/// Any seed would do.
 const SEED: u64 = 1;
-/// How many threads have to be interrupted, or let go first, at the right step for a mistake that few changes show.
+/// The bug depth for PCT scheduling: how many ordering constraints a bug may need.
 const DEPTH: usize = 3;
 
-/// One of production's files.
+/// Includes a rewritten production file.
 macro_rules! production {
     ($path:literal) => {
         include!(concat!(env!("OUT_DIR"), "/", $path));
     };
 }
 
-/// The crate, with some modules in the place of its own.
+/// The real crate, with some modules replaced.
 #[allow(dead_code, unreachable_pub, reason = "production uses and shows more of them")]
 mod raftstore {
     pub use skerry_raftstore::*;
@@ -72,7 +72,7 @@ mod raftstore {
     pub mod time {
         pub use skerry_raftstore::time::*;
 
-        /// A panic of any thread ends the story.
+        /// A panic in any thread fails the test.
         pub fn spawn<F, T>(_name: &str, body: F) -> shuttle::thread::JoinHandle<T>
         where
             F: FnOnce() -> T + Send + 'static,
@@ -129,10 +129,10 @@ mod kv {
     }
 }
 
-/// Tells a story in many orders, or in the one that `SCHEDULE` names.
+/// Runs a test under many schedules, or under the one that `SCHEDULE` names.
 fn in_any_order(story: impl Fn() + Send + Sync + 'static) {
     let mut config = Config::new();
-    // It warns of memory orders that it takes for stronger ones.
+    // Otherwise `shuttle` warns that it treats all memory orderings as `SeqCst`.
     config.silence_warnings = true;
     if let Some(schedule) = text_from_environment("SCHEDULE") {
         Runner::new(ReplayScheduler::new_from_encoded(&schedule), config).run(story);
@@ -146,7 +146,7 @@ fn in_any_order(story: impl Fn() + Send + Sync + 'static) {
     Runner::new(PctScheduler::new_from_seed(SEED, DEPTH, orders), config).run(move || story());
 }
 
-/// What this gives at once, if it does. It is given up afterwards, while others go on.
+/// Polls a future once and returns its output if it is ready. It is then dropped while other threads run.
 fn impatiently<F: Future>(wait: F) -> Option<F::Output> {
     let mut wait = pin!(wait);
     let polled = wait.as_mut().poll(&mut Context::from_waker(Waker::noop()));

@@ -3,10 +3,9 @@
 //! Project 1 is the raw service over standalone storage. Each of its tests runs on the memory engine and on
 //! RocksDB, through the gRPC service as a client calls it, with values written and read beneath the service
 //! where the course's test does so. Projects 2A, 3A and half of 2C are the raft crate, in the modules below; where
-//! our stores run it otherwise than the course, a second test beside says what holds there. Projects 2B, 2C and 3B
-//! are stores in the simulator, driven by scripts (`tests/src/lab/mod.rs`); 3C is the scheduler's cluster, alone.
-//! Project 4 is the commands of transactions, on an engine in memory (`txn`); `kv` is what the course tests without a
-//! number.
+//! our stores configure it differently, a second test covers their behaviour. Projects 2B, 2C and 3B are stores in the
+//! simulator, driven by scripts (`tests/src/lab/mod.rs`); 3C is the scheduler's `Cluster` alone. Project 4 is the
+//! transaction commands, on an in-memory engine (`txn`); `kv` has the course's unnumbered tests.
 //!
 //! `lab-tests.tsv` maps the names; [`LANDED`] says which projects are due.
 
@@ -98,7 +97,7 @@ impl Timestamps for NoScheduler {
     }
 }
 
-/// A service over standalone storage with its fixed regions, and what lies beneath it.
+/// A service over standalone storage with fixed regions, and its engine.
 struct Lab {
     engine: Arc<dyn Engine>,
     storage: Arc<LocalStorage>,
@@ -133,7 +132,7 @@ impl Lab {
         Lab { engine, storage, service, context }
     }
 
-    /// Writes a pair beneath the service.
+    /// Writes a pair directly to the engine.
     fn set(&self, key: &[u8], value: &[u8]) {
         let stored = StoredValue::new(Bytes::copy_from_slice(value), 0, 0).encode();
         let mut batch = WriteBatch::new();
@@ -141,7 +140,7 @@ impl Lab {
         self.engine.write(batch, Durability::Synced).expect("an engine writes");
     }
 
-    /// Reads a pair beneath the service.
+    /// Reads a pair directly from the engine.
     fn read(&self, key: &[u8]) -> Option<Bytes> {
         let stored = self.engine.get(ColumnFamily::Raw, &keys::data_key(key));
         let stored = stored.expect("an engine reads")?;
@@ -195,7 +194,7 @@ impl Lab {
     }
 }
 
-/// Tells the story once on each engine.
+/// Runs a test once on each engine.
 async fn on_every_engine(story: impl AsyncFn(&Lab)) {
     let directory = tempfile::tempdir().expect("a temporary directory can be made");
     let rocks = RocksEngine::open(directory.path(), &RocksConfig::default(), None);
@@ -240,8 +239,8 @@ async fn test_raw_put_1() {
     .await;
 }
 
-/// One key has a value in each of two column families, and neither sees the other. What raw clients call
-/// `write` is a map of its own: the family that the engine calls so belongs to transactions.
+/// One key has independent values in two column families. The family that raw clients call `write` is separate from the
+/// engine's `write` family, which belongs to transactions.
 #[tokio::test]
 async fn test_raw_get_after_raw_put_1() {
     on_every_engine(async |lab| {
@@ -274,7 +273,7 @@ async fn test_raw_delete_1() {
         lab.set(&[99], &[42]);
         lab.raw_delete(&[99]).await;
         assert_eq!(lab.read(&[99]), None);
-        // Again, on what is not there any more.
+        // Deleting a missing key also succeeds.
         lab.raw_delete(&[99]).await;
     })
     .await;
@@ -367,7 +366,7 @@ async fn test_engine_util() {
         assert_eq!(get(ColumnFamily::Default, "e"), None);
         assert_eq!(get(ColumnFamily::Lock, "b"), None, "of another family");
 
-        // A seek into a gap finds the next of the same family, and none behind its last.
+        // A seek into a gap finds the next key of the same family, and nothing after the last.
         let view = engine.view();
         let range = KeyRange::default();
         let mut cursor = view.cursor(ColumnFamily::Write, &range).expect("a view has cursors");
@@ -412,7 +411,7 @@ fn due() -> BTreeSet<&'static str> {
     due.map(|row| row[2]).collect()
 }
 
-/// What this test binary prints when it is run with these arguments.
+/// Runs this test binary with these arguments and returns its output.
 fn runner(arguments: &[&str]) -> String {
     let this = std::env::current_exe().expect("a running test knows its own path");
     let run = Command::new(this).args(arguments).output().expect("a test binary runs");
@@ -435,13 +434,13 @@ fn every_lab_is_named_as_in_the_table() {
     assert!(strangers.is_empty(), "named like a lab but not in the table: {strangers:?}");
 }
 
-/// Runs the labs once more, in a process of their own, and reads what the runner says of each: a lab that is due
-/// must have run and passed. What is missing or ignored shows as much as what fails.
+/// Runs the labs again in a child process, and checks in its output that every due lab has passed. This catches missing
+/// and ignored labs as well as failing ones.
 #[test]
 fn every_lab_of_a_landed_project_has_run_and_passed() {
     let due = due();
     assert!(due.len() >= 217, "the table of labs was not understood: {due:?}");
-    // The runner of the inner process leaves out the tests that begin one, and what has no name in the table.
+    // Skip the tests that spawn a child themselves, and those that are not in the table.
     let said = runner(&["test_", "--skip", "every_lab"]);
     let lines = said.lines().filter_map(|line| line.strip_prefix("test "));
     let verdicts: BTreeMap<&str, &str> = lines

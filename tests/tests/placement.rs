@@ -1,8 +1,7 @@
-//! The scheduler places replicas of a real cluster, four stores and itself, each a process, while clients write from
-//! start to end: a store is killed, comes back, loses its disk; a store that is new is filled; one is emptied; the
-//! scheduler itself is killed again and again.
+//! Replica placement in a real cluster of a scheduler and four stores, under continuous writes: a store is killed,
+//! comes back, loses its disk; a new store is filled; one is drained; the scheduler itself is killed repeatedly.
 //!
-//! `make test` runs small clusters, `make placement` large ones: `PLACEMENT=full` sets the sizes. What is measured is
+//! `make test` runs small clusters, `make placement` large ones: `PLACEMENT=full` sets the sizes. Measurements are
 //! printed in lines that begin with `placement:`.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -32,28 +31,28 @@ use skerry_tests::{client, text_from_environment};
 /// Stores of every cluster here; regions have a replica on three of them.
 const STORES: usize = 4;
 const REPLICAS: usize = 3;
-/// Nothing is under way for so long, and then it counts as quiet.
+/// The cluster counts as quiet after this long without operators.
 const QUIET: Duration = Duration::from_secs(2);
-/// Replicas must be made anew, and a new store filled, in this time.
+/// Lost replicas must be replaced, and a new store filled, in this time.
 const LIMIT: Duration = Duration::from_secs(60);
-/// Between two looks at all regions: a list of a thousand costs something, and the machine has other things to do.
+/// The polling interval. Listing a thousand regions is costly on a busy machine.
 const LOOK_INTERVAL: Duration = Duration::from_millis(200);
-/// Changes of a region's epoch by one move: a learner comes, two change places, the change ends for both, one goes.
+/// Epoch changes per move: one to add the learner, two each to enter and leave the joint state, one to remove.
 const CHANGES_PER_MOVE: u64 = 6;
 
 /// Writers that leave the machine some air.
 const STEADY: Habit =
     Habit { clients: 8, keys: 200, value_size: 256, pause: Duration::from_millis(5) };
 
-/// How large it all is.
+/// The scale of the tests.
 #[derive(Clone, Copy)]
 struct Size {
     /// Of the clusters whose stores die or leave.
     regions: usize,
-    /// Of the cluster that is made even, each with so many bytes.
+    /// Of the cluster that is rebalanced, each of `region_bytes`.
     regions_to_spread: usize,
     region_bytes: usize,
-    /// Silence after which a store is given up.
+    /// Silence after which a store counts as down.
     down_ms: u64,
     /// How long rates are measured, and how long nothing must move at the end.
     measured: Duration,
@@ -98,7 +97,7 @@ impl Size {
     }
 }
 
-/// Four stores with so many regions, evenly spread.
+/// Starts four stores with `regions` evenly spread regions.
 async fn spread_cluster(size: Size, regions: usize) -> Cluster {
     let cluster = Cluster::start_configured(STORES, &size.configuration()).await;
     cut(cluster.scheduler(), regions);
@@ -111,7 +110,7 @@ async fn spread_cluster(size: Size, regions: usize) -> Cluster {
     cluster
 }
 
-/// The stores that speak.
+/// Returns the stores that are up.
 fn all_up(cluster: &Cluster) -> Vec<u64> {
     let listed = get(cluster.scheduler(), "/stores");
     let stores = listed["stores"].as_array().into_iter().flatten();
@@ -124,7 +123,7 @@ fn state_of(cluster: &Cluster, store: u64) -> String {
     found["store"]["state_name"].as_str().unwrap_or_default().to_string()
 }
 
-/// Where replicas stand a moment later.
+/// Waits one interval and returns the placement.
 async fn next_look(cluster: &Cluster) -> Placement {
     let_pass_async(LOOK_INTERVAL).await;
     Placement::of(cluster.scheduler())
@@ -148,7 +147,7 @@ async fn until_quiet(cluster: &Cluster, holds: impl Fn(&Placement) -> bool) -> P
     }
 }
 
-/// Says what was measured, for the results.
+/// Prints a measurement.
 fn tell(sentence: &str) {
     println!("placement: {sentence}");
 }
@@ -170,7 +169,7 @@ fn assert_nothing_lost(what: &str, outcome: &Outcome) {
 
 // ---- A store dies -----------------------------------------------------------------------------------
 
-/// Waits until all replicas stand on other stores than `dead`; answers how long it took.
+/// Waits until no replica is left on `dead`, and returns how long that took.
 async fn until_healed(cluster: &Cluster, dead: u64) -> Duration {
     let watch = Stopwatch::start();
     until_async("every region has its replicas on stores that live", async || {
@@ -182,7 +181,7 @@ async fn until_healed(cluster: &Cluster, dead: u64) -> Duration {
     watch.elapsed()
 }
 
-/// The replicas that a store has, by its own word: region and peer.
+/// Returns the replicas that a store itself lists, as (region, peer).
 fn replicas_by_itself(cluster: &Cluster, number: usize) -> BTreeSet<(u64, u64)> {
     let (status, body) = client::http(cluster.launch(number).addresses().status, "GET", "/status");
     assert_eq!(status, 200, "{body}");
@@ -258,7 +257,7 @@ async fn replicas_of_a_dead_store_are_made_anew() {
 
 // ---- A store is empty -------------------------------------------------------------------------------
 
-/// Puts so many bytes into each of so many equal parts of the keys.
+/// Writes `bytes` into each of `parts` equal key ranges.
 async fn fill(cluster: &Cluster, parts: usize, bytes: usize) {
     const PAIR: usize = 8 << 10;
     const CLIENTS: usize = 8;
@@ -286,7 +285,7 @@ fn moves_needed(placement: &Placement, stores: &[u64]) -> usize {
     held.values().map(|count| count.saturating_sub(share)).sum()
 }
 
-/// Operators that have ended, by what they were begun for and how they ended, with how many there were.
+/// Counts finished operators by purpose and outcome.
 fn what_was_done(cluster: &Cluster) -> BTreeMap<String, usize> {
     let ended = get(cluster.scheduler(), "/operators/records?object=true");
     let mut counts = BTreeMap::new();
@@ -362,7 +361,7 @@ async fn an_empty_store_is_filled_with_few_moves_and_then_nothing_moves() {
 
 // ---- A store leaves ---------------------------------------------------------------------------------
 
-/// What lies in a store's directory: the regions that are no tombstones, and whether there is any pair.
+/// Opens a store's data, and returns its regions other than tombstones and whether it has any pair.
 fn found_on_disk(cluster: &Cluster, number: usize) -> (Vec<u64>, bool) {
     let path = cluster.directory(number).join("data");
     let engine = RocksEngine::open(&path, &RocksConfig::small(), None).expect("it was stopped");
@@ -384,7 +383,7 @@ fn found_on_disk(cluster: &Cluster, number: usize) -> (Vec<u64>, bool) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_store_that_is_to_leave_gets_empty() {
     let size = Size::wanted();
-    // So that each of four stores has so many.
+    // So that each of the four stores has `size.regions` replicas.
     let mut cluster = spread_cluster(size, size.regions * STORES / REPLICAS).await;
     let scheduler = cluster.scheduler();
     let writers = Writers::start(scheduler, STEADY, 3);
@@ -416,7 +415,7 @@ async fn a_store_that_is_to_leave_gets_empty() {
 
 // ---- The scheduler dies -----------------------------------------------------------------------------
 
-/// Takes timestamps as fast as they come until told to stop. Answers how many there were, and the highest.
+/// Fetches timestamps in a loop until stopped. Returns their number and the highest.
 async fn take_timestamps(address: SocketAddr, is_over: Arc<AtomicBool>) -> (u64, Ts) {
     const BATCH: u32 = 100;
     let mut scheduler = client::scheduler(address);
@@ -446,7 +445,7 @@ async fn take_timestamps(address: SocketAddr, is_over: Arc<AtomicBool>) -> (u64,
     (count, highest)
 }
 
-/// No region may have fewer voters than it should, in either of the configurations between which it stands.
+/// No region may have too few voters, in either half of a joint configuration.
 fn assert_no_voter_missing(placement: &Placement) {
     for region in &placement.regions {
         let (now, then) = region.voters;

@@ -2,10 +2,10 @@
 //!
 //! `make sim SEEDS=500` runs that many, from 1 on; `SEED=7 make sim` replays one. Without either, as in `make
 //! test`, fifty run. As many again, or fifteen, are governed by the scheduler (`GOVERNED=1 SEED=7 make sim`
-//! replays one), and as many again, or forty, have clients of transactions (`TRANSACTIONS=1 SEED=7 make sim`). What a
-//! run is, and what it checks, stands in `tests/src/sim/mod.rs`.
+//! replays one), and as many again, or forty, have transactional clients (`TRANSACTIONS=1 SEED=7 make sim`).
+//! `tests/src/sim/mod.rs` describes a run and its checks.
 //!
-//! `FIRST_SEED=251` leaves out those before it: to go on after a failure, or to share seeds between cores.
+//! `FIRST_SEED=251` skips earlier seeds: to continue after a failure, or to divide seeds between cores.
 
 use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -18,13 +18,13 @@ use skerry_tests::sim::trace::SECOND;
 use skerry_tests::sim::{self, Settings, Summary, lasting};
 use skerry_tests::{number_from_environment, text_from_environment};
 
-/// Seeds that run when nobody says how many.
+/// The default number of seeds.
 const SEEDS: u64 = 50;
 
 /// Operations that must be acknowledged in each.
 const OPERATIONS: usize = 1_000;
 
-/// What must happen in them.
+/// Events that must occur across the seeds.
 const EVENTS: [&str; 42] = [
     "split",
     "conf change",
@@ -74,7 +74,7 @@ fn first_seed() -> u64 {
     number_from_environment("FIRST_SEED").unwrap_or(1)
 }
 
-/// Runs a seed; whatever goes wrong, says how to see it again.
+/// Runs a seed. On any failure, prints how to replay it.
 fn run(settings: Settings) -> Summary {
     let seed = settings.seed;
     let kind = match settings {
@@ -92,7 +92,7 @@ fn run(settings: Settings) -> Summary {
     panic!("{failure}\nto replay it with its story: {kind}SEED={seed} make sim");
 }
 
-/// What one seed must have done to count.
+/// Checks that a run did enough to be meaningful.
 fn check_enough(summary: &Summary, operations: usize) {
     let Summary { seed, simulated, faults, checked, .. } = summary;
     assert!(*simulated >= 60 * SECOND, "seed {seed} took {simulated} microseconds");
@@ -141,13 +141,13 @@ fn seeds_hold() {
     assert!(!is_enough || missing.is_empty(), "in {seeds} seeds never happened: {missing:?}");
 }
 
-/// Governed seeds that run when nobody says how many.
+/// The default number of governed seeds.
 const GOVERNED_SEEDS: u64 = 15;
 
 /// Operations that must be acknowledged in each: stores are away for longer than in others.
 const GOVERNED_OPERATIONS: usize = 300;
 
-/// What must happen in governed seeds.
+/// Events that must occur across the governed seeds.
 const GOVERNED_EVENTS: [&str; 11] = [
     "fault: scheduler crash",
     "fault: store loss",
@@ -189,18 +189,18 @@ fn governed_seeds_hold() {
     assert_eq!((first.trace, first.counts), (second.trace, second.counts));
 }
 
-/// Seeds with transactions that run when nobody says how many.
+/// The default number of seeds with transactions.
 const TRANSACTIONAL_SEEDS: u64 = 40;
 
-/// Seeds that found a bug, and always run. 439: a snapshot for a replica in whose place a split had just put another.
+/// Seeds that found a bug, and always run. 439: a snapshot for a replica that a split had just replaced.
 const KEPT_SEEDS: [u64; 1] = [439];
 
-/// Transactions that must be committed in each, and faults that must come. Most commit a hundred and more; one in some
-/// hundreds has little luck with all of its leaders.
+/// The minimum commits and faults per seed. Most commit over a hundred; one in a few hundred is unlucky with all of its
+/// leaders.
 const COMMITS: usize = 25;
 const TRANSACTIONAL_FAULTS: u64 = 10;
 
-/// What must happen in seeds with transactions.
+/// Events that must occur across the seeds with transactions.
 const TRANSACTIONAL_EVENTS: [&str; 36] = [
     "txn: flushed again",
     "txn: met a lock of several holders",
@@ -240,7 +240,7 @@ const TRANSACTIONAL_EVENTS: [&str; 36] = [
     "split",
 ];
 
-/// The run that `TRANSACTIONS=1 make sim` makes of a seed.
+/// The settings that `TRANSACTIONS=1 make sim` uses.
 fn transactional(seed: u64) -> Settings {
     Settings { transactions: true, dangerous: 45 * SECOND, ..Settings::of_seed(seed) }
 }
@@ -282,10 +282,10 @@ fn transactional_seeds_hold() {
     assert_eq!((first.trace, first.counts), (second.trace, second.counts));
 }
 
-/// Seeds with a lasting fault that run when nobody says how many.
+/// The default number of seeds with a lasting fault.
 const LASTING_SEEDS: u64 = 12;
 
-/// What must happen in them, and operations that must be acknowledged in each.
+/// Events that must occur across them, and operations that must be acknowledged in each.
 const LASTING_EVENTS: [&str; 5] = [
     "lasting: store away",
     "lasting: disk hangs",
@@ -295,12 +295,12 @@ const LASTING_EVENTS: [&str; 5] = [
 ];
 const LASTING_OPERATIONS: usize = 1_000;
 
-/// The run that `LASTING=1 make sim` makes of a seed.
+/// The settings that `LASTING=1 make sim` uses.
 fn long(seed: u64) -> Settings {
     Settings { lasting: true, dangerous: lasting::dangerous(seed), ..Settings::of_seed(seed) }
 }
 
-/// One thing goes wrong and stays wrong; whoever is not touched by it is served, and nothing grows without end.
+/// During one long fault, unaffected requests are served and nothing grows without bound.
 #[test]
 fn lasting_seeds_hold() {
     if number_from_environment("SEED").is_some() {
@@ -326,7 +326,7 @@ fn lasting_seeds_hold() {
     assert!(!is_enough || missing.is_empty(), "in {seeds} seeds never happened: {missing:?}");
 }
 
-/// Seeds in which a planted bug must be found, if nobody says how many (`make planted SEEDS=200`).
+/// The default number of seeds within which a planted bug must be found (`make planted SEEDS=200`).
 const SEEDS_FOR_A_BUG: u64 = 200;
 
 /// A bug that can be planted.
@@ -334,7 +334,7 @@ const SEEDS_FOR_A_BUG: u64 = 200;
 enum Bug {
     /// In a store: raft seeds find it.
     Store(Planted),
-    /// In a store: seeds in which something is wrong for long find it.
+    /// In a store: seeds with a lasting fault find it.
     StoreForLong(Planted),
     /// In the scheduler: governed seeds find it.
     Scheduler(BugAbove),
@@ -374,7 +374,7 @@ impl Bug {
     }
 }
 
-/// The seed in which a planted bug was found first, and by what.
+/// Returns the first seed that finds a planted bug, and the failure.
 fn first_seed_that_finds(bug: Bug, seeds: impl Iterator<Item = u64>) -> Option<(u64, String)> {
     for seed in seeds {
         let settings = bug.settings(seed);
@@ -390,7 +390,7 @@ fn first_seed_that_finds(bug: Bug, seeds: impl Iterator<Item = u64>) -> Option<(
     None
 }
 
-/// Plants each bug of a kind, or the one that is named, in run after run, and wants it to be found.
+/// Checks that the simulator finds each bug of a kind, or the one that `PLANTED` names.
 fn find_all(is_of_kind: impl Fn(Bug) -> bool) {
     let seeds = number_from_environment("PLANTED_SEEDS").unwrap_or(SEEDS_FOR_A_BUG);
     let named = text_from_environment("PLANTED");

@@ -1,12 +1,12 @@
-//! Clients that were not written here, in a storm: the crate `tikv-client` works on regions that are being cut, while
-//! every second a leader is moved and every ten seconds a store is killed.
+//! A third-party client in a *storm* of faults: the crate `tikv-client` works on regions that keep splitting, while a
+//! leader is moved every second and a store is killed every ten.
 //!
-//! A client may be told that a call failed, or nothing; then it goes on. What must hold whatever it was told:
+//! A call may fail or time out, and the client then carries on. Regardless of such errors:
 //!
 //! * money is moved, not made: every snapshot of all accounts has the same sum;
-//! * a large transaction is there as a whole or not at all, upwards and downwards alike;
+//! * a large transaction is visible entirely or not at all, in forward and reverse scans;
 //! * a counter counts every step that was acknowledged, and at most those that may have happened;
-//! * a raw pair is what was put last, or what may have been put after it.
+//! * a raw key holds the last acknowledged put, or one of unknown outcome.
 //!
 //! `make soak` runs ten rounds of it, and keeps what it counted in `docs/results/`; `make test` does not.
 
@@ -23,24 +23,24 @@ use skerry_tests::wait::{Stopwatch, let_pass_async};
 #[path = "soak/stories.rs"]
 mod stories;
 
-/// How many rounds, and for how long each, when nobody says.
+/// The default number of rounds, and the length of each.
 const ROUNDS: u64 = 1;
 const SECONDS: u64 = 15;
 /// Between two moves of a leader.
 const SHUFFLE: Duration = Duration::from_secs(1);
-/// A store is killed after so many moves.
+/// A store is killed after this many moves.
 const SHUFFLES_A_KILL: u64 = 10;
 /// How long it stays dead, in moves.
 const SHUFFLES_DEAD: u64 = 2;
 
-/// What is done to a cluster.
+/// Counts of injected faults.
 #[derive(Default)]
 struct Mishaps {
     leaders_moved: u64,
     stores_killed: u64,
 }
 
-/// Asks for another leader of some region; a scheduler that thinks otherwise may refuse.
+/// Requests a leader transfer for a random region. The scheduler may refuse.
 async fn shuffle(cluster: &Cluster, draw: u64) -> Option<()> {
     let regions = cluster.regions().await.ok()?;
     let region = regions.get(draw as usize % regions.len().max(1))?;
@@ -62,7 +62,7 @@ async fn shuffle(cluster: &Cluster, draw: u64) -> Option<()> {
     (asked.await.ok()? == 200).then_some(())
 }
 
-/// Lets the storm blow for a while.
+/// Injects faults for a while.
 async fn storm(cluster: &mut Cluster, time: Duration, draw: &mut u64, mishaps: &mut Mishaps) {
     let watch = Stopwatch::start();
     let (mut moves, mut dead) = (0, None);
@@ -91,8 +91,8 @@ async fn storm(cluster: &mut Cluster, time: Duration, draw: &mut u64, mishaps: &
 }
 
 /// Regions as small as in the tests of that crate. Old locks are resolved by the stores after some seconds: this client
-/// does not get over the second lock of a transaction whose first was never written (tikv/client-rust#543), nor over an
-/// expired one of an async commit (tikv/client-rust#528), and a killed store leaves such locks.
+/// cannot get past a secondary lock whose primary was never written (tikv/client-rust#543), or an expired lock of an
+/// async commit (tikv/client-rust#528), and a killed store leaves such locks.
 const CONFIGURATION: &str = "[raftstore]\nregion-keys-max = 10\nsplit-keys = 7\nsplit-check-size = \"1B\"\n\
                              [scheduler]\ngc-life-time-ms = 10000\ngc-interval-ms = 5000\n";
 

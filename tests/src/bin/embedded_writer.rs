@@ -1,5 +1,5 @@
-//! The process that `tests/embedded.rs` kills: it opens a database through the library and writes numbered pairs, each
-//! said on stdout when it is acknowledged.
+//! The process that `tests/processes/embedded.rs` kills: it opens a database through the library, writes numbered
+//! pairs, and prints each number once it is acknowledged.
 //!
 //! `embedded_writer DIRECTORY FIRST` writes, for every number from FIRST on, one raw pair, and in one transaction
 //! a pair in each of two regions.
@@ -19,7 +19,7 @@ fn main() -> Result<(), Error> {
         db.put(format!("raw/{number}"), number.to_string())?;
         db.transaction(|txn| {
             txn.put(format!("low/{number}"), number.to_string())?;
-            // The second region begins behind eight bytes of 0xFF.
+            // The second region begins after eight bytes of 0xFF.
             txn.put([&[0xFF; 9][..], number.to_string().as_bytes()].concat(), number.to_string())
         })?;
         println!("{number}");

@@ -1,10 +1,9 @@
-//! The process whose power `tests/power_loss.rs` cuts: it writes numbered records to one engine and says
-//! on stdout, a line each, what it found and what it has acknowledged.
+//! The process whose power `tests/processes/power_loss.rs` cuts: it writes numbered records to one engine, and prints
+//! the last record it found at startup and each one it has acknowledged.
 //!
 //! `power_loss_writer ENGINE DIRECTORY WRITES [--without-sync]`, where ENGINE is `data`, `raft-engine`,
 //! `rocks-log`, `moving-log` (the engine changes at every start) or `files`. Each of a few threads checks
-//! all it wrote in earlier lives, then writes on behind it. What it writes can be checked without knowing
-//! the past:
+//! its records from earlier runs, then appends more. The records can be checked without knowing the past:
 //!
 //! * **no hole**: records of a thread are numbered, so a lost one with a present successor shows;
 //! * **no half**: each batch writes the same number in several places, which must agree;
@@ -59,8 +58,8 @@ fn the_other(kind: LogKind) -> LogKind {
     if kind == LogKind::RaftEngine { LogKind::Rocksdb } else { LogKind::RaftEngine }
 }
 
-/// Files so small that a few hundred records fill several. Not where nothing is to be synced: an engine
-/// syncs a file that is full.
+/// Uses files so small that a few hundred records fill several, except in runs without syncs: an engine syncs a file
+/// that is full.
 fn rocks(durability: Durability) -> RocksConfig {
     match durability {
         Durability::Synced => {
@@ -84,10 +83,9 @@ fn raft_engine(durability: Durability) -> RaftEngineConfig {
 
 /// Numbered records of several threads.
 trait Records: Sync {
-    /// Checks all records of a thread; answers the number of the last.
+    /// Checks all records of a thread and returns the number of the last.
     fn check(&self, thread: u64) -> u64;
 
-    /// Writes one record.
     fn write(&self, thread: u64, number: u64, durability: Durability);
 }
 
@@ -109,7 +107,7 @@ fn write_records(records: &dyn Records, writes: u64, durability: Durability) {
     });
 }
 
-/// The content of a record: of changing length, and nothing that compresses.
+/// The content of a record: incompressible, and of varying length.
 fn content(thread: u64, number: u64) -> Bytes {
     let mut mixed = splitmix64(thread << 32 | number);
     let length = 20 + mixed % 1_000;
@@ -191,7 +189,7 @@ struct LogRecords {
 }
 
 impl LogRecords {
-    /// Opens the log in the engine that `kind` wants, given where it is.
+    /// Opens the log. `kind` maps the directory's current log engine to the one to use.
     fn open(path: &Path, durability: Durability, kind: fn(LogKind) -> LogKind) -> LogRecords {
         let mut config = raft_engine(durability);
         let directory = DataDirectory::open(path, Purpose::replicated_store(&config));
@@ -244,12 +242,12 @@ impl Records for LogRecords {
     }
 }
 
-/// Once a directory is known to a cluster, a missing engine is an error: so lost names show.
+/// Once a directory has an identity, a missing engine is an error, so lost directory entries are noticed.
 fn identity() -> Identity {
     Identity { cluster_id: Some(7), store_id: Some(1), api_version: Some(1) }
 }
 
-/// A little of everything that the library under test has to see, then waits for its death.
+/// Performs each kind of file operation that the shim has to see, then waits to be killed.
 fn change_files(root: &Path) {
     use std::fs::{self, File};
     use std::io::Write;

@@ -1,6 +1,6 @@
-//! A client that finds the leader by itself, tries once, and says exactly what it knows of the outcome.
+//! A client that finds the leader, tries once, and reports whether the request was done, refused or is in doubt.
 //!
-//! Every write is sent as one that must not come between the two halves of a compare-and-set (`for_cas`).
+//! Every write sets `for_cas`, so that it cannot come between the two halves of a compare-and-set.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -20,17 +20,17 @@ use crate::client;
 /// How long one attempt may take.
 const ATTEMPT: Duration = Duration::from_secs(2);
 
-/// See the module. Of an API V1 cluster.
+/// For API V1 clusters.
 pub struct RoutingClient {
     scheduler: PdClient<Channel>,
-    /// 0 until the scheduler has told.
+    /// 0 until fetched from the scheduler.
     cluster_id: u64,
     stores: BTreeMap<u64, TikvClient<Channel>>,
     /// Where the last attempt went; forgotten when it failed.
     route: Option<(TikvClient<Channel>, kvrpcpb::Context)>,
 }
 
-/// What came of an attempt that has no answer.
+/// The outcome of a failed attempt.
 pub(super) enum Failed {
     /// Nothing was done.
     Refused,
@@ -158,7 +158,7 @@ fn check(region_error: Option<errorpb::Error>, error: &str) -> Result<(), Failed
     }
 }
 
-/// A connection that was refused has carried nothing; every other failure may have come after the deed.
+/// A refused connection sent nothing; any other failure may have come after the request was executed.
 fn judge(status: Status) -> Failed {
     let mut source = std::error::Error::source(&status);
     while let Some(error) = source {

@@ -24,13 +24,13 @@ use crate::wait;
 struct Member {
     launch: Launch,
     process: Option<Process>,
-    /// Where others are told that it is.
+    /// The address that others connect to.
     advertised: SocketAddr,
 }
 
-/// What lies between the stores.
+/// How the stores are connected.
 enum Between {
-    /// Nothing that could be cut.
+    /// Directly, so they cannot be partitioned.
     Nothing,
     /// A proxy in front of each.
     Proxies(Lines),
@@ -43,7 +43,7 @@ fn name_of(number: usize) -> String {
     format!("store-{}", number + 1)
 }
 
-/// A store that is to be started in a namespace of its own, and where it will be.
+/// Moves a store's launch into a new namespace. Also returns the store's address there.
 fn in_network(launch: Launch, network: &Network) -> (Launch, SocketAddr) {
     let (namespace, host) = network.join().expect("the bridge could be made");
     let at = |address: SocketAddr| SocketAddr::new(host, address.port());
@@ -57,17 +57,16 @@ fn in_network(launch: Launch, network: &Network) -> (Launch, SocketAddr) {
     (launch, store)
 }
 
-/// See the module above. Dropping it kills everything.
+/// Dropping it kills all processes.
 pub struct Cluster {
     scheduler: Member,
     stores: Vec<Member>,
-    /// Of every store.
+    /// Passed to every store.
     flags: Vec<(String, String)>,
-    /// What can be cut between the stores.
     between: Between,
-    /// Whom the stores take for the scheduler, if that is not the scheduler.
+    /// If set, the stores talk to it instead of the scheduler.
     director: Option<Director>,
-    /// Those of the stores, of a cluster that was started with such.
+    /// The stores' slow disks, if the cluster was started with them.
     disks: Vec<SlowDisk>,
     /// Last, because the processes write into it.
     ground: Ground,
@@ -90,18 +89,18 @@ impl Cluster {
         Cluster::begin(count, flags, Between::Proxies(Lines::new()), "", false).await
     }
 
-    /// The same in a network of namespaces, whose routes can be cut; or why there can be none on this machine.
+    /// The same with network namespaces, for partitions. Fails if this machine does not allow them.
     pub async fn start_in_network(count: usize, flags: &[(&str, &str)]) -> Result<Cluster, String> {
         let network = Between::Network(Network::new()?);
         Ok(Cluster::begin(count, flags, network, "", false).await)
     }
 
-    /// The same with a director, who may tell the stores what to do.
+    /// The same with a [`Director`] that places replicas.
     pub async fn start_with_director(count: usize, flags: &[(&str, &str)]) -> Cluster {
         Cluster::begin(count, flags, Between::Nothing, "", true).await
     }
 
-    /// The same on disks whose syncs take as long as the test says; nothing where there can be none.
+    /// The same on [`SlowDisk`]s. Returns `None` if this machine does not support them.
     pub async fn start_on_slow_disks(count: usize, configuration: &str) -> Option<Cluster> {
         let ground = Ground::new();
         let disk = |number: usize| SlowDisk::new(ground.path(&format!("disk-{}", number + 1)));
@@ -112,7 +111,7 @@ impl Cluster {
         )
     }
 
-    /// The disk of a store, of a cluster that was started with slow ones.
+    /// Returns a store's slow disk. Panics if it has none.
     pub fn disk(&self, number: usize) -> &SlowDisk {
         &self.disks[number]
     }
@@ -195,7 +194,7 @@ impl Cluster {
         self.stores.push(Member { process: Some(launch.start()), launch, advertised });
     }
 
-    /// Lets nothing through from one store to another.
+    /// Blocks traffic from one store to another.
     pub fn cut(&self, from: usize, to: usize) {
         match &self.between {
             Between::Nothing => panic!("the cluster was started with nothing to cut"),
@@ -204,7 +203,7 @@ impl Cluster {
         }
     }
 
-    /// Mends all that is cut.
+    /// Heals all partitions.
     pub fn mend(&self) {
         match &self.between {
             Between::Nothing => {}
@@ -213,12 +212,11 @@ impl Cluster {
         }
     }
 
-    /// The director, of a cluster that was started with one.
+    /// Panics if the cluster was started without a director.
     pub fn director(&self) -> &Director {
         self.director.as_ref().expect("the cluster was started with a director")
     }
 
-    /// Where the scheduler is.
     pub fn scheduler(&self) -> SocketAddr {
         self.scheduler.launch.addresses().scheduler
     }
@@ -228,7 +226,7 @@ impl Cluster {
         self.stores.len()
     }
 
-    /// Waits until every region has so many voters, none of them behind, and a leader.
+    /// Waits until every region has a leader, at least `replicas` voters and no pending peers.
     pub async fn until_whole(&self, replicas: usize) {
         wait::until_async("every region has its replicas", async || {
             let regions = self.regions().await.ok()?;
@@ -253,7 +251,7 @@ impl Cluster {
         Ok(scheduler.scan_regions(request).await?.into_inner().regions)
     }
 
-    /// The place in this cluster of the store that leads the first region.
+    /// Returns the index of the store that leads the first region.
     pub async fn leader(&self) -> Option<usize> {
         let regions = self.regions().await.ok()?;
         let leader = regions.first()?.leader?;
@@ -266,7 +264,7 @@ impl Cluster {
         self.stores.iter().position(is_there)
     }
 
-    /// The id of a store, if the scheduler knows it and has not buried it.
+    /// Returns a store's id, unless it is unknown to the scheduler or tombstoned.
     pub async fn store_id(&self, number: usize) -> Option<u64> {
         let mut scheduler = scheduler(self.scheduler());
         let cluster_id = cluster_id(&mut scheduler).await.ok()?;
@@ -291,7 +289,7 @@ impl Cluster {
         }
     }
 
-    /// Starts a store that may refuse to: answers how it ended, if it did.
+    /// Restarts a store. Returns how it exited if it refuses to start.
     pub fn try_revive(&mut self, number: usize) -> Option<Ended> {
         let member = &mut self.stores[number];
         match member.launch.try_start() {
@@ -301,7 +299,7 @@ impl Cluster {
         None
     }
 
-    /// How a store ended, if it did so by itself since it was started.
+    /// Returns how a store exited, if it did so by itself.
     pub fn ended(&mut self, number: usize) -> Option<Ended> {
         let process = &mut self.stores[number].process;
         match process.as_mut().is_some_and(|process| !process.is_running()) {
@@ -310,7 +308,7 @@ impl Cluster {
         }
     }
 
-    /// What a running store has said on stderr.
+    /// Returns a running store's stderr so far.
     pub fn said(&self, number: usize) -> String {
         self.stores[number].process.as_ref().map(Process::stderr).unwrap_or_default()
     }
@@ -325,7 +323,7 @@ impl Cluster {
         self.ground.path(&name_of(number))
     }
 
-    /// Where the cluster lives.
+    /// The cluster's temporary directory.
     pub fn ground(&self) -> &Ground {
         &self.ground
     }
@@ -338,12 +336,12 @@ impl Cluster {
         }
     }
 
-    /// Stops a store in the middle of whatever it does, as a machine that swaps; it does not know.
+    /// Suspends a store without warning, like a machine that is swapping.
     pub fn freeze(&self, number: usize) {
         self.signal(number, Signal::STOP);
     }
 
-    /// Lets it go on.
+    /// Resumes a frozen store.
     pub fn thaw(&self, number: usize) {
         self.signal(number, Signal::CONT);
     }
@@ -358,12 +356,12 @@ impl Cluster {
         process.and_then(|process| resident_bytes_of(process.id())).unwrap_or(0)
     }
 
-    /// What the directory of a store takes on disk.
+    /// The total size of a store's files.
     pub fn disk_bytes(&self, number: usize) -> u64 {
         bytes_below(&self.directory(number))
     }
 
-    /// How many replicas lack much of what running stores lead, by what these say themselves.
+    /// Returns how many replicas the running stores report as far behind.
     pub fn replicas_behind(&self) -> usize {
         let running = self.stores.iter().filter(|member| member.process.is_some());
         let of_store = |member: &Member| {
@@ -375,28 +373,26 @@ impl Cluster {
         running.map(of_store).sum()
     }
 
-    /// Kills the scheduler.
     pub fn kill_scheduler(&mut self) {
         if let Some(process) = self.scheduler.process.take() {
             process.kill();
         }
     }
 
-    /// Starts it again.
     pub fn revive_scheduler(&mut self) {
         if self.scheduler.process.is_none() {
             self.scheduler.process = Some(self.scheduler.launch.start());
         }
     }
 
-    /// The scheduler is killed and its disk is gone.
+    /// Kills the scheduler and deletes its data.
     pub fn lose_scheduler(&mut self) {
         self.kill_scheduler();
         std::fs::remove_dir_all(self.ground.path("scheduler")).expect("it had data");
     }
 
-    /// Starts another scheduler at the same address with what the running stores know; `lost` are stores that will not
-    /// come back. Answers how it ended if it refuses to start.
+    /// Starts a new scheduler at the same address, recovered from the running stores. `lost` are stores that will not
+    /// come back. Returns how it exited if it refuses to start.
     pub fn recover_scheduler(&mut self, lost: &[u64]) -> Option<Ended> {
         let running = self.stores.iter().filter(|member| member.process.is_some());
         let statuses = running.map(|member| member.launch.addresses().status.to_string());
@@ -413,7 +409,7 @@ impl Cluster {
         None
     }
 
-    /// Fails if a process has ended by itself, with what it said.
+    /// Panics with a store's stderr if it has exited by itself.
     pub fn assert_alive(&mut self) {
         for (number, member) in self.stores.iter_mut().enumerate() {
             if let Some(process) = &mut member.process {
@@ -427,7 +423,7 @@ impl Cluster {
         }
     }
 
-    /// Stops everything as an operator would; each must end well.
+    /// Stops all processes as an operator would; each must exit cleanly.
     pub fn stop(mut self) {
         for member in self.stores.iter_mut().chain([&mut self.scheduler]) {
             if let Some(process) = member.process.take() {
@@ -437,7 +433,7 @@ impl Cluster {
     }
 }
 
-/// Of all files below a directory; one that goes meanwhile counts for nothing.
+/// Returns the total size of the files below a directory, skipping those that disappear meanwhile.
 fn bytes_below(directory: &Path) -> u64 {
     let Ok(entries) = std::fs::read_dir(directory) else { return 0 };
     let size = |entry: DirEntry| match entry.metadata() {

@@ -1,4 +1,4 @@
-//! What a cluster has acknowledged to one patient client, and whether it is still there.
+//! Remembers the writes acknowledged to one client, and checks that they are still there.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -12,7 +12,7 @@ use crate::checker::{Action, Ending};
 use crate::client;
 use crate::wait::until_async;
 
-/// See the module. Of an API V1 cluster.
+/// For API V1 clusters.
 #[derive(Debug, Default)]
 pub struct Ledger {
     written: BTreeMap<Bytes, Bytes>,
@@ -34,7 +34,7 @@ impl Ledger {
         }
     }
 
-    /// Everything is read through whoever leads.
+    /// Checks all pairs by reading from the leader.
     pub async fn assert_kept(&self, cluster: &Cluster) {
         let mut client = RoutingClient::new(cluster.scheduler());
         for (key, value) in &self.written {
@@ -49,7 +49,7 @@ impl Ledger {
         }
     }
 
-    /// Everything is read from one store's own data. Nothing when it does not answer; a wrong answer fails.
+    /// Checks all pairs by replica reads at one store. Returns `None` if it does not serve them; panics on wrong data.
     pub async fn read_through(&self, cluster: &Cluster, number: usize) -> Option<()> {
         let store_id = cluster.store_id(number).await?;
         let regions = cluster.regions().await.ok()?;

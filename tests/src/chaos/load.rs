@@ -1,4 +1,4 @@
-//! Clients that work until they are told to stop, and the history of what they saw.
+//! Clients that run until stopped, and record a history for the linearizability checker.
 
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -13,12 +13,12 @@ use super::client::RoutingClient;
 use crate::checker::{Action, Checked, Ending, History};
 use crate::wait::{Stopwatch, let_pass_async};
 
-/// Few enough that clients meet at each of them.
+/// Few enough that clients contend on each.
 const KEYS: u64 = 24;
-/// How long a client rests after a refusal, as clients do.
+/// The backoff after a failed attempt.
 const REST: Duration = Duration::from_millis(20);
 
-/// Running clients. See the module.
+/// Running clients.
 pub struct Load {
     shared: Arc<Shared>,
     clients: Vec<JoinHandle<()>>,
@@ -33,9 +33,9 @@ struct Shared {
     acknowledged: AtomicU64,
 }
 
-/// What the clients saw.
+/// The result of a run.
 pub struct Report {
-    /// What the checker of linearizability looked at.
+    /// Statistics of the linearizability check.
     pub checked: Checked,
     written: Vec<(u64, u64)>,
 }
@@ -68,7 +68,7 @@ impl Load {
         self.shared.acknowledged.load(Ordering::Relaxed)
     }
 
-    /// Stops the clients, reads every key once more, and looks for an order of all that happened.
+    /// Stops the clients, reads every key once more, and checks that the history is linearizable.
     pub async fn stop(self, scheduler: SocketAddr) -> Report {
         self.shared.is_stopping.store(true, Ordering::Relaxed);
         for client in self.clients {
@@ -90,7 +90,7 @@ impl Load {
 }
 
 impl Report {
-    /// How long after `moment` (of [`Load::now`]) a write that began after it was acknowledged.
+    /// Returns the time from `moment` (see [`Load::now`]) until the first write begun after it was acknowledged.
     pub fn pause_after(&self, moment: u64) -> Option<Duration> {
         let later = self.written.iter().filter(|(began, _)| *began > moment);
         later.map(|(_, ended)| Duration::from_micros(ended - moment)).min()

@@ -1,16 +1,15 @@
-//! A cluster of real processes, and clients that note everything they saw, for tests that kill.
+//! A cluster of real processes, and clients that record their results, for tests that kill processes.
 //!
 //! * [`Cluster`]: a scheduler and some stores, each a process with a directory and ports of its own, which can
 //!   be killed, frozen and started again;
-//! * [`Load`]: clients that get, put and compare-and-set a few keys through whoever leads, and a history of it
-//!   for the checker of linearizability;
-//! * [`Ledger`]: what one client was acknowledged, to be read again through anybody;
-//! * [`Writers`]: clients that write everywhere and repeat as standard clients do ([`PatientClient`]), for minutes;
-//! * [`SettledClient`]: one that goes on without the scheduler;
-//! * [`Steady`]: the same without pause, to see how long there was one;
-//! * [`Placement`]: where replicas stand, as the scheduler tells it.
+//! * [`Load`]: clients that get, put and compare-and-set a few keys, with a history for the linearizability checker;
+//! * [`Ledger`]: one client's acknowledged writes, to be read back through any store;
+//! * [`Writers`]: clients that write all over the key range for minutes, with standard retries ([`PatientClient`]);
+//! * [`SettledClient`]: a client that keeps working without the scheduler;
+//! * [`Steady`]: such a client that writes continuously, to measure outages;
+//! * [`Placement`]: where replicas are, according to the scheduler.
 //!
-//! What it does not do: it decides nothing. The test says who dies and when.
+//! What it does not do: it injects no faults. The test decides which process dies and when.
 
 mod client;
 mod cluster;

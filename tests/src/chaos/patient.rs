@@ -1,11 +1,11 @@
-//! A client that repeats what a standard client repeats, and as long: nobody who uses one should see more failures.
+//! A client that retries the same errors as a standard client, and for as long, so its failures are those users see.
 //!
-//! 1. Regions are kept by their end, with who leads them. What is not known is looked up at the scheduler; a scheduler
-//!    that is away is no failure as long as what is known suffices.
-//! 2. What fails is repeated after a pause that grows. An answer that names another leader, or what has become of the
-//!    region, is believed; after any other, and after a connection that broke, the region is looked up anew.
-//! 3. What a standard client hands to its caller is handed to ours: a refusal in words, an entry that is too large, an
-//!    outcome that the store says it does not know, and twenty seconds without success.
+//! 1. Regions and their leaders are cached by end key. A miss is looked up at the scheduler, which may be down as long
+//!    as the cache suffices.
+//! 2. Failed requests are retried with exponential backoff. An error that names another leader or newer regions updates
+//!    the cache; after any other, or a broken connection, the region is looked up again.
+//! 3. Errors that a standard client returns to its caller are returned here too: an error message, an entry that is too
+//!    large, an outcome that the store reports as unknown, and twenty seconds without success.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -25,22 +25,22 @@ use tonic::{Code, Status};
 use crate::client;
 use crate::wait::{Stopwatch, let_pass_async};
 
-/// What TiKV's own client has for raw requests.
+/// The retry budget of TiKV's own client for raw requests.
 const PATIENCE: Duration = Duration::from_secs(20);
 /// How long one attempt may take.
 const ATTEMPT: Duration = Duration::from_secs(5);
-/// The scheduler answers from memory.
+/// The lookup timeout. The scheduler answers from memory.
 const LOOK_UP: Duration = Duration::from_secs(2);
 const FIRST_PAUSE: Duration = Duration::from_millis(2);
 const LAST_PAUSE: Duration = Duration::from_millis(200);
 
-/// See the module. Of an API V1 cluster.
+/// For API V1 clusters.
 pub struct PatientClient {
     scheduler: PdClient<Channel>,
-    /// 0 until the scheduler has told.
+    /// 0 until fetched from the scheduler.
     cluster_id: u64,
     stores: BTreeMap<u64, TikvClient<Channel>>,
-    /// By end; an empty end counts as behind all.
+    /// By end key. The flag sorts an empty end key last.
     routes: BTreeMap<(bool, Bytes), Route>,
     repeated: u64,
 }
@@ -52,11 +52,11 @@ struct Route {
     context: kvrpcpb::Context,
 }
 
-/// Why an attempt has no answer.
+/// Why an attempt failed.
 enum Miss {
-    /// A standard client tries again, with what the store has told it, if it has.
+    /// A standard client retries, using the region error if there is one.
     Again(Option<Box<errorpb::Error>>),
-    /// It does not.
+    /// A standard client gives up.
     Never(String),
 }
 
@@ -72,12 +72,12 @@ impl PatientClient {
         }
     }
 
-    /// Attempts that were repeated.
+    /// The number of retries so far.
     pub fn repeated(&self) -> u64 {
         self.repeated
     }
 
-    /// Writes a pair, or says what a standard client would say to its caller.
+    /// Writes a pair, or returns the error that a standard client would.
     pub async fn put(&mut self, key: &Bytes, value: &Bytes) -> Result<(), String> {
         self.attempt(key, |mut store: TikvClient<Channel>, context| {
             let (key, value) = (key.clone(), value.clone());
@@ -130,13 +130,13 @@ impl PatientClient {
             let_pass_async(pause).await;
             pause = (2 * pause).min(LAST_PAUSE);
             if told.is_none_or(|told| !self.learn(key, &told)) {
-                // A scheduler that is away tells nothing new: then what is known is tried again.
+                // If the scheduler is down, retry with the cached route.
                 let _ = tokio::time::timeout(LOOK_UP, self.look_up(key)).await;
             }
         }
     }
 
-    /// Takes over what a store says of a region; true if another one is said to lead it, or it has become others.
+    /// Updates the cache from a region error. Returns whether it named a new leader or new regions.
     fn learn(&mut self, key: &Bytes, told: &errorpb::Error) -> bool {
         let Some(route) = self.route(key).cloned() else { return false };
         let former = route.context.peer;
@@ -160,7 +160,7 @@ impl PatientClient {
             return false;
         }
         for region in regions {
-            // It is led from where the parent was, as far as anybody knows.
+            // Assume that its leader is on the same store as the parent's.
             let peers = region.peers.iter();
             let leader = peers.copied().find(|peer| peer.store_id == route.store);
             self.note(Some(region), leader);
@@ -187,7 +187,7 @@ impl PatientClient {
         Some((self.stores[&store].clone(), context))
     }
 
-    /// The region of a key and those behind it: a client that begins knows none.
+    /// Caches the region of a key and those after it, since a new client knows none.
     async fn look_up_all(&mut self, key: &Bytes) -> Result<(), Status> {
         let request = ScanRegionsRequest {
             header: self.header().await?,
@@ -209,7 +209,7 @@ impl PatientClient {
         Ok(())
     }
 
-    /// A region replaces all that it overlaps.
+    /// Caches a region, evicting all that it overlaps.
     fn note(&mut self, region: Option<metapb::Region>, leader: Option<metapb::Peer>) {
         let (Some(region), Some(leader)) = (region, leader.filter(|it| it.store_id != 0)) else {
             return;
@@ -256,7 +256,7 @@ fn check(region_error: Option<errorpb::Error>, error: &str) -> Result<(), Miss> 
     }
 }
 
-/// A standard client takes every failure to send for one of the store, and tries another or again.
+/// A standard client blames transport failures on the store, and retries there or elsewhere.
 fn judge(status: Status) -> Miss {
     match status.code() {
         Code::InvalidArgument | Code::Unimplemented | Code::Unauthenticated => {

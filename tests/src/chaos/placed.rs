@@ -1,4 +1,4 @@
-//! Where replicas stand, as the scheduler's HTTP tells it, and the few things that tests ask it to do.
+//! Reads replica placement from the scheduler's HTTP API, and splits regions through it.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -7,23 +7,22 @@ use serde_json::{Value, json};
 
 use crate::client;
 
-/// Boundaries that one request names.
+/// Split keys per request.
 const CUTS_MAX: usize = 250;
 
-/// What one region was seen to be.
+/// The placement of one region.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Placed {
-    /// Its id.
     pub id: u64,
     /// How often its replicas have changed.
     pub conf_ver: u64,
     /// Stores of all replicas, by peer.
     pub peers: BTreeMap<u64, u64>,
-    /// Voters of the configuration that holds, and of the one that a change leads to.
+    /// The number of voters in the outgoing and the incoming configuration.
     pub voters: (usize, usize),
     /// The store that leads it.
     pub leader: Option<u64>,
-    /// Whether every replica has a vote and follows.
+    /// Whether every replica is a voter and neither pending nor down.
     pub is_settled: bool,
 }
 
@@ -42,7 +41,7 @@ pub fn get(address: SocketAddr, path: &str) -> Value {
     serde_json::from_str(&body).expect("JSON")
 }
 
-/// Cuts the keys, which are hexadecimal digits, into so many equal parts.
+/// Splits the range of hexadecimal keys into `parts` equal regions.
 #[track_caller]
 pub fn cut(address: SocketAddr, parts: usize) {
     let key = |number: usize| {
@@ -69,7 +68,7 @@ impl Placement {
         Placement { regions: regions.collect() }
     }
 
-    /// Whether every region is led and has exactly so many replicas, all with a vote and following.
+    /// Whether every region has a leader and exactly `replicas` replicas, all of them healthy voters.
     pub fn is_whole(&self, replicas: usize) -> bool {
         let is_whole = |region: &Placed| {
             region.is_settled && region.peers.len() == replicas && region.leader.is_some()
@@ -77,7 +76,7 @@ impl Placement {
         !self.regions.is_empty() && self.regions.iter().all(is_whole)
     }
 
-    /// How many replicas each store has; those that have none are not there.
+    /// Returns the number of replicas by store, omitting stores that have none.
     pub fn held(&self) -> BTreeMap<u64, usize> {
         let mut held = BTreeMap::new();
         for store in self.regions.iter().flat_map(|region| region.peers.values()) {
@@ -86,7 +85,7 @@ impl Placement {
         held
     }
 
-    /// How many replicas these stores have, the most and the fewest.
+    /// Returns the highest and the lowest replica count among these stores.
     pub fn extremes(&self, stores: &[u64]) -> (usize, usize) {
         let held = self.held();
         let counts = || stores.iter().map(|store| held.get(store).copied().unwrap_or(0));

@@ -16,9 +16,8 @@ use crate::client;
 /// How long one replica may take.
 const ATTEMPT: Duration = Duration::from_secs(3);
 
-/// See the module.
 pub struct SettledClient {
-    /// The one that answered last is the first.
+    /// The replica that last served a request comes first.
     replicas: Vec<(TikvClient<Channel>, kvrpcpb::Context)>,
 }
 
@@ -49,7 +48,7 @@ impl SettledClient {
         SettledClient { replicas }
     }
 
-    /// What the first replica answers that leads; nothing if none does.
+    /// Tries each replica in turn. Returns the first success, or `None` if none is the leader.
     pub async fn attempt(&mut self, key: &str, action: &Action) -> Option<Ending> {
         for _ in 0..self.replicas.len() {
             let (store, context) = self.replicas[0].clone();

@@ -1,5 +1,4 @@
-//! A client that writes without pause, by the routes that it learned in the beginning, and notes for how long it could
-//! not.
+//! A client that writes continuously, using the routes it learned at the start, and measures its longest outage.
 
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -13,12 +12,11 @@ use super::settled::SettledClient;
 use crate::checker::{Action, Ending};
 use crate::wait::{Stopwatch, let_pass_async, until_async};
 
-/// What it writes to.
 const KEY: &str = "steady";
 /// Between two attempts.
 const PAUSE: Duration = Duration::from_millis(5);
 
-/// See the module. Each write has a greater number than the one before.
+/// Each write has a greater number than the one before.
 pub struct Steady {
     shared: Arc<Shared>,
     task: JoinHandle<SettledClient>,
@@ -55,13 +53,13 @@ impl Steady {
         Steady { shared, task }
     }
 
-    /// From now on pauses are measured anew.
+    /// Resets the longest pause.
     pub fn mark(&self) {
         self.shared.longest_us.store(0, Ordering::Relaxed);
         *self.shared.since() = Stopwatch::start();
     }
 
-    /// Waits until it writes again; answers the longest pause since the mark.
+    /// Waits until writes succeed again, and returns the longest pause since the mark.
     pub async fn pause(&self) -> Duration {
         let before = self.shared.acknowledged.load(Ordering::Relaxed);
         until_async("the client writes again", async || {
@@ -71,7 +69,7 @@ impl Steady {
         Duration::from_micros(self.shared.longest_us.load(Ordering::Relaxed))
     }
 
-    /// Ends it; fails if what it was acknowledged last is gone. Answers how many writes there were.
+    /// Stops writing and checks that the last acknowledged write was not lost. Returns its number.
     pub async fn stop(self) -> u64 {
         self.shared.is_over.store(true, Ordering::Relaxed);
         let mut client = self.task.await.expect("a client does not panic");

@@ -1,8 +1,8 @@
-//! Clients that write all over the keys from start to end, and what came of it.
+//! Clients that write all over the key range, and a check that no write was lost.
 //!
-//! Each has keys of its own and writes a number that grows: what was acknowledged last for a key, or something tried
-//! later, must be there at the end. Unlike [`Load`](super::Load) they keep no history, so they may go on for
-//! minutes; and they repeat as standard clients do, so a failure is one that an application would see.
+//! Each has its own keys and writes increasing numbers. At the end a key must hold its last acknowledged number or a
+//! later attempt. Unlike [`Load`](super::Load) they keep no history, so they can run for minutes; and they retry as
+//! standard clients do, so a failure is one that an application would see.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -21,12 +21,11 @@ use crate::wait::{Stopwatch, let_pass_async};
 /// A write that takes longer is one that a user notices.
 const SLOW: Duration = Duration::from_millis(200);
 
-/// What they do.
 #[derive(Clone, Copy, Debug)]
 pub struct Habit {
     /// How many of them.
     pub clients: usize,
-    /// Keys of each.
+    /// Keys per client.
     pub keys: u64,
     /// Bytes of a value, at least 8.
     pub value_size: usize,
@@ -34,7 +33,6 @@ pub struct Habit {
     pub pause: Duration,
 }
 
-/// See the module.
 pub struct Writers {
     shared: Arc<Shared>,
     scheduler: SocketAddr,
@@ -50,7 +48,7 @@ struct Shared {
     acknowledged: AtomicU64,
     /// How long writes took since the last mark, in microseconds.
     times: Mutex<Histogram<u64>>,
-    /// Sentences, and how often.
+    /// Counts by error message.
     failures: Mutex<BTreeMap<String, u64>>,
     ledger: Mutex<BTreeMap<Bytes, Written>>,
 }
@@ -62,20 +60,19 @@ struct Written {
     tried: u64,
 }
 
-/// What came of it.
 #[derive(Debug)]
 pub struct Outcome {
-    /// Writes.
+    /// Successful writes.
     pub acknowledged: u64,
-    /// Attempts that were repeated.
+    /// Retries.
     pub repeated: u64,
     /// The longest that a write took since the last [`Writers::mark`].
     pub longest: Duration,
-    /// What an application would have seen.
+    /// Errors that an application would have seen, counted by message.
     pub failures: BTreeMap<String, u64>,
     /// Keys that were read back.
     pub keys: usize,
-    /// Those of them that have something older than what was acknowledged.
+    /// Keys that lost an acknowledged write.
     pub lost: Vec<Bytes>,
 }
 
@@ -85,7 +82,7 @@ impl Writers {
         Writers::start_below(scheduler, "", habit, seed)
     }
 
-    /// The same with keys that begin like this.
+    /// The same with keys that begin with `prefix`.
     pub fn start_below(
         scheduler: SocketAddr,
         prefix: &'static str,
@@ -115,23 +112,23 @@ impl Writers {
         self.shared.acknowledged.load(Ordering::Relaxed)
     }
 
-    /// From now on the times of writes are measured anew.
+    /// Resets the latency histogram.
     pub fn mark(&self) {
         self.shared.times().reset();
     }
 
-    /// How many writes took longer than 200 ms since.
+    /// The number of writes since the mark that took longer than 200 ms.
     pub fn slow(&self) -> u64 {
         let slow = SLOW.as_micros().try_into().expect("a small number");
         self.shared.times().count_between(slow, u64::MAX)
     }
 
-    /// The longest that a write took since.
+    /// The highest write latency since the mark.
     pub fn longest(&self) -> Duration {
         Duration::from_micros(self.shared.times().max())
     }
 
-    /// The time that 99 of a hundred writes since have not exceeded.
+    /// The 99th percentile of write latency since the mark.
     pub fn p99(&self) -> Duration {
         Duration::from_micros(self.shared.times().value_at_quantile(0.99))
     }
@@ -174,7 +171,7 @@ impl Writers {
 }
 
 impl Shared {
-    /// Answers how many attempts it repeated.
+    /// Writes until stopped. Returns the number of retries.
     async fn work(&self, scheduler: SocketAddr, client: u64) -> u64 {
         let mut writer = PatientClient::new(scheduler);
         for number in 1_u64.. {
@@ -212,12 +209,12 @@ impl Shared {
     }
 }
 
-/// A key of hexadecimal digits, anywhere among all that begin like this.
+/// Returns `prefix` followed by evenly distributed hexadecimal digits.
 fn spread_key(prefix: &str, seed: u64, number: u64) -> Bytes {
     Bytes::from(format!("{prefix}{:016x}", splitmix64(splitmix64(seed) ^ number)))
 }
 
-/// A number, then what no compression makes smaller.
+/// Returns `number` followed by incompressible bytes.
 pub fn value_of(number: u64, size: usize) -> Bytes {
     let mut value = number.to_le_bytes().to_vec();
     for word in 0.. {
@@ -230,7 +227,7 @@ pub fn value_of(number: u64, size: usize) -> Bytes {
     value.into()
 }
 
-/// Microseconds, each to three digits: what takes longer than an hour counts as one.
+/// A histogram of microseconds with three significant digits, capped at an hour.
 fn times() -> Histogram<u64> {
     Histogram::new_with_max(3_600_000_000, 3).expect("the limits are fixed")
 }
@@ -239,7 +236,7 @@ fn times() -> Histogram<u64> {
 mod tests {
     use super::*;
 
-    /// A histogram that grows by itself does not grow for values that it may cut off: 2 ms were the most.
+    /// An auto-resizing histogram does not grow in `saturating_record`, which once capped all times at 2 ms.
     #[test]
     fn long_times_are_told_from_short_ones() {
         let mut times = times();

@@ -2,26 +2,26 @@
 //!
 //! # How
 //!
-//! 1. Clients write down their [`Transaction`]s: when they began and ended, what they read at which timestamp, what
-//!    they wrote, and how it ended. Every value is written once, so that a read tells whose write it saw.
+//! 1. Clients record their [`Transaction`]s: start and end times, reads with their timestamps, writes, and outcome.
+//!    Values are unique, so a read identifies the write it saw.
 //! 2. The committed writes of a key, by their commit timestamps, are its *versions*. That is the only order there is:
 //!    timestamps are the store's own, so nothing has to be searched for.
 //! 3. Each read must have found the newest version at or below its timestamp, and that of a committed transaction.
 //! 4. Of two transactions that wrote one key, the later must have begun to hold the key after the earlier had
 //!    committed.
-//! 5. Whoever began after another had ended must see what that one wrote.
+//! 5. A transaction that began after another had ended must see that one's writes.
 //!
-//! | what goes wrong elsewhere | which rule it breaks |
+//! | anomaly | how it shows |
 //! | --- | --- |
-//! | dirty read | a read found what was never committed |
-//! | non-repeatable read, long fork, lost or resurrected write | a read found something else than the newest version |
-//! | lost update | two held a key at the same time |
-//! | stale snapshot | one began below the commit of another that had ended |
+//! | dirty read | a read found a value that was never committed |
+//! | non-repeatable read, long fork, lost or resurrected write | a read did not find the newest version |
+//! | lost update | two transactions held a key at the same time |
+//! | stale snapshot | a start timestamp is below the commit of a transaction that had already ended |
 //!
 //! Write skew breaks none of them: two transactions may read each other's keys and write their own.
 //!
-//! What it does not do: it knows no unknown ends. Whoever writes the history finds out at the end, from the records
-//! that lie there, what became of a client that died.
+//! What it does not do: it does not handle unknown outcomes. The caller must first look up, in the stores' records, how
+//! the transactions of dead clients ended.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -32,55 +32,44 @@ use skerry_proto::types::Ts;
 #[cfg(test)]
 mod tests;
 
-/// One transaction.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Transaction {
-    /// Who.
     pub client: usize,
     /// When its client began it, in any unit in which later is greater.
     pub began: u64,
-    /// When its client was told of the end; [`u64::MAX`] if it never was.
+    /// When its client learned the outcome; [`u64::MAX`] if it never did.
     pub ended: u64,
-    /// Its timestamp.
     pub start_ts: Ts,
-    /// What it read.
     pub reads: Vec<Read>,
-    /// What it was to write.
+    /// Its writes, committed or not.
     pub writes: Vec<Write>,
-    /// When it was committed; nothing if it was not.
+    /// `None` if it did not commit.
     pub commit_ts: Option<Ts>,
 }
 
-/// What a transaction read.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Read {
-    /// The key.
     pub key: Bytes,
-    /// At which timestamp.
     pub at: Ts,
-    /// What was there.
     pub found: Option<Bytes>,
 }
 
-/// What a transaction wrote.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Write {
-    /// The key.
     pub key: Bytes,
-    /// Its new value; nothing if it was removed.
+    /// `None` for a delete.
     pub value: Option<Bytes>,
-    /// Since when nobody else may have written it: the start, or when a pessimistic lock was taken.
+    /// No other transaction may commit the key in between: the start timestamp, or that of the pessimistic lock.
     pub since: Ts,
 }
 
-/// What a check has looked at, for a test to see that it was enough.
+/// Statistics of a check, so that a test can assert that it covered enough.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Checked {
     /// Transactions that were committed.
     pub committed: usize,
     /// Those that were not.
     pub rolled_back: usize,
-    /// Reads.
     pub reads: usize,
 }
 
@@ -91,17 +80,17 @@ pub enum Violation {
     CommitBeforeStart(Box<Transaction>),
     /// Two transactions committed a key at one timestamp.
     SameMoment(Bytes, Ts),
-    /// A transaction read what was never committed.
+    /// A transaction read a value that was never committed.
     DirtyRead(Box<Transaction>, Box<Read>),
-    /// A transaction did not read the newest version, which is that of this timestamp.
+    /// A transaction did not read the newest version, whose commit timestamp is given.
     OtherVersion(Box<Transaction>, Box<Read>, Option<Ts>),
-    /// The second wrote a key that the first wrote while it held it.
+    /// The first transaction committed a key while the second held it.
     LostUpdate(Bytes, Box<Transaction>, Box<Transaction>),
-    /// The second began when the first had ended, and below its commit.
+    /// The second transaction began after the first had ended, but with a timestamp below its commit.
     StaleSnapshot(Box<Transaction>, Box<Transaction>),
 }
 
-/// A version of a key: what was written, and by whom in the history.
+/// A version of a key and the transaction that wrote it.
 struct Version<'a> {
     value: &'a Option<Bytes>,
     since: Ts,
@@ -178,7 +167,7 @@ fn is_newest(
     Err(Violation::OtherVersion(transaction.into(), Box::new(read.clone()), newest))
 }
 
-/// Whoever began after others had ended has a start at or above all their commits.
+/// Checks that each start timestamp is at or above the commits of all transactions that had already ended.
 fn time_is_respected(history: &[Transaction]) -> Result<(), Violation> {
     let mut by_end: Vec<&Transaction> = history
         .iter()
@@ -187,6 +176,7 @@ fn time_is_respected(history: &[Transaction]) -> Result<(), Violation> {
     by_end.sort_by_key(|transaction| transaction.ended);
     let mut by_beginning: Vec<&Transaction> = history.iter().collect();
     by_beginning.sort_by_key(|transaction| transaction.began);
+    // Sweep in order of beginning, tracking the highest commit among the transactions that have ended.
     let mut ended = by_end.into_iter().peekable();
     let mut latest: Option<&Transaction> = None;
     for transaction in by_beginning {
@@ -266,7 +256,7 @@ impl fmt::Display for Read {
     }
 }
 
-/// A key or value as people read it; of a long one the beginning.
+/// Formats a key or value, shortened if it is long.
 fn shown(value: Option<&Bytes>) -> String {
     let Some(value) = value else { return "nothing".to_string() };
     let (part, rest) = value.split_at(value.len().min(40));

@@ -3,12 +3,11 @@
 //!
 //! # How
 //!
-//! 1. Clients write a [`History`]: what was asked and when, how it ended and when.
-//! 2. It falls apart into keys, which are independent: a history is linearizable if and only if it is
-//!    for every key by itself.
-//! 3. For each key [`search`] looks for an order of the operations that respects time (what had ended
-//!    before another began comes before it) and in which every operation saw what it says it saw.
-//! 4. If there is none, the [`Violation`] shows how far one can get and what fits no more.
+//! 1. Clients record a [`History`]: each operation with its start time, outcome and end time.
+//! 2. It is split by key: a history is linearizable if and only if the history of every key is.
+//! 3. For each key [`search`] looks for an order that respects real time (an operation that ended before another began
+//!    comes first) and that explains every result.
+//! 4. If there is none, the [`Violation`] shows the longest valid prefix and the operations that cannot follow it.
 //!
 //! An operation ends in one of three ways. *Done*: it happened at one moment between its two times.
 //! *Refused*: it never happened and leaves no trace. *Unknown*: it may have happened at any moment after it
@@ -27,20 +26,15 @@ mod search;
 #[cfg(test)]
 mod tests;
 
-/// What a client asked of one key.
+/// A request on one key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Action {
-    /// Read it.
     Get,
-    /// Set it.
     Put(Bytes),
-    /// Remove it.
     Delete,
-    /// Set it if it is as expected; `None` is *not there*.
+    /// Sets the key if it has the expected value; `None` means absent.
     CompareAndSet {
-        /// What must be there.
         expected: Option<Bytes>,
-        /// What to put there.
         new: Bytes,
     },
 }
@@ -54,22 +48,19 @@ pub enum Ending {
     Found(Option<Bytes>),
     /// It did not happen and never will.
     Refused,
-    /// Nobody can say. Also of operations that had not ended when the run did.
+    /// It may or may not have happened. Includes operations still pending at the end of the run.
     Unknown,
 }
 
 /// One operation on one key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Operation {
-    /// Who asked.
     pub client: usize,
-    /// What.
     pub action: Action,
     /// When it began, in any unit in which later is greater.
     pub began: u64,
     /// When it ended; without meaning if the ending is unknown.
     pub ended: u64,
-    /// How.
     pub ending: Ending,
 }
 
@@ -83,25 +74,24 @@ pub struct History {
     operations: Vec<(Bytes, Operation)>,
 }
 
-/// What a check has looked at, for a test to see that it was enough.
+/// Statistics of a check, so that a test can assert that it covered enough.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Checked {
     /// Keys with at least one operation.
     pub keys: usize,
     /// Operations that were done.
     pub done: usize,
-    /// Operations whose outcome nobody knows.
+    /// Operations with an unknown outcome.
     pub unknown: usize,
     /// Operations that were refused.
     pub refused: usize,
 }
 
-/// A key whose history has no order.
+/// A key whose history is not linearizable.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Violation {
-    /// The key.
     pub key: Bytes,
-    /// The story, a line for each operation that matters.
+    /// The explanation, one line per relevant operation.
     pub story: String,
 }
 
@@ -114,7 +104,7 @@ impl History {
         OperationId(self.operations.len() - 1)
     }
 
-    /// Notes how it ended.
+    /// Records an operation's outcome.
     pub fn end(&mut self, id: OperationId, ending: Ending, now: u64) {
         let (_, operation) = &mut self.operations[id.0];
         assert_eq!(operation.ending, Ending::Unknown, "{operation} ends a second time");
@@ -128,7 +118,6 @@ impl History {
         self.operations.len()
     }
 
-    /// Whether none began.
     pub fn is_empty(&self) -> bool {
         self.operations.is_empty()
     }
@@ -138,7 +127,7 @@ impl History {
         self.operations.iter().filter(|(_, operation)| operation.is_done()).count()
     }
 
-    /// Looks for an order of each key's operations; all keys begin absent.
+    /// Checks that each key's history is linearizable. All keys begin absent.
     pub fn check(&self) -> Result<Checked, Violation> {
         let mut by_key: BTreeMap<&Bytes, Vec<&Operation>> = BTreeMap::new();
         let mut checked = Checked::default();
@@ -164,8 +153,7 @@ impl Operation {
         matches!(self.ending, Ending::Written | Ending::Found(_))
     }
 
-    /// What the key holds after it, if it changed the key. An operation of unknown outcome counts as one
-    /// that happened.
+    /// Returns the key's value after the operation, if it writes. An unknown outcome counts as done.
     fn writes(&self) -> Option<Option<&Bytes>> {
         match (&self.action, &self.ending) {
             (Action::Get, _) => None,
@@ -178,7 +166,7 @@ impl Operation {
         }
     }
 
-    /// What the key must hold before it, if it matters.
+    /// Returns the value that the key must have before the operation, if that matters.
     fn needs(&self) -> Option<Option<&Bytes>> {
         match (&self.action, &self.ending) {
             (_, Ending::Found(found)) => Some(found.as_ref()),
@@ -221,7 +209,7 @@ impl fmt::Display for Violation {
     }
 }
 
-/// A value as people read it.
+/// Formats a value for a message.
 fn shown(value: Option<&Bytes>) -> String {
     value.map_or("nothing".to_string(), |value| format!("\"{}\"", value.escape_ascii()))
 }

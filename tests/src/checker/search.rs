@@ -1,15 +1,13 @@
-//! Looks for an order of the operations on one key, by the method of Wing and Gong: take one of the
-//! operations that may be next, go on, come back if it leads nowhere. Used by the checker alone.
+//! Searches for a linearization of the operations on one key, by the method of Wing and Gong: pick an operation that
+//! may be next, continue, and backtrack at a dead end. Used only by the checker.
 //!
 //! Four observations keep it from growing with the number of orders:
 //!
-//! 1. Where the search stands is *which operations are ordered* and *what the key holds*. What was reached
-//!    before, by whatever way, is not looked at again.
-//! 2. An operation that changes nothing and fits is taken at once: putting it off helps nobody.
-//! 3. An operation of unknown outcome is worth taking only if the next one in the order saw it; otherwise
-//!    the order holds without it. So such an operation is followed by one that needs what it wrote.
-//! 4. Operations of unknown outcome that do the same are as good as each other: only the first that
-//!    has begun is tried.
+//! 1. The search state is just *which operations are ordered* and *the key's value*. No state is visited twice.
+//! 2. An operation that changes nothing and matches the value is taken at once: postponing it never helps.
+//! 3. An operation of unknown outcome is worth taking only if the next one in the order saw it; otherwise the order
+//!    holds without it. So it must be followed by one that needs its value.
+//! 4. Identical operations of unknown outcome are interchangeable: only the first that has begun is tried.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,10 +15,10 @@ use bytes::Bytes;
 
 use super::{Ending, Operation, shown};
 
-/// Lines of the order so far that a story shows.
+/// How many operations of the longest order a failure shows.
 const STORY_LINES: usize = 8;
 
-/// What a key holds, as a number: comparing and storing those is cheap.
+/// A value, interned as a number that is cheap to compare and store.
 type Value = u32;
 
 /// An operation as the search sees it.
@@ -28,20 +26,20 @@ struct Step<'a> {
     operation: &'a Operation,
     began: u64,
     ended: u64,
-    /// What must be there before.
+    /// The value required before.
     needs: Option<Value>,
-    /// What is there after, if it changes.
+    /// The value after, if the operation writes.
     writes: Option<Value>,
 }
 
-/// Where the search stands.
+/// A state of the search.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 struct Position {
     /// All steps below this one are ordered.
     base: usize,
-    /// Of the steps from `base` on, those that are ordered; without trailing zeros.
+    /// A bit set of the ordered steps from `base` on, without trailing zeros.
     beyond: Vec<u64>,
-    /// Steps of unknown outcome that are ordered; without trailing zeros.
+    /// A bit set of the ordered steps of unknown outcome, without trailing zeros.
     used: Vec<u64>,
     value: Value,
     /// The last step was of unknown outcome: the next one must need what it wrote.
@@ -62,7 +60,7 @@ enum Which {
     Unknown(usize),
 }
 
-/// A position to which the search may come back, with what it has not tried there.
+/// A position to backtrack to, with its untried choices.
 struct Fork {
     position: Position,
     choices: Vec<Which>,
@@ -70,7 +68,7 @@ struct Fork {
     length: usize,
 }
 
-/// The longest order that was found, for the story.
+/// The longest order found, for the failure message.
 struct Longest {
     length: usize,
     /// Its last steps.
@@ -85,7 +83,7 @@ impl Longest {
     }
 }
 
-/// Answers nothing if there is an order, and otherwise the story of why there is none.
+/// Succeeds if there is an order, and otherwise returns an explanation.
 pub(super) fn find_order(operations: &[&Operation]) -> Result<(), String> {
     let search = Search::over(operations);
     let mut seen = BTreeSet::new();
@@ -101,6 +99,7 @@ pub(super) fn find_order(operations: &[&Operation]) -> Result<(), String> {
         if order.len() > longest.length {
             longest = Longest::of(&order, position.clone());
         }
+        // A position that was visited before is a dead end (observation 1).
         let choices = match seen.insert(position.clone()) {
             true => search.choices(&position),
             false => Vec::new(),
@@ -114,7 +113,7 @@ pub(super) fn find_order(operations: &[&Operation]) -> Result<(), String> {
     }
 }
 
-/// The newest choice that was not tried, and where.
+/// Backtracks to the latest untried choice, and returns it with its position.
 fn next_choice(forks: &mut Vec<Fork>, order: &mut Vec<Which>) -> Option<(Position, Which)> {
     while let Some(fork) = forks.last_mut() {
         if let Some(which) = fork.choices.pop() {
@@ -154,8 +153,7 @@ impl<'a> Search<'a> {
         search
     }
 
-    /// Forgets operations of unknown outcome whose result nobody saw (observation 3), until each is
-    /// seen by somebody.
+    /// Repeatedly drops operations of unknown outcome whose value no operation saw (observation 3).
     fn drop_unseen(&mut self) {
         loop {
             let steps = self.done.iter().chain(&self.unknown);
@@ -168,8 +166,7 @@ impl<'a> Search<'a> {
         }
     }
 
-    /// Steps that happened and may be next: they had begun before any other step that is not ordered
-    /// ended. With the moment up to which they must have begun.
+    /// Returns the done steps that may be next, and the earliest end of any unordered step, by which they had begun.
     fn callable(&self, position: &Position) -> (Vec<usize>, u64) {
         let mut callable = Vec::new();
         let mut deadline = u64::MAX;
@@ -224,6 +221,7 @@ impl<'a> Search<'a> {
             let has_begun = step.began <= deadline;
             let is_change = step.writes != Some(position.value);
             let is_free = has_begun && is_change && !position.is_used(index);
+            // `tried` admits only the first of identical operations (observation 4).
             if is_free && fits(step) && tried.insert((step.needs, step.writes)) {
                 choices.push(Which::Unknown(index));
             }
@@ -255,7 +253,7 @@ impl<'a> Search<'a> {
         position
     }
 
-    /// The end of the longest order, and what cannot follow it.
+    /// Describes the end of the longest order and the steps that cannot follow it.
     fn story(&self, longest: &Longest) -> String {
         let position = &longest.position;
         let mut lines = Vec::new();
@@ -303,8 +301,7 @@ impl Position {
         set(&mut self.beyond, index - self.base);
     }
 
-    /// Moves the base behind the first run of ordered steps, whole words at a time, so that equal
-    /// positions have equal numbers.
+    /// Moves the base past the leading ordered steps, whole words at a time, so that equal positions compare equal.
     fn advance(&mut self, steps: usize) {
         while self.beyond.first() == Some(&u64::MAX) {
             self.beyond.remove(0);

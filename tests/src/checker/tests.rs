@@ -1,4 +1,4 @@
-//! The checker against histories made by hand, good and bad, and against one that tries everything.
+//! Tests the checker on handwritten histories, good and bad, and against a brute-force checker.
 
 use proptest::prelude::*;
 
@@ -274,8 +274,7 @@ fn a_long_history_of_one_key_is_checked() {
     assert!(violation.story.contains("get -> \"v0\""), "{violation}");
 }
 
-/// Operations of eight clients, each of which happens in the middle of its time. One of ten has an unknown
-/// outcome, and every other of those happens when it will.
+/// Overlapping operations of eight clients. One in ten has an unknown outcome, and half of those never happen.
 fn long_history(operations: usize) -> History {
     let mut history = History::default();
     let mut value = None;

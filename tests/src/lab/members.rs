@@ -1,8 +1,8 @@
-//! What a scheduler does with regions: peers come and go, leaders are moved, regions are cut. Each is repeated until
-//! it is seen to be so.
+//! The scheduler's actions on regions: adding and removing peers, transferring leadership, and splitting. Each is
+//! retried until it has taken effect.
 //!
-//! A replica comes as a learner and votes when it has caught up; a leader hands over before it goes. The course does
-//! neither; here stores refuse anything else.
+//! A replica joins as a learner and is promoted when it has caught up; a leader hands over before it is removed. The
+//! course does neither, but our stores require both.
 
 use bytes::Bytes;
 use skerry_proto::eraftpb::ConfChangeType;
@@ -37,7 +37,7 @@ impl Lab {
         self.administer(region_id, Command::TransferLeader(request)).await
     }
 
-    /// Gives a store a replica that votes; answers which.
+    /// Adds a voter on a store and returns it.
     pub async fn must_add_peer(&self, region_id: u64, store: usize) -> Peer {
         let learner = self.new_learner(store);
         let patience = 3 * SOON;
@@ -55,13 +55,13 @@ impl Lab {
         }
     }
 
-    /// A replica that never was, for a store that has none of the region.
+    /// Allocates a learner for a store that has no replica of the region.
     pub fn new_learner(&self, store: usize) -> Peer {
         let store = self.store_id(store);
         self.world.borrow_mut().new_learner(store)
     }
 
-    /// Takes a store's replica away. One that leads hands over first.
+    /// Removes a store's replica, transferring its leadership first if necessary.
     pub async fn must_remove_peer(&self, region_id: u64, store: usize) {
         let end = self.now() + 3 * SOON;
         while let Some(peer) = self.peer_on(region_id, store).await {
@@ -85,7 +85,7 @@ impl Lab {
         }
     }
 
-    /// Cuts a region at a key that lies inside of it.
+    /// Splits the region that contains `key` at that key.
     pub async fn must_split(&self, key: &'static str) {
         let end = self.now() + SOON;
         loop {
@@ -102,9 +102,9 @@ impl Lab {
         }
     }
 
-    /// Makes a voter of every learner that is left.
+    /// Promotes all remaining learners.
     pub async fn promote_learners(&self) {
-        // A region without a leader shows none of its own.
+        // The learners of a region without a leader would be missed.
         self.until("all keys are led", 3 * SOON, Lab::leads_all_keys).await;
         let end = self.now() + 3 * SOON;
         while let Some((region_id, learner)) = self.any_learner() {

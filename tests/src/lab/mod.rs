@@ -4,20 +4,20 @@
 //! # How
 //!
 //! 1. [`run`] starts stores, each with a replica of the first region, and calls the test's script with a [`Lab`].
-//! 2. A script is an `async` function. What it awaits (an answer, a pause, a condition) lets the simulated world go
-//!    on; nothing else does. [`Lab::spawn`] runs another one beside it ([`tasks`]).
-//! 3. [`requests`] asks as clients do: looks up the region, asks its leader, asks again elsewhere. [`members`]
-//!    does what a scheduler does: peers, leaders, cuts. [`looks`] sees what lies in a store.
-//! 4. When the script has ended everything heals, replicas must agree, and the history of the shared clients must
-//!    have an order. The simulator's invariants were looked at after every step before.
+//! 2. A script is an `async` function. Simulated time advances only while it awaits (an answer, a pause, a condition).
+//!    [`Lab::spawn`] runs another script concurrently ([`tasks`]).
+//! 3. [`requests`] acts as a client: it looks up the region, asks its leader and retries. [`members`] acts as a
+//!    scheduler: peers, leaders, splits. [`inspect`] reads a store's state directly.
+//! 4. After the script everything heals, replicas must converge, and the history of the shared clients must be
+//!    linearizable. The simulator's invariants are checked after every step.
 //!
 //! # Where it differs from the course's harness
 //!
-//! * A crash is a crash: [`Lab::power_off`] loses what was not synced; the course stops a store in peace.
-//! * [`Lab::separate`] and [`Lab::make_unreliable`] replace what was there; the course's filters add up.
-//! * Messages are also late, doubled and out of order; snapshots are also slow, damaged and lost.
-//! * Clients on the same keys run beside those that own their keys.
-//! * A deadline is one of virtual time, so that a slow machine fails nothing.
+//! * A crash is a crash: [`Lab::power_off`] loses unsynced writes; the course stops a store cleanly.
+//! * [`Lab::separate`] and [`Lab::make_unreliable`] replace the previous setting; the course's filters add up.
+//! * Messages are also delayed, duplicated and reordered; snapshots are also slow, damaged and lost.
+//! * Clients that share keys run alongside those that own their keys.
+//! * Deadlines are in virtual time, so a slow machine fails no test.
 //!
 //! Stores are numbered from 1 as in the course; the simulator's nodes from 0.
 
@@ -41,7 +41,7 @@ pub mod tasks;
 /// Milliseconds of a tick, as in the course.
 const TICK_MS: u64 = 50;
 
-/// What a lab consists of.
+/// The parameters of a lab.
 #[derive(Clone, Debug)]
 pub struct Setup {
     /// How many stores, each with a replica.
@@ -55,12 +55,12 @@ pub struct Setup {
 }
 
 impl Setup {
-    /// So many stores, no clients, and the course's pace.
+    /// A setup with no shared clients and the course's tick length.
     pub fn of(stores: usize) -> Setup {
         let config = RaftConfig {
             tick_ms: TICK_MS,
             log_gc_ticks: 4,
-            // Within a test, whoever was left behind must find out, and the scheduler must hear.
+            // Short enough that stale peers notice, and the scheduler gets reports, within a test.
             stale_peer_ticks: 40,
             report_ticks: 20,
             // Files of snapshots must be gone by the end.
@@ -71,21 +71,21 @@ impl Setup {
         Setup { stores, shared_clients: 0, config, planted: None }
     }
 
-    /// How long a follower waits at least before it stands for election.
+    /// The minimum election timeout.
     pub fn election_timeout(&self) -> Moment {
         self.config.election_ticks as u64 * self.config.tick_ms * crate::sim::trace::MILLISECOND
     }
 }
 
-/// A handle on the cluster. Clones name the same one.
+/// A handle on the cluster. Clones share it.
 #[derive(Clone)]
 pub struct Lab {
     world: Rc<RefCell<World>>,
     tasks: tasks::Tasks,
 }
 
-/// Runs a script from seed 1, or from `LAB_SEED`, or from all seeds up to `LAB_SEEDS`, as the environment says; answers
-/// what each run has seen. `LAB_TELLS=1` prints their story.
+/// Runs a script with seed 1, or `LAB_SEED`, or all seeds up to `LAB_SEEDS`, and returns each run's summary.
+/// `LAB_TELLS=1` prints their story.
 pub fn run(setup: &Setup, script: impl AsyncFn(Lab)) -> Vec<Summary> {
     let seeds = match number_from_environment("LAB_SEEDS") {
         Some(last) => 1..=last,
@@ -114,7 +114,7 @@ fn run_seed(setup: &Setup, seed: u64, script: impl AsyncFn(Lab)) -> Summary {
     must(world.finish())
 }
 
-/// Panics with a failure and how to see it again.
+/// On failure, panics with the command that replays it.
 fn must<T>(outcome: Result<T, Failure>) -> T {
     outcome.unwrap_or_else(|failure| {
         let seed = failure.seed;
@@ -144,7 +144,7 @@ impl Lab {
         self.world.borrow_mut().chance().percent(50)
     }
 
-    /// One of some things.
+    /// Picks a random element.
     pub fn pick<T: Clone>(&self, things: &[T]) -> Option<T> {
         self.world.borrow_mut().chance().pick(things)
     }
@@ -154,12 +154,12 @@ impl Lab {
         self.world.borrow().tell(what);
     }
 
-    /// Lets the clients that share keys begin, or fall silent.
+    /// Starts or stops the clients that share keys.
     pub fn set_busy(&self, is_busy: bool) {
         self.world.borrow_mut().set_busy(is_busy);
     }
 
-    /// Cuts the network between these stores and all others. Replaces the cut before.
+    /// Partitions these stores from all others. Replaces the previous partition.
     pub fn separate(&self, side: &[usize]) {
         let mut world = self.world.borrow_mut();
         let is_left: Vec<bool> = (1..=world.stores()).map(|store| side.contains(&store)).collect();
@@ -167,12 +167,12 @@ impl Lab {
         world.network().separate(&is_left);
     }
 
-    /// Takes the cut away.
+    /// Heals the partition.
     pub fn reunite(&self) {
         self.world.borrow_mut().network().heal();
     }
 
-    /// From now on messages are lost, doubled, late and out of order.
+    /// From now on messages are dropped, duplicated, delayed and reordered.
     pub fn make_unreliable(&self) {
         let mut world = self.world.borrow_mut();
         world.count("fault: bad network");
@@ -184,20 +184,19 @@ impl Lab {
         self.world.borrow_mut().network().mend();
     }
 
-    /// A store loses its power, and what it has not synced.
+    /// Cuts a store's power. It may lose unsynced writes.
     pub fn power_off(&self, store: usize) {
         let mut world = self.world.borrow_mut();
         world.count("fault: power loss");
         world.power_off(store - 1);
     }
 
-    /// A store starts again on what its disk has kept.
+    /// Restarts a store from its disk.
     pub fn power_on(&self, store: usize) {
         must(self.world.borrow_mut().power_on(store - 1));
     }
 
-    /// A store loses its power after so many more writes, in the middle of whatever it does then, and comes back
-    /// by itself.
+    /// Makes a store lose power in mid-turn, after `writes` more writes. It restarts by itself.
     pub fn power_off_at_write(&self, store: usize, writes: u64) {
         let mut world = self.world.borrow_mut();
         world.count("fault: power loss at a write");

@@ -1,7 +1,7 @@
-//! What clients ask: they look up the region of a key, ask its leader, and ask again until it is done.
+//! Client requests: look up the region of a key, ask its leader, and retry until it succeeds.
 //!
-//! Whoever writes a key here writes it alone, so that a write of unknown outcome may be repeated. Keys with several
-//! writers belong to the simulator's own clients, whose history is checked.
+//! Each key here has a single writer, so a write of unknown outcome may be retried. Keys with several writers belong to
+//! the simulator's own clients, whose history is checked.
 
 use bytes::Bytes;
 use skerry_proto::metapb::{Peer, Region};
@@ -18,7 +18,7 @@ use crate::sim::trace::{MILLISECOND, Moment, SECOND};
 /// How long a client waits for one answer.
 const PATIENCE: Moment = SECOND;
 
-/// How long a client asks before the test fails. Partitions and crashes lie in it.
+/// How long a client retries before the test fails. Long enough to outlast partitions and crashes.
 const PERSISTENCE: Moment = 60 * SECOND;
 
 /// The family that [`Lab::put`] and its like use.
@@ -156,10 +156,10 @@ impl Lab {
     }
 }
 
-/// A region as a client knows it, and who leads it.
+/// A region as a client knows it, and its leader.
 type Route = (Region, Option<Peer>);
 
-/// Whom to ask next; the scheduler if nothing can be learned from a refusal.
+/// Returns the route that a refusal suggests, or `None` to ask the scheduler.
 fn after((region, _): Route, refusal: Refusal, key: &[u8]) -> Option<Route> {
     match refusal {
         Refusal::NotLeader { leader: Some(leader), .. } => Some((region, Some(leader))),
@@ -171,7 +171,7 @@ fn after((region, _): Route, refusal: Refusal, key: &[u8]) -> Option<Route> {
     }
 }
 
-/// What a view shows of the family from `start` up to `end`.
+/// Returns the view's pairs from `start` up to `end`.
 fn pairs_of(view: &RegionView, start: &[u8], end: &[u8]) -> Vec<Pair> {
     let range = KeyRange::new(data_key(start), data_key(end));
     let mut cursor = view.view.cursor(FAMILY, &range).expect("memory is read");

@@ -1,5 +1,5 @@
-//! Scripts that run side by side: the smallest executor there is. All tasks are asked in turn, then the world
-//! goes on for one step of virtual time; nobody wakes anybody.
+//! A minimal executor for concurrent scripts. It polls all tasks in turn, then advances the world by one step of
+//! virtual time; there are no wakers.
 
 use std::cell::RefCell;
 use std::future::{Future, poll_fn};
@@ -10,7 +10,7 @@ use std::task::{Context, Poll, Waker};
 use super::{Lab, must};
 use crate::sim::trace::{MILLISECOND, Moment};
 
-/// How much time passes between two looks of a task.
+/// The time between two polls.
 const STEP: Moment = MILLISECOND;
 
 type Running = Pin<Box<dyn Future<Output = ()>>>;
@@ -19,7 +19,7 @@ type Running = Pin<Box<dyn Future<Output = ()>>>;
 #[derive(Clone, Default)]
 pub(super) struct Tasks(Rc<RefCell<Vec<Running>>>);
 
-/// The end of a task that was spawned.
+/// The join handle of a spawned task.
 pub struct Task<T>(Rc<RefCell<Option<T>>>);
 
 impl Lab {
@@ -63,7 +63,7 @@ impl Lab {
         }
     }
 
-    /// Waits until something is so; `what` it is stands in the failure if that takes longer than `patience`.
+    /// Waits until `is_so` holds. Panics, mentioning `what`, if that takes longer than `patience`.
     pub async fn until(&self, what: &str, patience: Moment, mut is_so: impl FnMut(&Lab) -> bool) {
         let end = self.now() + patience;
         while !is_so(self) {
@@ -77,7 +77,7 @@ impl Lab {
         }
     }
 
-    /// Turns the world until the script has ended.
+    /// Runs the world and all tasks until the script has finished.
     pub(super) fn drive<T>(&self, script: impl Future<Output = T>) -> T {
         let mut script = pin!(script);
         let mut context = Context::from_waker(Waker::noop());
@@ -97,7 +97,7 @@ impl Lab {
     }
 }
 
-/// Lets the world go on for one step.
+/// Yields for one step.
 async fn step() {
     let mut has_waited = false;
     poll_fn(|_| match std::mem::replace(&mut has_waited, true) {

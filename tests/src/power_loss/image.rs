@@ -1,4 +1,4 @@
-//! The bytes of one file after a power cut, from its bytes as they are and as they were last synced.
+//! Computes a file's content after a power cut from its current and its last synced content.
 //!
 //! The disk has every synced byte. Of the pages written since, it may have none, the first so many, or any;
 //! the last of them may be torn in the middle; and where the file had grown, it may have its new length
@@ -21,7 +21,7 @@ pub(super) fn after_power_loss(live: &[u8], durable: &[u8], chance: &mut Chance)
     }
 }
 
-/// The writes up to some byte happened, those behind it did not. If the file has its new length, that byte is
+/// The writes up to some byte happened, those after it did not. If the file has its new length, that byte is
 /// the first of a sector.
 fn torn(live: &[u8], durable: &[u8], chance: &mut Chance) -> Vec<u8> {
     let same = live.iter().zip(durable).take_while(|(live, durable)| live == durable).count();

@@ -1,7 +1,7 @@
 //! Cutting the power of a process: what would its files be if the machine had died at this moment?
 //!
 //! `kill -9` shows nothing about durability, because the operating system keeps every page that the dead
-//! process wrote. A [`PowerCut`] takes from the files what was never synced:
+//! process wrote. A [`PowerCut`] removes unsynced data from the files:
 //!
 //! 1. [`PowerCut::over`] notes what a directory holds, which counts as synced;
 //! 2. the process under test is started with [`PowerCut::environment`], which loads a small library
@@ -9,9 +9,9 @@
 //!    changed names and synced directories ([`names`]);
 //! 3. the test kills the process with SIGKILL whenever it likes, or has it die at some operation on its
 //!    files ([`PowerCut::dying_at`]), which reaches moments that cannot be seen from outside;
-//! 4. [`PowerCut::cut`] replaces the directory by what a power cut might have left, as a seed decides:
-//!    synced bytes always, of the others nothing, a part, or all, with a torn end or in any order of pages
-//!    ([`image`]); synced names always, of the others as many of the oldest as chance says;
+//! 4. [`PowerCut::cut`] replaces the directory with a state that a power cut might have left, chosen by a seed. Synced
+//!    bytes survive; of the rest none, some or all, with a torn end or in any order of pages ([`image`]). Synced name
+//!    changes survive, and a random prefix of the rest;
 //! 5. the process is started again and must have everything that it acknowledged.
 //!
 //! ```text
@@ -24,8 +24,8 @@
 //! // ... start it again without the environment, or with that of a new PowerCut ...
 //! ```
 //!
-//! **Invariant.** A mistake of the model shows as a loss: what the library does not see counts as never
-//! synced. Names that changed without its knowledge end the test.
+//! **Invariant.** A mistake in the model shows as a loss: data that the library does not see counts as unsynced. A name
+//! change that it does not see fails the test.
 //!
 //! What it does not do: it does not lose or reorder synced data (a lying disk), and it knows only Linux.
 
@@ -57,13 +57,13 @@ pub struct PowerCut {
     trace: PathBuf,
     root: Inode,
     before: Names,
-    /// Keeps the numbers of the directories from being given to others.
+    /// Held open so that the directories' inode numbers are not reused.
     _open: Vec<File>,
 }
 
 impl PowerCut {
-    /// Begins recording below `directory`, which must exist, with a process that is started next. `None`
-    /// where that cannot be done: not on Linux, or no C compiler; the reason was then said aloud.
+    /// Begins recording below `directory`, which must exist, for the process started next. Prints the reason and
+    /// returns `None` without Linux or a C compiler.
     pub fn over(directory: &Path) -> Option<PowerCut> {
         let shim = match preload::compiled("power-loss", SHIM) {
             Ok(shim) => shim,
@@ -93,7 +93,7 @@ impl PowerCut {
         Some(PowerCut { directory, shim, trace, root, before, _open: open })
     }
 
-    /// What the process under test needs in its environment.
+    /// Environment variables for the process under test.
     pub fn environment(&self) -> [(&'static str, OsString); 3] {
         [
             ("LD_PRELOAD", self.shim.clone().into()),
@@ -109,14 +109,14 @@ impl PowerCut {
         self.environment().into_iter().chain([("SKERRY_POWER_LOSS_OPERATIONS", operation)])
     }
 
-    /// Replaces the directory by what a power cut might have left, the same for the same `seed`. The
-    /// process must be dead.
+    /// Replaces the directory with a state that a power cut might have left, chosen by `seed`. The process must be
+    /// dead.
     pub fn cut(self, seed: u64) -> Loss {
         let mut chance = Chance::of(seed);
         self.replace(&mut Survival::AsChanceSays(&mut chance))
     }
 
-    /// Replaces the directory by the least that a power cut leaves: what was synced and nothing else.
+    /// Replaces the directory with its synced state only, the worst case of a power cut.
     pub fn cut_to_what_was_synced(self) -> Loss {
         self.replace(&mut Survival::Nothing)
     }
@@ -159,7 +159,7 @@ impl PowerCut {
         loss
     }
 
-    /// What is left of a file.
+    /// Returns a file's content after the cut.
     fn content(&self, inode: Inode, survival: &mut Survival<'_>, loss: &mut Loss) -> Vec<u8> {
         let read =
             |kind: &str| fs::read(self.trace.join(kind).join(inode.to_string())).expect("traced");
@@ -187,7 +187,7 @@ impl PowerCut {
         let gone = replayed.iter().filter(|(path, node)| found.get(*path) != Some(node));
         let new = found.iter().filter(|(path, node)| replayed.get(*path) != Some(node));
         let differences: BTreeSet<&PathBuf> = gone.chain(new).map(|(path, _)| path).collect();
-        // A renaming changes two.
+        // A rename changes two names.
         assert!(
             differences.len() <= 2,
             "names changed that the library did not see: {differences:?}"
@@ -195,18 +195,18 @@ impl PowerCut {
     }
 }
 
-/// How much of what was not synced survives.
+/// How much unsynced data survives.
 enum Survival<'a> {
     Nothing,
     AsChanceSays(&'a mut Chance),
 }
 
-/// What a cut took.
+/// The losses of a power cut.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Loss {
     /// Files that changed.
     pub files: usize,
-    /// Their bytes that are not what the process wrote.
+    /// Bytes that differ from those the process wrote.
     pub bytes: usize,
     /// Changes of names that were undone.
     pub names: usize,

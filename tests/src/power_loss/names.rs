@@ -1,16 +1,15 @@
-//! Names of files before and after a power cut: the journal that `shim.c` writes, and what of it survives.
+//! File names before and after a power cut, computed from the journal that `shim.c` writes.
 //!
-//! A change of a name is durable once its directory was synced afterwards. Of the other changes some
-//! number of the oldest survives: file systems with a journal keep their order, and none keep more.
+//! A name change is durable once its directory has been synced. Of the other changes a prefix survives: journaling file
+//! systems keep their order, and none guarantee more.
 //!
-//! Directories are known by their inode numbers, so renaming one takes along what is in it.
+//! Directories are identified by inode number, so renaming one moves its contents too.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-/// The number by which a file system knows a file or a directory.
 pub(super) type Inode = u64;
 
 /// What a name stands for.
@@ -27,7 +26,7 @@ pub(super) struct Names {
 }
 
 impl Names {
-    /// The names below `root` as they are, and its directories, open.
+    /// Returns the current names below `root`, and open handles of its directories.
     pub(super) fn scan(root: &Path) -> (Names, Vec<File>) {
         let (mut names, mut open) = (Names::default(), Vec::new());
         let mut folders = vec![root.to_path_buf()];
@@ -102,7 +101,7 @@ enum Change {
     Rename {
         from: (Inode, String),
         to: (Inode, String),
-        /// What was renamed; known once all changes before it are.
+        /// The renamed node. Filled in during replay.
         node: Option<Node>,
     },
 }
@@ -111,13 +110,13 @@ impl Change {
     fn is_in(&self, directory: Inode) -> bool {
         match self {
             Change::Add { folder, .. } | Change::Remove { folder, .. } => *folder == directory,
-            // A file system does not tear a renaming apart: either directory brings both ends along.
+            // A rename is atomic: syncing either directory makes both ends durable.
             Change::Rename { from, to, .. } => from.0 == directory || to.0 == directory,
         }
     }
 }
 
-/// What happened to names, in order.
+/// Name changes, in order.
 #[derive(Debug, Default)]
 pub(super) struct Journal {
     /// Each change, and whether its directory was synced afterwards.
@@ -175,11 +174,12 @@ impl Journal {
         self.changes.iter().filter(|(_, synced)| !synced).count()
     }
 
-    /// The names after what was synced, and after the oldest `survivors` of what was not.
+    /// Returns the names after all synced changes and the first `survivors` unsynced ones.
     pub(super) fn replay(&self, before: Names, survivors: usize) -> Names {
         let (mut everything, mut after, mut left) = (before.clone(), before, survivors);
         for (change, synced) in &self.changes {
             let mut change = change.clone();
+            // Find the source in the full history: the change that created it may be among the lost ones.
             if let Change::Rename { from, node, .. } = &mut change {
                 *node = everything.nodes.get(from).copied();
             }

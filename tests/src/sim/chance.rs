@@ -1,15 +1,15 @@
-//! The simulator's only source of chance: a number that is mixed again for each draw.
+//! The simulator's only source of randomness: a counter that is hashed for each draw.
 
 use skerry_raftstore::time::splitmix64;
 
-/// Draws that depend on nothing but the seed and the draws before.
+/// A deterministic random number generator.
 #[derive(Clone, Debug)]
 pub struct Chance {
     state: u64,
 }
 
 impl Chance {
-    /// The draws of `seed`. Different `purpose`s of one seed have nothing to do with each other.
+    /// Each `purpose` gets an independent sequence from the same `seed`.
     pub fn new(seed: u64, purpose: &str) -> Chance {
         let mix = |state, byte: u8| splitmix64(state ^ u64::from(byte));
         Chance { state: purpose.bytes().fold(splitmix64(seed), mix) }
@@ -27,7 +27,7 @@ impl Chance {
         self.draw() % limit
     }
 
-    /// A place in a list of `length` things, which is not 0.
+    /// A random index below `length`, which is not 0.
     pub fn place(&mut self, length: usize) -> usize {
         usize::try_from(self.below(length as u64)).expect("below a length")
     }
@@ -47,7 +47,6 @@ impl Chance {
         (!things.is_empty()).then(|| things[self.place(things.len())].clone())
     }
 
-    /// Brings `things` into some order.
     pub fn shuffle<T>(&mut self, things: &mut [T]) {
         for end in (1..things.len()).rev() {
             things.swap(end, self.place(end + 1));

@@ -1,14 +1,13 @@
-//! Clients: each does one operation after the other on a handful of keys and writes the history.
+//! Clients: each runs one operation at a time on a handful of keys and records it in the history.
 //!
-//! 1. A client chooses a key and what to do with it, and looks up the region: first in what stores have told
-//!    it, then in the scheduler's picture.
-//! 2. It asks a store. *Refused* means certainly not done: it asks again, elsewhere if it was told where.
-//! 3. No answer in time: a read is asked again; a write has an unknown outcome, and the client goes on.
+//! 1. A client picks a key and an action, and looks up the region: first in its cache, then at the scheduler.
+//! 2. It sends the request. *Refused* means certainly not done: it retries, following any hint in the refusal.
+//! 3. On a timeout a read is retried; a write has an unknown outcome, and the client moves on.
 //!
-//! Values are unique, so that a read tells which write it saw. Of the reads some go to any replica, some try the
-//! leader's lease first, and some go through the leader's queue.
+//! Values are unique, so a read identifies the write it saw. Some reads go to any replica, some try the leader's lease
+//! first, and some go through the leader's queue.
 //!
-//! This file decides and keeps books; [`super::world`] carries requests and answers.
+//! This file holds the clients' logic and state; [`super::world`] delivers requests and answers.
 
 use std::collections::BTreeMap;
 
@@ -23,37 +22,37 @@ use super::lasting;
 use super::trace::{MILLISECOND, Moment};
 use crate::checker::{Action, Ending, History, OperationId};
 
-/// How many keys there are. Few, so that clients meet.
+/// The number of keys. Small, so that clients contend.
 pub const KEYS: u64 = 24;
 
 /// How long a client waits for an answer.
 pub const PATIENCE: Moment = 1_500 * MILLISECOND;
 
-/// The key with this number: spread over the letters, so that cuts between them are easy to name.
+/// Returns the key with this number. Each starts with a different letter, so split keys are easy to name.
 pub fn key(number: u64) -> Bytes {
     let letter = b'a' + u8::try_from(number).expect("fewer keys than letters");
     Bytes::copy_from_slice(&[letter, b'/', b'k'])
 }
 
-/// A place to cut between keys.
+/// Returns the split key just before the key with this number.
 pub fn cut(number: u64) -> Bytes {
     key(number).slice(..1)
 }
 
-/// By which way a client asks.
+/// The path that a request takes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Way {
     /// A write, to the leader.
     Write,
-    /// A read of whatever replica.
+    /// A read at any replica.
     Replica,
-    /// A read by the leader's lease, if it holds; otherwise as the next.
+    /// A lease read, which falls back to [`Way::Leader`] without a valid lease.
     Lease,
     /// A read through the leader.
     Leader,
 }
 
-/// What a store said.
+/// A store's response.
 #[derive(Clone, Debug)]
 pub enum Answer {
     /// The write happened, at this index and term of the region's log.
@@ -69,26 +68,21 @@ pub enum Answer {
     Found(Option<Bytes>),
     /// It certainly did not happen.
     Refused(Refusal),
-    /// Nobody can say.
+    /// It may or may not have happened.
     Unknown,
 }
 
 /// A request as it leaves the client.
 #[derive(Clone, Debug)]
 pub struct Request {
-    /// Who asks.
     pub client: usize,
-    /// Which of its attempts: answers to former ones are not listened to.
+    /// The client's attempt number. Answers to earlier attempts are ignored.
     pub attempt: u64,
-    /// Whom.
     pub store: StoreId,
     /// Which region, as the client knows it.
     pub region: Region,
-    /// The key.
     pub key: Bytes,
-    /// What to do.
     pub action: Action,
-    /// How.
     pub way: Way,
 }
 
@@ -97,7 +91,7 @@ pub struct Request {
 pub enum Next {
     /// Begin another operation or ask again, after this long.
     After(Moment),
-    /// Nothing: the answer is of no interest any more.
+    /// Nothing: no operation is in progress.
     Nothing,
 }
 
@@ -108,7 +102,7 @@ struct Route {
     leader: Option<Peer>,
 }
 
-/// What clients of a seed are like.
+/// The behaviour of the clients in one run.
 #[derive(Clone, Copy, Debug)]
 pub struct Manner {
     /// How many of the keys they use, spread over all.
@@ -134,12 +128,11 @@ impl Manner {
     }
 }
 
-/// See the module.
 pub struct Client {
     number: usize,
     manner: Manner,
     chance: Chance,
-    /// A key that was just read: read once more by another way, it must not have gone back.
+    /// A key that was just read and is read again next, to check that its value does not go back in time.
     again: Option<Bytes>,
     routes: BTreeMap<RegionId, Route>,
     current: Option<Current>,
@@ -149,7 +142,7 @@ pub struct Client {
     pub acknowledged: u64,
 }
 
-/// The operation that a client is at.
+/// The operation in progress.
 struct Current {
     id: OperationId,
     key: Bytes,
@@ -178,12 +171,12 @@ impl Client {
         self.current.is_none()
     }
 
-    /// The attempt that it waits for.
+    /// The number of the current attempt.
     pub fn attempt(&self) -> u64 {
         self.attempts
     }
 
-    /// Begins an operation unless one is under way, and asks for it. Without a route there is no request.
+    /// Begins an operation unless one is in progress, and returns its request; `None` if there is no route.
     pub fn ask(
         &mut self,
         history: &mut History,
@@ -213,7 +206,7 @@ impl Client {
         })
     }
 
-    /// Hears an answer.
+    /// Handles an answer to the current attempt.
     pub fn hear(
         &mut self,
         history: &mut History,
@@ -233,7 +226,7 @@ impl Client {
         self.end(history, stamp, ending)
     }
 
-    /// Has waited long enough for the attempt that it is at.
+    /// Handles a timeout of the current attempt.
     pub fn give_up(&mut self, history: &mut History, stamp: u64) -> Next {
         self.routes.clear();
         let Some(current) = &self.current else { return Next::Nothing };
@@ -282,7 +275,7 @@ impl Client {
         Next::After(self.chance.between(MILLISECOND, self.manner.pause_max))
     }
 
-    /// The region of a key: the newest that a store has told, or else the scheduler's.
+    /// Returns the newest cached route for a key, or else the scheduler's.
     fn route(
         &mut self,
         key: &[u8],
@@ -299,7 +292,7 @@ impl Client {
         Some(route)
     }
 
-    /// Takes from a refusal where to ask next.
+    /// Updates the route cache from a refusal.
     fn learn(&mut self, region_id: RegionId, refusal: &Refusal) {
         match refusal {
             Refusal::NotLeader { region_id, leader } => {
@@ -317,7 +310,7 @@ impl Client {
             Refusal::Busy(_) | Refusal::StaleCommand => {}
             _ => drop(self.routes.remove(&region_id)),
         }
-        // What was told may be out of date itself; now and then the scheduler is asked again.
+        // The hint may itself be stale, so occasionally go back to the scheduler.
         if self.chance.percent(10) {
             self.routes.clear();
         }

@@ -1,17 +1,16 @@
-//! The disk of one store: the two engines in memory, with a plug that can be pulled before any write, and
-//! a ledger of what must be there whatever happens.
+//! The disk of one store: two in-memory engines, a plug that can be pulled before any write, and a ledger of the state
+//! that must survive any crash.
 //!
-//! 1. *Power loss* keeps a prefix of what was written at or after the last sync, of each engine by
-//!    itself ([`Disk::lose_power`]). It may come between two writes of one turn of an actor: from then
-//!    on every write fails, the actor stops as it must, and the store is dropped.
+//! 1. *Power loss* keeps all synced writes and a prefix of the rest, for each engine independently
+//!    ([`Disk::lose_power`]). It may strike between two writes of one actor turn: from then on every write fails, the
+//!    actor stops, and the store is dropped.
 //! 2. *Death of the process* keeps everything written.
-//! 3. Every write is mixed into a number that becomes part of the trace.
-//! 4. A *full disk* has no room for files of snapshots; the engines have set some aside for themselves.
-//! 5. The ledger notes, per region, what the log had made durable: the invariants of promises (votes,
-//!    acknowledgements) ask it.
+//! 3. Every write is hashed into the trace.
+//! 4. A *full disk* has no room for snapshot files; the engines have reserved space for themselves.
+//! 5. The ledger tracks the durable state of each region's log. Votes and acknowledgements are checked against it.
 //!
-//! Snapshot files lie in a real directory, in memory where the machine has one. Power loss tears those that have not
-//! got their names yet, and leaves the others as they are, since they are synced before.
+//! Snapshot files live in a real directory, in memory if possible. Power loss truncates the temporary ones and leaves
+//! the others intact, since they are synced before they are renamed.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -32,10 +31,9 @@ use skerry_raftstore::{Error, Result};
 use super::chance::Chance;
 use super::trace::Digest;
 
-/// No end of the power is planned.
+/// No power loss is scheduled.
 const FOR_EVER: u64 = u64::MAX;
 
-/// See the module.
 pub struct Disk {
     engine: Arc<PluggedEngine>,
     log: Arc<PluggedLog>,
@@ -43,23 +41,23 @@ pub struct Disk {
     snapshots: tempfile::TempDir,
 }
 
-/// What both engines of a disk share.
+/// State shared by both engines of a disk.
 #[derive(Debug)]
 struct Plug {
     /// Writes until the power goes.
     writes_left: AtomicU64,
-    /// Of everything written.
+    /// A hash of everything written.
     digest: Mutex<Digest>,
     writes: AtomicU64,
     /// Whether there is no room for another table file.
     is_full: AtomicBool,
     /// Table files for which there was no room.
     without_room: AtomicU64,
-    /// What was written to families of transactions, if somebody wants to know.
+    /// Writes to the transactional column families, if recording is on.
     noted: Mutex<Option<Vec<Operation>>>,
 }
 
-/// What the log of one region had made durable.
+/// A summary of one region's log.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Kept {
     /// The newest entry, if there was any.
@@ -114,32 +112,31 @@ impl Disk {
         self.plug.writes_left.load(Ordering::Relaxed) == 0
     }
 
-    /// Fills the disk, so that nothing large finds room, or makes room again.
+    /// Makes the disk full, so that table files fail, or frees it again.
     pub fn set_full(&self, is_full: bool) {
         self.plug.is_full.store(is_full, Ordering::Relaxed);
     }
 
-    /// Whether nothing large finds room.
     pub fn is_full(&self) -> bool {
         self.plug.is_full.load(Ordering::Relaxed)
     }
 
-    /// For how many table files there was no room since this was asked last.
+    /// Returns how many table files failed for lack of space since the last call.
     pub fn take_without_room(&self) -> u64 {
         self.plug.without_room.swap(0, Ordering::Relaxed)
     }
 
-    /// From now on operations on the families of transactions are noted.
+    /// Starts recording writes to the transactional column families.
     pub fn note(&self) {
         *self.plug.noted() = Some(Vec::new());
     }
 
-    /// What was noted since this was asked last.
+    /// Returns the writes recorded since the last call.
     pub fn take_noted(&self) -> Vec<Operation> {
         self.plug.noted().as_mut().map(std::mem::take).unwrap_or_default()
     }
 
-    /// What a restart finds after power loss. Nobody uses the disk any more.
+    /// Returns the disk as a restart finds it after power loss. The store must have been dropped.
     pub fn lose_power(self, chance: &mut Chance) -> Disk {
         let survive = |chance: &mut Chance, unsynced: usize| match chance.below(4) {
             0 => 0,
@@ -167,7 +164,7 @@ impl Disk {
         found
     }
 
-    /// Of files that were being written any part may be there, or nothing.
+    /// Truncates each unfinished file to a random length.
     fn tear_files(&self, chance: &mut Chance) {
         for path in self.unfinished_files() {
             let length = std::fs::metadata(&path).expect("it is there").len();
@@ -176,7 +173,7 @@ impl Disk {
         }
     }
 
-    /// A number of everything that was written, and how many writes there were.
+    /// Returns a hash of everything written, and the number of writes.
     pub fn written(&self) -> (u64, u64) {
         (self.plug.digest().value(), self.plug.writes.load(Ordering::Relaxed))
     }
@@ -186,7 +183,7 @@ impl Disk {
         self.engine.inner.crash(0).get(family, key).expect("memory is read")
     }
 
-    /// How long the log of a region is.
+    /// Returns the payload size of a region's log.
     pub fn log_bytes(&self, region: u64) -> u64 {
         let Some(bounds) = self.log.bounds(region).expect("memory is read") else { return 0 };
         let entries = self.log.entries(region, bounds.first, bounds.last + 1, usize::MAX);
@@ -218,7 +215,7 @@ fn snapshot_directory() -> tempfile::TempDir {
 }
 
 impl Plug {
-    /// Lets a write through, or not.
+    /// Counts a write, or fails it if the power is off.
     fn pass(&self) -> Result<()> {
         let left = self.writes_left.load(Ordering::Relaxed);
         if left == 0 {
@@ -313,7 +310,7 @@ impl Engine for PluggedEngine {
     }
 }
 
-/// A table file, for which there may be no room in the end.
+/// A table writer that fails in `finish` if the disk is full.
 struct PluggedTable {
     inner: Box<dyn TableWriter>,
     plug: Arc<Plug>,
@@ -344,7 +341,7 @@ struct PluggedLog {
     ledger: Mutex<Ledger>,
 }
 
-/// **Invariant.** `present` is `durable` with what was written since the last sync.
+/// **Invariant.** `present` is `durable` plus the writes since the last sync.
 #[derive(Debug, Default)]
 struct Ledger {
     present: BTreeMap<u64, Kept>,
@@ -354,7 +351,7 @@ struct Ledger {
 }
 
 impl Ledger {
-    /// What is found in a log after a restart has survived once already.
+    /// Everything found in a log after a restart is durable.
     fn of(log: &MemoryLog) -> Ledger {
         let mut ledger = Ledger::default();
         for region in log.regions().expect("memory is read") {

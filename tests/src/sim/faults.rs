@@ -1,5 +1,5 @@
-//! What goes wrong, and when. The plan of a seed is drawn as the run goes: a fault every second or so, each
-//! with a time to end.
+//! Which faults occur, and when. They are drawn from the seed as the run goes: about one a second, each with a
+//! duration.
 //!
 //! Faults may come together (a partition and a crash and a slow disk), but never so that a majority of
 //! stores is down for good: every store comes back. Everything is over when the safety phase ends.
@@ -8,22 +8,21 @@ use super::chance::Chance;
 use super::network::Shape;
 use super::trace::{MILLISECOND, Moment, SECOND};
 
-/// Something that goes wrong.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fault {
     /// A store loses power at once.
     PowerLoss(usize),
-    /// A store loses power in the middle of a turn: after so many more writes.
+    /// A store loses power in the middle of a turn, after the given number of further writes.
     PowerLossAtWrite(usize, u64),
     /// All stores lose power at the same moment.
     Blackout,
     /// A store's process dies; its disk keeps everything written.
     Kill(usize),
-    /// A store does nothing for a while, and then goes on as if nothing had been.
+    /// A store freezes for a while, then resumes as if nothing had happened.
     Pause(usize),
-    /// The network is cut.
+    /// The network is partitioned.
     Partition(Shape),
-    /// Links lose, double, reorder and delay.
+    /// Links drop, duplicate, reorder and delay messages.
     Spoil,
     /// The clocks and ticks of all stores change their pace.
     Drift,
@@ -31,28 +30,28 @@ pub enum Fault {
     SlowDisk(usize),
     /// A store's disk has no room for another snapshot.
     FullDisk(usize),
-    /// A store's disk refuses every write after so many more: the process ends, and starts when the disk is well.
+    /// A disk fails all writes after the given number. The store exits, and restarts when the disk has recovered.
     FailingDisk(usize, u64),
-    /// A store's clocks leap: the steady one ahead, the one on the wall to anywhere.
+    /// A store's clocks jump: the monotonic clock forward, the wall clock either way.
     ClockLeap(usize),
-    /// Some lines between stores are narrow, and break.
+    /// Some links have little bandwidth, and their connections break.
     Congestion,
     /// Some actors of a store stop while the others go on.
     Stall(usize, Part),
-    /// A store's raft log takes nothing for long, and nothing else goes wrong meanwhile.
+    /// A store's raft log writes hang for a long time, during which no other fault starts.
     HangingDisk(usize),
-    /// Both followers of a leader pause, for about as long as they would wait for it.
+    /// Both followers of a leader pause for about an election timeout.
     Doze,
-    /// A follower does not hear its leader for long. Then the leader is cut off, and the follower that has kept
-    /// it in office restarts.
+    /// One follower is cut off from its leader for a while. Then the leader is isolated, and the follower that gave it
+    /// its quorum restarts.
     Rival,
-    /// A leader is heard and hears nobody.
+    /// A leader can send to its followers but receives nothing from them.
     DeafLeader,
-    /// A leader is cut off, and hears for long what was said to it before.
+    /// A leader is cut off, but keeps receiving delayed messages from before.
     Echo,
 }
 
-/// A kind of actors.
+/// A kind of actor.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Part {
     /// Raft workers.
@@ -63,7 +62,7 @@ pub enum Part {
     Appliers,
     /// The store actor.
     Store,
-    /// The background.
+    /// Background tasks.
     Background,
 }
 
@@ -117,7 +116,8 @@ impl Fault {
     ];
 }
 
-/// What can stall. The apply workers are the most likely: what others know before them is most of it.
+/// The actors that can stall. Apply workers are listed twice: most hazards come from other actors running ahead of
+/// them.
 const PARTS: [Part; 6] =
     [Part::Appliers, Part::Appliers, Part::LogWriter, Part::Workers, Part::Store, Part::Background];
 
@@ -166,10 +166,10 @@ impl Plan {
             _ => Fault::Stall(store, self.chance.pick(&PARTS).expect("there are several parts")),
         };
         let lasts = match fault {
-            // Short enough to come back while others still believe in it, long enough to be given up.
+            // Sometimes shorter than the others take to notice, sometimes longer.
             Fault::Pause(_) => self.chance.between(300 * MILLISECOND, 4 * SECOND),
             Fault::Kill(_) | Fault::PowerLoss(_) if self.chance.percent(40) => {
-                // Back before anybody has given it up.
+                // Back before the other stores notice.
                 self.chance.between(MILLISECOND, 300 * MILLISECOND)
             }
             Fault::Blackout => self.chance.between(200 * MILLISECOND, 2 * SECOND),

@@ -1,7 +1,7 @@
-//! How stores of the simulated world are turned: ticks, turns, messages, requests, and what comes out.
+//! Drives the simulated stores: ticks, actor turns, messages, requests, and the stores' output.
 //!
-//! Whatever happens to a store ends in [`World::after`], which carries what it wants to say, plans the turns
-//! of actors that have work, and looks at the invariants.
+//! Every event at a store ends in [`World::after`], which sends the store's output, schedules turns for actors that
+//! have work, and checks the invariants.
 
 use std::sync::Arc;
 
@@ -30,13 +30,13 @@ use super::trace::{MILLISECOND, Moment};
 use super::world::{Letter, Letters, World};
 use crate::checker::Action;
 
-/// Of so many turns one comes late, because the machine is busy.
+/// One in this many turns is late, as on a busy machine.
 const HICCUPS: u64 = 2_000;
 
-/// What a message takes beside what raft says.
+/// The size of a message beyond its raft payload.
 const ENVELOPE_BYTES: u64 = 100;
 
-/// Of a thousand answers to clients, those that get lost.
+/// Answers to clients that are lost, per thousand.
 pub(super) const ANSWERS_LOST: u64 = 3;
 
 impl World {
@@ -46,7 +46,7 @@ impl World {
         }
         let length = self.nodes[node].tick_length(self.config.tick_ms);
         if let Some(until) = self.sleeps(node) {
-            // Of the threads that wake then, any may be the first.
+            // After a pause, threads may wake in any order.
             let wakes = until + self.chance.below(length);
             self.queue.plan(wakes, Event::Tick { node, life });
             return Ok(());
@@ -134,7 +134,7 @@ impl World {
         if transfer == Transfer::Cut {
             self.lose_power(node);
         }
-        // A receiver may have the files from an earlier message, and throws away what comes, damaged or not.
+        // A receiver that has the files from an earlier message discards the new ones, damaged or not.
         let arrived = matches!(transfer, Transfer::Arrived | Transfer::TakenDamaged);
         if self.nodes[from].life == life
             && let Some(sender) = &mut self.nodes[from].store
@@ -145,7 +145,7 @@ impl World {
         if arrived { self.deliver(node, message) } else { Ok(()) }
     }
 
-    /// Until when a paused store sleeps.
+    /// Returns when a store's pause ends, if it is paused.
     pub(super) fn sleeps(&self, node: usize) -> Option<Moment> {
         let until = self.nodes[node].paused_until;
         (until > self.now).then_some(until)
@@ -237,9 +237,9 @@ impl World {
         self.after(node)
     }
 
-    // ---- What comes out -----------------------------------------------------------------------------
+    // ---- Output -------------------------------------------------------------------------------------
 
-    /// A store was touched.
+    /// Runs after every event at a store: schedules turns, checks invariants and sends the store's output.
     pub(super) fn after(&mut self, number: usize) -> Result<(), Broken> {
         let node = &mut self.nodes[number];
         let (digest, writes) = node.disk().written();
@@ -447,7 +447,7 @@ fn read(
     CommandKind::Read { consistency, reply }
 }
 
-/// What a view shows of a key, if the key lies in its region.
+/// Reads a key from a view, or refuses if the key is outside the view's region.
 fn seen(outcome: Outcome<RegionView>, key: &Bytes) -> Answer {
     match outcome {
         Outcome::Done(RegionView { view, region, .. }) => {

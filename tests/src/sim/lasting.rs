@@ -1,13 +1,13 @@
-//! Runs in which one thing goes wrong and stays wrong: for minutes, in some seeds for an hour. Nothing else fails.
+//! Runs with a single fault that lasts for minutes, in some seeds for an hour. Nothing else fails.
 //!
-//! 1. At first regions are cut and moved as in other runs. Then the operator comes to rest, and something happens that
-//!    does not end before the dangerous time does ([`Wrong`]).
-//! 2. In most seeds clients write long values, and limits are those of production, or an eighth of each so that they
-//!    are reached soon: logs are cut for the sake of the disk, and what was away is fed by snapshots.
-//! 3. Once others have had time to notice, each operation of a client must end soon, but for the time that its client
-//!    has lost with the store that is away. Logs and caches must stay within their budgets.
+//! 1. At first regions are split and moved as in other runs. Then the operator stops, and a fault begins that lasts
+//!    until the end of the dangerous phase ([`LastingFault`]).
+//! 2. In most seeds clients write long values. Limits are those of production, or an eighth so that they are reached
+//!    soon: logs are truncated to save disk space, and a store that was away catches up by snapshots.
+//! 3. Once the other stores have had time to notice, every client operation must finish soon, not counting time lost at
+//!    the faulty store. Logs and caches must stay within their budgets.
 //!
-//! What it does not do: the process of a store whose disk hangs does not end here, as it would (`hang-ticks-max`).
+//! What it does not do: a store whose disk hangs does not exit here, as it would in production (`hang-ticks-max`).
 
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
@@ -22,33 +22,33 @@ use super::queue::Event;
 use super::trace::{MILLISECOND, Moment, SECOND};
 use super::world::World;
 
-/// When the operator comes to rest, and when something goes wrong.
+/// When the operator stops, and when the fault begins.
 const CALM_FROM: Moment = 25 * SECOND;
 const WRONG_FROM: Moment = 30 * SECOND;
 
-/// How long others may take until they have noticed it.
+/// How long the other stores may take to notice the fault.
 const NOTICED: Moment = 12 * SECOND;
 
-/// The same after a store that comes back at once was stopped.
+/// The same after a quick restart of a store.
 const NOTICED_RESTART: Moment = 5 * SECOND;
 
 /// How long an operation may take then.
 const SOON: Moment = 2 * SECOND;
 
-/// Between two looks, and between two restarts while the scheduler is away.
+/// The interval between checks, and the number of checks between restarts while the scheduler is away.
 const LOOK: Moment = SECOND;
 const RESTARTS: u64 = 12;
 
-/// In one of so many seeds it lasts for an hour, and in one of so many limits are those of production.
+/// One in this many seeds runs for an hour, and one in this many uses production limits.
 const HOUR_SEEDS: u64 = 25;
 const FULL_SIZE_SEEDS: u64 = 8;
 
-/// What is wrong. Stores are named by number.
+/// The fault. Stores are identified by number.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Wrong {
     /// A store is away.
     StoreAway(usize),
-    /// The raft log of a store takes nothing.
+    /// A store's raft log writes hang.
     DiskHangs(usize),
     /// Two stores do not hear each other, though all others hear both.
     LineBroken(usize, usize),
@@ -77,7 +77,7 @@ impl Wrong {
         }
     }
 
-    /// Whether a request goes where it must be expected to wait.
+    /// Whether the fault is expected to delay a request to this store.
     fn touches(&self, node: usize, way: Way) -> bool {
         match self {
             Wrong::StoreAway(away) | Wrong::DiskHangs(away) => node == *away,
@@ -92,15 +92,14 @@ impl Wrong {
 #[derive(Clone, Copy, Debug)]
 struct Wait {
     began: Moment,
-    /// Time that was lost where something is wrong.
+    /// Time lost at the faulty store.
     excused: Moment,
-    /// Its last attempt: when, and whether it went there and may wait for that.
+    /// When the last attempt was sent, and whether its wait is excused.
     asked: (Moment, bool),
-    /// It has looked for a leader there. One that still leads there when others must have noticed is no excuse.
+    /// Whether it has tried the faulty store as leader. That is excused only once: leadership must have moved by now.
     was_led_there: bool,
 }
 
-/// See the module.
 pub(super) struct Lasting {
     wrong: Wrong,
     /// Operations that have begun later must end soon.
@@ -110,7 +109,6 @@ pub(super) struct Lasting {
 }
 
 impl Lasting {
-    /// What is going to happen in the run of a seed.
     pub(super) fn of_seed(seed: u64, stores: usize, clients: usize) -> Lasting {
         let wrong = Wrong::of_seed(seed, stores);
         let noticed_at = WRONG_FROM + NOTICED;
@@ -118,7 +116,7 @@ impl Lasting {
     }
 }
 
-/// How long the run of a seed is dangerous.
+/// Returns the length of a seed's dangerous phase.
 pub fn dangerous(seed: u64) -> Moment {
     if seed.is_multiple_of(HOUR_SEEDS) { 3_600 * SECOND } else { 150 * SECOND }
 }
@@ -160,17 +158,17 @@ pub(super) fn config(seed: u64) -> RaftConfig {
 }
 
 impl World {
-    /// Whether the operator is restless and things go wrong one after the other.
+    /// Whether the operator is still making random changes.
     pub(super) fn is_restless(&self) -> bool {
         self.is_dangerous && (self.lasting.is_none() || self.now < CALM_FROM)
     }
 
-    /// Something begins to be wrong, soon.
+    /// Schedules the start of the fault.
     pub(super) fn begin_to_last(&mut self) {
         self.queue.plan(WRONG_FROM, Event::Last);
     }
 
-    /// Another second of it.
+    /// Runs once a second: starts the fault the first time, and checks latencies and budgets.
     pub(super) fn last(&mut self) -> Result<(), Broken> {
         let Some(lasting) = self.lasting.as_mut().filter(|_| self.is_dangerous) else {
             return Ok(());
@@ -185,7 +183,7 @@ impl World {
             self.restart_one((looks / RESTARTS) as usize % self.nodes.len());
         }
         self.all_are_served()?;
-        // It reads all logs whole. Those of an hour are long, and grow slowly.
+        // The check reads every log in full. In hour-long runs logs are long and grow slowly, so check less often.
         let is_due = !self.settings.seed.is_multiple_of(HOUR_SEEDS) || looks.is_multiple_of(20);
         if is_due { self.budgets_are_kept(&wrong) } else { Ok(()) }
     }
@@ -208,7 +206,7 @@ impl World {
         }
     }
 
-    /// A store ends and comes back soon.
+    /// Kills a store and restarts it soon.
     fn restart_one(&mut self, node: usize) {
         let back = self.now + self.chance.between(100 * MILLISECOND, SECOND);
         self.kill_until(node, back);
@@ -216,7 +214,7 @@ impl World {
         lasting.noticed_at = back + NOTICED_RESTART;
     }
 
-    /// A client asks.
+    /// Records a client's attempt.
     pub(super) fn client_asks(&mut self, request: &Request) {
         let node = self.node_of(request.store.get()).expect("all stores are known");
         let Some(lasting) = &mut self.lasting else { return };
@@ -228,7 +226,7 @@ impl World {
         wait.was_led_there |= is_touched && request.way != Way::Replica;
     }
 
-    /// A client has heard something, or waits no longer.
+    /// Stops timing a client's operation if it has finished.
     pub(super) fn client_goes_on(&mut self, client: usize) {
         if let Some(lasting) = &mut self.lasting
             && self.clients[client].is_idle()
@@ -255,9 +253,9 @@ impl World {
 
     fn budgets_are_kept(&self, wrong: &Wrong) -> Result<(), Broken> {
         let config = &self.config;
-        // One region after the other gives up what it keeps, and what is on its way to disk and data has to stay.
+        // Regions evict one at a time, and entries that are not yet persisted and applied must stay.
         let caches_max = 4 * config.entry_caches_size_max.bytes();
-        // It is looked at from time to time, and what an unfinished snapshot needs stays.
+        // Logs are truncated only periodically, and entries that an unfinished snapshot needs stay.
         let log_max = 2 * config.log_gc_size_max.bytes();
         for node in self.nodes.iter().filter(|node| !wrong.touches(node.number, Way::Write)) {
             let Some(store) = &node.store else { continue };

@@ -1,13 +1,13 @@
-//! A narrow line from one store to another, as a connection over a slow or crowded network is.
+//! A low-bandwidth connection from one store to another, as over a slow or congested network.
 //!
-//! 1. What is sent goes through in its order, and as fast as the line lets it: a short message waits behind a long one.
-//! 2. What would wait too long finds the queue full.
-//! 3. The connection breaks now and then. What is on its way then is lost, and a new one takes a moment.
+//! 1. Messages go through in order, at the connection's bandwidth: a short message waits behind a long one.
+//! 2. A message that would wait too long is dropped, as by a full queue.
+//! 3. The connection breaks now and then. Messages in flight are lost, and reconnecting takes a moment.
 
 use super::chance::Chance;
 use super::trace::{MILLISECOND, Moment, SECOND};
 
-/// How many bytes a line carries in a second, at least and at most. Stores that do little say some kilobytes a second.
+/// The range of bandwidths, in bytes per second. A lightly loaded store sends a few kilobytes per second.
 const WIDTHS: (u64, u64) = (10_000, 200_000);
 /// How long a message may wait for those before it.
 const WAIT_MAX: Moment = SECOND;
@@ -15,7 +15,6 @@ const WAIT_MAX: Moment = SECOND;
 const CONNECTED: (Moment, Moment) = (200 * MILLISECOND, 5 * SECOND);
 const RECONNECTING: (Moment, Moment) = (MILLISECOND, 300 * MILLISECOND);
 
-/// See the module.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Line {
     bytes_per_second: u64,
@@ -25,14 +24,13 @@ pub(super) struct Line {
 }
 
 impl Line {
-    /// A line that connects now.
     pub(super) fn new(now: Moment, chance: &mut Chance) -> Line {
         let bytes_per_second = chance.between(WIDTHS.0, WIDTHS.1);
         let breaks_at = now + chance.between(CONNECTED.0, CONNECTED.1);
         Line { bytes_per_second, free_at: now, breaks_at }
     }
 
-    /// After how long a message of so many bytes is through, if it ever is.
+    /// Returns the delay of a message of this size, or `None` if it is lost.
     pub(super) fn carry(&mut self, bytes: u64, now: Moment, chance: &mut Chance) -> Option<Moment> {
         if now >= self.breaks_at {
             self.free_at = now + chance.between(RECONNECTING.0, RECONNECTING.1);

@@ -1,4 +1,4 @@
-//! How faults of the plan come over the simulated world, and how they end.
+//! Injects the planned faults into the simulated world, and ends them.
 
 use skerry_raftstore::peer::PeerStatus;
 
@@ -9,20 +9,20 @@ use super::queue::Event;
 use super::trace::{MILLISECOND, Moment, SECOND};
 use super::world::World;
 
-/// How long a disk must hang with all else well before its store must lead nothing.
+/// How long a hanging disk must be the only fault before its store must have given up all leadership.
 const ALONE: Moment = 12 * SECOND;
 
-/// How long a store may have work that its disk does not finish before it must lead nothing.
+/// How long such a store must also have had unapplied entries.
 const NOTICED: Moment = 6 * SECOND;
 
 /// How many times slower a slow disk is.
 const SLOWNESS: u64 = 40;
 
-/// Of a hundred starts, those that lose power before they are done.
+/// The percentage of starts that a power loss interrupts.
 const STARTS_CUT: u64 = 10;
 
 impl World {
-    /// Something goes wrong, and the next thing is planned.
+    /// Injects a fault and schedules the next.
     pub(super) fn fault(&mut self) -> Result<(), Broken> {
         if !self.is_dangerous {
             return Ok(());
@@ -131,7 +131,7 @@ impl World {
         if !self.nodes[node].is_awake(self.now) || !self.stall(node, Part::LogWriter, end) {
             return false;
         }
-        // While it still lasts.
+        // Check just before the hang ends.
         self.queue.plan(end - MILLISECOND, Event::Over(Fault::HangingDisk(node)));
         true
     }
@@ -139,7 +139,7 @@ impl World {
     pub(super) fn fault_is_over(&mut self, fault: Fault) -> Result<(), Broken> {
         self.trace.tell(self.now, "!", || format!("{fault:?} is over"));
         if let Fault::HangingDisk(node) = fault {
-            // When everything has healed it does not hang any more.
+            // Healing ends the hang early.
             let is_alone = self.is_dangerous && self.now.saturating_sub(self.troubled_at) >= ALONE;
             return if is_alone { self.hanging_store_leads_nothing(node) } else { Ok(()) };
         }
@@ -154,9 +154,9 @@ impl World {
         Ok(())
     }
 
-    /// All other stores are well, and have been for a while.
+    /// Checks that a store with a hanging disk has handed over its leaders. All other stores have long been healthy.
     fn hanging_store_leads_nothing(&mut self, node: usize) -> Result<(), Broken> {
-        // As long as there is nothing to write, nobody knows.
+        // A store cannot notice the hang while it has nothing to write.
         let has_work = self.invariants.unfinished_since(node);
         if has_work.is_none_or(|since| self.now - since < NOTICED) {
             return Ok(());
@@ -179,14 +179,14 @@ impl World {
         Ok(())
     }
 
-    /// A store's process ends, and its disk keeps everything written.
+    /// Kills a store and restarts it at `end`. Its disk keeps everything written.
     pub(super) fn kill_until(&mut self, node: usize, end: Moment) {
         self.nodes[node].kill();
         self.invariants.stopped(node);
         self.queue.plan(end, Event::Start { node });
     }
 
-    /// A write of a store has failed: its power is gone as planned, or the disk refuses everything.
+    /// Handles a failed write, caused by a scheduled power loss or a failing disk.
     pub(super) fn write_failed(&mut self, node: usize) {
         let until = self.nodes[node].fails_until;
         if until <= self.now {
@@ -200,7 +200,7 @@ impl World {
         self.kill_until(node, until);
     }
 
-    /// A store loses power, as planned, in the middle of something.
+    /// Cuts a store's power for a random time.
     pub(super) fn lose_power(&mut self, node: usize) {
         let end = self.now + self.chance.between(100 * MILLISECOND, 3_000 * MILLISECOND);
         self.lose_power_until(node, end);

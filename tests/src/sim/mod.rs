@@ -2,14 +2,13 @@
 //!
 //! # What a seed is
 //!
-//! A seed decides everything: the settings of the cluster, the order in which actors of stores run, the luck of
-//! every message, what goes wrong and when, what clients ask. The same seed gives the same run, to the
-//! last byte that a disk takes; [`Summary::trace`] is a number over every delivered message, every write
-//! and every answer, by which two runs are compared.
+//! A seed decides everything: the cluster's settings, the order in which actors run, the fate of every message, the
+//! faults and the clients' requests. The same seed gives the same run, down to the last byte written. Runs are compared
+//! by [`Summary::trace`], a hash of every delivered message, every write and every answer.
 //!
 //! # To replay
 //!
-//! `SEED=7 make sim` runs one seed and prints its story, a line for each thing worth telling: time, who, what.
+//! `SEED=7 make sim` runs one seed and prints its *story*, a line per notable event: time, component, event.
 //! `make sim SEEDS=500` runs many. A failure prints the command that replays it.
 //!
 //! # How
@@ -21,24 +20,26 @@
 //!   scheduler ◄── reports, steps ──►   network                 faults
 //! ```
 //!
-//! 1. [`queue`] holds what is going to happen. [`world`] takes the next event, moves the clock there and lets it
-//!    happen: nothing runs between events, and nothing waits.
-//! 2. [`node`] is a store with its disk and its clock; [`handling`] turns its actors and carries what comes out.
-//!    The actors are those of production; only the disk, the clock and the wires are not.
-//! 3. [`faults`] draws what goes wrong, [`mishaps`] does it, and [`plots`] what needs accomplices.
-//! 4. [`invariants`] are looked at after every step.
-//! 5. At the end everything heals, clients must get on, replicas must agree ([`settle`]), and the clients'
-//!    history must have an order ([`crate::checker`]).
+//! 1. [`queue`] holds future events. [`world`] takes the next one, advances the clock to it and handles it: nothing
+//!    runs between events, and nothing waits.
+//! 2. [`node`] is a store with its disk and its clock; [`handling`] runs its actors and delivers their output. The
+//!    actors are production code; only the disk, the clock and the network are simulated.
+//! 3. [`faults`] draws faults, [`mishaps`] injects them, and [`plots`] coordinates those that involve several stores.
+//! 4. [`invariants`] are checked after every step.
+//! 5. At the end everything heals, clients must make progress, replicas must converge ([`settle`]), and the clients'
+//!    history must be linearizable ([`crate::checker`]).
 //!
-//! In some runs one thing goes wrong and stays so, for minutes or an hour ([`lasting`]).
+//! A *life* of a store or client lasts from one start to the next crash. Events for an earlier life are dropped.
 //!
-//! In some runs clients commit transactions over several keys instead ([`transactions`]), and their history must be
-//! one of snapshots ([`crate::checker::isolation`]).
+//! In some runs a single fault lasts for minutes or an hour ([`lasting`]).
+//!
+//! In some runs clients commit transactions over several keys instead ([`transactions`]), and their history must
+//! satisfy snapshot isolation ([`crate::checker::isolation`]).
 //!
 //! A test may drive a world itself instead of leaving it to a seed ([`script`]): the labs do.
 //!
-//! What it does not do: it has no threads, so it finds no data races; its disks lose power but keep what they
-//! have synced; of its schedulers there is one at a time.
+//! What it does not do: it has no threads, so it finds no data races; its disks never lose synced data; and it runs
+//! only one scheduler at a time.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -72,24 +73,22 @@ pub mod transactions;
 mod versions;
 pub mod world;
 
-/// What a run consists of besides its seed.
+/// The parameters of a run.
 #[derive(Clone, Debug)]
 pub struct Settings {
     /// Decides everything else.
     pub seed: u64,
-    /// How many stores.
     pub stores: usize,
-    /// How many clients.
     pub clients: usize,
-    /// How long faults come.
+    /// How long faults are injected.
     pub dangerous: Moment,
     /// Whether the story is printed.
     pub tells: bool,
-    /// Whether the scheduler decides where replicas are; else the operator does, while faults come.
+    /// Whether the scheduler places replicas. Otherwise the random operator does, as long as faults are injected.
     pub governed: bool,
     /// Whether clients run transactions; else they read and write single keys.
     pub transactions: bool,
-    /// Whether one thing goes wrong and stays wrong; else many do, one after the other.
+    /// Whether there is one long fault instead of many short ones.
     pub lasting: bool,
     /// A bug in every store, to show that it is found.
     pub planted: Option<Planted>,
@@ -100,7 +99,7 @@ pub struct Settings {
 }
 
 impl Settings {
-    /// The run that `make sim` makes of a seed.
+    /// The settings that `make sim` uses.
     pub fn of_seed(seed: u64) -> Settings {
         Settings {
             seed,
@@ -118,35 +117,32 @@ impl Settings {
     }
 }
 
-/// What a run that found nothing wrong has seen.
+/// The statistics of a successful run.
 #[derive(Clone, Debug)]
 pub struct Summary {
-    /// The seed.
     pub seed: u64,
     /// How long it took in the simulated world.
     pub simulated: Moment,
-    /// Events.
+    /// The number of events.
     pub steps: u64,
-    /// A number of all that happened.
+    /// A hash of everything that happened.
     pub trace: u64,
-    /// How many faults came.
+    /// The number of faults injected.
     pub faults: u64,
-    /// How often what happened, by name.
+    /// Event counts, by name.
     pub counts: BTreeMap<&'static str, u64>,
-    /// What the clients did.
+    /// Statistics of the linearizability check.
     pub checked: Checked,
-    /// What clients of transactions did.
+    /// Statistics of the isolation check.
     pub isolated: isolation::Checked,
 }
 
-/// What a run found.
+/// A violation that a run found.
 #[derive(Clone, Debug)]
 pub struct Failure {
-    /// The seed.
     pub seed: u64,
     /// When, in the simulated world.
     pub at: Moment,
-    /// What.
     pub what: String,
 }
 

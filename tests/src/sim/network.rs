@@ -1,10 +1,10 @@
-//! The network between stores: what is lost, doubled, late, or cut off.
+//! The network between stores: it drops, duplicates and delays messages, and can be partitioned.
 //!
-//! A link is a pair of stores and a direction. Each has its own manners, and a partition closes some of
-//! them. Messages that are on their way when a link closes are lost or not by their luck at the
-//! moment they were sent, as with packets in a buffer. Some links may be narrow for a while ([`super::line`]).
+//! A link is a pair of stores and a direction. Each has its own quality, and a partition closes some of them. A
+//! message's fate is decided when it is sent, so closing a link does not affect messages in flight. Some links may have
+//! little bandwidth for a while ([`super::line`]).
 //!
-//! The scheduler stands beside one of the stores when the network is cut, or reaches all of them all the same.
+//! In a partition the scheduler either shares the connectivity of one store or still reaches all of them.
 
 use std::collections::BTreeMap;
 
@@ -17,10 +17,10 @@ use super::trace::{MILLISECOND, Moment, SECOND};
 struct Manners {
     /// Shortest and longest way.
     delay: (Moment, Moment),
-    /// Of a hundred messages.
+    /// In percent, like `doubled`.
     lost: u64,
     doubled: u64,
-    /// Of a hundred messages, those that wander for up to two seconds.
+    /// The percentage of messages that are delayed by up to two seconds.
     wandering: u64,
 }
 
@@ -36,13 +36,13 @@ const DREADFUL: Manners =
 const LAGGING: Manners =
     Manners { delay: (300 * MILLISECOND, 3 * SECOND), lost: 0, doubled: 0, wandering: 0 };
 
-/// Of a hundred cuts, those that the scheduler is not above.
+/// The percentage of partitions that also affect the scheduler.
 const SCHEDULER_CUT: u64 = 60;
 
-/// How long a wandering message may wander.
+/// The maximum delay of a `wandering` message.
 const WANDERING_MAX: Moment = 2 * SECOND;
 
-/// Who cannot hear whom.
+/// The shape of a partition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Shape {
     /// One store alone.
@@ -51,9 +51,9 @@ pub enum Shape {
     Halves,
     /// Two sides, and one store that hears both.
     Bridge,
-    /// One store is heard by nobody, but hears all.
+    /// One store can receive but not send.
     Mute,
-    /// One store hears nobody, but is heard by all.
+    /// One store can send but not receive.
     Deaf,
     /// Each hears only its neighbours.
     Ring,
@@ -62,7 +62,6 @@ pub enum Shape {
 }
 
 impl Shape {
-    /// All of them.
     pub const ALL: [Shape; 7] = [
         Shape::Isolated,
         Shape::Halves,
@@ -74,7 +73,7 @@ impl Shape {
     ];
 }
 
-/// See the module. Stores are numbered from 0.
+/// Stores are numbered from 0.
 #[derive(Debug)]
 pub struct Network {
     stores: usize,
@@ -83,7 +82,7 @@ pub struct Network {
     manners: Vec<Manners>,
     /// The narrow ones among the links.
     narrow: BTreeMap<usize, Line>,
-    /// The store that the scheduler stands beside, if it shares its fate.
+    /// The store whose connectivity the scheduler shares, if any.
     scheduler_beside: Option<usize>,
 }
 
@@ -101,7 +100,7 @@ impl Network {
         }
     }
 
-    /// One more store, to and from which all links are calm and open.
+    /// Adds a store, with healthy links to and from all others.
     pub fn join(&mut self) {
         let before = self.stores;
         self.stores += 1;
@@ -117,7 +116,7 @@ impl Network {
         }
     }
 
-    /// After how long a message of so many bytes arrives: never, once or twice.
+    /// Returns the delay of each copy of a message that arrives: none, one or two.
     pub fn send(&mut self, from: usize, to: usize, bytes: u64, now: Moment) -> [Option<Moment>; 2] {
         let link = self.link(from, to);
         let manners = self.manners[link];
@@ -143,7 +142,7 @@ impl Network {
         self.scheduler_beside.is_none_or(reaches)
     }
 
-    /// Cuts the network, and the scheduler off from a part of it, as a rule. Every cut replaces the one before.
+    /// Partitions the network, usually including the scheduler. Replaces the previous partition.
     pub fn cut(&mut self, shape: Shape) {
         let beside = self.chance.place(self.stores);
         self.scheduler_beside = self.chance.percent(SCHEDULER_CUT).then_some(beside);
@@ -173,7 +172,7 @@ impl Network {
         }
     }
 
-    /// Cuts the network in two: `is_left` tells for each store on which side it is. Replaces the cut before.
+    /// Partitions the network in two; `is_left` gives each store's side. Replaces the previous partition.
     pub fn separate(&mut self, is_left: &[bool]) {
         for from in 0..self.stores {
             for to in 0..self.stores {
@@ -195,18 +194,18 @@ impl Network {
         self.scheduler_beside = None;
     }
 
-    /// Lets all messages from one store to another take long.
+    /// Delays all messages from one store to another by up to seconds.
     pub fn lag(&mut self, from: usize, to: usize) {
         let link = self.link(from, to);
         self.manners[link] = LAGGING;
     }
 
-    /// Whether messages from one store to another take that long.
+    /// Whether [`Network::lag`] is in effect on a link.
     pub fn lags(&self, from: usize, to: usize) -> bool {
         self.manners[self.link(from, to)] == LAGGING
     }
 
-    /// Spoils some links.
+    /// Degrades random links.
     pub fn spoil(&mut self) {
         for link in 0..self.manners.len() {
             self.manners[link] = match self.chance.below(4) {
@@ -217,7 +216,7 @@ impl Network {
         }
     }
 
-    /// Makes about half of the links narrow.
+    /// Limits the bandwidth of about half of the links.
     pub fn narrow(&mut self, now: Moment) {
         for link in 0..self.manners.len() {
             if self.chance.percent(50) {
@@ -231,7 +230,7 @@ impl Network {
         self.manners.fill(UNRELIABLE);
     }
 
-    /// Mends all links.
+    /// Restores the quality of all links. Closed links stay closed.
     pub fn mend(&mut self) {
         self.narrow.clear();
         self.manners.fill(CALM);

@@ -31,7 +31,7 @@ const AN_HOUR: u64 = 3_600 * 1_000_000_000;
 pub struct DriftingClock {
     /// Nanoseconds it shows.
     shows: AtomicU64,
-    /// How far the clock on the wall is ahead, in milliseconds.
+    /// How far the wall clock is ahead.
     skew_ms: AtomicU64,
 }
 
@@ -46,7 +46,7 @@ impl Clock for DriftingClock {
     }
 }
 
-/// A pace: nanoseconds that pass here for each microsecond out there.
+/// A clock rate: local nanoseconds per simulated microsecond.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Pace(u64);
 
@@ -58,42 +58,40 @@ impl Pace {
     }
 }
 
-/// See the module.
 pub struct Node {
     /// Its number among the nodes, from 0.
     pub number: usize,
-    /// Its name in the cluster.
     pub id: StoreId,
-    /// There while the store runs.
+    /// `Some` while the store runs.
     pub store: Option<Store>,
-    /// Counts its replies that nobody answered.
+    /// Counts replies that were dropped unanswered.
     pub replies: Arc<Replies>,
-    /// How often it was started: what was meant for an earlier life is dropped.
+    /// How often the store has started. Events for an earlier life are dropped.
     pub life: u64,
     /// Until when it does nothing, if it is paused.
     pub paused_until: Moment,
-    /// Which of its actors are about to be turned.
+    /// Which actors have a turn scheduled.
     pub scheduled: Vec<bool>,
     /// Until when each of its actors does nothing, if it is stalled.
     pub stalled: Vec<Moment>,
     /// How many times slower than usual its disk is.
     pub disk_slowness: u64,
-    /// What is on it outlives the store. Taken only while power is lost.
+    /// Outlives the store. `None` only inside `lose_power`.
     disk: Option<Disk>,
     clock: Arc<DriftingClock>,
     clock_pace: Pace,
     tick_pace: Pace,
     /// When the clock was last moved, and what it showed then.
     moved: (Moment, u64),
-    /// Writes of the disk that the trace knows of.
+    /// The number of disk writes already hashed into the trace.
     pub traced_writes: u64,
     /// Until when its disk refuses writes, once it has begun to.
     pub fails_until: Moment,
     /// The bug that the run has planted.
     pub planted: Option<Planted>,
-    /// There while the store runs, in runs with transactions.
+    /// `Some` while the store runs, in runs with transactions.
     pub server: Option<Server>,
-    /// The same, and what bug its executor has.
+    /// `Some` in runs with transactions; holds the executor's planted bug, if any.
     transactions: Option<Option<TxnPlanted>>,
 }
 
@@ -123,23 +121,22 @@ impl Node {
         }
     }
 
-    /// From now on it serves transactions when it runs, with a bug or without.
+    /// Makes the store serve transactions from its next start, optionally with a planted bug.
     pub fn serve_transactions(&mut self, planted: Option<TxnPlanted>) {
         self.transactions = Some(planted);
         self.disk().note();
     }
 
-    /// Its disk.
     pub fn disk(&self) -> &Disk {
         self.disk.as_ref().expect("a disk is taken only while power is lost")
     }
 
-    /// Whether it does anything.
+    /// Whether the store is running and not paused.
     pub fn is_awake(&self, now: Moment) -> bool {
         self.store.is_some() && self.paused_until <= now
     }
 
-    /// Starts the store, with a clock that shows anything. Answers whether the power stayed on for so long.
+    /// Starts the store with a random clock reading. Returns false if it lost power while starting.
     pub fn start(
         &mut self,
         config: &RaftConfig,
@@ -176,14 +173,14 @@ impl Node {
         true
     }
 
-    /// Ends the store without a word; what it has written stays.
+    /// Stops the store abruptly. Its writes survive.
     pub fn kill(&mut self) {
         self.replies.disarm();
         self.server = None;
         self.store = None;
     }
 
-    /// Ends the store and loses what its disk had not synced.
+    /// Stops the store and loses some of its unsynced writes.
     pub fn lose_power(&mut self, chance: &mut Chance) {
         self.kill();
         let disk = self.disk.take().expect("a disk is taken only here");
@@ -194,15 +191,16 @@ impl Node {
         self.traced_writes = 0;
     }
 
-    /// Gives clock and ticks other paces.
+    /// Picks new rates for the clock and the ticks.
     pub fn drift(&mut self, now: Moment, chance: &mut Chance) {
         self.move_clock(now);
         self.clock_pace = Pace::any(chance);
         self.tick_pace = Pace::any(chance);
     }
 
-    /// Lets the clocks leap: the one on the wall to anywhere, the steady one ahead. Leases of raft must survive that,
-    /// which no machine should do. Transactions need a steady clock to tell what the scheduler may have given by now.
+    /// Makes the wall clock jump either way and the monotonic clock forward. No machine should do the latter, but raft
+    /// leases must survive it. Runs with transactions skip it: they use the monotonic clock to bound the timestamps
+    /// that the scheduler may have issued.
     pub fn leap(&mut self, now: Moment, chance: &mut Chance) {
         self.move_clock(now);
         if self.transactions.is_none() {
@@ -212,7 +210,7 @@ impl Node {
         self.move_clock(now);
     }
 
-    /// Gives clock and ticks their true pace.
+    /// Ends clock drift, disk slowness and stalls.
     pub fn set_right(&mut self, now: Moment) {
         self.move_clock(now);
         (self.clock_pace, self.tick_pace) = (Pace::TRUE, Pace::TRUE);
@@ -220,20 +218,20 @@ impl Node {
         self.stalled.fill(0);
     }
 
-    /// Lets the clock show what it shows at `now`.
+    /// Advances the clock to the simulated time `now`.
     pub fn move_clock(&mut self, now: Moment) {
         let shows = u64::try_from(self.shows_at(now).as_nanos()).expect("less than centuries");
         self.moved = (now, shows);
         self.clock.shows.store(shows, Ordering::Relaxed);
     }
 
-    /// What the clock shows at a moment that is not before the last one.
+    /// Returns the clock's reading at `now`, which must not precede the last move.
     pub fn shows_at(&self, now: Moment) -> Duration {
         let (before, showed) = self.moved;
         Duration::from_nanos(showed + (now - before) * self.clock_pace.0)
     }
 
-    /// How long a tick takes, out there.
+    /// Returns the length of a tick in simulated time.
     pub fn tick_length(&self, tick_ms: u64) -> Moment {
         tick_ms * 1_000_000 / self.tick_pace.0
     }

@@ -1,18 +1,18 @@
-//! Faults that need accomplices: they aim at a leader and at those who keep it in office. Faults that fall
-//! anywhere would meet in these ways once in some hundred seeds.
+//! Coordinated faults, aimed at a leader and its quorum. Independent random faults would combine in these ways only
+//! once in a few hundred seeds.
 //!
-//! * *Doze*: both followers pause, and wake with the leader's last words still unread. If they counted the time of
-//!   the pause behind these words, they would elect another while it holds a lease.
-//! * *Rival*: one follower does not hear the leader; when it is impatient, the other one restarts and hears the leader
-//!   no more. If who has just started voted, it would break the silence that it had promised.
-//! * *Deaf leader*: it is heard and hears nobody, so what it proposes may happen after it has given up. If it then
-//!   said that it will not, clients would do it twice.
-//! * *Echo*: what followers answer takes seconds, and soon nothing else passes between them and the leader. If old
-//!   answers confirmed new reads, it would go on to serve while another leads.
-//! * *Newcomer*: a region is cut while its snapshot is on the way to a new replica. The part that was cut off
-//!   may be there first, and its range must be its own.
-//! * *Schism*: one voter is about to be swapped for another, and the leader and the new one are not heard by the
-//!   rest. If the change was made in one step, there would be two majorities that do not meet.
+//! * *Doze*: both followers pause, and resume with the leader's last messages still unread. If they counted the pause
+//!   as time after these messages, they would elect a new leader while the old one holds a lease.
+//! * *Rival*: one follower is cut off from the leader; when it campaigns, the other restarts and loses the leader too.
+//!   If the restarted follower voted, it would break the promise that the lease rests on.
+//! * *Deaf leader*: it can send but not receive, so its proposals may commit after it has stepped down. If it reported
+//!   them as refused, clients would apply them twice.
+//! * *Echo*: the followers' responses take seconds, and soon the leader is cut off from them. If old responses
+//!   confirmed new reads, it would keep serving while another replica leads.
+//! * *Newcomer*: a region is split while its snapshot is on the way to a new replica. The split-off region may arrive
+//!   first, and must keep its range.
+//! * *Schism*: one voter is about to be swapped for another, and messages from the leader and the new voter do not
+//!   reach the rest. If the change were made in one step, there would be two disjoint majorities.
 //!
 //! What it does not do: it knows no bug and checks nothing; the invariants do.
 
@@ -25,14 +25,13 @@ use super::scheduler::Step;
 use super::trace::{MILLISECOND, Moment, SECOND};
 use super::world::World;
 
-/// Of a hundred swaps of voters, those that a schism comes over.
+/// The percentage of voter swaps that get a schism.
 const SCHISMS: u64 = 20;
 
-/// Of a hundred new replicas, those whose region is cut soon.
+/// The percentage of new replicas whose region is split soon after.
 const NEWCOMERS: u64 = 15;
 
-/// How long before a rival is raised clients begin to read only: it must not miss anything, or nobody would vote
-/// for it.
+/// How long before the rival is cut off clients stop writing. Its log must be up to date, or it would get no votes.
 const QUIET_BEFORE: Moment = 300 * MILLISECOND;
 
 /// A leader and its two followers, by the numbers of their stores.
@@ -49,7 +48,7 @@ pub(super) struct Held {
 }
 
 impl World {
-    /// Some leader of three voters, all of which are awake; one that holds a lease, if there is any.
+    /// Picks a region with three voters on running, unpaused stores. Prefers one whose leader holds a lease.
     fn some_troika(&mut self) -> Option<Troika> {
         let mut troikas = Vec::new();
         for leader in 0..self.nodes.len() {
@@ -86,9 +85,8 @@ impl World {
         true
     }
 
-    /// Soon a follower and its leader do not hear each other, until `end`; then the other follower betrays the leader.
-    /// Clients read all the while, which keeps the leader's lease alive, and what the follower says to the other
-    /// arrives just after that.
+    /// Separates a follower from its leader, and schedules [`World::betray`] for `end`. Clients keep reading, which
+    /// keeps the lease alive. The rival's messages to the other follower are held until just after that one restarts.
     pub(super) fn raise_rival(&mut self, end: Moment) -> bool {
         let Some(Troika { leader, followers: [rival, voter] }) = self.some_troika() else {
             return false;
@@ -104,7 +102,7 @@ impl World {
         true
     }
 
-    /// How much later than by its link a message arrives.
+    /// Returns the extra delay that a plot adds to a message.
     pub(super) fn held_back(&self, from: usize, to: usize) -> Moment {
         let held = self.held.as_ref().filter(|held| (held.from, held.to) == (from, to));
         held.map_or(0, |held| held.until.saturating_sub(self.now))
@@ -118,7 +116,7 @@ impl World {
         true
     }
 
-    /// A leader hears for long what its followers have said in the last second before it was cut off from them.
+    /// Delays the followers' messages to their leader, and cuts the leader off from them a second later.
     pub(super) fn echo(&mut self, end: Moment) -> bool {
         let Some(Troika { leader, followers }) = self.some_troika() else { return false };
         for follower in followers {
@@ -134,7 +132,7 @@ impl World {
         true
     }
 
-    /// The leader is cut off, and a voter that knew of it restarts.
+    /// Isolates the leader and restarts a voter that was following it.
     pub(super) fn betray(&mut self, leader: usize, voter: usize, back: Moment) {
         if !self.is_dangerous || !self.nodes[voter].is_awake(self.now) {
             return self.network.heal();
@@ -148,7 +146,7 @@ impl World {
         self.reunite_later();
     }
 
-    /// The leader of a region is about to swap a voter for another.
+    /// Sometimes starts a schism if `step` swaps one voter for another.
     pub(super) fn plot_against_swap(&mut self, leader: usize, step: &Step) {
         let Command::ChangePeerV2(request) = &step.command else { return };
         let new = request.changes.iter().find(|change| {
@@ -160,14 +158,14 @@ impl World {
         };
         let speakers = vec![leader, new];
         let listeners = (0..self.nodes.len()).filter(|node| !speakers.contains(node)).collect();
-        // The others have the change by then, as a rule, and do not know yet that it is decided.
+        // By then the others usually have the change, but do not know yet that it is committed.
         let begins = self.now + self.chance.between(MILLISECOND, 5 * MILLISECOND);
         self.queue.plan(begins, Event::Silence { speakers, listeners });
         self.trace.count("fault: schism");
         self.reunite_later();
     }
 
-    /// A region is about to get a new replica.
+    /// Sometimes schedules a split if `step` adds a replica.
     pub(super) fn plot_against_newcomer(&mut self, step: &Step) {
         let Command::ChangePeerV2(request) = &step.command else { return };
         let is_new = request.changes.iter().any(|change| {
@@ -181,7 +179,7 @@ impl World {
         }
     }
 
-    /// A region is cut, if somebody leads it.
+    /// Splits a region if it has a leader.
     pub(super) fn cut_region(&mut self, region: u64) {
         let found = (0..self.nodes.len()).find_map(|node| {
             let mut shown = self.invariants.shown(node);
@@ -195,7 +193,7 @@ impl World {
         }
     }
 
-    /// None of the listeners hears any of the speakers.
+    /// Closes the links from all `speakers` to all `listeners`.
     pub(super) fn silence(&mut self, speakers: &[usize], listeners: &[usize]) {
         if !self.is_dangerous {
             return;

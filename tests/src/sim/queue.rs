@@ -1,5 +1,4 @@
-//! What is going to happen in the simulated world: events in the order of their time, and of two at the same
-//! time the one that was planned first.
+//! The simulator's event queue, ordered by time and then by order of insertion.
 
 use std::cmp::{Ordering, Reverse};
 use std::collections::BinaryHeap;
@@ -14,8 +13,7 @@ use super::script::{Errand, Ticket};
 use super::trace::Moment;
 use super::transactions::Happening;
 
-/// Something that is going to happen. Stores are named by number; what is meant for one life of a store
-/// names that too.
+/// A future event. Stores are identified by number; an event that a restart cancels also names the store's life.
 #[derive(Debug)]
 pub(super) enum Event {
     /// A tick of a store.
@@ -36,11 +34,11 @@ pub(super) enum Event {
     GiveUp { client: usize, attempt: u64 },
     /// A report reaches the scheduler.
     Report(Box<RegionReport>),
-    /// A wish to cut a region reaches the scheduler.
+    /// A split request reaches the scheduler.
     SplitAsk(Box<SplitAsk>),
-    /// The scheduler looks after everything.
+    /// The scheduler ticks.
     Govern,
-    /// The operator thinks.
+    /// The operator picks its next step.
     Operate,
     /// A step of the operator reaches a store.
     Step(Box<Step>),
@@ -48,9 +46,9 @@ pub(super) enum Event {
     Errand(Box<Errand>, Ticket),
     /// Something goes wrong.
     Fault,
-    /// What goes wrong once and for long lasts for another while.
+    /// The periodic check during a long-lasting fault.
     Last,
-    /// Something that went wrong is over.
+    /// A fault ends.
     Over(Fault),
     /// A store starts.
     Start { node: usize },
@@ -66,7 +64,6 @@ pub(super) enum Event {
     Transactions(Box<Happening>),
 }
 
-/// See the module.
 #[derive(Debug, Default)]
 pub(super) struct Queue {
     events: BinaryHeap<Reverse<Planned>>,
@@ -81,7 +78,6 @@ struct Planned {
 }
 
 impl Queue {
-    /// Plans an event.
     pub(super) fn plan(&mut self, at: Moment, event: Event) {
         self.planned += 1;
         self.events.push(Reverse(Planned { at, number: self.planned, event }));

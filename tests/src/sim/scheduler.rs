@@ -1,14 +1,13 @@
-//! The scheduler in the simulated cluster: the real one's [`Cluster`], which keeps the regions as leaders
-//! report them and gives ids, and an operator that is never content with where the replicas are.
+//! The simulated scheduler: the production [`Cluster`], which tracks reported regions and allocates ids, and an
+//! *operator* that keeps moving replicas at random.
 //!
-//! The operator looks at one region at a time, as the last report shows it, and takes one step: leave a joint
-//! configuration, make a learner a voter, bring the voters to three, move a replica, swap two at once, cut
-//! the region, or hand its leadership over. Its picture is old and its steps may be refused; that is the
-//! point. When everything has healed it takes its hands off, and the scheduler's own rule puts in order what is
-//! left: in answer to reports, as in production, and now and then unasked.
+//! The operator picks one region, as last reported, and takes one step: leave a joint configuration, promote a learner,
+//! bring the voters to three, move a replica, swap two at once, split the region, or transfer its leadership. Its
+//! information is deliberately stale, so steps may be refused. Once everything has healed it stops, and the scheduler's
+//! own rule repairs the rest: in response to reports, as in production, and occasionally unprompted.
 //!
-//! In other runs the scheduler governs from the beginning ([`governor`]), and the operator only cuts regions; in some
-//! of them a store leaves and another joins ([`turnover`]).
+//! In other runs the scheduler governs from the start ([`governor`]), and the operator only splits regions; in some of
+//! them a store leaves and another joins ([`turnover`]).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -49,7 +48,7 @@ use self::turnover::Turnover;
 /// Replicas that a region should have.
 const REPLICAS: usize = 3;
 
-/// Regions beyond which none is cut any more.
+/// Splitting stops at this many regions.
 const REGIONS_MAX: usize = 10;
 
 /// How many more there may be for a plot.
@@ -60,20 +59,17 @@ const REGIONS_BEYOND: usize = 3;
 pub struct Step {
     /// The region as the scheduler knows it.
     pub region: Region,
-    /// Its leader.
     pub leader: Peer,
-    /// What it shall do.
     pub command: Command,
 }
 
-/// See the module.
 pub struct Scheduler {
     cluster: Cluster,
     chance: Chance,
     stores: Vec<StoreId>,
     /// Whether it decides where replicas are all the time, and not only at the end.
     is_governing: bool,
-    /// What it has written.
+    /// Its persistent state.
     engine: Arc<MemoryEngine>,
     oracle: Oracle,
     /// How far its wall clock is ahead.
@@ -88,8 +84,8 @@ pub struct Scheduler {
 }
 
 impl Scheduler {
-    /// A scheduler of so many stores, and the first region on the first `replicas` of them. The scheduler knows it
-    /// as it was begun, on the first; the others are said to have come since.
+    /// Returns a scheduler and the first region, which has replicas on the first `replicas` stores. The scheduler is
+    /// bootstrapped with only the first replica; the others appear to have been added since.
     pub fn new(
         stores: usize,
         replicas: usize,
@@ -137,7 +133,7 @@ impl Scheduler {
         (scheduler, region)
     }
 
-    /// Plants the run's bug in a life that begins.
+    /// Plants the run's bug after a start or restart.
     fn plant(&mut self) {
         self.cluster.plant(self.planted);
         self.oracle.plant(self.planted);
@@ -148,7 +144,7 @@ impl Scheduler {
         &self.stores
     }
 
-    /// Hears from the leader of a region. A report that is older than the picture is refused, as it should be.
+    /// Handles a leader's region report. A stale report is rejected, as it should be.
     pub fn report(&mut self, report: RegionReport, now: Moment) {
         let peer = |id: PeerId| report.region.peer_by_id(id).copied();
         // A tick is a tenth of a second.
@@ -169,7 +165,7 @@ impl Scheduler {
         }
     }
 
-    /// A timestamp, if it is at home and can give one at once.
+    /// Returns a timestamp if the scheduler is up and can issue one immediately.
     pub(super) fn timestamp(&mut self, now: Moment) -> Option<Ts> {
         if self.is_away(now) {
             return None;
@@ -177,8 +173,8 @@ impl Scheduler {
         self.allocate(1, now)
     }
 
-    /// What the scheduler's own rule wants of the leader of a region, if there is one. All stores live, unless it
-    /// governs: it is asked only when everything has healed.
+    /// Returns the step that the scheduler's own rule wants from a region's leader. In ungoverned runs all stores are
+    /// first marked alive, because this is called only after everything has healed.
     pub fn rule(&mut self, region: RegionId, now: Moment) -> Option<Step> {
         for store in self.stores.iter().filter(|_| !self.is_governing) {
             let stats = StoreStats { store_id: store.get(), ..StoreStats::default() };
@@ -208,7 +204,7 @@ impl Scheduler {
             Order::Transfer(heir) => {
                 Command::TransferLeader(TransferLeaderRequest { peer: Some(heir), peers: vec![] })
             }
-            // Nobody has asked for one.
+            // No run asks the scheduler to order a split.
             Order::Split { .. } => return None,
         };
         Some(Step { region: record.region.clone(), leader, command })
@@ -225,8 +221,7 @@ impl Scheduler {
         self.cluster.scan(KeyBounds::ALL, usize::MAX >> 1).expect("the cluster is bootstrapped")
     }
 
-    /// The next step, if there is one: of the operator while it is restless, else of the rule, for a region that is
-    /// not whole.
+    /// Returns the next step: the operator's if `is_restless`, otherwise the rule's for a region that needs repair.
     pub fn next_step(&mut self, is_restless: bool, now: Moment) -> Option<Step> {
         if self.is_governing {
             return if is_restless { self.cut_one() } else { None };
@@ -251,7 +246,7 @@ impl Scheduler {
         Some(Step { region, leader, command })
     }
 
-    /// What the operator does before anything else: it leaves nothing half done, nor fewer voters than three.
+    /// The operator's first priority: finish any membership change and get to three voters.
     fn change_of_peers(&mut self, region: &Region, leader: Peer) -> Option<ChangePeerV2Request> {
         let is_joint =
             |peer: &Peer| matches!(peer.role(), PeerRole::IncomingVoter | PeerRole::DemotingVoter);
@@ -264,7 +259,7 @@ impl Scheduler {
             region.peers.iter().filter(|peer| !peer.is_learner()).copied().collect();
         if let Some(learner) = self.chance.pick(&learners) {
             return Some(match self.chance.below(100) {
-                // One voter for another: a majority before and one after need not meet.
+                // Swap one voter for another: the old and new majorities need not overlap.
                 0..35 if voters.len() >= REPLICAS => {
                     let leaving = self.pick_but(&voters, leader)?;
                     several(vec![
@@ -287,7 +282,7 @@ impl Scheduler {
         match self.chance.below(10) {
             0..7 => self.add_learner(region),
             7..9 => {
-                // A voter becomes a learner while a new learner arrives: the joint way.
+                // Demote a voter and add a learner in one joint change.
                 let leaving = self.pick_but(&region.peers, leader)?;
                 let arriving = self.add_learner(region)?.changes;
                 let demoted = change(ConfChangeType::AddLearnerNode, leaving);
@@ -308,7 +303,7 @@ impl Scheduler {
         Some(one(ConfChangeType::AddLearnerNode, self.new_learner(store)))
     }
 
-    /// A replica that never was, for a store that has none.
+    /// Allocates a learner for a store that has no replica of the region.
     pub(super) fn new_learner(&mut self, store: StoreId) -> Peer {
         let id = self.decide(|cluster| cluster.allocate_ids(1));
         Peer { id, store_id: store.get(), role: PeerRole::Learner.into() }
@@ -323,7 +318,7 @@ impl Scheduler {
         self.split_at(region, cuts)
     }
 
-    /// Cuts a region at once, as it is now, unless there are far too many.
+    /// Returns a step that splits a region, unless there are far too many regions.
     pub fn cut_now(&mut self, region: &Region, leader: Peer) -> Option<Step> {
         if self.regions().len() >= REGIONS_MAX + REGIONS_BEYOND {
             return None;
@@ -332,7 +327,7 @@ impl Scheduler {
         Some(Step { region: region.clone(), leader, command })
     }
 
-    /// Lets a store cut a region that has grown, where it wants to.
+    /// Grants a store's request to split a region that has grown.
     pub fn allow_split(&mut self, ask: &SplitAsk) -> Option<Step> {
         if self.regions().len() >= REGIONS_MAX {
             return None;
@@ -341,7 +336,7 @@ impl Scheduler {
         Some(Step { region: Region::clone(&ask.region), leader: ask.peer, command })
     }
 
-    /// The command that cuts a region at keys, with ids for the parts; nothing if the picture is older.
+    /// Returns the command that splits a region at `cuts`, with new ids; `None` if the scheduler refuses.
     pub(super) fn split_at(&mut self, region: &Region, cuts: Vec<Bytes>) -> Option<Command> {
         let count = u32::try_from(cuts.len()).expect("a few");
         if count == 0 {
@@ -362,7 +357,7 @@ impl Scheduler {
         Some(Command::Splits(BatchSplitRequest { requests, right_derive: self.chance.percent(50) }))
     }
 
-    /// Takes a decision, as the server would: durable first, then true.
+    /// Makes a decision as the server does: persists its changes, then installs them.
     fn decide<T>(
         &mut self,
         decide: impl FnOnce(&mut Cluster) -> skerry_scheduler::Result<Decision<T>>,
@@ -392,12 +387,12 @@ impl Scheduler {
     }
 }
 
-/// Time as the scheduler has it.
+/// Converts simulated time to a scheduler clock reading.
 fn reading(now: Moment) -> Reading {
     Reading { monotonic: Duration::from_micros(now), wall_ms: 0 }
 }
 
-/// How a store registers.
+/// The record that a store registers with.
 fn store_record(id: u64) -> metapb::Store {
     metapb::Store {
         id,

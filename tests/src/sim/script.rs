@@ -1,13 +1,13 @@
-//! A world that a script drives: nothing goes wrong and nobody asks anything unless the script says so.
+//! A world that a script drives: there are no faults and no requests unless the script asks for them.
 //!
 //! 1. [`World::scripted`] begins with a replica of the first region on every store and all stores running.
-//! 2. [`World::ask_store`] sends an [`Errand`] to a store, as a client or the scheduler would; [`World::pass`] lets
-//!    time go by, and [`World::take_answer`] looks whether the answer has come. An answer may never come: stores
-//!    lose power, and a few answers get lost on their way.
-//! 3. In between the script cuts and spoils the network and turns power off and on.
-//! 4. [`World::finish`] ends as every run ends: all heals, clients get on, replicas agree, the history is checked.
+//! 2. [`World::ask_store`] sends a [`ScriptRequest`] to a store, as a client or the scheduler would; [`World::pass`]
+//!    advances time, and [`World::take_answer`] polls for the answer. It may never come: stores lose power, and a few
+//!    answers are lost.
+//! 3. In between, the script partitions and degrades the network and turns power off and on.
+//! 4. [`World::finish`] ends the run as usual: all heals, clients progress, replicas converge, the history is checked.
 //!
-//! The invariants are looked at after every step here as in any other world.
+//! The invariants are checked after every step, as in any other run.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -34,7 +34,6 @@ use super::trace::{MILLISECOND, Moment};
 use super::world::{Letter, Letters, World};
 use super::{Failure, Settings, Summary};
 
-/// What a script wants of a store.
 #[derive(Clone, Debug)]
 pub struct Errand {
     /// The store.
@@ -45,37 +44,34 @@ pub struct Errand {
     pub wish: Wish,
 }
 
-/// What a script wants done.
 #[derive(Clone, Debug)]
 pub enum Wish {
     /// Change pairs; keys are data keys.
     Write(WriteBatch),
-    /// A view.
+    /// Get a view.
     Read(Consistency),
     /// Change the region itself.
     Admin(admin_request::Command),
 }
 
-/// How it ended.
 #[derive(Debug)]
 pub enum Told {
     /// The write was applied.
     Written(Written),
-    /// The view.
     View(RegionView),
     /// The region was changed.
     Changed(AdminDone),
     /// It certainly did not happen.
     Refused(Refusal),
-    /// Nobody can say.
+    /// It may or may not have happened.
     Unknown,
 }
 
-/// Names an errand until its answer is taken.
+/// Identifies a request until its answer is taken.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Ticket(u64);
 
-/// Errands that were sent, and the answers that have come.
+/// The number of requests sent, and the answers not yet taken.
 #[derive(Debug, Default)]
 pub(super) struct Desk {
     sent: u64,
@@ -100,7 +96,6 @@ impl World {
         outcome.map_err(|broken| self.failure(&broken))
     }
 
-    /// What time it is.
     pub fn now(&self) -> Moment {
         self.now
     }
@@ -119,7 +114,7 @@ impl World {
         self.desk.answers.remove(&ticket)
     }
 
-    /// Lets the clients that the settings name begin, or fall silent.
+    /// Starts or stops the background clients.
     pub fn set_busy(&mut self, is_busy: bool) {
         if is_busy && !self.is_busy {
             for client in 0..self.clients.len() {
@@ -142,17 +137,16 @@ impl World {
         self.start(node).map_err(|broken| self.failure(&broken))
     }
 
-    /// A store loses power in the middle of a turn, so many writes from now; it comes back by itself.
+    /// Makes a store lose power in mid-turn, after `writes` more writes. It restarts by itself.
     pub fn power_off_at_write(&mut self, node: usize, writes: u64) {
         self.nodes[node].disk().pull_plug_after(writes);
     }
 
-    /// The network.
     pub fn network(&mut self) -> &mut Network {
         &mut self.network
     }
 
-    /// Whatever the script wants to leave to the seed.
+    /// Seeded randomness for the script.
     pub fn chance(&mut self) -> &mut Chance {
         &mut self.chance
     }
@@ -163,7 +157,7 @@ impl World {
         self.trace.count(what);
     }
 
-    /// A line of the story.
+    /// Adds a line to the story.
     pub fn tell(&self, what: impl FnOnce() -> String) {
         self.trace.tell(self.now, "lab", what);
     }
@@ -193,7 +187,7 @@ impl World {
         self.node_of(store.get()).expect("all stores are known")
     }
 
-    /// What the replicas of a store showed last; nothing while it is off.
+    /// Returns the last status of each replica on a store; none while it is off.
     pub fn shown(&self, node: usize) -> impl Iterator<Item = &PeerStatus> {
         self.invariants.shown(node)
     }
@@ -208,17 +202,17 @@ impl World {
         self.nodes[node].disk().log()
     }
 
-    /// The region of a key as the scheduler has heard of it, and its leader.
+    /// Returns the scheduler's record of a key's region, and its leader.
     pub fn look_up(&self, key: &[u8]) -> Option<(Region, Option<Peer>)> {
         self.scheduler.look_up(key)
     }
 
-    /// A replica that never was, for a store that has none of the region.
+    /// Allocates a learner for a store that has no replica of the region.
     pub fn new_learner(&mut self, store: StoreId) -> Peer {
         self.scheduler.new_learner(store)
     }
 
-    /// The command that cuts a region at a key; nothing while the scheduler knows a newer region.
+    /// Returns the command that splits a region at a key; `None` if the scheduler knows a newer region.
     pub fn split_command(&mut self, region: &Region, key: Bytes) -> Option<admin_request::Command> {
         self.scheduler.split_at(region, vec![key])
     }
@@ -228,7 +222,7 @@ impl World {
         self.led_regions()
     }
 
-    /// Everything heals, clients get on and fall silent, replicas agree, and the history has an order.
+    /// Heals everything, then checks that clients progress, replicas converge and the history is linearizable.
     pub fn finish(&mut self) -> Result<Summary, Failure> {
         let outcome = self.heal().and_then(|()| {
             self.set_busy(true);
@@ -268,7 +262,7 @@ impl World {
         self.after(number)
     }
 
-    /// An answer comes for the script.
+    /// Stores an answer for the script, or occasionally loses it.
     pub(super) fn hand_in(
         &mut self,
         ticket: Ticket,
@@ -286,7 +280,7 @@ impl World {
     }
 }
 
-/// A reply that puts its answer into the letters.
+/// Returns a reply that appends its answer to `letters`.
 fn reply<T: 'static>(
     replies: &Arc<Replies>,
     letters: &Letters,
@@ -305,7 +299,7 @@ fn reply<T: 'static>(
     })
 }
 
-/// What lies under a user's key in an engine.
+/// Reads a user key directly from an engine.
 pub fn value_in(engine: &dyn Engine, family: ColumnFamily, key: &[u8]) -> Option<Bytes> {
     engine.get(family, &skerry_raftstore::keys::data_key(key)).expect("memory is read")
 }

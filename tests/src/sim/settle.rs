@@ -1,4 +1,4 @@
-//! The end of a run: everything heals, clients must get on, and all replicas must come to agree.
+//! The end of a run: everything heals, clients must make progress, and all replicas must converge.
 
 use std::collections::BTreeMap;
 
@@ -13,30 +13,30 @@ use super::trace::{MILLISECOND, Moment, SECOND};
 use super::world::World;
 use crate::checker::{Action, Ending};
 
-/// How long a healed cluster may take until every client has got on.
+/// How long after healing every client must have made progress.
 const GET_ON_MAX: Moment = 30 * SECOND;
 
 /// Operations that a client has to finish in that time.
 const GET_ON_OPERATIONS: u64 = 5;
 
-/// How long silent replicas may take to agree.
+/// How long replicas may take to converge once clients have stopped.
 const AGREE_MAX: Moment = 60 * SECOND;
 
-/// How long more where the scheduler governs: an operator that has no effect times out after a minute.
+/// Extra time in governed runs: an operator that has no effect times out after a minute.
 const GOVERNED_AGREE_MORE: Moment = 90 * SECOND;
 
-/// For how long nothing must happen once stores agree, and after how many such times at the latest.
+/// How long a converged cluster must stay idle, and how many tries it gets.
 const REST: Moment = 20 * SECOND;
 const RESTS_MAX: usize = 6;
 
-/// Messages of a replica in that time.
+/// How many messages a replica may send in that time.
 const SAID_MAX: u64 = 50;
 
-/// How often it is looked at.
+/// The interval between checks.
 const LOOK: Moment = 500 * MILLISECOND;
 
 impl World {
-    /// Everything that goes wrong is over.
+    /// Ends all faults.
     pub(super) fn heal(&mut self) -> Result<(), Broken> {
         self.trace.tell(self.now, "!", || "everything heals".to_string());
         self.is_dangerous = false;
@@ -70,7 +70,7 @@ impl World {
         Err(Broken { invariant: "liveness", what })
     }
 
-    /// Clients fall silent, and all replicas come to agree.
+    /// Stops the clients and checks that all replicas converge.
     pub(super) fn must_agree(&mut self) -> Result<(), Broken> {
         self.is_busy = false;
         let more = if self.settings.governed { GOVERNED_AGREE_MORE } else { 0 };
@@ -87,8 +87,8 @@ impl World {
         Err(Broken { invariant: "liveness", what })
     }
 
-    /// Nothing is left to be done, so after a while nothing is written, and replicas say little. Each wakes now and
-    /// then to see whether it still belongs, and may have something to put right that it has slept over.
+    /// Checks that an idle cluster eventually stops writing and sends few messages. It may take several tries: a
+    /// replica wakes occasionally to check its membership, and may then find something to repair.
     pub(super) fn must_rest(&mut self) -> Result<(), Broken> {
         let mut outcome = Ok(());
         for _ in 0..RESTS_MAX {
@@ -113,7 +113,7 @@ impl World {
         hold(said <= most, AT_REST, || format!("{said} messages, {most} would do\n{}", picture()))
     }
 
-    /// Reads every key once more, where its leader has it, into the history.
+    /// Adds a final read of every key, from its leader's engine, to the history.
     pub(super) fn read_everything(&mut self) {
         for number in 0..KEYS {
             let key = key(number);
@@ -130,8 +130,8 @@ impl World {
         }
     }
 
-    /// Whether every key has one leader, whose followers are where they should be and equal to it, and nothing
-    /// else is anywhere.
+    /// Checks that every key has one leader, that its followers exist and match it, and that no stray replicas, data or
+    /// files remain.
     fn agreement(&self) -> Result<(), String> {
         if self.settings.governed && self.scheduler.running() > 0 {
             return Err(format!("{} operators have not ended", self.scheduler.running()));
@@ -207,7 +207,7 @@ impl World {
         Ok(())
     }
 
-    /// Nobody needs a snapshot any more, so no file of one may be left.
+    /// No snapshot is needed any more, so no snapshot file may be left.
     fn has_no_stray_files(&self, number: usize) -> Result<(), String> {
         let node = &self.nodes[number];
         let files = std::fs::read_dir(node.disk().snapshots()).expect("the directory is there");
@@ -220,7 +220,7 @@ impl World {
         }
     }
 
-    /// Every replica on a line, for a failure.
+    /// Describes every replica, one per line, for a failure message.
     pub fn picture(&self) -> String {
         let mut lines = Vec::new();
         for (number, node) in self.nodes.iter().enumerate() {

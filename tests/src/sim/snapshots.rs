@@ -1,5 +1,5 @@
-//! Snapshots on their way between stores: the bytes of the files, of which one may be damaged or the last may
-//! be missing. The receiver has to notice. Or it loses power in the middle, and finds a torn file when it is back.
+//! Snapshot transfers between stores. A byte may be corrupted or the tail may be missing, and the receiver has to
+//! notice. It may also lose power midway and find a torn file after the restart.
 
 use skerry_proto::raft_serverpb::RaftMessage;
 use skerry_raftstore::planted::Planted;
@@ -9,10 +9,10 @@ use skerry_raftstore::{Error, Result};
 use super::chance::Chance;
 use super::disk::Disk;
 
-/// Of a hundred transfers, those whose bytes are damaged.
+/// The percentage of transfers that may be damaged.
 const DAMAGED: u64 = 4;
 
-/// Of a hundred transfers in dangerous times, those in which the receiver loses power.
+/// The percentage of transfers during the dangerous phase in which the receiver loses power.
 const CUT: u64 = 2;
 
 /// How a transfer ended.
@@ -20,7 +20,7 @@ const CUT: u64 = 2;
 pub(super) enum Transfer {
     /// The receiver took it.
     Arrived,
-    /// The sender has it no more, or the receiver does not want it.
+    /// The sender no longer has it, or the receiver rejects it.
     Failed,
     /// The receiver noticed the damage.
     Refused,
@@ -30,7 +30,7 @@ pub(super) enum Transfer {
     Cut,
 }
 
-/// Carries the files of the snapshot that `message` announces.
+/// Transfers the files of the snapshot that `message` announces.
 pub(super) fn carry(
     from: &Disk,
     to: &Disk,
@@ -57,7 +57,7 @@ pub(super) fn carry(
     }
 }
 
-/// Carries some of the bytes. The receiver does not come to clear them away, as it does when it is dropped.
+/// Transfers some of the bytes and leaves the partial files behind, which `Incoming` normally removes when dropped.
 fn begin(from: &Disk, to: &Disk, message: &RaftMessage, chance: &mut Chance) -> Result<()> {
     let (id, data) = of_message(message).expect("only snapshots are carried");
     let mut incoming = Incoming::begin(to.snapshots(), id, &data)?;
@@ -75,7 +75,7 @@ fn begin(from: &Disk, to: &Disk, message: &RaftMessage, chance: &mut Chance) -> 
     Ok(())
 }
 
-/// Carries the bytes; answers whether any of them was damaged.
+/// Transfers the bytes. Returns whether any were damaged.
 fn stream(
     mut outgoing: Outgoing,
     mut incoming: Incoming,
@@ -102,12 +102,12 @@ fn stream(
     Ok(is_damaged)
 }
 
-/// Damages a chunk. Chunks are whole tables as a rule, of the memory engine's form, which end with a checksum.
+/// Damages a chunk. A chunk is usually a whole table in the memory engine's format, which ends with a checksum.
 fn damage_one(bytes: &mut Vec<u8>, chance: &mut Chance) {
     match chance.below(3) {
         0 => bytes.truncate(chance.place(bytes.len())),
         1 => flip(bytes, chance),
-        // Where the bytes were damaged before the engine's own checksum was made, only ours can tell.
+        // Damage that predates the engine's checksum: only the snapshot's own checksum can detect it.
         _ => {
             let end = bytes.len().saturating_sub(4).max(1);
             flip(&mut bytes[..end], chance);

@@ -1,20 +1,18 @@
-//! What happened: as one number that two runs of a seed must share, as counts, and as a story for people.
+//! The record of a run: a hash that two runs of a seed must share, event counts, and a readable log (the *story*).
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
 
 use skerry_raftstore::time::splitmix64;
 
-/// Microseconds of the simulated world since its beginning.
+/// Simulated microseconds since the start of the run.
 pub type Moment = u64;
 
-/// Microseconds of a millisecond.
 pub const MILLISECOND: Moment = 1_000;
 
-/// Microseconds of a second.
 pub const SECOND: Moment = 1_000 * MILLISECOND;
 
-/// A hash that depends on nothing but what goes in: not on the process, not on addresses in memory.
+/// A hash that depends only on its input, not on the process or on memory addresses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Digest(u64);
 
@@ -46,7 +44,7 @@ impl Digest {
         self.number(rest.iter().fold(0, |rest, byte| rest << 8 | u64::from(*byte)));
     }
 
-    /// The number so far.
+    /// The hash so far.
     pub fn value(self) -> u64 {
         self.0
     }
@@ -60,33 +58,32 @@ fn stir(state: u64, word: &[u8; 8]) -> u64 {
     (state ^ u64::from_le_bytes(*word)).wrapping_mul(0x9E37_79B9_7F4A_7C15).rotate_left(29)
 }
 
-/// See the module.
 #[derive(Debug, Default)]
 pub struct Trace {
     digest: Digest,
     counts: BTreeMap<&'static str, u64>,
-    /// Whether lines are wanted; they cost as much as the run.
+    /// Whether the story is printed. Printing costs as much as the run itself.
     tells: bool,
 }
 
 impl Trace {
-    /// A trace that prints its story, or keeps it to itself.
+    /// The story is printed if `tells` is set.
     pub fn new(tells: bool) -> Trace {
         Trace { tells, ..Trace::default() }
     }
 
-    /// Mixes something that happened into the number: a delivery, an answer, what a disk took.
+    /// Hashes an event: a delivery, an answer or a disk write.
     pub fn mix(&mut self, now: Moment, kind: u64, number: u64) {
         self.digest.number(now);
         self.digest.number(kind << 56 ^ number);
     }
 
-    /// Mixes bytes into the number.
+    /// Mixes bytes into the hash.
     pub fn mix_bytes(&mut self, bytes: &[u8]) {
         self.digest.bytes(bytes);
     }
 
-    /// The number so far.
+    /// The hash so far.
     pub fn value(&self) -> u64 {
         self.digest.value()
     }
@@ -101,12 +98,12 @@ impl Trace {
         &self.counts
     }
 
-    /// Whether somebody reads the story.
+    /// Whether the story is printed.
     pub fn tells(&self) -> bool {
         self.tells
     }
 
-    /// A line of the story: when, who, what.
+    /// Prints a line of the story: time, component, event.
     pub fn tell(&self, now: Moment, who: impl Display, what: impl FnOnce() -> String) {
         if self.tells {
             let (seconds, rest) = (now / SECOND, now % SECOND);

@@ -1,10 +1,10 @@
 //! Stores of two versions in one cluster, as during an upgrade.
 //!
-//! In a third of the seeds every other store is older than the rest. What a newer one says beyond the public protocol
-//! and the older one does not know is lost on the way, as protobuf loses fields without a name; and now and then a
-//! newer one says something of a kind that the older one has never heard of.
+//! In a third of the seeds every other store is older than the rest. Fields beyond the public protocol that the older
+//! version lacks are dropped, as protobuf drops unknown fields. Occasionally a newer store also sends a message type
+//! that the older one does not know.
 //!
-//! What it does not do: it runs no old code. Formats on disk are the business of `docs/data_layout.md`.
+//! What it does not do: it runs no old code. On-disk formats are covered by `docs/data_layout.md`.
 
 use skerry_proto::raft_serverpb::{ExtraMessage, RaftMessage};
 
@@ -13,7 +13,7 @@ use super::world::World;
 /// A kind of message that does not exist yet.
 const NOT_YET_KNOWN: i32 = 4_711;
 
-/// Of so many messages to an older store one is followed by such a message.
+/// One in this many messages to an older store is accompanied by such a message.
 const NEWS: u64 = 300;
 
 /// Whether the store with this number is older than others in the run of a seed.
@@ -22,7 +22,7 @@ pub(super) fn is_older(number: usize, seed: u64) -> bool {
 }
 
 impl World {
-    /// What a store hears of a message of another one.
+    /// Clears the newer fields of a message between stores of different versions.
     pub(super) fn as_heard(&mut self, from: usize, to: usize, message: &mut RaftMessage) {
         let seed = self.settings.seed;
         if is_older(from, seed) == is_older(to, seed) {
@@ -33,7 +33,7 @@ impl World {
         }
     }
 
-    /// What a store says beside this message that the other one does not know.
+    /// Occasionally returns a message of an unknown type for a newer store to send along with `message`.
     pub(super) fn news_beside(
         &mut self,
         from: usize,

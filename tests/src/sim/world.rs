@@ -1,8 +1,8 @@
 //! The simulated world: stores, network, clients, scheduler and faults, moved from one event to the next.
 //!
-//! A run has three parts. While it is *dangerous* faults come and go. Then everything heals, and clients
-//! must get on: each has to finish a few operations soon. Then clients fall silent, and all replicas must
-//! come to agree ([`super::settle`]). Last, the history of the clients is checked.
+//! A run has three phases. In the *dangerous* phase faults come and go. Then everything heals, and each client must
+//! soon finish a few operations. Then clients stop, and all replicas must converge ([`super::settle`]). Finally the
+//! clients' history is checked.
 
 use std::fmt::Display;
 use std::sync::{Arc, Mutex};
@@ -29,12 +29,12 @@ use super::transactions::Transactions;
 use super::{Failure, Settings, Summary};
 use crate::checker::History;
 
-/// How often all disks are looked at, in events.
+/// The number of events between checks of all disks.
 const SWEEP_EVENTS: u64 = 1_000;
-/// Bytes of a pair of a client, roughly.
+/// The approximate size of a client's key and value.
 const PAIR_BYTES: u64 = 16;
 
-/// What a store tells somebody outside, and when the store did so.
+/// A store's response, waiting to be delivered.
 pub(super) enum Letter {
     /// To a client.
     Client { client: usize, attempt: u64, region: u64, is_replica_read: bool, answer: Answer },
@@ -44,10 +44,9 @@ pub(super) enum Letter {
     Operator(&'static str),
 }
 
-/// Where stores put letters. Shared with the replies that they hold.
+/// Responses waiting to be delivered. Shared with the stores' reply callbacks.
 pub(super) type Letters = Arc<Mutex<Vec<Letter>>>;
 
-/// See the module.
 pub struct World {
     pub(super) settings: Settings,
     pub(super) now: Moment,
@@ -62,28 +61,27 @@ pub struct World {
     pub(super) plan: Plan,
     pub(super) chance: Chance,
     pub(super) letters: Letters,
-    /// What a script has asked.
     pub(super) desk: Desk,
     pub(super) config: RaftConfig,
-    /// Events so far; also the time of the history, in which no two things happen at once.
+    /// The number of events so far. Also the history's logical clock, on which no two events coincide.
     pub(super) steps: u64,
-    /// Whether faults come and the operator is restless.
+    /// Whether faults are injected and the operator makes random changes.
     pub(super) is_dangerous: bool,
-    /// When something went wrong last, or ended.
+    /// When a fault last began or ended.
     pub(super) troubled_at: Moment,
-    /// When a store wrote something last, and which.
+    /// The time and store of the last disk write.
     pub(super) written_at: (Moment, StoreId),
-    /// Messages that replicas have sent since somebody began to count.
+    /// Messages that replicas have sent since the counter was reset.
     pub(super) said: u64,
     /// Whether clients begin operations.
     pub(super) is_busy: bool,
-    /// How many voters each region has in the end, if somebody sees to it.
+    /// How many voters each region must end up with; `None` if a script decides.
     pub(super) voters_wanted: Option<usize>,
-    /// Until when they begin nothing but reads.
+    /// Until when clients begin only reads.
     pub(super) quiet_until: Moment,
-    /// What a plot holds back.
+    /// The link on which a plot delays messages.
     pub(super) held: Option<Held>,
-    /// What goes wrong once and for long, in runs where that is so.
+    /// The long-lasting fault, in runs that have one.
     pub(super) lasting: Option<Lasting>,
     /// Clients of transactions, in runs that have them.
     pub(super) transactions: Option<Transactions>,
@@ -101,7 +99,7 @@ impl World {
         world
     }
 
-    /// A world in which nothing is going to happen, with the first region on the first `replicas` stores.
+    /// A world with no scheduled events, and the first region on the first `replicas` stores.
     pub(super) fn of(settings: Settings, replicas: usize, config: RaftConfig) -> World {
         let seed = settings.seed;
         // A run must be the same on every machine.
@@ -183,7 +181,7 @@ impl World {
         self.queue.plan(5 * SECOND, Event::Fault);
     }
 
-    /// Lives through all of it.
+    /// Runs all phases and checks the history.
     pub fn run(mut self) -> Result<Summary, Failure> {
         let outcome = self.live();
         outcome.map_err(|broken| self.failure(&broken))?;
@@ -195,7 +193,7 @@ impl World {
         Failure { seed: self.settings.seed, at: self.now, what: what.to_string() }
     }
 
-    /// What was seen, if the history has an order.
+    /// Checks the history and returns the run's statistics.
     pub(super) fn summary(&self) -> Result<Summary, Failure> {
         let checked = self.history.check().map_err(|violation| self.failure(&violation))?;
         let isolated = self.transactions.as_ref().map(Transactions::check).transpose();
@@ -224,7 +222,7 @@ impl World {
         Ok(())
     }
 
-    /// Lets everything happen that is planned before `end`.
+    /// Handles all events scheduled before `end`.
     pub(super) fn run_until(&mut self, end: Moment) -> Result<(), Broken> {
         while let Some((at, event)) = self.queue.next(end) {
             assert!(at >= self.now, "time goes back");
@@ -371,14 +369,14 @@ impl World {
         }
     }
 
-    /// The leader of a region reports, and is told what the rule wants of it.
+    /// Delivers a region report, and sends the scheduler's next step to the leader.
     fn report(&mut self, report: RegionReport) -> Result<(), Broken> {
         if self.scheduler.is_away(self.now) {
             return Ok(());
         }
         let region = report.region.region_id();
         self.scheduler.report(report, self.now);
-        // A script says itself which replicas it wants.
+        // A script places replicas itself.
         let is_ruled = self.settings.governed || !self.is_restless();
         if is_ruled
             && self.voters_wanted.is_some()
@@ -390,7 +388,7 @@ impl World {
         self.scheduler.overseer.verdict()
     }
 
-    /// A store wants to cut a region that has grown.
+    /// Handles a store's request to split a region that has grown.
     fn split_ask(&mut self, ask: &SplitAsk) {
         if let Some(step) = self.scheduler.allow_split(ask) {
             self.trace.count("split asked for by a store");
@@ -403,7 +401,7 @@ impl World {
         self.queue.plan(arrives, Event::Step(Box::new(step)));
     }
 
-    /// The node with this name.
+    /// Returns the number of the node with this store id.
     pub(super) fn node_of(&self, store: u64) -> Option<usize> {
         self.nodes.iter().position(|node| node.id.get() == store)
     }
@@ -418,7 +416,7 @@ impl World {
     }
 }
 
-/// Settings under which rare things are frequent: short logs, short patience, small caches and batches.
+/// Settings that make rare events frequent: short logs, short timeouts, small caches and batches.
 fn config(seed: u64) -> RaftConfig {
     let mut chance = Chance::new(seed, "config");
     let mut size = |small: u64, usual: ByteSize| match chance.percent(50) {
@@ -453,7 +451,7 @@ fn config(seed: u64) -> RaftConfig {
         snapshot_keep_ticks: chance.between(10, 60),
         ..usual
     };
-    // Pairs of these clients are cut by their size.
+    // Scale the split sizes to the clients' tiny pairs.
     let keys = config.region_keys_max;
     RaftConfig {
         split_keys: keys.div_ceil(2),

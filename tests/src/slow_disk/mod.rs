@@ -1,7 +1,7 @@
 //! A disk whose syncs take as long as a test says, or never return.
 //!
-//! A library (`shim.c`) is loaded into the process and reads before every sync, from a file of the test, how long it
-//! takes. What is written reaches the operating system as always: nothing is lost, it is only late.
+//! A library (`shim.c`) is preloaded into the process and reads the delay from a control file before every sync. Writes
+//! reach the operating system as usual: nothing is lost, only delayed.
 
 use std::ffi::OsString;
 use std::path::PathBuf;
@@ -15,13 +15,12 @@ const SHIM: &str = include_str!("shim.c");
 /// The disk of one process.
 pub struct SlowDisk {
     library: PathBuf,
-    /// Says how long a sync takes.
+    /// Holds the sync delay in milliseconds, or -1 to hang.
     word: PathBuf,
 }
 
 impl SlowDisk {
-    /// One that is as fast as the machine's. `word` is a file that is made for it. `None` where there can be none; the
-    /// reason was then said aloud.
+    /// Creates a disk with no delay, and its control file. Prints the reason and returns `None` if unsupported here.
     pub fn new(word: PathBuf) -> Option<SlowDisk> {
         match preload::compiled("slow-disk", SHIM) {
             Ok(library) => {
@@ -36,7 +35,7 @@ impl SlowDisk {
         }
     }
 
-    /// What the process needs in its environment.
+    /// Environment variables for the process.
     pub fn environment(&self) -> [(&'static str, OsString); 2] {
         [
             ("LD_PRELOAD", self.library.clone().into()),

@@ -1,4 +1,4 @@
-//! Disks that answer late, or never again.
+//! Disks that are slow or hang.
 
 use std::time::Duration;
 
@@ -13,12 +13,12 @@ const HANDED_OVER: Duration = Duration::from_secs(5);
 const ENDED: Duration = Duration::from_secs(90);
 /// How long clients may notice a slow disk.
 const NOTICED: Duration = Duration::from_secs(10);
-/// Of the rate before.
+/// The fraction of the previous rate that clients must keep.
 const KEPT: f64 = 0.7;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_store_whose_disk_hangs_for_ever_is_succeeded_and_ends_by_itself() {
-    // A minute, unless this is only a look whether it works.
+    // A minute at full size, less in the smoke test.
     let soon = if is_full_size() { "" } else { "[raftstore]\nhang-ticks-max = 100\n" };
     let Some(mut cluster) = Cluster::start_on_slow_disks(3, soon).await else { return };
     let client = Steady::start(cluster.scheduler()).await;

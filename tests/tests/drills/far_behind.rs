@@ -7,11 +7,11 @@ use skerry_tests::wait::{Stopwatch, let_pass_async, until_async};
 
 use crate::{accept, is_full_size};
 
-/// How soon it must have everything.
+/// How soon the store must have caught up.
 const CAUGHT_UP: Duration = Duration::from_secs(20);
-/// What a process may take more than before.
+/// How much a process's memory may grow.
 const MORE_MEMORY: u64 = 300 << 20;
-/// Of each value.
+/// Bytes per value.
 const VALUE: usize = 200 << 10;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -64,11 +64,11 @@ async fn a_store_that_was_away_while_much_was_written_catches_up_and_nobody_noti
     cluster.stop();
 }
 
-/// What the directory of a store may take in the end: old values, logs that are kept for the one that is away, and
-/// files that the engine has not merged yet.
+/// The limit on a store's directory size. It allows for old values, logs kept for the absent store, and files not yet
+/// compacted.
 const DIRECTORY: u64 = 3 << 29;
 
-/// What is written at least in the time that anything may take.
+/// The minimum number of bytes written within one wait timeout.
 const STEP: u64 = 128 << 20;
 
 /// The same few values are written again and again, until a disk of several times that size would be full if each write

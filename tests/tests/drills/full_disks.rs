@@ -1,8 +1,8 @@
-//! Drill: disks fill up. Nobody dies, everybody is answered, and who deletes may write again.
+//! Drill: disks fill up. No process dies, every request is answered, and writes resume after data is deleted.
 //!
 //! Three stores have small disks of their own, one of them smaller than the others, and clients write until they are
-//! refused: the smallest disk must stop them, whoever leads. In `make test` the disks have some hundred megabytes;
-//! `DRILL_DISK_MIB=700` says how many, `DRILL_ROUNDS=5` how often they are filled and emptied.
+//! refused: the smallest disk must stop them, whichever store leads. In `make test` the disks have a few hundred
+//! megabytes; `DRILL_DISK_MIB=700` sets their size, `DRILL_ROUNDS=5` how often they are filled and emptied.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -16,22 +16,20 @@ use skerry_tests::small_disk::SmallDisk;
 use skerry_tests::wait::{self, Stopwatch};
 use skerry_tests::{not_tested, number_from_environment};
 
-/// Of the largest disk, where nothing else is said.
+/// The default size of the largest disk.
 const DISK_MIB: u64 = 320;
 /// Clients that write at the same time.
 const WRITERS: u64 = 4;
-/// Of a value.
 const VALUE_BYTES: usize = 64 << 10;
 /// Refusals in a row after which a client believes that the disk is full: old logs are still being cleared.
 const REFUSALS: u32 = 16;
-/// Between two of them.
+/// The pause after a refusal.
 const PAUSE: Duration = Duration::from_millis(200);
-/// Within which every call must be answered, also on a machine that has other things to do.
+/// How soon every call must be answered, even on a busy machine.
 const ANSWER_MAX: Duration = Duration::from_secs(20);
-/// Within which who has deleted a quarter may write again.
+/// How soon writes must resume after a quarter of the data is deleted.
 const RELIEF_MAX: Duration = Duration::from_secs(60);
 
-/// What became of a write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Written {
     Done,
@@ -39,7 +37,7 @@ enum Written {
     Refused,
 }
 
-/// A client of a region that may move or be cut: it looks for it again. Every call is answered in time.
+/// A client that looks its region up again when it moves or splits, and checks that every call is answered in time.
 struct Client {
     scheduler: SocketAddr,
     region: Option<RawClient>,
@@ -107,9 +105,9 @@ struct Cluster {
     _disks: Vec<SmallDisk>,
     /// Numbers of pairs that are there.
     present: Vec<u64>,
-    /// From here on none was written.
+    /// The first unused number.
     next: u64,
-    /// Last: all of it lies below.
+    /// Dropped last, because everything else lives in it.
     _ground: Ground,
 }
 
@@ -119,7 +117,7 @@ fn key(number: u64) -> Bytes {
 }
 
 impl Cluster {
-    /// Nothing where no disks can be mounted.
+    /// Returns `None` if disks cannot be mounted.
     fn start(ground: Ground, mebibytes: [u64; 3]) -> Option<Cluster> {
         let scheduler = ground.scheduler().start();
         let address = scheduler.addresses().scheduler;
@@ -180,7 +178,7 @@ impl Cluster {
             self.present.extend(done);
             self.next = self.next.max(next + WRITERS);
         }
-        // Region by region, for whoever goes through them.
+        // Sort by key, so that later passes go region by region.
         self.present.sort_by_cached_key(|number| key(*number));
         self.assert_alive();
     }
@@ -273,7 +271,7 @@ async fn clients_fill_three_disks_and_everybody_lives_on() {
     cluster.until_writable().await;
 }
 
-/// Not by clients: something else on the same disk takes all that is left, and the stores are killed.
+/// Another program, not a client, takes all the free space, and the stores are killed.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_store_and_a_scheduler_start_on_disks_without_a_free_byte() {
     let ground = Ground::new();
@@ -299,7 +297,7 @@ async fn a_store_and_a_scheduler_start_on_disks_without_a_free_byte() {
     ctl(address, "tso").assert_clean();
     ctl(address, "raw put pear green").assert_failed(&["no room on the disk"]);
     ctl(address, "raw delete apple").assert_clean();
-    // Whoever took the room gives it back: so do the reserves come again.
+    // Once the space is freed, the reserves are created again.
     others.iter().for_each(|other| std::fs::remove_file(other).expect("it is there"));
     wait::until("both keep a reserve again", || {
         reserves.iter().all(|it| it.exists()).then_some(())

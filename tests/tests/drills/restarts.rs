@@ -1,4 +1,4 @@
-//! Planned restarts, as of an upgrade.
+//! Planned restarts, as in an upgrade.
 
 use std::time::Duration;
 
@@ -7,7 +7,7 @@ use skerry_tests::wait::let_pass_async;
 
 use crate::{accept, is_full_size};
 
-/// One that has just started cannot lead, nor vote, for about a second.
+/// A store that has just started can neither lead nor vote for about a second.
 const BETWEEN_STORES: Duration = Duration::from_secs(3);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

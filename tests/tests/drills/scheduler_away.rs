@@ -1,4 +1,4 @@
-//! The scheduler does not come back, and nothing else is away for longer than it must be.
+//! The scheduler stays down while stores restart and connections break.
 
 use std::time::Duration;
 
@@ -8,9 +8,9 @@ use skerry_tests::wait::let_pass_async;
 use crate::accept;
 
 const ACCEPTED: Duration = Duration::from_secs(3);
-/// A store that was started has to hear from its leaders before the next one may go.
+/// A restarted store has to hear from its leaders before the next one stops.
 const BETWEEN_STORES: Duration = Duration::from_secs(3);
-/// Longer than both ends of a connection wait for each other.
+/// Long enough for connections to time out at both ends.
 const SILENCE: Duration = Duration::from_secs(6);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -1,4 +1,4 @@
-//! The scheduler's disk is lost. What the stores know suffices to go on.
+//! The scheduler's disk is lost, and a new scheduler recovers from the stores.
 
 use std::net::SocketAddr;
 
@@ -42,7 +42,7 @@ async fn a_scheduler_whose_data_is_lost_is_put_together_again_from_what_the_stor
     let ended = cluster.recover_scheduler(&[]).expect("it refuses");
     ended.assert_failed(&["data already"]);
     cluster.revive_scheduler();
-    // A new store needs an id that nobody has.
+    // A new store needs an unused id.
     cluster.add_store();
     cluster.until_whole(3).await;
     cluster.stop();

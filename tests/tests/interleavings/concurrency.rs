@@ -1,4 +1,4 @@
-//! Reads and commits that choose their own timestamp: a read meets the lock, or the commit lies above it.
+//! Reads against commits that choose their own timestamp: either the read sees the lock, or the commit is above it.
 
 use bytes::Bytes;
 use shuttle::sync::atomic::{AtomicBool, Ordering};
@@ -19,7 +19,7 @@ fn lock(user: &[u8], start: u64) -> (Key, Lock) {
     (Key::of(user), Lock { use_async_commit: true, ..lock })
 }
 
-/// `admits` is what a read does at a timestamp before it takes its view; false if a lock is in its way.
+/// `admits` is a read's check before it takes its view. It returns false if a lock blocks the read.
 fn no_read_misses_a_commit_below_it(admits: fn(&Concurrency, Ts) -> bool) {
     in_any_order(move || {
         let (concurrency, written) = (Concurrency::new(), AtomicBool::new(false));
@@ -34,9 +34,9 @@ fn no_read_misses_a_commit_below_it(admits: fn(&Concurrency, Ts) -> bool) {
                 written.store(true, Ordering::SeqCst);
                 published.min_commit_ts()
             });
-            // A read that is older takes nothing back.
+            // An older read must not lower `max_ts`.
             let _ = admits(&concurrency, Ts::from(15));
-            // Another commit cannot be so early, and takes nothing with it that is not its own.
+            // Another commit is refused as too early, and must remove only its own locks.
             let refused = concurrency.publish(vec![lock(b"c", 12)], Ts::from(13), Ts::from(12));
             assert!(refused.is_none());
             let (missed, committed) = (missed.join(), committed.join());

@@ -1,4 +1,4 @@
-//! Questions for the scheduler's time that are shared: an answer is no older than the question of each that hears it.
+//! Shared timestamp requests to the scheduler: no caller gets a timestamp issued before its own call.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -49,7 +49,7 @@ fn a_shared_answer_is_above_all_that_was_given_before_it_was_asked_for() {
                     assert!(newest > before, "{newest:?} is not above {before:?}");
                 });
             }
-            // The question of this one may be given up while it is out.
+            // This caller may be cancelled while its request is in flight.
             impatiently(horizon.newest());
         });
     });

@@ -1,4 +1,4 @@
-//! The queue in front of an actor: no message lies in it while its owner sleeps, or when it has gone.
+//! An actor's inbox: no message is left in it while the actor sleeps or after it has stopped.
 
 use shuttle::thread;
 
@@ -17,7 +17,7 @@ fn the_owner_is_woken_for_every_message() {
             scope.spawn(|| inbox.push([1]));
             scope.spawn(|| inbox.offer(2, 9, Urgency::Urgent).expect("there is room"));
             scope.spawn(|| assert_eq!(inbox.offer_all(vec![(3, 1), (4, 1)]), 0));
-            // What a batch leaves lying rings no second time.
+            // Messages left over from a batch cause no second wakeup.
             let take = |_| inbox.take(1).expect("it is open");
             let mut taken: Vec<i32> = (0..4).flat_map(take).collect();
             taken.sort_unstable();

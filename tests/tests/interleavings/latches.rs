@@ -31,7 +31,7 @@ fn a_key_has_one_holder_and_every_request_gets_its_turn() {
                     drop(latch);
                 });
             }
-            // This one gives up, also at the moment when its turn comes.
+            // This request is cancelled, possibly just as it gets the latch.
             if let Some(_latch) = impatiently(acquire([0, 2])) {
                 hold([0, 2]);
             }

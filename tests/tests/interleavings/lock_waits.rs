@@ -1,4 +1,4 @@
-//! Lines of those that want locked keys: a lock that goes wakes one, which wakes the next.
+//! Lock wait queues: releasing a lock wakes one waiter, which wakes the next.
 
 use std::sync::Arc;
 
@@ -12,7 +12,7 @@ use crate::kv::mvcc::Key;
 use crate::kv::txn::lock_waits::{Edge, LockWait, LockWaits, Turn};
 use crate::{impatiently, in_any_order};
 
-/// A key with its latch, under which stands the transaction that has locked it.
+/// A key and its lock holder. The mutex stands in for the latch.
 struct Locked {
     key: Key,
     holder: Mutex<Option<Ts>>,
@@ -23,7 +23,7 @@ impl Locked {
         Locked { key: Key::of(user), holder: Mutex::new(None) }
     }
 
-    /// One request, as the executor runs it: nothing if it has got the lock.
+    /// Runs one request as the executor does. Returns `None` if it got the lock.
     fn ask(
         &self,
         waits: &Arc<LockWaits>,
@@ -43,7 +43,7 @@ impl Locked {
         Ok(wait)
     }
 
-    /// Asks until the lock is there, or returns the circle that keeps it from coming.
+    /// Retries until it has the lock, or returns the deadlock cycle.
     fn lock(&self, waits: &Arc<LockWaits>, asks: Ts) -> Result<(), Vec<Edge>> {
         let mut turn = None;
         while let Some(wait) = self.ask(waits, asks, turn.take())? {
@@ -70,7 +70,7 @@ fn every_transaction_that_waits_gets_its_turn() {
                     locked.unlock(waits);
                 });
             }
-            // The client of this one goes away, also at the moment when its turn comes.
+            // This request is cancelled, possibly just as its turn comes.
             match locked.ask(&waits, Ts::from(5), None) {
                 Ok(Some(wait)) => drop(impatiently(wait.turn())),
                 Ok(None) => locked.unlock(&waits),

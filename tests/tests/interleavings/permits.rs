@@ -1,4 +1,4 @@
-//! Room for requests: never more than there is, and all of it comes back.
+//! Request permits: the limits are never exceeded, and every permit is returned.
 
 use shuttle::future::block_on;
 use shuttle::sync::Mutex;
@@ -10,7 +10,7 @@ use crate::{impatiently, in_any_order};
 const COMMANDS_MAX: usize = 2;
 const BYTES_MAX: usize = 10;
 
-/// The room of requests that are served.
+/// The capacity used by running requests.
 #[derive(Default)]
 struct Taken(Mutex<(usize, usize)>);
 
@@ -37,7 +37,7 @@ fn requests_take_no_more_room_than_there_is_and_none_waits_for_ever() {
                     taken.serve(size);
                 });
             }
-            // This one gives up, also at the moment when there is room for it.
+            // This request is cancelled, possibly just as it gets its permit.
             if let Some(_permit) = impatiently(permits.acquire(4)) {
                 taken.serve(4);
             }

@@ -1,4 +1,4 @@
-//! The threads for long reads: each read is answered, also when the pool stops.
+//! The thread pool for long reads: every read is answered, even when the pool stops.
 
 use shuttle::future::block_on;
 use shuttle::thread;

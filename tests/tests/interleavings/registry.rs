@@ -1,4 +1,4 @@
-//! Reads on the caller's thread: what they show was there when they began, whatever becomes of the leader meanwhile.
+//! Reads on the caller's thread: they see all data from before they began, whatever happens to the leader meanwhile.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -46,7 +46,7 @@ impl Leader {
         Leader { registry, delegate, engine, clock, reader }
     }
 
-    /// The value, if it is served here: of a view, and without one.
+    /// Reads the value, with or without a view. Returns `None` if the read is not served here.
     fn read(&self, with_view: bool) -> Option<u64> {
         let context = CommandContext { region_id: REGION, ..CommandContext::default() };
         let (family, key) = (ColumnFamily::Raw, data_key(b"k"));
@@ -111,7 +111,7 @@ fn a_leader_serves_nothing_older_than_a_follower_that_was_told_to_read() {
     });
 }
 
-/// After `change` the range, or a part of it, is another replica's, and what this one had of it may be destroyed.
+/// After `change` all or part of the range belongs to another replica, and this one's copy may be destroyed.
 fn nothing_is_served_after(change: fn(&Registry)) {
     in_any_order(move || {
         let leader = Leader::with(7);
@@ -146,7 +146,7 @@ fn a_delegate_that_was_replaced_serves_nothing() {
     nothing_is_served_after(|registry| registry.set(delegate()));
 }
 
-/// An engine with one value, each look at which is a step. It does what reads ask for.
+/// An engine with one value, each access to which is a scheduling point. It supports only reads.
 #[derive(Default)]
 struct Single(AtomicU64);
 
@@ -191,7 +191,7 @@ impl Engine for Single {
     }
 }
 
-/// What a view of it shows.
+/// A view of that engine.
 struct Seen(u64);
 
 impl View for Seen {

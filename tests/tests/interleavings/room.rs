@@ -1,4 +1,4 @@
-//! Which disks have room: what a store has said is known to every write that follows.
+//! Disk space tracking: every write sees the disk states that stores reported before it.
 
 use std::sync::Arc;
 
@@ -20,7 +20,7 @@ fn a_full_disk_elsewhere_is_not_forgotten_because_another_has_room_again() {
         thread::scope(|scope| {
             scope.spawn(|| room.heard(StoreId::new(2), DiskRoom::Full));
             scope.spawn(|| room.heard(StoreId::new(3), DiskRoom::Enough));
-            // A write looks as well, and forgets what is old.
+            // A concurrent write also checks, and expires old reports.
             let _ = admit();
         });
         assert!(admit().is_err(), "store 2 has said that its disk is full");

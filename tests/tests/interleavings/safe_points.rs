@@ -1,4 +1,4 @@
-//! The safe point of a store: nothing reads below it or locks there once it counts.
+//! A store's safe point: once it is in effect, no request reads or locks below it.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,7 +24,7 @@ fn a_read_is_served_only_from_a_view_that_was_complete() {
         let is_complete = AtomicBool::new(true);
         thread::scope(|scope| {
             scope.spawn(|| {
-                // The scheduler waits no longer for a store that is silent for so long, and the others collect.
+                // After this much silence the scheduler stops waiting for the store, and the others collect.
                 clock.advance_ms(LEASE_MS);
                 is_complete.store(false, Ordering::SeqCst);
                 points.hear(Ts::from(50), clock.monotonic(), LEASE);

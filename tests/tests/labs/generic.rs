@@ -1,10 +1,10 @@
 //! The course's generic test: clients, a bad network, partitions, crashes, short logs, changing members and
-//! splits in every combination that its names say.
+//! splits, in the combinations that the course's test names describe.
 //!
-//! 1. Each client owns the keys of its prefix. It puts the next one or scans all, which must be what it has put.
-//!    As many clients share keys; their history must be linearizable.
-//! 2. Meanwhile the faults of the parameters come, in all rounds and not only in the first.
-//! 3. At the end of a round all stores lose power under way, if crashes are wanted. Then each client must find
+//! 1. Each client owns the keys of its prefix. It puts the next key, or scans all and checks them. An equal number of
+//!    clients share keys; their history must be linearizable.
+//! 2. Meanwhile the selected faults are injected, in all rounds and not only in the first.
+//! 3. If crashes are selected, all stores lose power under load at the end of a round. Then each client must find
 //!    everything that it has put, and removes it.
 //!
 //! **Invariant.** A run in which nothing happened fails: operations, faults and changes are counted.
@@ -33,19 +33,18 @@ const ROUND: Moment = 5 * SECOND;
 pub(crate) struct Generic {
     /// Clients with keys of their own, and as many that share keys.
     pub(crate) clients: usize,
-    /// Messages are lost, doubled, late and out of order.
+    /// Messages are dropped, duplicated, delayed and reordered.
     pub(crate) unreliable: bool,
     /// Stores lose power.
     pub(crate) crash: bool,
-    /// The network is cut in two, each time elsewhere.
+    /// The network is partitioned in two, differently each time.
     pub(crate) partitions: bool,
-    /// Entries after which logs are cut; 0 for the usual.
+    /// The log length that triggers truncation; 0 for the default.
     pub(crate) log_max: u64,
     /// Members of regions change.
     pub(crate) conf_change: bool,
-    /// Regions are so small that they must be cut.
+    /// Regions are so small that they must split.
     pub(crate) split: bool,
-    /// How many rounds.
     pub(crate) rounds: usize,
     /// A bug in every store.
     pub(crate) planted: Option<Planted>,
@@ -68,14 +67,13 @@ impl Default for Generic {
 }
 
 impl Generic {
-    /// Runs the test.
     pub(crate) fn run(self) -> Vec<Summary> {
         let summaries = run(&self.setup(), async |lab| self.script(lab).await);
         summaries.iter().for_each(|summary| self.check_enough(summary));
         summaries
     }
 
-    /// Runs the test, which must find the bug that is planted: the failure has `words` in it.
+    /// Runs the test, which must find the planted bug and fail with a message containing `words`.
     pub(crate) fn must_fail(self, words: &str) {
         let failure = catch_unwind(AssertUnwindSafe(|| self.run()));
         let failure = failure.expect_err("the planted bug was not found");
@@ -186,7 +184,7 @@ impl Generic {
         }
     }
 
-    /// Whether what the parameters want has happened.
+    /// Checks that the selected faults and changes really happened.
     fn check_enough(&self, summary: &Summary) {
         let Summary { seed, simulated, steps, faults, checked, counts, .. } = summary;
         let count = |name: &str| counts.get(name).copied().unwrap_or(0);
@@ -224,7 +222,7 @@ impl Generic {
     }
 }
 
-/// Goes on until it is ended, by whoever shares it.
+/// A shared flag that tells tasks when to stop.
 #[derive(Clone, Default)]
 struct Phase(Rc<Cell<bool>>);
 
@@ -250,7 +248,7 @@ impl Appender {
         Appender { number, length: Cell::new(0) }
     }
 
-    /// Eight bytes, so that a region can be cut between any two.
+    /// Eight bytes, so that a region can be split between any two.
     fn key(&self, position: u64) -> Bytes {
         Bytes::from(format!("{:02} {position:05}", self.number))
     }
@@ -273,7 +271,7 @@ impl Appender {
         }
     }
 
-    /// What it has put is there, and nothing else: once, in order, whole.
+    /// Checks that a scan returns exactly the pairs that were put, in order.
     async fn finds_all(&self, lab: &Lab) {
         let found = lab.scan(&self.key(0), &self.key(99_999)).await;
         let expected: Vec<_> = (0..self.length.get())
@@ -307,7 +305,7 @@ async fn crash_stores(lab: &Lab, danger: &Phase) {
     }
 }
 
-/// Replicas come to stores without one and leave stores with one, region after region.
+/// Keeps adding and removing replicas of random regions.
 async fn change_members(lab: &Lab, danger: &Phase) {
     while danger.goes_on() {
         if let Some(region) = lab.pick(&lab.regions()) {

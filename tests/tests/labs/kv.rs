@@ -1,5 +1,5 @@
-//! The un-numbered tests of project `kv` that look at a store from outside: regions, epochs, first messages, splits,
-//! the first region, where data lies.
+//! The unnumbered tests of project `kv` that observe a store from outside: regions, epochs, initial messages, splits,
+//! bootstrap and data paths.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -47,7 +47,7 @@ pub(crate) fn region(start: &'static str, end: &'static str) -> Region {
     }
 }
 
-/// Every key of the family that holds states of regions.
+/// Counts the keys of the family that holds region states.
 fn states(engine: &MemoryEngine) -> usize {
     let view = engine.view();
     let mut cursor = view.cursor(ColumnFamily::Raft, &KeyRange::default()).expect("memory is read");
@@ -116,8 +116,8 @@ fn test_epoch_stale() {
 /// A store that does not exist.
 const NOWHERE: u64 = 99;
 
-/// Which parts of the epoch a command must know: writes and reads the range, changes of peers the peers, cuts
-/// both, compaction and transfer nothing.
+/// Which parts of the epoch must match: `version` for writes and reads, `conf_ver` for membership changes, both for
+/// splits, and neither for compaction and leader transfer.
 #[test]
 fn test_check_region_epoch() {
     run(&Setup::of(3), async |lab| {
@@ -157,7 +157,7 @@ fn test_check_region_epoch() {
             let refused = is_refused(&lab, &region, older(0, 1), wish.clone()).await;
             assert_eq!(refused, needs_conf_ver, "{wish:?} with an old conf_ver");
         }
-        // The change of peers knew enough and was carried out. Nobody is there; it is taken back.
+        // The membership change passed the epoch check and was applied. Undo it, since that store does not exist.
         let learner = Peer { store_id: NOWHERE, ..learner };
         lab.until("the change is carried out", SOON, |lab| {
             lab.leader_of(region.id).is_some_and(|(_, status)| status.region.peers.len() == 4)
@@ -194,7 +194,7 @@ async fn is_refused(lab: &Lab, region: &Region, epoch: RegionEpoch, wish: Wish) 
     }
 }
 
-/// A store that knows no region, and hears this.
+/// Delivers a message to an empty store, and returns how many replicas it has then.
 fn hears(message: &Message) -> usize {
     let snapshots = tempfile::tempdir().expect("a temporary directory can be made");
     let mut store = Store::open(StoreParts {
@@ -224,7 +224,7 @@ fn hears(message: &Message) -> usize {
     store.inspect().len()
 }
 
-/// Only a vote and a leader's first heartbeat begin a replica.
+/// Only a vote request and a leader's first heartbeat create a replica.
 #[test]
 fn test_is_initial_msg() {
     let message = |msg_type, commit| Message {
@@ -253,7 +253,7 @@ fn test_is_initial_msg() {
     }
 }
 
-/// Versions of encoded keys: a region is cut between keys, never between the versions of one.
+/// A region is split between keys, never between the versions of one key.
 #[test]
 fn test_split_check() {
     let mut setup = Setup::of(1);
@@ -273,13 +273,13 @@ fn test_split_check() {
         lab.insist(b"k", Wish::Write(batch)).await;
         lab.until("the region was cut", SOON, |lab| lab.regions().len() == 2).await;
         let regions = lab.regions();
-        // 22 bytes a pair: the half of them ends within the third.
+        // At 22 bytes a pair, the midpoint falls within the third key.
         assert_eq!(regions[1].start_key, encode_bytes(b"k3"));
         assert_eq!(regions[0].end_key, regions[1].start_key);
     });
 }
 
-/// Five stores on real disks have five homes, with the data and the log of each below its own.
+/// Five stores on real disks each keep their data and log in their own directory.
 #[test]
 fn test_different_db_path() {
     let home = tempfile::tempdir().expect("a temporary directory can be made");
@@ -300,8 +300,7 @@ fn test_different_db_path() {
     assert!(DataDirectory::open(&taken, purpose).is_err());
 }
 
-/// Every refusal of raftstore reaches a client in the field that tells it what to do, or as words where clients have
-/// none.
+/// Every raftstore refusal reaches the client in the matching error field, or as a message if there is no such field.
 #[test]
 fn test_raftstore_err_to_pb_error() {
     let region = Arc::new(Region {

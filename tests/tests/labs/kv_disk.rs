@@ -1,8 +1,8 @@
-//! The un-numbered tests of project `kv` that look at what lies on disk: the raft log, on each of its three engines,
+//! The unnumbered tests of project `kv` that check on-disk state: the raft log, on each of its three engines,
 //! and the files of snapshots.
 //!
 //! The course tests its peer storage, which is both log and state. Here the log is an engine with a contract of its
-//! own; what a peer keeps above it is a cache, and is tested by everything that replicates.
+//! own; the peer adds only a cache, which every replication test covers.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -29,7 +29,7 @@ use super::kv::region;
 
 const REGION: u64 = 4;
 
-/// Tells the story once on each log engine, each time with a fresh one.
+/// Runs a test once on a fresh instance of each log engine.
 fn on_every_log(story: impl Fn(&dyn LogEngine)) {
     let home = tempfile::tempdir().expect("a temporary directory can be made");
     let config = RaftEngineConfig::default();
@@ -53,7 +53,7 @@ fn write(log: &dyn LogEngine, operations: impl IntoIterator<Item = LogOperation>
     log.write(batch, Durability::Synced).expect("a log is written");
 }
 
-/// A log of entries 4 and 5, of the same terms, in front of which 3 was cut.
+/// Sets up a log truncated at index 3, with entries 4 and 5 of terms 4 and 5.
 fn log_from_three(log: &dyn LogEngine) {
     write(log, [LogOperation::Clean(REGION)]);
     write(log, [LogOperation::Append(REGION, (3..=5).map(|index| entry(index, index)).collect())]);
@@ -179,7 +179,7 @@ fn fill(engine: &dyn Engine) {
     engine.write(batch, Durability::Synced).expect("an engine is written");
 }
 
-/// What lies in the region `[b, c)`.
+/// Returns the pairs in the region `[b, c)`.
 fn content(engine: &dyn Engine) -> Vec<String> {
     let view = engine.view();
     let range = KeyRange::new(data_key(b"b"), data_key(b"c"));
@@ -242,7 +242,7 @@ fn test_snap_file() {
         if has_data {
             fill(&*source);
         }
-        // What the target has in the region before is replaced, what it has beside it stays.
+        // The target's old data inside the region is replaced; data outside it stays.
         let mut batch = WriteBatch::new();
         batch.put(ColumnFamily::Default, data_key(b"bz"), "old");
         batch.put(ColumnFamily::Default, data_key(b"c"), "other");

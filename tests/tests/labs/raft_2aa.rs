@@ -1,7 +1,7 @@
-//! Project 2AA, elections: the crate against what the course asserts of roles, terms, votes and timeouts.
+//! Project 2AA, elections: the course's assertions about roles, terms, votes and timeouts, run against the raft crate.
 //!
-//! Tests named `test_` run without pre-vote and check-quorum, as the course does. The others say what
-//! holds instead with both on, as every store of ours has them.
+//! Tests named `test_` run without pre-vote and check-quorum, as the course does. The others enable both, as our stores
+//! do.
 
 use std::collections::BTreeSet;
 
@@ -16,7 +16,7 @@ fn from_two(msg_type: MessageType, term: u64) -> Message {
     Message { msg_type, from: 2, to: 1, term, ..Message::default() }
 }
 
-/// A member in a role and its term 1 meets an append of term 2: it follows, in term 2.
+/// A member in any role in term 1 that receives an append of term 2 becomes a follower in term 2.
 fn a_newer_append_makes_a_follower_of(role: StateRole) {
     let mut member = Member::fresh(1, 3);
     member.assume(role);
@@ -66,7 +66,7 @@ fn test_leader_bcast_beat_2aa() {
     assert_eq!(leader.take_messages(), [heartbeat(2), heartbeat(3)]);
 }
 
-/// Whatever its timeout, one tick less than two election times sees its end once and not twice.
+/// In one tick less than twice the election timeout, any randomised timeout fires exactly once.
 fn a_silent_group_makes_a_campaign_of(role: StateRole) {
     let mut member = Member::fresh(1, 3);
     member.assume(role);
@@ -109,7 +109,7 @@ fn a_store_asks_before_it_starts_an_election() {
 
 #[test]
 fn test_leader_election_in_one_round_rpc_2aa() {
-    /// Size of the group, who answers and whether with a vote, and the role then.
+    /// The group size, the responses (member, granted), and the resulting role.
     type Case = (u64, &'static [(u64, bool)], StateRole);
     let cases: [Case; 10] = [
         // Won with a majority.
@@ -119,7 +119,7 @@ fn test_leader_election_in_one_round_rpc_2aa() {
         (5, &[(2, true), (3, true), (4, true), (5, true)], Leader),
         (5, &[(2, true), (3, true), (4, true)], Leader),
         (5, &[(2, true), (3, true)], Leader),
-        // Open as long as a majority may still come.
+        // Undecided as long as a majority is still possible.
         (3, &[], Candidate),
         (5, &[(2, true)], Candidate),
         (5, &[(2, false), (3, false)], Candidate),
@@ -298,7 +298,7 @@ fn a_store_that_hears_its_leader_gives_no_vote_to_another() {
     assert_eq!((member.role(), member.vote), ((Follower, 1), INVALID_ID));
     assert_eq!(member.take_messages(), [], "not even a refusal: it would carry a term");
 
-    // Once it has heard nothing of its leader for an election time, the same request is granted.
+    // After an election timeout without hearing from its leader, it grants the same request.
     member.set_randomized_election_timeout(19);
     member.tick();
     member.step(request).expect("a request is heard");
@@ -354,7 +354,7 @@ fn a_group_whose_leader_is_late(config: impl Fn(u64) -> raft::Config) -> Network
     network
 }
 
-/// A heartbeat of 1, from before 3 lost patience.
+/// A heartbeat that 1 sent before 3 timed out.
 fn late_heartbeat() -> Message {
     Message { msg_type: MessageType::MsgHeartbeat, from: 1, to: 3, term: 2, ..Message::default() }
 }
@@ -410,7 +410,7 @@ fn a_store_steps_down_that_no_quorum_answers() {
     assert_eq!((network[1].role(), network[1].leader_id), ((Follower, 1), INVALID_ID));
 }
 
-/// What the safeguard replaces: without check-quorum, a leader alone leads for ever.
+/// Without check-quorum, an isolated leader leads forever.
 #[test]
 fn a_leader_of_the_course_never_steps_down_by_itself() {
     let mut network = Network::fresh(5);

@@ -1,8 +1,7 @@
-//! Project 2AB, replication, as whole groups show it: logs that part and meet again, across elections and
-//! partitions.
+//! Project 2AB, replication in whole groups: logs that diverge and converge across elections and partitions.
 //!
-//! Tests named `test_` run without pre-vote and check-quorum, as the course does. The others say what
-//! holds instead with both on, as every store of ours has them.
+//! Tests named `test_` run without pre-vote and check-quorum, as the course does. The others enable both, as our stores
+//! do.
 
 use raft::StateRole::{Candidate, Follower, Leader, PreCandidate};
 use raft::eraftpb::{HardState, Message, MessageType};
@@ -23,7 +22,7 @@ fn roles(network: &Network) -> Vec<(StateRole, u64)> {
     network.members().map(Member::role).collect()
 }
 
-/// The six logs of figure 7 of the Raft paper, each beside that leader.
+/// The six follower logs of figure 7 of the Raft paper, each against that figure's leader.
 #[test]
 fn test_leader_sync_follower_log_2ab() {
     let of_leader = [1, 1, 1, 4, 4, 5, 5, 6, 6, 6];
@@ -41,7 +40,7 @@ fn test_leader_sync_follower_log_2ab() {
         let follower = Member::with_log(2, state, &log_of(follower_terms));
         let mut network = Network::of(vec![leader, follower]);
 
-        // The follower may refuse its vote; the third, of whom only the vote is seen, gives it.
+        // The follower may refuse its vote, so inject a vote from the absent third member.
         network.campaign(1);
         let msg_type = MessageType::MsgRequestVoteResponse;
         network.send([Message { msg_type, from: 3, to: 1, term: 9, ..Message::default() }]);
@@ -55,7 +54,7 @@ fn test_leader_sync_follower_log_2ab() {
 
 #[test]
 fn test_leader_election_overwrite_newer_logs_2ab() {
-    // 1 led in term 1 and reached only 2; 3 led in term 2, by the votes of 4 and 5, and reached nobody.
+    // 1 led in term 1 and reached only 2; 3 led in term 2, by the votes of 4 and 5, and reached no follower.
     let lives = [
         (hard_state(1, INVALID_ID, 0), &[1][..]),
         (hard_state(1, INVALID_ID, 0), &[1]),
@@ -110,7 +109,7 @@ fn test_commit_without_new_term_entry_2ab() {
     network.propose(1, b"second");
     assert_eq!(network[1].raft_log.committed, 1, "two of five have them");
 
-    // No proposal comes; the empty entry of the new leader's term commits what lies before it.
+    // Without any proposal, the new leader's empty entry commits the entries before it.
     network.recover();
     network.campaign(2);
     assert_logs(&network, &[1, 1, 1, 2], &[b"first", b"second"], 4);
@@ -205,7 +204,7 @@ fn test_old_messages_2ab() {
     assert_logs(&network, &[1, 2, 3, 3], &[b"some data"], 4);
 }
 
-/// With the safeguards on an old append is not silence: the answer says which term it is now.
+/// With the safeguards on, an old append is not ignored: the response carries the current term.
 #[test]
 fn a_store_tells_an_old_leader_of_the_newer_term() {
     let mut member = Member::start(&store_config(1), &voters(3), hard_state(3, 1, 0), &[]);
@@ -252,7 +251,7 @@ fn test_heartbeat_update_commit_2ab() {
         assert_eq!(network[2].raft_log.committed, committed);
         assert_eq!(network[3].raft_log.committed, committed);
 
-        // 1 hears how far the group is, and has other entries at those indexes.
+        // 1 gets a heartbeat, but its log has conflicting entries at the committed indexes.
         network.recover();
         network.ignore(MessageType::MsgAppend);
         network.beat(2);
@@ -269,7 +268,7 @@ fn test_leader_increase_next_2ab() {
     network.campaign(1);
     network.propose(1, b"some data");
 
-    // Three from before, the leader's first, the proposal; next is what follows.
+    // Three old entries, the leader's empty entry and the proposal make five.
     let progress = network[1].prs().get(2).expect("a leader tracks its followers");
     assert_eq!((progress.matched, progress.next_idx), (5, 6));
 }

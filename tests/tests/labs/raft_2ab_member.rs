@@ -1,5 +1,4 @@
-//! Project 2AB, replication, as one member alone shows it: what a leader sends and counts, what a follower
-//! takes and refuses, and to whom a vote goes.
+//! Project 2AB, replication in a single member: a leader's appends and commits, a follower's checks, and voting.
 //!
 //! The course counts and applies an entry from the moment that it is in memory; the crate waits until it is
 //! persisted. Where the two differ, tests assert both steps, and `docs/testing.md` lists the difference.
@@ -155,7 +154,7 @@ fn test_follower_check_message_type_msg_append_2ab() {
 #[test]
 fn test_follower_append_entries_2ab() {
     let entry = empty_entry;
-    // (previous term and index, entries, the terms of the log then, what of it is to be persisted)
+    // (previous term and index, entries, resulting log terms, entries to persist)
     let cases = [
         ((2, 2), vec![entry(3, 3)], vec![1, 2, 3], vec![entry(3, 3)]),
         ((1, 1), vec![entry(3, 2), entry(4, 3)], vec![1, 3, 4], vec![entry(3, 2), entry(4, 3)]),
@@ -273,7 +272,7 @@ fn test_handle_message_type_msg_append_2ab() {
         ((2, 2), vec![entry(3), entry(4)], 3, 4, 3, false),
         ((2, 2), vec![entry(3)], 4, 3, 3, false),
         ((1, 1), vec![entry(2)], 4, 2, 2, false),
-        // Committed: what the leader has committed, and no more than is known to be the leader's.
+        // The commit index follows the leader's, but only as far as the logs are known to match.
         ((1, 1), vec![], 3, 2, 1, false),
         ((1, 1), vec![entry(2)], 3, 2, 2, false),
         ((2, 2), vec![], 3, 2, 2, false),
@@ -296,7 +295,7 @@ fn test_handle_message_type_msg_append_2ab() {
 #[test]
 fn test_recv_message_type_msg_request_vote_2ab() {
     use StateRole::{Candidate, Follower, Leader};
-    // The log holds two entries of term 2, so what counts is to end with term 2 at 2 or later.
+    // The log holds two entries of term 2, so a candidate's must end at (2, 2) or later.
     let unvoted = (0..=3).flat_map(|index| (0..=3).map(move |log_term| (index, log_term)));
     let mut cases: Vec<_> = unvoted
         .map(|(index, log_term)| {

@@ -38,7 +38,7 @@ fn test_raw_node_restart_2ac() {
     assert!(!node.has_ready(), "left over: {:?}", node.ready());
 }
 
-/// Two readies are under way at once; what they hold is committed when its write has ended, not before.
+/// Two readies are in flight at once; their entries are committed only after they are persisted.
 #[test]
 fn an_entry_is_committed_when_its_write_has_ended() {
     let mut node = node_alone(&store_config(1), HardState::default(), &[]);

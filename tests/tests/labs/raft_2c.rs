@@ -1,4 +1,4 @@
-//! Project 2C in raft: snapshots that are sent, taken over and ignored, and a start behind one.
+//! Project 2C in raft: snapshots that are sent, restored and ignored, and a restart from one.
 
 use raft::StateRole;
 use raft::eraftpb::{Message, MessageType, Snapshot};
@@ -6,7 +6,7 @@ use raft::storage::MemStorage;
 
 use super::raft_network::*;
 
-/// What stands for the first `index` entries of a group of these voters.
+/// A snapshot of the first `index` entries of a group of these voters.
 fn snapshot(index: u64, term: u64, voters: &[u64]) -> Snapshot {
     let mut snapshot = Snapshot::default();
     let metadata = snapshot.mut_metadata();
@@ -54,7 +54,7 @@ fn test_restore_snapshot_2c() {
     assert_eq!(member.raft_log.term(11), Ok(11));
     assert_eq!(voters_of(&member), [1, 2, 3]);
 
-    // The same once it is kept.
+    // The same after it is persisted.
     member.persist();
     assert_eq!((member.raft_log.last_index(), member.raft_log.term(11)), (11, Ok(11)));
     assert_eq!(member.raft_log.committed, 11);

@@ -1,7 +1,7 @@
 //! Project 3A: members come and go, and leadership is handed over.
 //!
-//! Tests named `test_` run without pre-vote and check-quorum, as the course does. The others say what
-//! holds instead with both on, as every store of ours has them.
+//! Tests named `test_` run without pre-vote and check-quorum, as the course does. The others enable both, as our stores
+//! do.
 
 use protobuf::Message as _;
 use raft::StateRole::{Candidate, Follower, Leader};
@@ -19,7 +19,7 @@ fn change(change_type: ConfChangeType, node_id: u64) -> ConfChange {
     ConfChange { change_type, node_id, ..ConfChange::default() }
 }
 
-/// Applies a change of one member, and returns who then votes.
+/// Applies a change of one member, and returns the new voters.
 fn apply(
     member: &mut Member,
     change_type: ConfChangeType,
@@ -42,7 +42,7 @@ fn test_remove_node_3a() {
     let mut member = Member::fresh(1, 2);
     assert_eq!(apply(&mut member, ConfChangeType::RemoveNode, 2), Ok(vec![1]));
 
-    // The course goes on to a group of nobody; the crate has none.
+    // The course goes on to remove the last voter; the crate refuses.
     let refused = apply(&mut member, ConfChangeType::RemoveNode, 1);
     assert!(matches!(refused, Err(Error::ConfChangeError(_))), "{refused:?}");
     assert_eq!(voters_of(&member), [1]);
@@ -79,7 +79,7 @@ fn test_commit_after_remove_node_3a() {
     assert_eq!(leader.take_committed(), [data_entry(1, 3, b"hello")]);
 }
 
-/// Three members of whom 1 leads, in term 1.
+/// Three members, led by 1 in term 1.
 fn led_by_one(config: impl Fn(u64) -> raft::Config) -> Network {
     let mut network = Network::configured(3, config);
     network.campaign(1);
@@ -87,18 +87,18 @@ fn led_by_one(config: impl Fn(u64) -> raft::Config) -> Network {
     network
 }
 
-/// What 1, from whom leadership goes, has become and whom it follows.
+/// Returns the role of member 1, the former leader, and its current leader.
 fn after_transfer(network: &Network) -> (StateRole, u64) {
     (network[1].state, network[1].leader_id)
 }
 
-/// Leadership goes to 2 and back, each time asked of whom `asked_of` chooses from (leader, target).
+/// Transfers leadership to 2 and back. `asked_of` picks the request's recipient from (leader, target).
 fn leadership_goes_and_comes(asked_of: impl Fn(u64, u64) -> u64) {
     let mut network = led_by_one(course_config);
     network.transfer(asked_of(1, 2), 2);
     assert_eq!(after_transfer(&network), (Follower, 2));
 
-    // Proposed at the follower, who passes it on.
+    // Proposed at the follower, which forwards it.
     network.propose(1, b"between");
     assert_eq!(network[2].data(), [b"between"]);
     network.transfer(asked_of(2, 1), 1);
@@ -161,7 +161,7 @@ fn test_leader_transfer_to_non_existing_node_3a() {
     assert_eq!(network[1].lead_transferee, None);
 }
 
-/// A transfer to 3, who is cut off, and so does not end.
+/// A transfer to 3 that stays pending because 3 is isolated.
 fn pending_transfer(config: impl Fn(u64) -> raft::Config) -> Network {
     let mut network = led_by_one(config);
     network.isolate(3);
@@ -219,7 +219,7 @@ fn test_transfer_non_member_3a() {
     assert_eq!(member.role(), (Follower, 0));
 }
 
-/// The target asks for votes at once and in earnest: no pre-vote, and no lease of the leader in its way.
+/// The target campaigns at once, skipping the pre-vote and overriding the leader's lease.
 #[test]
 fn a_transfer_between_stores_is_not_held_up_by_the_lease() {
     let mut network = led_by_one(store_config);
@@ -248,7 +248,7 @@ fn a_store_gives_a_transfer_up_after_an_election_time() {
     assert_eq!(network[1].raft_log.committed, 2);
 }
 
-/// The only voter of its group, who leads it.
+/// A leader that is the only voter of its group.
 fn leader_alone() -> RawNode<MemStorage> {
     let mut node = node_alone(&course_config(1), HardState::default(), &[]);
     assert!(!node.has_ready(), "nothing has happened: {:?}", node.ready());

@@ -1,10 +1,10 @@
 //! Raft as the labs see it: members on memory storage, and a network among them that a test damages.
 //!
-//! 1. A [`Member`] is the raft crate's state machine. Stepping it changes memory only; what it then wants
-//!    kept goes to its storage with [`Member::persist`], as a store does with a ready.
-//! 2. A [`Network`] steps a member, persists it, takes what it now says, and so on in the order of
-//!    sending until nobody has anything left to say.
-//! 3. Damage ([`Network::cut`] and its kind) lies on what members say, never on what a test itself sends.
+//! 1. A [`Member`] is the raft crate's state machine. Stepping it changes memory only; [`Member::persist`] writes its
+//!    unstable state to storage, as a store does with a ready.
+//! 2. A [`Network`] steps a member, persists it and collects its messages, in the order of sending, until no messages
+//!    are left.
+//! 3. Faults such as [`Network::cut`] affect the members' messages, never those that a test sends itself.
 //!
 //! No time passes by itself: a test ticks. Nothing here is random but the crate's election timeouts.
 
@@ -17,14 +17,14 @@ use raft::storage::MemStorage;
 use raft::{Config, Error, INVALID_ID, Raft, RawNode, StateRole};
 use slog::Logger;
 
-/// Messages after which a network that is still talking will never fall silent.
+/// After this many messages a network is assumed to be in an endless loop.
 const MESSAGES_MAX: usize = 100_000;
 
-/// Ticks after which what a member is waited for will never happen.
+/// How many ticks to wait for a member before failing.
 const TICKS_MAX: usize = 1_000;
 
-/// What the course runs: ten ticks to an election, a heartbeat each tick, neither pre-vote nor
-/// check-quorum, and messages of any size.
+/// The course's settings: an election timeout of ten ticks, a heartbeat each tick, neither pre-vote nor check-quorum,
+/// and messages of any size.
 pub(crate) fn course_config(id: u64) -> Config {
     Config { election_tick: 10, heartbeat_tick: 1, max_size_per_msg: u64::MAX, ..Config::new(id) }
 }
@@ -34,12 +34,11 @@ pub(crate) fn store_config(id: u64) -> Config {
     Config { pre_vote: true, check_quorum: true, ..course_config(id) }
 }
 
-/// A group of one configuration and `size` voters: 1, 2 and so on.
+/// The ids 1 to `size`.
 pub(crate) fn voters(size: u64) -> Vec<u64> {
     (1..=size).collect()
 }
 
-/// What a member keeps of its votes and its commit index over a restart.
 pub(crate) fn hard_state(term: u64, vote: u64, commit: u64) -> HardState {
     HardState { term, vote, commit, ..HardState::default() }
 }
@@ -70,7 +69,7 @@ pub(crate) fn proposal(id: u64, data: &'static [u8]) -> Message {
     Message { entries: vec![entry].into(), ..local(id, MessageType::MsgPropose) }
 }
 
-/// What a follower answers that has taken all entries of `append`.
+/// The response of a follower that has accepted all entries of `append`.
 pub(crate) fn acceptance(append: &Message) -> Message {
     assert_eq!(append.msg_type, MessageType::MsgAppend, "only an append is accepted");
     Message {
@@ -83,7 +82,6 @@ pub(crate) fn acceptance(append: &Message) -> Message {
     }
 }
 
-/// What a member finds when it starts.
 fn storage_of(voters: &[u64], hard_state: HardState, log: &[Entry]) -> MemStorage {
     let storage = MemStorage::new_with_conf_state((voters.to_vec(), Vec::new()));
     storage.wl().append(log).expect("memory takes entries");
@@ -95,7 +93,7 @@ fn silent() -> Logger {
     Logger::root(slog::Discard, slog::o!())
 }
 
-/// A node, as the store drives raft, that is the only voter of its group.
+/// A `RawNode` that is the only voter of its group.
 pub(crate) fn node_alone(
     config: &Config,
     hard_state: HardState,
@@ -104,20 +102,19 @@ pub(crate) fn node_alone(
     node_over(config, storage_of(&[1], hard_state, log))
 }
 
-/// A node, as the store drives raft, that starts with what is in this storage.
+/// A `RawNode` that starts from this storage.
 pub(crate) fn node_over(config: &Config, storage: MemStorage) -> RawNode<MemStorage> {
     RawNode::new(config, storage, &silent()).expect("the configuration is valid")
 }
 
-/// Who votes in the group, as a member knows it.
+/// The voters in a member's configuration, sorted.
 pub(crate) fn voters_of(member: &Member) -> Vec<u64> {
     let mut voters = member.prs().conf().to_conf_state().voters;
     voters.sort_unstable();
     voters
 }
 
-/// Handles a ready at once, its changes of members too, and returns the entries that it had to keep and
-/// those that it had to apply.
+/// Handles a ready synchronously, including membership changes. Returns the entries persisted and those applied.
 pub(crate) fn handle_ready(node: &mut RawNode<MemStorage>) -> (Vec<Entry>, Vec<Entry>) {
     let mut ready = node.ready();
     let entries = ready.take_entries();
@@ -133,23 +130,23 @@ pub(crate) fn handle_ready(node: &mut RawNode<MemStorage>) -> (Vec<Entry>, Vec<E
     (entries, committed)
 }
 
-/// One raft state machine with its memory storage; reads as the crate's [`Raft`] that it wraps.
+/// One raft state machine with its memory storage. Dereferences to [`Raft`].
 pub(crate) struct Member {
     raft: Raft<MemStorage>,
 }
 
 impl Member {
-    /// A member with nothing behind it, in the course's configuration.
+    /// A member with an empty log, in the course's configuration.
     pub(crate) fn fresh(id: u64, size: u64) -> Member {
         Member::start(&course_config(id), &voters(size), HardState::default(), &[])
     }
 
-    /// A member in the course's configuration, group of three, that has this log from an earlier life.
+    /// A member of a group of three, in the course's configuration, that restarts with this log.
     pub(crate) fn with_log(id: u64, hard_state: HardState, log: &[Entry]) -> Member {
         Member::start(&course_config(id), &voters(3), hard_state, log)
     }
 
-    /// A member that starts with what is in its storage.
+    /// A member that starts with this state and log.
     pub(crate) fn start(
         config: &Config,
         voters: &[u64],
@@ -159,7 +156,7 @@ impl Member {
         Member::over(config, storage_of(voters, hard_state, log))
     }
 
-    /// A member that starts with what is in this storage.
+    /// A member that starts from this storage.
     pub(crate) fn over(config: &Config, storage: MemStorage) -> Member {
         Member { raft: Raft::new(config, storage, &silent()).expect("the configuration is valid") }
     }
@@ -178,7 +175,7 @@ impl Member {
         }
     }
 
-    /// Becomes leader and has its first, empty entry acknowledged by all, and nothing left to say.
+    /// Becomes leader, with its empty entry acknowledged by all and no messages pending.
     pub(crate) fn lead(&mut self) {
         self.assume(StateRole::Leader);
         self.persist();
@@ -191,14 +188,14 @@ impl Member {
         self.take_messages();
     }
 
-    /// Lets ticks pass without hearing anybody.
+    /// Ticks without receiving messages.
     pub(crate) fn wait(&mut self, ticks: usize) {
         for _ in 0..ticks {
             self.tick();
         }
     }
 
-    /// Ticks until `reached`, hearing nobody, and returns how many ticks that took.
+    /// Ticks without receiving messages until `reached`, and returns how many ticks that took.
     pub(crate) fn wait_until(&mut self, reached: impl Fn(&Member) -> bool) -> usize {
         let mut ticks = 0;
         while !reached(self) {
@@ -209,7 +206,7 @@ impl Member {
         ticks
     }
 
-    /// Keeps what so far was in memory only, in the order in which a store writes a ready.
+    /// Persists unstable state, in the order in which a store writes a ready.
     pub(crate) fn persist(&mut self) {
         if let Some(snapshot) = self.raft_log.unstable_snapshot().clone() {
             let index = snapshot.get_metadata().index;
@@ -228,14 +225,14 @@ impl Member {
         self.store().wl().set_hardstate(hard_state);
     }
 
-    /// What it wants sent, by receiver; the order to each receiver is the order of sending.
+    /// Takes the outgoing messages, sorted by receiver and then in the order of sending.
     pub(crate) fn take_messages(&mut self) -> Vec<Message> {
         let mut messages = std::mem::take(&mut self.msgs);
         messages.sort_by_key(|message| message.to);
         messages
     }
 
-    /// Applies what may be applied, and returns it.
+    /// Marks committed entries as applied and returns them.
     pub(crate) fn take_committed(&mut self) -> Vec<Entry> {
         let entries = self.raft_log.next_entries(None).unwrap_or_default();
         if let Some(last) = entries.last() {
@@ -255,7 +252,6 @@ impl Member {
         entries.iter().map(|entry| entry.data.to_vec()).filter(|data| !data.is_empty()).collect()
     }
 
-    /// What it is, in which term.
     pub(crate) fn role(&self) -> (StateRole, u64) {
         (self.state, self.term)
     }
@@ -275,8 +271,7 @@ impl DerefMut for Member {
     }
 }
 
-/// Members that talk to each other, and what is broken between them. Whoever is not there takes
-/// every message and answers none.
+/// Members and the faults between them. Messages to absent members are dropped.
 pub(crate) struct Network {
     members: BTreeMap<u64, Member>,
     /// Links (from, to) that lose everything.
@@ -314,12 +309,12 @@ impl Network {
         self.members.values()
     }
 
-    /// Loses all that goes from one to another; the way back stays whole.
+    /// Drops all messages in one direction.
     pub(crate) fn drop_messages(&mut self, from: u64, to: u64) {
         self.lost.insert((from, to));
     }
 
-    /// Loses all between two members.
+    /// Drops all messages between two members.
     pub(crate) fn cut(&mut self, one: u64, other: u64) {
         self.drop_messages(one, other);
         self.drop_messages(other, one);
@@ -336,13 +331,13 @@ impl Network {
         self.ignored.push(msg_type);
     }
 
-    /// Mends everything. What was lost stays lost.
+    /// Ends all faults. Dropped messages stay lost.
     pub(crate) fn recover(&mut self) {
         self.lost.clear();
         self.ignored.clear();
     }
 
-    /// Delivers the messages, then what they make members say, until all are silent.
+    /// Delivers the messages and all that they cause, until none are left.
     pub(crate) fn send(&mut self, messages: impl IntoIterator<Item = Message>) {
         let mut waiting: VecDeque<Message> = messages.into_iter().collect();
         let mut delivered = 0;
@@ -352,7 +347,7 @@ impl Network {
             let id = message.to;
             let Some(member) = self.members.get_mut(&id) else { continue };
             match member.step(message) {
-                // Refusing a proposal is an answer; a test that cares asks the member itself.
+                // A dropped proposal is no failure; a test that cares steps the member itself.
                 Ok(()) | Err(Error::ProposalDropped) => {}
                 Err(error) => panic!("member {id} failed: {error}"),
             }
@@ -360,14 +355,14 @@ impl Network {
         }
     }
 
-    /// Lets a tick pass for one member, and delivers what that makes it say.
+    /// Ticks one member and delivers the resulting messages.
     pub(crate) fn tick(&mut self, id: u64) {
         self[id].tick();
         let spoken = self.spoken(id);
         self.send(spoken);
     }
 
-    /// Makes a member campaign, its timeout or not.
+    /// Makes a member campaign without waiting for its timeout.
     pub(crate) fn campaign(&mut self, id: u64) {
         self.send([local(id, MessageType::MsgHup)]);
     }
@@ -387,7 +382,7 @@ impl Network {
         self.send([Message { from: target, ..local(at, MessageType::MsgTransferLeader) }]);
     }
 
-    /// Has a member persist, and takes what it says that is not lost on its way.
+    /// Persists a member and returns its outgoing messages that are not dropped.
     fn spoken(&mut self, id: u64) -> Vec<Message> {
         self[id].persist();
         let messages = self[id].take_messages();

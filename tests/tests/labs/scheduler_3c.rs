@@ -1,11 +1,10 @@
-//! Project 3C, what the scheduler knows: leaders report their regions, and reports that are older than what is known
-//! change nothing. All of it against the pure `Cluster`, without a server.
+//! Project 3C, the scheduler's region map: leaders report their regions, and stale reports change nothing. All tests
+//! run against the pure `Cluster`, without a server.
 //!
 //! As in the course there are three stores and three regions, each on all stores and led from its first replica. After
-//! every report the whole picture is compared with the reports that it must show: regions by id and by key, how many
-//! there are, and what each store holds of them.
+//! every report the whole map is checked: regions by id and by key, their number, and each store's share.
 //!
-//! What stands in the course's tests and cannot stand here is told in `docs/testing.md`.
+//! `docs/testing.md` lists where these tests differ from the course's.
 
 use std::time::Duration;
 
@@ -31,7 +30,7 @@ const FIRST: u64 = 1;
 
 const MIB: u64 = 1 << 20;
 
-/// Takes a decision as the server does, but for the disk.
+/// Makes a decision as the server does, but without persisting it.
 pub(crate) fn carry_out<T>(
     cluster: &mut Cluster,
     now: Moment,
@@ -124,7 +123,7 @@ impl Known {
         known
     }
 
-    /// A leader reports its region with a difference, and then that is what is known.
+    /// Reports a changed region and checks that the change is recorded.
     fn accepts(&mut self, place: usize, change: impl FnOnce(&mut RegionHeartbeatRequest)) {
         change(&mut self.reports[place]);
         let report = self.reports[place].clone();
@@ -139,7 +138,7 @@ impl Known {
         self.check();
     }
 
-    /// Everything that is known is what the reports say.
+    /// Checks that the cluster's state matches the reports.
     fn check(&self) {
         for report in &self.reports {
             let region = of(report);
@@ -175,7 +174,7 @@ impl Known {
         };
         let pending: Vec<RegionId> = held.pending.iter().copied().collect();
         assert_eq!(pending, ids(&mut here.iter().filter(lags)));
-        // What is empty, or of unknown size, weighs something.
+        // A region that is empty or of unknown size counts as 1 MiB.
         let weight = |report: &&RegionHeartbeatRequest| (report.approximate_size / MIB).max(1);
         assert_eq!(held.size_mib, here.iter().map(weight).sum::<u64>());
     }
@@ -239,7 +238,7 @@ fn test_region_with_stale_conf_ver_3c() {
     }
 }
 
-/// In the course any peer, and at the end nothing is compared; here each in turn, and every store's count.
+/// The course picks any peer and asserts nothing at the end; this tries each and checks every store's count.
 #[test]
 fn test_region_add_pending_peer_3c() {
     let mut known = Known::new();
@@ -329,7 +328,7 @@ fn test_region_get_stores_3c() {
     }
 }
 
-/// What a store holds in all, and of it what is led from there, is what its regions add up to.
+/// A store's region and leader totals are the sums over its regions.
 #[test]
 fn test_region_get_stores_info_3c() {
     let mut known = Known::new();
@@ -355,7 +354,7 @@ fn hears(cluster: &mut Cluster, region: &Region) {
 }
 
 /// Both parts of a split carry the new version. In the course the new region begins with version 1, below that of
-/// the region it was cut from; who claims keys of another with no higher version is refused here.
+/// its parent; here a region that claims another's keys without a higher version is refused.
 #[test]
 fn test_heartbeat_split_3c() {
     let mut cluster = cluster_of(1);
@@ -363,7 +362,7 @@ fn test_heartbeat_split_3c() {
     hears(&mut cluster, &whole);
     assert_eq!(at(&cluster, "foo"), Some(whole));
 
-    // The new part reports first: nobody knows who has the rest until it speaks.
+    // The new part reports first: the other keys have no region until the other part reports.
     let (right, left) =
         (region(1, (2, 1), (b"m", b""), &[1]), region(2, (2, 1), (b"", b"m"), &[1]));
     let unproven = report(region(2, (1, 1), (b"", b"m"), &[1]));
@@ -430,7 +429,7 @@ fn split(parts: &[Part], newest: &mut u64) -> Vec<Part> {
     parts.iter().flat_map(halves).collect()
 }
 
-/// Of every two parts the left one takes the right one in.
+/// Merges the parts in pairs, the right one into the left one.
 fn merge(parts: &[Part]) -> Vec<Part> {
     let join = |pair: &[Part]| {
         let version = pair[0].version.max(pair[1].version) + 1;

@@ -1,12 +1,12 @@
 //! Project 3C, moves for balance: which replica the scheduler moves, from where to where.
 //!
-//! The course tells its mock cluster how many regions a store has; a region of 10 MiB weighs as one of them. Here a
-//! store weighs what its regions weigh, so each gets *ballast*: regions with nothing but one replica there, which
-//! are not whole when more replicas are wanted, and too heavy to be worth a move otherwise. A store that moves are
-//! to come from has it in one piece, others in many: regions are looked at by chance, a few on each store.
+//! The course tells its mock cluster how many regions of 10 MiB a store has. Here a store's size is the sum of its
+//! regions, so each gets *ballast*: single-replica regions that are never moved, being under-replicated if more
+//! replicas are wanted and too large otherwise. A source store has its ballast in one piece, others in many, because
+//! the balancer samples only a few regions on each store.
 //!
 //! Repairs and the other balancers are off, and one move runs at a time. A move takes more steps than in the course:
-//! a replica comes without a vote and is exchanged for the one that leaves through a joint configuration.
+//! a replica joins as a learner and is swapped for the old one through a joint configuration.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -22,17 +22,17 @@ use skerry_scheduler::operator::{Kind, Operator, Step, ordered};
 
 use crate::scheduler_3c::{CLUSTER, NOW, carry_out, cluster_of, region, register, report};
 
-/// What the regions of the course weigh.
+/// The size of the course's regions.
 const USUAL: u64 = 10 << 20;
 
-/// Rounds in which a move is found if there is one: it is missed in one of a thousand.
+/// Enough rounds that a possible move is missed only once in a thousand runs.
 const ROUNDS: usize = 20;
 
 struct Balanced {
     cluster: Cluster,
     now: Moment,
     stores: BTreeSet<u64>,
-    /// Stores that say nothing any more.
+    /// Stores that send no more heartbeats.
     silent: BTreeSet<u64>,
     reports: u64,
 }
@@ -57,7 +57,7 @@ impl Balanced {
         carry_out(&mut self.cluster, self.now, |cluster| cluster.put_settings(Some(settings)));
     }
 
-    /// A store has ballast of `count` usual regions, in so many pieces of whole MiB.
+    /// Gives a store ballast worth `count` usual regions, as `pieces` regions of whole MiB.
     fn ballast(&mut self, store: u64, count: u64, pieces: u64) {
         if self.stores.insert(store) {
             register(&mut self.cluster, store);
@@ -76,7 +76,7 @@ impl Balanced {
         self.ballast(store, count, 1);
     }
 
-    /// A store that none need come from.
+    /// A store that no move needs to come from.
     fn other(&mut self, store: u64, count: u64) {
         self.ballast(store, count, count * 10);
     }
@@ -108,7 +108,7 @@ impl Balanced {
         }
     }
 
-    /// The move that is begun, if any; it is taken back, for the next question.
+    /// Returns the move that the scheduler starts, if any, and cancels it for the next check.
     fn begun(&mut self) -> Option<Operator> {
         for _ in 0..ROUNDS {
             for store in self.stores.difference(&self.silent) {
@@ -171,13 +171,13 @@ fn test_replicas1_3c() {
     lab.region(2, &[4], None);
     lab.moves(2, 4, 1);
 
-    // A store that is being emptied takes nothing: now the second has least.
+    // A store that is being drained is no target, so the second store is now the emptiest.
     let now = lab.now;
     carry_out(&mut lab.cluster, now, |cluster| cluster.remove_store(StoreId::new(1), false, now));
     lab.ballast(2, 6, 20);
     lab.moves(2, 4, 2);
 
-    // A region with too few replicas is not moved for comfort.
+    // An under-replicated region is not moved for balance.
     lab.set_replicas(3);
     lab.stays();
     lab.set_replicas(1);
@@ -232,7 +232,7 @@ fn test_replicas5_3c() {
     lab.moves(2, 11, 6);
 }
 
-/// Of the regions that could be moved, the one whose replica there needs a snapshot anyway is.
+/// The balancer prefers a region whose replica on the source needs a snapshot anyway.
 #[test]
 fn test_replace_pending_region_3c() {
     let mut lab = Balanced::new(3);

@@ -19,7 +19,7 @@ use tonic::transport::Channel;
 
 use crate::scheduler_3c::{new_store, region, report};
 
-/// What the lab would otherwise hang for.
+/// A timeout, so that the lab cannot hang.
 const PATIENCE: Duration = Duration::from_secs(60);
 
 /// How many regions report.
@@ -129,7 +129,7 @@ async fn all_report(url: String, cluster_id: u64) {
         });
     }
     let mut streams = tasks.join_all().await;
-    // Instructions go to the stream on which the store has spoken last, whichever that is.
+    // Instructions go to whichever stream the store used last.
     let mut receiving = JoinSet::new();
     for (reports, mut answers) in streams.drain(..) {
         receiving.spawn(async move {

@@ -94,7 +94,7 @@ fn test_one_partition_2b() {
     });
 }
 
-/// What a lab has seen, it sees again.
+/// Labs are deterministic.
 #[test]
 fn a_lab_is_the_same_twice() {
     let faults = Generic { unreliable: true, crash: true, partitions: true, ..Generic::default() };

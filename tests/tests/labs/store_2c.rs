@@ -1,4 +1,4 @@
-//! Project 2C in stores: logs are cut, and who was away gets a snapshot.
+//! Project 2C in stores: logs are truncated, and a replica that was away gets a snapshot.
 
 use skerry_raftstore::config::RaftConfig;
 use skerry_raftstore::engine::ColumnFamily;
@@ -9,15 +9,15 @@ use skerry_tests::sim::trace::MILLISECOND;
 
 use super::generic::Generic;
 
-/// Entries after which logs are cut, as in the course.
+/// The log length that triggers truncation, as in the course.
 const LOG_MAX: u64 = 100;
 
-/// What all tests of this project have.
+/// The parameters common to this project's tests.
 fn generic() -> Generic {
     Generic { clients: 5, log_max: LOG_MAX, ..Generic::default() }
 }
 
-/// The pairs of this test lie in the locks, as in the course.
+/// This test uses the lock family, as in the course.
 const LOCK: ColumnFamily = ColumnFamily::Lock;
 
 async fn must_be(lab: &Lab, store: usize, key: &str, value: Option<&str>) {
@@ -103,7 +103,7 @@ fn test_snapshot_unreliable_recover_concurrent_partition_2c() {
     Generic { unreliable: true, crash: true, partitions: true, ..generic() }.run();
 }
 
-/// The labs can fail: a log that is cut too early is found.
+/// The labs can fail: a log that is truncated too early is detected.
 #[test]
 fn a_log_that_is_cut_before_its_application_is_durable_is_found_by_2c() {
     let planted = Some(Planted::TruncatePastDurable);

@@ -1,8 +1,8 @@
-//! Project 3B: members of regions change, leadership is handed over, regions are cut.
+//! Project 3B: membership changes, leader transfers and splits.
 //!
-//! Three things are otherwise than in the course, and asserted so. A replica id is given once: who comes back to a
-//! store comes as a new replica. A leader that is to be removed refuses and hands over first. A replica comes as a
-//! learner and votes when it has caught up.
+//! Three things differ from the course, and are asserted. Replica ids are never reused: a region returns to a store as
+//! a new replica. A leader refuses to be removed, and hands over first. A replica joins as a learner and is promoted
+//! when it has caught up.
 
 use bytes::Bytes;
 use skerry_proto::eraftpb::ConfChangeType;
@@ -19,12 +19,12 @@ use skerry_tests::sim::trace::{MILLISECOND, SECOND};
 
 use super::generic::Generic;
 
-/// What the tests of changing members have.
+/// The parameters common to the membership tests.
 fn conf_change() -> Generic {
     Generic { clients: 5, conf_change: true, ..Generic::default() }
 }
 
-/// What the tests of splits have.
+/// The parameters common to the split tests.
 fn split() -> Generic {
     Generic { clients: 5, split: true, ..Generic::default() }
 }
@@ -113,7 +113,7 @@ fn test_conf_change_remove_leader_3b() {
         for store in 2..=4 {
             lab.must_remove_peer(region, store).await;
         }
-        // Of two, the leader goes.
+        // Remove the leader of a group of two.
         leader_refuses_to_leave(&lab, region, 1).await;
         lab.must_remove_peer(region, 1).await;
         lab.put("k2", "v2").await;

@@ -1,4 +1,4 @@
-//! Labs of projects 2B and 3B once more, shortly, on real threads and real engines: what the simulator cannot show.
+//! Short versions of the 2B and 3B labs on real threads and real engines, which the simulator does not cover.
 //!
 //! Clients share keys, and their history must be linearizable. Nothing goes wrong here; the simulator has the faults.
 
@@ -29,7 +29,7 @@ fn config() -> RaftConfig {
     RaftConfig { tick_ms: 20, report_ticks: 5, ..RaftConfig::default() }
 }
 
-/// Runs a story with three stores, one region and a quick pace.
+/// Runs a test with three stores and one region.
 fn with_cluster(config: RaftConfig, story: impl FnOnce(&LocalCluster)) {
     let home = tempfile::tempdir().expect("a temporary directory can be made");
     let layout = Layout { stores: 3, regions: 1, raft_engine: true, config };
@@ -38,7 +38,7 @@ fn with_cluster(config: RaftConfig, story: impl FnOnce(&LocalCluster)) {
     cluster.stop();
 }
 
-/// Clients on one cluster, and what they have done.
+/// The clients of one cluster, and their history.
 struct Clients<'a> {
     cluster: &'a LocalCluster,
     history: Mutex<History>,
@@ -71,7 +71,7 @@ impl Clients<'_> {
         }
     }
 
-    /// Asks the leader once; nothing if that was refused.
+    /// Asks the leader once. Returns `None` if it refuses.
     fn attempt(&self, key: &Bytes, action: &Action) -> Option<Ending> {
         let (region, store) = self.cluster.look_up(key)?;
         let context = context_of(&region);
@@ -129,14 +129,14 @@ fn ask<T: Send + 'static>(
 ) -> Outcome<T> {
     let (sender, answers) = sync_channel(1);
     let reply = cluster.replies().reply(move |outcome| {
-        // Whoever asked waits.
+        // The caller is still waiting.
         let _ = sender.send(outcome);
     });
     cluster.store(store).command(Command { context, kind: kind(reply) });
     answers.recv().expect("a reply answers before it is gone")
 }
 
-/// So many clients at once; their history has an order.
+/// Runs `count` concurrent clients and checks that their history is linearizable.
 fn work_together(cluster: &LocalCluster, count: u64) -> Checked {
     let clients = Clients { cluster, history: Mutex::default(), stamp: AtomicU64::new(0) };
     std::thread::scope(|scope| {

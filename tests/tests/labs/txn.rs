@@ -1,8 +1,7 @@
-//! What the labs of project 4 stand on: the pure commands over an engine in memory with one region, and a look at every
-//! pair beneath them.
+//! The harness of project 4: the pure commands over an in-memory engine with one region, and direct access to its data.
 //!
-//! The course's tests write pairs of families as bytes. Here a lock or record is written by the code that owns its
-//! form, and what lies in the engine afterwards is compared as locks, records and values, all of them.
+//! The course's tests write raw bytes. Here locks and records are written by the production encoders, and the engine's
+//! entire content is compared afterwards as decoded locks, records and values.
 
 use std::sync::Arc;
 
@@ -21,7 +20,7 @@ pub(crate) struct TxnLab {
     concurrency: Arc<Concurrency>,
 }
 
-/// Everything that lies in the three families, in order.
+/// The contents of the three families, in order.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Contents {
     pub(crate) locks: Vec<(Vec<u8>, Lock)>,
@@ -43,7 +42,7 @@ impl TxnLab {
         }
     }
 
-    /// Runs a command that writes, and writes. Every key that it writes must be one whose latch it had asked for.
+    /// Runs a write command and applies its batch. Checks that it asked for a latch on every key that it writes.
     pub(crate) fn write<C: WriteCommand>(&self, command: &C) -> Result<C::Answer, Error> {
         command.prepare(&self.concurrency);
         let effect = command.run(&self.view(), &self.concurrency)?;
@@ -66,7 +65,7 @@ impl TxnLab {
         command.run(&self.view())
     }
 
-    /// Writes beneath the commands.
+    /// Writes directly to the engine.
     pub(crate) fn set(&self, changes: Changes) {
         self.engine.write(changes.into_batch(), Durability::Buffered).expect("memory takes it");
     }

@@ -21,7 +21,7 @@ fn value_at(lab: &TxnLab, user: &[u8], ts: u64) -> Option<Bytes> {
     found.map(|Version { value, .. }| value)
 }
 
-/// What the records say about the transaction of `start`.
+/// Looks up the record of the transaction of `start`.
 fn record_of(lab: &TxnLab, start: u64) -> TxnRecord {
     let (view, key) = (lab.view(), Key::of(KEY));
     let mut reader = Reader::of_keys(&*view.view, [&key]);

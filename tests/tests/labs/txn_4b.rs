@@ -296,8 +296,8 @@ fn test_commit_conflict_repeat_4b() {
     assert_eq!(lab.contents(), before);
 }
 
-/// The course lets this commit succeed. Here it is refused: a client that is told so believes that its values are
-/// there, and real clients rely on the error. As in the course, nothing changes.
+/// The course lets this commit succeed. Here it is refused, because success would tell the client that its values were
+/// written, and real clients rely on the error. As in the course, nothing changes.
 #[test]
 fn test_commit_missing_prewrite_4b() {
     let lab = TxnLab::new();

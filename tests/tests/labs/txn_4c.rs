@@ -1,4 +1,4 @@
-//! Project 4C: giving up, asking what became of a transaction, resolving, scanning.
+//! Project 4C: rollback, status checks, lock resolution and scans.
 
 use bytes::Bytes;
 use skerry_kv::mvcc::{Key, ReadRules, Write, WriteKind};
@@ -100,7 +100,7 @@ fn status(lab: &TxnLab, start: u64, current: u64) -> TxnStatus {
     lab.write(&command).expect("the primary key tells")
 }
 
-/// Locks key 3 for the transaction of [`START`], for so many milliseconds.
+/// Locks key 3 for the transaction of [`START`], with this TTL.
 fn lock_for(lab: &TxnLab, ttl_ms: u64) {
     let mut changes = skerry_kv::mvcc::Changes::new();
     let lock = skerry_kv::mvcc::Lock { ttl_ms, ..lock(START, &[42]) };
@@ -158,7 +158,7 @@ fn test_check_txn_status_no_lock_no_write_4c() {
     assert_eq!(lab.contents(), Contents { writes, ..Contents::default() });
 }
 
-/// Ends the transaction of `start` in the whole region.
+/// Resolves the locks of the transaction of `start` in the whole region.
 fn resolve(lab: &TxnLab, start: u64, commit: u64) {
     let mut steps = ResolveRegion::new([(Ts::from(start), Ts::from(commit))].into());
     while let Some(command) = steps.next(&lab.view()).expect("memory is read") {

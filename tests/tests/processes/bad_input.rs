@@ -1,7 +1,7 @@
-//! Strangers on all three ports: bytes that are no HTTP, requests cut short, calls that do not exist.
+//! Bad input on all three ports: bytes that are not HTTP, truncated requests, calls that do not exist.
 //!
-//! The rule: an error to that caller, and nobody else notices. While the strangers are at work, a friend
-//! writes and reads without pause; each of its requests must succeed, before, during and after.
+//! The caller must get an error, and other clients must not notice. A well-behaved client writes and reads throughout;
+//! each of its requests must succeed, before, during and after.
 
 use std::net::{SocketAddr, TcpStream};
 use std::sync::Arc;
@@ -15,7 +15,7 @@ use skerry_tests::process::{Addresses, Ground, Process};
 use skerry_tests::wait;
 use tonic::Code;
 
-/// What an HTTP/2 client says first.
+/// The HTTP/2 connection preface.
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 /// Random blobs thrown at each port.
 const BLOBS: u64 = 40;
@@ -39,7 +39,7 @@ impl Friend {
         Friend { stop, rounds, work }
     }
 
-    /// Waits for a few more rounds of work, so that the friend is known to be well now.
+    /// Waits for a few more rounds, to show that the client still works.
     async fn is_well(&self) {
         let goal = self.rounds.load(Ordering::SeqCst) + 3;
         wait::until_async("the friend has written and read again", async || {
@@ -71,13 +71,13 @@ fn ports(addresses: Addresses) -> [SocketAddr; 3] {
     [addresses.scheduler, addresses.store, addresses.status]
 }
 
-/// Bytes without any sense, the same for the same seed.
+/// Deterministic random bytes.
 fn noise(seed: u64) -> Vec<u8> {
     let length = splitmix64(seed) % 3_000;
     (0..length).map(|index| splitmix64(seed.wrapping_mul(0x1_0001) + index) as u8).collect()
 }
 
-/// Beginnings that each get a little further than the last before they make no sense.
+/// Inputs that each get a little further into the protocol before they turn into garbage.
 fn almost_http() -> Vec<Vec<u8>> {
     let settings = [0, 0, 0, 4, 0, 0, 0, 0, 0];
     let huge_frame = [0xff, 0xff, 0xff, 0, 0, 0, 0, 0, 1];
@@ -162,7 +162,7 @@ async fn requests_cut_short_are_errors_to_their_sender() {
     for (address, method) in methods {
         for (story, body) in BROKEN_BODIES {
             let code = client::call_with_body(address, method, body).await;
-            // A stream of nothing is one.
+            // An empty stream is valid.
             if body.is_empty() && method.ends_with("BatchCommands") {
                 assert_eq!(code, Code::Ok, "{method} with {story}");
                 continue;
@@ -219,7 +219,7 @@ async fn requests_that_lie_about_their_region_are_told_the_truth() {
     old.region_epoch = Some(skerry_proto::metapb::RegionEpoch { conf_ver: 1, version: 0 });
     let told = ask(Some(old)).await.epoch_not_match.expect("an old epoch is told the new one");
     assert_eq!(told.current_regions[0].region_epoch, truth.region_epoch);
-    // Nothing at all is no lie, but names no store and no region either.
+    // A missing context is not malformed, but names no store and no region either.
     ask(None).await;
     assert_eq!(client.get("k").await.expect("a get"), None);
     process.stop().assert_clean();

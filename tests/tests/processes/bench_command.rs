@@ -1,4 +1,4 @@
-//! `skerry bench` as its user meets it: figures that add up, clear words when it cannot work, nothing left behind.
+//! `skerry bench` from the user's side: figures that add up, clear errors, nothing left behind.
 
 use std::io::Write as _;
 use std::net::TcpStream;
@@ -10,7 +10,7 @@ use serde_json::Value;
 use skerry_tests::process::{Ended, Ground, Launch, Process};
 use skerry_tests::wait;
 
-/// A small measurement of what these words name.
+/// A small benchmark with these arguments.
 fn bench(words: &[&str]) -> Launch {
     let launch =
         Launch::of("bench").with("--keys", "500").with("--clients", "8").argument("--json");
@@ -119,7 +119,7 @@ fn a_stall_is_felt_by_all_operations_that_were_due_meanwhile() {
     let ended = process.end();
     ended.assert_clean();
     let results = results(&ended);
-    // Three hundred of eight hundred came too late. Counted from when its client got round to it, four would have.
+    // About 300 of 800 requests were late. Measured from when they were actually sent, only four would be.
     assert!(number(&results, "operations") > 600.0, "{results}");
     assert!(number(&results, "p99_ms") > 700.0, "{results}");
     cluster.stop().assert_clean();
@@ -137,7 +137,7 @@ fn without_json_a_table_is_told_and_a_line_every_second_before() {
         for word in ["p50", "p99", "failed"] {
             assert!(lines[0].contains(word), "{lines:?}");
         }
-        // What clients saw, and what it took.
+        // One row of client results and one of resource usage.
         let rows = ended.stdout.lines().filter(|line| line.starts_with(workload));
         let columns: Vec<_> = rows.map(|row| row.split_whitespace().count()).collect();
         assert_eq!(columns, [9, 8], "{ended:#?}");
@@ -174,7 +174,7 @@ async fn a_bank_from_which_somebody_steals_is_found_out() {
         .with("--seconds", "600")
         .start_until("ops/s");
     let client = tikv_client::TransactionClient::new(vec![scheduler]).await.expect("a client");
-    // The first account, with far more than all of them had. The clients may be in the way.
+    // Give the first account far more than the total. This may conflict with the benchmark's clients.
     let account = format!("bench{:016x}", (0.5 / 12.0 * u64::MAX as f64) as u64);
     wait::until_async("the account is robbed", async || {
         let mut txn = client.begin_pessimistic().await.expect("a transaction");
@@ -215,7 +215,7 @@ fn gets_find_the_same_at_any_replica() {
     assert_eq!((number(&results, "operations"), number(&results, "failed")), (300.0, 0.0));
 }
 
-/// Where the cluster that it started for itself listens.
+/// Returns the address of the scheduler that the benchmark started.
 fn own_scheduler(process: &Process) -> String {
     let heard = process.stderr();
     let behind = heard.split("starting a playground, scheduler ").nth(1).expect("it has said so");
@@ -266,7 +266,7 @@ fn servers_of_its_own_are_measured_too() {
     let results = results(&ended);
     assert_eq!(results["results"][0]["failed"], 0, "{results}");
     assert!(number(&results, "servers_cpu_us_per_operation") > 0.0, "{results}");
-    // Three replicas each log what they store; the last of it may be on its way still.
+    // Each of three replicas logs the data; the last writes may still be in flight.
     assert!(number(&results, "raft_log_bytes_per_user_byte") > 2.5, "{results}");
     assert!(
         results["results"][0]["servers"]["resident_bytes"].as_u64() > Some(1 << 20),
@@ -385,7 +385,7 @@ fn what_is_written_is_told_by_the_byte_for_many_keys_too() {
         .run_to_end();
     ended.assert_clean();
     let results = results(&ended);
-    // Three replicas each log what they store, and little beside it.
+    // Each of three replicas logs the data, with little overhead.
     let logged = number(&results, "raft_log_bytes_per_user_byte");
     assert!((2.5..3.5).contains(&logged), "{results}");
     let lines = ended.stderr.lines().filter(|line| line.contains("ops/s"));
@@ -409,7 +409,7 @@ fn requests_that_cannot_be_made_are_refused() {
     }
 }
 
-/// Whether a program of a peer can be run here. If not, this is said: no figure of ours depends on it.
+/// Whether a program that we compare against is installed. If not, prints a note: none of our figures depends on it.
 fn is_there(program: &str) -> bool {
     let found = Command::new(program).arg("--version").output().is_ok();
     if !found {
@@ -447,7 +447,7 @@ fn peers_take_requests_of_many_keys() {
         if !is_there(program) {
             continue;
         }
-        // More puts than a transaction of etcd has unless it is told so.
+        // More puts than etcd allows in a transaction by default.
         let ended = bench(&["put", "get", "ycsb-f"])
             .with("--target", peer)
             .with("--batch-size", "200")
@@ -534,7 +534,7 @@ fn a_cluster_without_a_leader_is_told_as_such_and_not_as_a_rate() {
         ended.assert_failed(&["no put was done"]);
         assert_eq!(number(&results(&ended), "operations"), 0.0);
     }
-    // Who has seen enough does not wait until clients have lost their patience.
+    // An interrupt does not wait for the clients to time out.
     let patient = first.with("--patience", "600").with("--seconds", "600");
     let patient = patient.with("--operations", "1000000").start_until("0 ops/s");
     patient.stop().assert_failed(&["interrupted", "partial"]);
@@ -542,7 +542,7 @@ fn a_cluster_without_a_leader_is_told_as_such_and_not_as_a_rate() {
 
 #[test]
 fn servers_end_even_if_it_is_killed() {
-    // What it cannot remove any more goes with the test.
+    // Files that it cannot clean up are removed with the test's directory.
     let ground = Ground::new();
     let launch = bench(&["put", "--separate"]).with("--scratch", ground.path(""));
     let process = launch.with("--seconds", "600").start_until("ops/s");
@@ -570,7 +570,7 @@ fn a_killed_store_is_found_to_be_replaced_in_every_region() {
     let found: Value = serde_json::from_str(&ended.stdout).expect("JSON");
     assert_eq!((&found["complete"], &found["regions"]), (&true.into(), &4.into()), "{found}");
     let seconds = found["figures"][0]["value"].as_f64().expect("a number");
-    // Nobody is elected before an election timeout, unless the store led nothing.
+    // An election takes at least an election timeout, unless the store led nothing.
     assert!(seconds > 0.5 && seconds < 60.0, "{found}");
     let rates = found["rates"].as_array().expect("a list");
     assert!(rates.len() > 10, "the second before it and what came after: {found}");

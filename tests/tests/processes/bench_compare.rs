@@ -1,4 +1,4 @@
-//! `make bench-compare` with one small job: what it finds is kept, whole or in part, and nothing is left running.
+//! `make bench-compare` with one small job: complete and partial results are kept, and nothing is left running.
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
@@ -13,7 +13,7 @@ use skerry_tests::wait;
 /// How long even a busy machine takes for a round of one job.
 const RUN_TIME_MAX: Duration = Duration::from_secs(180);
 
-/// A run under way. Dropping it kills it, and with it what it has started.
+/// A running comparison. Dropping it kills the process and its children.
 struct Run {
     child: Child,
     home: PathBuf,
@@ -53,7 +53,7 @@ impl Run {
         std::fs::read_to_string(self.home.join(stream)).expect("it was made above")
     }
 
-    /// Waits until it says this on stderr.
+    /// Waits until its stderr contains `words`.
     fn until(mut self, words: &str) -> Run {
         wait::until("it says what is waited for", || {
             let heard = self.said("stderr");
@@ -64,7 +64,7 @@ impl Run {
         self
     }
 
-    /// A signal to it alone, as a script sends it.
+    /// Sends SIGINT to this process only, as a script would.
     fn interrupt(&self) {
         let id = i32::try_from(self.child.id()).ok().and_then(Pid::from_raw);
         kill_process(id.expect("a positive number"), Signal::INT).expect("it runs");
@@ -97,7 +97,7 @@ fn measured(results: &Value) -> Vec<(&str, &str)> {
     named.map(|(system, workload)| (system.expect("one"), workload.expect("one"))).collect()
 }
 
-/// Command lines of processes that keep data on this ground.
+/// Command lines of processes that use this test's scratch directory.
 fn left_running(ground: &Ground) -> Vec<String> {
     let scratch = ground.path("scratch");
     let place = scratch.to_str().expect("text").as_bytes();

@@ -17,7 +17,7 @@ use skerry_tests::damage::{Damage, damage, files};
 use skerry_tests::wait::until_async;
 use tempfile::NamedTempFile;
 
-/// Regions that are cut soon, and logs that wait for nobody.
+/// Regions split early, and logs are truncated without waiting for followers.
 const SMALL: &str = "[raftstore]\n\
     split-check-size = \"64KiB\"\nsplit-size = \"256KiB\"\nregion-size-max = \"384KiB\"\n\
     log-gc-ticks = 5\nlog-gc-threshold = 10\nlog-gc-count-max = 30\n\
@@ -31,7 +31,7 @@ fn settings(text: &str) -> (NamedTempFile, String) {
     (file, path)
 }
 
-/// A store that is away knows nothing of what its regions have become, and nobody has the log to tell it.
+/// A store misses the splits of its regions, and no replica still has the log that it needs.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_store_that_missed_two_splits_and_the_log_catches_up_by_snapshot() {
     let (_file, config) = settings(SMALL);
@@ -45,14 +45,14 @@ async fn a_store_that_missed_two_splits_and_the_log_catches_up_by_snapshot() {
         (cluster.regions().await.ok()?.len() >= regions + 2).then_some(())
     })
     .await;
-    // The parts' logs must be cut as well: entries that it could be told of would need no snapshot.
+    // The new regions' logs must be truncated too, or the store could catch up without snapshots.
     ledger.write(&cluster, 0..400, 100).await;
     cluster.revive(2);
     cluster.until_whole(3).await;
     until_async("the store has everything", async || ledger.read_through(&cluster, 2).await).await;
     let installed = cluster.said(2).matches("snapshot installed").count();
     assert!(installed >= 2, "it was not by snapshots: {}", cluster.said(2));
-    // What it has counts: with one of the others at a time it is a majority, and may lead.
+    // Its replicas work: it forms a majority with either of the others, and may lead.
     for other in [0, 1] {
         cluster.kill(other);
         ledger.assert_kept(&cluster).await;
@@ -63,13 +63,13 @@ async fn a_store_that_missed_two_splits_and_the_log_catches_up_by_snapshot() {
     cluster.stop();
 }
 
-/// A bit of a snapshot changes while it is on its way: it is not taken, made anew and sent again.
+/// A bit of a snapshot flips in transit: the snapshot is rejected, rebuilt and sent again.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_snapshot_with_a_flipped_bit_is_sent_again() {
     let (_file, config) = settings("[raftstore]\nsnapshot-bytes-per-second = \"1MiB\"\n");
     let mut cluster = Cluster::start(2, &[("--config", &config)]).await;
     let mut ledger = Ledger::default();
-    // Slow enough to be met on its way.
+    // Large enough to be caught in transit.
     ledger.write(&cluster, 0..600, 4_000).await;
     cluster.add_store();
     let sent = until_async("a snapshot is on its way", async || {
@@ -100,7 +100,7 @@ async fn a_snapshot_with_a_flipped_bit_is_sent_again() {
     cluster.stop();
 }
 
-/// What is left in the directory of a store that has stopped.
+/// The contents of a stopped store's directory.
 struct Remains {
     regions: usize,
     pairs: usize,
@@ -137,7 +137,7 @@ fn remains(directory: &Path) -> Remains {
 /// By orders that the test gives: a fourth store gets a replica of everything, and another gives all of its own up.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_fourth_store_takes_over_and_another_leaves_nothing_behind() {
-    // The director only answers who reports, and who sleeps reports every five minutes.
+    // The director acts only on reports, and a sleeping leader reports only every five minutes.
     let awake = "hibernate-after-ticks = 0\n[server]\nregion-heartbeat-interval-ms = 500\n";
     let (_file, config) = settings(&format!("{SMALL}{awake}"));
     let mut cluster = Cluster::start_with_director(3, &[("--config", &config)]).await;
@@ -149,7 +149,7 @@ async fn a_fourth_store_takes_over_and_another_leaves_nothing_behind() {
         let id = until_async("a store is known", async || cluster.store_id(number).await).await;
         ids.push(id);
     }
-    // Who leads must first hand over.
+    // Remove the leader's store, so that a transfer is needed first.
     let leaver = until_async("a leader is known", async || cluster.leader().await).await;
     let stay: Vec<usize> = (0..4).filter(|number| *number != leaver).collect();
     cluster.director().place(stay.iter().map(|number| ids[*number]));

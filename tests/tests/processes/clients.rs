@@ -1,13 +1,13 @@
-//! Clients that were not written here, unmodified: the crate `tikv-client` and the PyPI package of that name.
+//! Unmodified third-party clients: the crate `tikv-client` and the PyPI package of that name.
 //!
-//! Here are raw pairs; transactions have their stories in `clients/transactions.rs`, and those that are larger than a
-//! region in `clients/large.rs`.
+//! This file covers raw pairs; transactions are in `clients/transactions.rs`, and those larger than a region in
+//! `clients/large.rs`.
 //!
-//! Every story is told on a cluster of each API version: without a keyspace on V1, with the keyspace DEFAULT
-//! on V2. Requests that these clients refuse to send, or bend before they send them, are made by hand.
+//! Every test runs on a cluster of each API version: without a keyspace on V1, with the keyspace DEFAULT on V2.
+//! Requests that these clients refuse to send, or alter before sending, are made by hand.
 //!
-//! The crate's own scan loop decides what can be asked on V1: a scan without an end goes on until it has as many
-//! pairs as were asked for, so on V1 every scan has an end. That is the same against TiKV.
+//! On V1 every scan has an end key, because the crate's scan loop otherwise continues until it has as many pairs as
+//! were asked for. It does the same against TiKV.
 
 mod large;
 mod transactions;
@@ -61,7 +61,7 @@ fn config(api_version: ApiVersion) -> Config {
     if api_version == ApiVersion::V2 { config.with_default_keyspace() } else { config }
 }
 
-/// Tells the story to a fresh cluster of each API version, and checks that each stops in peace.
+/// Runs a test on a fresh cluster of each API version, and checks that each stops cleanly.
 async fn on_both_versions(story: impl AsyncFn(&Cluster)) {
     let ground = Ground::new();
     for api_version in [ApiVersion::V1, ApiVersion::V2] {
@@ -169,7 +169,7 @@ async fn scans_go_both_ways_and_stop_at_their_limit() {
     .await;
 }
 
-/// Only a keyspace ends: see the head of this file.
+/// An open scan terminates only within a keyspace: see the head of this file.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_open_scan_of_a_keyspace_ends_with_its_data() {
     let ground = Ground::new();
@@ -251,7 +251,7 @@ async fn a_hundred_thousand_keys_are_got_by_one_request() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_empty_key_is_refused_in_words() {
     on_both_versions(async |cluster| {
-        // What the client makes of it: V1 sends it empty, V2 with the keyspace before it.
+        // On V1 the client sends the key empty, on V2 with the keyspace prefix.
         let error = cluster.client.put(Key::EMPTY, "v").await.expect_err("a key is not empty");
         assert!(error.to_string().contains("empty"), "{error}");
         let error = cluster.client.get(Key::EMPTY).await.expect_err("a key is not empty");
@@ -407,7 +407,7 @@ async fn a_client_of_the_other_api_version_is_refused_in_words() {
         let get = kvrpcpb::RawGetRequest { context: Some(context), key, ..Default::default() };
         let answer = by_hand.store().raw_get(get).await.expect("an answer").into_inner();
         assert!(answer.error.contains(its_name), "{answer:?}");
-        // Whoever has the right one goes on.
+        // A client with the right API version still works.
         cluster.client.put("k".to_string(), "v").await.expect("a put");
     })
     .await;
@@ -423,7 +423,7 @@ async fn a_client_outlives_a_restart_of_the_cluster() {
     client.put(key("before"), "kept").await.expect("a put");
     process.kill();
     let process = launch.start();
-    // The first requests meet broken connections; the client finds its way back by itself.
+    // The first requests hit broken connections; the client reconnects by itself.
     let found =
         wait::until_async("the client is back", async || client.get(key("before")).await.ok())
             .await;

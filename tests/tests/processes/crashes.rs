@@ -1,8 +1,7 @@
-//! The store keeps its word: processes killed in the middle of acknowledged writes, machines without power,
-//! full disks.
+//! Durability under killed processes, power loss and full disks.
 //!
-//! What counts everywhere: a write that was answered is there after the restart. A write that was not
-//! answered may be there or not, but never half of it.
+//! In every case an acknowledged write must be there after the restart. An unacknowledged write may be there or not,
+//! but never half of it.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -24,7 +23,7 @@ const KILLS: u64 = 50;
 const POWER_CUTS: u64 = 50;
 /// The same for three stores at once, which take longer to start.
 const CLUSTER_POWER_CUTS: u64 = 10;
-/// Operations on files within which a process dies by its own hand: some while it starts, some later.
+/// A process kills itself within this many file operations: sometimes during startup, sometimes later.
 const OPERATIONS_MAX: u64 = 1_500;
 /// Clients that write at the same time.
 const WRITERS: u64 = 4;
@@ -33,21 +32,21 @@ const KEYS_OF_A_READ: usize = 4_096;
 /// A start-up takes well under two seconds; this is what a starved machine may take.
 const START_TIME_MAX: Duration = Duration::from_secs(10);
 
-/// What the store has promised to its clients.
+/// The writes that the store has acknowledged.
 #[derive(Default)]
 struct Ledger {
     /// Pairs whose write was acknowledged.
     pairs: BTreeMap<Bytes, Bytes>,
-    /// By writer, the round and number that it last wrote to its own counter, and was answered.
+    /// By writer: the round and number of the last acknowledged write to its counter.
     counters: BTreeMap<u64, (u64, u64)>,
 }
 
 impl Ledger {
-    /// Reads back everything; the message names the first that is not what was promised.
+    /// Reads everything back, and panics at the first pair that is wrong.
     async fn assert_kept(&self, client: &RawClient, when: &str) {
         let mut found: BTreeMap<Bytes, Bytes> = BTreeMap::new();
         let keys: Vec<&Bytes> = self.pairs.keys().collect();
-        // In bites: hundreds of rounds promise more than one answer should hold.
+        // In chunks: hundreds of rounds write more than one response should hold.
         for some in keys.chunks(KEYS_OF_A_READ) {
             found.extend(client.batch_get(some).await.expect("a ready store answers"));
         }
@@ -107,7 +106,7 @@ impl Load {
         Load { answers, writers }
     }
 
-    /// Waits until so many writes were acknowledged or the process has died.
+    /// Waits until `answers` writes were acknowledged or the process has died.
     fn wait_for(&self, process: &mut Process, answers: u64) {
         wait::until("the writers were answered often enough", || {
             let enough = self.answers.load(Ordering::SeqCst) >= answers;
@@ -115,7 +114,7 @@ impl Load {
         });
     }
 
-    /// What was acknowledged in all; the process must be gone.
+    /// Adds all acknowledged writes to the ledger. The process must be gone.
     async fn collect(self, ledger: &mut Ledger) {
         for writer in self.writers {
             ledger.extend(writer.await.expect("a writer does not panic"));
@@ -177,7 +176,7 @@ async fn fifty_kills_lose_no_acknowledged_write() {
     assert!(slowest < START_TIME_MAX, "a start took {slowest:?}");
 }
 
-/// Writes until the process dies by its own hand, or until it is killed after a few dozen writes.
+/// Writes until the process kills itself, or kills it after a few dozen writes.
 async fn write_for_a_while(mut process: Process, round: u64, ledger: &mut Ledger) {
     let scheduler = process.addresses().scheduler;
     // It may already be dead: then there is nothing to write to.
@@ -188,8 +187,8 @@ async fn write_for_a_while(mut process: Process, round: u64, ledger: &mut Ledger
     load.collect(ledger).await;
 }
 
-/// The same with every byte lost that was not synced. A process that dies by its own hand does so between
-/// two operations on its files, many times while it starts: recovery must survive its own interruption.
+/// The same with unsynced bytes lost. The process may kill itself between two file operations, often during startup:
+/// recovery must survive being interrupted.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn fifty_power_cuts_lose_no_acknowledged_write() {
     let ground = Ground::new();
@@ -197,7 +196,7 @@ async fn fifty_power_cuts_lose_no_acknowledged_write() {
     cut_power(&ground, &launch, points(POWER_CUTS)).await;
 }
 
-/// All three stores lose power at once, in the middle of whatever their raft logs and their data are at.
+/// All three stores lose power at once, in the middle of writes to their logs and data.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn power_cuts_of_all_stores_lose_no_acknowledged_write() {
     let ground = Ground::new();
@@ -213,7 +212,7 @@ async fn nor_do_they_with_the_raft_log_in_rocksdb() {
     cut_power(&ground, &launch, points(CLUSTER_POWER_CUTS)).await;
 }
 
-/// Starts it and takes its power, so many times.
+/// Starts the process and cuts its power, `cuts` times.
 async fn cut_power(ground: &Ground, launch: &Launch, cuts: u64) {
     let data = ground.path("data");
     std::fs::create_dir(&data).expect("a directory below the temporary one can be made");
@@ -258,7 +257,7 @@ async fn stopping_under_load_answers_everyone_and_keeps_what_was_acknowledged() 
     process.stop().assert_clean();
 }
 
-/// Bytes that no compression makes smaller.
+/// Incompressible bytes.
 fn noise(seed: u64, length: usize) -> Bytes {
     let words = (0..).map(|index| splitmix64(splitmix64(seed) ^ index));
     words.flat_map(u64::to_le_bytes).take(length).collect()
@@ -292,7 +291,7 @@ async fn a_full_disk_ends_the_process_with_one_sentence_and_harms_nothing() {
     disk.resize("256m");
     let process = launch.start();
     let client = connect(&process).await;
-    // In bites: all values together are more than one answer should hold.
+    // In chunks: all values together are more than one response should hold.
     let keys: Vec<&Bytes> = promised.keys().collect();
     for some in keys.chunks(64) {
         let found = client.batch_get(some).await.expect("a ready store answers");

@@ -1,8 +1,8 @@
-//! A store whose files were damaged while it stood still, among two that are well.
+//! The files of one stopped store are damaged, while two others stay healthy.
 //!
-//! The rule: what is damaged is found, called by its name and not served; or it was the torn end of a log, which a
-//! crash may leave. Never is a client answered wrongly: whatever was acknowledged is read through the other two
-//! all the while, and through the damaged store if that serves.
+//! Damage must be detected, reported with the file name and not served, unless it looks like the torn log tail that a
+//! crash may leave. No client gets a wrong answer: acknowledged data is read through the other two stores throughout,
+//! and through the damaged one if it serves.
 
 use std::path::{Path, PathBuf};
 
@@ -23,7 +23,7 @@ const RAFT_ENGINE: &str =
     "[raft-engine]\ntarget-file-size = \"64KiB\"\npurge-threshold = \"64MiB\"\n";
 const ROCKSDB: &str = "[raft-engine]\nenable = false\n";
 
-/// A cluster, and what it has acknowledged.
+/// A cluster and its acknowledged writes.
 struct Story {
     cluster: Cluster,
     ledger: Ledger,
@@ -32,7 +32,7 @@ struct Story {
 
 /// What became of a damaged store.
 enum Fate {
-    /// It ended with a message.
+    /// It exited with an error.
     Refused(Ended),
     /// It has everything.
     Serves,
@@ -53,7 +53,7 @@ impl Story {
         self.ledger.assert_kept(&self.cluster).await;
     }
 
-    /// Starts the victim and waits until it has given up or has answered everything rightly.
+    /// Starts the victim and waits until it has exited or has served all data correctly.
     async fn fate(&mut self) -> Fate {
         if let Some(ended) = self.cluster.try_revive(VICTIM) {
             return Fate::Refused(ended);
@@ -77,7 +77,7 @@ impl Story {
         copy_directory(copy, &self.directory());
     }
 
-    /// The victim, made good again, serves; so does everybody else.
+    /// Checks that the repaired victim and the other stores serve all data.
     async fn end(mut self) {
         self.cluster.revive(VICTIM);
         until_async("the mended store has everything", async || {
@@ -116,7 +116,7 @@ async fn a_raft_log_damaged_at_rest_is_refused_by_the_name_of_its_file() {
         let damaged = damage(path, kind);
         let Fate::Refused(ended) = story.fate().await else { panic!("{kind:?} is served") };
         match path == &log[0] {
-            // Nobody knows by what name it went.
+            // The store cannot know the name of a missing file.
             true => ended.assert_refused(&["the raft log of r", "is damaged"]),
             false => ended.assert_refused(&["is damaged", &damaged.name(), "from a copy"]),
         }
@@ -141,7 +141,7 @@ async fn tables_damaged_at_rest_are_found_when_they_are_read() {
                     ended.assert_failed(&["is damaged", &damaged.name()]);
                     story.assert_kept().await;
                 }
-                // Entries that nobody reads again harm nobody.
+                // Damage to entries that are never read again is harmless.
                 Fate::Serves => assert_eq!((part, kind), ("raft/rocksdb", Damage::BitInTheMiddle)),
             }
             story.cluster.kill(VICTIM);
@@ -151,8 +151,8 @@ async fn tables_damaged_at_rest_are_found_when_they_are_read() {
     }
 }
 
-/// After a crash nobody knows how the log ended. What is missing at the end was torn, or it is missed by the region:
-/// both may be, a wrong answer may not.
+/// After a crash the store cannot know where its log ended. It may treat a missing tail as torn or refuse to start, but
+/// must not give a wrong answer.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_raft_log_damaged_after_a_crash_is_refused_or_its_end_was_torn() {
     for (config, log, ending) in
@@ -177,7 +177,7 @@ async fn a_raft_log_damaged_after_a_crash_is_refused_or_its_end_was_torn() {
     }
 }
 
-/// What a directory is, it carries with it; where it may be used, the scheduler and the other stores know.
+/// A directory carries its store's identity, and the scheduler and the other stores know where that store belongs.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_directory_of_another_store_is_refused() {
     let mut story = Story::begin(RAFT_ENGINE).await;

@@ -1,4 +1,4 @@
-//! Stories of transactions that wait for each other in a circle over three stores: none of them sees it alone.
+//! Deadlocks that span three stores, so that no single store sees the cycle.
 
 use std::net::SocketAddr;
 
@@ -13,7 +13,7 @@ use tokio::task::JoinHandle;
 
 /// One key in each of three regions.
 const KEYS: [&str; 3] = ["a", "k", "z"];
-/// Longer than any story.
+/// Longer than any test.
 const PATIENCE_MS: i64 = 50_000;
 
 async fn leader(address: SocketAddr, key: &str) -> Leader {
@@ -21,7 +21,7 @@ async fn leader(address: SocketAddr, key: &str) -> Leader {
     found.expect("the region has a leader")
 }
 
-/// Asks for the lock of a key, with patience, for the transaction that began at `start`.
+/// Requests a lock with a long wait timeout, for the transaction that began at `start`.
 async fn lock(mut leader: Leader, key: &str, start: u64) -> PessimisticLockResponse {
     let mutation = Mutation {
         op: kvrpcpb::Op::PessimisticLock.into(),
@@ -75,7 +75,7 @@ async fn lead_from(address: SocketAddr, key: &str, store_id: u64) {
     .await;
 }
 
-/// All waits that a store knows as the detector; nothing if it is not.
+/// Returns all waits known to a store's detector, or `None` if the store is not the detector.
 async fn edges(leader: &Leader, address: SocketAddr) -> Option<Vec<WaitForEntry>> {
     let (_, body) = http(address, "GET", &format!("/pd/api/v1/store/{}", leader.store_id()));
     let store: serde_json::Value = serde_json::from_str(&body).expect("JSON");
@@ -143,7 +143,7 @@ async fn a_circle_of_three_over_three_stores_is_broken_at_once_and_its_chain_is_
     assert_eq!(found.deadlock_key_hash, found.wait_chain[1].key_hash);
     assert!(found.wait_chain[0].wait_time > 0, "the others have waited for a while");
 
-    // Another store becomes the detector: it hears of those who still wait.
+    // Another store becomes the detector and learns of the remaining waits.
     lead_from(address, "a", id(1)).await;
     let detector = leader(address, "a").await;
     until_async("the new one knows of both", async || {
@@ -153,7 +153,7 @@ async fn a_circle_of_three_over_three_stores_is_broken_at_once_and_its_chain_is_
     let answer = lock(detector.clone(), "a", 12).await;
     assert_eq!(answer.errors[0].deadlock.as_ref().expect("a deadlock").wait_chain.len(), 3);
 
-    // The one that was refused gives up its key: the next one is to ask again.
+    // The victim releases its key, and the waiter is told to retry.
     unlock(leaders[2].clone(), "z", 12).await;
     let answer = second.await.expect("no panic");
     assert!(answer.errors[0].conflict.is_some(), "{answer:?}");

@@ -1,5 +1,5 @@
-//! The demos, as nobody watches them: with other numbers of stores and other seeds than a person would take, and the
-//! last picture compared with what the scheduler says. And in a terminal, of which nothing may be left.
+//! Runs the demos unattended, with unusual store counts and seeds, and compares the last frame with the scheduler's
+//! state. Also runs them in a terminal, which they must restore.
 
 use std::time::Duration;
 
@@ -9,10 +9,10 @@ use skerry_tests::process::{Ground, Launch};
 use skerry_tests::terminal::{ENTERS, LEAVES, Terminal};
 use skerry_tests::wait;
 
-/// What a demo may take on a busy machine.
+/// How long a demo may take on a busy machine.
 const PATIENCE: Duration = Duration::from_secs(240);
 
-/// Runs a demo to its end and compares its last picture with what the scheduler says then; answers what it noted.
+/// Runs a demo to its end and compares its last frame with the scheduler's state. Returns the demo's notes.
 fn watch(demo: &str, stores: u16, seed: u64) -> Value {
     let ground = Ground::new();
     let temporary = ground.path("tmp");
@@ -48,7 +48,7 @@ fn watch(demo: &str, stores: u16, seed: u64) -> Value {
     told["facts"].clone()
 }
 
-/// What the scheduler says of regions, as pictures have it.
+/// Converts the scheduler's regions to the form that frames use.
 fn as_drawn(regions: &Value) -> Value {
     let region = |region: &Value| {
         let peers = region["peers"].as_array().into_iter().flatten();
@@ -63,7 +63,7 @@ fn as_drawn(regions: &Value) -> Value {
     regions["regions"].as_array().into_iter().flatten().map(region).collect()
 }
 
-/// No file, and no process that was started with one.
+/// Checks that no file is left in `temporary`, and no process that uses it.
 fn assert_nothing_left(temporary: &std::path::Path) {
     let files = std::fs::read_dir(temporary).expect("it is there").count();
     assert_eq!(files, 0, "files are left in {}", temporary.display());

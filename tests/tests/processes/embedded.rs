@@ -1,4 +1,4 @@
-//! The library as a process lives with it: killed while it writes, and with several servers in it.
+//! The library inside a host process: killed while it writes, and running several servers.
 
 use std::fs;
 use std::io::{BufRead as _, BufReader, Read as _};
@@ -9,11 +9,10 @@ use skerry_kv::embedded::{Db, Error, Settings};
 use skerry_tests::process::{Ground, free_ports};
 use tikv_client::{RawClient, TransactionClient};
 
-/// Lives of the writer.
+/// How often the writer is started and killed.
 const LIVES: u64 = 6;
 
-/// Lets a writer write until it has acknowledged some more numbers, kills it, and answers the first number that it has
-/// not acknowledged.
+/// Kills a writer after `more` acknowledgements, and returns the first number that it has not acknowledged.
 fn write_until_killed(directory: &Path, first: u64, more: u64) -> u64 {
     let mut writer = Command::new(env!("CARGO_BIN_EXE_embedded_writer"))
         .arg(directory)
@@ -32,7 +31,7 @@ fn write_until_killed(directory: &Path, first: u64, more: u64) -> u64 {
     }
     writer.kill().expect("it runs");
     writer.wait().expect("it was started here");
-    // What it had said before it died.
+    // Read the acknowledgements printed before it died.
     let mut rest = String::new();
     said.read_to_string(&mut rest).expect("the pipe ends with it");
     let whole = rest.split_inclusive('\n').filter(|line| line.ends_with('\n'));
@@ -58,7 +57,7 @@ fn a_process_that_is_killed_while_it_writes_loses_nothing_acknowledged() {
             assert_eq!(txn.get(format!("low/{number}")), Ok(value.clone()), "pair {number}");
             assert_eq!(txn.get(high(number)), Ok(value), "pair {number} of the second region");
         }
-        // The one that was under way is there as a whole or not at all.
+        // The transaction in progress is there entirely or not at all.
         let (low, high) = (txn.get(format!("low/{next}")), txn.get(high(next)));
         assert_eq!(low, high, "half of transaction {next} is there");
         println!("life {life}: {next} numbers are there");
@@ -67,7 +66,7 @@ fn a_process_that_is_killed_while_it_writes_loses_nothing_acknowledged() {
     }
 }
 
-/// A configuration file for so many servers, and the port of their scheduler.
+/// Returns a configuration file for `servers` servers, and the port of their scheduler.
 fn config(ground: &Ground, servers: u16) -> (std::path::PathBuf, u16) {
     let port = free_ports(2 * servers + 1);
     let data = ground.path("data");
@@ -109,7 +108,7 @@ fn three_servers_in_a_process_replicate_and_keep_everything() {
     drop(barrier);
     assert!(!is_kept());
 
-    // Nobody else gets the ports, and clients of the wire see what the library has written.
+    // A second instance cannot get the ports, and network clients see the library's writes.
     let second = Db::from_config(&file).map(|_| ()).expect_err("the ports are taken");
     assert!(matches!(&second, Error::Open(text) if text.contains("address in use")), "{second:?}");
     read_as_a_client(scheduler);
@@ -148,7 +147,7 @@ fn databases_of_several_servers_live_side_by_side_on_any_ports() {
     }
 }
 
-/// What the crate `tikv-client` sees through the ports of the servers, and a transaction of it.
+/// Reads the data and runs a transaction with the crate `tikv-client`, through the servers' ports.
 fn read_as_a_client(scheduler: u16) {
     let runtime = tokio::runtime::Runtime::new().expect("a runtime starts");
     runtime.block_on(async {
@@ -165,7 +164,7 @@ fn read_as_a_client(scheduler: u16) {
     });
 }
 
-/// The form on disk is one: what was written through the library can be served, and the other way round.
+/// The library and the server share one disk format, so each can read the other's data.
 #[test]
 fn a_standalone_playground_serves_what_the_library_has_written() {
     let ground = Ground::new();

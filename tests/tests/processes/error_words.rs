@@ -1,4 +1,4 @@
-//! `docs/error_words.md` against what a cluster says: each error of its table is provoked here.
+//! Checks `docs/error_words.md` against a real cluster by provoking each error in its table.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -109,7 +109,7 @@ async fn of_reads(Leader { mut store, context }: Leader, cluster: &mut Cluster) 
     })
     .await;
     let foreign = store.kv_get(get(SAFE_POINT, Context { cluster_id: 1, ..context.clone() })).await;
-    // A read from far ahead waits for the scheduler.
+    // A read at a far future timestamp waits for the scheduler.
     cluster.kill_scheduler();
     let slow = get(u64::MAX / 4, Context { max_execution_duration_ms: 50, ..context });
     let requests = vec![Request { cmd: Some(Cmd::Get(Box::new(slow))) }];

@@ -1,7 +1,7 @@
-//! The example programs of `kv/examples`: each tells a story that it checks itself, and must come to its end.
+//! The example programs of `kv/examples`: each checks its own results, and must run to completion.
 //!
 //! 1. `kvstore`, `node` and `embedded` are run as a reader would, without arguments.
-//! 2. `node` is run as one node of its own, and spoken to.
+//! 2. `node` is run as a single node, and sent commands.
 
 use std::io::Write as _;
 use std::path::PathBuf;
@@ -17,7 +17,7 @@ fn example(name: &str) -> PathBuf {
     path
 }
 
-/// What it has said, if it has ended well.
+/// Checks that an example succeeded and returns its stdout.
 #[track_caller]
 fn story_of(output: Output) -> String {
     assert!(output.status.success(), "{output:#?}");
@@ -70,7 +70,7 @@ fn the_library_tells_its_story() {
     ];
     assert_tells(&story_of(output), &lines);
 
-    // Twice as a file describes it: the second time it finds what the first one has left.
+    // Run it twice from a configuration file: the second run finds the data of the first.
     let data = ground.path("data");
     let text = format!("mode: config\nserversNum: 1\npersistPath: {}\n", data.display());
     let file = ground.file("config.yaml", &text);

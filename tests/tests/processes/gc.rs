@@ -1,5 +1,5 @@
-//! Stories of garbage collection on real stores: old versions vanish and nothing else does; what dead clients have left
-//! is ended wherever it lies; whoever needs old versions keeps them; and a kill in the middle loses nothing.
+//! Garbage collection on real stores: old versions vanish and nothing else does; dead clients' locks are resolved in
+//! all regions; barriers keep old versions; and a kill in mid-round loses nothing.
 
 use std::net::SocketAddr;
 
@@ -16,7 +16,7 @@ use skerry_tests::process::{self, Ended, Ground, Launch, Process};
 use skerry_tests::wait;
 use tikv_client::{Config, Snapshot, TimestampExt, TransactionClient, TransactionOptions};
 
-/// A cluster in which nothing is collected by itself, and up to now when somebody asks.
+/// A cluster that collects only on request, and then up to the present.
 const BY_HAND: &str =
     "[scheduler]\nleader-schedule-limit = 0\ngc-life-time-ms = 0\n\n[gc]\npoll-interval-ms = 100\n";
 
@@ -24,7 +24,7 @@ fn launch(ground: &Ground, config: &str) -> Launch {
     ground.replicated_playground().with("--config", ground.file("gc.toml", config))
 }
 
-/// `skerry ctl gc` with these words.
+/// Runs `skerry ctl gc` with these arguments.
 fn ctl(address: SocketAddr, words: &str) -> Ended {
     process::ctl(address, &format!("gc {words}"))
 }
@@ -35,7 +35,7 @@ fn status(address: SocketAddr) -> Value {
     serde_json::from_str(&body).expect("JSON")
 }
 
-/// Lets a round begin that goes at least up to `ts`, and waits for its end.
+/// Starts a round that reaches at least `ts`, and waits for it to finish.
 fn collect(address: SocketAddr, ts: u64) -> Value {
     ctl(address, "run").assert_clean();
     wait::until("the round has ended", || {
@@ -74,7 +74,7 @@ async fn get(client: &TransactionClient, key: &str, ts: u64) -> Option<String> {
     found.map(|value| String::from_utf8(value).expect("text"))
 }
 
-/// The leader of a key, asked by hand.
+/// Sends handmade requests to the leader of a key.
 struct ByHand(Leader);
 
 async fn leader(address: SocketAddr, key: &str) -> ByHand {
@@ -125,7 +125,7 @@ impl ByHand {
         assert!(answer.error.is_none() && answer.region_error.is_none(), "{answer:?}");
     }
 
-    /// Locks a key without saying what for.
+    /// Takes a pessimistic lock.
     async fn reserve(&mut self, key: &str, start: u64) {
         let mutation = Mutation {
             op: kvrpcpb::Op::PessimisticLock.into(),
@@ -182,7 +182,7 @@ async fn old_versions_vanish_and_reads_below_the_safe_point_are_refused() {
     let refused = snapshot(&client, early).get("k".to_string()).await.expect_err("it may be gone");
     assert!(format!("{refused:?}").contains("GC life time"), "{refused:?}");
 
-    // A transaction that old can lock nothing any more: what would tell it of conflicts is gone.
+    // Such an old transaction cannot lock any more: the records that would show its conflicts are gone.
     let mut request = PrewriteRequest {
         context: store.context(),
         mutations: vec![Mutation { key: "k".into(), value: "lost".into(), ..Default::default() }],
@@ -213,12 +213,12 @@ async fn what_dead_clients_have_left_is_ended_wherever_their_primary_keys_are() 
     for key in ["committed", "a1", "a2", "a3"] {
         put(&client, key, Some("old")).await;
     }
-    // One had committed its primary key on the other side, and died.
+    // One transaction committed its primary key in the other region, and died.
     let start = now(&client).await;
     right.prewrite("z1", "z1", start, &[]).await;
     left.prewrite("committed", "z1", start, &[]).await;
     right.commit("z1", start, now(&client).await).await;
-    // One had not, and one never came to its primary key.
+    // One did not commit its primary key, and one never locked it.
     let start = now(&client).await;
     right.prewrite("z2", "z2", start, &[]).await;
     left.prewrite("a1", "z2", start, &[]).await;
@@ -229,7 +229,7 @@ async fn what_dead_clients_have_left_is_ended_wherever_their_primary_keys_are() 
     left.prewrite("async", "z4", start, &["async"]).await;
     let start = now(&client).await;
     right.prewrite("z5", "z5", start, &["never"]).await;
-    // One had reserved a key.
+    // One held a pessimistic lock.
     let start = now(&client).await;
     left.reserve("a3", start).await;
     assert_eq!((left.locks(start).await, right.locks(start).await), (5, 3));
@@ -295,7 +295,7 @@ async fn a_service_that_needs_old_versions_keeps_them() {
     process.stop().assert_clean();
 }
 
-/// The life time is short, and so little is dropped in a second that the kills fall into the middle.
+/// The GC life time is short, and collection is throttled so that the kills hit it in mid-round.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_kill_in_the_middle_loses_nothing_and_what_was_begun_is_ended() {
     const KEYS: usize = 300;

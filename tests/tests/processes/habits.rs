@@ -1,4 +1,4 @@
-//! What people type who come from etcd or Redis either works, or says what does.
+//! Commands that users of etcd or Redis type out of habit either work or suggest the right one.
 
 use skerry_tests::process::{Ground, Launch, ctl};
 

@@ -1,6 +1,6 @@
-//! Stories of the binary, in processes that really run, and of the library beside it.
+//! Tests of the binary as real processes, and of the embedded library.
 //!
-//! One program holds them all: each that is linked on its own costs the loop of a change some seconds.
+//! They share one test program, because each separately linked one adds seconds to every build.
 //! `cargo test --workspace --test processes gc::` runs those of one file.
 
 mod bad_input;

@@ -1,5 +1,5 @@
-//! A person changes where replicas stand, with `skerry ctl`, on a cluster of real stores: operators by hand, a store
-//! that is emptied until nothing is left of it, and why nothing happens.
+//! Manual placement with `skerry ctl` on real stores: adding operators, draining a store, and explaining why nothing
+//! moves.
 
 use std::net::SocketAddr;
 
@@ -34,7 +34,7 @@ fn a_person_moves_replicas_and_empties_a_store() {
         .with("--config", ground.file("quick.toml", config))
         .start();
     let scheduler = process.addresses().scheduler;
-    // What is seen from here on is what was asked for.
+    // Pause the balancers, so that every later change is one that the test asked for.
     ctl(scheduler, "scheduler pause all 600").assert_clean();
     let region = get(scheduler, "/regions")["regions"][0].clone();
     let id = region["id"].as_u64().expect("a number");
@@ -60,7 +60,7 @@ fn a_person_moves_replicas_and_empties_a_store() {
         (stores.contains(&free) && !stores.contains(&old)).then_some(())
     };
     wait::until("the replica has moved", moved);
-    // It has been said why, and what cannot be is refused with the reason.
+    // The move is explained, and an impossible one is refused with a reason.
     let explained = ctl(scheduler, &format!("operator explain {id}"));
     explained.assert_clean();
     assert!(explained.stdout.contains("admin-transfer-peer"), "{explained:?}");
@@ -76,7 +76,7 @@ fn a_person_moves_replicas_and_empties_a_store() {
     let gone = get(scheduler, &format!("/store/{free}"));
     assert_eq!(gone["store"]["state_name"], "Tombstone");
 
-    // No store is left that another one could be emptied to: it says so instead of hanging silently.
+    // There is no store left to drain to: the command says so instead of hanging silently.
     let begun = ctl(scheduler, &format!("store offline {old} --no-wait"));
     begun.assert_clean();
     assert!(begun.stdout.contains("3 replicas are wanted"), "{begun:?}");

@@ -1,6 +1,5 @@
-//! What is handed out and what runs in other people's CI: files that nothing here runs are compared with what they
-//! speak of, and the script behind `action.yml` gives a job a cluster. `packaging/README.md` names the trials that
-//! need root.
+//! Release and CI files: those that cannot run here are checked against the things they refer to, and the script behind
+//! `action.yml` must give a job a cluster. `packaging/README.md` lists the checks that need root.
 
 use std::fs;
 use std::net::TcpStream;
@@ -103,7 +102,7 @@ fn every_command_has_a_page_and_is_completed() {
         assert!(pages.join(page).exists(), "there is no {page}");
     }
     assert!(!pages.join("skerry-guarded.1").exists(), "it is for the program itself");
-    // They print more lines than a launch reads ahead.
+    // These commands print more lines than a `Launch` buffers.
     let printed = |words: &[&str]| {
         let ended = Command::new(binary()).args(words).output().expect("the binary runs");
         assert!(ended.status.success(), "{words:?}: {ended:?}");

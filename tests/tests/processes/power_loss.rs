@@ -1,8 +1,8 @@
-//! What was acknowledged survives power loss: the power of a process that writes to the real engines is
+//! Acknowledged writes survive power loss: the power of a process that writes to the real engines is
 //! cut at random moments, again and again on the same files, and it must find everything when it starts.
 //! `SKERRY_POWER_LOSS_POINTS` sets how often for each engine.
 //!
-//! And the test can fail: the same process, told not to sync, is caught losing what it acknowledged.
+//! The test can fail: without syncs, the same process is caught losing acknowledged writes.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -56,8 +56,8 @@ impl Writer {
         self.lines.next().map(|line| line.expect("lines are text"))
     }
 
-    /// Reads up to `ready`; answers what it found. Nothing if it was killed before that; its last words if
-    /// it gave up.
+    /// Reads up to `ready` and returns the records that the writer found: `None` if it was killed first, and its error
+    /// message if it failed.
     fn found(&mut self) -> Result<Option<Progress>, String> {
         let mut progress = Progress::new();
         while let Some(line) = self.next_line() {
@@ -105,7 +105,7 @@ fn number(word: &str) -> u64 {
     word.parse().expect("a number")
 }
 
-/// Lets the writer live, lose power, and live again, `cuts` times; says what it lost.
+/// Runs the writer and cuts its power, `cuts` times. The error describes any loss.
 fn lose_power_repeatedly(engine: &str, seed: u64, cuts: u64) -> Result<(), String> {
     let ground = tempfile::tempdir().expect("a directory");
     let directory = ground.path().join("store");
@@ -114,7 +114,7 @@ fn lose_power_repeatedly(engine: &str, seed: u64, cuts: u64) -> Result<(), Strin
     let mut acknowledged = Progress::new();
     for life in 0..cuts {
         let Some(cut) = PowerCut::over(&directory) else { return Ok(()) };
-        // It dies by its own hand at some operation, often while it is still opening; or by ours.
+        // Either it kills itself at some operation, often while still opening, or the test kills it.
         let (operation, writes) = match chance.below(4) {
             0 => (chance.below(OPERATIONS_OF_OPENING), u64::MAX),
             1 | 2 => (chance.below(OPERATIONS_OF_A_WRITE * WRITES_MAX), u64::MAX),
@@ -215,7 +215,7 @@ fn a_cut_leaves_exactly_what_was_synced() {
     writer.child.wait().expect("it is dead");
     let loss = cut.cut_to_what_was_synced();
     let read = |name: &str| fs::read_to_string(directory.join(name)).unwrap_or("(gone)".into());
-    // A name that came or went after the last sync of its directory did not.
+    // Name changes after the last sync of their directory are undone.
     assert_eq!(read("kept"), "(gone)");
     assert_eq!(read("kept-for-good"), "synced");
     assert_eq!((read("renamed"), read("renamed-too-late")), ("one".into(), "(gone)".into()));

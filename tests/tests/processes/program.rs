@@ -1,4 +1,4 @@
-//! The binary as its user meets it: what it prints, what it refuses and in which words, how it stops.
+//! The binary from the user's side: its output, its error messages, and how it stops.
 //!
 //! Every refusal is one line that begins with `skerry: ` and names what to change, with exit code 1; scripts
 //! depend on both. Nothing that is refused has touched a data directory.
@@ -49,7 +49,7 @@ fn the_ready_line_is_followed_by_three_commands_that_work_when_pasted() {
 #[test]
 fn one_switch_moves_all_ports_together() {
     let _ground = Ground::new();
-    // Three neighbours with a stranger on each of the ports that the flags name.
+    // Other listeners hold the three ports that the flags name.
     let base = Addresses::free();
     let offset = 7;
     let moved = |address: SocketAddr| SocketAddr::new(address.ip(), address.port() + offset);
@@ -118,7 +118,7 @@ fn a_port_in_use_is_named_with_its_flag() {
         let launch = ground.playground().with(flag, &address);
         launch.run_to_end().assert_refused(&[flag, &address]);
         drop(taken);
-        // What was refused for its port can be started on the next try, on the same directory.
+        // After a port conflict, a second try on the same directory works.
         launch.start().stop().assert_clean();
     }
 }
@@ -187,7 +187,7 @@ fn the_api_version_is_fixed_when_the_cluster_is_bootstrapped() {
     ground.playground().with("--api-version", "2").start().stop().assert_clean();
     let other = ground.playground().with("--api-version", "1").run_to_end();
     other.assert_refused(&["api", "version"]);
-    // Whoever does not ask for a version gets the one that is there.
+    // Without the flag, the stored API version is used.
     ground.playground().start().stop().assert_clean();
 }
 
@@ -199,7 +199,7 @@ fn a_directory_that_cannot_be_used_is_named() {
     ended.assert_refused(&["not-a-directory"]);
     assert_eq!(std::fs::read(&file).expect("the file is still there"), b"in the way");
 
-    // Nobody makes directories here, whoever they are.
+    // Not even root can create directories here.
     let ended = ground.playground().with("--data-dir", "/proc/skerry").run_to_end();
     ended.assert_refused(&["/proc/skerry"]);
 }
@@ -209,7 +209,7 @@ fn a_directory_of_something_else_is_refused_and_left_alone() {
     let ground = Ground::new();
     let launch = ground.playground();
     launch.start().stop().assert_clean();
-    // A store's directory is no scheduler's.
+    // A scheduler refuses a store's directory.
     let store = ground.path("data").join("store-1");
     ground.scheduler().with("--data-dir", &store).run_to_end().assert_refused(&["scheduler"]);
 
@@ -273,7 +273,7 @@ fn ctl_reads_and_writes_what_a_user_types() {
         ctl(scheduler, "raw delete banana").assert_clean();
         ctl(scheduler, "raw get banana").assert_failed(&["not found"]);
 
-        // As it is: a backslash is one, and the line has an end.
+        // The file is taken literally, including the backslash and the newline.
         let file = ground.path("value");
         std::fs::write(&file, "\\x41\n").expect("a file");
         let put = format!("raw put filed --ttl 1000 --file {}", file.display());
@@ -387,7 +387,7 @@ async fn timestamps_never_go_back_over_kills_of_the_scheduler() {
     }
 }
 
-/// A store has looked at the scheduler's time by itself: nobody had asked it for anything before.
+/// A store fetches the scheduler's time by itself, before any client request.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_store_knows_the_time_when_its_scheduler_is_gone() {
     let ground = Ground::new();
@@ -395,7 +395,7 @@ async fn a_store_knows_the_time_when_its_scheduler_is_gone() {
     let address = scheduler.addresses().scheduler;
     let store = ground.server(address).start();
     let client = connect(address).await;
-    // What the store asks by itself: for the time, and for what is collected, without which it serves no transaction.
+    // Unprompted, the store asks for the time and for the safe point, without which it serves no transaction.
     wait::until("the store has asked", || {
         let (_, metrics) = client::http(store.addresses().status, "GET", "/metrics");
         let has_asked = |kind: &str| {
@@ -414,7 +414,7 @@ async fn a_store_knows_the_time_when_its_scheduler_is_gone() {
     store.stop().assert_clean();
 }
 
-/// Asks for `count` batches of seven timestamps and answers the largest of each.
+/// Fetches `count` batches of seven timestamps and returns the largest of each.
 async fn timestamps(address: SocketAddr, count: u32) -> Vec<i64> {
     use skerry_proto::pdpb::{RequestHeader, TsoRequest};
     let mut scheduler = client::scheduler(address);
@@ -510,7 +510,7 @@ fn data_stays_where_it_was_put() {
     process.stop().assert_clean();
 }
 
-/// Before, stores that ran already were dropped as by a crash.
+/// Regression: stores that had already started were dropped as in a crash.
 #[test]
 fn a_signal_while_a_playground_starts_stops_what_runs_already() {
     let ground = Ground::new();

@@ -1,6 +1,6 @@
-//! `docs/protocol.md` against the public definitions, and against what a cluster really answers.
+//! Checks `docs/protocol.md` against the public definitions and against a real cluster's responses.
 //!
-//! What it does not check: that a call which is served is served rightly, and that an empty gRPC answer is empty.
+//! What it does not check: that a served call is served correctly, and that an empty gRPC response is empty.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -88,7 +88,7 @@ fn http_paths_are_answered_as_the_document_says() {
     let values = placeholders(address);
     for Row { call, answer, note } in rows() {
         let Some((method, path)) = call.split_once(' ') else { continue };
-        // What would change something names nothing that exists.
+        // Calls that would change something get ids that do not exist.
         let path = values.iter().fold(path.to_string(), |path, (name, value)| {
             path.replace(name, if method == "GET" { value } else { "999999" })
         });
@@ -113,7 +113,7 @@ fn http_paths_are_answered_as_the_document_says() {
     process.stop().assert_clean();
 }
 
-/// A body where none at all would ask for something that only PD has.
+/// Returns a body for paths where an empty one would request a feature that only PD has.
 fn body_for(path: &str) -> &'static str {
     if path.ends_with("/replication-mode") { r#"{"replication-mode": "majority"}"# } else { "" }
 }

@@ -1,5 +1,5 @@
-//! Stories of replicated clusters made of real processes: they come up, they keep what they promised, and they
-//! refuse what does not belong to them. Stores are killed in `chaos.rs`.
+//! Replicated clusters of real processes: they start, keep acknowledged writes, and refuse messages meant for others.
+//! Stores are killed in `chaos.rs`.
 
 use std::time::Duration;
 
@@ -81,7 +81,7 @@ fn the_raft_log_moves_to_the_other_engine_and_back() {
     launch.start().stop().assert_clean();
 }
 
-/// Puts one pair; answers whether it was done.
+/// Puts one pair and returns whether it succeeded.
 async fn put(client: &mut RoutingClient, key: &str, value: &str) -> bool {
     let action = Action::Put(Bytes::from(value.to_string()));
     client.attempt(Bytes::from(key.to_string()), &action).await == Ending::Written
@@ -110,7 +110,7 @@ async fn a_cluster_serves_while_the_scheduler_or_one_store_is_away() {
     cluster.stop();
 }
 
-/// Before, a store that had lost its line to another one asked the scheduler for the way, and had forgotten it.
+/// Regression: a store that lost a connection forgot the other store's address and had to ask the scheduler.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn stores_find_each_other_again_while_the_scheduler_is_away() {
     let mut cluster = Cluster::start_with_lines(3, &[]).await;
@@ -137,7 +137,7 @@ async fn stores_find_each_other_again_while_the_scheduler_is_away() {
     (0..3).for_each(|store| cluster.kill(store));
     (0..3).for_each(|store| cluster.revive(store));
     until_written().await;
-    // Longer than both ends wait for each other: all connections break.
+    // A partition long enough for all connections to time out.
     let all = (0..3).flat_map(|from| (0..3).map(move |to| (from, to)));
     all.filter(|(from, to)| from != to).for_each(|(from, to)| cluster.cut(from, to));
     let_pass_async(Duration::from_secs(6)).await;
@@ -148,7 +148,7 @@ async fn stores_find_each_other_again_while_the_scheduler_is_away() {
     cluster.stop();
 }
 
-/// Before, its regions were without a leader for a second.
+/// Regression: the regions of a stopped store had no leader for a second.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_store_that_is_stopped_lets_others_lead_first() {
     let mut cluster = Cluster::start(3, &[]).await;
@@ -160,13 +160,13 @@ async fn a_store_that_is_stopped_lets_others_lead_first() {
         assert_eq!(client.attempt("k", &value).await, Some(Ending::Written), "store {store}");
         cluster.revive(store);
         cluster.until_whole(3).await;
-        // The scheduler's word may be from before, and who has just started votes for nobody for a second.
+        // The scheduler's information may be stale, and a restarted store does not vote for a second.
         let_pass_async(Duration::from_secs(2)).await;
     }
     cluster.stop();
 }
 
-/// A fourth store gets replicas only when regions lack some; what it gets, it serves.
+/// A new store gets replicas only when regions lack some, and then serves them.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_store_that_joins_later_gets_its_replicas_by_snapshot() {
     let mut cluster = Cluster::start(2, &[]).await;
@@ -195,10 +195,10 @@ async fn raft_messages_of_strangers_are_refused() {
     let mut service = store(launch.addresses().store);
     let message = RaftMessage { region_id: 2, message: Bytes::from("x"), ..Default::default() };
     let batch = BatchRaftMessage { msgs: vec![message], ..Default::default() };
-    // Nobody's.
+    // No cluster id.
     let refused = service.batch_raft(tokio_stream::once(batch.clone())).await;
     assert_eq!(refused.expect_err("no cluster is named").code(), Code::FailedPrecondition);
-    // Another cluster's.
+    // Another cluster's id.
     let mut request = Request::new(tokio_stream::once(batch.clone()));
     request.metadata_mut().insert("skerry-cluster-id", 7_u64.into());
     let refused = service.batch_raft(request).await;

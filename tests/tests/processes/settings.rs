@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 
 use skerry_tests::process::{Addresses, Ended, Ground, Launch, Process, ctl};
 
-/// What `skerry ctl` prints, which must succeed.
+/// Runs `skerry ctl`, which must succeed, and returns its output.
 #[track_caller]
 fn told(address: SocketAddr, words: &str) -> String {
     let ended = ctl(address, words);
@@ -64,7 +64,7 @@ fn the_scheduler_is_found_by_every_form_of_its_address_also_in_the_environment()
     let ground = Ground::new();
     let scheduler = ground.scheduler().start();
     let address = scheduler.addresses().scheduler;
-    // One form of a store's flags, another one of its file.
+    // One form of address in a store's flags, another in its file.
     let file = format!("[server]\nscheduler-addr = \"http://{address}/\"\n");
     let file = ground.file("store.toml", &file);
     let ports = Addresses::free();

@@ -43,7 +43,7 @@ async fn a_follower_that_is_left_alone_serves_what_is_resolved_and_nothing_newer
     let follower = (cluster.leader().await.expect("a leader") + 1) % 3;
     let addresses = cluster.launch(follower).addresses();
     let mut store = client::store(addresses.store);
-    // A round comes sooner than a region falls asleep: if it woke replicas, none would.
+    // Rounds are more frequent than the hibernation delay: if they woke replicas, none would ever sleep.
     until("both replicas of the follower sleep", || {
         http(addresses.status, "GET", "/metrics").1.find("\nskerry_raft_sleeping_replicas 2")
     });
@@ -54,7 +54,7 @@ async fn a_follower_that_is_left_alone_serves_what_is_resolved_and_nothing_newer
     })
     .await;
 
-    // A transaction that began long ago locks the key now. It can only commit above what is resolved.
+    // An old transaction locks the key now. It can only commit above the resolved timestamp.
     let mut leader = Leader::of(cluster.scheduler(), b"k", ApiVersion::V1).await.expect("a leader");
     let prewrite = PrewriteRequest {
         context: Some(leader.context.clone()),

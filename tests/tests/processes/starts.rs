@@ -1,4 +1,4 @@
-//! How a cluster comes and goes in other people's tests: on free ports, many times, several at once.
+//! Starting and stopping clusters as users' test suites do: on free ports, many times, several at once.
 //!
 //! A dozen starts are in `make test`; `SKERRY_STARTS=100` makes it a hundred. With `--nocapture` the test says how long
 //! it took until a cluster was ready, and until its first write was answered.
@@ -14,12 +14,12 @@ use skerry_tests::number_from_environment;
 use skerry_tests::process::{Ground, Launch, Process};
 use skerry_tests::wait::Stopwatch;
 
-/// Playgrounds in all, where nothing else is said.
+/// The default number of playgrounds.
 const STARTS: u64 = 12;
-/// Of which so many run at once.
+/// How many run at once.
 const SIDE_BY_SIDE: u64 = 4;
 
-/// What a ready file says.
+/// Parses a ready file.
 fn told(file: &Path) -> BTreeMap<String, String> {
     let text = std::fs::read_to_string(file).expect("a process that is ready has written it");
     let pair = |line: &str| line.split_once('=').map(|(name, value)| (name.into(), value.into()));
@@ -30,7 +30,7 @@ fn address(text: &str) -> SocketAddr {
     text.parse().unwrap_or_else(|_| panic!("{text:?} is no address"))
 }
 
-/// Puts a pair through the cluster that a ready file tells of, and reads it back.
+/// Puts a pair through the cluster that a ready file describes, and reads it back.
 async fn use_once(told: &BTreeMap<String, String>, key: &str) {
     let client = RawClient::connect(address(&told["scheduler"]), ApiVersion::V1).await;
     let client = client.expect("a ready cluster is found");
@@ -38,7 +38,7 @@ async fn use_once(told: &BTreeMap<String, String>, key: &str) {
     assert_eq!(client.get(key).await.expect("a get").as_deref(), Some(&b"here"[..]));
 }
 
-/// One playground from its start to its end; answers when it was ready, and when its first write was answered.
+/// Starts and stops one playground. Returns the times until it was ready and until its first write succeeded.
 fn live_once(ground: &Ground, name: &str) -> (Duration, Duration) {
     let file = ground.path(name);
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");
@@ -124,7 +124,7 @@ async fn a_store_that_comes_back_on_another_port_is_found_there() {
     scheduler.stop().assert_clean();
 }
 
-/// Before, a playground of five that was started again without a word about it started three, and was never ready.
+/// Regression: a playground of five that was restarted without `--stores` started three, and was never ready.
 #[test]
 fn a_playground_on_any_ports_comes_back_with_all_its_stores_on_others() {
     let ground = Ground::new();
@@ -146,7 +146,7 @@ fn a_playground_on_any_ports_comes_back_with_all_its_stores_on_others() {
     launch.with("--stores", "3").run_to_end().assert_refused(&["4 stores", "--stores 3"]);
 }
 
-/// What a second `make run` beside the first one meets.
+/// The error that a second `make run` gets while the first is running.
 #[test]
 fn a_second_playground_beside_the_first_is_told_what_to_do() {
     let ground = Ground::new();

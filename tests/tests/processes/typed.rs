@@ -3,11 +3,11 @@
 //! 1. `typed/told.rs` collects it: from the documents, the program's own messages and `make help`.
 //! 2. A command of the program runs, in a shell, in an empty directory, against a cluster of this test: its address
 //!    takes the place of the usual one. Placeholders such as `ID` are variables of that shell ([`Stage::values`]).
-//! 3. A server runs until it is ready, and on while the next command starts one, too.
-//! 4. `make VERB` is run dry: the verb is in `make help`, each `NAME=value` is read by somebody, and the program would
-//!    understand how it is called.
-//! 5. Lines of Python and Rust run as they stand.
-//! 6. `typed/listed.rs` has what cannot run, with the reason, and what must run before.
+//! 3. A server runs until it is ready, and keeps running if the next command starts a server too.
+//! 4. `make VERB` gets a dry run: the verb is in `make help`, each `NAME=value` is read somewhere, and the program
+//!    accepts the resulting arguments.
+//! 5. Python and Rust snippets run as written.
+//! 6. `typed/listed.rs` lists commands that cannot run, with the reason, and those that need setup.
 //!
 //! `make test FILTER="type_works --nocapture"` prints what was done with each.
 
@@ -30,10 +30,10 @@ use told::{Grammar, Kind, Told};
 const PATIENCE: &str = "60";
 /// Where documents say that the scheduler is.
 const USUAL_SCHEDULER: &str = "127.0.0.1:2379";
-/// What makes a benchmark short enough to be run for its command line alone.
+/// Flags that shorten a benchmark, since only its command line is under test.
 const SHORT: &str = " --operations 100 --keys 1000";
 
-/// What was done with something that is told.
+/// How a documented command was checked.
 enum Done {
     Ran,
     Understood(&'static str),
@@ -48,7 +48,7 @@ struct Stage<'a> {
     verbs: BTreeSet<String>,
     /// Four stores, so that one can leave.
     cluster: Process,
-    /// What commands have started and what is still needed.
+    /// Servers that earlier commands started and that are still needed.
     servers: Vec<Process>,
     /// The scheduler among them, which stores find without being told.
     scheduler: Option<String>,
@@ -65,7 +65,7 @@ impl<'a> Stage<'a> {
         let home = ground.path("target/debug");
         std::fs::create_dir_all(&home).expect("a directory can be made");
         symlink(binary(), home.join("skerry")).expect("the program can be put there");
-        // What documents call so: here a client that needs the cluster it was told.
+        // A stand-in for `your-tests` in the documents: a client that needs the cluster's address.
         let client = "#!/bin/sh\nskerry ctl --scheduler-addr $PD_ENDPOINTS raw put hello world\n";
         let client = ground.file("your-tests", client);
         std::fs::set_permissions(client, Permissions::from_mode(0o755)).expect("it is ours");
@@ -73,7 +73,7 @@ impl<'a> Stage<'a> {
         Stage { ground, grammar, verbs, cluster, servers: Vec::new(), scheduler: None, started: 0 }
     }
 
-    /// What placeholders stand for, as the cluster is now.
+    /// Returns the values of placeholders, from the cluster's current state.
     fn values(&self) -> Vec<(String, String)> {
         let get = |path: &str| -> Value {
             let path = format!("/pd/api/v1{path}");
@@ -105,14 +105,14 @@ impl<'a> Stage<'a> {
         values
     }
 
-    /// The same words for the cluster of this test.
+    /// Rewrites a script to use this test's cluster.
     fn aimed(&self, script: &str) -> String {
         let here = self.cluster.addresses().scheduler.to_string();
         let script = script.replace("skerry ctl", &format!("skerry ctl --scheduler-addr {here}"));
         script.replace(USUAL_SCHEDULER, &here)
     }
 
-    /// What `script` prints, if it ends well.
+    /// Runs `script` and returns its output if it succeeds.
     fn shell(&self, script: &str) -> Result<String, String> {
         let script = format!("PATH=\"$PWD/target/debug:$PATH\"\n{script}");
         let ran = Command::new("timeout")
@@ -176,7 +176,7 @@ impl<'a> Stage<'a> {
         ran.map(|()| Done::Ran)
     }
 
-    /// Runs lines that belong together. What they start in the background they must end.
+    /// Runs lines as one script, which must stop its own background jobs.
     fn script(&mut self, lines: &str) -> Result<(), String> {
         self.stop_servers();
         self.shell(&format!("trap wait EXIT\n{}", self.aimed(lines))).map(drop)
@@ -199,7 +199,7 @@ impl<'a> Stage<'a> {
         self.shell(&self.aimed(&script)).map(drop)
     }
 
-    /// Starts a server in a directory of its own, and on free ports where it was told a port of this machine or none.
+    /// Starts a server in its own directory. Local and default ports are replaced with free ones.
     fn serve(&mut self, verb: &str, words: &[String]) -> Result<(), String> {
         let has = |flag: &str| words.iter().any(|word| word == flag);
         let is_free = |flag: &str| {
@@ -220,7 +220,7 @@ impl<'a> Stage<'a> {
             launch = launch.with(flag, address);
         }
         if verb == "server" && is_free("--scheduler-addr") {
-            // A store alone takes no other one beside it.
+            // A standalone store cannot share its scheduler with other stores.
             let known = self.scheduler.clone().filter(|_| !has("--standalone"));
             let scheduler = known.unwrap_or_else(|| self.start_scheduler());
             launch = launch.with("--scheduler-addr", scheduler);
@@ -253,7 +253,7 @@ impl<'a> Stage<'a> {
         self.scheduler = None;
     }
 
-    /// Whether the program would take these words.
+    /// Checks that the program accepts these arguments.
     fn understand(&self, command: &str) -> Result<(), String> {
         let mut words = self.words(command)?;
         words[0] = "skerry".to_string();
@@ -275,7 +275,7 @@ impl<'a> Stage<'a> {
     }
 
     fn make(&self, command: &str) -> Result<(), String> {
-        // Any verb may stand there.
+        // The dots stand for any verb.
         let command = command.replace(" ...", "");
         for word in self.words(&command)?.iter().filter(|word| *word != "make") {
             match word.split_once('=').filter(|_| told::is_setting(word)) {
@@ -295,7 +295,7 @@ impl<'a> Stage<'a> {
     fn python(&self, lines: &str) -> Result<(), String> {
         match python::with_client() {
             Ok(interpreter) => {
-                // Taken apart in the usual way, the interpreter sometimes dies of the client's threads.
+                // Skip the interpreter's normal shutdown, which the client's threads sometimes crash.
                 let end = "import os, sys\nsys.stdout.flush()\nos._exit(0)\n";
                 let file = self.ground.file("lines.py", &format!("{}\n{end}", self.aimed(lines)));
                 let run = format!("'{}' '{}'", interpreter.display(), file.display());
@@ -314,7 +314,7 @@ impl<'a> Stage<'a> {
         let Some((_, run)) = copy else {
             return Err("copy it into rust_lines() of tests/tests/processes/typed.rs".to_string());
         };
-        // They name their directory from where they stand; whatever else runs here has whole paths.
+        // The snippets use relative paths; everything else in this process uses absolute ones.
         std::env::set_current_dir(self.ground.path("")).expect("it is there");
         let ran = run();
         std::env::set_current_dir(told::root()).expect("it is there");
@@ -322,7 +322,7 @@ impl<'a> Stage<'a> {
     }
 }
 
-/// `offline ID` as a shell with the variable `ID` takes it: `offline $ID`.
+/// Turns placeholders into shell variables: `offline ID` becomes `offline $ID`.
 fn with_variables(command: &str) -> String {
     let mut whole = String::new();
     let is_end = |character: char| !character.is_ascii_alphanumeric() && character != '_';

@@ -1,5 +1,5 @@
-//! Stores of a cluster stop, die and are removed, and a person asks with `skerry ctl` what is wrong: it is told at
-//! once, in words that name the stores, and by the exit code.
+//! Stores stop, die and are removed, and `skerry ctl` reports the problem at once: in a message that names the stores,
+//! and by its exit code.
 
 use std::net::SocketAddr;
 
@@ -7,7 +7,7 @@ use serde_json::Value;
 use skerry_tests::process::{Ground, Launch, Process, ctl};
 use skerry_tests::wait;
 
-/// Stores tell of themselves five times a second.
+/// Stores send five heartbeats a second.
 const QUICK: &str =
     "[server]\nstore-heartbeat-interval-ms = 200\nregion-heartbeat-interval-ms = 500\n";
 
@@ -23,7 +23,7 @@ fn store_id(process: &Process) -> u64 {
     id.expect("`Ready: store 4 at ...`")
 }
 
-/// Whether a store gives an answer, as `store list` has it.
+/// Whether `store list` shows a store as responding.
 fn answers(address: SocketAddr, id: u64) -> bool {
     let listed = json(address, "store list");
     let store = listed.as_array().into_iter().flatten().find(|store| store["id"] == id);
@@ -51,7 +51,7 @@ fn missing_stores_are_named() {
     let ids = [&one, &two, &three].map(store_id);
     let region = json(address, "region list")[0]["id"].as_u64().expect("there is one");
 
-    // One stops in good order: it says so itself, and its data is served.
+    // One store stops cleanly: it reports that itself, and its data is still served.
     three.stop().assert_clean();
     let listed = json(address, "store list");
     let states: Vec<&Value> = listed.as_array().into_iter().flatten().collect();
@@ -69,7 +69,7 @@ fn missing_stores_are_named() {
     assert!(explained.contains(&format!("s{} stopped ", ids[2])), "{explained}");
     assert!(explained.contains("replaced after 10m"), "{explained}");
 
-    // Another one dies: no region has a leader any more, and that is told at once.
+    // Another dies: no region has a leader any more, which is reported at once.
     two.kill();
     let (low, high) = (ids[1].min(ids[2]), ids[1].max(ids[2]));
     let missing = format!("stores {low} and {high} do not answer");
@@ -120,7 +120,7 @@ fn a_store_that_was_removed_does_not_come_back() {
     let refused =
         ["removed from the cluster for good", "with an empty one it joins as a new store"];
     leaves.run_to_end().assert_refused(&refused);
-    // Nor when the scheduler was started anew.
+    // Nor after a restart of the scheduler.
     scheduler.stop().assert_clean();
     let scheduler = launch.start();
     leaves.run_to_end().assert_refused(&refused);

@@ -1,4 +1,4 @@
-//! What the clients in the storm do, and what they check.
+//! The workloads (*stories*) of the soak test, and their checks.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -17,11 +17,11 @@ use tokio::task::JoinHandle;
 
 /// Accounts of the bank, which lie in many regions.
 const ACCOUNTS: u64 = 60;
-/// What each has in the beginning.
+/// The initial balance of each account.
 const BALANCE: u64 = 100;
 /// Keys of the large transaction.
 const LARGE: u64 = 1_000;
-/// Bankers at work.
+/// Concurrent transfer clients.
 const BANKERS: u64 = 3;
 /// Each story must get something done in this time when the storm is over.
 const PATIENCE: Duration = Duration::from_secs(60);
@@ -60,7 +60,7 @@ pub(super) struct Stories {
     counter: JoinHandle<(u64, u64)>,
 }
 
-/// What was counted.
+/// The final counts.
 pub(super) struct Told(Arc<Counts>);
 
 impl fmt::Display for Told {
@@ -82,7 +82,7 @@ impl fmt::Display for Told {
     }
 }
 
-/// What every story has.
+/// The state that every story shares.
 #[derive(Clone)]
 struct Teller {
     client: Arc<TransactionClient>,
@@ -91,7 +91,7 @@ struct Teller {
 }
 
 impl Stories {
-    /// Opens the bank and sets everybody to work.
+    /// Opens the bank and starts all stories.
     pub(super) async fn begin(scheduler: SocketAddr) -> Stories {
         let endpoints = || vec![scheduler.to_string()];
         let config = || Config::default().with_timeout(REQUEST_TIMEOUT);
@@ -118,7 +118,7 @@ impl Stories {
         Stories { client, counts, over, tasks, counter }
     }
 
-    /// Waits until every story has got something done from now on.
+    /// Waits until every story has made further progress.
     pub(super) async fn get_on(&self) {
         let counts = &self.counts;
         let all = || {
@@ -147,7 +147,7 @@ impl Stories {
         }
     }
 
-    /// The locks that are there: what they stand on, of whom, and for how long they may.
+    /// Describes the current locks: key, owner and TTL.
     async fn locks(&self) -> Vec<String> {
         let Ok(now) = self.client.current_timestamp().await else { return Vec::new() };
         let found = self.client.scan_locks(&now, account(0)..large(LARGE), 100_000).await;
@@ -185,7 +185,7 @@ impl Stories {
     }
 }
 
-/// What a transaction does.
+/// The body of a transaction.
 type Work<'a> = std::pin::Pin<Box<dyn Future<Output = tikv_client::Result<()>> + Send + 'a>>;
 
 impl Teller {
@@ -193,7 +193,7 @@ impl Teller {
         !self.over.load(Ordering::SeqCst)
     }
 
-    /// Commits what `work` does, once; an error of the commit may mean anything.
+    /// Runs `work` and commits, without retrying. After a commit error the outcome is unknown.
     async fn change(
         &self,
         story: &'static str,
@@ -216,8 +216,8 @@ impl Teller {
             Ok(()) => txn.commit().await.map(|_| ()),
             failed => failed,
         };
-        // Others need not wait for the end of its locks, if it can be told. But what a commit has done that was not
-        // answered is not known: to roll back then could undo one half of it.
+        // Roll back, so that others need not wait for the locks to expire. Not after a commit of unknown outcome,
+        // though: that could undo half of it.
         if done.as_ref().is_err_and(|error| !is_committing || is_refusal(error)) {
             let _ = txn.rollback().await;
         }
@@ -227,7 +227,7 @@ impl Teller {
         done
     }
 
-    /// Moves money, in each way in turn.
+    /// Transfers money, using each kind of transaction in turn.
     async fn bank(self, banker: u64) {
         let ways = [
             TransactionOptions::new_optimistic(),
@@ -278,7 +278,7 @@ impl Teller {
         }
     }
 
-    /// All of them have one value, whichever way they are read.
+    /// Checks that all those keys have the same value, in forward and reverse scans.
     async fn read_large(self) {
         while self.goes_on() {
             let Some(mut now) = snapshot(&self.client).await else { continue };
@@ -304,7 +304,7 @@ impl Teller {
         }
     }
 
-    /// Counts; answers how many steps were acknowledged, and how many may have happened besides.
+    /// Increments a counter. Returns how many increments were acknowledged, and how many have an unknown outcome.
     async fn count(self) -> (u64, u64) {
         let (mut done, mut unknown) = (0, 0);
         while self.goes_on() {
@@ -377,7 +377,7 @@ async fn transfer(txn: &mut Transaction, from: u64, to: u64) -> tikv_client::Res
     if from == to {
         return Ok(());
     }
-    // A pessimistic transaction locks the newest version, and what it reads without a lock may be older.
+    // Read under a lock: a pessimistic transaction locks the newest version, and a plain read may see an older one.
     let (from, to) = (account(from), account(to));
     let rich = number(&txn.get_for_update(from.clone()).await?.expect("never closed"));
     let poor = number(&txn.get_for_update(to.clone()).await?.expect("never closed"));

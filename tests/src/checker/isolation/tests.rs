@@ -1,4 +1,4 @@
-//! Histories made by hand: what snapshot isolation allows must pass, and each of its anomalies must not.
+//! Handwritten histories: those that snapshot isolation allows must pass, and each anomaly must be found.
 
 use super::*;
 

@@ -1,4 +1,4 @@
-//! What must be true of disks: that each could lose its power now, and that equal replicas hold equal data.
+//! Disk invariants: every disk could survive a power loss now, and replicas at the same applied index hold equal data.
 
 use prost::Message as _;
 use skerry_proto::raft_serverpb::{PeerState, RaftApplyState, RegionLocalState};
@@ -11,7 +11,7 @@ use super::replicas::{describe, is_whole};
 use super::*;
 
 impl Invariants {
-    /// Looks at all disks of stores that run.
+    /// Checks the disks of all running stores.
     pub fn sweep(&mut self, nodes: &[Node]) -> Result<(), Broken> {
         for node in nodes.iter().filter(|node| node.store.is_some()) {
             let view = node.disk().engine().view();
@@ -64,7 +64,7 @@ fn apply_state(view: &dyn View, region_id: u64) -> RaftApplyState {
     })
 }
 
-/// Every region that lies in an engine whole, with a digest of its data and what it has applied.
+/// Returns every initialised region in the normal state, with a digest of its data and its applied index.
 pub(in crate::sim) fn regions_of(view: &dyn View) -> Vec<(Region, u64, u64)> {
     let (start, end) = keys::region_states();
     let range = KeyRange::new(start, end);
@@ -84,7 +84,7 @@ pub(in crate::sim) fn regions_of(view: &dyn View) -> Vec<(Region, u64, u64)> {
     found
 }
 
-/// A number of a region's shape and of all pairs in its range.
+/// Hashes a region's metadata and all pairs in its range.
 fn digest_of(view: &dyn View, region: &Region) -> u64 {
     let mut digest = Digest::default();
     digest.bytes(&region.encode_to_vec());

@@ -1,22 +1,19 @@
-//! What must be true of the cluster after every step, whatever went wrong before it.
+//! Invariants of the cluster, which must hold after every step regardless of faults.
 //!
 //! # How
 //!
-//! 1. After each turn of an actor [`Invariants::turned`] compares every replica of that store with what it was
-//!    before, and looks closer at those that changed ([`replicas`]).
-//! 2. Everything that a store sends goes through [`Invariants::sent`]: what it promises must be on its
-//!    disk, surely ([`promises`]).
-//! 3. Every so many steps [`Invariants::sweep`] looks at all disks ([`disks`]).
-//!    Then it also looks for those who sleep through something ([`sleepers`]).
-//! 4. Where the scheduler governs, [`scheduler`] looks at what it hears, decides and tells.
-//! 5. Where there are transactions, [`records`] looks at what they write, read, and are told, and [`circles`] at those
-//!    who wait for each other.
+//! 1. After each actor turn [`Invariants::turned`] compares every replica of that store with its previous state, and
+//!    checks those that changed ([`replicas`]).
+//! 2. Every message that a store sends goes through [`Invariants::sent`]: votes and acknowledged entries must be
+//!    durable ([`promises`]).
+//! 3. Periodically [`Invariants::sweep`] checks all disks ([`disks`]), and [`sleepers`] checks hibernating replicas.
+//! 4. In governed runs, [`scheduler`] checks the scheduler's reports, decisions and instructions.
+//! 5. In runs with transactions, [`records`] checks their writes, reads and outcomes, and [`cycles`] their deadlocks.
 //!
-//! The names in [`NAMES`] are what a failure begins with. What is remembered here is what *some* store has
-//! once shown; stores forget when they lose power, this does not.
+//! A failure message begins with one of [`NAMES`]. This module remembers facts that *any* store has ever shown, even
+//! after that store has lost them with its power.
 //!
-//! What it does not do: it never looks into an actor, only at what stores show of themselves
-//! (`Store::inspect`), at their disks, and at what they send and answer.
+//! What it does not do: it never looks inside an actor, only at `Store::inspect`, disks, messages and responses.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -38,12 +35,12 @@ mod sleepers;
 pub(super) use self::disks::regions_of;
 pub(super) use self::replicas::describe;
 
-/// An invariant that does not hold, and what was seen.
+/// A violated invariant.
 #[derive(Clone, Debug)]
 pub struct Broken {
     /// Which of [`NAMES`].
     pub invariant: &'static str,
-    /// What was seen.
+    /// The evidence.
     pub what: String,
 }
 
@@ -135,7 +132,7 @@ invariants! {
     NAMED_TRULY = "a deadlock is a circle of waits that were there";
     SNAPSHOTS = "every transaction sees a snapshot, and no update is lost";
     CLIENTS_CONTENT = "what clients of transactions see makes sense";
-    // While something is wrong for long, and when all is well again.
+    // During a long-lasting fault, and after everything has healed.
     SERVED_SOON = "who is not touched by a fault is served within two seconds";
     CACHES_BOUNDED = "entries in memory stay within their budget";
     LOGS_BOUNDED = "a log is cut although a store is away";
@@ -156,7 +153,7 @@ pub(super) fn hold(
     }
 }
 
-/// Fails if a turn ended a store's life by itself.
+/// Fails if a turn returned an error, which stops the store.
 pub(super) fn hold_store_alive(
     node: &Node,
     outcome: skerry_raftstore::Result<()>,
@@ -165,7 +162,7 @@ pub(super) fn hold_store_alive(
     hold(error.is_none(), STORE_LIVES, || format!("{} stops: {error:?}", node.id))
 }
 
-/// An entry of a region's log, as far as replicas can be compared by it.
+/// The fingerprint of a log entry, for comparing replicas.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct EntryMark {
     term: u64,
@@ -176,18 +173,17 @@ struct EntryMark {
 }
 
 impl EntryMark {
-    /// Whether two replicas have applied the same.
+    /// Whether both marks are of the same entry.
     fn is_same(&self, other: &EntryMark) -> bool {
         (self.term, self.digest) == (other.term, other.digest)
     }
 }
 
-/// See the module.
 #[derive(Default)]
 pub struct Invariants {
-    /// What each running store showed last, by region. Forgotten when it stops.
+    /// The last status of each replica, by store and region. Cleared when the store stops.
     shown: Vec<BTreeMap<u64, PeerStatus>>,
-    /// Who led a region in a term.
+    /// The leader's peer id, by region and term.
     leaders: BTreeMap<(u64, u64), u64>,
     /// Every entry that was applied somewhere, by region and index.
     applied: BTreeMap<u64, BTreeMap<u64, EntryMark>>,
@@ -199,44 +195,43 @@ pub struct Invariants {
     destroyed: BTreeSet<(usize, u64)>,
     /// Digest of a region's data at an applied index and epoch.
     data: BTreeMap<(u64, u64), u64>,
-    /// Since when a replica is seen asleep: by the number of its store, the life of that, and the region.
+    /// Since when a replica has been asleep, by store number, store life and region.
     asleep: BTreeMap<(usize, u64, u64), Moment>,
-    /// Since when each store has something that it has not applied.
+    /// Since when each store has had unapplied entries.
     unfinished: Vec<Option<Moment>>,
-    /// When a store has heard another one last, by the number of the one and the id of the other.
+    /// When a store last heard from another, by the receiver's number and the sender's id.
     heard: BTreeMap<(usize, u64), Moment>,
 }
 
 impl Invariants {
-    /// For a cluster of so many stores that shows nothing yet.
     pub fn new(stores: usize) -> Invariants {
         let (shown, unfinished) = (vec![BTreeMap::new(); stores], vec![None; stores]);
         Invariants { shown, unfinished, ..Invariants::default() }
     }
 
-    /// A store has joined that shows nothing yet.
+    /// Adds a store.
     pub fn join(&mut self) {
         self.shown.push(BTreeMap::new());
         self.unfinished.push(None);
     }
 
-    /// What a store showed last.
+    /// Returns the last status of each replica on a store.
     pub fn shown(&self, number: usize) -> impl Iterator<Item = &PeerStatus> {
         self.shown[number].values()
     }
 
-    /// Since when a store has something that it has not applied.
+    /// Returns since when a store has had unapplied entries.
     pub fn unfinished_since(&self, number: usize) -> Option<Moment> {
         self.unfinished[number]
     }
 
-    /// A store has stopped: what it will show next has nothing to do with what it showed.
+    /// Forgets a stopped store's replicas, so that their state after the restart is not compared with the old one.
     pub fn stopped(&mut self, number: usize) {
         self.shown[number].clear();
         self.unfinished[number] = None;
     }
 
-    /// A store has done something.
+    /// Checks the replicas of a store that have changed since the last call.
     pub fn turned(
         &mut self,
         nodes: &[Node],

@@ -1,4 +1,4 @@
-//! What a store may say: promises that its disk can keep, for its own replicas, and only what is true.
+//! Invariants of a store's output: it promises only durable state, sends only for its own replicas, and reports truly.
 
 use prost::Message as _;
 use protobuf::Message as _;
@@ -13,7 +13,7 @@ use super::super::node::Node;
 use super::*;
 
 impl Invariants {
-    /// A store sends a message.
+    /// Checks a message that a store sends.
     pub fn sent(&mut self, node: &Node, message: &RaftMessage) -> Result<(), Broken> {
         let from = message.from_peer.unwrap_or_default();
         hold(from.store() == node.id, OWN_NAME, || format!("{} sends for {from}", node.id))?;
@@ -49,9 +49,9 @@ impl Invariants {
             }
             _ => {
                 let last = kept.last.unwrap_or(0).max(state.last_index);
-                // What a split or a snapshot begins with is in no log: the data engine has it, synced.
+                // The initial index after a split or a snapshot is in no log: it is synced in the data engine.
                 let last = last.max(truncated(node, message.region_id));
-                // A later leader's entries may have taken their place on the disk by the time it leaves.
+                // A later leader may have overwritten the entries by the time the acknowledgement is sent.
                 let is_durable = hard_state.term > raft.term
                     || hard_state.term == raft.term && last >= raft.index;
                 hold(is_durable, APPEND_DURABLE, || {
@@ -62,10 +62,10 @@ impl Invariants {
         }
     }
 
-    /// A store says that a write is done.
+    /// Checks the acknowledgement of a write.
     pub fn answered(&self, region_id: u64, index: u64, term: u64) -> Result<(), Broken> {
         let mark = self.applied.get(&region_id).and_then(|known| known.get(&index));
-        // Apply answers before its worker shows that it has applied.
+        // The apply worker responds before the replica's status shows the entry as applied.
         let is_true = mark.is_none_or(|mark| mark.term == term);
         hold(is_true, ANSWER_IS_TRUE, || {
             format!(
@@ -74,7 +74,7 @@ impl Invariants {
         })
     }
 
-    /// A store says that it leads.
+    /// Checks that a region report comes from the leader of its term.
     pub fn reported(&self, report: &RegionReport) -> Result<(), Broken> {
         let leader = self.leaders.get(&(report.region.id, report.term));
         let is_true = leader.is_none_or(|leader| *leader == report.leader.id);
@@ -87,9 +87,9 @@ impl Invariants {
     }
 }
 
-/// A leader changes the members again when the last change is committed. Who has the second change, and after a crash
-/// does not know that of the first, could be elected by the members from before both: two majorities need not meet
-/// then.
+/// A leader proposes a membership change only after the previous one is committed. A replica that has the second change
+/// but forgets in a crash that the first is committed could be elected by the members from before both, whose majority
+/// need not overlap with the new one.
 fn changes_are_known(
     node: &Node,
     region_id: u64,
@@ -116,8 +116,8 @@ fn changes_are_known(
     })
 }
 
-/// The last entry in front of a region's log, as its data engine has it: that of a split and of a snapshot is synced
-/// before anybody speaks of it, and what a compaction leaves behind was durable in the log.
+/// Returns a region's truncated index from the data engine. It counts as durable: after a split or a snapshot it is
+/// synced before any message mentions it, and compacted entries were durable in the log.
 fn truncated(node: &Node, region_id: u64) -> u64 {
     let stored = node.disk().engine().get(ColumnFamily::Raft, &keys::apply_state(region_id));
     let stored = stored.expect("memory is read");

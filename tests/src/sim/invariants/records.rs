@@ -1,16 +1,14 @@
-//! What must be true of transactions, seen from what stores write to their data engines and what they answer.
+//! Transaction invariants, checked against the stores' responses and their writes to the data engines.
 //!
-//! 1. Every write to the families of locks and records is looked at once it is applied somewhere
-//!    ([`Records::written`]). What is applied was decided for ever, so from such facts grows a picture of every
-//!    transaction: which keys it has committed and when, and where it was rolled back.
-//! 2. Reads that were answered are remembered ([`Records::read`]): a commit that turns up later must not lie below
-//!    them.
-//! 3. What somebody was told of a transaction's end is remembered too ([`Records::told`]).
-//! 4. What is dropped must not be seen by any read at or above the safe point ([`Records::collected_to`]).
-//! 5. A wait that begins must not close a circle ([`Records::waits`]), and `max_ts` never falls in a life of a store.
+//! 1. Every write of a lock or a record is checked once it is applied on any store ([`Records::written`]). Applied
+//!    writes are final, so they show which keys each transaction committed and when, and where it was rolled back.
+//! 2. Served reads are remembered ([`Records::read`]): a later commit must not fall below them.
+//! 3. Reported transaction outcomes are remembered too ([`Records::told`]).
+//! 4. A dropped version must not be visible to any read at or above the safe point ([`Records::collected_to`]).
+//! 5. A new wait must not close a cycle ([`Records::waits`]), and `max_ts` never decreases while a store runs.
 //!
-//! What it does not do: it knows nothing of what lies in memory, and does not judge what clients make of it all
-//! ([`crate::checker::isolation`] does).
+//! What it does not do: it does not check in-memory state, or the clients' history ([`crate::checker::isolation`]
+//! does).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -29,11 +27,10 @@ use super::{
 };
 use crate::sim::transactions::server::Wait;
 
-/// See the module.
 pub struct Records {
     keys: BTreeMap<Key, OfKey>,
     transactions: BTreeMap<Ts, OfTransaction>,
-    /// Versions that no read at or above it needs may be gone, and with them what tells how older transactions ended.
+    /// Versions that no read at or above it needs may be gone, and with them the outcomes of older transactions.
     safe_point: Ts,
     /// The life of each store, and what its `max_ts` was.
     max_ts: Vec<(u64, Ts)>,
@@ -42,7 +39,7 @@ pub struct Records {
 /// What is known of a key.
 #[derive(Default)]
 struct OfKey {
-    /// Who committed it, when, and how.
+    /// By commit timestamp: the start timestamp and the kind of write.
     commits: BTreeMap<Ts, (Ts, WriteKind)>,
     /// At which timestamps it was read.
     reads: BTreeSet<Ts>,
@@ -51,23 +48,22 @@ struct OfKey {
 /// What is known of a transaction.
 #[derive(Default)]
 struct OfTransaction {
-    /// As its locks say.
+    /// Taken from its locks.
     primary: Option<Key>,
-    /// Whether it may be committed without its primary key being the first.
+    /// Whether it uses async commit, where the primary key need not be committed first.
     has_shortcut: bool,
     commit_ts: Option<Ts>,
     committed: BTreeSet<Key>,
     rolled_back: BTreeSet<Key>,
-    /// What its locks have promised not to commit below.
+    /// The `min_commit_ts` of each of its locks.
     promised: BTreeMap<Key, Ts>,
-    /// Keys that it shares, and the newest version that it has seen of each.
+    /// Keys on which it has a shared lock, with the `for_update_ts` of each.
     shared: BTreeMap<Key, Ts>,
-    /// What somebody was told: when it was committed, or 0 that it never will be.
+    /// The outcome that a store has reported: the commit timestamp, or 0 for a rollback.
     told: Option<Ts>,
 }
 
 impl Records {
-    /// Of so many stores that have written nothing.
     pub fn new(stores: usize) -> Records {
         let max_ts = vec![(0, Ts::ZERO); stores];
         let (keys, transactions) = (BTreeMap::new(), BTreeMap::new());
@@ -79,12 +75,12 @@ impl Records {
         self.transactions.get(&start_ts)?.commit_ts
     }
 
-    /// The safe point is there now.
+    /// Records a new safe point.
     pub fn collected_to(&mut self, safe_point: Ts) {
         self.safe_point = safe_point;
     }
 
-    /// A store has applied these operations, in this order; `view` shows it after them.
+    /// Checks operations that a store has applied, in order. `view` shows the state after them.
     pub fn written(&mut self, view: &dyn View, operations: &[Operation]) -> Result<(), Broken> {
         for operation in operations {
             match operation {
@@ -143,6 +139,7 @@ impl Records {
         let start_ts = record.start_ts;
         hold(ts > start_ts, COMMIT_AFTER_START, || format!("{start_ts} at {ts} on {key:?}"))?;
         let of_key = self.keys.entry(key.clone()).or_default();
+        // Every replica applies the same commit, so only its first appearance is checked in full.
         if let Some((other, _)) = of_key.commits.get(&ts) {
             return hold(*other == start_ts, ONE_COMMIT, || {
                 format!("{key:?} at {ts}: {other} and {start_ts}")
@@ -164,7 +161,7 @@ impl Records {
         self.committed(key, start_ts, ts)
     }
 
-    /// A record was dropped. Of commits only those may go that no read at or above the safe point sees.
+    /// Checks a dropped record. A commit may be dropped only if no read at or above the safe point sees it.
     fn dropped(&self, key: &Key, ts: Ts) -> Result<(), Broken> {
         let Some(of_key) = self.keys.get(key) else { return Ok(()) };
         let Some((_, kind)) = of_key.commits.get(&ts) else { return Ok(()) };
@@ -214,7 +211,7 @@ impl Records {
 
     fn rolled_back(&mut self, key: Key, start_ts: Ts) -> Result<(), Broken> {
         if start_ts <= self.safe_point {
-            // Of a transaction whose records are gone somebody still asks.
+            // A late request about a transaction whose records may have been collected.
             return Ok(());
         }
         let known = self.transactions.entry(start_ts).or_default();
@@ -226,7 +223,7 @@ impl Records {
         Ok(())
     }
 
-    /// A read was answered: whether and when what it found was committed.
+    /// Checks and records a read. `found` is the commit timestamp of the version that it returned.
     pub fn read(&mut self, key: &Key, at: Ts, found: Option<Ts>) -> Result<(), Broken> {
         if at == Ts::MAX || found == Some(Ts::ZERO) {
             return Ok(());
@@ -244,7 +241,7 @@ impl Records {
         Ok(())
     }
 
-    /// Somebody was told how a transaction ended: when it was committed, or (0) that it never will be.
+    /// Checks and records a transaction's reported outcome. A `commit_ts` of 0 means rolled back.
     pub fn told(&mut self, start_ts: Ts, commit_ts: Ts) -> Result<(), Broken> {
         if start_ts <= self.safe_point {
             return Ok(());
@@ -258,14 +255,14 @@ impl Records {
         })
     }
 
-    /// What a store shows of itself.
+    /// Checks that a store's `max_ts` has not decreased since it started.
     pub fn showed(&mut self, store: usize, life: u64, max_ts: Ts) -> Result<(), Broken> {
         let (known, before) = std::mem::replace(&mut self.max_ts[store], (life, max_ts));
         let has_grown = known != life || before <= max_ts;
         hold(has_grown, MAX_TS_GROWS, || format!("from {before} to {max_ts}"))
     }
 
-    /// A lock request begins to wait on a store, among these `waits`. Those count whose locks still stand.
+    /// Checks that a `new` wait closes no cycle among a store's `waits`. Only waits for locks still held count.
     pub fn waits(view: &dyn View, new: &Wait, waits: &[Wait]) -> Result<(), Broken> {
         let stands = |wait: &&Wait| {
             let bytes = view.get(ColumnFamily::Lock, wait.key.as_bytes()).expect("memory is read");
@@ -287,7 +284,7 @@ impl Records {
     }
 }
 
-/// The key that these bytes of the engine are, without a timestamp.
+/// Decodes an engine key that has no timestamp.
 fn key_of(bytes: &[u8]) -> Key {
     let encoded = region_key(bytes).expect("these families hold data");
     let (user, _) = decode_bytes(encoded).expect("a store encoded it");

@@ -1,5 +1,5 @@
-//! What must be true of a replica, compared with what it was, with the other replicas of its region and
-//! with the other regions of its store.
+//! Replica invariants: a replica is compared with its previous state, with the other replicas of its region and with
+//! the other regions of its store.
 
 use std::collections::btree_map::Entry;
 
@@ -29,10 +29,10 @@ impl Invariants {
         }
         self.is_where_it_belongs(node, status)?;
         if status.is_ending {
-            // It acts for its region no more, and what it shows of it may be half old and half new.
+            // It no longer acts for its region, and its status may be partly out of date.
             return Ok(());
         }
-        // While a snapshot is installed its index is in front, and what follows it waits in raft.
+        // While a snapshot is being installed its index runs ahead, and later entries wait inside raft.
         let ascend = status.is_installing
             || status.truncated <= status.applied
                 && status.applied <= status.commit
@@ -59,7 +59,7 @@ impl Invariants {
         self.leases_exclude(nodes, number, now, before, status)
     }
 
-    /// A replica that was shown is shown no more, though its store runs.
+    /// Checks that a replica that has disappeared from a running store left a durable tombstone.
     pub(super) fn replica_is_gone(
         &mut self,
         node: &Node,
@@ -107,7 +107,7 @@ impl Invariants {
         hold(is_once, STORE_ONCE, || describe(node, status))
     }
 
-    /// Compares what was applied with what others have applied there.
+    /// Compares newly applied entries with those that other replicas applied at the same indexes.
     fn applied_more(
         &mut self,
         node: &Node,
@@ -180,6 +180,7 @@ impl Invariants {
     ) -> Result<(), Broken> {
         let node = &nodes[number];
         let known = self.applied.get(&status.region.id);
+        // By log matching, it is enough to check the newest entry that was applied in an earlier term.
         let newest = known
             .and_then(|known| known.iter().rev().find(|(_, mark)| mark.applied_in < status.term));
         if let Some((index, mark)) = newest.filter(|(index, _)| **index > status.truncated) {
@@ -196,7 +197,7 @@ impl Invariants {
         }
         for other in nodes.iter().filter(|other| other.number != number) {
             let Some(held) = self.shown[other.number].get(&status.region.id) else { continue };
-            // Who was elected in an earlier term and learns it late cannot serve anybody.
+            // A replica that learns late that it won an earlier term cannot serve requests, so it does no harm.
             let shuts_out = held.term < status.term && holds_lease(other, held, now);
             hold(!shuts_out, LEASE_SHUTS_OUT, || {
                 format!("{} while {}", describe(node, status), describe(other, held))
@@ -224,7 +225,7 @@ impl Invariants {
             for held in self.shown[other.number].values() {
                 let is_other = (other.number, held.region.id) != (number, status.region.id);
                 let overlaps = held.region.bounds().overlaps(&status.region.bounds());
-                // Of the same store what was shown before this turn says nothing.
+                // Skip this store: the other statuses recorded for it may predate this turn.
                 let is_both = is_other && other.number != number && overlaps;
                 hold(!is_both || !holds_lease(other, held, now), ONE_LEASE, || {
                     format!("{} and {}", describe(node, status), describe(other, held))
@@ -246,7 +247,7 @@ fn is_born_durably(node: &Node, status: &PeerStatus) -> Result<(), Broken> {
     hold(is_born, BIRTH_DURABLE, || describe(node, status))
 }
 
-/// Numbers that only grow, of one replica in one life of its store.
+/// Checks that a replica's term, indexes and epoch never decrease, and that it votes once per term.
 fn never_back(node: &Node, before: &PeerStatus, status: &PeerStatus) -> Result<(), Broken> {
     let told = |name: &str, from: u64, to: u64| {
         format!("{name} from {from} to {to}: {}", describe(node, status))
@@ -268,15 +269,15 @@ fn never_back(node: &Node, before: &PeerStatus, status: &PeerStatus) -> Result<(
     hold(stays, VOTE_STAYS, || told("vote", before.vote, status.vote))
 }
 
-/// Whether a majority of the voters has the entry at the leader's commit index on its disk, surely. The peers
-/// may have changed in the same turn, after the commit.
+/// Checks that the entry at the leader's commit index is durable on a majority of voters. The membership may have
+/// changed in the same turn, after the commit.
 fn is_on_majority(
     nodes: &[Node],
     node: &Node,
     before: &PeerStatus,
     status: &PeerStatus,
 ) -> Result<(), Broken> {
-    // Who has applied its own removal has acknowledged what the leader commits by it, and forgets it then.
+    // A replica that has applied its own removal did acknowledge the entry, but has since deleted its log.
     let left = |holder: &Node| {
         let state = surely(holder, status.region.id);
         state.is_some_and(|state| state.state() == PeerState::Tombstone)
@@ -286,6 +287,7 @@ fn is_on_majority(
         let has = |holder| has_durable(holder, status.region.id, status.commit) || left(holder);
         holder.is_some_and(has)
     };
+    // A joint configuration needs a majority of both halves. Otherwise the two are the same.
     let is_enough = |region: &Region| {
         let old = [PeerRole::Voter, PeerRole::DemotingVoter];
         let new = [PeerRole::Voter, PeerRole::IncomingVoter];
@@ -299,7 +301,7 @@ fn is_on_majority(
     hold(enough, COMMIT_QUORUM, || describe(node, status))
 }
 
-/// Whether the log of a region reaches `index` after a power loss. What was installed by a snapshot counts.
+/// Whether a region's log would reach `index` after a power loss. An installed snapshot counts.
 fn has_durable(node: &Node, region_id: u64, index: u64) -> bool {
     let kept = node.disk().kept(region_id);
     let state = kept.state.map_or(0, |state| state.last_index);
@@ -314,12 +316,12 @@ fn surely(node: &Node, region_id: u64) -> Option<RegionLocalState> {
 }
 
 fn holds_lease(node: &Node, status: &PeerStatus, now: Moment) -> bool {
-    // A store that sleeps with a valid lease may wake and serve: it counts.
+    // A paused store with a valid lease counts: it may resume and serve reads.
     let is_running = node.store.is_some();
     is_running && status.is_leader && status.lease.is_some_and(|until| node.shows_at(now) < until)
 }
 
-/// Counts what a change of a replica shows, and tells it.
+/// Counts and logs the events that a replica's change of status implies.
 pub(super) fn count_events(
     trace: &mut Trace,
     now: Moment,
@@ -355,7 +357,7 @@ pub(super) fn count_events(
     }
 }
 
-/// A replica on one line.
+/// Formats a replica's status as one line.
 pub(in crate::sim) fn describe(node: &Node, status: &PeerStatus) -> String {
     let role = if status.is_leader { "leads" } else { "follows" };
     let lease = status.lease.map_or(String::new(), |lease| format!(" lease {}", lease.as_micros()));

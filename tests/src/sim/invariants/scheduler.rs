@@ -1,7 +1,7 @@
-//! What must be true of the scheduler: of what it knows, decides, tells, and of its timestamps.
+//! Scheduler invariants: its region records, decisions, instructions and timestamps.
 //!
-//! Looked at where it hears, ticks and tells; the first that does not hold is kept until somebody asks
-//! ([`Overseer::verdict`]). What only one life of a scheduler promises is forgotten when it loses power.
+//! They are checked on every report, tick and instruction. [`SchedulerInvariants::verdict`] returns the first
+//! violation. Guarantees that do not span restarts are reset when the scheduler loses power.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -22,29 +22,28 @@ use super::{
 /// Voters that a region should have. It begins with one.
 const WANTED: usize = 3;
 
-/// Ended operators among which one is looked for that has run at the same time.
+/// How many finished operators are searched for one that overlaps a running one.
 const RECENT: usize = 100;
 
 /// Percent of the regions that must have reported before stores are compared.
 const MOST: usize = 80;
 
-/// What was known of a region.
+/// The scheduler's last record of a region.
 #[derive(Clone, Copy)]
 struct Known {
     epoch: RegionEpoch,
     term: u64,
-    /// At most as many as are wanted.
+    /// Capped at [`WANTED`].
     voters: usize,
 }
 
-/// See the module.
 #[derive(Default)]
 pub struct Overseer {
     /// Regions, as they were known in this life.
     known: BTreeMap<RegionId, Known>,
-    /// Whether most regions have reported in this life.
+    /// Whether most regions have reported since the last restart.
     most_have_spoken: bool,
-    /// What the ids name that were given for regions and replicas.
+    /// The region or replica that each id was allocated for.
     named: BTreeMap<u64, (RegionId, Option<StoreId>)>,
     /// Replicas of which a leader has said that they follow: what they lack since then, they get from its log.
     fed: BTreeSet<PeerId>,
@@ -84,7 +83,7 @@ impl Overseer {
         let Some(known) = self.known.insert(record.id(), now) else { return };
         let what = || format!("{} after {}", record.region, known.epoch);
         self.keep(hold(!epoch.is_stale(&known.epoch), EPOCH_KNOWN_GROWS, what));
-        // One that was pushed out and has come back with another epoch may be told of by its last leader.
+        // A region that was evicted and comes back with another epoch may be reported by its previous leader.
         let is_older = epoch == known.epoch && record.term < known.term;
         let what = || format!("{} at term {} after {}", record.region, record.term, known.term);
         self.keep(hold(!is_older, TERM_KNOWN_GROWS, what));
@@ -92,7 +91,7 @@ impl Overseer {
         self.keep(hold(voters >= known.voters, VOTERS_STAY, what));
     }
 
-    /// The scheduler has decided something.
+    /// Checks the running operators after a tick.
     pub fn looks_at(&mut self, cluster: &Cluster) {
         let regions = cluster.scan(KeyBounds::ALL, usize::MAX).expect("it is bootstrapped");
         let spoken = regions.iter().filter(|record| record.leader.is_some()).count();
@@ -112,7 +111,7 @@ impl Overseer {
         }
     }
 
-    /// The leader of a region, last known as `record`, is told something.
+    /// Checks an instruction to the leader of the region last known as `record`.
     pub fn told(&mut self, record: &RegionRecord, instruction: &Instruction) {
         let changes: &[ChangePeer] = match &instruction.order {
             Order::Change(change) => std::slice::from_ref(change),
@@ -142,7 +141,7 @@ impl Overseer {
         self.keep(hold(voters >= before.min(WANTED), VOTERS_STAY, what));
     }
 
-    /// Ids were given for the parts of `region`.
+    /// Checks the ids allocated for a split of `region`.
     pub fn split(&mut self, region: &Region, parts: &[SplitId]) {
         for part in parts {
             let id = RegionId::new(part.new_region_id);
@@ -159,7 +158,7 @@ impl Overseer {
         self.keep(hold(known == (region, store), ID_ONCE, what));
     }
 
-    /// `count` timestamps up to `last` were given.
+    /// Checks an allocation of `count` timestamps that ends at `last`.
     pub fn stamped(&mut self, last: Ts, count: u32) {
         let first = last.get() + 1 - u64::from(count);
         let what = || format!("{first} after {}", self.newest.get());
@@ -169,7 +168,7 @@ impl Overseer {
     }
 }
 
-/// How many vote before and after a joint configuration is left; otherwise both are the same.
+/// Returns the number of voters before and after leaving a joint configuration. Outside one, both are equal.
 fn voters_of(region: &Region) -> (usize, usize) {
     let count = |gone: PeerRole| {
         let votes = |peer: &&Peer| !peer.is_learner() && peer.role() != gone;

@@ -1,4 +1,4 @@
-//! What must be true of replicas that hibernate: they miss nothing.
+//! Hibernation invariants: a sleeping replica misses nothing.
 
 use skerry_proto::metapb::Peer;
 use skerry_proto::raft_serverpb::RaftMessage;
@@ -8,12 +8,11 @@ use super::super::trace::SECOND;
 use super::replicas::describe;
 use super::*;
 
-/// How long a replica may go on sleeping while nothing comes from a store that it minds. Stores notice that after a
-/// second.
+/// How long a replica may keep sleeping while a store that it depends on is silent. Stores notice after a second.
 const NOTICED_AFTER: Moment = 2 * SECOND;
 
 impl Invariants {
-    /// A leader has fallen asleep: nobody of its region lacks anything.
+    /// Checks that all replicas have caught up with a leader that has fallen asleep.
     pub(super) fn leader_sleeps(
         &self,
         nodes: &[Node],
@@ -37,14 +36,14 @@ impl Invariants {
         Ok(())
     }
 
-    /// A store hears another one.
+    /// Records that a store has heard from another.
     pub fn delivered(&mut self, number: usize, message: &RaftMessage, now: Moment) {
         let from = message.from_peer.unwrap_or_default().store_id;
         self.heard.insert((number, from), now);
     }
 
-    /// Looks at who sleeps although nothing comes from a store that it minds, while its own does what it should: a
-    /// follower minds the store of its leader, a leader those of all members.
+    /// Checks that no replica on a healthy store keeps sleeping while a store that it depends on is silent. A follower
+    /// depends on its leader's store, a leader on the stores of all members.
     pub fn sleepers_notice(&mut self, nodes: &[Node], now: Moment) -> Result<(), Broken> {
         let mut asleep = BTreeMap::new();
         for node in nodes {

@@ -6,7 +6,7 @@ use skerry_proto::gcpb::{ReportRequest, ReportResponse};
 use super::*;
 
 impl Scheduler {
-    /// Goes on with the round, or begins one if the safe point was raised.
+    /// Continues the round, or begins one if the safe point was raised.
     pub(in crate::sim) fn tend_collection(&mut self, now: Moment) {
         let reading = self.by_the_clock(now);
         let is_due = self.cluster.collection_is_due(reading);
@@ -14,7 +14,7 @@ impl Scheduler {
         self.decide(|cluster| cluster.collection_tick(drawn, reading));
     }
 
-    /// Whoever drives collection wants everything up to `wanted` to go. It may have wanted more before.
+    /// Raises the txn safe point to `wanted`. Does nothing if it is already higher.
     pub(in crate::sim) fn raise_txn_safe_point(&mut self, wanted: Ts, now: Moment) {
         let raised =
             self.cluster.advance_txn_safe_point(None, wanted.get(), self.by_the_clock(now));
@@ -23,7 +23,7 @@ impl Scheduler {
         }
     }
 
-    /// What a store says, and what it is told.
+    /// Handles a store's progress report and returns its next order.
     pub(in crate::sim) fn collection_report(
         &mut self,
         request: ReportRequest,
@@ -42,7 +42,7 @@ impl Scheduler {
         Ts::from(self.cluster.safe_point().expect("the cluster is bootstrapped"))
     }
 
-    /// How far the last round went that has ended in this life.
+    /// Returns the safe point of the last round finished since the scheduler started.
     pub(in crate::sim) fn finished_round(&self) -> Ts {
         let look = self.cluster.collection_look(Reading::default());
         let last = look.expect("the cluster is bootstrapped").last;

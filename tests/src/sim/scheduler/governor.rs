@@ -1,17 +1,17 @@
 //! Runs that the scheduler governs: its checkers and balancers decide where replicas are, while stores and the
-//! scheduler itself come and go. The operator only cuts regions then.
+//! scheduler itself come and go. The operator only splits regions.
 //!
-//! 1. Ten times a second the scheduler looks after everything ([`Cluster::tick`]) and tells leaders what it has
-//!    decided; in between it answers reports. Stores say that they live about once a second, and not when they pause.
-//! 2. Stores count as down after seconds. Now and then one stays away for longer than that, and comes back with
-//!    replicas that others have taken the place of.
-//! 3. Now and then the scheduler loses power. What it had synced is there when it is back; what it wrote about
-//!    regions may be lost. It gives timestamps by a clock that jumps.
+//! 1. Ten times a second the scheduler ticks ([`Cluster::tick`]) and sends its decisions to leaders; in between it
+//!    responds to reports. Stores send a heartbeat about once a second, unless they are paused.
+//! 2. Stores count as down after seconds. Occasionally one stays away for longer, and comes back with replicas that
+//!    have been replaced.
+//! 3. Occasionally the scheduler loses power. Synced state survives; region records may be lost. It issues timestamps
+//!    from a clock that jumps.
 //! 4. In a third of the seeds replicas and leaders are shuffled as well.
 //! 5. In half of the seeds a store leaves and another joins ([`super::turnover`]).
-//! 6. When everything has healed it finishes what it has begun, and comes to rest.
+//! 6. Once everything has healed, the scheduler finishes its operators and goes idle.
 //!
-//! [`Overseer`](super::super::invariants::scheduler::Overseer) looks at all it hears, decides and tells.
+//! [`SchedulerInvariants`](super::super::invariants::scheduler::SchedulerInvariants) checks it throughout.
 
 use std::sync::Arc;
 
@@ -26,24 +26,24 @@ use crate::sim::queue::Event;
 use crate::sim::trace::{MILLISECOND, SECOND};
 use crate::sim::world::World;
 
-/// How often the scheduler looks after everything.
+/// The scheduler's tick interval.
 const INTERVAL: Moment = 100 * MILLISECOND;
 
-/// Of a hundred intervals, those in which a store says that it lives.
+/// The percentage of ticks in which a store sends a heartbeat.
 const BEATS: u64 = 15;
 
-/// Of a thousand intervals, those in which the scheduler loses power, and in which a store goes for long.
+/// Scheduler crashes and long store outages, per thousand ticks.
 const CRASHES: u64 = 8;
 const LOSSES: u64 = 8;
 
-/// Of a hundred reports, those that are slow.
+/// The percentage of reports that are delayed.
 const SLOW_REPORTS: u64 = 5;
 
-/// Of a hundred intervals, those in which the limit of timestamps is saved although nobody waits for it.
+/// The percentage of ticks in which the timestamp limit is saved although no request waits for it.
 const LIMITS_SAVED: u64 = 20;
 
-/// Of a hundred intervals, those in which the scheduler's clock jumps, and how far it may be ahead then. It may
-/// do so while the power is away, too.
+/// The percentage of ticks in which the scheduler's clock jumps, and its maximum skew in milliseconds. It may also jump
+/// during a power loss.
 const CLOCK_JUMPS: u64 = 5;
 const CLOCK_JUMP_MAX: u64 = 20_000;
 
@@ -53,7 +53,6 @@ pub(super) const STORE_DOWN: Duration = Duration::from_secs(6);
 /// How far timestamps are saved ahead.
 const WINDOW_MS: u64 = 3_000;
 
-/// What a scheduler is that governs, or does not.
 pub(super) fn config(is_governing: bool) -> SchedulerConfig {
     if !is_governing {
         return SchedulerConfig::default();
@@ -77,7 +76,7 @@ impl Scheduler {
         }
     }
 
-    /// Turns off what would never come to rest.
+    /// Removes the shuffling balancers, which would never go idle.
     fn calm(&mut self) {
         for name in [Name::ShuffleLeader, Name::ShuffleRegion] {
             if let Ok(Decision { changes, .. }) = self.cluster.remove_balancer(name, None) {
@@ -86,12 +85,12 @@ impl Scheduler {
         }
     }
 
-    /// Whether nobody is at home.
+    /// Whether the scheduler is down.
     pub(in crate::sim) fn is_away(&self, now: Moment) -> bool {
         now < self.away_until
     }
 
-    /// Is away until then, and keeps everything.
+    /// Makes the scheduler unavailable until `end`, without losing state.
     pub(in crate::sim) fn leave_until(&mut self, end: Moment) {
         self.away_until = end;
     }
@@ -101,7 +100,7 @@ impl Scheduler {
         self.cluster.operators().expect("the cluster is bootstrapped").count()
     }
 
-    /// A store says that it lives, and how many replicas it has. One that was buried is not listened to.
+    /// Handles a store heartbeat. Those of tombstoned stores are ignored.
     fn hear_store(&mut self, store: StoreId, replicas: usize, now: Moment) {
         let region_count = u32::try_from(replicas).expect("a few");
         let stats = StoreStats { store_id: store.get(), region_count, ..StoreStats::default() };
@@ -132,7 +131,7 @@ impl Scheduler {
         self.overseer.restarted();
     }
 
-    /// Looks after everything; what leaders are to be told unasked.
+    /// Ticks, and returns the steps to send to leaders without waiting for their reports.
     fn tick(&mut self, now: Moment) -> Vec<Step> {
         let saved = self.cluster.take_region_changes();
         if !saved.is_empty() {
@@ -150,8 +149,7 @@ impl Scheduler {
         steps
     }
 
-    /// Now and then saves the limit that timestamps have asked for, and gives some more, by a clock that may have
-    /// jumped.
+    /// Allocates some timestamps. Sometimes saves the limit or makes the clock jump first.
     fn stamp(&mut self, now: Moment) {
         if self.chance.percent(LIMITS_SAVED) {
             self.save_limit(now);
@@ -163,7 +161,7 @@ impl Scheduler {
         self.give(count, now);
     }
 
-    /// Gives `count` timestamps, the last of which is answered, or makes sure that it soon can.
+    /// Allocates `count` timestamps and returns the last. Saves the limit, so that a failed attempt can succeed soon.
     pub(super) fn allocate(&mut self, count: u32, now: Moment) -> Option<Ts> {
         let granted = self.give(count, now);
         self.save_limit(now);
@@ -180,7 +178,7 @@ impl Scheduler {
         }
     }
 
-    /// Saves the limit that timestamps have asked for.
+    /// Saves a new timestamp limit if the oracle wants one.
     fn save_limit(&mut self, now: Moment) {
         let now = self.by_the_clock(now);
         if let Some(limit) = self.oracle.wanted_limit(now) {
@@ -195,12 +193,12 @@ impl Scheduler {
         Reading { wall_ms: now / MILLISECOND + self.skew_ms, ..reading(now) }
     }
 
-    /// Sets the clock to something else.
+    /// Gives the wall clock a new random skew.
     pub(in crate::sim) fn jump(&mut self) {
         self.skew_ms = self.chance.below(CLOCK_JUMP_MAX);
     }
 
-    /// What the operator does while the scheduler governs: it cuts a region.
+    /// Sometimes splits a region. This is all the operator does in governed runs.
     pub(super) fn cut_one(&mut self) -> Option<Step> {
         let regions = self.regions();
         let record = self.chance.pick(&regions)?;
@@ -220,7 +218,7 @@ impl World {
         self.queue.plan(SECOND / 2, Event::Govern);
     }
 
-    /// Another tenth of a second has passed.
+    /// Runs every [`INTERVAL`]: injects faults, sends store heartbeats and ticks the scheduler.
     pub(in crate::sim) fn govern(&mut self) -> Result<(), Broken> {
         self.queue.plan(self.now + INTERVAL, Event::Govern);
         if self.is_dangerous {
@@ -251,7 +249,7 @@ impl World {
         self.scheduler.overseer.verdict()
     }
 
-    /// What goes wrong beyond the faults of every run.
+    /// Injects the extra faults of governed runs.
     fn disturb(&mut self) {
         if self.chance.below(1_000) < CRASHES && !self.scheduler.is_away(self.now) {
             let lasts = self.chance.between(100 * MILLISECOND, 3 * SECOND);
@@ -268,7 +266,7 @@ impl World {
         }
     }
 
-    /// How long a report is on its way beyond what is usual.
+    /// Returns the extra delay of a report.
     pub(in crate::sim) fn report_delay(&mut self) -> Moment {
         let is_slow = self.settings.governed && self.chance.percent(SLOW_REPORTS);
         if is_slow { self.chance.below(3 * SECOND) } else { 0 }

@@ -1,9 +1,8 @@
 //! A store leaves a governed cluster, and another one joins.
 //!
-//! In every other seed somebody has a store emptied in the midst of all that goes wrong, and a new machine with an
-//! empty disk joins some time before or after. The rest is the scheduler's business: it has every replica brought
-//! elsewhere, takes no vote that is needed meanwhile, and buries the store when nothing is left on it, not before. At
-//! the end it must have.
+//! In every other seed a store is drained amid the faults, and a new one with an empty disk joins some time before or
+//! after. The scheduler does the rest: it moves every replica away, never removes a needed voter, and *buries*
+//! (tombstones) the store only when it is empty. By the end of the run it must have done so.
 
 use super::governor::STORE_DOWN;
 use super::*;
@@ -13,7 +12,7 @@ use crate::sim::queue::Event;
 use crate::sim::trace::SECOND;
 use crate::sim::world::World;
 
-/// Who goes, and when.
+/// The schedule and progress of the replacement.
 pub(super) struct Turnover {
     leaves_at: Moment,
     joins_at: Moment,
@@ -24,7 +23,7 @@ pub(super) struct Turnover {
 }
 
 impl Turnover {
-    /// That of a seed, if it has one.
+    /// Returns `None` for odd seeds.
     pub(super) fn of_seed(seed: u64) -> Option<Turnover> {
         let mut chance = Chance::new(seed, "turnover");
         let mut some_time = || chance.between(8 * SECOND, 35 * SECOND);
@@ -61,7 +60,7 @@ impl Scheduler {
         Some(StoreId::new(id))
     }
 
-    /// The store that was buried just now, and whether it had been heard until then.
+    /// Returns the store that has just been buried, and whether it was still sending heartbeats.
     fn burial(&mut self, now: Moment) -> Option<(StoreId, bool)> {
         let turnover = self.turnover.as_mut().filter(|turnover| !turnover.is_buried)?;
         let leaver = turnover.leaver?;
@@ -71,7 +70,7 @@ impl Scheduler {
         turnover.is_buried.then_some((leaver, is_heard))
     }
 
-    /// What is left to do for the store that leaves, if anything is.
+    /// Describes the remaining work if the leaving store is not buried yet.
     pub(in crate::sim) fn still_leaves(&self, now: Moment) -> Option<String> {
         let turnover = self.turnover.as_ref().filter(|turnover| !turnover.is_buried)?;
         let leaver = turnover.leaver?;

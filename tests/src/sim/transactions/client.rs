@@ -1,11 +1,10 @@
-//! A client of transactions: how it finds regions, sends requests in groups, and hears answers.
+//! A transactional client: it finds regions, sends requests grouped by region, and handles responses.
 //!
-//! It speaks to stores as the client libraries do: one request for all keys of a region, side by side for several
-//! regions; what a region refuses, or nobody answers, is sent again by a newer picture of the regions. Every command
-//! may arrive twice, so nothing is lost by that.
+//! Like the client libraries it sends one request for all keys of a region, and to several regions in parallel. After a
+//! region error or a timeout it retries with fresher routes. That is safe because every command may arrive twice.
 //!
-//! The transaction itself stands in [`super::percolator`], what is done about locks of others in [`super::resolve`],
-//! and what for in [`super::errands`].
+//! The transaction itself is in [`super::percolator`], lock resolution in [`super::resolve`], and the workloads in
+//! [`super::workloads`].
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -21,36 +20,35 @@ use crate::checker::isolation::Transaction;
 use crate::sim::chance::Chance;
 use crate::sim::trace::MILLISECOND;
 
-/// What all clients of a run share.
+/// State shared by all clients of a run.
 #[derive(Default)]
 pub(super) struct Shared {
     /// Everything they did.
     pub(super) history: RefCell<Vec<Transaction>>,
-    /// Transactions whose clients died over them.
+    /// Transactions whose clients died while running them.
     pub(super) dead: RefCell<BTreeSet<Ts>>,
-    /// The time of the history.
+    /// The history's logical clock.
     pub(super) now: Cell<u64>,
     /// Whether new transactions begin.
     pub(super) is_busy: Cell<bool>,
     /// Versions below it may be gone.
     pub(super) safe_point: Cell<Ts>,
-    /// What a client saw that must not be.
+    /// The first violation that a client has seen.
     pub(super) wrong: RefCell<Option<String>>,
 }
 
-/// See the module.
 pub(super) struct Client {
     pub(super) number: usize,
     pub(super) chance: Chance,
     pub(super) outbox: Outbox,
     pub(super) shared: Rc<Shared>,
-    /// The transaction that it is at, for those who hear of its death.
+    /// The start timestamp of the running transaction. The world reads it when the client dies.
     pub(super) current: Rc<Cell<Ts>>,
-    /// Transactions that ended with an answer, in all its lives.
+    /// The number of transactions with a known outcome, across restarts.
     pub(super) ended: Rc<Cell<u64>>,
     /// Whether a transaction is between its first prewrite and its last commit.
     pub(super) is_committing: bool,
-    /// Numbers its values; never used twice, also not in a later life.
+    /// A counter that makes values unique, across restarts.
     pub(super) values: Rc<Cell<u64>>,
     routes: BTreeMap<u64, Route>,
 }
@@ -61,7 +59,7 @@ pub(super) enum Came<T> {
     Answer(T),
     /// An error about keys.
     Error(Error),
-    /// Nothing of use: ask again.
+    /// A region error, a timeout or no route: retry.
     Nothing,
 }
 
@@ -86,12 +84,12 @@ impl Client {
         self.outbox.wish(Wish::Tell(what));
     }
 
-    /// Something is as it must not be; the first of that is kept.
+    /// Reports a violation. Only the first is kept.
     pub(super) fn is_wrong(&self, what: String) {
         self.shared.wrong.borrow_mut().get_or_insert(what);
     }
 
-    /// Whether what tells of the end of a transaction may be gone: nobody can judge then what is said of it.
+    /// Whether a transaction's records may have been collected, so that responses about it cannot be checked.
     pub(super) fn may_be_forgotten(&self, start_ts: Ts) -> bool {
         start_ts <= self.shared.safe_point.get()
     }
@@ -142,7 +140,7 @@ impl Client {
         came.into_iter().next().expect("there is an outcome for each key").1
     }
 
-    /// Keys by region, and those whose region nobody knows.
+    /// Groups keys by region. Keys without a route are returned separately.
     pub(super) async fn groups<T>(
         &mut self,
         keys: &[Key],
@@ -163,7 +161,7 @@ impl Client {
         (groups, unknown)
     }
 
-    /// The region of a key, by what stores have told, or else the scheduler; and one of its replicas.
+    /// Routes a key by the cache, or else the scheduler: to the leader if known, otherwise to any replica.
     async fn address(&mut self, key: &Key) -> Option<Address> {
         let boundary = region_key(key.as_bytes()).expect("keys of users have the data prefix");
         let known = self.routes.values().filter(|route| route.region.contains_key(boundary));
@@ -185,7 +183,7 @@ impl Client {
         Some(Address::of(&route.region, peer))
     }
 
-    /// Takes from an error where to ask next.
+    /// Updates the route cache from a region error.
     fn learn(&mut self, region: u64, error: &skerry_kv::Error) {
         use skerry_kv::Error as Refused;
         self.count("txn: region error, asked again");
@@ -212,7 +210,7 @@ impl Client {
             Refused::NotNow(_) => {}
             _ => drop(self.routes.remove(&region)),
         }
-        // What was told may be out of date itself; now and then the scheduler is asked again.
+        // The hint may itself be stale, so occasionally go back to the scheduler.
         if self.chance.percent(10) {
             self.routes.clear();
         }

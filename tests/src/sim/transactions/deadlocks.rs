@@ -1,16 +1,15 @@
-//! How stores of the simulated cluster tell the deadlock detector of their waits.
+//! How simulated stores report their lock waits to the deadlock detector.
 //!
-//! What is told and what is answered is production's ([`Telling`], [`Detector`]); here is what lies between, in
-//! production a stream of tonic and whoever sees to it (`kv/src/net/deadlocks.rs`):
+//! Both ends are production code ([`DeadlockReporter`], [`Detector`]). This file replaces the transport between them,
+//! which in production is a tonic stream and its task (`kv/src/net/deadlocks.rs`):
 //!
-//! 1. A store that has something to tell and no *line* asks the scheduler who leads the region of the empty key. The
-//!    line goes to that store, in the life that it is in.
-//! 2. Nothing overtakes on a line. What the network loses is sent again and comes later. Where a link is closed, or a
-//!    word would take longer than [`LINE_MAX`], the line is dead; its store notices after that time.
-//! 3. A line breaks when its other end is gone, or does not lead that region any more: that one then forgets what it
-//!    knew. After a short pause there may be another line. What was to be told meanwhile is forgotten.
-//! 4. Every tenth of a second all waits of all stores are looked at
-//!    ([`Circles`](crate::sim::invariants::circles::Circles)).
+//! 1. A store with a report and no connection asks the scheduler which store leads the region of the empty key, and
+//!    connects to that store in its current life.
+//! 2. A connection delivers in order. Lost messages are retransmitted and arrive later. If a link is closed, or a
+//!    message would take longer than [`TIMEOUT`], the connection is dead; its store notices after that time.
+//! 3. A connection breaks when the other store is gone or no longer leads that region, in which case it clears its
+//!    detector. The store may reconnect after a short pause. Reports made meanwhile are dropped.
+//! 4. Every 100 ms the waits of all stores are checked ([`Cycles`](crate::sim::invariants::cycles::Cycles)).
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -32,16 +31,16 @@ use crate::sim::world::World;
 /// How long a word may take: a line that does not bring it in that time is given up.
 const LINE_MAX: Moment = 1_000 * MILLISECOND;
 
-/// Before another line is made.
+/// The delay before reconnecting.
 const PAUSE: Moment = 200 * MILLISECOND;
 
 /// How long a word is, about.
 const WORD_BYTES: u64 = 100;
 
-/// How long it takes until what got lost is sent again.
+/// The range of retransmission delays.
 const AGAIN: (Moment, Moment) = (200 * MILLISECOND, 400 * MILLISECOND);
 
-/// How often all waits are looked at.
+/// How often all waits are checked.
 const LOOK: Moment = 100 * MILLISECOND;
 
 /// Something that is going to happen to what stores tell each other of waits.
@@ -58,8 +57,7 @@ pub(in crate::sim) enum Talk {
     Look,
 }
 
-/// A line, named so that no other has ever been it: a store in one of its lives, the number of the line there, and the
-/// store at the other end, likewise.
+/// Uniquely identifies a connection: the number and life of the store at each end, and the sender's connection number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::sim) struct Ends {
     from: (usize, u64),
@@ -67,7 +65,7 @@ pub(in crate::sim) struct Ends {
     to: (usize, u64),
 }
 
-/// A store's part in it.
+/// A store's deadlock detection state.
 pub(super) struct Deadlocks {
     words: Arc<Words>,
     watched: Arc<Watched>,
@@ -76,19 +74,19 @@ pub(super) struct Deadlocks {
     line: Line,
 }
 
-/// A store's line to the detector.
+/// A store's connection to the detector.
 #[derive(Default)]
 struct Line {
     /// The other end, while there is one.
     to: Option<(usize, u64)>,
-    /// Counts the lines of this store.
+    /// Counts this store's connections.
     number: u64,
-    /// Whether words get lost on it; its store does not know yet.
+    /// Whether it drops all messages. The store has not noticed yet.
     is_dead: bool,
-    /// When the newest word arrives there, and the newest answer here.
+    /// When the newest report arrives at the detector, and the newest answer back here.
     there: Moment,
     here: Moment,
-    /// Until when there is no other.
+    /// The earliest time to reconnect.
     rests_until: Moment,
 }
 
@@ -113,7 +111,7 @@ impl Deadlocks {
     }
 }
 
-/// What a store wants of the world.
+/// Reports to send and timers to start.
 #[derive(Default)]
 pub(super) struct Said {
     words: Vec<DeadlockRequest>,
@@ -228,7 +226,7 @@ impl World {
         self.nodes[node].server.as_mut().map(|server| &mut server.deadlocks.line)
     }
 
-    /// The detector that the scheduler knows, if it is there.
+    /// Returns the detector according to the scheduler, if both are up.
     fn known_detector(&self) -> Option<(usize, u64)> {
         if self.scheduler.is_away(self.now) {
             return None;
@@ -238,12 +236,12 @@ impl World {
         self.nodes[node].server.as_ref().map(|_| (node, self.nodes[node].life))
     }
 
-    /// How long a word takes on a line; nothing if the line does not survive it.
+    /// Returns the delay of a message, or `None` if the connection times out.
     fn way(&mut self, from: usize, to: usize) -> Option<Moment> {
         if from == to {
             return Some(self.chance.between(20, 200));
         }
-        // What arrives is acknowledged.
+        // Acknowledgements need the reverse link.
         if !self.network.is_open(from, to) || !self.network.is_open(to, from) {
             return None;
         }
@@ -334,7 +332,7 @@ impl World {
         }
     }
 
-    /// Notes who waits for whom at a store by now.
+    /// Records a store's current waits.
     pub(super) fn note_waits(&mut self, node: usize) {
         let now = self.now;
         let Some(server) = &self.nodes[node].server else { return };
@@ -355,7 +353,7 @@ impl World {
             Some((node, self.nodes[node].life, term))
         });
         let seats: Vec<_> = seats.collect();
-        // Whoever does not know yet that another leads is no detector to be relied on.
+        // While a deposed leader still thinks it leads, there is no reliable detector.
         let seat = match seats[..] {
             [seat] if self.nodes[seat.0].is_awake(now) => Some(seat),
             _ => None,
@@ -381,7 +379,7 @@ impl World {
             let view = node.disk().engine().view();
             for (wait, place) in waits {
                 let holder = holder_of(&*view, &place.key);
-                // A request that came twice may wait for what the first of them has got.
+                // A duplicated request may wait for the lock that its first copy acquired.
                 let Some(holder) = holder.filter(|holder| *holder != place.waiter) else {
                     continue;
                 };

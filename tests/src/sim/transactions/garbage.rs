@@ -1,15 +1,15 @@
 //! Garbage collection in runs with transactions: rounds of the real scheduler, and every store's part in them.
 //!
-//! 1. A *driver*, as big clients have one, raises the safe point every second or so to a few seconds ago
-//!    ([`World::drive_collection`]). The scheduler sees to the round, and may lose power over it.
-//! 2. Every store *confers* a few times a second: it tells what it has done and hears what to do
-//!    ([`World::confer`]). Some of what is said gets lost.
-//! 3. What is to be done is production's [`Part`], a task like any other of the executor. What became of a transaction
-//!    it asks leaders elsewhere by [`Questions`], which the world carries.
-//! 4. At the end the safe point rises once more over everything that clients have done, and a whole round must succeed.
+//! 1. A *driver*, like those in big clients, raises the safe point about once a second to a few seconds ago
+//!    ([`World::drive_collection`]). The scheduler coordinates the round, and may lose power during it.
+//! 2. A few times a second every store reports its progress and gets its next order ([`World::confer`]). Some of these
+//!    messages are lost.
+//! 3. The work is done by the production [`GcWorker`], as an ordinary executor task. It asks other leaders for the
+//!    status of transactions through [`Questions`], which the world delivers.
+//! 4. At the end the safe point rises above everything that clients have done, and a whole round must succeed.
 //!
-//! What must be true stands with the other invariants of records: nothing goes that a read at or above the safe point
-//! needs, and whoever is committed is not rolled back ([`Records`](crate::sim::invariants::records::Records)).
+//! The invariants are in [`Records`](crate::sim::invariants::records::Records): no version is dropped that a read at or
+//! above the safe point needs, and no committed transaction is rolled back.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -37,7 +37,7 @@ use crate::sim::invariants::Broken;
 use crate::sim::trace::{MILLISECOND, Moment, SECOND};
 use crate::sim::world::World;
 
-/// How often the scheduler looks after the round, and how many of a thousand times the driver raises the safe point.
+/// The interval of the scheduler's GC tick, and how often per thousand ticks the driver raises the safe point.
 const INTERVAL: Moment = 100 * MILLISECOND;
 const RAISES: u64 = 80;
 
@@ -45,19 +45,19 @@ const RAISES: u64 = 80;
 const LIFE_MIN: Moment = 300 * MILLISECOND;
 const LIFE_MAX: Moment = 4 * SECOND;
 
-/// Of a hundred conversations, those in which a side does not hear the other.
+/// The percentage of reports, and of orders, that are lost.
 const UNHEARD: u64 = 6;
 
-/// What a store asks about a transaction, and where the answer goes.
+/// A store's query about a transaction, with its reply channel.
 pub(in crate::sim) enum Question {
-    /// What became of it.
+    /// The status at its primary key.
     Status(Box<CheckTxnStatusRequest>, Reply<CheckTxnStatusResponse>),
     /// Whether its other keys are locked.
     Secondaries(Ts, Vec<Bytes>, Reply<(usize, CheckSecondaryLocksResponse)>),
 }
 
 impl Question {
-    /// The key at whose leader it is asked.
+    /// The key by which the query is routed.
     fn key(&self) -> Key {
         match self {
             Question::Status(request, _) => Key::of(&request.primary_key),
@@ -115,7 +115,7 @@ impl Elsewhere for Questions {
 }
 
 impl World {
-    /// A tenth of a second has passed for the scheduler.
+    /// Runs every [`INTERVAL`]: sometimes raises the safe point, and advances the round.
     pub(super) fn drive_collection(&mut self) -> Result<(), Broken> {
         self.plan_happening(self.now + INTERVAL, Happening::Collect);
         if self.scheduler.is_away(self.now) {
@@ -130,7 +130,7 @@ impl World {
         Ok(())
     }
 
-    /// The safe point shall be what the time was so long ago.
+    /// Raises the safe point to `life` ago and returns it; `None` if no timestamp is available.
     pub(super) fn raise_safe_point(&mut self, life: Moment) -> Result<Option<Ts>, Broken> {
         let Some(newest) = self.timestamp()? else { return Ok(None) };
         let reach = newest.physical_ms().saturating_sub(life / MILLISECOND);
@@ -140,7 +140,7 @@ impl World {
         Ok(Some(wanted))
     }
 
-    /// A store tells what it has done of the round and hears what is next, and goes on with it.
+    /// Makes a store continue its GC work, report its progress and fetch its next order.
     pub(super) fn confer(&mut self, node: usize) {
         let again = self.now + self.chance.between(INTERVAL, 3 * INTERVAL);
         self.plan_happening(again, Happening::Confer { node });
@@ -187,7 +187,7 @@ impl World {
         }
     }
 
-    /// Versions below the safe point may be gone from now on.
+    /// Passes the scheduler's safe point on to the clients and the invariants.
     fn note_safe_point(&mut self) {
         let safe_point = self.scheduler.safe_point();
         let dealings = self.dealings();
@@ -243,7 +243,7 @@ impl World {
         self.look_after_executor(node);
     }
 
-    /// Everything that was ever overwritten goes.
+    /// Raises the safe point to now and checks that a whole round finishes.
     pub(super) fn must_collect(&mut self) -> Result<(), Broken> {
         let mut wanted = None;
         let end = self.now + super::trouble::END_MAX;
@@ -305,7 +305,7 @@ fn answer(server: &Server, to: Address, question: Question) -> Going {
     }
 }
 
-/// What a client would be answered about a key; all else is an error of the region.
+/// Converts a key error to its wire form. Any other error is a region error.
 fn about_key(error: txn::Error) -> Result<KeyError, Refused> {
     match error {
         txn::Error::Other(_) => Err(Refused::NotNow("the region has changed")),

@@ -1,5 +1,5 @@
-//! Runs with transactions: every store has production's executor above it, and clients commit over several regions
-//! while all goes wrong that goes wrong in other runs.
+//! Runs with transactions: every store runs the production executor, and clients commit across regions under all the
+//! faults of other runs.
 //!
 //! ```text
 //!   client (a future) ── requests ──► Server: tasks over TxnStore ── commands ──► Store
@@ -8,23 +8,23 @@
 //!     └── timestamps, look-ups ──► scheduler, whose oracle loses power too
 //! ```
 //!
-//! 1. [`client`] finds regions and speaks to stores, [`percolator`] is a transaction, [`resolve`] what is done about
-//!    locks of others, [`errands`] what for. [`server`] is what lies above a store, [`stores`] turns it.
-//! 2. Requests are late, arrive twice, or their answers get lost. A client may die whenever something reaches it: what
-//!    it was at is dropped, what it has sent arrives, and it begins anew and remembers nothing.
-//! 3. Beyond the faults of every run the scheduler loses power, its clock jumps, and the executor of a leader hangs
-//!    while the leadership goes to another store and comes back ([`trouble`]).
-//! 4. [`Records`](super::invariants::records::Records) are compared with invariants after every step.
-//! 5. Old versions are collected all the while ([`garbage`]), so that whoever is slow is refused.
-//! 6. Stores tell each other who waits for whose locks ([`deadlocks`]), and circles must not last.
-//! 7. At the end a last client ends the locks that others have left and reads everything, once before all garbage is
-//!    gone and once after; the history gets from the records how unknown transactions ended, and
-//!    [`crate::checker::isolation`] judges it.
+//! 1. [`client`] routes requests, [`percolator`] runs a transaction, [`resolve`] handles the locks of others, and
+//!    [`workloads`] picks the reads and writes. [`server`] is the layer above a store; [`stores`] drives it.
+//! 2. Requests are delayed or duplicated, and answers are lost. A client may die whenever it receives something: its
+//!    transaction is abandoned, its requests in flight still arrive, and it restarts with no state.
+//! 3. In addition the scheduler loses power, its clock jumps, and a leader's executor hangs while the leadership moves
+//!    to another store and back ([`trouble`]).
+//! 4. [`Records`](super::invariants::records::Records) checks the invariants after every step.
+//! 5. Old versions are collected throughout ([`garbage`]), so slow transactions are refused.
+//! 6. Stores report lock waits to the detector ([`deadlocks`]), and no cycle may last.
+//! 7. At the end a last client resolves leftover locks and reads everything, once before the final garbage collection
+//!    and once after. Unknown outcomes are filled in from the records, and [`crate::checker::isolation`] checks the
+//!    history.
 //!
 //! In every third seed clients also pipeline and share locks, and replicas are read without leaders ([`stale_reads`]).
 //! Not in all: rounds of resolved timestamps raise `max_ts`, which would hide a command that fails to.
 //!
-//! What it does not do: the wire is not crossed, requests are commands.
+//! What it does not do: it skips the wire protocol; requests are executor commands.
 
 use std::cell::Cell;
 use std::future::Future;
@@ -66,27 +66,27 @@ use self::errands::Manner;
 use self::garbage::Question;
 use self::post::{Address, Outbox, Parcel, Route, Sealed, Slot, Wish};
 
-/// Room that a write asks for.
+/// The size of the permit that a write acquires.
 const WRITE_BYTES: usize = 64;
 
 /// How long a client waits for an answer.
 const PATIENCE: Moment = 1_200 * MILLISECOND;
 
-/// How long a store works at a request.
+/// How long a store works on a request before dropping it.
 const DEADLINE: Moment = 4 * SECOND;
 
-/// Of a thousand things that reach a client, those that it does not survive.
+/// Client deaths per thousand deliveries.
 const DEATHS: u64 = 4;
 
-/// Of a thousand requests, those that are late by up to two seconds, and those that arrive twice.
+/// Per thousand requests: those delayed by up to two seconds, and those duplicated.
 const LATE: u64 = 40;
 const TWICE: u64 = 25;
 
-/// Of a thousand prewrites, those that straggle behind the others of their transaction: others may have given it up
-/// when they come, and their client still waits for them.
+/// Per thousand prewrites: those that lag behind the rest of their transaction. By the time they arrive other clients
+/// may have rolled it back, while its own client still waits.
 const STRAGGLERS: u64 = 200;
 
-/// And, up to here, those that a change of leaders overtakes.
+/// Draws from [`STRAGGLERS`] up to this give a prewrite that a leader change overtakes.
 const OVERTAKEN: u64 = 300;
 
 /// Something that is going to happen in a run with transactions.
@@ -133,7 +133,7 @@ impl std::fmt::Debug for Happening {
     }
 }
 
-/// Clients and what is known of what they do.
+/// The transactional clients and the state of their invariants.
 pub(super) struct Transactions {
     lives: Vec<Life>,
     shared: Rc<Shared>,
@@ -143,11 +143,11 @@ pub(super) struct Transactions {
     chance: Chance,
 }
 
-/// A client, from outside.
+/// The world's handle on a client.
 struct Life {
-    /// How often it was born: what was meant for an earlier life is dropped.
+    /// How often it has started. Events for an earlier life are dropped.
     number: u64,
-    /// What it is at, while it lives.
+    /// Its future, while it is alive.
     going: Option<Pin<Box<dyn Future<Output = ()>>>>,
     outbox: Outbox,
     current: Rc<Cell<Ts>>,
@@ -156,7 +156,6 @@ struct Life {
 }
 
 impl Transactions {
-    /// So many clients, who have not begun, of so many stores.
     pub(super) fn new(clients: usize, stores: usize, seed: u64) -> Transactions {
         let life = |_| Life {
             number: 0,
@@ -167,7 +166,7 @@ impl Transactions {
             values: Rc::default(),
         };
         Transactions {
-            // The last one closes.
+            // One extra client does the final cleanup and reads.
             lives: (0..=clients).map(life).collect(),
             shared: Rc::default(),
             manner: Manner::of_seed(seed),
@@ -177,7 +176,7 @@ impl Transactions {
         }
     }
 
-    /// Transactions that each client has ended, but for the one that closes.
+    /// Returns how many transactions each client has finished, except for the extra one.
     pub(super) fn ended(&self) -> Vec<u64> {
         let clients = &self.lives[..self.lives.len() - 1];
         clients.iter().map(|life| life.ended.get()).collect()
@@ -187,7 +186,7 @@ impl Transactions {
         self.shared.is_busy.set(is_busy);
     }
 
-    /// Judges everything that clients saw.
+    /// Checks the clients' history for snapshot isolation.
     pub(super) fn check(&self) -> Result<Checked, Broken> {
         let mut history = self.shared.history.borrow().clone();
         for transaction in &mut history {
@@ -212,7 +211,7 @@ impl World {
         self.queue.plan(at, Event::Transactions(Box::new(happening)));
     }
 
-    /// Plans what every run with transactions begins with.
+    /// Schedules the initial events of a run with transactions.
     pub(super) fn begin_transactions(&mut self) {
         self.dealings().set_busy(true);
         for client in 0..self.dealings().lives.len() - 1 {
@@ -308,7 +307,7 @@ impl World {
         node.server.as_mut()
     }
 
-    /// A timestamp of the scheduler, if it is there and can give one at once.
+    /// Returns a timestamp if the scheduler is up and can issue one immediately.
     fn timestamp(&mut self) -> Result<Option<Ts>, Broken> {
         let ts = self.scheduler.timestamp(self.now);
         self.scheduler.overseer.verdict()?;
@@ -363,7 +362,7 @@ impl World {
         self.go_on(number)
     }
 
-    /// Lets a client go on until it waits, and carries its wishes.
+    /// Polls a client until it blocks, and carries out its effects.
     fn go_on(&mut self, number: usize) -> Result<(), Broken> {
         let steps = self.steps;
         let dealings = self.dealings();

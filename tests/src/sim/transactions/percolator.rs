@@ -1,14 +1,13 @@
-//! One transaction, from its timestamp to its end: Percolator's client half, with async commit, commits in one phase,
-//! and locks in advance.
+//! One transaction from start to finish: Percolator's client half, with async commit, one-phase commit and pessimistic
+//! locks.
 //!
-//! 1. [`Txn::begin`]. Optimistic transactions [`read`](Client::read) at their start and write at the end; pessimistic
-//!    ones [`lock`](Client::lock) first, and read what they have locked at its newest.
-//! 2. [`Client::commit`]: prewrite of all keys, then, unless one of the shortcuts was taken, commit of the primary key;
-//!    then all others. From the moment at which it is sure, the end stands in the history.
-//! 3. What cannot be committed is rolled back.
+//! 1. [`Txn::begin`]. Optimistic transactions [`read`](Client::read) at their start timestamp and write at the end;
+//!    pessimistic ones [`lock`](Client::lock) first, and read the newest version of the locked keys.
+//! 2. [`Client::commit`] prewrites all keys, commits the primary key (unless the commit is async or one-phase), then
+//!    commits the rest. The outcome enters the history as soon as it is certain.
+//! 3. A transaction that cannot commit is rolled back.
 //!
-//! Its client may die between any two steps: the future is dropped at an `await`, and what it has sent arrives all the
-//! same.
+//! The client may die between any two steps: its future is dropped at an `await`, and requests in flight still arrive.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -32,7 +31,7 @@ use super::server::Told;
 use crate::checker::isolation::{Read, Transaction, Write};
 use crate::sim::trace::{MILLISECOND, Moment};
 
-/// How long it waits for a lock, at least and at most, unless it is told otherwise.
+/// The default range of lock wait timeouts.
 const PATIENCE: (Moment, Moment) = (100 * MILLISECOND, 900 * MILLISECOND);
 
 /// How often a step is tried before its client gives it up.
@@ -41,45 +40,44 @@ const TRIES: usize = 25;
 /// How a client means to commit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Style {
-    /// In two phases.
     TwoPhases,
-    /// As soon as all locks stand.
+    /// Committed as soon as all keys are prewritten.
     Async,
-    /// With one request, if all keys are in one region; else as soon as all locks stand.
+    /// With one request if all keys are in one region; otherwise async.
     OnePhase,
     /// In two flushes and a commit. The first flush has drafts, which no other transaction may ever see.
     Pipelined,
 }
 
-/// Why a transaction does not go on.
+/// Why a transaction stops early.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Stop {
     /// It has nothing to do.
     Idle,
     /// It cannot be committed.
     Refused,
-    /// A step was tried too often. Nobody knows what has happened.
+    /// Its outcome is unknown, usually because a step ran out of retries.
     Unknown,
 }
 
 /// A transaction that is under way.
 pub(super) struct Txn {
-    /// Its place in the history.
+    /// Its index in the history.
     place: usize,
     pub(super) start_ts: Ts,
     pub(super) is_pessimistic: bool,
     style: Style,
-    /// Of its last flush.
+    /// The generation of its last flush.
     generation: u64,
     ttl_ms: u64,
     /// How long a request waits for a lock, at least and at most.
     pub(super) patience: (Moment, Moment),
-    /// The newest version that it has seen of what it has locked.
+    /// The timestamp at which it takes pessimistic locks.
     for_update_ts: Ts,
-    /// Keys that were locked in advance, and by which timestamp.
+    /// Its pessimistic locks, with the `for_update_ts` of each.
     locked: BTreeMap<Key, Ts>,
-    /// Whether a lock must be found just as it was taken. A request that locks over newer versions may arrive once more
-    /// when its lock is lost, and lock the key over versions that nobody has seen.
+    /// Whether prewrite checks each lock's `for_update_ts`. A duplicate of a forced lock request may arrive after the
+    /// lock was lost, and lock the key again over versions that the client has not seen.
     is_exact: bool,
     /// The first key that was locked or written.
     primary: Option<Key>,
@@ -132,7 +130,7 @@ impl Txn {
         }
     }
 
-    /// What shall be done to a key in the end.
+    /// Buffers a change until commit.
     pub(super) fn change(&mut self, key: Key, change: Change) {
         self.primary.get_or_insert_with(|| key.clone());
         self.changes.insert(key, change);
@@ -177,7 +175,7 @@ impl Txn {
             ttl_ms: self.ttl_ms,
             txn_size: self.changes.len() as u64,
             for_update_ts,
-            // Locks of clients that let themselves be pushed have one.
+            // A non-zero value lets readers push the commit timestamp.
             min_commit_ts: self.start_ts.max(self.for_update_ts).next(),
             max_commit_ts: self.max_commit_ts,
             assertion_level: AssertionLevel::Off,
@@ -190,7 +188,7 @@ impl Txn {
     }
 }
 
-/// What clients call a key.
+/// Returns the unencoded user key.
 pub(super) fn user(key: &Key) -> Bytes {
     key.user_key().expect("clients form their keys themselves")
 }
@@ -250,7 +248,7 @@ impl Client {
         Err(Stop::Unknown)
     }
 
-    /// Locks keys in advance; their newest values, in the order of the keys.
+    /// Locks keys pessimistically. Returns their newest values, in the order of the keys.
     pub(super) async fn lock(
         &mut self,
         txn: &mut Txn,
@@ -342,12 +340,12 @@ impl Client {
         }
     }
 
-    /// A new statement begins, and sees what was committed until now.
+    /// Begins a statement, which sees everything committed so far.
     pub(super) async fn begin_statement(&mut self, txn: &mut Txn) {
         txn.for_update_ts = self.outbox.stamp().await;
     }
 
-    /// Tells that the transaction is alive.
+    /// Extends the TTL of the primary lock.
     pub(super) async fn heart_beat(&mut self, txn: &mut Txn) {
         let (primary, start_ts) = (txn.primary().clone(), txn.start_ts);
         txn.ttl_ms += 500;
@@ -361,7 +359,7 @@ impl Client {
         }
     }
 
-    /// Writes all changes: the transaction is committed when this answers `Ok`.
+    /// Writes all changes. The transaction is committed if this returns `Ok`.
     pub(super) async fn commit(&mut self, txn: &mut Txn) -> Result<(), Stop> {
         let writes = txn.changes.iter().filter_map(|(key, change)| {
             let value = match change {
@@ -401,7 +399,7 @@ impl Client {
             return Ok(());
         }
         if txn.style == Style::Pipelined && self.chance.percent(30) {
-            // A copy of the first flush arrives at the worst moment. By the network's luck alone it hardly ever does.
+            // Replay the first flush at the worst moment. Random duplication hardly ever hits it.
             txn.generation = 1;
             self.prewrite_all(txn, &keys).await?;
         }
@@ -421,14 +419,14 @@ impl Client {
         });
     }
 
-    /// Locks all keys. Answers the timestamp of a commit in one phase; otherwise `min_commit_ts` of the transaction is
-    /// that of its async commit, or 0 if there must be two phases.
+    /// Prewrites all keys. Returns the commit timestamp of a one-phase commit. Otherwise `txn.min_commit_ts` is the
+    /// timestamp of the async commit, or 0 if two phases are needed.
     async fn prewrite_all(&mut self, txn: &mut Txn, keys: &[Key]) -> Result<Option<Ts>, Stop> {
         let mut left = keys.to_vec();
         let mut is_async = matches!(txn.style, Style::Async | Style::OnePhase);
         let (mut may_be_one, mut was_one) = (txn.style == Style::OnePhase, false);
         for _ in 0..TRIES {
-            // The picture of regions may change between this and the sending, so the request counts its keys too.
+            // Routes may change before the request is sent, so `way` also checks that it has all keys.
             may_be_one &= self.groups::<()>(&left).await.0.len() == 1;
             if was_one && !may_be_one {
                 // The request that may have committed it cannot be repeated.
@@ -517,8 +515,7 @@ impl Client {
         Err(Stop::Unknown)
     }
 
-    /// Commits keys of a transaction that is committed. Whoever finds their locks does it too, so it is not tried
-    /// often.
+    /// Commits the remaining keys of a committed transaction. Tries once: any client that hits the locks resolves them.
     async fn commit_rest(&mut self, txn: &Txn, keys: &[Key], commit_ts: Ts) {
         let start_ts = txn.start_ts;
         let came = self
@@ -532,7 +529,6 @@ impl Client {
         }
     }
 
-    /// Gives the transaction up.
     pub(super) async fn roll_back(&mut self, txn: &Txn) {
         let start_ts = txn.start_ts;
         let mut keys: BTreeSet<Key> = txn.locked.keys().chain(&txn.primary).cloned().collect();

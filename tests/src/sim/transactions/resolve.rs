@@ -1,12 +1,12 @@
-//! What a client does about a lock of another transaction: it finds out at the primary key what became of it, and ends
-//! what is over.
+//! Lock resolution: a client that hits another transaction's lock checks its status at the primary key, and resolves
+//! the lock if the transaction has finished.
 //!
-//! 1. CheckTxnStatus at the primary key. If nothing is known there and the lock has outlived its time, that
-//!    rolls the transaction back.
-//! 2. An async commit whose client is gone is decided by its other keys: CheckSecondaryLocks. If one of them was
-//!    locked in two phases, the primary key decides after all.
-//! 3. What has ended is ended at the key that was met, or everywhere in its region; what lives is waited for, or, by a
-//!    reader that has pushed it behind itself, passed.
+//! 1. CheckTxnStatus at the primary key. If there is no trace of the transaction and the lock has expired, this rolls
+//!    the transaction back.
+//! 2. An async commit whose client is gone is decided by its other keys: CheckSecondaryLocks. If one of them fell back
+//!    to two phases, the primary key decides after all.
+//! 3. A finished transaction is resolved at that key or in the whole region. The client waits for a live one, unless it
+//!    is a reader that has pushed the commit timestamp above its own.
 
 use skerry_kv::mvcc::{Key, Lock};
 use skerry_kv::txn::check_secondary_locks::{CheckSecondaryLocks, SecondaryLocks};
@@ -26,9 +26,9 @@ use crate::sim::trace::MILLISECOND;
 enum Fate {
     /// It was committed.
     Committed(Ts),
-    /// It is rolled back, as a whole or as far as it had locked the key that was met in advance.
+    /// It was rolled back, either entirely or just the pessimistic lock in question.
     RolledBack,
-    /// It goes on; whether it can no longer commit below the asker.
+    /// It is still running. True if it can no longer commit below the caller's timestamp.
     Alive(bool),
 }
 
@@ -39,7 +39,7 @@ impl Client {
         match self.fate_of(lock, caller).await {
             Some(Fate::Committed(commit_ts)) => {
                 txn.resolve(lock.start_ts, commit_ts);
-                // A reader that knows the end needs nobody to clean up first.
+                // A reader that knows the outcome can proceed without resolving the lock.
                 if self.chance.percent(80) {
                     self.end_lock(key, lock, commit_ts).await;
                 }
@@ -61,7 +61,7 @@ impl Client {
         }
     }
 
-    /// What became of the owner of a lock; nothing if nobody says.
+    /// Returns the status of a lock's owner, or `None` if it could not be determined.
     async fn fate_of(&mut self, lock: &Lock, caller: Ts) -> Option<Fate> {
         let current_ts = self.outbox.stamp().await;
         let mut check = CheckTxnStatus {
@@ -83,7 +83,7 @@ impl Client {
                 lock
             }
             TxnStatus::Alive { is_pushed, .. } => {
-                // An asker that has no timestamp to protect pushes nobody.
+                // A caller without a timestamp pushes nothing.
                 return Some(Fate::Alive(is_pushed && caller != Ts::ZERO));
             }
         };
@@ -126,7 +126,7 @@ impl Client {
         }
     }
 
-    /// The fate of an async commit whose primary lock stands. The inner nothing: one key is locked in two phases.
+    /// Decides an async commit whose primary is still locked. Returns `Some(None)` if a key fell back to two phases.
     async fn fate_by_secondaries(&mut self, primary: &Lock) -> Option<Option<Fate>> {
         let start_ts = primary.start_ts;
         let mut left: Vec<Key> = primary.secondaries.iter().map(|user| Key::of(user)).collect();
@@ -215,7 +215,7 @@ impl Client {
         }
     }
 
-    /// Ends all locks there are, after all clients are gone. Answers how many it has met.
+    /// Resolves all locks after the other clients have stopped. Returns the number of locks found plus failed scans.
     pub(super) async fn sweep(&mut self, txn: &mut Txn, keys: &[Key]) -> usize {
         let mut met = 0;
         let (groups, _) = self.groups::<()>(keys).await;
@@ -241,7 +241,7 @@ impl Client {
     }
 }
 
-/// When a transaction was committed; 0 if it will never be; nothing if that is open.
+/// Returns the commit timestamp, 0 for a rollback, or `None` if the transaction is undecided.
 pub(super) fn end_of(status: &TxnStatus) -> Option<Ts> {
     match status {
         TxnStatus::Committed(commit_ts) => Some(*commit_ts),
@@ -252,7 +252,7 @@ pub(super) fn end_of(status: &TxnStatus) -> Option<Ts> {
     }
 }
 
-/// The same, as other keys tell it.
+/// The same, from the secondary keys.
 pub(super) fn end_by_keys(locks: &SecondaryLocks) -> Option<Ts> {
     match locks {
         SecondaryLocks::Committed(commit_ts) => Some(*commit_ts),

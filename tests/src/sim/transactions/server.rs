@@ -1,18 +1,18 @@
-//! The transactional half of a store: the executor of production over the simulated store's own queues, turned by hand.
+//! The transactional half of a store: the production executor over the simulated store's queues, polled by hand.
 //!
 //! ```text
 //!    request ──► task ──► TxnStore ──► Gate ──► ReplicatedStorage ──► queue of commands ──► Store
-//!                            │           └ holds a view back, as a thread does that loses its core
+//!                            │           └ delays a view, like a preempted thread
 //!                            └──► Stamps: timestamps from the scheduler
 //! ```
 //!
-//! 1. A request becomes a task: a future that the executor runs, as a thread of tokio would.
-//! 2. [`Server::poll`] lets every task that was woken go on, in the order in which they came, until all wait. What they
-//!    want - commands for the store, timestamps, pauses - is handed to the world.
-//! 3. A view comes a little after it was taken. That is where production's threads may sleep between what a command
-//!    sees and what it writes.
+//! 1. A request becomes a task: a future like those that tokio runs in production.
+//! 2. [`Server::poll`] polls woken tasks in order of arrival until all are blocked. Their requests (store commands,
+//!    timestamps, timers) are handed to the world.
+//! 3. A view is delivered a little after it was taken, because a production thread may be preempted between a command's
+//!    reads and its writes.
 //!
-//! A task whose deadline passes is dropped, as at the edge. Loss of power drops all of it.
+//! A task is dropped when its deadline passes, as in the gRPC service. Power loss drops all tasks.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -52,16 +52,15 @@ use super::garbage::{Question, Questions};
 use super::post::{Sealed, Slot};
 use crate::sim::trace::{MILLISECOND, Moment};
 
-/// Room for writes: enough that it is waited for only now and then.
+/// The number of write permits: enough that writes only occasionally wait.
 const WRITES_MAX: usize = 8;
 
-/// Between two steps of garbage collection.
+/// The pause between two steps of garbage collection.
 const BREATH: Moment = MILLISECOND / 2;
 
 /// What a task is, and how it ends.
 pub(super) type Going = Pin<Box<dyn Future<Output = Sealed>>>;
 
-/// See the module.
 pub struct Server {
     store: Arc<TxnStore>,
     storage: Arc<ReplicatedStorage>,
@@ -82,7 +81,7 @@ pub struct Server {
     side: Rc<RefCell<Side>>,
     /// Whether the world is going to poll.
     pub(super) is_due: bool,
-    /// Until when no thread of the executor does anything, or, while it is drowsy, none that waits for a view.
+    /// No task runs until `hangs_until`, except that before `drowsy_until` only those that wait for a view are blocked.
     pub(super) hangs_until: Moment,
     pub(super) drowsy_until: Moment,
 }
@@ -93,10 +92,10 @@ struct Task {
     client: Client,
 }
 
-/// Whose request it is: the number of a client and of its life. Nobody's, if it is a part of another.
+/// The number and life of the client that a task serves; `None` for internal tasks.
 pub(super) type Client = Option<(usize, u64)>;
 
-/// What tasks want of the world, and tell it.
+/// The tasks' side channel to the world: timers, observations and lock waits.
 #[derive(Default)]
 pub(super) struct Side {
     pub(super) pauses: Vec<(Moment, Slot<()>)>,
@@ -111,9 +110,8 @@ pub(super) struct Side {
 pub struct Wait {
     /// The transaction that waits.
     pub waiter: Ts,
-    /// On this key.
     pub key: Key,
-    /// For this one.
+    /// The transaction that holds the lock.
     pub holder: Ts,
 }
 
@@ -123,13 +121,13 @@ pub(super) enum Told {
     Read(Key, Ts, Option<Ts>),
     /// That read was served by a follower alone.
     ReadAtFollower,
-    /// A transaction was committed, or (with 0) will never be.
+    /// A transaction's start and commit timestamps. The latter is 0 for a rollback.
     Ended(Ts, Ts),
-    /// Somebody waits for a lock.
+    /// A request began to wait for a lock.
     Waits(Wait),
 }
 
-/// What a poll has brought about.
+/// The output of a poll.
 pub(super) struct Polled {
     pub(super) ended: Vec<(Client, Sealed)>,
     pub(super) commands: Vec<Command>,
@@ -183,7 +181,7 @@ impl Server {
             txn: store.clone(),
             led: Box::new(move || looked_at.lock().expect("no holder panics").clone()),
             elsewhere: questions.clone(),
-            // It confers often.
+            // No notification is needed: the store reports often.
             news: Box::new(|| {}),
         });
         Server {
@@ -207,12 +205,10 @@ impl Server {
         }
     }
 
-    /// What runs commands.
     pub(super) fn store(&self) -> Arc<TxnStore> {
         self.store.clone()
     }
 
-    /// Its resolved timestamps.
     pub(super) fn resolved(&self) -> &ResolvedTs {
         self.store.resolved().expect("it was made with them")
     }
@@ -227,7 +223,7 @@ impl Server {
         &self.part
     }
 
-    /// Goes on with garbage collection in the regions that it leads.
+    /// Updates the regions that this store leads, and starts a GC pass unless one is running.
     pub(super) fn work(&mut self, led: Vec<Arc<Region>>) {
         *self.led.lock().expect("no holder panics") = led;
         if self.is_working.replace(true) {
@@ -248,7 +244,7 @@ impl Server {
         self.storage.unanswered()
     }
 
-    /// The highest timestamp that somebody has read at.
+    /// The highest read timestamp so far.
     pub(super) fn max_ts(&self) -> Ts {
         self.store.max_ts()
     }
@@ -277,7 +273,7 @@ impl Server {
         self.tasks.remove(&task);
     }
 
-    /// Whether a task can go on, or has left something to be told.
+    /// Whether a poll has work to do.
     pub(super) fn has_woken(&self) -> bool {
         let is_woken = |task: &Task| task.woken.0.load(Ordering::Relaxed);
         !self.gate.lock().is_empty()
@@ -285,12 +281,12 @@ impl Server {
             || self.tasks.values().any(is_woken)
     }
 
-    /// When its threads go on, at the earliest.
+    /// Returns the earliest time at which tasks can run.
     pub(super) fn stands_until(&self, now: Moment) -> Moment {
         if now < self.drowsy_until { now } else { now.max(self.hangs_until) }
     }
 
-    /// Lets every task go on that can. `gap` draws how long a view is held back.
+    /// Polls tasks until all are blocked. `gap` draws how long a view is delayed.
     pub(super) fn poll(&mut self, mut gap: impl FnMut() -> Moment) -> Polled {
         let mut ended = Vec::new();
         loop {
@@ -323,14 +319,14 @@ impl Server {
         Polled { ended, commands, pauses, told, stamps, questions, said }
     }
 
-    /// A pause is over; whoever made it goes on at the next poll.
+    /// Fires a timer. Its task resumes at the next poll.
     pub(super) fn ring(&mut self, bell: Slot<()>) {
         bell.fill(());
-        // Slots wake nobody, so everybody looks.
+        // Slots have no wakers, so wake every task.
         self.tasks.values().for_each(|task| task.woken.0.store(true, Ordering::Relaxed));
     }
 
-    /// Gives a view to whoever has asked for it, a little later.
+    /// Delivers a view after a delay of `gap`.
     fn hold_back(&mut self, answer: Answer<RegionView>, reply: Reply<RegionView>, gap: Moment) {
         let side = self.side.clone();
         let task = async move {
@@ -344,7 +340,7 @@ impl Server {
         self.begin(None, Box::pin(task));
     }
 
-    /// Asks for locks until they are there or have been waited for long enough: what the edge does with a request.
+    /// Retries a lock request until it succeeds or `patience` runs out, as the gRPC service does.
     pub(super) fn lock(
         &self,
         context: RequestContext,
@@ -371,7 +367,7 @@ async fn pause(side: &Rc<RefCell<Side>>, span: Moment) {
     slot.take().await;
 }
 
-/// A lock request that waits, for as long as it lives.
+/// Keeps a lock wait registered until dropped.
 struct Waiting {
     side: Rc<RefCell<Side>>,
     number: u64,
@@ -399,7 +395,7 @@ impl Drop for Waiting {
     }
 }
 
-/// Notes that a task can go on.
+/// A waker that marks its task as runnable.
 struct Woken(AtomicBool);
 
 impl Wake for Woken {
@@ -423,13 +419,13 @@ impl Commands for Queue {
         self.lock().push(command);
     }
 
-    /// Transactions do not ask.
+    /// Not used by transactions.
     fn regions(&self) -> Vec<Arc<Region>> {
         Vec::new()
     }
 }
 
-/// A view that was asked for, and who has asked.
+/// A pending view and the reply to forward it to.
 type HeldView = (Answer<RegionView>, Reply<RegionView>);
 
 /// Storage whose views come a little after they were taken.

@@ -1,10 +1,10 @@
 //! Resolved timestamps in runs with transactions: production's rounds, with the world as their network.
 //!
-//! 1. Every store begins a round a few times a second. Its questions reach the other stores one by one, some late, and
-//!    none over a broken line.
-//! 2. Each time a store may have learnt something, every key is read at its replicas, at exactly their resolved
-//!    timestamps. [`Records`](crate::sim::invariants::records::Records) hold these reads to the same rules as any
-//!    other: they miss no commit, and none comes later below them.
+//! 1. Every store begins a round a few times a second. Its leader checks reach the other stores one by one, some late,
+//!    and none over a closed link.
+//! 2. Whenever a store's resolved timestamps may have advanced, every key is read at its replicas at exactly those
+//!    timestamps. [`Records`](crate::sim::invariants::records::Records) checks these reads like any other: they miss no
+//!    commit, and no later commit falls below them.
 
 use skerry_kv::mvcc::{Key, ReadRules};
 use skerry_kv::storage::{ApiVersion, RequestContext};

@@ -1,4 +1,4 @@
-//! How executors of the simulated stores are turned: requests arrive, tasks go on, and what they want is carried on.
+//! Drives the executors of the simulated stores: delivers requests, polls tasks and forwards their output.
 
 use std::rc::Rc;
 

@@ -1,14 +1,13 @@
-//! What goes wrong in runs with transactions beyond the faults of every run, and how such a run ends.
+//! The extra faults of runs with transactions, and how such a run ends.
 //!
-//! * *Scheduler crash*: it loses power, and nobody gets timestamps or hears of regions until it is back.
-//! * *Jump*: the clock by which it gives timestamps shows something else, so that locks outlive or do not reach their
-//!   time.
-//! * *Hang*: the executor of a leader stands still, with views in its hands; followers lead meanwhile, and hand back
-//!   before it goes on. What was computed before must not be written then.
-//! * *Ignorant heir*: while a prewrite is on its way, its region goes to the store that has heard of the fewest reads.
-//!   What that one commits by a shortcut must lie above what the former leader has let others read.
+//! * *Scheduler crash*: it loses power, and there are no timestamps or region lookups until it is back.
+//! * *Jump*: the scheduler's clock jumps, so that locks expire early or late.
+//! * *Hang*: a leader's executor freezes while it holds views. Followers take over, and hand the leadership back before
+//!   it resumes. Writes computed from the old views must then be refused.
+//! * *Ignorant heir*: while a prewrite is in flight, leadership moves to the store with the lowest `max_ts`. Its async
+//!   and one-phase commits must still be above every read that the former leader served.
 //!
-//! When everything has healed, clients must get on and end what they have begun; then the last client ends all locks.
+//! After healing, clients must make progress and finish their transactions; then the last client resolves all locks.
 
 use skerry_proto::metapb::{Peer, Region};
 use skerry_proto::raft_cmdpb::TransferLeaderRequest;
@@ -21,29 +20,29 @@ use crate::sim::scheduler::Step;
 use crate::sim::trace::{MILLISECOND, Moment, SECOND};
 use crate::sim::world::World;
 
-/// How often something happens to the scheduler or to an executor, out of a thousand tenths of a second.
+/// Faults of the scheduler and of executors, per thousand intervals.
 const CRASHES: u64 = 6;
 const HANGS: u64 = 25;
 const JUMPS: u64 = 4;
 const INTERVAL: Moment = 100 * MILLISECOND;
 
-/// How long an executor takes to hang: it still takes requests, and their views are the last that it gets.
+/// The first phase of a hang: the executor still accepts requests, but their views are held until the hang ends.
 const DROWSY: Moment = 400 * MILLISECOND;
 
-/// How long before its end the leadership is handed back.
+/// How long before the end of a hang the leadership is handed back.
 const BACK_BEFORE: Moment = 300 * MILLISECOND;
 
-/// How long a healed cluster may take for each step of the end.
+/// How long a healed cluster may take for each of the final steps.
 pub(super) const END_MAX: Moment = 40 * SECOND;
 
-/// The voters of a region but its leader.
+/// Returns a region's voters other than its leader.
 fn heirs(region: &Region, leader: Peer) -> Vec<Peer> {
     let others = region.peers.iter().filter(|peer| peer.id != leader.id && !peer.is_learner());
     others.copied().collect()
 }
 
 impl World {
-    /// A tenth of a second has passed.
+    /// Runs every [`INTERVAL`] and sometimes injects a fault.
     pub(super) fn disturb_transactions(&mut self) -> Result<(), Broken> {
         if !self.is_dangerous {
             return Ok(());
@@ -64,8 +63,7 @@ impl World {
         Ok(())
     }
 
-    /// The executor of a store that leads hangs; followers lead meanwhile what it led, and hand back before the
-    /// executor goes on. What was computed before must not be written then.
+    /// Freezes a leader's executor, and moves its leaderships away and back before it resumes.
     fn hang(&mut self) {
         let mut leaders = Vec::new();
         for (number, node) in self.nodes.iter().enumerate() {
@@ -77,7 +75,7 @@ impl World {
             }
         }
         let Some((node, led)) = self.chance.pick(&leaders) else { return };
-        // Clients that wait for it must have time to look elsewhere.
+        // Long enough for waiting clients to time out and try another store.
         let lasts = self.chance.between(2_000 * MILLISECOND, 3_000 * MILLISECOND);
         let server = self.nodes[node].server.as_mut().expect("looked at above");
         server.drowsy_until = self.now + DROWSY;
@@ -97,7 +95,7 @@ impl World {
         }
     }
 
-    /// A region goes to the replica whose store knows least of what was read.
+    /// Transfers a region's leadership to the voter whose store has the lowest `max_ts`.
     pub(super) fn hand_to_ignorant(&mut self, region: u64) {
         let regions = self.led_regions();
         let Some(region) = regions.into_iter().find(|led| led.id == region) else { return };
@@ -114,7 +112,7 @@ impl World {
         self.hand_over(region.id, heir);
     }
 
-    /// Whoever leads a region is to hand over to one of its replicas.
+    /// Asks a region's current leader to transfer leadership to `heir`.
     pub(super) fn hand_over(&mut self, region: u64, heir: Peer) {
         let leads = (0..self.nodes.len()).find_map(|node| {
             let mut shown = self.invariants.shown(node);
@@ -129,7 +127,7 @@ impl World {
         self.plan_step(Step { region, leader, command });
     }
 
-    /// Every client ends a few transactions soon after everything has healed, and the last one closes.
+    /// Checks that every client finishes a few transactions soon after healing, then runs the final cleanup and reads.
     pub(in crate::sim) fn transactions_must_end(&mut self) -> Result<(), Broken> {
         let Some(dealings) = &self.transactions else { return Ok(()) };
         let goals: Vec<u64> = dealings.ended().iter().map(|ended| ended + 3).collect();

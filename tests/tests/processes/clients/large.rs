@@ -1,8 +1,8 @@
-//! Transactions of the crate `tikv-client` that are larger than a region, while the regions are being cut, and what
-//! other clients make of what is left of one.
+//! Transactions of the crate `tikv-client` that are larger than a region, during splits, and how other clients handle
+//! the leftovers of one.
 //!
-//! The limits are those of that crate's own tests: a region is cut when it has more than ten commit records, into parts
-//! of seven, so that everything here lies in many regions and their boundaries move under the clients.
+//! The limits are those of that crate's own tests: a region splits at more than ten commit records, into parts of
+//! seven, so the data spans many regions whose boundaries move under the clients.
 
 use skerry_proto::kvrpcpb::{Mutation, PrewriteRequest};
 use tikv_client::{CheckLevel, Snapshot, TransactionOptions};
@@ -90,7 +90,7 @@ async fn ten_thousand_keys_change_at_once_while_their_regions_are_cut() {
     let client = client(&cluster).await;
     put_all(&client, "first").await;
     until_regions(&cluster, REGIONS_MIN).await;
-    // They are being cut further meanwhile.
+    // Regions keep splitting meanwhile.
     put_all(&client, "second").await;
     assert_all(&client, "second").await;
     let mut now = snapshot(&client).await;
@@ -112,7 +112,7 @@ async fn add_one_to_all(client: &TransactionClient, counters: [u32; 3]) -> tikv_
     match txn.commit().await {
         Ok(_) => Ok(()),
         Err(error) => {
-            // So that the others need not wait for the end of its locks.
+            // So that the others need not wait for its locks to expire.
             txn.rollback().await?;
             Err(error)
         }
@@ -160,7 +160,7 @@ async fn of_many_that_write_the_same_keys_of_many_regions_one_wins_each_time() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_client_that_vanishes_after_its_prewrite_blocks_others_no_longer_than_its_lock_lives() {
     const TTL: Duration = Duration::from_secs(2);
-    /// What a busy machine and the pauses of the others may add.
+    /// Allows for a busy machine and the other clients' backoff.
     const SLACK: Duration = Duration::from_secs(10);
     let ground = Ground::new();
     let cluster = Cluster::start(&ground, ApiVersion::V1).await;

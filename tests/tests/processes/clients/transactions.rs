@@ -12,7 +12,7 @@ async fn client(cluster: &Cluster) -> TransactionClient {
     client.expect("a ready cluster is found")
 }
 
-/// A snapshot of what is committed now.
+/// A snapshot at the current timestamp.
 async fn snapshot(client: &TransactionClient) -> Snapshot {
     let now = client.current_timestamp().await.expect("a timestamp");
     client.snapshot(now, TransactionOptions::new_optimistic())
@@ -141,7 +141,7 @@ async fn a_locked_key_is_waited_for() {
         let second = tokio::spawn(async move {
             let mut txn = waits.begin_pessimistic().await.expect("a transaction");
             let mut locked = txn.get_for_update(key("k")).await;
-            // A request that came in time to wait is told to ask again, as with TiKV.
+            // A request that had to wait gets a retry error, as with TiKV.
             if locked.as_ref().is_err_and(|error| format!("{error:?}").contains("PessimisticRetry"))
             {
                 txn.rollback().await.expect("a rollback");
@@ -167,7 +167,7 @@ async fn add_one(client: &TransactionClient) {
         if add_one_in(&mut txn).await.is_ok() {
             return;
         }
-        // It lost its race: somebody committed between its timestamp and its lock, or it waited too long.
+        // Another transaction committed between this one's timestamp and its lock, or the wait timed out.
         txn.rollback().await.expect("a rollback");
     }
 }
@@ -226,7 +226,7 @@ async fn a_client_that_dies_between_its_phases_holds_nobody_up_for_longer_than_i
     let answer = by_hand.store().kv_prewrite(prewrite).await.expect("an answer").into_inner();
     assert!(answer.errors.is_empty() && answer.region_error.is_none(), "{answer:?}");
 
-    // Both meet the lock, ask at the primary key, and take the dead for dead when its time is up.
+    // Both hit the lock, check the primary key, and roll the dead transaction back once its TTL has expired.
     let read = wait::until_async("the lock is over", async || {
         snapshot(&client).await.get(key("b")).await.ok()
     });

@@ -1,15 +1,15 @@
-//! What is known about commands that do not simply run. One that ends in ` ...` speaks for all that begin so.
+//! Documented commands that need special handling. An entry that ends in ` ...` matches all commands with that prefix.
 //!
-//! An entry that nobody is told to type any more fails the test, and so does a command that fails and is not here.
+//! An entry that is no longer documented fails the test, and so does a failing command that is not listed here.
 
-/// What is done about a command.
+/// How a command is handled.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Care {
-    /// It runs when this has run, in the same shell.
+    /// Run after this setup, in the same shell.
     After(&'static str),
-    /// The program only has to understand it, for this reason.
+    /// Only parsed, for this reason.
     Understood(&'static str),
-    /// Nothing is done with it, for this reason.
+    /// Skipped, for this reason.
     Left(&'static str),
 }
 
@@ -59,7 +59,7 @@ pub(super) const LISTED: &[(&str, Care)] = &[
     ("perf record ...", Left("looks at processes of somebody's choice")),
 ];
 
-/// What is known about a command.
+/// Returns the entry that matches a command.
 pub(super) fn care(command: &str) -> Option<(&'static str, Care)> {
     let speaks = |entry: &str| match entry.strip_suffix(" ...") {
         Some(beginning) => command.starts_with(beginning),
@@ -68,6 +68,6 @@ pub(super) fn care(command: &str) -> Option<(&'static str, Care)> {
     LISTED.iter().copied().find(|(entry, _)| speaks(entry))
 }
 
-/// What placeholders stand for that any cluster takes; [`super::Stage::values`] has the others.
+/// Placeholder values that suit any cluster; [`super::Stage::values`] has the others.
 pub(super) const VALUES: [(&str, &str); 5] =
     [("NAME", "backup"), ("SECONDS", "60"), ("LEADERS", "2"), ("REPLICAS", "2"), ("RATE", "30")];

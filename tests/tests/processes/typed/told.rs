@@ -1,32 +1,32 @@
-//! Collects what people are told to type, and where.
+//! Collects the commands that users are told to type, and where each appears.
 //!
-//! 1. **Documents.** An indented block is for a shell, a command a line. A fenced one is what its tag says: `sh`,
-//!    `python`, `rust`; others are not typed. Lines between `sh` fences, or of which one ends in `&`, are one script.
-//!    In the text it is what stands in backticks and begins as a command does.
-//! 2. **The program.** Backticks in its messages and help texts, and what follows `run:` or `try:`. What a message
-//!    fills in, `{id}`, becomes a placeholder, `ID`.
+//! 1. **Documents.** An indented block has one shell command per line. A fenced block counts if it is tagged `sh`,
+//!    `python` or `rust`. An `sh` block, or one with a line that ends in `&`, is a single script. In prose, text in
+//!    backticks counts if it begins like a command.
+//! 2. **The program.** Backticks in its messages and help texts, and the text after `run:` or `try:`. A format argument
+//!    such as `{id}` becomes a placeholder, `ID`.
 //! 3. **`make help`.** Each verb, alone and with each `NAME=value` of its line.
 //!
-//! Commands of `skerry ctl` are often told without their first words; here they have them.
+//! Subcommands of `skerry ctl` often appear without that prefix; it is added here.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-/// Something that is told to be typed.
+/// A documented command or snippet.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Told {
-    /// Where it is read.
+    /// Where it appears.
     pub(super) place: String,
     pub(super) kind: Kind,
     pub(super) text: String,
 }
 
-/// Who reads what is typed.
+/// How the text is interpreted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Kind {
     Shell,
-    /// Nobody yet: a command is spoken of, without what it needs.
+    /// A command that is mentioned without its required arguments.
     Name,
     /// A flag alone, to be added to a command.
     Flag,
@@ -37,7 +37,7 @@ pub(super) enum Kind {
 /// Words with which a command in the middle of a sentence begins. In a block every line is a command.
 const PROGRAMS: [&str; 6] = ["skerry", "target/debug/skerry", "make", "curl", "pip", "apt-get"];
 
-/// What the command line of the program consists of.
+/// The program's commands and flags.
 pub(super) struct Grammar {
     /// All commands, whole: `skerry ctl store list`.
     pub(super) commands: BTreeSet<String>,
@@ -74,7 +74,7 @@ impl Grammar {
         grammar
     }
 
-    /// What `words` in backticks tell to type, if they do.
+    /// Classifies text in backticks. Returns `None` if it is not meant to be typed.
     fn told(&self, words: &str) -> Option<(Kind, String)> {
         if words.starts_with("--") && words.len() > 3 {
             return Some((Kind::Flag, words.to_string()));
@@ -169,7 +169,7 @@ fn by_text(place: &str, text: &str, grammar: &Grammar) -> Vec<Told> {
 }
 
 fn by_document(path: &str, text: &str, grammar: &Grammar) -> Vec<Told> {
-    // The text without its blocks, in as many lines.
+    // The text without its blocks, with line numbers preserved.
     let mut prose = String::new();
     let mut found: Vec<(usize, Kind, String)> = Vec::new();
     let mut fence: Option<(Option<Kind>, usize, String)> = None;
@@ -215,7 +215,7 @@ fn by_document(path: &str, text: &str, grammar: &Grammar) -> Vec<Told> {
     told.map(|(line, kind, text)| Told { place: format!("{path}:{line}"), kind, text }).collect()
 }
 
-/// What a block with this tag is made of, if it is typed.
+/// Returns the kind of a block with this tag, if it is meant to be typed.
 fn kind_of(tag: &str) -> Option<Kind> {
     match tag {
         "sh" | "bash" => Some(Kind::Shell),
@@ -240,7 +240,7 @@ fn by_messages(path: &str, text: &str, grammar: &Grammar) -> Vec<Told> {
     let code = text.split("\n#[cfg(test)]\nmod ").next().unwrap_or_default();
     let code: Vec<&str> =
         code.lines().map(str::trim).filter(|line| !line.starts_with("//")).collect();
-    // A literal that goes on in the next line is one again.
+    // Join string literals that continue on the next line.
     let code = code.join("\n").replace("\\\n", "").replace("\\\"", "\"");
     let mut told = Vec::new();
     for line in code.lines() {
@@ -276,7 +276,7 @@ fn make_help() -> String {
     String::from_utf8(said.stdout).expect("its help is text")
 }
 
-/// What `make help` lists.
+/// The verbs that `make help` lists.
 pub(super) fn verbs() -> BTreeSet<String> {
     let help = make_help();
     help.lines().filter_map(|line| line.split_whitespace().nth(1)).map(String::from).collect()

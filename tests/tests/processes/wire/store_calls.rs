@@ -1,5 +1,4 @@
-//! Calls about regions and stores: cutting a region, destroying a range, reading at another replica, and what a store
-//! says of itself.
+//! Calls about regions and stores: splitting a region, destroying a range, replica reads, and store status.
 
 use bytes::Bytes;
 use futures_util::future::join_all;
@@ -39,7 +38,7 @@ impl Cluster {
         assert!(answer.error.is_none() && answer.region_error.is_none(), "{answer:?}");
     }
 
-    /// Prewrites one pair with async commit; the timestamp that the store has chosen for it.
+    /// Prewrites one pair with async commit, and returns the timestamp that the store chose.
     async fn commits_above(&self, key: &'static str, value: &'static str, start: u64) -> u64 {
         let prewrite = PrewriteRequest {
             context: self.client.context(),
@@ -60,7 +59,7 @@ impl Cluster {
         written.min_commit_ts
     }
 
-    /// What the store of `context` has at a key.
+    /// Reads a key at the store of `context`.
     async fn read_at(
         &self,
         store: &mut TikvClient<Channel>,
@@ -97,11 +96,11 @@ async fn a_region_is_cut_where_a_client_wants_it() {
     });
     assert_eq!(known.await.end_key, "m");
 
-    // The client's picture is old now, and it is told the new one.
+    // The client's epoch is stale now, and the error carries the new regions.
     let again = cluster.client.store().split_region(split).await.expect("an answer").into_inner();
     let error = again.region_error.expect("the region has changed");
     assert!(error.epoch_not_match.is_some_and(|told| !told.current_regions.is_empty()));
-    // Where a boundary is already there is nothing to do; one in another region is refused.
+    // A split at an existing boundary does nothing; one in another region is refused.
     let part = answer.regions[1].clone();
     let split_at = async |key: &'static str| {
         let (region, leader) = cluster.region(part.id).await?;
@@ -145,7 +144,7 @@ async fn a_destroyed_range_is_gone_at_once_from_every_store_and_nothing_else_is(
     let stores = scheduler.get_all_stores(question).await.expect("stores").into_inner().stores;
     assert_eq!(stores.len(), 3);
     for store in stores {
-        // Nothing of a region is said, because it is about none.
+        // No context, because the request is not about a region.
         let request =
             UnsafeDestroyRangeRequest { context: None, start_key: "b".into(), end_key: "z".into() };
         let answer = client::store(&store.address).unsafe_destroy_range(request).await;
@@ -166,7 +165,7 @@ async fn a_destroyed_range_is_gone_at_once_from_every_store_and_nothing_else_is(
     cluster.stop();
 }
 
-/// Followers hear of a commit a moment after its client. Before, they then had what was destroyed, each for good.
+/// Regression: followers apply a commit a moment after the client learns of it, and so kept destroyed data forever.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_was_acknowledged_before_its_range_was_destroyed_comes_back_nowhere() {
     let cluster = Cluster::start().await;
@@ -217,7 +216,7 @@ async fn a_follower_serves_transactions_that_allow_it_and_shows_their_locks() {
     let newest = cluster.read_at(&mut store, allowed.clone(), "k", u64::MAX).await;
     assert!(newest.region_error.is_some_and(|error| error.not_leader.is_some()));
 
-    // Its commit timestamp is chosen at the leader, above what the follower has read at.
+    // The leader chooses a commit timestamp above the follower's read timestamp.
     let min_commit_ts = cluster.commits_above("k", "w", 50).await;
     assert!(min_commit_ts > 100);
     let below = cluster.read_at(&mut store, allowed.clone(), "k", 100).await;

@@ -15,10 +15,10 @@ use tonic::Code;
 
 use super::*;
 
-/// Streams that are open at the same time, on connections of so many each: fewer than a connection may have.
+/// Concurrent streams, in total and per connection. The latter is below a connection's limit.
 const STREAMS: usize = 10_000;
 const STREAMS_PER_CONNECTION: usize = 1_000;
-/// What a silent stream may cost the store.
+/// How much of the store's memory an idle stream may use.
 const STREAM_BYTES_MAX: u64 = 48 << 10;
 
 fn put(context: &Option<Context>, key: impl Into<Bytes>, value: impl Into<Bytes>) -> Command {
@@ -223,7 +223,7 @@ async fn a_huge_frame_is_served_like_small_ones() {
     cluster.stop();
 }
 
-/// Bytes of the playground in memory, as its page says.
+/// The playground's resident memory, from its metrics page.
 fn resident(cluster: &Cluster) -> u64 {
     let (_, page) = client::http(cluster.process.addresses().status, "GET", "/metrics");
     let line = page.lines().find_map(|line| line.strip_prefix("process_resident_memory_bytes "));
