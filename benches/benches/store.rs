@@ -32,7 +32,7 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 const REFERENCE_TOLERANCE: f64 = 0.25;
 
 #[derive(Clone)]
-struct Choice {
+struct Options {
     logs: Vec<String>,
     stores: u64,
     regions: Vec<u64>,
@@ -41,9 +41,9 @@ struct Choice {
     seconds: u64,
 }
 
-impl Choice {
-    fn from_arguments() -> Choice {
-        let mut choice = Choice {
+impl Options {
+    fn from_arguments() -> Options {
+        let mut options = Options {
             logs: vec!["raft-engine".to_string(), "rocksdb".to_string()],
             stores: 3,
             regions: vec![1, 64],
@@ -55,16 +55,16 @@ impl Choice {
             let Some((name, list)) = argument.split_once('=') else { continue };
             let numbers = || list.split(',').map(|part| part.parse().expect("a number"));
             match name {
-                "logs" => choice.logs = list.split(',').map(str::to_string).collect(),
-                "stores" => choice.stores = numbers().next().expect("a number"),
-                "regions" => choice.regions = numbers().collect(),
-                "clients" => choice.clients = numbers().collect(),
-                "values" => choice.values = numbers().map(|size| size as usize).collect(),
-                "seconds" => choice.seconds = numbers().next().expect("a number"),
+                "logs" => options.logs = list.split(',').map(str::to_string).collect(),
+                "stores" => options.stores = numbers().next().expect("a number"),
+                "regions" => options.regions = numbers().collect(),
+                "clients" => options.clients = numbers().collect(),
+                "values" => options.values = numbers().map(|size| size as usize).collect(),
+                "seconds" => options.seconds = numbers().next().expect("a number"),
                 other => panic!("{other} is not known; see the head of benches/benches/store.rs"),
             }
         }
-        choice
+        options
     }
 }
 
@@ -213,24 +213,24 @@ fn main() {
     if is_left_out() {
         return;
     }
-    let choice = Choice::from_arguments();
+    let options = Options::from_arguments();
     println!(
         "| raft log | stores | regions | clients | value | puts/s | of RocksDB | p50 ms | p99 ms | syncs/s | CPU us a put | log bytes per byte | fdatasync us | RocksDB puts/s |"
     );
     println!("|{}", " --- |".repeat(14));
     let mut profiles = Vec::new();
     let mut before = reference();
-    for log in &choice.logs {
-        for &regions in &choice.regions {
-            for &value_bytes in &choice.values {
-                for &clients in &choice.clients {
+    for log in &options.logs {
+        for &regions in &options.regions {
+            for &value_bytes in &options.values {
+                for &clients in &options.clients {
                     let layout = Layout {
-                        stores: choice.stores,
+                        stores: options.stores,
                         regions,
                         raft_engine: log == "raft-engine",
                         config: RaftConfig::default(),
                     };
-                    let row = measure(&layout, clients, value_bytes, choice.seconds);
+                    let row = measure(&layout, clients, value_bytes, options.seconds);
                     let after = reference();
                     let rocks = (before.rocks_puts + after.rocks_puts) / 2.0;
                     let sync_us = (before.sync_us + after.sync_us) / 2.0;
@@ -238,7 +238,7 @@ fn main() {
                     let noise = if apart > REFERENCE_TOLERANCE { " (noisy)" } else { "" };
                     println!(
                         "| {log} | {} | {regions} | {clients} | {value_bytes} | {:.0} | {:.2}{noise} | {:.2} | {:.2} | {:.0} | {:.1} | {:.2} | {:.0} | {rocks:.0} |",
-                        choice.stores,
+                        options.stores,
                         row.profile.rate(),
                         row.profile.rate() / rocks,
                         row.median_ms,
@@ -250,7 +250,7 @@ fn main() {
                     );
                     profiles.push(format!(
                         "| {log} | {} | {regions} | {clients} | {value_bytes} | {} | {:.0}% |",
-                        choice.stores,
+                        options.stores,
                         row.profile.cells(),
                         row.syncs * sync_us / 1e4,
                     ));

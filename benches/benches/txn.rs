@@ -39,9 +39,9 @@ use skerry_kv::storage::{ApiVersion, Permits, ReplicatedStorage, RequestContext,
 use skerry_kv::txn::commit::Commit;
 use skerry_kv::txn::get::{BatchGet, Get};
 use skerry_kv::txn::pessimistic_lock::PessimisticLock;
-use skerry_kv::txn::prewrite::{Change, Mutation, Prewrite, Prewritten, Way};
+use skerry_kv::txn::prewrite::{Change, CommitMode, Mutation, Prewrite, Prewritten};
 use skerry_kv::txn::scan::Scan;
-use skerry_kv::txn::{Locking, Timestamps, TxnLimits, TxnStore};
+use skerry_kv::txn::{LockOutcome, Timestamps, TxnLimits, TxnStore};
 use skerry_proto::kvrpcpb::AssertionLevel;
 use skerry_proto::kvrpcpb::prewrite_request::PessimisticAction;
 use skerry_proto::metapb::Region;
@@ -70,8 +70,7 @@ const LOAD: u64 = 500;
 /// How long a lock lives.
 const TTL_MS: u64 = 60_000;
 
-/// What is measured.
-struct Choice {
+struct Options {
     clients: Vec<u64>,
     seconds: f64,
     rounds: usize,
@@ -79,9 +78,9 @@ struct Choice {
     only: Vec<String>,
 }
 
-impl Choice {
-    fn from_arguments() -> Choice {
-        let mut choice = Choice {
+impl Options {
+    fn from_arguments() -> Options {
+        let mut options = Options {
             clients: vec![1, 64],
             seconds: 1.0,
             rounds: 5,
@@ -94,16 +93,16 @@ impl Choice {
             match name {
                 "clients" => {
                     let numbers = list.split(',').map(|part| part.parse().expect("a number"));
-                    choice.clients = numbers.collect();
+                    options.clients = numbers.collect();
                 }
-                "seconds" => choice.seconds = number(),
-                "rounds" => choice.rounds = number() as usize,
-                "keys" => choice.keys = number() as u64,
-                "only" => choice.only = list.split(',').map(str::to_string).collect(),
+                "seconds" => options.seconds = number(),
+                "rounds" => options.rounds = number() as usize,
+                "keys" => options.keys = number() as u64,
+                "only" => options.only = list.split(',').map(str::to_string).collect(),
                 other => panic!("{other} is not known; see the head of benches/benches/txn.rs"),
             }
         }
-        choice
+        options
     }
 
     fn wants(&self, name: &str) -> bool {
@@ -237,7 +236,7 @@ impl World {
         put.await.expect("a put");
     }
 
-    fn prewrite(&self, keys: &[Bytes], primary: &Bytes, start_ts: Ts, way: Way) -> Prewrite {
+    fn prewrite(&self, keys: &[Bytes], primary: &Bytes, start_ts: Ts, way: CommitMode) -> Prewrite {
         let put = |key: &Bytes| {
             let value = Bytes::from(value(self.next.get(), VALUE_BYTES));
             Mutation::new(Key::of(key), Change::Put(value))
@@ -272,7 +271,8 @@ impl World {
 
     async fn one_phase(self: Rc<World>) {
         let (key, start_ts) = (self.fresh_key(0), self.oracle.next());
-        let command = self.prewrite(std::slice::from_ref(&key), &key, start_ts, Way::OnePhase);
+        let command =
+            self.prewrite(std::slice::from_ref(&key), &key, start_ts, CommitMode::OnePhase);
         self.run_prewrite(0, command).await;
     }
 
@@ -281,7 +281,7 @@ impl World {
         let (keys, start_ts) = ([self.fresh_key(0), self.fresh_key(1)], self.oracle.next());
         let lock = |region: usize| {
             let key = std::slice::from_ref(&keys[region]);
-            self.run_prewrite(region, self.prewrite(key, &keys[0], start_ts, Way::TwoPhases))
+            self.run_prewrite(region, self.prewrite(key, &keys[0], start_ts, CommitMode::TwoPhases))
         };
         tokio::join!(lock(0), lock(1));
         let commit_ts = self.oracle.next();
@@ -320,8 +320,9 @@ impl World {
         };
         let permit = apis.txn.permits().acquire(key.len()).await;
         let locked = apis.txn.lock(&context, &lock, None, permit).await.expect("a lock");
-        assert!(matches!(locked, Locking::Done(_)), "nobody has the key");
-        let mut command = self.prewrite(std::slice::from_ref(&key), &key, start_ts, Way::OnePhase);
+        assert!(matches!(locked, LockOutcome::Done(_)), "nobody has the key");
+        let mut command =
+            self.prewrite(std::slice::from_ref(&key), &key, start_ts, CommitMode::OnePhase);
         command.for_update_ts = start_ts;
         command.mutations[0].pessimistic = PessimisticAction::DoPessimisticCheck;
         self.run_prewrite(0, command).await;
@@ -336,7 +337,7 @@ impl World {
                         .map(|number| read_key(many, number))
                         .collect();
                     let start_ts = self.oracle.next();
-                    let command = self.prewrite(&keys, &keys[0], start_ts, Way::OnePhase);
+                    let command = self.prewrite(&keys, &keys[0], start_ts, CommitMode::OnePhase);
                     self.run_prewrite(0, command).await;
                 }
             }
@@ -495,21 +496,21 @@ impl Table {
     }
 }
 
-async fn writes(world: &Rc<World>, choice: &Choice, clients: u64, table: &mut Table) {
+async fn writes(world: &Rc<World>, options: &Options, clients: u64, table: &mut Table) {
     let name = |what: &str| format!("{what}, {clients} clients");
-    let (seconds, own) = (choice.seconds, || Rc::clone(world));
+    let (seconds, own) = (options.seconds, || Rc::clone(world));
     let puts = {
         let own = own();
         rate(clients, seconds, move |_| Rc::clone(&own).raw_put()).await
     };
     let ratio = |of: &Profile| of.rate() / puts.rate();
     table.add(&name("raw puts"), "itself", &puts, 1.0, None);
-    if choice.wants("1pc") {
+    if options.wants("1pc") {
         let own = own();
         let done = rate(clients, seconds, move |_| Rc::clone(&own).one_phase()).await;
         table.add(&name("one phase"), "raw puts", &done, ratio(&done), Some((0.85, 0.70)));
     }
-    if choice.wants("2pc") {
+    if options.wants("2pc") {
         let transacting = own();
         let done = rate(clients, seconds, move |_| Rc::clone(&transacting).two_phases()).await;
         world.settle().await;
@@ -522,31 +523,31 @@ async fn writes(world: &Rc<World>, choice: &Choice, clients: u64, table: &mut Ta
         world.settle().await;
         table.add(&name("raw puts in that shape"), "raw puts", &done, ratio(&done), None);
     }
-    if choice.wants("pessimistic") {
+    if options.wants("pessimistic") {
         let own = own();
         let done = rate(clients, seconds, move |_| Rc::clone(&own).pessimistic()).await;
         table.add(&name("pessimistic, one phase"), "raw puts", &done, ratio(&done), None);
     }
 }
 
-async fn reads(world: &Rc<World>, choice: &Choice, rocks: &rocksdb::DB, table: &mut Table) {
-    let (keys, seconds, own) = (choice.keys, choice.seconds, || Rc::clone(world));
+async fn reads(world: &Rc<World>, options: &Options, rocks: &rocksdb::DB, table: &mut Table) {
+    let (keys, seconds, own) = (options.keys, options.seconds, || Rc::clone(world));
     let reference = rocks_gets(rocks, keys, seconds);
     let ratio = |of: &Profile| of.rate() / reference.rate();
     table.add("reference: RocksDB, cached gets", "itself", &reference, 1.0, None);
-    if choice.wants("get") {
+    if options.wants("get") {
         let own = own();
         let done = rate(1, seconds, move |draw| Rc::clone(&own).get(draw, keys)).await;
         table.add("snapshot gets, one client", "RocksDB's gets", &done, ratio(&done), None);
     }
-    if choice.wants("batch") {
+    if options.wants("batch") {
         let own = own();
         let done = rate(1, seconds, move |draw| Rc::clone(&own).batch_get(draw, keys)).await;
         let done = done.counted_as(BATCH as u64);
         let goal = Some((0.45, 0.25));
         table.add("batched gets, one client, keys", "RocksDB's gets", &done, ratio(&done), goal);
     }
-    if choice.wants("scan") {
+    if options.wants("scan") {
         let scan = |many| {
             let own = own();
             rate(1, seconds, move |draw| Rc::clone(&own).scan(many, draw, keys))
@@ -569,7 +570,7 @@ fn main() {
     if is_left_out() {
         return;
     }
-    let choice = Choice::from_arguments();
+    let options = Options::from_arguments();
     let home = tempfile::tempdir().expect("a directory");
     let runtime = Builder::new_current_thread().enable_time().build().expect("a runtime");
     let local = LocalSet::new();
@@ -577,10 +578,10 @@ fn main() {
     let rocks_home = home.path().join("rocks");
     {
         let world = World::start(home.path(), Arc::clone(&oracle));
-        local.block_on(&runtime, world.load(choice.keys));
+        local.block_on(&runtime, world.load(options.keys));
         stop(world);
         let rocks = plain_rocks(&rocks_home);
-        for number in 0..choice.keys {
+        for number in 0..options.keys {
             rocks.put(read_key(false, number), value(number, VALUE_BYTES)).expect("a put");
         }
         rocks.flush().expect("it writes its file");
@@ -590,13 +591,13 @@ fn main() {
     let rocks = plain_rocks(&rocks_home);
     let mut table = Table::default();
     local.block_on(&runtime, async {
-        for _ in 0..choice.rounds {
-            if ["get", "batch", "scan"].iter().any(|name| choice.wants(name)) {
-                reads(&world, &choice, &rocks, &mut table).await;
+        for _ in 0..options.rounds {
+            if ["get", "batch", "scan"].iter().any(|name| options.wants(name)) {
+                reads(&world, &options, &rocks, &mut table).await;
             }
-            if ["raw", "1pc", "2pc", "pessimistic"].iter().any(|name| choice.wants(name)) {
-                for &clients in &choice.clients {
-                    writes(&world, &choice, clients, &mut table).await;
+            if ["raw", "1pc", "2pc", "pessimistic"].iter().any(|name| options.wants(name)) {
+                for &clients in &options.clients {
+                    writes(&world, &options, clients, &mut table).await;
                 }
             }
         }

@@ -45,12 +45,7 @@ pub enum Error {
 
     /// Redirect: the region is on this store, but its peer id differs from the request's.
     #[error("the request is for peer {requested}, the peer on this store is {actual}")]
-    PeerNotMatch {
-        /// The peer of the request.
-        requested: u64,
-        /// The peer on this store.
-        actual: u64,
-    },
+    PeerNotMatch { requested: u64, actual: u64 },
 
     /// Redirect: the region was split or merged since the client looked it up.
     #[error("the region's version is not that of the request")]
@@ -154,27 +149,16 @@ pub enum Error {
     #[error(
         "column family {family:?} is not served: there is \"default\" (or \"\"), and with API V1 \"lock\" and \"write\""
     )]
-    UnknownFamily {
-        /// The name in the request.
-        family: String,
-    },
+    UnknownFamily { family: String },
 
     /// Change the request: the number of TTLs does not match the number of pairs.
     #[error("{ttls} TTLs for {pairs} pairs: give none, one for all, or one for each")]
-    TtlCount {
-        /// How many TTLs came.
-        ttls: usize,
-        /// How many pairs came.
-        pairs: usize,
-    },
+    TtlCount { ttls: usize, pairs: usize },
 
     /// Change the request: the response is so large that it would endanger the store. It is not truncated, because
     /// clients take a short response for the end of the region.
     #[error("the answer would be over {bytes_max} bytes: ask for fewer pairs at a time")]
-    ReplyTooLarge {
-        /// The limit.
-        bytes_max: usize,
-    },
+    ReplyTooLarge { bytes_max: usize },
 
     /// Change the request: a checksum of an unknown kind.
     #[error("checksum algorithm {0} is not known: the only one is 0 (Crc64_Xor)")]
@@ -199,7 +183,7 @@ pub enum Error {
 
 /// How an error is sent to the client.
 #[derive(Debug)]
-pub enum Leaving {
+pub enum WireError {
     /// In the reply's `region_error`.
     Region(Box<errorpb::Error>),
     /// In the reply's `error`.
@@ -218,16 +202,16 @@ impl Error {
         matches!(self, Error::Unknown(_))
     }
 
-    /// The way out for this error.
-    pub fn leaving(self) -> Leaving {
+    /// Converts the error to its wire form.
+    pub fn into_wire(self) -> WireError {
         let text = self.to_string();
         match self {
-            Error::Unknown(_) => Leaving::Unknown(text),
-            Error::Stopping | Error::Startup(_) => Leaving::Unavailable(text),
-            Error::Store(_) => Leaving::Damaged(text),
+            Error::Unknown(_) => WireError::Unknown(text),
+            Error::Stopping | Error::Startup(_) => WireError::Unavailable(text),
+            Error::Store(_) => WireError::Damaged(text),
             other => match other.region_error() {
-                Some(region_error) => Leaving::Region(Box::new(region_error)),
-                None => Leaving::Text(text),
+                Some(region_error) => WireError::Region(Box::new(region_error)),
+                None => WireError::Text(text),
             },
         }
     }

@@ -46,11 +46,11 @@ use crate::net::scheduler_client::{Failure, SchedulerClient};
 use crate::net::timestamps::{PatientTimestamps, keep_time};
 use crate::raw::RawStore;
 use crate::server::deadlocks::{DeadlockService, IsDetector};
-use crate::server::kv_service::{KvService, Surroundings};
+use crate::server::kv_service::{KvService, StoreContext};
 use crate::server::{self, status};
 use crate::storage::{ApiVersion, Storage};
 use crate::txn::TxnStore;
-use crate::txn::telling::Telling;
+use crate::txn::deadlock_reporter::DeadlockReporter;
 
 mod core;
 mod disk;
@@ -64,7 +64,7 @@ pub(crate) mod together;
 mod vitals;
 
 use core::{Core, Engines};
-use disk::{Clearable, DiskKeeper, Limits};
+use disk::{Clearable, DiskMonitor, Limits};
 use identity::StoreIdentity;
 use opened::Opened;
 use vitals::StoreVitals;
@@ -79,8 +79,8 @@ pub const VIEWS_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long shutdown waits for the scheduler to acknowledge the final heartbeat.
 const FAREWELL_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// How long a start waits for the scheduler to have heard of the regions.
-const KNOWN_PATIENCE: Duration = Duration::from_secs(10);
+/// How long startup waits for the scheduler to learn of the regions.
+const KNOWN_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The poll interval during that wait.
 const KNOWN_PAUSE: Duration = Duration::from_millis(10);
@@ -130,19 +130,19 @@ pub struct Node {
     /// Set to true at shutdown; both servers watch it.
     stopping: watch::Sender<bool>,
     servers: Vec<JoinHandle<()>>,
-    /// Once the store is registered.
-    heart: Option<Heart>,
-    /// What runs beside transactions, until it is aborted.
+    /// Set once the store is registered.
+    heartbeat: Option<HeartbeatTask>,
+    /// Background tasks for transactions. They run until aborted.
     tasks: [JoinHandle<()>; 3],
-    /// Looks after the disk. Ends by itself when the store stops.
-    disk_keeper: JoinHandle<()>,
+    /// Monitors the disk. Exits on its own at shutdown.
+    disk_monitor: JoinHandle<()>,
     logger: Logger,
     /// Dropped last: the directory lock must outlive all writers.
     _directory: DataDirectory,
 }
 
-/// What tells the scheduler that the store lives.
-struct Heart {
+/// The running heartbeat task.
+struct HeartbeatTask {
     beats: JoinHandle<()>,
     /// For the final heartbeat, which announces the shutdown.
     last: (Arc<SchedulerClient>, Arc<StoreVitals>),
@@ -161,12 +161,12 @@ impl Node {
         logger: Logger,
     ) -> Result<Option<Node>> {
         let serving = Node::serve(config, wanted, opened, listeners, &halted, logger);
-        let Some((mut node, mut beginning)) = serving.await? else { return Ok(None) };
-        let begun = unless_halted(&halted, node.begin_to_beat(&mut beginning)).await;
+        let Some((mut node, mut startup)) = serving.await? else { return Ok(None) };
+        let begun = unless_halted(&halted, node.start_heartbeats(&mut startup)).await;
         let is_halted = begun.is_none() || *halted.borrow();
-        let address = std::mem::take(&mut beginning.config.server.addr);
-        // What it holds of the store must be gone before a stop.
-        drop(beginning);
+        let address = std::mem::take(&mut startup.config.server.addr);
+        // Release its references to the store before a possible shutdown.
+        drop(startup);
         match begun.unwrap_or(Ok(())) {
             Ok(()) if is_halted => node.stop().await.map(|()| None),
             Ok(()) => {
@@ -189,7 +189,7 @@ impl Node {
         listeners: Listeners,
         halted: &watch::Receiver<bool>,
         logger: Logger,
-    ) -> Result<Option<(Node, Beginning)>> {
+    ) -> Result<Option<(Node, Startup)>> {
         let metrics = Metrics::new();
         let scheduler =
             Arc::new(SchedulerClient::new(&config.server.schedulers(), Arc::clone(&metrics))?);
@@ -198,7 +198,7 @@ impl Node {
             Parts { opened: &opened, scheduler: &scheduler, stopping: stopping.subscribe() };
         let started = unless_halted(halted, async {
             match &opened.log {
-                None => start_alone(parts, &config, wanted, &logger).await,
+                None => start_standalone(parts, &config, wanted, &logger).await,
                 Some(log) => start_replicas(parts, log, &config, wanted, &logger).await,
             }
         });
@@ -213,42 +213,42 @@ impl Node {
         let (version, limits) = (identity.api_version, config.storage.raw_limits());
         let raw = Arc::new(RawStore::new(core.storage(), version, Arc::new(SystemClock), limits));
         metrics.add_source(vitals::readings(Arc::clone(&engine), &core, directory.path()));
-        let keeper =
-            DiskKeeper::new(directory.path(), Limits::of_store(&config.storage), logger.clone());
+        let monitor =
+            DiskMonitor::new(directory.path(), Limits::of_store(&config.storage), logger.clone());
         let clearable = Clearable { engine: Arc::clone(&engine), log };
-        let keeping = keeper.keep_store(core.room(), clearable, told(&stopping));
+        let keeping = monitor.run_store(core.room(), clearable, shutdown_signal(&stopping));
         let timestamps = PatientTimestamps::new(Arc::clone(&scheduler), logger.clone());
         let detecting = deadlocks::start(Arc::clone(&scheduler), logger.clone());
-        let surroundings = (Arc::clone(&timestamps), detecting);
-        let txn = transactions(&core, &identity, &config, surroundings, &raw);
+        let deps = (Arc::clone(&timestamps), detecting);
+        let txn = transactions(&core, &identity, &config, deps, &raw);
         let owned = (Arc::clone(&engine), Arc::clone(&txn));
         let vitals = StoreVitals::new(identity, owned, &core, &config, directory.path());
         let tasks = start_tasks(&core, &identity, &config, &scheduler, &txn, &logger);
         let pages = pages(&config, &vitals, &metrics);
-        let around = around(&core, &identity, &engine, &metrics, &stopping, &config);
-        let service = KvService::new(Arc::clone(&raw), Arc::clone(&txn), around);
+        let context = store_context(&core, &identity, &engine, &metrics, &stopping, &config);
+        let service = KvService::new(Arc::clone(&raw), Arc::clone(&txn), context);
         let service = (service, DeadlockService::new(is_detector(&core), stopping.subscribe()));
         let servers = vec![
             spawn_server(serve_clients(&config, listeners.store, service, &metrics, &stopping)),
-            spawn_server(status::serve(listeners.status, pages, told(&stopping))),
+            spawn_server(status::serve(listeners.status, pages, shutdown_signal(&stopping))),
         ];
         let node = Node {
             identity,
             engine,
             core,
             raw,
-            disk_keeper: tokio::spawn(keeping),
+            disk_monitor: tokio::spawn(keeping),
             txn,
             timestamps,
             metrics,
             stopping,
             servers,
-            heart: None,
+            heartbeat: None,
             tasks,
             logger,
             _directory: directory,
         };
-        Ok(Some((node, Beginning { config, scheduler, vitals, reports: Some(reports) })))
+        Ok(Some((node, Startup { config, scheduler, vitals, reports: Some(reports) })))
     }
 
     pub fn store_id(&self) -> u64 {
@@ -275,10 +275,10 @@ impl Node {
         Arc::clone(&self.timestamps)
     }
 
-    /// Step 6: registers, begins to beat, and waits until the scheduler sends clients here. A scheduler that does
-    /// not answer is not waited for: it will be told by a later beat.
-    async fn begin_to_beat(&mut self, beginning: &mut Beginning) -> Result<()> {
-        let Beginning { config, scheduler, vitals, reports } = beginning;
+    /// Step 6: registers, starts heartbeats, and waits until the scheduler routes clients here. Does not wait for an
+    /// unreachable scheduler: a later heartbeat registers the store.
+    async fn start_heartbeats(&mut self, startup: &mut Startup) -> Result<()> {
+        let Startup { config, scheduler, vitals, reports } = startup;
         let registration = vitals.registration();
         let regions = match &registration {
             Registration::Alone(_, regions) => regions.clone(),
@@ -300,45 +300,47 @@ impl Node {
         let last = (Arc::clone(&scheduler), Arc::clone(&vitals));
         let heartbeats =
             Heartbeats::new(scheduler, vitals, intervals, reports, self.logger.clone());
-        self.heart = Some(Heart { beats: tokio::spawn(heartbeats.run()), last });
-        let known = tokio::time::timeout(KNOWN_PATIENCE, until_known(&known, &regions));
+        self.heartbeat = Some(HeartbeatTask { beats: tokio::spawn(heartbeats.run()), last });
+        let known = tokio::time::timeout(KNOWN_TIMEOUT, until_known(&known, &regions));
         if registered && known.await.is_err() {
             warn!(self.logger, "the scheduler has not confirmed all regions yet");
         }
         Ok(())
     }
 
-    /// The last heartbeat says that the store stops.
-    async fn say_farewell(&mut self) {
-        let Some(Heart { beats, last: (scheduler, vitals) }) = self.heart.take() else { return };
-        end(beats).await;
+    /// Stops heartbeats, and sends a final one that announces the shutdown.
+    async fn announce_shutdown(&mut self) {
+        let Some(HeartbeatTask { beats, last: (scheduler, vitals) }) = self.heartbeat.take() else {
+            return;
+        };
+        abort_and_join(beats).await;
         let stats = StoreStats { is_stopping: true, ..vitals.store_stats() };
         // If this fails, the scheduler notices the missing heartbeats.
         let _ = tokio::time::timeout(FAREWELL_TIMEOUT, scheduler.store_heartbeat(stats)).await;
     }
 
-    /// The other stores are about to be stopped, and then this one: that they are gone is no news.
-    pub(crate) fn expect_end(&self) {
-        self.core.expect_end();
+    /// Announces that the other stores and then this one are about to stop, so lost connections are expected.
+    pub(crate) fn expect_shutdown(&self) {
+        self.core.expect_shutdown();
     }
 
     /// Stops the store after finishing accepted requests. If other stores keep running, transfers leadership to them
     /// first.
     pub async fn stop(mut self) -> Result<()> {
-        self.say_farewell().await;
+        self.announce_shutdown().await;
         self.core.hand_over(&self.logger).await;
-        self.expect_end();
+        self.expect_shutdown();
         self.stopping.send_replace(true);
         for server in self.servers {
             // A server error would already have terminated the process.
             let _ = server.await;
         }
         for task in self.tasks {
-            end(task).await;
+            abort_and_join(task).await;
         }
-        // It lets go of the engines, after at most one step of its own.
-        let _ = self.disk_keeper.await;
-        // Its sources hold what is about to be closed.
+        // The monitor releases the engines after at most one more reclaim step.
+        let _ = self.disk_monitor.await;
+        // The metric sources hold components that are about to close.
         self.metrics.forget_sources();
         // Joining threads and writing files blocks, and nothing else is left to run here.
         tokio::task::block_in_place(|| {
@@ -351,15 +353,15 @@ impl Node {
     }
 }
 
-/// Ends a task. What it holds of the store must be gone before the store is.
-async fn end(task: JoinHandle<()>) {
+/// Aborts a task and waits for it, so that its references to the store are dropped.
+async fn abort_and_join(task: JoinHandle<()>) {
     task.abort();
     // An aborted task returns an error.
     let _ = task.await;
 }
 
-/// What the last step of a start needs.
-struct Beginning {
+/// Inputs of the last startup step.
+struct Startup {
     config: Config,
     scheduler: Arc<SchedulerClient>,
     vitals: Arc<StoreVitals>,
@@ -377,7 +379,7 @@ struct Parts<'a> {
 /// The store's identity, its storage backend, and the receiver of its replicas' heartbeats.
 type Started = (StoreIdentity, Core, mpsc::Receiver<RegionHeartbeatRequest>);
 
-async fn start_alone(
+async fn start_standalone(
     parts: Parts<'_>,
     config: &Config,
     wanted: Option<ApiVersion>,
@@ -420,16 +422,16 @@ fn transactions(
     core: &Core,
     identity: &StoreIdentity,
     config: &Config,
-    (timestamps, detecting): (Arc<PatientTimestamps>, Telling),
+    (timestamps, detecting): (Arc<PatientTimestamps>, DeadlockReporter),
     raw: &RawStore,
 ) -> Arc<TxnStore> {
     let (version, limits) = (identity.api_version, config.storage.txn_limits());
     let reads = Arc::clone(raw.read_pool());
     let store = TxnStore::new(core.storage(), version, limits, timestamps, reads);
-    let store = store.resolving(identity.store_id, core.stored());
+    let store = store.with_resolved_ts(identity.store_id, core.stored());
     core.guard_reads(store.concurrency().clone());
     let safe_points = SafePoints::new(Arc::new(SystemClock));
-    Arc::new(store.keeping(safe_points).detecting(Arc::new(detecting)))
+    Arc::new(store.with_safe_points(safe_points).with_deadlock_watcher(Arc::new(detecting)))
 }
 
 /// Returns a predicate for whether this store leads a region.
@@ -442,16 +444,15 @@ fn leads(core: &Core) -> Leads {
     })
 }
 
-/// What a service of clients knows of its store.
-fn around(
+fn store_context(
     core: &Core,
     identity: &StoreIdentity,
     engine: &Arc<RocksEngine>,
     metrics: &Arc<Metrics>,
     stopping: &watch::Sender<bool>,
     config: &Config,
-) -> Surroundings {
-    Surroundings {
+) -> StoreContext {
+    StoreContext {
         cluster_id: identity.cluster_id,
         store_id: identity.store_id,
         engine: Arc::clone(engine) as Arc<dyn Engine>,
@@ -549,13 +550,13 @@ fn serve_clients(
     stopping: &watch::Sender<bool>,
 ) -> impl Future<Output = Result<()>> + Send + 'static {
     let config = config.server.clone();
-    let (metrics, stop) = (Arc::clone(metrics), told(stopping));
+    let (metrics, stop) = (Arc::clone(metrics), shutdown_signal(stopping));
     let (service, deadlocks) = service;
     async move { server::serve(listener, service, deadlocks, &config, metrics, stop).await }
 }
 
-/// Ready when the store stops.
-fn told(stopping: &watch::Sender<bool>) -> impl Future<Output = ()> + Send + 'static {
+/// Resolves when the store stops.
+fn shutdown_signal(stopping: &watch::Sender<bool>) -> impl Future<Output = ()> + Send + 'static {
     let mut stopping = stopping.subscribe();
     async move {
         // An error means the node was dropped, which also counts as stopping.

@@ -29,10 +29,7 @@ pub enum Error {
 
     /// A keyspace id does not fit in the three bytes that keys have for it.
     #[error("keyspace {id} does not fit into three bytes")]
-    KeyspaceTooLarge {
-        /// The number asked for.
-        id: u32,
-    },
+    KeyspaceTooLarge { id: u32 },
 }
 
 pub type Result<T> = std::result::Result<T, Error>;

@@ -34,10 +34,10 @@ impl Lag {
 
 /// Each lagging replica's latest lag, and when it was measured.
 #[derive(Debug, Default)]
-pub struct Behind(Mutex<BTreeMap<(RegionId, PeerId), (Lag, Duration)>>);
+pub struct LagTracker(Mutex<BTreeMap<(RegionId, PeerId), (Lag, Duration)>>);
 
-impl Behind {
-    /// A leader has looked at `now`; `lag` has no speed yet. Nothing if the replica is not far behind.
+impl LagTracker {
+    /// Records a replica's lag at `now`, and computes its catch-up rate. `None` means it is not far behind.
     pub(crate) fn note(&self, replica: (RegionId, PeerId), lag: Option<Lag>, now: Duration) {
         let mut all = self.0.lock().expect("no holder panics");
         let Some(lag) = lag else {
@@ -71,7 +71,7 @@ mod tests {
 
     #[test]
     fn two_looks_tell_how_long_it_will_take() {
-        let behind = Behind::default();
+        let behind = LagTracker::default();
         let replica = (RegionId::new(1), PeerId::new(12));
         let lag = |bytes| {
             let store_id = StoreId::new(2);
@@ -90,7 +90,7 @@ mod tests {
 
     #[test]
     fn only_regions_that_are_led_from_here_are_told_of() {
-        let behind = Behind::default();
+        let behind = LagTracker::default();
         let lag = Lag {
             store_id: StoreId::new(2),
             bytes: FAR,

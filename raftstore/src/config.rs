@@ -356,7 +356,7 @@ const TOTAL: &str = "Memory for all write buffers of all column families. Near i
     written out early. At least `write-buffer-size`.";
 const OPEN_FILES: &str = "Table files kept open. The server lowers it when the limit of the \
     operating system leaves less.";
-const JOBS: &str = "Threads that write buffers out and merge table files.";
+const JOBS: &str = "Threads for flushes and compactions.";
 const LEVEL_COMPRESSION: &str = "Compression by level: `none`, `lz4` or `zstd`. The first entry \
     is for level 0, the second for the first level below it that is in use.";
 const BOTTOMMOST: &str = "Compression of the last level, where most of the data lies. `zstd` \
@@ -364,21 +364,19 @@ const BOTTOMMOST: &str = "Compression of the last level, where most of the data 
 const BLOCK: &str = "Unit in which table files are read, compressed and cached.";
 const BLOOM: &str = "Bits of Bloom filter for each key, in `write` for all its versions together; \
     they save disk reads for keys that are not there. 0 turns the filters off.";
-const TARGET: &str = "Size at which merging begins a new table file.";
+const TARGET: &str = "Size at which compaction starts a new table file.";
 const BASE: &str =
     "Size of the first level below level 0. Each level is ten times the one above it.";
-const SLOWDOWN: &str =
-    "Files in level 0 of one column family from which on writers are slowed down.";
-const STOP: &str = "Files in level 0 of one column family from which on writers wait. At least \
-    `level0-slowdown-files`.";
-const DEBT_SLOWDOWN: &str = "Bytes waiting to be merged from which on writers are slowed down.";
-const DEBT_STOP: &str = "Bytes waiting to be merged from which on writers wait. At least \
-    `pending-compaction-slowdown-size`.";
+const SLOWDOWN: &str = "Files in level 0 of one column family at which writers are slowed down.";
+const STOP: &str = "Files in level 0 of one column family at which writers wait. At least `level0-slowdown-files`.";
+const DEBT_SLOWDOWN: &str = "Bytes awaiting compaction at which writers are slowed down.";
+const DEBT_STOP: &str =
+    "Bytes awaiting compaction at which writers wait. At least `pending-compaction-slowdown-size`.";
 const FILE_STEP: &str = "Table files are passed to the disk in steps of this size while they are \
     written, which smooths the load. 0 leaves it to the operating system.";
 const WAL_STEP: &str = "The same for the write-ahead log. It does not make a write durable.";
-const WAL_TOTAL: &str = "Size of all write-ahead logs, and so of what a start has to read again. \
-    At least `write-buffer-size`.";
+const WAL_TOTAL: &str = "Size of all write-ahead logs, which bounds how much a restart has to replay. At least \
+    `write-buffer-size`.";
 
 /// `[raftstore]`: replication. Times are in ticks, so that the simulator can control them.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]

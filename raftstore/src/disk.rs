@@ -87,15 +87,15 @@ pub fn is_slow(own: Duration, other: Duration) -> bool {
 
 /// Tracks whether one raft worker's log and apply tasks make progress.
 #[derive(Debug, Default)]
-pub(crate) struct Watch {
-    /// How often the log writer and the apply workers had finished something at the last tick.
+pub(crate) struct ProgressWatch {
+    /// Tasks completed by the log writer and by the apply workers, as of the last tick.
     returns: [u64; 2],
     /// For each of the two, consecutive ticks with work but no progress.
     ticks: [u64; 2],
 }
 
-impl Watch {
-    /// A tick has passed for this worker.
+impl ProgressWatch {
+    /// Checks for progress, and publishes the result in `disk`.
     pub(crate) fn tick(&mut self, worker: usize, credits: &Credits, disk: &DiskHealth) {
         for (number, (has_work, returns)) in credits.pace().into_iter().enumerate() {
             let has_moved = std::mem::replace(&mut self.returns[number], returns) != returns;
@@ -118,7 +118,7 @@ mod tests {
     #[test]
     fn only_ticks_count_in_which_there_was_work_and_none_of_it_was_finished() {
         let (credits, disk) = (Credits::new(&RaftConfig::default()), DiskHealth::new(2));
-        let mut watch = Watch::default();
+        let mut watch = ProgressWatch::default();
         let mut ticks = |credits: &Credits| {
             watch.tick(1, credits, &disk);
             disk.silent_ticks()
@@ -148,8 +148,8 @@ mod tests {
         assert!(!is_slow(disk.sync_time(), slow), "nobody is better off elsewhere");
         assert!(!is_slow(fast, Duration::ZERO), "it is fast enough, whatever others have");
         assert!(!is_slow(slow, slow / 2), "that is no reason to move");
-        let mut watch = Watch::default();
-        // Half a minute, with ticks as they are usual.
+        let mut watch = ProgressWatch::default();
+        // Half a minute at the default tick length.
         (0..300).for_each(|_| watch.tick(0, &credits, &disk));
         assert!(!is_slow(disk.sync_time(), fast), "it is tried again: {:?}", disk.sync_time());
     }

@@ -37,22 +37,21 @@ pub struct Effects {
     pub reports: Vec<RegionReport>,
     /// To the scheduler: requests for the ids that splits need.
     pub split_asks: Vec<SplitAsk>,
-    /// To the scheduler: replicas that hear from nobody.
-    pub lonely: Vec<Lonely>,
+    /// To the scheduler: membership checks for replicas that hear from no peer.
+    pub lonely: Vec<OrphanedPeer>,
 }
 
 /// A leaderless replica that has asked all its known peers whether it is still a member, with no response. Their stores
 /// may all be gone.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub struct Lonely {
-    /// The region.
+pub struct OrphanedPeer {
     pub region_id: RegionId,
     pub peer: metapb::Peer,
 }
 
-impl Lonely {
-    /// What the replica is to be told if the scheduler knows the region like this: that it was removed, or nothing. It
-    /// believes that only if the region is newer than what it knows itself.
+impl OrphanedPeer {
+    /// Returns a tombstone message if the scheduler's `region` does not list the replica. The replica acts on it only
+    /// if that region is newer than its own.
     pub fn verdict(&self, region: &metapb::Region) -> Option<RaftMessage> {
         let is_member = region.peer_by_id(self.peer.peer_id()).is_some();
         (region.region_id() == self.region_id && !is_member).then(|| RaftMessage {
@@ -109,7 +108,7 @@ mod tests {
         let region =
             metapb::Region { id: 1, region_epoch, peers: vec![peer(2)], ..Default::default() };
         let verdict = |region_id, id| {
-            Lonely { region_id: RegionId::new(region_id), peer: peer(id) }.verdict(&region)
+            OrphanedPeer { region_id: RegionId::new(region_id), peer: peer(id) }.verdict(&region)
         };
         assert_eq!(verdict(1, 2), None, "it is a member");
         assert_eq!(verdict(9, 3), None, "of another region");

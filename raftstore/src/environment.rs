@@ -7,7 +7,7 @@ use std::time::Duration;
 use skerry_proto::types::{RegionId, StoreId};
 use slog::Logger;
 
-use crate::behind::Behind;
+use crate::behind::LagTracker;
 use crate::config::RaftConfig;
 use crate::credits::Credits;
 use crate::disk::DiskHealth;
@@ -19,7 +19,7 @@ use crate::outside::ReadGuard;
 use crate::planted::Planted;
 use crate::registry::Registry;
 use crate::snapshot;
-use crate::store::Pulses;
+use crate::store::WorkerTicks;
 use crate::time::{Clock, splitmix64};
 
 /// Handles to a store's shared state. Cheap to clone.
@@ -46,13 +46,11 @@ pub struct Environment {
     pub clock: Arc<dyn Clock>,
     /// When this store was started, by its monotonic clock.
     pub started: Duration,
-    /// Whether all raft workers take their ticks.
-    pub pulses: Arc<Pulses>,
-    /// How the disk does.
+    /// Shows whether all raft workers are still processing ticks.
+    pub worker_ticks: Arc<WorkerTicks>,
     pub disk: Arc<DiskHealth>,
     /// Replicas elsewhere that are far behind leaders here.
-    pub behind: Arc<Behind>,
-    /// Where to log.
+    pub behind: Arc<LagTracker>,
     pub logger: Logger,
     pub counters: Arc<Counters>,
     /// The credits of the raft worker that owns this clone. Other actors do not use them.

@@ -52,11 +52,8 @@ pub enum WorkerMessage {
         /// The state that the store reports about itself.
         said: ExtraMessage,
     },
-    /// The region's replica stands in another one's way: it shall see whether it still belongs.
-    Rouse {
-        /// The region.
-        region_id: RegionId,
-    },
+    /// Wakes a replica whose range blocks another, so that it checks its membership.
+    Rouse { region_id: RegionId },
     /// From a client or the scheduler.
     Command(Box<Command>),
     /// Results from the log writer.
@@ -71,39 +68,23 @@ pub enum WorkerMessage {
         serial: PeerSerial,
         built: std::result::Result<Box<eraftpb::Snapshot>, String>,
     },
-    /// The snapshot that the replica accepted lies in the data engine.
-    SnapshotInstalled {
-        /// The region.
-        region_id: RegionId,
-        /// Who asked.
-        serial: PeerSerial,
-    },
-    /// A snapshot has reached another store, or has not.
+    /// The accepted snapshot is now in the data engine.
+    SnapshotInstalled { region_id: RegionId, serial: PeerSerial },
+    /// The result of a snapshot transfer.
     SnapshotSent {
-        /// The region.
         region_id: RegionId,
-        /// To whom.
         to_peer: PeerId,
         /// Whether it arrived whole.
         arrived: bool,
     },
-    /// The region's old entries keep files of the log that could go.
-    CutLog {
-        /// The region.
-        region_id: RegionId,
-    },
+    /// Requests log compaction, because the region's old entries pin log files.
+    CutLog { region_id: RegionId },
     /// A message could not be sent.
-    Unreachable {
-        /// The region.
-        region_id: RegionId,
-        /// To whom.
-        to_peer: PeerId,
-    },
-    /// Where a region that has grown should be cut.
+    Unreachable { region_id: RegionId, to_peer: PeerId },
+    /// The result of a split check.
     SplitKeys {
-        /// The region.
         region_id: RegionId,
-        /// Of the region that was looked at.
+        /// The region's epoch at the time of the check.
         epoch: metapb::RegionEpoch,
         /// In order, without the data prefix. Empty if no split is needed.
         keys: Vec<bytes::Bytes>,
@@ -138,14 +119,9 @@ pub enum CommandKind {
         /// Called once the batch is applied on this store.
         reply: Reply<Written>,
     },
-    /// Read.
-    Read {
-        /// Who may serve it.
-        consistency: Consistency,
-        /// Told the view.
-        reply: Reply<RegionView>,
-    },
-    /// Change the region itself.
+    /// Takes a view of the region.
+    Read { consistency: Consistency, reply: Reply<RegionView> },
+    /// Changes the region itself.
     Admin {
         request: admin_request::Command,
         /// Called once the command is applied on this store or, for a leader transfer, once it has started.

@@ -36,8 +36,8 @@ pub struct StoreMeta {
     peers: BTreeMap<RegionId, PeerId>,
     /// Ranges of accepted snapshots.
     accepted: BTreeMap<RegionId, Arc<metapb::Region>>,
-    /// Children of splits that are applied but not begun.
-    promised: BTreeMap<RegionId, PeerId>,
+    /// Children of applied splits whose replicas have not started yet.
+    reserved: BTreeMap<RegionId, PeerId>,
     parked: VecDeque<RaftMessage>,
 }
 
@@ -57,9 +57,9 @@ impl StoreMeta {
         self.peers.get(&region_id).copied()
     }
 
-    /// The child that a split has promised.
-    pub fn promised(&self, region_id: RegionId) -> Option<PeerId> {
-        self.promised.get(&region_id).copied()
+    /// The peer id that a split has reserved for this region.
+    pub fn reserved_child(&self, region_id: RegionId) -> Option<PeerId> {
+        self.reserved.get(&region_id).copied()
     }
 
     /// Records a replica of which only the id is known.
@@ -76,7 +76,7 @@ impl StoreMeta {
         }
         self.ranges.insert(EndKey::from_wire(&region.end_key), region_id);
         self.peers.insert(region_id, peer);
-        self.promised.remove(&region_id);
+        self.reserved.remove(&region_id);
         self.regions.insert(region_id, region);
     }
 
@@ -88,14 +88,13 @@ impl StoreMeta {
         }
     }
 
-    /// Promises a child; answers whether a replica of it was noted here before.
-    pub fn promise(&mut self, region_id: RegionId, peer: PeerId) {
-        self.promised.insert(region_id, peer);
+    /// Reserves a child of a split that is being applied.
+    pub fn reserve_child(&mut self, region_id: RegionId, peer: PeerId) {
+        self.reserved.insert(region_id, peer);
     }
 
-    /// Takes a promise back.
-    pub fn break_promise(&mut self, region_id: RegionId) {
-        self.promised.remove(&region_id);
+    pub fn release_child(&mut self, region_id: RegionId) {
+        self.reserved.remove(&region_id);
     }
 
     /// Forgets the region's replica, unless another has replaced `peer`.

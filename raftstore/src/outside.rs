@@ -7,7 +7,7 @@
 use skerry_proto::metapb;
 use skerry_proto::raft_serverpb::RaftMessage;
 
-use crate::effects::{Lonely, RegionReport, SplitAsk};
+use crate::effects::{OrphanedPeer, RegionReport, SplitAsk};
 
 /// Delivers messages to other stores.
 pub trait Transport: Send + Sync {
@@ -22,9 +22,9 @@ pub trait SchedulerClient: Send + Sync {
     /// Requests ids for splits. Each split comes back as a command.
     fn ask_splits(&self, asks: Vec<SplitAsk>);
 
-    /// Replicas hear from nobody. What their regions are now says whether they still belong to them
-    /// ([`Lonely::verdict`]); if nobody looks, they stay.
-    fn ask_members(&self, _lonely: Vec<Lonely>) {}
+    /// Looks up whether orphaned replicas are still members of their regions ([`OrphanedPeer::verdict`]). The default
+    /// does nothing, so they are kept.
+    fn ask_members(&self, _lonely: Vec<OrphanedPeer>) {}
 }
 
 /// Tracks the timestamps at which this store's transactions may still commit.

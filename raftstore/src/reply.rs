@@ -29,12 +29,7 @@ pub enum Outcome<T> {
 pub enum Refusal {
     /// Ask the leader, if one is known.
     #[error("{region_id} is led by another replica: {leader:?}")]
-    NotLeader {
-        /// The region.
-        region_id: RegionId,
-        /// Whom to ask instead.
-        leader: Option<metapb::Peer>,
-    },
+    NotLeader { region_id: RegionId, leader: Option<metapb::Peer> },
     /// Look up where the region is.
     #[error("{0} has no replica here")]
     RegionNotFound(RegionId),
@@ -73,15 +68,8 @@ pub enum Refusal {
     Busy(&'static str),
     /// Send a smaller request.
     #[error("{bytes} bytes are over the limit of {bytes_max} for one entry of {region_id}")]
-    EntryTooLarge {
-        /// The region.
-        region_id: RegionId,
-        /// Of the command.
-        bytes: usize,
-        /// The limit.
-        bytes_max: usize,
-    },
-    /// The administrator's command makes no sense for this region now.
+    EntryTooLarge { region_id: RegionId, bytes: usize, bytes_max: usize },
+    /// The admin command is invalid in the region's current state.
     #[error("{0}")]
     Admin(String),
 }

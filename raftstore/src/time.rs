@@ -33,7 +33,7 @@ impl Clock for SystemClock {
         Duration::new(seconds, nanoseconds)
     }
 
-    #[allow(clippy::disallowed_methods)] // This is the door.
+    #[allow(clippy::disallowed_methods)] // This is the one permitted use.
     fn wall_ms(&self) -> u64 {
         let since = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
         // A wall clock before 1970 is a broken clock; zero keeps everything monotonic above it.
@@ -109,7 +109,7 @@ pub fn cores() -> usize {
 /// so recovery is left to raft or a restart.
 ///
 /// The name may have at most 15 bytes, the most that Linux shows.
-#[allow(clippy::disallowed_methods)] // This is the door.
+#[allow(clippy::disallowed_methods)] // This is the one permitted use.
 pub fn spawn<F, T>(name: &str, body: F) -> std::thread::JoinHandle<T>
 where
     F: FnOnce() -> T + Send + 'static,
@@ -161,9 +161,9 @@ impl Drop for PanicGuard {
 /// Prints a message to stderr and exits at once with code 1. For unrecoverable errors: a failed sync, a full disk, a
 /// dead actor. Nothing acknowledged is lost.
 ///
-/// Exit handlers do not run: RocksDB's waits for its threads, and these may wait for the disk for ever. So may the
-/// sentence, if stderr is a file: it has a second.
-#[allow(clippy::disallowed_methods)] // A thread that cannot be started must not end in here again.
+/// Exit handlers do not run, because RocksDB's waits for threads that may be stuck on the disk. Printing can block too
+/// if stderr is a file, so it gets one second.
+#[allow(clippy::disallowed_methods)] // `spawn` would call `fatal` again if the thread failed to start.
 pub fn fatal(message: &str) -> ! {
     let sentence = format!("skerry: fatal: {message}");
     let (said, heard) = crossbeam_channel::bounded(1);

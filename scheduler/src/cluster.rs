@@ -49,7 +49,7 @@ use skerry_proto::types::{ClusterId, PeerId, RegionId, StoreId};
 use crate::balance::Balancers;
 use crate::config::SchedulerConfig;
 use crate::etcd_keys::EtcdKeys;
-use crate::gc::{Collection, Habit};
+use crate::gc::{Collection, GcSchedule};
 use crate::ids::IdAllocator;
 use crate::keyspace::{Keyspaces, default_keyspace};
 use crate::moment::Moment;
@@ -60,8 +60,8 @@ use crate::planted::Planted;
 use crate::region_tree::{RegionRecord, RegionTree, Tally};
 use crate::rules::Rules;
 use crate::schedule::Schedule;
-use crate::stores::{Liveness, Patience, StoreRecord, Stores};
-use crate::waiting::Waiting;
+use crate::stores::{Liveness, StoreRecord, StoreTimeouts, Stores};
+use crate::waiting::RepairQueue;
 use crate::{Error, Result};
 
 pub mod collection;
@@ -69,13 +69,13 @@ pub mod control;
 pub mod etcd;
 pub mod explain;
 pub mod keyspaces;
-pub mod looks;
 mod patrol;
 mod resolved;
 mod rules;
 pub mod scatter;
 pub mod steps;
 pub mod store_life;
+pub mod summaries;
 
 pub use self::steps::Instruction;
 
@@ -93,7 +93,7 @@ pub struct Decision<T> {
 
 /// The result of a store heartbeat.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct StoreNews {
+pub struct HeartbeatReply {
     /// The lowest version among the stores.
     pub cluster_version: String,
     /// Whether the store is serving or being removed.
@@ -120,14 +120,14 @@ pub struct Cluster {
     regions: RegionTree,
     operators: Operators,
     /// Repairs that wait for their turn.
-    waiting: Waiting,
+    waiting: RepairQueue,
     limits: StoreLimits,
     balancers: Balancers,
     /// When this process started.
     began: Moment,
     /// The time of the last event, and the longest gap between events that does not count as a pause.
     awake: Moment,
-    drowsy: Duration,
+    pause_threshold: Duration,
     /// Whether enough is known to compare stores.
     is_prepared: bool,
     patrol: patrol::Patrol,
@@ -142,8 +142,7 @@ pub struct Cluster {
     /// The oracle's limit (see `tso.rs`), in Unix milliseconds. All timestamps are below it.
     timestamps_ms: u64,
     collection: Collection,
-    /// When old versions are collected without being asked.
-    habit: Habit,
+    gc_schedule: GcSchedule,
     keyspaces: Keyspaces,
     etcd_keys: EtcdKeys,
     planted: Option<Planted>,
@@ -170,12 +169,12 @@ impl Cluster {
             stores: Stores::default(),
             regions: RegionTree::default(),
             operators: Operators::default(),
-            waiting: Waiting::default(),
+            waiting: RepairQueue::default(),
             limits: StoreLimits::default(),
             balancers: Balancers::new(id.get()),
             began: now,
             awake: now,
-            drowsy: (config.patience().disconnected / 2)
+            pause_threshold: (config.patience().disconnected / 2)
                 .max(2 * Duration::from_millis(config.schedule_interval_ms)),
             is_prepared: false,
             patrol: patrol::Patrol::default(),
@@ -185,7 +184,7 @@ impl Cluster {
             unsaved: BTreeSet::new(),
             timestamps_ms: 0,
             collection: Collection::new(now),
-            habit: config.habit(),
+            gc_schedule: config.gc_schedule(),
             keyspaces: Keyspaces::default(),
             etcd_keys: EtcdKeys::default(),
             planted: None,
@@ -267,17 +266,17 @@ impl Cluster {
     }
 
     /// When silent stores count as disconnected and down.
-    pub fn patience(&self) -> Patience {
+    pub fn patience(&self) -> StoreTimeouts {
         let down = Duration::from_millis(self.schedule.current().max_store_down_time_ms);
-        Patience { disconnected: self.disconnected, down: down.max(self.disconnected) }
+        StoreTimeouts { disconnected: self.disconnected, down: down.max(self.disconnected) }
     }
 
     /// Detects pauses of the scheduler itself. Ticks call this many times a second, so a long gap means that the
     /// process or its virtual machine was suspended. Such a gap does not count as silence of the stores.
     pub fn wake(&mut self, now: Moment) {
         let pause = now.since(self.awake);
-        if pause > self.drowsy {
-            self.stores.excuse(pause);
+        if pause > self.pause_threshold {
+            self.stores.discount_pause(pause);
         }
         if !pause.is_zero() {
             self.awake = now;
@@ -413,12 +412,11 @@ impl Cluster {
         Ok(self.stores.iter())
     }
 
-    /// A store says that it is alive.
-    pub fn store_heartbeat(&mut self, stats: StoreStats, now: Moment) -> Result<StoreNews> {
+    pub fn store_heartbeat(&mut self, stats: StoreStats, now: Moment) -> Result<HeartbeatReply> {
         self.settings()?;
         self.wake(now);
         let (id, patience) = (StoreId::new(stats.store_id), self.patience());
-        let before = self.stores.speaking(id)?.liveness(now, patience);
+        let before = self.stores.registered(id)?.liveness(now, patience);
         let record = self.stores.heartbeat(stats, now)?;
         let is_up = record.liveness(now, patience) == Liveness::Up;
         let (state, has_come_up) = (record.store.node_state(), is_up && before != Liveness::Up);
@@ -426,8 +424,8 @@ impl Cluster {
             // Regions may have waited for it.
             self.patrol.unsettle();
         }
-        self.look_whether_prepared(now);
-        Ok(StoreNews { cluster_version: self.version()?, state, has_come_up })
+        self.update_prepared(now);
+        Ok(HeartbeatReply { cluster_version: self.version()?, state, has_come_up })
     }
 
     /// The lowest version among the stores; empty if there is none.
@@ -452,10 +450,10 @@ impl Cluster {
         {
             return Err(invalid(format!("leader {leader} is no peer of {region}")));
         }
-        self.stores.speaking(leader.store())?;
+        self.stores.registered(leader.store())?;
         let (id, known) = (region.region_id(), self.regions.get(region.region_id()).cloned());
         self.accept(RegionRecord::reported(report, known.as_deref(), now), now)?;
-        self.look_whether_prepared(now);
+        self.update_prepared(now);
         let record = self.regions.get(id).expect("it was accepted").clone();
         if let Some(known) = known {
             self.note_arrivals(&known, &record);
@@ -475,7 +473,7 @@ impl Cluster {
             is_new || before.pending_peers.iter().any(|pending| pending.id == peer.id)
         };
         for peer in after.region.peers.iter().filter(was_empty).filter(|it| after.is_well(it)) {
-            self.stores.took(peer.store(), after.weight());
+            self.stores.replica_arrived(peer.store(), after.weight());
         }
     }
 
@@ -497,7 +495,9 @@ impl Cluster {
         for (region, known) in regions.into_iter().zip(known) {
             let record = match known {
                 Some(known) => known.with_region(region),
-                None => RegionRecord::thought_to_be_led(region, candidate.map(|peer| peer.store())),
+                None => {
+                    RegionRecord::with_assumed_leader(region, candidate.map(|peer| peer.store()))
+                }
             };
             match self.accept(record, now) {
                 Ok(()) | Err(Error::StaleRegion(_)) => {}

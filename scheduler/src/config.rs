@@ -7,10 +7,10 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use skerry_raftstore::config::{ByteSize, Check, Knob};
 
-use crate::gc::Habit;
+use crate::gc::GcSchedule;
 use crate::names::PAIRS;
 use crate::settings::Settings;
-use crate::stores::Patience;
+use crate::stores::StoreTimeouts;
 use crate::{Error, Result};
 
 /// `[scheduler]`.
@@ -186,16 +186,16 @@ impl SchedulerConfig {
     }
 
     /// When silent stores count as disconnected and down.
-    pub fn patience(&self) -> Patience {
-        Patience {
+    pub fn patience(&self) -> StoreTimeouts {
+        StoreTimeouts {
             disconnected: Duration::from_millis(self.store_disconnected_ms),
             down: Duration::from_millis(self.store_down_ms),
         }
     }
 
-    /// When old versions are collected without being asked.
-    pub fn habit(&self) -> Habit {
-        Habit {
+    /// The schedule of automatic garbage collection.
+    pub fn gc_schedule(&self) -> GcSchedule {
+        GcSchedule {
             life_time: Duration::from_millis(self.gc_life_time_ms),
             interval: Duration::from_millis(self.gc_interval_ms),
         }
@@ -288,11 +288,11 @@ const IDS: &str = "Ids of regions and peers that one write to disk reserves. A c
 const DISCONNECTED: &str = "Milliseconds without a heartbeat after which a store is shown as \
     disconnected and gets no new replicas.";
 const DOWN: &str = "Milliseconds without a heartbeat after which a store is shown as down, and its replicas are \
-    made anew on other stores. At least `store-disconnected-ms`.";
+    rebuilt on other stores. At least `store-disconnected-ms`.";
 const LOCATION: &str = "Labels of stores that say where they stand, from the largest unit to the smallest, such \
     as `[\"zone\", \"host\"]`. Replicas of a region are kept as far apart as they can be.";
-const ISOLATION: &str = "The one of `location-labels` of which no two replicas of a region may have the same \
-    value, even if one is missing for it. Empty: the labels are wishes.";
+const ISOLATION: &str = "The label of `location-labels` whose value no two replicas of a region may share, even \
+    if a replica stays missing as a result. If empty, spreading is best effort.";
 const LEADERS: &str = "Transfers of leadership for balance that may be under way.";
 const MOVES: &str = "Moves of replicas for balance that may be under way.";
 const REPAIRS: &str = "Repairs (replicas made up, replaced, removed) that may be under way.";
@@ -300,27 +300,27 @@ const HOT: &str = "Moves and splits of hot regions that may be under way.";
 const SNAPSHOTS: &str =
     "Snapshots that one store may send, or take, at once, before it is given no more.";
 const PENDING: &str = "Replicas without data that one store may have before it is given no more.";
-const LIMIT: &str = "Replicas of 20 MiB or more that may be begun on a store, and taken from it, in a minute. \
+const LIMIT: &str = "Replicas of 20 MiB or more that may be added to, and removed from, a store per minute. \
     Smaller ones count less.";
-const HIGH: &str = "Used percent of a disk from which on its store is given less than others.";
+const HIGH: &str = "Disk usage in percent above which a store gets fewer replicas than others.";
 const LOW: &str = "Used percent of a disk above which a store is given no more replicas, however many are missing \
     elsewhere. At least `high-space-percent`.";
 const TOLERANCE: &str = "Difference between stores, in percent of what they have on average, up to which nothing \
     is moved.";
-const SPLIT: &str = "Size in MiB from which on the scheduler asks a store to split a region; 0 leaves it to \
-    the stores, which split by sizes of their own.";
+const SPLIT: &str = "Size in MiB at which the scheduler asks a store to split a region; 0 leaves it to the \
+    stores, which have their own thresholds.";
 const HOT_TIME: &str = "Seconds for which a region is hot before the scheduler moves its replicas, or splits it, \
     to even out the load. 0: only leaders are moved.";
-const INTERVAL: &str = "Milliseconds between two looks at what could be moved or is late.";
+const INTERVAL: &str = "Milliseconds between checks for repairs, balancing and operator timeouts.";
 const GC_LIFE_TIME: &str = "Milliseconds for which old versions can be read, and so the longest life of a transaction. \
     0: nothing is collected unless a client asks for it.";
 const GC_INTERVAL: &str = "Milliseconds from one round of garbage collection to the next.";
 const KEEP_ALIVE: &str =
     "Milliseconds between messages that only keep a store's heartbeat stream open.";
-const SAVE: &str = "Milliseconds between writes of what heartbeats have changed about regions. What a \
-    crash loses of it, the next heartbeats bring again.";
+const SAVE: &str = "Milliseconds between writes of changed regions. Later heartbeats restore any changes lost in \
+    a crash.";
 const REQUEST: &str = "Largest request that is read.";
-const REQUESTS: &str = "Requests of one connection in work at the same time; further ones wait.";
+const REQUESTS: &str = "Concurrent requests per connection; further ones wait.";
 
 /// Hosts that mean every interface of the machine.
 const UNSPECIFIED: [&str; 2] = ["0.0.0.0", "[::]"];

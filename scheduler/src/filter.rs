@@ -21,7 +21,7 @@ use crate::picture::Picture;
 use crate::region_tree::RegionRecord;
 use crate::rules::{Claim, Fit};
 use crate::stores::{Liveness, SLOW, StoreRecord};
-use crate::waiting::Place;
+use crate::waiting::Slot;
 
 /// Replicas are negligible if they use less than one part in this many of the disk, and less than [`OWN_BYTES_MIN`].
 const OWN_PART_MIN: u64 = 10;
@@ -144,7 +144,7 @@ pub fn replica_target(
 ) -> Result<(), Reason> {
     replica_place(picture, record, store, leaves)?;
     keeps_up(store)?;
-    is_its_turn(picture, record, Place::Taker(store.id()))?;
+    is_its_turn(picture, record, Slot::Receiver(store.id()))?;
     takes_data(picture, store)?;
     within_limit(picture, store.id(), Way::Add, record)
 }
@@ -164,8 +164,8 @@ pub fn replica_place(
     if let Some(fit) = picture.fit(record) {
         return keeps_rules(&fit, store, leaves);
     }
-    let company = picture.company(record, leaves);
-    match broken_isolation(store, &company, picture.settings.into()) {
+    let peer_stores = picture.peer_stores(record, leaves);
+    match broken_isolation(store, &peer_stores, picture.settings.into()) {
         Some(place) => Err(Reason::Isolation(place)),
         None => Ok(()),
     }
@@ -193,17 +193,18 @@ pub fn crowds(
     if let Some(fit) = picture.fit(record) {
         return !fit.moved(from.id(), to).is_as_good_as(&fit);
     }
-    let (company, places) = (picture.company(record, Some(from.id())), picture.settings.into());
-    Crowding::of(to, &company, places) > Crowding::of(from, &company, places)
+    let (peer_stores, places) =
+        (picture.peer_stores(record, Some(from.id())), picture.settings.into());
+    Crowding::of(to, &peer_stores, places) > Crowding::of(from, &peer_stores, places)
 }
 
-/// Whether the leader of a region may feed a new replica.
-pub fn replica_feeder(
+/// Checks that the leader on `store` may send a snapshot to a new replica.
+pub fn snapshot_sender(
     picture: &Picture<'_>,
     record: &RegionRecord,
     store: StoreId,
 ) -> Result<(), Reason> {
-    is_its_turn(picture, record, Place::Feeder(store))?;
+    is_its_turn(picture, record, Slot::Sender(store))?;
     let sending = picture.stores.get(store).and_then(|record| record.heartbeat.as_ref());
     let sending = sending.map_or(0, |heartbeat| u64::from(heartbeat.stats.sending_snap_count));
     let count = sending.max(counted(picture.operators.effect_on(store).feeding));
@@ -271,8 +272,8 @@ fn keeps_up(store: &StoreRecord) -> Result<(), Reason> {
     }
 }
 
-/// Whether no region that needs it more waits for a place.
-fn is_its_turn(picture: &Picture<'_>, record: &RegionRecord, place: Place) -> Result<(), Reason> {
+/// Checks that the slot is not reserved for a more urgent region.
+fn is_its_turn(picture: &Picture<'_>, record: &RegionRecord, place: Slot) -> Result<(), Reason> {
     match picture.waiting.kept_for(place) {
         Some(need) if need < picture.need(record) => Err(Reason::Kept),
         _ => Ok(()),

@@ -51,8 +51,8 @@ use crate::moment::Moment;
 
 /// When automatic garbage collection runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Habit {
-    /// Versions younger than this stay; zero: nothing is collected without being asked.
+pub struct GcSchedule {
+    /// Versions younger than this are kept. Zero disables automatic collection.
     pub life_time: Duration,
     /// Time between rounds.
     pub interval: Duration,

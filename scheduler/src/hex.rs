@@ -27,6 +27,6 @@ pub(crate) fn serialize<S: Serializer>(key: &Bytes, to: S) -> Result<S::Ok, S::E
 /// Reads either case.
 pub(crate) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Bytes, D::Error> {
     let text = String::deserialize(from)?;
-    let wrong = || de::Error::custom(format!("{text:?} is no key in hexadecimal"));
+    let wrong = || de::Error::custom(format!("{text:?} is not a key in hexadecimal"));
     from_hexadecimal(&text).map(Bytes::from).ok_or_else(wrong)
 }

@@ -11,16 +11,16 @@ use crate::stores::StoreRecord;
 
 /// The location labels of the settings or of a placement rule.
 #[derive(Clone, Copy, Debug)]
-pub struct Places<'a> {
+pub struct Topology<'a> {
     /// From the largest unit to the smallest.
     pub labels: &'a [String],
     /// The label whose value no two replicas may share, or empty.
     pub isolation_level: &'a str,
 }
 
-impl<'a> From<&'a Settings> for Places<'a> {
-    fn from(settings: &'a Settings) -> Places<'a> {
-        Places { labels: &settings.location_labels, isolation_level: &settings.isolation_level }
+impl<'a> From<&'a Settings> for Topology<'a> {
+    fn from(settings: &'a Settings) -> Topology<'a> {
+        Topology { labels: &settings.location_labels, isolation_level: &settings.isolation_level }
     }
 }
 
@@ -29,8 +29,8 @@ impl<'a> From<&'a Settings> for Places<'a> {
 pub struct Crowding(Vec<usize>);
 
 impl Crowding {
-    /// Of a replica on `store`, beside replicas on `others`.
-    pub fn of(store: &StoreRecord, others: &[&StoreRecord], places: Places<'_>) -> Crowding {
+    /// The crowding of a replica on `store`, given replicas on `others`.
+    pub fn of(store: &StoreRecord, others: &[&StoreRecord], places: Topology<'_>) -> Crowding {
         let labels = places.labels;
         let mut counts = vec![0; labels.len()];
         for other in others.iter().filter(|other| other.id() != store.id()) {
@@ -41,7 +41,7 @@ impl Crowding {
     }
 
     /// The sum over replicas on all these stores.
-    pub fn among(stores: &[&StoreRecord], places: Places<'_>) -> Crowding {
+    pub fn among(stores: &[&StoreRecord], places: Topology<'_>) -> Crowding {
         let mut sums = vec![0; places.labels.len()];
         for store in stores {
             let Crowding(counts) = Crowding::of(store, stores, places);
@@ -60,7 +60,7 @@ impl Crowding {
 pub fn broken_isolation(
     store: &StoreRecord,
     others: &[&StoreRecord],
-    places: Places<'_>,
+    places: Topology<'_>,
 ) -> Option<String> {
     let labels = places.labels;
     let level = labels.iter().position(|label| *label == places.isolation_level)?;

@@ -14,13 +14,13 @@ use skerry_proto::types::{RegionId, StoreId};
 use crate::checkers::replica::REPLACE_DOWN;
 use crate::moment::Moment;
 use crate::operator::limits::{StoreLimits, Way};
-use crate::operator::{Operator, Operators, Step, feed_patience};
+use crate::operator::{Operator, Operators, Step, catch_up_timeout};
 use crate::planted::Planted;
 use crate::region_tree::{RegionRecord, RegionTree};
 use crate::rules::{Fit, Replica, Rules};
 use crate::settings::Settings;
-use crate::stores::{Liveness, Patience, SLOW, StoreRecord, Stores};
-use crate::waiting::{COMFORT, Need, Waiting};
+use crate::stores::{Liveness, SLOW, StoreRecord, StoreTimeouts, Stores};
+use crate::waiting::{NOT_URGENT, Need, RepairQueue};
 
 /// Multiplies the down timeout for a replica that only its leader reports as down.
 const LEADER_ALONE: u32 = 6;
@@ -48,12 +48,11 @@ pub struct Picture<'a> {
     pub regions: &'a RegionTree,
     pub operators: &'a Operators,
     /// Repairs that wait for their turn.
-    pub waiting: &'a Waiting,
-    /// Whether nothing is wrong with the regions that are looked at, and something could only be better.
-    pub is_for_comfort: bool,
-    /// Whether a report is being answered: then what would only be better is left to the patrol, because it means to
-    /// compare all stores.
-    pub is_in_passing: bool,
+    pub waiting: &'a RepairQueue,
+    /// Whether the caller is optimising healthy regions rather than repairing them.
+    pub is_optional: bool,
+    /// Whether a heartbeat is being handled. Optimisations compare all stores, so they are then left to the patrol.
+    pub is_heartbeat: bool,
     /// How fast replicas may come and go.
     pub limits: &'a StoreLimits,
     pub settings: &'a Settings,
@@ -65,7 +64,7 @@ pub struct Picture<'a> {
     /// The replica count for regions without placement rules.
     pub replicas_max: usize,
     /// When a silent store counts as disconnected or down.
-    pub patience: Patience,
+    pub patience: StoreTimeouts,
     /// Whether enough is known for decisions that compare stores.
     pub is_prepared: bool,
     pub now: Moment,
@@ -114,8 +113,8 @@ impl<'a> Picture<'a> {
         self.stores.get(id).map_or(0, StoreRecord::slow_score)
     }
 
-    /// Whether a store can be told something: it speaks, also while it is being emptied.
-    pub fn hears(&self, id: StoreId) -> bool {
+    /// Whether the store has been heard from recently, even if it is being emptied.
+    pub fn is_reachable(&self, id: StoreId) -> bool {
         let silence = self.stores.get(id).map(|record| record.silence(self.now));
         silence.is_some_and(|silence| silence <= self.patience.disconnected)
     }
@@ -128,12 +127,12 @@ impl<'a> Picture<'a> {
         match self.liveness(peer.store()) {
             Liveness::Tombstone => true,
             Liveness::Down => !record.is_well(peer),
-            _ => record.silence_of(peer) > self.patience_with(peer.store()),
+            _ => record.silence_of(peer) > self.peer_down_timeout(peer.store()),
         }
     }
 
-    /// How long a leader alone may miss a replica on a store that speaks.
-    pub fn patience_with(&self, id: StoreId) -> Duration {
+    /// The down timeout for a replica that only its leader reports as down.
+    pub fn peer_down_timeout(&self, id: StoreId) -> Duration {
         match self.slow_score(id) >= SLOW {
             true => self.patience.down,
             false => self.patience.down * LEADER_ALONE,
@@ -142,14 +141,14 @@ impl<'a> Picture<'a> {
 
     /// The urgency of work on this region; lower is more urgent.
     pub fn need(&self, record: &RegionRecord) -> Need {
-        let lives = |peer: &&Peer| self.hears(peer.store()) && !record.is_silent(peer);
-        if self.is_for_comfort { COMFORT } else { record.voters().filter(lives).count() }
+        let lives = |peer: &&Peer| self.is_reachable(peer.store()) && !record.is_silent(peer);
+        if self.is_optional { NOT_URGENT } else { record.voters().filter(lives).count() }
     }
 
     /// Whether a learner has waited too long for its snapshot.
     pub fn is_starved(&self, record: &RegionRecord, learner: &Peer) -> bool {
         let since = record.pending_since(learner).filter(|_| learner.is_learner());
-        since.is_some_and(|since| self.now.since(since) > feed_patience(record.size_mib))
+        since.is_some_and(|since| self.now.since(since) > catch_up_timeout(record.size_mib))
     }
 
     /// Whether a replica has to go elsewhere.
@@ -157,8 +156,8 @@ impl<'a> Picture<'a> {
         self.is_dead(record, peer) || self.liveness(peer.store()) == Liveness::Offline
     }
 
-    /// The stores of a region's voters and learners, but this one.
-    pub fn company(&self, record: &RegionRecord, but: Option<StoreId>) -> Vec<&'a StoreRecord> {
+    /// The stores of a region's voters and learners, except `but`.
+    pub fn peer_stores(&self, record: &RegionRecord, but: Option<StoreId>) -> Vec<&'a StoreRecord> {
         let stores = record.region.peers.iter().map(Peer::store);
         stores.filter(|id| Some(*id) != but).filter_map(|id| self.stores.get(id)).collect()
     }
@@ -244,8 +243,8 @@ impl<'a> Picture<'a> {
         leaving.find(|peer| is_back(peer)).copied()
     }
 
-    /// Why an operator cannot come to its end any more, or need not, if so.
-    pub fn hopelessness(&self, operator: &Operator, record: &RegionRecord) -> Option<String> {
+    /// Returns the reason if the operator can no longer finish, or is no longer needed.
+    pub fn cancel_reason(&self, operator: &Operator, record: &RegionRecord) -> Option<String> {
         if let Some(peer) = self.revived(operator, record) {
             return Some(format!("{} speaks again", peer.store()));
         }

@@ -78,8 +78,8 @@ impl RegionRecord {
         RegionRecord { region, ..RegionRecord::default() }
     }
 
-    /// A region that did not report, and whose leader is thought to be on a store.
-    pub fn thought_to_be_led(region: Region, on: Option<StoreId>) -> RegionRecord {
+    /// A record for a region that has not reported, assuming that its leader is on store `on`.
+    pub fn with_assumed_leader(region: Region, on: Option<StoreId>) -> RegionRecord {
         let leader = on.and_then(|store| region.peer_on_store(store)).copied();
         RegionRecord { leader, ..RegionRecord::silent(region) }
     }
@@ -201,7 +201,7 @@ impl RegionRecord {
         self.region.peers.iter().filter(|peer| !peer.is_learner())
     }
 
-    fn has_spoken(&self) -> bool {
+    fn has_leader(&self) -> bool {
         self.leader.is_some()
     }
 
@@ -251,7 +251,7 @@ impl RegionTree {
         // Its old range need not overlap the new one.
         self.remove(id);
         self.tallies.add(&record);
-        self.spoken += usize::from(record.has_spoken());
+        self.spoken += usize::from(record.has_leader());
         self.by_start.insert(record.region.start_key.clone(), id);
         self.by_id.insert(id, Arc::new(record));
         assert_eq!(self.by_id.len(), self.by_start.len(), "two regions begin at one key");
@@ -272,8 +272,8 @@ impl RegionTree {
     /// Replaces the record of the same region.
     fn renew(&mut self, record: RegionRecord) {
         let known = self.by_id.get_mut(&record.id()).expect("the region is known");
-        self.spoken += usize::from(record.has_spoken());
-        self.spoken -= usize::from(known.has_spoken());
+        self.spoken += usize::from(record.has_leader());
+        self.spoken -= usize::from(known.has_leader());
         if !known.weighs_as(&record) {
             self.tallies.remove(known);
             self.tallies.add(&record);
@@ -287,7 +287,7 @@ impl RegionTree {
             let removed = self.by_start.remove(&record.region.start_key);
             assert_eq!(removed, Some(id), "the two maps differ about {id}");
             self.tallies.remove(&record);
-            self.spoken -= usize::from(record.has_spoken());
+            self.spoken -= usize::from(record.has_leader());
         }
     }
 
@@ -364,14 +364,14 @@ impl RegionTree {
                 return Err(stale(record, known));
             }
             let moved = record.region.bounds() != known.region.bounds();
-            if moved && epoch.version == known_epoch.version && known.has_spoken() {
+            if moved && epoch.version == known_epoch.version && known.has_leader() {
                 return Err(stale(record, known));
             }
         }
         for known in self.overlapping(record.region.bounds()) {
             let version = known.region.epoch().version;
             let must_give_way = version < epoch.version
-                || (version == epoch.version && !known.has_spoken())
+                || (version == epoch.version && !known.has_leader())
                 || known.id() == id;
             if !must_give_way {
                 return Err(stale(record, &known));

@@ -20,8 +20,8 @@ use crate::moment::Moment;
 use crate::settings::Settings;
 use crate::{Error, Result};
 
-/// Nobody works for longer without saying so again.
-pub const WHILE_MAX: Duration = Duration::from_secs(30 * 86_400);
+/// The longest lifetime of a temporary override.
+pub const TTL_MAX: Duration = Duration::from_secs(30 * 86_400);
 
 /// The three layers of settings. See the module docs.
 #[derive(Debug)]
@@ -33,9 +33,9 @@ pub struct Schedule {
     contradiction: Option<String>,
     /// The file plus durable overrides.
     durable: Settings,
-    /// By name, each with its end.
-    passing: BTreeMap<String, (Value, Moment)>,
-    /// All together.
+    /// Temporary overrides, with their expiry.
+    temporary: BTreeMap<String, (Value, Moment)>,
+    /// All three layers.
     current: Settings,
 }
 
@@ -46,7 +46,7 @@ impl Schedule {
             set: Map::new(),
             contradiction: None,
             durable: file.clone(),
-            passing: BTreeMap::new(),
+            temporary: BTreeMap::new(),
             current: file.clone(),
             file,
         }
@@ -91,9 +91,9 @@ impl Schedule {
         Ok(all.into_iter().filter(|(name, value)| file[name] != *value).collect())
     }
 
-    /// What is set for a while, with the time that is left.
-    pub fn passing(&self, now: Moment) -> impl Iterator<Item = (&str, &Value, Duration)> {
-        self.passing.iter().map(move |(name, (value, end))| (&name[..], value, end.since(now)))
+    /// The temporary overrides, with their remaining time.
+    pub fn temporary(&self, now: Moment) -> impl Iterator<Item = (&str, &Value, Duration)> {
+        self.temporary.iter().map(move |(name, (value, end))| (&name[..], value, end.since(now)))
     }
 
     /// Applies persisted overrides. The file may have changed since; if they conflict, only the file applies.
@@ -112,44 +112,46 @@ impl Schedule {
         time: Duration,
         now: Moment,
     ) -> Result<()> {
-        if time > WHILE_MAX {
-            let days = WHILE_MAX.as_secs() / 86_400;
-            return Err(Error::InvalidValue(format!("a setting passes within {days} days")));
+        if time > TTL_MAX {
+            let days = TTL_MAX.as_secs() / 86_400;
+            return Err(Error::InvalidValue(format!(
+                "a temporary setting must expire within {days} days"
+            )));
         }
-        let mut passing = self.passing.clone();
+        let mut temporary = self.temporary.clone();
         let end = Moment { monotonic: now.monotonic + time, wall_ms: now.wall_ms };
         for (name, value) in change {
             match time.is_zero() {
-                true => passing.remove(name),
-                false => passing.insert(name.clone(), (value.clone(), end)),
+                true => temporary.remove(name),
+                false => temporary.insert(name.clone(), (value.clone(), end)),
             };
         }
-        self.current = merged(&self.durable, &passing)?;
-        self.passing = passing;
+        self.current = merged(&self.durable, &temporary)?;
+        self.temporary = temporary;
         Ok(())
     }
 
     /// Drops expired overrides.
     pub fn tick(&mut self, now: Moment) {
-        let before = self.passing.len();
-        self.passing.retain(|_, (_, end)| end.monotonic > now.monotonic);
-        if self.passing.len() < before {
+        let before = self.temporary.len();
+        self.temporary.retain(|_, (_, end)| end.monotonic > now.monotonic);
+        if self.temporary.len() < before {
             self.merge();
         }
     }
 
     /// Recomputes `current`. Drops all temporary overrides if they conflict with the durable settings.
     fn merge(&mut self) {
-        self.current = merged(&self.durable, &self.passing).unwrap_or_else(|_| {
-            self.passing.clear();
+        self.current = merged(&self.durable, &self.temporary).unwrap_or_else(|_| {
+            self.temporary.clear();
             self.durable.clone()
         });
     }
 }
 
-fn merged(durable: &Settings, passing: &BTreeMap<String, (Value, Moment)>) -> Result<Settings> {
-    match passing.is_empty() {
+fn merged(durable: &Settings, temporary: &BTreeMap<String, (Value, Moment)>) -> Result<Settings> {
+    match temporary.is_empty() {
         true => Ok(durable.clone()),
-        false => durable.with(passing.iter().map(|(name, (value, _))| (name, value))),
+        false => durable.with(temporary.iter().map(|(name, (value, _))| (name, value))),
     }
 }

@@ -21,9 +21,8 @@ pub struct StoreRecord {
     /// When this process learned of the store. Silence counts from here until the first heartbeat.
     pub known_since: Moment,
     pub tuning: StoreTuning,
-    /// For how long since it last spoke the scheduler could not have heard it.
-    pub deaf: Duration,
-    /// What has come of the replicas that it was given.
+    /// How long the scheduler itself has been paused since the store's last heartbeat.
+    pub paused: Duration,
     pub intake: Intake,
     /// The highest resolved timestamp that it has reported since the scheduler started.
     pub resolved_ts: u64,
@@ -108,7 +107,7 @@ impl std::fmt::Display for Liveness {
 
 /// Silence after which a store counts as ...
 #[derive(Clone, Copy, Debug)]
-pub struct Patience {
+pub struct StoreTimeouts {
     /// ... disconnected.
     pub disconnected: Duration,
     /// ... down.
@@ -116,8 +115,7 @@ pub struct Patience {
 }
 
 impl StoreRecord {
-    /// How the store stands at `now`.
-    pub fn liveness(&self, now: Moment, patience: Patience) -> Liveness {
+    pub fn liveness(&self, now: Moment, patience: StoreTimeouts) -> Liveness {
         match self.store.state() {
             StoreState::Tombstone => return Liveness::Tombstone,
             StoreState::Offline => return Liveness::Offline,
@@ -138,7 +136,7 @@ impl StoreRecord {
     /// Time since the last heartbeat (or since `known_since`), excluding pauses of the scheduler.
     pub fn silence(&self, now: Moment) -> Duration {
         let last = self.heartbeat.as_ref().map_or(self.known_since, |heartbeat| heartbeat.at);
-        now.since(last).saturating_sub(self.deaf)
+        now.since(last).saturating_sub(self.paused)
     }
 
     /// The score from the last heartbeat, or 0.
@@ -151,8 +149,8 @@ impl StoreRecord {
         self.heartbeat.as_ref().is_some_and(|heartbeat| heartbeat.stats.is_stopping)
     }
 
-    /// Whether it does not answer, for people: earlier than it counts as disconnected, which decides things.
-    pub fn is_silent(&self, now: Moment, patience: Patience) -> bool {
+    /// Whether to show the store as unresponsive. For display only: scheduling waits until it is disconnected.
+    pub fn is_silent(&self, now: Moment, patience: StoreTimeouts) -> bool {
         self.has_stopped() || self.silence(now) > patience.disconnected / 2
     }
 
@@ -198,8 +196,8 @@ impl Stores {
         self.records.values()
     }
 
-    /// The store with this id, if it may speak for itself: heartbeats of others are refused.
-    pub fn speaking(&self, id: StoreId) -> Result<&StoreRecord> {
+    /// Looks up a store that may send heartbeats: one that is registered and not a tombstone.
+    pub fn registered(&self, id: StoreId) -> Result<&StoreRecord> {
         self.expect_not_forgotten(id)?;
         let record = self.records.get(&id).ok_or(Error::UnknownStore(id.get()))?;
         if record.is_tombstone() {
@@ -223,7 +221,7 @@ impl Stores {
         }
         self.check_version(&store)?;
         self.check_addresses(&store)?;
-        self.check_company(&store)?;
+        self.check_standalone(&store)?;
         match known {
             Some(record) => {
                 store.state = record.store.state;
@@ -251,7 +249,7 @@ impl Stores {
                     heartbeat: None,
                     known_since: now,
                     tuning,
-                    deaf: Duration::ZERO,
+                    paused: Duration::ZERO,
                     intake: Intake::default(),
                     resolved_ts: 0,
                 };
@@ -287,7 +285,7 @@ impl Stores {
 
     /// Records a resolved timestamp. A store reports a lower one while it has a replica that is new.
     pub fn resolved(&mut self, id: StoreId, ts: u64) -> Result<()> {
-        self.speaking(id)?;
+        self.registered(id)?;
         self.records.entry(id).and_modify(|record| record.resolved_ts = record.resolved_ts.max(ts));
         Ok(())
     }
@@ -295,28 +293,28 @@ impl Stores {
     /// Records a heartbeat and returns the store.
     pub fn heartbeat(&mut self, stats: StoreStats, at: Moment) -> Result<&StoreRecord> {
         let id = StoreId::new(stats.store_id);
-        self.speaking(id)?;
+        self.registered(id)?;
         let record = self.records.get_mut(&id).expect("checked a line above");
         record.heartbeat = Some(Heartbeat { stats, at });
-        (record.deaf, record.intake.arrived_mib) = (Duration::ZERO, 0);
+        (record.paused, record.intake.arrived_mib) = (Duration::ZERO, 0);
         Ok(record)
     }
 
-    /// The scheduler has heard nobody for so long, and that was its own fault.
-    pub fn excuse(&mut self, pause: Duration) {
-        self.records.values_mut().for_each(|record| record.deaf += pause);
+    /// Excludes a pause of the scheduler from every store's silence.
+    pub fn discount_pause(&mut self, pause: Duration) {
+        self.records.values_mut().for_each(|record| record.paused += pause);
     }
 
-    /// A replica of this size has got its data here.
-    pub fn took(&mut self, id: StoreId, size_mib: u64) {
+    /// Records that a replica on this store received its data.
+    pub fn replica_arrived(&mut self, id: StoreId, size_mib: u64) {
         if let Some(record) = self.records.get_mut(&id) {
             record.intake.arrived_mib += size_mib;
             record.intake.failures = 0;
         }
     }
 
-    /// A replica was given up because it did not get its data here.
-    pub fn took_nothing(&mut self, id: StoreId, now: Moment) {
+    /// Records that a replica on this store was abandoned because its data never arrived.
+    pub fn replica_failed(&mut self, id: StoreId, now: Moment) {
         if let Some(record) = self.records.get_mut(&id) {
             record.intake.failures += 1;
             record.intake.failed = now;
@@ -373,7 +371,7 @@ impl Stores {
     }
 
     /// A standalone store has every key and gives none away: a second store would never get any.
-    fn check_company(&self, store: &metapb::Store) -> Result<()> {
+    fn check_standalone(&self, store: &metapb::Store) -> Result<()> {
         let others = self.records.values().filter(|record| record.store.id != store.id);
         for other in others.filter(|record| !record.is_tombstone()) {
             let alone = [store, &other.store].into_iter().find(|store| store.is_standalone());
@@ -444,8 +442,10 @@ mod tests {
 
     #[test]
     fn a_store_is_alive_as_long_as_it_speaks() {
-        let patience =
-            Patience { disconnected: Duration::from_secs(20), down: Duration::from_secs(1_800) };
+        let patience = StoreTimeouts {
+            disconnected: Duration::from_secs(20),
+            down: Duration::from_secs(1_800),
+        };
         let at = |seconds| Moment { monotonic: Duration::from_secs(seconds), wall_ms: 0 };
         let mut stores = Stores::default();
         let store = metapb::Store { id: 1, ..metapb::Store::default() };

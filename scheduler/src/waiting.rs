@@ -19,34 +19,34 @@ use skerry_proto::types::{RegionId, StoreId};
 /// A region's urgency: the number of its live replicas, so lower is more urgent.
 pub type Need = usize;
 
-/// The need of what is done for comfort.
-pub const COMFORT: Need = Need::MAX;
+/// The urgency of optional moves, such as balancing.
+pub const NOT_URGENT: Need = Need::MAX;
 
 /// Queued regions checked per tick.
 const LOOKS_MAX: usize = 256;
 
 /// A limited resource that can be reserved.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Place {
-    /// Among the repairs that run.
+pub enum Slot {
+    /// One of the concurrent repairs.
     Repair,
-    /// Among the replicas that a store takes.
-    Taker(StoreId),
-    /// Among the replicas that a store feeds.
-    Feeder(StoreId),
+    /// One of the replicas that this store may receive.
+    Receiver(StoreId),
+    /// One of the snapshots that this store may send.
+    Sender(StoreId),
 }
 
 /// See the module docs.
 #[derive(Debug, Default)]
-pub struct Waiting {
+pub struct RepairQueue {
     order: BTreeSet<(Need, RegionId)>,
     needs: BTreeMap<RegionId, Need>,
-    /// The greatest need for which a place is kept.
-    kept: BTreeMap<Place, Need>,
+    /// The most urgent reservation of each slot.
+    kept: BTreeMap<Slot, Need>,
 }
 
-impl Waiting {
-    /// Puts a region on the list, or to another place on it.
+impl RepairQueue {
+    /// Queues a region, or updates its urgency.
     pub fn put(&mut self, region: RegionId, need: Need) {
         self.remove(region);
         self.needs.insert(region, need);
@@ -65,15 +65,15 @@ impl Waiting {
         self.order.iter().map(|(_, region)| *region).take(LOOKS_MAX).collect()
     }
 
-    /// Keeps the next place for a region of this need.
-    pub fn keep(&mut self, place: Place, need: Need) {
-        let kept = self.kept.entry(place).or_insert(need);
+    /// Reserves the slot for regions at least this urgent.
+    pub fn keep(&mut self, slot: Slot, need: Need) {
+        let kept = self.kept.entry(slot).or_insert(need);
         *kept = need.min(*kept);
     }
 
-    /// For what need a place is kept, if it is.
-    pub fn kept_for(&self, place: Place) -> Option<Need> {
-        self.kept.get(&place).copied()
+    /// The urgency for which the slot is reserved, if any.
+    pub fn kept_for(&self, slot: Slot) -> Option<Need> {
+        self.kept.get(&slot).copied()
     }
 }
 
@@ -83,21 +83,21 @@ mod tests {
 
     #[test]
     fn the_region_with_the_fewest_replicas_is_first_and_its_place_is_kept() {
-        let mut waiting = Waiting::default();
+        let mut waiting = RepairQueue::default();
         let [calm, worse, worst] = [7, 8, 9].map(RegionId::new);
         waiting.put(calm, 3);
         waiting.put(worst, 2);
         waiting.put(worse, 2);
         waiting.put(worst, 1);
         assert_eq!(waiting.round(), [worst, worse, calm]);
-        let place = Place::Taker(StoreId::new(4));
-        waiting.keep(place, 2);
-        waiting.keep(place, 1);
-        waiting.keep(place, 3);
-        assert_eq!(waiting.kept_for(place), Some(1));
-        assert_eq!(waiting.kept_for(Place::Feeder(StoreId::new(4))), None);
+        let slot = Slot::Receiver(StoreId::new(4));
+        waiting.keep(slot, 2);
+        waiting.keep(slot, 1);
+        waiting.keep(slot, 3);
+        assert_eq!(waiting.kept_for(slot), Some(1));
+        assert_eq!(waiting.kept_for(Slot::Sender(StoreId::new(4))), None);
         waiting.remove(worst);
         assert_eq!(waiting.round(), [worse, calm]);
-        assert_eq!(waiting.kept_for(place), None, "only until the next round");
+        assert_eq!(waiting.kept_for(slot), None, "only until the next round");
     }
 }

@@ -331,9 +331,9 @@ fn code_in(headers: &HeaderMap) -> Option<Code> {
     headers.get("grpc-status").map(|code| Code::from_bytes(code.as_bytes()))
 }
 
-/// Sends bytes as they are, says that no more will come, and answers what was sent back until the other
-/// side closed. `None` when it did not close in time: it still holds what a broken client left behind.
-pub fn shout(address: SocketAddr, bytes: &[u8]) -> Option<Vec<u8>> {
+/// Sends raw bytes, half-closes the connection, and returns everything received until the server closes. Returns `None`
+/// if it does not close in time, which means that it leaks the connections of broken clients.
+pub fn send_raw(address: SocketAddr, bytes: &[u8]) -> Option<Vec<u8>> {
     let mut stream = connect(address);
     // The server may hang up midway, which is a valid response.
     let _ = stream.write_all(bytes);

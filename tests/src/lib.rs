@@ -57,15 +57,14 @@ pub mod small_disk;
 pub mod terminal;
 pub mod wait;
 
-/// Whether a test that cannot run here must fail instead of saying so: what runs unattended has nobody who
-/// reads what was not tested.
-#[allow(clippy::disallowed_methods)] // Tests ask the environment here and nowhere else.
+/// Whether this is CI, where a test that cannot run must fail because a warning would go unread.
+#[allow(clippy::disallowed_methods)] // Tests read the environment here and nowhere else.
 pub fn is_unattended() -> bool {
     std::env::var("CI").is_ok_and(|value| !value.is_empty() && value != "false" && value != "0")
 }
 
-/// What whoever started the tests has set in the environment.
-#[allow(clippy::disallowed_methods)] // Tests ask the environment here and nowhere else.
+/// Returns an environment variable, unless it is unset or empty.
+#[allow(clippy::disallowed_methods)] // Tests read the environment here and nowhere else.
 pub fn text_from_environment(name: &str) -> Option<String> {
     std::env::var(name).ok().filter(|text| !text.is_empty())
 }

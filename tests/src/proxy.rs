@@ -26,8 +26,8 @@ const PIECE: usize = 64 << 10;
 /// One end of a connection: a store's index, or `None` for any other process.
 pub type End = Option<usize>;
 
-/// The lines of a cluster. Dropping it ends them all.
-pub struct Lines {
+/// The proxies of a cluster. Dropping it closes all connections.
+pub struct ProxySet {
     /// A thread of its own: a test blocks its threads while processes start.
     runtime: Option<Runtime>,
     /// Directions in which nothing gets through.
@@ -36,12 +36,11 @@ pub struct Lines {
     directories: watch::Sender<Vec<PathBuf>>,
 }
 
-impl Lines {
-    /// No lines yet.
+impl ProxySet {
     #[allow(clippy::new_without_default)] // It starts a thread: nothing like a default.
-    pub fn new() -> Lines {
+    pub fn new() -> ProxySet {
         let runtime = Builder::new_multi_thread().worker_threads(1).enable_all().build();
-        Lines {
+        ProxySet {
             runtime: Some(runtime.expect("a thread can be started")),
             cuts: watch::Sender::default(),
             directories: watch::Sender::default(),
@@ -89,7 +88,7 @@ impl Lines {
     }
 }
 
-impl Drop for Lines {
+impl Drop for ProxySet {
     fn drop(&mut self) {
         // Without waiting: this may be called from inside another runtime.
         self.runtime.take().into_iter().for_each(Runtime::shutdown_background);

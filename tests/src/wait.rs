@@ -14,8 +14,8 @@ pub const PATIENCE: Duration = Duration::from_secs(60);
 /// The polling interval: short compared with the waits, long compared with a probe.
 const PAUSE: Duration = Duration::from_millis(10);
 
-/// Asks `probe` until it answers, for at most `limit`; `None` when it never did.
-#[allow(clippy::disallowed_methods)] // The one door: another process tells nobody that it has ended.
+/// Polls `probe` until it returns `Some`, for at most `limit`.
+#[allow(clippy::disallowed_methods)] // Allowed only here: another process has to be polled.
 pub fn poll<T>(limit: Duration, mut probe: impl FnMut() -> Option<T>) -> Option<T> {
     let watch = Stopwatch::start();
     loop {
@@ -47,8 +47,8 @@ pub async fn until_async<T>(what: &str, mut probe: impl AsyncFnMut() -> Option<T
     panic!("waited {PATIENCE:?} in vain until {what}")
 }
 
-/// Lets time pass on real clocks, for what only time can show (a pair that expires).
-#[allow(clippy::disallowed_methods)] // The one door: the clock of another process cannot be turned.
+/// Sleeps. For behaviour that only real time can show, such as a pair expiring.
+#[allow(clippy::disallowed_methods)] // Allowed only here: the clock of another process cannot be advanced.
 pub fn let_pass(time: Duration) {
     std::thread::sleep(time);
 }

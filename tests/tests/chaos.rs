@@ -118,7 +118,7 @@ async fn killed_stores_lose_nothing_and_every_history_has_an_order() {
     let seed = number_from_environment("CHAOS_SEED").unwrap_or(2026);
     let mut cluster = match text_from_environment("CHAOS_NETWORK").is_some() {
         true => Cluster::start_in_network(3, &[]).await.expect("this machine has namespaces"),
-        false => Cluster::start_with_lines(3, &[]).await,
+        false => Cluster::start_with_proxies(3, &[]).await,
     };
     let load = Load::start(cluster.scheduler(), CLIENTS, seed);
     let watch = Stopwatch::start();
@@ -185,7 +185,7 @@ async fn assert_succeeded(cluster: Cluster) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_leader_that_is_cut_off_is_succeeded() {
-    assert_succeeded(Cluster::start_with_lines(3, &[]).await).await;
+    assert_succeeded(Cluster::start_with_proxies(3, &[]).await).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

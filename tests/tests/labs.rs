@@ -61,7 +61,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use skerry_kv::raw::value::StoredValue;
 use skerry_kv::raw::{RawLimits, RawStore};
-use skerry_kv::server::kv_service::{KvService, Surroundings};
+use skerry_kv::server::kv_service::{KvService, StoreContext};
 use skerry_kv::storage::regions::fixed_regions;
 use skerry_kv::storage::{
     ApiVersion, LocalLimits, LocalStorage, RegionView, RequestContext, Storage,
@@ -127,7 +127,7 @@ impl Lab {
         let (shared, reads) = (storage.clone(), Arc::clone(raw.read_pool()));
         let version = ApiVersion::V1;
         let txn = TxnStore::new(shared, version, limits, Arc::new(NoScheduler), reads);
-        let bare = Surroundings::bare(StoreId::new(1), Arc::clone(&engine), storage.clone());
+        let bare = StoreContext::bare(StoreId::new(1), Arc::clone(&engine), storage.clone());
         let service = KvService::new(Arc::new(raw), Arc::new(txn), bare);
         Lab { engine, storage, service, context }
     }

@@ -22,7 +22,7 @@ use skerry_raftstore::engine::{ColumnFamily, Engine, KeyRange};
 use skerry_raftstore::keys;
 use skerry_raftstore::time::splitmix64;
 use skerry_tests::chaos::{
-    Cluster, Habit, Outcome, PatientClient, Placement, Writers, cut, get, value_of,
+    Cluster, Outcome, PatientClient, Placement, WriteLoad, Writers, cut, get, value_of,
 };
 use skerry_tests::process::ctl;
 use skerry_tests::wait::{Stopwatch, let_pass_async, until_async};
@@ -40,9 +40,9 @@ const LOOK_INTERVAL: Duration = Duration::from_millis(200);
 /// Epoch changes per move: one to add the learner, two each to enter and leave the joint state, one to remove.
 const CHANGES_PER_MOVE: u64 = 6;
 
-/// Writers that leave the machine some air.
-const STEADY: Habit =
-    Habit { clients: 8, keys: 200, value_size: 256, pause: Duration::from_millis(5) };
+/// Writers that do not saturate the machine.
+const STEADY: WriteLoad =
+    WriteLoad { clients: 8, keys: 200, value_size: 256, pause: Duration::from_millis(5) };
 
 /// The scale of the tests.
 #[derive(Clone, Copy)]
@@ -308,7 +308,7 @@ async fn an_empty_store_is_filled_with_few_moves_and_then_nothing_moves() {
     let stores = all_up(&cluster);
     assert_eq!(stores.len(), STORES);
     until_quiet(&cluster, |placement| placement.is_whole(REPLICAS)).await;
-    let busy = Habit { pause: Duration::ZERO, ..STEADY };
+    let busy = WriteLoad { pause: Duration::ZERO, ..STEADY };
     let writers = Writers::start(scheduler, busy, 2);
     let_pass_async(size.measured / 3).await;
     let rate_before = writers.rate_over(size.measured).await;

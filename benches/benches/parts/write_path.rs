@@ -41,8 +41,8 @@ enum Stage {
     Apply,
 }
 
-/// A store that leads all its regions alone.
-struct ByHand {
+/// A manually driven store that holds the only replica of each region.
+struct ManualStore {
     store: Store,
     clock: ManualClock,
     regions: Vec<Region>,
@@ -57,18 +57,18 @@ pub(crate) fn benches(criterion: &mut Criterion) {
         let mut group = criterion.benchmark_group(format!("write path, {regions} regions"));
         group.throughput(Throughput::Elements(PUTS)).sample_size(10);
         for (name, stage) in stages {
-            let mut by_hand = ByHand::start(regions);
+            let mut manual = ManualStore::start(regions);
             group.bench_function(name, |bencher| {
                 bencher
-                    .iter_custom(|iterations| (0..iterations).map(|_| by_hand.round(stage)).sum());
+                    .iter_custom(|iterations| (0..iterations).map(|_| manual.round(stage)).sum());
             });
         }
         group.finish();
     }
 }
 
-impl ByHand {
-    fn start(regions: u64) -> ByHand {
+impl ManualStore {
+    fn start(regions: u64) -> ManualStore {
         let directory = tempfile::tempdir().expect("a temporary directory");
         let regions = even_regions(1, regions);
         let rocks = RocksConfig::default();
@@ -89,7 +89,7 @@ impl ByHand {
             logger: Logger::root(Discard, o!()),
             planted: None,
         };
-        let mut by_hand = ByHand {
+        let mut manual = ManualStore {
             store: Store::open(parts).expect("it opens"),
             clock,
             regions,
@@ -97,8 +97,8 @@ impl ByHand {
             next: 0,
             _directory: directory,
         };
-        by_hand.settle();
-        by_hand
+        manual.settle();
+        manual
     }
 
     /// Runs a round of puts to completion. Returns the duration of the `timed` stage.

@@ -12,9 +12,9 @@ use super::Result;
 
 /// The length of one CPU load sample.
 const WATCHED: Duration = Duration::from_secs(3);
-/// Looks before it counts as busy: what has just been compiled may still be written to the disk.
-pub const LOOKS: u32 = 10;
-/// The part of all cores that others may use.
+/// Samples before the machine counts as busy: a recent build may still be flushing to disk.
+pub const SAMPLES_MAX: u32 = 10;
+/// The share of all cores that other processes may use.
 const BUSY_MAX: f64 = 0.1;
 
 /// The hardware and software of a run.
@@ -94,15 +94,15 @@ fn day(days: u64) -> String {
     format!("{year:04}-{month:02}-{day:02}")
 }
 
-/// Waits until others hardly use the processors, for so many looks. Refuses a machine on which they do not stop, and a
-/// scratch directory in memory, where a sync costs nothing.
-pub fn wait_until_quiet(scratch: &Path, looks: u32) -> Result<()> {
+/// Waits until the CPUs are nearly idle, for a limited number of samples. Fails if they stay busy, or if `scratch` is
+/// in memory, where a sync costs nothing.
+pub fn wait_until_quiet(scratch: &Path, samples_max: u32) -> Result<()> {
     let mounts = std::fs::read_to_string("/proc/mounts").unwrap_or_default();
     if filesystem(&mounts, scratch) == Some("tmpfs") {
         return Err(format!("{} is in memory, not on a disk", scratch.display()));
     }
     let mut busy = 1.0;
-    for _ in 0..looks {
+    for _ in 0..samples_max {
         let before = processors(&std::fs::read_to_string("/proc/stat").unwrap_or_default());
         let_pass(WATCHED);
         let after = processors(&std::fs::read_to_string("/proc/stat").unwrap_or_default());

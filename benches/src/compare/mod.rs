@@ -88,8 +88,8 @@ pub fn run(options: &Options) -> Result<Results> {
     let clock = SystemClock;
     let began = clock.monotonic();
     let mut results = Results::begin(machine::describe(&options.skerry)?);
-    let looks = if options.is_forced { 1 } else { machine::LOOKS };
-    if let Err(reason) = machine::wait_until_quiet(&options.scratch, looks) {
+    let samples_max = if options.is_forced { 1 } else { machine::SAMPLES_MAX };
+    if let Err(reason) = machine::wait_until_quiet(&options.scratch, samples_max) {
         if !options.is_forced {
             return Err(format!("{reason}; --force measures all the same and marks the results"));
         }
@@ -114,7 +114,7 @@ fn steps(options: &Options, results: &mut Results) -> Result<()> {
         round(options, results, &mut absent)?;
         results.save(&options.partial())?;
     }
-    doubt(results, options)?;
+    check_steady(results, options)?;
     sweeps(options, results, &absent)?;
     results.save(&options.partial())?;
     scenarios(options, results, &absent)
@@ -163,8 +163,8 @@ fn note_failure(results: &mut Results, absent: &mut Vec<String>, job: &Job, reas
     }
 }
 
-/// Refuses, or marks, results of which most are worth nothing.
-fn doubt(results: &mut Results, options: &Options) -> Result<()> {
+/// Fails unless most rounds were steady. With `--force`, marks the results instead.
+fn check_steady(results: &mut Results, options: &Options) -> Result<()> {
     let steady = results.rounds.iter().filter(|round| round.is_steady()).count();
     if 2 * steady > results.rounds.len() {
         return Ok(());
@@ -216,7 +216,7 @@ fn scenarios(options: &Options, results: &mut Results, absent: &[String]) -> Res
         }
         options.go_on()?;
         let words = [&["scenario"], job.words].concat();
-        let found = called(options, &job, &words).and_then(|found| {
+        let found = run_bench(options, &job, &words).and_then(|found| {
             serde_json::from_value::<Scenario>(found).map_err(|error| error.to_string())
         });
         match found {
@@ -236,12 +236,12 @@ fn scenarios(options: &Options, results: &mut Results, absent: &[String]) -> Res
 fn load(options: &Options, job: &Job, more: &[&str]) -> Result<Vec<Sample>> {
     let seconds = options.seconds.to_string();
     let words = [job.words, more, &["--warm-up", "1", "--seconds", &seconds]].concat();
-    let mut found = called(options, job, &words)?;
+    let mut found = run_bench(options, job, &words)?;
     serde_json::from_value(found["results"].take()).map_err(|error| error.to_string())
 }
 
-/// Calls `skerry bench` and answers the JSON that it prints.
-fn called(options: &Options, job: &Job, words: &[&str]) -> Result<Value> {
+/// Runs `skerry bench` and returns its JSON output.
+fn run_bench(options: &Options, job: &Job, words: &[&str]) -> Result<Value> {
     say(&format!("{} on {}", job.name, job.system));
     let failed = |error: std::io::Error| format!("{}: {error}", options.skerry.display());
     // Use files: pipes could fill up, since they are not read until the child exits.
@@ -263,16 +263,16 @@ fn called(options: &Options, job: &Job, words: &[&str]) -> Result<Value> {
         .map_err(failed)?;
     let status = end_of(&mut child, options).map_err(failed)?;
     if !status.success() {
-        let heard = said(&mut stderr).map_err(failed)?;
+        let heard = read_output(&mut stderr).map_err(failed)?;
         let complaint = heard.lines().rev().find_map(|line| line.strip_prefix("skerry: "));
         let last = heard.lines().last().unwrap_or("it said nothing");
         return Err(complaint.unwrap_or(last).to_string());
     }
-    let found = said(&mut stdout).map_err(failed)?;
+    let found = read_output(&mut stdout).map_err(failed)?;
     serde_json::from_str(&found).map_err(|error| format!("its output: {error}"))
 }
 
-fn said(file: &mut File) -> std::io::Result<String> {
+fn read_output(file: &mut File) -> std::io::Result<String> {
     let mut text = String::new();
     file.rewind()?;
     file.read_to_string(&mut text)?;

@@ -51,10 +51,10 @@ const MEMBERS: [u64; 3] = [1, 2, 3];
 const TICK: Duration = Duration::from_millis(50);
 /// Entries after which the map is saved as a snapshot.
 const SNAPSHOT_EVERY: u64 = 20;
-/// Proposals, messages or commits that may wait. What does not fit is refused, dropped or waited for, in this order.
-const ROOM: usize = 256;
-/// How long a put waits before its caller must say it again.
-const PUT_PATIENCE: Duration = Duration::from_secs(1);
+/// When a queue is full, proposals are refused, messages are dropped, and commits block.
+const QUEUE_CAPACITY: usize = 256;
+/// How long a put waits before its caller must retry.
+const PUT_TIMEOUT: Duration = Duration::from_secs(1);
 
 type Failure = Box<dyn Error + Send + Sync>;
 type Result<T> = std::result::Result<T, Failure>;
@@ -104,9 +104,9 @@ impl KvStore {
         let put = Put { id: entropy(), key: key.to_string(), value: value.to_string() };
         let (applied, wait) = bounded(1);
         lock(&self.shared).waiting.insert(put.id, applied);
-        let proposed = self.proposals.send_timeout(serde_json::to_vec(&put)?, PUT_PATIENCE);
+        let proposed = self.proposals.send_timeout(serde_json::to_vec(&put)?, PUT_TIMEOUT);
         let proposed = proposed.map_err(|error| Failure::from(error.to_string()));
-        let answer = proposed.and_then(|()| Ok(wait.recv_timeout(PUT_PATIENCE)?));
+        let answer = proposed.and_then(|()| Ok(wait.recv_timeout(PUT_TIMEOUT)?));
         lock(&self.shared).waiting.remove(&put.id);
         answer
     }
@@ -315,10 +315,10 @@ struct Member {
 
 impl Member {
     fn start(id: u64, directory: &Path, network: &Arc<Network>) -> Member {
-        let (proposals, proposed) = bounded(ROOM);
-        let (inbox, messages) = bounded(ROOM);
-        let (commits, committed) = bounded(ROOM);
-        // One for each thread, so that neither waits.
+        let (proposals, proposed) = bounded(QUEUE_CAPACITY);
+        let (inbox, messages) = bounded(QUEUE_CAPACITY);
+        let (commits, committed) = bounded(QUEUE_CAPACITY);
+        // One slot per thread, so that neither blocks.
         let (failed, errors) = bounded(2);
         let (stop, stopped) = bounded(0);
         let store = KvStore { proposals, shared: Arc::default() };
@@ -364,7 +364,7 @@ fn open(id: u64, directory: &Path) -> Result<RawNode<Disk>> {
         heartbeat_tick: 2,
         // Entries covered by the snapshot are not applied again.
         applied: disk.newest().get_metadata().index,
-        max_inflight_msgs: ROOM,
+        max_inflight_msgs: QUEUE_CAPACITY,
         max_size_per_msg: 1 << 20,
         check_quorum: true,
         pre_vote: true,

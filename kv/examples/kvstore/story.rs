@@ -13,7 +13,7 @@ use super::{MEMBERS, Member, Network, Result, lock};
 
 /// The polling interval and, below, the number of polls before a wait fails.
 const PAUSE: Duration = Duration::from_millis(20);
-const LOOKS: u32 = 3_000;
+const POLLS_MAX: u32 = 3_000;
 
 struct Story {
     directory: PathBuf,
@@ -41,10 +41,10 @@ impl Story {
     /// Polls until `holds` is true for every member. Panics on a timeout or a member's error.
     fn wait_until(&self, what: &str, holds: impl Fn(&Member) -> bool) {
         for member in self.members.values() {
-            let mut looks = 0;
+            let mut polls = 0;
             while !holds(member) {
-                looks += 1;
-                assert!(looks < LOOKS, "member {}: not true in time: {what}", member.id);
+                polls += 1;
+                assert!(polls < POLLS_MAX, "member {}: not true in time: {what}", member.id);
                 let error = member.errors.recv_timeout(PAUSE);
                 assert!(matches!(error, Err(RecvTimeoutError::Timeout)), "{error:?}");
             }
@@ -117,7 +117,7 @@ pub(super) fn tell() -> Result<()> {
     story.kill(1);
     fs::write(story.home(1).join("log"), "this was never a log")?;
     story.start(1);
-    let error = story.members[&1].errors.recv_timeout(PAUSE * LOOKS)?;
+    let error = story.members[&1].errors.recv_timeout(PAUSE * POLLS_MAX)?;
     assert!(error.to_string().contains("damaged"), "{error}");
     println!("member 1 refuses a damaged log and says so on its error channel");
     MEMBERS.into_iter().for_each(|id| story.kill(id));

@@ -27,9 +27,9 @@ use skerry_raftstore::time::spawn;
 
 use super::{Answer, Attempt, Forwarded, REGION, Result};
 
-/// Messages that may wait for one other node.
-const LINE_ROOM: usize = 1_024;
-/// How long a node may take to accept a connection, and to take or give a frame that is waited for.
+/// Messages that may be queued for one node.
+const QUEUE_CAPACITY: usize = 1_024;
+/// The timeouts for connecting and, below, for writing a frame or reading an expected one.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 const FRAME_TIMEOUT: Duration = Duration::from_secs(5);
 /// Longer frames are rejected.
@@ -89,7 +89,7 @@ pub(super) fn store_in(slot: &Slot) -> Option<StoreHandle> {
 pub(super) struct Wire {
     pub(super) id: u64,
     pub(super) addresses: BTreeMap<u64, String>,
-    lines: BTreeMap<u64, Sender<RaftMessage>>,
+    queues: BTreeMap<u64, Sender<RaftMessage>>,
     pub(super) slot: Slot,
     pub(super) replies: Arc<Replies>,
     pub(super) stopping: AtomicBool,
@@ -99,18 +99,18 @@ pub(super) struct Wire {
 impl Wire {
     pub(super) fn open(id: u64, addresses: &BTreeMap<u64, String>) -> Arc<Wire> {
         let slot = Slot::default();
-        let line = |(&to, address): (&u64, &String)| {
-            let (line, messages) = bounded(LINE_ROOM);
+        let queue = |(&to, address): (&u64, &String)| {
+            let (queue, messages) = bounded(QUEUE_CAPACITY);
             let (address, slot) = (address.clone(), slot.clone());
-            // It ends when the wire is dropped.
-            spawn(&format!("line-{to}"), move || run_line(&address, &messages, &slot));
-            (to, line)
+            // The thread ends when the wire is dropped.
+            spawn(&format!("line-{to}"), move || run_sender(&address, &messages, &slot));
+            (to, queue)
         };
-        let lines = addresses.iter().filter(|(other, _)| **other != id).map(line).collect();
+        let queues = addresses.iter().filter(|(other, _)| **other != id).map(queue).collect();
         Arc::new(Wire {
             id,
             addresses: addresses.clone(),
-            lines,
+            queues,
             slot,
             replies: Replies::new(),
             stopping: AtomicBool::new(false),
@@ -142,8 +142,8 @@ impl Transport for Wire {
                 continue;
             }
             let to = message.to_peer.unwrap_or_default();
-            let line = self.lines.get(&to.store_id);
-            if line.is_none_or(|line| line.try_send(message).is_err())
+            let queue = self.queues.get(&to.store_id);
+            if queue.is_none_or(|queue| queue.try_send(message).is_err())
                 && let Some(store) = store_in(&self.slot)
             {
                 store.unreachable(REGION, PeerId::new(to.id));
@@ -160,8 +160,8 @@ fn connect(address: &str) -> Result<TcpStream> {
     Ok(stream)
 }
 
-/// Writes what has gathered for one node. A connection that broke is opened again for the next message.
-fn run_line(address: &str, messages: &Receiver<RaftMessage>, slot: &Slot) {
+/// Sends the messages queued for one node. Reopens a broken connection for the next message.
+fn run_sender(address: &str, messages: &Receiver<RaftMessage>, slot: &Slot) {
     let mut stream = None;
     for message in messages {
         stream = stream.or_else(|| connect(address).ok());

@@ -28,12 +28,12 @@ use skerry_raftstore::time::{Clock, SystemClock};
 use tokio::task::JoinSet;
 
 use self::bank::{Bank, Verdict};
-use self::keys::{Dice, Distribution, key_at, key_bytes, value_bytes};
+use self::keys::{Distribution, Rng, key_at, key_bytes, value_bytes};
 use self::line::Api;
 use self::record::Outcome;
 use self::run::Run;
-use self::servers::{Servers, Wanted};
-use self::target::{Reach, System, Target};
+use self::servers::{ServerSpec, Servers};
+use self::target::{ClientOptions, System, Target};
 use self::workload::Workload;
 use super::text::table;
 use super::{SCHEDULER_VARIABLE, StopSignals, say, schedulers};
@@ -181,7 +181,7 @@ struct LoadArguments {
 
 /// Parameters of a run, common to all workloads.
 #[derive(Clone, Debug)]
-struct Shape {
+struct RunParams {
     clients: usize,
     /// Keys per operation, for workloads that support batches.
     batch_size: usize,
@@ -201,8 +201,8 @@ struct Shape {
 }
 
 impl LoadArguments {
-    fn shape(&self) -> Shape {
-        Shape {
+    fn params(&self) -> RunParams {
+        RunParams {
             clients: self.clients.into(),
             batch_size: self.batch_size as usize,
             keys: self.keys,
@@ -239,9 +239,9 @@ impl LoadArguments {
         self
     }
 
-    fn wanted(&self) -> Result<Wanted> {
+    fn spec(&self) -> Result<ServerSpec> {
         let settings = self.config.as_deref().map_or_else(|| Ok(String::new()), read)?;
-        Ok(Wanted {
+        Ok(ServerSpec {
             system: self.target,
             stores: if self.target == System::Redis { 1 } else { self.stores() },
             is_separate: self.separate,
@@ -250,8 +250,8 @@ impl LoadArguments {
         })
     }
 
-    fn reach(&self) -> Reach {
-        Reach {
+    fn options(&self) -> ClientOptions {
+        ClientOptions {
             api: self.api,
             connections: self.connections.into(),
             clients: self.clients.into(),
@@ -276,7 +276,7 @@ impl LoadArguments {
         if size > keys {
             return refused(format!("a request has different keys, and --keys are only {keys}"));
         }
-        let bytes = size * self.shape().pair_bytes();
+        let bytes = size * self.params().pair_bytes();
         match bytes > REQUEST_BYTES_MAX {
             false => Ok(()),
             true => refused(format!(
@@ -311,13 +311,13 @@ impl LoadArguments {
             Bank::check(self.accounts)?;
         }
         if self.scheduler_addr.is_none() {
-            fits(&self.wanted()?, &self.shape(), &self.workloads)?;
+            fits(&self.spec()?, &self.params(), &self.workloads)?;
         }
         Ok(())
     }
 }
 
-impl Shape {
+impl RunParams {
     /// Bytes of a key and its value.
     fn pair_bytes(&self) -> u64 {
         (self.key_size + self.value_size) as u64
@@ -334,22 +334,22 @@ fn read(path: &Path) -> Result<String> {
         .map_err(|error| Error::Startup(format!("{} cannot be read: {error}", path.display())))
 }
 
-/// Refuses keys that would fill the disk: each store holds all of them, some twice while files are merged.
-fn fits(wanted: &Wanted, shape: &Shape, workloads: &[Workload]) -> Result<()> {
-    let place = wanted.scratch.display();
-    let disk = rustix::fs::statvfs(&wanted.scratch)
+/// Rejects a data set that would fill the disk: each store holds all keys, some twice during compaction.
+fn fits(spec: &ServerSpec, params: &RunParams, workloads: &[Workload]) -> Result<()> {
+    let place = spec.scratch.display();
+    let disk = rustix::fs::statvfs(&spec.scratch)
         .map_err(|error| Error::Startup(format!("nothing can be kept in {place}: {error}")))?;
     let free = disk.f_bavail.saturating_mul(disk.f_frsize);
     let needed =
-        shape.pair_bytes().saturating_mul(shape.keys).saturating_mul(2 * u64::from(wanted.stores));
+        params.pair_bytes().saturating_mul(params.keys).saturating_mul(2 * u64::from(spec.stores));
     let is_loaded = workloads.iter().any(|workload| workload.reads());
     match is_loaded && needed > free {
         false => Ok(()),
         true => Err(Error::Startup(format!(
             "{} keys take about {} MiB on {} stores; {place} has {} MiB free",
-            shape.keys,
+            params.keys,
             needed >> 20,
-            wanted.stores,
+            spec.stores,
             free >> 20,
         ))),
     }
@@ -368,11 +368,11 @@ async fn run_load(arguments: &LoadArguments) -> Result<()> {
     let mut signals = StopSignals::catch()?;
     let mut servers = match &arguments.scheduler_addr {
         Some(_) => None,
-        None => Some(start(&arguments.wanted()?, &mut signals).await?),
+        None => Some(start(&arguments.spec()?, &mut signals).await?),
     };
     let (outcomes, ended) = measure(arguments, servers.as_mut(), signals).await?;
     drop(servers);
-    tell(arguments, &outcomes, ended.is_ok());
+    print_results(arguments, &outcomes, ended.is_ok());
     outcomes.iter().filter_map(|outcome| outcome.bank.as_ref()).try_for_each(Verdict::check)?;
     ended?;
     match outcomes.iter().find(|outcome| outcome.window.count() == 0) {
@@ -385,12 +385,12 @@ async fn run_load(arguments: &LoadArguments) -> Result<()> {
     }
 }
 
-fn tell(arguments: &LoadArguments, outcomes: &[Outcome], is_whole: bool) {
+fn print_results(arguments: &LoadArguments, outcomes: &[Outcome], is_complete: bool) {
     let results: Vec<_> = outcomes.iter().map(Outcome::json).collect();
     match arguments.json {
         true => {
             let target = arguments.target.name();
-            let all = json!({ "complete": is_whole, "target": target, "results": results });
+            let all = json!({ "complete": is_complete, "target": target, "results": results });
             say(&format!("{all}\n"));
         }
         false => {
@@ -400,7 +400,7 @@ fn tell(arguments: &LoadArguments, outcomes: &[Outcome], is_whole: bool) {
         }
     }
     for outcome in outcomes {
-        outcome.bank.iter().for_each(|bank| eprintln!("{}", bank.told()));
+        outcome.bank.iter().for_each(|bank| eprintln!("{}", bank.summary()));
         for (reason, count) in outcome.window.failures() {
             eprintln!("{}: {count} failed: {reason}", outcome.workload);
         }
@@ -415,13 +415,13 @@ fn named_columns(rows: Vec<Vec<(&str, String)>>) -> String {
     table(&names.into_iter().chain(cells).collect::<Vec<_>>())
 }
 
-/// Servers for this run, when they serve.
-async fn start(wanted: &Wanted, signals: &mut StopSignals) -> Result<Servers> {
-    let mut servers = Servers::start(wanted)?;
+/// Starts the servers and waits until they are ready.
+async fn start(spec: &ServerSpec, signals: &mut StopSignals) -> Result<Servers> {
+    let mut servers = Servers::start(spec)?;
     let addresses = servers.addresses().join(",");
-    match wanted.system {
-        System::Skerry if wanted.is_separate => {
-            eprintln!("starting {} stores, scheduler {addresses}", wanted.stores);
+    match spec.system {
+        System::Skerry if spec.is_separate => {
+            eprintln!("starting {} stores, scheduler {addresses}", spec.stores);
         }
         System::Skerry => eprintln!("starting a playground, scheduler {addresses}"),
         peer => eprintln!("starting {}, {addresses}", peer.name()),
@@ -457,9 +457,9 @@ async fn measure(
         signals.next().await;
         flag.store(true, Ordering::Relaxed);
     });
-    let shape = arguments.shape();
+    let params = arguments.params();
     if !arguments.no_load && arguments.workloads.iter().any(|workload| workload.reads()) {
-        load(&shape, &target, &interrupted).await?;
+        load(&params, &target, &interrupted).await?;
     }
     let mut outcomes = Vec::new();
     for &workload in &arguments.workloads {
@@ -473,7 +473,7 @@ async fn measure(
             }
             _ => None,
         };
-        let run = Run::new(workload, &shape, &target, bank, &interrupted);
+        let run = Run::new(workload, &params, &target, bank, &interrupted);
         outcomes.push(run.measure(servers.as_deref_mut()).await);
         if let Some(Err(error)) = servers.as_deref_mut().map(Servers::expect_running) {
             let reason = format!("{error}; the results are partial");
@@ -492,7 +492,7 @@ async fn measure(
 
 /// Connects to the target, splits it if requested, and checks that it can run the workloads.
 async fn prepared(arguments: &LoadArguments, addresses: &[String]) -> Result<Arc<Target>> {
-    let connect = || Target::connect(arguments.target, addresses, arguments.reach());
+    let connect = || Target::connect(arguments.target, addresses, arguments.options());
     let mut target = connect().await?;
     if let Some(regions) = arguments.regions {
         let replicas = usize::from(arguments.stores().min(3));
@@ -517,20 +517,24 @@ async fn prepared(arguments: &LoadArguments, addresses: &[String]) -> Result<Arc
 }
 
 /// Writes every key once.
-async fn load(shape: &Shape, target: &Arc<Target>, interrupted: &Arc<AtomicBool>) -> Result<()> {
-    let (clock, keys) = (SystemClock, shape.keys);
+async fn load(
+    params: &RunParams,
+    target: &Arc<Target>,
+    interrupted: &Arc<AtomicBool>,
+) -> Result<()> {
+    let (clock, keys) = (SystemClock, params.keys);
     let began = clock.monotonic();
     let mut told = began;
     let mut tasks = JoinSet::new();
-    let (mut next, batch) = (0, shape.load_batch());
+    let (mut next, batch) = (0, params.load_batch());
     while next < keys && !interrupted.load(Ordering::Relaxed) {
         while tasks.len() < LOADERS && next < keys {
             let end = keys.min(next + batch);
-            let (target, shape, numbers) = (target.clone(), shape.clone(), next..end);
-            let mut dice = Dice::new(shape.seed ^ next);
+            let (target, params, numbers) = (target.clone(), params.clone(), next..end);
+            let mut rng = Rng::new(params.seed ^ next);
             let mut pair = move |number| {
-                let value = value_bytes(&mut dice, shape.value_size);
-                (key_bytes(number, shape.key_size), Bytes::from(value))
+                let value = value_bytes(&mut rng, params.value_size);
+                (key_bytes(number, params.key_size), Bytes::from(value))
             };
             let pairs: Vec<_> = numbers.map(&mut pair).collect();
             let loader = (next / batch) as usize;

@@ -88,7 +88,7 @@ pub(super) fn run(arguments: Arguments) -> Result<()> {
     // By now the terminal is restored and the cluster stopped.
     match shown {
         Ok(words) => say(&words),
-        Err(Stop::Left) => {
+        Err(Stop::Quit) => {
             say("left before its end; the cluster is stopped and its data removed\n")
         }
         Err(Stop::Failed(error)) => return Err(error),
@@ -114,11 +114,11 @@ async fn show(arguments: &Arguments) -> std::result::Result<String, Stop> {
     if !arguments.hold {
         return Ok(words);
     }
-    // A program reads it now, a person when the terminal is theirs again.
-    let is_told = director.tell(&words);
+    // In plain mode, print the summary now. In full-screen mode it must wait until the terminal is restored.
+    let is_told = director.print_summary(&words);
     director.act("over; the cluster stays until you leave");
     match director.hold().await {
         Stop::Failed(error) => Err(Stop::Failed(error)),
-        Stop::Left => Ok(if is_told { String::new() } else { words }),
+        Stop::Quit => Ok(if is_told { String::new() } else { words }),
     }
 }

@@ -58,8 +58,8 @@ static VERSION: LazyLock<String> = LazyLock::new(|| match option_env!("SKERRY_GI
 /// Commands of `skerry ctl raw`.
 const PAIR_VERBS: [&str; 6] = ["get", "put", "set", "delete", "del", "scan"];
 
-/// Signals that come within this time are one: `timeout` sends two, and so does a hand that slips.
-const SAME_WISH: Duration = Duration::from_millis(400);
+/// Signals within this time count as one: `timeout` sends two, and Ctrl-C can be pressed twice by accident.
+const SIGNAL_DEBOUNCE: Duration = Duration::from_millis(400);
 
 /// The environment variable that supplies the default for `--scheduler-addr`.
 const SCHEDULER_VARIABLE: &str = "SKERRY_SCHEDULER_ADDR";
@@ -286,14 +286,14 @@ impl StopSignals {
             started = &mut starting => return started,
             () = self.next() => halt.send_replace(true),
         };
-        self.or_at_once(starting).await
+        self.or_force_exit(starting).await
     }
 
-    /// Runs `stopping`, and ends the process at once if asked a second time.
-    async fn or_at_once<T>(&mut self, stopping: impl Future<Output = T>) -> T {
+    /// Runs `stopping`, but exits the process at once on a second signal.
+    async fn or_force_exit<T>(&mut self, stopping: impl Future<Output = T>) -> T {
         tokio::select! {
             stopped = stopping => stopped,
-            () = self.another_wish() => {
+            () = self.second_signal() => {
                 eprintln!("skerry: asked twice, ending at once");
                 if let Some(temporary) = &self.temporary {
                     // Try twice, because other threads may still be creating files.
@@ -304,11 +304,11 @@ impl StopSignals {
         }
     }
 
-    async fn another_wish(&mut self) {
+    async fn second_signal(&mut self) {
         let begun = SystemClock.monotonic();
         loop {
             self.next().await;
-            if SystemClock.monotonic().saturating_sub(begun) > SAME_WISH {
+            if SystemClock.monotonic().saturating_sub(begun) > SIGNAL_DEBOUNCE {
                 return;
             }
         }

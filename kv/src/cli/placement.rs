@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use clap::Args;
 
-use super::ready_file::{ReadyFile, Told};
+use super::ready_file::{ReadyFile, ReadyInfo};
 use super::{Common, StopSignals, checked, data_directory, recover, say, serve, set};
 use crate::error::Result;
 use crate::node::scheduler::{self, Opened, bind};
@@ -53,7 +53,7 @@ pub(super) fn run(arguments: Arguments) -> Result<()> {
         let opened = opened.keeping_reserve(&config.storage);
         let scheduler = config.scheduler.advertised().to_string();
         let ready = format!("Ready: scheduler {scheduler}\n");
-        ready_file.write(&Told { scheduler, data: directory, ..Told::default() })?;
+        ready_file.write(&ReadyInfo { scheduler, data: directory, ..ReadyInfo::default() })?;
         say(&ready);
         opened.serve(listener, async { signals.next().await }).await
     })

@@ -16,13 +16,13 @@ use tokio::net::TcpListener;
 use tokio::sync::{oneshot, watch};
 use tokio::task::spawn_blocking;
 
-use super::ready_file::{ReadyFile, Told};
+use super::ready_file::{ReadyFile, ReadyInfo};
 use super::{Common, StopSignals, say, serve};
 use crate::config::address::from_here;
 use crate::error::{Error, Result};
 use crate::node::opened::Opened;
 use crate::node::scheduler::{self, Opened as OpenedScheduler};
-use crate::node::together::{self, Manner, Member};
+use crate::node::together::{self, Member, StartOptions};
 use crate::node::{Listeners, Node, PortFlags};
 
 mod invitation;
@@ -145,7 +145,7 @@ async fn play(mut plan: Plan, place: &Place, logger: Logger) -> Result<()> {
         let _ = stop.send(());
         scheduler.await.map_err(|error| Error::Startup(format!("the scheduler failed: {error}")))
     };
-    let stopped = signals.or_at_once(stopping).await;
+    let stopped = signals.or_force_exit(stopping).await;
     if !place.is_ephemeral && played.is_ok() && stopped.is_ok() {
         say(&format!("Stopped. The data stays in {}\n", place.data.display()));
     }
@@ -182,7 +182,7 @@ async fn until_asked_to_stop(
     nodes: &mut Vec<Node>,
 ) -> Result<()> {
     let (halt, halted) = watch::channel(false);
-    let manner = Manner { wanted: plan.wanted, halted };
+    let manner = StartOptions { wanted: plan.wanted, halted };
     signals.halting(&halt, together::start(members, &manner, nodes)).await?;
     if *manner.halted.borrow() {
         return Ok(());
@@ -192,7 +192,7 @@ async fn until_asked_to_stop(
         () = signals.next() => return Ok(()),
     }
     let servers = || plan.stores.iter().map(|store| &store.server);
-    place.ready_file.write(&Told {
+    place.ready_file.write(&ReadyInfo {
         scheduler: plan.first().scheduler.advertised().to_string(),
         stores: servers().map(|server| server.advertised().to_string()).collect(),
         status: servers().map(|server| server.advertised_status()).collect(),

@@ -23,7 +23,7 @@ pub(super) struct ReadyFile(Option<PathBuf>);
 
 /// The file's contents. Empty values are omitted.
 #[derive(Default)]
-pub(super) struct Told {
+pub(super) struct ReadyInfo {
     pub(super) scheduler: String,
     pub(super) stores: Vec<String>,
     pub(super) status: Vec<String>,
@@ -40,13 +40,13 @@ impl ReadyFile {
         }
     }
 
-    /// Writes it, if it was asked for.
-    pub(super) fn write(&self, told: &Told) -> Result<()> {
+    /// Writes the file, if a path was given.
+    pub(super) fn write(&self, info: &ReadyInfo) -> Result<()> {
         let Some(path) = &self.0 else { return Ok(()) };
         let mut unfinished = path.clone().into_os_string();
         unfinished.push(".tmp");
         let written =
-            fs::write(&unfinished, told.lines()).and_then(|()| fs::rename(&unfinished, path));
+            fs::write(&unfinished, info.lines()).and_then(|()| fs::rename(&unfinished, path));
         written.map_err(|error| failed(path, &error))
     }
 
@@ -70,7 +70,7 @@ fn failed(path: &Path, error: &io::Error) -> Error {
     Error::Startup(format!("--ready-file {} cannot be written: {error}", path.display()))
 }
 
-impl Told {
+impl ReadyInfo {
     fn lines(&self) -> String {
         // The script may have a different working directory.
         let data = std::path::absolute(&self.data).unwrap_or_else(|_| self.data.clone());
@@ -81,8 +81,8 @@ impl Told {
             ("data", data.display().to_string()),
             ("pid", std::process::id().to_string()),
         ];
-        let told = values.iter().filter(|(_, value)| !value.is_empty());
-        told.map(|(name, value)| format!("{name}={}\n", quoted(value))).collect()
+        let info = values.iter().filter(|(_, value)| !value.is_empty());
+        info.map(|(name, value)| format!("{name}={}\n", quoted(value))).collect()
     }
 }
 
@@ -113,13 +113,13 @@ mod tests {
         fs::write(&path, "scheduler=of-a-killed-one\n").expect("write");
         let file = ReadyFile::at(Some(path.clone())).expect("it can be removed");
         assert!(!path.exists(), "a script would take it for the new one");
-        let told = Told {
+        let info = ReadyInfo {
             scheduler: "127.0.0.1:2379".to_string(),
             stores: vec!["127.0.0.1:20160".to_string(), "127.0.0.1:20161".to_string()],
             data: PathBuf::from("/a b"),
-            ..Told::default()
+            ..ReadyInfo::default()
         };
-        file.write(&told).expect("write");
+        file.write(&info).expect("write");
         let text = fs::read_to_string(&path).expect("it is there");
         let expected = format!(
             "scheduler=127.0.0.1:2379\nstores=127.0.0.1:20160,127.0.0.1:20161\ndata='/a b'\npid={}\n",

@@ -6,7 +6,7 @@ use clap::Args;
 use tokio::sync::watch;
 use tokio::task::block_in_place;
 
-use super::ready_file::{ReadyFile, Told};
+use super::ready_file::{ReadyFile, ReadyInfo};
 use super::{
     Common, SCHEDULER_VARIABLE, StopSignals, checked, data_directory, say, serve, set,
     wanted_version,
@@ -77,7 +77,7 @@ pub(super) fn run(arguments: Arguments) -> Result<()> {
         };
         let Some(node) = signals.halting(&halt, start).await? else { return Ok(()) };
         let (address, status) = (config.server.advertised(), config.server.advertised_status());
-        ready_file.write(&Told {
+        ready_file.write(&ReadyInfo {
             scheduler: config.server.scheduler_addr.clone(),
             stores: vec![address.to_string()],
             status: vec![status.clone()],
@@ -85,7 +85,7 @@ pub(super) fn run(arguments: Arguments) -> Result<()> {
         })?;
         say(&format!("Ready: store {} at {address}, status http://{status}\n", node.store_id()));
         signals.next().await;
-        signals.or_at_once(node.stop()).await
+        signals.or_force_exit(node.stop()).await
     })
 }
 

@@ -145,6 +145,6 @@ const RAFT_ENGINE: &str = "The raft log of a store. A standalone store has none 
     section.";
 const RAFTSTORE: &str = "Replication: raft groups, their logs, splits and snapshots. A standalone store reads no \
     key of this section.";
-const GC: &str = "A store's part in collecting old versions of what transactions wrote. When the cluster does, and \
-    what stays, is the scheduler's: `gc-life-time-ms` and `gc-interval-ms` below.";
+const GC: &str = "A store's part in collecting old versions of transactional data. The scheduler decides when to \
+    collect and what to keep: see `gc-life-time-ms` and `gc-interval-ms` below.";
 const SCHEDULER: &str = "The scheduler (placement driver), alone or inside a playground.";

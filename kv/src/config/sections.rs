@@ -186,8 +186,8 @@ impl ServerConfig {
 
 const ADDR: &str = "Where the store answers clients, `HOST:PORT`. Port 0 is any free one. Flags: `--addr` of `skerry server`, \
     `--store-addr` of `skerry playground`.";
-const ADVERTISE_ADDR: &str = "Where clients are told to come, if that is not `addr`: behind a translated \
-    address, or when `addr` is `0.0.0.0`. Empty means `addr`. Flag: `--advertise-addr`.";
+const ADVERTISE_ADDR: &str = "The address advertised to clients, if it differs from `addr`: behind NAT, or when \
+    `addr` is `0.0.0.0`. Empty means `addr`. Flag: `--advertise-addr`.";
 const STATUS_ADDR: &str = "Where `/metrics`, `/status` and `/config` are answered over HTTP; without it, \
     `skerry server` takes the port 20 above that of `addr`. If that is `0.0.0.0`, others are told the host of \
     `advertise-addr`. Flag: `--status-addr`.";
@@ -197,8 +197,8 @@ const ANSWER_COMPRESSION: &str = "`gzip` compresses answers to clients that acce
     Requests may be compressed either way.";
 const REQUEST_SIZE: &str = "The longest request; longer ones are refused before memory is reserved for \
     them. Compressed requests must fit unpacked.";
-const IN_FLIGHT: &str = "Memory for all requests above 64 KiB that are arriving or being served, and as \
-    much again for commands that come through streams of many; further ones wait. At least `request-size-max`.";
+const IN_FLIGHT: &str = "Memory for all requests above 64 KiB that are arriving or being served. Commands on \
+    `BatchCommands` streams get the same amount again. Further requests wait. At least `request-size-max`.";
 const STREAMS_PER_CONNECTION: &str = "Requests that one connection may have open at a time; further ones \
     wait at the client.";
 const KEEPALIVE_INTERVAL: &str = "Seconds of silence on a connection after which the server asks whether \
@@ -211,8 +211,8 @@ const STOP_TIMEOUT: &str = "How long a stop waits for requests that are being se
     afterwards they are cut off.";
 const STORE_HEARTBEAT: &str = "How often the store tells the scheduler that it is alive. The scheduler \
     takes it for disconnected after 20 seconds.";
-const REGION_HEARTBEAT: &str = "How often the store tells the scheduler about each of its regions when \
-    nothing has changed; changes are told at once. Of a replicated store's regions those that are awake.";
+const REGION_HEARTBEAT: &str = "How often the store reports each unchanged region to the scheduler; changes are \
+    reported at once. In a replicated store, this applies only to regions that are awake.";
 
 /// `[storage]`: the data directory, and limits on client requests.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -372,18 +372,17 @@ const PENDING_READS: &str = "How many such reads are accepted at a time; further
 const PENDING_WRITES: &str = "How many writes are accepted at a time; further ones wait.";
 const PENDING_SIZE: &str = "Keys and values of all writes that are accepted; further ones wait. At least \
     `entry-size-max`.";
-const LOCK_WAIT: &str = "How long a request for a lock waits at most while another transaction has it, however long \
-    its client would. Then the client is told, looks whether the other one lives, and asks again where the region is \
-    led by then.";
-const RESOLVED_TS: &str = "How often the timestamp advances up to which any replica is read without its leader. A store \
-    with hundreds of regions stretches it, up to 20 seconds. 0: never, and every stale read asks the leader.";
-const DISK_FREE: &str = "Room that must stay free on the disk, of a small one at most a fifth. When there is less, \
-    writes that add data are refused with `DiskFull`; deletes, reads and the ends of transactions go on. 0 refuses \
-    nothing, and a full disk ends the store. Playgrounds leave 512 MiB, unless this key is in their file.";
-const DISK_RESERVE: &str = "Size of the file `reserve` in a data directory, of a small disk at most a tenth. It is \
-    removed when the disk is full, so that a store can still start and delete, and made again when there is room. A \
-    scheduler keeps 64 MiB at most. 0 keeps none; so do playgrounds, whose stores share a disk, unless this key is in \
-    their file.";
+const LOCK_WAIT: &str = "The longest that a lock request waits for another transaction, even if its client asks for \
+    more. The client then checks whether the holder is alive, and retries at the region's current leader.";
+const RESOLVED_TS: &str = "How often the resolved timestamp advances; up to it, any replica serves reads without its \
+    leader. A store with hundreds of regions stretches the interval, up to 20 seconds. 0: never, and every stale \
+    read asks the leader.";
+const DISK_FREE: &str = "Disk space that must stay free, capped at a fifth of the disk. Below it, writes that add \
+    data are refused with `DiskFull`; deletes, reads, commits and rollbacks continue. With 0 nothing is refused, and \
+    a full disk terminates the store. Playgrounds use 512 MiB, unless their file sets this key.";
+const DISK_RESERVE: &str = "Size of the file `reserve` in a data directory, capped at a tenth of the disk. It is \
+    removed when the disk is full, so that a store can still start and delete, and recreated when there is space. A \
+    scheduler keeps at most 64 MiB. 0 disables it, which is the default in playgrounds, whose stores share a disk.";
 const MERGED_SIZE: &str = "Writes that wait at the same time share one sync of the disk, up to this many \
     bytes of keys and values.";
 

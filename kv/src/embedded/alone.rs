@@ -81,10 +81,10 @@ impl Alone {
         let limits = config.storage.txn_limits();
         let safe_points = SafePoints::none();
         // What earlier lives have collected is gone.
-        safe_points.hear(placement.safe_point()?, Duration::ZERO, None);
+        safe_points.update(placement.safe_point()?, Duration::ZERO, None);
         let txn =
             TxnStore::new(Arc::clone(&shared), VERSION, limits, Arc::clone(&timestamps), reads);
-        let txn = Arc::new(txn.keeping(safe_points));
+        let txn = Arc::new(txn.with_safe_points(safe_points));
         let ground = Ground { store_id, storage: Arc::clone(&shared), txn: Arc::clone(&txn) };
         let member = Member { store_id, storage: shared, raw: Arc::clone(&raw), txn };
         // Nobody else has ever written here: transactions of earlier lives ended with their processes.
@@ -129,7 +129,7 @@ fn establish(
     };
     // Refuses a directory of another cluster or version.
     let store = Some(store_id.get());
-    directory.set_identity(Identity { cluster_id, store_id: store, api_version })?;
+    directory.ensure_identity(Identity { cluster_id, store_id: store, api_version })?;
     let regions = regions.map_or_else(|| read_regions(engine, store_id), Ok)?;
     Ok((store_id, regions))
 }

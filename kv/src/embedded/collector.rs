@@ -37,8 +37,8 @@ use super::placement::Placement;
 use super::wait::Waiter;
 use crate::error::{Error, Result};
 use crate::gc::GcConfig;
-use crate::gc::part::{Means, Part};
 use crate::gc::resolve::{Asked, Elsewhere};
+use crate::gc::worker::{GcDeps, GcWorker};
 use crate::mvcc::Key;
 use crate::storage::{RequestContext, Storage};
 use crate::txn::check_secondary_locks::CheckSecondaryLocks;
@@ -73,7 +73,7 @@ impl Collector {
         let (stop, stopped) = bounded(0);
         let has_news = Arc::new(AtomicBool::new(false));
         let (storage, told) = (Arc::clone(&ground.storage), Arc::clone(&has_news));
-        let means = Means {
+        let means = GcDeps {
             store_id: ground.store_id,
             txn: Arc::clone(&ground.txn),
             led: Box::new(move || storage.regions()),
@@ -81,7 +81,7 @@ impl Collector {
             news: Box::new(move || told.store(true, Ordering::SeqCst)),
         };
         let driver = Driver {
-            part: Part::new(means),
+            part: GcWorker::new(means),
             has_news,
             placement,
             poll_interval: Duration::from_millis(config.poll_interval_ms),
@@ -101,7 +101,7 @@ impl Collector {
 
 /// What runs on the thread.
 struct Driver {
-    part: Part,
+    part: GcWorker,
     /// There is something to tell.
     has_news: Arc<AtomicBool>,
     placement: Arc<Placement>,
@@ -136,7 +136,7 @@ impl Driver {
             fatal(&format!("the safe point cannot be saved: {error}"));
         });
         // The store relies on it for ever: nobody else raises it.
-        let is_new = self.part.heard(order, Duration::ZERO, None);
+        let is_new = self.part.on_response(order, Duration::ZERO, None);
         is_new || self.part.kept() != kept
     }
 

@@ -21,7 +21,7 @@ use super::error::{Error, Result};
 use crate::mvcc::Key;
 use crate::txn;
 use crate::txn::commit::Commit;
-use crate::txn::prewrite::{Change, Mutation, Prewrite, Prewritten, Way};
+use crate::txn::prewrite::{Change, CommitMode, Mutation, Prewrite, Prewritten};
 use crate::txn::rollback::Rollback;
 
 /// How long a lock lives, at least: a transaction that takes longer between its first lock and its commit is taken for
@@ -99,9 +99,9 @@ impl Committing<'_> {
             may_have_committed |= is_whole;
             // The store chooses the timestamp of one phase: whoever has begun by now must not see it.
             let (way, min_commit_ts) = match is_whole {
-                true => (Way::OnePhase, self.client.timestamp().next()),
+                true => (CommitMode::OnePhase, self.client.timestamp().next()),
                 // Readers may push it.
-                false => (Way::TwoPhases, self.start_ts.next()),
+                false => (CommitMode::TwoPhases, self.start_ts.next()),
             };
             let command = self.prewrite_of(part, way, min_commit_ts);
             let permit = target.wait(target.member.txn.permits().acquire(bytes_of(part)));
@@ -120,7 +120,7 @@ impl Committing<'_> {
         }
     }
 
-    fn prewrite_of(&self, part: &[Mutation], way: Way, min_commit_ts: Ts) -> Prewrite {
+    fn prewrite_of(&self, part: &[Mutation], way: CommitMode, min_commit_ts: Ts) -> Prewrite {
         let keys = self.mutations.len() as u64;
         Prewrite {
             mutations: part.to_vec(),

@@ -39,7 +39,7 @@ use crate::metrics::Metrics;
 use crate::net::SchedulerClient;
 use crate::net::timestamps::PatientTimestamps;
 use crate::node::scheduler::{self, Opened};
-use crate::node::together::{self, Manner, Member as Starting};
+use crate::node::together::{self, Member as Starting, StartOptions};
 use crate::node::{Listeners, Mode, Node, PortFlags};
 use crate::storage::ApiVersion;
 
@@ -53,9 +53,9 @@ const WORKER_THREADS: usize = 2;
 const RUNTIME_STOP_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long startup waits for replicas and leaders. After that, replication continues in the background.
 const REPLICAS_TIMEOUT: Duration = Duration::from_secs(30);
-/// Between two looks at them.
-const LOOK_PAUSE: Duration = Duration::from_millis(20);
-/// More regions than a library will have.
+/// Polling interval during that wait.
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// High enough to list all regions.
 const REGIONS_MAX: i32 = 1 << 20;
 
 /// A handle to the thread that runs the servers.
@@ -102,7 +102,7 @@ impl Fleet {
         let plan = Plan::of(settings, logger)?;
         let (started, running) = bounded(1);
         let (stop, stopped) = oneshot::channel();
-        let thread = time::spawn("skerry-fleet", move || live(&plan, &started, stopped));
+        let thread = time::spawn("skerry-fleet", move || run_thread(&plan, &started, stopped));
         match running.recv() {
             Ok(Running { members, timestamps, runtime }) => {
                 let scheduler = timestamps.scheduler();
@@ -154,8 +154,8 @@ impl Plan {
     }
 }
 
-/// The life of the thread.
-fn live(
+/// The thread's main function.
+fn run_thread(
     plan: &Plan,
     started: &Sender<Running>,
     stopped: oneshot::Receiver<()>,
@@ -225,7 +225,7 @@ async fn start_stores(
 ) -> crate::Result<()> {
     // Startup is never cancelled: the caller blocks until the database is open.
     let (_halt, halted) = watch::channel(false);
-    let manner = Manner { wanted: Some(VERSION), halted };
+    let manner = StartOptions { wanted: Some(VERSION), halted };
     let schedulers = members[0].config.server.schedulers();
     let members = together::open(members, Mode::Replicated).await?;
     together::start(members, &manner, nodes).await?;
@@ -251,7 +251,7 @@ async fn until_replicated(plan: &Plan, schedulers: &[String]) -> crate::Result<(
         if regions.len() >= VERSION.region_count() && regions.iter().all(is_whole) {
             return Ok(());
         }
-        tokio::time::sleep(LOOK_PAUSE).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 

@@ -61,7 +61,7 @@ impl Placement {
         let engine =
             Arc::new(RocksEngine::open(&directory.data_path(), &RocksConfig::small(), None)?);
         let storage = Storage::new(Arc::clone(&engine) as Arc<dyn Engine>);
-        let mut rows = storage.load().map_err(said)?;
+        let mut rows = storage.load().map_err(convert_error)?;
         let known = rows.iter().find_map(|row| match row {
             Change::ClusterId(id) => Some(*id),
             _ => None,
@@ -71,12 +71,15 @@ impl Placement {
             None => {
                 // Non-zero, and positive even for clients that read it as a signed number.
                 let id = ClusterId::new((entropy() >> 1).max(1));
-                storage.write(&[Change::ClusterId(id)], Durability::Synced).map_err(said)?;
+                storage
+                    .write(&[Change::ClusterId(id)], Durability::Synced)
+                    .map_err(convert_error)?;
                 rows.push(Change::ClusterId(id));
                 id
             }
         };
-        directory.set_identity(Identity { cluster_id: Some(id.get()), ..Identity::default() })?;
+        directory
+            .ensure_identity(Identity { cluster_id: Some(id.get()), ..Identity::default() })?;
         let limit_ms = rows.iter().find_map(|row| match row {
             Change::TimestampLimit(limit_ms) => Some(*limit_ms),
             _ => None,
@@ -116,9 +119,9 @@ impl Placement {
         self.decide(|cluster, now| cluster.put_store(Some(store), now))?;
         let mut state = self.state();
         let told = state.cluster.report_split(regions.to_vec(), self.now());
-        told.map_err(said)?;
+        told.map_err(convert_error)?;
         let changes = state.cluster.take_region_changes();
-        self.storage.write(&changes, Durability::Buffered).map_err(said)
+        self.storage.write(&changes, Durability::Buffered).map_err(convert_error)
     }
 
     /// Returns a timestamp above all earlier ones, even across restarts.
@@ -142,9 +145,9 @@ impl Placement {
     /// now: many processes exit before the first interval ends.
     pub(super) fn safe_point(&self) -> Result<Ts> {
         let mut state = self.state();
-        let safe_point = state.cluster.marks().map_err(said)?.txn();
+        let safe_point = state.cluster.marks().map_err(convert_error)?.txn();
         if safe_point == 0 {
-            state.cluster.want_collection().map_err(said)?;
+            state.cluster.want_collection().map_err(convert_error)?;
         }
         Ok(Ts::from(safe_point))
     }
@@ -157,7 +160,7 @@ impl Placement {
         let is_due = self.state().cluster.collection_is_due(self.now());
         let drawn = is_due.then(|| self.timestamp());
         self.decide(|cluster, now| cluster.collection_tick(drawn, now))?;
-        self.state().cluster.collection_order().map(ReportResponse::from).map_err(said)
+        self.state().cluster.collection_order().map(ReportResponse::from).map_err(convert_error)
     }
 
     /// Keeps everything from `ts` on for `seconds`. Returns the lowest timestamp that is kept.
@@ -185,9 +188,9 @@ impl Placement {
     ) -> Result<T> {
         let mut state = self.state();
         let now = self.now();
-        let Decision { answer, changes } = event(&mut state.cluster, now).map_err(said)?;
+        let Decision { answer, changes } = event(&mut state.cluster, now).map_err(convert_error)?;
         if !changes.is_empty() {
-            self.storage.write(&changes, Durability::Synced).map_err(said)?;
+            self.storage.write(&changes, Durability::Synced).map_err(convert_error)?;
             state.cluster.install(changes, now);
         }
         Ok(answer)
@@ -217,8 +220,8 @@ impl Timestamps for Placement {
     }
 }
 
-/// The scheduler's errors are whole sentences; those of the engine below it keep their kind.
-fn said(error: skerry_scheduler::Error) -> Error {
+/// Converts a scheduler error to its message. Engine errors keep their kind.
+fn convert_error(error: skerry_scheduler::Error) -> Error {
     match error {
         skerry_scheduler::Error::Engine(error) => Error::Store(error),
         other => Error::Startup(other.to_string()),

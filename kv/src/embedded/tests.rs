@@ -12,7 +12,7 @@ use super::client::region_key;
 use super::*;
 use crate::txn::WriteCommand;
 use crate::txn::pessimistic_lock::{PessimisticLock, PessimisticLocked};
-use crate::txn::prewrite::{Change, Mutation, Prewrite, Prewritten, Way};
+use crate::txn::prewrite::{Change, CommitMode, Mutation, Prewrite, Prewritten};
 
 mod garbage;
 
@@ -226,11 +226,11 @@ fn a_transaction_of_ten_thousand_keys_and_many_parts_is_one() {
 
 /// Locks keys as a transaction that stops after its first phase.
 fn prewrite(db: &Db, keys: &[&str], ttl_ms: u64) {
-    prewrite_as(db, db.client().timestamp(), keys[0], keys, ttl_ms, Way::TwoPhases);
+    prewrite_as(db, db.client().timestamp(), keys[0], keys, ttl_ms, CommitMode::TwoPhases);
 }
 
 /// Locks keys for a transaction, as one request of it does.
-fn prewrite_as(db: &Db, start_ts: Ts, primary: &str, keys: &[&str], ttl_ms: u64, way: Way) {
+fn prewrite_as(db: &Db, start_ts: Ts, primary: &str, keys: &[&str], ttl_ms: u64, way: CommitMode) {
     let client = db.client();
     let put = |user: &&str| {
         let key = client.key(user.as_bytes()).expect("a key");
@@ -282,8 +282,8 @@ fn a_transaction_that_fell_back_to_two_phases_at_one_key_is_not_committed_by_its
     db.transaction(|txn| txn.put_many([("a", "old"), ("b", "old")])).expect("a commit");
     let start_ts = db.client().timestamp();
     let secondaries = vec![Bytes::from_static(b"b")];
-    prewrite_as(&db, start_ts, "a", &["a"], 3_600_000, Way::Async(secondaries));
-    prewrite_as(&db, start_ts, "a", &["b"], 3_600_000, Way::TwoPhases);
+    prewrite_as(&db, start_ts, "a", &["a"], 3_600_000, CommitMode::Async(secondaries));
+    prewrite_as(&db, start_ts, "a", &["b"], 3_600_000, CommitMode::TwoPhases);
     drop(db);
     let db = open(&home);
     assert_eq!(db.begin().scan("", "", 9), Ok(pairs(&[("a", "old"), ("b", "old")])));
@@ -324,7 +324,7 @@ fn a_lock_of_a_statement_that_was_given_up_goes_while_its_transaction_lives() {
         mode: Default::default(),
     };
     assert!(matches!(run(&db, &left), PessimisticLocked::Done(_)));
-    prewrite_as(&db, start_ts, "a", &["a", "b"], 3_600_000, Way::TwoPhases);
+    prewrite_as(&db, start_ts, "a", &["a", "b"], 3_600_000, CommitMode::TwoPhases);
     db.transaction(|txn| txn.put("c", "new")).expect("nobody holds it any more");
     assert_eq!(db.begin().get("c"), Ok(value("new")));
 }

@@ -89,7 +89,7 @@ impl<'db> Transaction<'db> {
                     let (store, context) = (&target.member.txn, &target.context);
                     let answer = match part.len() <= INLINE_KEYS_MAX {
                         true => target.wait(store.read(context, command)),
-                        false => target.wait(store.read_at_length(context, command)),
+                        false => target.wait(store.read_long(context, command)),
                     };
                     let pairs = met_in_pairs(answer.map(|gotten| gotten.found))?;
                     Ok(pairs.map(|pairs| (part.len(), pairs)))
@@ -179,7 +179,7 @@ impl<'db> Transaction<'db> {
                     let end = Bytes::copy_from_slice(end);
                     let mut command = Scan::new(from.clone(), end, wanted, rules.clone());
                     command.reply_bytes_max = store.reply_bytes_max();
-                    let answer = target.wait(store.read_at_length(&target.context, command));
+                    let answer = target.wait(store.read_long(&target.context, command));
                     let pairs = met_in_pairs(answer.map(|scanned| scanned.found))?;
                     Ok(pairs.map(|pairs| (pairs, target.region.end_key.clone())))
                 })

@@ -16,9 +16,9 @@
 
 pub mod collect;
 pub mod config;
-pub mod part;
 pub mod resolve;
 pub mod safe_points;
+pub mod worker;
 
 pub use config::GcConfig;
 pub use safe_points::{Admission, SafePoints};

@@ -74,9 +74,9 @@ impl SafePoints {
         points
     }
 
-    /// The safe point is `safe_point` now, at least. The question was asked at `asked_at`, and the answer counts from
-    /// then on for as long as `lease`; without one, for ever.
-    pub fn hear(&self, safe_point: Ts, asked_at: Duration, lease: Option<Duration>) {
+    /// Raises the safe point to at least `safe_point` and renews the lease. `lease` counts from `asked_at`, when the
+    /// request to the scheduler was sent; `None` never expires.
+    pub fn update(&self, safe_point: Ts, asked_at: Duration, lease: Option<Duration>) {
         let mut state = self.lock();
         if safe_point > self.announced() {
             let former = std::mem::take(&mut state.present);
@@ -114,41 +114,41 @@ impl SafePoints {
         state.kept
     }
 
-    /// Waits until what was heard counts.
-    pub async fn until_heard(&self) {
-        // Nearly always, and without the mutex.
-        while !self.counts() {
-            let news = {
+    /// Waits until the lease is valid.
+    pub async fn wait_for_lease(&self) {
+        // The lease is nearly always valid, so check without the mutex first.
+        while !self.has_lease() {
+            let renewed = {
                 let mut state = self.lock();
-                if self.counts() {
+                if self.has_lease() {
                     return;
                 }
-                let (waiter, news) = oneshot::channel();
+                let (waiter, renewed) = oneshot::channel();
                 state.waiting.retain(|waiter| !waiter.is_canceled());
                 state.waiting.push(waiter);
-                news
+                renewed
             };
-            // An error would mean that there are news as well.
-            let _ = news.await;
+            // The loop rechecks the lease whatever the result.
+            let _ = renewed.await;
         }
     }
 
     /// Checks a read at `ts` whose view was taken before this call. Fails below the safe point. Returns `false` if the
     /// lease has expired: wait for it, then take a new view.
     pub fn admits_read(&self, ts: Ts) -> Result<bool> {
-        // First the lease: while it runs, a safe point that is not known here is not kept everywhere.
-        let counts = self.counts();
+        // Read the lease first: while it is valid, the cluster cannot act on a safe point unknown to this store.
+        let has_lease = self.has_lease();
         self.check(ts >= self.announced(), ts)?;
-        Ok(counts)
+        Ok(has_lease)
     }
 
     /// Admits a command that may lock for transaction `start_ts`. Returns `None` if the lease has expired.
     pub fn admit_lock(&self, start_ts: Ts) -> Result<Option<Admission>> {
         let state = self.lock();
-        let counts = self.counts();
+        let has_lease = self.has_lease();
         let safe_point = self.announced();
         self.check(start_ts > safe_point || safe_point == Ts::ZERO, start_ts)?;
-        Ok(counts.then(|| Admission(state.present.clone())))
+        Ok(has_lease.then(|| Admission(state.present.clone())))
     }
 
     fn check(&self, is_young: bool, ts: Ts) -> Result<()> {
@@ -156,7 +156,7 @@ impl SafePoints {
         if is_young { Ok(()) } else { Err(Error::TooOld { ts, safe_point }) }
     }
 
-    fn counts(&self) -> bool {
+    fn has_lease(&self) -> bool {
         let end = self.lease_end.load(Ordering::SeqCst);
         end == NEVER || milliseconds(self.clock.monotonic()) < end
     }
@@ -187,12 +187,12 @@ mod tests {
     #[test]
     fn what_is_below_the_safe_point_is_refused() {
         let points = SafePoints::none();
-        points.hear(ts(50), Duration::ZERO, LEASE);
+        points.update(ts(50), Duration::ZERO, LEASE);
         assert!(points.admits_read(ts(50)).unwrap());
         assert!(matches!(points.admits_read(ts(49)), Err(Error::TooOld { .. })));
         assert!(points.admit_lock(ts(51)).unwrap().is_some());
         assert!(points.admit_lock(ts(50)).is_err(), "its rollback record may be gone");
-        points.hear(ts(40), Duration::ZERO, LEASE);
+        points.update(ts(40), Duration::ZERO, LEASE);
         assert_eq!(points.announced(), ts(50), "it does not fall");
         assert_eq!(points.age(), Duration::ZERO, "the clock of a store without collection stands");
     }
@@ -201,10 +201,10 @@ mod tests {
     fn it_is_kept_when_all_who_were_let_in_before_are_gone() {
         let points = SafePoints::none();
         let early = points.admit_lock(ts(10)).unwrap();
-        points.hear(ts(50), Duration::ZERO, LEASE);
+        points.update(ts(50), Duration::ZERO, LEASE);
         assert_eq!(points.kept(), Ts::ZERO);
         let late = points.admit_lock(ts(60)).unwrap();
-        points.hear(ts(70), Duration::ZERO, LEASE);
+        points.update(ts(70), Duration::ZERO, LEASE);
         drop(early);
         assert_eq!(points.kept(), Ts::ZERO, "another one is under way that is below the newest");
         drop(late);
@@ -218,22 +218,22 @@ mod tests {
         let clock = ManualClock::default();
         let points = SafePoints::new(Arc::new(clock.clone()));
         let mut task = Context::from_waker(Waker::noop());
-        let mut waiting = pin!(points.until_heard());
+        let mut waiting = pin!(points.wait_for_lease());
         assert!(waiting.as_mut().poll(&mut task).is_pending());
-        points.hear(ts(50), clock.monotonic(), LEASE);
+        points.update(ts(50), clock.monotonic(), LEASE);
         assert_eq!(waiting.as_mut().poll(&mut task), Poll::Ready(()));
         assert!(points.admits_read(ts(60)).unwrap());
         clock.advance_ms(60_000);
         assert!(!points.admits_read(ts(60)).unwrap());
         assert!(points.admit_lock(ts(60)).unwrap().is_none());
         assert!(points.admits_read(ts(40)).is_err(), "that is certain");
-        points.hear(ts(50), clock.monotonic(), LEASE);
+        points.update(ts(50), clock.monotonic(), LEASE);
         assert!(points.admits_read(ts(60)).unwrap());
         assert_eq!(points.age(), Duration::from_secs(60), "it was heard again, and did not rise");
         // The next response is slow, and the lease counts from the request.
         let asked_at = clock.monotonic();
         clock.advance_ms(59_000);
-        points.hear(ts(50), asked_at, LEASE);
+        points.update(ts(50), asked_at, LEASE);
         assert!(points.admits_read(ts(60)).unwrap());
         clock.advance_ms(1_000);
         assert!(!points.admits_read(ts(60)).unwrap(), "the others go on without this store");

@@ -45,24 +45,24 @@ impl Statistics {
 /// An engine cursor that tries a few steps before it seeks.
 pub struct SteppingCursor<'view> {
     inner: Box<dyn Cursor + 'view>,
-    stands: bool,
-    /// What it did so far; `processed_*` are its user's to count.
+    valid: bool,
+    /// The cost so far. The cursor does not count `processed_*`.
     pub statistics: Statistics,
 }
 
 impl<'view> SteppingCursor<'view> {
     /// Creates an unpositioned cursor.
     pub fn new(inner: Box<dyn Cursor + 'view>) -> SteppingCursor<'view> {
-        SteppingCursor { inner, stands: false, statistics: Statistics::default() }
+        SteppingCursor { inner, valid: false, statistics: Statistics::default() }
     }
 
     /// Returns the current key and value.
     pub fn pair(&self) -> Option<(&[u8], &[u8])> {
-        self.stands.then(|| (self.inner.key(), self.inner.value()))
+        self.valid.then(|| (self.inner.key(), self.inner.value()))
     }
 
     pub fn key(&self) -> Option<&[u8]> {
-        self.stands.then(|| self.inner.key())
+        self.valid.then(|| self.inner.key())
     }
 
     /// Moves to the first key at or after `target`.
@@ -71,15 +71,15 @@ impl<'view> SteppingCursor<'view> {
         for _ in 0..if ahead { STEPS_BEFORE_SEEK } else { 0 } {
             match self.key() {
                 Some(key) if key < target => self.forward()?,
-                _ => return Ok(self.stands),
+                _ => return Ok(self.valid),
             };
         }
         if ahead && self.key().is_none_or(|key| key >= target) {
-            return Ok(self.stands);
+            return Ok(self.valid);
         }
         self.statistics.seeks += 1;
-        self.stands = self.inner.seek(target)?;
-        Ok(self.stands)
+        self.valid = self.inner.seek(target)?;
+        Ok(self.valid)
     }
 
     /// Moves to the last key at or before `target`.
@@ -88,47 +88,47 @@ impl<'view> SteppingCursor<'view> {
         for _ in 0..if behind { STEPS_BEFORE_SEEK } else { 0 } {
             match self.key() {
                 Some(key) if key > target => self.back()?,
-                _ => return Ok(self.stands),
+                _ => return Ok(self.valid),
             };
         }
         if behind && self.key().is_none_or(|key| key <= target) {
-            return Ok(self.stands);
+            return Ok(self.valid);
         }
         self.statistics.seeks += 1;
-        self.stands = self.inner.seek_for_previous(target)?;
-        Ok(self.stands)
+        self.valid = self.inner.seek_for_previous(target)?;
+        Ok(self.valid)
     }
 
     /// Moves to the first key of its range.
     pub fn seek_to_first(&mut self) -> Result<bool> {
         self.statistics.seeks += 1;
-        self.stands = self.inner.seek_to_first()?;
-        Ok(self.stands)
+        self.valid = self.inner.seek_to_first()?;
+        Ok(self.valid)
     }
 
     /// Moves to the last key of its range.
     pub fn seek_to_last(&mut self) -> Result<bool> {
         self.statistics.seeks += 1;
-        self.stands = self.inner.seek_to_last()?;
-        Ok(self.stands)
+        self.valid = self.inner.seek_to_last()?;
+        Ok(self.valid)
     }
 
     /// Moves to the next key. Does nothing if unpositioned.
     pub fn forward(&mut self) -> Result<bool> {
-        if self.stands {
+        if self.valid {
             self.statistics.steps += 1;
-            self.stands = self.inner.next()?;
+            self.valid = self.inner.next()?;
         }
-        Ok(self.stands)
+        Ok(self.valid)
     }
 
     /// Moves to the previous key. Does nothing if unpositioned.
     pub fn back(&mut self) -> Result<bool> {
-        if self.stands {
+        if self.valid {
             self.statistics.steps += 1;
-            self.stands = self.inner.previous()?;
+            self.valid = self.inner.previous()?;
         }
-        Ok(self.stands)
+        Ok(self.valid)
     }
 }
 
@@ -160,7 +160,7 @@ mod tests {
             for (target, kind) in moves {
                 let target = [target, 0];
                 let mut expected = fresh();
-                let (stands, expects) = match kind {
+                let (valid, expects) = match kind {
                     0 | 1 => (cursor.seek(&target).unwrap(), expected.seek(&target).unwrap()),
                     2 => (
                         cursor.seek_for_previous(&target).unwrap(),
@@ -171,8 +171,8 @@ mod tests {
                         None => false,
                     }),
                 };
-                prop_assert_eq!(stands, expects);
-                prop_assert_eq!(cursor.key(), stands.then(|| expected.key()));
+                prop_assert_eq!(valid, expects);
+                prop_assert_eq!(cursor.key(), valid.then(|| expected.key()));
             }
         }
     }

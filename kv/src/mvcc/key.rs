@@ -65,11 +65,11 @@ impl Key {
 
     /// Returns the range that covers all versions of this key.
     pub fn versions(&self) -> KeyRange {
-        KeyRange { start: self.at(Ts::MAX), end: self.behind() }
+        KeyRange { start: self.at(Ts::MAX), end: self.versions_end() }
     }
 
-    /// The first possible key behind all versions. No version of another key is before it.
-    pub fn behind(&self) -> Bytes {
+    /// Returns the smallest engine key after all versions of this key, and before those of the next.
+    pub fn versions_end(&self) -> Bytes {
         let mut bytes = Vec::with_capacity(self.0.len() + TS_BYTES + 1);
         bytes.extend_from_slice(&self.0);
         bytes.extend_from_slice(&[0xFF; TS_BYTES]);

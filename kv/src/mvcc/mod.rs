@@ -102,7 +102,7 @@ pub use cursor::Statistics;
 pub use key::Key;
 pub use lock::{Lock, LockKind};
 pub use reader::{Reader, TxnRecord, Version};
-pub use rules::{Isolation, Meeting, ReadRules};
+pub use rules::{Isolation, LockCheck, ReadRules};
 pub use scan::{ForwardScan, Found, ReverseScan};
 pub use write::{Write, WriteKind, WriteRef};
 

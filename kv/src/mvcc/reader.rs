@@ -8,7 +8,7 @@ use skerry_proto::types::Ts;
 use skerry_raftstore::engine::{ColumnFamily, KeyRange, View};
 
 use super::cursor::{Statistics, SteppingCursor};
-use super::{Key, Lock, LockKind, Meeting, ReadRules, Write, WriteKind, WriteRef};
+use super::{Key, Lock, LockCheck, LockKind, ReadRules, Write, WriteKind, WriteRef};
 use crate::error::Result;
 
 /// A value as a reader sees it.
@@ -64,8 +64,8 @@ impl<'view> Reader<'view> {
         }
         let is_of_one_key = bounds.is_some_and(|(low, high)| low == high);
         let range = match bounds {
-            Some((low, high)) => KeyRange { start: low.at(Ts::MAX), end: high.behind() },
-            // A range in which nothing lies.
+            Some((low, high)) => KeyRange { start: low.at(Ts::MAX), end: high.versions_end() },
+            // An empty range.
             None => KeyRange::new(&b"\0"[..], &b"\0"[..]),
         };
         Reader { view, range, is_of_one_key, writes: None, processed: Statistics::default() }
@@ -142,10 +142,10 @@ impl<'view> Reader<'view> {
         rules: &ReadRules,
     ) -> Result<std::result::Result<Option<Version>, Lock>> {
         if let Some(lock) = self.load_lock(key)? {
-            match rules.meet(key, &lock)? {
-                Meeting::Pass => {}
-                Meeting::Blocked => return Ok(Err(lock)),
-                Meeting::SeeThrough => {
+            match rules.check_lock(key, &lock)? {
+                LockCheck::Pass => {}
+                LockCheck::Blocked => return Ok(Err(lock)),
+                LockCheck::SeeThrough => {
                     let value = self.value_under(key, lock)?;
                     return Ok(Ok(value.map(|value| Version { value, commit_ts: Ts::ZERO })));
                 }

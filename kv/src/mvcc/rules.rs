@@ -47,8 +47,8 @@ pub struct ReadRules {
 
 /// The effect of a lock on a read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Meeting {
-    /// Nothing: the key's records decide.
+pub enum LockCheck {
+    /// Ignore the lock and read the records.
     Pass,
     /// The key cannot be read until the owner's status is known.
     Blocked,
@@ -62,24 +62,24 @@ impl ReadRules {
         ReadRules { ts, ..ReadRules::default() }
     }
 
-    /// What `lock` on `key` means for this read.
-    pub fn meet(&self, key: &Key, lock: &Lock) -> Result<Meeting> {
+    /// Applies the rules above to `lock` on `key`.
+    pub fn check_lock(&self, key: &Key, lock: &Lock) -> Result<LockCheck> {
         let is_later = lock.start_ts > self.ts || lock.min_commit_ts > self.ts;
         if self.isolation == Isolation::ReadCommitted
             || !lock.changes_data()
             || is_later
             || self.resolved.contains(&lock.start_ts)
         {
-            return Ok(Meeting::Pass);
+            return Ok(LockCheck::Pass);
         }
         if self.committed.contains(&lock.start_ts) {
-            return Ok(Meeting::SeeThrough);
+            return Ok(LockCheck::SeeThrough);
         }
         let in_two_phases = !lock.use_async_commit && !lock.one_phase;
         if self.ts == Ts::MAX && in_two_phases && lock.primary == key.user_key()? {
-            return Ok(Meeting::Pass);
+            return Ok(LockCheck::Pass);
         }
-        Ok(Meeting::Blocked)
+        Ok(LockCheck::Blocked)
     }
 }
 
@@ -94,47 +94,59 @@ mod tests {
         Lock::new(LockKind::Put, Bytes::from_static(b"k"), Ts::from(10), 0)
     }
 
-    fn meet(rules: &ReadRules, lock: Lock) -> Meeting {
-        rules.meet(&Key::of(b"k"), &lock).unwrap()
+    fn check_lock(rules: &ReadRules, lock: Lock) -> LockCheck {
+        rules.check_lock(&Key::of(b"k"), &lock).unwrap()
     }
 
     #[test]
     fn a_lock_blocks_reads_that_its_owner_could_still_commit_below() {
         let at = |ts| ReadRules::at(Ts::from(ts));
-        assert_eq!(meet(&at(9), lock()), Meeting::Pass, "it began later");
-        assert_eq!(meet(&at(10), lock()), Meeting::Blocked);
+        assert_eq!(check_lock(&at(9), lock()), LockCheck::Pass, "it began later");
+        assert_eq!(check_lock(&at(10), lock()), LockCheck::Blocked);
         let pushed = Lock { min_commit_ts: Ts::from(20), ..lock() };
-        assert_eq!(meet(&at(19), pushed.clone()), Meeting::Pass, "it will commit later");
-        assert_eq!(meet(&at(20), pushed), Meeting::Blocked);
+        assert_eq!(check_lock(&at(19), pushed.clone()), LockCheck::Pass, "it will commit later");
+        assert_eq!(check_lock(&at(20), pushed), LockCheck::Blocked);
         for kind in [LockKind::Lock, LockKind::Pessimistic] {
-            assert_eq!(meet(&at(20), Lock { kind, ..lock() }), Meeting::Pass, "it changes nothing");
+            assert_eq!(
+                check_lock(&at(20), Lock { kind, ..lock() }),
+                LockCheck::Pass,
+                "it changes nothing"
+            );
         }
         let delete = Lock { kind: LockKind::Delete, ..lock() };
-        assert_eq!(meet(&at(20), delete.clone()), Meeting::Blocked);
+        assert_eq!(check_lock(&at(20), delete.clone()), LockCheck::Blocked);
         let unlocked = ReadRules { isolation: Isolation::ReadCommitted, ..at(20) };
-        assert_eq!(meet(&unlocked, delete), Meeting::Pass);
+        assert_eq!(check_lock(&unlocked, delete), LockCheck::Pass);
     }
 
     #[test]
     fn a_reader_that_knows_the_owners_end_is_not_held_up() {
         let resolved = ReadRules { resolved: [Ts::from(10)].into(), ..ReadRules::at(Ts::from(20)) };
-        assert_eq!(meet(&resolved, lock()), Meeting::Pass);
+        assert_eq!(check_lock(&resolved, lock()), LockCheck::Pass);
         let committed =
             ReadRules { committed: [Ts::from(10)].into(), ..ReadRules::at(Ts::from(20)) };
-        assert_eq!(meet(&committed, lock()), Meeting::SeeThrough);
+        assert_eq!(check_lock(&committed, lock()), LockCheck::SeeThrough);
         let other = Lock { start_ts: Ts::from(11), ..lock() };
-        assert_eq!(meet(&resolved, other.clone()), Meeting::Blocked);
-        assert_eq!(meet(&committed, other), Meeting::Blocked);
+        assert_eq!(check_lock(&resolved, other.clone()), LockCheck::Blocked);
+        assert_eq!(check_lock(&committed, other), LockCheck::Blocked);
     }
 
     #[test]
     fn a_read_of_the_newest_comes_before_a_primary_that_is_not_committed() {
         let newest = ReadRules::at(Ts::MAX);
-        assert_eq!(meet(&newest, lock()), Meeting::Pass);
+        assert_eq!(check_lock(&newest, lock()), LockCheck::Pass);
         let secondary = Lock { primary: Bytes::from_static(b"other"), ..lock() };
-        assert_eq!(meet(&newest, secondary), Meeting::Blocked, "its primary may be committed");
+        assert_eq!(
+            check_lock(&newest, secondary),
+            LockCheck::Blocked,
+            "its primary may be committed"
+        );
         let asynchronous = Lock { use_async_commit: true, ..lock() };
-        assert_eq!(meet(&newest, asynchronous), Meeting::Blocked, "it may be committed itself");
-        assert_eq!(meet(&newest, Lock { one_phase: true, ..lock() }), Meeting::Blocked);
+        assert_eq!(
+            check_lock(&newest, asynchronous),
+            LockCheck::Blocked,
+            "it may be committed itself"
+        );
+        assert_eq!(check_lock(&newest, Lock { one_phase: true, ..lock() }), LockCheck::Blocked);
     }
 }

@@ -17,7 +17,7 @@ use skerry_raftstore::engine::{ColumnFamily, KeyRange, View};
 use super::cursor::{STEPS_BEFORE_SEEK, Statistics, SteppingCursor};
 use super::key::split_version;
 use super::reader::{long_value, record_of, seek_data_from, value_of_lock};
-use super::{Key, Lock, Meeting, ReadRules, Version, Write, WriteKind};
+use super::{Key, Lock, LockCheck, ReadRules, Version, Write, WriteKind};
 use crate::error::Result;
 
 /// One item of a scan.
@@ -69,20 +69,20 @@ impl<'view> Walk<'view> {
         Ok(Some(Key::from_engine(nearer)))
     }
 
-    /// What the lock of `key` means, if the cursor stands on it.
-    fn meet(&self, key: &Key) -> Result<Option<(Meeting, Lock)>> {
+    /// Checks the lock of `key`, if the lock cursor is on it.
+    fn check_lock(&self, key: &Key) -> Result<Option<(LockCheck, Lock)>> {
         match self.locks.pair() {
             Some((locked, value)) if locked == key.as_bytes() => {
                 let lock = Lock::decode(value)?;
-                Ok(Some((self.rules.meet(key, &lock)?, lock)))
+                Ok(Some((self.rules.check_lock(key, &lock)?, lock)))
             }
             _ => Ok(None),
         }
     }
 
-    /// What to show for a lock that decides; nothing if it is a delete.
-    fn decided(&mut self, key: Key, meeting: Meeting, lock: Lock) -> Result<Option<Found>> {
-        if meeting == Meeting::Blocked {
+    /// Returns the item for a lock that cannot be ignored, or `None` for a committed delete.
+    fn item_for_lock(&mut self, key: Key, check: LockCheck, lock: Lock) -> Result<Option<Found>> {
+        if check == LockCheck::Blocked {
             return Ok(Some(Found::Locked(key, lock)));
         }
         self.processed.processed_versions += 1;
@@ -91,8 +91,8 @@ impl<'view> Walk<'view> {
         Ok(value.map(|value| Found::Value(key, Version { value, commit_ts: Ts::ZERO })))
     }
 
-    /// What to show for the newest data record that the read sees.
-    fn shown(&mut self, key: Key, record: Option<(Ts, Write)>) -> Result<Option<Found>> {
+    /// Returns the item for the newest visible record, or `None` if that is missing or a delete.
+    fn item_for_record(&mut self, key: Key, record: Option<(Ts, Write)>) -> Result<Option<Found>> {
         let Some((commit_ts, write)) = record else { return Ok(None) };
         self.processed.processed_versions += 1;
         if write.kind == WriteKind::Delete {
@@ -138,21 +138,21 @@ impl<'view> ForwardScan<'view> {
     pub fn find_next(&mut self) -> Result<Option<Found>> {
         let walk = &mut self.walk;
         while let Some(key) = walk.next_key(|one, other| one < other)? {
-            let lock = walk.meet(&key)?;
+            let lock = walk.check_lock(&key)?;
             if lock.is_some() {
                 walk.locks.forward()?;
             }
             let found = match lock {
-                Some((meeting, lock)) if meeting != Meeting::Pass => {
-                    walk.decided(key.clone(), meeting, lock)?
+                Some((check, lock)) if check != LockCheck::Pass => {
+                    walk.item_for_lock(key.clone(), check, lock)?
                 }
                 _ => {
                     walk.writes.seek(&key.at(walk.rules.ts))?;
                     let record = seek_data_from(&mut walk.writes, &key)?;
-                    walk.shown(key.clone(), record)?
+                    walk.item_for_record(key.clone(), record)?
                 }
             };
-            walk.writes.seek(&key.behind())?;
+            walk.writes.seek(&key.versions_end())?;
             if found.is_some() {
                 return Ok(found);
             }
@@ -188,17 +188,17 @@ impl<'view> ReverseScan<'view> {
     /// Returns the next item, or `None` at the end of the range.
     pub fn find_next(&mut self) -> Result<Option<Found>> {
         while let Some(key) = self.walk.next_key(|one, other| one > other)? {
-            let lock = self.walk.meet(&key)?;
+            let lock = self.walk.check_lock(&key)?;
             if lock.is_some() {
                 self.walk.locks.back()?;
             }
             let found = match lock {
-                Some((meeting, lock)) if meeting != Meeting::Pass => {
-                    self.walk.decided(key.clone(), meeting, lock)?
+                Some((check, lock)) if check != LockCheck::Pass => {
+                    self.walk.item_for_lock(key.clone(), check, lock)?
                 }
                 _ => {
                     let record = self.visible(&key)?;
-                    self.walk.shown(key.clone(), record)?
+                    self.walk.item_for_record(key.clone(), record)?
                 }
             };
             // The bare key sorts before all its versions, so this lands on the previous key's oldest version.

@@ -40,8 +40,8 @@ impl Lock {
         holders
     }
 
-    /// The same lock with this transaction in front, if it is a holder; otherwise with the oldest holder.
-    pub fn turned_to(self, start_ts: Ts) -> Lock {
+    /// Moves transaction `start_ts` to the front if it is a holder, and otherwise the oldest holder.
+    pub fn with_holder_first(self, start_ts: Ts) -> Lock {
         if !self.is_shared() {
             return self;
         }
@@ -52,6 +52,6 @@ impl Lock {
 
     /// Moves transaction `start_ts` to the front. Returns `None` if it is not a holder.
     pub fn held_by(self, start_ts: Ts) -> Option<Lock> {
-        Some(self.turned_to(start_ts)).filter(|lock| lock.start_ts == start_ts)
+        Some(self.with_holder_first(start_ts)).filter(|lock| lock.start_ts == start_ts)
     }
 }

@@ -336,7 +336,7 @@ impl View for Filtered {
         range: &KeyRange,
     ) -> skerry_raftstore::Result<Box<dyn Cursor + '_>> {
         let (key, _) = key::split_version(&range.start).expect("it begins with a version");
-        let end = Key::from_engine(key).behind();
+        let end = Key::from_engine(key).versions_end();
         self.0.cursor(family, &KeyRange { start: range.start.clone(), end })
     }
 }

@@ -22,8 +22,8 @@ use tokio::sync::Notify;
 
 use super::scheduler_client::{Outcome, SchedulerClient};
 use crate::gc::GcConfig;
-use crate::gc::part::{Means, Part};
 use crate::gc::resolve::Elsewhere;
+use crate::gc::worker::{GcDeps, GcWorker};
 use crate::storage::Storage;
 use crate::txn::TxnStore;
 
@@ -38,7 +38,7 @@ pub type Leads = Box<dyn Fn(RegionId) -> bool + Send + Sync>;
 /// The garbage collection task.
 pub struct Collector {
     scheduler: Arc<SchedulerClient>,
-    part: Part,
+    part: GcWorker,
     poll_interval: Duration,
     rate: RateLimit,
     /// Notified when there is progress to report.
@@ -72,7 +72,7 @@ impl Collector {
         };
         let news = Arc::new(Notify::new());
         let told = Arc::clone(&news);
-        let means = Means {
+        let means = GcDeps {
             store_id,
             txn,
             led: Box::new(led),
@@ -81,7 +81,7 @@ impl Collector {
         };
         Collector {
             scheduler,
-            part: Part::new(means),
+            part: GcWorker::new(means),
             poll_interval: Duration::from_millis(config.poll_interval_ms),
             rate: RateLimit::new(Arc::new(SystemClock), config.io_rate.0),
             news,
@@ -104,7 +104,7 @@ impl Collector {
                 Ok(()) => SOON,
                 Err(failure) => {
                     debug!(self.logger, "no news of garbage collection"; "reason" => %failure);
-                    self.part.unheard();
+                    self.part.on_report_lost();
                     SOON
                 }
             };
@@ -124,7 +124,7 @@ impl Collector {
                 (ReportResponse { safe_point, collect_to, ..Default::default() }, None)
             }
         };
-        if self.part.heard(order, asked_at, lease) {
+        if self.part.on_response(order, asked_at, lease) {
             self.orders.notify_one();
         }
         Ok(())

@@ -22,35 +22,35 @@ use tonic::transport::{Channel, Endpoint};
 
 use super::resolver::Resolver;
 use super::scheduler_client::{SchedulerClient, shown};
-use crate::txn::telling::{Courier, Pause, Telling, Watched};
+use crate::txn::deadlock_reporter::{DeadlockReporter, DetectorTransport, Pause, ReportedWaits};
 
-/// Words that may wait for the stream.
-const WORDS_MAX: usize = 4_096;
-/// After a stream that broke.
+/// Capacity of the message queue.
+const QUEUED_MAX: usize = 4_096;
+/// The pause after a stream breaks.
 const PAUSE: Duration = Duration::from_millis(200);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// The keep-alive interval and timeout. Short, so that reports do not go to a dead machine for minutes.
 const KEEP_ALIVE: Duration = Duration::from_millis(500);
 
-/// Tells the detector that the scheduler knows, by a task on this runtime. It ends with whoever tells.
-pub fn start(scheduler: Arc<SchedulerClient>, logger: Logger) -> Telling {
-    let (words, waiting) = mpsc::channel(WORDS_MAX);
-    let telling = Telling::new(Arc::new(Carrying { words }));
+/// Spawns the streaming task on the current runtime. It exits when the last clone of the reporter is dropped.
+pub fn start(scheduler: Arc<SchedulerClient>, logger: Logger) -> DeadlockReporter {
+    let (queue, waiting) = mpsc::channel(QUEUED_MAX);
+    let telling = DeadlockReporter::new(Arc::new(DetectorQueue { queue }));
     let resolver = Resolver::new(scheduler.clone());
-    let task = Line { scheduler, resolver, waiting, watched: telling.watched(), logger };
+    let task = StreamTask { scheduler, resolver, waiting, watched: telling.watched(), logger };
     tokio::spawn(task.run());
     telling
 }
 
-/// Gives words to the task.
-struct Carrying {
-    words: mpsc::Sender<DeadlockRequest>,
+/// Queues messages for the streaming task.
+struct DetectorQueue {
+    queue: mpsc::Sender<DeadlockRequest>,
 }
 
-impl Courier for Carrying {
-    fn send(&self, word: DeadlockRequest) {
-        // No room: it is told again, or forgotten by itself.
-        let _ = self.words.try_send(word);
+impl DetectorTransport for DetectorQueue {
+    fn send(&self, message: DeadlockRequest) {
+        // Safe to drop if the queue is full: waits are reported again, and stale ones expire.
+        let _ = self.queue.try_send(message);
     }
 
     fn pause(&self, span: Duration) -> Pause {
@@ -62,21 +62,21 @@ impl Courier for Carrying {
     }
 }
 
-/// The task that has the stream.
-struct Line {
+/// The task that owns the stream.
+struct StreamTask {
     scheduler: Arc<SchedulerClient>,
     resolver: Resolver,
     waiting: mpsc::Receiver<DeadlockRequest>,
-    watched: Arc<Watched>,
+    watched: Arc<ReportedWaits>,
     logger: Logger,
 }
 
-impl Line {
-    /// Ends when nobody is left who could wait.
+impl StreamTask {
+    /// Runs until the queue closes.
     async fn run(mut self) {
         while let Some(first) = self.waiting.recv().await {
             if let Err(reason) = self.stream(first).await {
-                debug!(self.logger, "no line to the deadlock detector"; "reason" => reason);
+                debug!(self.logger, "no connection to the deadlock detector"; "reason" => reason);
                 tokio::time::sleep(PAUSE).await;
                 while self.waiting.try_recv().is_ok() {}
             }
@@ -86,7 +86,7 @@ impl Line {
     /// Sends until the stream breaks or the queue closes.
     async fn stream(&mut self, first: DeadlockRequest) -> Result<(), String> {
         let mut client = self.connect().await?;
-        let (requests, outgoing) = mpsc::channel(WORDS_MAX);
+        let (requests, outgoing) = mpsc::channel(QUEUED_MAX);
         let _ = requests.try_send(first);
         let answers = client.detect(ReceiverStream::new(outgoing)).await;
         let mut answers = answers.map_err(|status| shown(&status))?.into_inner();
@@ -94,7 +94,7 @@ impl Line {
             tokio::select! {
                 answer = answers.message() => match answer.map_err(|status| shown(&status))? {
                     None => return Err("the detector has closed it".to_string()),
-                    Some(answer) => self.watched.answered(&answer),
+                    Some(answer) => self.watched.on_deadlock(&answer),
                 },
                 request = self.waiting.recv() => match request {
                     None => return Ok(()),

@@ -53,12 +53,10 @@ pub struct Intervals {
 
 /// The result of a heartbeat.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Standing {
-    /// The scheduler took it.
-    Heard,
-    /// Nobody answered.
-    Alone,
-    /// The scheduler said no: it serves another cluster, or another store, or has buried this one.
+enum BeatResult {
+    Accepted,
+    Unreachable,
+    /// The scheduler serves another cluster or another store, or has tombstoned this store.
     Refused,
 }
 
@@ -74,8 +72,8 @@ pub struct Heartbeats {
     stream: Option<RegionHeartbeats>,
     /// Time until the next periodic region report.
     until_regions: Duration,
-    /// How the last beat ended, so that only changes are logged.
-    standing: Standing,
+    /// The result of the last heartbeat, so that only changes are logged.
+    standing: BeatResult,
 }
 
 impl Heartbeats {
@@ -95,7 +93,7 @@ impl Heartbeats {
             reports,
             stream: None,
             until_regions,
-            standing: Standing::Heard,
+            standing: BeatResult::Accepted,
         }
     }
 
@@ -106,8 +104,8 @@ impl Heartbeats {
         loop {
             tokio::select! {
                 _ = ticks.tick() => {
-                    let told = self.tick().await;
-                    self.note(told);
+                    let result = self.tick().await;
+                    self.note(result);
                 }
                 Some(report) = self.reports.recv() => self.forward(report),
             }
@@ -130,17 +128,17 @@ impl Heartbeats {
             let vitals = self.vitals.clone();
             let instructed = move |answer| vitals.instructed(answer);
             self.stream = Some(self.scheduler.region_heartbeats(instructed));
-            self.tell_regions(true).await?;
+            self.report_regions(true).await?;
             self.until_regions = self.intervals.region;
         } else if self.until_regions.is_zero() {
-            self.tell_regions(false).await?;
+            self.report_regions(false).await?;
             self.until_regions = self.intervals.region;
         }
         self.until_regions = self.until_regions.saturating_sub(self.intervals.store);
         self.scheduler.store_heartbeat(self.vitals.store_stats()).await
     }
 
-    async fn tell_regions(&mut self, is_new_stream: bool) -> Outcome<()> {
+    async fn report_regions(&mut self, is_new_stream: bool) -> Outcome<()> {
         let Some(stream) = &self.stream else { return Ok(()) };
         for mut heartbeat in self.vitals.region_heartbeats(is_new_stream) {
             heartbeat.header = self.scheduler.header();
@@ -153,23 +151,22 @@ impl Heartbeats {
         Ok(())
     }
 
-    /// Says in the log what has changed since the last beat, and nothing else: a scheduler may be away for
-    /// days.
-    fn note(&mut self, told: Outcome<()>) {
-        let standing = match &told {
-            Ok(()) => Standing::Heard,
-            Err(Failure::Unreachable(_)) => Standing::Alone,
+    /// Records a heartbeat's result, and drops the stream on failure. Logs only changes, since an outage may last days.
+    fn note(&mut self, result: Outcome<()>) {
+        let standing = match &result {
+            Ok(()) => BeatResult::Accepted,
+            Err(Failure::Unreachable(_)) => BeatResult::Unreachable,
             Err(Failure::Refused(_) | Failure::Gone(_) | Failure::WrongCluster(_)) => {
-                Standing::Refused
+                BeatResult::Refused
             }
         };
-        if standing != Standing::Heard {
+        if standing != BeatResult::Accepted {
             self.stream = None;
         }
         if std::mem::replace(&mut self.standing, standing) == standing {
             return;
         }
-        match told {
+        match result {
             Ok(()) => info!(self.logger, "the scheduler answers again"),
             Err(Failure::Unreachable(reason)) => {
                 warn!(self.logger, "the scheduler does not answer; serving without it";
@@ -186,15 +183,16 @@ impl Heartbeats {
 /// Registers a store. Idempotent.
 pub async fn register(scheduler: &SchedulerClient, registration: Registration) -> Outcome<()> {
     match registration {
-        Registration::Alone(store, regions) => register_alone(scheduler, store, &regions).await,
+        Registration::Alone(store, regions) => {
+            register_standalone(scheduler, store, &regions).await
+        }
         Registration::Member(store) => scheduler.put_store(store).await,
     }
 }
 
-/// The region that a cluster is born with holds every key; the regions that are really served are told by
-/// their heartbeats. A cluster that was born with the region of another store is refused: both would take
-/// themselves for the owner of every key.
-async fn register_alone(
+/// Bootstraps the cluster with a region that spans all keys; heartbeats later report the actual regions. Fails if
+/// another store bootstrapped the cluster, since both would claim every key.
+async fn register_standalone(
     scheduler: &SchedulerClient,
     store: metapb::Store,
     regions: &[metapb::Region],

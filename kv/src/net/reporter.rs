@@ -29,7 +29,7 @@ use skerry_proto::raft_cmdpb::{
 };
 use skerry_proto::types::{PeerId, RegionId};
 use skerry_proto::{metapb, pdpb};
-use skerry_raftstore::effects::{Lonely, RegionReport, SplitAsk};
+use skerry_raftstore::effects::{OrphanedPeer, RegionReport, SplitAsk};
 use skerry_raftstore::extent::{Extent, FlowTally};
 use skerry_raftstore::message::{AdminDone, Command, CommandContext, CommandKind};
 use skerry_raftstore::outside;
@@ -64,7 +64,7 @@ pub struct Reporter {
     /// Write and read traffic of the regions led here, since the last store heartbeat.
     written: FlowTally,
     read: FlowTally,
-    counted: Since,
+    counted: IntervalStart,
     replies: Arc<Replies>,
     runtime: Handle,
     logger: Logger,
@@ -92,8 +92,8 @@ pub struct StoreFlow {
 }
 
 impl StoreFlow {
-    /// What a heartbeat of the store tells, with this in it.
-    pub fn told_in(self, stats: pdpb::StoreStats) -> pdpb::StoreStats {
+    /// Adds this traffic to a store heartbeat's `stats`.
+    pub fn add_to(self, stats: pdpb::StoreStats) -> pdpb::StoreStats {
         pdpb::StoreStats {
             interval: Some(self.interval),
             bytes_written: self.written.bytes,
@@ -107,11 +107,11 @@ impl StoreFlow {
 
 /// The start of the current measurement interval.
 #[derive(Debug)]
-struct Since(Mutex<Duration>);
+struct IntervalStart(Mutex<Duration>);
 
-impl Since {
-    fn now(clock: &dyn Clock) -> Since {
-        Since(Mutex::new(clock.monotonic()))
+impl IntervalStart {
+    fn now(clock: &dyn Clock) -> IntervalStart {
+        IntervalStart(Mutex::new(clock.monotonic()))
     }
 
     /// Returns the current interval and starts the next.
@@ -138,7 +138,7 @@ impl Reporter {
             asking: Mutex::default(),
             written: FlowTally::default(),
             read: FlowTally::default(),
-            counted: Since::now(&SystemClock),
+            counted: IntervalStart::now(&SystemClock),
             replies: Replies::new(),
             runtime: Handle::current(),
             logger,
@@ -157,7 +157,7 @@ impl Reporter {
         StoreFlow {
             written: self.written.take(),
             read: self.read.take() + of_followers.unwrap_or_default(),
-            interval: by_the_calendar(&self.counted.take(&SystemClock), &SystemClock),
+            interval: to_unix_interval(&self.counted.take(&SystemClock), &SystemClock),
         }
     }
 
@@ -180,14 +180,14 @@ impl Reporter {
         }
         let reporter = self.clone();
         self.runtime.spawn(async move {
-            reporter.split(ask).await;
+            reporter.request_split(ask).await;
             reporter.asking.lock().expect("as above").remove(&region_id);
         });
     }
 
-    /// Looks up the regions of replicas that hear from nobody, one after the other. Those that are left when the
-    /// scheduler does not answer ask again in some minutes.
-    async fn find_members(&self, lonely: Vec<Lonely>) {
+    /// Asks the scheduler whether each isolated replica is still a member of its region. Stops if a call fails; the
+    /// remaining replicas ask again in a few minutes.
+    async fn find_members(&self, lonely: Vec<OrphanedPeer>) {
         for replica in lonely {
             let found = self.scheduler.region_by_id(replica.region_id.get()).await;
             let Ok(found) = found else { return };
@@ -200,7 +200,7 @@ impl Reporter {
         }
     }
 
-    async fn split(self: &Arc<Self>, ask: SplitAsk) {
+    async fn request_split(self: &Arc<Self>, ask: SplitAsk) {
         let SplitAsk { region, peer, keys } = ask;
         // On failure the region asks again. The heartbeat task logs scheduler outages.
         if let Some(command) = self.split_command(&region, keys).await {
@@ -236,8 +236,8 @@ impl Reporter {
         Some(AdminCommand::Splits(BatchSplitRequest { requests, right_derive }))
     }
 
-    /// Cuts a region for a client, which waits for it. Answers the parts, in order.
-    pub async fn cut(
+    /// Splits a region at a client's request. Returns the resulting regions in key order.
+    pub async fn split(
         self: &Arc<Self>,
         region: &metapb::Region,
         keys: Vec<Bytes>,
@@ -332,7 +332,7 @@ impl Reporter {
             ..metapb::Region::default()
         };
         if let Some(split) = answer.split_region {
-            return self.split_as_told(&region, leader, split);
+            return self.split_as_instructed(&region, leader, split);
         }
         let several = |changes: Vec<pdpb::ChangePeer>| {
             let changes = changes.into_iter().map(|change| ChangePeerRequest {
@@ -353,8 +353,8 @@ impl Reporter {
         self.order(Order::new(&region, leader, command));
     }
 
-    /// The scheduler wants a cut. It knows the region by its id; its range is looked up here.
-    fn split_as_told(
+    /// Handles a split instruction. It carries only the region's id and epoch, so the range is looked up locally.
+    fn split_as_instructed(
         self: &Arc<Self>,
         told: &metapb::Region,
         leader: metapb::Peer,
@@ -418,7 +418,7 @@ impl outside::SchedulerClient for ReportTo {
         asks.into_iter().for_each(|ask| self.0.ask(ask));
     }
 
-    fn ask_members(&self, lonely: Vec<Lonely>) {
+    fn ask_members(&self, lonely: Vec<OrphanedPeer>) {
         let reporter = self.0.clone();
         self.0.runtime.spawn(async move { reporter.find_members(lonely).await });
     }
@@ -455,15 +455,15 @@ fn heartbeat_of(report: RegionReport, tick: Duration, clock: &dyn Clock) -> Regi
         keys_written: written.keys,
         bytes_read: read.bytes,
         keys_read: read.keys,
-        interval: Some(by_the_calendar(&interval, clock)),
+        interval: Some(to_unix_interval(&interval, clock)),
         region: Some(region),
         ..RegionHeartbeatRequest::default()
     }
 }
 
-/// In seconds since 1970, by what the calendar shows now: however it was set meanwhile, the length is right, and the
-/// end of one interval is the beginning of the next.
-fn by_the_calendar(interval: &Range<Duration>, clock: &dyn Clock) -> pdpb::TimeInterval {
+/// Converts a monotonic interval to Unix seconds using the current wall clock. Even if the wall clock was adjusted, the
+/// length is right and consecutive intervals are contiguous.
+fn to_unix_interval(interval: &Range<Duration>, clock: &dyn Clock) -> pdpb::TimeInterval {
     let (monotonic, wall) = (clock.monotonic(), Duration::from_millis(clock.wall_ms()));
     let seconds = |at: Duration| wall.saturating_sub(monotonic.saturating_sub(at)).as_secs();
     pdpb::TimeInterval {

@@ -65,7 +65,7 @@ impl Advancer {
 
     /// Runs one round. Returns the time spent reading the engines.
     async fn round(&self, resolved: &Arc<ResolvedTs>) -> Result<Duration> {
-        let (now, leader) = (self.txn.look_at_time().await, Arc::clone(resolved));
+        let (now, leader) = (self.txn.fresh_ts().await, Arc::clone(resolved));
         let begin = move || {
             let began = SystemClock.monotonic();
             Ok((leader.begin(now)?, SystemClock.monotonic().saturating_sub(began)))

@@ -26,13 +26,13 @@ const ANSWER_TIMEOUT: Duration = Duration::from_millis(500);
 /// Shared by all components that connect to stores.
 pub struct Resolver {
     scheduler: Arc<SchedulerClient>,
-    book: Arc<Book>,
+    cache: Arc<AddressCache>,
 }
 
 /// The address cache.
 #[derive(Default)]
-struct Book {
-    /// Guards the map alone; nobody is asked under it.
+struct AddressCache {
+    /// Never held across a remote call.
     known: Mutex<BTreeMap<StoreId, Known>>,
     /// Where addresses are persisted, if anywhere.
     engine: Option<Arc<dyn Engine>>,
@@ -49,7 +49,7 @@ struct Known {
 impl Resolver {
     /// Creates a resolver with an empty in-memory cache.
     pub fn new(scheduler: Arc<SchedulerClient>) -> Resolver {
-        Resolver { scheduler, book: Arc::default() }
+        Resolver { scheduler, cache: Arc::default() }
     }
 
     /// Creates a resolver that loads its cache from `engine` and persists it there.
@@ -58,12 +58,12 @@ impl Resolver {
         engine: Arc<dyn Engine>,
     ) -> skerry_raftstore::Result<Resolver> {
         let known = Mutex::new(read(&*engine)?);
-        let book = Book { known, engine: Some(engine), writing: Mutex::default() };
-        Ok(Resolver { scheduler, book: Arc::new(book) })
+        let cache = AddressCache { known, engine: Some(engine), writing: Mutex::default() };
+        Ok(Resolver { scheduler, cache: Arc::new(cache) })
     }
 
     pub async fn address(&self, store_id: StoreId) -> Outcome<String> {
-        let old = self.book.known().get(&store_id).cloned();
+        let old = self.cache.known().get(&store_id).cloned();
         let Some(old) = old else {
             return self.ask(store_id).await;
         };
@@ -79,8 +79,8 @@ impl Resolver {
     async fn ask(&self, store_id: StoreId) -> Outcome<String> {
         let store = self.scheduler.store(store_id).await?;
         if store.node_state() == NodeState::Removed || store.address.is_empty() {
-            if self.book.known().remove(&store_id).is_some() {
-                self.keep(store_id);
+            if self.cache.known().remove(&store_id).is_some() {
+                self.persist(store_id);
             }
             return Err(Failure::Gone(format!("{store_id} has left the cluster")));
         }
@@ -90,7 +90,7 @@ impl Resolver {
 
     /// Marks the address for refresh: it was unreachable, or another store responded there.
     pub fn doubt(&self, store_id: StoreId) {
-        if let Some(known) = self.book.known().get_mut(&store_id) {
+        if let Some(known) = self.cache.known().get_mut(&store_id) {
             known.is_doubted = true;
         }
     }
@@ -98,22 +98,22 @@ impl Resolver {
     /// Records an address reported by the scheduler or by the store itself.
     pub fn learn(&self, store_id: StoreId, address: &str) {
         let new = Known { address: address.to_string(), is_doubted: false };
-        let old = self.book.known().insert(store_id, new);
+        let old = self.cache.known().insert(store_id, new);
         if old.is_none_or(|old| old.address != address) {
-            self.keep(store_id);
+            self.persist(store_id);
         }
     }
 
-    /// Writes down what has changed about a store. Elsewhere, because it waits for the disk.
-    fn keep(&self, store_id: StoreId) {
-        if self.book.engine.is_some() {
-            let book = Arc::clone(&self.book);
-            Handle::current().spawn_blocking(move || book.write(store_id));
+    /// Persists a store's entry in the background, since the write blocks.
+    fn persist(&self, store_id: StoreId) {
+        if self.cache.engine.is_some() {
+            let cache = Arc::clone(&self.cache);
+            Handle::current().spawn_blocking(move || cache.write(store_id));
         }
     }
 }
 
-impl Book {
+impl AddressCache {
     fn known(&self) -> MutexGuard<'_, BTreeMap<StoreId, Known>> {
         self.known.lock().expect("nothing panics while it holds this lock")
     }

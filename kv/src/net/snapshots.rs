@@ -40,11 +40,10 @@ use super::transport::Shared;
 /// Chunks that may wait between disk and network, on either side.
 const CHUNKS_WAITING_MAX: usize = 2;
 
-/// A transfer that has not moved for this long is given up. The last chunk is answered when all files are synced.
-const PATIENCE: Duration = Duration::from_secs(60);
+/// A transfer fails after this long without progress. The response to the last chunk waits for all files to sync.
+const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// What is said then.
-const STANDS_STILL: &str = "the snapshot has stood still for a minute";
+const STALLED: &str = "the snapshot has stood still for a minute";
 
 /// Sends the snapshot in `message`, and reports the result to raft.
 pub(super) async fn send(shared: Arc<Shared>, message: RaftMessage) {
@@ -99,7 +98,7 @@ async fn try_send(
     });
     let answer = tokio::select! {
         answer = client.snapshot(shared.request(ReceiverStream::new(stream))) => answer,
-        () = stands_still(&moved) => Err(Status::deadline_exceeded(STANDS_STILL)),
+        () = stalled(&moved) => Err(Status::deadline_exceeded(STALLED)),
     };
     let read = reading.await.map_err(|error| error.to_string())?;
     drop(registration);
@@ -108,11 +107,11 @@ async fn try_send(
     answer.map(|_| ()).map_err(|status| shown(&status))
 }
 
-/// Ready when `moved` has been the same for that long.
-async fn stands_still(moved: &AtomicU64) {
+/// Resolves when `moved` has not changed for [`STALL_TIMEOUT`].
+async fn stalled(moved: &AtomicU64) {
     let mut seen = Seen::default();
     while seen.has_moved(moved.load(Ordering::Relaxed)) {
-        tokio::time::sleep(PATIENCE).await;
+        tokio::time::sleep(STALL_TIMEOUT).await;
     }
 }
 
@@ -172,11 +171,11 @@ pub(super) async fn receive(
     let offer = store.judge_snapshot(&message);
     match offer.map_err(|error| Status::internal(error.to_string()))? {
         Offer::Wanted => {}
-        Offer::Had => {
+        Offer::AlreadyApplied => {
             store.receive([message]);
             return Ok(Response::new(Done {}));
         }
-        Offer::OfOldTerm => {
+        Offer::StaleTerm => {
             return Err(Status::failed_precondition("the replica knows a newer leader"));
         }
     }
@@ -193,8 +192,10 @@ pub(super) async fn receive(
             Ok::<_, skerry_raftstore::Error>(registration)
         }
     });
-    let overdue = || Status::deadline_exceeded(STANDS_STILL);
-    while let Some(chunk) = timeout(PATIENCE, stream.message()).await.map_err(|_| overdue())?? {
+    let overdue = || Status::deadline_exceeded(STALLED);
+    while let Some(chunk) =
+        timeout(STALL_TIMEOUT, stream.message()).await.map_err(|_| overdue())??
+    {
         if chunks.send(chunk.data).await.is_err() {
             // The writer has exited; its result is handled below.
             break;

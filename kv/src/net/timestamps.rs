@@ -15,8 +15,8 @@ use crate::txn::{Timestamps, TxnStore};
 /// The pause after a rejection or an empty response.
 const REFUSED_PAUSE: Duration = Duration::from_secs(1);
 
-/// Between two looks at the scheduler's time.
-const LOOK_INTERVAL: Duration = Duration::from_secs(30);
+/// How often the scheduler's time is polled.
+const POLL_INTERVAL: Duration = Duration::from_secs(30);
 
 /// A timestamp source that retries forever. Callers enforce their own deadlines.
 pub struct PatientTimestamps {
@@ -63,8 +63,8 @@ impl Timestamps for PatientTimestamps {
 /// issued, even before any read. Runs until the future is dropped.
 pub async fn keep_time(store: Arc<TxnStore>) {
     loop {
-        store.look_at_time().await;
-        tokio::time::sleep(LOOK_INTERVAL).await;
+        store.fresh_ts().await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 

@@ -48,11 +48,10 @@ pub const CLUSTER_HEADER: &str = "skerry-cluster-id";
 /// The header with the sender's store id and address: `8 HOST:PORT`.
 pub const SENDER_HEADER: &str = "skerry-sender";
 
-/// Messages that may wait in a line.
-const LINE_MESSAGES_MAX: usize = 16_384;
-/// Bytes that may wait in a line; one message longer than that still fits into an empty one.
-const LINE_BYTES_MAX: usize = 64 << 20;
-/// Messages of one batch.
+/// Messages queued per connection.
+const QUEUE_MESSAGES_MAX: usize = 16_384;
+/// Bytes queued per connection. An empty queue still accepts one larger message.
+const QUEUE_BYTES_MAX: usize = 64 << 20;
 const BATCH_MESSAGES_MAX: usize = 1_024;
 /// A batch exceeds this only if it holds a single message.
 const BATCH_BYTES_MAX: usize = 4 << 20;
@@ -72,8 +71,8 @@ const PAUSE_MAX: Duration = Duration::from_secs(1);
 /// The sending side of the raft transport.
 pub struct RaftTransport {
     shared: Arc<Shared>,
-    /// Guards the map alone: lines are bounded queues that never wait.
-    lines: Mutex<BTreeMap<StoreId, Line>>,
+    /// The mutex guards only the map; the queues are bounded and never block.
+    connections: Mutex<BTreeMap<StoreId, Connection>>,
     runtime: Handle,
 }
 
@@ -100,8 +99,8 @@ type Unreachable = Box<dyn Fn(RegionId, PeerId) + Send + Sync>;
 
 /// The sending end of the queue to one store.
 #[derive(Clone)]
-struct Line {
-    /// What a round of a raft worker had for the store. Bounded by the load.
+struct Connection {
+    /// One item per raft worker round. Bounded by `load`.
     rounds: mpsc::Sender<Vec<RaftMessage>>,
     load: Arc<Load>,
 }
@@ -136,7 +135,7 @@ impl RaftTransport {
         };
         Arc::new(RaftTransport {
             shared: Arc::new(shared),
-            lines: Mutex::default(),
+            connections: Mutex::default(),
             runtime: Handle::current(),
         })
     }
@@ -147,13 +146,13 @@ impl RaftTransport {
         self.shared.unsent.load(Ordering::Relaxed)
     }
 
-    /// This store ends, or the others do: lines break without a word from now on.
-    pub fn expect_end(&self) {
+    /// Stops warning about broken connections, because this store or the others are shutting down.
+    pub fn expect_shutdown(&self) {
         self.shared.is_ending.store(true, Ordering::Relaxed);
     }
 
-    /// Whether [`RaftTransport::expect_end`] was called.
-    pub fn expects_end(&self) -> bool {
+    /// Whether [`RaftTransport::expect_shutdown`] was called.
+    pub fn expects_shutdown(&self) -> bool {
         self.shared.is_ending.load(Ordering::Relaxed)
     }
 
@@ -170,14 +169,15 @@ impl RaftTransport {
         }));
     }
 
-    fn line(&self, store_id: StoreId) -> Line {
-        let mut lines = self.lines.lock().expect("nothing panics while it holds this lock");
+    fn connection(&self, store_id: StoreId) -> Connection {
+        let mut connections =
+            self.connections.lock().expect("nothing panics while it holds this lock");
         let open = || {
-            let (line, task) = Line::to(store_id, self.shared.clone());
+            let (connection, task) = Connection::to(store_id, self.shared.clone());
             self.runtime.spawn(task.run());
-            line
+            connection
         };
-        lines.entry(store_id).or_insert_with(open).clone()
+        connections.entry(store_id).or_insert_with(open).clone()
     }
 }
 
@@ -191,33 +191,35 @@ impl Transport for RaftTransport {
             }
             of_stores.entry(message.to_peer.unwrap_or_default().store()).or_default().push(message);
         }
-        let offered =
-            of_stores.into_iter().map(|(store_id, of_store)| self.line(store_id).offer(of_store));
+        let offered = of_stores
+            .into_iter()
+            .map(|(store_id, of_store)| self.connection(store_id).offer(of_store));
         let lost: Vec<RaftMessage> = offered.flatten().collect();
         self.shared.report_lost(&lost);
     }
 }
 
-impl Line {
-    /// An empty line, and the task that will own its other end.
-    fn to(store_id: StoreId, shared: Arc<Shared>) -> (Line, LineTask) {
-        // A round has one message at least, so the load is full before this is.
-        let (rounds, waiting) = mpsc::channel(LINE_MESSAGES_MAX);
+impl Connection {
+    /// Returns an empty queue and the task that will drain it.
+    fn to(store_id: StoreId, shared: Arc<Shared>) -> (Connection, ConnectionTask) {
+        // A round has at least one message, so `load` reaches its limit before this channel does.
+        let (rounds, waiting) = mpsc::channel(QUEUE_MESSAGES_MAX);
         let load = Arc::new(Load::default());
         let (pause, has_stopped) = (PAUSE_MIN, false);
-        let task = LineTask { shared, store_id, waiting, load: load.clone(), pause, has_stopped };
-        (Line { rounds, load }, task)
+        let task =
+            ConnectionTask { shared, store_id, waiting, load: load.clone(), pause, has_stopped };
+        (Connection { rounds, load }, task)
     }
 
     /// Enqueues the messages that fit, and returns the rest.
     fn offer(&self, messages: Vec<RaftMessage>) -> Vec<RaftMessage> {
         let (fit, mut lost): (Vec<_>, Vec<_>) =
-            messages.into_iter().partition(|message| self.load.take_on(message));
+            messages.into_iter().partition(|message| self.load.try_add(message));
         if !fit.is_empty()
             && let Err(refused) = self.rounds.try_send(fit)
         {
             let refused = refused.into_inner();
-            self.load.relieve(&refused);
+            self.load.subtract(&refused);
             lost.extend(refused);
         }
         lost
@@ -225,19 +227,19 @@ impl Line {
 }
 
 impl Load {
-    /// Counts a message if there is room for it.
-    fn take_on(&self, message: &RaftMessage) -> bool {
+    /// Counts a message if it fits. Returns whether it did.
+    fn try_add(&self, message: &RaftMessage) -> bool {
         let messages = self.messages.fetch_add(1, Ordering::Relaxed);
         let bytes = self.bytes.fetch_add(message.message.len(), Ordering::Relaxed);
-        let has_room = messages < LINE_MESSAGES_MAX && bytes <= LINE_BYTES_MAX;
+        let has_room = messages < QUEUE_MESSAGES_MAX && bytes <= QUEUE_BYTES_MAX;
         if !has_room {
-            self.relieve(std::slice::from_ref(message));
+            self.subtract(std::slice::from_ref(message));
         }
         has_room
     }
 
-    /// These do not wait any more.
-    fn relieve(&self, messages: &[RaftMessage]) {
+    /// Subtracts messages that have left the queue.
+    fn subtract(&self, messages: &[RaftMessage]) {
         let bytes = messages.iter().map(|message| message.message.len()).sum();
         self.messages.fetch_sub(messages.len(), Ordering::Relaxed);
         self.bytes.fetch_sub(bytes, Ordering::Relaxed);
@@ -297,8 +299,8 @@ impl Shared {
     }
 }
 
-/// Owns one line's other end.
-struct LineTask {
+/// Drains one connection's queue into its stream.
+struct ConnectionTask {
     shared: Arc<Shared>,
     store_id: StoreId,
     waiting: mpsc::Receiver<Vec<RaftMessage>>,
@@ -309,7 +311,7 @@ struct LineTask {
     has_stopped: bool,
 }
 
-impl LineTask {
+impl ConnectionTask {
     /// Runs until the transport is gone.
     async fn run(mut self) {
         while let Some(first) = self.take().await {
@@ -335,9 +337,9 @@ impl LineTask {
         let (logger, store) = (&self.shared.logger, self.store_id.get());
         let next_try_ms = u64::try_from(self.pause.as_millis()).expect("at most a second");
         if self.has_stopped || self.shared.is_ending.load(Ordering::Relaxed) {
-            info!(logger, "no line to a store after a stop"; "store" => store, "reason" => reason);
+            info!(logger, "no connection to a store after a stop"; "store" => store, "reason" => reason);
         } else {
-            warn!(logger, "no line to a store"; "store" => store, "reason" => reason,
+            warn!(logger, "no connection to a store"; "store" => store, "reason" => reason,
                 "next_try_ms" => next_try_ms);
         }
     }
@@ -347,13 +349,13 @@ impl LineTask {
         let mut rounds = Vec::new();
         let count = self.waiting.recv_many(&mut rounds, ROUNDS_TAKEN_MAX).await;
         let messages: Vec<RaftMessage> = rounds.into_iter().flatten().collect();
-        self.load.relieve(&messages);
+        self.load.subtract(&messages);
         (count > 0).then_some(messages)
     }
 
     /// Sends until the stream breaks or the transport is dropped. Returns the reason.
     async fn stream(&mut self, mut client: TikvClient<Channel>, first: Vec<RaftMessage>) -> String {
-        info!(self.shared.logger, "a line to a store is open"; "store" => self.store_id.get());
+        info!(self.shared.logger, "a connection to a store is open"; "store" => self.store_id.get());
         self.has_stopped = false;
         let (batches, outgoing) = mpsc::channel(BATCHES_WAITING_MAX);
         let request = self.shared.request(ReceiverStream::new(outgoing));

@@ -215,16 +215,16 @@ impl Core {
     /// Transfers leadership to other stores, unless they are stopping too.
     pub(super) async fn hand_over(&self, logger: &Logger) {
         if let Core::Replicated(replicas) = self
-            && !replicas.transport.expects_end()
+            && !replicas.transport.expects_shutdown()
         {
             hand_over(&replicas.running.handle(), logger).await;
         }
     }
 
-    /// This store ends, or those that it replicates with do.
-    pub(super) fn expect_end(&self) {
+    /// Announces that this store or its peers are shutting down.
+    pub(super) fn expect_shutdown(&self) {
         if let Core::Replicated(replicas) = self {
-            replicas.transport.expect_end();
+            replicas.transport.expect_shutdown();
         }
     }
 
@@ -249,8 +249,8 @@ fn of_replicas(store: &StoreHandle) -> [Reading; 4] {
     ]
 }
 
-const BEHIND: &str = "Replicas on other stores that lack much of what leaders here have.";
-const BEHIND_BYTES: &str = "What they lack, roughly.";
+const BEHIND: &str = "Followers that lag far behind leaders on this store.";
+const BEHIND_BYTES: &str = "Estimated bytes by which followers lag.";
 
 const SYNC: &str = "How long a sync of the raft log takes, on average of the last ones.";
 const SILENT: &str = "For how long the disk has finished nothing of what it was given.";
@@ -294,8 +294,8 @@ const BATCHES: &str = "Batches they were merged into, each with one sync of the 
 const UNANSWERED_NAME: &str = "skerry_storage_unanswered_total";
 const UNANSWERED: &str = "Requests that were dropped without an answer. Not 0 is a bug.";
 const MISDIRECTED: &str = "Raft messages that were for another store.";
-const UNSENT: &str =
-    "Raft messages that found no room on the way to another store, or no way; raft repeats them.";
+const UNSENT: &str = "Outgoing raft messages dropped because a queue was full or a store unreachable; raft resends \
+    them.";
 const REFUSED: &str = "Raft messages that were malformed, asked for a vote right after a start, or found the disk too far behind.";
 const SCANS: &str = "Regions that were read whole to see where they should be cut.";
 const SAMPLES: &str = "Regions of which samples were read for that, because they are large.";
@@ -303,9 +303,10 @@ const DROPPED: &str = "Raft messages that found no room here; their senders repe
 const ASLEEP: &str = "Replicas that hibernate, because nothing happens in their regions.";
 const CACHED: &str = "Log entries in memory, of all replicas.";
 const FLED: &str = "Leaderships that were handed over because the disk here hung or was slow.";
-const FAILED_TRANSFERS: &str = "Leaders that another replica should have followed and did not; until they hand over again they read slowly.";
-const UNLIKE: &str = "How often another store was found to seek election after another time than this one. Not 0 is a \
-    mistake in a configuration.";
+const FAILED_TRANSFERS: &str = "Leader transfers that did not complete; reads on those leaders are slower until \
+    their next transfer.";
+const UNLIKE: &str = "How often another store was found to use a different election timeout. Any value but 0 is a \
+    configuration error.";
 const LOG_BYTES: &str = "Bytes that were written to the raft log.";
 const LOG_WRITES: &str = "Batches that were written to the raft log.";
 const LOG_SYNCS: &str = "Batches that were synced.";

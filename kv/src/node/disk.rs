@@ -34,9 +34,9 @@ use crate::storage::Room;
 const SOON: Duration = Duration::from_millis(100);
 /// The check interval otherwise.
 const LATER: Duration = Duration::from_secs(1);
-/// Looks until the next step, after one that has found nothing.
-const RESTING_LOOKS: u32 = 5;
-/// Between two purges of the log while the disk is full: about a second.
+/// Checks to skip after a reclaim step that found nothing.
+const IDLE_CHECKS: u32 = 5;
+/// Reclaim steps per log purge while the disk is full: about a second.
 const STEPS_PER_PURGE: u32 = 10;
 /// At most 1/N of a disk is kept free.
 const FREE_PART: u64 = 5;
@@ -83,8 +83,8 @@ impl Limits {
         (self.reserve / 4).max(self.free_min / 16)
     }
 
-    /// What `free` bytes mean beside a reserve that holds `held`, after `before`.
-    fn judge(self, free: u64, held: u64, before: DiskRoom) -> DiskRoom {
+    /// Returns the new state, given the `free` bytes, the bytes `held` in the reserve and the previous state.
+    fn classify(self, free: u64, held: u64, before: DiskRoom) -> DiskRoom {
         if self.free_min == 0 {
             return DiskRoom::Enough;
         }
@@ -137,7 +137,7 @@ struct Pace {
 impl Pace {
     /// Records a finished step. If it found nothing, pauses: clients must first delete more.
     fn ended(&mut self, has_found: bool) {
-        self.rest = if has_found { 0 } else { RESTING_LOOKS + 1 };
+        self.rest = if has_found { 0 } else { IDLE_CHECKS + 1 };
     }
 
     /// Called after each disk check. Returns the number of the step to run now, if any.
@@ -150,8 +150,8 @@ impl Pace {
     }
 }
 
-/// See the module.
-pub(super) struct DiskKeeper {
+/// Tracks the state of a disk and manages its reserve.
+pub(super) struct DiskMonitor {
     directory: PathBuf,
     limits: Limits,
     reserve: Reserve,
@@ -159,15 +159,15 @@ pub(super) struct DiskKeeper {
     logger: Logger,
 }
 
-impl DiskKeeper {
-    /// Of the disk that holds a data directory.
-    pub(super) fn new(directory: &Path, limits: Limits, logger: Logger) -> DiskKeeper {
+impl DiskMonitor {
+    /// Creates a monitor for the disk that holds `directory`.
+    pub(super) fn new(directory: &Path, limits: Limits, logger: Logger) -> DiskMonitor {
         let (directory, reserve) = (directory.to_path_buf(), Reserve::of(directory));
-        DiskKeeper { directory, limits, reserve, state: DiskRoom::Enough, logger }
+        DiskMonitor { directory, limits, reserve, state: DiskRoom::Enough, logger }
     }
 
-    /// Looks after the disk of a store until `stop`, and tells `room`.
-    pub(super) async fn keep_store(
+    /// Monitors a store's disk until `stop`, publishing the state to `room`.
+    pub(super) async fn run_store(
         mut self,
         room: Arc<Room>,
         clearable: Clearable,
@@ -177,7 +177,7 @@ impl DiskKeeper {
         let mut stop = pin!(stop);
         let (mut step, mut pace): (Option<JoinHandle<bool>>, _) = (None, Pace::default());
         loop {
-            let pause = self.look().await;
+            let pause = self.check().await;
             room.set_own(self.state);
             if let Some(ended) = step.take_if(|step| step.is_finished()) {
                 pace.ended(ended.await.unwrap_or(false));
@@ -198,20 +198,20 @@ impl DiskKeeper {
         }
     }
 
-    /// Looks after the disk of a scheduler for ever.
-    pub(super) async fn keep_scheduler(mut self) {
+    /// Monitors a scheduler's disk forever.
+    pub(super) async fn run_scheduler(mut self) {
         loop {
-            let pause = self.look().await;
+            let pause = self.check().await;
             tokio::time::sleep(pause).await;
         }
     }
 
-    /// Looks once, and makes the reserve or gives it back; answers when to look again.
-    async fn look(&mut self) -> Duration {
-        // A disk that says nothing is one that shows it in other ways.
+    /// Checks the disk once, and creates or releases the reserve. Returns the time until the next check.
+    async fn check(&mut self) -> Duration {
+        // If the disk cannot be queried, the failure will surface elsewhere.
         let Ok(Disk { capacity, free }) = Disk::of(&self.directory) else { return LATER };
         let (limits, held) = (self.limits.on(capacity), self.reserve.held());
-        self.enter(limits.judge(free, held, self.state), free);
+        self.enter(limits.classify(free, held, self.state), free);
         let wanted = if free < held / 2 { 0 } else { limits.reserve };
         // Creating the reserve must not make the disk look nearly full to the scheduler.
         let has_room = free >= 2 * limits.free_min.max(limits.reserve) + limits.reserve;
@@ -300,7 +300,7 @@ mod tests {
             (1_350, 160),
         ];
         for (free, held) in looks {
-            state = limits.judge(free, held, state);
+            state = limits.classify(free, held, state);
             seen.push(state);
         }
         use DiskRoom::{Enough, Exhausted, Full, Short};
@@ -318,14 +318,14 @@ mod tests {
         pace.ended(true);
         assert_eq!(pace.next(true), Some(1));
         pace.ended(false);
-        let rested = (0..2 * RESTING_LOOKS).position(|_| pace.next(true).is_some());
-        assert_eq!(rested, Some(RESTING_LOOKS as usize));
+        let rested = (0..2 * IDLE_CHECKS).position(|_| pace.next(true).is_some());
+        assert_eq!(rested, Some(IDLE_CHECKS as usize));
     }
 
     #[test]
     fn without_a_limit_nothing_is_refused() {
         let limits = Limits { free_min: 0, reserve: 160 };
-        assert_eq!(limits.judge(0, 0, DiskRoom::Enough), DiskRoom::Enough);
+        assert_eq!(limits.classify(0, 0, DiskRoom::Enough), DiskRoom::Enough);
     }
 
     /// Without a reserve, a store on a full disk can neither delete nor start.
@@ -336,16 +336,16 @@ mod tests {
             Limits { free_min: 1 << 20, reserve: 1 << 20 },
             Logger::root(slog::Discard, slog::o!()),
         );
-        let mut keeper = DiskKeeper::new(directory.path(), limits, logger);
-        keeper.look().await;
-        assert_eq!((keeper.reserve.held(), keeper.state), (1 << 20, DiskRoom::Enough));
-        // What is free looks like little beside a reserve that has a length and no blocks.
+        let mut monitor = DiskMonitor::new(directory.path(), limits, logger);
+        monitor.check().await;
+        assert_eq!((monitor.reserve.held(), monitor.state), (1 << 20, DiskRoom::Enough));
+        // A huge sparse reserve file makes the free space look small.
         let free = Disk::of(directory.path()).expect("a disk").free;
         let reserve = std::fs::File::create(directory.path().join("reserve")).expect("a file");
         reserve.set_len(3 * free).expect("it takes nothing");
-        keeper.look().await;
-        assert_eq!(keeper.reserve.held(), 0);
-        keeper.look().await;
-        assert_eq!(keeper.reserve.held(), 1 << 20, "there is room again");
+        monitor.check().await;
+        assert_eq!(monitor.reserve.held(), 0);
+        monitor.check().await;
+        assert_eq!(monitor.reserve.held(), 1 << 20, "there is room again");
     }
 }

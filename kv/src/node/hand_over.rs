@@ -17,31 +17,31 @@ use skerry_raftstore::store::threads::StoreHandle;
 use slog::{Logger, info};
 use tokio::time::{sleep, timeout};
 
-/// How long a stop waits for others to lead. Elections would take about a second.
-const PATIENCE: Duration = Duration::from_secs(3);
-/// Between two looks at what is still led here.
+/// How long shutdown waits for the transfers. Elections would take about a second.
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(3);
+/// How often the remaining leaders are polled.
 const PAUSE: Duration = Duration::from_millis(10);
-/// A transfer that has come to nothing is tried again after so many looks.
-const LOOKS_PER_TRY: u32 = 50;
+/// A failed transfer is retried after this many polls.
+const POLLS_PER_TRY: u32 = 50;
 
 /// Transfers leadership of all regions to other stores.
 pub(super) async fn hand_over(store: &StoreHandle, logger: &Logger) {
     let begun = led(store).len();
     let replies = Replies::new();
     let all_lead_elsewhere = async {
-        for look in 0_u32.. {
+        for poll in 0_u32.. {
             let regions = led(store);
             if regions.is_empty() {
                 return;
             }
-            if look.is_multiple_of(LOOKS_PER_TRY) {
-                regions.iter().for_each(|region| give(store, region, &replies));
+            if poll.is_multiple_of(POLLS_PER_TRY) {
+                regions.iter().for_each(|region| transfer(store, region, &replies));
             }
             sleep(PAUSE).await;
         }
     };
-    // What is left then is counted.
-    let _ = timeout(PATIENCE, all_lead_elsewhere).await;
+    // On timeout, the log line below counts the remaining leaders.
+    let _ = timeout(TRANSFER_TIMEOUT, all_lead_elsewhere).await;
     info!(logger, "leaderships were handed over"; "regions" => begun, "left" => led(store).len());
 }
 
@@ -55,7 +55,7 @@ fn led(store: &StoreHandle) -> Vec<Arc<metapb::Region>> {
     regions
 }
 
-fn give(store: &StoreHandle, region: &metapb::Region, replies: &Arc<Replies>) {
+fn transfer(store: &StoreHandle, region: &metapb::Region, replies: &Arc<Replies>) {
     let Some((own, _)) = store.led(region.region_id()) else { return };
     let heirs = region.peers.iter().filter(|peer| peer.id != own.id && !peer.is_learner());
     let request = TransferLeaderRequest { peer: None, peers: heirs.copied().collect() };

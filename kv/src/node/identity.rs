@@ -50,7 +50,8 @@ pub(super) async fn known(
         return Ok(None);
     };
     let api_version = wanted.map(ApiVersion::number);
-    directory.set_identity(Identity { api_version, ..Identity::default() })?;
+    // The manifest already has an identity, so this only checks that the versions match.
+    directory.ensure_identity(Identity { api_version, ..Identity::default() })?;
     let api_version = ApiVersion::from_number(number).ok_or_else(|| {
         let reason = format!("API version {number} is not known to this skerry");
         let path = directory.path().to_path_buf();
@@ -82,7 +83,7 @@ pub(super) async fn establish(
     let store_id = StoreId::new(*store_id);
     let regions = fixed_regions(api_version, store_id, region_ids);
     write_regions(engine, &regions)?;
-    directory.set_identity(Identity {
+    directory.ensure_identity(Identity {
         cluster_id: Some(cluster_id),
         store_id: Some(store_id.get()),
         api_version: Some(api_version.number()),
@@ -96,7 +97,7 @@ async fn check_cluster(directory: &DataDirectory, scheduler: &SchedulerClient) -
     match scheduler.cluster_id().await {
         Ok(cluster_id) => {
             let found = Identity { cluster_id: Some(cluster_id), ..Identity::default() };
-            Ok(directory.set_identity(found)?)
+            Ok(directory.ensure_identity(found)?)
         }
         Err(Failure::Unreachable(_)) => Ok(()),
         Err(failure) => Err(Error::from(failure)),

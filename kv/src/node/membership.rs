@@ -49,7 +49,7 @@ pub(super) async fn establish(
     };
     let ids = scheduler.patiently(logger, || scheduler.allocate_ids(1)).await?;
     let store_id = StoreId::new(ids[0]);
-    directory.set_identity(Identity {
+    directory.ensure_identity(Identity {
         cluster_id: Some(cluster_id),
         store_id: Some(store_id.get()),
         api_version: Some(api_version.number()),

@@ -17,7 +17,7 @@ use slog::Logger;
 use tokio::net::TcpListener;
 use tokio::task::JoinHandle;
 
-use super::disk::{DiskKeeper, Limits};
+use super::disk::{DiskMonitor, Limits};
 use crate::config::StorageConfig;
 use crate::error::{Error, Result};
 use crate::server;
@@ -34,8 +34,8 @@ pub(crate) async fn bind(config: &mut SchedulerConfig, flag: &str) -> Result<Tcp
 pub(crate) struct Opened {
     scheduler: Scheduler,
     engine: Arc<RocksEngine>,
-    /// Looks after the disk, if that is not somebody else's.
-    disk_keeper: Option<DiskKeeper>,
+    /// `None` if another component monitors the disk.
+    disk_monitor: Option<DiskMonitor>,
     logger: Logger,
     /// Released last: the lock must outlive the engine.
     directory: DataDirectory,
@@ -52,17 +52,17 @@ impl Opened {
         let shared = Arc::clone(&engine) as Arc<dyn Engine>;
         let clock = Arc::new(SystemClock);
         let scheduler =
-            Scheduler::open(config.clone(), shared, clock, logger.clone()).map_err(said)?;
+            Scheduler::open(config.clone(), shared, clock, logger.clone()).map_err(convert)?;
         let cluster_id = Some(scheduler.cluster_id().get());
-        directory.set_identity(Identity { cluster_id, ..Identity::default() })?;
-        Ok(Opened { scheduler, engine, disk_keeper: None, logger, directory })
+        directory.ensure_identity(Identity { cluster_id, ..Identity::default() })?;
+        Ok(Opened { scheduler, engine, disk_monitor: None, logger, directory })
     }
 
     /// Enables the configured disk reserve, for a scheduler in its own process.
     pub(crate) fn keeping_reserve(self, config: &StorageConfig) -> Opened {
         let (limits, logger) = (Limits::of_scheduler(config), self.logger.clone());
-        let disk_keeper = Some(DiskKeeper::new(self.directory.path(), limits, logger));
-        Opened { disk_keeper, ..self }
+        let disk_monitor = Some(DiskMonitor::new(self.directory.path(), limits, logger));
+        Opened { disk_monitor, ..self }
     }
 
     /// Serves until `stop` is ready, then closes the engine.
@@ -71,10 +71,10 @@ impl Opened {
         listener: TcpListener,
         stop: impl Future<Output = ()> + Send,
     ) -> Result<()> {
-        let keeping = self.disk_keeper.map(|keeper| tokio::spawn(keeper.keep_scheduler()));
+        let keeping = self.disk_monitor.map(|monitor| tokio::spawn(monitor.run_scheduler()));
         let served = self.scheduler.serve(listener, stop).await;
         keeping.iter().for_each(JoinHandle::abort);
-        served.map_err(said)?;
+        served.map_err(convert)?;
         Ok(self.engine.close(super::VIEWS_TIMEOUT)?)
     }
 }
@@ -94,14 +94,14 @@ pub(crate) fn recover(
     directory: &Path,
 ) -> Result<()> {
     let rows = recover::rows(witnesses, lost, config.replicas_max, SystemClock.wall_ms());
-    let rows = rows.map_err(said)?;
+    let rows = rows.map_err(convert)?;
     let (_directory, engine) = data_in(directory)?;
-    recover::write(&Storage::new(engine.clone()), &rows).map_err(said)?;
+    recover::write(&Storage::new(engine.clone()), &rows).map_err(convert)?;
     Ok(engine.close(super::VIEWS_TIMEOUT)?)
 }
 
-/// The scheduler's errors are whole sentences; those of the engine below it keep their kind.
-fn said(error: skerry_scheduler::Error) -> Error {
+/// Scheduler errors are full sentences and become startup errors. Engine errors keep their type.
+fn convert(error: skerry_scheduler::Error) -> Error {
     match error {
         skerry_scheduler::Error::Engine(error) => Error::Store(error),
         other => Error::Startup(other.to_string()),

@@ -31,7 +31,7 @@ pub(crate) struct Member {
 
 /// Startup options common to all stores.
 #[derive(Clone)]
-pub(crate) struct Manner {
+pub(crate) struct StartOptions {
     /// The API version that was asked for.
     pub(crate) wanted: Option<ApiVersion>,
     /// Set to true to halt startup.
@@ -53,11 +53,11 @@ pub(crate) async fn open(members: Vec<Member>, mode: Mode) -> Result<Vec<(Member
 /// Starts all stores, unless halted. Started stores are added to `nodes` even if another one fails.
 pub(crate) async fn start(
     members: Vec<(Member, Opened)>,
-    manner: &Manner,
+    options: &StartOptions,
     nodes: &mut Vec<Node>,
 ) -> Result<()> {
     let start = |(member, opened): (Member, Opened)| {
-        let Manner { wanted, halted } = manner.clone();
+        let StartOptions { wanted, halted } = options.clone();
         let Member { config, listeners, logger, .. } = member;
         tokio::spawn(Node::start(config, wanted, opened, listeners, halted, logger))
     };
@@ -72,7 +72,7 @@ pub(crate) async fn start(
 
 /// Stops the stores one at a time, because finishing accepted requests needs a majority.
 pub(crate) async fn stop(nodes: Vec<Node>) -> Result<()> {
-    nodes.iter().for_each(Node::expect_end);
+    nodes.iter().for_each(Node::expect_shutdown);
     let mut stopped = Ok(());
     for node in nodes {
         stopped = stopped.and(node.stop().await);

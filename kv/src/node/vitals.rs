@@ -243,7 +243,7 @@ impl StoreVitals {
 impl Vitals for StoreVitals {
     fn store_stats(&self) -> pdpb::StoreStats {
         let Some(reporter) = &self.reporter else { return self.stats() };
-        reporter.take_flow().told_in(self.stats())
+        reporter.take_flow().add_to(self.stats())
     }
 
     fn region_heartbeats(&self, is_new_stream: bool) -> Vec<pdpb::RegionHeartbeatRequest> {

@@ -80,7 +80,7 @@ impl RawStore {
         let context = RequestContext { term: Some(view.term), ..*context };
         // A view pins old data, so do not hold it while waiting for the disk.
         drop(view);
-        self.storage.async_write(&context, batch, permit.keeping(latch)).await?;
+        self.storage.async_write(&context, batch, permit.holding(latch)).await?;
         Ok(Swapped { succeeded: true, previous })
     }
 }

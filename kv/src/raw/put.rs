@@ -88,7 +88,7 @@ impl RawStore {
     ) -> Result<()> {
         let permit = match ordering {
             Ordering::Plain => permit,
-            Ordering::ForCas => permit.keeping(self.latches.acquire(keys).await),
+            Ordering::ForCas => permit.holding(self.latches.acquire(keys).await),
         };
         self.storage.async_write(context, batch, permit).await
     }

@@ -19,7 +19,7 @@ use skerry_raftstore::keys;
 use skerry_raftstore::time::ManualClock;
 
 use super::*;
-use crate::error::Leaving;
+use crate::error::WireError;
 use crate::storage::{LocalLimits, LocalStorage, Permit};
 
 mod model;
@@ -129,9 +129,9 @@ impl World {
     fn dump(&self) -> String {
         let view = self.engine.view();
         let mut cursor = view.cursor(ColumnFamily::Raw, &KeyRange::default()).expect("cursor");
-        let mut stands = cursor.seek_to_first().expect("readable");
+        let mut valid = cursor.seek_to_first().expect("readable");
         let mut output = String::new();
-        while stands {
+        while valid {
             let wire = self.raw.keys.client_key(cursor.key()).expect("a raw key");
             let (user, expiry) = value::split(cursor.value()).expect("a raw value");
             let key = self.user_key(&wire).escape_ascii();
@@ -141,7 +141,7 @@ impl World {
                 None => writeln!(output),
             }
             .expect("strings take everything");
-            stands = cursor.next().expect("readable");
+            valid = cursor.next().expect("readable");
         }
         output
     }
@@ -415,9 +415,9 @@ impl goldenscript::Runner for Runner {
     ) -> std::result::Result<String, Box<dyn StdError>> {
         Ok(match Runner::run(self, command) {
             Ok(output) => output,
-            Err(error) => match error.leaving() {
-                Leaving::Region(error) => format!("region error: {}", error.message),
-                Leaving::Text(text) => format!("error: {text}"),
+            Err(error) => match error.into_wire() {
+                WireError::Region(error) => format!("region error: {}", error.message),
+                WireError::Text(text) => format!("error: {text}"),
                 other => format!("status: {other:?}"),
             },
         })
@@ -566,7 +566,7 @@ fn damage_in_the_engine_is_told_to_the_reader_and_to_nobody_else() {
     world.engine.write(batch, Durability::Synced).expect("written");
     let context = world.context(1);
     let read = block_on(world.raw.get(&context, "", b"bad"));
-    assert!(matches!(read.expect_err("damaged").leaving(), Leaving::Damaged(_)));
+    assert!(matches!(read.expect_err("damaged").into_wire(), WireError::Damaged(_)));
     let scan = Scan { ranges: vec![world.range("", "")], limit: 1, ..Scan::default() };
     assert!(block_on(world.raw.scan(&context, "", scan)).is_err());
     assert_eq!(block_on(world.raw.get(&context, "", b"fine")).expect("read"), None);
@@ -590,7 +590,9 @@ fn on_a_full_disk_pairs_are_refused_and_deletes_and_reads_are_not() {
     let room = world.storage.room();
     room.set_own(metapb::DiskRoom::Full);
     let refused = put("c").expect_err("there is none");
-    let Leaving::Region(wire) = refused.leaving() else { panic!("clients repeat region errors") };
+    let WireError::Region(wire) = refused.into_wire() else {
+        panic!("clients repeat region errors")
+    };
     assert_eq!(wire.disk_full.expect("by that name").store_id, [STORE]);
     let value = || Swap::Put { value: "other".into(), ttl_seconds: 0 };
     assert!(!swap("old", value()).expect("nothing would be written").succeeded);

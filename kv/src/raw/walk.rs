@@ -59,11 +59,11 @@ impl Walk {
             return Ok(true);
         }
         let mut cursor = view.view.cursor(ColumnFamily::Raw, &self.remaining)?;
-        let mut stands =
+        let mut valid =
             if self.reverse { cursor.seek_to_last()? } else { cursor.seek_to_first()? };
         let (mut pairs, mut bytes) = (0, 0);
         let is_over = loop {
-            if !stands {
+            if !valid {
                 break true;
             }
             let (user, expiry) = value::split(cursor.value())?;
@@ -82,7 +82,7 @@ impl Walk {
                 }
                 break false;
             }
-            stands = if self.reverse { cursor.previous()? } else { cursor.next()? };
+            valid = if self.reverse { cursor.previous()? } else { cursor.next()? };
         };
         view.reads.count(pairs as u64, bytes as u64);
         Ok(is_over)

@@ -50,8 +50,8 @@ const WAIT_MAX: Duration = Duration::from_secs(10);
 /// are replicated, so making raft wait for the same budget would deadlock.
 pub(super) const BETWEEN_STORES: [&str; 2] = ["/tikvpb.Tikv/BatchRaft", "/tikvpb.Tikv/Snapshot"];
 
-/// The stream whose messages are served beside each other. It finds its [`Room`] among the request's extensions.
-const TAKES_ROOM_OVER: &str = "/tikvpb.Tikv/BatchCommands";
+/// The stream whose messages are served concurrently. It gets its [`Reservation`] from the request's extensions.
+const BATCH_COMMANDS: &str = "/tikvpb.Tikv/BatchCommands";
 
 /// The unit of the semaphore, chosen so that the permit count fits its counter.
 const BYTES_PER_PERMIT: usize = 1 << 10;
@@ -109,9 +109,9 @@ where
         if BETWEEN_STORES.contains(&request.uri().path()) {
             return Box::pin(self.inner.call(request));
         }
-        let room = Room::default();
+        let room = Reservation::default();
         let (mut parts, body) = request.into_parts();
-        if parts.uri.path() == TAKES_ROOM_OVER {
+        if parts.uri.path() == BATCH_COMMANDS {
             parts.extensions.insert(room.clone());
         }
         let measured = MeasuredBody {
@@ -149,7 +149,7 @@ impl Budget {
             Ok(Err(_)) => Err(Status::unavailable("the server is stopping")),
             Err(_) => Err(Status::resource_exhausted(format!(
                 "no memory for a request of {bytes} bytes: requests in flight have held all {} bytes \
-                 of server.inflight-bytes-max for {} s",
+                 of server.requests-in-flight-size-max for {} s",
                 self.permits as usize * BYTES_PER_PERMIT,
                 WAIT_MAX.as_secs(),
             ))),
@@ -159,10 +159,10 @@ impl Budget {
 
 /// The memory reserved for a request's current message. Shared by the request body and the response future.
 #[derive(Clone, Default)]
-pub struct Room(Arc<Mutex<Option<OwnedSemaphorePermit>>>);
+pub struct Reservation(Arc<Mutex<Option<OwnedSemaphorePermit>>>);
 
-impl Room {
-    /// The room of the message that was received last, if it is a long one: from now on the caller's to keep.
+impl Reservation {
+    /// Takes over the reservation of the last received message. Returns `None` for a small message.
     pub fn take(&self) -> Option<OwnedSemaphorePermit> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).take()
     }
@@ -183,7 +183,7 @@ struct MeasuredBody {
     /// Set while a large message waits for memory.
     waiting: Option<Waiting>,
     budget: Arc<Budget>,
-    room: Room,
+    room: Reservation,
 }
 
 impl Stream for MeasuredBody {
@@ -410,7 +410,7 @@ mod tests {
                     slow.read.fetch_add(bytes.len(), Ordering::Relaxed);
                 }
                 drop(body);
-                let room = parts.extensions.get::<Room>().and_then(Room::take);
+                let room = parts.extensions.get::<Reservation>().and_then(Reservation::take);
                 slow.kept.lock().expect("no holder panics").extend(room);
                 slow.answers.notified().await;
                 Ok(Response::new(()))
@@ -453,7 +453,7 @@ mod tests {
         assert!(second.now_or_never().is_some());
         assert!(slow.kept.lock().expect("no panic").is_empty(), "their room is not theirs to keep");
 
-        let mut commands = service.call(request(TAKES_ROOM_OVER, long));
+        let mut commands = service.call(request(BATCH_COMMANDS, long));
         assert!((&mut commands).now_or_never().is_none());
         slow.answers.notify_waiters();
         assert!(commands.now_or_never().is_some());

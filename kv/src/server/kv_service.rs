@@ -27,7 +27,7 @@ use crate::error::Error;
 use crate::net::inlet::RaftInlet;
 use crate::raw::put::spread_ttls;
 use crate::raw::{CompareAndSwap, Ordering, Put, RawStore, Scan, Swap};
-use crate::server::admission::Room;
+use crate::server::admission::Reservation;
 use crate::txn::TxnStore;
 
 mod batch;
@@ -40,7 +40,7 @@ mod txn_wire;
 
 use call::{Call, Refused, finish};
 use store::StoreCalls;
-pub use store::Surroundings;
+pub use store::StoreContext;
 use txn::TxnCalls;
 
 /// Serves client calls. Cheap to clone.
@@ -55,8 +55,8 @@ pub struct KvService {
 }
 
 impl KvService {
-    /// Serves raw calls from `raw`, those of transactions from `txn`, and others for the store around them.
-    pub fn new(raw: Arc<RawStore>, txn: Arc<TxnStore>, store: Surroundings) -> KvService {
+    /// Serves raw calls from `raw`, transactional calls from `txn`, and the rest from `store`.
+    pub fn new(raw: Arc<RawStore>, txn: Arc<TxnStore>, store: StoreContext) -> KvService {
         let cluster_id = store.cluster_id;
         let home = Arc::new(StoreCalls::new(store, Arc::clone(&txn)));
         KvService { raw, txn: TxnCalls::new(txn, cluster_id), home, cluster_id }
@@ -84,8 +84,8 @@ impl Tikv for KvService {
         &self,
         request: Request<Streaming<BatchCommandsRequest>>,
     ) -> Reply<BoxStream<BatchCommandsResponse>> {
-        // Admission has put it there, if there is one before this service.
-        let room = request.extensions().get::<Room>().cloned().unwrap_or_default();
+        // Set by the admission layer, if there is one.
+        let room = request.extensions().get::<Reservation>().cloned().unwrap_or_default();
         let answers = batch::serve(self.clone(), request.into_inner(), room);
         Ok(Response::new(Box::pin(answers)))
     }

@@ -30,14 +30,14 @@ const RANGES: Bytes = Bytes::new();
 /// A latch table. A store has one for raw requests and one for transactions, whose keys are disjoint.
 #[derive(Default)]
 pub struct Latches {
-    /// Nothing is awaited, sent or read from the engine under it.
-    lines: Mutex<Lines>,
+    /// Never held across an await, a send or an engine read.
+    queues: Mutex<Queues>,
 }
 
 /// **Invariant.** A ticket is in `waiting` if and only if it is not first in all its queues. No queue is empty. A
 /// ticket in `ranges` is in every queue within its range.
 #[derive(Default)]
-struct Lines {
+struct Queues {
     /// Numbers the requests; never used twice.
     next_ticket: u64,
     /// Each key's queue of tickets, in arrival order.
@@ -64,12 +64,12 @@ impl Latches {
     /// once.
     pub async fn acquire(self: &Arc<Self>, keys: impl IntoIterator<Item = Bytes>) -> Latch {
         let keys: BTreeSet<Bytes> = keys.into_iter().collect();
-        held(self.stand_in_line(Wanted::Keys(keys))).await
+        held(self.enqueue(Wanted::Keys(keys))).await
     }
 
     /// Latches all keys in `range`, including keys that have no queue yet.
     pub async fn acquire_range(self: &Arc<Self>, range: KeyRange) -> Latch {
-        held(self.stand_in_line(Wanted::Range(range))).await
+        held(self.enqueue(Wanted::Range(range))).await
     }
 
     /// How many keys are latched or waited for.
@@ -77,68 +77,68 @@ impl Latches {
         self.lock().by_key.len()
     }
 
-    /// Enters all lines at once. The latch is held when the receiver, if there is one, has fired.
-    fn stand_in_line(self: &Arc<Self>, wanted: Wanted) -> (Latch, Option<oneshot::Receiver<()>>) {
-        let mut lines = self.lock();
-        let ticket = lines.next_ticket;
-        lines.next_ticket += 1;
+    /// Joins all queues atomically. If a receiver is returned, the latch is held only once it fires.
+    fn enqueue(self: &Arc<Self>, wanted: Wanted) -> (Latch, Option<oneshot::Receiver<()>>) {
+        let mut queues = self.lock();
+        let ticket = queues.next_ticket;
+        queues.next_ticket += 1;
         let behind = match &wanted {
-            Wanted::Keys(keys) => keys.iter().filter(|key| lines.join(ticket, key)).count(),
+            Wanted::Keys(keys) => keys.iter().filter(|key| queues.join(ticket, key)).count(),
             Wanted::Range(range) => {
-                let keys = lines.keys_in(range);
-                let behind = keys.iter().filter(|key| lines.join(ticket, key)).count();
-                lines.ranges.insert(ticket, range.clone());
+                let keys = queues.keys_in(range);
+                let behind = keys.iter().filter(|key| queues.join(ticket, key)).count();
+                queues.ranges.insert(ticket, range.clone());
                 behind
             }
         };
         let receiver = (behind > 0).then(|| {
             let (first, receiver) = oneshot::channel();
-            lines.waiting.insert(ticket, Waiter { behind, first });
+            queues.waiting.insert(ticket, Waiter { behind, first });
             receiver
         });
-        drop(lines);
+        drop(queues);
         (Latch { latches: self.clone(), ticket, wanted }, receiver)
     }
 
     fn release(&self, ticket: u64, wanted: &Wanted) {
-        let mut lines = self.lock();
-        lines.waiting.remove(&ticket);
+        let mut queues = self.lock();
+        queues.waiting.remove(&ticket);
         let woken: Vec<_> = match wanted {
-            Wanted::Keys(keys) => keys.iter().filter_map(|key| lines.leave(ticket, key)).collect(),
+            Wanted::Keys(keys) => keys.iter().filter_map(|key| queues.leave(ticket, key)).collect(),
             Wanted::Range(range) => {
-                lines.ranges.remove(&ticket);
-                let keys = lines.keys_in(range);
-                keys.iter().filter_map(|key| lines.leave(ticket, key)).collect()
+                queues.ranges.remove(&ticket);
+                let keys = queues.keys_in(range);
+                keys.iter().filter_map(|key| queues.leave(ticket, key)).collect()
             }
         };
-        drop(lines);
+        drop(queues);
         for first in woken {
             // If the waiter was just cancelled, dropping its latch wakes the next one.
             let _ = first.send(());
         }
     }
 
-    fn lock(&self) -> MutexGuard<'_, Lines> {
-        self.lines.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock(&self) -> MutexGuard<'_, Queues> {
+        self.queues.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl Lines {
-    /// Enters the line of `key`; answers whether somebody stands before.
+impl Queues {
+    /// Appends `ticket` to the queue of `key`. Returns whether another request is ahead of it.
     fn join(&mut self, ticket: u64, key: &Bytes) -> bool {
         if !self.by_key.contains_key(key) {
             // A new queue starts with the range requests that cover its key.
             let ranges = self.ranges.iter().filter(|(_, range)| is_in(range, key));
-            let line: VecDeque<u64> = ranges.map(|(ticket, _)| *ticket).collect();
-            for behind in line.iter().skip(1) {
+            let queue: VecDeque<u64> = ranges.map(|(ticket, _)| *ticket).collect();
+            for behind in queue.iter().skip(1) {
                 let waiter = self.waiting.get_mut(behind).expect("ranges wait for each other");
                 waiter.behind += 1;
             }
-            self.by_key.insert(key.clone(), line);
+            self.by_key.insert(key.clone(), queue);
         }
-        let line = self.by_key.get_mut(key).expect("it was there, or is now");
-        line.push_back(ticket);
-        line.len() > 1
+        let queue = self.by_key.get_mut(key).expect("it was there, or is now");
+        queue.push_back(ticket);
+        queue.len() > 1
     }
 
     /// Returns the keys of the queues that a range request belongs in.
@@ -149,11 +149,11 @@ impl Lines {
 
     /// Removes `ticket` from the queue of `key`. Returns the waiter that is now first in all its queues, if any.
     fn leave(&mut self, ticket: u64, key: &Bytes) -> Option<oneshot::Sender<()>> {
-        let line =
+        let queue =
             self.by_key.get_mut(key).expect("a latch stands in the line of each of its keys");
-        let was_first = line.front() == Some(&ticket);
-        line.retain(|other| *other != ticket);
-        let Some(&next) = line.front() else {
+        let was_first = queue.front() == Some(&ticket);
+        queue.retain(|other| *other != ticket);
+        let Some(&next) = queue.front() else {
             self.by_key.remove(key);
             return None;
         };

@@ -300,7 +300,7 @@ impl Storage for LocalStorage {
         permit: Permit,
     ) -> Answer<()> {
         assert!(permit.is_of(&self.permits), "a permit of another storage is no room here");
-        permit.hand_over();
+        permit.mark_submitted();
         let region = || self.regions.get(&context.region_id).cloned();
         let admitted = self.room.admit(Weight::Frees, region);
         if let Err(error) = admitted.and_then(|()| self.check_write(context, &batch)) {

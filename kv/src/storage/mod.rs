@@ -55,7 +55,7 @@ pub mod room;
 
 pub use latches::{Latch, Latches};
 pub use local::{LocalLimits, LocalStorage};
-pub use permits::{HandedOver, Permit, Permits};
+pub use permits::{Permit, Permits, Submitted};
 pub use read_pool::ReadPool;
 pub use regions::ApiVersion;
 pub use replicated::ReplicatedStorage;

@@ -31,7 +31,7 @@ pub struct Permits {
 struct State {
     commands_free: usize,
     bytes_free: usize,
-    line: VecDeque<Waiter>,
+    queue: VecDeque<Waiter>,
 }
 
 struct Waiter {
@@ -44,7 +44,7 @@ impl Permits {
     pub fn new(commands_max: usize, bytes_max: usize) -> Arc<Permits> {
         assert!(commands_max > 0 && bytes_max > 0, "a store without room would wait for ever");
         let state =
-            State { commands_free: commands_max, bytes_free: bytes_max, line: VecDeque::new() };
+            State { commands_free: commands_max, bytes_free: bytes_max, queue: VecDeque::new() };
         Arc::new(Permits { commands_max, bytes_max, state: Mutex::new(state) })
     }
 
@@ -55,30 +55,30 @@ impl Permits {
 
     /// The number of waiting requests.
     pub fn waiting(&self) -> usize {
-        self.lock().line.iter().filter(|waiter| !waiter.granted.is_canceled()).count()
+        self.lock().queue.iter().filter(|waiter| !waiter.granted.is_canceled()).count()
     }
 
-    /// About how many stand in the line, without looking at each: some may have given up.
-    pub fn line_length(&self) -> usize {
-        self.lock().line.len()
+    /// A cheap estimate of [`Permits::waiting`] that may include cancelled requests.
+    pub fn queue_length(&self) -> usize {
+        self.lock().queue.len()
     }
 
     /// Waits for a permit for one request of `bytes`.
     pub async fn acquire(self: &Arc<Self>, bytes: usize) -> Permit {
         let bytes = bytes.min(self.bytes_max);
-        let in_line;
+        let guard;
         let granted = {
             let mut state = self.lock();
-            if state.line.is_empty() && state.take(bytes) {
+            if state.queue.is_empty() && state.take(bytes) {
                 return self.permit(bytes);
             }
             let (sender, granted) = oneshot::channel();
-            state.line.push_back(Waiter { bytes, granted: sender });
-            in_line = InLine(self);
+            state.queue.push_back(Waiter { bytes, granted: sender });
+            guard = WaitGuard(self);
             granted
         };
         let permit = granted.await;
-        drop(in_line);
+        drop(guard);
         permit.expect("the line lives as long as these permits, which this wait borrows")
     }
 
@@ -94,16 +94,16 @@ impl Permits {
     /// Grants permits from the head of the queue until a waiter does not fit.
     fn advance(self: &Arc<Self>, mut state: MutexGuard<'_, State>) {
         let mut granted = Vec::new();
-        while let Some(first) = state.line.front() {
+        while let Some(first) = state.queue.front() {
             if first.granted.is_canceled() {
-                state.line.pop_front();
+                state.queue.pop_front();
                 continue;
             }
             let bytes = first.bytes;
             if !state.take(bytes) {
                 break;
             }
-            granted.extend(state.line.pop_front().map(|waiter| (waiter.granted, bytes)));
+            granted.extend(state.queue.pop_front().map(|waiter| (waiter.granted, bytes)));
         }
         drop(state);
         for (sender, bytes) in granted {
@@ -113,7 +113,7 @@ impl Permits {
     }
 
     fn permit(self: &Arc<Self>, bytes: usize) -> Permit {
-        Permit { permits: self.clone(), bytes, kept: None, handed_over: None }
+        Permit { permits: self.clone(), bytes, kept: None, submitted: None }
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
@@ -121,10 +121,10 @@ impl Permits {
     }
 }
 
-/// A wait that ends: those behind may fit where it did not.
-struct InLine<'a>(&'a Arc<Permits>);
+/// Advances the queue when a wait ends: the requests behind a cancelled one may fit.
+struct WaitGuard<'a>(&'a Arc<Permits>);
 
-impl Drop for InLine<'_> {
+impl Drop for WaitGuard<'_> {
     fn drop(&mut self) {
         self.0.advance(self.0.lock());
     }
@@ -147,15 +147,15 @@ pub struct Permit {
     bytes: usize,
     /// Guards attached by [`Permit::holding`].
     kept: Option<Box<dyn Send>>,
-    /// Whom to tell that the write is on its way.
-    handed_over: Option<HandedOver>,
+    /// The flag to set when the write is submitted.
+    submitted: Option<Submitted>,
 }
 
 /// Whether a write has been submitted to the storage. Until then it has certainly not happened.
 #[derive(Clone, Debug, Default)]
-pub struct HandedOver(Arc<AtomicBool>);
+pub struct Submitted(Arc<AtomicBool>);
 
-impl HandedOver {
+impl Submitted {
     /// Whether the write may have happened.
     pub fn is_true(&self) -> bool {
         self.0.load(Ordering::Relaxed)
@@ -163,42 +163,41 @@ impl HandedOver {
 }
 
 impl Permit {
-    /// Keeps `guard` as long as the permit. A write takes its latches along in this way: they are
-    /// released when the write is in, even if the one who asked has long gone. Were they held by
-    /// the asking future, a client that hangs up would let the next compare-and-swap read past a
-    /// write that is still on its way.
-    pub fn keeping(mut self, guard: impl Send + 'static) -> Permit {
+    /// Holds `guard` for as long as the permit. This keeps a write's latches until the write finishes, even if the
+    /// caller is gone. If the caller's future held them, a client disconnect would let the next compare-and-swap miss a
+    /// write still in flight.
+    pub fn holding(mut self, guard: impl Send + 'static) -> Permit {
         let before = self.kept.take();
         self.kept = Some(Box::new((before, guard)));
         self
     }
 
-    /// Waits for something else. If that does not come at once, others have the room meanwhile.
-    pub async fn aside<T>(self, wait: impl Future<Output = T>) -> (Permit, T) {
+    /// Awaits `wait`. Unless it is ready at once, releases the permit meanwhile and reacquires it afterwards.
+    pub async fn release_while<T>(self, wait: impl Future<Output = T>) -> (Permit, T) {
         assert!(self.kept.is_none(), "what a write keeps is not given up for a wait");
         let mut wait = pin!(wait);
-        if let Some(come) = wait.as_mut().now_or_never() {
-            return (self, come);
+        if let Some(output) = wait.as_mut().now_or_never() {
+            return (self, output);
         }
         let (permits, bytes) = (self.permits.clone(), self.bytes);
-        let handed_over = self.handed_over.clone();
+        let submitted = self.submitted.clone();
         drop(self);
-        let come = wait.await;
+        let output = wait.await;
         let mut permit = permits.acquire(bytes).await;
-        permit.handed_over = handed_over;
-        (permit, come)
+        permit.submitted = submitted;
+        (permit, output)
     }
 
-    /// Tells `whom` when the write sets out.
-    pub fn telling(mut self, whom: &HandedOver) -> Permit {
-        self.handed_over = Some(whom.clone());
+    /// Sets `flag` when the write is submitted.
+    pub fn notify_on_submit(mut self, flag: &Submitted) -> Permit {
+        self.submitted = Some(flag.clone());
         self
     }
 
-    /// From here on the write may happen. For storages, before they take it.
-    pub fn hand_over(&self) {
-        if let Some(whom) = &self.handed_over {
-            whom.0.store(true, Ordering::Relaxed);
+    /// Records that the write may take effect from now on. A storage calls this before accepting the write.
+    pub fn mark_submitted(&self) {
+        if let Some(flag) = &self.submitted {
+            flag.0.store(true, Ordering::Relaxed);
         }
     }
 
@@ -296,13 +295,14 @@ mod tests {
     #[test]
     fn who_waits_for_something_else_lets_others_have_the_room_and_stays_watched() {
         let permits = Permits::new(1, 10);
-        let handed_over = HandedOver::default();
-        let permit = poll(pin!(permits.acquire(10))).expect("there is room").telling(&handed_over);
-        let (permit, ()) = poll(pin!(permit.aside(async {}))).expect("it has come already");
+        let submitted = Submitted::default();
+        let permit =
+            poll(pin!(permits.acquire(10))).expect("there is room").notify_on_submit(&submitted);
+        let (permit, ()) = poll(pin!(permit.release_while(async {}))).expect("it has come already");
         assert!(poll(pin!(permits.acquire(1))).is_none(), "the room was not given up for that");
 
         let (news, heard) = oneshot::channel();
-        let mut aside = pin!(permit.aside(heard));
+        let mut aside = pin!(permit.release_while(heard));
         assert!(poll(aside.as_mut()).is_none());
         let other = poll(pin!(permits.acquire(1))).expect("there is room meanwhile");
         news.send("news").expect("somebody waits");
@@ -312,9 +312,9 @@ mod tests {
         assert_eq!(heard, Ok("news"));
         assert!(poll(pin!(permits.acquire(1))).is_none(), "as much as before");
 
-        assert!(!handed_over.is_true());
-        permit.hand_over();
-        assert!(handed_over.is_true());
+        assert!(!submitted.is_true());
+        permit.mark_submitted();
+        assert!(submitted.is_true());
     }
 
     #[test]
@@ -322,7 +322,7 @@ mod tests {
         let permits = Permits::new(1, 1);
         let (first, second) = (Arc::new(()), Arc::new(()));
         let permit = poll(pin!(permits.acquire(1))).expect("there is room");
-        let permit = permit.keeping(first.clone()).keeping(second.clone());
+        let permit = permit.holding(first.clone()).holding(second.clone());
         assert_eq!((Arc::strong_count(&first), Arc::strong_count(&second)), (2, 2));
         drop(permit);
         assert_eq!((Arc::strong_count(&first), Arc::strong_count(&second)), (1, 1));

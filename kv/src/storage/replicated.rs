@@ -201,7 +201,7 @@ impl Storage for ReplicatedStorage {
         permit: Permit,
     ) -> Answer<()> {
         assert!(permit.is_of(&self.permits), "a permit of another storage is no room here");
-        permit.hand_over();
+        permit.mark_submitted();
         let context = self.command_context(context).and_then(|context| {
             let region = || self.reader.region(context.region_id);
             self.room.admit(Weight::Frees, region).map(|()| context)

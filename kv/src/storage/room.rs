@@ -28,8 +28,8 @@ use skerry_raftstore::time::{Clock, SystemClock};
 
 use crate::error::{Error, Result};
 
-/// How long what another store has told counts.
-const TOLD_FOR: Duration = Duration::from_secs(10);
+/// How long another store's report is valid.
+const REPORT_TTL: Duration = Duration::from_secs(10);
 
 /// A write's eventual effect on disk usage.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -137,7 +137,7 @@ impl Room {
     fn others_without(&self, region: &Region, refused_from: DiskRoom) -> Vec<u64> {
         let now = self.clock.monotonic();
         let mut others = self.lock();
-        others.retain(|_, (_, at)| now.saturating_sub(*at) < TOLD_FOR);
+        others.retain(|_, (_, at)| now.saturating_sub(*at) < REPORT_TTL);
         self.others_lack.store(!others.is_empty(), Ordering::Relaxed);
         let lacks = |store: &u64| {
             others.get(&StoreId::new(*store)).is_some_and(|(room, _)| *room >= refused_from)

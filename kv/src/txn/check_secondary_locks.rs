@@ -10,7 +10,7 @@ use skerry_proto::kvrpcpb::CheckSecondaryLocksResponse;
 use skerry_proto::types::Ts;
 
 use super::concurrency::Concurrency;
-use super::endings::{End, Ending};
+use super::endings::{End, Finalizer};
 use super::error::{Result, lock_infos};
 use super::{Effect, WriteCommand};
 use crate::mvcc::{Changes, Key, Lock, Reader};
@@ -68,7 +68,7 @@ impl WriteCommand for CheckSecondaryLocks {
     ) -> Result<Effect<SecondaryLocks>> {
         let mut reader = Reader::of_keys(&*view.view, &self.keys);
         let (mut changes, mut released) = (Changes::new(), Vec::new());
-        let mut ending = Ending {
+        let mut finalizer = Finalizer {
             reader: &mut reader,
             changes: &mut changes,
             released: &mut released,
@@ -77,7 +77,7 @@ impl WriteCommand for CheckSecondaryLocks {
         let mut locks = Vec::with_capacity(self.keys.len());
         let mut ended = None;
         for key in &self.keys {
-            let lock = ending.reader.lock_of(key, self.start_ts)?;
+            let lock = finalizer.reader.lock_of(key, self.start_ts)?;
             let end = match lock {
                 Some(lock) if !lock.is_pessimistic() => {
                     locks.push((key.clone(), lock));
@@ -85,10 +85,10 @@ impl WriteCommand for CheckSecondaryLocks {
                 }
                 // A pessimistic lock: the key was never prewritten, or a delayed request locked it after the commit.
                 Some(lock) => {
-                    ending.unlock(key, &lock, Ts::ZERO);
-                    ending.roll_back_missing(key, self.start_ts, true)?
+                    finalizer.unlock(key, &lock, Ts::ZERO);
+                    finalizer.roll_back_missing(key, self.start_ts, true)?
                 }
-                None => ending.roll_back_missing(key, self.start_ts, true)?,
+                None => finalizer.roll_back_missing(key, self.start_ts, true)?,
             };
             ended = Some(match end {
                 End::Committed(commit_ts) => SecondaryLocks::Committed(commit_ts),

@@ -25,7 +25,7 @@ use skerry_proto::kvrpcpb::{Action, CheckTxnStatusRequest, CheckTxnStatusRespons
 use skerry_proto::types::Ts;
 
 use super::concurrency::Concurrency;
-use super::endings::{End, Ending};
+use super::endings::{End, Finalizer};
 use super::error::{Error, Result, lock_info};
 use super::{Effect, WriteCommand};
 use crate::mvcc::{Changes, Key, Lock, Reader, TxnRecord};
@@ -93,16 +93,16 @@ impl WriteCommand for CheckTxnStatus {
     ) -> Result<Effect<TxnStatus>> {
         let mut reader = Reader::of_key(&*view.view, &self.primary);
         let (mut changes, mut released) = (Changes::new(), Vec::new());
-        let mut ending = Ending {
+        let mut finalizer = Finalizer {
             reader: &mut reader,
             changes: &mut changes,
             released: &mut released,
             planted: concurrency.planted(),
         };
-        let lock = ending.reader.lock_of(&self.primary, self.start_ts)?;
+        let lock = finalizer.reader.lock_of(&self.primary, self.start_ts)?;
         let answer = match lock {
-            Some(lock) => self.decide_locked(&mut ending, lock)?,
-            None => self.decide_missing(&mut ending)?,
+            Some(lock) => self.decide_locked(&mut finalizer, lock)?,
+            None => self.decide_missing(&mut finalizer)?,
         };
         Ok(Effect { batch: changes.into_batch(), answer, published: None, released })
     }
@@ -146,12 +146,16 @@ impl CheckTxnStatus {
         }
     }
 
-    fn decide_locked(&self, ending: &mut Ending<'_, '_>, mut lock: Lock) -> Result<TxnStatus> {
+    fn decide_locked(
+        &self,
+        finalizer: &mut Finalizer<'_, '_>,
+        mut lock: Lock,
+    ) -> Result<TxnStatus> {
         let user = self.primary.user_key()?;
         if self.verify_is_primary && lock.primary != user {
             if lock.is_pessimistic() && !self.resolving_pessimistic_lock {
-                ending.unlock(&self.primary, &lock, Ts::ZERO);
-                return self.decide_missing(ending);
+                finalizer.unlock(&self.primary, &lock, Ts::ZERO);
+                return self.decide_missing(finalizer);
             }
             return Err(Error::PrimaryMismatch { key: user, lock: Box::new(lock) });
         }
@@ -160,16 +164,16 @@ impl CheckTxnStatus {
         }
         if lock.is_expired(self.current_ts) {
             if self.resolving_pessimistic_lock && lock.is_pessimistic() {
-                ending.unlock(&self.primary, &lock, Ts::ZERO);
+                finalizer.unlock(&self.primary, &lock, Ts::ZERO);
                 return Ok(TxnStatus::RolledBack(Action::TtlExpirePessimisticRollback));
             }
             if let TxnRecord::Committed { commit_ts, .. } =
-                ending.reader.txn_record(&self.primary, self.start_ts)?
+                finalizer.reader.txn_record(&self.primary, self.start_ts)?
             {
-                ending.unlock(&self.primary, &lock, commit_ts);
+                finalizer.unlock(&self.primary, &lock, commit_ts);
                 return Ok(TxnStatus::Committed(commit_ts));
             }
-            ending.roll_back_lock(&self.primary, &lock, true)?;
+            finalizer.roll_back_lock(&self.primary, &lock, true)?;
             return Ok(TxnStatus::RolledBack(Action::TtlExpireRollback));
         }
         // Push the commit above the caller, which can then read past the lock. A lock without `min_commit_ts` belongs
@@ -178,14 +182,14 @@ impl CheckTxnStatus {
         let is_newest = caller >= END_OF_TIME;
         if lock.min_commit_ts != Ts::ZERO && !is_newest && caller >= lock.min_commit_ts {
             lock.min_commit_ts = caller.next().max(self.current_ts);
-            ending.changes.put_lock(&self.primary, &lock);
+            finalizer.changes.put_lock(&self.primary, &lock);
         }
         let is_above = caller != Ts::ZERO && lock.min_commit_ts > caller;
         Ok(TxnStatus::Alive { lock: Box::new(lock), is_pushed: is_above || is_newest })
     }
 
-    fn decide_missing(&self, ending: &mut Ending<'_, '_>) -> Result<TxnStatus> {
-        match ending.reader.txn_record(&self.primary, self.start_ts)? {
+    fn decide_missing(&self, finalizer: &mut Finalizer<'_, '_>) -> Result<TxnStatus> {
+        match finalizer.reader.txn_record(&self.primary, self.start_ts)? {
             TxnRecord::Committed { commit_ts, .. } => return Ok(TxnStatus::Committed(commit_ts)),
             TxnRecord::RolledBack => return Ok(TxnStatus::RolledBack(Action::NoAction)),
             TxnRecord::None { .. } => {}
@@ -197,7 +201,7 @@ impl CheckTxnStatus {
         if self.resolving_pessimistic_lock {
             return Ok(TxnStatus::RolledBack(Action::LockNotExistDoNothing));
         }
-        let end = ending.roll_back_missing(&self.primary, self.start_ts, true)?;
+        let end = finalizer.roll_back_missing(&self.primary, self.start_ts, true)?;
         assert_eq!(end, End::RolledBack, "there is neither lock nor record");
         Ok(TxnStatus::RolledBack(Action::LockNotExistRollback))
     }

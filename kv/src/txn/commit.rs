@@ -6,7 +6,7 @@ use std::sync::Arc;
 use skerry_proto::types::Ts;
 
 use super::concurrency::Concurrency;
-use super::endings::Ending;
+use super::endings::Finalizer;
 use super::error::Result;
 use super::{Effect, WriteCommand};
 use crate::mvcc::{Changes, Key, Reader};
@@ -34,14 +34,14 @@ impl WriteCommand for Commit {
     fn decide(&self, view: &RegionView, concurrency: &Arc<Concurrency>) -> Result<Effect<Ts>> {
         let mut reader = Reader::of_keys(&*view.view, &self.keys);
         let (mut changes, mut released) = (Changes::new(), Vec::new());
-        let mut ending = Ending {
+        let mut finalizer = Finalizer {
             reader: &mut reader,
             changes: &mut changes,
             released: &mut released,
             planted: concurrency.planted(),
         };
         for key in &self.keys {
-            ending.commit(key, self.start_ts, self.commit_ts)?;
+            finalizer.commit(key, self.start_ts, self.commit_ts)?;
         }
         let batch = changes.into_batch();
         Ok(Effect { batch, answer: self.commit_ts, published: None, released })

@@ -31,7 +31,7 @@ use skerry_raftstore::outside::ReadGuard;
 
 use super::error::{Error, Result};
 use super::planted::Planted;
-use crate::mvcc::{Key, Lock, Meeting, ReadRules};
+use crate::mvcc::{Key, Lock, LockCheck, ReadRules};
 
 /// `max_ts` and the in-memory lock table. One per store.
 #[derive(Debug, Default)]
@@ -82,12 +82,12 @@ impl Concurrency {
             return Ok(());
         }
         let lock = self.read().get(key).cloned();
-        lock.map_or(Ok(()), |lock| meet(key, &lock, rules))
+        lock.map_or(Ok(()), |lock| check_lock(key, &lock, rules))
     }
 
     /// As [`Concurrency::check_key`] for all keys in a range of data keys.
     pub fn check_range(&self, range: &KeyRange, rules: &ReadRules) -> Result<()> {
-        self.locks_in(range).iter().try_for_each(|(key, lock)| meet(key, lock, rules))
+        self.locks_in(range).iter().try_for_each(|(key, lock)| check_lock(key, lock, rules))
     }
 
     /// Returns the in-memory locks in a range of data keys, in key order.
@@ -149,11 +149,11 @@ impl Concurrency {
     }
 }
 
-fn meet(key: &Key, lock: &Lock, rules: &ReadRules) -> Result<()> {
-    match rules.meet(key, lock)? {
-        Meeting::Pass => Ok(()),
-        // What such a lock holds is not in any view yet, so it cannot be seen through either.
-        Meeting::Blocked | Meeting::SeeThrough => Err(Error::locked(key, lock)),
+fn check_lock(key: &Key, lock: &Lock, rules: &ReadRules) -> Result<()> {
+    match rules.check_lock(key, lock)? {
+        LockCheck::Pass => Ok(()),
+        // The value of an in-memory lock is not in any view yet, so it cannot be read even if committed.
+        LockCheck::Blocked | LockCheck::SeeThrough => Err(Error::locked(key, lock)),
     }
 }
 

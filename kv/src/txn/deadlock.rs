@@ -48,17 +48,17 @@ pub struct WaitEdge {
 /// The wait-for graph.
 #[derive(Debug, Default)]
 pub struct Detector {
-    /// By who waits, and at which key. A transaction may wait at many keys.
-    edges: BTreeMap<(Ts, Bytes), Known>,
+    /// By waiter and key. A transaction may wait for many keys.
+    edges: BTreeMap<(Ts, Bytes), ReportedEdge>,
     /// The bug that a test has planted.
     planted: Option<Planted>,
 }
 
 #[derive(Debug)]
-struct Known {
+struct ReportedEdge {
     edge: WaitEdge,
-    /// When it was told last.
-    told_at: Duration,
+    /// The time of the latest report.
+    reported_at: Duration,
 }
 
 impl Detector {
@@ -89,7 +89,7 @@ impl Detector {
         if self.planted == Some(Planted::DetectorEdgeForgotten)
             && let Some(known) = self.edges.get_mut(&place).filter(|known| is_live(known, now))
         {
-            known.told_at = now;
+            known.reported_at = now;
             return None;
         }
         let is_known = self.live(&place, now).is_some_and(|known| known.edge.holder == edge.holder);
@@ -106,7 +106,7 @@ impl Detector {
                 return None;
             }
         }
-        self.edges.insert(place, Known { edge, told_at: now });
+        self.edges.insert(place, ReportedEdge { edge, reported_at: now });
         None
     }
 
@@ -135,14 +135,14 @@ impl Detector {
         live.map(|known| aged(known, now).to_wire()).collect()
     }
 
-    fn live(&self, place: &(Ts, Bytes), now: Duration) -> Option<&Known> {
+    fn live(&self, place: &(Ts, Bytes), now: Duration) -> Option<&ReportedEdge> {
         self.edges.get(place).filter(|known| is_live(known, now))
     }
 
     /// Returns the shortest path from one transaction to another.
     fn path(&self, from: Ts, to: Ts, now: Duration) -> Option<Vec<WaitEdge>> {
-        // By which edge a transaction was reached.
-        let mut reached: BTreeMap<Ts, &Known> = BTreeMap::new();
+        // Breadth-first search, recording the edge by which each transaction was reached.
+        let mut reached: BTreeMap<Ts, &ReportedEdge> = BTreeMap::new();
         let mut next = VecDeque::from([from]);
         while let Some(waiter) = next.pop_front() {
             let places = (waiter, Bytes::new())..;
@@ -197,13 +197,13 @@ fn response(refused: WaitForEntry, back: &[WaitEdge]) -> DeadlockResponse {
     }
 }
 
-fn is_live(known: &Known, now: Duration) -> bool {
-    now.saturating_sub(known.told_at) < EDGE_LIFE
+fn is_live(known: &ReportedEdge, now: Duration) -> bool {
+    now.saturating_sub(known.reported_at) < EDGE_LIFE
 }
 
-/// An edge as it is by now.
-fn aged(known: &Known, now: Duration) -> WaitEdge {
-    let since = now.saturating_sub(known.told_at).as_millis();
+/// Returns the edge with its wait time as of `now`.
+fn aged(known: &ReportedEdge, now: Duration) -> WaitEdge {
+    let since = now.saturating_sub(known.reported_at).as_millis();
     let since = u64::try_from(since).unwrap_or(u64::MAX);
     // Saturate: the reported time comes from another store and could be anything.
     let waited_ms = known.edge.waited_ms.saturating_add(since);

@@ -53,8 +53,8 @@ pub struct UnsafeDestroyRange {
 }
 
 impl UnsafeDestroyRange {
-    /// Whether keys of it can be in `region`.
-    pub fn meets(&self, region: &Region) -> bool {
+    /// Whether `region` can contain transactional or raw keys of this range.
+    pub fn overlaps(&self, region: &Region) -> bool {
         let (start, end) = (encode_bound(&self.start), encode_bound(&self.end));
         let (transactional, raw) =
             (KeyBounds::new(&start, &end), KeyBounds::new(&self.start, &self.end));

@@ -31,8 +31,8 @@ pub(super) enum End {
     RolledBack,
 }
 
-/// A batch that grows while commands decide.
-pub(super) struct Ending<'a, 'view> {
+/// Adds commits and rollbacks to a command's batch, and records the locks they release.
+pub(super) struct Finalizer<'a, 'view> {
     pub(super) reader: &'a mut Reader<'view>,
     pub(super) changes: &'a mut Changes,
     pub(super) released: &'a mut Vec<Released>,
@@ -40,8 +40,8 @@ pub(super) struct Ending<'a, 'view> {
     pub(super) planted: Option<Planted>,
 }
 
-impl Ending<'_, '_> {
-    /// Commits `key`.
+impl Finalizer<'_, '_> {
+    /// Commits `key`. Also succeeds if it is already committed.
     pub(super) fn commit(&mut self, key: &Key, start_ts: Ts, commit_ts: Ts) -> Result<()> {
         let Some(lock) = self.reader.lock_of(key, start_ts)? else {
             check_order(start_ts, commit_ts)?;

@@ -26,12 +26,7 @@ pub type Result<T> = std::result::Result<T, Error>;
 pub enum Error {
     /// Blocked by another transaction's lock.
     #[error("key \"{}\" is locked by the transaction that began at {}", .key.escape_ascii(), .lock.start_ts)]
-    Locked {
-        /// The locked key.
-        key: Bytes,
-        /// Its lock.
-        lock: Box<Lock>,
-    },
+    Locked { key: Bytes, lock: Box<Lock> },
 
     /// Another transaction wrote the key first.
     #[error(
@@ -42,93 +37,42 @@ pub enum Error {
 
     /// A key that must be absent exists.
     #[error("key \"{}\" exists", .key.escape_ascii())]
-    AlreadyExists {
-        /// The key.
-        key: Bytes,
-    },
+    AlreadyExists { key: Bytes },
 
     /// The commit timestamp is below the lock's `min_commit_ts`, which readers may have relied on.
     #[error(
         "commit at {commit_ts} on key \"{}\" is refused: the lock promises not to commit before {min_commit_ts}",
         .key.escape_ascii()
     )]
-    CommitTsExpired {
-        /// The locked key.
-        key: Bytes,
-        /// The transaction.
-        start_ts: Ts,
-        /// What was asked for.
-        commit_ts: Ts,
-        /// What is promised.
-        min_commit_ts: Ts,
-    },
+    CommitTsExpired { key: Bytes, start_ts: Ts, commit_ts: Ts, min_commit_ts: Ts },
 
     /// The primary key has neither a lock nor a record of the transaction.
     #[error("nothing is known of the transaction that began at {start_ts} at \"{}\"", .primary.escape_ascii())]
-    TxnNotFound {
-        /// The transaction.
-        start_ts: Ts,
-        /// Its primary key.
-        primary: Bytes,
-    },
+    TxnNotFound { start_ts: Ts, primary: Bytes },
 
     /// A commit found neither its lock nor its record.
     #[error("key \"{}\" has no lock of the transaction that began at {start_ts}", .key.escape_ascii())]
-    TxnLockNotFound {
-        /// The key.
-        key: Bytes,
-        /// The transaction.
-        start_ts: Ts,
-    },
+    TxnLockNotFound { key: Bytes, start_ts: Ts },
 
     /// A rollback came after the commit.
     #[error("the transaction that began at {start_ts} has committed key \"{}\" at {commit_ts}", .key.escape_ascii())]
-    Committed {
-        /// The key.
-        key: Bytes,
-        /// The transaction.
-        start_ts: Ts,
-        /// When it was committed.
-        commit_ts: Ts,
-    },
+    Committed { key: Bytes, start_ts: Ts, commit_ts: Ts },
 
     /// A prewrite did not find the pessimistic lock that it relies on.
     #[error("the pessimistic lock on key \"{}\" of {start_ts} is gone: {reason}", .key.escape_ascii())]
-    PessimisticLockNotFound {
-        /// The key.
-        key: Bytes,
-        /// The transaction.
-        start_ts: Ts,
-        /// What was found.
-        reason: &'static str,
-    },
+    PessimisticLockNotFound { key: Bytes, start_ts: Ts, reason: &'static str },
 
     /// A transaction requested a pessimistic lock after it was committed or rolled back.
     #[error("the transaction that began at {start_ts} is over at key \"{}\"", .key.escape_ascii())]
-    TxnIsOver {
-        /// The key.
-        key: Bytes,
-        /// The transaction.
-        start_ts: Ts,
-    },
+    TxnIsOver { key: Bytes, start_ts: Ts },
 
     /// The transaction's lock is not of the kind that the command expects.
     #[error("the lock on key \"{}\" of {start_ts} is of another kind: {found:?}", .key.escape_ascii())]
-    LockKindMismatch {
-        /// The key.
-        key: Bytes,
-        /// The transaction.
-        start_ts: Ts,
-        /// What is there.
-        found: LockKind,
-    },
+    LockKindMismatch { key: Bytes, start_ts: Ts, found: LockKind },
 
     /// A shared lock cannot become exclusive while it has other holders.
     #[error("key \"{}\" is shared with other transactions: its lock cannot become exclusive", .key.escape_ascii())]
-    StillShared {
-        /// The key.
-        key: Bytes,
-    },
+    StillShared { key: Bytes },
 
     /// The transaction is older than the safe point, so versions that it needs may be gone.
     #[error(
@@ -162,12 +106,7 @@ pub enum Error {
 
     /// The key asked about is not the primary key of the transaction that locks it.
     #[error("key \"{}\" is not the primary key of its lock, \"{}\" is", .key.escape_ascii(), .lock.primary.escape_ascii())]
-    PrimaryMismatch {
-        /// The key.
-        key: Bytes,
-        /// Its lock.
-        lock: Box<Lock>,
-    },
+    PrimaryMismatch { key: Bytes, lock: Box<Lock> },
 
     /// A request that can never be valid.
     #[error("{0}")]
@@ -236,9 +175,9 @@ impl Error {
         }
     }
 
-    /// That a wait would close a circle, which is not empty.
-    pub fn deadlock(circle: &[Edge]) -> Result<Error> {
-        let edges = circle.iter().map(WaitsFor::of);
+    /// Returns the error for a deadlock. `cycle` must not be empty.
+    pub fn deadlock(cycle: &[Edge]) -> Result<Error> {
+        let edges = cycle.iter().map(WaitsFor::of);
         edges.collect::<Result<Vec<WaitsFor>>>().map(Error::Deadlock)
     }
 
@@ -275,7 +214,7 @@ impl Error {
                 // JuiceFS retries the transaction if it finds this word.
                 wire.retryable = format!("TxnLockNotFound: {text}");
             }
-            Error::Deadlock(circle) => wire.deadlock = Some(deadlock_to_wire(circle)),
+            Error::Deadlock(cycle) => wire.deadlock = Some(deadlock_to_wire(cycle)),
             Error::AssertionFailed(failed) => wire.assertion_failed = Some(failed.to_wire()),
             Error::PrimaryMismatch { key, lock } => {
                 let lock_info = Some(lock_info(key, lock));
@@ -340,9 +279,9 @@ impl WaitsFor {
     }
 }
 
-/// As clients expect a circle: the edge that was refused comes last.
-fn deadlock_to_wire(circle: &[WaitsFor]) -> kvrpcpb::Deadlock {
-    let (refused, others) = circle.split_first().expect("a circle has an edge");
+/// Converts a cycle to the order that clients expect, with the rejected edge last.
+fn deadlock_to_wire(cycle: &[WaitsFor]) -> kvrpcpb::Deadlock {
+    let (refused, others) = cycle.split_first().expect("a circle has an edge");
     let closing = others.last().unwrap_or(refused);
     kvrpcpb::Deadlock {
         lock_ts: refused.holder.get(),

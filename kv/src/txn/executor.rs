@@ -54,10 +54,10 @@ use super::concurrency::{Concurrency, Published};
 use super::delete_range::DeleteRange;
 use super::error::{Error, Result};
 use super::form::TxnKeys;
-use super::freshness::{Freshness, Reign};
+use super::freshness::{Freshness, LeaderTerm};
 use super::history;
 use super::horizon::{Horizon, Timestamps};
-use super::lock_waits::{Detecting, Edge, LockWait, LockWaits, Turn};
+use super::lock_waits::{DeadlockWatcher, Edge, LockWait, LockWaits, Turn};
 use super::pessimistic_lock::{KeyLocked, PessimisticLock, PessimisticLocked};
 use super::planted::Planted;
 use super::resolved::ResolvedTs;
@@ -84,8 +84,8 @@ pub struct TxnStore {
     freshness: Freshness,
     waits: Arc<LockWaits>,
     safe_points: Arc<SafePoints>,
-    /// Looks for deadlocks over several stores, if there are others.
-    detecting: Option<Arc<dyn Detecting>>,
+    /// Detects deadlocks that span several stores. `None` if there are no other stores.
+    watcher: Option<Arc<dyn DeadlockWatcher>>,
     resolved: Option<Arc<ResolvedTs>>,
     reads: Arc<ReadPool>,
 }
@@ -101,9 +101,9 @@ pub struct TxnLimits {
     pub lock_wait: Duration,
 }
 
-/// What came of a lock request.
-pub enum Locking {
-    /// In the order of the request.
+/// The outcome of one attempt at a lock request.
+pub enum LockOutcome {
+    /// One result per key, in request order.
     Done(Vec<KeyLocked>),
     /// Blocked by another transaction's lock.
     Wait {
@@ -134,20 +134,20 @@ impl TxnStore {
             freshness: Freshness::default(),
             waits: LockWaits::new(),
             safe_points: SafePoints::none(),
-            detecting: None,
+            watcher: None,
             resolved: None,
             reads,
         }
     }
 
-    /// The same with a safe point that is kept from now on.
-    pub fn keeping(self, safe_points: Arc<SafePoints>) -> TxnStore {
+    /// Rejects reads and locks that are too old for `safe_points`.
+    pub fn with_safe_points(self, safe_points: Arc<SafePoints>) -> TxnStore {
         TxnStore { safe_points, ..self }
     }
 
-    /// The same with somebody who looks for deadlocks that this store does not see alone.
-    pub fn detecting(self, detecting: Arc<dyn Detecting>) -> TxnStore {
-        TxnStore { detecting: Some(detecting), ..self }
+    /// Enables detection of deadlocks that span several stores.
+    pub fn with_deadlock_watcher(self, watcher: Arc<dyn DeadlockWatcher>) -> TxnStore {
+        TxnStore { watcher: Some(watcher), ..self }
     }
 
     /// Plants a bug, for tests.
@@ -156,8 +156,12 @@ impl TxnStore {
         TxnStore { concurrency: Concurrency::with_planted(planted), waits, ..self }
     }
 
-    /// The same with resolved timestamps for these replicas. A bug is planted before this.
-    pub fn resolving(self, store_id: StoreId, replicas: Arc<dyn StoredReplicas>) -> TxnStore {
+    /// Tracks resolved timestamps for `replicas`. Call after `with_planted`, which replaces `concurrency`.
+    pub fn with_resolved_ts(
+        self,
+        store_id: StoreId,
+        replicas: Arc<dyn StoredReplicas>,
+    ) -> TxnStore {
         let resolved = Some(ResolvedTs::new(store_id, replicas, self.concurrency.clone()));
         TxnStore { resolved, ..self }
     }
@@ -167,8 +171,8 @@ impl TxnStore {
         self.resolved.as_ref()
     }
 
-    /// Returns a new timestamp of the scheduler; waits for it.
-    pub async fn look_at_time(&self) -> Ts {
+    /// Fetches a new timestamp from the scheduler.
+    pub async fn fresh_ts(&self) -> Ts {
         self.horizon.newest().await
     }
 
@@ -230,11 +234,7 @@ impl TxnStore {
     }
 
     /// Runs a long read on the read pool.
-    pub async fn read_at_length<C>(
-        &self,
-        context: &RequestContext,
-        mut command: C,
-    ) -> Result<C::Answer>
+    pub async fn read_long<C>(&self, context: &RequestContext, mut command: C) -> Result<C::Answer>
     where
         C: ReadCommand + Send + 'static,
         C::Answer: Send + 'static,
@@ -284,7 +284,7 @@ impl TxnStore {
         command: &PessimisticLock,
         turn: Option<Turn>,
         permit: Permit,
-    ) -> Result<Locking> {
+    ) -> Result<LockOutcome> {
         self.lock_tagged(context, command, &Bytes::new(), turn, permit).await
     }
 
@@ -296,10 +296,11 @@ impl TxnStore {
         tag: &Bytes,
         turn: Option<Turn>,
         permit: Permit,
-    ) -> Result<Locking> {
+    ) -> Result<LockOutcome> {
+        // A new request for a shared lock queues behind waiting writers, or it could starve them.
         let in_order = match turn {
             Some(_) => Cow::Borrowed(command),
-            None => command.behind(&self.waits),
+            None => command.behind_writers(&self.waits),
         };
         let decided = self.decide(context, &*in_order, permit).await?;
         let Decided { effect, term, latch, admission, permit } = decided;
@@ -311,7 +312,7 @@ impl TxnStore {
                 if let Some(turn) = turn.as_ref().filter(|_| !command.force)
                     && let Some(key) = turn.key()
                 {
-                    return Err(command.must_ask_again(key, turn.released_by())?);
+                    return Err(command.retry_error(key, turn.released_by())?);
                 }
                 let effect = Effect { batch, answer, published, released };
                 let decided = Decided { effect, term, latch, admission, permit };
@@ -321,7 +322,7 @@ impl TxnStore {
                 if let Some(turn) = turn.filter(|_| is_taken) {
                     turn.keep(command.start_ts);
                 }
-                return Ok(Locking::Done(results));
+                return Ok(LockOutcome::Done(results));
             }
             PessimisticLocked::Wait { key, lock } if command.no_wait => {
                 return Err(Error::locked(&key, &lock));
@@ -332,13 +333,14 @@ impl TxnStore {
         let waiter = command.start_ts;
         let wait = match self.waits.join(&key, lock.start_ts, waiter, tag) {
             Ok(wait) => wait,
-            Err(circle) => return Err(Error::deadlock(&circle)?),
+            Err(cycle) => return Err(Error::deadlock(&cycle)?),
         };
         if command.is_shared() {
             wait.shares();
         }
-        let wait = match &self.detecting {
-            Some(detecting) => wait.watched(&**detecting, waiter, &key, tag),
+        // `join` sees only this store's waits. Other cycles are left to the cluster's detector.
+        let wait = match &self.watcher {
+            Some(watcher) => wait.watched(&**watcher, waiter, &key, tag),
             None => wait,
         };
         drop(latch);
@@ -346,7 +348,7 @@ impl TxnStore {
         if let Some(turn) = turn.filter(|turn| turn.key() == Some(&key)) {
             turn.keep(lock.start_ts);
         }
-        Ok(Locking::Wait { wait, locked: Error::locked(&key, &lock) })
+        Ok(LockOutcome::Wait { wait, locked: Error::locked(&key, &lock) })
     }
 
     /// Runs a region-wide command in small steps, each with its own permit.
@@ -394,7 +396,9 @@ impl TxnStore {
     ) -> Result<()> {
         // The first view only clamps the range to the region, to know what to latch.
         let Some(range) = command.range(&self.view(context).await?)? else { return Ok(()) };
-        let permit = permit.keeping(self.latches.acquire_range(range).await);
+        // Without the latches, a concurrent commit could write a record whose value has just been deleted.
+        let permit = permit.holding(self.latches.acquire_range(range).await);
+        // The region or its term may have changed during the wait.
         let view = self.view(context).await?;
         let (batch, term) = (command.run(&view)?, view.term);
         drop(view);
@@ -409,8 +413,9 @@ impl TxnStore {
         mut permit: Permit,
     ) -> Result<Decided<C::Answer>> {
         loop {
-            // Nobody shall wait for the scheduler at a latch, with room that others need, or keep old versions alive.
-            let (room, admitted) = permit.aside(self.admit(command)).await;
+            // Wait for the scheduler while holding nothing: a latch or permit would block other writes, and a view
+            // would pin old versions.
+            let (room, admitted) = permit.release_while(self.admit(command)).await;
             admitted?;
             permit = room;
             // Latch before taking the view, so that the view includes every earlier write to these keys.
@@ -428,10 +433,12 @@ impl TxnStore {
                     admission => admission,
                 },
             };
-            let reign = Reign::of(&view);
-            if command.needs_fresh_max_ts() && !self.is_fresh(reign) {
+            // An earlier leader may have served reads above our `max_ts`, and we must not commit below them. Catching
+            // up means waiting for the scheduler, so release everything and start over.
+            let leader_term = LeaderTerm::of(&view);
+            if command.needs_fresh_max_ts() && !self.is_fresh(leader_term) {
                 drop((latch, view, admission));
-                (permit, ()) = permit.aside(self.learn(reign)).await;
+                (permit, ()) = permit.release_while(self.refresh_max_ts(leader_term)).await;
                 continue;
             }
             let effect = command.run(&view, &self.concurrency)?;
@@ -446,33 +453,40 @@ impl TxnStore {
     /// Step 1 of a write: the checks that may have to wait for the scheduler.
     async fn admit<C: WriteCommand>(&self, command: &C) -> Result<()> {
         if command.locks_for().is_some() {
-            self.safe_points.until_heard().await;
+            self.safe_points.wait_for_lease().await;
         }
-        self.admit_ts(command.names()).await
+        self.admit_ts(command.highest_ts()).await
     }
 
     async fn admit_ts(&self, ts: Ts) -> Result<()> {
         if self.has(Planted::HorizonForgotten) { Ok(()) } else { self.horizon.admit(ts).await }
     }
 
-    /// Raises `max_ts` above all reads before this reign, which has begun.
-    async fn learn(&self, reign: Reign) {
+    /// Raises `max_ts` above all reads served before `leader_term`. That term has already begun, so a timestamp fetched
+    /// now is newer than all of them.
+    async fn refresh_max_ts(&self, leader_term: LeaderTerm) {
         self.concurrency.raise_max_ts(self.horizon.newest().await);
-        self.freshness.learn(reign);
+        self.freshness.mark_fresh(leader_term);
     }
 
     /// Step 4 of a write: writes the batch, then releases everything the command holds.
     async fn finish<A>(&self, context: &RequestContext, decided: Decided<A>) -> Result<A> {
         let Decided { effect, term, latch, admission, permit } = decided;
         let Effect { batch, answer, published, released } = effect;
-        let wake = Wake { waits: Arc::clone(&self.waits), released };
-        // Where locks are published the latch stays: two of one key would be seen at once.
+        let wake = WakeOnDrop { waits: Arc::clone(&self.waits), released };
+        // Always true outside tests. Even the planted bug keeps the latch of a published lock, because publishing a key
+        // twice would panic at once.
         let is_kept = published.is_some() || !self.has(Planted::LatchReleasedEarly);
         let latch = Some(latch).filter(|_| is_kept);
-        let ending =
-            Ending { _published: published, _latch: latch, _admission: admission, _wake: wake };
+        let guards = WriteGuards {
+            _published: published,
+            _latch: latch,
+            _admission: admission,
+            _wake: wake,
+        };
         if !batch.is_empty() {
-            self.write_batch(context, batch, term, permit.keeping(ending)).await?;
+            // The write goes on if this future is dropped, so the guards must travel with the permit.
+            self.write_batch(context, batch, term, permit.holding(guards)).await?;
         }
         Ok(answer)
     }
@@ -494,8 +508,8 @@ impl TxnStore {
         Ok(self.storage.async_write(&context, batch, permit).await?)
     }
 
-    fn is_fresh(&self, reign: Reign) -> bool {
-        self.freshness.is_learnt(reign) || self.has(Planted::MaxTsNotFresh)
+    fn is_fresh(&self, leader_term: LeaderTerm) -> bool {
+        self.freshness.is_fresh(leader_term) || self.has(Planted::MaxTsNotFresh)
     }
 
     /// Whether a test has planted this bug.
@@ -525,7 +539,7 @@ impl TxnStore {
         loop {
             // Without a lease, our safe point may be out of date.
             if ts.is_some() {
-                self.safe_points.until_heard().await;
+                self.safe_points.wait_for_lease().await;
             }
             let view = match command.replica_rules().map(|rules| rules.ts) {
                 // This may be a follower, so pass `ts` on: the leader must raise its own `max_ts`.
@@ -580,21 +594,22 @@ struct Decided<A> {
     permit: Permit,
 }
 
-/// What ends with a write, in this order.
-struct Ending {
+/// Held until a write completes. Fields drop in order: the in-memory locks must be gone before the next latch holder
+/// publishes its own, and waiters are woken last.
+struct WriteGuards {
     _published: Option<Published>,
     _latch: Option<Latch>,
     _admission: Option<Admission>,
-    _wake: Wake,
+    _wake: WakeOnDrop,
 }
 
-/// Wakes, on drop, those who wait for these locks. If the write failed they find them again.
-struct Wake {
+/// On drop, wakes the requests waiting for the released locks. If the write failed, they find the locks again.
+struct WakeOnDrop {
     waits: Arc<LockWaits>,
     released: Vec<Released>,
 }
 
-impl Drop for Wake {
+impl Drop for WakeOnDrop {
     fn drop(&mut self) {
         for released in &self.released {
             self.waits.wake(&released.key);

@@ -26,43 +26,43 @@ const REGIONS_MAX: usize = 65_536;
 /// The regions for which `max_ts` is fresh. One per store.
 #[derive(Default)]
 pub struct Freshness {
-    /// By region. Nothing is awaited under it.
-    learnt: Mutex<BTreeMap<u64, Reign>>,
+    /// By region id. Never held across an await.
+    fresh: Mutex<BTreeMap<u64, LeaderTerm>>,
 }
 
 /// One leader's term over one key range. The region version identifies the range.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Reign {
+pub struct LeaderTerm {
     region_id: u64,
     term: Term,
     version: u64,
 }
 
-impl Reign {
-    /// That in which the view was taken.
-    pub fn of(view: &RegionView) -> Reign {
+impl LeaderTerm {
+    /// Returns the term in which `view` was taken.
+    pub fn of(view: &RegionView) -> LeaderTerm {
         let version = view.region.region_epoch.unwrap_or_default().version;
-        Reign { region_id: view.region.id, term: view.term, version }
+        LeaderTerm { region_id: view.region.id, term: view.term, version }
     }
 }
 
 impl Freshness {
-    /// Whether `max_ts` is above all reads before this reign.
-    pub fn is_learnt(&self, reign: Reign) -> bool {
-        self.lock().get(&reign.region_id) == Some(&reign)
+    /// Whether `max_ts` is above all reads served before `leader_term`.
+    pub fn is_fresh(&self, leader_term: LeaderTerm) -> bool {
+        self.lock().get(&leader_term.region_id) == Some(&leader_term)
     }
 
-    /// `max_ts` was raised to a timestamp that was asked for when the reign had begun.
-    pub fn learn(&self, reign: Reign) {
-        let mut learnt = self.lock();
-        if learnt.len() >= REGIONS_MAX {
-            learnt.clear();
+    /// Records that `max_ts` was raised to a timestamp requested after `leader_term` began.
+    pub fn mark_fresh(&self, leader_term: LeaderTerm) {
+        let mut fresh = self.lock();
+        if fresh.len() >= REGIONS_MAX {
+            fresh.clear();
         }
-        learnt.insert(reign.region_id, reign);
+        fresh.insert(leader_term.region_id, leader_term);
     }
 
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<u64, Reign>> {
-        self.learnt.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<u64, LeaderTerm>> {
+        self.fresh.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -76,33 +76,33 @@ mod tests {
 
     use super::*;
 
-    fn reign(id: u64, term: u64, version: u64) -> Reign {
+    fn leader_term(id: u64, term: u64, version: u64) -> LeaderTerm {
         let region_epoch = Some(RegionEpoch { conf_ver: 1, version });
         let region = Arc::new(Region { id, region_epoch, ..Region::default() });
         let (view, term) = (MemoryEngine::new().view(), Term::new(term));
-        Reign::of(&RegionView { view, region, term, reads: Arc::default() })
+        LeaderTerm::of(&RegionView { view, region, term, reads: Arc::default() })
     }
 
     #[test]
     fn what_was_learnt_counts_for_one_term_of_one_range() {
         let freshness = Freshness::default();
-        freshness.learn(reign(1, 6, 3));
-        assert!(freshness.is_learnt(reign(1, 6, 3)));
+        freshness.mark_fresh(leader_term(1, 6, 3));
+        assert!(freshness.is_fresh(leader_term(1, 6, 3)));
         for (other, why) in [
-            (reign(1, 8, 3), "another store has led it meanwhile, and answered reads"),
-            (reign(1, 6, 4), "it has keys that another store may have led"),
-            (reign(2, 6, 3), "it is another region"),
+            (leader_term(1, 8, 3), "another store has led it meanwhile, and answered reads"),
+            (leader_term(1, 6, 4), "it has keys that another store may have led"),
+            (leader_term(2, 6, 3), "it is another region"),
         ] {
-            assert!(!freshness.is_learnt(other), "{why}");
+            assert!(!freshness.is_fresh(other), "{why}");
         }
     }
 
     #[test]
     fn regions_that_come_and_go_are_not_remembered_for_ever() {
         let freshness = Freshness::default();
-        let one = reign(0, 6, 1);
-        (0..100_000).for_each(|region_id| freshness.learn(Reign { region_id, ..one }));
-        assert!(freshness.is_learnt(Reign { region_id: 99_999, ..one }));
+        let one = leader_term(0, 6, 1);
+        (0..100_000).for_each(|region_id| freshness.mark_fresh(LeaderTerm { region_id, ..one }));
+        assert!(freshness.is_fresh(LeaderTerm { region_id: 99_999, ..one }));
         assert!(freshness.lock().len() < 100_000);
     }
 }

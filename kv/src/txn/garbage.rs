@@ -35,8 +35,8 @@ const RECORDS_IN_A_COMMAND: usize = 512;
 const BYTES_IN_A_COMMAND: usize = 256 << 10;
 /// Keys that one command latches.
 const KEYS_IN_A_COMMAND: usize = 64;
-/// Records that a search looks at before it gives up its view.
-const RECORDS_IN_A_LOOK: usize = 16_384;
+/// The most records that a search examines with one view.
+const RECORDS_IN_A_SEARCH: usize = 16_384;
 
 /// Drops garbage of some keys.
 #[derive(Clone, Debug)]
@@ -48,14 +48,14 @@ pub struct CollectGarbage {
     pub records_max: usize,
     /// Stop when the batch reaches this size.
     pub bytes_max: usize,
-    /// Where it goes on.
-    pub from: Option<Place>,
+    /// Where the previous run stopped.
+    pub from: Option<ResumePoint>,
 }
 
 /// The record at which a command stopped, and the state needed to resume there.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Place {
-    /// Which of its keys.
+pub struct ResumePoint {
+    /// An index into the command's keys.
     key: usize,
     ts: Ts,
     judge: Judge,
@@ -70,8 +70,8 @@ pub struct Collected {
     pub records: usize,
     /// The size of the batch.
     pub bytes: usize,
-    /// Where the command has to go on; nothing: the keys have no more garbage.
-    pub left: Option<Place>,
+    /// Where to resume; `None` if the keys have no more garbage.
+    pub left: Option<ResumePoint>,
 }
 
 impl WriteCommand for CollectGarbage {
@@ -90,7 +90,8 @@ impl WriteCommand for CollectGarbage {
         let mut collected = Collected::default();
         let first = self.from.map_or(0, |place| place.key);
         for key in first..self.keys.len() {
-            let begin = Place { key, ts: self.safe_point, judge: Judge::default(), hiding: None };
+            let begin =
+                ResumePoint { key, ts: self.safe_point, judge: Judge::default(), hiding: None };
             let place = self.from.filter(|place| place.key == key).unwrap_or(begin);
             collected.left = self.collect(view, place, &mut changes, &mut collected)?;
             if collected.left.is_some() {
@@ -108,15 +109,15 @@ impl CollectGarbage {
     fn collect(
         &self,
         view: &RegionView,
-        place: Place,
+        place: ResumePoint,
         changes: &mut Changes,
         collected: &mut Collected,
-    ) -> Result<Option<Place>> {
+    ) -> Result<Option<ResumePoint>> {
         let key = &self.keys[place.key];
         let mut cursor = view.view.cursor(ColumnFamily::Write, &key.versions())?;
-        let mut stands = cursor.seek(&key.at(place.ts))?;
-        let Place { mut judge, mut hiding, .. } = place;
-        while stands {
+        let mut valid = cursor.seek(&key.at(place.ts))?;
+        let ResumePoint { mut judge, mut hiding, .. } = place;
+        while valid {
             let (_, ts) = split_version(cursor.key())?;
             assert!(ts <= self.safe_point, "{key:?}: garbage at {ts} above {}", self.safe_point);
             let write = WriteRef::decode(cursor.value())?;
@@ -124,7 +125,7 @@ impl CollectGarbage {
             let verdict = judge.judge(write.kind);
             if verdict != Verdict::Stays {
                 if collected.records >= self.records_max || changes.byte_size() >= self.bytes_max {
-                    return Ok(Some(Place { ts, judge: before, hiding, ..place }));
+                    return Ok(Some(ResumePoint { ts, judge: before, hiding, ..place }));
                 }
                 if verdict == Verdict::GoesLast {
                     hiding = Some(ts);
@@ -136,7 +137,7 @@ impl CollectGarbage {
                     changes.delete_value(key, write.start_ts);
                 }
             }
-            stands = cursor.next()?;
+            valid = cursor.next()?;
         }
         if let Some(ts) = hiding {
             collected.records += 1;
@@ -191,16 +192,16 @@ impl CollectRegion {
         std::mem::take(&mut self.bytes)
     }
 
-    /// Keys with garbage from where the cursor stands; `None` for where to go on means that the region is at its end.
-    fn look(&mut self, cursor: &mut dyn Cursor) -> Result<(Vec<Key>, Option<Key>)> {
+    /// Returns the next keys with garbage, and the key to resume at (`None` at the end of the region).
+    fn search(&mut self, cursor: &mut dyn Cursor) -> Result<(Vec<Key>, Option<Key>)> {
         let (mut keys, mut current, mut judge) = (Vec::new(), None::<Key>, Judge::default());
-        let (mut stands, mut looked, mut dropped) = (cursor.seek_to_first()?, 0, 0);
-        while stands {
+        let (mut valid, mut looked, mut dropped) = (cursor.seek_to_first()?, 0, 0);
+        while valid {
             let (bytes, ts) = split_version(cursor.key())?;
             if current.as_ref().is_none_or(|key| key.as_bytes() != bytes) {
                 let key = Key::from_engine(bytes);
                 let is_full = keys.len() >= KEYS_IN_A_COMMAND || dropped >= RECORDS_IN_A_COMMAND;
-                if is_full || looked >= RECORDS_IN_A_LOOK {
+                if is_full || looked >= RECORDS_IN_A_SEARCH {
                     return Ok((keys, Some(key)));
                 }
                 (current, judge) = (Some(key), Judge::default());
@@ -216,7 +217,7 @@ impl CollectRegion {
                     keys.push(key.clone());
                 }
             }
-            stands = cursor.next()?;
+            valid = cursor.next()?;
         }
         Ok((keys, None))
     }
@@ -234,7 +235,7 @@ impl Steps for CollectRegion {
         let mut keys = Vec::new();
         if !range.is_empty() {
             let mut cursor = view.view.cursor(ColumnFamily::Write, &range)?;
-            let (found, from) = self.look(&mut *cursor)?;
+            let (found, from) = self.search(&mut *cursor)?;
             (keys, self.from) = (found, from);
         }
         self.is_done = range.is_empty() || self.from.is_none();

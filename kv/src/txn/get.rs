@@ -19,14 +19,14 @@ pub struct Get {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Gotten {
-    /// The value; none if the key has none at this timestamp.
+pub struct GetResult {
+    /// `None` if the key has no value at the read timestamp.
     pub version: Option<Version>,
     pub statistics: Statistics,
 }
 
 impl ReadCommand for Get {
-    type Answer = Gotten;
+    type Answer = GetResult;
 
     fn reads_at(&self) -> Option<Ts> {
         Some(self.rules.ts)
@@ -36,7 +36,7 @@ impl ReadCommand for Get {
         self.rules.ts
     }
 
-    fn meet_locks(&mut self, concurrency: &Concurrency) -> Result<()> {
+    fn check_memory_locks(&mut self, concurrency: &Concurrency) -> Result<()> {
         concurrency.check_key(&self.key, &self.rules)
     }
 
@@ -44,13 +44,13 @@ impl ReadCommand for Get {
         Some(&mut self.rules)
     }
 
-    fn run(&self, view: &RegionView) -> Result<Gotten> {
+    fn run(&self, view: &RegionView) -> Result<GetResult> {
         view.check_key(self.key.as_bytes())?;
         let mut reader = Reader::of_key(&*view.view, &self.key);
         let answer = reader.read(&self.key, &self.rules)?;
         reader.statistics().note(&view.reads);
         match answer {
-            Ok(version) => Ok(Gotten { version, statistics: reader.statistics() }),
+            Ok(version) => Ok(GetResult { version, statistics: reader.statistics() }),
             Err(lock) => Err(Error::locked(&self.key, &lock)),
         }
     }
@@ -67,15 +67,14 @@ pub struct BatchGet {
 }
 
 #[derive(Debug)]
-pub struct BatchGotten {
-    /// In the order of the request: keys with their value, or with the lock in the way. Those without a value are
-    /// left out.
+pub struct BatchGetResult {
+    /// Each key with its value or blocking lock, in request order. Keys without a value are left out.
     pub found: Vec<(Key, Result<Version>)>,
     pub statistics: Statistics,
 }
 
 impl ReadCommand for BatchGet {
-    type Answer = BatchGotten;
+    type Answer = BatchGetResult;
 
     fn reads_at(&self) -> Option<Ts> {
         Some(self.rules.ts)
@@ -85,7 +84,7 @@ impl ReadCommand for BatchGet {
         self.rules.ts
     }
 
-    fn meet_locks(&mut self, concurrency: &Concurrency) -> Result<()> {
+    fn check_memory_locks(&mut self, concurrency: &Concurrency) -> Result<()> {
         self.keys.iter().try_for_each(|key| concurrency.check_key(key, &self.rules))
     }
 
@@ -93,7 +92,7 @@ impl ReadCommand for BatchGet {
         Some(&mut self.rules)
     }
 
-    fn run(&self, view: &RegionView) -> Result<BatchGotten> {
+    fn run(&self, view: &RegionView) -> Result<BatchGetResult> {
         let mut reader = Reader::of_keys(&*view.view, &self.keys);
         let (mut found, mut bytes) = (Vec::new(), 0);
         for key in &self.keys {
@@ -112,6 +111,6 @@ impl ReadCommand for BatchGet {
             found.push((key.clone(), answer));
         }
         reader.statistics().note(&view.reads);
-        Ok(BatchGotten { found, statistics: reader.statistics() })
+        Ok(BatchGetResult { found, statistics: reader.statistics() })
     }
 }

@@ -32,7 +32,7 @@ impl WriteCommand for HeartBeat {
         vec![self.primary.clone()]
     }
 
-    fn names(&self) -> Ts {
+    fn highest_ts(&self) -> Ts {
         self.min_commit_ts
     }
 

@@ -62,9 +62,9 @@ fn find(
     cursor: &mut dyn Cursor,
     mut visit: impl FnMut(&[u8], &[u8]) -> Result<bool>,
 ) -> Result<()> {
-    let mut stands = cursor.seek_to_first()?;
-    while stands && !visit(cursor.key(), cursor.value())? {
-        stands = cursor.next()?;
+    let mut valid = cursor.seek_to_first()?;
+    while valid && !visit(cursor.key(), cursor.value())? {
+        valid = cursor.next()?;
     }
     Ok(())
 }

@@ -51,71 +51,72 @@ pub struct Horizon {
     source: Arc<dyn Timestamps>,
     /// The last computed horizon, which is enough for most requests. Written while holding `fetched`.
     seen: AtomicU64,
-    heard: Mutex<Heard>,
-    /// How many questions were begun. Some were given up.
+    fetched: Mutex<Fetched>,
+    /// The number of fetches started, including cancelled ones.
     begun: AtomicU64,
-    /// The line of those who want to ask, in which nobody is overtaken.
-    line: Arc<Latches>,
+    /// A FIFO queue of callers that want to fetch.
+    queue: Arc<Latches>,
 }
 
-/// The last answer.
-struct Heard {
+/// The result of the latest fetch.
+struct Fetched {
     newest: Ts,
     at: Duration,
-    /// To which question, counted from one.
-    question: u64,
+    /// The fetch's sequence number, starting at 1.
+    sequence: u64,
 }
 
 impl Horizon {
     pub fn new(source: Arc<dyn Timestamps>) -> Horizon {
-        let heard = Heard { newest: Ts::ZERO, at: source.passed(), question: 0 };
+        let fetched = Fetched { newest: Ts::ZERO, at: source.passed(), sequence: 0 };
         let (seen, begun) = (AtomicU64::new(0), AtomicU64::new(0));
-        Horizon { source, seen, heard: Mutex::new(heard), begun, line: Latches::new() }
+        Horizon { source, seen, fetched: Mutex::new(fetched), begun, queue: Latches::new() }
     }
 
     /// Rejects a timestamp that the scheduler cannot have issued. May wait for the scheduler.
     pub async fn admit(&self, ts: Ts) -> Result<()> {
-        if ts.get() <= self.seen.load(Ordering::Relaxed) || ts <= self.look(&self.lock()) {
+        if ts.get() <= self.seen.load(Ordering::Relaxed) || ts <= self.compute(&self.lock()) {
             return Ok(());
         }
         let newest = self.newest().await;
-        if ts <= self.look(&self.lock()) { Ok(()) } else { Err(Error::NotGiven { ts, newest }) }
+        if ts <= self.compute(&self.lock()) { Ok(()) } else { Err(Error::NotGiven { ts, newest }) }
     }
 
     /// Returns a scheduler timestamp above all those issued before this call.
     pub async fn newest(&self) -> Ts {
         let begun = self.begun.load(Ordering::SeqCst);
-        let _turn = self.line.acquire([Bytes::new()]).await;
+        let _turn = self.queue.acquire([Bytes::new()]).await;
         {
-            let heard = self.lock();
-            if heard.question > begun {
-                return heard.newest;
+            let fetched = self.lock();
+            // A fetch that started after this call is as good as our own.
+            if fetched.sequence > begun {
+                return fetched.newest;
             }
         }
-        let question = self.begun.fetch_add(1, Ordering::SeqCst) + 1;
+        let sequence = self.begun.fetch_add(1, Ordering::SeqCst) + 1;
         let newest = self.source.newest().await;
-        let mut heard = self.lock();
-        *heard = Heard { newest, at: self.source.passed(), question };
-        self.look(&heard);
+        let mut fetched = self.lock();
+        *fetched = Fetched { newest, at: self.source.passed(), sequence };
+        self.compute(&fetched);
         newest
     }
 
     /// Returns the horizon, or `None` before the first fetch.
     pub fn reach(&self) -> Option<Ts> {
-        let heard = self.lock();
-        (heard.newest > Ts::ZERO).then(|| self.look(&heard))
+        let fetched = self.lock();
+        (fetched.newest > Ts::ZERO).then(|| self.compute(&fetched))
     }
 
-    fn look(&self, heard: &MutexGuard<'_, Heard>) -> Ts {
-        let since = self.source.passed().saturating_sub(heard.at) + ALLOWANCE;
+    fn compute(&self, fetched: &MutexGuard<'_, Fetched>) -> Ts {
+        let since = self.source.passed().saturating_sub(fetched.at) + ALLOWANCE;
         let since = u64::try_from(since.as_millis()).unwrap_or(u64::MAX).min(Ts::PHYSICAL_MS_MAX);
-        let horizon = Ts::from(heard.newest.get().saturating_add(Ts::compose(since, 0).get()));
+        let horizon = Ts::from(fetched.newest.get().saturating_add(Ts::compose(since, 0).get()));
         self.seen.store(horizon.get(), Ordering::Relaxed);
         horizon
     }
 
-    fn lock(&self) -> MutexGuard<'_, Heard> {
-        self.heard.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock(&self) -> MutexGuard<'_, Fetched> {
+        self.fetched.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -38,17 +38,17 @@ use crate::mvcc::Key;
 /// All wait queues of a store.
 #[derive(Default)]
 pub struct LockWaits {
-    /// Nothing is awaited or sent under it.
-    lines: Mutex<Lines>,
+    /// Never held across an await or a send.
+    queues: Mutex<WaitQueues>,
 }
 
 /// **Invariant.** No queue is empty, and `places` lists exactly the waiters in the queues.
 #[derive(Default)]
-struct Lines {
+struct WaitQueues {
     /// Numbers the waits; never used twice.
     next_ticket: u64,
-    by_key: BTreeMap<Key, Line>,
-    /// Where a transaction waits, and the tag of its request. It may wait at many keys.
+    by_key: BTreeMap<Key, WaitQueue>,
+    /// The key and tag of each wait, by transaction and ticket. A transaction may wait for many keys.
     places: BTreeMap<(Ts, u64), (Key, Bytes)>,
     /// The waits that ask for a shared lock.
     sharing: BTreeSet<(Ts, u64)>,
@@ -56,8 +56,8 @@ struct Lines {
     planted: Option<Planted>,
 }
 
-struct Line {
-    /// The transaction that has the lock, as far as is known.
+struct WaitQueue {
+    /// The last known holder of the lock.
     holder: Ts,
     /// By age: start timestamp, then ticket.
     waiters: BTreeMap<(Ts, u64), oneshot::Sender<Turn>>,
@@ -82,8 +82,8 @@ impl LockWaits {
 
     /// Like `new`, with a planted bug.
     pub fn with_planted(planted: Option<Planted>) -> Arc<LockWaits> {
-        let lines = Lines { planted, ..Lines::default() };
-        Arc::new(LockWaits { lines: Mutex::new(lines) })
+        let queues = WaitQueues { planted, ..WaitQueues::default() };
+        Arc::new(LockWaits { queues: Mutex::new(queues) })
     }
 
     /// Queues `waiter` for `key`, which `holder` has locked. If that would close a cycle, returns the cycle instead,
@@ -95,25 +95,25 @@ impl LockWaits {
         waiter: Ts,
         tag: &Bytes,
     ) -> std::result::Result<LockWait, Vec<Edge>> {
-        let mut lines = self.lock();
-        if let Some(line) = lines.by_key.get_mut(key) {
-            line.holder = holder;
+        let mut queues = self.lock();
+        if let Some(queue) = queues.by_key.get_mut(key) {
+            queue.holder = holder;
         }
-        if let Some(mut back) = lines.path(holder, waiter) {
+        if let Some(mut back) = queues.path(holder, waiter) {
             back.insert(
                 0,
                 Edge { waiter, holder, key: key.clone(), tag: tag.clone(), waited_ms: 0 },
             );
             return Err(back);
         }
-        let place = (waiter, lines.next_ticket);
-        lines.next_ticket += 1;
+        let place = (waiter, queues.next_ticket);
+        queues.next_ticket += 1;
         let (sender, turn) = oneshot::channel();
-        let line = lines.by_key.entry(key.clone());
-        let line = line.or_insert_with(|| Line { holder, waiters: BTreeMap::new() });
-        line.waiters.insert(place, sender);
-        lines.places.insert(place, (key.clone(), tag.clone()));
-        drop(lines);
+        let queue = queues.by_key.entry(key.clone());
+        let queue = queue.or_insert_with(|| WaitQueue { holder, waiters: BTreeMap::new() });
+        queue.waiters.insert(place, sender);
+        queues.places.insert(place, (key.clone(), tag.clone()));
+        drop(queues);
         Ok(LockWait { turn, watch: None, _place: Place { waits: self.clone(), place } })
     }
 
@@ -125,14 +125,15 @@ impl LockWaits {
 
     /// Like `wake`, given the transaction that released the lock.
     fn hand_on(self: &Arc<Self>, key: &Key, released_by: Ts) {
-        let mut lines = self.lock();
-        let oldest = lines.by_key.get(key).and_then(|line| line.waiters.keys().next().copied());
-        let sender = oldest.and_then(|place| lines.leave(place));
-        if let Some((next, line)) = oldest.zip(lines.by_key.get_mut(key)) {
-            // The others wait for whoever has the turn. Who had the lock may go on, and want what one of them has.
-            line.holder = next.0;
+        let mut queues = self.lock();
+        let oldest = queues.by_key.get(key).and_then(|queue| queue.waiters.keys().next().copied());
+        let sender = oldest.and_then(|place| queues.leave(place));
+        if let Some((next, queue)) = oldest.zip(queues.by_key.get_mut(key)) {
+            // The rest now wait for the woken transaction. An edge to the old holder could cause a false deadlock, if
+            // that holder goes on to request one of their keys.
+            queue.holder = next.0;
         }
-        drop(lines);
+        drop(queues);
         if let Some(sender) = sender {
             let turn = Turn { waits: self.clone(), key: Some(key.clone()), released_by };
             // If the waiter has just left, the turn comes back in the error, and dropping it passes it on.
@@ -142,24 +143,24 @@ impl LockWaits {
 
     /// Returns the current wait-for edges, oldest waiter first.
     pub fn edges(&self) -> Vec<Edge> {
-        let lines = self.lock();
+        let queues = self.lock();
         let edge = |(&(waiter, _), (key, tag)): (&(Ts, u64), &(Key, Bytes))| {
-            let holder = lines.by_key[key].holder;
+            let holder = queues.by_key[key].holder;
             Edge { waiter, holder, key: key.clone(), tag: tag.clone(), waited_ms: 0 }
         };
-        lines.places.iter().map(edge).collect()
+        queues.places.iter().map(edge).collect()
     }
 
     /// Returns the holder of `key`, or `None` if no request waits for it.
     fn holder(&self, key: &Key) -> Option<Ts> {
-        self.lock().by_key.get(key).map(|line| line.holder)
+        self.lock().by_key.get(key).map(|queue| queue.holder)
     }
 
     /// Whether any request is waiting for an exclusive lock on `key`.
     pub fn has_writer(&self, key: &Key) -> bool {
-        let lines = self.lock();
-        let mut places = lines.by_key.get(key).into_iter().flat_map(|line| line.waiters.keys());
-        places.any(|place| !lines.sharing.contains(place))
+        let queues = self.lock();
+        let mut places = queues.by_key.get(key).into_iter().flat_map(|queue| queue.waiters.keys());
+        places.any(|place| !queues.sharing.contains(place))
     }
 
     /// The number of waiting requests.
@@ -167,18 +168,18 @@ impl LockWaits {
         self.lock().places.len()
     }
 
-    fn lock(&self) -> MutexGuard<'_, Lines> {
-        self.lines.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock(&self) -> MutexGuard<'_, WaitQueues> {
+        self.queues.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl Lines {
-    /// Takes a waiter out of its line.
+impl WaitQueues {
+    /// Removes a waiter from its queue.
     fn leave(&mut self, place: (Ts, u64)) -> Option<oneshot::Sender<Turn>> {
         let (key, _) = self.places.remove(&place)?;
-        let line = self.by_key.get_mut(&key).expect("whoever has a place stands in its line");
-        let sender = line.waiters.remove(&place);
-        if line.waiters.is_empty() {
+        let queue = self.by_key.get_mut(&key).expect("whoever has a place stands in its line");
+        let sender = queue.waiters.remove(&place);
+        if queue.waiters.is_empty() {
             self.by_key.remove(&key);
         }
         sender
@@ -191,13 +192,13 @@ impl Lines {
         let mut next = VecDeque::from([from]);
         while let Some(waiter) = next.pop_front() {
             for (place, (key, tag)) in self.places.range((waiter, 0)..=(waiter, u64::MAX)) {
-                let line = &self.by_key[key];
+                let queue = &self.by_key[key];
                 if self.planted == Some(Planted::DeadlockEdgeForgotten)
-                    && line.waiters.keys().next() != Some(place)
+                    && queue.waiters.keys().next() != Some(place)
                 {
                     continue;
                 }
-                let holder = line.holder;
+                let holder = queue.holder;
                 if holder == from || reached.contains_key(&holder) {
                     continue;
                 }
@@ -214,10 +215,10 @@ impl Lines {
     }
 }
 
-/// Looks for circles that no store sees alone.
-pub trait Detecting: Send + Sync {
-    /// Ready only if the waiter waits for itself, with the circle, as [`LockWaits::join`] tells it. Dropped when the
-    /// wait ends.
+/// Detects deadlocks that a single store cannot see.
+pub trait DeadlockWatcher: Send + Sync {
+    /// Returns a future that completes only on a deadlock, with the cycle ordered as in [`LockWaits::join`]. It is
+    /// dropped when the wait ends.
     fn watch(&self, waiting: Waiting) -> Watch;
 }
 
@@ -257,25 +258,25 @@ impl LockWait {
     /// Has `watcher` check this wait for deadlocks.
     pub fn watched(
         self,
-        detecting: &dyn Detecting,
+        watcher: &dyn DeadlockWatcher,
         waiter: Ts,
         key: &Key,
         tag: &Bytes,
     ) -> LockWait {
         let waits = self._place.waits.clone();
         let waiting = Waiting { waiter, key: key.clone(), tag: tag.clone(), waits };
-        LockWait { watch: Some(detecting.watch(waiting)), ..self }
+        LockWait { watch: Some(watcher.watch(waiting)), ..self }
     }
 
-    /// Waits for the turn, or until it turns out that it would never come.
-    pub async fn turn_or_circle(mut self) -> std::result::Result<Turn, Vec<Edge>> {
+    /// Waits for the turn, or returns the cycle if the wait is deadlocked.
+    pub async fn turn_or_deadlock(mut self) -> std::result::Result<Turn, Vec<Edge>> {
         poll_fn(|task| {
             // Poll the turn first: if it has come, any reported cycle is already broken.
             if let Poll::Ready(turn) = Pin::new(&mut self.turn).poll(task) {
                 return Poll::Ready(Ok(turn.expect(LEAVES)));
             }
             match self.watch.as_mut().map(|watch| watch.as_mut().poll(task)) {
-                Some(Poll::Ready(circle)) => Poll::Ready(Err(circle)),
+                Some(Poll::Ready(cycle)) => Poll::Ready(Err(cycle)),
                 _ => Poll::Pending,
             }
         })
@@ -297,9 +298,9 @@ struct Place {
 
 impl Drop for Place {
     fn drop(&mut self) {
-        let mut lines = self.waits.lock();
-        lines.sharing.remove(&self.place);
-        lines.leave(self.place);
+        let mut queues = self.waits.lock();
+        queues.sharing.remove(&self.place);
+        queues.leave(self.place);
     }
 }
 
@@ -317,13 +318,13 @@ impl Turn {
     /// except for duplicate requests of `holder` itself, which are woken.
     pub fn keep(mut self, holder: Ts) {
         let Some(key) = self.key.take() else { return };
-        let mut lines = self.waits.lock();
-        let Some(line) = lines.by_key.get_mut(&key) else { return };
-        line.holder = holder;
-        let own = line.waiters.range((holder, 0)..=(holder, u64::MAX));
+        let mut queues = self.waits.lock();
+        let Some(queue) = queues.by_key.get_mut(&key) else { return };
+        queue.holder = holder;
+        let own = queue.waiters.range((holder, 0)..=(holder, u64::MAX));
         let own: Vec<_> = own.map(|(place, _)| *place).collect();
-        let senders: Vec<_> = own.into_iter().filter_map(|place| lines.leave(place)).collect();
-        drop(lines);
+        let senders: Vec<_> = own.into_iter().filter_map(|place| queues.leave(place)).collect();
+        drop(queues);
         for sender in senders {
             // No key: the lock is held, so this turn must not be passed on.
             let (waits, released_by) = (self.waits.clone(), self.released_by);
@@ -408,15 +409,15 @@ mod tests {
         let _first = wait(&waits, "b", 2, 1);
         let second = wait(&waits, "c", 3, 2);
         let tag = Bytes::from("statement");
-        let Err(circle) = waits.join(&key("a"), Ts::from(1), Ts::from(3), &tag) else {
+        let Err(cycle) = waits.join(&key("a"), Ts::from(1), Ts::from(3), &tag) else {
             panic!("3 waits for 1 waits for 2 waits for 3");
         };
-        let told: Vec<_> = circle
+        let told: Vec<_> = cycle
             .iter()
             .map(|edge| (edge.waiter.get(), edge.holder.get(), edge.key.clone()))
             .collect();
         assert_eq!(told, [(3, 1, key("a")), (1, 2, key("b")), (2, 3, key("c"))]);
-        assert_eq!(circle[0].tag, tag);
+        assert_eq!(cycle[0].tag, tag);
         drop(second);
         assert!(
             waits.join(&key("a"), Ts::from(1), Ts::from(3), &tag).is_ok(),
@@ -427,11 +428,11 @@ mod tests {
     /// Always reports the given cycle.
     struct Found(Vec<Edge>);
 
-    impl Detecting for Found {
+    impl DeadlockWatcher for Found {
         fn watch(&self, waiting: Waiting) -> Watch {
             assert_eq!(waiting.holder(), Some(Ts::from(10)));
-            let circle = self.0.clone();
-            Box::pin(async { circle })
+            let cycle = self.0.clone();
+            Box::pin(async { cycle })
         }
     }
 
@@ -444,9 +445,9 @@ mod tests {
         let edge =
             Edge { waiter, holder: Ts::from(10), key: key("k"), tag: tag.clone(), waited_ms: 7 };
         let watched = wait.watched(&Found(vec![edge.clone()]), waiter, &key("k"), &tag);
-        let ended = pin!(watched.turn_or_circle()).poll(&mut Context::from_waker(Waker::noop()));
-        let Poll::Ready(Err(circle)) = ended else { panic!("it waits for itself") };
-        assert_eq!(circle, [edge]);
+        let ended = pin!(watched.turn_or_deadlock()).poll(&mut Context::from_waker(Waker::noop()));
+        let Poll::Ready(Err(cycle)) = ended else { panic!("it waits for itself") };
+        assert_eq!(cycle, [edge]);
         assert_eq!(waits.waiting(), 0, "it has left its line");
     }
 
@@ -456,8 +457,8 @@ mod tests {
         let (mut old, _young) = (wait(&waits, "k", 10, 20), wait(&waits, "k", 10, 30));
         waits.wake(&key("k"));
         poll(&mut old).expect("its turn").keep(Ts::from(20));
-        let circle = waits.join(&key("other"), Ts::from(30), Ts::from(20), &Bytes::new());
-        assert!(circle.is_err(), "30 waits for 20 now");
+        let cycle = waits.join(&key("other"), Ts::from(30), Ts::from(20), &Bytes::new());
+        assert!(cycle.is_err(), "30 waits for 20 now");
     }
 
     /// The new holder never queued: it arrived while the key was briefly free.
@@ -466,8 +467,8 @@ mod tests {
         let waits = LockWaits::new();
         let _old = wait(&waits, "k", 10, 20);
         let _young = wait(&waits, "k", 15, 30);
-        let circle = waits.join(&key("other"), Ts::from(20), Ts::from(15), &Bytes::new());
-        assert!(circle.is_err(), "20 waits for 15 now");
+        let cycle = waits.join(&key("other"), Ts::from(20), Ts::from(15), &Bytes::new());
+        assert!(cycle.is_err(), "20 waits for 15 now");
         assert!(waits.edges().iter().all(|edge| edge.holder == Ts::from(15)));
     }
 
@@ -479,8 +480,8 @@ mod tests {
         let turn = poll(&mut next).expect("its turn");
         // Before the woken waiter takes the lock, the old holder requests a key of the remaining waiter.
         assert!(waits.join(&key("m"), Ts::from(30), Ts::from(10), &Bytes::new()).is_ok());
-        let circle = waits.join(&key("n"), Ts::from(30), Ts::from(20), &Bytes::new());
-        assert!(circle.is_err(), "30 waits for 20, which has the turn");
+        let cycle = waits.join(&key("n"), Ts::from(30), Ts::from(20), &Bytes::new());
+        assert!(cycle.is_err(), "30 waits for 20, which has the turn");
         turn.keep(Ts::from(20));
     }
 

@@ -60,6 +60,7 @@ pub mod check_txn_status;
 pub mod commit;
 pub mod concurrency;
 pub mod deadlock;
+pub mod deadlock_reporter;
 pub mod delete_range;
 mod endings;
 pub mod error;
@@ -71,8 +72,8 @@ pub mod get;
 pub mod heartbeat;
 pub mod history;
 pub mod horizon;
+pub mod lock_retry;
 pub mod lock_waits;
-pub mod patience;
 pub mod pessimistic_lock;
 pub mod pessimistic_rollback;
 pub mod pipelined;
@@ -84,11 +85,10 @@ pub mod resolved;
 pub mod rollback;
 pub mod scan;
 pub mod scan_lock;
-pub mod telling;
 
 pub use concurrency::{Concurrency, Published};
 pub use error::{Error, Result};
-pub use executor::{Locking, TxnLimits, TxnStore};
+pub use executor::{LockOutcome, TxnLimits, TxnStore};
 pub use horizon::Timestamps;
 
 /// A command that writes nothing.
@@ -103,13 +103,13 @@ pub trait ReadCommand {
     /// The timestamp to raise `max_ts` to, so that no change the command has missed can commit at or below it.
     fn raises_to(&self) -> Ts;
 
-    /// Looks at locks in memory, when `max_ts` is raised.
-    fn meet_locks(&mut self, concurrency: &Concurrency) -> Result<()>;
+    /// Called after `max_ts` is raised.
+    fn check_memory_locks(&mut self, concurrency: &Concurrency) -> Result<()>;
 
     /// Raises `max_ts` and checks the in-memory locks. Must be called before the view is taken.
     fn prepare(&mut self, concurrency: &Concurrency) -> Result<()> {
         concurrency.raise_max_ts(self.raises_to());
-        self.meet_locks(concurrency)
+        self.check_memory_locks(concurrency)
     }
 
     /// Returns the read rules if any replica may serve the command, or `None` if only the leader may.
@@ -137,9 +137,9 @@ pub trait WriteCommand {
         None
     }
 
-    /// The latest timestamp that the request names and only the scheduler can have given. What a command leaves at
-    /// one from far ahead is seen by nobody, and in everybody's way.
-    fn names(&self) -> Ts {
+    /// The highest timestamp in the request that must have come from the scheduler. A lock or record far in the future
+    /// would be invisible to readers, yet block writers.
+    fn highest_ts(&self) -> Ts {
         self.raises_to().max(self.locks_for().unwrap_or(Ts::ZERO))
     }
 

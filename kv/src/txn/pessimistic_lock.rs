@@ -87,13 +87,8 @@ impl LockMode {
 pub enum PessimisticLocked {
     /// One result per key, in request order.
     Done(Vec<KeyLocked>),
-    /// Another transaction's lock is in the way. Nothing was written; run the command again when the lock is gone.
-    Wait {
-        /// The locked key.
-        key: Key,
-        /// Its lock.
-        lock: Box<Lock>,
-    },
+    /// Blocked by another transaction's lock. Nothing was written; rerun the command when the lock is released.
+    Wait { key: Key, lock: Box<Lock> },
 }
 
 /// The result for one key.
@@ -127,7 +122,7 @@ impl WriteCommand for PessimisticLock {
         self.for_update_ts
     }
 
-    fn names(&self) -> Ts {
+    fn highest_ts(&self) -> Ts {
         self.start_ts.max(self.for_update_ts).max(self.min_commit_ts)
     }
 
@@ -137,7 +132,7 @@ impl WriteCommand for PessimisticLock {
         let (mut changes, mut results) = (Changes::new(), Vec::with_capacity(self.keys.len()));
         let mut seen = BTreeSet::new();
         for (key, must_not_exist) in &self.keys {
-            let present = reader.load_lock(key)?.map(|lock| lock.turned_to(self.start_ts));
+            let present = reader.load_lock(key)?.map(|lock| lock.with_holder_first(self.start_ts));
             let (result, lock) = match present {
                 Some(own) if own.start_ts == self.start_ts => {
                     self.lock_again(&mut reader, key, *must_not_exist, own)?
@@ -146,7 +141,7 @@ impl WriteCommand for PessimisticLock {
                     let (key, lock) = (key.clone(), Box::new(lock));
                     return Ok(Effect::answer(PessimisticLocked::Wait { key, lock }));
                 }
-                joined => self.lock_anew(&mut reader, key, *must_not_exist, joined)?,
+                joined => self.lock_first_time(&mut reader, key, *must_not_exist, joined)?,
             };
             if let Some(lock) = lock.filter(|_| seen.insert(key)) {
                 changes.put_lock(key, &lock);
@@ -164,8 +159,8 @@ impl PessimisticLock {
         self.mode != LockMode::Exclusive
     }
 
-    /// The same request, which does not overtake writers that wait for its keys.
-    pub(super) fn behind(&self, waits: &LockWaits) -> Cow<'_, PessimisticLock> {
+    /// Returns the request, adjusted so that a shared lock does not overtake waiting writers.
+    pub(super) fn behind_writers(&self, waits: &LockWaits) -> Cow<'_, PessimisticLock> {
         if !self.is_shared() {
             return Cow::Borrowed(self);
         }
@@ -221,7 +216,7 @@ impl PessimisticLock {
         Ok((result, is_changed.then_some(raised)))
     }
 
-    fn lock_anew(
+    fn lock_first_time(
         &self,
         reader: &mut Reader<'_>,
         key: &Key,
@@ -297,9 +292,8 @@ impl PessimisticLock {
         self.conflict_with(key, write.start_ts, commit_ts)
     }
 
-    /// What a request hears that has waited for the lock of `key`, which the transaction that began at `released_by`
-    /// has given up.
-    pub fn must_ask_again(&self, key: &Key, released_by: Ts) -> Result<Error> {
+    /// Returns the conflict error for a request that waited for `key` until transaction `released_by` unlocked it.
+    pub fn retry_error(&self, key: &Key, released_by: Ts) -> Result<Error> {
         self.conflict_with(key, released_by, Ts::ZERO)
     }
 

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use skerry_proto::types::Ts;
 
 use super::concurrency::Concurrency;
-use super::endings::Ending;
+use super::endings::Finalizer;
 use super::error::Result;
 use super::resolve_lock::LockSearch;
 use super::{Effect, Steps, WriteCommand};
@@ -47,16 +47,16 @@ impl WriteCommand for PessimisticRollback {
     fn decide(&self, view: &RegionView, concurrency: &Arc<Concurrency>) -> Result<Effect<()>> {
         let mut reader = Reader::of_keys(&*view.view, &self.keys);
         let (mut changes, mut released) = (Changes::new(), Vec::new());
-        let mut ending = Ending {
+        let mut finalizer = Finalizer {
             reader: &mut reader,
             changes: &mut changes,
             released: &mut released,
             planted: concurrency.planted(),
         };
         for key in &self.keys {
-            let lock = ending.reader.lock_of(key, self.start_ts)?;
+            let lock = finalizer.reader.lock_of(key, self.start_ts)?;
             if let Some(lock) = lock.filter(|lock| self.releases(lock)) {
-                ending.unlock(key, &lock, Ts::ZERO);
+                finalizer.unlock(key, &lock, Ts::ZERO);
             }
         }
         Ok(Effect { batch: changes.into_batch(), answer: (), published: None, released })

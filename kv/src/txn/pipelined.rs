@@ -42,7 +42,7 @@ impl ReadCommand for BufferBatchGet {
     }
 
     /// A flush has no locks in memory.
-    fn meet_locks(&mut self, _: &Concurrency) -> Result<()> {
+    fn check_memory_locks(&mut self, _: &Concurrency) -> Result<()> {
         Ok(())
     }
 

@@ -36,7 +36,7 @@ impl ReadCommand for ReadIndex {
         self.rules.ts
     }
 
-    fn meet_locks(&mut self, concurrency: &Concurrency) -> Result<()> {
+    fn check_memory_locks(&mut self, concurrency: &Concurrency) -> Result<()> {
         let mut ranges = self.ranges.iter().map(|(start, end)| range_of(start, end));
         ranges.try_for_each(|range| concurrency.check_range(&range, &self.rules))
     }

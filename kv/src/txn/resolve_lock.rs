@@ -11,7 +11,7 @@ use skerry_proto::types::Ts;
 use skerry_raftstore::engine::{ColumnFamily, KeyRange};
 
 use super::concurrency::Concurrency;
-use super::endings::{End, Ending};
+use super::endings::{End, Finalizer};
 use super::error::{Error, Result};
 use super::{Effect, Steps, WriteCommand, range_in};
 use crate::mvcc::{Changes, Key, Lock, Reader};
@@ -19,8 +19,8 @@ use crate::storage::RegionView;
 
 /// The most locks that one command resolves, to keep its latches few and its write small.
 const LOCKS_IN_A_COMMAND: usize = 256;
-/// Locks that a search looks at before it gives up its view.
-const LOCKS_IN_A_LOOK: usize = 4_096;
+/// The most locks that a search examines with one view.
+const LOCKS_IN_A_SEARCH: usize = 4_096;
 
 /// Maps each transaction's start timestamp to its commit timestamp, or to 0 if it was rolled back.
 pub type Ends = BTreeMap<Ts, Ts>;
@@ -46,15 +46,15 @@ impl WriteCommand for ResolveLocks {
     fn decide(&self, view: &RegionView, concurrency: &Arc<Concurrency>) -> Result<Effect<()>> {
         let mut reader = Reader::of_keys(&*view.view, &self.keys);
         let (mut changes, mut released) = (Changes::new(), Vec::new());
-        let mut ending = Ending {
+        let mut finalizer = Finalizer {
             reader: &mut reader,
             changes: &mut changes,
             released: &mut released,
             planted: concurrency.planted(),
         };
         for key in BTreeSet::from_iter(&self.keys) {
-            if let Some(lock) = ending.reader.load_lock(key)? {
-                self.resolve(&mut ending, key, lock)?;
+            if let Some(lock) = finalizer.reader.load_lock(key)? {
+                self.resolve(&mut finalizer, key, lock)?;
             }
         }
         Ok(Effect { batch: changes.into_batch(), answer: (), published: None, released })
@@ -62,21 +62,21 @@ impl WriteCommand for ResolveLocks {
 }
 
 impl ResolveLocks {
-    fn resolve(&self, ending: &mut Ending<'_, '_>, key: &Key, lock: Lock) -> Result<()> {
+    fn resolve(&self, finalizer: &mut Finalizer<'_, '_>, key: &Key, lock: Lock) -> Result<()> {
         let has_ended = |holder: &Lock| self.ends.contains_key(&holder.start_ts);
         let (ended, left): (Vec<Lock>, Vec<Lock>) =
             lock.into_holders().into_iter().partition(has_ended);
         for holder in &ended {
             match self.ends[&holder.start_ts] {
-                Ts::ZERO => ending.roll_back_lock(key, holder, false)?,
-                commit_ts => ending.commit_lock(key, holder, commit_ts)?,
+                Ts::ZERO => finalizer.roll_back_lock(key, holder, false)?,
+                commit_ts => finalizer.commit_lock(key, holder, commit_ts)?,
             }
         }
         // Each holder was resolved as if it were alone, which deleted the lock. Write the remaining holders back once.
         if !ended.is_empty()
             && let Some(rest) = Lock::shared_by(left)
         {
-            ending.changes.put_lock(key, &rest);
+            finalizer.changes.put_lock(key, &rest);
         }
         Ok(())
     }
@@ -103,15 +103,15 @@ impl WriteCommand for ResolveLite {
         self.keys.clone()
     }
 
-    /// A rollback is recorded there.
-    fn names(&self) -> Ts {
+    /// A rollback writes its record at `start_ts`.
+    fn highest_ts(&self) -> Ts {
         if self.commit_ts == Ts::ZERO { self.start_ts } else { Ts::ZERO }
     }
 
     fn decide(&self, view: &RegionView, concurrency: &Arc<Concurrency>) -> Result<Effect<()>> {
         let mut reader = Reader::of_keys(&*view.view, &self.keys);
         let (mut changes, mut released) = (Changes::new(), Vec::new());
-        let mut ending = Ending {
+        let mut finalizer = Finalizer {
             reader: &mut reader,
             changes: &mut changes,
             released: &mut released,
@@ -120,8 +120,8 @@ impl WriteCommand for ResolveLite {
         let start_ts = self.start_ts;
         for key in &self.keys {
             if self.commit_ts != Ts::ZERO {
-                ending.commit(key, start_ts, self.commit_ts)?;
-            } else if let End::Committed(commit_ts) = ending.roll_back(key, start_ts, false)? {
+                finalizer.commit(key, start_ts, self.commit_ts)?;
+            } else if let End::Committed(commit_ts) = finalizer.roll_back(key, start_ts, false)? {
                 return Err(Error::Committed { key: key.user_key()?, start_ts, commit_ts });
             }
         }
@@ -155,8 +155,8 @@ impl Steps for ResolveRegion {
 /// Walks the locks of a region, a bounded number at a time.
 #[derive(Clone, Debug, Default)]
 pub(super) struct LockSearch {
-    /// Where to go on; nothing at the beginning.
-    behind: Option<Key>,
+    /// The last key examined; `None` at the start.
+    last_key: Option<Key>,
     is_done: bool,
 }
 
@@ -169,27 +169,27 @@ impl LockSearch {
     ) -> Result<Option<Vec<Key>>> {
         let region = if self.is_done { None } else { range_in(view, b"", b"") };
         let Some(mut range) = region else { return Ok(None) };
-        if let Some(behind) = &self.behind {
-            // The first key behind it.
-            range = KeyRange { start: [behind.as_bytes(), &[0]].concat().into(), end: range.end };
+        if let Some(last_key) = &self.last_key {
+            // Resume just after that key.
+            range = KeyRange { start: [last_key.as_bytes(), &[0]].concat().into(), end: range.end };
         }
         let (mut keys, mut taken) = (Vec::new(), 0);
         if !range.is_empty() {
             let mut cursor = view.view.cursor(ColumnFamily::Lock, &range)?;
-            let (mut stands, mut looked) = (cursor.seek_to_first()?, 0);
-            while stands {
+            let (mut valid, mut looked) = (cursor.seek_to_first()?, 0);
+            while valid {
                 let key = Key::from_engine(cursor.key());
-                self.behind = Some(key.clone());
+                self.last_key = Some(key.clone());
                 let holders = Lock::decode(cursor.value())?.into_holders();
                 if holders.iter().any(&wanted) {
                     taken += holders.len();
                     keys.push(key);
                 }
                 looked += 1;
-                if taken >= LOCKS_IN_A_COMMAND || looked >= LOCKS_IN_A_LOOK {
+                if taken >= LOCKS_IN_A_COMMAND || looked >= LOCKS_IN_A_SEARCH {
                     return Ok(Some(keys));
                 }
-                stands = cursor.next()?;
+                valid = cursor.next()?;
             }
         }
         self.is_done = true;

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use skerry_proto::types::Ts;
 
 use super::concurrency::Concurrency;
-use super::endings::{End, Ending};
+use super::endings::{End, Finalizer};
 use super::error::{Error, Result};
 use super::{Effect, Released, WriteCommand};
 use crate::mvcc::{Changes, Key, Reader};
@@ -32,7 +32,7 @@ impl WriteCommand for Rollback {
         self.keys.clone()
     }
 
-    fn names(&self) -> Ts {
+    fn highest_ts(&self) -> Ts {
         self.start_ts
     }
 
@@ -61,7 +61,7 @@ impl WriteCommand for Cleanup {
         vec![self.key.clone()]
     }
 
-    fn names(&self) -> Ts {
+    fn highest_ts(&self) -> Ts {
         self.start_ts
     }
 
@@ -87,14 +87,14 @@ fn roll_back(
     let mut reader = Reader::of_keys(&*view.view, keys);
     let mut changes = Changes::new();
     let mut released: Vec<Released> = Vec::new();
-    let mut ending = Ending {
+    let mut finalizer = Finalizer {
         reader: &mut reader,
         changes: &mut changes,
         released: &mut released,
         planted: concurrency.planted(),
     };
     for key in keys {
-        if let End::Committed(commit_ts) = ending.roll_back(key, start_ts, protect)? {
+        if let End::Committed(commit_ts) = finalizer.roll_back(key, start_ts, protect)? {
             return Err(Error::Committed { key: key.user_key()?, start_ts, commit_ts });
         }
     }

@@ -13,7 +13,7 @@ use super::concurrency::Concurrency;
 use super::error::{Error, Result};
 use super::{ReadCommand, range_in, range_of};
 use crate::mvcc::{
-    ForwardScan, Found, Key, Lock, Meeting, ReadRules, ReverseScan, Statistics, Version,
+    ForwardScan, Found, Key, Lock, LockCheck, ReadRules, ReverseScan, Statistics, Version,
 };
 use crate::storage::RegionView;
 
@@ -83,7 +83,7 @@ impl Scan {
                 None => true,
             };
             let is_inside = range.contains(key.as_bytes()) && is_reached;
-            if is_inside && self.rules.meet(key, lock)? != Meeting::Pass {
+            if is_inside && self.rules.check_lock(key, lock)? != LockCheck::Pass {
                 return Err(Error::locked(key, lock));
             }
         }
@@ -102,7 +102,7 @@ impl ReadCommand for Scan {
         self.rules.ts
     }
 
-    fn meet_locks(&mut self, concurrency: &Concurrency) -> Result<()> {
+    fn check_memory_locks(&mut self, concurrency: &Concurrency) -> Result<()> {
         self.in_memory = concurrency.locks_in(&range_of(&self.start, &self.end));
         Ok(())
     }

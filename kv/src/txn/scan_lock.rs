@@ -46,7 +46,7 @@ impl ReadCommand for ScanLock {
         self.max_ts
     }
 
-    fn meet_locks(&mut self, concurrency: &Concurrency) -> Result<()> {
+    fn check_memory_locks(&mut self, concurrency: &Concurrency) -> Result<()> {
         self.in_memory = concurrency.locks_in(&range_of(&self.start, &self.end));
         Ok(())
     }
@@ -62,13 +62,13 @@ impl ReadCommand for ScanLock {
         let mut found: BTreeMap<(Key, Ts), Lock> =
             in_memory.map(|(key, lock)| ((key.clone(), lock.start_ts), (**lock).clone())).collect();
         let mut cursor = view.view.cursor(ColumnFamily::Lock, &range)?;
-        let (mut stands, mut taken) = (cursor.seek_to_first()?, 0);
-        while stands && taken < limit {
+        let (mut valid, mut taken) = (cursor.seek_to_first()?, 0);
+        while valid && taken < limit {
             for lock in Lock::decode(cursor.value())?.into_holders().into_iter().filter(wanted) {
                 found.insert((Key::from_engine(cursor.key()), lock.start_ts), lock);
                 taken += 1;
             }
-            stands = cursor.next()?;
+            valid = cursor.next()?;
         }
         Ok(found.into_iter().take(limit).map(|((key, _), lock)| (key, lock)).collect())
     }

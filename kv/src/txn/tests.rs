@@ -25,7 +25,7 @@ use super::heartbeat::HeartBeat;
 use super::pessimistic_lock::{LockMode, PessimisticLock, PessimisticLocked};
 use super::pessimistic_rollback::{PessimisticRollback, PessimisticRollbackRegion};
 use super::pipelined::BufferBatchGet;
-use super::prewrite::{Change, Mutation, Prewrite, Prewritten, Way};
+use super::prewrite::{Change, CommitMode, Mutation, Prewrite, Prewritten};
 use super::resolve_lock::{ResolveLite, ResolveRegion};
 use super::rollback::{Cleanup, Rollback};
 use super::scan::Scan;
@@ -308,10 +308,10 @@ impl World {
             mutations.iter().map(|text| mutation(text, check, expected)).collect();
         let first = mutations.first().map(|first| first.key.user_key()).transpose()?;
         let way = match secondaries {
-            _ if *one_phase => Way::OnePhase,
-            _ if *flush > 0 => Way::Pipelined { generation: *flush },
-            None => Way::TwoPhases,
-            Some(users) => Way::Async(
+            _ if *one_phase => CommitMode::OnePhase,
+            _ if *flush > 0 => CommitMode::Pipelined { generation: *flush },
+            None => CommitMode::TwoPhases,
+            Some(users) => CommitMode::Async(
                 users
                     .split_whitespace()
                     .map(|user| Bytes::copy_from_slice(user.as_bytes()))

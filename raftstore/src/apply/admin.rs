@@ -90,7 +90,7 @@ pub(super) fn split(
             continue;
         }
         children.push(part.clone());
-        match may_be_born(&part, environment) {
+        match try_reserve_child(&part, environment) {
             true => {
                 write_state(batch, &part);
                 let state = initial_apply_state().encode_to_vec();
@@ -105,8 +105,8 @@ pub(super) fn split(
     Done::changed(parts, Change::Split { region, children, gone }, true)
 }
 
-/// Whether a child was never here; if so it is promised.
-fn may_be_born(child: &Region, environment: &Environment) -> bool {
+/// Returns whether the child has never existed on this store, and reserves it if so.
+fn try_reserve_child(child: &Region, environment: &Environment) -> bool {
     let own = child.peer_on_store(environment.store_id).map(metapb::Peer::peer_id);
     let own = own.expect("children have the parent's stores");
     let mut meta = environment.meta.lock().expect("no holder panics");
@@ -114,7 +114,7 @@ fn may_be_born(child: &Region, environment: &Environment) -> bool {
     if meta.region(region_id).is_some() || meta.peer(region_id).is_some_and(|peer| peer > own) {
         return false;
     }
-    meta.promise(region_id, own);
+    meta.reserve_child(region_id, own);
     drop(meta);
     let key = keys::region_state(child.id);
     let stored = environment.engine.get(ColumnFamily::Raft, &key);
@@ -128,7 +128,7 @@ fn may_be_born(child: &Region, environment: &Environment) -> bool {
     });
     if is_gone {
         let mut meta = environment.meta.lock().expect("no holder panics");
-        meta.break_promise(region_id);
+        meta.release_child(region_id);
     }
     !is_gone
 }

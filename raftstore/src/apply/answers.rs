@@ -28,7 +28,7 @@ pub(super) enum EntryOutcome {
 
 /// Proposals that wait for their entry, and replies that wait for the batch to be written.
 #[derive(Debug, Default)]
-pub(super) struct Answers {
+pub(super) struct PendingReplies {
     waiting: BTreeMap<RegionId, VecDeque<Proposal>>,
     ready: Vec<(Waiters, Decision)>,
 }
@@ -41,9 +41,9 @@ enum Decision {
     Unknown(&'static str),
 }
 
-impl Answers {
-    /// Proposals that came with the entries that are applied next. They wait until an entry settles them or the
-    /// region ends: a replica that is removed applies none of the entries behind its removal.
+impl PendingReplies {
+    /// Adds the proposals of the next apply task. They wait until an entry settles them or the region is removed: a
+    /// replica applies no entries after its own removal.
     pub(super) fn expect(&mut self, region_id: RegionId, proposals: Vec<Proposal>) {
         if !proposals.is_empty() {
             self.waiting.entry(region_id).or_default().extend(proposals);
@@ -77,10 +77,10 @@ impl Answers {
         proposed_at
     }
 
-    /// Tells everybody what was decided. Called when the batch is written.
-    pub(super) fn tell(&mut self) {
+    /// Sends the queued replies. Called after the batch is written.
+    pub(super) fn send(&mut self) {
         for (waiters, decision) in self.ready.drain(..) {
-            tell(waiters, decision);
+            send(waiters, decision);
         }
     }
 
@@ -96,7 +96,7 @@ impl Answers {
     pub(super) fn end(&mut self, region_id: RegionId) {
         let waiting = self.waiting.remove(&region_id).unwrap_or_default();
         self.abandon(waiting.into());
-        self.tell();
+        self.send();
     }
 }
 
@@ -112,7 +112,7 @@ fn decision(entry: &Entry, outcome: EntryOutcome, waiters: &Waiters) -> Decision
     }
 }
 
-fn tell(waiters: Waiters, decision: Decision) {
+fn send(waiters: Waiters, decision: Decision) {
     match (waiters, decision) {
         (Waiters::Write(replies), Decision::Written(written)) => {
             replies.into_iter().for_each(|reply| reply.done(written));
@@ -147,12 +147,12 @@ mod tests {
     #[test]
     fn a_proposal_that_no_entry_settles_is_answered_when_its_region_ends() {
         let (proposal, receiver) = proposal(7, 6);
-        let mut answers = Answers::default();
+        let mut answers = PendingReplies::default();
         answers.expect(REGION, vec![proposal]);
         // Another region's entries are applied meanwhile.
         answers.expect(RegionId::new(2), Vec::new());
         answers.decide(RegionId::new(2), &Entry::default(), EntryOutcome::Written);
-        answers.tell();
+        answers.send();
         assert!(receiver.try_recv().is_err(), "nothing is decided");
         answers.end(REGION);
         let told = receiver.try_recv();
@@ -168,13 +168,13 @@ mod tests {
         {
             let (proposal, receiver) = proposal(7, 6);
             let proposed_at = proposal.proposed_at;
-            let mut answers = Answers::default();
+            let mut answers = PendingReplies::default();
             answers.expect(REGION, vec![proposal]);
             let entry = Entry { index, term, ..Entry::default() };
             let own = answers.decide(REGION, &entry, EntryOutcome::Written);
             assert_eq!(own, (expected == "Done").then_some(proposed_at), "a lease rests on it");
             assert!(receiver.try_recv().is_err(), "before the batch is written");
-            answers.tell();
+            answers.send();
             let told = receiver.try_recv().map(|told| format!("{told:?}")).unwrap_or_default();
             assert_eq!(told.split('(').next(), Some(expected), "{told} by {index} of term {term}");
             answers.end(REGION);
@@ -186,11 +186,11 @@ mod tests {
         let (lost, told_lost) = proposal(7, 5);
         let (own, told_own) = proposal(7, 6);
         let (later, told_later) = proposal(8, 6);
-        let mut answers = Answers::default();
+        let mut answers = PendingReplies::default();
         answers.expect(REGION, vec![lost, own, later]);
         let entry = Entry { index: 7, term: 6, ..Entry::default() };
         answers.decide(REGION, &entry, EntryOutcome::Written);
-        answers.tell();
+        answers.send();
         assert!(matches!(told_lost.try_recv(), Ok(Outcome::Refused(Refusal::StaleCommand))));
         let Ok(Outcome::Done(written)) = told_own.try_recv() else { panic!("it is done") };
         assert_eq!((written.index, written.term), (7, Term::new(6)));

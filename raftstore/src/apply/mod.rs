@@ -23,7 +23,7 @@ use std::sync::Arc;
 use prost::Message as _;
 use skerry_proto::types::RegionId;
 
-use self::answers::Answers;
+use self::answers::PendingReplies;
 use self::applier::Applier;
 use crate::Result;
 use crate::credits::Credit;
@@ -52,8 +52,8 @@ pub struct ApplyWorker {
     batch: WriteBatch,
     /// Whether the batch holds a change that the store will act on.
     must_sync: bool,
-    answers: Answers,
-    /// What was applied and is not reported, one for a region.
+    answers: PendingReplies,
+    /// Results not yet reported, one per region.
     applied: BTreeMap<RegionId, Applied>,
     /// The credits of the tasks in the batch.
     credits: Vec<Credit>,
@@ -66,7 +66,7 @@ impl ApplyWorker {
             appliers: BTreeMap::new(),
             batch: WriteBatch::new(),
             must_sync: false,
-            answers: Answers::default(),
+            answers: PendingReplies::default(),
             applied: BTreeMap::new(),
             credits: Vec::new(),
         }
@@ -152,7 +152,7 @@ impl ApplyWorker {
             self.environment.engine.write(std::mem::take(&mut self.batch), durability)?;
         }
         self.credits.clear();
-        self.answers.tell();
+        self.answers.send();
         effects.applied.extend(std::mem::take(&mut self.applied).into_values());
         Ok(())
     }

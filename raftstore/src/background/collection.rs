@@ -22,33 +22,33 @@ use crate::snapshot::{Side, SnapshotId};
 
 /// Tracks the age of snapshot files, and periodically removes unneeded ones.
 #[derive(Debug, Default)]
-pub(super) struct Collection {
+pub(super) struct SnapshotSweeper {
     /// Ticks of the store so far.
     ticks: u64,
-    /// When it was looked last.
-    looked: u64,
-    /// Since when files of a snapshot are there, or when they were asked for last.
+    /// The tick of the last sweep.
+    swept_at: u64,
+    /// The tick when each snapshot's files were first seen or last requested.
     since: BTreeMap<(SnapshotId, Side), u64>,
 }
 
-impl Collection {
-    /// A snapshot is asked for: its files, old or new, are worth keeping from now on.
-    pub(super) fn asked_for(&mut self, id: SnapshotId) {
+impl SnapshotSweeper {
+    /// Restarts the retention period of a snapshot that was just requested.
+    pub(super) fn note_request(&mut self, id: SnapshotId) {
         self.since.insert((id, Side::Sender), self.ticks);
     }
 
     /// Advances by `ticks` and sweeps if due. Files that cannot be removed only cost space, and are retried next time.
     pub(super) fn pass(&mut self, environment: &Environment, ticks: u64) {
         self.ticks += ticks;
-        if self.ticks - self.looked < environment.config.snapshot_collect_ticks {
+        if self.ticks - self.swept_at < environment.config.snapshot_collect_ticks {
             return;
         }
-        self.looked = self.ticks;
+        self.swept_at = self.ticks;
         match self.collect(environment) {
             Ok(removed) if removed.is_empty() => {}
-            Ok(removed) => info!(environment.logger, "snapshots that nobody needs are removed";
+            Ok(removed) => info!(environment.logger, "removed unneeded snapshots";
                 "snapshots" => ?removed),
-            Err(error) => warn!(environment.logger, "snapshots that nobody needs are left";
+            Err(error) => warn!(environment.logger, "could not remove unneeded snapshots";
                 "error" => %error),
         }
     }
@@ -79,7 +79,7 @@ impl Collection {
 pub(super) fn discard(environment: &Environment, id: SnapshotId, side: Side) {
     let is_another = |other: &SnapshotId, other_side| (*other, other_side) != (id, side);
     if let Err(error) = environment.snapshots.collect(&is_another) {
-        warn!(environment.logger, "a snapshot is left, though nobody needs it";
+        warn!(environment.logger, "could not remove an unneeded snapshot";
             "snapshot" => %id, "error" => %error);
     }
 }

@@ -19,7 +19,7 @@ use skerry_proto::raft_serverpb::{PeerState, RaftSnapshotData, RegionLocalState}
 use skerry_proto::types::RegionId;
 use slog::{debug, info};
 
-use self::collection::{Collection, discard};
+use self::collection::{SnapshotSweeper, discard};
 use self::split_check::SplitCheck;
 use crate::Result;
 use crate::credits::Credit;
@@ -47,8 +47,8 @@ pub struct Background {
     ordered: VecDeque<BackgroundTask>,
     /// Snapshots to be built.
     orders: VecDeque<SnapshotOrder>,
-    collection: Collection,
-    /// Ticks since files of the log were looked for.
+    collection: SnapshotSweeper,
+    /// Ticks since log files were last purged.
     unpurged_ticks: u64,
 }
 
@@ -58,7 +58,7 @@ impl Background {
             environment: environment.clone(),
             ordered: VecDeque::new(),
             orders: VecDeque::new(),
-            collection: Collection::default(),
+            collection: SnapshotSweeper::default(),
             unpurged_ticks: 0,
         }
     }
@@ -92,7 +92,7 @@ impl Background {
                 }
             }
         }
-        self.cut_logs(cuts, effects)?;
+        self.truncate_logs(cuts, effects)?;
         if let Some(order) = self.orders.pop_front() {
             self.build(order, pause, effects);
         }
@@ -163,7 +163,7 @@ impl Background {
         effects: &mut Effects,
     ) {
         let SnapshotOrder { serial, id, region, .. } = &order;
-        self.collection.asked_for(*id);
+        self.collection.note_request(*id);
         let built = self.try_build(&order, pause).map(|data| {
             let data = data.encode_to_vec().into();
             let mut built = raft::eraftpb::Snapshot { data, ..Default::default() };
@@ -210,7 +210,7 @@ impl Background {
     ) -> Result<()> {
         let Environment { engine, config, counters, .. } = &self.environment;
         let check = SplitCheck { engine: engine.as_ref(), config, counters, region };
-        let (keys, size) = if halve { check.halve()? } else { check.look(size)? };
+        let (keys, size) = if halve { check.halve()? } else { check.run(size)? };
         effects.workers.push(WorkerMessage::SplitKeys {
             region_id: region.region_id(),
             epoch: region.epoch(),
@@ -220,8 +220,8 @@ impl Background {
         Ok(())
     }
 
-    /// One sync of the data engine serves all regions.
-    fn cut_logs(
+    /// Truncates logs, after one sync of the data engine for all of them (invariant 1).
+    fn truncate_logs(
         &self,
         cuts: Vec<(RegionId, crate::message::PeerSerial, u64)>,
         effects: &mut Effects,

@@ -59,8 +59,8 @@ struct Map {
 }
 
 impl SplitCheck<'_> {
-    /// Keys at which the region should be cut, none if it need not be; and its size. `known` is what was known of it.
-    pub(super) fn look(&self, known: Estimate) -> Result<(Vec<Bytes>, Estimate)> {
+    /// Returns the split keys (none if no split is needed) and a new size estimate. `known` is the previous estimate.
+    pub(super) fn run(&self, known: Estimate) -> Result<(Vec<Bytes>, Estimate)> {
         if known.is_bound && !self.config.is_large(known.extent) {
             return Ok((Vec::new(), known));
         }

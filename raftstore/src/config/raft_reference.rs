@@ -59,71 +59,70 @@ impl RaftConfig {
     }
 }
 
-const TICK: &str = "Milliseconds of a tick, the unit of all times here. The same on every store of a \
-    cluster: leases rest on it.";
+const TICK: &str = "Milliseconds per tick, the unit of all times here. Must be the same on every store of a cluster, \
+    because leases depend on it.";
 const HEARTBEAT: &str = "Ticks between two heartbeats of a leader.";
-const ELECTION: &str = "Ticks of silence after which a replica seeks election, at least; at most twice that. \
-    Smaller values replace a dead leader sooner and a slow one too often. The same on every store.";
-const WORKERS: &str = "Threads that drive raft; regions are spread over them. 0: one below four cores, two from there.";
+const ELECTION: &str = "Minimum election timeout in ticks; the maximum is twice that. Smaller values replace a dead \
+    leader sooner and a slow one too often. Must be the same on every store.";
+const WORKERS: &str =
+    "Raft worker threads; regions are spread over them. 0: one below four cores, otherwise two.";
 const APPLY_WORKERS: &str =
     "Threads that bring committed writes into the data engine. 0: as for `workers`.";
-const BATCH: &str = "Messages that such a thread takes at a time.";
-const WAITING: &str = "Bytes of raft messages that may wait for one of the threads that drive raft. What comes beyond \
-    is dropped and counted; the other store repeats it. At least `message-size-max`.";
-const LOG_WAITING: &str = "Bytes of log entries that each of these threads may have on their way to the raft log. Beyond \
-    that it takes no more from raft until the disk has caught up.";
+const BATCH: &str = "Messages that a worker takes at a time.";
+const WAITING: &str = "Bytes of raft messages that may queue for one raft worker. Further messages are dropped and \
+    counted; the sender retries. At least `message-size-max`.";
+const LOG_WAITING: &str = "Bytes of entries that each raft worker may have in flight to the raft log. Beyond that it \
+    takes no more from raft until the disk has caught up.";
 const APPLY_WAITING: &str = "The same for committed entries on their way to the data engine.";
 const MESSAGE: &str = "Bytes of log entries in one raft message; a longer entry goes alone.";
-const INFLIGHT: &str =
-    "Raft messages with entries that may be on their way to a replica unanswered.";
+const INFLIGHT: &str = "Unacknowledged append messages that may be in flight to one replica.";
 const APPLY: &str = "Bytes of committed entries of one region that are applied at a time.";
-const FEED: &str = "Bytes of old log entries that each of the threads that drive raft may have on their way to replicas \
-    that were away, over all regions. More brings such replicas up sooner and disturbs others more.";
+const FEED: &str = "Bytes of old log entries that each raft worker may have in flight to lagging replicas, over all \
+    regions. Larger values speed up catch-up at the expense of other traffic.";
 const CACHE: &str =
     "Bytes of the newest log entries of one region that its leader keeps in memory.";
 const CACHES: &str =
-    "The same of all regions together. Beyond it entries that are applied leave memory at once.";
-const LOG_GC_TICKS: &str = "Ticks between two looks at the length of a region's log.";
-const LOG_PURGE: &str = "Ticks between two looks for log files that hold no entry any more.";
-const LOG_GC_THRESHOLD: &str =
-    "Entries that every replica has before the log is cut in front of them.";
-const LOG_GC_COUNT: &str = "Entries at which the log is cut although a replica still needs them; it then gets \
-    a snapshot.";
-const LOG_GC_SIZE: &str = "Bytes of entries at which the same happens. Below the size of a region a snapshot is the longer \
-    way for such a replica.";
-const SPLIT_CHECK: &str = "Bytes written to a region before its size is looked at again.";
-const SPLIT: &str = "Size of the parts into which a region that has grown is cut.";
-const REGION_SIZE: &str = "Size above which a region is cut. Of large regions it is told by samples, and off by some \
-    hundredths. At least `split-size`.";
+    "The same limit for all regions together. Beyond it, applied entries are evicted at once.";
+const LOG_GC_TICKS: &str = "Ticks between checks of a region's log length.";
+const LOG_PURGE: &str = "Ticks between purges of log files that hold no live entries.";
+const LOG_GC_THRESHOLD: &str = "Number of fully replicated entries at which the log is truncated.";
+const LOG_GC_COUNT: &str = "Number of entries at which the log is truncated even if a replica still needs them; that \
+    replica then gets a snapshot.";
+const LOG_GC_SIZE: &str = "The same limit in bytes. Below the size of a region, the snapshot costs more than the \
+    entries would have.";
+const SPLIT_CHECK: &str = "Bytes written to a region before its size is checked again.";
+const SPLIT: &str = "Target size of the parts when a region is split.";
+const REGION_SIZE: &str = "Size above which a region is split. The size of a large region is estimated from samples, \
+    to within a few percent. At least `split-size`.";
 const SPLIT_KEYS: &str =
-    "Commit records of the parts into which a region is cut that has too many of them.";
-const REGION_KEYS: &str = "Commit records of transactions above which a region is cut. Raw pairs do not count: they are \
-    cut by size alone. At least `split-keys`.";
-const RIGHT_DERIVE: &str = "Whether the right part of a region that is cut keeps its id; otherwise the left \
-    part does.";
+    "Target number of commit records per part when a region is split for having too many.";
+const REGION_KEYS: &str = "Number of transaction commit records above which a region is split. Raw pairs do not \
+    count: they are split by size alone. At least `split-keys`.";
+const RIGHT_DERIVE: &str =
+    "Whether the right part of a split keeps the region's id; otherwise the left part does.";
 const READ_WAIT: &str = "Ticks a read may wait for the other replicas.";
-const UNKNOWN_AFTER: &str = "Ticks after which a write is answered as unknown if its replica does not lead any \
-    more and nobody has decided about it. Until then it holds back room for other writes.";
-const HANG: &str = "Ticks in which a disk has finished nothing of what it was given, after which the store hands its \
-    leaderships over.";
-const HANG_MAX: &str = "Ticks in which a disk has finished nothing, after which the process ends, so that whatever \
-    watches over it can start it again. 0: it waits for ever.";
-const LEASE_READS: &str = "Whether a leader answers reads alone while its followers have promised to elect nobody else. \
-    `false` asks them before every read: for machines whose clocks cannot be trusted, such as those that are \
-    paused and moved while they run.";
+const UNKNOWN_AFTER: &str = "Ticks after which an undecided write is reported as unknown, if its replica has lost \
+    leadership. Until then it occupies capacity that other writes could use.";
+const HANG: &str =
+    "Ticks without disk progress after which the store transfers its leaders to other stores.";
+const HANG_MAX: &str = "Ticks without disk progress after which the process exits, so that its supervisor can \
+    restart it. 0: never.";
+const LEASE_READS: &str = "Whether a leader serves reads locally while it holds a lease. `false` confirms every read \
+    with a quorum: for machines whose clocks cannot be trusted, such as those that are paused and migrated while \
+    they run.";
 const STALE_PEER: &str = "Ticks without a leader after which a replica asks whether it still belongs to its \
     region.";
-const REPORT: &str = "Ticks between two reports of a leader to the scheduler when nothing has changed. Of a region \
-    that sleeps and has nothing new every fifth is made; one that is awake reports with \
-    `server.region-heartbeat-interval-ms` if that is shorter.";
+const REPORT: &str = "Ticks between a leader's reports to the scheduler when nothing has changed. A sleeping region \
+    with nothing new sends only every fifth report; an awake one reports every `server.region-heartbeat-interval-ms` \
+    if that is shorter.";
 const HIBERNATE_AFTER: &str = "Ticks without reads and writes after which a region's replicas stop sending heartbeats. \
     The next request wakes them. 0: they never stop.";
 const GENERATING: &str = "Snapshots of regions that are built at once; each holds back disk space.";
 const SENDING: &str = "Snapshots that are sent to other stores at once.";
 const RECEIVING: &str = "Snapshots that are taken from other stores at once.";
 const APPLYING: &str = "Snapshots that are loaded into the data engine at once.";
-const SNAPSHOT_RATE: &str = "Bytes of snapshots that are built in a second, that are sent, and that are received: \
-    each may be as many. `0B` is no limit.";
-const COLLECT: &str = "Ticks between two looks for files of snapshots that nobody needs.";
+const SNAPSHOT_RATE: &str =
+    "Bytes per second for each of building, sending and receiving snapshots. `0B` is no limit.";
+const COLLECT: &str = "Ticks between sweeps for unneeded snapshot files.";
 const KEEP: &str =
-    "Ticks for which files of a snapshot are kept that a message or a replica may still want.";
+    "Ticks to keep snapshot files that a queued message or a replica may still need.";

@@ -149,7 +149,7 @@ impl DataDirectory {
             Err(error) => return Err(failed(&file, error)),
         };
         check_purpose(path, &manifest, purpose)?;
-        settle_data(path, &manifest)?;
+        prepare_data(path, &manifest)?;
         owner::check(path, &manifest.identity)?;
         Ok(DataDirectory { path: path.to_path_buf(), manifest: Mutex::new(manifest), _lock: lock })
     }
@@ -168,10 +168,10 @@ impl DataDirectory {
         self.manifest.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Records the parts of `identity` that are known; called when the data engine has been opened, because
-    /// from then on a start without its files is refused. A part that was recorded before must be the same:
-    /// otherwise the directory belongs to something else, and the answer says to what.
-    pub fn set_identity(&self, identity: Identity) -> Result<()> {
+    /// Checks `identity` against the recorded one and records any new fields. On a mismatch, the error names the
+    /// directory's real owner. Call this only after opening the data engine: from then on, the directory cannot be
+    /// opened without the engine's files.
+    pub fn ensure_identity(&self, identity: Identity) -> Result<()> {
         let mut manifest = self.manifest();
         let known = manifest.identity;
         let merged = Identity {
@@ -324,10 +324,9 @@ fn check_purpose(path: &Path, manifest: &Manifest, purpose: Purpose) -> Result<(
     }
 }
 
-/// Makes sure of `data/`. A directory with an identity was used, and then its data engine has a `CURRENT`
-/// file. Without an identity nothing was ever promised: what a first start that was interrupted left
-/// half-made begins anew.
-fn settle_data(path: &Path, manifest: &Manifest) -> Result<()> {
+/// Checks or creates `data/`. A directory with an identity has been used, so its data engine must have a `CURRENT`
+/// file. Without an identity nothing was ever acknowledged, so leftovers of an interrupted first start are discarded.
+fn prepare_data(path: &Path, manifest: &Manifest) -> Result<()> {
     let data = path.join("data");
     if data.join("CURRENT").exists() {
         return Ok(());

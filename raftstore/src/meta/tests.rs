@@ -84,10 +84,10 @@ fn what_is_taken_and_what_is_free_is_so_for_every_key() {
 fn a_region_that_was_cut_or_has_gone_gives_its_range_away() {
     let (mut meta, one) = (StoreMeta::default(), PeerId::new(10));
     meta.set_region(region(1, 0, KEYS), one);
-    meta.promise(RegionId::new(2), PeerId::new(20));
+    meta.reserve_child(RegionId::new(2), PeerId::new(20));
     let parts = [(region(2, 0, 5), PeerId::new(20)), (region(1, 5, KEYS), one)];
     meta.split(&parts, RegionId::new(1));
-    assert_eq!(meta.promised(RegionId::new(2)), None, "it is there");
+    assert_eq!(meta.reserved_child(RegionId::new(2)), None, "it is there");
     assert_eq!(
         meta.regions().cloned().collect::<Vec<_>>(),
         [parts[1].0.clone(), parts[0].0.clone()]

@@ -19,35 +19,35 @@ use slog::info;
 
 use super::Peer;
 use crate::credits::Credit;
-use crate::effects::{Effects, Lonely};
+use crate::effects::{Effects, OrphanedPeer};
 use crate::engine::log::LogOperation;
 use crate::engine::{ColumnFamily, WriteBatch};
 use crate::keys;
 use crate::message::{ApplyMessage, BackgroundTask, LogTask};
 use crate::planted::Planted;
 
-/// How often a replica asks the others whether it still belongs before it asks the scheduler.
-const ROUNDS_IN_VAIN: u64 = 3;
+/// How many times a replica asks its peers about its membership before it asks the scheduler.
+const PEER_CHECKS_MAX: u64 = 3;
 
-/// The number of the last task: above those of all others.
-const BURIAL: u64 = u64::MAX;
+/// The number of the log task that deletes the log; higher than any other.
+const DESTROY_TASK: u64 = u64::MAX;
 
 /// How far a replica's destruction has progressed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Life {
+pub(super) enum Lifecycle {
     Alive,
     Ending { applier_stopped: bool },
-    Burying,
-    Buried,
+    Destroying,
+    Destroyed,
 }
 
 impl Peer {
     /// Step 1. Starts destroying the replica.
     pub(super) fn end(&mut self, reason: &'static str, effects: &mut Effects) {
-        if self.life != Life::Alive {
+        if self.life != Lifecycle::Alive {
             return;
         }
-        info!(self.environment.logger, "replica ends"; "region" => %self.region(), "peer" => %self.peer,
+        info!(self.environment.logger, "destroying replica"; "region" => %self.region(), "peer" => %self.peer,
             "reason" => reason);
         self.drop_delegate();
         self.environment.behind.forget(self.region_id());
@@ -61,8 +61,8 @@ impl Peer {
             let (region_id, serial) = (self.region_id(), self.serial);
             effects.apply.push(ApplyMessage::Remove { region_id, serial });
         }
-        self.life = Life::Ending { applier_stopped };
-        self.continue_end(effects);
+        self.life = Lifecycle::Ending { applier_stopped };
+        self.continue_destroy(effects);
     }
 
     /// Refuses all pending requests, because another replica of the region takes this uninitialised one's place.
@@ -70,7 +70,7 @@ impl Peer {
         assert!(!self.is_initialised(), "{} is replaced", self.region());
         self.end_writes();
         self.end_reads();
-        self.life = Life::Buried;
+        self.life = Lifecycle::Destroyed;
     }
 
     /// Replies to all pending requests, because the store is stopping.
@@ -86,11 +86,11 @@ impl Peer {
         self.writes_lost_leadership();
     }
 
-    /// Another replica says that this one is not in the region any more.
-    pub(super) fn told_to_end(&mut self, epoch: &metapb::RegionEpoch, effects: &mut Effects) {
-        // Who says so must know more than those by whom this replica was named, and it itself. The region
-        // stays as it was known: its epoch and its peers belong together, also on the tombstone.
-        let known = self.region().epoch().conf_ver.max(self.named_in);
+    /// Handles another replica's claim that this one was removed.
+    pub(super) fn handle_tombstone(&mut self, epoch: &metapb::RegionEpoch, effects: &mut Effects) {
+        // Believe it only if its configuration is newer than any in which this replica is known to be a member. Do not
+        // adopt its epoch: a region's epoch and peers must match, even in the tombstone.
+        let known = self.region().epoch().conf_ver.max(self.member_conf_ver);
         if epoch.conf_ver <= known {
             return;
         }
@@ -99,19 +99,19 @@ impl Peer {
 
     /// Called once the apply worker will no longer touch the region.
     pub(super) fn applier_stopped(&mut self, effects: &mut Effects) {
-        if let Life::Ending { applier_stopped } = &mut self.life {
+        if let Lifecycle::Ending { applier_stopped } = &mut self.life {
             *applier_stopped = true;
         }
-        self.continue_end(effects);
+        self.continue_destroy(effects);
     }
 
-    /// Step 2, when nothing is under way any more.
-    pub(super) fn continue_end(&mut self, effects: &mut Effects) {
-        let Life::Ending { applier_stopped: true } = self.life else { return };
+    /// Runs step 2 if nothing is in flight any more.
+    pub(super) fn continue_destroy(&mut self, effects: &mut Effects) {
+        let Lifecycle::Ending { applier_stopped: true } = self.life else { return };
         if !self.unpersisted.is_empty() || self.installing.is_some() {
             return;
         }
-        self.life = Life::Burying;
+        self.life = Lifecycle::Destroying;
         let region_id = self.region_id();
         let mut region = metapb::Region::clone(self.region());
         if region.peer_by_id(self.peer.peer_id()).is_none() {
@@ -129,7 +129,7 @@ impl Peer {
         let task = LogTask {
             region_id,
             serial: self.serial,
-            number: BURIAL,
+            number: DESTROY_TASK,
             operations: vec![LogOperation::Clean(id)],
             must_sync: true,
             credit: Credit::default(),
@@ -141,19 +141,19 @@ impl Peer {
     /// that the tombstone is written last; step 3 then releases the split's range and deletes its data.
     pub fn overtaken_by_split(&mut self, effects: &mut Effects) {
         assert!(!self.is_initialised() && self.is_ending(), "{} is here", self.region());
-        if matches!(self.life, Life::Burying | Life::Buried) {
-            self.life = Life::Ending { applier_stopped: true };
+        if matches!(self.life, Lifecycle::Destroying | Lifecycle::Destroyed) {
+            self.life = Lifecycle::Ending { applier_stopped: true };
         }
-        self.continue_end(effects);
+        self.continue_destroy(effects);
     }
 
-    pub(super) fn is_burying(&self, number: u64) -> bool {
-        number == BURIAL && self.life == Life::Burying
+    pub(super) fn is_destroy_task(&self, number: u64) -> bool {
+        number == DESTROY_TASK && self.life == Lifecycle::Destroying
     }
 
     /// Step 3.
-    pub(super) fn buried(&mut self, effects: &mut Effects) {
-        self.life = Life::Buried;
+    pub(super) fn finish_destroy(&mut self, effects: &mut Effects) {
+        self.life = Lifecycle::Destroyed;
         let mut meta = self.environment.meta.lock().expect("no holder panics");
         let held = meta.region(self.region_id()).cloned();
         meta.remove(self.region_id(), self.peer.peer_id());
@@ -163,14 +163,13 @@ impl Peer {
         }
     }
 
-    /// Whether nothing is left of it.
-    pub fn is_buried(&self) -> bool {
-        self.life == Life::Buried
+    pub fn is_destroyed(&self) -> bool {
+        self.life == Lifecycle::Destroyed
     }
 
     /// Whether destruction has started.
     pub fn is_ending(&self) -> bool {
-        self.life != Life::Alive
+        self.life != Lifecycle::Alive
     }
 
     /// Whether a leader was heard from recently. `leader_id` is not enough: a learner keeps its last leader's forever.
@@ -199,8 +198,8 @@ impl Peer {
         for other in others {
             self.send_extra(other, ExtraMessageType::MsgCheckStalePeer, None, effects);
         }
-        if self.orphaned_ticks.is_multiple_of(ROUNDS_IN_VAIN * patience) {
-            effects.lonely.push(Lonely { region_id: self.region_id(), peer: self.peer });
+        if self.orphaned_ticks.is_multiple_of(PEER_CHECKS_MAX * patience) {
+            effects.lonely.push(OrphanedPeer { region_id: self.region_id(), peer: self.peer });
         }
     }
 }

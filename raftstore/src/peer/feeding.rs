@@ -16,7 +16,7 @@ use crate::credits::Credit;
 
 /// A batch of old entries in flight to a follower.
 #[derive(Debug)]
-pub(super) struct Portion {
+pub(super) struct CatchUpBatch {
     to: u64,
     /// The index of its last entry.
     last: u64,
@@ -31,24 +31,24 @@ impl Peer {
     pub(super) fn feed(&mut self) {
         let raft = &self.raft_group.raft;
         let patience = self.environment.config.election_ticks as u64;
-        self.feeding.retain(|portion| {
-            let progress = raft.prs().get(portion.to);
-            let lacks = progress.is_some_and(|progress| progress.matched < portion.last);
-            lacks && self.ticks - portion.sent_at < patience
+        self.feeding.retain(|batch| {
+            let progress = raft.prs().get(batch.to);
+            let lacks = progress.is_some_and(|progress| progress.matched < batch.last);
+            lacks && self.ticks - batch.sent_at < patience
         });
         if raft.msgs.is_empty() {
             // Any remaining reads were for messages that raft never created.
             self.raft_group.mut_store().forget_read();
         }
-        if self.is_hungry() && self.environment.credits.may_feed() {
+        if self.awaits_feed_credit() && self.environment.credits.may_feed() {
             for context in self.raft_group.mut_store().take_wanted() {
                 self.raft_group.on_entries_fetched(context);
             }
         }
     }
 
-    /// Whether followers wait for old entries for which there is no credit.
-    pub fn is_hungry(&self) -> bool {
+    /// Whether reads for lagging followers are waiting for credit.
+    pub fn awaits_feed_credit(&self) -> bool {
         self.raft_group.store().has_wanted()
     }
 
@@ -59,12 +59,12 @@ impl Peer {
         };
         let (to, last) = (message.to, last.index);
         if let Some(credit) = self.raft_group.mut_store().take_read(first.index..=last) {
-            self.feeding.push(Portion { to, last, sent_at: self.ticks, _credit: credit });
+            self.feeding.push(CatchUpBatch { to, last, sent_at: self.ticks, _credit: credit });
         }
     }
 
-    /// It leads no more.
-    pub(super) fn feed_nobody(&mut self) {
+    /// Releases all credit and deferred reads after a change of role or term.
+    pub(super) fn stop_feeding(&mut self) {
         self.feeding.clear();
         let storage = self.raft_group.mut_store();
         storage.forget_read();

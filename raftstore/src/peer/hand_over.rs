@@ -23,8 +23,8 @@ impl Peer {
         environment.disk.silent_ticks() >= environment.config.hang_ticks
     }
 
-    /// The store's disk is a bad one to lead on; those of other stores may be better.
-    pub fn leave_disk(&mut self, is_better: impl Fn(StoreId) -> bool) {
+    /// Transfers leadership away from a slow or hung disk, to a store that `is_better`.
+    pub fn leave_slow_disk(&mut self, is_better: impl Fn(StoreId) -> bool) {
         if !self.is_leader() || self.raft_group.raft.lead_transferee.is_some() {
             return;
         }
@@ -45,16 +45,16 @@ impl Peer {
         if has_failed {
             Counters::add(&self.environment.counters.transfers_failed, 1);
             let members = self.region().peers.clone();
-            self.hand_over(&members, "a transfer came to nothing");
+            self.hand_over(&members, "an earlier transfer failed");
             self.handed_over_at = self.ticks;
         }
     }
 
     fn hand_over(&mut self, candidates: &[metapb::Peer], reason: &'static str) -> bool {
-        let Some(heir) = self.best_heir(candidates) else { return false };
-        info!(self.environment.logger, "hands over by itself"; "region" => %self.region(), "to" => %heir,
+        let Some(transferee) = self.best_transferee(candidates) else { return false };
+        info!(self.environment.logger, "transferring leadership"; "region" => %self.region(), "to" => %transferee,
             "reason" => reason);
-        self.begin_transfer(heir);
+        self.begin_transfer(transferee);
         true
     }
 }

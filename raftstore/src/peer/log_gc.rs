@@ -36,19 +36,19 @@ impl Peer {
         if !self.is_leader() {
             return;
         }
-        self.note_who_is_behind();
+        self.record_lag();
         let (truncated, applied) =
             (self.raft_group.store().truncated().index, self.applied.applied_index);
         if self.replicated() >= truncated || self.is_too_long(truncated, applied) {
             self.raft_group.mut_store().forget_waiting_snapshot();
         }
-        if let Some(index) = self.due_cut() {
+        if let Some(index) = self.due_compaction() {
             self.propose_compaction(index, None);
         }
     }
 
-    /// For whoever looks after the cluster.
-    fn note_who_is_behind(&self) {
+    /// Publishes each follower's lag, for operators.
+    fn record_lag(&self) {
         let storage = self.raft_group.store();
         let now = self.environment.clock.monotonic();
         for peer in self.region().peers.iter().filter(|peer| peer.id != self.peer.id) {
@@ -57,7 +57,7 @@ impl Peer {
             let needs_snapshot = matched < storage.truncated().index;
             let bytes = match needs_snapshot {
                 true => self.size.extent.bytes.max(behind::FAR),
-                false => storage.bytes_behind(matched),
+                false => storage.bytes_after(matched),
             };
             let lag = Lag { store_id: peer.store(), bytes, needs_snapshot, bytes_per_second: 0 };
             let replica = (self.region_id(), peer.peer_id());
@@ -65,10 +65,10 @@ impl Peer {
         }
     }
 
-    /// Where the log should be cut now, if it is long enough.
-    pub(super) fn due_cut(&self) -> Option<u64> {
+    /// Returns the index to truncate up to, if compaction is due.
+    pub(super) fn due_compaction(&self) -> Option<u64> {
         let truncated = self.raft_group.store().truncated().index;
-        let limit = self.cut_limit();
+        let limit = self.compaction_limit();
         let replicated = self.replicated().min(limit);
         if self.is_too_long(replicated.max(truncated), limit) {
             return Some(limit);
@@ -82,7 +82,7 @@ impl Peer {
     /// Whether the entries in `from + 1..=to` are too many or too large to keep for a follower.
     fn is_too_long(&self, from: u64, to: u64) -> bool {
         let (config, storage) = (&self.environment.config, self.raft_group.store());
-        let bytes = || storage.bytes_behind(from).saturating_sub(storage.bytes_behind(to));
+        let bytes = || storage.bytes_after(from).saturating_sub(storage.bytes_after(to));
         to.saturating_sub(from) > config.log_gc_count_max
             || to > from
                 && bytes() > config.log_gc_size_max.bytes()
@@ -93,10 +93,11 @@ impl Peer {
     /// have, however few. If there are none, truncates as far as allowed: an absent follower must not pin files
     /// forever.
     pub fn cut_log(&mut self) {
-        if !self.is_touchable() || !self.is_leader() {
+        if !self.is_active() || !self.is_leader() {
             return;
         }
-        let (truncated, limit) = (self.raft_group.store().truncated().index, self.cut_limit());
+        let (truncated, limit) =
+            (self.raft_group.store().truncated().index, self.compaction_limit());
         let replicated = self.replicated().min(limit);
         let index = if replicated > truncated { replicated } else { limit };
         if index > truncated {
@@ -129,8 +130,8 @@ impl Peer {
         progress.min().unwrap_or(0)
     }
 
-    /// No cut may go further.
-    fn cut_limit(&self) -> u64 {
+    /// The highest index that may be truncated.
+    fn compaction_limit(&self) -> u64 {
         let in_flight = self.raft_group.raft.prs().iter().filter_map(|(_, progress)| {
             (progress.state == ProgressState::Snapshot).then_some(progress.pending_snapshot)
         });

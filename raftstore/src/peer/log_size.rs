@@ -22,9 +22,9 @@ const FOUND_MIN: u64 = 50;
 pub(super) struct LogSize {
     /// Bytes that were appended so far.
     appended: u64,
-    /// Entries, in order, and what had been appended with each.
-    notes: VecDeque<(u64, u64)>,
-    /// The last entry that was there before.
+    /// Pairs of an index and the value of `appended` at that index, in order.
+    checkpoints: VecDeque<(u64, u64)>,
+    /// The index of the last pre-existing entry.
     found: u64,
     /// The mean size of a pre-existing entry, once sampled.
     found_each: OnceCell<u64>,
@@ -33,36 +33,41 @@ pub(super) struct LogSize {
 impl LogSize {
     /// Starts tracking a log that ends at index `last`.
     pub(super) fn of_log_up_to(last: u64) -> LogSize {
-        LogSize { appended: 0, notes: VecDeque::new(), found: last, found_each: OnceCell::new() }
+        LogSize {
+            appended: 0,
+            checkpoints: VecDeque::new(),
+            found: last,
+            found_each: OnceCell::new(),
+        }
     }
 
     /// Accounts for new entries, which may overwrite others.
     pub(super) fn append(&mut self, entries: &[Entry]) {
         let Some(first) = entries.first() else { return };
         self.found = self.found.min(first.index - 1);
-        while self.notes.back().is_some_and(|(index, _)| *index >= first.index) {
-            self.notes.pop_back();
+        while self.checkpoints.back().is_some_and(|(index, _)| *index >= first.index) {
+            self.checkpoints.pop_back();
         }
         for entry in entries {
             self.appended += (entry.data.len() + entry.context.len()) as u64;
-            let noted = self.notes.back().map_or(0, |(_, sum)| *sum);
+            let noted = self.checkpoints.back().map_or(0, |(_, sum)| *sum);
             if self.appended - noted >= STEP_BYTES {
-                self.notes.push_back((entry.index, self.appended));
+                self.checkpoints.push_back((entry.index, self.appended));
             }
         }
     }
 
-    /// The log begins behind this entry.
-    pub(super) fn cut(&mut self, truncated: u64) {
-        // The note in front of the log is the sum that the others are compared with.
-        while self.notes.get(1).is_some_and(|(index, _)| *index <= truncated) {
-            self.notes.pop_front();
+    /// Records that the log now starts after `truncated`.
+    pub(super) fn truncate(&mut self, truncated: u64) {
+        // Keep the last checkpoint before the log as the baseline.
+        while self.checkpoints.get(1).is_some_and(|(index, _)| *index <= truncated) {
+            self.checkpoints.pop_front();
         }
     }
 
-    /// What the entries behind `index` take. `bytes_of` looks one of them up.
-    pub(super) fn behind(&self, index: u64, bytes_of: impl Fn(u64) -> u64) -> u64 {
-        let before = self.notes.iter().rev().find(|(noted, _)| *noted <= index);
+    /// Estimates the size of the entries after `index`. `bytes_of` reads the size of one entry.
+    pub(super) fn after(&self, index: u64, bytes_of: impl Fn(u64) -> u64) -> u64 {
+        let before = self.checkpoints.iter().rev().find(|(noted, _)| *noted <= index);
         let appended = self.appended - before.map_or(0, |(_, sum)| *sum);
         let found = self.found.saturating_sub(index);
         if found == 0 || self.found_each.get().is_none() && found < FOUND_MIN {
@@ -89,7 +94,7 @@ mod tests {
         indexes.map(entry).collect()
     }
 
-    fn nobody(index: u64) -> u64 {
+    fn no_lookup(index: u64) -> u64 {
         panic!("{index} is looked up")
     }
 
@@ -97,21 +102,29 @@ mod tests {
     fn a_cut_takes_away_what_lies_in_front_of_it() {
         let mut size = LogSize::of_log_up_to(5);
         size.append(&entries(6..=105, 64 * KIB));
-        assert_eq!(size.behind(5, nobody), 100 * 64 * KIB);
-        assert_eq!(size.behind(55, nobody), 50 * 64 * KIB + 2 * 64 * KIB, "up to the note before");
-        size.cut(55);
-        assert_eq!(size.behind(55, nobody), 52 * 64 * KIB);
-        assert_eq!(size.behind(105, nobody), 0);
-        assert!(size.notes.len() <= 14, "notes in front of the log go: {size:?}");
+        assert_eq!(size.after(5, no_lookup), 100 * 64 * KIB);
+        assert_eq!(
+            size.after(55, no_lookup),
+            50 * 64 * KIB + 2 * 64 * KIB,
+            "up to the note before"
+        );
+        size.truncate(55);
+        assert_eq!(size.after(55, no_lookup), 52 * 64 * KIB);
+        assert_eq!(size.after(105, no_lookup), 0);
+        assert!(size.checkpoints.len() <= 14, "notes in front of the log go: {size:?}");
     }
 
     #[test]
     fn what_was_there_before_is_told_by_samples_and_counts_until_it_is_cut_or_replaced() {
         let mut size = LogSize::of_log_up_to(100);
         size.append(&entries(101..=104, 256 * KIB));
-        assert_eq!(size.behind(0, |index| index), 1_024 * KIB + 100 * 38, "(1 + 26 + 51 + 76) / 4");
-        assert_eq!(size.behind(90, nobody), 1_024 * KIB + 10 * 38);
+        assert_eq!(size.after(0, |index| index), 1_024 * KIB + 100 * 38, "(1 + 26 + 51 + 76) / 4");
+        assert_eq!(size.after(90, no_lookup), 1_024 * KIB + 10 * 38);
         size.append(&entries(51..=51, 0));
-        assert_eq!(size.behind(0, nobody), 1_024 * KIB + 50 * 38, "what is replaced counts still");
+        assert_eq!(
+            size.after(0, no_lookup),
+            1_024 * KIB + 50 * 38,
+            "what is replaced counts still"
+        );
     }
 }

@@ -215,9 +215,9 @@ impl Peer {
     ) {
         let named = request.peer.as_slice();
         let candidates = if request.peers.is_empty() { named } else { &request.peers[..] };
-        match self.best_heir(candidates) {
-            Some(heir) => {
-                self.begin_transfer(heir);
+        match self.best_transferee(candidates) {
+            Some(transferee) => {
+                self.begin_transfer(transferee);
                 reply.done(AdminDone { regions: vec![self.region().clone()] });
             }
             None => {
@@ -228,8 +228,8 @@ impl Peer {
         }
     }
 
-    /// Of these replicas the one that has most of the log, if it may lead.
-    pub(super) fn best_heir(&self, candidates: &[metapb::Peer]) -> Option<metapb::Peer> {
+    /// Returns the eligible candidate with the longest matching log.
+    pub(super) fn best_transferee(&self, candidates: &[metapb::Peer]) -> Option<metapb::Peer> {
         let matched = |peer: &&metapb::Peer| {
             self.raft_group.raft.prs().get(peer.id).map_or(0, |progress| progress.matched)
         };
@@ -237,10 +237,9 @@ impl Peer {
         others.filter(|peer| self.may_lead(peer)).max_by_key(matched).copied()
     }
 
-    /// Tells raft to let another replica lead.
-    pub(super) fn begin_transfer(&mut self, heir: metapb::Peer) {
+    pub(super) fn begin_transfer(&mut self, transferee: metapb::Peer) {
         self.handed_over_at = self.ticks;
-        self.raft_group.transfer_leader(heir.id);
+        self.raft_group.transfer_leader(transferee.id);
         self.pin_election_timeout();
     }
 

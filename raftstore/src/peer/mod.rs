@@ -35,7 +35,7 @@ use skerry_proto::types::{PeerId, RegionId, Term};
 use slog::{Drain as _, Level, LevelFilter, Logger, debug, info};
 
 use self::cache::EntryCache;
-use self::destroy::Life;
+use self::destroy::Lifecycle;
 use self::lease::Lease;
 use self::propose::Writes;
 use self::read::ReadIndexQueue;
@@ -105,34 +105,34 @@ pub struct Peer {
     unpersisted: VecDeque<ready::Unpersisted>,
     /// The last index at the previous log GC check.
     last_seen: u64,
-    /// Old entries on their way to followers.
-    feeding: Vec<feeding::Portion>,
-    /// The leader wants this replica to lead, which it may not before it is idle; and when that came, in ticks.
-    invitation: Option<(u64, Message)>,
-    /// An accepted snapshot that does not lie in the data engine yet.
+    /// Batches of old entries in flight to lagging followers.
+    feeding: Vec<feeding::CatchUpBatch>,
+    /// A leader transfer (`MsgTimeoutNow`) deferred until this replica is idle, and the tick when it arrived.
+    deferred_transfer: Option<(u64, Message)>,
+    /// An accepted snapshot that is not in the data engine yet.
     installing: Option<snapshot::Installing>,
-    life: Life,
+    life: Lifecycle,
     role: StateRole,
     term: u64,
-    /// Ticks during which it grants no vote, because it may have promised a leader silence before a restart.
-    deaf_ticks: usize,
-    /// Ticks since it was begun.
+    /// Remaining ticks in which vote requests are ignored, to honour a leader's lease from before a restart.
+    no_vote_ticks: usize,
+    /// Ticks since the replica started.
     ticks: u64,
     /// Ticks without a leader.
     orphaned_ticks: u64,
     /// Addresses learned from messages, to reach senders that the region does not list.
     addresses: BTreeMap<PeerId, metapb::Peer>,
-    /// The newest configuration of a replica that has spoken to this one, which was a member in it.
-    named_in: u64,
-    /// When it came to lead, in ticks.
+    /// The highest `conf_ver` at which another replica has addressed this one as a member.
+    member_conf_ver: u64,
+    /// The tick when it became leader.
     led_since: u64,
     /// The tick of its last attempt to transfer leadership.
     handed_over_at: u64,
     /// The tick when each replica was last heard from.
     heard: BTreeMap<PeerId, u64>,
-    /// Replicas that its last report called pending or down.
-    reported_unwell: Vec<PeerId>,
-    /// What was written since the region's size was looked at.
+    /// Replicas that the last report listed as pending or down.
+    reported_unhealthy: Vec<PeerId>,
+    /// Data written since the last split check.
     unchecked: Extent,
     /// The region's size.
     size: Estimate,
@@ -193,7 +193,7 @@ impl Peer {
         let logger = raft_logger(environment, new);
         let raft_group = RawNode::new(&raft_config, storage, &logger)
             .map_err(|error| crate::Error::Config(format!("raft: {error}")))?;
-        let deaf_ticks = deaf_ticks(environment, &new.origin);
+        let no_vote_ticks = no_vote_ticks(environment, &new.origin);
         let mut peer = Peer {
             environment: environment.clone(),
             serial,
@@ -212,20 +212,20 @@ impl Peer {
             unpersisted: VecDeque::new(),
             last_seen: 0,
             feeding: Vec::new(),
-            invitation: None,
+            deferred_transfer: None,
             installing: None,
-            life: Life::Alive,
+            life: Lifecycle::Alive,
             role: StateRole::Follower,
             term: raft_group.raft.term,
-            deaf_ticks,
+            no_vote_ticks,
             ticks: 0,
             orphaned_ticks: 0,
             addresses: BTreeMap::new(),
-            named_in: 0,
+            member_conf_ver: 0,
             led_since: 0,
             handed_over_at: 0,
             heard: BTreeMap::new(),
-            reported_unwell: Vec::new(),
+            reported_unhealthy: Vec::new(),
             unchecked: Extent::default(),
             size: new.origin.estimate(),
             unreported: Extent::default(),
@@ -236,7 +236,7 @@ impl Peer {
         };
         peer.pin_election_timeout();
         peer.register(effects);
-        debug!(environment.logger, "replica begins"; "region" => %new.region, "peer" => %new.peer,
+        debug!(environment.logger, "replica started"; "region" => %new.region, "peer" => %new.peer,
             "applied" => applied.applied_index, "origin" => ?new.origin);
         Ok(peer)
     }
@@ -290,13 +290,13 @@ impl Peer {
 
     /// Advances raft and the replica's own timers by one tick.
     pub fn tick(&mut self, effects: &mut Effects) {
-        if self.life != Life::Alive {
+        if self.life != Lifecycle::Alive {
             return;
         }
         self.ticks += 1;
-        self.deaf_ticks = self.deaf_ticks.saturating_sub(1);
-        // A replica that has something unpersisted must not come to lead: raft asserts that its log is
-        // durable then. One that is being installed has nothing to say, and one whose disk hangs could write nothing.
+        self.no_vote_ticks = self.no_vote_ticks.saturating_sub(1);
+        // Pause the election timer of a replica that must not become leader: raft asserts that a new leader's log is
+        // durable, a replica installing a snapshot takes no Ready, and one on a hung disk could not write.
         let may_campaign = self.unpersisted.is_empty() && self.installing.is_none();
         if self.is_leader() || may_campaign && !self.is_disk_hanging() {
             self.raft_group.tick();
@@ -332,7 +332,8 @@ impl Peer {
         for change in changes {
             self.follow(change, effects);
         }
-        if !self.is_touchable() {
+        // One of the changes may have removed this replica (invariant 3).
+        if !self.is_active() {
             return;
         }
         self.raft_group.advance_apply_to(state.applied_index);
@@ -341,13 +342,13 @@ impl Peer {
         self.step_held_back();
         self.serve_reads();
         self.check_size(written, effects);
-        self.step_invitation(effects);
+        self.step_deferred_transfer(effects);
     }
 
     /// Adopts an applied change. Even a dying replica handles splits, because the children already exist on disk.
     fn follow(&mut self, change: Change, effects: &mut Effects) {
         match change {
-            Change::Peers { region, change } if self.is_touchable() => {
+            Change::Peers { region, change } if self.is_active() => {
                 self.peers_changed(region, &change, effects);
             }
             Change::Peers { .. } => {}
@@ -381,9 +382,9 @@ impl Peer {
         self.raft_group.raft.state == StateRole::Leader
     }
 
-    /// Whether raft may still be asked anything (invariant 3).
-    fn is_touchable(&self) -> bool {
-        self.life == Life::Alive
+    /// Whether the raft state machine may still be used (invariant 3).
+    fn is_active(&self) -> bool {
+        self.life == Lifecycle::Alive
     }
 
     /// The leader as the replica knows it.
@@ -434,12 +435,12 @@ impl Peer {
         }
         let led = self.role == StateRole::Leader;
         (self.role, self.term) = (role, term);
-        self.invitation = None;
+        self.deferred_transfer = None;
         self.lease.end();
         self.drop_delegate();
         self.writes_lost_leadership();
         self.reads_lost_leadership();
-        self.feed_nobody();
+        self.stop_feeding();
         if self.environment.has(Planted::AnswersAtStepDown) && role != StateRole::Leader {
             for proposal in std::mem::take(&mut self.proposals) {
                 proposal.waiters.refuse(Refusal::StaleCommand);
@@ -451,12 +452,12 @@ impl Peer {
             self.heard =
                 self.region().peers.iter().map(|peer| (peer.peer_id(), self.ticks)).collect();
             self.change_proposed = self.raft_group.raft.raft_log.last_index();
-            self.look_if_large(effects);
+            self.check_split_if_large(effects);
             self.forget_flow();
             self.report(effects);
         } else if led {
             self.environment.behind.forget(self.region_id());
-            info!(self.environment.logger, "leads no more"; "region" => %self.region(), "term" => term);
+            info!(self.environment.logger, "lost leadership"; "region" => %self.region(), "term" => term);
         }
     }
 
@@ -522,9 +523,9 @@ fn check_context(peer: &Peer, context: &CommandContext) -> std::result::Result<(
     }
 }
 
-/// For how many ticks a replica does not vote: its answers to heartbeats before the start may be what a lease rests on.
-/// One that a message begins soon after the start may have been here before, without a trace.
-fn deaf_ticks(environment: &Environment, origin: &Origin) -> usize {
+/// Returns for how many ticks a new replica must not vote: a lease may rely on heartbeats that it acknowledged before
+/// the store restarted. A replica created by a message soon after startup may also have existed, without a trace.
+fn no_vote_ticks(environment: &Environment, origin: &Origin) -> usize {
     let config = &environment.config;
     let whole = config.election_ticks;
     let since_start = environment.clock.monotonic().saturating_sub(environment.started);

@@ -69,10 +69,9 @@ pub(super) struct ReadIndexQueue {
     count: u64,
     /// The highest index that a follower may be serving reads from; 0 until a follower read is granted in this term.
     floor: u64,
-    /// When one was told last.
-    told_at: Duration,
-    /// Rounds of other replicas at timestamps that are not prepared yet, or that came before anything was committed in
-    /// this term.
+    /// When a follower read was last granted.
+    granted_at: Duration,
+    /// Follower rounds that wait for the read guard, or for the first commit of this term.
     held_back: Vec<Message>,
 }
 
@@ -167,7 +166,7 @@ impl Peer {
 
     /// Handles a follower's ReadIndex request. Holds it back while it could miss a commit below its timestamp.
     pub(super) fn step_read_index(&mut self, message: Message) {
-        let timestamp = message.entries.first().and_then(|entry| named_in(&entry.data));
+        let timestamp = message.entries.first().and_then(|entry| context_timestamp(&entry.data));
         let is_prepared = match timestamp {
             _ if self.is_leader() && !self.may_ask_to_read() => false,
             Some(timestamp) if self.is_leader() => {
@@ -246,16 +245,16 @@ impl Peer {
         if self.reads.floor == 0 || !self.is_leader() {
             return;
         }
-        let since = self.environment.clock.monotonic().saturating_sub(self.reads.told_at);
-        // A fifth for clocks that drift apart.
+        let since = self.environment.clock.monotonic().saturating_sub(self.reads.granted_at);
+        // Allow 20% for clock drift.
         if since <= SERVED_WITHIN * 6 / 5 {
             self.raise_read_floor(self.raft_group.raft.raft_log.committed);
         }
     }
 
-    /// A follower is told that it may read.
-    pub(super) fn tell_to_read(&mut self) {
-        self.reads.told_at = self.environment.clock.monotonic();
+    /// Called just before a read index is sent to a follower.
+    pub(super) fn grant_follower_read(&mut self) {
+        self.reads.granted_at = self.environment.clock.monotonic();
         self.raise_read_floor(self.raft_group.raft.raft_log.committed);
     }
 
@@ -318,8 +317,8 @@ fn timestamp_of(consistency: Consistency) -> Option<u64> {
     }
 }
 
-/// The timestamp behind a round's context.
-fn named_in(context: &[u8]) -> Option<u64> {
+/// Returns the timestamp appended to a round's context, if any.
+fn context_timestamp(context: &[u8]) -> Option<u64> {
     let timestamp = context.get(CONTEXT_BYTES..)?;
     Some(u64::from_be_bytes(timestamp.try_into().ok()?))
 }

@@ -56,7 +56,8 @@ impl Unpersisted {
 impl Peer {
     /// Turns raft's pending work into effects. Called once per worker round, after the round's messages.
     pub fn ready(&mut self, effects: &mut Effects) {
-        if !self.is_touchable() || self.installing.is_some() {
+        // A dying replica must not use raft, and one that is installing a snapshot has no data to apply entries to.
+        if !self.is_active() || self.installing.is_some() {
             return;
         }
         // Submit the round's requests only now, so that writes share an entry and reads share a heartbeat.
@@ -67,19 +68,24 @@ impl Peer {
         self.choose_commit_broadcast();
         // Credit may have been released since the last round, so retry reads for lagging followers.
         self.feed();
-        while self.is_touchable() && self.raft_group.has_ready() && self.may_take_ready() {
+        // Completing one Ready can produce another.
+        while self.is_active() && self.raft_group.has_ready() && self.may_take_ready() {
+            // The messages may raise a follower's commit index. Lease reads here must not lag behind follower reads.
             self.keep_read_floor();
             let ready = self.raft_group.ready();
             self.handle_ready(ready, effects);
             self.note_role(effects);
         }
-        if self.is_touchable() && self.installing.is_none() && self.raft_group.has_ready() {
-            self.speak_without_credit(effects);
+        // A Ready had to wait. Heartbeats and votes cannot, or a slow disk would cause elections.
+        if self.is_active() && self.installing.is_none() && self.raft_group.has_ready() {
+            self.send_urgent(effects);
         }
-        if self.is_touchable() {
+        if self.is_active() {
+            // Raft may have asked the storage for a snapshot, and the scheduler may be waiting for a follower.
             self.order_snapshot(effects);
             self.report_recovery(effects);
-            self.rest(effects);
+            // Hibernation comes last: any message sent after it would wake the receiver again.
+            self.try_sleep(effects);
         }
     }
 
@@ -126,7 +132,9 @@ impl Peer {
         if self.environment.has(Planted::AcknowledgeBeforePersist) {
             self.send_all(std::mem::take(&mut messages), effects);
         }
-        let answers = messages.extract_if(.., |message| is_answer(message)).collect();
+        // Heartbeat and vote responses acknowledge no entries, so a large append must not delay them.
+        let answers = messages.extract_if(.., |message| is_urgent_response(message)).collect();
+        // A snapshot clears the log, so its operations come before any append.
         let (mut operations, data) = match ready.snapshot().is_empty() {
             false => self.accept_snapshot(&ready, task),
             true => (Vec::new(), None),
@@ -157,11 +165,12 @@ impl Peer {
             self.raft_group.on_persist_ready(number);
             self.send_all(messages, effects);
         }
-        self.answer(answers, effects);
+        // Last, so that the responses also wait for a vote in the task queued above.
+        self.send_after_vote(answers, effects);
     }
 
-    /// Sends a follower's answers that speak of no entries. They promise a term and a vote, and wait for nothing else.
-    pub(super) fn answer(&mut self, answers: Vec<Message>, effects: &mut Effects) {
+    /// Sends messages that promise only a term and a vote, as soon as those are durable.
+    pub(super) fn send_after_vote(&mut self, answers: Vec<Message>, effects: &mut Effects) {
         match self.unpersisted.iter_mut().rev().find(|task| task.has_vote) {
             Some(vote) => vote.messages.extend(answers),
             None => self.send_all(answers, effects),
@@ -170,16 +179,17 @@ impl Peer {
 
     /// Called when the log writer has completed task `number`.
     pub fn persisted(&mut self, number: u64, effects: &mut Effects) {
-        if self.is_burying(number) {
-            return self.buried(effects);
+        // A dying replica's last task deletes its log, and belongs to no Ready.
+        if self.is_destroy_task(number) {
+            return self.finish_destroy(effects);
         }
         // Tasks complete in order, so all earlier ones are durable too.
         while self.unpersisted.front().is_some_and(|first| first.task <= number) {
             let done = self.unpersisted.pop_front().expect("looked at above");
-            if self.is_touchable() {
+            if self.is_active() {
                 self.raft_group.mut_store().persisted(done.task);
-                if self.raft_group.store().may_tell_raft() {
-                    // And of all before it that were not told.
+                if self.raft_group.store().may_notify_raft() {
+                    // This also covers earlier Readies that were withheld while an overwrite was in flight.
                     self.raft_group.on_persist_ready(done.number);
                 }
                 // The held acknowledgements are now true, and the entries can be read back from disk.
@@ -189,8 +199,9 @@ impl Peer {
             // Even for a dying replica: its destruction waits for the installation that starts here.
             self.snapshot_persisted(done.task, effects);
         }
-        self.step_invitation(effects);
-        self.continue_end(effects);
+        // A leader transfer or the replica's destruction may have been waiting for these writes.
+        self.step_deferred_transfer(effects);
+        self.continue_destroy(effects);
     }
 
     /// Sends committed entries to the apply worker. `kept` is the last index that the current Ready does not overwrite.
@@ -240,9 +251,11 @@ impl Peer {
             MessageType::MsgAppend => self.note_fed(&message),
             // The target may win an election at any moment from now on, so the lease is no longer safe.
             MessageType::MsgTimeoutNow => self.hand_over_lease(),
-            MessageType::MsgHeartbeat => self.forget_who_rests(),
+            // A heartbeat wakes the followers that had agreed to sleep.
+            MessageType::MsgHeartbeat => self.cancel_sleep_request(),
+            // The follower may now serve entries that this leader has not applied, so lease reads must wait for them.
             MessageType::MsgReadIndexResp if self.role == StateRole::Leader => {
-                self.tell_to_read();
+                self.grant_follower_read();
             }
             _ => {}
         }
@@ -292,8 +305,8 @@ impl Peer {
     }
 }
 
-/// Whether it answers a heartbeat or a candidate.
-pub(super) fn is_answer(message: &Message) -> bool {
+/// Whether the message is a response to a heartbeat, vote or pre-vote.
+pub(super) fn is_urgent_response(message: &Message) -> bool {
     matches!(
         message.get_msg_type(),
         MessageType::MsgHeartbeatResponse

@@ -29,8 +29,8 @@ impl Peer {
             self.report(effects);
         }
         if self.ticks.is_multiple_of(usual) {
-            // The scheduler may not have heard that it should be cut.
-            self.look_if_large(effects);
+            // The scheduler may have missed an earlier split request.
+            self.check_split_if_large(effects);
         }
     }
 
@@ -48,7 +48,7 @@ impl Peer {
         }
         let now = self.environment.clock.monotonic();
         let (pending, down) = (self.pending(), self.down());
-        self.reported_unwell =
+        self.reported_unhealthy =
             pending.iter().chain(down.iter().map(|(id, _)| id)).copied().collect();
         effects.reports.push(RegionReport {
             region: skerry_proto::metapb::Region::clone(self.region()),
@@ -82,12 +82,12 @@ impl Peer {
 
     /// Whether a replica that was reported as pending or down is neither any more.
     fn has_recovery(&self) -> bool {
-        if self.reported_unwell.is_empty() || !self.is_leader() {
+        if self.reported_unhealthy.is_empty() || !self.is_leader() {
             return false;
         }
         let (pending, down) = (self.pending(), self.down());
         let is_unwell = |id: &PeerId| pending.contains(id) || down.iter().any(|(it, _)| it == id);
-        !self.reported_unwell.iter().all(is_unwell)
+        !self.reported_unhealthy.iter().all(is_unwell)
     }
 
     /// Replicas that need a snapshot to catch up.

@@ -38,8 +38,8 @@ use crate::planted::Planted;
 
 /// A sleeping leader with nothing new reports only once in this many report intervals.
 const EMPTY_REPORT_INTERVALS: u32 = 5;
-/// Looks after which a replica is woken to see whether it still belongs.
-const LOOKS_MAX: u32 = 10;
+/// Sweeps after which a sleeping replica is woken to re-check its membership.
+const SWEEPS_MAX: u32 = 10;
 
 /// A replica's hibernation state.
 #[derive(Debug, Default)]
@@ -51,17 +51,17 @@ pub(super) struct Sleep {
     seen: (u64, u64),
     /// Leader: send hibernate requests after this tick's heartbeats.
     is_due: bool,
-    /// Whom it has asked and not heard yet, since the last heartbeat.
-    asked: Option<Asked>,
-    /// Who has asked this one, and what.
+    /// Leader: the hibernate request sent since the last heartbeat.
+    asked: Option<SleepRequest>,
+    /// Follower: a hibernate request and its sender, to be handled at the end of the round.
     asked_by: Option<(metapb::Peer, Rest)>,
-    /// How often it was found asleep.
-    looks: u32,
+    /// How many sweeps have found the replica asleep.
+    sweeps: u32,
 }
 
 /// A leader's hibernate request, and the followers that have not confirmed it.
 #[derive(Debug)]
-struct Asked {
+struct SleepRequest {
     rest: Rest,
     awaited: BTreeSet<PeerId>,
 }
@@ -90,8 +90,8 @@ impl Peer {
         self.raft_group.raft.election_elapsed = silent;
     }
 
-    /// Whether it must wake when this store falls silent or was started anew.
-    pub fn minds(&self, store: StoreId) -> bool {
+    /// Whether the replica must wake when `store` goes silent or restarts.
+    pub fn depends_on(&self, store: StoreId) -> bool {
         match self.is_leader() {
             // A leader has to report the follower as down, or contact it again.
             true => self.region().peer_on_store(store).is_some(),
@@ -100,11 +100,10 @@ impl Peer {
         }
     }
 
-    /// A look at all replicas of the store finds it asleep. A leader reports all the same: soon what was read and
-    /// written before it slept, seldom that nothing was. Answers whether it has slept so long that it shall see
-    /// whether it still belongs.
-    pub fn look_in(&mut self, effects: &mut Effects) -> bool {
-        self.sleep.looks += 1;
+    /// Called when the periodic sweep finds this replica asleep. Returns whether it should wake to re-check its
+    /// membership.
+    pub fn on_sweep(&mut self, effects: &mut Effects) -> bool {
+        self.sleep.sweeps += 1;
         let config = &self.environment.config;
         let interval = Duration::from_millis(config.report_ticks * config.tick_ms);
         let age = self.environment.clock.monotonic().saturating_sub(self.reported_at);
@@ -114,9 +113,9 @@ impl Peer {
         // Sweeps come once per interval, give or take a tick. Round, so that an early sweep does not skip a report.
         if age + interval / 2 >= interval * patience {
             self.report(effects);
-            self.look_if_large(effects);
+            self.check_split_if_large(effects);
         }
-        self.sleep.looks >= LOOKS_MAX
+        self.sleep.sweeps >= SWEEPS_MAX
     }
 
     /// On a leader, counts quiet ticks. On a follower, makes sure that the leader is awake too.
@@ -128,7 +127,7 @@ impl Peer {
         // Lease reads bypass this worker, so only the read counter reveals them.
         let seen = (self.raft_group.raft.raft_log.last_index(), self.read_tally.keys());
         let is_used = seen != std::mem::replace(&mut self.sleep.seen, seen);
-        self.sleep.quiet_ticks = match after > 0 && !is_used && self.is_group_at_rest() {
+        self.sleep.quiet_ticks = match after > 0 && !is_used && self.is_group_quiescent() {
             true => self.sleep.quiet_ticks + 1,
             false => 0,
         };
@@ -148,21 +147,22 @@ impl Peer {
         }
     }
 
-    /// The last thing in a round: asks the members to rest if it is time, and rests if all do or if it was asked. What
-    /// raft had to say has left before: what came later would wake others.
-    pub(super) fn rest(&mut self, effects: &mut Effects) {
-        if std::mem::take(&mut self.sleep.is_due) && self.is_group_at_rest() {
+    /// Advances the hibernation handshake. Runs last in a round, because a raft message sent afterwards would wake its
+    /// receiver again.
+    pub(super) fn try_sleep(&mut self, effects: &mut Effects) {
+        // Leader: check again, since a request may have arrived after the tick.
+        if std::mem::take(&mut self.sleep.is_due) && self.is_group_quiescent() {
             self.ask_members(effects);
         }
         // Follower: decide only now that the preceding heartbeat has been handled.
         if let Some((leader, rest)) = self.sleep.asked_by.take() {
-            self.rest_as_asked(leader, rest, effects);
+            self.sleep_as_asked(leader, rest, effects);
         }
         // Leader: the confirmations count only if the log has not grown since the request (invariant 1).
         let last = self.raft_group.raft.raft_log.last_index();
         let asked = self.sleep.asked.as_ref();
         let all_do = asked.is_some_and(|it| it.awaited.is_empty() && it.rest.index == last);
-        if all_do && self.is_group_at_rest() && !self.raft_group.has_ready() {
+        if all_do && self.is_group_quiescent() && !self.raft_group.has_ready() {
             self.fall_asleep();
         }
     }
@@ -176,31 +176,32 @@ impl Peer {
         // If this attempt fails, wait a full quiet period before the next.
         self.sleep.quiet_ticks = 0;
         let awaited = others.iter().map(metapb::Peer::peer_id).collect();
-        self.sleep.asked = Some(Asked { rest, awaited });
+        self.sleep.asked = Some(SleepRequest { rest, awaited });
         for other in others {
             self.send_extra(other, ExtraMessageType::MsgHibernateRequest, Some(rest), effects);
         }
     }
 
-    /// The leader asks this replica to rest.
-    pub(super) fn asked_to_rest(&mut self, from: metapb::Peer, rest: Rest) {
+    /// Records a hibernate request, to be handled at the end of the round.
+    pub(super) fn note_sleep_request(&mut self, from: metapb::Peer, rest: Rest) {
         self.sleep.asked_by = Some((from, rest));
     }
 
-    fn rest_as_asked(&mut self, leader: metapb::Peer, rest: Rest, effects: &mut Effects) {
+    fn sleep_as_asked(&mut self, leader: metapb::Peer, rest: Rest, effects: &mut Effects) {
         let raft = &self.raft_group.raft;
         // The request may be stale: it must come from the current leader and match this log.
         let follows = raft.state == StateRole::Follower
             && raft.leader_id == leader.id
             && (raft.term, raft.raft_log.last_index()) == (rest.term, rest.index);
-        if follows && self.is_at_rest() && !self.raft_group.has_ready() {
+        // No refusal is needed: without a confirmation the leader stays awake.
+        if follows && self.is_quiescent() && !self.raft_group.has_ready() {
             self.fall_asleep();
             self.send_extra(leader, ExtraMessageType::MsgHibernateResponse, Some(rest), effects);
         }
     }
 
-    /// A member rests.
-    pub(super) fn member_rests(&mut self, from: metapb::Peer, rest: &Rest) {
+    /// Records a follower's confirmation, if it is for the current request.
+    pub(super) fn note_sleep_response(&mut self, from: metapb::Peer, rest: &Rest) {
         if let Some(asked) = self.sleep.asked.as_mut().filter(|asked| asked.rest == *rest) {
             asked.awaited.remove(&from.peer_id());
         }
@@ -212,28 +213,29 @@ impl Peer {
         self.sleep = Sleep { is_asleep: true, ..Sleep::default() };
     }
 
-    /// A heartbeat leaves, which wakes whoever rests.
-    pub(super) fn forget_who_rests(&mut self) {
+    /// Called when a heartbeat is sent. It wakes the followers, so their confirmations no longer hold.
+    pub(super) fn cancel_sleep_request(&mut self) {
         self.sleep.asked = None;
     }
 
-    /// Whether all that this replica has is committed and applied, and nothing is under way.
-    fn is_at_rest(&self) -> bool {
+    /// Whether the whole log is committed and applied, and nothing is in flight.
+    fn is_quiescent(&self) -> bool {
         let log = &self.raft_group.raft.raft_log;
         let last = log.last_index();
-        self.is_touchable()
+        self.is_active()
             && self.is_initialised()
             && self.is_idle()
             && (log.committed, self.applied.applied_index) == (last, last)
-            && self.deaf_ticks == 0
-            && self.invitation.is_none()
+            // The rest expire by ticks, which stop during sleep.
+            && self.no_vote_ticks == 0
+            && self.deferred_transfer.is_none()
             && self.proposals.is_empty()
             && self.writes.is_empty()
             && self.reads.is_empty()
     }
 
-    /// Whether that holds at the leader, and every member has answered lately that it has the same.
-    fn is_group_at_rest(&self) -> bool {
+    /// Whether this replica is a quiescent leader, and all members are caught-up voters that responded recently.
+    fn is_group_quiescent(&self) -> bool {
         let raft = &self.raft_group.raft;
         let last = raft.raft_log.last_index();
         let patience = self.environment.config.election_ticks as u64;
@@ -244,13 +246,14 @@ impl Peer {
             peer.role() == PeerRole::Voter && has_all && (peer.id == self.peer.id || spoke_lately)
         };
         self.is_leader()
-            && self.is_at_rest()
+            && self.is_quiescent()
             && self.applied_term == raft.term
             && raft.lead_transferee.is_none()
             && !raft.has_pending_conf()
             && !self.raft_group.store().has_snapshot_order()
-            && self.reported_unwell.is_empty()
-            && self.due_cut().is_none()
+            // Sleeping would put off a follower's recovery report, or a log compaction that is due.
+            && self.reported_unhealthy.is_empty()
+            && self.due_compaction().is_none()
             && self.region().peers.iter().all(has_all)
     }
 

@@ -71,16 +71,16 @@ impl Peer {
         }
         let is_there = built.is_ok();
         self.raft_group.mut_store().snapshot_built(built.ok());
-        if is_there && self.is_touchable() {
-            // Raft takes it when the follower answers. One that could not be built is asked for with the next
-            // heartbeat: now it would fail again.
+        if is_there && self.is_active() {
+            // Raft takes the snapshot when the follower responds, so prompt it now. A failed build waits for the next
+            // regular heartbeat, since an immediate retry would fail again.
             self.raft_group.ping();
         }
     }
 
     /// Handles the result of a snapshot transfer.
     pub fn snapshot_sent(&mut self, to: PeerId, arrived: bool) {
-        if self.is_touchable() {
+        if self.is_active() {
             let status = if arrived { SnapshotStatus::Finish } else { SnapshotStatus::Failure };
             self.raft_group.report_snapshot(to.get(), status);
         }
@@ -113,7 +113,7 @@ impl Peer {
         }
         let mut meta = self.environment.meta.lock().expect("no holder panics");
         let region_id = self.region_id();
-        let is_born = meta.region(region_id).is_some() || meta.promised(region_id).is_some();
+        let is_born = meta.region(region_id).is_some() || meta.reserved_child(region_id).is_some();
         if is_born && !self.is_initialised() {
             // A split applied here has created the region, and its replica is about to replace this one.
             return false;
@@ -212,7 +212,7 @@ impl Peer {
 
     /// Step 5. Resumes the replica from the snapshot's state.
     pub fn snapshot_installed(&mut self, effects: &mut Effects) {
-        let installing = self.installing.take().expect("only who waits is told");
+        let installing = self.installing.take().expect("an installation was in progress");
         let Installing { region, state, .. } = installing;
         info!(self.environment.logger, "snapshot installed"; "region" => %region, "index" => state.applied_index);
         let mut meta = self.environment.meta.lock().expect("no holder panics");
@@ -231,7 +231,7 @@ impl Peer {
         self.peer = *region.peer_by_id(self.peer.peer_id()).expect("checked when it was accepted");
         effects.store.push(StoreMessage::Unpark(region.region_id()));
         if self.is_ending() {
-            return self.continue_end(effects);
+            return self.continue_destroy(effects);
         }
         self.register(effects);
         self.raft_group.advance_apply_to(state.applied_index);

@@ -60,7 +60,7 @@ impl Peer {
         gone: &[RegionId],
         effects: &mut Effects,
     ) {
-        info!(self.environment.logger, "region was cut"; "region" => %region, "into" => children.len() + 1);
+        info!(self.environment.logger, "region split"; "region" => %region, "into" => children.len() + 1);
         let store = self.environment.store_id;
         let mut parts = vec![(region.clone(), self.peer.peer_id())];
         let (dead, born): (Vec<_>, Vec<_>) =
@@ -72,7 +72,7 @@ impl Peer {
         let former = self.region().region_id();
         self.raft_group.mut_store().set_region(region);
         self.environment.meta.lock().expect("no holder panics").split(&parts, former);
-        let leads = self.is_touchable() && self.is_leader();
+        let leads = self.is_active() && self.is_leader();
         let campaign = leads && self.applied_term == self.raft_group.raft.term;
         let extent = self.size.extent / parts.len() as u64;
         for child in born {
@@ -88,8 +88,8 @@ impl Peer {
             effects.background.push(BackgroundTask::CleanRange { range: child.bounds().into() });
         }
         (self.size, self.unchecked) = (Estimate { extent, is_bound: false }, Extent::default());
-        if self.is_touchable() {
-            self.look_if_large(effects);
+        if self.is_active() {
+            self.check_split_if_large(effects);
             self.update_delegate();
             self.report(effects);
         }
@@ -102,19 +102,19 @@ impl Peer {
         self.unreported += written;
         let due = self.environment.config.split_check_size.bytes();
         if self.is_leader() && self.unchecked.bytes >= due {
-            self.look(effects);
+            self.request_split_check(effects);
         }
     }
 
-    /// Has the size looked at of a region that is thought too large: one look cuts off a few parts only, and what
-    /// another leader has found it may not have lived to do.
-    pub(super) fn look_if_large(&mut self, effects: &mut Effects) {
+    /// Requests a split check if the region is estimated to be too large. One check yields only a few parts, and a
+    /// previous leader may not have completed its split.
+    pub(super) fn check_split_if_large(&mut self, effects: &mut Effects) {
         if self.is_leader() && self.environment.config.is_large(self.size.extent) {
-            self.look(effects);
+            self.request_split_check(effects);
         }
     }
 
-    fn look(&mut self, effects: &mut Effects) {
+    fn request_split_check(&mut self, effects: &mut Effects) {
         self.unchecked = Extent::default();
         let (region, size) = (self.region().clone(), self.size);
         effects.background.push(BackgroundTask::CheckSplit { region, halve: false, size });
@@ -128,7 +128,7 @@ impl Peer {
         size: Estimate,
         effects: &mut Effects,
     ) {
-        if !self.is_touchable() || epoch != self.region().epoch() {
+        if !self.is_active() || epoch != self.region().epoch() {
             return;
         }
         // The check may have missed data written while it ran.

@@ -31,7 +31,8 @@ impl Peer {
     /// acknowledged entries, and is fatal to the store.
     pub fn step(&mut self, envelope: RaftMessage, effects: &mut Effects) -> Result<()> {
         let (Some(from), Some(to)) = (envelope.from_peer, envelope.to_peer) else { return Ok(()) };
-        if !self.is_touchable() || !self.is_for_this(&envelope, from, to, effects) {
+        // Raft knows nothing of epochs or tombstones, so filter out removed and replaced replicas first.
+        if !self.is_active() || !self.check_envelope(&envelope, from, to, effects) {
             return Ok(());
         }
         // Any message shows that the sender is alive, even one that is dropped below.
@@ -46,15 +47,16 @@ impl Peer {
         };
         // Only the envelope was checked above, but raft acts on the ids inside it.
         let is_addressed = message.from == from.id && message.to == to.id;
-        match is_addressed && is_plausible(&message) && self.may_hear(&message)? {
+        match is_addressed && is_plausible(&message) && self.may_step(&message)? {
             true => self.step_raft(message, effects),
-            false => self.refuse_message("raft must not hear it"),
+            false => self.refuse_message("it failed validation"),
         }
         Ok(())
     }
 
-    /// Whether this replica is meant, by one that belongs to the region as far as both know; others are answered here.
-    fn is_for_this(
+    /// Returns whether the message is for this replica and its sender is not known to be removed. Otherwise acts on the
+    /// mismatch: destroys this replica if it is stale, or sends a tombstone if the sender is.
+    fn check_envelope(
         &mut self,
         envelope: &RaftMessage,
         from: metapb::Peer,
@@ -62,7 +64,7 @@ impl Peer {
         effects: &mut Effects,
     ) -> bool {
         if from.id == self.peer.id {
-            self.refuse_message("it pretends to be of the replica itself");
+            self.refuse_message("it claims to come from this replica");
             return false;
         }
         let epoch = envelope.region_epoch.unwrap_or_default();
@@ -80,7 +82,8 @@ impl Peer {
             return false;
         }
         if envelope.is_tombstone {
-            self.told_to_end(&epoch, effects);
+            // The sender claims that this replica was removed. The epoch decides whether to believe it.
+            self.handle_tombstone(&epoch, effects);
             return false;
         }
         if self.is_former_member(&from, &epoch) {
@@ -88,7 +91,8 @@ impl Peer {
             self.send_tombstone(from, envelope, effects);
             return false;
         }
-        self.named_in = self.named_in.max(epoch.conf_ver);
+        // This replica is a member at the sender's `conf_ver`, so only a newer tombstone may destroy it.
+        self.member_conf_ver = self.member_conf_ver.max(epoch.conf_ver);
         true
     }
 
@@ -98,7 +102,7 @@ impl Peer {
         self.addresses.insert(from.peer_id(), from);
         self.heard.insert(from.peer_id(), self.ticks);
         let region = self.raft_group.store().region();
-        if let Some(forgotten) = forget_a_stranger(&mut self.addresses, region) {
+        if let Some(forgotten) = evict_non_member(&mut self.addresses, region) {
             self.heard.remove(&forgotten);
         }
     }
@@ -123,18 +127,18 @@ impl Peer {
     fn step_extra(&mut self, from: metapb::Peer, extra: &ExtraMessage) {
         let rest = extra.rest.unwrap_or_default();
         match extra.r#type() {
-            ExtraMessageType::MsgHibernateRequest => self.asked_to_rest(from, rest),
-            ExtraMessageType::MsgHibernateResponse => self.member_rests(from, &rest),
-            // A member that asks whether it still is one: it is, so its leader has to find it again.
+            ExtraMessageType::MsgHibernateRequest => self.note_sleep_request(from, rest),
+            ExtraMessageType::MsgHibernateResponse => self.note_sleep_response(from, &rest),
+            // The sender asks whether it is still a member. It is, so there is no reply: its leader will reach it.
             ExtraMessageType::MsgCheckStalePeer => {
-                debug!(self.environment.logger, "a lonely replica asks"; "from" => %from);
+                debug!(self.environment.logger, "received a stale-peer check"; "from" => %from);
             }
             _ => {}
         }
     }
 
-    /// The kinds that come from the network, in the shapes that the crate can bear.
-    fn may_hear(&self, message: &Message) -> Result<bool> {
+    /// Returns whether raft can safely be given this message from the network.
+    fn may_step(&self, message: &Message) -> Result<bool> {
         use MessageType::{
             MsgAppend, MsgAppendResponse, MsgHeartbeat, MsgHeartbeatResponse, MsgReadIndex,
             MsgReadIndexResp, MsgRequestPreVote, MsgRequestPreVoteResponse, MsgRequestVote,
@@ -148,8 +152,9 @@ impl Peer {
             MsgAppendResponse => self.has_sent(message),
             // The single entry carries the read's context.
             MsgReadIndex | MsgReadIndexResp => message.entries.len() == 1,
-            MsgHeartbeat => self.has_what_is_committed(message)?,
-            MsgRequestVote | MsgRequestPreVote => self.deaf_ticks == 0,
+            MsgHeartbeat => self.check_heartbeat_commit(message)?,
+            // Just after a restart, a leader's lease may still rely on this replica not voting.
+            MsgRequestVote | MsgRequestPreVote => self.no_vote_ticks == 0,
             MsgSnapshot => message.has_snapshot(),
             // Raft would adopt the higher term of a late rejection and forget its leader, whose lease relies on it.
             MsgRequestPreVoteResponse => self.raft_group.raft.state == StateRole::PreCandidate,
@@ -166,7 +171,7 @@ impl Peer {
         !self.is_leader() || message.index <= self.raft_group.raft.raft_log.last_index()
     }
 
-    fn has_what_is_committed(&self, message: &Message) -> Result<bool> {
+    fn check_heartbeat_commit(&self, message: &Message) -> Result<bool> {
         let (raft, commit) = (&self.raft_group.raft, message.commit);
         let last = raft.raft_log.last_index();
         // A leader caps a heartbeat's commit index at what this replica has acknowledged.
@@ -191,10 +196,10 @@ impl Peer {
             return;
         }
         if kind == MessageType::MsgTimeoutNow && !self.is_idle() {
-            // It would campaign with an old configuration, lead with entries that are not durable, or ask for
-            // entries that its snapshot stands for. The leader proposes nothing until it has given up, an election
-            // timeout from now, and does not ask again: so it is not forgotten.
-            self.invitation = Some((self.ticks, message));
+            // Campaigning now could use an old configuration, lead with entries that are not durable, or read entries
+            // that a snapshot has replaced. Defer the message rather than drop it: the leader does not resend it, and
+            // accepts no proposals until it gives up an election timeout later.
+            self.deferred_transfer = Some((self.ticks, message));
             return;
         }
         if kind == MessageType::MsgReadIndex {
@@ -222,13 +227,13 @@ impl Peer {
             && self.installing.is_none()
     }
 
-    /// Something was persisted or applied, for which an invitation to lead may have waited. The leader has given up by
-    /// now one that is as old as an election timeout.
-    pub(super) fn step_invitation(&mut self, effects: &mut Effects) {
-        if !self.is_touchable() || !self.is_idle() {
+    /// Steps a deferred `MsgTimeoutNow` once the replica is idle. Drops it if an election timeout has passed, because
+    /// the leader has abandoned the transfer by then.
+    pub(super) fn step_deferred_transfer(&mut self, effects: &mut Effects) {
+        if !self.is_active() || !self.is_idle() {
             return;
         }
-        let Some((invited_at, message)) = self.invitation.take() else { return };
+        let Some((invited_at, message)) = self.deferred_transfer.take() else { return };
         let age_max =
             u64::try_from(self.environment.config.election_ticks).expect("a small number");
         if self.ticks - invited_at < age_max {
@@ -238,7 +243,7 @@ impl Peer {
 
     /// Reports to raft that a message to peer `to` could not be delivered.
     pub fn unreachable(&mut self, to: u64) {
-        if self.is_touchable() {
+        if self.is_active() {
             self.raft_group.report_unreachable(to);
         }
     }
@@ -297,8 +302,8 @@ fn is_contiguous(message: &Message) -> bool {
         })
 }
 
-/// Forgets one that is no member if there are too many.
-fn forget_a_stranger(
+/// Evicts one non-member if there are too many addresses, and returns its id.
+fn evict_non_member(
     addresses: &mut BTreeMap<PeerId, metapb::Peer>,
     region: &metapb::Region,
 ) -> Option<PeerId> {
@@ -322,7 +327,7 @@ mod tests {
         let mut addresses = BTreeMap::new();
         for id in [3, 2_000].into_iter().chain(1_000..1_500) {
             addresses.insert(PeerId::new(id), peer(id));
-            forget_a_stranger(&mut addresses, &region);
+            evict_non_member(&mut addresses, &region);
         }
         assert_eq!(addresses.len(), ADDRESSES_MAX);
         assert!(region.peers.iter().all(|member| addresses.contains_key(&member.peer_id())));

@@ -75,7 +75,7 @@ use crate::state::{conf_state, damaged, hard_state, local_state};
 
 /// The progress of a snapshot that raft wants to send to a follower.
 #[derive(Debug, Default)]
-enum Ordered {
+enum SnapshotBuild {
     #[default]
     Nothing,
     /// Raft asked for one, but the build has not been requested yet.
@@ -113,8 +113,8 @@ pub(super) struct PeerStorage {
     appending: VecDeque<Appending>,
     cache: EntryCache,
     size: LogSize,
-    ordered: RefCell<Ordered>,
-    /// The last snapshot that raft has taken, and how often it has.
+    ordered: RefCell<SnapshotBuild>,
+    /// The last snapshot that raft took, and how often it was sent. Kept to retry a failed transfer.
     taken: RefCell<Option<(Box<Snapshot>, u32)>>,
     credits: Arc<Credits>,
     /// Batches read from the log engine for followers but not yet sent: the last index and the credit of each.
@@ -266,10 +266,10 @@ impl PeerStorage {
         self.cache.shrink(self.persisted, waiting_bytes_max);
     }
 
-    /// What the entries behind `index` take, roughly.
-    pub(super) fn bytes_behind(&self, index: u64) -> u64 {
+    /// Estimates the size of the entries after `index`.
+    pub(super) fn bytes_after(&self, index: u64) -> u64 {
         let (log, region_id) = (&self.log, self.region.id);
-        self.size.behind(index.max(self.truncated.index), |index| {
+        self.size.after(index.max(self.truncated.index), |index| {
             let entry = log.entry(region_id, index);
             let entry = entry.unwrap_or_else(|error| crate::time::fatal(&error.to_string()));
             entry.map_or(0, |entry| entry.data.len() as u64)
@@ -297,9 +297,10 @@ impl PeerStorage {
         !self.wanted.borrow().is_empty()
     }
 
-    /// Whether raft may hear that tasks are done. It knows entries by index and term, and those that were replaced
-    /// may have been replaced by themselves again: it would count them while the disk has yet to lose them.
-    pub(super) fn may_tell_raft(&self) -> bool {
+    /// Whether raft may be notified of completed tasks: not while an overwrite is in flight. Raft identifies entries by
+    /// index and term, and an overwritten entry can come back (10@6, then 10@7, then 10@6 again). Raft would count it
+    /// as durable after the first write, although the second is about to remove it from the disk.
+    pub(super) fn may_notify_raft(&self) -> bool {
         !self.appending.iter().any(|appending| appending.replaces)
     }
 
@@ -330,15 +331,15 @@ impl PeerStorage {
     pub(super) fn compacted(&mut self, truncated: RaftTruncatedState) {
         self.truncated = truncated;
         self.cache.shrink(truncated.index, 0);
-        self.size.cut(truncated.index);
+        self.size.truncate(truncated.index);
     }
 
     /// Returns true if the caller must request a snapshot build, and marks the build as started.
     pub(super) fn take_snapshot_order(&mut self) -> bool {
         let ordered = self.ordered.get_mut();
-        let wanted = matches!(ordered, Ordered::Wanted);
+        let wanted = matches!(ordered, SnapshotBuild::Wanted);
         if wanted {
-            *ordered = Ordered::Building;
+            *ordered = SnapshotBuild::Building;
         }
         wanted
     }
@@ -346,8 +347,8 @@ impl PeerStorage {
     /// Records the result of a build. If it failed (`None`) or is already outdated, raft may ask again.
     pub(super) fn snapshot_built(&mut self, snapshot: Option<Box<Snapshot>>) {
         *self.ordered.get_mut() = match snapshot {
-            Some(snapshot) if self.is_useful(&snapshot) => Ordered::Built(snapshot, 0),
-            _ => Ordered::Nothing,
+            Some(snapshot) if self.is_useful(&snapshot) => SnapshotBuild::Built(snapshot, 0),
+            _ => SnapshotBuild::Nothing,
         };
     }
 
@@ -356,21 +357,24 @@ impl PeerStorage {
         let Some((snapshot, times)) = self.taken.get_mut().take() else { return };
         let is_useful = self.is_useful(&snapshot) && has_files(snapshot.get_metadata());
         let ordered = self.ordered.get_mut();
-        if is_useful && times < SENT_MAX && matches!(ordered, Ordered::Nothing | Ordered::Wanted) {
-            *ordered = Ordered::Built(snapshot, times);
+        if is_useful
+            && times < SENT_MAX
+            && matches!(ordered, SnapshotBuild::Nothing | SnapshotBuild::Wanted)
+        {
+            *ordered = SnapshotBuild::Built(snapshot, times);
         }
     }
 
     /// Whether a snapshot is wanted, being built, or waiting for raft to take it.
     pub(super) fn has_snapshot_order(&self) -> bool {
-        !matches!(&*self.ordered.borrow(), Ordered::Nothing)
+        !matches!(&*self.ordered.borrow(), SnapshotBuild::Nothing)
     }
 
     /// Discards a built snapshot that raft has not taken. Raft asks again if it still needs one.
     pub(super) fn forget_waiting_snapshot(&mut self) {
         let ordered = self.ordered.get_mut();
-        if matches!(ordered, Ordered::Built(..)) {
-            *ordered = Ordered::Nothing;
+        if matches!(ordered, SnapshotBuild::Built(..)) {
+            *ordered = SnapshotBuild::Nothing;
         }
     }
 
@@ -484,18 +488,18 @@ impl raft::Storage for PeerStorage {
         let mut ordered = self.ordered.borrow_mut();
         let not_yet = Err(raft::Error::Store(StorageError::SnapshotTemporarilyUnavailable));
         match std::mem::take(&mut *ordered) {
-            Ordered::Built(snapshot, times)
+            SnapshotBuild::Built(snapshot, times)
                 if self.is_useful(&snapshot) && snapshot.get_metadata().index >= request_index =>
             {
                 *self.taken.borrow_mut() = Some((snapshot.clone(), times + 1));
                 Ok(*snapshot)
             }
-            Ordered::Building => {
-                *ordered = Ordered::Building;
+            SnapshotBuild::Building => {
+                *ordered = SnapshotBuild::Building;
                 not_yet
             }
             _ => {
-                *ordered = Ordered::Wanted;
+                *ordered = SnapshotBuild::Wanted;
                 not_yet
             }
         }

@@ -19,7 +19,7 @@ use raft::StateRole;
 use raft::eraftpb::Message;
 
 use super::Peer;
-use super::ready::{Unpersisted, is_answer};
+use super::ready::{Unpersisted, is_urgent_response};
 use crate::credits::Credit;
 use crate::effects::Effects;
 use crate::message::LogTask;
@@ -43,19 +43,21 @@ impl Peer {
         !self.environment.credits.suffice() && waiting >= MESSAGES_WAITING_MAX * usual
     }
 
-    /// Step 2 of the module.
-    pub(super) fn speak_without_credit(&mut self, effects: &mut Effects) {
+    /// Sends urgent messages without taking a Ready (step 2).
+    pub(super) fn send_urgent(&mut self, effects: &mut Effects) {
         self.keep_read_floor();
         let raft = &mut self.raft_group.raft;
         let urgent: Vec<Message> = match raft.state {
             StateRole::Leader => std::mem::take(&mut raft.msgs),
-            StateRole::Follower => raft.msgs.extract_if(.., |message| is_answer(message)).collect(),
+            StateRole::Follower => {
+                raft.msgs.extract_if(.., |message| is_urgent_response(message)).collect()
+            }
             StateRole::PreCandidate | StateRole::Candidate => return,
         };
         let answered = std::mem::take(&mut raft.read_states);
         self.rounds_answered(answered);
         self.write_vote(effects);
-        self.answer(urgent, effects);
+        self.send_after_vote(urgent, effects);
     }
 
     /// Writes term and vote, if they are new, without the entries that came with them.

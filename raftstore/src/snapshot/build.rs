@@ -27,7 +27,7 @@ pub fn build(
     limit: &mut dyn FnMut(u64),
 ) -> Result<RaftSnapshotData> {
     assert_eq!(id.region_id, region.id, "snapshot {id} was asked for another region");
-    if let Some(stored) = Stored::find_good(directory, Side::Sender, id, region)? {
+    if let Some(stored) = Stored::find_valid(directory, Side::Sender, id, region)? {
         return Ok(stored.data);
     }
     let mut tables = Vec::new();
@@ -62,18 +62,18 @@ impl TableSource<'_> {
         disk::step(Step::Write, path)?;
         let mut table = self.engine.table_writer(self.family, &temporary)?;
         table.delete_range(self.range)?;
-        let (cursor, mut untold, mut standing) = (&mut self.cursor, 0, true);
-        while standing {
+        let (cursor, mut unreported, mut is_valid) = (&mut self.cursor, 0, true);
+        while is_valid {
             let (key, value) = (cursor.key(), cursor.value());
             table.put(key, value)?;
-            untold += (key.len() + value.len()) as u64;
-            if untold >= PROGRESS_BYTES {
-                limit(std::mem::take(&mut untold));
+            unreported += (key.len() + value.len()) as u64;
+            if unreported >= PROGRESS_BYTES {
+                limit(std::mem::take(&mut unreported));
             }
-            standing = cursor.next()?;
+            is_valid = cursor.next()?;
         }
-        if untold > 0 {
-            limit(untold);
+        if unreported > 0 {
+            limit(unreported);
         }
         disk::step(Step::Sync, path)?;
         let written = table.finish()?;

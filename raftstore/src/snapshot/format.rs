@@ -33,8 +33,7 @@ pub const VERSION: u64 = 2;
 /// Length of the checksum that follows the list.
 const CRC_BYTES: usize = 4;
 
-/// Endings that a name may have besides its own.
-const PASSING_ENDINGS: [&str; 2] = [".tmp", ".ingest"];
+const TEMPORARY_SUFFIXES: [&str; 2] = [".tmp", ".ingest"];
 
 /// One entry of the file list.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -123,7 +122,7 @@ pub(super) fn meta_path(directory: &Path, side: Side, id: SnapshotId) -> PathBuf
 
 /// Returns the snapshot that a file belongs to, or `None` if this is not a snapshot file's name.
 pub(super) fn owner_of(name: &str) -> Option<(SnapshotId, Side)> {
-    let finished = PASSING_ENDINGS.iter().find_map(|ending| name.strip_suffix(ending));
+    let finished = TEMPORARY_SUFFIXES.iter().find_map(|ending| name.strip_suffix(ending));
     let (prefix, rest) = finished.unwrap_or(name).split_once('_')?;
     let side = [Side::Sender, Side::Receiver].into_iter().find(|side| side.prefix() == prefix)?;
     let (region_id, rest) = number(rest)?;
@@ -244,9 +243,9 @@ impl Stored {
         Stored::find(directory, side, id)?.ok_or_else(missing)
     }
 
-    /// The snapshot if it is complete, of this region and good in every byte. Otherwise its remains are
-    /// removed, so that it can be made again.
-    pub(super) fn find_good(
+    /// Returns the snapshot if it is complete, matches `region` and passes verification. Otherwise removes its files so
+    /// that it can be recreated.
+    pub(super) fn find_valid(
         directory: &Path,
         side: Side,
         id: SnapshotId,

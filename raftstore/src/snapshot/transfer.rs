@@ -128,7 +128,7 @@ impl Incoming {
         let acceptable = format::tables(id, data);
         let tables = acceptable.map_err(|reason| refused(format!("snapshot {id}"), reason))?;
         let region = data.region.as_ref().expect("a list without region is not acceptable");
-        let found = Stored::find_good(directory, Side::Receiver, id, region)?;
+        let found = Stored::find_valid(directory, Side::Receiver, id, region)?;
         Ok(Incoming {
             directory: directory.to_path_buf(),
             id,

@@ -72,22 +72,22 @@ impl StoreActor {
                     reason: error.to_string(),
                 })?;
             if state.state() != PeerState::Tombstone {
-                self.keep_for_child(message);
+                self.park_for_child(message);
                 return Ok(());
             }
-            if !self.outlives(&message, &from, &to, &state, effects) {
+            if !self.supersedes_tombstone(&message, &from, &to, &state, effects) {
                 return Ok(());
             }
         }
-        if message.is_tombstone || message.extra_msg.is_some() || !may_begin(&message) {
+        if message.is_tombstone || message.extra_msg.is_some() || !may_create(&message) {
             return Ok(());
         }
-        self.begin(message, to, effects);
+        self.create_or_park(message, to, effects);
         Ok(())
     }
 
-    /// Whether a message is newer than what the store remembers of the region.
-    fn outlives(
+    /// Returns whether a message is for a newer replica than the tombstone's. If not, may notify a removed sender.
+    fn supersedes_tombstone(
         &self,
         message: &RaftMessage,
         from: &metapb::Peer,
@@ -110,22 +110,23 @@ impl StoreActor {
         false
     }
 
-    /// Keeps a message for a region whose state is written and that nobody has begun or ended yet. A child is begun
-    /// when its parent's worker hears of the split; its candidate may have been quicker, and asks once in a whole
-    /// election time-out.
-    fn keep_for_child(&mut self, message: RaftMessage) {
+    /// Parks a message for a region whose state is on disk but whose replica is not running yet. A child is created
+    /// when its parent's worker learns of the split. A vote request may arrive sooner, and would not be repeated for a
+    /// whole election timeout.
+    fn park_for_child(&mut self, message: RaftMessage) {
         let region_id = RegionId::new(message.region_id);
         let mut meta = self.environment.meta.lock().expect("no holder panics");
-        let is_expected = meta.promised(region_id).is_some() || meta.region(region_id).is_some();
-        if is_expected && may_begin(&message) {
+        let is_expected =
+            meta.reserved_child(region_id).is_some() || meta.region(region_id).is_some();
+        if is_expected && may_create(&message) {
             meta.park(message);
         }
     }
 
-    fn begin(&mut self, message: RaftMessage, to: metapb::Peer, effects: &mut Effects) {
+    fn create_or_park(&mut self, message: RaftMessage, to: metapb::Peer, effects: &mut Effects) {
         let region_id = RegionId::new(message.region_id);
         let mut meta = self.environment.meta.lock().expect("no holder panics");
-        if meta.promised(region_id).is_some() {
+        if meta.reserved_child(region_id).is_some() {
             return meta.park(message);
         }
         if meta.peer(region_id).is_some() {
@@ -156,8 +157,8 @@ impl StoreActor {
     }
 }
 
-/// Only candidates, and leaders that speak for the first time.
-fn may_begin(message: &RaftMessage) -> bool {
+/// Only a vote request or a leader's initial heartbeat may create a replica.
+fn may_create(message: &RaftMessage) -> bool {
     let Ok(message) = Message::parse_from_bytes(&message.message) else { return false };
     match message.get_msg_type() {
         MessageType::MsgRequestVote | MessageType::MsgRequestPreVote => {

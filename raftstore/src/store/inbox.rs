@@ -20,22 +20,22 @@ use std::sync::{Condvar, Mutex, MutexGuard};
 #[derive(Debug)]
 pub(super) struct Inbox<T> {
     state: Mutex<State<T>>,
-    bell: Condvar,
-    room: Room,
+    wakeup: Condvar,
+    capacity: Capacity,
 }
 
 /// The limits at which a queue refuses external messages.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Room {
-    /// How many messages, those between actors included.
+pub(super) struct Capacity {
+    /// Counts all messages, including those between actors.
     pub(super) messages: usize,
     /// Counts offered messages only.
     pub(super) bytes: usize,
 }
 
-impl Room {
-    /// For queues that nothing comes to from outside.
-    pub(super) const INTERNAL: Room = Room { messages: usize::MAX, bytes: usize::MAX };
+impl Capacity {
+    /// Unlimited, for queues that receive no external messages.
+    pub(super) const INTERNAL: Capacity = Capacity { messages: usize::MAX, bytes: usize::MAX };
 }
 
 /// Whether a message must wake the owner.
@@ -43,8 +43,8 @@ impl Room {
 pub(super) enum Urgency {
     /// Always wakes the owner.
     Urgent,
-    /// The owner is woken unless it expects something, which will wake it.
-    Patient,
+    /// Wakes the owner only if no expected message will.
+    Deferrable,
 }
 
 #[derive(Debug)]
@@ -61,9 +61,9 @@ struct State<T> {
 }
 
 impl<T> State<T> {
-    fn take_in(&mut self, message: T, bytes: usize, room: Room) -> Result<(), T> {
-        let is_full = self.messages.len() >= room.messages
-            || self.bytes > 0 && self.bytes.saturating_add(bytes) > room.bytes;
+    fn try_push(&mut self, message: T, bytes: usize, capacity: Capacity) -> Result<(), T> {
+        let is_full = self.messages.len() >= capacity.messages
+            || self.bytes > 0 && self.bytes.saturating_add(bytes) > capacity.bytes;
         if self.is_closed || is_full {
             return Err(message);
         }
@@ -83,25 +83,24 @@ impl<T> State<T> {
 }
 
 impl<T> Inbox<T> {
-    /// An empty queue.
-    pub(super) fn new(room: Room) -> Inbox<T> {
+    pub(super) fn new(capacity: Capacity) -> Inbox<T> {
         let messages = VecDeque::new();
         let state = State { messages, bytes: 0, is_closed: false, is_idle: false, expected: 0 };
-        Inbox { state: Mutex::new(state), bell: Condvar::new(), room }
+        Inbox { state: Mutex::new(state), wakeup: Condvar::new(), capacity }
     }
 
     /// Adds messages even if the queue is full.
     pub(super) fn push(&self, messages: impl IntoIterator<Item = T>) {
         let mut state = self.state.lock().expect("no holder panics");
         state.messages.extend(messages.into_iter().map(|message| (message, 0)));
-        self.ring(state);
+        self.wake(state);
     }
 
-    /// Adds a message, whatever the queue's length, that may wait for what is expected.
-    pub(super) fn push_patiently(&self, message: T) {
+    /// Adds a deferrable message even if the queue is full.
+    pub(super) fn push_deferrable(&self, message: T) {
         let mut state = self.state.lock().expect("no holder panics");
         state.messages.push_back((message, 0));
-        self.ring_for(state, Urgency::Patient);
+        self.wake_for(state, Urgency::Deferrable);
     }
 
     /// Promises that `count` more results will arrive through [`Inbox::push_expected`].
@@ -114,15 +113,15 @@ impl<T> Inbox<T> {
         let mut state = self.state.lock().expect("no holder panics");
         state.expected = state.expected.checked_sub(count).expect("what was expected comes once");
         state.messages.push_back((message, 0));
-        self.ring(state);
+        self.wake(state);
     }
 
     /// Adds a message of `bytes` if there is room, or hands it back.
     pub(super) fn offer(&self, message: T, bytes: usize, urgency: Urgency) -> Result<(), T> {
         let mut state = self.state.lock().expect("no holder panics");
-        let refused = state.take_in(message, bytes, self.room);
+        let refused = state.try_push(message, bytes, self.capacity);
         if refused.is_ok() {
-            self.ring_for(state, urgency);
+            self.wake_for(state, urgency);
         }
         refused
     }
@@ -131,26 +130,26 @@ impl<T> Inbox<T> {
     pub(super) fn offer_all(&self, messages: Vec<(T, usize)>) -> usize {
         let mut state = self.state.lock().expect("no holder panics");
         let offered = messages.into_iter();
-        let refused =
-            offered.filter_map(|(message, bytes)| state.take_in(message, bytes, self.room).err());
+        let refused = offered
+            .filter_map(|(message, bytes)| state.try_push(message, bytes, self.capacity).err());
         let refused = refused.count();
-        self.ring(state);
+        self.wake(state);
         refused
     }
 
-    /// What is expected cannot come between this look and the message: both are under one lock.
-    fn ring_for(&self, state: MutexGuard<'_, State<T>>, urgency: Urgency) {
+    /// The caller's push and this check share one lock, so the expected message cannot arrive between them.
+    fn wake_for(&self, state: MutexGuard<'_, State<T>>, urgency: Urgency) {
         if urgency == Urgency::Urgent || state.expected == 0 {
-            self.ring(state);
+            self.wake(state);
         }
     }
 
     /// Wakes the owner if it waits.
-    fn ring(&self, mut state: MutexGuard<'_, State<T>>) {
-        let ring = std::mem::take(&mut state.is_idle);
+    fn wake(&self, mut state: MutexGuard<'_, State<T>>) {
+        let was_idle = std::mem::take(&mut state.is_idle);
         drop(state);
-        if ring {
-            self.bell.notify_one();
+        if was_idle {
+            self.wakeup.notify_one();
         }
     }
 
@@ -165,7 +164,7 @@ impl<T> Inbox<T> {
                 return Some(state.take_out(count));
             }
             state.is_idle = true;
-            state = self.bell.wait(state).expect("no holder panics");
+            state = self.wakeup.wait(state).expect("no holder panics");
         }
     }
 
@@ -184,7 +183,7 @@ impl<T> Inbox<T> {
     /// Closes the queue and wakes the owner.
     pub(super) fn close(&self) {
         self.state.lock().expect("no holder panics").is_closed = true;
-        self.bell.notify_all();
+        self.wakeup.notify_all();
     }
 
     /// Takes the remaining messages after the owner has stopped.
@@ -195,16 +194,16 @@ impl<T> Inbox<T> {
     }
 }
 
-/// When an owner without a thread is awake. One with a thread is woken by the same pushes.
-pub(super) trait Bell {
-    /// The owner has done its round. If nothing waits it sleeps until it is woken.
+/// Models sleeping and waking for an owner without a thread. The same pushes wake it as would wake a thread.
+pub(super) trait Wakeable {
+    /// Called after a round. If the queue is empty, the owner sleeps until it is woken.
     fn rest(&self);
 
     /// Whether the owner is awake and has queued messages.
     fn has_work(&self) -> bool;
 }
 
-impl<T> Bell for Inbox<T> {
+impl<T> Wakeable for Inbox<T> {
     fn rest(&self) {
         let mut state = self.state.lock().expect("no holder panics");
         state.is_idle = state.messages.is_empty();
@@ -228,7 +227,7 @@ mod tests {
 
     #[test]
     fn messages_come_in_order_in_bounded_batches() {
-        let inbox = Inbox::new(Room { messages: 2, ..Room::INTERNAL });
+        let inbox = Inbox::new(Capacity { messages: 2, ..Capacity::INTERNAL });
         inbox.push([1, 2, 3]);
         assert_eq!(offer(&inbox, 4, 0), Err(4), "there is no room");
         assert_eq!(inbox.take(2), Some(vec![1, 2]));
@@ -242,7 +241,7 @@ mod tests {
 
     #[test]
     fn of_many_that_are_offered_those_are_refused_that_find_no_room() {
-        let inbox = Inbox::new(Room { messages: 3, bytes: 10 });
+        let inbox = Inbox::new(Capacity { messages: 3, bytes: 10 });
         assert_eq!(inbox.offer_all(vec![(1, 6), (2, 6), (3, 4)]), 1, "the second is too long");
         assert_eq!(inbox.offer_all(vec![(4, 0), (5, 0)]), 1, "there are three");
         assert_eq!(inbox.take(9), Some(vec![1, 3, 4]));
@@ -250,7 +249,7 @@ mod tests {
 
     #[test]
     fn long_messages_find_less_room_than_short_ones_and_give_it_back_when_taken() {
-        let inbox = Inbox::new(Room { bytes: 10, ..Room::INTERNAL });
+        let inbox = Inbox::new(Capacity { bytes: 10, ..Capacity::INTERNAL });
         assert_eq!(offer(&inbox, 1, 11), Ok(()), "it would never get through");
         assert_eq!(offer(&inbox, 2, 1), Err(2));
         assert_eq!(inbox.take(1), Some(vec![1]));
@@ -266,7 +265,7 @@ mod tests {
 
     #[test]
     fn what_can_wait_is_taken_with_what_is_expected() {
-        let inbox = Arc::new(Inbox::new(Room::INTERNAL));
+        let inbox = Arc::new(Inbox::new(Capacity::INTERNAL));
         inbox.expect(2);
         let owner = inbox.clone();
         let (taken, batches) = crossbeam_channel::bounded(2);
@@ -278,12 +277,12 @@ mod tests {
         while !inbox.state.lock().expect("nobody panics").is_idle {
             std::thread::yield_now();
         }
-        inbox.offer(1, 0, Urgency::Patient).expect("there is room");
-        inbox.offer(2, 0, Urgency::Patient).expect("there is room");
+        inbox.offer(1, 0, Urgency::Deferrable).expect("there is room");
+        inbox.offer(2, 0, Urgency::Deferrable).expect("there is room");
         assert!(inbox.state.lock().expect("nobody panics").is_idle, "nobody was woken");
         inbox.push_expected(3, 2);
         assert_eq!(batches.recv(), Ok(vec![1, 2, 3]));
-        inbox.offer(4, 0, Urgency::Patient).expect("there is room");
+        inbox.offer(4, 0, Urgency::Deferrable).expect("there is room");
         assert_eq!(batches.recv(), Ok(vec![4]), "nothing is expected any more");
         inbox.close();
         thread.join().expect("it ends");
@@ -291,7 +290,7 @@ mod tests {
 
     #[test]
     fn no_message_is_left_lying_while_its_owner_sleeps() {
-        let inbox = Arc::new(Inbox::new(Room::INTERNAL));
+        let inbox = Arc::new(Inbox::new(Capacity::INTERNAL));
         let owner = inbox.clone();
         let thread = crate::time::spawn("inbox-owner", move || {
             let mut seen = 0;

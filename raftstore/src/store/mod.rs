@@ -22,9 +22,9 @@ use skerry_proto::types::StoreId;
 use slog::Logger;
 
 use self::actor::StoreActor;
-use self::inbox::Bell;
+use self::inbox::Wakeable;
 use self::log_writer::LogWriter;
-pub use self::neighbours::Pulses;
+pub use self::neighbours::WorkerTicks;
 pub use self::offered::Offer;
 use self::outbox::Outbox;
 use self::queues::Queues;
@@ -36,7 +36,7 @@ use crate::background::Background;
 use crate::config::RaftConfig;
 use crate::credits::Credits;
 use crate::disk::DiskHealth;
-use crate::effects::{Effects, Lonely, RegionReport, SplitAsk};
+use crate::effects::{Effects, OrphanedPeer, RegionReport, SplitAsk};
 use crate::engine::Engine;
 use crate::engine::log::LogEngine;
 use crate::environment::Environment;
@@ -100,7 +100,7 @@ impl Store {
     pub fn open(parts: StoreParts) -> Result<Store> {
         parts.config.validate()?;
         let config = parts.config.for_cores(crate::time::cores());
-        let incarnation = recover::count_start(parts.engine.as_ref())?;
+        let incarnation = recover::next_incarnation(parts.engine.as_ref())?;
         let snapshots = snapshot::Manager::open(&parts.snapshots, snapshot_limits(&config))?;
         let rate = config.snapshot_bytes_per_second.bytes();
         let snapshot_rates = snapshot::RateLimits::new(&parts.clock, rate);
@@ -109,7 +109,7 @@ impl Store {
             incarnation,
             seed: parts.seed,
             credits: Arc::new(Credits::new(&config)),
-            pulses: Arc::new(Pulses::new(config.workers, parts.clock.monotonic())),
+            worker_ticks: Arc::new(WorkerTicks::new(config.workers, parts.clock.monotonic())),
             disk: Arc::new(DiskHealth::new(config.workers)),
             behind: Arc::default(),
             config: Arc::new(config),
@@ -144,7 +144,7 @@ impl Store {
             stop_ticking,
         };
         let workers = found.into_iter().map(|new| WorkerMessage::Create(Box::new(new))).collect();
-        store.handle.queues.carry(Effects { workers, ..Effects::default() });
+        store.handle.queues.dispatch(Effects { workers, ..Effects::default() });
         Ok(store)
     }
 
@@ -155,10 +155,10 @@ impl Store {
 
     /// Whether an actor is awake and has queued messages.
     pub fn has_work(&self, actor: usize) -> bool {
-        self.bell(self.locate(actor)).has_work()
+        self.inbox_of(self.locate(actor)).has_work()
     }
 
-    fn bell(&self, actor: Actor) -> &dyn Bell {
+    fn inbox_of(&self, actor: Actor) -> &dyn Wakeable {
         let queues = &self.handle.queues;
         match actor {
             Actor::Worker(number) => &queues.workers[number],
@@ -198,8 +198,8 @@ impl Store {
                 self.background.round(tasks, &mut |_| {}, &mut effects)?;
             }
         }
-        queues.carry(effects);
-        self.bell(actor).rest();
+        queues.dispatch(effects);
+        self.inbox_of(actor).rest();
         Ok(())
     }
 
@@ -217,15 +217,15 @@ impl Store {
     /// Queues a tick.
     pub fn tick(&mut self) {
         self.handle.queues.tick();
-        let made_up = self.made_up();
-        if made_up > 0 {
-            let ticks = || (0..made_up).map(|_| WorkerMessage::Tick);
+        let ticks_to_replay = self.ticks_to_replay();
+        if ticks_to_replay > 0 {
+            let ticks = || (0..ticks_to_replay).map(|_| WorkerMessage::Tick);
             self.handle.queues.workers.iter().for_each(|worker| worker.push(ticks()));
         }
     }
 
-    /// Ticks that should have come since the last one: none is made up, but for a planted bug.
-    fn made_up(&mut self) -> u64 {
+    /// Returns how many missed ticks to replay: always 0, except with a planted bug.
+    fn ticks_to_replay(&mut self) -> u64 {
         let environment = &self.handle.queues.environment;
         let now = environment.clock.monotonic();
         let since = now.saturating_sub(std::mem::replace(&mut self.ticked_at, now));
@@ -271,8 +271,8 @@ impl Store {
         std::mem::take(&mut self.outbox.open().split_asks)
     }
 
-    /// Replicas that hear from nobody.
-    pub fn take_lonely(&mut self) -> Vec<Lonely> {
+    /// Replicas that have lost contact with all their peers.
+    pub fn take_lonely(&mut self) -> Vec<OrphanedPeer> {
         std::mem::take(&mut self.outbox.open().lonely)
     }
 

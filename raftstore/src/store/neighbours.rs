@@ -28,12 +28,12 @@ use crate::planted::Planted;
 
 /// The time of each raft worker's last tick, in nanoseconds on the store's clock.
 #[derive(Debug)]
-pub struct Pulses(Vec<AtomicU64>);
+pub struct WorkerTicks(Vec<AtomicU64>);
 
-impl Pulses {
-    /// Those of so many workers, which all live now.
-    pub fn new(workers: usize, now: Duration) -> Pulses {
-        Pulses((0..workers).map(|_| AtomicU64::new(nanoseconds(now))).collect())
+impl WorkerTicks {
+    /// Starts as if every worker had ticked at `now`.
+    pub fn new(workers: usize, now: Duration) -> WorkerTicks {
+        WorkerTicks((0..workers).map(|_| AtomicU64::new(nanoseconds(now))).collect())
     }
 
     fn beat(&self, worker: usize, now: Duration) {
@@ -51,8 +51,8 @@ fn nanoseconds(moment: Duration) -> u64 {
 
 /// The last known state of another store.
 #[derive(Debug, Default)]
-struct Heard {
-    /// When anything came from it last, in ticks.
+struct Neighbour {
+    /// The tick of its last message of any kind.
     at: u64,
     /// The tick of its last beacon.
     alive_at: u64,
@@ -68,8 +68,8 @@ pub(super) struct Neighbours {
     environment: Environment,
     worker: usize,
     ticks: u64,
-    /// Stores that share a region with this worker, or did lately.
-    heard: BTreeMap<StoreId, Heard>,
+    /// Stores that share a region with this worker, or recently did.
+    heard: BTreeMap<StoreId, Neighbour>,
 }
 
 impl Neighbours {
@@ -82,27 +82,33 @@ impl Neighbours {
         self.ticks
     }
 
-    /// A region of this worker has replicas there.
-    pub(super) fn share(&mut self, region: &metapb::Region) {
+    /// Starts tracking the other stores that hold a replica of `region`.
+    pub(super) fn track(&mut self, region: &metapb::Region) {
         for store in region.peers.iter().map(metapb::Peer::store) {
             if store != self.environment.store_id {
-                let unknown = Heard { at: self.ticks, alive_at: self.ticks, ..Heard::default() };
+                let unknown =
+                    Neighbour { at: self.ticks, alive_at: self.ticks, ..Neighbour::default() };
                 self.heard.entry(store).or_insert(unknown);
             }
         }
     }
 
-    /// A replica of a region falls asleep. The stores that it minds have just spoken: it is from now on that they must
-    /// say that they live.
-    pub(super) fn rely_on(&mut self, region: &metapb::Region, minds: impl Fn(StoreId) -> bool) {
-        for store in region.peers.iter().map(metapb::Peer::store).filter(|store| minds(*store)) {
+    /// Called when a replica falls asleep. It has just heard from the stores it depends on, so their beacon timeouts
+    /// restart now.
+    pub(super) fn rely_on(
+        &mut self,
+        region: &metapb::Region,
+        depends_on: impl Fn(StoreId) -> bool,
+    ) {
+        for store in region.peers.iter().map(metapb::Peer::store).filter(|store| depends_on(*store))
+        {
             let ticks = self.ticks;
             self.heard.entry(store).and_modify(|heard| heard.alive_at = ticks);
         }
     }
 
-    /// These regions are shared, and no others.
-    pub(super) fn share_only<'a>(&mut self, regions: impl Iterator<Item = &'a metapb::Region>) {
+    /// Stops tracking stores that hold none of these regions.
+    pub(super) fn track_only<'a>(&mut self, regions: impl Iterator<Item = &'a metapb::Region>) {
         let stores = regions.flat_map(|region| region.peers.iter().map(metapb::Peer::store));
         let sharing: BTreeSet<StoreId> = stores.collect();
         self.heard.retain(|store, _| sharing.contains(store));
@@ -134,7 +140,7 @@ impl Neighbours {
         let own = self.environment.config.election_ms();
         let is_news = std::mem::replace(&mut heard.election_ms, election_ms) != election_ms;
         if is_news && election_ms != 0 && election_ms != own {
-            warn!(self.environment.logger, "another store seeks election after another time than this one: a leader may \
+            warn!(self.environment.logger, "another store has a different election timeout: a leader may \
                 answer reads after it was replaced; give all stores the same tick-ms and election-ticks";
                 "store" => store.get(), "its_ms" => election_ms, "own_ms" => own);
             Counters::add(&self.environment.counters.unlike_neighbours, 1);
@@ -143,8 +149,8 @@ impl Neighbours {
 
     /// Returns another store's sync latency, or `Duration::MAX` if it is silent or its disk hangs.
     pub(super) fn sync_time(&self, store: StoreId) -> Duration {
-        let patience = self.environment.config.election_ticks as u64;
-        let heard = self.heard.get(&store).filter(|heard| heard.alive_at + patience > self.ticks);
+        let timeout = self.environment.config.election_ticks as u64;
+        let heard = self.heard.get(&store).filter(|heard| heard.alive_at + timeout > self.ticks);
         heard.map_or(Duration::MAX, |heard| match heard.sync_us {
             u64::MAX => Duration::MAX,
             sync_us => Duration::from_micros(sync_us),
@@ -160,26 +166,26 @@ impl Neighbours {
     pub(super) fn tick(&mut self) -> Vec<StoreId> {
         self.ticks += 1;
         let now = self.environment.clock.monotonic();
-        self.environment.pulses.beat(self.worker, now);
+        self.environment.worker_ticks.beat(self.worker, now);
         if self.environment.has(Planted::SilenceOverheard) {
             return Vec::new();
         }
-        // A tick more than it takes to vote for another one: whoever stands at once is seldom refused by those who
-        // have heard the store a little later.
-        let patience = self.environment.config.election_ticks as u64 + 1;
-        let is_silent = |(store, heard): (&StoreId, &Heard)| {
-            (self.ticks == heard.alive_at + patience).then_some(*store)
+        // Wait one tick beyond the election timeout, so that a replica that campaigns at once is rarely rejected by
+        // voters that heard from the store slightly later.
+        let timeout = self.environment.config.election_ticks as u64 + 1;
+        let is_silent = |(store, heard): (&StoreId, &Neighbour)| {
+            (self.ticks == heard.alive_at + timeout).then_some(*store)
         };
         self.heard.iter().filter_map(is_silent).collect()
     }
 
     /// Returns the beacons to send at this tick, if any.
     pub(super) fn beacons(&self) -> Vec<RaftMessage> {
-        let Environment { config, clock, pulses, disk, store_id, incarnation, .. } =
+        let Environment { config, clock, worker_ticks, disk, store_id, incarnation, .. } =
             &self.environment;
         let half = Duration::from_millis(config.tick_ms) * config.election_ticks as u32 / 2;
         let is_time = self.ticks.is_multiple_of(config.heartbeat_ticks as u64);
-        if !is_time || !pulses.all_since(clock.monotonic().saturating_sub(half)) {
+        if !is_time || !worker_ticks.all_since(clock.monotonic().saturating_sub(half)) {
             return Vec::new();
         }
         let of_store =

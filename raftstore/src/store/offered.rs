@@ -18,11 +18,11 @@ use crate::state::hard_state;
 pub enum Offer {
     /// The files appear to be needed.
     Wanted,
-    /// The replica has applied all that is in it. Raft wants the message still: it answers with what it has, and the
-    /// leader goes on from there.
-    Had,
-    /// The replica has heard of a newer leader and does not listen to this one.
-    OfOldTerm,
+    /// The replica has applied everything in it. Raft still needs the message, so that it replies with its position and
+    /// the leader continues from there.
+    AlreadyApplied,
+    /// The replica has seen a newer term and ignores this leader.
+    StaleTerm,
 }
 
 pub(super) fn judge(environment: &Environment, offered: &RaftMessage) -> Result<Offer> {
@@ -37,7 +37,7 @@ pub(super) fn judge(environment: &Environment, offered: &RaftMessage) -> Result<
     let stored = environment.log.state(region_id.get())?;
     let stored = stored.map(|state| hard_state(region_id, &state)).transpose()?;
     if stored.is_some_and(|stored| stored.term > message.term) {
-        return Ok(Offer::OfOldTerm);
+        return Ok(Offer::StaleTerm);
     }
     let is_initialised = environment
         .engine
@@ -48,7 +48,7 @@ pub(super) fn judge(environment: &Environment, offered: &RaftMessage) -> Result<
     }
     let (applied, _) = stored_apply_state(environment, region_id)?;
     match message.get_snapshot().get_metadata().index <= applied.applied_index {
-        true => Ok(Offer::Had),
+        true => Ok(Offer::AlreadyApplied),
         false => Ok(Offer::Wanted),
     }
 }

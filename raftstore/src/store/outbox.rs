@@ -4,23 +4,22 @@ use std::sync::{Mutex, MutexGuard};
 
 use skerry_proto::raft_serverpb::RaftMessage;
 
-use crate::effects::{Lonely, RegionReport, SplitAsk};
+use crate::effects::{OrphanedPeer, RegionReport, SplitAsk};
 use crate::outside::{SchedulerClient, Transport};
 
 #[derive(Default)]
-pub(super) struct Outbox(Mutex<Left>);
+pub(super) struct Outbox(Mutex<Output>);
 
 #[derive(Default)]
-pub(super) struct Left {
+pub(super) struct Output {
     pub(super) sent: Vec<RaftMessage>,
     pub(super) reports: Vec<RegionReport>,
     pub(super) split_asks: Vec<SplitAsk>,
-    pub(super) lonely: Vec<Lonely>,
+    pub(super) lonely: Vec<OrphanedPeer>,
 }
 
 impl Outbox {
-    /// To take from.
-    pub(super) fn open(&self) -> MutexGuard<'_, Left> {
+    pub(super) fn open(&self) -> MutexGuard<'_, Output> {
         self.0.lock().expect("no holder panics")
     }
 }
@@ -40,7 +39,7 @@ impl SchedulerClient for Outbox {
         self.open().split_asks.extend(asks);
     }
 
-    fn ask_members(&self, lonely: Vec<Lonely>) {
+    fn ask_members(&self, lonely: Vec<OrphanedPeer>) {
         self.open().lonely.extend(lonely);
     }
 }

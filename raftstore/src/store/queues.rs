@@ -14,7 +14,7 @@ use crossbeam_channel::Receiver;
 use skerry_proto::raft_serverpb::RaftMessage;
 use skerry_proto::types::RegionId;
 
-use super::inbox::{Inbox, Room, Urgency};
+use super::inbox::{Capacity, Inbox, Urgency};
 use super::worker;
 use crate::apply;
 use crate::background;
@@ -53,7 +53,7 @@ impl Queues {
         outside: Arc<O>,
     ) -> Queues {
         let config = &environment.config;
-        let from_outside = Room {
+        let from_outside = Capacity {
             messages: MESSAGES_WAITING_MAX,
             bytes: config.messages_waiting_size_max.length(),
         };
@@ -61,10 +61,10 @@ impl Queues {
             workers: (0..config.workers).map(|_| Inbox::new(from_outside)).collect(),
             ticks_waiting: (0..config.workers).map(|_| AtomicBool::new(false)).collect(),
             ticks: AtomicU64::new(0),
-            log: Inbox::new(Room::INTERNAL),
-            appliers: (0..config.apply_workers).map(|_| Inbox::new(Room::INTERNAL)).collect(),
+            log: Inbox::new(Capacity::INTERNAL),
+            appliers: (0..config.apply_workers).map(|_| Inbox::new(Capacity::INTERNAL)).collect(),
             store: Inbox::new(from_outside),
-            background: Inbox::new(Room::INTERNAL),
+            background: Inbox::new(Capacity::INTERNAL),
             background_tick_waiting: AtomicBool::new(false),
             stopping,
             transport: outside.clone(),
@@ -73,8 +73,8 @@ impl Queues {
         }
     }
 
-    /// Puts what an actor wants into the queues of others, or sends it out.
-    pub(super) fn carry(&self, effects: Effects) {
+    /// Routes an actor's effects to other actors, the network and the scheduler.
+    pub(super) fn dispatch(&self, effects: Effects) {
         if !effects.send.is_empty() {
             self.transport.send(effects.send);
         }
@@ -85,7 +85,7 @@ impl Queues {
         let applier_of =
             |task: &ApplyMessage| self.environment.apply_worker_of(apply::region_of(task));
         for (applier, tasks) in
-            self.appliers.iter().zip(parted(effects.apply, &self.appliers, applier_of))
+            self.appliers.iter().zip(group_by_owner(effects.apply, &self.appliers, applier_of))
         {
             push_all(applier, tasks);
         }
@@ -101,8 +101,8 @@ impl Queues {
             effects.applied,
             |it: &Applied| it.region_id,
             |owner, part| {
-                // Clients are answered already; reads that wait for it wait for one write of the log at most.
-                owner.push_patiently(WorkerMessage::Applied(part));
+                // Not urgent: clients already have their replies, and reads are delayed by at most one log write.
+                owner.push_deferrable(WorkerMessage::Applied(part));
             },
         );
         for message in effects.workers {
@@ -140,7 +140,9 @@ impl Queues {
         push: impl Fn(&Inbox<WorkerMessage>, Vec<T>),
     ) {
         let owner_of = |result: &T| self.environment.worker_of(region_of(result));
-        for (worker, part) in self.workers.iter().zip(parted(results, &self.workers, owner_of)) {
+        for (worker, part) in
+            self.workers.iter().zip(group_by_owner(results, &self.workers, owner_of))
+        {
             if !part.is_empty() {
                 push(worker, part);
             }
@@ -232,8 +234,12 @@ pub(super) fn bytes_waiting(message: &RaftMessage) -> usize {
         + size_of::<RaftMessage>()
 }
 
-/// Messages by owner, so that each is woken once and to all that is for it. Empty if there are none.
-fn parted<T, O>(messages: Vec<T>, owners: &[O], owner_of: impl Fn(&T) -> usize) -> Vec<Vec<T>> {
+/// Groups messages by owner, so that each owner is woken only once. Returns no groups if there are no messages.
+fn group_by_owner<T, O>(
+    messages: Vec<T>,
+    owners: &[O],
+    owner_of: impl Fn(&T) -> usize,
+) -> Vec<Vec<T>> {
     if messages.is_empty() {
         return Vec::new();
     }

@@ -28,8 +28,8 @@ use crate::{Error, Result};
 
 const RAFT: ColumnFamily = ColumnFamily::Raft;
 
-/// Counts this start.
-pub fn count_start(engine: &dyn Engine) -> Result<u64> {
+/// Durably increments the store's incarnation and returns the new value.
+pub fn next_incarnation(engine: &dyn Engine) -> Result<u64> {
     let stored = engine.get(RAFT, keys::STORE_INCARNATION)?;
     let former =
         stored.and_then(|bytes| Some(u64::from_be_bytes(*bytes.first_chunk()?))).unwrap_or(0);
@@ -69,14 +69,14 @@ fn region_states(engine: &dyn Engine) -> Result<Vec<RegionLocalState>> {
     let view = engine.view();
     let mut cursor = view.cursor(RAFT, &KeyRange { start, end })?;
     let mut states = Vec::new();
-    let mut standing = cursor.seek_to_first()?;
-    while standing {
+    let mut is_valid = cursor.seek_to_first()?;
+    while is_valid {
         let state = RegionLocalState::decode(cursor.value());
         states.push(state.map_err(|error| Error::Damaged {
             what: "the state of a region".to_string(),
             reason: error.to_string(),
         })?);
-        standing = cursor.next()?;
+        is_valid = cursor.next()?;
     }
     Ok(states)
 }

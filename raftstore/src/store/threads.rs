@@ -25,7 +25,7 @@ use super::watchdog::Watchdog;
 use super::{Offer, Store, offered, worker};
 use crate::apply;
 use crate::background::Background;
-use crate::behind::Behind;
+use crate::behind::LagTracker;
 use crate::effects::Effects;
 use crate::environment::{Counters, Environment};
 use crate::extent::{Estimate, Extent};
@@ -182,7 +182,7 @@ impl Queues {
         if let Err(error) = turn(&mut effects) {
             fatal(&error.to_string());
         }
-        self.carry(effects);
+        self.dispatch(effects);
     }
 }
 
@@ -197,7 +197,7 @@ impl StoreHandle {
         let owner = self.queues.environment.worker_of(command.context.region_id);
         // Only one log write runs at a time, so proposals that arrive during one can wait and share the next.
         let urgency = match command.kind {
-            CommandKind::Write { .. } => Urgency::Patient,
+            CommandKind::Write { .. } => Urgency::Deferrable,
             CommandKind::Read { .. } | CommandKind::Admin { .. } => Urgency::Urgent,
         };
         let message = WorkerMessage::Command(Box::new(command));
@@ -297,8 +297,8 @@ impl StoreHandle {
         self.queues.environment.follower_reads.take()
     }
 
-    /// Replicas elsewhere that are far behind leaders here.
-    pub fn behind(&self) -> Arc<Behind> {
+    /// Remote replicas that lag far behind leaders on this store.
+    pub fn behind(&self) -> Arc<LagTracker> {
         self.queues.environment.behind.clone()
     }
 

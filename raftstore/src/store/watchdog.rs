@@ -44,7 +44,7 @@ mod tests {
     use super::*;
     use crate::config::RaftConfig;
     use crate::credits::Credits;
-    use crate::disk::Watch;
+    use crate::disk::ProgressWatch;
 
     #[test]
     fn a_worker_that_takes_no_tick_for_too_long_ends_the_process_and_a_slow_one_does_not() {
@@ -61,7 +61,7 @@ mod tests {
     fn a_disk_that_finishes_nothing_for_too_long_ends_the_process_though_workers_take_their_ticks()
     {
         let (credits, disk) = (Credits::new(&RaftConfig::default()), DiskHealth::new(1));
-        let (mut watchdog, mut watch) = (Watchdog::new(3, 1), Watch::default());
+        let (mut watchdog, mut watch) = (Watchdog::new(3, 1), ProgressWatch::default());
         let _waits_for_the_log = credits.for_log(&[raft::eraftpb::Entry::default()]);
         let ends = [(); 3].map(|()| {
             watch.tick(0, &credits, &disk);

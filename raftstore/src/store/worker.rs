@@ -27,7 +27,7 @@ use slog::{info, warn};
 use super::neighbours::{Neighbours, beacon_of};
 use crate::Result;
 use crate::credits::{Credit, Credits};
-use crate::disk::{Watch, is_slow};
+use crate::disk::{ProgressWatch, is_slow};
 use crate::effects::Effects;
 use crate::engine::log::LogOperation;
 use crate::environment::{Counters, Environment};
@@ -48,17 +48,17 @@ pub(super) struct RaftWorker {
     /// The replicas that receive ticks.
     awake: BTreeSet<RegionId>,
     neighbours: Neighbours,
-    /// Where the next look at sleepers begins.
-    next_look: RegionId,
-    /// Looks that are due, in parts of one: as many as there are ticks between reports.
-    looks_due: usize,
-    /// Touched in this round, or in one before that had no credit for them.
+    /// Where the sweep resumes.
+    sweep_cursor: RegionId,
+    /// Visits that the sweep owes, in units of `1 / report_ticks` of a visit.
+    visits_due: usize,
+    /// Replicas that may have a `Ready`: touched in this round, or left over from a round that ran out of credit.
     dirty: BTreeSet<RegionId>,
-    /// Where a round begins: otherwise regions with small ids could use up all credit for ever.
-    next_in_turn: RegionId,
-    /// Whether the disk finishes what this worker has under way, and whether it hung at the last tick.
-    watch: (Watch, bool),
-    /// Serials are never given twice: workers take every n-th number.
+    /// Where phase 2 starts. It rotates, so that regions with small ids cannot starve the others of credit.
+    round_start: RegionId,
+    /// Tracks the disk's progress on this worker's tasks. The flag is whether the disk hung at the last tick.
+    watch: (ProgressWatch, bool),
+    /// Serials are unique across workers: each of n workers takes every n-th number.
     next_serial: u64,
     serial_step: u64,
 }
@@ -73,11 +73,11 @@ impl RaftWorker {
             peers: BTreeMap::new(),
             awake: BTreeSet::new(),
             neighbours: Neighbours::new(environment, number),
-            next_look: RegionId::default(),
-            looks_due: 0,
+            sweep_cursor: RegionId::default(),
+            visits_due: 0,
             dirty: BTreeSet::new(),
-            next_in_turn: RegionId::default(),
-            watch: (Watch::default(), false),
+            round_start: RegionId::default(),
+            watch: (ProgressWatch::default(), false),
             next_serial: number as u64 + 1,
             serial_step: count as u64,
         }
@@ -93,35 +93,39 @@ impl RaftWorker {
         for message in messages {
             self.handle(message, effects)?;
         }
-        let mut behind = std::mem::take(&mut self.dirty);
-        let in_front = behind.split_off(&self.next_in_turn);
-        let mut found_no_credit = None;
-        for region_id in in_front.into_iter().chain(behind) {
+        // Visit dirty replicas in id order, wrapping around from the first one that was last denied credit.
+        let mut wrapped = std::mem::take(&mut self.dirty);
+        let from_start = wrapped.split_off(&self.round_start);
+        let mut first_denied = None;
+        for region_id in from_start.into_iter().chain(wrapped) {
             let Some(peer) = self.peers.get_mut(&region_id) else { continue };
             // Sample before `ready` spends credit: a replica that uses up the last of it has had its turn.
             let had_credit = self.environment.credits.suffice();
             // Call it even without credit: heartbeats and votes must not wait behind entries.
             peer.ready(effects);
-            let is_hungry = peer.is_hungry();
-            if is_hungry || !self.environment.credits.suffice() {
-                // Raft may have more for it, or want more for its followers.
+            let awaits_feed_credit = peer.awaits_feed_credit();
+            if awaits_feed_credit || !self.environment.credits.suffice() {
+                // It may have entries left to persist, apply or send to a lagging follower. Retry in the next round,
+                // even if no message arrives for it.
                 self.dirty.insert(region_id);
-                let found_none = is_hungry || !had_credit;
-                found_no_credit = found_no_credit.or(found_none.then_some(region_id));
+                let was_denied = awaits_feed_credit || !had_credit;
+                first_denied = first_denied.or(was_denied.then_some(region_id));
             }
             // It just fell asleep and exchanges no more raft heartbeats, so store beacons must now detect failures.
             if peer.is_asleep() && self.awake.remove(&region_id) {
-                self.neighbours.share(peer.region());
-                self.neighbours.rely_on(peer.region(), |store| peer.minds(store));
+                self.neighbours.track(peer.region());
+                self.neighbours.rely_on(peer.region(), |store| peer.depends_on(store));
                 self.environment.counters.replicas_asleep.fetch_add(1, Ordering::Relaxed);
             }
-            if peer.is_buried() {
+            // It has been destroyed. Messages parked for the region may now create its successor.
+            if peer.is_destroyed() {
                 self.peers.remove(&region_id);
                 self.awake.remove(&region_id);
                 effects.store.push(StoreMessage::Unpark(region_id));
             }
         }
-        self.next_in_turn = found_no_credit.unwrap_or(self.next_in_turn);
+        // For fairness, the first replica that was denied credit goes first next time.
+        self.round_start = first_denied.unwrap_or(self.round_start);
         Ok(())
     }
 
@@ -138,15 +142,16 @@ impl RaftWorker {
             }
             WorkerMessage::Create(new) => self.create(*new, effects)?,
             WorkerMessage::Report { sleepers } => {
-                let told = self.peers.values_mut().filter(|peer| sleepers || !peer.is_asleep());
-                told.for_each(|peer| peer.report(effects));
+                let reporting =
+                    self.peers.values_mut().filter(|peer| sleepers || !peer.is_asleep());
+                reporting.for_each(|peer| peer.report(effects));
             }
-            other => self.handle_rare(other, effects),
+            other => self.handle_event(other, effects),
         }
         Ok(())
     }
 
-    fn handle_rare(&mut self, message: WorkerMessage, effects: &mut Effects) {
+    fn handle_event(&mut self, message: WorkerMessage, effects: &mut Effects) {
         match message {
             WorkerMessage::SnapshotBuilt { region_id, serial, built } => {
                 let peer = self.peer(region_id).filter(|peer| peer.serial() == serial);
@@ -157,7 +162,7 @@ impl RaftWorker {
                 if let Some(peer) = peer {
                     peer.snapshot_installed(effects);
                     let region = peer.region().clone();
-                    self.neighbours.share(&region);
+                    self.neighbours.track(&region);
                 }
             }
             WorkerMessage::SnapshotSent { region_id, to_peer, arrived } => {
@@ -176,7 +181,7 @@ impl RaftWorker {
             }
             WorkerMessage::Alive { store_id, said } => {
                 if self.neighbours.alive(store_id, &said) {
-                    self.wake_who_minds(store_id);
+                    self.wake_dependents(store_id);
                 }
             }
             WorkerMessage::Rouse { region_id } => self.rouse(region_id),
@@ -210,7 +215,7 @@ impl RaftWorker {
     fn tick(&mut self, effects: &mut Effects) {
         // Sleeping replicas run no election timer, so they must be woken when a store goes silent.
         for store in self.neighbours.tick() {
-            self.wake_who_minds(store);
+            self.wake_dependents(store);
         }
         effects.send.extend(self.neighbours.beacons());
         self.watch_disk();
@@ -219,7 +224,7 @@ impl RaftWorker {
             peer.tick(effects);
             self.dirty.insert(*region_id);
         }
-        self.look_at_some(effects);
+        self.sweep(effects);
     }
 
     /// Transfers leaders to healthier stores when the disk starts to hang, and once per election timeout while it hangs
@@ -250,36 +255,40 @@ impl RaftWorker {
             self.rouse(region_id);
             let (peers, neighbours) = (&mut self.peers, &self.neighbours);
             let peer = peers.get_mut(&region_id).expect("looked at above");
-            peer.leave_disk(|store| is_slow(own, neighbours.sync_time(store)));
+            peer.leave_slow_disk(|store| is_slow(own, neighbours.sync_time(store)));
         }
     }
 
-    /// A store has fallen silent or was started anew.
-    fn wake_who_minds(&mut self, store: StoreId) {
-        let sleepers = self.peers.iter().filter(|(_, peer)| peer.is_asleep() && peer.minds(store));
+    /// Wakes the sleeping replicas that depend on a store that went silent or restarted.
+    fn wake_dependents(&mut self, store: StoreId) {
+        let sleepers =
+            self.peers.iter().filter(|(_, peer)| peer.is_asleep() && peer.depends_on(store));
         let sleepers: Vec<RegionId> = sleepers.map(|(region_id, _)| *region_id).collect();
         sleepers.into_iter().for_each(|region_id| self.rouse(region_id));
     }
 
-    /// Looks at as many replicas as are due, so that all are looked at in the time between two reports.
-    fn look_at_some(&mut self, effects: &mut Effects) {
+    /// Advances the sweep by one tick's share, so that it visits every replica once per report interval.
+    fn sweep(&mut self, effects: &mut Effects) {
         let ticks = usize::try_from(self.environment.config.report_ticks).expect("a small number");
-        self.looks_due += self.peers.len().max(1);
-        for _ in 0..self.looks_due / ticks {
-            self.look_at_next(effects);
+        self.visits_due += self.peers.len().max(1);
+        for _ in 0..self.visits_due / ticks {
+            self.sweep_next(effects);
         }
-        self.looks_due %= ticks;
+        self.visits_due %= ticks;
     }
 
-    fn look_at_next(&mut self, effects: &mut Effects) {
-        if self.peers.range(self.next_look..).next().is_none() {
-            self.next_look = RegionId::default();
-            self.neighbours.share_only(self.peers.values().map(|peer| &**peer.region()));
+    fn sweep_next(&mut self, effects: &mut Effects) {
+        if self.peers.range(self.sweep_cursor..).next().is_none() {
+            // The pass is complete. Start over, and forget stores that no longer share a region with this worker.
+            self.sweep_cursor = RegionId::default();
+            self.neighbours.track_only(self.peers.values().map(|peer| &**peer.region()));
         }
-        let Some((region_id, peer)) = self.peers.range_mut(self.next_look..).next() else { return };
+        let Some((region_id, peer)) = self.peers.range_mut(self.sweep_cursor..).next() else {
+            return;
+        };
         let region_id = *region_id;
-        self.next_look = RegionId::new(region_id.get() + 1);
-        if peer.is_asleep() && peer.look_in(effects) {
+        self.sweep_cursor = RegionId::new(region_id.get() + 1);
+        if peer.is_asleep() && peer.on_sweep(effects) {
             self.rouse(region_id);
         }
     }
@@ -323,7 +332,7 @@ impl RaftWorker {
             let region = peer.region().clone();
             // A membership change may have added stores to exchange beacons with.
             if !Arc::ptr_eq(&before, &region) {
-                self.neighbours.share(&region);
+                self.neighbours.track(&region);
             }
         }
     }
@@ -359,7 +368,7 @@ impl RaftWorker {
         let mut peer = Peer::new(&self.environment, serial, &new, applied, born, effects)?;
         let NewPeer { origin, messages, .. } = new;
         peer.begin(origin, messages, effects)?;
-        self.neighbours.share(peer.region());
+        self.neighbours.track(peer.region());
         self.peers.insert(region_id, peer);
         self.awake.insert(region_id);
         self.dirty.insert(region_id);

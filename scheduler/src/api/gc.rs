@@ -14,7 +14,7 @@ use super::text::hexadecimal;
 use super::{Answer, Api};
 use crate::Error;
 use crate::cluster::Decision;
-use crate::gc::round::Standing;
+use crate::gc::round::StoreProgress;
 use crate::gc::{Barrier, BarrierName};
 use crate::moment::Moment;
 use crate::persist::Change;
@@ -47,7 +47,7 @@ async fn safe_point(State(api): State<Api>) -> Answer<Value> {
 
 async fn status(State(api): State<Api>) -> Answer<Value> {
     let now = api.shared.now();
-    let look = api.shared.cluster().collection_look(now)?;
+    let gc = api.shared.cluster().gc_status(now)?;
     let barrier = |(name, barrier): (&BarrierName, &Barrier)| {
         let left = barrier.expires_ms.map(|_| barrier.seconds_left(now.wall_ms));
         json!({
@@ -55,31 +55,31 @@ async fn status(State(api): State<Api>) -> Answer<Value> {
             "seconds_left": left,
         })
     };
-    let last = look.last.map(|last| {
+    let last = gc.last.map(|last| {
         json!({
             "safe_point": last.safe_point,
             "took_ms": last.took.as_millis() as u64,
             "ended_seconds_ago": now.wall_ms.saturating_sub(last.wall_ms) / 1_000,
         })
     });
-    let stores = look.stores.iter().map(|(id, standing)| store(*id, standing, now));
+    let stores = gc.stores.iter().map(|(id, standing)| store(*id, standing, now));
     Ok(Json(json!({
-        "phase": look.phase.name(),
-        "round_safe_point": look.target,
-        "round_age_ms": look.age.as_millis() as u64,
-        "txn_safe_point": look.marks.txn(),
-        "gc_safe_point": look.marks.gc(),
-        "life_time_ms": look.habit.life_time.as_millis() as u64,
-        "interval_ms": look.habit.interval.as_millis() as u64,
-        "held_back_by": look.obstacle,
-        "first_unresolved_key": look.unresolved.map(|key| hexadecimal(&key)),
-        "barriers": look.marks.barriers(now.wall_ms).map(barrier).collect::<Vec<_>>(),
+        "phase": gc.phase.name(),
+        "round_safe_point": gc.target,
+        "round_age_ms": gc.age.as_millis() as u64,
+        "txn_safe_point": gc.marks.txn(),
+        "gc_safe_point": gc.marks.gc(),
+        "life_time_ms": gc.gc_schedule.life_time.as_millis() as u64,
+        "interval_ms": gc.gc_schedule.interval.as_millis() as u64,
+        "held_back_by": gc.obstacle,
+        "first_unresolved_key": gc.unresolved.map(|key| hexadecimal(&key)),
+        "barriers": gc.marks.barriers(now.wall_ms).map(barrier).collect::<Vec<_>>(),
         "last_round": last,
         "stores": stores.collect::<Vec<_>>(),
     })))
 }
 
-fn store(id: StoreId, standing: &Standing, now: Moment) -> Value {
+fn store(id: StoreId, standing: &StoreProgress, now: Moment) -> Value {
     let report = &standing.report;
     json!({
         "store_id": id.get(),

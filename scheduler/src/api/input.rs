@@ -112,12 +112,12 @@ pub(super) fn keys(texts: &[String]) -> Result<Vec<bytes::Bytes>, Refusal> {
 
 /// Decodes a hexadecimal key.
 pub(super) fn key(text: &str) -> Result<bytes::Bytes, Refusal> {
-    let wrong = || refused(format!("{text:?} is no key in hexadecimal"));
+    let wrong = || refused(format!("{text:?} is not a key in hexadecimal"));
     from_hexadecimal(text).map(bytes::Bytes::from).ok_or_else(wrong)
 }
 
-/// Makes a large answer on a thread that may take its time.
-pub(super) async fn off_the_server<T: Serialize + Send + 'static>(
+/// Builds a large response on the blocking thread pool.
+pub(super) async fn build_blocking<T: Serialize + Send + 'static>(
     make: impl FnOnce() -> Result<T, Error> + Send + 'static,
 ) -> Answer<T> {
     let made = spawn_blocking(make).await;

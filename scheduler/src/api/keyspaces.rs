@@ -66,7 +66,7 @@ struct Page {
 async fn list(State(api): State<Api>, uri: Uri) -> Answer<Page> {
     let parameters = Parameters::of(&uri);
     let token = parameters.texts("page_token").next().unwrap_or_default();
-    let wrong = |_| refused(format!("{token:?} is no page token"));
+    let wrong = |_| refused(format!("{token:?} is not a page token"));
     let start = if token.is_empty() { 0 } else { token.parse().map_err(wrong)? };
     let limit = parameters.limit(usize::MAX)?;
     let mut found = api.shared.cluster().keyspaces(start, 0)?;
@@ -81,7 +81,7 @@ async fn by_name(State(api): State<Api>, Path(name): Path<String>) -> Answer<Sha
 }
 
 async fn by_id(State(api): State<Api>, Path(id): Path<String>) -> Answer<Shape> {
-    let id = id.parse().map_err(|_| refused(format!("{id:?} is no number of a keyspace")))?;
+    let id = id.parse().map_err(|_| refused(format!("{id:?} is not a keyspace id")))?;
     Ok(Shape::new(api.shared.cluster().keyspace_by_id(id)?))
 }
 

@@ -9,13 +9,13 @@ use axum::http::header;
 use axum::response::IntoResponse;
 
 use super::Api;
-use crate::cluster::looks::StoreLook;
+use crate::cluster::summaries::StoreSummary;
 use crate::operator::Kind;
 use crate::region_tree::tally::Tally;
 use crate::stores::Liveness;
 
-/// A store's number, and what it counts.
-type OfStore = (&'static str, &'static str, fn(&StoreLook, &Tally) -> u64);
+/// A per-store gauge: name, help text and getter.
+type OfStore = (&'static str, &'static str, fn(&StoreSummary, &Tally) -> u64);
 
 const MIB: u64 = 1 << 20;
 
@@ -26,7 +26,7 @@ const OF_STORES: [OfStore; 8] = [
     (
         "skerry_scheduler_store_up",
         "1 while the store speaks and is not being emptied.",
-        |look, _| u64::from(look.liveness == Liveness::Up),
+        |summary, _| u64::from(summary.liveness == Liveness::Up),
     ),
     ("skerry_scheduler_store_replicas", "Replicas on the store.", |_, held| {
         held.replicas.len() as u64
@@ -42,14 +42,14 @@ const OF_STORES: [OfStore; 8] = [
         "Replicas on it that lack much of their region.",
         |_, held| held.pending.len() as u64,
     ),
-    ("skerry_scheduler_store_capacity_bytes", "Size of its disk.", |look, _| {
-        look.record.heartbeat.as_ref().map_or(0, |heartbeat| heartbeat.stats.capacity)
+    ("skerry_scheduler_store_capacity_bytes", "Size of its disk.", |summary, _| {
+        summary.record.heartbeat.as_ref().map_or(0, |heartbeat| heartbeat.stats.capacity)
     }),
-    ("skerry_scheduler_store_available_bytes", "What is free of it.", |look, _| {
-        look.record.heartbeat.as_ref().map_or(0, |heartbeat| heartbeat.stats.available)
+    ("skerry_scheduler_store_available_bytes", "What is free of it.", |summary, _| {
+        summary.record.heartbeat.as_ref().map_or(0, |heartbeat| heartbeat.stats.available)
     }),
-    ("skerry_scheduler_store_slow_score", "How slow it is, from 1 (well) to 100.", |look, _| {
-        look.record.heartbeat.as_ref().map_or(0, |heartbeat| heartbeat.stats.slow_score)
+    ("skerry_scheduler_store_slow_score", "How slow it is, from 1 (well) to 100.", |summary, _| {
+        summary.record.heartbeat.as_ref().map_or(0, |heartbeat| heartbeat.stats.slow_score)
     }),
 ];
 
@@ -63,17 +63,17 @@ fn text(api: &Api) -> String {
     let cluster = api.shared.cluster();
     page.gauge("skerry_scheduler_bootstrapped", "1 if there is a cluster.");
     page.value("", u64::from(cluster.is_bootstrapped()));
-    // Without a cluster there is nothing else to tell.
-    let (Ok(looks), Ok(regions)) = (cluster.looks(now), cluster.region_count()) else {
+    // There are no other metrics before bootstrap.
+    let (Ok(summaries), Ok(regions)) = (cluster.summaries(now), cluster.region_count()) else {
         return page.text;
     };
     page.gauge("skerry_scheduler_regions", "Regions that are known.");
     page.value("", regions);
     for (name, help, number) in OF_STORES {
         page.gauge(name, help);
-        for look in &looks {
-            let id = look.record.id();
-            let number = cluster.holdings(id).map_or(0, |held| number(look, held));
+        for summary in &summaries {
+            let id = summary.record.id();
+            let number = cluster.holdings(id).map_or(0, |held| number(summary, held));
             page.value(&format!("{{store=\"{}\"}}", id.get()), number);
         }
     }

@@ -14,7 +14,7 @@ use skerry_proto::types::{RegionId, StoreId};
 use super::input::{Parameters, keys, parsed, refused, region_id};
 use super::{Answer, Api, Refusal};
 use crate::Error;
-use crate::cluster::control::Wish;
+use crate::cluster::control::AdminRequest;
 use crate::moment::Moment;
 use crate::operator::{Ended, Operator, Step};
 use crate::rules::Role;
@@ -99,7 +99,7 @@ fn why(name: &str) -> &'static str {
         "replace-offline-replica" => "a store is being emptied",
         "move-to-better-place" => "replicas stand too close together",
         "remove-extra-replica" | "remove-extra-learner" => "there is one too many",
-        "remove-lost-learner" => "a new replica cannot be fed",
+        "remove-lost-learner" => "a new replica cannot catch up",
         "remove-starved-learner" => "a new replica never got its data",
         "promote-learner" => "a vote is missing and its data is there",
         "leave-joint" => "a change of members is half done",
@@ -110,8 +110,8 @@ fn why(name: &str) -> &'static str {
         "remove-by-rule" => "no placement rule needs the replica",
         "split-by-rule" => "its keys have different placement rules",
         "split-by-size" => "the region is larger than was set",
-        "split-at-keys" => "somebody asked for a cut there",
-        "scatter-region" => "somebody wants it spread",
+        "split-at-keys" => "a split was requested there",
+        "scatter-region" => "a scatter was requested",
         "balance-region" => "stores hold unequal amounts",
         "balance-leader" => "stores lead unequal numbers",
         "move-hot-replica" => "one store is written more than others",
@@ -121,7 +121,7 @@ fn why(name: &str) -> &'static str {
         "evict-leader" => "a store shall lead nothing",
         "grant-leader" => "a store shall lead",
         "shuffle-leader" | "shuffle-region" => "shuffling was turned on",
-        _ => "somebody asked for it",
+        _ => "it was requested manually",
     }
 }
 
@@ -217,19 +217,19 @@ impl Request {
         Ok(StoreId::new(self.named(field, value)?))
     }
 
-    fn wish(&self) -> Result<Wish, Refusal> {
+    fn wish(&self) -> Result<AdminRequest, Refusal> {
         let to = || self.store("to_store_id", self.to_store_id);
         let store = || self.store("store_id", self.store_id);
         Ok(match &self.name[..] {
-            "transfer-leader" => Wish::TransferLeader(to()?),
-            "transfer-peer" => Wish::TransferPeer {
+            "transfer-leader" => AdminRequest::TransferLeader(to()?),
+            "transfer-peer" => AdminRequest::TransferPeer {
                 from: self.store("from_store_id", self.from_store_id)?,
                 to: to()?,
             },
             "transfer-region" => self.transfer_region()?,
-            "add-peer" => Wish::AddPeer(store()?),
-            "add-learner" => Wish::AddLearner(store()?),
-            "remove-peer" => Wish::RemovePeer(store()?),
+            "add-peer" => AdminRequest::AddPeer(store()?),
+            "add-learner" => AdminRequest::AddLearner(store()?),
+            "remove-peer" => AdminRequest::RemovePeer(store()?),
             "split-region" => self.split()?,
             "merge-region" => return Err(refused("regions are not merged yet")),
             other => {
@@ -241,7 +241,7 @@ impl Request {
         })
     }
 
-    fn transfer_region(&self) -> Result<Wish, Refusal> {
+    fn transfer_region(&self) -> Result<AdminRequest, Refusal> {
         let voters: Vec<StoreId> = self.to_store_ids.iter().copied().map(StoreId::new).collect();
         if ![0, voters.len()].contains(&self.peer_roles.len()) {
             return Err(refused("peer_roles has one role for each of to_store_ids"));
@@ -251,10 +251,13 @@ impl Request {
         }
         let first = |role| self.peer_roles.iter().position(|it| *it == role).map(|at| voters[at]);
         let instead_of_followers = first(Role::Follower).and(first(Role::Voter));
-        Ok(Wish::TransferRegion { leader: first(Role::Leader).or(instead_of_followers), voters })
+        Ok(AdminRequest::TransferRegion {
+            leader: first(Role::Leader).or(instead_of_followers),
+            voters,
+        })
     }
 
-    fn split(&self) -> Result<Wish, Refusal> {
+    fn split(&self) -> Result<AdminRequest, Refusal> {
         let policy = match self.policy.as_deref().unwrap_or("scan").to_lowercase().as_str() {
             "scan" => CheckPolicy::Scan,
             "approximate" => CheckPolicy::Approximate,
@@ -264,7 +267,7 @@ impl Request {
                 return Err(refused(reason));
             }
         };
-        Ok(Wish::Split { policy, keys: keys(&self.keys)? })
+        Ok(AdminRequest::Split { policy, keys: keys(&self.keys)? })
     }
 }
 
@@ -286,6 +289,6 @@ async fn add(State(api): State<Api>, body: Bytes) -> Answer<String> {
     let wish = request.wish()?;
     let region = RegionId::new(request.named("region_id", request.region_id)?);
     api.shared.decide(move |cluster, now| cluster.add_operator(region, &wish, now)).await?;
-    api.shared.tell_news();
+    api.shared.wake_streams();
     Ok(created)
 }

@@ -16,12 +16,12 @@ use skerry_proto::metapb::Peer;
 use skerry_proto::region::KeyBounds;
 use skerry_proto::types::{KeyspaceId, RegionId};
 
-use super::input::{Parameters, key, keys, off_the_server, parsed, refused, region_id, store_id};
+use super::input::{Parameters, build_blocking, key, keys, parsed, refused, region_id, store_id};
 use super::shapes::{RegionShape, RegionsShape};
 use super::text::{hexadecimal, percent_decoded};
 use super::{Answer, Api, Refusal};
 use crate::Error;
-use crate::cluster::looks::Fault;
+use crate::cluster::summaries::Fault;
 use crate::region_tree::RegionRecord;
 use crate::server::moves;
 
@@ -59,7 +59,7 @@ fn shaped(records: Vec<Arc<RegionRecord>>) -> RegionsShape {
 // ---- Looking up -------------------------------------------------------------------------------------
 
 async fn regions(State(api): State<Api>) -> Answer<RegionsShape> {
-    off_the_server(move || {
+    build_blocking(move || {
         let records = api.shared.regions_in(KeyBounds::ALL, usize::MAX)?;
         Ok(shaped(records))
     })
@@ -74,7 +74,7 @@ async fn count(State(api): State<Api>) -> Answer<Value> {
 async fn by_range(State(api): State<Api>, uri: Uri) -> Answer<RegionsShape> {
     let parameters = Parameters::of(&uri);
     let limit = parameters.limit(TOP)?;
-    off_the_server(move || {
+    build_blocking(move || {
         let range = KeyBounds::new(parameters.key("key"), parameters.key("end_key"));
         let records = api.shared.regions_in(range, limit)?;
         Ok(shaped(records))
@@ -98,7 +98,7 @@ async fn on_store(
         "pending" => |record, peer| record.pending_since(peer).is_some(),
         _ => return Err(refused("a type is all, leader, follower, learner or pending")),
     };
-    off_the_server(move || {
+    build_blocking(move || {
         let mut records = api.shared.regions_on(id)?;
         records.retain(|it| it.region.peer_on_store(id).is_some_and(|peer| is_wanted(it, peer)));
         Ok(shaped(records))
@@ -113,9 +113,9 @@ async fn of_keyspace(
     uri: Uri,
 ) -> Answer<RegionsShape> {
     let number = id.parse::<u32>().ok().and_then(|id| KeyspaceId::try_from(id).ok());
-    let id = number.ok_or_else(|| refused(format!("{id:?} is no number of a keyspace")))?;
+    let id = number.ok_or_else(|| refused(format!("{id:?} is not a keyspace id")))?;
     let limit = Parameters::of(&uri).limit(TOP)?;
-    off_the_server(move || {
+    build_blocking(move || {
         api.shared.cluster().keyspace_by_id(id.get())?;
         let mut records = Vec::new();
         for mode in [KeyMode::Raw, KeyMode::Transactional] {
@@ -147,10 +147,10 @@ async fn check(State(api): State<Api>, Path(fault): Path<String>) -> Answer<Regi
     let unknown =
         || Refusal(StatusCode::NOT_FOUND, format!("regions are not checked for {fault:?}"));
     let fault = Fault::parse(&fault).ok_or_else(unknown)?;
-    off_the_server(move || {
-        let norm = api.shared.cluster().norm(api.shared.now())?;
+    build_blocking(move || {
+        let fault_check = api.shared.cluster().fault_check(api.shared.now())?;
         let mut records = api.shared.regions_in(KeyBounds::ALL, usize::MAX)?;
-        records.retain(|record| norm.is_broken(fault, record));
+        records.retain(|record| fault_check.is_broken(fault, record));
         records.sort_unstable_by_key(|record| record.id());
         Ok(shaped(records))
     })
@@ -183,7 +183,7 @@ async fn histogram(
     measure: fn(&RegionRecord) -> u64,
 ) -> Answer<Vec<Bar>> {
     let width = Parameters::of(&uri).number("bound", usual)?;
-    off_the_server(move || {
+    build_blocking(move || {
         let records = api.shared.regions_in(KeyBounds::ALL, usize::MAX)?;
         let mut counts: BTreeMap<u64, u64> = BTreeMap::new();
         for record in &records {
@@ -201,7 +201,7 @@ async fn histogram(
 
 /// The ranges that no known region covers.
 async fn holes(State(api): State<Api>) -> Answer<Vec<[String; 2]>> {
-    off_the_server(move || {
+    build_blocking(move || {
         let records = api.shared.regions_in(KeyBounds::ALL, usize::MAX)?;
         let (mut holes, mut covered) = (Vec::new(), Some(&b""[..]));
         for record in &records {
@@ -232,7 +232,7 @@ async fn top(State(api): State<Api>, Path(order): Path<String>, uri: Uri) -> Ans
         }
     };
     let limit = Parameters::of(&uri).limit(TOP)?;
-    off_the_server(move || {
+    build_blocking(move || {
         let mut records = api.shared.regions_in(KeyBounds::ALL, usize::MAX)?;
         records.sort_by_key(|record| (Reverse(measure(record)), record.id()));
         records.truncate(limit);

@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use skerry_proto::metapb::Peer;
 use skerry_proto::region::KeyBounds;
 
-use super::input::{Parameters, key, off_the_server, parsed, parsed_list, refused, region_id};
+use super::input::{Parameters, build_blocking, key, parsed, parsed_list, refused, region_id};
 use super::shapes::PeerShape;
 use super::{Answer, Api, Refusal};
 use crate::Error;
@@ -133,7 +133,7 @@ async fn replicated(State(api): State<Api>, uri: Uri) -> Done {
     let parameters = Parameters::of(&uri);
     let named = |name| key(&parameters.texts(name).next().unwrap_or_default());
     let (start, end) = (named("startKey")?, named("endKey")?);
-    off_the_server(move || {
+    build_blocking(move || {
         let records = api.shared.regions_in(KeyBounds::new(&start, &end), usize::MAX)?;
         let now = api.shared.now();
         let is_done = records.iter().all(|record| api.shared.cluster().is_replicated(record, now));

@@ -17,7 +17,7 @@ use skerry_proto::types::StoreId;
 use super::absent::{self, absent};
 use super::input::{Parameters, parsed, refused, store_id};
 use super::{Answer, Api, Refusal};
-use crate::balance::{Name, Spec, Standing};
+use crate::balance::{BalancerStatus, Name, Spec};
 
 pub(super) fn router() -> Router<Api> {
     Router::new()
@@ -53,8 +53,8 @@ async fn schedulers(State(api): State<Api>, uri: Uri) -> Answer<Vec<String>> {
             return Err(refused(format!("status is {other:?}; allowed is paused or disabled")));
         }
     };
-    let standings = api.shared.cluster().balancers(api.shared.now())?;
-    let wanted = standings.iter().filter(|it| !is_paused || it.pauses_for.is_some());
+    let statuses = api.shared.cluster().balancers(api.shared.now())?;
+    let wanted = statuses.iter().filter(|it| !is_paused || it.pauses_for.is_some());
     Ok(Json(wanted.map(|standing| full_name(standing.spec.name)).collect()))
 }
 
@@ -73,7 +73,7 @@ struct Diagnosis {
 }
 
 impl Diagnosis {
-    fn new(standing: Standing) -> Diagnosis {
+    fn new(standing: BalancerStatus) -> Diagnosis {
         let paused = standing.pauses_for.unwrap_or_default();
         Diagnosis {
             name: full_name(standing.spec.name),
@@ -88,14 +88,14 @@ impl Diagnosis {
 }
 
 async fn diagnoses(State(api): State<Api>) -> Answer<Vec<Diagnosis>> {
-    let standings = api.shared.cluster().balancers(api.shared.now())?;
-    Ok(Json(standings.into_iter().map(Diagnosis::new).collect()))
+    let statuses = api.shared.cluster().balancers(api.shared.now())?;
+    Ok(Json(statuses.into_iter().map(Diagnosis::new).collect()))
 }
 
 async fn diagnosis(State(api): State<Api>, Path(name): Path<String>) -> Answer<Diagnosis> {
     let name = named(&name)?;
-    let standings = api.shared.cluster().balancers(api.shared.now())?;
-    let found = standings.into_iter().find(|standing| standing.spec.name == name);
+    let statuses = api.shared.cluster().balancers(api.shared.now())?;
+    let found = statuses.into_iter().find(|standing| standing.spec.name == name);
     let found = found.ok_or_else(|| refused(format!("{} is not on", name.text())))?;
     Ok(Json(Diagnosis::new(found)))
 }
@@ -139,15 +139,15 @@ fn stores_of(spec: &Spec) -> Value {
 }
 
 async fn configurations(State(api): State<Api>) -> Answer<Value> {
-    let standings = api.shared.cluster().balancers(api.shared.now())?;
-    let each = standings.iter().map(|it| (full_name(it.spec.name), stores_of(&it.spec)));
+    let statuses = api.shared.cluster().balancers(api.shared.now())?;
+    let each = statuses.iter().map(|it| (full_name(it.spec.name), stores_of(&it.spec)));
     Ok(Json(each.collect::<Map<_, _>>().into()))
 }
 
 async fn configuration(State(api): State<Api>, Path(name): Path<String>) -> Answer<Value> {
     let name = named(&name)?;
-    let standings = api.shared.cluster().balancers(api.shared.now())?;
-    let found = standings.iter().find(|standing| standing.spec.name == name);
+    let statuses = api.shared.cluster().balancers(api.shared.now())?;
+    let found = statuses.iter().find(|standing| standing.spec.name == name);
     let found = found.ok_or_else(|| refused(format!("{} is not on", name.text())))?;
     Ok(Json(stores_of(&found.spec)))
 }

@@ -102,12 +102,12 @@ async fn whole(State(api): State<Api>) -> Answer<Value> {
     if !others.is_empty() {
         whole["file"] = others.into();
     }
-    let passing = |(name, value, left): (&str, &Value, Duration)| {
+    let temporary = |(name, value, left): (&str, &Value, Duration)| {
         (name.to_string(), json!({ "value": value, "seconds_left": left.as_secs() }))
     };
-    let passing: Map<String, Value> = cluster.schedule().passing(now).map(passing).collect();
-    if !passing.is_empty() {
-        whole["temporary"] = passing.into();
+    let temporary: Map<String, Value> = cluster.schedule().temporary(now).map(temporary).collect();
+    if !temporary.is_empty() {
+        whole["temporary"] = temporary.into();
     }
     Ok(Json(whole))
 }
@@ -132,14 +132,14 @@ async fn cluster_version(State(api): State<Api>) -> Answer<String> {
 }
 
 async fn change(State(api): State<Api>, uri: Uri, body: Bytes) -> Answer<String> {
-    let passing = Parameters::of(&uri).seconds("ttlSecond")?;
+    let temporary = Parameters::of(&uri).seconds("ttlSecond")?;
     let Translated { replicas, settings, without_effect } =
         translated(parsed(&body)?, api.shared.config.replicas_max)?;
-    if passing.is_some() && replicas.is_some() {
+    if temporary.is_some() && replicas.is_some() {
         return Err(refused(format!("{REPLICAS} cannot be changed for a while only")));
     }
     let decided = api.shared.decide(move |cluster, now| {
-        if let Some(time) = passing {
+        if let Some(time) = temporary {
             cluster.change_settings_for(&settings, time, now)?;
             return Ok(Decision { answer: (), changes: Vec::new() });
         }

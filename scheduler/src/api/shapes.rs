@@ -8,8 +8,8 @@ use skerry_proto::metapb::{self, Peer};
 use skerry_proto::pdpb::{Member, PeerStats};
 
 use super::text::{calendar, hexadecimal, size};
-use crate::cluster::looks::StoreLook;
-use crate::cluster::store_life::Leaving;
+use crate::cluster::store_life::DrainProgress;
+use crate::cluster::summaries::StoreSummary;
 use crate::durations::duration;
 use crate::region_tree::RegionRecord;
 
@@ -154,9 +154,8 @@ pub(super) struct LimitShape {
 }
 
 impl LimitShape {
-    /// As it holds now.
-    pub(super) fn new(look: &StoreLook) -> LimitShape {
-        LimitShape { add_peer: look.add_limit, remove_peer: look.remove_limit }
+    pub(super) fn new(summary: &StoreSummary) -> LimitShape {
+        LimitShape { add_peer: summary.add_limit, remove_peer: summary.remove_limit }
     }
 }
 
@@ -239,18 +238,17 @@ struct LeavingShape {
 }
 
 impl LeavingShape {
-    fn new(leaving: &Leaving) -> LeavingShape {
+    fn new(leaving: &DrainProgress) -> LeavingShape {
         let summary = leaving.to_string();
-        let Leaving { left, at_first, stuck, reasons } = leaving.clone();
+        let DrainProgress { left, at_first, stuck, reasons } = leaving.clone();
         LeavingShape { left, at_first, stuck, reasons, summary }
     }
 }
 
 impl StoreShape {
-    /// From what is known of the store.
-    pub(super) fn new(look: &StoreLook) -> StoreShape {
-        let store = StoreIdentity::new(look.record.described(), look.liveness.to_string());
-        StoreShape { store, status: StoreStatus::new(look) }
+    pub(super) fn new(summary: &StoreSummary) -> StoreShape {
+        let store = StoreIdentity::new(summary.record.described(), summary.liveness.to_string());
+        StoreShape { store, status: StoreStatus::new(summary) }
     }
 }
 
@@ -276,8 +274,8 @@ impl StoreIdentity {
 }
 
 impl StoreStatus {
-    fn new(look: &StoreLook) -> StoreStatus {
-        let record = &look.record;
+    fn new(summary: &StoreSummary) -> StoreStatus {
+        let record = &summary.record;
         let stats = record.heartbeat.as_ref().map(|heartbeat| &heartbeat.stats);
         let started_ms =
             u64::try_from(record.store.start_timestamp).unwrap_or(0).saturating_mul(1_000);
@@ -286,21 +284,21 @@ impl StoreStatus {
             capacity: size(stats.map_or(0, |stats| stats.capacity)),
             available: size(stats.map_or(0, |stats| stats.available)),
             used_size: size(stats.map_or(0, |stats| stats.used_size)),
-            leader_count: look.leaders,
+            leader_count: summary.leaders,
             leader_weight: record.tuning.leader_weight,
-            leader_score: look.leader_score,
-            leader_size: look.leader_mib,
-            region_count: look.replicas,
+            leader_score: summary.leader_score,
+            leader_size: summary.leader_mib,
+            region_count: summary.replicas,
             region_weight: record.tuning.region_weight,
-            region_score: look.region_score,
-            region_size: look.replica_mib,
+            region_score: summary.region_score,
+            region_size: summary.replica_mib,
             slow_score: stats.map_or(0, |stats| stats.slow_score),
             start_ts: (started_ms > 0).then(|| calendar(started_ms)),
             last_heartbeat_ts: spoke_ms.map(calendar),
             uptime: spoke_ms
                 .filter(|spoke_ms| started_ms > 0 && *spoke_ms >= started_ms)
                 .map(|spoke_ms| duration(Duration::from_millis(spoke_ms - started_ms))),
-            leaving: look.leaving.as_ref().map(LeavingShape::new),
+            leaving: summary.leaving.as_ref().map(LeavingShape::new),
         }
     }
 }

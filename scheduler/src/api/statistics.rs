@@ -9,7 +9,7 @@ use axum::routing::get;
 use serde::Serialize;
 use skerry_proto::region::KeyBounds;
 
-use super::input::{Parameters, off_the_server};
+use super::input::{Parameters, build_blocking};
 use super::{Answer, Api};
 use crate::region_tree::RegionRecord;
 
@@ -54,7 +54,7 @@ impl RegionStatistics {
 /// Sums the regions that overlap `start_key..end_key`. With `?count`, only counts them.
 async fn region(State(api): State<Api>, uri: Uri) -> Answer<RegionStatistics> {
     let parameters = Parameters::of(&uri);
-    off_the_server(move || {
+    build_blocking(move || {
         let range = KeyBounds::new(parameters.key("start_key"), parameters.key("end_key"));
         let records = api.shared.regions_in(range, usize::MAX)?;
         let mut statistics = RegionStatistics::default();

@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use skerry_proto::metapb::{StoreLabel, StoreState};
 use skerry_proto::types::StoreId;
 
-use super::input::{Parameters, off_the_server, parsed, refused, store_id};
+use super::input::{Parameters, build_blocking, parsed, refused, store_id};
 use super::shapes::{LimitShape, StoreShape, StoresShape};
 use super::{Answer, Api, Refusal};
 use crate::cluster::{Cluster, Decision};
@@ -39,9 +39,9 @@ pub(super) fn router() -> Router<Api> {
 
 /// All stores in these states.
 async fn listed(api: Api, states: Vec<Liveness>) -> Answer<StoresShape> {
-    off_the_server(move || {
-        let looks = api.shared.cluster().looks(api.shared.now())?;
-        let wanted = looks.iter().filter(|look| states.contains(&look.liveness));
+    build_blocking(move || {
+        let summaries = api.shared.cluster().summaries(api.shared.now())?;
+        let wanted = summaries.iter().filter(|summary| states.contains(&summary.liveness));
         let stores: Vec<_> = wanted.map(StoreShape::new).collect();
         Ok(StoresShape { count: stores.len(), stores })
     })
@@ -92,9 +92,9 @@ fn liveness(text: &str) -> Result<Liveness, Refusal> {
 
 async fn store(State(api): State<Api>, Path(id): Path<String>) -> Answer<StoreShape> {
     let id = store_id(&id)?;
-    off_the_server(move || {
-        let look = api.shared.cluster().look(id, api.shared.now())?;
-        Ok(StoreShape::new(&look))
+    build_blocking(move || {
+        let summary = api.shared.cluster().summary(id, api.shared.now())?;
+        Ok(StoreShape::new(&summary))
     })
     .await
 }
@@ -120,16 +120,16 @@ async fn by_label(State(api): State<Api>, uri: Uri) -> Answer<StoresShape> {
     let matches = |label: &StoreLabel| {
         label.key.to_lowercase().contains(&name) && label.value.to_lowercase().contains(&value)
     };
-    let looks = api.shared.cluster().looks(api.shared.now())?;
-    let wanted = looks.iter().filter(|look| look.record.store.labels.iter().any(matches));
+    let summaries = api.shared.cluster().summaries(api.shared.now())?;
+    let wanted = summaries.iter().filter(|summary| summary.record.store.labels.iter().any(matches));
     let stores: Vec<_> = wanted.map(StoreShape::new).collect();
     Ok(Json(StoresShape { count: stores.len(), stores }))
 }
 
 async fn limits(State(api): State<Api>) -> Answer<BTreeMap<u64, LimitShape>> {
-    let looks = api.shared.cluster().looks(api.shared.now())?;
-    let alive = looks.iter().filter(|look| look.liveness != Liveness::Tombstone);
-    Ok(Json(alive.map(|look| (look.record.store.id, LimitShape::new(look))).collect()))
+    let summaries = api.shared.cluster().summaries(api.shared.now())?;
+    let alive = summaries.iter().filter(|summary| summary.liveness != Liveness::Tombstone);
+    Ok(Json(alive.map(|summary| (summary.record.store.id, LimitShape::new(summary))).collect()))
 }
 
 // ---- Lifecycle --------------------------------------------------------------------------------------
@@ -143,7 +143,7 @@ async fn remove(State(api): State<Api>, Path(id): Path<String>, uri: Uri) -> Ans
 async fn empty(api: &Api, id: StoreId, is_destroyed: bool) -> Answer<String> {
     let decided = api.shared.decide(|cluster, now| cluster.remove_store(id, is_destroyed, now));
     let warning = decided.await?;
-    api.shared.tell_news();
+    api.shared.wake_streams();
     let begun = "The store is set as Offline.".to_string();
     Ok(Json(
         warning
@@ -202,8 +202,7 @@ async fn delete_label(
     Path(id): Path<String>,
     body: Bytes,
 ) -> Answer<String> {
-    let key =
-        serde_json::from_slice(&body).map_err(|_| refused("the body is no key of a label"))?;
+    let key = serde_json::from_slice(&body).map_err(|_| refused("the body is not a label key"))?;
     let (id, label) = (store_id(&id)?, StoreLabel { key, value: String::new() });
     api.shared.decide(move |cluster, _| cluster.set_labels(id, &[label])).await?;
     Ok(Json("The store's label is deleted.".to_string()))

@@ -176,7 +176,7 @@ fn move_leader(
     report: &mut Report,
 ) -> Option<Plan> {
     let is_able = |to: &StoreId| {
-        could_lead_anew(picture, record, led.busy, *to)
+        could_take_over(picture, record, led.busy, *to)
             && keeps_writes_even(picture, record, led.busy, *to)
     };
     let takers: Vec<StoreId> = led.takers(record.rate(), true).filter(is_able).collect();
@@ -185,8 +185,8 @@ fn move_leader(
     Some(for_load(record, "move-hot-leader", Task::Reach(goal.led_from(to))))
 }
 
-/// Whether a store may have the leader's replica, and lead with it.
-fn could_lead_anew(
+/// Whether `to` may take over both the leader's replica and leadership.
+fn could_take_over(
     picture: &Picture<'_>,
     record: &RegionRecord,
     from: StoreId,
@@ -208,7 +208,7 @@ fn split(
     let (id, rate) = (record.id(), record.rate());
     let could_lead = |to: StoreId| match record.region.peer_on_store(to) {
         Some(peer) => leader_target(picture, record, peer).is_ok(),
-        None => could_lead_anew(picture, record, led.busy, to),
+        None => could_take_over(picture, record, led.busy, to),
     };
     let has_taker = |rate| led.takers(rate, true).any(could_lead);
     let helps = has_taker(rate / 2) && !has_taker(rate);

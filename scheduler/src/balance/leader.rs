@@ -14,7 +14,9 @@ use skerry_proto::metapb::Peer;
 use skerry_proto::region::KeyBounds;
 use skerry_proto::types::{RegionId, StoreId};
 
-use super::{BUSY_RATE, Chance, Evenness, Report, TRIES, by_score, is_at_rest, mean, stores_up};
+use super::{
+    BUSY_RATE, Hysteresis, Report, SeededRng, TRIES, by_score, is_at_rest, mean, stores_up,
+};
 use crate::checkers::replica::is_steady;
 use crate::filter::leader_target;
 use crate::operator::{Kind, Plan, Priority, Step, Task};
@@ -30,8 +32,8 @@ const REST: f64 = 0.2;
 pub(super) fn plan(
     picture: &Picture<'_>,
     granted: &BTreeSet<StoreId>,
-    evenness: &mut Evenness,
-    chance: &mut Chance,
+    hysteresis: &mut Hysteresis,
+    rng: &mut SeededRng,
     report: &mut Report,
 ) -> Option<Plan> {
     let mut stores = stores_up(picture);
@@ -43,7 +45,7 @@ pub(super) fn plan(
     };
     let tolerance = mean(&scored) * f64::from(picture.settings.balance_tolerance_percent) / 100.0;
     let begins_above = tolerance.max(LEADERS_MIN);
-    if !evenness.is_worth(most.1 - fewest.1, begins_above, (tolerance * REST).max(1.0)) {
+    if !hysteresis.is_worth(most.1 - fewest.1, begins_above, (tolerance * REST).max(1.0)) {
         report.summary = format!(
             "even: {} leads {:.0}, {} leads {:.0}; a difference of {begins_above:.0} would be moved",
             most.0, most.1, fewest.0, fewest.1
@@ -52,13 +54,13 @@ pub(super) fn plan(
     }
     let (led, follows) = (picture.regions.on(most.0), picture.regions.on(fewest.0));
     for _ in 0..TRIES {
-        let Some(record) = pick(picture, led.leaders.pick(chance.draw()), report) else { continue };
+        let Some(record) = pick(picture, led.leaders.pick(rng.draw()), report) else { continue };
         if let Some(plan) = best_heir(picture, record, &stores, report) {
             return Some(plan);
         }
     }
     for _ in 0..TRIES {
-        let picked = follows.replicas.pick(chance.draw());
+        let picked = follows.replicas.pick(rng.draw());
         let Some(record) = pick(picture, picked, report) else { continue };
         if let Some(plan) = best_heir(picture, record, &[fewest.0], report) {
             return Some(plan);
@@ -66,7 +68,7 @@ pub(super) fn plan(
     }
     let has_rules = !picture.rules.is_plain(KeyBounds::ALL);
     for (store, _) in scored.iter().skip(1).filter(|_| has_rules) {
-        let picked = picture.regions.on(*store).leaders.pick(chance.draw());
+        let picked = picture.regions.on(*store).leaders.pick(rng.draw());
         let Some(record) = pick(picture, picked, report) else { continue };
         if let Some(plan) = best_heir(picture, record, &stores, report) {
             return Some(plan);

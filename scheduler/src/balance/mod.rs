@@ -146,15 +146,14 @@ impl Report {
 
 /// A deterministic random number generator.
 #[derive(Debug)]
-pub struct Chance {
+pub struct SeededRng {
     seed: u64,
     drawn: u64,
 }
 
-impl Chance {
-    /// The same seed draws the same numbers.
-    pub fn new(seed: u64) -> Chance {
-        Chance { seed, drawn: 0 }
+impl SeededRng {
+    pub fn new(seed: u64) -> SeededRng {
+        SeededRng { seed, drawn: 0 }
     }
 
     fn draw(&mut self) -> u64 {
@@ -166,11 +165,11 @@ impl Chance {
 /// Keeps a balancer from reacting to small differences: it starts when stores differ by the tolerance, and then
 /// continues until they are as even as moves can make them.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Evenness {
+pub struct Hysteresis {
     is_moving: bool,
 }
 
-impl Evenness {
+impl Hysteresis {
     /// Whether a difference is worth moving something. `begins_above` is larger than `ends_at`.
     fn is_worth(&mut self, difference: f64, begins_above: f64, ends_at: f64) -> bool {
         let threshold = if self.is_moving { ends_at } else { begins_above };
@@ -189,14 +188,13 @@ impl Evenness {
 struct Balancer {
     spec: Spec,
     paused_until: Option<Moment>,
-    evenness: Evenness,
+    hysteresis: Hysteresis,
     report: Report,
 }
 
 /// A balancer's status, for display.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Standing {
-    /// Which one, and about what.
+pub struct BalancerStatus {
     pub spec: Spec,
     /// The remaining pause.
     pub pauses_for: Option<Duration>,
@@ -208,9 +206,8 @@ pub struct Standing {
 #[derive(Debug)]
 pub struct Balancers {
     on: Vec<Balancer>,
-    chance: Chance,
-    /// A slow store.
-    patient: slow::Patient,
+    rng: SeededRng,
+    slow_store: slow::SlowStore,
     splits: hot::Splits,
     /// Stores whose leaders are being evicted.
     no_leaders: BTreeSet<StoreId>,
@@ -228,8 +225,8 @@ impl Balancers {
         let specs = on.map(|name| Spec { name, stores: BTreeSet::new() });
         let mut balancers = Balancers {
             on: Vec::new(),
-            chance: Chance::new(seed),
-            patient: slow::Patient::default(),
+            rng: SeededRng::new(seed),
+            slow_store: slow::SlowStore::default(),
             splits: hot::Splits::default(),
             no_leaders: BTreeSet::new(),
         };
@@ -247,14 +244,14 @@ impl Balancers {
                 None => Balancer {
                     spec,
                     paused_until: None,
-                    evenness: Evenness::default(),
+                    hysteresis: Hysteresis::default(),
                     report: Report::default(),
                 },
             }
         };
         self.on = specs.into_iter().map(balancer).collect();
         if self.specs_of(Name::EvictSlowStore).next().is_none() {
-            self.patient = slow::Patient::default();
+            self.slow_store = slow::SlowStore::default();
         }
         self.note_evictions();
     }
@@ -262,7 +259,7 @@ impl Balancers {
     fn note_evictions(&mut self) {
         let wanted = self.specs_of(Name::EvictLeader).flat_map(|spec| &spec.stores);
         let wanted = wanted.copied().map(StoreId::new);
-        self.no_leaders = wanted.chain(self.patient.store()).collect();
+        self.no_leaders = wanted.chain(self.slow_store.store()).collect();
     }
 
     pub fn specs(&self) -> Vec<Spec> {
@@ -280,9 +277,8 @@ impl Balancers {
         found.map(|balancer| balancer.paused_until = until).is_some()
     }
 
-    /// How all that are on stand.
-    pub fn standings(&self, now: Moment) -> Vec<Standing> {
-        let standing = |balancer: &Balancer| Standing {
+    pub fn statuses(&self, now: Moment) -> Vec<BalancerStatus> {
+        let standing = |balancer: &Balancer| BalancerStatus {
             spec: balancer.spec.clone(),
             pauses_for: balancer
                 .paused_until
@@ -325,24 +321,22 @@ impl Balancers {
             return None;
         }
         let mut report = Report::of(now, "");
-        let (evenness, chance, patient) =
-            (&mut balancer.evenness, &mut self.chance, &mut self.patient);
-        let patient_before = patient.store();
+        let (hysteresis, rng, slow_store) =
+            (&mut balancer.hysteresis, &mut self.rng, &mut self.slow_store);
+        let slow_before = slow_store.store();
         let stores: Vec<StoreId> = balancer.spec.stores.iter().copied().map(StoreId::new).collect();
         let plan = match name {
-            Name::BalanceLeader => leader::plan(picture, &granted, evenness, chance, &mut report),
-            Name::BalanceRegion => region::plan(picture, evenness, chance, &mut report),
+            Name::BalanceLeader => leader::plan(picture, &granted, hysteresis, rng, &mut report),
+            Name::BalanceRegion => region::plan(picture, hysteresis, rng, &mut report),
             Name::BalanceHotRegion => hot::plan(picture, &mut self.splits, &mut report),
-            Name::EvictSlowStore => slow::plan(picture, patient, chance, &mut report),
-            Name::EvictLeader => {
-                stores::evict(picture, &stores, "evict-leader", chance, &mut report)
-            }
-            Name::GrantLeader => stores::grant(picture, &stores, chance, &mut report),
-            Name::ShuffleLeader => shuffle::leader(picture, chance, &mut report),
-            Name::ShuffleRegion => shuffle::region(picture, chance, &mut report),
+            Name::EvictSlowStore => slow::plan(picture, slow_store, rng, &mut report),
+            Name::EvictLeader => stores::evict(picture, &stores, "evict-leader", rng, &mut report),
+            Name::GrantLeader => stores::grant(picture, &stores, rng, &mut report),
+            Name::ShuffleLeader => shuffle::leader(picture, rng, &mut report),
+            Name::ShuffleRegion => shuffle::region(picture, rng, &mut report),
         };
         balancer.report = report;
-        if self.patient.store() != patient_before {
+        if self.slow_store.store() != slow_before {
             self.note_evictions();
         }
         plan

@@ -13,9 +13,9 @@
 use skerry_proto::types::{RegionId, StoreId};
 
 use super::hot::keeps_writes_even;
-use super::{Chance, Evenness, Report, TRIES, by_score, is_free, mean, stores_up};
+use super::{Hysteresis, Report, SeededRng, TRIES, by_score, is_free, mean, stores_up};
 use crate::checkers::replica::{heirs, is_whole};
-use crate::filter::{crowds, replica_feeder, replica_source, replica_target};
+use crate::filter::{crowds, replica_source, replica_target, snapshot_sender};
 use crate::operator::{Goal, Kind, Plan, Priority, Task};
 use crate::picture::Picture;
 use crate::region_tree::RegionRecord;
@@ -28,8 +28,8 @@ const REST: f64 = 0.2;
 
 pub(super) fn plan(
     picture: &Picture<'_>,
-    evenness: &mut Evenness,
-    chance: &mut Chance,
+    hysteresis: &mut Hysteresis,
+    rng: &mut SeededRng,
     report: &mut Report,
 ) -> Option<Plan> {
     let scored = by_score(&stores_up(picture), |id| picture.region_score(id, 0));
@@ -41,7 +41,7 @@ pub(super) fn plan(
     let usual = usual_weight(picture, &scored);
     let begins_above = tolerance.max(REGIONS_MIN * usual);
     let difference = fullest.1 - emptiest.1;
-    if !evenness.is_worth(difference, begins_above, tolerance * REST) {
+    if !hysteresis.is_worth(difference, begins_above, tolerance * REST) {
         report.summary = format!(
             "even: {} has {:.0}, {} has {:.0}; a difference of {begins_above:.0} would be moved",
             fullest.0, fullest.1, emptiest.0, emptiest.1
@@ -56,7 +56,7 @@ pub(super) fn plan(
         if score - emptiest.1 <= tolerance * REST {
             break;
         }
-        for id in candidates(picture, *source, chance) {
+        for id in candidates(picture, *source, rng) {
             let Some(record) = picture.regions.get(id) else { continue };
             let size = i64::try_from(record.weight()).unwrap_or(i64::MAX);
             let after = picture.region_score(*source, -size);
@@ -76,7 +76,7 @@ pub(super) fn plan(
     if is_possible {
         report.summary = "nothing that would help can be moved now".to_string();
     } else {
-        evenness.rest();
+        hysteresis.rest();
         report.summary = "as even as moves can make it".to_string();
     }
     None
@@ -94,12 +94,11 @@ fn usual_weight(picture: &Picture<'_>, scored: &[(StoreId, f64)]) -> f64 {
     scored.iter().map(|(_, score)| score).sum::<f64>() / count.max(1) as f64
 }
 
-/// A few regions with a replica on `source`, those first that cost least to move.
-fn candidates(picture: &Picture<'_>, source: StoreId, chance: &mut Chance) -> Vec<RegionId> {
+/// Samples regions with a replica on `source`, cheapest to move first.
+fn candidates(picture: &Picture<'_>, source: StoreId, rng: &mut SeededRng) -> Vec<RegionId> {
     let tally = picture.regions.on(source);
     let pending = tally.pending.iter().copied().take(TRIES);
-    let picks: Vec<RegionId> =
-        (0..TRIES).filter_map(|_| tally.replicas.pick(chance.draw())).collect();
+    let picks: Vec<RegionId> = (0..TRIES).filter_map(|_| tally.replicas.pick(rng.draw())).collect();
     let is_led_here =
         |id: &RegionId| picture.regions.get(*id).is_some_and(|record| record.is_led_from(source));
     let (led, following): (Vec<RegionId>, Vec<RegionId>) = picks.into_iter().partition(is_led_here);
@@ -121,7 +120,8 @@ pub(super) fn move_one(
         return None;
     }
     let leader = record.leader?.store();
-    let checks = [replica_source(picture, record, source), replica_feeder(picture, record, leader)];
+    let checks =
+        [replica_source(picture, record, source), snapshot_sender(picture, record, leader)];
     for (store, check) in [source, leader].into_iter().zip(checks) {
         if let Err(reason) = check {
             report.note(|| format!("{id} cannot move: {store} {reason}"));
@@ -147,5 +147,5 @@ pub(super) fn move_one(
         }
         !is_worse
     })?;
-    Some((target, Goal::as_it_is(record).moved(source, target).with_heirs(heirs)))
+    Some((target, Goal::unchanged(record).moved(source, target).with_heirs(heirs)))
 }

@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use skerry_proto::types::StoreId;
 
-use super::{Chance, Report, stores, stores_up};
+use super::{Report, SeededRng, stores, stores_up};
 use crate::moment::Moment;
 use crate::operator::Plan;
 use crate::picture::Picture;
@@ -29,14 +29,13 @@ const RECOVERY: Duration = Duration::from_secs(600);
 
 /// The slow store that is being evicted, if any.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Patient {
+pub(super) struct SlowStore {
     store: Option<StoreId>,
     /// When it became healthy again.
     well_since: Option<Moment>,
 }
 
-impl Patient {
-    /// Which store that is.
+impl SlowStore {
     pub(super) fn store(&self) -> Option<StoreId> {
         self.store
     }
@@ -57,7 +56,7 @@ impl Patient {
         let has_recovered =
             self.well_since.is_some_and(|since| picture.now.since(since) >= RECOVERY);
         if has_recovered || !is_there {
-            *self = Patient::default();
+            *self = SlowStore::default();
         }
     }
 }
@@ -73,19 +72,19 @@ fn slowest(picture: &Picture<'_>) -> Option<StoreId> {
 
 pub(super) fn plan(
     picture: &Picture<'_>,
-    patient: &mut Patient,
-    chance: &mut Chance,
+    slow_store: &mut SlowStore,
+    rng: &mut SeededRng,
     report: &mut Report,
 ) -> Option<Plan> {
-    patient.look(picture);
-    let Some(store) = patient.store else {
+    slow_store.look(picture);
+    let Some(store) = slow_store.store else {
         report.summary = "no store is slow, or most are".to_string();
         return None;
     };
-    let plan = stores::evict(picture, &[store], "evict-slow-store", chance, report);
+    let plan = stores::evict(picture, &[store], "evict-slow-store", rng, report);
     if plan.is_none() {
         let (score, left) = (picture.slow_score(store), picture.regions.on(store).leaders.len());
-        report.summary = match patient.well_since {
+        report.summary = match slow_store.well_since {
             Some(since) => {
                 let (well, wanted) = (picture.now.since(since).as_secs(), RECOVERY.as_secs());
                 format!("{store} has been well for {well} s of {wanted} and leads {left} regions")

@@ -7,7 +7,7 @@ use skerry_proto::metapb::Peer;
 use skerry_proto::types::StoreId;
 
 use super::leader::offer;
-use super::{Chance, Report, TRIES, is_free};
+use super::{Report, SeededRng, TRIES, is_free};
 use crate::operator::Plan;
 use crate::picture::Picture;
 use crate::region_tree::{Bag, RegionRecord};
@@ -16,11 +16,11 @@ pub(super) fn evict(
     picture: &Picture<'_>,
     stores: &[StoreId],
     name: &'static str,
-    chance: &mut Chance,
+    rng: &mut SeededRng,
     report: &mut Report,
 ) -> Option<Plan> {
     for store in stores {
-        for record in a_few(picture, &picture.regions.on(*store).leaders, chance) {
+        for record in a_few(picture, &picture.regions.on(*store).leaders, rng) {
             let score = |peer: &Peer| picture.leader_score(peer.store(), 0);
             let mut heirs: Vec<&Peer> =
                 record.voters().filter(|peer| peer.store() != *store).collect();
@@ -40,14 +40,14 @@ pub(super) fn evict(
 pub(super) fn grant(
     picture: &Picture<'_>,
     stores: &[StoreId],
-    chance: &mut Chance,
+    rng: &mut SeededRng,
     report: &mut Report,
 ) -> Option<Plan> {
     // Do not take leaders from another granted store.
     let is_granted =
         |record: &RegionRecord| record.leader.is_none_or(|leader| stores.contains(&leader.store()));
     for store in stores {
-        for record in a_few(picture, &picture.regions.on(*store).replicas, chance) {
+        for record in a_few(picture, &picture.regions.on(*store).replicas, rng) {
             let heir = record.region.peer_on_store(*store).filter(|_| !is_granted(record));
             let plan = heir.and_then(|heir| offer(picture, record, heir, "grant-leader", report));
             if plan.is_some() {
@@ -63,8 +63,8 @@ pub(super) fn grant(
 fn a_few<'a>(
     picture: &'a Picture<'_>,
     bag: &'a Bag,
-    chance: &'a mut Chance,
+    rng: &'a mut SeededRng,
 ) -> impl Iterator<Item = &'a RegionRecord> {
-    let picks = (0..TRIES).filter_map(move |_| bag.pick(chance.draw()));
+    let picks = (0..TRIES).filter_map(move |_| bag.pick(rng.draw()));
     picks.filter(|id| is_free(picture, *id)).filter_map(|id| Some(&**picture.regions.get(id)?))
 }

@@ -39,13 +39,13 @@ pub fn check(picture: &Picture<'_>, record: &RegionRecord) -> Verdict {
         picture.must_leave(record, peer) || record.silence_of(peer) > picture.patience.down
     };
     if let Some(hopeless) = learners().find(is_hopeless) {
-        let goal = Goal::as_it_is(record).without(hopeless.store());
+        let goal = Goal::unchanged(record).without(hopeless.store());
         return plan("remove-lost-learner", Task::Reach(goal));
     }
     let is_starved =
         |peer: &&Peer| picture.is_starved(record, peer) && !picture.is_kept(record, peer);
     if let Some(starved) = learners().find(is_starved) {
-        let goal = Goal::as_it_is(record).without(starved.store());
+        let goal = Goal::unchanged(record).without(starved.store());
         return plan(GIVE_UP, Task::Reach(goal));
     }
     Verdict::Well

@@ -17,7 +17,7 @@ use crate::filter::{Reason, Refusal};
 use crate::operator::{Kind, Plan};
 use crate::picture::Picture;
 use crate::region_tree::RegionRecord;
-use crate::waiting::Place;
+use crate::waiting::Slot;
 
 pub mod joint;
 pub mod learner;
@@ -33,13 +33,13 @@ pub enum Verdict {
     /// This plan should start.
     Do(Plan),
     /// Something is wrong, and nothing can be done about it now.
-    Stuck(Trouble),
+    Stuck(Blocked),
 }
 
 /// A blocked repair, and the reasons.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Trouble {
-    /// What should be done.
+pub struct Blocked {
+    /// A description of the intended action.
     pub wish: String,
     /// The stores that were rejected.
     pub refusals: Vec<Refusal>,
@@ -47,17 +47,17 @@ pub struct Trouble {
     pub is_crowded_out: bool,
 }
 
-impl Trouble {
-    /// A wish that no store fulfils.
-    pub fn new(wish: impl Into<String>, refusals: Vec<Refusal>) -> Trouble {
-        Trouble { wish: wish.into(), refusals, is_crowded_out: false }
+impl Blocked {
+    /// An action for which no store is eligible.
+    pub fn new(wish: impl Into<String>, refusals: Vec<Refusal>) -> Blocked {
+        Blocked { wish: wish.into(), refusals, is_crowded_out: false }
     }
 
-    /// What could be done if fewer operators ran.
-    pub fn crowded_out(plan: &Plan, running: usize) -> Trouble {
+    /// A plan blocked by the limit on concurrent operators.
+    pub fn crowded_out(plan: &Plan, running: usize) -> Blocked {
         let wish = format!("{}, when fewer than {running} operators run", plan.name);
         let is_crowded_out = plan.kind == Kind::Replica;
-        Trouble { wish, refusals: Vec::new(), is_crowded_out }
+        Blocked { wish, refusals: Vec::new(), is_crowded_out }
     }
 
     /// An action blocked by one store.
@@ -65,13 +65,13 @@ impl Trouble {
         wish: impl Into<String>,
         store: skerry_proto::types::StoreId,
         reason: Reason,
-    ) -> Trouble {
-        Trouble::new(wish, vec![Refusal { store, reason }])
+    ) -> Blocked {
+        Blocked::new(wish, vec![Refusal { store, reason }])
     }
 }
 
-impl Trouble {
-    /// What is missing, if all stores that could serve lack the same: room.
+impl Blocked {
+    /// Returns a summary if every candidate store lacks disk space.
     fn lack(&self) -> Option<String> {
         let could_serve = |refusal: &&Refusal| {
             let never =
@@ -93,15 +93,15 @@ impl Trouble {
         })
     }
 
-    /// The places that it waits for, if it only has to wait for its turn.
-    pub fn places(&self, record: &RegionRecord) -> Vec<Place> {
-        let place = |refusal: &Refusal| match record.is_led_from(refusal.store) {
-            true => Place::Feeder(refusal.store),
-            false => Place::Taker(refusal.store),
+    /// The slots that the repair is waiting for. Empty unless it is throttled.
+    pub fn slots(&self, record: &RegionRecord) -> Vec<Slot> {
+        let slot = |refusal: &Refusal| match record.is_led_from(refusal.store) {
+            true => Slot::Sender(refusal.store),
+            false => Slot::Receiver(refusal.store),
         };
         let turns = self.refusals.iter().filter(|refusal| refusal.reason.is_turn());
-        let repair = self.is_crowded_out.then_some(Place::Repair);
-        turns.map(place).chain(repair).collect()
+        let repair = self.is_crowded_out.then_some(Slot::Repair);
+        turns.map(slot).chain(repair).collect()
     }
 
     /// Why it cannot be done.
@@ -119,7 +119,7 @@ impl Trouble {
 }
 
 /// `replace p3@s1 (its store is down): s2 has a replica already, s4 is down`.
-impl fmt::Display for Trouble {
+impl fmt::Display for Blocked {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(formatter, "{}: {}", self.wish, self.reason())
     }

@@ -21,8 +21,8 @@
 use skerry_proto::metapb::{Peer, PeerRole};
 use skerry_proto::types::StoreId;
 
-use super::{Trouble, Verdict};
-use crate::filter::{Refusal, leader_target, replica_feeder, replica_target};
+use super::{Blocked, Verdict};
+use crate::filter::{Refusal, leader_target, replica_target, snapshot_sender};
 use crate::location::{Crowding, broken_isolation};
 use crate::operator::{Goal, Kind, Plan, Priority, Task};
 use crate::picture::Picture;
@@ -53,7 +53,7 @@ pub fn check(picture: &Picture<'_>, record: &RegionRecord) -> Verdict {
     let dead = record.voters().find(|peer| picture.is_dead(record, peer));
     if let Some(peer) = dead {
         if picture.planted == Some(Planted::DeadReplicaDropped) {
-            let goal = Goal::as_it_is(record).without(peer.store());
+            let goal = Goal::unchanged(record).without(peer.store());
             return plan(record, REPLACE_DOWN, goal);
         }
         return replace(picture, record, peer, REPLACE_DOWN);
@@ -63,7 +63,7 @@ pub fn check(picture: &Picture<'_>, record: &RegionRecord) -> Verdict {
     }
     let is_unwanted = |peer: &&Peer| peer.is_learner() && !picture.is_kept(record, peer);
     if let Some(learner) = record.region.peers.iter().find(is_unwanted) {
-        let goal = Goal::as_it_is(record).without(learner.store());
+        let goal = Goal::unchanged(record).without(learner.store());
         return plan(record, "remove-extra-learner", goal);
     }
     misplaced(picture, record)
@@ -80,7 +80,7 @@ fn remove_voter(picture: &Picture<'_>, record: &RegionRecord) -> Verdict {
     let rank = |peer: &&Peer| {
         let store = peer.store();
         let crowding = picture.stores.get(store).map(|it| {
-            Crowding::of(it, &picture.company(record, Some(store)), picture.settings.into())
+            Crowding::of(it, &picture.peer_stores(record, Some(store)), picture.settings.into())
         });
         (picture.must_leave(record, peer), !record.is_well(peer), crowding)
     };
@@ -96,7 +96,7 @@ fn remove_voter(picture: &Picture<'_>, record: &RegionRecord) -> Verdict {
     });
     match leader_leaves.as_ref().or_else(|| others().max_by(heavier)) {
         Some(peer) => {
-            let mut goal = Goal::as_it_is(record).without(peer.store()).with_heirs(heirs);
+            let mut goal = Goal::unchanged(record).without(peer.store()).with_heirs(heirs);
             if picture.planted == Some(Planted::TwoRemovals) {
                 let second = record.voters().find(|it| it.id != peer.id && Some(it.id) != leader);
                 goal = second.map_or(goal.clone(), |second| goal.without(second.store()));
@@ -110,8 +110,8 @@ fn remove_voter(picture: &Picture<'_>, record: &RegionRecord) -> Verdict {
 fn add_voter(picture: &Picture<'_>, record: &RegionRecord) -> Verdict {
     let wish = || format!("add a replica to {}", record.voters().count());
     match best_target(picture, record, None) {
-        Ok(store) => plan(record, "make-up-replica", Goal::as_it_is(record).with_voter(store)),
-        Err(refusals) => Verdict::Stuck(Trouble::new(wish(), refusals)),
+        Ok(store) => plan(record, "make-up-replica", Goal::unchanged(record).with_voter(store)),
+        Err(refusals) => Verdict::Stuck(Blocked::new(wish(), refusals)),
     }
 }
 
@@ -131,24 +131,24 @@ fn replace(
     };
     match target {
         Ok(store) => {
-            let goal = Goal::as_it_is(record).without(leaving.store()).with_voter(store);
+            let goal = Goal::unchanged(record).without(leaving.store()).with_voter(store);
             plan(record, name, goal.with_heirs(heirs(picture, record)))
         }
         Err(refusals) => {
             let state = picture.liveness(leaving.store()).to_string().to_lowercase();
             let wish = format!("replace {leaving} (its store is {state})");
-            Verdict::Stuck(Trouble::new(wish, refusals))
+            Verdict::Stuck(Blocked::new(wish, refusals))
         }
     }
 }
 
 fn misplaced(picture: &Picture<'_>, record: &RegionRecord) -> Verdict {
-    if picture.settings.location_labels.is_empty() || picture.is_in_passing {
+    if picture.settings.location_labels.is_empty() || picture.is_heartbeat {
         return Verdict::Well;
     }
-    let picture = &Picture { is_for_comfort: true, ..*picture };
+    let picture = &Picture { is_optional: true, ..*picture };
     let crowding = |store: &StoreRecord, leaves| {
-        Crowding::of(store, &picture.company(record, leaves), picture.settings.into())
+        Crowding::of(store, &picture.peer_stores(record, leaves), picture.settings.into())
     };
     let placed = record.voters().filter_map(|peer| picture.stores.get(peer.store()));
     let worst = placed.map(|store| (crowding(store, Some(store.id())), store)).max_by(|a, b| {
@@ -163,7 +163,7 @@ fn misplaced(picture: &Picture<'_>, record: &RegionRecord) -> Verdict {
             if then.is_none_or(|then| then >= now) {
                 return Verdict::Well;
             }
-            let goal = Goal::as_it_is(record).without(worst.id()).with_voter(better);
+            let goal = Goal::unchanged(record).without(worst.id()).with_voter(better);
             let task = Task::Reach(goal.with_heirs(heirs(picture, record)));
             // This is an optimisation, so it must not use a repair slot.
             let (kind, priority) = (Kind::Region, Priority::Balance);
@@ -171,11 +171,11 @@ fn misplaced(picture: &Picture<'_>, record: &RegionRecord) -> Verdict {
             Verdict::Do(Plan { region: record.id(), name, kind, priority, task })
         }
         Err(refusals) => {
-            let company = picture.company(record, leaves);
-            match broken_isolation(worst, &company, picture.settings.into()) {
+            let peer_stores = picture.peer_stores(record, leaves);
+            match broken_isolation(worst, &peer_stores, picture.settings.into()) {
                 Some(place) => {
                     let wish = format!("move the replica on {} out of {place}", worst.id());
-                    Verdict::Stuck(Trouble::new(wish, refusals))
+                    Verdict::Stuck(Blocked::new(wish, refusals))
                 }
                 None => Verdict::Well,
             }
@@ -190,10 +190,10 @@ pub fn best_target(
     leaves: Option<StoreId>,
 ) -> Result<StoreId, Vec<Refusal>> {
     let Some(leader) = record.leader else { return Err(Vec::new()) };
-    if let Err(reason) = replica_feeder(picture, record, leader.store()) {
+    if let Err(reason) = snapshot_sender(picture, record, leader.store()) {
         return Err(vec![Refusal { store: leader.store(), reason }]);
     }
-    let company = picture.company(record, leaves);
+    let peer_stores = picture.peer_stores(record, leaves);
     let mut refusals = Vec::new();
     let mut best: Option<(Crowding, f64, StoreId)> = None;
     for store in picture.stores.iter().filter(|store| !store.is_tombstone()) {
@@ -201,7 +201,7 @@ pub fn best_target(
             refusals.push(Refusal { store: store.id(), reason });
             continue;
         }
-        let crowding = Crowding::of(store, &company, picture.settings.into());
+        let crowding = Crowding::of(store, &peer_stores, picture.settings.into());
         let candidate = (crowding, picture.region_score(store.id(), 0), store.id());
         let is_better = |known: &(Crowding, f64, StoreId)| {
             candidate.0.cmp(&known.0).then(candidate.1.total_cmp(&known.1)).is_lt()
@@ -228,7 +228,7 @@ pub fn is_steady(picture: &Picture<'_>, record: &RegionRecord) -> bool {
     let is_well = |peer: &Peer| {
         picture.is_dead(record, peer) || (is_settled(picture, record, peer) && record.is_well(peer))
     };
-    let is_led = record.leader.is_some_and(|leader| picture.hears(leader.store()));
+    let is_led = record.leader.is_some_and(|leader| picture.is_reachable(leader.store()));
     is_led && record.region.peers.iter().all(is_well)
 }
 
@@ -239,7 +239,7 @@ pub fn is_whole(picture: &Picture<'_>, record: &RegionRecord, leaves: Option<Sto
     let is_well = |peer: &Peer| {
         is_settled(picture, record, peer) && (Some(peer.store()) == leaves || record.is_well(peer))
     };
-    let is_led = record.leader.is_some_and(|leader| picture.hears(leader.store()));
+    let is_led = record.leader.is_some_and(|leader| picture.is_reachable(leader.store()));
     let is_complete = picture.fit(record).map_or(peers.len() == picture.replicas_max, |fit| {
         let is_split = picture.rules.boundaries(record.region.bounds()).next().is_none();
         is_split && fit.lacking().next().is_none() && fit.seated() == peers.len()

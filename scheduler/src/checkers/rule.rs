@@ -17,8 +17,8 @@ use skerry_proto::pdpb::CheckPolicy;
 use skerry_proto::types::StoreId;
 
 use super::replica::{REPLACE_DOWN, heirs, is_whole};
-use super::{Trouble, Verdict, first_to_do};
-use crate::filter::{Reason, Refusal, leader_target, replica_feeder, replica_target};
+use super::{Blocked, Verdict, first_to_do};
+use crate::filter::{Reason, Refusal, leader_target, replica_target, snapshot_sender};
 use crate::location::Crowding;
 use crate::operator::{Goal, Kind, Plan, Priority, Step, Task};
 use crate::picture::Picture;
@@ -63,10 +63,10 @@ impl<'a> Case<'a> {
         let new = match self.recruit(&self.fit, rule.votes()) {
             Ok(new) => new,
             Err(refusals) => {
-                return Verdict::Stuck(Trouble::new(format!("add a replica for {rule}"), refusals));
+                return Verdict::Stuck(Blocked::new(format!("add a replica for {rule}"), refusals));
             }
         };
-        let goal = Goal::as_it_is(self.record).with(new.store.id(), new.votes);
+        let goal = Goal::unchanged(self.record).with(new.store.id(), new.votes);
         let after = self.fit.with(new);
         let Some(old) = self.spare(&after, |peer| new.votes && !peer.is_learner()) else {
             return Verdict::Do(self.plan("add-by-rule", goal));
@@ -92,7 +92,7 @@ impl<'a> Case<'a> {
         let score = |new: &Replica<'_>| self.picture.region_score(new.store.id(), 0);
         able.sort_by(|a, b| a.0.cmp(&b.0).then(score(&a.1).total_cmp(&score(&b.1))));
         let ((needs_data, _), best) = able.into_iter().next().ok_or(refusals)?;
-        match replica_feeder(self.picture, self.record, self.leader) {
+        match snapshot_sender(self.picture, self.record, self.leader) {
             Err(reason) if needs_data => Err(vec![Refusal { store: self.leader, reason }]),
             _ => Ok(best),
         }
@@ -143,7 +143,7 @@ impl<'a> Case<'a> {
         if !is_ready || after.new_breach(&self.fit, changed.store).is_some() {
             return None;
         }
-        let goal = Goal::as_it_is(self.record).without(store);
+        let goal = Goal::unchanged(self.record).without(store);
         if after.seated() > self.fit.seated() {
             // There is no standalone demotion step: remove the voter now, and add a learner later.
             return (!changed.votes && self.may_go(peer)).then_some(goal);
@@ -167,10 +167,10 @@ impl<'a> Case<'a> {
         }
         match able.into_iter().min_by(|a, b| b.0.cmp(&a.0).then(a.1.total_cmp(&b.1))) {
             Some((_, _, heir)) => {
-                Verdict::Do(self.plan("lead-by-rule", Goal::as_it_is(self.record).led_from(heir)))
+                Verdict::Do(self.plan("lead-by-rule", Goal::unchanged(self.record).led_from(heir)))
             }
             None if refusals.is_empty() => Verdict::Well,
-            None => Verdict::Stuck(Trouble::new("lead it from where the rules say", refusals)),
+            None => Verdict::Stuck(Blocked::new("lead it from where the rules say", refusals)),
         }
     }
 
@@ -181,7 +181,7 @@ impl<'a> Case<'a> {
         let Some(peer) = self.spare(&self.fit, |peer| self.may_go(peer)) else {
             return Verdict::Well;
         };
-        Verdict::Do(self.plan("remove-by-rule", Goal::as_it_is(self.record).without(peer.store())))
+        Verdict::Do(self.plan("remove-by-rule", Goal::unchanged(self.record).without(peer.store())))
     }
 
     /// Whether a replica may be removed without replacement. See the module's invariant.
@@ -211,12 +211,12 @@ impl<'a> Case<'a> {
     }
 
     fn spread(&self) -> Verdict {
-        let picture = &Picture { is_for_comfort: true, ..*self.picture };
-        if picture.is_in_passing || !is_whole(picture, self.record, None) {
+        let picture = &Picture { is_optional: true, ..*self.picture };
+        if picture.is_heartbeat || !is_whole(picture, self.record, None) {
             return Verdict::Well;
         }
         let is_possible = |(from, to): &(StoreId, &StoreRecord)| {
-            replica_feeder(picture, self.record, self.leader).is_ok()
+            snapshot_sender(picture, self.record, self.leader).is_ok()
                 && replica_target(picture, self.record, to, Some(*from)).is_ok()
         };
         let judged = self.roomier_places().into_iter().filter(is_possible).map(|(from, to)| {
@@ -225,12 +225,12 @@ impl<'a> Case<'a> {
         let best = judged.min_by(|a, b| a.0.cmp(&b.0).then(a.1.total_cmp(&b.1)));
         if let Some((_, _, from, to)) = best.filter(|best| best.0 < self.fit.closeness()) {
             let plan =
-                self.plan("move-to-better-place", Goal::as_it_is(self.record).moved(from, to));
+                self.plan("move-to-better-place", Goal::unchanged(self.record).moved(from, to));
             return Verdict::Do(Plan { kind: Kind::Region, priority: Priority::Balance, ..plan });
         }
         self.fit.breaches().pop().map_or(Verdict::Well, |(store, place)| {
             let wish = format!("move the replica on {store} out of {place}");
-            Verdict::Stuck(Trouble::new(wish, Vec::new()))
+            Verdict::Stuck(Blocked::new(wish, Vec::new()))
         })
     }
 

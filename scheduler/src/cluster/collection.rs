@@ -13,9 +13,9 @@ use skerry_proto::types::{StoreId, Ts};
 use super::{Cluster, Decision, invalid};
 use crate::Result;
 use crate::gc::marks::DRIVER;
-use crate::gc::round::{Finished, Standing};
+use crate::gc::round::{Finished, StoreProgress};
 use crate::gc::{
-    Barrier, BarrierName, Collection, Habit, Marks, Order, Phase, Points, Report, Scope,
+    Barrier, BarrierName, Collection, GcSchedule, Marks, Order, Phase, Points, Report, Scope,
 };
 use crate::keyspace::is_living;
 use crate::moment::Moment;
@@ -38,7 +38,7 @@ pub struct Advance {
 
 /// The lowest barrier, for the legacy service safe point API.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Lowest {
+pub struct MinServiceSafePoint {
     /// The service.
     pub name: String,
     /// The remaining lifetime.
@@ -48,8 +48,7 @@ pub struct Lowest {
 
 /// The state of garbage collection, for display.
 #[derive(Clone, Debug)]
-pub struct Look {
-    /// The marks with their barriers.
+pub struct GcStatus {
     pub marks: Marks,
     pub phase: Phase,
     /// The round's safe point.
@@ -58,14 +57,13 @@ pub struct Look {
     pub age: Duration,
     /// The last round finished since the scheduler started.
     pub last: Option<Finished>,
-    /// What stores have said last.
-    pub stores: Vec<(StoreId, Standing)>,
+    /// Each store's latest report.
+    pub stores: Vec<(StoreId, StoreProgress)>,
     /// The first key that may have locks in the way, while they are being resolved.
     pub unresolved: Option<Bytes>,
     /// A description of whatever blocks collection.
     pub obstacle: Option<String>,
-    /// When it collects by itself.
-    pub habit: Habit,
+    pub gc_schedule: GcSchedule,
 }
 
 impl Cluster {
@@ -107,7 +105,7 @@ impl Cluster {
         let marks = self.marks_of(scope)?;
         let known = marks.gc();
         if wanted > known {
-            self.check_has_come(wanted, now)?;
+            self.check_not_future(wanted, now)?;
         }
         let lowest = marks.lowest(now.wall_ms).map_or(u64::MAX, |(_, barrier)| barrier.ts);
         let answer = known.max(wanted.min(lowest));
@@ -125,7 +123,7 @@ impl Cluster {
     ) -> Result<Decision<Advance>> {
         let marks = self.marks_of(scope)?;
         let old = marks.txn();
-        self.check_has_come(target, now)?;
+        self.check_not_future(target, now)?;
         let (new, blocker) = marks.reach(target, now.wall_ms);
         let blocker = blocker.map(|name| {
             let stands_at = marks.barrier(name, now.wall_ms).map_or(0, |barrier| barrier.ts);
@@ -197,7 +195,7 @@ impl Cluster {
         ttl_seconds: i64,
         ts: u64,
         now: Moment,
-    ) -> Result<Decision<Lowest>> {
+    ) -> Result<Decision<MinServiceSafePoint>> {
         let mut marks = self.marks_of(scope)?;
         let mut changes = Vec::new();
         if name == DRIVER {
@@ -207,7 +205,7 @@ impl Cluster {
                     i64::MAX
                 )));
             }
-            self.check_has_come(ts, now)?;
+            self.check_not_future(ts, now)?;
             let (reached, _) = marks.reach(ts, now.wall_ms);
             changes = self.driven(scope, ts, now);
             changes.extend((reached > marks.txn()).then_some(raised_txn(scope, &marks, reached)));
@@ -222,9 +220,13 @@ impl Cluster {
             marks.install_barrier(BarrierName::within(scope, name), answer);
             changes = put_up;
         }
-        let driver = Lowest { name: DRIVER.to_string(), ttl_seconds: i64::MAX, ts: marks.txn() };
+        let driver = MinServiceSafePoint {
+            name: DRIVER.to_string(),
+            ttl_seconds: i64::MAX,
+            ts: marks.txn(),
+        };
         let answer = match marks.lowest(now.wall_ms) {
-            Some((name, barrier)) if barrier.ts <= driver.ts => Lowest {
+            Some((name, barrier)) if barrier.ts <= driver.ts => MinServiceSafePoint {
                 name: if name.scope == scope { name.name.clone() } else { name.to_string() },
                 ttl_seconds: barrier.seconds_left(now.wall_ms),
                 // A cluster barrier may be below a keyspace's safe point.
@@ -244,9 +246,9 @@ impl Cluster {
         if target == 0 { Vec::new() } else { vec![change] }
     }
 
-    /// Refuses a safe point from the future. Marks never fall: all transactions would be too old until it has come.
-    /// Timestamps may be ahead of the clock, and are where it was set back, but not of their limit.
-    fn check_has_come(&self, target: u64, now: Moment) -> Result<()> {
+    /// Rejects a safe point in the future: it could not be lowered, so all transactions would be too old until then.
+    /// Timestamps may be ahead of the clock, for instance if it was set back, but never of the oracle's limit.
+    fn check_not_future(&self, target: u64, now: Moment) -> Result<()> {
         let clock_ms = now.wall_ms.saturating_add(milliseconds(AHEAD_MAX));
         if Ts::from(target).physical_ms() <= clock_ms.max(self.timestamps_ms) {
             return Ok(());
@@ -268,7 +270,7 @@ impl Cluster {
     /// Whether it appears to be time to raise the txn safe point. If so, the caller must allocate a timestamp.
     pub fn collection_is_due(&self, now: Moment) -> bool {
         let Collection { marks, round } = &self.collection;
-        let Habit { life_time, interval } = self.habit;
+        let GcSchedule { life_time, interval } = self.gc_schedule;
         if !self.is_bootstrapped() || !round.may_begin() {
             return false;
         }
@@ -298,7 +300,8 @@ impl Cluster {
         });
         let of_all_keyspaces = self.reach_of_keyspaces(now);
         let Collection { marks, round } = &mut self.collection;
-        let mut changes: Vec<Change> = marks.fallen(now.wall_ms).map(Change::BarrierGone).collect();
+        let mut changes: Vec<Change> =
+            marks.expired(now.wall_ms).map(Change::BarrierGone).collect();
         round.is_wanted &= wanted.is_none();
         if let Some(wanted) = wanted.max(of_all_keyspaces) {
             let (reached, _) = marks.reach(wanted, now.wall_ms);
@@ -319,7 +322,7 @@ impl Cluster {
 
     /// The target of automatic collection at time `latest_ms`, in Unix milliseconds.
     fn own_reach_ms(&self, latest_ms: u64, now: Moment) -> u64 {
-        let reach_ms = latest_ms.saturating_sub(milliseconds(self.habit.life_time));
+        let reach_ms = latest_ms.saturating_sub(milliseconds(self.gc_schedule.life_time));
         let driven = self.collection.marks.driven_to(now.wall_ms);
         driven.map_or(reach_ms, |driven| reach_ms.min(Ts::from(driven).physical_ms()))
     }
@@ -337,7 +340,7 @@ impl Cluster {
         now: Moment,
     ) -> Result<Decision<()>> {
         self.settings()?;
-        self.stores.speaking(store)?;
+        self.stores.registered(store)?;
         let Collection { marks, round } = &mut self.collection;
         let resolved = round.report(store, report, now);
         let news = resolved.filter(|resolved| *resolved > marks.gc());
@@ -350,12 +353,11 @@ impl Cluster {
         Ok(self.collection.round.order(marks.txn(), marks.gc()))
     }
 
-    /// What people want to know.
-    pub fn collection_look(&self, now: Moment) -> Result<Look> {
+    pub fn gc_status(&self, now: Moment) -> Result<GcStatus> {
         self.settings()?;
         let Collection { marks, round } = &self.collection;
         let is_resolving = round.phase() == Phase::Resolve;
-        Ok(Look {
+        Ok(GcStatus {
             marks: marks.clone(),
             phase: round.phase(),
             target: round.target(),
@@ -364,7 +366,7 @@ impl Cluster {
             stores: round.stores().map(|(id, standing)| (id, standing.clone())).collect(),
             unresolved: if is_resolving { round.first_missing() } else { None },
             obstacle: self.obstacle(now),
-            habit: self.habit,
+            gc_schedule: self.gc_schedule,
         })
     }
 
@@ -385,7 +387,7 @@ impl Cluster {
                 format!("store {id} has not said yet that it keeps the safe point")
             });
         }
-        let reach_ms = self.latest_ms(now).saturating_sub(milliseconds(self.habit.life_time));
+        let reach_ms = self.latest_ms(now).saturating_sub(milliseconds(self.gc_schedule.life_time));
         let (_, blocker) = marks.reach(Ts::compose(reach_ms, 0).get(), now.wall_ms);
         match (blocker, marks.driven_to(now.wall_ms)) {
             (Some(name), _) => Some(format!("barrier {:?} needs what is older", name.to_string())),

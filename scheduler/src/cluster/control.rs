@@ -12,7 +12,7 @@ use skerry_proto::pdpb::CheckPolicy;
 use skerry_proto::types::{RegionId, StoreId};
 
 use super::{Cluster, Decision, invalid};
-use crate::balance::{Name, Spec, Standing};
+use crate::balance::{BalancerStatus, Name, Spec};
 use crate::checkers::replica::heirs;
 use crate::filter::{leader_target, replica_place};
 use crate::moment::Moment;
@@ -24,16 +24,11 @@ use crate::{Error, Result};
 
 /// A manually requested change to a region.
 #[derive(Clone, Debug, PartialEq)]
-pub enum Wish {
-    /// Lead it from this store.
+pub enum AdminRequest {
+    /// Transfer leadership to this store.
     TransferLeader(StoreId),
     /// Move a replica.
-    TransferPeer {
-        /// From here.
-        from: StoreId,
-        /// To there.
-        to: StoreId,
-    },
+    TransferPeer { from: StoreId, to: StoreId },
     /// Move all replicas.
     TransferRegion {
         /// Exactly these stores have voters.
@@ -56,16 +51,16 @@ pub enum Wish {
     },
 }
 
-impl Wish {
+impl AdminRequest {
     fn name(&self) -> &'static str {
         match self {
-            Wish::TransferLeader(_) => "admin-transfer-leader",
-            Wish::TransferPeer { .. } => "admin-transfer-peer",
-            Wish::TransferRegion { .. } => "admin-transfer-region",
-            Wish::AddPeer(_) => "admin-add-peer",
-            Wish::AddLearner(_) => "admin-add-learner",
-            Wish::RemovePeer(_) => "admin-remove-peer",
-            Wish::Split { .. } => "admin-split-region",
+            AdminRequest::TransferLeader(_) => "admin-transfer-leader",
+            AdminRequest::TransferPeer { .. } => "admin-transfer-peer",
+            AdminRequest::TransferRegion { .. } => "admin-transfer-region",
+            AdminRequest::AddPeer(_) => "admin-add-peer",
+            AdminRequest::AddLearner(_) => "admin-add-learner",
+            AdminRequest::RemovePeer(_) => "admin-remove-peer",
+            AdminRequest::Split { .. } => "admin-split-region",
         }
     }
 }
@@ -77,7 +72,7 @@ impl Cluster {
     pub fn add_operator(
         &mut self,
         region: RegionId,
-        wish: &Wish,
+        wish: &AdminRequest,
         now: Moment,
     ) -> Result<Decision<String>> {
         self.settings()?;
@@ -100,19 +95,19 @@ impl Cluster {
         let no_way =
             || invalid(format!("there is nothing to do, or no way to do it: {}", record.region));
         let answer = begun.ok_or_else(no_way)?.to_string();
-        if let Wish::AddLearner(store) = wish {
+        if let AdminRequest::AddLearner(store) = wish {
             self.kept_learners.entry(region).or_default().insert(*store);
         }
         Ok(Decision { answer, changes })
     }
 
-    /// What a wish means for a region as it is, if it is allowed.
-    fn task(&self, record: &RegionRecord, wish: &Wish, now: Moment) -> Result<Task> {
-        let goal = Goal::as_it_is(record);
+    /// Validates the request against the region's current state and turns it into a task.
+    fn task(&self, record: &RegionRecord, wish: &AdminRequest, now: Moment) -> Result<Task> {
+        let goal = Goal::unchanged(record);
         let goal = match wish {
-            Wish::TransferLeader(to) => return self.transfer(record, *to, now),
-            Wish::Split { policy, keys } => return split(record, *policy, keys),
-            Wish::TransferPeer { from, to } => {
+            AdminRequest::TransferLeader(to) => return self.transfer(record, *to, now),
+            AdminRequest::Split { policy, keys } => return split(record, *policy, keys),
+            AdminRequest::TransferPeer { from, to } => {
                 self.has_replica(record, *from)?;
                 self.check_place(record, *to, Some(*from), now)?;
                 match self.picture(now).is_plain(record) {
@@ -120,7 +115,7 @@ impl Cluster {
                     false => goal.moved(*from, *to),
                 }
             }
-            Wish::TransferRegion { voters: stores, leader } => {
+            AdminRequest::TransferRegion { voters: stores, leader } => {
                 let new = stores.iter().filter(|id| record.region.peer_on_store(**id).is_none());
                 for store in new {
                     self.check_place(record, *store, None, now)?;
@@ -130,18 +125,18 @@ impl Cluster {
                 }
                 Goal { voters: stores.clone(), leader: *leader, ..Goal::default() }
             }
-            Wish::AddPeer(store) => {
+            AdminRequest::AddPeer(store) => {
                 let peer = record.region.peer_on_store(*store);
                 if peer.is_none_or(|peer| !peer.is_learner()) {
                     self.check_place(record, *store, None, now)?;
                 }
                 goal.with_voter(*store)
             }
-            Wish::AddLearner(store) => {
+            AdminRequest::AddLearner(store) => {
                 self.check_place(record, *store, None, now)?;
                 Goal { learners: [&goal.learners[..], &[*store]].concat(), ..goal }
             }
-            Wish::RemovePeer(store) => {
+            AdminRequest::RemovePeer(store) => {
                 self.has_replica(record, *store)?;
                 let goal = goal.without(*store);
                 if goal.voters.is_empty() {
@@ -229,7 +224,7 @@ impl Cluster {
         self.settings()?;
         let mut specs = self.balancers.specs();
         if name.has_stores() != store.is_some() {
-            let needs = if name.has_stores() { "needs a store" } else { "is about no store" };
+            let needs = if name.has_stores() { "needs a store" } else { "takes no store" };
             return Err(invalid(format!("{} {needs}", name.text())));
         }
         let record = store.map(|store| self.store(store)).transpose()?;
@@ -278,10 +273,10 @@ impl Cluster {
         }
     }
 
-    /// How all balancers that are on stand.
-    pub fn balancers(&self, now: Moment) -> Result<Vec<Standing>> {
+    /// The status of all enabled balancers.
+    pub fn balancers(&self, now: Moment) -> Result<Vec<BalancerStatus>> {
         self.settings()?;
-        Ok(self.balancers.standings(now))
+        Ok(self.balancers.statuses(now))
     }
 
     // ---- Settings -----------------------------------------------------------------------------------

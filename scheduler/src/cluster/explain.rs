@@ -9,11 +9,11 @@ use skerry_proto::metapb::Peer;
 use skerry_proto::types::{RegionId, StoreId};
 
 use super::Cluster;
-use crate::balance::Standing;
+use crate::balance::BalancerStatus;
 use crate::checkers::Verdict;
 use crate::filter;
 use crate::moment::Moment;
-use crate::operator::{Task, feed_patience};
+use crate::operator::{Task, catch_up_timeout};
 use crate::region_tree::RegionRecord;
 use crate::rules::Fit;
 use crate::stores::StoreRecord;
@@ -22,8 +22,8 @@ use crate::{Error, Result};
 /// The most finished operators listed for a region.
 const ENDED_MAX: usize = 5;
 
-/// A learner that waits for its data for longer is named.
-const HUNGRY: Duration = Duration::from_secs(60);
+/// A learner is mentioned once it has waited this long for its data.
+const OVERDUE: Duration = Duration::from_secs(60);
 
 impl Cluster {
     /// Explains a region's state, one sentence per line.
@@ -51,8 +51,8 @@ impl Cluster {
             None if stuck.is_some() => {}
             None => lines.extend(self.wish_for(record, is_told, now)),
         }
-        lines.extend(hungry(record, now));
-        for standing in self.balancers.standings(now) {
+        lines.extend(overdue_learners(record, now));
+        for standing in self.balancers.statuses(now) {
             let name = format!("{region} ");
             let reasons = standing.report.reasons.iter().filter(|it| it.starts_with(&name));
             lines.extend(reasons.map(|reason| format!("{}: {reason}", standing.spec.name.text())));
@@ -68,7 +68,7 @@ impl Cluster {
 
     /// Explains the balancers' latest decisions, one sentence per line.
     pub fn explain_balancers(&self, now: Moment) -> Result<Vec<String>> {
-        let lines = |standing: Standing| {
+        let lines = |standing: BalancerStatus| {
             let name = standing.spec.name.text();
             let summary = match &standing.report.summary[..] {
                 "" => "has not decided anything yet",
@@ -152,7 +152,7 @@ impl Cluster {
             let absence = format!(
                 "{peer} has not answered its leader for {seconds} s, although its store speaks"
             );
-            (absence, Some(self.picture(now).patience_with(store.id())))
+            (absence, Some(self.picture(now).peer_down_timeout(store.id())))
         })
     }
 
@@ -162,7 +162,7 @@ impl Cluster {
         let Some(leader) = record.leader else {
             return Some("nothing can be done before its leader reports".to_string());
         };
-        if !self.picture(now).hears(leader.store()) {
+        if !self.picture(now).is_reachable(leader.store()) {
             return Some(format!(
                 "nothing can be done before {} or another leader speaks",
                 leader.store()
@@ -172,7 +172,7 @@ impl Cluster {
             Verdict::Well if is_told => return None,
             Verdict::Well if !self.is_prepared => "nothing that could be done before".to_string(),
             Verdict::Well => "nothing is wrong with it".to_string(),
-            Verdict::Stuck(trouble) => format!("stuck: {trouble}"),
+            Verdict::Stuck(blocked) => format!("stuck: {blocked}"),
             Verdict::Do(plan) => match plan.task {
                 Task::Do(step) => format!("next: {}, {step}", plan.name),
                 Task::Reach(goal) => {
@@ -194,13 +194,13 @@ fn seats(fit: &Fit<'_>) -> Vec<String> {
     lines.collect()
 }
 
-/// Learners that have not got their data yet, although it should not take so long.
-fn hungry(record: &RegionRecord, now: Moment) -> Vec<String> {
-    let patience = feed_patience(record.size_mib);
+/// Describes the learners whose data is overdue.
+fn overdue_learners(record: &RegionRecord, now: Moment) -> Vec<String> {
+    let patience = catch_up_timeout(record.size_mib);
     let wait = |peer: &Peer| {
         let since = record.pending_since(peer).filter(|_| peer.is_learner())?;
         let waited = now.since(since);
-        (waited > HUNGRY).then(|| {
+        (waited > OVERDUE).then(|| {
             let (waited, patience) = (waited.as_secs(), patience.as_secs());
             format!("{peer} has waited for its data for {waited} s; given up after {patience} s")
         })

@@ -40,12 +40,12 @@ pub(super) struct Patrol {
     has_found: bool,
     /// Whether the pass before found nothing.
     is_calm: bool,
-    outlook: Option<Outlook>,
+    inputs: Option<CheckInputs>,
 }
 
 /// The inputs that affect every region's check, apart from durable store metadata.
 #[derive(Debug, PartialEq)]
-struct Outlook {
+struct CheckInputs {
     stores: Vec<(StoreId, Liveness)>,
     settings: Settings,
     is_prepared: bool,
@@ -57,9 +57,9 @@ impl Patrol {
         (self.has_found, self.is_calm) = (true, false);
     }
 
-    fn see(&mut self, outlook: Outlook) {
-        if self.outlook.as_ref() != Some(&outlook) {
-            self.outlook = Some(outlook);
+    fn see(&mut self, inputs: CheckInputs) {
+        if self.inputs.as_ref() != Some(&inputs) {
+            self.inputs = Some(inputs);
             self.unsettle();
         }
     }
@@ -80,8 +80,8 @@ impl Patrol {
 impl Cluster {
     /// Retries queued repairs, then checks the next batch of regions.
     pub(super) fn patrol(&mut self, now: Moment) -> Result<Vec<Change>> {
-        let outlook = self.outlook(now);
-        self.patrol.see(outlook);
+        let inputs = self.inputs(now);
+        self.patrol.see(inputs);
         let first = self.waiting.round();
         let mut changes = self.take_turns(first, now)?;
         let found = self.walk(now);
@@ -105,12 +105,12 @@ impl Cluster {
                     begun += 1;
                 }
                 Verdict::Do(_) => self.waiting.put(id, need),
-                Verdict::Stuck(trouble) => {
-                    let places = trouble.places(&record);
-                    if !places.is_empty() {
+                Verdict::Stuck(blocked) => {
+                    let slots = blocked.slots(&record);
+                    if !slots.is_empty() {
                         self.waiting.put(id, need);
                     }
-                    places.into_iter().for_each(|place| self.waiting.keep(place, need));
+                    slots.into_iter().for_each(|slot| self.waiting.keep(slot, need));
                 }
                 Verdict::Well => {}
             }
@@ -121,8 +121,8 @@ impl Cluster {
     /// Whether a region has no operator and a reachable leader. If the leader is unreachable, its successor will
     /// report.
     fn may_be_told(&self, record: &RegionRecord, now: Moment) -> bool {
-        let hears = |leader: Peer| self.picture(now).hears(leader.store());
-        self.operators.get(record.id()).is_none() && record.leader.is_some_and(hears)
+        let is_reachable = |leader: Peer| self.picture(now).is_reachable(leader.store());
+        self.operators.get(record.id()).is_none() && record.leader.is_some_and(is_reachable)
     }
 
     /// Checks the next batch of regions. Returns those whose repair can start or is only throttled, most urgent first.
@@ -140,7 +140,7 @@ impl Cluster {
             has_found |= verdict != Verdict::Well;
             let can_begin = match verdict {
                 Verdict::Do(_) => true,
-                Verdict::Stuck(trouble) => !trouble.places(record).is_empty(),
+                Verdict::Stuck(blocked) => !blocked.slots(record).is_empty(),
                 Verdict::Well => false,
             };
             if can_begin {
@@ -157,11 +157,11 @@ impl Cluster {
         found.into_iter().map(|(_, id)| id).collect()
     }
 
-    fn outlook(&self, now: Moment) -> Outlook {
+    fn inputs(&self, now: Moment) -> CheckInputs {
         let patience = self.patience();
         let store =
             |record: &crate::stores::StoreRecord| (record.id(), record.liveness(now, patience));
-        Outlook {
+        CheckInputs {
             stores: self.stores.iter().map(store).collect(),
             settings: self.schedule.current().clone(),
             is_prepared: self.is_prepared,
@@ -173,27 +173,27 @@ impl Cluster {
 mod tests {
     use super::*;
 
-    fn outlook(state: Liveness) -> Outlook {
+    fn inputs(state: Liveness) -> CheckInputs {
         let stores = vec![(StoreId::new(1), state)];
-        Outlook { stores, settings: Settings::default(), is_prepared: true }
+        CheckInputs { stores, settings: Settings::default(), is_prepared: true }
     }
 
     #[test]
     fn a_pass_that_finds_nothing_makes_it_calm_until_something_changes() {
         let mut patrol = Patrol::default();
-        patrol.see(outlook(Liveness::Up));
+        patrol.see(inputs(Liveness::Up));
         assert_eq!(patrol.looks(10_000), LOOKS_MAX);
         patrol.has_found = true;
         patrol.end_pass();
         assert_eq!(patrol.looks(10_000), LOOKS_MAX, "it has found something");
         patrol.end_pass();
-        patrol.see(outlook(Liveness::Up));
+        patrol.see(inputs(Liveness::Up));
         assert_eq!(
             [5, 10_000, 1_000_000].map(|regions| patrol.looks(regions)),
             [1, 100, LOOKS_MAX]
         );
         patrol.last = RegionId::new(7);
-        patrol.see(outlook(Liveness::Down));
+        patrol.see(inputs(Liveness::Down));
         assert_eq!((patrol.looks(10_000), patrol.last), (LOOKS_MAX, RegionId::new(7)));
         patrol.end_pass();
         assert_eq!(patrol.looks(10_000), LOOKS_MAX, "it has not seen all since");

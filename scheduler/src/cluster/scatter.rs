@@ -31,15 +31,15 @@ use crate::stores::StoreRecord;
 
 /// The outcome of a request for several regions.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Several {
-    /// Regions that are as wanted, or on their way.
+pub struct BatchOutcome {
+    /// Regions that are done or in progress.
     pub well: Vec<RegionId>,
     /// Others, with the reason.
     pub failed: BTreeMap<RegionId, String>,
 }
 
-impl Several {
-    /// Percent that went well.
+impl BatchOutcome {
+    /// The percentage that succeeded.
     pub fn percentage(&self) -> u64 {
         let all = self.well.len() + self.failed.len();
         (self.well.len() * 100).checked_div(all).map_or(100, |percent| percent as u64)
@@ -122,7 +122,7 @@ impl Cluster {
         group: &str,
         regions: &[RegionId],
         now: Moment,
-    ) -> Result<Decision<Several>> {
+    ) -> Result<Decision<BatchOutcome>> {
         self.settings()?;
         let mut spread = self.groups.take(group, now);
         let done = self.scatter_all(regions, &mut spread, now);
@@ -135,8 +135,8 @@ impl Cluster {
         regions: &[RegionId],
         spread: &mut Spread,
         now: Moment,
-    ) -> Result<Decision<Several>> {
-        let (mut several, mut changes) = (Several::default(), Vec::new());
+    ) -> Result<Decision<BatchOutcome>> {
+        let (mut several, mut changes) = (BatchOutcome::default(), Vec::new());
         for id in regions {
             match self.scatter_one(*id, spread, now)? {
                 Ok(more) => {
@@ -195,10 +195,10 @@ impl Cluster {
         Ok(Ok(self.start(plan, &record, now)?))
     }
 
-    /// Cuts regions at keys. Those on a boundary are cut already.
-    pub fn split_at(&mut self, keys: &[Bytes], now: Moment) -> Result<Decision<Several>> {
+    /// Splits regions at `keys`. A key that is already a boundary counts as done.
+    pub fn split_at(&mut self, keys: &[Bytes], now: Moment) -> Result<Decision<BatchOutcome>> {
         self.settings()?;
-        let mut several = Several::default();
+        let mut several = BatchOutcome::default();
         let mut cuts: BTreeMap<RegionId, Vec<Bytes>> = BTreeMap::new();
         for key in keys {
             let Some(record) = self.regions.by_key(key) else {

@@ -23,7 +23,7 @@ use super::{Cluster, Decision};
 use crate::Result;
 use crate::balance;
 use crate::checkers::learner::GIVE_UP;
-use crate::checkers::{self, Trouble, Verdict};
+use crate::checkers::{self, Blocked, Verdict};
 use crate::moment::Moment;
 use crate::operator::limits::Way;
 use crate::operator::{Ending, Kind, Order, Plan, Task};
@@ -31,7 +31,7 @@ use crate::persist::Change;
 use crate::picture::Picture;
 use crate::planted::Planted;
 use crate::region_tree::RegionRecord;
-use crate::waiting::Place;
+use crate::waiting::Slot;
 
 /// Operators that one balancer, or the patrol, may start in one tick.
 pub(super) const STARTS_MAX: usize = 64;
@@ -42,8 +42,8 @@ const SPOKEN_PERCENT: usize = 80;
 /// Stop waiting for reports after this long: regions without a leader never report.
 const PREPARING_MAX: Duration = Duration::from_secs(300);
 
-/// One of so many places for repairs is closed to regions that have all their replicas.
-const PLACES_KEPT: usize = 4;
+/// One in this many repair slots is reserved for regions that have lost a replica.
+const RESERVED_SHARE: usize = 4;
 
 /// An order for a region's leader. Void unless the region still has this epoch and this leader.
 #[derive(Clone, Debug, PartialEq)]
@@ -60,9 +60,9 @@ impl Cluster {
         let Some(record) = self.regions.get(id) else { return false };
         let picture = self.picture(now);
         let running = self.operators.get(id);
-        match running.filter(|it| picture.hopelessness(it, record).is_none()) {
+        match running.filter(|it| picture.cancel_reason(it, record).is_none()) {
             Some(operator) => operator.order(record).is_some(),
-            None => running.is_some() || matches!(self.first_aid(record, now), Verdict::Do(_)),
+            None => running.is_some() || matches!(self.repair_verdict(record, now), Verdict::Do(_)),
         }
     }
 
@@ -79,7 +79,7 @@ impl Cluster {
         self.end_if_hopeless(&record, now);
         let mut changes = Vec::new();
         if self.operators.get(id).is_none() {
-            let Verdict::Do(plan) = self.first_aid(&record, now) else { return Ok(nothing) };
+            let Verdict::Do(plan) = self.repair_verdict(&record, now) else { return Ok(nothing) };
             changes = self.start(plan, &record, now)?;
         }
         let order = self.operators.get(id).and_then(|operator| operator.order(&record));
@@ -97,7 +97,7 @@ impl Cluster {
             return Ok(Decision { answer: false, changes });
         }
         self.wake(now);
-        self.look_whether_prepared(now);
+        self.update_prepared(now);
         self.schedule.tick(now);
         self.align_default_rule();
         self.operators.tick(&self.regions, now);
@@ -109,7 +109,7 @@ impl Cluster {
             }
         }
         changes.extend(self.bury_empty_stores(now));
-        self.forget_deaf_stores(now);
+        self.drop_unreachable_pushes(now);
         let answer = self.operators.stores_to_tell().next().is_some();
         Ok(Decision { answer, changes: with_one_bound(changes) })
     }
@@ -136,8 +136,8 @@ impl Cluster {
             regions: &self.regions,
             operators: &self.operators,
             waiting: &self.waiting,
-            is_for_comfort: false,
-            is_in_passing: false,
+            is_optional: false,
+            is_heartbeat: false,
             limits: &self.limits,
             settings: self.schedule.current(),
             no_leaders: self.balancers.no_leaders(),
@@ -151,9 +151,9 @@ impl Cluster {
         }
     }
 
-    /// What the checkers say of a region that has just reported: only what is wrong.
-    fn first_aid(&self, record: &RegionRecord, now: Moment) -> Verdict {
-        self.judge(record, &Picture { is_in_passing: true, ..self.picture(now) })
+    /// Runs the checkers after a heartbeat: repairs only, no optimisations.
+    fn repair_verdict(&self, record: &RegionRecord, now: Moment) -> Verdict {
+        self.judge(record, &Picture { is_heartbeat: true, ..self.picture(now) })
     }
 
     /// Runs the checkers, subject to the operator limits.
@@ -171,9 +171,9 @@ impl Cluster {
         let verdict = checkers::check(picture, record);
         let Verdict::Do(plan) = &verdict else { return verdict };
         // Leaving a joint configuration is never put off: the region can do nothing else.
-        match !matches!(plan.task, Task::Reach(_)) || has_place(picture, plan, record) {
+        match !matches!(plan.task, Task::Reach(_)) || has_slot(picture, plan, record) {
             true => verdict,
-            false => Verdict::Stuck(Trouble::crowded_out(plan, self.operators.count(plan.kind))),
+            false => Verdict::Stuck(Blocked::crowded_out(plan, self.operators.count(plan.kind))),
         }
     }
 
@@ -198,7 +198,7 @@ impl Cluster {
             return Ok(changes);
         };
         if gives_up {
-            operator.leaving().for_each(|peer| self.stores.took_nothing(peer.store(), now));
+            operator.leaving().for_each(|peer| self.stores.replica_failed(peer.store(), now));
         }
         let moved: Vec<(StoreId, Way)> = operator
             .effects()
@@ -215,8 +215,8 @@ impl Cluster {
         Ok(changes)
     }
 
-    /// Remembers when enough is known; it is not forgotten in this life.
-    pub(super) fn look_whether_prepared(&mut self, now: Moment) {
+    /// Sets `is_prepared` once enough regions and stores have reported. It stays set until a restart.
+    pub(super) fn update_prepared(&mut self, now: Moment) {
         let (spoken, all) = (self.regions.spoken(), self.regions.len());
         let is_known = all > 0 && spoken * 100 >= all * SPOKEN_PERCENT;
         self.is_prepared = self.is_prepared
@@ -234,7 +234,7 @@ impl Cluster {
         for place in 0..balancers.len() {
             for _ in 0..STARTS_MAX {
                 let picture =
-                    Picture { no_leaders: &no_leaders, is_for_comfort: true, ..self.picture(now) };
+                    Picture { no_leaders: &no_leaders, is_optional: true, ..self.picture(now) };
                 let Some(plan) = balancers.next(place, &picture) else { break };
                 let record = self.regions.get(plan.region).expect("it was chosen just now").clone();
                 match self.start(plan, &record, now) {
@@ -250,12 +250,11 @@ impl Cluster {
         Ok(changes)
     }
 
-    /// What a store should be told that does not speak is not kept for it: each message wakes the streams of all
-    /// others.
-    fn forget_deaf_stores(&mut self, now: Moment) {
+    /// Drops the pushes queued for unreachable stores, which would keep waking the streams of all other stores.
+    fn drop_unreachable_pushes(&mut self, now: Moment) {
         let picture = self.picture(now);
         let told = self.operators.stores_to_tell();
-        let deaf: Vec<StoreId> = told.filter(|store| !picture.hears(*store)).collect();
+        let deaf: Vec<StoreId> = told.filter(|store| !picture.is_reachable(*store)).collect();
         for store in deaf {
             self.operators.take_to_tell(store, usize::MAX);
         }
@@ -265,7 +264,7 @@ impl Cluster {
         let picture = self.picture(now);
         let is_hopeless = |region: RegionId| {
             let operator = self.operators.get(region)?;
-            picture.hopelessness(operator, self.regions.get(region)?)
+            picture.cancel_reason(operator, self.regions.get(region)?)
         };
         let running = self.operators.iter().map(|operator| operator.region);
         let hopeless: Vec<(RegionId, String)> =
@@ -277,7 +276,7 @@ impl Cluster {
 
     fn end_if_hopeless(&mut self, record: &RegionRecord, now: Moment) {
         let operator = self.operators.get(record.id());
-        let reason = operator.and_then(|it| self.picture(now).hopelessness(it, record));
+        let reason = operator.and_then(|it| self.picture(now).cancel_reason(it, record));
         if let Some(reason) = reason {
             self.operators.end(record.id(), Ending::Cancelled(reason), now);
         }
@@ -289,8 +288,8 @@ impl Cluster {
     }
 }
 
-/// Whether an operator may begin beside those that run.
-fn has_place(picture: &Picture<'_>, plan: &Plan, record: &RegionRecord) -> bool {
+/// Whether the concurrency limits allow `plan` to start.
+fn has_slot(picture: &Picture<'_>, plan: &Plan, record: &RegionRecord) -> bool {
     let (running, limit) = (picture.operators.count(plan.kind), balance::limit(plan.kind, picture));
     if plan.kind != Kind::Replica {
         return running < limit;
@@ -298,8 +297,8 @@ fn has_place(picture: &Picture<'_>, plan: &Plan, record: &RegionRecord) -> bool 
     let need = picture.need(record);
     // Reserve slots for regions that have lost a replica, so that emptying a store cannot starve them.
     let wanted = picture.rules.voters_at(&record.region.start_key);
-    let kept = if need < wanted { 0 } else { limit / PLACES_KEPT };
-    let is_its_turn = picture.waiting.kept_for(Place::Repair).is_none_or(|first| need <= first);
+    let kept = if need < wanted { 0 } else { limit / RESERVED_SHARE };
+    let is_its_turn = picture.waiting.kept_for(Slot::Repair).is_none_or(|first| need <= first);
     running + kept < limit && is_its_turn
 }
 

@@ -34,7 +34,7 @@ const LOOKED_AT: usize = 256;
 
 /// The progress of emptying a store.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Leaving {
+pub struct DrainProgress {
     /// Regions with a replica there.
     pub left: usize,
     /// The region count when this scheduler first saw the store offline.
@@ -46,7 +46,7 @@ pub struct Leaving {
 }
 
 /// `37 of 412 regions left, 3 stuck: s2 has a replica already, s4 is down`.
-impl std::fmt::Display for Leaving {
+impl std::fmt::Display for DrainProgress {
     fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(formatter, "{} of {} regions left", self.left, self.at_first)?;
         if self.stuck > 0 {
@@ -71,7 +71,7 @@ impl Cluster {
         if record.is_tombstone() {
             return Err(Error::StoreTombstone(id.get()));
         }
-        if destroyed && self.picture(now).hears(id) {
+        if destroyed && self.picture(now).is_reachable(id) {
             return Err(invalid(format!("{id} still speaks: its disk is not gone")));
         }
         let store = metapb::Store {
@@ -190,15 +190,15 @@ impl Cluster {
         Ok(Decision { answer: gone.len(), changes: changes.collect() })
     }
 
-    /// How far a store is with being emptied; nothing if it is not.
-    pub fn leaving(&self, id: StoreId, now: Moment) -> Result<Option<Leaving>> {
+    /// Returns `None` unless the store is being emptied.
+    pub fn leaving(&self, id: StoreId, now: Moment) -> Result<Option<DrainProgress>> {
         let record = self.store(id)?;
         if record.liveness(now, self.patience()) != Liveness::Offline {
             return Ok(None);
         }
         let here = &self.regions.on(id).replicas;
         let left = here.len();
-        let mut leaving = Leaving {
+        let mut leaving = DrainProgress {
             left,
             at_first: self.leaving.get(&id).copied().unwrap_or(0).max(left),
             stuck: 0,
@@ -210,7 +210,7 @@ impl Cluster {
                 (_, Some(_)) => continue,
                 (None, None) => "no leader has reported".to_string(),
                 (Some(_), None) => match self.verdict(record, now) {
-                    Verdict::Stuck(trouble) => format!("no store will do: {}", trouble.reason()),
+                    Verdict::Stuck(blocked) => format!("no store will do: {}", blocked.reason()),
                     Verdict::Well | Verdict::Do(_) => continue,
                 },
             };

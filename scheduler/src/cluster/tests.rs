@@ -16,7 +16,7 @@ use skerry_raftstore::time::ManualClock;
 
 use super::*;
 use crate::persist::Storage;
-use crate::stores::Patience;
+use crate::stores::StoreTimeouts;
 
 type Outcome = std::result::Result<String, Box<dyn StdError>>;
 
@@ -149,8 +149,8 @@ struct Runner {
 }
 
 const ID: ClusterId = ClusterId::new(77);
-const PATIENCE: Patience =
-    Patience { disconnected: Duration::from_secs(20), down: Duration::from_secs(1_800) };
+const PATIENCE: StoreTimeouts =
+    StoreTimeouts { disconnected: Duration::from_secs(20), down: Duration::from_secs(1_800) };
 
 impl Runner {
     fn new() -> Runner {

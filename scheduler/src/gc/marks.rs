@@ -145,8 +145,8 @@ impl Marks {
         self.barriers.iter().filter(move |(_, barrier)| barrier.stands(wall_ms))
     }
 
-    /// Those that have fallen by themselves and are still on disk.
-    pub fn fallen(&self, wall_ms: u64) -> impl Iterator<Item = BarrierName> {
+    /// Expired barriers that are still on disk.
+    pub fn expired(&self, wall_ms: u64) -> impl Iterator<Item = BarrierName> {
         let driven = self.driven.iter().map(|barrier| (BarrierName::of(DRIVER), barrier));
         let all = self.barriers.iter().map(|(name, barrier)| (name.clone(), barrier));
         all.chain(driven).filter(move |(_, it)| !it.stands(wall_ms)).map(|(name, _)| name)
@@ -219,7 +219,7 @@ mod tests {
         assert_eq!(marks.reach(90, 10_999), (50, Some(&backup)));
         assert_eq!(marks.reach(40, 10_999), (40, None));
         assert_eq!(marks.reach(90, 11_000), (70, Some(&feed)), "the lower one has expired");
-        assert_eq!(marks.fallen(11_000).collect::<Vec<_>>(), [backup]);
+        assert_eq!(marks.expired(11_000).collect::<Vec<_>>(), [backup]);
         marks.install_txn(80);
         assert_eq!(marks.reach(90, 11_000), (80, Some(&feed)), "a mark does not fall");
         marks.remove_barrier(&feed);
@@ -232,9 +232,9 @@ mod tests {
         marks.install_barrier(driver.clone(), Barrier::standing(50, 10, 1_000));
         assert_eq!((marks.barriers(1_000).count(), marks.reach(90, 1_000)), (0, (90, None)));
         assert_eq!((marks.driven_to(10_999), marks.driven_to(11_000)), (Some(50), None));
-        assert_eq!(marks.fallen(11_000).next().as_ref(), Some(&driver));
+        assert_eq!(marks.expired(11_000).next().as_ref(), Some(&driver));
         marks.remove_barrier(&driver);
-        assert_eq!(marks.fallen(11_000).count(), 0);
+        assert_eq!(marks.expired(11_000).count(), 0);
     }
 
     #[test]

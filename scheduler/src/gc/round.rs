@@ -80,7 +80,7 @@ pub struct Order {
 
 /// A store's latest report.
 #[derive(Clone, Debug)]
-pub struct Standing {
+pub struct StoreProgress {
     /// The report, without its ranges.
     pub report: Report,
     /// When it came.
@@ -107,7 +107,7 @@ pub struct Round {
     free: Ranges,
     /// There are no locks of transactions that began at or below this.
     collectable: u64,
-    stores: BTreeMap<StoreId, Standing>,
+    stores: BTreeMap<StoreId, StoreProgress>,
     last: Option<Finished>,
     /// The next round was requested ahead of schedule.
     pub is_wanted: bool,
@@ -147,8 +147,8 @@ impl Round {
         self.last
     }
 
-    /// What stores have said.
-    pub fn stores(&self) -> impl Iterator<Item = (StoreId, &Standing)> {
+    /// Each store's latest report.
+    pub fn stores(&self) -> impl Iterator<Item = (StoreId, &StoreProgress)> {
         self.stores.iter().map(|(id, standing)| (*id, standing))
     }
 
@@ -186,7 +186,7 @@ impl Round {
     pub fn report(&mut self, store: StoreId, mut report: Report, now: Moment) -> Option<u64> {
         let free = std::mem::take(&mut report.free);
         let is_of_round = self.phase == Phase::Resolve && report.resolved_to == self.target;
-        self.stores.insert(store, Standing { report, at: now });
+        self.stores.insert(store, StoreProgress { report, at: now });
         if is_of_round {
             free.into_iter().for_each(|(start, end)| self.free.insert(start, &end));
             if self.free.is_everything() {
@@ -205,8 +205,9 @@ impl Round {
     /// Whether all stores that reported recently have finished collecting.
     fn is_collected(&self, now: Moment) -> bool {
         let speaking = self.stores.values().filter(|it| now.since(it.at) < SILENCE);
-        let is_done =
-            |it: &Standing| it.report.collecting_to >= self.target && it.report.regions_left == 0;
+        let is_done = |it: &StoreProgress| {
+            it.report.collecting_to >= self.target && it.report.regions_left == 0
+        };
         speaking.into_iter().all(is_done)
     }
 

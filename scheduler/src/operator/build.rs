@@ -31,8 +31,8 @@ pub struct Goal {
 }
 
 impl Goal {
-    /// What the region has already.
-    pub fn as_it_is(record: &RegionRecord) -> Goal {
+    /// The region's current placement.
+    pub fn unchanged(record: &RegionRecord) -> Goal {
         let (learners, voters): (Vec<&Peer>, Vec<&Peer>) =
             record.region.peers.iter().partition(|peer| peer.is_learner());
         let stores = |peers: Vec<&Peer>| peers.into_iter().map(Peer::store).collect();

@@ -36,20 +36,20 @@ pub use self::build::Goal;
 pub use self::controller::{Ended, Operators};
 pub use self::step::{Order, Step, ordered};
 
-/// How long a leader may take to do what it is told and to report it. It does so in milliseconds, if at all; the
-/// instruction is repeated meanwhile.
-const STEP_PATIENCE: Duration = Duration::from_secs(60);
+/// How long a leader may take to execute and report a step. This normally takes milliseconds; the instruction is resent
+/// meanwhile.
+const STEP_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// How long a new replica may take to get the data, besides what its size needs.
-const FEED_PATIENCE: Duration = Duration::from_secs(600);
+/// The base timeout for a new replica to receive its data.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// How long it may take for each MiB: a poor network under load.
-const FEED_PATIENCE_PER_MIB: Duration = Duration::from_secs(6);
+/// The additional timeout per MiB, enough for a poor network under load.
+const CATCH_UP_PER_MIB: Duration = Duration::from_secs(6);
 
 /// How long a new replica of this size may take to get its data.
-pub fn feed_patience(size_mib: u64) -> Duration {
+pub fn catch_up_timeout(size_mib: u64) -> Duration {
     let size = u32::try_from(size_mib).unwrap_or(u32::MAX);
-    FEED_PATIENCE.saturating_add(FEED_PATIENCE_PER_MIB.saturating_mul(size))
+    CATCH_UP_TIMEOUT.saturating_add(CATCH_UP_PER_MIB.saturating_mul(size))
 }
 
 /// What an operator is for. Each kind has a limit of its own.
@@ -296,8 +296,8 @@ impl Operator {
     fn lateness(&self, size_mib: u64, now: Moment) -> Progress {
         let Some(step) = self.step() else { return Progress::Running };
         let patience = match self.is_waiting {
-            true => feed_patience(size_mib),
-            false => STEP_PATIENCE,
+            true => catch_up_timeout(size_mib),
+            false => STEP_TIMEOUT,
         };
         if now.since(self.step_since) <= patience {
             return Progress::Running;

@@ -138,9 +138,9 @@ impl Bag {
     }
 
     /// The region that a random number points at.
-    pub fn pick(&self, chance: u64) -> Option<RegionId> {
+    pub fn pick(&self, random: u64) -> Option<RegionId> {
         let count = u64::try_from(self.items.len()).expect("a count fits");
-        let place = chance.checked_rem(count)?;
+        let place = random.checked_rem(count)?;
         self.items.get(usize::try_from(place).expect("below a count")).copied()
     }
 

@@ -13,7 +13,7 @@
 use skerry_proto::types::StoreId;
 
 use super::{Role, Rule};
-use crate::location::{Crowding, Places, broken_isolation};
+use crate::location::{Crowding, Topology, broken_isolation};
 use crate::stores::StoreRecord;
 
 /// An existing or hypothetical replica.
@@ -128,7 +128,7 @@ impl<'a> Fit<'a> {
         let mut breaches = Vec::new();
         for (rule, stores) in self.served() {
             for (position, store) in stores.iter().enumerate() {
-                let place = broken_isolation(store, &stores[..position], Places::from(rule));
+                let place = broken_isolation(store, &stores[..position], Topology::from(rule));
                 breaches.extend(place.map(|place| (store.id(), place)));
             }
         }

@@ -8,7 +8,7 @@ use skerry_proto::codec::{decode_bytes, encode_bytes};
 use skerry_proto::region::KeyBounds;
 
 use crate::hex::hexadecimal;
-use crate::location::Places;
+use crate::location::Topology;
 use crate::stores::StoreRecord;
 
 /// Group and id of the rule that mirrors the settings.
@@ -125,7 +125,7 @@ impl Rule {
             (self.count == 0, "needs a count from 1 on"),
             (self.role == Role::Leader && self.count > 1, "wants more than one leader"),
             (self.is_witness, "wants witnesses: every replica has the data here"),
-            (self.bounds().is_empty(), "has an end_key that is not behind its start_key"),
+            (self.bounds().is_empty(), "has an end_key that is not after its start_key"),
             (!is_level, "has an isolation_level that is none of its location_labels"),
             (
                 self.is_default() && self.role != Role::Voter,
@@ -137,9 +137,9 @@ impl Rule {
     }
 }
 
-impl<'a> From<&'a Rule> for Places<'a> {
-    fn from(rule: &'a Rule) -> Places<'a> {
-        Places { labels: &rule.location_labels, isolation_level: &rule.isolation_level }
+impl<'a> From<&'a Rule> for Topology<'a> {
+    fn from(rule: &'a Rule) -> Topology<'a> {
+        Topology { labels: &rule.location_labels, isolation_level: &rule.isolation_level }
     }
 }
 

@@ -300,18 +300,18 @@ fn global(name: &BarrierName, barrier: &Barrier, wall_ms: u64) -> GlobalGcBarrie
 }
 
 /// The service for stores.
-pub(super) struct Rounds {
+pub(super) struct GcService {
     shared: Arc<Shared>,
 }
 
-impl Rounds {
-    pub(super) fn new(shared: Arc<Shared>) -> Rounds {
-        Rounds { shared }
+impl GcService {
+    pub(super) fn new(shared: Arc<Shared>) -> GcService {
+        GcService { shared }
     }
 }
 
 #[tonic::async_trait]
-impl Gc for Rounds {
+impl Gc for GcService {
     async fn report(&self, request: Request<ReportRequest>) -> Reply<ReportResponse> {
         let shared = &self.shared;
         let request = request.into_inner();
@@ -321,7 +321,7 @@ impl Gc for Rounds {
         // Read the order in the same turn. With another decision in between, the store could get an order it already
         // has, and stay silent.
         let event = |cluster: &mut Cluster, now| cluster.collection_report(store, report, now);
-        let taken = shared.decide_and_look(event, Cluster::collection_order).await;
+        let taken = shared.decide_and_read(event, Cluster::collection_order).await;
         let order = taken.and_then(|((), order)| order);
         reply(shared, order, |header, order| match order {
             Some(order) => ReportResponse { header, ..order.into() },

@@ -25,7 +25,7 @@
 //! What it does not do: TLS, several members, and the methods that `proto/proto/pdpb/service.proto` lists
 //! beyond those in `placement.rs`.
 
-mod company;
+mod etcd_compat;
 mod gc;
 mod keyspaces;
 pub(crate) mod moves;
@@ -106,7 +106,7 @@ impl Scheduler {
             }
         };
         let shared = Shared::new(config, id, rows, storage, clock, logger);
-        tell_overridden(&shared);
+        log_overridden(&shared);
         Ok(Scheduler { shared: Arc::new(shared) })
     }
 
@@ -148,7 +148,7 @@ impl Scheduler {
             () = overdue => Ok(()),
             never = shared.timestamps.keep_window(&shared.storage, limit) => never,
             never = shared.keep_regions_saved() => never,
-            never = shared.keep_balance() => never,
+            never = shared.run_ticks() => never,
         };
         shared.save_regions().await;
         info!(shared.logger, "scheduler has stopped");
@@ -156,8 +156,8 @@ impl Scheduler {
     }
 }
 
-/// Says for which settings something else holds than the configuration says: a warning if the file names them.
-fn tell_overridden(shared: &Shared) {
+/// Logs each overridden setting, as a warning if the configuration file sets it explicitly.
+fn log_overridden(shared: &Shared) {
     let (cluster, logger) = (shared.cluster(), &shared.logger);
     if let Some(reason) = cluster.schedule().contradiction() {
         warn!(logger, "what `skerry ctl config set` has set cannot hold together with the configuration file, which holds \
@@ -189,17 +189,18 @@ fn routes(shared: &Arc<Shared>, address: String) -> Routes {
     let keyspaces = KeyspaceServer::new(keyspaces::Keyspaces::new(Arc::clone(shared)))
         .max_decoding_message_size(size)
         .accept_compressed(CompressionEncoding::Gzip);
-    let company = company::Company::new(Arc::clone(shared), member.clone());
+    let etcd_compat = etcd_compat::EtcdCompat::new(Arc::clone(shared), member.clone());
     let api = api::router(Arc::clone(shared), member);
-    let rounds = GcServer::new(gc::Rounds::new(Arc::clone(shared))).max_decoding_message_size(size);
+    let rounds =
+        GcServer::new(gc::GcService::new(Arc::clone(shared))).max_decoding_message_size(size);
     Routes::from(api)
         .add_service(placement)
         .add_service(keyspaces)
         .add_service(rounds)
-        .add_service(ClusterServer::new(company.clone()))
-        .add_service(KvServer::new(company.clone()))
-        .add_service(MetaStorageServer::new(company.clone()))
-        .add_service(HealthServer::new(company))
+        .add_service(ClusterServer::new(etcd_compat.clone()))
+        .add_service(KvServer::new(etcd_compat.clone()))
+        .add_service(MetaStorageServer::new(etcd_compat.clone()))
+        .add_service(HealthServer::new(etcd_compat))
         .prepare()
 }
 

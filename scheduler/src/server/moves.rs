@@ -9,7 +9,7 @@ use skerry_proto::types::RegionId;
 
 use super::Shared;
 use crate::cluster::Cluster;
-use crate::cluster::scatter::Several;
+use crate::cluster::scatter::BatchOutcome;
 use crate::operator::Ending;
 use crate::{Error, Result};
 
@@ -20,12 +20,16 @@ const SPLIT_PAUSE: Duration = Duration::from_millis(100);
 const SPLIT_LOOKS_MIN: u64 = 10;
 const SPLIT_LOOKS_MAX: u64 = 100;
 
-/// Cuts regions at keys and waits for it, for some seconds.
-pub(crate) async fn split(shared: &Arc<Shared>, keys: &[Bytes], looks: u64) -> Result<Several> {
+/// Splits regions at `keys`, and waits up to a few seconds for the result.
+pub(crate) async fn split(
+    shared: &Arc<Shared>,
+    keys: &[Bytes],
+    looks: u64,
+) -> Result<BatchOutcome> {
     let mut left = looks.clamp(SPLIT_LOOKS_MIN, SPLIT_LOOKS_MAX);
     loop {
         let several = shared.decide(|cluster, now| cluster.split_at(keys, now)).await?;
-        shared.tell_news();
+        shared.wake_streams();
         left -= 1;
         if several.failed.is_empty() || left == 0 {
             return Ok(several);
@@ -39,9 +43,9 @@ pub(crate) async fn scatter(
     shared: &Arc<Shared>,
     group: &str,
     regions: &[RegionId],
-) -> Result<Several> {
+) -> Result<BatchOutcome> {
     let several = shared.decide(|cluster, now| cluster.scatter(group, regions, now)).await?;
-    shared.tell_news();
+    shared.wake_streams();
     Ok(several)
 }
 

@@ -209,7 +209,7 @@ impl Pd for Placement {
         let stats = request.stats.ok_or_else(missing)?;
         let news = self.shared.cluster().store_heartbeat(stats, self.shared.now());
         if news.as_ref().is_ok_and(|news| news.has_come_up) {
-            self.shared.look_now();
+            self.shared.tick_now();
         }
         reply(&self.shared, news, |header, news| match news {
             Some(news) => StoreHeartbeatResponse {

@@ -96,11 +96,11 @@ impl Shared {
     where
         F: FnOnce(&mut Cluster, Moment) -> Result<Decision<T>>,
     {
-        self.decide_and_look(event, |_| ()).await.map(|(answer, ())| answer)
+        self.decide_and_read(event, |_| ()).await.map(|(answer, ())| answer)
     }
 
-    /// The same, and looks at what came of it, before anything else is decided.
-    pub(super) async fn decide_and_look<T, F, L>(
+    /// Like [`Shared::decide`], but also reads the resulting state before the next decision.
+    pub(super) async fn decide_and_read<T, F, L>(
         self: &Arc<Self>,
         event: F,
         look: impl FnOnce(&Cluster) -> L,
@@ -146,9 +146,8 @@ impl Shared {
         .await;
     }
 
-    /// Lets the cluster look after balance and after what is late, again and again, and sooner when it is asked to;
-    /// never returns.
-    pub(super) async fn keep_balance(self: &Arc<Self>) -> ! {
+    /// Ticks the cluster and garbage collection periodically, or earlier on request.
+    pub(super) async fn run_ticks(self: &Arc<Self>) -> ! {
         let period = Duration::from_millis(self.config.schedule_interval_ms);
         let mut ticks = tokio::time::interval(period);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -158,7 +157,7 @@ impl Shared {
                 () = self.look.notified() => {}
             }
             match self.decide(|cluster, now| cluster.tick(now)).await {
-                Ok(true) => self.tell_news(),
+                Ok(true) => self.wake_streams(),
                 Ok(false) => {}
                 Err(error) => warn!(self.logger, "nothing is decided: {}", error),
             }
@@ -172,13 +171,13 @@ impl Shared {
         }
     }
 
-    /// Asks for a look without waiting for the next one that is due.
-    pub(super) fn look_now(&self) {
+    /// Requests an immediate tick.
+    pub(super) fn tick_now(&self) {
         self.look.notify_one();
     }
 
-    /// Wakes the streams: some store is to be told something.
-    pub(crate) fn tell_news(&self) {
+    /// Wakes the heartbeat streams to push instructions.
+    pub(crate) fn wake_streams(&self) {
         self.news.send_replace(());
     }
 

@@ -133,7 +133,7 @@ impl DataRecords {
             DataDirectory::open(path, Purpose::STANDALONE_STORE).expect("the directory opens");
         let engine = RocksEngine::open(&directory.data_path(), &config, None);
         let engine = engine.expect("the data engine opens");
-        directory.set_identity(identity()).expect("the directory is ours");
+        directory.ensure_identity(identity()).expect("the directory is ours");
         DataRecords { engine, _directory: directory }
     }
 

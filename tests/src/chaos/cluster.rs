@@ -16,7 +16,7 @@ use crate::client::{Answer, cluster_id, http, scheduler};
 use crate::director::Director;
 use crate::network::Network;
 use crate::process::{Addresses, Ended, Ground, Launch, Process};
-use crate::proxy::Lines;
+use crate::proxy::ProxySet;
 use crate::slow_disk::SlowDisk;
 use crate::wait;
 
@@ -33,7 +33,7 @@ enum Between {
     /// Directly, so they cannot be partitioned.
     Nothing,
     /// A proxy in front of each.
-    Proxies(Lines),
+    Proxies(ProxySet),
     /// A network in which each has a namespace.
     Network(Network),
 }
@@ -84,9 +84,9 @@ impl Cluster {
         Cluster::begin(count, &[], Between::Nothing, configuration, false).await
     }
 
-    /// The same with lines between the stores that can be cut.
-    pub async fn start_with_lines(count: usize, flags: &[(&str, &str)]) -> Cluster {
-        Cluster::begin(count, flags, Between::Proxies(Lines::new()), "", false).await
+    /// The same with proxies between the stores, for partitions.
+    pub async fn start_with_proxies(count: usize, flags: &[(&str, &str)]) -> Cluster {
+        Cluster::begin(count, flags, Between::Proxies(ProxySet::new()), "", false).await
     }
 
     /// The same with network namespaces, for partitions. Fails if this machine does not allow them.
@@ -182,9 +182,9 @@ impl Cluster {
                 let listening = launch.addresses().store;
                 (launch, listening)
             }
-            Between::Proxies(lines) => {
+            Between::Proxies(proxies) => {
                 let listening = launch.addresses().store;
-                (launch, lines.open(self.ground.path(&name), listening))
+                (launch, proxies.open(self.ground.path(&name), listening))
             }
             Between::Network(network) => in_network(launch, network),
         };
@@ -198,7 +198,7 @@ impl Cluster {
     pub fn cut(&self, from: usize, to: usize) {
         match &self.between {
             Between::Nothing => panic!("the cluster was started with nothing to cut"),
-            Between::Proxies(lines) => lines.cut(Some(from), Some(to)),
+            Between::Proxies(proxies) => proxies.cut(Some(from), Some(to)),
             Between::Network(network) => network.cut(from, to),
         }
     }
@@ -207,7 +207,7 @@ impl Cluster {
     pub fn mend(&self) {
         match &self.between {
             Between::Nothing => {}
-            Between::Proxies(lines) => lines.mend(),
+            Between::Proxies(proxies) => proxies.mend(),
             Between::Network(network) => network.mend(),
         }
     }

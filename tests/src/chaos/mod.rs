@@ -29,4 +29,4 @@ pub use patient::PatientClient;
 pub use placed::{Placed, Placement, cut, get};
 pub use settled::SettledClient;
 pub use steady::Steady;
-pub use writers::{Habit, Outcome, Writers, value_of};
+pub use writers::{Outcome, WriteLoad, Writers, value_of};

@@ -22,8 +22,7 @@ use crate::wait::{Stopwatch, let_pass_async};
 const SLOW: Duration = Duration::from_millis(200);
 
 #[derive(Clone, Copy, Debug)]
-pub struct Habit {
-    /// How many of them.
+pub struct WriteLoad {
     pub clients: usize,
     /// Keys per client.
     pub keys: u64,
@@ -40,8 +39,7 @@ pub struct Writers {
 }
 
 struct Shared {
-    habit: Habit,
-    /// Of all keys.
+    write_load: WriteLoad,
     prefix: &'static str,
     seed: u64,
     is_over: AtomicBool,
@@ -77,20 +75,20 @@ pub struct Outcome {
 }
 
 impl Writers {
-    /// Lets them begin, anywhere among all keys.
-    pub fn start(scheduler: SocketAddr, habit: Habit, seed: u64) -> Writers {
-        Writers::start_below(scheduler, "", habit, seed)
+    /// Starts the writers.
+    pub fn start(scheduler: SocketAddr, write_load: WriteLoad, seed: u64) -> Writers {
+        Writers::start_below(scheduler, "", write_load, seed)
     }
 
     /// The same with keys that begin with `prefix`.
     pub fn start_below(
         scheduler: SocketAddr,
         prefix: &'static str,
-        habit: Habit,
+        write_load: WriteLoad,
         seed: u64,
     ) -> Writers {
         let shared = Arc::new(Shared {
-            habit,
+            write_load,
             prefix,
             seed,
             is_over: AtomicBool::new(false),
@@ -103,7 +101,7 @@ impl Writers {
             let shared = Arc::clone(&shared);
             tokio::spawn(async move { shared.work(scheduler, number as u64).await })
         };
-        let tasks = (0..habit.clients).map(client).collect();
+        let tasks = (0..write_load.clients).map(client).collect();
         Writers { shared, scheduler, tasks }
     }
 
@@ -178,8 +176,9 @@ impl Shared {
             if self.is_over.load(Ordering::Relaxed) {
                 break;
             }
-            let key = spread_key(self.prefix, self.seed ^ client << 32, number % self.habit.keys);
-            let value = value_of(number, self.habit.value_size);
+            let key =
+                spread_key(self.prefix, self.seed ^ client << 32, number % self.write_load.keys);
+            let value = value_of(number, self.write_load.value_size);
             self.note(&key, |written| written.tried = number);
             let watch = Stopwatch::start();
             let done = writer.put(&key, &value).await;
@@ -195,7 +194,7 @@ impl Shared {
                     *failures.entry(reason).or_default() += 1;
                 }
             }
-            let_pass_async(self.habit.pause).await;
+            let_pass_async(self.write_load.pause).await;
         }
         writer.repeated()
     }

@@ -13,9 +13,9 @@ use skerry_raftstore::message::CommandContext;
 use skerry_raftstore::peer::PeerStatus;
 
 use super::Lab;
-use super::looks::SOON;
+use super::inspect::SOON;
 use crate::sim::scheduler::one;
-use crate::sim::script::{Errand, Told, Wish};
+use crate::sim::script::{ScriptCommand, ScriptRequest, ScriptResponse};
 use crate::sim::trace::{MILLISECOND, SECOND};
 
 impl Lab {
@@ -30,7 +30,7 @@ impl Lab {
     }
 
     /// Asks the leader once to hand over to a store.
-    pub async fn transfer_leader(&self, region_id: u64, store: usize) -> Option<Told> {
+    pub async fn transfer_leader(&self, region_id: u64, store: usize) -> Option<ScriptResponse> {
         let (_, status) = self.leader_of(region_id)?;
         let peer = status.region.peer_on_store(self.store_id(store)).copied();
         let request = TransferLeaderRequest { peer, peers: Vec::new() };
@@ -137,12 +137,12 @@ impl Lab {
         region_id: u64,
         kind: ConfChangeType,
         peer: Peer,
-    ) -> Option<Told> {
+    ) -> Option<ScriptResponse> {
         self.administer(region_id, Command::ChangePeerV2(one(kind, peer))).await
     }
 
     /// Asks the leader of a region once, with the epoch that it shows.
-    pub async fn administer(&self, region_id: u64, command: Command) -> Option<Told> {
+    pub async fn administer(&self, region_id: u64, command: Command) -> Option<ScriptResponse> {
         let Some((leader, status)) = self.leader_of(region_id) else {
             self.pause(SECOND / 10).await;
             return None;
@@ -153,7 +153,7 @@ impl Lab {
             ..CommandContext::default()
         };
         let store = self.store_id(leader);
-        self.ask(Errand { store, context, wish: Wish::Admin(command) }).await
+        self.ask(ScriptRequest { store, context, wish: ScriptCommand::Admin(command) }).await
     }
 
     /// The replica that a region has on a store, once the region is led.

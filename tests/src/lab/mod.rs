@@ -33,7 +33,7 @@ use crate::sim::trace::Moment;
 use crate::sim::world::World;
 use crate::sim::{Failure, Settings, Summary};
 
-pub mod looks;
+pub mod inspect;
 pub mod members;
 pub mod requests;
 pub mod tasks;

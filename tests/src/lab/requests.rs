@@ -12,7 +12,7 @@ use skerry_raftstore::message::{CommandContext, Consistency, RegionView};
 use skerry_raftstore::reply::Refusal;
 
 use super::Lab;
-use crate::sim::script::{Errand, Told, Wish};
+use crate::sim::script::{ScriptCommand, ScriptRequest, ScriptResponse};
 use crate::sim::trace::{MILLISECOND, Moment, SECOND};
 
 /// How long a client waits for one answer.
@@ -43,7 +43,7 @@ impl Lab {
         let key = key.into();
         let mut batch = WriteBatch::new();
         batch.put(family, data_key(&key), value);
-        self.insist(&key, Wish::Write(batch)).await;
+        self.ask_until_done(&key, ScriptCommand::Write(batch)).await;
     }
 
     /// Removes a key.
@@ -56,7 +56,7 @@ impl Lab {
         let key = key.into();
         let mut batch = WriteBatch::new();
         batch.delete(family, data_key(&key));
-        self.insist(&key, Wish::Write(batch)).await;
+        self.ask_until_done(&key, ScriptCommand::Write(batch)).await;
     }
 
     /// Reads a key, through the leader of its region.
@@ -90,14 +90,14 @@ impl Lab {
 
     /// A view of the region of a key.
     pub async fn view(&self, key: &[u8], consistency: Consistency) -> RegionView {
-        match self.insist(key, Wish::Read(consistency)).await {
-            Told::View(view) => view,
+        match self.ask_until_done(key, ScriptCommand::Read(consistency)).await {
+            ScriptResponse::View(view) => view,
             other => panic!("a read was answered by {other:?}"),
         }
     }
 
-    /// Asks the region of a key until what is wished is done.
-    pub async fn insist(&self, key: &[u8], wish: Wish) -> Told {
+    /// Sends a command to the region of a key, retrying until it succeeds.
+    pub async fn ask_until_done(&self, key: &[u8], wish: ScriptCommand) -> ScriptResponse {
         let end = self.now() + PERSISTENCE;
         let mut route = None;
         let mut last = String::from("nobody was asked");
@@ -108,12 +108,12 @@ impl Lab {
                 None => None,
             };
             match answer {
-                Some((known, Told::Refused(refusal))) => {
+                Some((known, ScriptResponse::Refused(refusal))) => {
                     last = refusal.to_string();
                     route = after(known, refusal, key);
                 }
-                Some((_, Told::Unknown)) => last = "nobody can say".to_string(),
-                Some((_, Told::View(view))) if !view.region.contains_key(key) => {
+                Some((_, ScriptResponse::Unknown)) => last = "nobody can say".to_string(),
+                Some((_, ScriptResponse::View(view))) if !view.region.contains_key(key) => {
                     last = "a view of another region".to_string();
                 }
                 Some((_, told)) => return told,
@@ -129,9 +129,13 @@ impl Lab {
         );
     }
 
-    /// Asks whom the route names, or anybody of the region.
-    async fn ask_route(&self, (region, leader): &Route, wish: Wish) -> Option<Told> {
-        let is_for_anybody = matches!(wish, Wish::Read(Consistency::Replica));
+    /// Sends to the route's leader, or to any replica if the leader is unknown or not needed.
+    async fn ask_route(
+        &self,
+        (region, leader): &Route,
+        wish: ScriptCommand,
+    ) -> Option<ScriptResponse> {
+        let is_for_anybody = matches!(wish, ScriptCommand::Read(Consistency::Replica));
         let leader = leader.filter(|_| !is_for_anybody);
         let peer = leader.or_else(|| self.pick(&region.peers))?;
         let context = CommandContext {
@@ -139,11 +143,11 @@ impl Lab {
             epoch: region.epoch(),
             ..CommandContext::default()
         };
-        self.ask(Errand { store: peer.store(), context, wish }).await
+        self.ask(ScriptRequest { store: peer.store(), context, wish }).await
     }
 
-    /// Asks a store once; nothing if no answer comes in time.
-    pub async fn ask(&self, errand: Errand) -> Option<Told> {
+    /// Sends one request. Returns `None` on a timeout.
+    pub async fn ask(&self, errand: ScriptRequest) -> Option<ScriptResponse> {
         let ticket = self.world.borrow_mut().ask_store(errand);
         let end = self.now() + PATIENCE;
         loop {

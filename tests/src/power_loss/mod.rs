@@ -237,8 +237,8 @@ impl Chance {
     }
 }
 
-/// How many points a test cuts at: the environment's word, or the default that fits into an ordinary run.
-#[allow(clippy::disallowed_methods)] // Tests ask the environment in this crate and nowhere else.
+/// Returns how many cut points a test tries: `SKERRY_POWER_LOSS_POINTS`, or `default`.
+#[allow(clippy::disallowed_methods)] // Tests read the environment in this crate and nowhere else.
 pub fn points(default: u64) -> u64 {
     let wanted = std::env::var("SKERRY_POWER_LOSS_POINTS").ok();
     wanted.map_or(default, |text| text.parse().expect("SKERRY_POWER_LOSS_POINTS is a number"))

@@ -45,7 +45,7 @@ struct range {
     off_t start, end;
 };
 
-/* A file below the root. `whole` replaces the ranges when there are too many or nobody knows them. */
+/* A file below the root. `whole` replaces the ranges when there are too many or they are unknown. */
 struct file {
     ino_t inode;
     int whole;
@@ -61,7 +61,7 @@ static char root[PATH_MAX], trace[PATH_MAX];
 static size_t root_length;
 static dev_t root_device;
 static int active, journal = -1;
-static long operations_left = -1; /* negative: as many as it likes */
+static long operations_left = -1; /* negative: unlimited */
 static pthread_mutex_t lock = PTHREAD_MUTEX_INITIALIZER;
 
 static void give_up(const char *what) {
@@ -69,7 +69,7 @@ static void give_up(const char *what) {
     _exit(99);
 }
 
-/* The function that this library hides. */
+/* The real function behind an intercepted one. */
 static void *hidden(const char *name) {
     void *function = dlsym(RTLD_NEXT, name);
     if (function == NULL) give_up(name);
@@ -177,7 +177,7 @@ static void copy(int from, int to, off_t start, off_t end) {
         size_t wanted = end - start < (off_t)sizeof buffer ? (size_t)(end - start) : sizeof buffer;
         ssize_t length = pread(from, buffer, wanted, start);
         if (length < 0) give_up("reading a file to be synced");
-        if (length == 0) return; /* cut off behind the note */
+        if (length == 0) return; /* truncated since the write */
         if (real(to, buffer, length, start) != length) give_up("writing a synced copy");
         start += length;
     }
@@ -255,7 +255,7 @@ static struct place locate(int directory, const char *path) {
     return place;
 }
 
-/* A file below the root was opened: knows it from now on, and notes its name if it is new. */
+/* A file below the root was opened: tracks it from now on, and notes its name if it is new. */
 static void opened(int descriptor, int flags) {
     struct stat status;
     char path[PATH_MAX], link_path[PATH_MAX + 64];
@@ -276,7 +276,7 @@ static void opened(int descriptor, int flags) {
     if (flags & O_TRUNC) file->whole = 1;
 }
 
-/* -- what is hidden: opening ------------------------------------------------------------------------ */
+/* -- intercepted: opening --------------------------------------------------------------------------- */
 
 static int changes(int flags) {
     return active && ((flags & O_ACCMODE) != O_RDONLY || (flags & (O_CREAT | O_TRUNC)));
@@ -325,7 +325,7 @@ OPEN(open64)
 OPENAT(openat)
 OPENAT(openat64)
 
-/* What the compiler makes of open when it checks the arguments itself. */
+/* The variants of open that fortified builds call. */
 EXPORT int __open_2(const char *path, int flags) { return open(path, flags); }
 EXPORT int __open64_2(const char *path, int flags) { return open64(path, flags); }
 EXPORT int __openat_2(int directory, const char *path, int flags) { return openat(directory, path, flags); }
@@ -333,9 +333,9 @@ EXPORT int __openat64_2(int directory, const char *path, int flags) { return ope
 EXPORT int creat(const char *path, mode_t mode) { return open(path, O_CREAT | O_WRONLY | O_TRUNC, mode); }
 EXPORT int creat64(const char *path, mode_t mode) { return open64(path, O_CREAT | O_WRONLY | O_TRUNC, mode); }
 
-/* -- what is hidden: writing ------------------------------------------------------------------------ */
+/* -- intercepted: writing --------------------------------------------------------------------------- */
 
-/* Does `call`, which answers a count of bytes, and notes them: at `offset`, or before the position. */
+/* Runs `call`, which returns a count of bytes, and notes them: at `offset`, or before the position. */
 #define WRITE(descriptor, at_position, offset, call) \
     struct stat status; \
     struct file *file = file_of(descriptor, &status); \
@@ -424,7 +424,7 @@ FTRUNCATE(ftruncate64, off64_t)
 FALLOCATE(fallocate, off_t)
 FALLOCATE(fallocate64, off64_t)
 
-/* -- what is hidden: syncing ------------------------------------------------------------------------ */
+/* -- intercepted: syncing --------------------------------------------------------------------------- */
 
 static int sync_descriptor(int descriptor) {
     struct stat status;
@@ -449,7 +449,7 @@ EXPORT int fdatasync(int descriptor) {
     return active ? sync_descriptor(descriptor) : real(descriptor);
 }
 
-/* -- what is hidden: names -------------------------------------------------------------------------- */
+/* -- intercepted: names ----------------------------------------------------------------------------- */
 
 static int note_removal(int result, const struct place *place) {
     if (result == 0 && place->inside)

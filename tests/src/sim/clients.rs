@@ -56,14 +56,7 @@ pub enum Way {
 #[derive(Clone, Debug)]
 pub enum Answer {
     /// The write happened, at this index and term of the region's log.
-    Written {
-        /// The region.
-        region_id: RegionId,
-        /// The index.
-        index: u64,
-        /// The term.
-        term: u64,
-    },
+    Written { region_id: RegionId, index: u64, term: u64 },
     /// The key holds this.
     Found(Option<Bytes>),
     /// It certainly did not happen.
@@ -104,7 +97,7 @@ struct Route {
 
 /// The behaviour of the clients in one run.
 #[derive(Clone, Copy, Debug)]
-pub struct Manner {
+pub struct Profile {
     /// How many of the keys they use, spread over all.
     keys: u64,
     /// The longest pause between two operations.
@@ -113,24 +106,24 @@ pub struct Manner {
     value_max: u64,
 }
 
-impl Manner {
+impl Profile {
     /// Few or many keys, short values.
-    pub fn of_seed(seed: u64) -> Manner {
+    pub fn of_seed(seed: u64) -> Profile {
         let mut chance = Chance::new(seed, "clients");
         let keys = chance.pick(&[3, 8, KEYS, KEYS]).expect("there are several");
         let pauses = [20 * MILLISECOND, 100 * MILLISECOND, 150 * MILLISECOND];
-        Manner { keys, pause_max: chance.pick(&pauses).expect("there are several"), value_max: 0 }
+        Profile { keys, pause_max: chance.pick(&pauses).expect("there are several"), value_max: 0 }
     }
 
     /// All keys, and values of any length, with the pauses that these need.
-    pub fn of_long_seed(seed: u64) -> Manner {
-        Manner { keys: KEYS, pause_max: 400 * MILLISECOND, value_max: lasting::value_max(seed) }
+    pub fn of_long_seed(seed: u64) -> Profile {
+        Profile { keys: KEYS, pause_max: 400 * MILLISECOND, value_max: lasting::value_max(seed) }
     }
 }
 
 pub struct Client {
     number: usize,
-    manner: Manner,
+    profile: Profile,
     chance: Chance,
     /// A key that was just read and is read again next, to check that its value does not go back in time.
     again: Option<Bytes>,
@@ -151,11 +144,10 @@ struct Current {
 }
 
 impl Client {
-    /// A client that has done nothing.
-    pub fn new(number: usize, manner: Manner, seed: u64) -> Client {
+    pub fn new(number: usize, profile: Profile, seed: u64) -> Client {
         Client {
             number,
-            manner,
+            profile,
             chance: Chance::new(splitmix64(seed) ^ number as u64, "client"),
             again: None,
             routes: BTreeMap::new(),
@@ -238,7 +230,7 @@ impl Client {
 
     fn begin(&mut self, history: &mut History, stamp: u64, only_reads: bool) {
         let again = self.again.take();
-        let number = self.chance.below(self.manner.keys) * (KEYS / self.manner.keys);
+        let number = self.chance.below(self.profile.keys) * (KEYS / self.profile.keys);
         let luck = match again.is_some() || only_reads {
             true => self.chance.between(50, 99),
             false => self.chance.below(100),
@@ -248,7 +240,7 @@ impl Client {
             0..45 => {
                 self.values += 1;
                 let mut value = format!("c{}-{}", self.number, self.values).into_bytes();
-                let length = self.chance.below(self.manner.value_max + 1) as usize;
+                let length = self.chance.below(self.profile.value_max + 1) as usize;
                 value.resize(value.len().max(length), b'.');
                 (Action::Put(Bytes::from(value)), Way::Write)
             }
@@ -272,7 +264,7 @@ impl Client {
             self.again = Some(current.key);
             return Next::After(self.chance.between(1, MILLISECOND));
         }
-        Next::After(self.chance.between(MILLISECOND, self.manner.pause_max))
+        Next::After(self.chance.between(MILLISECOND, self.profile.pause_max))
     }
 
     /// Returns the newest cached route for a key, or else the scheduler's.

@@ -59,7 +59,7 @@ struct Plug {
 
 /// A summary of one region's log.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct Kept {
+pub struct LogState {
     /// The newest entry, if there was any.
     pub last: Option<u64>,
     /// The newest raft state, if there was any.
@@ -108,7 +108,7 @@ impl Disk {
     }
 
     /// Whether a write has failed because the plug is pulled.
-    pub fn is_dark(&self) -> bool {
+    pub fn is_unplugged(&self) -> bool {
         self.plug.writes_left.load(Ordering::Relaxed) == 0
     }
 
@@ -178,8 +178,8 @@ impl Disk {
         (self.plug.digest().value(), self.plug.writes.load(Ordering::Relaxed))
     }
 
-    /// What power loss at this moment would leave under a key of the data engine at the worst.
-    pub fn surely(&self, family: ColumnFamily, key: &[u8]) -> Option<Bytes> {
+    /// Returns the value of a key in the data engine if all unsynced writes were lost now.
+    pub fn get_durable(&self, family: ColumnFamily, key: &[u8]) -> Option<Bytes> {
         self.engine.inner.crash(0).get(family, key).expect("memory is read")
     }
 
@@ -190,8 +190,8 @@ impl Disk {
         entries.expect("memory is read").iter().map(|entry| entry.data.len() as u64).sum()
     }
 
-    /// What is sure to be in the log of a region.
-    pub fn kept(&self, region: u64) -> Kept {
+    /// Returns the durable state of a region's log.
+    pub fn kept(&self, region: u64) -> LogState {
         let ledger = self.log.ledger.lock().expect("nothing panics while it holds this lock");
         ledger.durable.get(&region).cloned().unwrap_or_default()
     }
@@ -344,8 +344,8 @@ struct PluggedLog {
 /// **Invariant.** `present` is `durable` plus the writes since the last sync.
 #[derive(Debug, Default)]
 struct Ledger {
-    present: BTreeMap<u64, Kept>,
-    durable: BTreeMap<u64, Kept>,
+    present: BTreeMap<u64, LogState>,
+    durable: BTreeMap<u64, LogState>,
     /// Regions in which the two may differ.
     differ: Vec<u64>,
 }
@@ -357,7 +357,7 @@ impl Ledger {
         for region in log.regions().expect("memory is read") {
             let last = log.bounds(region).expect("memory is read").map(|bounds| bounds.last);
             let state = log.state(region).expect("memory is read");
-            ledger.present.insert(region, Kept { last, state });
+            ledger.present.insert(region, LogState { last, state });
         }
         ledger.durable = ledger.present.clone();
         ledger
@@ -492,7 +492,7 @@ mod tests {
         let disk = Disk::new();
         disk.pull_plug_after(1);
         put(&disk, "a", Durability::Buffered).expect("one write is left");
-        assert!(disk.is_dark());
+        assert!(disk.is_unplugged());
         let before = disk.written();
         assert!(put(&disk, "b", Durability::Synced).is_err());
         assert_eq!(disk.written(), before);

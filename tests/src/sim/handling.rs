@@ -77,9 +77,9 @@ impl World {
         acting.move_clock(self.now);
         let store = acting.store.as_mut().expect("looked at above");
         let outcome = store.turn(actor);
-        if acting.disk().is_dark() {
-            // What was written before the power went may survive.
-            self.look_at_records(node)?;
+        if acting.disk().is_unplugged() {
+            // Writes from before the power loss may survive.
+            self.check_records(node)?;
             self.write_failed(node);
             return Ok(());
         }
@@ -263,8 +263,8 @@ impl World {
             }
         }
         self.invariants.turned(&self.nodes, number, self.now, &mut self.trace)?;
-        self.look_at_records(number)?;
-        self.look_after_executor(number);
+        self.check_records(number)?;
+        self.wake_executor(number);
         for message in sent {
             self.invariants.sent(&self.nodes[number], &message)?;
             self.send(number, message);

@@ -45,7 +45,7 @@ const FULL_SIZE_SEEDS: u64 = 8;
 
 /// The fault. Stores are identified by number.
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum Wrong {
+enum LastingFault {
     /// A store is away.
     StoreAway(usize),
     /// A store's raft log writes hang.
@@ -56,34 +56,36 @@ enum Wrong {
     SchedulerAway,
 }
 
-impl Wrong {
-    fn of_seed(seed: u64, stores: usize) -> Wrong {
+impl LastingFault {
+    fn of_seed(seed: u64, stores: usize) -> LastingFault {
         let mut chance = Chance::new(seed, "lasting");
         let store = chance.place(stores);
         match seed % 4 {
-            0 => Wrong::StoreAway(store),
-            1 => Wrong::DiskHangs(store),
-            2 => Wrong::LineBroken(store, (store + 1) % stores),
-            _ => Wrong::SchedulerAway,
+            0 => LastingFault::StoreAway(store),
+            1 => LastingFault::DiskHangs(store),
+            2 => LastingFault::LineBroken(store, (store + 1) % stores),
+            _ => LastingFault::SchedulerAway,
         }
     }
 
     fn name(&self) -> &'static str {
         match self {
-            Wrong::StoreAway(_) => "lasting: store away",
-            Wrong::DiskHangs(_) => "lasting: disk hangs",
-            Wrong::LineBroken(..) => "lasting: line broken",
-            Wrong::SchedulerAway => "lasting: scheduler away",
+            LastingFault::StoreAway(_) => "lasting: store away",
+            LastingFault::DiskHangs(_) => "lasting: disk hangs",
+            LastingFault::LineBroken(..) => "lasting: line broken",
+            LastingFault::SchedulerAway => "lasting: scheduler away",
         }
     }
 
     /// Whether the fault is expected to delay a request to this store.
     fn touches(&self, node: usize, way: Way) -> bool {
         match self {
-            Wrong::StoreAway(away) | Wrong::DiskHangs(away) => node == *away,
+            LastingFault::StoreAway(away) | LastingFault::DiskHangs(away) => node == *away,
             // A follower that does not hear its leader cannot know what it may read.
-            Wrong::LineBroken(one, other) => way == Way::Replica && [*one, *other].contains(&node),
-            Wrong::SchedulerAway => false,
+            LastingFault::LineBroken(one, other) => {
+                way == Way::Replica && [*one, *other].contains(&node)
+            }
+            LastingFault::SchedulerAway => false,
         }
     }
 }
@@ -101,8 +103,8 @@ struct Wait {
 }
 
 pub(super) struct Lasting {
-    wrong: Wrong,
-    /// Operations that have begun later must end soon.
+    wrong: LastingFault,
+    /// Operations that begin after this must finish soon.
     noticed_at: Moment,
     waits: Vec<Option<Wait>>,
     looks: u64,
@@ -110,7 +112,7 @@ pub(super) struct Lasting {
 
 impl Lasting {
     pub(super) fn of_seed(seed: u64, stores: usize, clients: usize) -> Lasting {
-        let wrong = Wrong::of_seed(seed, stores);
+        let wrong = LastingFault::of_seed(seed, stores);
         let noticed_at = WRONG_FROM + NOTICED;
         Lasting { wrong, noticed_at, waits: vec![None; clients], looks: 0 }
     }
@@ -179,7 +181,7 @@ impl World {
         if looks == 1 {
             self.go_wrong(&wrong);
         }
-        if wrong == Wrong::SchedulerAway && looks.is_multiple_of(RESTARTS) {
+        if wrong == LastingFault::SchedulerAway && looks.is_multiple_of(RESTARTS) {
             self.restart_one((looks / RESTARTS) as usize % self.nodes.len());
         }
         self.all_are_served()?;
@@ -188,21 +190,21 @@ impl World {
         if is_due { self.budgets_are_kept(&wrong) } else { Ok(()) }
     }
 
-    fn go_wrong(&mut self, wrong: &Wrong) {
+    fn go_wrong(&mut self, wrong: &LastingFault) {
         self.trace.count(wrong.name());
         self.trace.tell(self.now, "!", || format!("{wrong:?} from now on"));
         let end = self.settings.dangerous;
         match *wrong {
-            Wrong::StoreAway(node) => {
+            LastingFault::StoreAway(node) => {
                 self.nodes[node].kill();
                 self.invariants.stopped(node);
             }
-            Wrong::DiskHangs(node) => drop(self.stall(node, Part::LogWriter, end)),
-            Wrong::LineBroken(one, other) => {
+            LastingFault::DiskHangs(node) => drop(self.stall(node, Part::LogWriter, end)),
+            LastingFault::LineBroken(one, other) => {
                 self.network.close(one, other);
                 self.network.close(other, one);
             }
-            Wrong::SchedulerAway => self.scheduler.leave_until(end),
+            LastingFault::SchedulerAway => self.scheduler.leave_until(end),
         }
     }
 
@@ -251,7 +253,7 @@ impl World {
         Ok(())
     }
 
-    fn budgets_are_kept(&self, wrong: &Wrong) -> Result<(), Broken> {
+    fn budgets_are_kept(&self, wrong: &LastingFault) -> Result<(), Broken> {
         let config = &self.config;
         // Regions evict one at a time, and entries that are not yet persisted and applied must stay.
         let caches_max = 4 * config.entry_caches_size_max.bytes();

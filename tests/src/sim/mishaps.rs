@@ -31,7 +31,7 @@ impl World {
         let alone = if matches!(fault, Fault::HangingDisk(_)) { lasts } else { 0 };
         let pause = alone + self.plan.pause();
         self.queue.plan(self.now + pause, Event::Fault);
-        if !self.comes_over(fault, lasts) {
+        if !self.inject(fault, lasts) {
             return Ok(());
         }
         self.troubled_at = self.now;
@@ -41,8 +41,8 @@ impl World {
         Ok(())
     }
 
-    /// Whether the fault found somebody to come over.
-    fn comes_over(&mut self, fault: Fault, lasts: Moment) -> bool {
+    /// Injects a fault. Returns false if it found no target.
+    fn inject(&mut self, fault: Fault, lasts: Moment) -> bool {
         let end = self.now + lasts;
         match fault {
             Fault::PowerLoss(node)

@@ -14,8 +14,8 @@ use super::trace::{MILLISECOND, Moment, SECOND};
 
 /// How a link treats messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Manners {
-    /// Shortest and longest way.
+struct LinkQuality {
+    /// The minimum and maximum delay.
     delay: (Moment, Moment),
     /// In percent, like `doubled`.
     lost: u64,
@@ -24,17 +24,18 @@ struct Manners {
     wandering: u64,
 }
 
-const CALM: Manners = Manners { delay: (100, 2 * MILLISECOND), lost: 0, doubled: 0, wandering: 0 };
-const ROUGH: Manners =
-    Manners { delay: (100, 60 * MILLISECOND), lost: 5, doubled: 5, wandering: 2 };
-/// What the course calls unreliable is a loss of one in ten; this also doubles, delays and reorders.
-const UNRELIABLE: Manners =
-    Manners { delay: (100, 20 * MILLISECOND), lost: 10, doubled: 5, wandering: 2 };
-const DREADFUL: Manners =
-    Manners { delay: (MILLISECOND, 300 * MILLISECOND), lost: 30, doubled: 10, wandering: 5 };
+const CALM: LinkQuality =
+    LinkQuality { delay: (100, 2 * MILLISECOND), lost: 0, doubled: 0, wandering: 0 };
+const ROUGH: LinkQuality =
+    LinkQuality { delay: (100, 60 * MILLISECOND), lost: 5, doubled: 5, wandering: 2 };
+/// The course's "unreliable" network drops one message in ten; this one also duplicates, delays and reorders.
+const UNRELIABLE: LinkQuality =
+    LinkQuality { delay: (100, 20 * MILLISECOND), lost: 10, doubled: 5, wandering: 2 };
+const DREADFUL: LinkQuality =
+    LinkQuality { delay: (MILLISECOND, 300 * MILLISECOND), lost: 30, doubled: 10, wandering: 5 };
 
-const LAGGING: Manners =
-    Manners { delay: (300 * MILLISECOND, 3 * SECOND), lost: 0, doubled: 0, wandering: 0 };
+const LAGGING: LinkQuality =
+    LinkQuality { delay: (300 * MILLISECOND, 3 * SECOND), lost: 0, doubled: 0, wandering: 0 };
 
 /// The percentage of partitions that also affect the scheduler.
 const SCHEDULER_CUT: u64 = 60;
@@ -79,8 +80,8 @@ pub struct Network {
     stores: usize,
     chance: Chance,
     closed: Vec<bool>,
-    manners: Vec<Manners>,
-    /// The narrow ones among the links.
+    quality: Vec<LinkQuality>,
+    /// The low-bandwidth links.
     narrow: BTreeMap<usize, Line>,
     /// The store whose connectivity the scheduler shares, if any.
     scheduler_beside: Option<usize>,
@@ -94,7 +95,7 @@ impl Network {
             stores,
             chance: Chance::new(seed, "network"),
             closed: vec![false; links],
-            manners: vec![CALM; links],
+            quality: vec![CALM; links],
             narrow: BTreeMap::new(),
             scheduler_beside: None,
         }
@@ -107,11 +108,11 @@ impl Network {
         let links = self.stores * self.stores;
         self.narrow.clear();
         let closed = std::mem::replace(&mut self.closed, vec![false; links]);
-        let manners = std::mem::replace(&mut self.manners, vec![CALM; links]);
+        let quality = std::mem::replace(&mut self.quality, vec![CALM; links]);
         for from in 0..before {
             for to in 0..before {
                 let (old, new) = (from * before + to, self.link(from, to));
-                (self.closed[new], self.manners[new]) = (closed[old], manners[old]);
+                (self.closed[new], self.quality[new]) = (closed[old], quality[old]);
             }
         }
     }
@@ -119,15 +120,15 @@ impl Network {
     /// Returns the delay of each copy of a message that arrives: none, one or two.
     pub fn send(&mut self, from: usize, to: usize, bytes: u64, now: Moment) -> [Option<Moment>; 2] {
         let link = self.link(from, to);
-        let manners = self.manners[link];
-        if self.closed[link] || self.chance.percent(manners.lost) {
+        let quality = self.quality[link];
+        if self.closed[link] || self.chance.percent(quality.lost) {
             return [None, None];
         }
         if let Some(line) = self.narrow.get_mut(&link) {
             return [line.carry(bytes, now, &mut self.chance), None];
         }
-        let first = self.way(manners);
-        let second = self.chance.percent(manners.doubled).then(|| self.way(manners));
+        let first = self.way(quality);
+        let second = self.chance.percent(quality.doubled).then(|| self.way(quality));
         [Some(first), second]
     }
 
@@ -197,18 +198,18 @@ impl Network {
     /// Delays all messages from one store to another by up to seconds.
     pub fn lag(&mut self, from: usize, to: usize) {
         let link = self.link(from, to);
-        self.manners[link] = LAGGING;
+        self.quality[link] = LAGGING;
     }
 
     /// Whether [`Network::lag`] is in effect on a link.
     pub fn lags(&self, from: usize, to: usize) -> bool {
-        self.manners[self.link(from, to)] == LAGGING
+        self.quality[self.link(from, to)] == LAGGING
     }
 
     /// Degrades random links.
     pub fn spoil(&mut self) {
-        for link in 0..self.manners.len() {
-            self.manners[link] = match self.chance.below(4) {
+        for link in 0..self.quality.len() {
+            self.quality[link] = match self.chance.below(4) {
                 0 => DREADFUL,
                 1 | 2 => ROUGH,
                 _ => CALM,
@@ -218,7 +219,7 @@ impl Network {
 
     /// Limits the bandwidth of about half of the links.
     pub fn narrow(&mut self, now: Moment) {
-        for link in 0..self.manners.len() {
+        for link in 0..self.quality.len() {
             if self.chance.percent(50) {
                 self.narrow.insert(link, Line::new(now, &mut self.chance));
             }
@@ -227,23 +228,23 @@ impl Network {
 
     /// Makes all links equally bad, whatever they were.
     pub fn make_unreliable(&mut self) {
-        self.manners.fill(UNRELIABLE);
+        self.quality.fill(UNRELIABLE);
     }
 
     /// Restores the quality of all links. Closed links stay closed.
     pub fn mend(&mut self) {
         self.narrow.clear();
-        self.manners.fill(CALM);
+        self.quality.fill(CALM);
     }
 
     fn link(&self, from: usize, to: usize) -> usize {
         from * self.stores + to
     }
 
-    fn way(&mut self, manners: Manners) -> Moment {
-        match self.chance.percent(manners.wandering) {
-            true => self.chance.between(manners.delay.1, WANDERING_MAX),
-            false => self.chance.between(manners.delay.0, manners.delay.1),
+    fn way(&mut self, quality: LinkQuality) -> Moment {
+        match self.chance.percent(quality.wandering) {
+            true => self.chance.between(quality.delay.1, WANDERING_MAX),
+            false => self.chance.between(quality.delay.0, quality.delay.1),
         }
     }
 }

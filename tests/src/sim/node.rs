@@ -161,7 +161,7 @@ impl Node {
             logger: slog::Logger::root(slog::Discard, slog::o!()),
             planted: self.planted,
         });
-        if self.disk().is_dark() {
+        if self.disk().is_unplugged() {
             return false;
         }
         let store = store.unwrap_or_else(|error| panic!("{} does not start: {error}", self.id));

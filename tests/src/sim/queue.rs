@@ -9,29 +9,54 @@ use skerry_raftstore::effects::{RegionReport, SplitAsk};
 use super::clients::{Answer, Request};
 use super::faults::Fault;
 use super::scheduler::Step;
-use super::script::{Errand, Ticket};
+use super::script::{ScriptRequest, Ticket};
 use super::trace::Moment;
-use super::transactions::Happening;
+use super::transactions::TxnEvent;
 
 /// A future event. Stores are identified by number; an event that a restart cancels also names the store's life.
 #[derive(Debug)]
 pub(super) enum Event {
     /// A tick of a store.
-    Tick { node: usize, life: u64 },
+    Tick {
+        node: usize,
+        life: u64,
+    },
     /// An actor of a store takes a batch.
-    Turn { node: usize, life: u64, actor: usize },
+    Turn {
+        node: usize,
+        life: u64,
+        actor: usize,
+    },
     /// A message reaches a store.
-    Deliver { node: usize, message: Box<RaftMessage> },
+    Deliver {
+        node: usize,
+        message: Box<RaftMessage>,
+    },
     /// A snapshot, with its files, reaches a store.
-    DeliverSnapshot { from: usize, life: u64, node: usize, message: Box<RaftMessage> },
+    DeliverSnapshot {
+        from: usize,
+        life: u64,
+        node: usize,
+        message: Box<RaftMessage>,
+    },
     /// A request reaches a store.
     Request(Box<Request>),
     /// An answer reaches a client.
-    Answer { client: usize, attempt: u64, region: u64, answer: Box<Answer> },
-    /// A client asks.
-    Ask { client: usize },
-    /// A client has waited long enough for an attempt.
-    GiveUp { client: usize, attempt: u64 },
+    Answer {
+        client: usize,
+        attempt: u64,
+        region: u64,
+        answer: Box<Answer>,
+    },
+    /// A client sends a request.
+    Ask {
+        client: usize,
+    },
+    /// A client's attempt times out.
+    GiveUp {
+        client: usize,
+        attempt: u64,
+    },
     /// A report reaches the scheduler.
     Report(Box<RegionReport>),
     /// A split request reaches the scheduler.
@@ -42,26 +67,36 @@ pub(super) enum Event {
     Operate,
     /// A step of the operator reaches a store.
     Step(Box<Step>),
-    /// What a script wants of a store reaches it.
-    Errand(Box<Errand>, Ticket),
-    /// Something goes wrong.
+    /// A script's request reaches a store.
+    ScriptRequest(Box<ScriptRequest>, Ticket),
+    /// The next fault begins.
     Fault,
     /// The periodic check during a long-lasting fault.
     Last,
     /// A fault ends.
     Over(Fault),
     /// A store starts.
-    Start { node: usize },
-    /// A leader is cut off from all others, and a voter that knew of it goes down until it is back.
-    Betray { leader: usize, voter: usize, back: Moment },
-    /// Some stores are not heard by others any more.
-    Silence { speakers: Vec<usize>, listeners: Vec<usize> },
-    /// A region is cut, as it is by then.
-    Cut { region: u64 },
+    Start {
+        node: usize,
+    },
+    /// A leader is isolated, and a voter that was following it goes down until `back`.
+    Betray {
+        leader: usize,
+        voter: usize,
+        back: Moment,
+    },
+    /// The links from some stores to others close.
+    Silence {
+        speakers: Vec<usize>,
+        listeners: Vec<usize>,
+    },
+    /// A region is split, whatever its range is by then.
+    Cut {
+        region: u64,
+    },
     /// All links open.
     Reunite,
-    /// Something in a run with transactions.
-    Transactions(Box<Happening>),
+    Transactions(Box<TxnEvent>),
 }
 
 #[derive(Debug, Default)]

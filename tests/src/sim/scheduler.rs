@@ -36,7 +36,7 @@ use skerry_scheduler::tso::{Allocation, Oracle};
 
 use super::chance::Chance;
 use super::clients::{KEYS, cut};
-use super::invariants::scheduler::Overseer;
+use super::invariants::scheduler::SchedulerInvariants;
 use super::trace::Moment;
 
 mod collection;
@@ -78,7 +78,7 @@ pub struct Scheduler {
     away_until: Moment,
     /// The store that leaves, and the one that joins.
     turnover: Option<Turnover>,
-    pub(super) overseer: Overseer,
+    pub(super) overseer: SchedulerInvariants,
     /// The bug that the run has planted.
     planted: Option<Planted>,
 }
@@ -105,7 +105,7 @@ impl Scheduler {
             skew_ms: 0,
             away_until: 0,
             turnover: None,
-            overseer: Overseer::default(),
+            overseer: SchedulerInvariants::default(),
             planted,
         };
         scheduler.plant();

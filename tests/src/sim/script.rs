@@ -35,17 +35,15 @@ use super::world::{Letter, Letters, World};
 use super::{Failure, Settings, Summary};
 
 #[derive(Clone, Debug)]
-pub struct Errand {
-    /// The store.
+pub struct ScriptRequest {
     pub store: StoreId,
     /// The region, as the script believes it to be.
     pub context: CommandContext,
-    /// What.
-    pub wish: Wish,
+    pub wish: ScriptCommand,
 }
 
 #[derive(Clone, Debug)]
-pub enum Wish {
+pub enum ScriptCommand {
     /// Change pairs; keys are data keys.
     Write(WriteBatch),
     /// Get a view.
@@ -55,7 +53,7 @@ pub enum Wish {
 }
 
 #[derive(Debug)]
-pub enum Told {
+pub enum ScriptResponse {
     /// The write was applied.
     Written(Written),
     View(RegionView),
@@ -75,7 +73,7 @@ pub struct Ticket(u64);
 #[derive(Debug, Default)]
 pub(super) struct Desk {
     sent: u64,
-    answers: BTreeMap<Ticket, Told>,
+    answers: BTreeMap<Ticket, ScriptResponse>,
 }
 
 impl World {
@@ -100,17 +98,17 @@ impl World {
         self.now
     }
 
-    /// Sends an errand.
-    pub fn ask_store(&mut self, errand: Errand) -> Ticket {
+    /// Sends a request.
+    pub fn ask_store(&mut self, errand: ScriptRequest) -> Ticket {
         self.desk.sent += 1;
         let ticket = Ticket(self.desk.sent);
         let arrives = self.now + self.chance.between(100, MILLISECOND);
-        self.queue.plan(arrives, Event::Errand(Box::new(errand), ticket));
+        self.queue.plan(arrives, Event::ScriptRequest(Box::new(errand), ticket));
         ticket
     }
 
     /// The answer, if it has come.
-    pub fn take_answer(&mut self, ticket: Ticket) -> Option<Told> {
+    pub fn take_answer(&mut self, ticket: Ticket) -> Option<ScriptResponse> {
         self.desk.answers.remove(&ticket)
     }
 
@@ -226,7 +224,7 @@ impl World {
     pub fn finish(&mut self) -> Result<Summary, Failure> {
         let outcome = self.heal().and_then(|()| {
             self.set_busy(true);
-            self.must_get_on()?;
+            self.must_progress()?;
             self.must_agree()
         });
         outcome.map_err(|broken| self.failure(&broken))?;
@@ -234,10 +232,14 @@ impl World {
         self.summary()
     }
 
-    /// An errand reaches its store.
-    pub(super) fn run_errand(&mut self, errand: Errand, ticket: Ticket) -> Result<(), Broken> {
+    /// Delivers a request to its store.
+    pub(super) fn run_script_request(
+        &mut self,
+        errand: ScriptRequest,
+        ticket: Ticket,
+    ) -> Result<(), Broken> {
         let Some(number) = self.node_of(errand.store.get()) else { return Ok(()) };
-        let Errand { context, wish, .. } = errand;
+        let ScriptRequest { context, wish, .. } = errand;
         let region = context.region_id.get();
         self.nodes[number].move_clock(self.now);
         let node = &mut self.nodes[number];
@@ -245,16 +247,16 @@ impl World {
         let (replies, letters) = (&node.replies, &self.letters);
         let desk = (ticket, region);
         let kind = match wish {
-            Wish::Write(batch) => {
-                let reply = reply(replies, letters, desk, Told::Written);
+            ScriptCommand::Write(batch) => {
+                let reply = reply(replies, letters, desk, ScriptResponse::Written);
                 CommandKind::Write { batch, reply }
             }
-            Wish::Read(consistency) => {
-                let reply = reply(replies, letters, desk, Told::View);
+            ScriptCommand::Read(consistency) => {
+                let reply = reply(replies, letters, desk, ScriptResponse::View);
                 CommandKind::Read { consistency, reply }
             }
-            Wish::Admin(request) => {
-                let reply = reply(replies, letters, desk, Told::Changed);
+            ScriptCommand::Admin(request) => {
+                let reply = reply(replies, letters, desk, ScriptResponse::Changed);
                 CommandKind::Admin { request, reply }
             }
         };
@@ -267,9 +269,9 @@ impl World {
         &mut self,
         ticket: Ticket,
         region: u64,
-        told: Told,
+        told: ScriptResponse,
     ) -> Result<(), Broken> {
-        if let Told::Written(Written { index, term }) = &told {
+        if let ScriptResponse::Written(Written { index, term }) = &told {
             self.trace.mix(self.now, 5, *index);
             self.invariants.answered(region, *index, term.get())?;
         }
@@ -285,14 +287,14 @@ fn reply<T: 'static>(
     replies: &Arc<Replies>,
     letters: &Letters,
     (ticket, region): (Ticket, u64),
-    done: fn(T) -> Told,
+    done: fn(T) -> ScriptResponse,
 ) -> Reply<T> {
     let letters = letters.clone();
     replies.reply(move |outcome| {
         let told = match outcome {
             Outcome::Done(value) => done(value),
-            Outcome::Refused(refusal) => Told::Refused(refusal),
-            Outcome::Unknown(_) => Told::Unknown,
+            Outcome::Refused(refusal) => ScriptResponse::Refused(refusal),
+            Outcome::Unknown(_) => ScriptResponse::Unknown,
         };
         let letter = Letter::Script { ticket, region, told };
         letters.lock().expect("no holder panics").push(letter);

@@ -53,8 +53,8 @@ impl World {
         Ok(())
     }
 
-    /// Every client finishes a few operations soon.
-    pub(super) fn must_get_on(&mut self) -> Result<(), Broken> {
+    /// Checks that every client soon finishes a few operations.
+    pub(super) fn must_progress(&mut self) -> Result<(), Broken> {
         let goals: Vec<u64> =
             self.clients.iter().map(|client| client.acknowledged + GET_ON_OPERATIONS).collect();
         let end = self.now + GET_ON_MAX;

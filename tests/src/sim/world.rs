@@ -14,7 +14,7 @@ use skerry_raftstore::effects::{RegionReport, SplitAsk};
 use skerry_raftstore::store::bootstrap;
 
 use super::chance::Chance;
-use super::clients::{Answer, Client, Manner, Next, PATIENCE};
+use super::clients::{Answer, Client, Next, PATIENCE, Profile};
 use super::faults::Plan;
 use super::invariants::{Broken, Invariants};
 use super::lasting::{self, Lasting};
@@ -23,7 +23,7 @@ use super::node::Node;
 use super::plots::Held;
 use super::queue::{Event, Queue};
 use super::scheduler::{Scheduler, Step};
-use super::script::{Desk, Ticket, Told};
+use super::script::{Desk, ScriptResponse, Ticket};
 use super::trace::{MILLISECOND, Moment, SECOND, Trace};
 use super::transactions::Transactions;
 use super::{Failure, Settings, Summary};
@@ -39,7 +39,7 @@ pub(super) enum Letter {
     /// To a client.
     Client { client: usize, attempt: u64, region: u64, is_replica_read: bool, answer: Answer },
     /// To a script.
-    Script { ticket: Ticket, region: u64, told: Told },
+    Script { ticket: Ticket, region: u64, told: ScriptResponse },
     /// To the operator: how a step ended.
     Operator(&'static str),
 }
@@ -119,9 +119,9 @@ impl World {
             Transactions::new(settings.clients, settings.stores, seed)
         });
         let clients = if settings.transactions { 0 } else { settings.clients };
-        let manner = match settings.lasting {
-            true => Manner::of_long_seed(seed),
-            false => Manner::of_seed(seed),
+        let profile = match settings.lasting {
+            true => Profile::of_long_seed(seed),
+            false => Profile::of_seed(seed),
         };
         let lasting = settings.lasting.then(|| Lasting::of_seed(seed, settings.stores, clients));
         for node in &nodes[..replicas] {
@@ -133,7 +133,7 @@ impl World {
             now: 0,
             queue: Queue::default(),
             network: Network::new(settings.stores, seed),
-            clients: (0..clients).map(|number| Client::new(number, manner, seed)).collect(),
+            clients: (0..clients).map(|number| Client::new(number, profile, seed)).collect(),
             history: History::default(),
             invariants: Invariants::new(settings.stores),
             trace: Trace::new(settings.tells),
@@ -214,7 +214,7 @@ impl World {
     fn live(&mut self) -> Result<(), Broken> {
         self.run_until(self.settings.dangerous)?;
         self.heal()?;
-        self.must_get_on()?;
+        self.must_progress()?;
         self.transactions_must_end()?;
         self.must_agree()?;
         self.must_rest()?;
@@ -248,7 +248,7 @@ impl World {
             }
             Event::Request(request) => self.request(*request),
             Event::Step(step) => self.take_step(*step),
-            Event::Errand(errand, ticket) => self.run_errand(*errand, ticket),
+            Event::ScriptRequest(errand, ticket) => self.run_script_request(*errand, ticket),
             Event::Start { node } => self.start(node),
             Event::Answer { client, attempt, region, answer } => {
                 self.answer(client, attempt, region, &answer);

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use skerry_tests::chaos::{Cluster, Habit, Steady, Writers};
+use skerry_tests::chaos::{Cluster, Steady, WriteLoad, Writers};
 use skerry_tests::wait::{Stopwatch, let_pass_async, until_async};
 
 use crate::{accept, is_full_size};
@@ -48,7 +48,7 @@ async fn a_store_whose_disk_hangs_for_ever_is_succeeded_and_ends_by_itself() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn clients_keep_their_rate_while_one_disk_is_slow() {
     let Some(cluster) = Cluster::start_on_slow_disks(3, "").await else { return };
-    let habit = Habit { clients: 8, keys: 100, value_size: 1_000, pause: Duration::ZERO };
+    let habit = WriteLoad { clients: 8, keys: 100, value_size: 1_000, pause: Duration::ZERO };
     let writers = Writers::start(cluster.scheduler(), habit, 18);
     let measured = Duration::from_secs(if is_full_size() { 10 } else { 2 });
     let_pass_async(measured / 2).await;

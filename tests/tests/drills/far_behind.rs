@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use skerry_tests::chaos::{Cluster, Habit, Writers};
+use skerry_tests::chaos::{Cluster, WriteLoad, Writers};
 use skerry_tests::wait::{Stopwatch, let_pass_async, until_async};
 
 use crate::{accept, is_full_size};
@@ -17,14 +17,15 @@ const VALUE: usize = 200 << 10;
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_store_that_was_away_while_much_was_written_catches_up_and_nobody_notices() {
     let mut cluster = Cluster::start(3, &[]).await;
-    let small = Habit { clients: 2, keys: 100, value_size: 100, pause: Duration::from_millis(10) };
+    let small =
+        WriteLoad { clients: 2, keys: 100, value_size: 100, pause: Duration::from_millis(10) };
     let others = Writers::start(cluster.scheduler(), small, 1);
     let_pass_async(Duration::from_secs(3)).await;
     let leader = until_async("a leader is known", async || cluster.leader().await).await;
     let away = (leader + 1) % 3;
     cluster.kill(away);
-    // All of its keys lie beside each other: in one region, until that is cut.
-    let large = Habit { clients: 4, keys: 50, value_size: VALUE, pause: Duration::ZERO };
+    // These keys are adjacent, so they are in one region until it splits.
+    let large = WriteLoad { clients: 4, keys: 50, value_size: VALUE, pause: Duration::ZERO };
     let bytes = if is_full_size() { 1 << 30 } else { 64 << 20 };
     let writers = Writers::start_below(cluster.scheduler(), "big/", large, 2);
     until_async("much is written", async || {
@@ -80,7 +81,7 @@ async fn a_store_that_never_comes_back_fills_neither_memory_nor_disk_of_the_othe
     let away = (leader + 1) % 3;
     let running: Vec<usize> = (0..3).filter(|store| *store != away).collect();
     cluster.kill(away);
-    let large = Habit { clients: 4, keys: 50, value_size: VALUE, pause: Duration::ZERO };
+    let large = WriteLoad { clients: 4, keys: 50, value_size: VALUE, pause: Duration::ZERO };
     let writers = Writers::start(cluster.scheduler(), large, 3);
     let written = || writers.acknowledged() * VALUE as u64;
     let until_written = async |bytes: u64| {

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use skerry_tests::chaos::{Cluster, Habit, Writers};
+use skerry_tests::chaos::{Cluster, WriteLoad, Writers};
 use skerry_tests::wait::let_pass_async;
 
 use crate::{accept, is_full_size};
@@ -13,7 +13,8 @@ const BETWEEN_STORES: Duration = Duration::from_secs(3);
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn stores_are_stopped_and_started_in_turn_and_no_client_notices() {
     let mut cluster = Cluster::start(3, &[]).await;
-    let habit = Habit { clients: 4, keys: 100, value_size: 1_000, pause: Duration::from_millis(5) };
+    let habit =
+        WriteLoad { clients: 4, keys: 100, value_size: 1_000, pause: Duration::from_millis(5) };
     let writers = Writers::start(cluster.scheduler(), habit, 18);
     let_pass_async(BETWEEN_STORES).await;
     writers.mark();

@@ -3,10 +3,10 @@
 use shuttle::thread;
 
 use crate::in_any_order;
-use crate::raftstore::store::inbox::{Inbox, Room, Urgency};
+use crate::raftstore::store::inbox::{Capacity, Inbox, Urgency};
 
 fn inbox<T>() -> Inbox<T> {
-    Inbox::new(Room::INTERNAL)
+    Inbox::new(Capacity::INTERNAL)
 }
 
 #[test]
@@ -33,8 +33,10 @@ fn a_message_that_can_wait_does_not_wait_for_what_has_come_already() {
         inbox.expect(1);
         thread::scope(|scope| {
             scope.spawn(|| inbox.push_expected("entries are written", 1));
-            scope.spawn(|| inbox.push_patiently("entries are applied"));
-            scope.spawn(|| inbox.offer("a proposal", 1, Urgency::Patient).expect("there is room"));
+            scope.spawn(|| inbox.push_deferrable("entries are applied"));
+            scope.spawn(|| {
+                inbox.offer("a proposal", 1, Urgency::Deferrable).expect("there is room")
+            });
             let mut taken = 0;
             while taken < 3 {
                 taken += inbox.take(9).expect("it is open").len();

@@ -20,14 +20,14 @@ fn a_read_is_served_only_from_a_view_that_was_complete() {
     in_any_order(|| {
         let clock = ManualClock::default();
         let points = SafePoints::new(Arc::new(clock.clone()));
-        points.hear(Ts::from(10), Duration::ZERO, LEASE);
+        points.update(Ts::from(10), Duration::ZERO, LEASE);
         let is_complete = AtomicBool::new(true);
         thread::scope(|scope| {
             scope.spawn(|| {
                 // After this much silence the scheduler stops waiting for the store, and the others collect.
                 clock.advance_ms(LEASE_MS);
                 is_complete.store(false, Ordering::SeqCst);
-                points.hear(Ts::from(50), clock.monotonic(), LEASE);
+                points.update(Ts::from(50), clock.monotonic(), LEASE);
             });
             for _ in 0..2 {
                 scope.spawn(|| {
@@ -57,8 +57,8 @@ fn below_a_safe_point_that_is_kept_no_lock_is_written_and_no_version_is_missed()
                 let admitted = points.admits_read(Ts::from(40));
                 assert!(has_all || !matches!(admitted, Ok(true)), "versions are missing");
             });
-            scope.spawn(|| points.hear(Ts::from(60), Duration::ZERO, LEASE));
-            points.hear(Ts::from(50), Duration::ZERO, LEASE);
+            scope.spawn(|| points.update(Ts::from(60), Duration::ZERO, LEASE));
+            points.update(Ts::from(50), Duration::ZERO, LEASE);
             if points.kept() >= Ts::from(50) {
                 is_kept.store(true, Ordering::SeqCst);
             }
@@ -73,9 +73,9 @@ fn news_wake_all_that_wait_for_them() {
         let points = SafePoints::new(Arc::new(ManualClock::default()));
         thread::scope(|scope| {
             for _ in 0..2 {
-                scope.spawn(|| block_on(points.until_heard()));
+                scope.spawn(|| block_on(points.wait_for_lease()));
             }
-            points.hear(Ts::from(50), Duration::ZERO, LEASE);
+            points.update(Ts::from(50), Duration::ZERO, LEASE);
         });
     });
 }

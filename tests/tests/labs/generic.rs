@@ -17,7 +17,7 @@ use bytes::Bytes;
 use skerry_proto::eraftpb::ConfChangeType;
 use skerry_raftstore::config::{ByteSize, RaftConfig};
 use skerry_raftstore::planted::Planted;
-use skerry_tests::lab::looks::SOON;
+use skerry_tests::lab::inspect::SOON;
 use skerry_tests::lab::{Lab, Setup, run};
 use skerry_tests::sim::Summary;
 use skerry_tests::sim::trace::{MILLISECOND, Moment, SECOND};

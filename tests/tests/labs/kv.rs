@@ -8,7 +8,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use protobuf::Message as _;
 use raft::eraftpb::{Message, MessageType};
-use skerry_kv::error::Leaving;
+use skerry_kv::error::WireError;
 use skerry_proto::codec::encode_bytes;
 use skerry_proto::eraftpb::ConfChangeType;
 use skerry_proto::metapb::{Peer, PeerRole, Region, RegionEpoch};
@@ -31,9 +31,9 @@ use skerry_raftstore::reply::Refusal;
 use skerry_raftstore::store::bootstrap::{bootstrap, withdraw};
 use skerry_raftstore::store::{Store, StoreParts};
 use skerry_raftstore::time::ManualClock;
-use skerry_tests::lab::looks::SOON;
+use skerry_tests::lab::inspect::SOON;
 use skerry_tests::lab::{Lab, Setup, run};
-use skerry_tests::sim::script::{Errand, Told, Wish};
+use skerry_tests::sim::script::{ScriptCommand, ScriptRequest, ScriptResponse};
 use skerry_tests::sim::trace::MILLISECOND;
 
 /// A region of these keys with a replica on store 1.
@@ -77,8 +77,8 @@ fn test_bootstrap_store() {
     let directory = DataDirectory::open(home.path(), purpose).expect("an empty directory");
     let identity =
         |store| Identity { cluster_id: Some(1), store_id: Some(store), ..Identity::default() };
-    directory.set_identity(identity(1)).expect("nobody owns it yet");
-    directory.set_identity(identity(2)).expect_err("it belongs to store 1");
+    directory.ensure_identity(identity(1)).expect("nobody owns it yet");
+    directory.ensure_identity(identity(2)).expect_err("it belongs to store 1");
 }
 
 #[test]
@@ -131,7 +131,7 @@ fn test_check_region_epoch() {
         };
         let mut batch = WriteBatch::new();
         batch.put(ColumnFamily::Raw, data_key(b"a"), Bytes::from("v"));
-        let (write, read) = (Wish::Write(batch), Wish::Read(Consistency::Leader));
+        let (write, read) = (ScriptCommand::Write(batch), ScriptCommand::Read(Consistency::Leader));
         let learner = lab.new_learner(1);
         let change =
             change_of(ConfChangeType::AddLearnerNode, Peer { store_id: NOWHERE, ..learner });
@@ -146,10 +146,10 @@ fn test_check_region_epoch() {
         let cases = [
             (write, true, false),
             (read, true, false),
-            (Wish::Admin(Command::ChangePeerV2(change)), false, true),
-            (Wish::Admin(Command::Splits(split)), true, true),
-            (Wish::Admin(Command::CompactLog(CompactLogRequest::default())), false, false),
-            (Wish::Admin(Command::TransferLeader(transfer)), false, false),
+            (ScriptCommand::Admin(Command::ChangePeerV2(change)), false, true),
+            (ScriptCommand::Admin(Command::Splits(split)), true, true),
+            (ScriptCommand::Admin(Command::CompactLog(CompactLogRequest::default())), false, false),
+            (ScriptCommand::Admin(Command::TransferLeader(transfer)), false, false),
         ];
         for (wish, needs_version, needs_conf_ver) in cases {
             let refused = is_refused(&lab, &region, older(1, 0), wish.clone()).await;
@@ -176,15 +176,15 @@ fn change_of(kind: ConfChangeType, peer: Peer) -> ChangePeerV2Request {
     }
 }
 
-/// Whether the leader refuses a wish because of this epoch. Repeated while an answer is lost.
-async fn is_refused(lab: &Lab, region: &Region, epoch: RegionEpoch, wish: Wish) -> bool {
+/// Whether the leader refuses a command because of this epoch. Retries if the answer is lost.
+async fn is_refused(lab: &Lab, region: &Region, epoch: RegionEpoch, wish: ScriptCommand) -> bool {
     let context =
         CommandContext { region_id: region.region_id(), epoch, ..CommandContext::default() };
     loop {
         let (leader, _) = lab.leader_of(region.id).expect("nothing disturbs the leader");
         let store = lab.store_id(leader);
-        match lab.ask(Errand { store, context, wish: wish.clone() }).await {
-            Some(Told::Refused(Refusal::EpochNotMatch(regions))) => {
+        match lab.ask(ScriptRequest { store, context, wish: wish.clone() }).await {
+            Some(ScriptResponse::Refused(Refusal::EpochNotMatch(regions))) => {
                 assert!(regions.iter().any(|shown| shown.id == region.id), "{regions:?}");
                 return true;
             }
@@ -270,7 +270,7 @@ fn test_split_check() {
             key.extend_from_slice(&(!10_u64).to_be_bytes());
             batch.put(ColumnFamily::Write, data_key(&key), Bytes::from("abcd"));
         }
-        lab.insist(b"k", Wish::Write(batch)).await;
+        lab.ask_until_done(b"k", ScriptCommand::Write(batch)).await;
         lab.until("the region was cut", SOON, |lab| lab.regions().len() == 2).await;
         let regions = lab.regions();
         // At 22 bytes a pair, the midpoint falls within the third key.
@@ -310,8 +310,8 @@ fn test_raftstore_err_to_pb_error() {
         region_epoch: Some(RegionEpoch { conf_ver: 1, version: 3 }),
         ..Region::default()
     });
-    let wire = |refusal: Refusal| match skerry_kv::Error::from(refusal).leaving() {
-        Leaving::Region(error) => *error,
+    let wire = |refusal: Refusal| match skerry_kv::Error::from(refusal).into_wire() {
+        WireError::Region(error) => *error,
         other => panic!("it is for clients: {other:?}"),
     };
     let leader = Some(Peer { id: 9, store_id: 2, ..Peer::default() });

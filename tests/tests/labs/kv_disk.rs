@@ -22,7 +22,7 @@ use skerry_raftstore::keys::{apply_state, data_key, region_key, region_state};
 use skerry_raftstore::snapshot::{
     Activity, CHUNK_BYTES_MAX, Limits, Manager, Side, SnapshotId, build, copy, install,
 };
-use skerry_tests::lab::looks::SOON;
+use skerry_tests::lab::inspect::SOON;
 use skerry_tests::lab::{Setup, run};
 
 use super::kv::region;

@@ -3,7 +3,7 @@
 use skerry_raftstore::config::RaftConfig;
 use skerry_raftstore::engine::ColumnFamily;
 use skerry_raftstore::planted::Planted;
-use skerry_tests::lab::looks::SOON;
+use skerry_tests::lab::inspect::SOON;
 use skerry_tests::lab::{Lab, Setup, run};
 use skerry_tests::sim::trace::MILLISECOND;
 

@@ -12,9 +12,9 @@ use skerry_raftstore::keys::data_key;
 use skerry_raftstore::message::{CommandContext, Consistency};
 use skerry_raftstore::planted::Planted;
 use skerry_raftstore::reply::Refusal;
-use skerry_tests::lab::looks::SOON;
+use skerry_tests::lab::inspect::SOON;
 use skerry_tests::lab::{Lab, Setup, run};
-use skerry_tests::sim::script::{Errand, Told, Wish};
+use skerry_tests::sim::script::{ScriptCommand, ScriptRequest, ScriptResponse};
 use skerry_tests::sim::trace::{MILLISECOND, SECOND};
 
 use super::generic::Generic;
@@ -90,7 +90,7 @@ async fn leader_refuses_to_leave(lab: &Lab, region: u64, store: usize) {
     lab.must_transfer_leader(region, store).await;
     let peer = lab.peer_on(region, store).await.expect("it leads");
     let told = lab.change_peer(region, ConfChangeType::RemoveNode, peer).await;
-    assert!(matches!(&told, Some(Told::Refused(Refusal::Admin(_)))), "{told:?}");
+    assert!(matches!(&told, Some(ScriptResponse::Refused(Refusal::Admin(_)))), "{told:?}");
     let stays = lab.peer_on(region, store).await;
     assert_eq!(stays.map(|stays| stays.id), Some(peer.id));
 }
@@ -166,15 +166,16 @@ fn test_one_split_3b() {
         let store = lab.store_id(leader);
         let mut batch = WriteBatch::new();
         batch.put(ColumnFamily::Raw, data_key(b"k2"), Bytes::from("elsewhere"));
-        let told = lab.ask(Errand { store, context, wish: Wish::Write(batch) }).await;
-        let Some(Told::Refused(Refusal::KeyNotInRegion { region, .. })) = told else {
+        let told =
+            lab.ask(ScriptRequest { store, context, wish: ScriptCommand::Write(batch) }).await;
+        let Some(ScriptResponse::Refused(Refusal::KeyNotInRegion { region, .. })) = told else {
             panic!("a region took another's key: {told:?}")
         };
         assert_eq!(region.id, left.id);
-        // A view says of which region it is; whoever reads a key of another is refused by that.
-        let wish = Wish::Read(Consistency::Leader);
-        let told = lab.ask(Errand { store, context, wish }).await;
-        let Some(Told::View(view)) = told else { panic!("no view of {left}: {told:?}") };
+        // A view carries its region, against which reads of other keys are refused.
+        let wish = ScriptCommand::Read(Consistency::Leader);
+        let told = lab.ask(ScriptRequest { store, context, wish }).await;
+        let Some(ScriptResponse::View(view)) = told else { panic!("no view of {left}: {told:?}") };
         assert!(view.region.contains_key(b"k1") && !view.region.contains_key(b"k2"));
 
         lab.must_have(5, "k100", "v100").await;

@@ -5,7 +5,7 @@ use skerry_kv::mvcc::{Key, ReadRules, WriteKind};
 use skerry_kv::txn::Error;
 use skerry_kv::txn::commit::Commit;
 use skerry_kv::txn::get::Get;
-use skerry_kv::txn::prewrite::{Change, Mutation, Prewrite, Prewritten, Way};
+use skerry_kv::txn::prewrite::{Change, CommitMode, Mutation, Prewrite, Prewritten};
 use skerry_proto::kvrpcpb::AssertionLevel;
 use skerry_proto::types::Ts;
 
@@ -33,7 +33,7 @@ fn prewrite(start: u64, changes: &[(&[u8], Change)]) -> Prewrite {
         min_commit_ts: Ts::ZERO,
         max_commit_ts: Ts::ZERO,
         assertion_level: AssertionLevel::Off,
-        way: Way::TwoPhases,
+        way: CommitMode::TwoPhases,
     }
 }
 

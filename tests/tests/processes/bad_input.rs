@@ -108,7 +108,7 @@ async fn garbage_on_every_port_harms_only_its_sender() {
     for port in ports(process.addresses()) {
         let blobs = (0..BLOBS).map(noise).chain(almost_http());
         for (number, blob) in blobs.enumerate() {
-            let heard = tokio::task::spawn_blocking(move || client::shout(port, &blob)).await;
+            let heard = tokio::task::spawn_blocking(move || client::send_raw(port, &blob)).await;
             let heard = heard.expect("shouting does not panic");
             assert!(heard.is_some(), "{port} holds on to the broken connection {number}");
         }

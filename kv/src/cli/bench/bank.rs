@@ -17,7 +17,7 @@ use serde_json::{Value, json};
 use skerry_proto::types::Ts;
 
 use super::cluster::Cluster;
-use super::keys::{Dice, key_at};
+use super::keys::{Rng, key_at};
 use super::txn::{ATTEMPTS_MAX, met_too_often};
 use crate::error::{Error, Result};
 
@@ -32,9 +32,9 @@ pub(super) struct Bank {
     accounts: u64,
     /// The expected sum of all balances.
     total: u64,
-    /// How often they were summed.
-    looks: AtomicU64,
-    /// The first sum that was not the total, in words.
+    /// Audits so far.
+    audits: AtomicU64,
+    /// Describes the first failed audit.
     broken: OnceLock<String>,
 }
 
@@ -51,8 +51,8 @@ impl Bank {
 
     /// Opens the accounts, or sums the existing ones.
     pub(super) async fn open(cluster: &Cluster, accounts: u64, is_new: bool) -> Result<Bank> {
-        let (looks, broken) = (AtomicU64::new(0), OnceLock::new());
-        let mut bank = Bank { accounts, total: accounts * FIRST_BALANCE, looks, broken };
+        let (audits, broken) = (AtomicU64::new(0), OnceLock::new());
+        let mut bank = Bank { accounts, total: accounts * FIRST_BALANCE, audits, broken };
         match is_new {
             true => bank.fill(cluster).await?,
             false => bank.total = bank.sum(cluster).await?.1,
@@ -82,11 +82,11 @@ impl Bank {
     }
 
     /// Moves some money from one account to another.
-    pub(super) async fn transfer(&self, cluster: &Cluster, dice: &mut Dice) -> Result<()> {
-        let from = dice.number() % self.accounts;
-        let to = (from + 1 + dice.number() % (self.accounts - 1)) % self.accounts;
+    pub(super) async fn transfer(&self, cluster: &Cluster, rng: &mut Rng) -> Result<()> {
+        let from = rng.number() % self.accounts;
+        let to = (from + 1 + rng.number() % (self.accounts - 1)) % self.accounts;
         let (from, to) = (self.key(from), self.key(to));
-        let wanted = 1 + dice.number() % AMOUNT_MAX;
+        let wanted = 1 + rng.number() % AMOUNT_MAX;
         for _ in 0..ATTEMPTS_MAX {
             let start = cluster.timestamp().await?;
             let (giver, taker) =
@@ -103,8 +103,8 @@ impl Bank {
         Err(met_too_often())
     }
 
-    /// Sums all accounts at one moment.
-    pub(super) async fn look(&self, cluster: &Cluster) -> Result<()> {
+    /// Checks the sum of all accounts at one timestamp.
+    pub(super) async fn audit(&self, cluster: &Cluster) -> Result<()> {
         let (at, sum) = self.sum(cluster).await?;
         self.judge(at, sum);
         Ok(())
@@ -112,7 +112,7 @@ impl Bank {
 
     /// Runs the final audit. Being unable to read the accounts counts as a failure.
     pub(super) async fn close(&self, cluster: &Cluster) {
-        if let Err(error) = self.look(cluster).await {
+        if let Err(error) = self.audit(cluster).await {
             let reason = format!("the accounts cannot be summed at the end: {error}");
             let _ = self.broken.set(reason);
         }
@@ -128,7 +128,7 @@ impl Bank {
     }
 
     fn judge(&self, at: Ts, sum: u64) {
-        self.looks.fetch_add(1, Ordering::Relaxed);
+        self.audits.fetch_add(1, Ordering::Relaxed);
         if sum != self.total {
             // Only the first failure is kept.
             let _ = self.broken.set(format!(
@@ -146,7 +146,7 @@ impl Bank {
         Verdict {
             accounts: self.accounts,
             total: self.total,
-            sums: self.looks.load(Ordering::Relaxed),
+            sums: self.audits.load(Ordering::Relaxed),
             broken: self.broken.get().cloned(),
         }
     }
@@ -167,8 +167,7 @@ impl Verdict {
         self.broken.as_ref().map_or(Ok(()), |reason| Err(Error::Startup(format!("bank: {reason}"))))
     }
 
-    /// In words.
-    pub(super) fn told(&self) -> String {
+    pub(super) fn summary(&self) -> String {
         let Verdict { accounts, total, sums, broken } = self;
         match broken {
             None => format!("bank: {accounts} accounts held {total} in each of {sums} sums"),
@@ -201,7 +200,7 @@ mod tests {
     use super::*;
 
     fn bank() -> Bank {
-        Bank { accounts: 4, total: 4_000, looks: AtomicU64::new(0), broken: OnceLock::new() }
+        Bank { accounts: 4, total: 4_000, audits: AtomicU64::new(0), broken: OnceLock::new() }
     }
 
     #[test]

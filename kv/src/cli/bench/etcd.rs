@@ -138,14 +138,14 @@ impl Etcd {
 
     pub(super) async fn put(&self, key: &[u8], value: Bytes) -> Result<()> {
         let request = PutRequest { key: Bytes::copy_from_slice(key), value };
-        self.patiently::<_, Nothing>(PUT, request).await.map(drop)
+        self.with_retries::<_, Nothing>(PUT, request).await.map(drop)
     }
 
     /// A linearizable read of one key.
     pub(super) async fn get(&self, key: &[u8]) -> Result<Option<Bytes>> {
         let key = Bytes::copy_from_slice(key);
         let request = RangeRequest { key, ..RangeRequest::default() };
-        let answer: RangeResponse = self.patiently(RANGE, request).await?;
+        let answer: RangeResponse = self.with_retries(RANGE, request).await?;
         Ok(answer.pairs.into_iter().next().map(|pair| pair.value))
     }
 
@@ -153,7 +153,7 @@ impl Etcd {
     pub(super) async fn scan(&self, key: &[u8], limit: u32) -> Result<usize> {
         let (key, range_end) = (Bytes::copy_from_slice(key), Bytes::from_static(&[0]));
         let request = RangeRequest { key, range_end, limit: limit.into() };
-        let answer: RangeResponse = self.patiently(RANGE, request).await?;
+        let answer: RangeResponse = self.with_retries(RANGE, request).await?;
         Ok(answer.pairs.len())
     }
 
@@ -162,7 +162,7 @@ impl Etcd {
         let put = |(key, value): (Vec<u8>, Bytes)| PutRequest { key: key.into(), value };
         let puts = pairs.into_iter().map(|pair| OneOperation { range: None, put: Some(put(pair)) });
         let request = TransactionRequest { success: puts.collect() };
-        self.patiently::<_, Nothing>(TRANSACTION, request).await.map(drop)
+        self.with_retries::<_, Nothing>(TRANSACTION, request).await.map(drop)
     }
 
     /// A linearizable read of many keys in one transaction. Returns how many exist.
@@ -171,13 +171,13 @@ impl Etcd {
         let ranges =
             keys.into_iter().map(|key| OneOperation { range: Some(range(key)), put: None });
         let request = TransactionRequest { success: ranges.collect() };
-        let answer: TransactionResponse = self.patiently(TRANSACTION, request).await?;
+        let answer: TransactionResponse = self.with_retries(TRANSACTION, request).await?;
         let found = answer.answers.into_iter().filter_map(|answer| answer.range);
         Ok(found.map(|found| found.pairs.len()).sum())
     }
 
-    /// One call, until some member has answered or time is over.
-    async fn patiently<Q, A>(&self, path: &'static str, request: Q) -> Result<A>
+    /// Retries a call until a member responds or time runs out.
+    async fn with_retries<Q, A>(&self, path: &'static str, request: Q) -> Result<A>
     where
         Q: prost::Message + Clone + 'static,
         A: prost::Message + Default + 'static,

@@ -29,13 +29,13 @@ pub(super) enum Distribution {
 
 /// A deterministic random number generator.
 #[derive(Clone, Debug)]
-pub(in crate::cli) struct Dice {
+pub(in crate::cli) struct Rng {
     state: u64,
 }
 
-impl Dice {
-    pub(in crate::cli) fn new(seed: u64) -> Dice {
-        Dice { state: splitmix64(seed) }
+impl Rng {
+    pub(in crate::cli) fn new(seed: u64) -> Rng {
+        Rng { state: splitmix64(seed) }
     }
 
     pub(in crate::cli) fn number(&mut self) -> u64 {
@@ -68,9 +68,9 @@ impl Zipfian {
         Zipfian { count, sum, alpha: 1.0 / (1.0 - SKEW), eta }
     }
 
-    /// A rank from 0.
-    fn rank(&self, dice: &mut Dice) -> u64 {
-        let share = dice.share();
+    /// Returns a zero-based rank.
+    fn rank(&self, rng: &mut Rng) -> u64 {
+        let share = rng.share();
         let weight = share * self.sum;
         if weight < 1.0 || self.count < 2 {
             return 0;
@@ -97,15 +97,13 @@ impl Chooser {
         Chooser { distribution, zipfian: is_skewed.then(|| Zipfian::new(keys)) }
     }
 
-    /// The number of a key, of `keys` that are there now.
-    pub(super) fn choose(&self, dice: &mut Dice, keys: u64) -> u64 {
+    /// Returns a key number below `keys`, the current key count.
+    pub(super) fn choose(&self, rng: &mut Rng, keys: u64) -> u64 {
         match (self.distribution, &self.zipfian) {
-            (Distribution::Latest, Some(zipfian)) => keys - 1 - zipfian.rank(dice).min(keys - 1),
-            // Among those of the beginning: if new keys counted, each would give all ranks other keys.
-            (Distribution::Zipfian, Some(zipfian)) => {
-                splitmix64(zipfian.rank(dice)) % zipfian.count
-            }
-            _ => dice.number() % keys,
+            (Distribution::Latest, Some(zipfian)) => keys - 1 - zipfian.rank(rng).min(keys - 1),
+            // Use the initial count: otherwise every insert would map the ranks to different keys.
+            (Distribution::Zipfian, Some(zipfian)) => splitmix64(zipfian.rank(rng)) % zipfian.count,
+            _ => rng.number() % keys,
         }
     }
 }
@@ -135,11 +133,11 @@ pub(super) fn is_key(key: &[u8]) -> bool {
     digits.len() >= DIGITS_MIN && digits.iter().all(|it| matches!(it, b'0'..=b'9' | b'a'..=b'f'))
 }
 
-/// A value that nothing can compress.
-pub(in crate::cli) fn value_bytes(dice: &mut Dice, length: usize) -> Vec<u8> {
+/// Returns an incompressible value.
+pub(in crate::cli) fn value_bytes(rng: &mut Rng, length: usize) -> Vec<u8> {
     let mut value = Vec::with_capacity(length + 7);
     while value.len() < length {
-        value.extend_from_slice(&dice.number().to_le_bytes());
+        value.extend_from_slice(&rng.number().to_le_bytes());
     }
     value.truncate(length);
     value
@@ -151,10 +149,10 @@ mod tests {
 
     /// How often each of 100 keys is chosen in 100,000 draws.
     fn counts(distribution: Distribution) -> Vec<u32> {
-        let (chooser, mut dice) = (Chooser::new(distribution, 100), Dice::new(7));
+        let (chooser, mut rng) = (Chooser::new(distribution, 100), Rng::new(7));
         let mut counts = vec![0; 100];
         for _ in 0..100_000 {
-            counts[chooser.choose(&mut dice, 100) as usize] += 1;
+            counts[chooser.choose(&mut rng, 100) as usize] += 1;
         }
         counts
     }
@@ -201,6 +199,6 @@ mod tests {
             !is_key(b"bench") && !is_key(b"benched") && !is_key(b"benchmark-of-all-that-there-is")
         );
         assert_ne!(key_bytes(1, 256)[200..], key_bytes(2, 256)[200..]);
-        assert_eq!(value_bytes(&mut Dice::new(1), 13).len(), 13);
+        assert_eq!(value_bytes(&mut Rng::new(1), 13).len(), 13);
     }
 }

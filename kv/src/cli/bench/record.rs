@@ -11,7 +11,7 @@ use hdrhistogram::Histogram;
 use serde_json::{Value, json};
 
 use super::bank::Verdict;
-use super::vitals::Vitals;
+use super::vitals::ResourceUsage;
 
 /// Longer operations count as this long.
 const LONGEST_US: u64 = 60_000_000;
@@ -97,9 +97,9 @@ pub(super) struct Outcome {
     pub(super) regions: usize,
     /// CPU seconds used by this process.
     pub(super) client_cpu: f64,
-    /// What the servers took, if they were started for the run.
-    pub(super) servers: Option<Vitals>,
-    /// What all of our own stores together wrote to their raft logs.
+    /// Resource usage of the servers, if they were started for the run.
+    pub(super) servers: Option<ResourceUsage>,
+    /// Summed over all Skerry stores.
     pub(super) raft_log_bytes: Option<u64>,
     /// Keys per operation; `None` for scans and transactions.
     pub(super) batch: Option<u64>,

@@ -8,7 +8,7 @@ use skerry_raftstore::time::{Clock, SystemClock};
 use super::super::http::Http;
 use super::cluster::Cluster;
 use super::keys::key_at;
-use super::servers::is_whole;
+use super::servers::check_replicated;
 use crate::error::{Error, Result};
 
 /// Maximum split keys per scheduler request.
@@ -43,7 +43,7 @@ pub(super) async fn cut(
         }
     }
     loop {
-        let Err(missing) = is_whole(schedulers, replicas).await else { break };
+        let Err(missing) = check_replicated(schedulers, replicas).await else { break };
         late(clock.monotonic() - began, &missing.to_string())?;
         tokio::time::sleep(PAUSE).await;
     }

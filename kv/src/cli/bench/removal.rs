@@ -13,9 +13,9 @@ use super::cluster::Cluster;
 use super::keys::{KEY_PREFIX, is_key};
 use crate::error::{Error, Result};
 
-/// How often locks in the way are looked at: for longer than they live.
-const LOOKS_AT_LOCKS: u32 = 50;
-/// Between two looks.
+/// Attempts to resolve blocking locks: enough to outlast their TTL.
+const LOCK_ATTEMPTS_MAX: u32 = 50;
+/// Delay between those attempts.
 const PAUSE: Duration = Duration::from_millis(100);
 
 /// Removes all benchmark keys. Prints the count or, on failure, how to remove them by hand.
@@ -75,7 +75,7 @@ async fn remove_versions(cluster: &Cluster, interrupted: &AtomicBool) -> Result<
         // Locked keys may be missing from the listing: resolve the locks and scan this part again.
         if !listed.locks.is_empty() {
             looks += 1;
-            if looks == LOOKS_AT_LOCKS {
+            if looks == LOCK_ATTEMPTS_MAX {
                 return Err(Error::Startup("locks stay in the way".to_string()));
             }
             for lock in &listed.locks {

@@ -11,13 +11,13 @@ use skerry_raftstore::time::{Clock, SystemClock};
 use tokio::task::JoinSet;
 
 use super::bank::Bank;
-use super::keys::{Dice, key_bytes, value_bytes};
+use super::keys::{Rng, key_bytes, value_bytes};
 use super::record::{self, Outcome, Slot, Window};
 use super::servers::Servers;
 use super::target::Target;
-use super::vitals::{Vitals, raft_log_bytes};
+use super::vitals::{ResourceUsage, raft_log_bytes};
 use super::workload::{Operation, Plan, Workload};
-use super::{Shape, txn};
+use super::{RunParams, txn};
 use crate::error::{Error, Result};
 use crate::metrics::cpu_seconds;
 
@@ -25,8 +25,8 @@ use crate::metrics::cpu_seconds;
 const AFTER_FAILURE: Duration = Duration::from_millis(10);
 /// How long operations may go on after an interrupt.
 const GRACE: Duration = Duration::from_secs(1);
-/// Keys that are looked at to find one in another region.
-const LOOKS_FOR_ANOTHER_REGION: u32 = 200;
+/// Random keys tried to find one in another region.
+const OTHER_REGION_TRIES: u32 = 200;
 
 pub(super) struct Run {
     workload: Workload,
@@ -36,8 +36,8 @@ pub(super) struct Run {
     bank: Option<Bank>,
     plan: Plan,
     slots: Vec<Slot>,
-    shape: Shape,
-    /// Between two operations of a client, at a given rate.
+    params: RunParams,
+    /// The interval between one client's operations, if the rate is fixed.
     pace: Option<Duration>,
     /// Operations that may still begin.
     left: AtomicU64,
@@ -48,24 +48,24 @@ pub(super) struct Run {
 impl Run {
     pub(super) fn new(
         workload: Workload,
-        shape: &Shape,
+        params: &RunParams,
         target: &Arc<Target>,
         bank: Option<Bank>,
         interrupted: &Arc<AtomicBool>,
     ) -> Arc<Run> {
-        let pace = |rate: u64| Duration::from_secs_f64(shape.clients as f64 / rate as f64);
+        let pace = |rate: u64| Duration::from_secs_f64(params.clients as f64 / rate as f64);
         Arc::new(Run {
             workload,
             target: target.clone(),
             interrupted: interrupted.clone(),
             bank,
-            plan: Plan::new(workload, shape.keys, shape.reads, shape.distribution),
-            slots: (0..shape.clients).map(|_| Slot::new(Window::new())).collect(),
-            shape: shape.clone(),
-            pace: shape.rate.map(pace),
-            left: AtomicU64::new(shape.operations.unwrap_or(u64::MAX)),
+            plan: Plan::new(workload, params.keys, params.reads, params.distribution),
+            slots: (0..params.clients).map(|_| Slot::new(Window::new())).collect(),
+            params: params.clone(),
+            pace: params.rate.map(pace),
+            left: AtomicU64::new(params.operations.unwrap_or(u64::MAX)),
             is_over: AtomicBool::new(false),
-            is_quiet: shape.is_quiet,
+            is_quiet: params.is_quiet,
         })
     }
 
@@ -77,8 +77,9 @@ impl Run {
         for number in 0..self.slots.len() {
             clients.spawn(self.clone().client(number));
         }
-        if !self.shape.warm_up.is_zero() {
-            tokio::time::sleep(self.shape.warm_up).await;
+        // Discard the operations of the warm-up.
+        if !self.params.warm_up.is_zero() {
+            tokio::time::sleep(self.params.warm_up).await;
             record::take(&self.slots);
         }
         let log_before = raft_log_bytes(&statuses).await;
@@ -91,15 +92,15 @@ impl Run {
         loop {
             tokio::select! {
                 _ = seconds.tick() => {
-                    self.tell(&mut all, clock.monotonic() - began);
+                    self.print_progress(&mut all, clock.monotonic() - began);
                     let running = servers.as_deref_mut().map(Servers::expect_running);
                     have_ended = running.is_some_and(|running| running.is_err());
-                    if have_ended || self.is_to_end() {
+                    if have_ended || self.should_stop() {
                         break;
                     }
                 }
                 ended = clients.join_next() => if ended.is_none() { break },
-                () = tokio::time::sleep(self.shape.time.saturating_sub(clock.monotonic() - began)) => break,
+                () = tokio::time::sleep(self.params.time.saturating_sub(clock.monotonic() - began)) => break,
             }
         }
         self.end(clients, have_ended).await;
@@ -127,19 +128,19 @@ impl Run {
         }
     }
 
-    /// Whether it must not go on, whatever time is left.
-    fn is_to_end(&self) -> bool {
+    /// Whether the run must stop early.
+    fn should_stop(&self) -> bool {
         self.interrupted.load(Ordering::Relaxed) || self.bank.as_ref().is_some_and(Bank::is_broken)
     }
 
     /// Bytes of keys and values that one operation writes.
     fn user_bytes(&self) -> u64 {
-        self.workload.writes() * self.shape.batch_size as u64 * self.shape.pair_bytes()
+        self.workload.writes() * self.params.batch_size as u64 * self.params.pair_bytes()
     }
 
     /// Keys per operation; `None` for scans and transactions.
     fn batch(&self) -> Option<u64> {
-        self.workload.takes_batches().then_some(self.shape.batch_size as u64)
+        self.workload.takes_batches().then_some(self.params.batch_size as u64)
     }
 
     /// Waits for operations in flight. After an interrupt or a server's exit, waits at most [`GRACE`], because the
@@ -154,8 +155,8 @@ impl Run {
         }
     }
 
-    /// One line about the last second.
-    fn tell(&self, all: &mut Window, passed: Duration) {
+    /// Prints a progress line for the last second, and adds that second to `all`.
+    fn print_progress(&self, all: &mut Window, passed: Duration) {
         let window = record::take(&self.slots);
         if !self.is_quiet {
             // Without batches, keys/s equals ops/s.
@@ -184,21 +185,22 @@ impl Run {
 
     async fn client(self: Arc<Run>, number: usize) {
         let clock = SystemClock;
-        let mut dice = Dice::new(self.shape.seed.wrapping_mul(1_000_003) ^ number as u64);
-        // Clients do not all begin at once.
-        let mut due = clock.monotonic() + self.pace.unwrap_or_default().mul_f64(dice.share());
+        let mut rng = Rng::new(self.params.seed.wrapping_mul(1_000_003) ^ number as u64);
+        // Stagger the clients' starts.
+        let mut due = clock.monotonic() + self.pace.unwrap_or_default().mul_f64(rng.share());
         while self.may_begin() {
             if let Some(pace) = self.pace {
                 tokio::time::sleep(due.saturating_sub(clock.monotonic())).await;
                 if self.is_over.load(Ordering::Relaxed) {
                     return;
                 }
-                let done = self.operate(number, &mut dice).await;
+                let done = self.operate(number, &mut rng).await;
+                // Measure from the due time, so that a stall also counts against the operations queued behind it.
                 self.record(number, done, clock.monotonic() - due).await;
                 due += pace;
             } else {
                 let began = clock.monotonic();
-                let done = self.operate(number, &mut dice).await;
+                let done = self.operate(number, &mut rng).await;
                 self.record(number, done, clock.monotonic() - began).await;
             }
         }
@@ -216,32 +218,32 @@ impl Run {
         }
     }
 
-    async fn operate(&self, client: usize, dice: &mut Dice) -> Result<()> {
-        let (operation, number) = self.plan.next(dice);
-        if self.shape.batch_size > 1 {
-            return self.operate_on_many(client, operation, number, dice).await;
+    async fn operate(&self, client: usize, rng: &mut Rng) -> Result<()> {
+        let (operation, number) = self.plan.next(rng);
+        if self.params.batch_size > 1 {
+            return self.operate_on_many(client, operation, number, rng).await;
         }
-        let key = key_bytes(number, self.shape.key_size);
-        let put = async |dice: &mut Dice| self.target.put(client, &key, self.value(dice)).await;
+        let key = key_bytes(number, self.params.key_size);
+        let put = async |rng: &mut Rng| self.target.put(client, &key, self.value(rng)).await;
         match operation {
             Operation::Get => self.target.get(client, &key).await.map(drop),
-            Operation::Put | Operation::Insert => put(dice).await,
-            Operation::Scan => self.target.scan(&key, self.shape.scan_length).await.map(drop),
+            Operation::Put | Operation::Insert => put(rng).await,
+            Operation::Scan => self.target.scan(&key, self.params.scan_length).await.map(drop),
             Operation::ReadModifyWrite => {
                 self.target.get(client, &key).await?;
-                put(dice).await
+                put(rng).await
             }
             Operation::WriteTogether => {
-                let pairs = self.pairs(&key, neighbour(&key), dice);
+                let pairs = self.pairs(&key, neighbour(&key), rng);
                 self.target.own()?.write_in_one_phase(&pairs).await
             }
             Operation::WriteApart => {
-                let other = self.in_another_region(&key, dice)?;
-                let pairs = self.pairs(&key, other, dice);
+                let other = self.in_another_region(&key, rng)?;
+                let pairs = self.pairs(&key, other, rng);
                 self.target.own()?.write_in_two_phases(&pairs).await
             }
-            Operation::Transfer => self.open_bank()?.transfer(self.target.own()?, dice).await,
-            Operation::Look => self.open_bank()?.look(self.target.own()?).await,
+            Operation::Transfer => self.open_bank()?.transfer(self.target.own()?, rng).await,
+            Operation::Audit => self.open_bank()?.audit(self.target.own()?).await,
         }
     }
 
@@ -251,16 +253,16 @@ impl Run {
         client: usize,
         operation: Operation,
         number: u64,
-        dice: &mut Dice,
+        rng: &mut Rng,
     ) -> Result<()> {
-        let numbers = self.plan.keys_with(operation, number, self.shape.batch_size, dice);
-        let size = self.shape.key_size;
+        let numbers = self.plan.keys_with(operation, number, self.params.batch_size, rng);
+        let size = self.params.key_size;
         let keys: Vec<_> = numbers.into_iter().map(|number| key_bytes(number, size)).collect();
         if matches!(operation, Operation::Get | Operation::ReadModifyWrite) {
             self.target.get_many(client, keys.clone()).await?;
         }
         if operation != Operation::Get {
-            let pairs = keys.into_iter().map(|key| (key, self.value(dice))).collect();
+            let pairs = keys.into_iter().map(|key| (key, self.value(rng))).collect();
             self.target.put_many(client, pairs).await?;
         }
         Ok(())
@@ -270,20 +272,20 @@ impl Run {
         self.bank.as_ref().ok_or_else(|| Error::Startup("no account was opened".to_string()))
     }
 
-    fn value(&self, dice: &mut Dice) -> Bytes {
-        Bytes::from(value_bytes(dice, self.shape.value_size))
+    fn value(&self, rng: &mut Rng) -> Bytes {
+        Bytes::from(value_bytes(rng, self.params.value_size))
     }
 
-    fn pairs(&self, key: &[u8], other: Vec<u8>, dice: &mut Dice) -> txn::Pairs {
-        let (one, two) = (self.value(dice), self.value(dice));
+    fn pairs(&self, key: &[u8], other: Vec<u8>, rng: &mut Rng) -> txn::Pairs {
+        let (one, two) = (self.value(rng), self.value(rng));
         vec![(Bytes::copy_from_slice(key), one), (Bytes::from(other), two)]
     }
 
-    /// A key that does not lie in the region of this one.
-    fn in_another_region(&self, key: &[u8], dice: &mut Dice) -> Result<Vec<u8>> {
+    /// Returns a key outside the region of `key`.
+    fn in_another_region(&self, key: &[u8], rng: &mut Rng) -> Result<Vec<u8>> {
         let cluster = self.target.own()?;
-        for _ in 0..LOOKS_FOR_ANOTHER_REGION {
-            let other = key_bytes(dice.number(), self.shape.key_size);
+        for _ in 0..OTHER_REGION_TRIES {
+            let other = key_bytes(rng.number(), self.params.key_size);
             if !cluster.are_together(key, &other) {
                 return Ok(other);
             }
@@ -292,8 +294,8 @@ impl Run {
     }
 }
 
-/// Processor seconds of this process, and what servers have taken.
-fn taken(servers: Option<&Servers>) -> (f64, Option<Vitals>) {
+/// Returns the CPU seconds of this process and the resource usage of the servers.
+fn taken(servers: Option<&Servers>) -> (f64, Option<ResourceUsage>) {
     (cpu_seconds(None), servers.map(Servers::vitals))
 }
 

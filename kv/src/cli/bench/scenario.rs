@@ -28,8 +28,8 @@ use serde_json::{Value, json};
 use super::super::text::table;
 use super::super::{StopSignals, say};
 use super::line::Api;
-use super::servers::{Servers, Wanted};
-use super::target::{Reach, System, Target};
+use super::servers::{ServerSpec, Servers};
+use super::target::{ClientOptions, System, Target};
 use super::{read, regions, start};
 use crate::error::{Error, Result};
 
@@ -206,7 +206,7 @@ pub(super) async fn run(arguments: Arguments) -> Result<()> {
     }
     let mut signals = StopSignals::catch()?;
     let stores = arguments.stores.unwrap_or(arguments.name.stores());
-    let wanted = Wanted {
+    let spec = ServerSpec {
         system: arguments.target,
         stores,
         is_separate: true,
@@ -216,7 +216,7 @@ pub(super) async fn run(arguments: Arguments) -> Result<()> {
         },
         scratch: arguments.scratch.clone().unwrap_or_else(std::env::temp_dir),
     };
-    let servers = start(&wanted, &mut signals).await?;
+    let servers = start(&spec, &mut signals).await?;
     let mut report = Report::default();
     let ended = tokio::select! {
         ended = play(&arguments, servers, stores, &mut report) => ended,
@@ -224,7 +224,7 @@ pub(super) async fn run(arguments: Arguments) -> Result<()> {
             Err(Error::Startup("interrupted; the results are partial".to_string()))
         }
     };
-    tell(&arguments, stores, &report, ended.is_ok());
+    print_results(&arguments, stores, &report, ended.is_ok());
     ended
 }
 
@@ -256,7 +256,7 @@ async fn play(
 }
 
 async fn connect(arguments: &Arguments, servers: &Servers) -> Result<Arc<Target>> {
-    let reach = Reach {
+    let options = ClientOptions {
         api: Api::Unary,
         connections: 4,
         clients: arguments.clients.into(),
@@ -264,18 +264,18 @@ async fn connect(arguments: &Arguments, servers: &Servers) -> Result<Arc<Target>
         replica_read: false,
         attempt: ATTEMPT,
     };
-    let target = Target::connect(arguments.target, &servers.addresses(), reach).await?;
+    let target = Target::connect(arguments.target, &servers.addresses(), options).await?;
     Ok(Arc::new(target))
 }
 
-fn tell(arguments: &Arguments, stores: u16, report: &Report, is_whole: bool) {
+fn print_results(arguments: &Arguments, stores: u16, report: &Report, is_complete: bool) {
     let (name, goals) = (arguments.name.name(), arguments.name.goals());
     if arguments.json {
         let figures = report.figures.iter().map(
             |figure| json!({ "what": figure.what, "value": figure.value, "unit": figure.unit }),
         );
         let all = json!({
-            "complete": is_whole, "scenario": name, "goals": goals,
+            "complete": is_complete, "scenario": name, "goals": goals,
             "target": arguments.target.name(), "regions": arguments.regions, "stores": stores,
             "figures": figures.collect::<Vec<Value>>(), "rates": report.rates,
         });

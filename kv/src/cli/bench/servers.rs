@@ -22,7 +22,7 @@ use tempfile::TempDir;
 use tokio::net::TcpStream;
 
 use super::super::guarded;
-use super::vitals::Vitals;
+use super::vitals::ResourceUsage;
 use super::{System, etcd};
 use crate::error::{Error, Result};
 use crate::metrics::Metrics;
@@ -42,7 +42,7 @@ const REGIONS_MAX: i32 = 1 << 20;
 
 /// Describes the servers to start.
 #[derive(Clone, Debug)]
-pub(super) struct Wanted {
+pub(super) struct ServerSpec {
     pub(super) system: System,
     /// Number of stores or etcd members.
     pub(super) stores: u16,
@@ -56,41 +56,41 @@ pub(super) struct Wanted {
 
 /// A server's command line and addresses.
 #[derive(Clone, Debug)]
-struct Call {
+struct ServerCommand {
     name: String,
     program: OsString,
     words: Vec<OsString>,
     /// Where clients are served.
     address: String,
-    /// What it prints when it is ready; a peer is asked instead.
-    promise: Option<&'static str>,
-    /// Where our own stores tell figures.
+    /// Text that the server prints when ready. `None` for etcd and Redis, which are probed instead.
+    ready_line: Option<&'static str>,
+    /// Status addresses of the Skerry stores in this process.
     statuses: Vec<String>,
 }
 
 /// One server process.
 struct Server {
-    call: Call,
+    call: ServerCommand,
     child: Option<Child>,
 }
 
 pub(super) struct Servers {
-    wanted: Wanted,
-    /// Before the directory: the processes end first.
+    spec: ServerSpec,
+    /// Declared before `directory`, so the processes end first.
     servers: Vec<Server>,
     directory: TempDir,
 }
 
 impl Servers {
-    /// Starts all of them; answers before they are ready.
-    pub(super) fn start(wanted: &Wanted) -> Result<Servers> {
-        let made = tempfile::Builder::new().prefix("skerry-bench-").tempdir_in(&wanted.scratch);
+    /// Starts all servers without waiting for them to be ready.
+    pub(super) fn start(spec: &ServerSpec) -> Result<Servers> {
+        let made = tempfile::Builder::new().prefix("skerry-bench-").tempdir_in(&spec.scratch);
         let directory = made.map_err(|error| {
-            let place = wanted.scratch.display();
+            let place = spec.scratch.display();
             Error::Startup(format!("no scratch directory can be made in {place}: {error}"))
         })?;
-        let calls = commands::calls(wanted, directory.path())?;
-        let mut servers = Servers { wanted: wanted.clone(), servers: Vec::new(), directory };
+        let calls = commands::calls(spec, directory.path())?;
+        let mut servers = Servers { spec: spec.clone(), servers: Vec::new(), directory };
         for call in calls {
             let child = spawned(&call, servers.directory.path())?;
             servers.servers.push(Server { call, child: Some(child) });
@@ -101,7 +101,7 @@ impl Servers {
     /// The addresses that clients connect to first: the scheduler's, or those of all members.
     pub(super) fn addresses(&self) -> Vec<String> {
         let all = self.servers.iter().map(|server| server.call.address.clone());
-        match self.wanted.system {
+        match self.spec.system {
             System::Skerry => all.take(1).collect(),
             System::Etcd | System::Redis => all.collect(),
         }
@@ -118,16 +118,15 @@ impl Servers {
         Ok(self.servers[self.place(name)?].call.address.clone())
     }
 
-    /// What all of them have taken of the machine so far.
-    pub(super) fn vitals(&self) -> Vitals {
+    /// The total resource usage of the running servers.
+    pub(super) fn vitals(&self) -> ResourceUsage {
         let running = self.servers.iter().filter_map(|server| server.child.as_ref());
-        Vitals::of(&running.map(Child::id).collect::<Vec<_>>())
+        ResourceUsage::of(&running.map(Child::id).collect::<Vec<_>>())
     }
 
-    /// What one of them has taken.
-    pub(super) fn vitals_of(&self, name: &str) -> Result<Vitals> {
+    pub(super) fn vitals_of(&self, name: &str) -> Result<ResourceUsage> {
         let child = self.servers[self.place(name)?].child.as_ref();
-        Ok(Vitals::of(&child.map(Child::id).into_iter().collect::<Vec<_>>()))
+        Ok(ResourceUsage::of(&child.map(Child::id).into_iter().collect::<Vec<_>>()))
     }
 
     pub(super) fn status_addresses(&self) -> Vec<String> {
@@ -149,7 +148,7 @@ impl Servers {
         let began = clock.monotonic();
         loop {
             let missing = match self.first_unready()? {
-                None => self.asked().await,
+                None => self.probe().await,
                 Some(name) => Some(format!("{name} is not ready")),
             };
             let Some(missing) = missing else { return Ok(()) };
@@ -208,26 +207,30 @@ impl Servers {
         for server in &mut self.servers {
             let Some(child) = &mut server.child else { continue };
             if let Ok(Some(status)) = child.try_wait() {
-                let heard = said(directory, &server.call.name, "stderr");
+                let heard = read_output(directory, &server.call.name, "stderr");
                 let last = heard.lines().last().unwrap_or("it said nothing");
                 let reason = format!("{} ended with {status}: {last}", server.call.name);
                 return Err(Error::Startup(reason));
             }
             let name = &server.call.name;
-            let is_silent = |promise: &str| !said(directory, name, "stdout").contains(promise);
-            if server.call.promise.is_some_and(is_silent) {
+            let is_silent =
+                |ready_line: &str| !read_output(directory, name, "stdout").contains(ready_line);
+            if server.call.ready_line.is_some_and(is_silent) {
                 return Ok(Some(name.clone()));
             }
         }
         Ok(None)
     }
 
-    /// Asks whether clients would be served; answers what is missing.
-    async fn asked(&self) -> Option<String> {
-        match self.wanted.system {
+    /// Checks whether clients can be served. Returns the reason if not.
+    async fn probe(&self) -> Option<String> {
+        match self.spec.system {
             System::Skerry => {
-                let replicas = usize::from(self.wanted.stores.min(3));
-                is_whole(&self.addresses(), replicas).await.err().map(|error| error.to_string())
+                let replicas = usize::from(self.spec.stores.min(3));
+                check_replicated(&self.addresses(), replicas)
+                    .await
+                    .err()
+                    .map(|error| error.to_string())
             }
             System::Etcd => etcd::leader(&self.addresses()).await.err().map(|e| e.to_string()),
             System::Redis => {
@@ -255,8 +258,8 @@ impl Drop for Servers {
     }
 }
 
-/// Whether every region has as many voters and a leader; an error says what is missing.
-pub(super) async fn is_whole(scheduler: &[String], replicas: usize) -> Result<()> {
+/// Checks that every region has a leader and `replicas` caught-up replicas.
+pub(super) async fn check_replicated(scheduler: &[String], replicas: usize) -> Result<()> {
     let scheduler = SchedulerClient::new(scheduler, Metrics::new())?;
     scheduler.expect_cluster(scheduler.cluster_id().await?);
     let regions = scheduler.regions(b"", REGIONS_MAX).await?;
@@ -275,12 +278,12 @@ pub(super) async fn is_whole(scheduler: &[String], replicas: usize) -> Result<()
     }
 }
 
-/// What a server has said so far.
-fn said(directory: &Path, name: &str, stream: &str) -> String {
+/// Returns a server's output so far.
+fn read_output(directory: &Path, name: &str, stream: &str) -> String {
     std::fs::read_to_string(directory.join(format!("{name}.{stream}"))).unwrap_or_default()
 }
 
-fn spawned(call: &Call, directory: &Path) -> Result<Child> {
+fn spawned(call: &ServerCommand, directory: &Path) -> Result<Child> {
     let name = &call.name;
     let failed = |error| Error::Startup(format!("{name} cannot be started: {error}"));
     let file = |stream: &str| File::create(directory.join(format!("{name}.{stream}")));

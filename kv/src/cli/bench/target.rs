@@ -29,7 +29,7 @@ impl System {
 }
 
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Reach {
+pub(super) struct ClientOptions {
     pub(super) api: Api,
     /// Connections to each server that all clients share.
     pub(super) connections: usize,
@@ -53,9 +53,9 @@ impl Target {
     pub(super) async fn connect(
         system: System,
         addresses: &[String],
-        reach: Reach,
+        options: ClientOptions,
     ) -> Result<Target> {
-        let Reach { api, connections, clients, patience, replica_read, attempt } = reach;
+        let ClientOptions { api, connections, clients, patience, replica_read, attempt } = options;
         if system != System::Skerry && api == Api::Batch {
             return Err(Error::Startup(format!("{} has no batch commands", system.name())));
         }

@@ -7,8 +7,8 @@ use crate::metrics::{cpu_seconds, resident_bytes_of, written_bytes};
 
 /// The resources that a set of processes has used since they started.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
-pub(super) struct Vitals {
-    /// Seconds of processors.
+pub(super) struct ResourceUsage {
+    /// CPU seconds.
     pub(super) cpu: f64,
     /// Bytes written to disk.
     pub(super) written: u64,
@@ -16,19 +16,19 @@ pub(super) struct Vitals {
     pub(super) resident: u64,
 }
 
-impl Vitals {
-    /// Of these processes, together.
-    pub(super) fn of(processes: &[u32]) -> Vitals {
-        processes.iter().fold(Vitals::default(), |sum, process| Vitals {
+impl ResourceUsage {
+    /// Sums over the given process ids.
+    pub(super) fn of(processes: &[u32]) -> ResourceUsage {
+        processes.iter().fold(ResourceUsage::default(), |sum, process| ResourceUsage {
             cpu: sum.cpu + cpu_seconds(Some(*process)),
             written: sum.written + written_bytes(*process).unwrap_or(0),
             resident: sum.resident + resident_bytes_of(*process).unwrap_or(0),
         })
     }
 
-    /// What was taken since `before`; memory is what it is.
-    pub(super) fn since(&self, before: &Vitals) -> Vitals {
-        Vitals {
+    /// Returns the usage since `before`. Memory is the current value, not a difference.
+    pub(super) fn since(&self, before: &ResourceUsage) -> ResourceUsage {
+        ResourceUsage {
             cpu: self.cpu - before.cpu,
             written: self.written.saturating_sub(before.written),
             resident: self.resident,
@@ -77,9 +77,12 @@ mod tests {
 
     #[test]
     fn this_process_has_memory_and_what_it_took_is_a_difference() {
-        let now = Vitals::of(&[std::process::id()]);
+        let now = ResourceUsage::of(&[std::process::id()]);
         assert!(now.resident > 1 << 20, "{now:?}");
-        assert_eq!(now.since(&now), Vitals { resident: now.resident, ..Vitals::default() });
-        assert_eq!(Vitals::of(&[]), Vitals::default());
+        assert_eq!(
+            now.since(&now),
+            ResourceUsage { resident: now.resident, ..ResourceUsage::default() }
+        );
+        assert_eq!(ResourceUsage::of(&[]), ResourceUsage::default());
     }
 }

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use clap::ValueEnum;
 
-use super::keys::{Chooser, Dice, Distribution};
+use super::keys::{Chooser, Distribution, Rng};
 
 /// A mix of operations. The `Ycsb` variants follow YCSB's core workloads.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -52,7 +52,7 @@ pub(super) enum Operation {
     /// Money moves between two accounts.
     Transfer,
     /// All accounts are summed.
-    Look,
+    Audit,
 }
 
 /// Operations with their percentages.
@@ -92,7 +92,7 @@ impl Workload {
     }
 
     fn mix(self, reads: u64) -> Mix {
-        use Operation::{Get, Insert, Look, Put, ReadModifyWrite, Scan, Transfer};
+        use Operation::{Audit, Get, Insert, Put, ReadModifyWrite, Scan, Transfer};
         use Operation::{WriteApart, WriteTogether};
         match self {
             Workload::Put => [(100, Put), (0, Put)],
@@ -106,7 +106,7 @@ impl Workload {
             Workload::YcsbF => [(50, Get), (50, ReadModifyWrite)],
             Workload::TxnOneRegion => [(100, WriteTogether), (0, WriteTogether)],
             Workload::TxnTwoRegions => [(100, WriteApart), (0, WriteApart)],
-            Workload::Bank => [(99, Transfer), (1, Look)],
+            Workload::Bank => [(99, Transfer), (1, Audit)],
         }
     }
 
@@ -144,18 +144,18 @@ impl Plan {
         Plan { mix: workload.mix(reads), chooser, keys: AtomicU64::new(keys) }
     }
 
-    /// What a client does next, and with which key.
-    pub(super) fn next(&self, dice: &mut Dice) -> (Operation, u64) {
+    /// Returns the next operation and its key number.
+    pub(super) fn next(&self, rng: &mut Rng) -> (Operation, u64) {
         let [(part, often), (_, seldom)] = self.mix;
-        let operation = if dice.number() % 100 < part { often } else { seldom };
-        (operation, self.key(operation, dice))
+        let operation = if rng.number() % 100 < part { often } else { seldom };
+        (operation, self.key(operation, rng))
     }
 
-    fn key(&self, operation: Operation, dice: &mut Dice) -> u64 {
+    fn key(&self, operation: Operation, rng: &mut Rng) -> u64 {
         match operation {
             // The key is counted before it is written, so a read may miss it. That is not an error.
             Operation::Insert => self.keys.fetch_add(1, Ordering::Relaxed),
-            _ => self.chooser.choose(dice, self.keys.load(Ordering::Relaxed)),
+            _ => self.chooser.choose(rng, self.keys.load(Ordering::Relaxed)),
         }
     }
 
@@ -165,13 +165,13 @@ impl Plan {
         operation: Operation,
         first: u64,
         count: usize,
-        dice: &mut Dice,
+        rng: &mut Rng,
     ) -> Vec<u64> {
         let there = self.keys.load(Ordering::Relaxed);
         let mut keys = BTreeSet::from([first]);
         while keys.len() < count {
-            let mut key = self.key(operation, dice);
-            // A favourite that is taken already gives way to the next number, which lies elsewhere in the store.
+            let mut key = self.key(operation, rng);
+            // If a hot key is drawn twice, take the next number, which hashes to a different place.
             while !keys.insert(key) {
                 key = (key + 1) % there;
             }
@@ -185,8 +185,8 @@ mod tests {
     use super::*;
 
     fn share(workload: Workload, operation: Operation) -> f64 {
-        let (plan, mut dice) = (Plan::new(workload, 1_000, 80, None), Dice::new(1));
-        let hits = (0..10_000).filter(|_| plan.next(&mut dice).0 == operation).count();
+        let (plan, mut rng) = (Plan::new(workload, 1_000, 80, None), Rng::new(1));
+        let hits = (0..10_000).filter(|_| plan.next(&mut rng).0 == operation).count();
         hits as f64 / 10_000.0
     }
 
@@ -201,7 +201,7 @@ mod tests {
             (Workload::YcsbD, Operation::Insert, 0.05),
             (Workload::YcsbE, Operation::Scan, 0.95),
             (Workload::YcsbF, Operation::ReadModifyWrite, 0.5),
-            (Workload::Bank, Operation::Look, 0.01),
+            (Workload::Bank, Operation::Audit, 0.01),
         ] {
             let seen = share(workload, operation);
             assert!((seen - part).abs() < 0.02, "{workload:?}: {seen}");
@@ -210,9 +210,9 @@ mod tests {
 
     /// Draws 10,000 operations over 1,000 keys. Returns the hottest key's count and its number.
     fn favourite(workload: Workload, asked: Option<Distribution>) -> (usize, u64) {
-        let (plan, mut dice) = (Plan::new(workload, 1_000, 50, asked), Dice::new(3));
+        let (plan, mut rng) = (Plan::new(workload, 1_000, 50, asked), Rng::new(3));
         let mut counts = std::collections::BTreeMap::<u64, usize>::new();
-        (0..10_000).for_each(|_| *counts.entry(plan.next(&mut dice).1).or_default() += 1);
+        (0..10_000).for_each(|_| *counts.entry(plan.next(&mut rng).1).or_default() += 1);
         let most = counts.into_iter().max_by_key(|(_, count)| *count).expect("there are keys");
         (most.1, most.0)
     }
@@ -234,21 +234,21 @@ mod tests {
     #[test]
     fn keys_of_one_operation_differ_even_if_it_wants_all_there_are() {
         for workload in [Workload::Get, Workload::YcsbA, Workload::YcsbD] {
-            let (plan, mut dice) = (Plan::new(workload, 10, 50, None), Dice::new(1));
-            let mut keys = plan.keys_with(Operation::Get, 7, 10, &mut dice);
+            let (plan, mut rng) = (Plan::new(workload, 10, 50, None), Rng::new(1));
+            let mut keys = plan.keys_with(Operation::Get, 7, 10, &mut rng);
             keys.sort_unstable();
             assert_eq!(keys, (0..10).collect::<Vec<_>>(), "{workload:?}");
         }
-        let (plan, mut dice) = (Plan::new(Workload::YcsbD, 10, 0, None), Dice::new(1));
-        let first = plan.key(Operation::Insert, &mut dice);
-        let keys = plan.keys_with(Operation::Insert, first, 3, &mut dice);
+        let (plan, mut rng) = (Plan::new(Workload::YcsbD, 10, 0, None), Rng::new(1));
+        let first = plan.key(Operation::Insert, &mut rng);
+        let keys = plan.keys_with(Operation::Insert, first, 3, &mut rng);
         assert_eq!(keys, [10, 11, 12], "inserts take keys that were never there");
     }
 
     #[test]
     fn an_insert_takes_a_key_that_was_never_there() {
-        let (plan, mut dice) = (Plan::new(Workload::YcsbD, 10, 0, None), Dice::new(1));
-        let next = (0..1_000).map(|_| plan.next(&mut dice));
+        let (plan, mut rng) = (Plan::new(Workload::YcsbD, 10, 0, None), Rng::new(1));
+        let next = (0..1_000).map(|_| plan.next(&mut rng));
         let inserted: Vec<u64> = next
             .filter(|(operation, _)| *operation == Operation::Insert)
             .map(|(_, key)| key)

@@ -14,8 +14,8 @@ pub(super) enum Command {
     List,
     /// Start an operator; a store is named by its id or its address
     #[command(subcommand)]
-    Add(Wish),
-    /// End the one of a region
+    Add(NewOperator),
+    /// Cancel a region's operator
     Cancel {
         /// The region
         region: u64,
@@ -28,8 +28,8 @@ pub(super) enum Command {
 }
 
 #[derive(Debug, Subcommand)]
-pub(super) enum Wish {
-    /// One more voter, on STORE
+pub(super) enum NewOperator {
+    /// Add a voter on STORE
     AddPeer {
         /// The region
         region: u64,
@@ -102,28 +102,28 @@ pub(super) enum Policy {
     Usekey,
 }
 
-impl Wish {
+impl NewOperator {
     fn body(&self) -> Result<Value> {
         Ok(match self {
-            Wish::AddPeer { region, store } => {
+            NewOperator::AddPeer { region, store } => {
                 json!({ "name": "add-peer", "region_id": region, "store_id": store })
             }
-            Wish::AddLearner { region, store } => {
+            NewOperator::AddLearner { region, store } => {
                 json!({ "name": "add-learner", "region_id": region, "store_id": store })
             }
-            Wish::RemovePeer { region, store } => {
+            NewOperator::RemovePeer { region, store } => {
                 json!({ "name": "remove-peer", "region_id": region, "store_id": store })
             }
-            Wish::TransferLeader { region, store } => {
+            NewOperator::TransferLeader { region, store } => {
                 json!({ "name": "transfer-leader", "region_id": region, "to_store_id": store })
             }
-            Wish::TransferPeer { region, from, to } => json!({
+            NewOperator::TransferPeer { region, from, to } => json!({
                 "name": "transfer-peer", "region_id": region, "from_store_id": from, "to_store_id": to,
             }),
-            Wish::TransferRegion { region, stores } => {
+            NewOperator::TransferRegion { region, stores } => {
                 json!({ "name": "transfer-region", "region_id": region, "to_store_ids": stores })
             }
-            Wish::SplitRegion { region, policy, key } => {
+            NewOperator::SplitRegion { region, policy, key } => {
                 let policy = match policy {
                     Policy::Scan => "scan",
                     Policy::Approximate => "approximate",
@@ -136,7 +136,7 @@ impl Wish {
                 }
                 json!({ "name": "split-region", "region_id": region, "policy": policy, "keys": keys })
             }
-            Wish::ScatterRegion { region } => {
+            NewOperator::ScatterRegion { region } => {
                 json!({ "name": "scatter-region", "region_id": region })
             }
         })
@@ -146,8 +146,8 @@ impl Wish {
 pub(super) async fn run(command: Command, http: &Http) -> Result<Answer> {
     match command {
         Command::List => list(http).await,
-        Command::Add(wish) => {
-            let body = with_ids(wish.body()?, http).await?;
+        Command::Add(operator) => {
+            let body = with_ids(operator.body()?, http).await?;
             Ok(said(http.post("/operators", &body).await?))
         }
         Command::Cancel { region } => Ok(said(http.delete(&format!("/operators/{region}")).await?)),

@@ -13,11 +13,11 @@ use super::named::StoreName;
 use super::{Answer, answering, said, shown, table, titled};
 use crate::error::{Error, Result};
 
-/// Between two looks at how far a store is.
-const LOOK_INTERVAL: Duration = Duration::from_millis(500);
+/// Polling interval while a store drains.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Looks without any progress after which it is told what can be done.
-const PATIENT_LOOKS: u32 = 20;
+/// Polls without progress before a hint is printed.
+const POLLS_BEFORE_HINT: u32 = 20;
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Command {
@@ -184,7 +184,7 @@ fn one_label(label: &Value) -> String {
 /// Shows progress until the store is drained or draining is cancelled.
 async fn follow(http: &Http, id: u64, is_json: bool) -> Result<Answer> {
     let mut progress = Progress::new(is_json);
-    let (mut left_before, mut looks_in_vain) = (u64::MAX, 0);
+    let (mut left_before, mut stalled_polls) = (u64::MAX, 0);
     loop {
         let found = http.get(&format!("/store/{id}")).await?;
         let state = shown(&found["store"]["state_name"]);
@@ -199,9 +199,9 @@ async fn follow(http: &Http, id: u64, is_json: bool) -> Result<Answer> {
         let leaving = &found["status"]["leaving"];
         let count = |name: &str| leaving[name].as_u64().unwrap_or(0);
         let all = count("at_first");
-        looks_in_vain = if count("left") < left_before { 0 } else { looks_in_vain + 1 };
+        stalled_polls = if count("left") < left_before { 0 } else { stalled_polls + 1 };
         left_before = count("left");
-        if looks_in_vain == PATIENT_LOOKS {
+        if stalled_polls == POLLS_BEFORE_HINT {
             eprintln!(
                 "{}skerry: nothing moves. Ctrl-C ends this command, not the emptying: `skerry ctl store cancel-offline {id}` \
                  takes the store back. If its disk is gone: `skerry ctl store offline {id} --destroyed`",
@@ -210,6 +210,6 @@ async fn follow(http: &Http, id: u64, is_json: bool) -> Result<Answer> {
         }
         let part = Part { done: all.saturating_sub(count("left")), all };
         progress.show(part, &shown(&leaving["summary"]));
-        tokio::time::sleep(LOOK_INTERVAL).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }

@@ -11,7 +11,7 @@ use serde_json::json;
 use skerry_raftstore::time::splitmix64;
 
 use super::REPLICAS;
-use super::crowd::Habit;
+use super::crowd::ClientLoad;
 use super::director::{Director, Stop};
 use super::picture::{Picture, Region};
 use crate::error::Error;
@@ -28,13 +28,13 @@ leader-schedule-limit = 2
 
 const REGIONS_PER_STORE: usize = 12;
 
-const HABIT: Habit =
-    Habit { clients: 4, keys: 200, value_size: 1 << 10, pause: Duration::from_millis(25) };
+const LOAD: ClientLoad =
+    ClientLoad { clients: 4, keys: 200, value_size: 1 << 10, pause: Duration::from_millis(25) };
 
 pub(super) async fn play(director: &mut Director, stores: u16) -> Result<String, Stop> {
     let stores = usize::from(stores);
     begin(director, stores, REGIONS_PER_STORE * stores).await?;
-    director.admit(HABIT).await?;
+    director.start_clients(LOAD).await?;
 
     let before = director.picture().clone();
     let newcomer = director.stage().add_store()?;
@@ -65,7 +65,7 @@ pub(super) async fn play(director: &mut Director, stores: u16) -> Result<String,
     let renewed = replicas_new(&before, director.picture());
 
     director.act("every pair that was acknowledged is read back");
-    let check = director.dismiss().await?;
+    let check = director.stop_and_verify().await?;
     director.until_quiet(is_whole).await?;
     let regions = director.picture().regions.len();
     director.note("regions", regions);

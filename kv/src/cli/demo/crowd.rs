@@ -18,7 +18,7 @@ use skerry_raftstore::time::{Clock, SystemClock, splitmix64};
 use tokio::task::JoinSet;
 
 use super::super::bench::cluster::Cluster;
-use super::super::bench::keys::{Dice, value_bytes};
+use super::super::bench::keys::{Rng, value_bytes};
 use super::super::bench::line::Api;
 use crate::error::Result;
 
@@ -32,8 +32,7 @@ const SAMPLES_MAX: usize = 120;
 const SAMPLE: Duration = Duration::from_millis(250);
 
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Habit {
-    /// How many of them.
+pub(super) struct ClientLoad {
     pub(super) clients: usize,
     /// Keys per client, written round-robin.
     pub(super) keys: u64,
@@ -43,8 +42,7 @@ pub(super) struct Habit {
     pub(super) pause: Duration,
 }
 
-/// See the module.
-pub(super) struct Crowd {
+pub(super) struct DemoClients {
     shared: Arc<Shared>,
     tasks: JoinSet<()>,
     sampled_at: Duration,
@@ -54,7 +52,7 @@ pub(super) struct Crowd {
 
 struct Shared {
     cluster: Cluster,
-    habit: Habit,
+    load: ClientLoad,
     seed: u64,
     is_over: AtomicBool,
     acknowledged: AtomicU64,
@@ -72,7 +70,7 @@ struct Written {
 }
 
 #[derive(Clone, Debug, Default, PartialEq)]
-pub(super) struct Count {
+pub(super) struct ClientStats {
     pub(super) acknowledged: u64,
     /// Writes with an unknown outcome.
     pub(super) failed: u64,
@@ -91,14 +89,13 @@ pub(super) struct Check {
     pub(super) lost: usize,
 }
 
-impl Crowd {
-    /// Lets clients begin.
-    pub(super) async fn start(scheduler: &str, habit: Habit, seed: u64) -> Result<Crowd> {
+impl DemoClients {
+    pub(super) async fn start(scheduler: &str, load: ClientLoad, seed: u64) -> Result<DemoClients> {
         let schedulers = [scheduler.to_string()];
         let cluster = Cluster::connect(&schedulers, Api::Unary, CONNECTIONS, PATIENCE).await?;
         let shared = Arc::new(Shared {
             cluster,
-            habit,
+            load,
             seed,
             is_over: AtomicBool::new(false),
             acknowledged: AtomicU64::new(0),
@@ -107,11 +104,11 @@ impl Crowd {
             ledger: Mutex::default(),
         });
         let mut tasks = JoinSet::new();
-        for client in 0..habit.clients {
+        for client in 0..load.clients {
             tasks.spawn(Arc::clone(&shared).write(client as u64));
         }
         let sampled_at = SystemClock.monotonic();
-        Ok(Crowd { shared, tasks, sampled_at, sampled: 0, rates: Vec::new() })
+        Ok(DemoClients { shared, tasks, sampled_at, sampled: 0, rates: Vec::new() })
     }
 
     /// Resets the longest wait. Writes in flight count with their full duration.
@@ -119,8 +116,8 @@ impl Crowd {
         self.shared.longest_us.store(0, Ordering::Relaxed);
     }
 
-    /// What they have seen; called many times a second.
-    pub(super) fn count(&mut self) -> Count {
+    /// Returns the statistics, and samples throughput when due. Called many times a second.
+    pub(super) fn count(&mut self) -> ClientStats {
         let acknowledged = self.shared.acknowledged.load(Ordering::Relaxed);
         let passed = SystemClock.monotonic() - self.sampled_at;
         if passed >= SAMPLE {
@@ -132,7 +129,7 @@ impl Crowd {
                 self.rates.remove(0);
             }
         }
-        Count {
+        ClientStats {
             acknowledged,
             failed: self.shared.failed.load(Ordering::Relaxed),
             longest: Duration::from_micros(self.shared.longest_us.load(Ordering::Relaxed)),
@@ -165,13 +162,13 @@ impl Crowd {
 
 impl Shared {
     async fn write(self: Arc<Shared>, client: u64) {
-        let mut dice = Dice::new(splitmix64(self.seed) ^ client);
+        let mut rng = Rng::new(splitmix64(self.seed) ^ client);
         for number in 1_u64.. {
             if self.is_over.load(Ordering::Relaxed) {
                 return;
             }
-            let key = self.key(client, number % self.habit.keys);
-            let mut value = value_bytes(&mut dice, self.habit.value_size.max(8));
+            let key = self.key(client, number % self.load.keys);
+            let mut value = value_bytes(&mut rng, self.load.value_size.max(8));
             value[..8].copy_from_slice(&number.to_le_bytes());
             self.note(&key, |written| written.tried = number);
             let began = SystemClock.monotonic();
@@ -188,7 +185,7 @@ impl Shared {
                     self.failed.fetch_add(1, Ordering::Relaxed);
                 }
             }
-            tokio::time::sleep(self.habit.pause).await;
+            tokio::time::sleep(self.load.pause).await;
         }
     }
 

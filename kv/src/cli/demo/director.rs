@@ -14,16 +14,15 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use super::super::http::Http;
 use super::super::{StopSignals, say};
-use super::crowd::{Check, Count, Crowd, Habit};
+use super::crowd::{Check, ClientLoad, ClientStats, DemoClients};
 use super::frame::{self, Scene};
 use super::picture::Picture;
 use super::screen::Screen;
-use super::stage::Stage;
+use super::stage::DemoCluster;
 use crate::error::{Error, Result};
 
-/// Between two looks.
-const LOOK_INTERVAL: Duration = Duration::from_millis(100);
-/// What an act may take: many times what it takes anywhere.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// Timeout of one step: many times its normal duration.
 const PATIENCE: Duration = Duration::from_secs(120);
 /// The cluster is quiet after this long without operators: longer than balancers need to create one.
 const QUIET: Duration = Duration::from_millis(1_500);
@@ -31,9 +30,8 @@ const QUIET: Duration = Duration::from_millis(1_500);
 /// Why a demo stops early.
 #[derive(Debug)]
 pub(super) enum Stop {
-    /// Whoever watches has seen enough.
-    Left,
-    /// It cannot.
+    /// The user quit.
+    Quit,
     Failed(Error),
 }
 
@@ -45,16 +43,16 @@ impl From<Error> for Stop {
 
 pub(super) struct Director {
     // Dropped in this order: the clients, then the terminal, then the cluster.
-    crowd: Option<Crowd>,
+    crowd: Option<DemoClients>,
     screen: Screen,
-    stage: Stage,
+    stage: DemoCluster,
     http: Http,
     signals: Signals,
     scene: Scene,
     began: Duration,
-    /// The clients' last word, when they have stopped.
-    last_count: Option<Count>,
-    /// What is to be told at the end.
+    /// The clients' final statistics, once they have stopped.
+    last_count: Option<ClientStats>,
+    /// Results for the JSON summary.
     facts: Map<String, Value>,
 }
 
@@ -85,7 +83,7 @@ impl Director {
         let hangup = signal(SignalKind::hangup())
             .map_err(|error| Error::Startup(format!("signals cannot be caught: {error}")))?;
         let signals = Signals { stop: StopSignals::catch()?, hangup };
-        let stage = Stage::start(stores, config)?;
+        let stage = DemoCluster::start(stores, config)?;
         let http = Http::new(vec![stage.scheduler().to_string()]);
         Ok(Director {
             crowd: None,
@@ -101,7 +99,7 @@ impl Director {
     }
 
     /// The cluster's processes.
-    pub(super) fn stage(&mut self) -> &mut Stage {
+    pub(super) fn stage(&mut self) -> &mut DemoCluster {
         &mut self.stage
     }
 
@@ -114,8 +112,7 @@ impl Director {
         self.scene.seed
     }
 
-    /// What the clients have seen so far.
-    pub(super) fn count(&self) -> Count {
+    pub(super) fn count(&self) -> ClientStats {
         self.scene.count.clone().or_else(|| self.last_count.clone()).unwrap_or_default()
     }
 
@@ -137,11 +134,11 @@ impl Director {
     /// Displays the cluster until `holds`. Returns how long that took.
     pub(super) async fn until(
         &mut self,
-        mut holds: impl FnMut(&Picture, &Count) -> bool,
+        mut holds: impl FnMut(&Picture, &ClientStats) -> bool,
     ) -> std::result::Result<Duration, Stop> {
         let began = self.passed();
         loop {
-            let seen = self.look().await?;
+            let seen = self.poll().await?;
             let took = self.passed() - began;
             let count = self.scene.count.clone().unwrap_or_default();
             if seen && holds(&self.scene.picture, &count) {
@@ -153,8 +150,8 @@ impl Director {
                 return Err(Stop::Failed(Error::Startup(reason)));
             }
             tokio::select! {
-                () = tokio::time::sleep(LOOK_INTERVAL) => {}
-                () = self.signals.next() => return Err(Stop::Left),
+                () = tokio::time::sleep(POLL_INTERVAL) => {}
+                () = self.signals.next() => return Err(Stop::Quit),
             }
         }
     }
@@ -185,15 +182,15 @@ impl Director {
         Ok(took.saturating_sub(QUIET))
     }
 
-    /// One look. False while the scheduler has no cluster to tell of.
-    async fn look(&mut self) -> std::result::Result<bool, Stop> {
-        if self.screen.wants_out()? {
-            return Err(Stop::Left);
+    /// Polls and redraws once. Returns false if the scheduler did not report a cluster.
+    async fn poll(&mut self) -> std::result::Result<bool, Stop> {
+        if self.screen.quit_requested()? {
+            return Err(Stop::Quit);
         }
         self.stage.check()?;
         let seen = tokio::select! {
-            seen = Picture::look(&self.http) => seen,
-            () = self.signals.next() => return Err(Stop::Left),
+            seen = Picture::poll(&self.http) => seen,
+            () = self.signals.next() => return Err(Stop::Quit),
         };
         // Polling fails until the scheduler is up and the first store has joined.
         let is_seen = seen.is_ok();
@@ -215,25 +212,24 @@ impl Director {
     ) -> std::result::Result<Value, Stop> {
         tokio::select! {
             answer = self.http.post(path, body) => Ok(answer?),
-            () = self.signals.next() => Err(Stop::Left),
+            () = self.signals.next() => Err(Stop::Quit),
         }
     }
 
-    /// Lets clients begin.
-    pub(super) async fn admit(&mut self, habit: Habit) -> Result<()> {
+    pub(super) async fn start_clients(&mut self, load: ClientLoad) -> Result<()> {
         let scheduler = self.stage.scheduler().to_string();
-        self.crowd = Some(Crowd::start(&scheduler, habit, self.scene.seed).await?);
+        self.crowd = Some(DemoClients::start(&scheduler, load, self.scene.seed).await?);
         Ok(())
     }
 
     /// Resets the clients' longest wait.
     pub(super) fn mark(&self) {
-        self.crowd.iter().for_each(Crowd::mark);
+        self.crowd.iter().for_each(DemoClients::mark);
     }
 
-    /// Lets the clients end, reads back what was acknowledged to them, and notes what they saw.
-    pub(super) async fn dismiss(&mut self) -> std::result::Result<Check, Stop> {
-        self.look().await?;
+    /// Stops the clients, reads back their acknowledged writes, and records the results.
+    pub(super) async fn stop_and_verify(&mut self) -> std::result::Result<Check, Stop> {
+        self.poll().await?;
         let Some(mut crowd) = self.crowd.take() else { return Ok(Check::default()) };
         let reading = async {
             crowd.stop().await;
@@ -241,19 +237,19 @@ impl Director {
         };
         let (count, check) = tokio::select! {
             read = reading => read,
-            () = self.signals.next() => return Err(Stop::Left),
+            () = self.signals.next() => return Err(Stop::Quit),
         };
         let check = check?;
         self.note("writes_acknowledged", count.acknowledged);
         self.note("writes_given_up", count.failed);
         self.note("keys_read_back", check.keys);
         self.note("lost", check.lost);
-        self.last_count = Some(Count { check: Some(check), ..count });
+        self.last_count = Some(ClientStats { check: Some(check), ..count });
         Ok(check)
     }
 
-    /// Says what all was about, unless a terminal shows something else; answers whether it could.
-    pub(super) fn tell(&self, words: &str) -> bool {
+    /// Prints the summary, unless the full-screen display is active. Returns whether it printed.
+    pub(super) fn print_summary(&self, words: &str) -> bool {
         let is_free = matches!(self.screen, Screen::Lines(_));
         if is_free {
             say(words);

@@ -9,7 +9,7 @@
 use std::time::Duration;
 
 use super::balance::{begin, is_whole};
-use super::crowd::Habit;
+use super::crowd::ClientLoad;
 use super::director::{Director, Stop};
 use super::picture::{Picture, Store};
 
@@ -21,8 +21,8 @@ store-disconnected-ms = 1000
 
 const REGIONS_PER_STORE: usize = 4;
 
-const HABIT: Habit =
-    Habit { clients: 16, keys: 100, value_size: 256, pause: Duration::from_millis(20) };
+const LOAD: ClientLoad =
+    ClientLoad { clients: 16, keys: 100, value_size: 256, pause: Duration::from_millis(20) };
 
 /// How long clients write before the kill, and after it.
 const WRITING: Duration = Duration::from_secs(3);
@@ -31,7 +31,7 @@ pub(super) async fn play(director: &mut Director, stores: u16) -> Result<String,
     let stores = usize::from(stores);
     begin(director, stores, REGIONS_PER_STORE * stores).await?;
     director.act("clients write to all regions");
-    director.admit(HABIT).await?;
+    director.start_clients(LOAD).await?;
     director.until(|_, count| count.acknowledged > 0).await?;
     director.mark();
     director.pass(WRITING).await?;
@@ -57,7 +57,7 @@ pub(super) async fn play(director: &mut Director, stores: u16) -> Result<String,
     let catching_up =
         director.until(|picture, _| picture.up().count() == stores && is_whole(picture)).await?;
     director.act("every pair that was acknowledged is read back");
-    let check = director.dismiss().await?;
+    let check = director.stop_and_verify().await?;
     director.act("the writing has stopped; the scheduler spreads the leaders again");
     director.until_quiet(is_whole).await?;
 

@@ -19,7 +19,7 @@ use ratatui::style::{Color, Modifier, Style};
 use ratatui::text::{Line, Span};
 use ratatui::widgets::{Block, BorderType, Paragraph};
 
-use super::crowd::Count;
+use super::crowd::ClientStats;
 use super::picture::{Kind, Operator, Picture, Region, Store};
 
 /// Width of the store name column.
@@ -42,8 +42,8 @@ pub(super) struct Scene {
     /// The caption of the current step.
     pub(super) act: String,
     pub(super) picture: Picture,
-    /// What the clients saw, if there are any.
-    pub(super) count: Option<Count>,
+    /// `None` until clients start.
+    pub(super) count: Option<ClientStats>,
 }
 
 pub(super) fn draw(frame: &mut Frame, scene: &Scene) {
@@ -228,7 +228,7 @@ impl Bands {
         let (symbol, style) = match region.replica(store).map(|replica| replica.kind) {
             Some(Kind::Leader) => ("█", own),
             Some(Kind::Follower) => ("▒", own),
-            Some(Kind::Fed) => ("░", Style::new().fg(Color::White)),
+            Some(Kind::CatchingUp) => ("░", Style::new().fg(Color::White)),
             Some(Kind::Lost) => ("×", Style::new().fg(Color::Red)),
             None => ("·", Style::new().fg(Color::DarkGray)),
         };
@@ -292,7 +292,7 @@ fn operator_line(mark: &'static str, colour: Color, operator: &Operator) -> Line
 
 // ---- Clients ----------------------------------------------------------------------------------------
 
-fn count_line(count: &Count, width: usize) -> Line<'static> {
+fn count_line(count: &ClientStats, width: usize) -> Line<'static> {
     let rate = count.rates.last().copied().unwrap_or(0);
     let mut text = format!(
         " {} writes acknowledged, {rate}/s, longest wait {} ms",

@@ -59,9 +59,9 @@ pub(super) struct Replica {
 pub(super) enum Kind {
     Leader,
     Follower,
-    /// It has no vote, or not yet all data.
-    Fed,
-    /// Its leader does not hear it, or nobody hears its store.
+    /// A non-voter, or a voter that does not have all data yet.
+    CatchingUp,
+    /// Reported down by its leader, or on a disconnected store.
     Lost,
 }
 
@@ -85,8 +85,7 @@ pub(super) struct Balancer {
 }
 
 impl Picture {
-    /// Asks.
-    pub(super) async fn look(http: &Http) -> Result<Picture> {
+    pub(super) async fn poll(http: &Http) -> Result<Picture> {
         let stores = http.get("/stores?state=0&state=1&state=2").await?;
         let regions = http.get("/regions").await?;
         let operators = http.get("/operators?object=true").await?;
@@ -213,7 +212,7 @@ fn region(found: &Value) -> Region {
         } else if is_down(&id) {
             Kind::Lost
         } else if is_pending(&id) || !has_vote {
-            Kind::Fed
+            Kind::CatchingUp
         } else {
             Kind::Follower
         };

@@ -24,8 +24,8 @@ pub(super) enum Screen {
 /// The last output, kept to skip repeats.
 #[derive(Debug, Default)]
 pub(super) struct Lines {
-    /// Lines go to stderr, because stdout is for a program.
-    is_aside: bool,
+    /// Set when stdout is reserved for JSON.
+    uses_stderr: bool,
     act: String,
     line: String,
     said_at: Duration,
@@ -35,7 +35,7 @@ impl Screen {
     /// Goes full-screen if stdout is a terminal, unless plain or JSON output was requested.
     pub(super) fn open(is_plain: bool, is_json: bool) -> Result<Screen> {
         if is_plain || is_json || !stdout().is_terminal() {
-            return Ok(Screen::Lines(Lines { is_aside: is_json, ..Lines::default() }));
+            return Ok(Screen::Lines(Lines { uses_stderr: is_json, ..Lines::default() }));
         }
         Ok(Screen::Terminal(Box::new(ratatui::try_init().map_err(failed)?)))
     }
@@ -52,8 +52,8 @@ impl Screen {
         }
     }
 
-    /// Whether a key was pressed that ends a demo. Never waits.
-    pub(super) fn wants_out(&mut self) -> Result<bool> {
+    /// Whether a quit key was pressed. Never blocks.
+    pub(super) fn quit_requested(&mut self) -> Result<bool> {
         let Screen::Terminal(_) = self else { return Ok(false) };
         while event::poll(Duration::ZERO).map_err(failed)? {
             if let Event::Key(key) = event::read().map_err(failed)?
@@ -91,7 +91,7 @@ impl Lines {
     }
 
     fn say(&self, line: &str) {
-        match self.is_aside {
+        match self.uses_stderr {
             true => eprintln!("{line}"),
             false => say(&format!("{line}\n")),
         }

@@ -8,7 +8,7 @@
 use std::time::Duration;
 
 use super::REPLICAS;
-use super::crowd::Habit;
+use super::crowd::ClientLoad;
 use super::director::{Director, Stop};
 use super::picture::Picture;
 
@@ -23,8 +23,12 @@ region-size-max = "448KiB"
 /// The clients stop at this count.
 const REGIONS_PER_STORE: usize = 8;
 
-const HABIT: Habit =
-    Habit { clients: 8, keys: u64::MAX, value_size: 6 << 10, pause: Duration::from_millis(12) };
+const LOAD: ClientLoad = ClientLoad {
+    clients: 8,
+    keys: u64::MAX,
+    value_size: 6 << 10,
+    pause: Duration::from_millis(12),
+};
 
 pub(super) async fn play(director: &mut Director, stores: u16) -> Result<String, Stop> {
     let stores = usize::from(stores);
@@ -40,11 +44,11 @@ pub(super) async fn play(director: &mut Director, stores: u16) -> Result<String,
 
     let wanted = REGIONS_PER_STORE * stores;
     director.act("clients write; a region that has grown beyond 448 KiB is cut in two");
-    director.admit(HABIT).await?;
+    director.start_clients(LOAD).await?;
     let took = director.until(|picture, _| picture.regions.len() >= wanted).await?;
 
     director.act("every pair that was acknowledged is read back");
-    let check = director.dismiss().await?;
+    let check = director.stop_and_verify().await?;
     director.act("the writing has stopped; the scheduler spreads what there is");
     director.until_quiet(|picture| picture.whole(REPLICAS) == picture.regions.len()).await?;
 

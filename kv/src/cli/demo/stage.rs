@@ -20,38 +20,37 @@ use crate::error::{Error, Result};
 const FIRST_PORT: u16 = 10_000;
 const LAST_PORT: u16 = 20_000;
 
-/// See the module.
-pub(super) struct Stage {
-    scheduler: Actor,
-    stores: Vec<Actor>,
+pub(super) struct DemoCluster {
+    scheduler: Process,
+    stores: Vec<Process>,
     next_port: u16,
     /// Removed last.
     scratch: TempDir,
 }
 
 /// One process, running or not.
-struct Actor {
+struct Process {
     name: String,
     address: String,
     arguments: Vec<String>,
     child: Option<Child>,
 }
 
-impl Stage {
-    /// Starts a scheduler and so many stores with this configuration, and waits for none of them.
-    pub(super) fn start(stores: u16, config: &str) -> Result<Stage> {
+impl DemoCluster {
+    /// Starts a scheduler and `stores` stores, without waiting for them to be ready.
+    pub(super) fn start(stores: u16, config: &str) -> Result<DemoCluster> {
         let scratch = tempfile::Builder::new().prefix("skerry-demo-").tempdir().map_err(failed)?;
         std::fs::write(scratch.path().join("skerry.toml"), config).map_err(failed)?;
         // Concurrent demos start searching at different ports.
         let spread = (std::process::id() % 500) as u16 * 16;
-        let mut stage = Stage {
-            scheduler: Actor::new("scheduler", String::new()),
+        let mut stage = DemoCluster {
+            scheduler: Process::new("scheduler", String::new()),
             stores: Vec::new(),
             next_port: FIRST_PORT + spread,
             scratch,
         };
         let address = stage.free_address()?;
-        stage.scheduler = Actor::new("scheduler", address.clone());
+        stage.scheduler = Process::new("scheduler", address.clone());
         stage.scheduler.arguments = ["scheduler", "--addr", &address].map(String::from).to_vec();
         stage.scheduler.start(stage.scratch.path())?;
         for _ in 0..stores {
@@ -63,7 +62,7 @@ impl Stage {
     /// Starts another store and returns its address.
     pub(super) fn add_store(&mut self) -> Result<String> {
         let (address, status) = (self.free_address()?, self.free_address()?);
-        let mut store = Actor::new(&format!("store-{}", self.stores.len() + 1), address.clone());
+        let mut store = Process::new(&format!("store-{}", self.stores.len() + 1), address.clone());
         let scheduler = &self.scheduler.address;
         let words =
             ["server", "--addr", &address, "--status-addr", &status, "--scheduler-addr", scheduler];
@@ -75,7 +74,7 @@ impl Stage {
 
     /// Kills the store at `address` with SIGKILL.
     pub(super) fn kill(&mut self, address: &str) {
-        self.stores.iter_mut().filter(|store| store.address == address).for_each(Actor::end);
+        self.stores.iter_mut().filter(|store| store.address == address).for_each(Process::end);
     }
 
     /// Restarts a killed store on its data.
@@ -117,16 +116,16 @@ impl Stage {
     }
 }
 
-impl Drop for Stage {
+impl Drop for DemoCluster {
     fn drop(&mut self) {
-        // Their data is thrown away: there is nothing that they could still do well.
-        self.stores.iter_mut().chain([&mut self.scheduler]).for_each(Actor::end);
+        // The data is discarded, so a clean shutdown is not needed.
+        self.stores.iter_mut().chain([&mut self.scheduler]).for_each(Process::end);
     }
 }
 
-impl Actor {
-    fn new(name: &str, address: String) -> Actor {
-        Actor { name: name.to_string(), address, arguments: Vec::new(), child: None }
+impl Process {
+    fn new(name: &str, address: String) -> Process {
+        Process { name: name.to_string(), address, arguments: Vec::new(), child: None }
     }
 
     fn start(&mut self, scratch: &Path) -> Result<()> {

@@ -174,7 +174,7 @@ fn locks_that_were_left_are_ended_before_versions_go() {
     prewrite(&db, &["a", "b"], u64::MAX >> 20);
     let start_ts = db.client().timestamp();
     let (secondaries, ttl_ms) = (vec![Bytes::from_static(b"d")], u64::MAX >> 20);
-    prewrite_as(&db, start_ts, "c", &["c", "d"], ttl_ms, Way::Async(secondaries));
+    prewrite_as(&db, start_ts, "c", &["c", "d"], ttl_ms, CommitMode::Async(secondaries));
     let is_locked = |user: &str| history(&db, user).lock.is_some();
     assert!(["a", "b", "c", "d"].into_iter().all(is_locked));
 

@@ -24,14 +24,14 @@ pub(crate) fn text(bytes: &[u8]) -> String {
 pub(crate) fn records(engine: &dyn Engine) -> Vec<(String, Ts, Write)> {
     let view = engine.view();
     let mut cursor = view.cursor(ColumnFamily::Write, &KeyRange::default()).expect("memory");
-    let mut stands = cursor.seek_to_first().expect("memory");
+    let mut valid = cursor.seek_to_first().expect("memory");
     let mut records = Vec::new();
-    while stands {
+    while valid {
         let (key, ts) = key::split_version(cursor.key()).expect("a version");
         let user = Key::from_engine(key).user_key().expect("a key");
         let write = WriteRef::decode(cursor.value()).expect("a record").to_owned();
         records.push((text(&user), ts, write));
-        stands = cursor.next().expect("memory");
+        valid = cursor.next().expect("memory");
     }
     records
 }
@@ -39,12 +39,12 @@ pub(crate) fn records(engine: &dyn Engine) -> Vec<(String, Ts, Write)> {
 pub(crate) fn locks(engine: &dyn Engine) -> Vec<(String, Lock)> {
     let view = engine.view();
     let mut cursor = view.cursor(ColumnFamily::Lock, &KeyRange::default()).expect("memory");
-    let mut stands = cursor.seek_to_first().expect("memory");
+    let mut valid = cursor.seek_to_first().expect("memory");
     let mut locks = Vec::new();
-    while stands {
+    while valid {
         let user = Key::from_engine(cursor.key()).user_key().expect("a key");
         locks.push((text(&user), Lock::decode(cursor.value()).expect("a lock")));
-        stands = cursor.next().expect("memory");
+        valid = cursor.next().expect("memory");
     }
     locks
 }

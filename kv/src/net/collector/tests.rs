@@ -33,7 +33,7 @@ async fn collector(scheduler: &StandIn) -> (Collector, Arc<SafePoints>) {
     let parts = CollectorParts {
         scheduler: scheduler.client().await,
         store_id,
-        txn: Arc::new(txn.keeping(safe_points.clone())),
+        txn: Arc::new(txn.with_safe_points(safe_points.clone())),
         storage,
         leads: Box::new(|_| true),
         elsewhere: RegionCalls::new(nobody(), VERSION),

@@ -5,8 +5,8 @@ use skerry_proto::metapb::{Peer, Region, Store};
 use super::super::stage::{StandIn, StoppedTime, port, silence};
 use super::*;
 
-/// A line to the detector, which is on store 1 at this address.
-async fn line_to(scheduler: &StandIn, address: String) -> Line {
+/// Returns a task for a detector on store 1 at `address`.
+async fn task_for(scheduler: &StandIn, address: String) -> StreamTask {
     let peer = Peer { id: 11, store_id: 1, ..Default::default() };
     let region = Region { id: 2, peers: vec![peer], ..Default::default() };
     scheduler.knows().regions.push((region, peer));
@@ -14,14 +14,14 @@ async fn line_to(scheduler: &StandIn, address: String) -> Line {
     let scheduler = scheduler.client().await;
     let resolver = Resolver::new(scheduler.clone());
     let (_words, waiting) = mpsc::channel(1);
-    Line { scheduler, resolver, waiting, watched: Arc::default(), logger: silence() }
+    StreamTask { scheduler, resolver, waiting, watched: Arc::default(), logger: silence() }
 }
 
 /// The detector's machine is gone. Deadlocks persist until the waits reach a new detector.
 #[tokio::test]
 async fn a_detector_that_falls_silent_is_left_within_seconds() {
     let (_silent, address) = port().await;
-    let mut line = line_to(&StandIn::default(), address).await;
+    let mut line = task_for(&StandIn::default(), address).await;
     let time = StoppedTime::now();
     tokio::select! {
         ended = line.stream(DeadlockRequest::default()) => drop(ended.expect_err("it is silent")),
@@ -33,7 +33,7 @@ async fn a_detector_that_falls_silent_is_left_within_seconds() {
 async fn a_detector_that_has_moved_is_looked_for_where_it_is() {
     let (scheduler, (gone, address)) = (StandIn::default(), port().await);
     drop(gone);
-    let line = line_to(&scheduler, address).await;
+    let line = task_for(&scheduler, address).await;
     line.connect().await.expect_err("nobody is there");
     let (_there, address) = port().await;
     scheduler.knows().stores.insert(1, Store { id: 1, address, ..Default::default() });

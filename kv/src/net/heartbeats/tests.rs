@@ -61,15 +61,15 @@ async fn a_store_tells_of_itself_with_each_beat_and_of_its_regions_at_once_and_t
     assert_eq!(*present.asked.lock().expect("no panic"), [(0, true), (3, false), (6, false)]);
     assert_eq!((scheduler.count("put_store"), scheduler.count("store_heartbeat")), (1, 7));
     until("the reports are there", || scheduler.knows().beats.len() == 4).await;
-    let told = scheduler.knows().beats.clone();
-    let regions: Vec<u64> = told.iter().flat_map(|beat| &beat.region).map(|it| it.id).collect();
+    let result = scheduler.knows().beats.clone();
+    let regions: Vec<u64> = result.iter().flat_map(|beat| &beat.region).map(|it| it.id).collect();
     assert_eq!(regions, [2, 2, 2, 4], "what had no stream is dropped");
     let of_cluster = |beat: &pdpb::RegionHeartbeatRequest| {
         beat.header.as_ref().is_some_and(|header| header.cluster_id == CLUSTER)
     };
-    assert!(told.iter().all(of_cluster));
-    assert_eq!(told[0].leader.map(|leader| leader.id), Some(11));
-    assert!(told[0].approximate_size > 0, "0 is a size that is not known");
+    assert!(result.iter().all(of_cluster));
+    assert_eq!(result[0].leader.map(|leader| leader.id), Some(11));
+    assert!(result[0].approximate_size > 0, "0 is a size that is not known");
 }
 
 /// The scheduler may have restarted and know nothing.
@@ -77,9 +77,9 @@ async fn a_store_tells_of_itself_with_each_beat_and_of_its_regions_at_once_and_t
 async fn a_scheduler_that_was_away_is_told_everything_anew() {
     let (mut heartbeats, scheduler, present) = heartbeats().await;
     let mut beat = async || {
-        let told = heartbeats.tick().await;
-        let is_heard = told.is_ok();
-        heartbeats.note(told);
+        let result = heartbeats.tick().await;
+        let is_heard = result.is_ok();
+        heartbeats.note(result);
         is_heard
     };
     assert!(beat().await);

@@ -26,7 +26,7 @@ fn what_a_store_has_taken_in_and_given_out_is_told_with_its_interval() {
     let extent = |bytes, keys| Extent { bytes, keys, records: 0 };
     let (written, read) = (extent(1, 2), extent(3, 4));
     let others = pdpb::StoreStats { capacity: 5, ..Default::default() };
-    let told = StoreFlow { written, read, interval }.told_in(others);
+    let told = StoreFlow { written, read, interval }.add_to(others);
     assert_eq!((told.bytes_written, told.keys_written), (1, 2));
     assert_eq!((told.bytes_read, told.keys_read), (3, 4));
     assert_eq!((told.interval, told.capacity), (Some(interval), 5));
@@ -35,11 +35,11 @@ fn what_a_store_has_taken_in_and_given_out_is_told_with_its_interval() {
 #[test]
 fn what_a_store_counts_lies_in_one_interval_and_no_moment_in_two() {
     let clock = ManualClock::at(1_700_000_000_000);
-    let counted = Since::now(&clock);
+    let counted = IntervalStart::now(&clock);
     let mut ends = Vec::new();
     for passed_ms in [10_000, 0, 12_500] {
         clock.advance_ms(passed_ms);
-        let interval = by_the_calendar(&counted.take(&clock), &clock);
+        let interval = to_unix_interval(&counted.take(&clock), &clock);
         ends.push((
             interval.start_timestamp - 1_700_000_000,
             interval.end_timestamp - 1_700_000_000,
@@ -55,7 +55,7 @@ fn intervals_are_told_in_seconds_that_add_up_whatever_is_done_to_the_calendar() 
     for passed_ms in [700, 700, 60_000, 10, 5_000] {
         clock.advance_ms(passed_ms);
         let until = clock.monotonic();
-        told.push(by_the_calendar(&(from..until), &clock));
+        told.push(to_unix_interval(&(from..until), &clock));
         from = until;
     }
     let seconds = |told: &pdpb::TimeInterval| told.end_timestamp - told.start_timestamp;
@@ -65,7 +65,7 @@ fn intervals_are_told_in_seconds_that_add_up_whatever_is_done_to_the_calendar() 
 
     clock.advance_ms(30_000);
     clock.set_wall_ms(1_000_000_000_000);
-    let told = by_the_calendar(&(from..clock.monotonic()), &clock);
+    let told = to_unix_interval(&(from..clock.monotonic()), &clock);
     assert_eq!((seconds(&told), told.end_timestamp), (30, 1_000_000_000));
 }
 
@@ -221,7 +221,8 @@ async fn a_replica_that_the_scheduler_does_not_count_any_more_goes() {
         ..Default::default()
     };
     scheduler.knows().regions.push((region, successor));
-    ReportTo(reporter).ask_members(vec![Lonely { region_id: RegionId::new(7), peer: LEADER }]);
+    ReportTo(reporter)
+        .ask_members(vec![OrphanedPeer { region_id: RegionId::new(7), peer: LEADER }]);
     until("it has gone", || store.handle().regions().is_empty()).await;
     store.stop();
 }

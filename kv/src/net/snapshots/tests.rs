@@ -221,7 +221,7 @@ fn a_transfer_is_given_up_when_it_stands_still_and_not_while_it_moves() {
 #[tokio::test(start_paused = true)]
 async fn a_receiver_that_takes_nothing_is_left_within_minutes_and_a_slow_one_is_not() {
     let moved = AtomicU64::new(3);
-    timeout(Duration::from_secs(150), stands_still(&moved)).await.expect("nobody waits longer");
+    timeout(Duration::from_secs(150), stalled(&moved)).await.expect("nobody waits longer");
     let moves = async {
         for _ in 0..100 {
             tokio::time::sleep(Duration::from_secs(50)).await;
@@ -229,7 +229,7 @@ async fn a_receiver_that_takes_nothing_is_left_within_minutes_and_a_slow_one_is_
         }
     };
     tokio::select! {
-        () = stands_still(&moved) => panic!("it moves all the time"),
+        () = stalled(&moved) => panic!("it moves all the time"),
         () = moves => {}
     }
 }

@@ -57,7 +57,7 @@ fn taken(told: &Told) -> Vec<(u64, u64)> {
 #[tokio::test]
 async fn a_full_line_drops_exactly_what_does_not_fit_and_tells_raft_of_each_replica_once() {
     let (transport, told) = transport();
-    transport.send(messages(LINE_MESSAGES_MAX - 1, 1, 2, 0));
+    transport.send(messages(QUEUE_MESSAGES_MAX - 1, 1, 2, 0));
     assert_eq!((transport.unsent(), taken(&told)), (0, vec![]), "there is room for one more");
     // Of these five the first fits.
     transport.send([messages(3, 1, 2, 0), messages(2, 4, 2, 0)].concat());
@@ -73,14 +73,14 @@ async fn a_full_line_drops_exactly_what_does_not_fit_and_tells_raft_of_each_repl
 async fn a_line_is_full_by_bytes_too_and_has_room_again_for_what_is_taken_out() {
     let (transport, told) = transport();
     let large = 1 << 20;
-    let fit = LINE_BYTES_MAX / large + 1;
+    let fit = QUEUE_BYTES_MAX / large + 1;
     transport.send(messages(fit + 3, 1, 2, large));
     assert_eq!((transport.unsent(), taken(&told)), (3, vec![(1, 20)]), "one goes beyond");
     transport.send(messages(2, 1, 2, 0));
     assert_eq!(transport.unsent(), 5, "nothing fits any more");
 
-    let (line, mut task) = Line::to(StoreId::new(2), Arc::clone(&transport.shared));
-    let refused = |count| line.offer(messages(count, 1, 2, large)).len();
+    let (connection, mut task) = Connection::to(StoreId::new(2), Arc::clone(&transport.shared));
+    let refused = |count| connection.offer(messages(count, 1, 2, large)).len();
     assert_eq!(refused(fit + 1), 1);
     assert_eq!(task.take().await.expect("the line is open").len(), fit);
     assert_eq!(refused(fit + 1), 1, "what was refused holds no room either");

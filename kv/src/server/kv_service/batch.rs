@@ -44,8 +44,8 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
 use super::KvService;
-use super::commands::{self, Lost};
-use crate::server::admission::Room;
+use super::commands::{self, UnknownOutcome};
+use crate::server::admission::Reservation;
 
 /// Commands per stream that are running or have an unsent response.
 pub(super) const COMMANDS_MAX: usize = 4_096;
@@ -55,24 +55,24 @@ const BEGUN_MAX: usize = 128;
 const ANSWERS_MAX: usize = 128;
 /// Response frames queued between a stream's task and its connection.
 const FRAMES_WAITING_MAX: usize = 2;
-/// How long the other commands of a stream may take that must end. Their client is not read from meanwhile, and waits
-/// with everything that it has for this store.
-const LAST_MOMENT: Duration = Duration::from_millis(100);
-/// What a command takes while it is under way, besides the frame that it came in.
+/// How long the remaining commands of a failing stream may run. Meanwhile the stream is not read, so all the client's
+/// requests to this store wait.
+const GRACE_PERIOD: Duration = Duration::from_millis(100);
+/// The memory charged for a running command, in addition to its frame.
 const COMMAND_BYTES: usize = 1 << 10;
 /// The memory budget for the commands of all streams. A frame reserves memory for its bytes and commands, and releases
 /// it when the last command finishes, because the commands share the frame's bytes. Clones share the budget.
 #[derive(Clone)]
-pub(super) struct CommandRoom {
+pub(super) struct CommandBudget {
     /// Permits are [`COMMAND_BYTES`] each, so that their number fits its counter.
     semaphore: Arc<Semaphore>,
     permits: usize,
 }
 
-impl CommandRoom {
-    pub(super) fn new(bytes_max: usize) -> CommandRoom {
+impl CommandBudget {
+    pub(super) fn new(bytes_max: usize) -> CommandBudget {
         let permits = (bytes_max / COMMAND_BYTES).clamp(1, u32::MAX as usize / 2);
-        CommandRoom { semaphore: Arc::new(Semaphore::new(permits)), permits }
+        CommandBudget { semaphore: Arc::new(Semaphore::new(permits)), permits }
     }
 
     /// Reserves memory for a frame. If admission has already reserved its bytes (`room`), only the commands are
@@ -93,11 +93,11 @@ struct Held {
 }
 
 type Answers = Result<BatchCommandsResponse, Status>;
-/// How a command ends: its number and its answer, or none.
-type Ended = Result<(u64, Answer), Lost>;
+/// A finished command's id and response, unless its outcome is unknown.
+type Ended = Result<(u64, Answer), UnknownOutcome>;
 
-/// Serves the commands of `inbound`, whose long frames bring `room`.
-pub(super) fn serve<S>(service: KvService, inbound: S, room: Room) -> ReceiverStream<Answers>
+/// Serves the commands of `inbound`. `room` supplies the admission reservation of each large frame.
+pub(super) fn serve<S>(service: KvService, inbound: S, room: Reservation) -> ReceiverStream<Answers>
 where
     S: Stream<Item = Result<BatchCommandsRequest, Status>> + Send + Unpin + 'static,
 {
@@ -106,18 +106,22 @@ where
     ReceiverStream::new(answers)
 }
 
-/// The life of a stream.
-async fn drive<S>(service: KvService, inbound: S, room: Room, outbound: mpsc::Sender<Answers>)
-where
+/// Runs a stream until it ends.
+async fn drive<S>(
+    service: KvService,
+    inbound: S,
+    room: Reservation,
+    outbound: mpsc::Sender<Answers>,
+) where
     S: Stream<Item = Result<BatchCommandsRequest, Status>> + Unpin,
 {
     let mut stop = pin!(service.home.stop());
-    let mut last_moment = pin!(OptionFuture::<Sleep>::from(None));
+    let mut grace_period = pin!(OptionFuture::<Sleep>::from(None));
     let mut gone = pin!(outbound.closed());
-    let mut intake = Intake::new(inbound, room, service.home.command_room.clone());
+    let mut intake = Intake::new(inbound, room, service.home.command_budget.clone());
     let mut running = FuturesUnordered::new();
     let mut done = VecDeque::new();
-    let mut told_score = 0;
+    let mut last_score = 0;
     let mut end = None;
     loop {
         // Unsent responses count against the limit, which throttles a client that does not read.
@@ -133,17 +137,18 @@ where
             biased;
             () = &mut gone => return,
             ended = gather(&mut running, &mut done), if !running.is_empty() => {
-                if ended == Err(Lost) && end.is_none() {
+                // Only a broken stream can signal an unknown outcome. Let the other commands finish first.
+                if ended == Err(UnknownOutcome) && end.is_none() {
                     intake.close();
                     end = Some(Status::unavailable("the outcome of a write is unknown"));
-                    last_moment.set(Some(sleep(LAST_MOMENT)).into());
+                    grace_period.set(Some(sleep(GRACE_PERIOD)).into());
                 }
             }
             place = outbound.reserve(), if !done.is_empty() => match place {
-                Ok(place) => place.send(Ok(frame(&service, &mut done, &mut told_score))),
+                Ok(place) => place.send(Ok(frame(&service, &mut done, &mut last_score))),
                 Err(_closed) => return,
             },
-            Some(()) = &mut last_moment, if !running.is_empty() => running.clear(),
+            Some(()) = &mut grace_period, if !running.is_empty() => running.clear(),
             () = &mut stop, if end.is_none() => {
                 intake.close();
                 end = Some(Status::unavailable("the store is stopping"));
@@ -178,7 +183,7 @@ async fn run(service: &KvService, id: u64, command: Command, held: Arc<Held>) ->
 async fn gather<F>(
     running: &mut FuturesUnordered<F>,
     done: &mut VecDeque<(u64, Answer)>,
-) -> Result<(), Lost>
+) -> Result<(), UnknownOutcome>
 where
     F: Future<Output = Ended>,
 {
@@ -187,7 +192,7 @@ where
         while let Poll::Ready(Some(ended)) = Pin::new(&mut *running).poll_next(context) {
             match ended {
                 Ok(answer) => done.push_back(answer),
-                Err(Lost) => all = Err(Lost),
+                Err(UnknownOutcome) => all = Err(UnknownOutcome),
             }
         }
         let is_any = done.len() > before || all.is_err();
@@ -200,12 +205,12 @@ where
 fn frame(
     service: &KvService,
     done: &mut VecDeque<(u64, Answer)>,
-    told_score: &mut i32,
+    last_score: &mut i32,
 ) -> BatchCommandsResponse {
     let count = done.len().min(ANSWERS_MAX);
     let (request_ids, responses) = done.drain(..count).unzip();
     let feedback = service.home.feedback();
-    let is_news = feedback.slow_score != std::mem::replace(told_score, feedback.slow_score);
+    let is_news = feedback.slow_score != std::mem::replace(last_score, feedback.slow_score);
     let health_feedback = is_news.then_some(feedback);
     BatchCommandsResponse { responses, request_ids, health_feedback, ..Default::default() }
 }
@@ -224,10 +229,10 @@ type Waiting = Pin<Box<dyn Future<Output = (Frame, Held)> + Send>>;
 struct Intake<S> {
     /// `None` once reading has stopped.
     inbound: Option<S>,
-    /// Of the frame that was read last.
-    room: Room,
-    command_room: CommandRoom,
-    /// A frame that waits for room.
+    /// The admission reservation of the last frame read.
+    room: Reservation,
+    command_budget: CommandBudget,
+    /// A frame that waits for memory.
     waiting: Option<Waiting>,
     /// The admitted frame's commands that have not started.
     commands: Zip<std::vec::IntoIter<Command>, std::vec::IntoIter<u64>>,
@@ -238,9 +243,9 @@ impl<S> Intake<S>
 where
     S: Stream<Item = Result<BatchCommandsRequest, Status>> + Unpin,
 {
-    fn new(inbound: S, room: Room, command_room: CommandRoom) -> Intake<S> {
+    fn new(inbound: S, room: Reservation, command_budget: CommandBudget) -> Intake<S> {
         let commands = Vec::new().into_iter().zip(Vec::new());
-        Intake { inbound: Some(inbound), room, command_room, waiting: None, commands, held: None }
+        Intake { inbound: Some(inbound), room, command_budget, waiting: None, commands, held: None }
     }
 
     /// Stops reading, and discards commands that have not started.
@@ -281,7 +286,7 @@ where
                 Some(frame) => {
                     let frame = check(frame?)?;
                     let room = self.room.take();
-                    self.waiting = Some(Box::pin(self.command_room.clone().take(frame, room)));
+                    self.waiting = Some(Box::pin(self.command_budget.clone().take(frame, room)));
                 }
                 None => self.inbound = None,
             }

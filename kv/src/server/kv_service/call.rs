@@ -17,8 +17,8 @@ use skerry_raftstore::time::{Clock as _, SystemClock};
 use tonic::metadata::MetadataMap;
 use tonic::{Request, Response, Status};
 
-use crate::error::{Error, Leaving};
-use crate::storage::{HandedOver, Permit, Permits, RequestContext};
+use crate::error::{Error, WireError};
+use crate::storage::{Permit, Permits, RequestContext, Submitted};
 use crate::txn;
 
 /// The time limit of a call without a deadline, so that calls do not pile up forever behind a stuck disk.
@@ -68,11 +68,11 @@ impl Call {
 
     /// Caps `wanted` at the time left before the deadline.
     pub(super) fn at_most(&self, wanted: Duration) -> Duration {
-        wanted.min(self.left())
+        wanted.min(self.time_left())
     }
 
-    /// Of its time.
-    fn left(&self) -> Duration {
+    /// Time left before the deadline.
+    fn time_left(&self) -> Duration {
         self.end.saturating_sub(SystemClock.monotonic())
     }
 
@@ -81,7 +81,7 @@ impl Call {
         &self,
         read: impl Future<Output = std::result::Result<T, E>>,
     ) -> std::result::Result<T, Refused<E>> {
-        match tokio::time::timeout(self.left(), read).await {
+        match tokio::time::timeout(self.time_left(), read).await {
             Ok(result) => result.map_err(Refused::Error),
             Err(_elapsed) => Err(Refused::Late("the deadline passed before the read was done")),
         }
@@ -98,7 +98,7 @@ impl Call {
         F: Future<Output = std::result::Result<T, E>>,
         E: From<Error>,
     {
-        let mut deadline = pin!(tokio::time::sleep(self.left()));
+        let mut deadline = pin!(tokio::time::sleep(self.time_left()));
         let permit = tokio::select! {
             biased;
             permit = permits.acquire(bytes) => permit,
@@ -107,11 +107,11 @@ impl Call {
                 return Err(Refused::Error(error.into()));
             }
         };
-        let handed_over = HandedOver::default();
+        let submitted = Submitted::default();
         tokio::select! {
             biased;
-            result = write(permit.telling(&handed_over)) => result.map_err(Refused::Error),
-            () = &mut deadline => Err(match handed_over.is_true() {
+            result = write(permit.notify_on_submit(&submitted)) => result.map_err(Refused::Error),
+            () = &mut deadline => Err(match submitted.is_true() {
                 true => Refused::Late("the deadline passed during the write: its outcome is unknown"),
                 false => {
                     let error = Error::ServerIsBusy("the deadline passed before the write began");
@@ -133,19 +133,19 @@ pub(super) fn finish<T, R>(
         Err(Refused::Late(reason)) => return Err(Status::deadline_exceeded(reason)),
         Err(Refused::Error(error)) => error,
     };
-    match error.leaving() {
-        Leaving::Region(region_error) => {
+    match error.into_wire() {
+        WireError::Region(region_error) => {
             Ok(Response::new(refused(Some(*region_error), String::new())))
         }
-        Leaving::Text(text) => Ok(Response::new(refused(None, text))),
-        Leaving::Unknown(text) => Err(Status::unknown(text)),
-        Leaving::Unavailable(text) => Err(Status::unavailable(text)),
-        Leaving::Damaged(text) => Err(Status::data_loss(text)),
+        WireError::Text(text) => Ok(Response::new(refused(None, text))),
+        WireError::Unknown(text) => Err(Status::unknown(text)),
+        WireError::Unavailable(text) => Err(Status::unavailable(text)),
+        WireError::Damaged(text) => Err(Status::data_loss(text)),
     }
 }
 
-/// As [`finish`], for replies that have a form for what is about keys; a text takes the form of *never*.
-pub(super) fn finish_about_keys<T, R>(
+/// Like [`finish`], for replies that carry a `KeyError`. An error text becomes its `abort` field.
+pub(super) fn finish_txn<T, R>(
     result: std::result::Result<T, Refused<txn::Error>>,
     done: impl FnOnce(T) -> R,
     refused: impl FnOnce(Option<errorpb::Error>, Option<kvrpcpb::KeyError>) -> R,

@@ -41,7 +41,7 @@ enum Kind {
 
 /// A write's outcome is unknown, so its stream must end without a response to it.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Lost;
+pub(super) struct UnknownOutcome;
 
 /// Generates [`run`] from rows of: command, kind, unary RPC name, handler, response type.
 macro_rules! table {
@@ -50,7 +50,7 @@ macro_rules! table {
         pub(super) async fn run(
             service: &KvService,
             command: Command,
-        ) -> Result<Response, Lost> {
+        ) -> Result<Response, UnknownOutcome> {
             let begun = SystemClock.monotonic();
             let (name, code, cmd) = match command {
                 $(Command::$command(request) => {
@@ -58,7 +58,7 @@ macro_rules! table {
                     let refused = |error| {
                         $answer { region_error: Some(error), ..Default::default() }
                     };
-                    let (code, answer) = told(answered, Kind::$kind, refused);
+                    let (code, answer) = to_stream(answered, Kind::$kind, refused);
                     ($name, code, answer.map(|answer| answer.map(Answer::$command)))
                 })*
                 Command::BroadcastTxnStatus(request) => {
@@ -114,19 +114,19 @@ table! {
     GetHealthFeedback Read "GetHealthFeedback" get_health_feedback GetHealthFeedbackResponse;
 }
 
-/// What a call has ended with, and its answer inside a stream.
-fn told<R>(
+/// Converts a handler's result to its status code and its response on a stream.
+fn to_stream<R>(
     answered: Reply<R>,
     kind: Kind,
     refused: impl FnOnce(errorpb::Error) -> R,
-) -> (Code, Result<Option<R>, Lost>) {
+) -> (Code, Result<Option<R>, UnknownOutcome>) {
     let status = match answered {
         Ok(response) => return (Code::Ok, Ok(Some(response.into_inner()))),
         Err(status) => status,
     };
     let answer = match (kind, status.code()) {
         (_, Code::Unimplemented) => Ok(None),
-        (Kind::Write, Code::Unknown | Code::DeadlineExceeded) => Err(Lost),
+        (Kind::Write, Code::Unknown | Code::DeadlineExceeded) => Err(UnknownOutcome),
         _ => Ok(Some(refused(region_error(kind, &status)))),
     };
     (status.code(), answer)
@@ -162,17 +162,17 @@ mod tests {
 
     #[test]
     fn what_may_have_happened_is_not_answered() {
-        let told = |kind, status| told(Err(status), kind, |error| error).1;
+        let convert = |kind, status| to_stream(Err(status), kind, |error| error).1;
         for lost in [Status::deadline_exceeded("late"), Status::unknown("nobody knows")] {
-            assert_eq!(told(Kind::Write, lost.clone()), Err(Lost));
-            assert!(told(Kind::Read, lost).is_ok_and(|answer| answer.is_some()));
+            assert_eq!(convert(Kind::Write, lost.clone()), Err(UnknownOutcome));
+            assert!(convert(Kind::Read, lost).is_ok_and(|answer| answer.is_some()));
         }
-        let busy = told(Kind::Read, Status::deadline_exceeded("late")).expect("an answer");
+        let busy = convert(Kind::Read, Status::deadline_exceeded("late")).expect("an answer");
         let busy = busy.and_then(|error| error.server_is_busy).expect("asked again");
         assert_eq!(busy.reason, "deadline is exceeded");
-        let stopping = told(Kind::Write, Status::unavailable("stopping"));
+        let stopping = convert(Kind::Write, Status::unavailable("stopping"));
         let only_words = errorpb::Error { message: "stopping".into(), ..Default::default() };
         assert_eq!(stopping, Ok(Some(only_words)));
-        assert_eq!(told(Kind::Write, Status::unimplemented("never")), Ok(None));
+        assert_eq!(convert(Kind::Write, Status::unimplemented("never")), Ok(None));
     }
 }

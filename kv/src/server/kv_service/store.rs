@@ -20,9 +20,9 @@ use skerry_raftstore::engine::{Durability, Engine, WriteBatch};
 use tokio::sync::watch;
 use tonic::{Request, Response, Status};
 
-use super::batch::CommandRoom;
-use super::call::{Call, Refused, finish, finish_about_keys};
-use super::txn::in_words;
+use super::batch::CommandBudget;
+use super::call::{Call, Refused, finish, finish_txn};
+use super::txn::into_text;
 use super::{Reply, txn_wire};
 use crate::error::{Error, Result};
 use crate::metrics::Metrics;
@@ -45,8 +45,8 @@ const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
 const CATCH_UP_TOGETHER: usize = 64;
 
 /// The store that a service belongs to.
-pub struct Surroundings {
-    /// Its cluster; 0 if clients of all clusters are served.
+pub struct StoreContext {
+    /// 0 serves clients of any cluster.
     pub cluster_id: u64,
     pub store_id: StoreId,
     pub engine: Arc<dyn Engine>,
@@ -63,14 +63,14 @@ pub struct Surroundings {
     pub command_bytes_max: usize,
 }
 
-impl Surroundings {
-    /// A store that is nothing but its data: it never stops, and nobody counts.
+impl StoreContext {
+    /// A context with only the data: it never stops, and its metrics are not exported.
     pub fn bare(
         store_id: StoreId,
         engine: Arc<dyn Engine>,
         storage: Arc<dyn Storage>,
-    ) -> Surroundings {
-        Surroundings {
+    ) -> StoreContext {
+        StoreContext {
             cluster_id: 0,
             store_id,
             engine,
@@ -94,25 +94,25 @@ pub(super) struct StoreCalls {
     txn: Arc<TxnStore>,
     pub(super) inlet: Option<RaftInlet>,
     pub(super) metrics: Arc<Metrics>,
-    pub(super) command_room: CommandRoom,
+    pub(super) command_budget: CommandBudget,
     stopping: watch::Receiver<bool>,
     /// The sequence number of the last health feedback.
     feedbacks: AtomicU64,
 }
 
 impl StoreCalls {
-    pub(super) fn new(surroundings: Surroundings, txn: Arc<TxnStore>) -> StoreCalls {
+    pub(super) fn new(context: StoreContext, txn: Arc<TxnStore>) -> StoreCalls {
         StoreCalls {
-            cluster_id: surroundings.cluster_id,
-            store_id: surroundings.store_id,
-            engine: surroundings.engine,
-            storage: surroundings.storage,
-            reporter: surroundings.reporter,
+            cluster_id: context.cluster_id,
+            store_id: context.store_id,
+            engine: context.engine,
+            storage: context.storage,
+            reporter: context.reporter,
             txn,
-            inlet: surroundings.inlet,
-            metrics: surroundings.metrics,
-            command_room: CommandRoom::new(surroundings.command_bytes_max),
-            stopping: surroundings.stopping,
+            inlet: context.inlet,
+            metrics: context.metrics,
+            command_budget: CommandBudget::new(context.command_bytes_max),
+            stopping: context.stopping,
             feedbacks: AtomicU64::new(0),
         }
     }
@@ -157,7 +157,7 @@ impl StoreCalls {
             Ok(destroyed.await.map_err(unknown)?.map_err(Error::from)?)
         };
         finish(
-            call.read(destroy).await.map_err(in_words),
+            call.read(destroy).await.map_err(into_text),
             |()| UnsafeDestroyRangeResponse::default(),
             |region_error, error| UnsafeDestroyRangeResponse { region_error, error },
         )
@@ -166,7 +166,7 @@ impl StoreCalls {
     /// Waits until the range's local replicas have applied all writes acknowledged before this call.
     async fn catch_up(&self, command: &UnsafeDestroyRange) {
         let version = self.txn.keys().version;
-        let regions = self.storage.regions().into_iter().filter(|region| command.meets(region));
+        let regions = self.storage.regions().into_iter().filter(|region| command.overlaps(region));
         let views = regions.map(|region| {
             let context = RequestContext::inside(&region, self.store_id, version);
             let view =
@@ -192,9 +192,9 @@ impl StoreCalls {
             false => Bytes::from(encode_bytes(&key)),
         };
         let keys = request.split_keys.into_iter().filter(|key| !key.is_empty()).map(boundary);
-        let cut = self.cut(&call.context, keys.collect());
+        let split = self.split(&call.context, keys.collect());
         finish(
-            call.read(cut).await,
+            call.read(split).await,
             |regions| {
                 let (left, right) = match &regions[..] {
                     [left, right] => (Some(left.clone()), Some(right.clone())),
@@ -212,8 +212,8 @@ impl StoreCalls {
         )
     }
 
-    /// Cuts a region at boundaries, those left out where it begins already. Answers its parts in order.
-    async fn cut(
+    /// Splits a region at `keys`, ignoring its own start key. Returns the resulting regions in key order.
+    async fn split(
         &self,
         context: &RequestContext,
         mut keys: Vec<Bytes>,
@@ -244,7 +244,7 @@ impl StoreCalls {
         let reporter = self.reporter.as_ref().ok_or_else(|| {
             Error::Admin("the regions of a standalone store are never cut".to_string())
         })?;
-        let parts = reporter.cut(&region, keys).await?;
+        let parts = reporter.split(&region, keys).await?;
         Ok(parts.into_iter().map(|part| metapb::Region::clone(&part)).collect())
     }
 
@@ -259,7 +259,7 @@ impl StoreCalls {
             let command = ReadIndex { rules, ranges: ranges.collect() };
             self.txn.read(&call.context, command).await
         };
-        finish_about_keys(
+        finish_txn(
             call.read(read).await,
             |read_index| ReadIndexResponse { read_index, ..Default::default() },
             |region_error, error| {
@@ -306,7 +306,7 @@ impl StoreCalls {
         let edges = self.txn.lock_waits();
         let entries: crate::txn::Result<Vec<_>> = edges.iter().map(wait_for_entry).collect();
         finish(
-            entries.map_err(Refused::Error).map_err(in_words),
+            entries.map_err(Refused::Error).map_err(into_text),
             |entries| GetLockWaitInfoResponse { entries, ..Default::default() },
             |region_error, error| GetLockWaitInfoResponse {
                 region_error,

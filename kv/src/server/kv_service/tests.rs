@@ -68,17 +68,17 @@ impl World {
         let (version, reads) = (ApiVersion::V1, raw.read_pool().clone());
         let txn = TxnStore::new(storage.clone(), version, limits, Arc::new(NoScheduler), reads);
         let (raw, txn) = (Arc::new(raw), Arc::new(txn));
-        let bare = Surroundings::bare(StoreId::new(1), engine.clone(), storage.clone());
+        let bare = StoreContext::bare(StoreId::new(1), engine.clone(), storage.clone());
         let service = KvService::new(raw.clone(), txn.clone(), bare);
         World { service, storage, writer, raw, txn, engine }
     }
 
-    /// Another service over the same data, in other surroundings.
-    fn service_in(&self, change: impl FnOnce(&mut Surroundings)) -> KvService {
+    /// Another service over the same data, with a modified store context.
+    fn service_in(&self, change: impl FnOnce(&mut StoreContext)) -> KvService {
         let (engine, storage) = (self.engine.clone(), self.storage.clone());
-        let mut surroundings = Surroundings::bare(StoreId::new(1), engine, storage);
-        change(&mut surroundings);
-        KvService::new(self.raw.clone(), self.txn.clone(), surroundings)
+        let mut store = StoreContext::bare(StoreId::new(1), engine, storage);
+        change(&mut store);
+        KvService::new(self.raw.clone(), self.txn.clone(), store)
     }
 
     /// Runs a write, driving the writer once the write is accepted.
@@ -517,7 +517,7 @@ async fn a_lock_request_that_does_not_wait_is_answered_with_the_lock() {
 #[tokio::test(start_paused = true)]
 async fn a_scan_that_is_too_old_is_refused_when_its_client_knows_why() {
     let world = World::new();
-    world.txn.safe_points().hear(Ts::from(50), Duration::ZERO, None);
+    world.txn.safe_points().update(Ts::from(50), Duration::ZERO, None);
     let scan = ScanRequest { context: context(), version: 40, limit: 1, ..Default::default() };
     let mut scanning = world.service.kv_scan(Request::new(scan));
     let early = tokio::time::timeout(Duration::from_secs(10), &mut scanning).await;

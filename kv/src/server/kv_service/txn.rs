@@ -17,7 +17,7 @@ use skerry_raftstore::time::{Clock, SystemClock};
 use tonic::{Request, Response};
 
 use super::Reply;
-use super::call::{Call, Refused, finish, finish_about_keys};
+use super::call::{Call, Refused, finish, finish_txn};
 use super::past_waits::PastWaits;
 use super::txn_wire as wire;
 use crate::mvcc::{Key, Version};
@@ -30,8 +30,8 @@ use crate::txn::error::{Error, Result, lock_infos};
 use crate::txn::form::TxnKeys;
 use crate::txn::get::{BatchGet, Get};
 use crate::txn::heartbeat::HeartBeat;
+use crate::txn::lock_retry::until_locked;
 use crate::txn::lock_waits::Turn;
-use crate::txn::patience::until_locked;
 use crate::txn::pessimistic_lock::{KeyLocked, PessimisticLock};
 use crate::txn::pessimistic_rollback::{PessimisticRollback, PessimisticRollbackRegion};
 use crate::txn::prewrite::{Prewrite, Prewritten};
@@ -79,11 +79,11 @@ impl TxnCalls {
         let (call, request) = Call::open(self.cluster_id, request, |request| &request.context)?;
         let (version, need_commit_ts) = (request.version, request.need_commit_ts);
         let read = async {
-            let rules = wire::rules_telling_commits(&request.context, version, need_commit_ts)?;
+            let rules = wire::rules_for_get(&request.context, version, need_commit_ts)?;
             let key = self.store.keys().key(&request.key)?;
             self.store.read(&call.context, Get { key, rules }).await
         };
-        finish_about_keys(
+        finish_txn(
             call.read(read).await,
             |gotten| {
                 let not_found = gotten.version.is_none();
@@ -102,17 +102,17 @@ impl TxnCalls {
         let (call, request) = Call::open(self.cluster_id, request, |request| &request.context)?;
         let (version, need_commit_ts) = (request.version, request.need_commit_ts);
         let read = async {
-            let rules = wire::rules_telling_commits(&request.context, version, need_commit_ts)?;
+            let rules = wire::rules_for_get(&request.context, version, need_commit_ts)?;
             let keys = self.store.keys().keys(&request.keys)?;
             let is_short = keys.len() <= INLINE_KEYS_MAX;
             let command = BatchGet { keys, rules, reply_bytes_max: self.store.reply_bytes_max() };
             match is_short {
                 true => self.store.read(&call.context, command).await,
-                false => self.store.read_at_length(&call.context, command).await,
+                false => self.store.read_long(&call.context, command).await,
             }
         };
         let read = async { pairs(read.await?.found, need_commit_ts) };
-        finish_about_keys(
+        finish_txn(
             call.read(read).await,
             |pairs| BatchGetResponse { pairs, ..Default::default() },
             |region_error, error| {
@@ -126,14 +126,14 @@ impl TxnCalls {
         let (call, request) = Call::open(self.cluster_id, request, |request| &request.context)?;
         let read = async {
             let command = wire::scan(request, self.store.reply_bytes_max())?;
-            pairs(self.store.read_at_length(&call.context, command).await?.found, false)
+            pairs(self.store.read_long(&call.context, command).await?.found, false)
         };
         let scanned = call.read(read).await;
         if let Err(Refused::Error(Error::TooOld { .. })) = &scanned {
             let unknown = CLIENTS_KNOW_AFTER.saturating_sub(self.store.safe_points().age());
             tokio::time::sleep(call.at_most(unknown)).await;
         }
-        finish_about_keys(
+        finish_txn(
             scanned,
             |pairs| ScanResponse { pairs, ..Default::default() },
             |region_error, error| {
@@ -159,7 +159,7 @@ impl TxnCalls {
         command: Result<Prewrite>,
     ) -> Reply<PrewriteResponse> {
         let written = self.write(call, bytes, command).await;
-        finish_about_keys(
+        finish_txn(
             written
                 .and_then(|it| prewritten_to_wire(self.store.keys(), it).map_err(Refused::Error)),
             |response| response,
@@ -182,22 +182,22 @@ impl TxnCalls {
         };
         let tag = request.context.as_ref().map(|context| context.resource_group_tag.clone());
         let failed = failed_results(&request);
-        let mut holding = Holding::default();
+        let mut lock_age = LockAge::default();
         let locked = match wire::pessimistic_lock(self.store.keys(), request) {
             Ok(command) => {
                 let tag = tag.unwrap_or_default();
-                let results = self.lock(&call, &command, &tag, patience, &mut holding).await;
+                let results = self.lock(&call, &command, &tag, patience, &mut lock_age).await;
                 results.map(|results| locked_to_wire(&command, results))
             }
             Err(error) => Err(Refused::Error(error)),
         };
-        finish_about_keys(
+        finish_txn(
             locked,
             |response| response,
             |region_error, error| {
                 let results = if error.is_some() { failed } else { Vec::new() };
                 let error = error.map(|error| wire::fit_to_client(self.store.keys(), error));
-                let errors = error.into_iter().map(|error| holding.told(error)).collect();
+                let errors = error.into_iter().map(|error| lock_age.add_to(error)).collect();
                 PessimisticLockResponse { region_error, errors, results, ..Default::default() }
             },
         )
@@ -210,7 +210,7 @@ impl TxnCalls {
         command: &PessimisticLock,
         tag: &bytes::Bytes,
         patience: Duration,
-        holding: &mut Holding,
+        lock_age: &mut LockAge,
     ) -> Outcome<Vec<KeyLocked>> {
         let bytes = command.keys.iter().map(|(key, _)| key.as_bytes().len()).sum();
         let ask = |turn: Option<Turn>| async move {
@@ -219,7 +219,7 @@ impl TxnCalls {
         };
         let patience = tokio::time::sleep(call.at_most(patience));
         let waits = |locked: &Error| {
-            holding.note(locked);
+            lock_age.note(locked);
             self.past_waits.begin(command.start_ts, locked, tag)
         };
         until_locked(ask, patience, waits).await
@@ -245,7 +245,7 @@ impl TxnCalls {
             let command = keys.map(|keys| PessimisticRollback { keys, start_ts, for_update_ts });
             self.write(&call, sizes(&request.keys), command).await
         };
-        finish_about_keys(
+        finish_txn(
             done,
             |()| PessimisticRollbackResponse::default(),
             |region_error, error| {
@@ -261,7 +261,7 @@ impl TxnCalls {
             (Ts::from(request.start_version), Ts::from(request.commit_version));
         let keys = self.store.keys().keys(&request.keys);
         let command = keys.map(|keys| Commit { keys, start_ts, commit_ts });
-        finish_about_keys(
+        finish_txn(
             self.write(&call, sizes(&request.keys), command).await,
             |at| CommitResponse { commit_version: at.get(), ..Default::default() },
             |region_error, error| CommitResponse { region_error, error, ..Default::default() },
@@ -276,7 +276,7 @@ impl TxnCalls {
         let start_ts = Ts::from(request.start_version);
         let keys = self.store.keys().keys(&request.keys);
         let command = keys.map(|keys| Rollback { keys, start_ts });
-        finish_about_keys(
+        finish_txn(
             self.write(&call, sizes(&request.keys), command).await,
             |()| BatchRollbackResponse::default(),
             |region_error, error| BatchRollbackResponse {
@@ -299,7 +299,7 @@ impl TxnCalls {
             Err(Refused::Error(Error::Committed { commit_ts, .. })) => Ok(commit_ts),
             Err(other) => Err(other),
         };
-        finish_about_keys(
+        finish_txn(
             cleaned,
             |at| CleanupResponse { commit_version: at.get(), ..Default::default() },
             |region_error, error| CleanupResponse { region_error, error, ..Default::default() },
@@ -317,7 +317,7 @@ impl TxnCalls {
             ttl_ms: request.advise_lock_ttl,
             min_commit_ts: Ts::from(request.min_commit_ts),
         });
-        finish_about_keys(
+        finish_txn(
             self.write(&call, request.primary_lock.len(), command).await,
             |lock_ttl| TxnHeartBeatResponse { lock_ttl, ..Default::default() },
             |region_error, error| TxnHeartBeatResponse {
@@ -335,7 +335,7 @@ impl TxnCalls {
         let (call, request) = Call::open(self.cluster_id, request, |request| &request.context)?;
         let primary = self.store.keys().key(&request.primary_key);
         let command = primary.map(|primary| CheckTxnStatus::asked(primary, &request));
-        finish_about_keys(
+        finish_txn(
             self.write(&call, request.primary_key.len(), command).await,
             |status| status.to_wire(&request.primary_key),
             |region_error, error| CheckTxnStatusResponse {
@@ -355,7 +355,7 @@ impl TxnCalls {
         let keys = self.store.keys().keys(&request.keys);
         let command = keys.map(|keys| CheckSecondaryLocks { keys, start_ts });
         let checked = self.write(&call, sizes(&request.keys), command).await;
-        finish_about_keys(
+        finish_txn(
             checked.and_then(|checked| checked.to_wire().map_err(Refused::Error)),
             |response| response,
             |region_error, error| {
@@ -388,7 +388,7 @@ impl TxnCalls {
             let command = keys.map(|keys| ResolveLite { keys, start_ts, commit_ts });
             self.write(&call, sizes(&request.keys), command).await
         };
-        finish_about_keys(
+        finish_txn(
             done,
             |()| ResolveLockResponse::default(),
             |region_error, error| ResolveLockResponse { region_error, error, ..Default::default() },
@@ -403,10 +403,10 @@ impl TxnCalls {
         let ScanLockRequest { max_version, start_key, end_key, limit, .. } = request;
         let command = ScanLock::new(Ts::from(max_version), start_key, end_key, limit as usize);
         let read = async {
-            let found = self.store.read_at_length(&call.context, command).await?;
+            let found = self.store.read_long(&call.context, command).await?;
             lock_infos(&found)
         };
-        finish_about_keys(
+        finish_txn(
             call.read(read).await,
             |locks| ScanLockResponse { locks, ..Default::default() },
             |region_error, error| ScanLockResponse { region_error, error, ..Default::default() },
@@ -427,7 +427,7 @@ impl TxnCalls {
             call.write(self.store.permits(), bytes, write).await
         };
         finish(
-            done.map_err(in_words),
+            done.map_err(into_text),
             |()| DeleteRangeResponse::default(),
             |region_error, error| DeleteRangeResponse { region_error, error },
         )
@@ -443,7 +443,7 @@ impl TxnCalls {
             self.store.history(&call.context, &key).await
         };
         finish(
-            call.read(read).await.map_err(in_words),
+            call.read(read).await.map_err(into_text),
             |info| MvccGetByKeyResponse { info: Some(info), ..Default::default() },
             |region_error, error| MvccGetByKeyResponse {
                 region_error,
@@ -464,7 +464,7 @@ impl TxnCalls {
             named.transpose()
         };
         finish(
-            call.read(read).await.map_err(in_words),
+            call.read(read).await.map_err(into_text),
             |found| {
                 let (key, info) =
                     found.map_or_else(Default::default, |(key, info)| (key, Some(info)));
@@ -482,12 +482,12 @@ impl TxnCalls {
 /// Tracks how long the same lock has blocked a request. Clients briefly hold off resolving a lock that was just taken
 /// or renewed.
 #[derive(Default)]
-struct Holding {
+struct LockAge {
     seen: Option<(Ts, Duration)>,
 }
 
-impl Holding {
-    /// The lock of this error is in the way.
+impl LockAge {
+    /// Records the blocking lock. Restarts the timer if the holder has changed.
     fn note(&mut self, locked: &Error) {
         if let Error::Locked { lock, .. } = locked
             && self.seen.is_none_or(|(holder, _)| holder != lock.start_ts)
@@ -496,8 +496,8 @@ impl Holding {
         }
     }
 
-    /// Says so in the answer, if that is about the same lock.
-    fn told(&self, mut error: KeyError) -> KeyError {
+    /// Adds the lock's age to `error`, if it is about the same lock.
+    fn add_to(&self, mut error: KeyError) -> KeyError {
         if let (Some(locked), Some((holder, since))) = (&mut error.locked, self.seen)
             && locked.lock_version == holder.get()
         {
@@ -508,8 +508,8 @@ impl Holding {
     }
 }
 
-/// For answers that have only a text for what is about keys.
-pub(super) fn in_words(refused: Refused<Error>) -> Refused {
+/// Converts key errors to text, for responses without a `KeyError` field.
+pub(super) fn into_text(refused: Refused<Error>) -> Refused {
     match refused {
         Refused::Late(reason) => Refused::Late(reason),
         Refused::Error(Error::Other(error)) => Refused::Error(*error),

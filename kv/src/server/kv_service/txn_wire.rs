@@ -15,7 +15,7 @@ use crate::storage::ApiVersion;
 use crate::txn::error::{Error, Result};
 use crate::txn::form::TxnKeys;
 use crate::txn::pessimistic_lock::{LockMode, PessimisticLock};
-use crate::txn::prewrite::{Change, Mutation, Prewrite, Way};
+use crate::txn::prewrite::{Change, CommitMode, Mutation, Prewrite};
 use crate::txn::scan::Scan;
 
 /// Returns the rules for a read at `version`. Rejects the isolation level RCCheckTS, which requires reporting all newer
@@ -40,8 +40,8 @@ pub(super) fn rules(context: &Option<kvrpcpb::Context>, version: u64) -> Result<
     })
 }
 
-/// The same for a read that wants to hear when each version was committed: a lock does not say.
-pub(super) fn rules_telling_commits(
+/// Like [`rules`], but a read that needs commit timestamps cannot read through committed locks, which have none.
+pub(super) fn rules_for_get(
     context: &Option<kvrpcpb::Context>,
     version: u64,
     need_commit_ts: bool,
@@ -91,9 +91,9 @@ pub(super) fn prewrite(keys: TxnKeys, request: kvrpcpb::PrewriteRequest) -> Resu
         .map_err(|_| Error::Invalid(format!("assertion level {level} is not known")))?;
     // Clients send the secondaries even when they do not ask for async commit.
     let way = match (request.try_one_pc, request.use_async_commit) {
-        (true, _) => Way::OnePhase,
-        (false, true) => Way::Async(secondaries(keys, request.secondaries)?),
-        (false, false) => Way::TwoPhases,
+        (true, _) => CommitMode::OnePhase,
+        (false, true) => CommitMode::Async(secondaries(keys, request.secondaries)?),
+        (false, false) => CommitMode::TwoPhases,
     };
     Ok(Prewrite {
         mutations,
@@ -126,7 +126,7 @@ pub(super) fn flush(keys: TxnKeys, request: kvrpcpb::FlushRequest) -> Result<Pre
         assertion_level: request.assertion_level,
         ..Default::default()
     };
-    Ok(Prewrite { way: Way::Pipelined { generation }, ..prewrite(keys, request)? })
+    Ok(Prewrite { way: CommitMode::Pipelined { generation }, ..prewrite(keys, request)? })
 }
 
 pub(super) fn pessimistic_lock(
@@ -254,9 +254,9 @@ mod tests {
         let bounds = [made.for_update_ts, made.min_commit_ts, made.max_commit_ts];
         assert_eq!(bounds, [43, 45, 46].map(Ts::from));
         assert_eq!((&made.primary[..], made.assertion_level), (&b"p"[..], AssertionLevel::Strict));
-        assert_eq!(made.way, Way::Async(vec!["a".into(), "b".into()]));
+        assert_eq!(made.way, CommitMode::Async(vec!["a".into(), "b".into()]));
         let one_phase = kvrpcpb::PrewriteRequest { try_one_pc: true, ..request };
-        assert_eq!(prewrite(KEYS, one_phase).expect("it is served").way, Way::OnePhase);
+        assert_eq!(prewrite(KEYS, one_phase).expect("it is served").way, CommitMode::OnePhase);
 
         let request = kvrpcpb::PessimisticLockRequest {
             mutations: vec![
@@ -302,7 +302,7 @@ mod tests {
         let made = flush(KEYS, request(3)).expect("it is served");
         assert_eq!(
             (made.way, made.assertion_level),
-            (Way::Pipelined { generation: 3 }, AssertionLevel::Strict)
+            (CommitMode::Pipelined { generation: 3 }, AssertionLevel::Strict)
         );
         assert_eq!((made.min_commit_ts.get(), made.ttl_ms, made.txn_size), (41, 7, u64::MAX));
     }

@@ -14,7 +14,7 @@ use skerry_raftstore::registry::{ReadDelegate, Registry};
 use skerry_raftstore::time::ManualClock;
 
 use super::*;
-use crate::storage::{HandedOver, LocalLimits, LocalStorage};
+use crate::storage::{LocalLimits, LocalStorage, Submitted};
 
 /// Records the commands it receives.
 #[derive(Default)]
@@ -92,11 +92,11 @@ fn permit(storage: &dyn Storage) -> Permit {
 #[test]
 fn what_a_request_knows_of_its_region_goes_along() {
     let (storage, worker, _) = setting();
-    let (asked, handed_over) =
-        (RequestContext { term: Some(Term::new(6)), ..context() }, HandedOver::default());
-    let permitted = permit(&*storage).telling(&handed_over);
+    let (asked, submitted) =
+        (RequestContext { term: Some(Term::new(6)), ..context() }, Submitted::default());
+    let permitted = permit(&*storage).notify_on_submit(&submitted);
     drop(storage.async_write(&asked, WriteBatch::new(), permitted));
-    assert!(handed_over.is_true(), "whoever gives up now cannot know whether it happens");
+    assert!(submitted.is_true(), "whoever gives up now cannot know whether it happens");
     let epoch = RegionEpoch { conf_ver: 1, version: 3 };
     let (region_id, peer_id) = (RegionId::new(2), PeerId::new(5));
     let expected = CommandContext { region_id, peer_id, epoch, term: asked.term };

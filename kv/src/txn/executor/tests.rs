@@ -19,10 +19,10 @@ use skerry_raftstore::engine::memory::MemoryEngine;
 use super::super::check_secondary_locks::CheckSecondaryLocks;
 use super::super::check_txn_status::CheckTxnStatus;
 use super::super::commit::Commit;
-use super::super::get::{BatchGet, Get, Gotten};
+use super::super::get::{BatchGet, Get, GetResult};
 use super::super::heartbeat::HeartBeat;
 use super::super::pessimistic_rollback::PessimisticRollback;
-use super::super::prewrite::{Change, Mutation, Prewrite, Prewritten, Way};
+use super::super::prewrite::{Change, CommitMode, Mutation, Prewrite, Prewritten};
 use super::super::read_index::ReadIndex;
 use super::super::resolve_lock::{ResolveLite, ResolveRegion};
 use super::super::rollback::{Cleanup, Rollback};
@@ -100,7 +100,7 @@ impl World {
         let reads = ReadPool::start(0, 1);
         let (version, timestamps) = (ApiVersion::V1, scheduler.clone());
         let store = TxnStore::new(storage.clone(), version, limits, timestamps, reads.clone());
-        let store = Arc::new(store.keeping(safe_points));
+        let store = Arc::new(store.with_safe_points(safe_points));
         World { store, scheduler, engine, storage, writer, reads }
     }
 
@@ -124,7 +124,11 @@ impl World {
         begin(async move { store.read(&context(), command).await.map(drop) })
     }
 
-    fn begin_lock(&self, command: PessimisticLock, turn: Option<Turn>) -> Going<Result<Locking>> {
+    fn begin_lock(
+        &self,
+        command: PessimisticLock,
+        turn: Option<Turn>,
+    ) -> Going<Result<LockOutcome>> {
         let store = self.store.clone();
         begin(async move {
             let permit = store.permits().acquire(1).await;
@@ -139,7 +143,7 @@ impl World {
         poll(&mut going).expect("nothing is in its way")
     }
 
-    fn lock(&mut self, command: PessimisticLock, turn: Option<Turn>) -> Result<Locking> {
+    fn lock(&mut self, command: PessimisticLock, turn: Option<Turn>) -> Result<LockOutcome> {
         let mut going = self.begin_lock(command, turn);
         self.writer.try_round().unwrap();
         poll(&mut going).expect("nothing is in its way")
@@ -159,8 +163,8 @@ impl World {
     /// Starts waiting for another transaction's lock.
     fn wait(&mut self, command: PessimisticLock) -> Going<Turn> {
         match self.lock(command, None) {
-            Ok(Locking::Wait { wait, .. }) => begin(wait.turn()),
-            Ok(Locking::Done(_)) => panic!("the key is free"),
+            Ok(LockOutcome::Wait { wait, .. }) => begin(wait.turn()),
+            Ok(LockOutcome::Done(_)) => panic!("the key is free"),
             Err(error) => panic!("{error}"),
         }
     }
@@ -168,7 +172,7 @@ impl World {
     fn get(&self, user: &str, ts: u64) -> Result<Option<Bytes>> {
         let (store, key) = (self.store.clone(), key(user));
         let get = Get { key, rules: ReadRules::at(Ts::from(ts)) };
-        let mut going: Going<Result<Gotten>> =
+        let mut going: Going<Result<GetResult>> =
             begin(async move { store.read(&context(), get).await });
         let gotten = poll(&mut going).expect("a read of local storage waits for nobody");
         gotten.map(|gotten| gotten.version.map(|version| version.value))
@@ -205,7 +209,7 @@ fn key(user: &str) -> Key {
     Key::of(user.as_bytes())
 }
 
-fn put(user: &'static str, start_ts: u64, way: Way) -> Prewrite {
+fn put(user: &'static str, start_ts: u64, way: CommitMode) -> Prewrite {
     Prewrite {
         mutations: vec![Mutation::new(key(user), Change::Put(Bytes::from_static(b"v")))],
         primary: Bytes::from_static(user.as_bytes()),
@@ -275,9 +279,9 @@ fn unlock(user: &str, start_ts: u64) -> PessimisticRollback {
 #[test]
 fn of_two_that_race_for_a_key_the_second_finds_the_lock_of_the_first() {
     let mut world = World::new();
-    let mut first = world.begin(put("k", 10, Way::TwoPhases));
-    let mut second = world.begin(put("k", 11, Way::TwoPhases));
-    let mut other = world.begin(put("other", 12, Way::TwoPhases));
+    let mut first = world.begin(put("k", 10, CommitMode::TwoPhases));
+    let mut second = world.begin(put("k", 11, CommitMode::TwoPhases));
+    let mut other = world.begin(put("other", 12, CommitMode::TwoPhases));
     assert!(world.writer.try_round().unwrap(), "the first and the other are written");
     assert!(matches!(poll(&mut first), Some(Ok(Prewritten::Done { .. }))));
     assert!(matches!(poll(&mut other), Some(Ok(Prewritten::Done { .. }))));
@@ -288,7 +292,10 @@ fn of_two_that_race_for_a_key_the_second_finds_the_lock_of_the_first() {
         matches!(&in_the_way[..], [Error::Locked { lock, .. }] if lock.start_ts == Ts::from(10))
     );
     world.write(commit("k", 10, 20)).unwrap();
-    assert!(matches!(world.write(put("k", 11, Way::TwoPhases)), Err(Error::WriteConflict(_))));
+    assert!(matches!(
+        world.write(put("k", 11, CommitMode::TwoPhases)),
+        Err(Error::WriteConflict(_))
+    ));
     assert_eq!(world.get("k", 20).unwrap(), Some(Bytes::from_static(b"v")));
     assert_eq!(world.get("k", 19).unwrap(), None, "it was not committed then");
 }
@@ -297,23 +304,24 @@ fn of_two_that_race_for_a_key_the_second_finds_the_lock_of_the_first() {
 fn on_a_full_disk_transactions_end_and_delete_and_bring_no_values() {
     let mut world = World::new();
     for (user, ts) in [("committed", 10), ("prewritten", 11), ("rolled back", 12)] {
-        world.write(put(user, ts, Way::TwoPhases)).unwrap();
+        world.write(put(user, ts, CommitMode::TwoPhases)).unwrap();
     }
     world.write(commit("committed", 10, 20)).unwrap();
     world.storage.room().set_own(DiskRoom::Full);
-    let refused = world.write(put("k", 30, Way::TwoPhases)).map(drop);
+    let refused = world.write(put("k", 30, CommitMode::TwoPhases)).map(drop);
     let refused = refused.expect_err("there is no room");
     assert!(matches!(refused.to_wire(), Err(crate::Error::DiskFull { .. })), "{refused}");
     assert_eq!(world.get("k", 40).unwrap(), None, "nothing is locked");
-    // It comes twice: what was done is done.
-    world.write(put("committed", 10, Way::TwoPhases)).expect("it was committed");
+    // A duplicate of a completed request still succeeds.
+    world.write(put("committed", 10, CommitMode::TwoPhases)).expect("it was committed");
 
     world.write(commit("prewritten", 11, 21)).expect("it has its room already");
     world.write(Rollback { keys: vec![key("rolled back")], start_ts: Ts::from(12) }).unwrap();
-    assert!(matches!(world.lock(lock("committed", 31, 31), None), Ok(Locking::Done(_))));
+    assert!(matches!(world.lock(lock("committed", 31, 31), None), Ok(LockOutcome::Done(_))));
     world.write(unlock("committed", 31)).unwrap();
     let delete = Mutation::new(key("committed"), Change::Delete);
-    let delete = Prewrite { mutations: vec![delete], ..put("committed", 32, Way::TwoPhases) };
+    let delete =
+        Prewrite { mutations: vec![delete], ..put("committed", 32, CommitMode::TwoPhases) };
     world.write(delete).expect("that frees space in time");
     world.write(commit("committed", 32, 33)).unwrap();
     assert_eq!(world.get("committed", 40).unwrap(), None);
@@ -322,9 +330,9 @@ fn on_a_full_disk_transactions_end_and_delete_and_bring_no_values() {
 #[test]
 fn a_client_that_hangs_up_gives_nothing_back_before_its_write_is_in() {
     let mut world = World::new();
-    let gone = world.begin(put("k", 10, Way::TwoPhases));
+    let gone = world.begin(put("k", 10, CommitMode::TwoPhases));
     drop(gone);
-    let mut next = world.begin(put("k", 11, Way::TwoPhases));
+    let mut next = world.begin(put("k", 11, CommitMode::TwoPhases));
     assert!(poll(&mut next).is_none(), "the latch is held by the write");
     assert!(world.writer.try_round().unwrap());
     assert!(matches!(poll(&mut next), Some(Ok(Prewritten::Locked(_)))));
@@ -333,9 +341,9 @@ fn a_client_that_hangs_up_gives_nothing_back_before_its_write_is_in() {
 #[test]
 fn a_commit_in_one_phase_first_learns_a_fresh_timestamp_and_shows_its_lock_while_it_is_written() {
     let mut world = World::new();
-    let mut going = world.begin(put("k", 10, Way::OnePhase));
+    let mut going = world.begin(put("k", 10, CommitMode::OnePhase));
     assert!(!world.writer.try_round().unwrap(), "nothing is written before max_ts is fresh");
-    let mut free = world.begin(put("k", 5, Way::TwoPhases));
+    let mut free = world.begin(put("k", 5, CommitMode::TwoPhases));
     assert!(world.writer.try_round().unwrap(), "nobody waits at a latch for the scheduler");
     assert!(matches!(poll(&mut free), Some(Ok(_))));
     world.write(unlock("k", 5)).unwrap();
@@ -352,7 +360,7 @@ fn a_commit_in_one_phase_first_learns_a_fresh_timestamp_and_shows_its_lock_while
     assert_eq!(one_phase_commit_ts, Ts::from(101));
     assert_eq!(world.get("k", 200).unwrap(), Some(Bytes::from_static(b"v")));
 
-    let next = world.write(put("k", 201, Way::OnePhase));
+    let next = world.write(put("k", 201, CommitMode::OnePhase));
     assert!(matches!(next, Ok(Prewritten::Done { .. })), "once learnt it is not asked again");
     assert_eq!(world.scheduler.answer(0), 0);
 }
@@ -368,7 +376,8 @@ fn who_reads_at_a_timestamp_that_nobody_was_given_is_refused_and_lifts_no_commit
     let status = CheckTxnStatus { caller_start_ts: far, ..status_of("k", 10) };
     let secondaries = CheckSecondaryLocks { keys: vec![key("k")], start_ts: far };
     let check = Mutation::new(key("k"), Change::CheckNotExists);
-    let check = Prewrite { mutations: vec![check], start_ts: far, ..put("k", 10, Way::TwoPhases) };
+    let check =
+        Prewrite { mutations: vec![check], start_ts: far, ..put("k", 10, CommitMode::TwoPhases) };
     let mut attempts = vec![
         world.begin_read(Get { key: key("k"), rules: rules() }),
         world.begin_read(BatchGet { keys: vec![key("k")], rules: rules(), reply_bytes_max: 9 }),
@@ -381,9 +390,9 @@ fn who_reads_at_a_timestamp_that_nobody_was_given_is_refused_and_lifts_no_commit
         told(world.begin_lock(lock("k", 10, far.get()), None)),
         // These would leave locks or records that block all other transactions.
         told(world.begin_lock(lock("k", 10, u64::MAX), None)),
-        told(world.begin(put("k", far.get(), Way::TwoPhases))),
-        told(world.begin(Prewrite { min_commit_ts: far, ..put("k", 10, Way::OnePhase) })),
-        told(world.begin(Prewrite { for_update_ts: far, ..put("k", 10, Way::OnePhase) })),
+        told(world.begin(put("k", far.get(), CommitMode::TwoPhases))),
+        told(world.begin(Prewrite { min_commit_ts: far, ..put("k", 10, CommitMode::OnePhase) })),
+        told(world.begin(Prewrite { for_update_ts: far, ..put("k", 10, CommitMode::OnePhase) })),
         told(world.begin_lock(PessimisticLock { min_commit_ts: far, ..lock("k", 10, 10) }, None)),
         told(world.begin(Rollback { keys: vec![key("k")], start_ts: far })),
         told(world.begin(Cleanup { key: key("k"), start_ts: far, current_ts: Ts::ZERO })),
@@ -405,7 +414,7 @@ fn who_reads_at_a_timestamp_that_nobody_was_given_is_refused_and_lifts_no_commit
         assert!(matches!(refused, Error::NotGiven { ts, .. } if ts >= far), "{refused}");
     }
 
-    let mut going = world.begin(put("k", 110, Way::OnePhase));
+    let mut going = world.begin(put("k", 110, CommitMode::OnePhase));
     assert_eq!(world.scheduler.answer(120), 1);
     assert!(poll(&mut going).is_none() && world.writer.try_round().unwrap());
     let Some(Ok(Prewritten::Done { one_phase_commit_ts, .. })) = poll(&mut going) else {
@@ -421,9 +430,9 @@ fn who_waits_for_the_scheduler_lets_others_have_its_room() {
     let mut world = World::new();
     let mut going: Vec<_> = ["a", "b", "c", "d"]
         .into_iter()
-        .map(|user| world.begin(put(user, 10, Way::OnePhase)))
+        .map(|user| world.begin(put(user, 10, CommitMode::OnePhase)))
         .collect();
-    world.write(put("k", 11, Way::TwoPhases)).unwrap();
+    world.write(put("k", 11, CommitMode::TwoPhases)).unwrap();
     assert_eq!(world.scheduler.answer(100), 1);
     assert!(going.iter_mut().all(|going| poll(going).is_none()));
     assert_eq!(world.scheduler.answer(100), 1, "the others share a question");
@@ -435,7 +444,7 @@ fn who_waits_for_the_scheduler_lets_others_have_its_room() {
 #[test]
 fn a_lock_request_waits_without_room_and_is_to_ask_again_when_the_lock_is_gone() {
     let mut world = World::new();
-    assert!(matches!(world.lock(lock("k", 10, 10), None), Ok(Locking::Done(_))));
+    assert!(matches!(world.lock(lock("k", 10, 10), None), Ok(LockOutcome::Done(_))));
     let mut waiting = world.wait(lock("k", 11, 11));
     assert!(poll(&mut waiting).is_none());
     assert_eq!(world.store.waiting(), 1);
@@ -449,18 +458,18 @@ fn a_lock_request_waits_without_room_and_is_to_ask_again_when_the_lock_is_gone()
     };
     assert_eq!((conflict.conflict_start_ts, conflict.conflict_commit_ts), (Ts::from(10), Ts::ZERO));
     assert_eq!(world.store.waiting(), 0);
-    assert!(matches!(world.lock(lock("k", 11, 12), None), Ok(Locking::Done(_))));
+    assert!(matches!(world.lock(lock("k", 11, 12), None), Ok(LockOutcome::Done(_))));
 }
 
 #[test]
 fn a_lock_request_that_takes_what_there_is_has_the_lock_with_its_turn() {
     let mut world = World::new();
-    assert!(matches!(world.lock(lock("k", 10, 10), None), Ok(Locking::Done(_))));
+    assert!(matches!(world.lock(lock("k", 10, 10), None), Ok(LockOutcome::Done(_))));
     let forced = || PessimisticLock { force: true, ..lock("k", 11, 11) };
     let mut waiting = world.wait(forced());
     world.write(unlock("k", 10)).unwrap();
     let turn = poll(&mut waiting).expect("the lock is gone");
-    let Ok(Locking::Done(results)) = world.lock(forced(), Some(turn)) else {
+    let Ok(LockOutcome::Done(results)) = world.lock(forced(), Some(turn)) else {
         panic!("the key is free");
     };
     assert_eq!(results[0].exists, Some(false));
@@ -473,9 +482,9 @@ async fn acquire(permits: Arc<Permits>) -> Permit {
 #[test]
 fn who_is_woken_by_a_commit_meets_a_conflict_and_leaves_its_turn_to_the_next() {
     let mut world = World::new();
-    assert!(matches!(world.lock(lock("k", 10, 10), None), Ok(Locking::Done(_))));
+    assert!(matches!(world.lock(lock("k", 10, 10), None), Ok(LockOutcome::Done(_))));
     let (mut young, mut old) = (world.wait(lock("k", 13, 13)), world.wait(lock("k", 12, 12)));
-    let prewrite = Prewrite { for_update_ts: Ts::from(10), ..put("k", 10, Way::TwoPhases) };
+    let prewrite = Prewrite { for_update_ts: Ts::from(10), ..put("k", 10, CommitMode::TwoPhases) };
     world.write(prewrite).unwrap();
     assert!(poll(&mut old).is_none(), "it is locked still");
     world.write(commit("k", 10, 20)).unwrap();
@@ -493,7 +502,7 @@ fn a_lock_follows_its_transaction_to_another_primary_key_and_not_back() {
     for (primary, for_update_ts, names) in [("n", 10, "n"), ("m", 11, "m"), ("n", 10, "m")] {
         let primary = Bytes::from_static(primary.as_bytes());
         let again = PessimisticLock { primary, ..lock("k", 10, for_update_ts) };
-        assert!(matches!(world.lock(again, None), Ok(Locking::Done(_))));
+        assert!(matches!(world.lock(again, None), Ok(LockOutcome::Done(_))));
         let other = PessimisticLock { no_wait: true, ..lock("k", 20, 20) };
         let Err(Error::Locked { lock, .. }) = world.lock(other, None) else {
             panic!("it is locked");
@@ -505,8 +514,8 @@ fn a_lock_follows_its_transaction_to_another_primary_key_and_not_back() {
 #[test]
 fn two_that_want_what_the_other_has_are_told_of_the_deadlock() {
     let mut world = World::new();
-    assert!(matches!(world.lock(lock("a", 10, 10), None), Ok(Locking::Done(_))));
-    assert!(matches!(world.lock(lock("b", 11, 11), None), Ok(Locking::Done(_))));
+    assert!(matches!(world.lock(lock("a", 10, 10), None), Ok(LockOutcome::Done(_))));
+    assert!(matches!(world.lock(lock("b", 11, 11), None), Ok(LockOutcome::Done(_))));
     let _waiting = world.wait(lock("b", 10, 12));
     // A request that does not wait closes no cycle.
     let refused = world.lock(PessimisticLock { no_wait: true, ..lock("a", 11, 13) }, None);
@@ -525,7 +534,7 @@ fn two_that_want_what_the_other_has_are_told_of_the_deadlock() {
 fn a_walk_over_a_region_ends_what_the_dead_have_left() {
     let mut world = World::new();
     for (user, start_ts) in [("a", 10), ("b", 10), ("c", 11)] {
-        world.write(put(user, start_ts, Way::TwoPhases)).unwrap();
+        world.write(put(user, start_ts, CommitMode::TwoPhases)).unwrap();
     }
     let (store, ends) = (world.store.clone(), [(Ts::from(10), Ts::from(20))].into());
     let mut walk = begin(async move { store.walk(&context(), ResolveRegion::new(ends)).await });
@@ -575,10 +584,10 @@ impl Elsewhere for AllButOne {
 fn locks_that_nobody_can_tell_about_keep_no_others_from_being_ended() {
     let mut world = World::new();
     for (user, start_ts) in [("a", 10), ("b", 11), ("c", 10), ("d", 12)] {
-        world.write(put(user, start_ts, Way::TwoPhases)).unwrap();
+        world.write(put(user, start_ts, CommitMode::TwoPhases)).unwrap();
     }
     let store = world.store.clone();
-    store.safe_points().hear(Ts::from(20), Duration::ZERO, None);
+    store.safe_points().update(Ts::from(20), Duration::ZERO, None);
     let mut freeing =
         begin(async move { free_region(&store, &context(), Ts::from(20), &AllButOne(10)).await });
     let failure = loop {

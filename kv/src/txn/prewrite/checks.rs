@@ -22,7 +22,7 @@ use skerry_proto::types::Ts;
 
 use super::super::error::{AssertionFailed, Error, Reason, Result, WriteConflict};
 use super::super::planted::Planted;
-use super::{Change, Mutation, Prewrite, Way};
+use super::{Change, CommitMode, Mutation, Prewrite};
 use crate::mvcc::{Key, Lock, LockKind, Reader, Write, WriteKind};
 
 /// The result for a key that passed the checks.
@@ -49,8 +49,9 @@ impl Prewrite {
         planted: Option<Planted>,
     ) -> Result<Checked> {
         let passes_over =
-            planted == Some(Planted::OnePhaseIgnoresLock) && self.way == Way::OnePhase;
-        let present = reader.load_lock(&mutation.key)?.map(|lock| lock.turned_to(self.start_ts));
+            planted == Some(Planted::OnePhaseIgnoresLock) && self.way == CommitMode::OnePhase;
+        let present =
+            reader.load_lock(&mutation.key)?.map(|lock| lock.with_holder_first(self.start_ts));
         let is_own = present.as_ref().is_some_and(|lock| lock.start_ts == self.start_ts);
         if mutation.change == Change::SharedLock && !is_own {
             return Err(self.lost(&mutation.key, "the transaction does not share the key")?);

@@ -31,7 +31,7 @@ use skerry_proto::types::Ts;
 
 use self::checks::Checked;
 use super::concurrency::{Concurrency, Published};
-use super::endings::Ending;
+use super::endings::Finalizer;
 use super::error::{Error, Result};
 use super::planted::Planted;
 use super::{Effect, Released, WriteCommand};
@@ -59,14 +59,13 @@ pub struct Prewrite {
     pub max_commit_ts: Ts,
     /// How thoroughly assertions are checked.
     pub assertion_level: AssertionLevel,
-    /// The way that is asked for.
-    pub way: Way,
+    /// The requested commit mode.
+    pub way: CommitMode,
 }
 
 /// How a transaction wants to commit.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Way {
-    /// In two phases.
+pub enum CommitMode {
     TwoPhases,
     /// Committed as soon as all locks are written. Holds the secondary user keys, to be stored in the primary lock.
     Async(Vec<Bytes>),
@@ -178,10 +177,10 @@ impl WriteCommand for Prewrite {
     }
 
     fn needs_fresh_max_ts(&self) -> bool {
-        matches!(self.way, Way::Async(_) | Way::OnePhase)
+        matches!(self.way, CommitMode::Async(_) | CommitMode::OnePhase)
     }
 
-    fn names(&self) -> Ts {
+    fn highest_ts(&self) -> Ts {
         self.start_ts.max(self.for_update_ts).max(self.min_commit_ts)
     }
 
@@ -243,7 +242,7 @@ impl Prewrite {
     /// Returns the flush's generation, or 0 if this is not a flush.
     fn generation(&self) -> u64 {
         match self.way {
-            Way::Pipelined { generation } => generation,
+            CommitMode::Pipelined { generation } => generation,
             _ => 0,
         }
     }
@@ -252,8 +251,8 @@ impl Prewrite {
     fn done_before(&self, commit_ts: Ts) -> Prewritten {
         let when = |asked| if asked { commit_ts } else { Ts::ZERO };
         Prewritten::Done {
-            min_commit_ts: when(matches!(self.way, Way::Async(_))),
-            one_phase_commit_ts: when(self.way == Way::OnePhase),
+            min_commit_ts: when(matches!(self.way, CommitMode::Async(_))),
+            one_phase_commit_ts: when(self.way == CommitMode::OnePhase),
         }
     }
 
@@ -271,8 +270,8 @@ impl Prewrite {
             match found {
                 Checked::Nothing => {}
                 Checked::Own(lock) => {
-                    // Left by an earlier attempt, which may have given the shortcut up.
-                    shortcut &= lock.use_async_commit && self.way != Way::OnePhase;
+                    // Left by an earlier attempt, which may have fallen back to two-phase commit.
+                    shortcut &= lock.use_async_commit && self.way != CommitMode::OnePhase;
                     own_min_commit_ts = own_min_commit_ts.max(lock.min_commit_ts);
                 }
                 Checked::Free { reserved, is_newest_seen } => {
@@ -293,7 +292,7 @@ impl Prewrite {
         let published = shortcut.then(|| self.publish(&locks, concurrency)).flatten();
         let Some(published) = published else { return Ok(self.in_two_phases(locks)) };
         let min_commit_ts = published.min_commit_ts();
-        if self.way == Way::OnePhase {
+        if self.way == CommitMode::OnePhase {
             return self.in_one_phase(reader, locks, published, concurrency.planted());
         }
         let mut changes = Changes::new();
@@ -330,7 +329,9 @@ impl Prewrite {
 
     fn with_async_commit(&self, key: &Key, lock: Lock) -> Result<Lock> {
         let secondaries = match &self.way {
-            Way::Async(secondaries) if key.user_key()? == self.primary => secondaries.clone(),
+            CommitMode::Async(secondaries) if key.user_key()? == self.primary => {
+                secondaries.clone()
+            }
             _ => Vec::new(),
         };
         Ok(Lock { use_async_commit: true, secondaries, ..lock })
@@ -339,7 +340,7 @@ impl Prewrite {
     /// Makes the locks visible to readers. Returns `None` if the prewrite must fall back to two-phase commit.
     fn publish(&self, locks: &[ToLock], concurrency: &Arc<Concurrency>) -> Option<Published> {
         let at_least = self.start_ts.max(self.for_update_ts).next().max(self.min_commit_ts);
-        let one_phase = self.way == Way::OnePhase;
+        let one_phase = self.way == CommitMode::OnePhase;
         let in_memory = locks.iter().map(|ToLock { key, lock, .. }| {
             (key.clone(), Lock { one_phase, use_async_commit: !one_phase, ..lock.clone() })
         });
@@ -377,14 +378,14 @@ impl Prewrite {
             let short = value.and_then(|value| changes.place_value(&key, self.start_ts, value));
             let write = Write::new(kind, self.start_ts, short);
             let (changes, released) = (&mut changes, &mut released);
-            let mut ending = Ending { reader: &mut *reader, changes, released, planted };
+            let mut finalizer = Finalizer { reader: &mut *reader, changes, released, planted };
             match is_newest_seen {
-                // It is not above what the transaction has seen, and the commit is.
-                true => ending.changes.put_write(&key, commit_ts, &write),
-                false => ending.put_commit(&key, commit_ts, write)?,
+                // `commit_ts` is above every existing record, so there is no rollback to preserve.
+                true => finalizer.changes.put_write(&key, commit_ts, &write),
+                false => finalizer.put_commit(&key, commit_ts, write)?,
             }
             if before.is_some() {
-                ending.unlock(&key, &lock, commit_ts);
+                finalizer.unlock(&key, &lock, commit_ts);
             }
         }
         let answer = Prewritten::Done { min_commit_ts: Ts::ZERO, one_phase_commit_ts: commit_ts };

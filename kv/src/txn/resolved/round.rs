@@ -115,13 +115,13 @@ fn below(lock: &Lock) -> Ts {
 /// Returns the minimum of [`below`] over the locks in a range, or 0 if there are too many.
 fn below_all(view: &dyn View, range: &KeyRange) -> Result<Ts> {
     let mut cursor = view.cursor(ColumnFamily::Lock, range)?;
-    let (mut stands, mut lowest) = (cursor.seek_to_first()?, Ts::MAX);
+    let (mut valid, mut lowest) = (cursor.seek_to_first()?, Ts::MAX);
     for _ in 0..=LOCKS_MAX {
-        if !stands {
+        if !valid {
             return Ok(lowest);
         }
         lowest = lowest.min(below(&Lock::decode(cursor.value())?));
-        stands = cursor.next()?;
+        valid = cursor.next()?;
     }
     Ok(Ts::ZERO)
 }

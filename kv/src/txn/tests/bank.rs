@@ -129,7 +129,7 @@ impl Bank {
             min_commit_ts: Ts::ZERO,
             max_commit_ts: Ts::ZERO,
             assertion_level: AssertionLevel::Strict,
-            way: Way::OnePhase,
+            way: CommitMode::OnePhase,
         };
         bank.world.write(&prewrite).expect("an empty bank opens");
         bank
@@ -295,11 +295,11 @@ impl Bank {
             max_commit_ts: Ts::ZERO,
             assertion_level: AssertionLevel::Strict,
             way: match transfer.style {
-                Style::OnePhase => Way::OnePhase,
+                Style::OnePhase => CommitMode::OnePhase,
                 Style::Async | Style::PessimisticAsync => {
-                    Way::Async(vec![Bytes::from_static(transfer.accounts[1].as_bytes())])
+                    CommitMode::Async(vec![Bytes::from_static(transfer.accounts[1].as_bytes())])
                 }
-                _ => Way::TwoPhases,
+                _ => CommitMode::TwoPhases,
             },
         }
     }

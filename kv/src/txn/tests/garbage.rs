@@ -85,10 +85,10 @@ fn check_reads(world: &World, histories: &[History], safe_point: u64) {
 fn long_values(world: &World) -> usize {
     let view = world.engine.view();
     let mut cursor = view.cursor(ColumnFamily::Default, &KeyRange::default()).expect("memory");
-    let (mut count, mut stands) = (0, cursor.seek_to_first().expect("memory"));
-    while stands {
+    let (mut count, mut valid) = (0, cursor.seek_to_first().expect("memory"));
+    while valid {
         count += 1;
-        stands = cursor.next().expect("memory");
+        valid = cursor.next().expect("memory");
     }
     count
 }

@@ -90,7 +90,7 @@ fn every_kind_of_read_that_comes_by_a_commit_under_way_is_told_of_it() {
     let put = |users: &[&str], start: u64| {
         let put = |user: &&str| Mutation::new(key(user), Change::Put("v".into()));
         let (mutations, start_ts) = (users.iter().map(put).collect(), Ts::from(start));
-        requests::prewrite(mutations, start_ts, Way::OnePhase)
+        requests::prewrite(mutations, start_ts, CommitMode::OnePhase)
     };
     world.write(&put(&["a", "m", "w"], 5)).expect("nobody is in its way");
     let under_way = world.decide(&put(&["m"], 10)).expect("nobody is in its way");

@@ -6,8 +6,8 @@ use super::*;
 use crate::mvcc::tests::drawing::locks;
 use crate::mvcc::{Lock, LockKind};
 
-/// A prewrite about which nothing else is said.
-pub(super) fn prewrite(mutations: Vec<Mutation>, start_ts: Ts, way: Way) -> Prewrite {
+/// A prewrite with defaults for all other fields.
+pub(super) fn prewrite(mutations: Vec<Mutation>, start_ts: Ts, way: CommitMode) -> Prewrite {
     Prewrite {
         primary: mutations[0].key.user_key().expect("keys are whole"),
         mutations,
@@ -61,7 +61,7 @@ fn a_lock_says_all_that_its_client_has_said() {
         txn_size: 7,
         for_update_ts: Ts::from(15),
         min_commit_ts: Ts::from(16),
-        ..prewrite(put("k", "v"), start_ts, Way::TwoPhases)
+        ..prewrite(put("k", "v"), start_ts, CommitMode::TwoPhases)
     };
     world.write(&request).expect("it has the key");
     let written = Lock {
@@ -84,7 +84,7 @@ fn ask(world: &World, request: CheckTxnStatusRequest) -> Result<TxnStatus> {
 fn whoever_asks_about_a_transaction_is_answered_what_was_asked() {
     let (start_ts, dead) = (Ts::compose(1_000, 0), Ts::compose(9_000, 0).get());
     let plain = CheckTxnStatusRequest::default;
-    let prewritten = |way: Way| {
+    let prewritten = |way: CommitMode| {
         let world = World::new();
         let min_commit_ts = start_ts.next();
         let command = Prewrite { min_commit_ts, ..prewrite(put("k", "v"), start_ts, way) };
@@ -102,20 +102,23 @@ fn whoever_asks_about_a_transaction_is_answered_what_was_asked() {
     };
 
     let request = CheckTxnStatusRequest { current_ts: dead, ..plain() };
-    rolled_back(ask(&prewritten(Way::TwoPhases), request), Action::TtlExpireRollback);
+    rolled_back(ask(&prewritten(CommitMode::TwoPhases), request), Action::TtlExpireRollback);
     let request = CheckTxnStatusRequest { rollback_if_not_exist: true, ..plain() };
     rolled_back(ask(&World::new(), request), Action::LockNotExistRollback);
     let met = CheckTxnStatusRequest { resolving_pessimistic_lock: true, ..plain() };
     let request = CheckTxnStatusRequest { current_ts: dead, ..met.clone() };
     rolled_back(ask(&reserved(), request), Action::TtlExpirePessimisticRollback);
     let request = CheckTxnStatusRequest { force_sync_commit: true, current_ts: dead, ..plain() };
-    rolled_back(ask(&prewritten(Way::Async(Vec::new())), request), Action::TtlExpireRollback);
+    rolled_back(
+        ask(&prewritten(CommitMode::Async(Vec::new())), request),
+        Action::TtlExpireRollback,
+    );
 
     let request = CheckTxnStatusRequest { verify_is_primary: true, ..met };
     assert!(matches!(ask(&reserved(), request), Err(Error::PrimaryMismatch { .. })));
     let reader = Ts::compose(1_500, 0);
     let request = CheckTxnStatusRequest { caller_start_ts: reader.get(), ..plain() };
-    let status = ask(&prewritten(Way::TwoPhases), request).expect("it is answered");
+    let status = ask(&prewritten(CommitMode::TwoPhases), request).expect("it is answered");
     let TxnStatus::Alive { lock, is_pushed: true } = status else { panic!("{status:?}") };
     assert_eq!(lock.min_commit_ts, reader.next(), "the reader goes on before it");
 }
@@ -140,9 +143,9 @@ fn the_ends_of_a_transaction_look_different_to_clients() {
 #[test]
 fn only_an_optimistic_transaction_waits_for_a_lock_that_its_prewrite_meets() {
     let world = World::new();
-    world.write(&prewrite(put("k", "v"), Ts::from(20), Way::TwoPhases)).expect("it is free");
+    world.write(&prewrite(put("k", "v"), Ts::from(20), CommitMode::TwoPhases)).expect("it is free");
     for (for_update_ts, ttl_ms) in [(Ts::ZERO, 3_000), (Ts::from(15), 0)] {
-        let late = prewrite(put("k", "v"), Ts::from(10), Way::TwoPhases);
+        let late = prewrite(put("k", "v"), Ts::from(10), CommitMode::TwoPhases);
         let (answer, _) = world.write(&Prewrite { for_update_ts, ..late }).expect("it is told");
         let Prewritten::Locked(in_the_way) = answer else { panic!("another one has the key") };
         assert!(matches!(&in_the_way[..], [Error::Locked { lock, .. }] if lock.ttl_ms == ttl_ms));
@@ -154,7 +157,7 @@ fn only_an_optimistic_transaction_waits_for_a_lock_that_its_prewrite_meets() {
 fn an_answer_that_is_too_large_is_refused_and_fewer_keys_are_answered() {
     let world = World::new();
     for user in ["a", "b", "c"] {
-        let command = prewrite(put(user, &"v".repeat(400)), Ts::from(5), Way::OnePhase);
+        let command = prewrite(put(user, &"v".repeat(400)), Ts::from(5), CommitMode::OnePhase);
         world.write(&command).expect("the key is free");
     }
     let rules = || ReadRules::at(Ts::from(20));

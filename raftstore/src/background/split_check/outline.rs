@@ -35,10 +35,10 @@ impl Outline {
     pub(super) fn count(view: &dyn View, map: &Map) -> Result<Outline> {
         let mut outline = Outline::default();
         let mut cursor = view.cursor_once(map.family, &map.range)?;
-        let mut standing = cursor.seek_to_first()?;
-        while standing {
+        let mut is_valid = cursor.seek_to_first()?;
+        while is_valid {
             outline.add(cursor.key(), extent_of(map.family, cursor.as_ref()));
-            standing = cursor.next()?;
+            is_valid = cursor.next()?;
         }
         Ok(outline)
     }

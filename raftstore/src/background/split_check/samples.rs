@@ -47,7 +47,7 @@ pub(super) fn outline(
     table_bytes: u64,
 ) -> Result<Outline> {
     let mut outline = Outline::default();
-    let places = Ruler::new(engine, view, map, table_bytes)?.places()?;
+    let places = Bisector::new(engine, view, map, table_bytes)?.places()?;
     let sampled = (0..places.len() - 1).step_by(SAMPLED_PARTS);
     for parts in sampled.map(|first| &places[first..places.len().min(first + SAMPLED_PARTS + 1)]) {
         add(&mut outline, engine, view, map, parts)?;
@@ -66,12 +66,12 @@ fn add(
     let range =
         KeyRange { start: places[0].key.clone(), end: places[places.len() - 1].key.clone() };
     let mut cursor = view.cursor_once(map.family, &range)?;
-    let (mut sample, mut standing) = (Extent::default(), cursor.seek_to_first()?);
-    while standing && (sample.bytes < SAMPLE_BYTES || sample.keys < SAMPLE_PAIRS) {
+    let (mut sample, mut is_valid) = (Extent::default(), cursor.seek_to_first()?);
+    while is_valid && (sample.bytes < SAMPLE_BYTES || sample.keys < SAMPLE_PAIRS) {
         sample += extent_of(map.family, cursor.as_ref());
-        standing = cursor.next()?;
+        is_valid = cursor.next()?;
     }
-    let end = if standing { Bytes::copy_from_slice(cursor.key()) } else { range.end };
+    let end = if is_valid { Bytes::copy_from_slice(cursor.key()) } else { range.end };
     let sampled = KeyRange { start: range.start, end };
     let table_bytes = engine.table_size(map.family, &sampled)?;
     let stored = sample.bytes.saturating_sub(engine.buffered_size(map.family, &sampled)?);
@@ -96,8 +96,8 @@ struct Place {
     before: u64,
 }
 
-/// Finds keys by what table files hold in front of them.
-struct Ruler<'a> {
+/// Finds the key at a given offset into a map's table file bytes.
+struct Bisector<'a> {
     engine: &'a dyn Engine,
     map: &'a Map,
     cursor: Box<dyn Cursor + 'a>,
@@ -106,20 +106,21 @@ struct Ruler<'a> {
     table_bytes: u64,
 }
 
-impl<'a> Ruler<'a> {
+impl<'a> Bisector<'a> {
     fn new(
         engine: &'a dyn Engine,
         view: &'a dyn View,
         map: &'a Map,
         table_bytes: u64,
-    ) -> Result<Ruler<'a>> {
+    ) -> Result<Bisector<'a>> {
         let cursor = view.cursor_once(map.family, &map.range)?;
         let ends = [(map.range.start.clone(), 0), (map.range.end.clone(), table_bytes)];
-        let mut ruler = Ruler { engine, map, cursor, known: BTreeMap::from(ends), table_bytes };
-        // The keys of a map often lie close together, far from both ends.
+        let mut bisector =
+            Bisector { engine, map, cursor, known: BTreeMap::from(ends), table_bytes };
+        // A map's keys are often clustered far from both ends of its range.
         let [start, end] = [&map.range.start, &map.range.end].map(Bytes::clone);
-        ruler.ask_keys_between(&start, &end)?;
-        Ok(ruler)
+        bisector.probe_keys_between(&start, &end)?;
+        Ok(bisector)
     }
 
     /// Returns the boundaries of the parts, including both ends of the map.
@@ -148,8 +149,8 @@ impl<'a> Ruler<'a> {
                 return Ok(high);
             }
             match between(&low.key, &high.key) {
-                Some(key) if step % STEPS_BETWEEN_KEYS != 0 => self.ask(key)?,
-                _ if self.ask_keys_between(&low.key, &high.key)? => {}
+                Some(key) if step % STEPS_BETWEEN_KEYS != 0 => self.probe(key)?,
+                _ if self.probe_keys_between(&low.key, &high.key)? => {}
                 _ => break,
             }
         }
@@ -167,33 +168,33 @@ impl<'a> Ruler<'a> {
         [place(front), place(behind)]
     }
 
-    fn ask(&mut self, key: Bytes) -> Result<()> {
+    fn probe(&mut self, key: Bytes) -> Result<()> {
         let range = KeyRange { start: self.map.range.start.clone(), end: key.clone() };
         let before = self.engine.table_size(self.map.family, &range)?;
         self.known.insert(key, before);
         Ok(())
     }
 
-    /// Asks for the first and the last real key between two others; answers whether there is one.
-    fn ask_keys_between(&mut self, low: &Bytes, high: &Bytes) -> Result<bool> {
+    /// Probes the first and last existing keys strictly between `low` and `high`. Returns whether there are any.
+    fn probe_keys_between(&mut self, low: &Bytes, high: &Bytes) -> Result<bool> {
         let cursor = &mut self.cursor;
-        let mut standing = cursor.seek(low)?;
-        if standing && cursor.key() == low {
-            standing = cursor.next()?;
+        let mut is_valid = cursor.seek(low)?;
+        if is_valid && cursor.key() == low {
+            is_valid = cursor.next()?;
         }
-        if !standing || cursor.key() >= &high[..] {
+        if !is_valid || cursor.key() >= &high[..] {
             return Ok(false);
         }
         let first = Bytes::copy_from_slice(cursor.key());
-        let mut standing = cursor.seek_for_previous(high)?;
-        if standing && cursor.key() == high {
-            standing = cursor.previous()?;
+        let mut is_valid = cursor.seek_for_previous(high)?;
+        if is_valid && cursor.key() == high {
+            is_valid = cursor.previous()?;
         }
-        if standing && cursor.key() > &first[..] {
+        if is_valid && cursor.key() > &first[..] {
             let last = Bytes::copy_from_slice(cursor.key());
-            self.ask(last)?;
+            self.probe(last)?;
         }
-        self.ask(first)?;
+        self.probe(first)?;
         Ok(true)
     }
 }

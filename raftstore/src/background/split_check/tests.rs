@@ -53,9 +53,9 @@ impl Case {
         SplitCheck { engine: engine.as_ref(), config, counters, region }
     }
 
-    /// Looks at a region of which nothing is known.
-    fn look(&self) -> (Vec<Bytes>, Estimate) {
-        self.check().look(Estimate::default()).expect("a look")
+    /// Runs a split check with no previous estimate.
+    fn run(&self) -> (Vec<Bytes>, Estimate) {
+        self.check().run(Estimate::default()).expect("a look")
     }
 
     fn scans(&self) -> u64 {
@@ -173,7 +173,7 @@ fn a_large_region_is_cut_into_equal_parts_and_not_read_for_it() {
     for (shape, name) in names {
         let filled = |engine: &dyn Engine| fill(engine, 0..52 << 10, name);
         for case in Case::each(filled, |engine| engine.flush(FAMILY)) {
-            let (keys, size) = case.look();
+            let (keys, size) = case.run();
             let whole = case.parts(FAMILY, &[])[0];
             assert_eq!(keys.len(), 2, "52 MiB make three parts: {shape}");
             assert_equal_parts(&case, &keys, |part| part.bytes, shape);
@@ -189,7 +189,7 @@ fn a_large_region_is_cut_into_equal_parts_and_not_read_for_it() {
 fn a_region_a_little_below_the_limit_is_left_as_it_is_without_being_read() {
     let filled = |engine: &dyn Engine| fill(engine, 0..22 << 10, strewn);
     for case in Case::each(filled, |engine| engine.flush(FAMILY)) {
-        let (keys, size) = case.look();
+        let (keys, size) = case.run();
         assert_eq!((keys.len(), case.scans()), (0, 0));
         // Nothing is sampled here, and the engine's range sizes are less accurate during compaction.
         assert_within(size.extent.bytes, case.parts(FAMILY, &[])[0].bytes, 10, "its size");
@@ -198,7 +198,7 @@ fn a_region_a_little_below_the_limit_is_left_as_it_is_without_being_read() {
             config: RaftConfig { region_size_max: ByteSize::mib(23), ..case.config },
             ..case
         };
-        assert_eq!(other.check().look(size).expect("a look"), (Vec::new(), size));
+        assert_eq!(other.check().run(size).expect("a look"), (Vec::new(), size));
     }
 }
 
@@ -206,7 +206,7 @@ fn a_region_a_little_below_the_limit_is_left_as_it_is_without_being_read() {
 fn what_no_table_file_has_yet_is_counted_and_cut() {
     let config = RocksConfig { write_buffer_size: ByteSize::mib(64), ..RocksConfig::default() };
     let case = rocks(&config, |engine| fill(engine, 0..32 << 10, ordered), |_| ());
-    let (keys, size) = case.look();
+    let (keys, size) = case.run();
     assert_eq!((case.scans(), case.samples()), (1, 0));
     assert_eq!(size.extent, case.parts(FAMILY, &[])[0], "counted exactly");
     assert_eq!(keys.len(), 1);
@@ -221,7 +221,7 @@ fn what_waits_in_buffers_behind_the_files_is_seen() {
         fill(engine, 20 << 10..32 << 10, ordered);
     };
     let case = rocks(&config, |engine| fill(engine, 0..20 << 10, ordered), grow);
-    let (keys, size) = case.look();
+    let (keys, size) = case.run();
     assert_eq!((case.scans(), case.samples()), (0, 1));
     assert_within(size.extent.bytes, case.parts(FAMILY, &[])[0].bytes, 5, "with the buffers");
     assert_equal_parts(&case, &keys, |part| part.bytes, "with the buffers");
@@ -240,7 +240,7 @@ fn versions_that_were_overwritten_and_not_merged_away_yet_do_not_make_a_region_l
     let case = rocks(&config, |engine| fill(engine, 0..20 << 10, strewn), again);
     let whole = case.check().maps().next().expect("the first map").range;
     assert!(case.engine.table_size(FAMILY, &whole).expect("a size") > 55 * MIB);
-    let (keys, size) = case.look();
+    let (keys, size) = case.run();
     assert_eq!((keys.len(), case.scans()), (0, 0), "20 MiB of 24: {size:?}");
     assert_within(size.extent.bytes, case.parts(FAMILY, &[])[0].bytes, 15, "its size");
 }
@@ -261,7 +261,7 @@ fn what_was_removed_and_compressed_does_not_count_as_it_lies_in_the_files() {
         engine.write(batch, Durability::Buffered).expect("write");
     };
     let case = rocks(&config, filled, remove);
-    let (keys, size) = case.look();
+    let (keys, size) = case.run();
     assert_eq!((keys.len(), case.scans()), (2, 0));
     assert_within(size.extent.bytes, case.parts(FAMILY, &[])[0].bytes, 10, "its size");
     assert_equal_parts(&case, &keys, |part| part.bytes, "what is left");
@@ -287,7 +287,7 @@ fn a_large_region_with_too_many_records_is_cut_by_their_number() {
     for mut case in Case::each(filled, |engine| engine.flush(WRITE)) {
         case.config.region_size_max = ByteSize::gib(1);
         (case.config.region_keys_max, case.config.split_keys) = (60_000, 25_000);
-        let (keys, size) = case.look();
+        let (keys, size) = case.run();
         assert_within(size.extent.records, 100_000, 5, "records");
         assert!((2..=3).contains(&keys.len()), "{} keys", keys.len());
         let share = 100_000 / (keys.len() as u64 + 1);

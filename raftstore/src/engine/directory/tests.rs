@@ -24,7 +24,7 @@ fn refusal(path: &Path, purpose: Purpose) -> String {
 fn used(path: &Path, purpose: Purpose) {
     let directory = DataDirectory::open(path, purpose).expect("opens");
     fs::write(directory.data_path().join("CURRENT"), "MANIFEST-000001\n").expect("write");
-    directory.set_identity(FULL).expect("the first identity");
+    directory.ensure_identity(FULL).expect("the first identity");
 }
 
 #[test]
@@ -120,14 +120,14 @@ fn an_identity_is_learned_in_parts_and_never_changes() {
     let root = tempfile::tempdir().expect("a directory");
     let directory = DataDirectory::open(root.path(), Purpose::STANDALONE_STORE).expect("opens");
     let cluster = Identity { cluster_id: Some(71), ..Identity::default() };
-    directory.set_identity(cluster).expect("the cluster");
+    directory.ensure_identity(cluster).expect("the cluster");
     let store = Identity { store_id: Some(4), api_version: Some(1), ..Identity::default() };
-    directory.set_identity(store).expect("the rest");
-    directory.set_identity(FULL).expect("the same again");
+    directory.ensure_identity(store).expect("the rest");
+    directory.ensure_identity(FULL).expect("the same again");
     assert_eq!(directory.manifest().identity, FULL);
 
     let refused = |identity| {
-        let text = directory.set_identity(identity).expect_err("refused").to_string();
+        let text = directory.ensure_identity(identity).expect_err("refused").to_string();
         text.replace(&root.path().display().to_string(), "DIR")
     };
     assert_eq!(
@@ -300,7 +300,7 @@ fn a_used_store_never_starts_without_its_log() {
         let root = tempfile::tempdir().expect("a directory");
         let (directory, log) = open_log(root.path(), raft_engine).expect("opens");
         fs::write(directory.data_path().join("CURRENT"), "MANIFEST-000001\n").expect("write");
-        directory.set_identity(FULL).expect("identity");
+        directory.ensure_identity(FULL).expect("identity");
         let kind = directory.manifest().log;
         drop((log, directory));
         fs::remove_dir_all(root.path().join("raft").join(kind.directory_name())).expect("remove");
@@ -322,7 +322,7 @@ fn a_part_of_another_stores_directory_is_refused() {
         fs::write(directory.data_path().join("CURRENT"), "MANIFEST-000001\n").expect("write");
         fs::create_dir(path.join("raft")).expect("the log's place");
         let identity = Identity { store_id: Some(store_id), ..FULL };
-        directory.set_identity(identity).expect("the first identity");
+        directory.ensure_identity(identity).expect("the first identity");
     }
     for part in ["data", "raft"] {
         fs::rename(own.join(part), root.path().join("aside")).expect("moves");

@@ -10,7 +10,7 @@ use protobuf::Message;
 use raft::eraftpb::Entry;
 use skerry_proto::raft_serverpb::RaftLocalState;
 
-use super::outlook::Outlook;
+use super::outlook::PendingBounds;
 use super::{LogBatch, LogBounds, LogEngine, LogOperation, outside};
 use crate::Result;
 use crate::engine::Durability;
@@ -87,7 +87,7 @@ impl LogEngine for MemoryLog {
     fn write(&self, batch: LogBatch, durability: Durability) -> Result<u64> {
         let mut content = self.content();
         let current = |region| content.present.get(&region).and_then(Region::bounds);
-        let mut outlook = Outlook::from(&current);
+        let mut outlook = PendingBounds::from(&current);
         let mut bytes = 0;
         for operation in batch.operations() {
             match operation {

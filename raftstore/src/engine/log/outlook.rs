@@ -10,17 +10,17 @@ use raft::eraftpb::Entry;
 
 use super::LogBounds;
 
-/// Bounds of the regions as they will be after the parts of a batch that were announced so far.
-pub(super) struct Outlook<'a> {
+/// Each region's bounds as they will be after the operations recorded so far.
+pub(super) struct PendingBounds<'a> {
     /// The bounds before the batch.
     current: &'a dyn Fn(u64) -> Option<LogBounds>,
     changed: BTreeMap<u64, Option<LogBounds>>,
 }
 
-impl<'a> Outlook<'a> {
-    /// Looks ahead from the bounds that `current` tells.
-    pub(super) fn from(current: &'a dyn Fn(u64) -> Option<LogBounds>) -> Outlook<'a> {
-        Outlook { current, changed: BTreeMap::new() }
+impl<'a> PendingBounds<'a> {
+    /// Starts from the bounds that `current` returns.
+    pub(super) fn from(current: &'a dyn Fn(u64) -> Option<LogBounds>) -> PendingBounds<'a> {
+        PendingBounds { current, changed: BTreeMap::new() }
     }
 
     pub(super) fn bounds(&self, region: u64) -> Option<LogBounds> {
@@ -92,8 +92,8 @@ mod tests {
 
     #[test]
     fn parts_of_a_batch_see_each_other() {
-        let mut outlook = Outlook::from(&five_to_nine);
-        // Nothing is cut: the range of what was cut ends before it begins.
+        let mut outlook = PendingBounds::from(&five_to_nine);
+        // Nothing is truncated, so the returned range is empty.
         assert!(outlook.append(1, &entries(10..=12)).is_empty());
         assert_eq!(outlook.append(1, &entries(7..=8)), 9..13);
         assert_eq!(outlook.compact(1, 8), 5..8);
@@ -105,7 +105,7 @@ mod tests {
 
     #[test]
     fn compaction_below_and_beyond_the_log() {
-        let mut outlook = Outlook::from(&five_to_nine);
+        let mut outlook = PendingBounds::from(&five_to_nine);
         assert!(outlook.compact(1, 5).is_empty());
         assert_eq!(outlook.bounds(1), five_to_nine(1));
         assert_eq!(outlook.compact(1, 1_000), 5..10);
@@ -115,18 +115,18 @@ mod tests {
     #[test]
     #[should_panic(expected = "region 1: entry 11 does not continue 5..=9")]
     fn a_gap_panics() {
-        Outlook::from(&five_to_nine).append(1, &entries([11]));
+        PendingBounds::from(&five_to_nine).append(1, &entries([11]));
     }
 
     #[test]
     #[should_panic(expected = "region 1: entry 4 does not continue 5..=9")]
     fn an_entry_below_what_was_compacted_panics() {
-        Outlook::from(&five_to_nine).append(1, &entries([4]));
+        PendingBounds::from(&five_to_nine).append(1, &entries([4]));
     }
 
     #[test]
     #[should_panic(expected = "region 1: entry 12 was appended right behind 10")]
     fn entries_that_are_not_consecutive_panic() {
-        Outlook::from(&five_to_nine).append(1, &entries([10, 12]));
+        PendingBounds::from(&five_to_nine).append(1, &entries([10, 12]));
     }
 }

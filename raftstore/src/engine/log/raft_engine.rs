@@ -29,7 +29,7 @@ use raft::eraftpb::Entry;
 use raft_engine::{Command, Config, MessageExt, ReadableSize, RecoveryMode};
 use skerry_proto::raft_serverpb::RaftLocalState;
 
-use super::outlook::Outlook;
+use super::outlook::PendingBounds;
 use super::{LogBatch, LogBounds, LogEngine, LogOperation, outside};
 use crate::config::RaftEngineConfig;
 use crate::engine::Durability;
@@ -107,7 +107,7 @@ impl RaftEngineLog {
     /// Records an operation in `outlook` and adds it to the crate's batch.
     fn translate(
         operation: &LogOperation,
-        outlook: &mut Outlook<'_>,
+        outlook: &mut PendingBounds<'_>,
         target: &mut raft_engine::LogBatch,
     ) -> raft_engine::Result<()> {
         match operation {
@@ -153,7 +153,7 @@ impl LogEngine for RaftEngineLog {
         // terminates the process.
         let _writer = self.writer.lock().unwrap_or_else(PoisonError::into_inner);
         let current = |region| self.current(region);
-        let mut outlook = Outlook::from(&current);
+        let mut outlook = PendingBounds::from(&current);
         let mut target = raft_engine::LogBatch::default();
         let failed = |error| failed("writing the raft log", &self.directory, error);
         for operation in batch.operations() {

@@ -21,7 +21,7 @@ use raft::eraftpb::Entry;
 use rocksdb::{DB, DBCompressionType, DBRecoveryMode, Options, ReadOptions, WriteOptions};
 use skerry_proto::raft_serverpb::RaftLocalState;
 
-use super::outlook::Outlook;
+use super::outlook::PendingBounds;
 use super::{LogBatch, LogBounds, LogEngine, LogOperation, outside};
 use crate::config::RocksConfig;
 use crate::engine::{Durability, files, torn_manifest, torn_wal};
@@ -29,8 +29,8 @@ use crate::{Error, Result};
 
 const STATE: u8 = 0x01;
 const ENTRY: u8 = 0x02;
-/// Above every kind, so that it ends a region.
-const BEHIND: u8 = 0x03;
+/// Sorts after every kind of key, and so marks the end of a region.
+const REGION_END: u8 = 0x03;
 
 /// The log on RocksDB.
 pub struct RocksLog {
@@ -82,7 +82,7 @@ impl RocksLog {
     /// Records an operation in `outlook` and adds it to the RocksDB batch.
     fn translate(
         operation: &LogOperation,
-        outlook: &mut Outlook<'_>,
+        outlook: &mut PendingBounds<'_>,
         target: &mut rocksdb::WriteBatch,
     ) -> Result<()> {
         let mut forget = |region: u64, indexes: std::ops::Range<u64>| {
@@ -126,7 +126,7 @@ impl LogEngine for RocksLog {
         // A writer panics only while it checks its batch, before it changes anything.
         let _writer = self.writer.lock().unwrap_or_else(PoisonError::into_inner);
         let current = |region| self.current(region);
-        let mut outlook = Outlook::from(&current);
+        let mut outlook = PendingBounds::from(&current);
         let mut target = rocksdb::WriteBatch::default();
         for operation in batch.operations() {
             RocksLog::translate(operation, &mut outlook, &mut target)?;
@@ -283,7 +283,7 @@ fn entry_key(region: u64, index: u64) -> Vec<u8> {
 /// The first key after all keys of a region.
 fn region_end(region: u64) -> Vec<u8> {
     let mut key = region.to_be_bytes().to_vec();
-    key.push(BEHIND);
+    key.push(REGION_END);
     key
 }
 

@@ -258,7 +258,7 @@ impl View for MemoryView {
 
     fn cursor(&self, family: ColumnFamily, range: &KeyRange) -> Result<Box<dyn Cursor + '_>> {
         let (start, end) = self.families.bounds(family, range);
-        Ok(Box::new(MemoryCursor { map: self.families.of(family), start, end, standing: None }))
+        Ok(Box::new(MemoryCursor { map: self.families.of(family), start, end, current: None }))
     }
 }
 
@@ -268,25 +268,25 @@ struct MemoryCursor<'a> {
     start: Position,
     /// The first pair after the range.
     end: Position,
-    /// In the range, or nowhere.
-    standing: Option<Position>,
+    /// A position in the range, or `None` if the cursor is invalid.
+    current: Option<Position>,
 }
 
 impl MemoryCursor<'_> {
-    /// Stands on the pair at `position`, if it is below the end.
-    fn stand_at(&mut self, position: Position) -> Result<bool> {
-        self.standing = (position < self.end).then_some(position);
-        Ok(self.standing.is_some())
+    /// Moves to `position`, if it is before the end.
+    fn move_to(&mut self, position: Position) -> Result<bool> {
+        self.current = (position < self.end).then_some(position);
+        Ok(self.current.is_some())
     }
 
-    /// Stands on the pair under `position`, if it is above the start.
-    fn stand_below(&mut self, position: Position) -> Result<bool> {
-        self.standing = (position > self.start).then(|| self.map.previous(position));
-        Ok(self.standing.is_some())
+    /// Moves to the pair before `position`, if that is in the range.
+    fn move_before(&mut self, position: Position) -> Result<bool> {
+        self.current = (position > self.start).then(|| self.map.previous(position));
+        Ok(self.current.is_some())
     }
 
     fn position(&self) -> Position {
-        self.standing.expect("a cursor was used that stands nowhere")
+        self.current.expect("a cursor was used that stands nowhere")
     }
 
     fn pair(&self) -> &(Bytes, Bytes) {
@@ -296,27 +296,27 @@ impl MemoryCursor<'_> {
 
 impl Cursor for MemoryCursor<'_> {
     fn seek(&mut self, key: &[u8]) -> Result<bool> {
-        self.stand_at(self.map.at_or_after(key).max(self.start))
+        self.move_to(self.map.at_or_after(key).max(self.start))
     }
 
     fn seek_for_previous(&mut self, key: &[u8]) -> Result<bool> {
-        self.stand_below(self.map.after(key).min(self.end))
+        self.move_before(self.map.after(key).min(self.end))
     }
 
     fn seek_to_first(&mut self) -> Result<bool> {
-        self.stand_at(self.start)
+        self.move_to(self.start)
     }
 
     fn seek_to_last(&mut self) -> Result<bool> {
-        self.stand_below(self.end)
+        self.move_before(self.end)
     }
 
     fn next(&mut self) -> Result<bool> {
-        self.stand_at(self.map.next(self.position()))
+        self.move_to(self.map.next(self.position()))
     }
 
     fn previous(&mut self) -> Result<bool> {
-        self.stand_below(self.position())
+        self.move_before(self.position())
     }
 
     fn key(&self) -> &[u8] {

@@ -30,7 +30,7 @@ use rocksdb::{
 
 pub use self::expiry::RawExpiry;
 pub use self::statistics::{FamilyStatistics, Statistics};
-use self::view::{Holders, RocksView, WhenDamaged, get, handle};
+use self::view::{OpenViews, RocksView, WhenDamaged, get, handle};
 use super::{
     ColumnFamily, Durability, Engine, KeyRange, Operation, TableWriter, View, WriteBatch,
     torn_manifest, torn_wal,
@@ -56,7 +56,7 @@ pub struct RocksEngine {
     database: Arc<DB>,
     config: RocksConfig,
     shared: options::Shared,
-    holders: Arc<Holders>,
+    open_views: Arc<OpenViews>,
     /// Prepared once, because making options costs as much as a read from memory.
     read: ReadOptions,
     buffered: WriteOptions,
@@ -97,24 +97,24 @@ impl RocksEngine {
             database: Arc::new(database),
             config: config.clone(),
             shared,
-            holders: Arc::default(),
+            open_views: Arc::default(),
             read: ReadOptions::default(),
             buffered: WriteOptions::default(),
             synced,
-            damage: WhenDamaged::Tell,
+            damage: WhenDamaged::ReturnError,
         })
     }
 
     /// Makes reading a damaged block terminate the process. For stores whose data is replicated.
     pub fn ending_when_damaged(self) -> RocksEngine {
-        RocksEngine { damage: WhenDamaged::End, ..self }
+        RocksEngine { damage: WhenDamaged::Terminate, ..self }
     }
 
     /// Shuts down cleanly: waits for all views to be dropped, syncs, flushes so that the next start has no WAL to
     /// replay, and stops background work. No writes may follow. The files close when the last reference is dropped. If
     /// views remain after `timeout`, does nothing and returns an error naming the threads that took them.
     pub fn close(&self, timeout: Duration) -> Result<()> {
-        self.holders
+        self.open_views
             .wait_until_empty(timeout)
             .map_err(|reason| Error::Engine { operation: "closing the data engine", reason })?;
         self.sync()?;
@@ -127,7 +127,7 @@ impl RocksEngine {
 
     /// Numbers for `/metrics`.
     pub fn statistics(&self) -> Result<Statistics> {
-        statistics::collect(&self.database, &self.shared, self.holders.count())
+        statistics::collect(&self.database, &self.shared, self.open_views.count())
     }
 
     /// Flushes a family's memtables to level 0.
@@ -182,7 +182,7 @@ impl Engine for RocksEngine {
     }
 
     fn view(&self) -> Arc<dyn View> {
-        Arc::new(RocksView::new(self.database.clone(), self.holders.clone(), self.damage))
+        Arc::new(RocksView::new(self.database.clone(), self.open_views.clone(), self.damage))
     }
 
     fn write(&self, batch: WriteBatch, durability: Durability) -> Result<()> {

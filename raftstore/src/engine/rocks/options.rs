@@ -9,9 +9,9 @@ use super::expiry::{ExpiryFilters, RawExpiry};
 use crate::config::{ByteSize, Compression, RocksConfig};
 use crate::engine::ColumnFamily;
 
-/// RocksDB's own diary (`LOG`) in the data directory: enough for the last days, bounded.
-const DIARY_FILE_BYTES: usize = 4 << 20;
-const DIARY_FILES: usize = 4;
+/// Limits for RocksDB's info log (`LOG`): enough for the last few days.
+const INFO_LOG_FILE_BYTES: usize = 4 << 20;
+const INFO_LOG_FILES: usize = 4;
 
 /// A manifest is rewritten once it exceeds this size.
 const MANIFEST_BYTES_MAX: usize = 16 << 20;
@@ -66,8 +66,8 @@ pub(super) fn database(config: &RocksConfig, shared: &Shared, create: bool) -> O
     options.set_wal_recovery_mode(DBRecoveryMode::PointInTime);
     options.set_track_and_verify_wals_in_manifest(true);
     options.set_max_manifest_file_size(MANIFEST_BYTES_MAX);
-    options.set_keep_log_file_num(DIARY_FILES);
-    options.set_max_log_file_size(DIARY_FILE_BYTES);
+    options.set_keep_log_file_num(INFO_LOG_FILES);
+    options.set_max_log_file_size(INFO_LOG_FILE_BYTES);
     options.set_log_level(LogLevel::Info);
     // Numbers go to `/metrics` (see `statistics`); RocksDB need not keep a history in memory and in
     // LOG.

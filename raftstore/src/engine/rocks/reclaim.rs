@@ -27,14 +27,14 @@ impl RocksEngine {
         let all = ColumnFamily::DATA.into_iter().flat_map(with_deletions);
         let densest = all.max_by_key(|(_, file)| density(file));
         if let Some((family, file)) = densest {
-            self.merge_at(family, file.start_key.as_deref().unwrap_or_default());
+            self.compact_at(family, file.start_key.as_deref().unwrap_or_default());
             return Ok(true);
         }
         self.flush_deletions()
     }
 
-    /// Merges what lies at `key` down to the last level.
-    fn merge_at(&self, family: ColumnFamily, key: &[u8]) {
+    /// Compacts the files covering `key` down to the last level.
+    fn compact_at(&self, family: ColumnFamily, key: &[u8]) {
         let mut options = CompactOptions::default();
         options.set_bottommost_level_compaction(BottommostLevelCompaction::ForceOptimized);
         // Don't block automatic compactions.

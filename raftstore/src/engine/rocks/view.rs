@@ -24,16 +24,16 @@ pub(super) fn handle(database: &DB, family: ColumnFamily) -> &Handle {
 /// What a read does when a block fails its checksum.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum WhenDamaged {
-    /// It says so, and other keys are read on.
-    Tell,
-    /// It ends the process: others have the data, and as long as this store leads nobody asks them.
-    End,
+    /// Return an error. Other keys stay readable.
+    ReturnError,
+    /// Terminate the process. Other replicas have the data, but clients won't ask them while this store leads.
+    Terminate,
 }
 
 impl WhenDamaged {
     fn judge(self, operation: &'static str, path: &Path, error: rocksdb::Error) -> Error {
         let error = Error::engine(operation, path, error);
-        if self == WhenDamaged::End && matches!(error, Error::Damaged { .. }) {
+        if self == WhenDamaged::Terminate && matches!(error, Error::Damaged { .. }) {
             fatal(&format!("{error}; let the cluster replace this store by a new one"));
         }
         error
@@ -73,31 +73,34 @@ self_cell!(
 /// The state of one moment (contract, 5).
 pub(super) struct RocksView {
     pinned: Pinned,
-    /// Whom to tell when it goes.
-    holders: Arc<Holders>,
-    /// What it is called there.
+    /// The registry to leave on drop.
+    open_views: Arc<OpenViews>,
+    /// This view's id in the registry.
     ticket: u64,
     damage: WhenDamaged,
 }
 
 impl RocksView {
-    /// Takes the present state. Entered among the holders first, so that `close` cannot miss a view that
-    /// is just being taken.
-    pub(super) fn new(database: Arc<DB>, holders: Arc<Holders>, damage: WhenDamaged) -> RocksView {
-        let ticket = holders.enter();
+    /// Takes a view. Registers it first, so that `close` cannot miss a view that is being created.
+    pub(super) fn new(
+        database: Arc<DB>,
+        open_views: Arc<OpenViews>,
+        damage: WhenDamaged,
+    ) -> RocksView {
+        let ticket = open_views.enter();
         let pinned = Pinned::new(database, |database| {
             let snapshot = database.snapshot();
             let mut options = ReadOptions::default();
             options.set_snapshot(&snapshot);
             Moment { snapshot, options }
         });
-        RocksView { pinned, holders, ticket, damage }
+        RocksView { pinned, open_views, ticket, damage }
     }
 }
 
 impl Drop for RocksView {
     fn drop(&mut self) {
-        self.holders.leave(self.ticket);
+        self.open_views.leave(self.ticket);
     }
 }
 
@@ -169,7 +172,7 @@ struct RocksCursor<'a> {
 
 impl RocksCursor<'_> {
     /// Whether the last movement ended on a pair; an invalid iterator may also mean a failed read.
-    fn standing(&self) -> Result<bool> {
+    fn is_valid(&self) -> Result<bool> {
         if self.iterator.valid() {
             return Ok(true);
         }
@@ -177,8 +180,8 @@ impl RocksCursor<'_> {
         status.map(|()| false).map_err(|error| self.damage.judge("scan", self.path, error))
     }
 
-    /// The binding would take the movement for nothing to do.
-    fn assert_standing(&self) {
+    /// The binding would silently ignore a move of an invalid iterator.
+    fn assert_valid(&self) {
         assert!(self.iterator.valid(), "a cursor was moved that stands nowhere");
     }
 }
@@ -186,34 +189,34 @@ impl RocksCursor<'_> {
 impl Cursor for RocksCursor<'_> {
     fn seek(&mut self, key: &[u8]) -> Result<bool> {
         self.iterator.seek(key);
-        self.standing()
+        self.is_valid()
     }
 
     fn seek_for_previous(&mut self, key: &[u8]) -> Result<bool> {
         self.iterator.seek_for_prev(key);
-        self.standing()
+        self.is_valid()
     }
 
     fn seek_to_first(&mut self) -> Result<bool> {
         self.iterator.seek_to_first();
-        self.standing()
+        self.is_valid()
     }
 
     fn seek_to_last(&mut self) -> Result<bool> {
         self.iterator.seek_to_last();
-        self.standing()
+        self.is_valid()
     }
 
     fn next(&mut self) -> Result<bool> {
-        self.assert_standing();
+        self.assert_valid();
         self.iterator.next();
-        self.standing()
+        self.is_valid()
     }
 
     fn previous(&mut self) -> Result<bool> {
-        self.assert_standing();
+        self.assert_valid();
         self.iterator.prev();
-        self.standing()
+        self.is_valid()
     }
 
     fn key(&self) -> &[u8] {
@@ -228,7 +231,7 @@ impl Cursor for RocksCursor<'_> {
 /// The open views: a ticket for each, with the thread that took it. The mutex covers only a map operation, and is held
 /// far more briefly than RocksDB's own mutex for the snapshot.
 #[derive(Default)]
-pub(super) struct Holders {
+pub(super) struct OpenViews {
     tickets: Mutex<Tickets>,
     empty: Condvar,
 }
@@ -241,7 +244,7 @@ struct Tickets {
     held: BTreeMap<u64, Thread>,
 }
 
-impl Holders {
+impl OpenViews {
     /// How many views are held.
     pub(super) fn count(&self) -> usize {
         self.lock().held.len()

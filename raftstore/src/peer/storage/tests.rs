@@ -59,11 +59,11 @@ fn entries_that_were_replaced_on_their_way_make_nothing_durable() {
     let second = fixture.append(2, 8..=9, 7);
     fixture.write(1, first);
     assert_eq!(fixture.storage.durable_up_to(), 7, "8 and 9 are other entries by now");
-    assert!(!fixture.storage.may_tell_raft());
+    assert!(!fixture.storage.may_notify_raft());
     assert_eq!(fixture.terms(6), [6, 6, 7, 7]);
     fixture.write(2, second);
     assert_eq!(fixture.storage.durable_up_to(), 9);
-    assert!(fixture.storage.may_tell_raft());
+    assert!(fixture.storage.may_notify_raft());
     assert_eq!(fixture.terms(6), [6, 6, 7, 7]);
 }
 

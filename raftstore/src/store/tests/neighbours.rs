@@ -14,7 +14,7 @@ fn neighbours() -> (Neighbours, Environment, metapb::Region) {
     let environment = Cluster::new(1, 1).machines[&1].store.environment().clone();
     let region = metapb::Region { peers: vec![peer(11, 1), peer(12, 2)], ..Default::default() };
     let mut neighbours = Neighbours::new(&environment, 0);
-    neighbours.share(&region);
+    neighbours.track(&region);
     (neighbours, environment, region)
 }
 

@@ -43,8 +43,8 @@ fn a_snapshot_that_a_replica_does_not_need_is_judged_before_its_bytes_come() {
     };
     let own = replica.peer;
     assert_eq!(judged(machine, own, term, applied + 9), Offer::Wanted);
-    assert_eq!(judged(machine, own, term, applied), Offer::Had);
-    assert_eq!(judged(machine, own, term - 1, applied + 9), Offer::OfOldTerm);
+    assert_eq!(judged(machine, own, term, applied), Offer::AlreadyApplied);
+    assert_eq!(judged(machine, own, term - 1, applied + 9), Offer::StaleTerm);
     let newer = peer(99, follower);
     assert_eq!(judged(machine, newer, term, applied), Offer::Wanted, "another replica is meant");
 

@@ -13,7 +13,7 @@ use super::super::queues::MESSAGES_WAITING_MAX;
 use super::*;
 use crate::config::{ByteSize, RaftConfig};
 use crate::credits::Credit;
-use crate::effects::{Lonely, RegionReport, SplitAsk};
+use crate::effects::{OrphanedPeer, RegionReport, SplitAsk};
 use crate::engine::log::memory::MemoryLog;
 use crate::engine::memory::MemoryEngine;
 use crate::engine::{KeyRange, WriteBatch};
@@ -56,7 +56,7 @@ impl SchedulerClient for Outside {
         self.note("splits");
     }
 
-    fn ask_members(&self, _: Vec<Lonely>) {
+    fn ask_members(&self, _: Vec<OrphanedPeer>) {
         self.note("members");
     }
 }
@@ -135,11 +135,11 @@ fn what_an_actor_wants_reaches_all_that_shall_do_it() {
     let applied = |region_id: &RegionId| Applied::nothing(*region_id, serial);
     let rouse = |region_id: &RegionId| WorkerMessage::Rouse { region_id: *region_id };
     let snapshot = |region_id: &RegionId| ApplyMessage::Snapshot { region_id: *region_id, serial };
-    queues.carry(Effects {
+    queues.dispatch(Effects {
         send: vec![RaftMessage::default()],
         reports: vec![report],
         split_asks: vec![SplitAsk { region: Arc::default(), peer, keys: Vec::new() }],
-        lonely: vec![Lonely { region_id: regions[0], peer }],
+        lonely: vec![OrphanedPeer { region_id: regions[0], peer }],
         store: vec![StoreMessage::Unpark(regions[0])],
         background: vec![BackgroundTask::CleanRange { range: KeyRange::default() }],
         workers: regions.iter().map(rouse).collect(),
@@ -182,7 +182,7 @@ fn every_task_of_the_log_is_expected_back_once() {
         credit: Credit::default(),
     };
     let log = regions.iter().chain(&regions).map(task).collect();
-    queues.carry(Effects { log, ..Effects::default() });
+    queues.dispatch(Effects { log, ..Effects::default() });
     assert_eq!(queues.log.drain().len(), 4);
     let report = |region_id: &RegionId| Persisted {
         region_id: *region_id,
@@ -193,10 +193,10 @@ fn every_task_of_the_log_is_expected_back_once() {
         persisted: regions.iter().map(report).collect(),
         ..Effects::default()
     };
-    queues.carry(report(&regions));
-    queues.carry(report(&regions));
+    queues.dispatch(report(&regions));
+    queues.dispatch(report(&regions));
     for region in regions {
-        let again = AssertUnwindSafe(|| queues.carry(report(&[region])));
+        let again = AssertUnwindSafe(|| queues.dispatch(report(&[region])));
         catch_unwind(again).expect_err("nothing is expected any more");
     }
 }
@@ -234,7 +234,7 @@ fn what_others_send_finds_limited_room_and_the_rest_is_counted() {
     // Likewise for messages to unknown regions. Internal messages are always accepted.
     let unknown = (0..100).map(|_| StoreMessage::Unknown(Box::new(message.clone())));
     let store = unknown.chain([StoreMessage::Unpark(region_id)]).collect();
-    queues.carry(Effects { store, ..Effects::default() });
+    queues.dispatch(Effects { store, ..Effects::default() });
     let mut left = queues.store.drain();
     assert!(matches!(left.pop(), Some(StoreMessage::Unpark(_))));
     assert_eq!((left.len(), dropped()), (waiting, 2 * (100 - waiting as u64)));

@@ -117,7 +117,7 @@ fn a_round_goes_to_ten_minutes_ago_and_survives_a_loss_of_power() {
     world.collect();
     assert_eq!(world.marks(), (safe_point, safe_point));
     assert_eq!(world.order().collect_to, safe_point);
-    let look = world.0.cluster.collection_look(world.0.now()).expect("there is a cluster");
+    let look = world.0.cluster.gc_status(world.0.now()).expect("there is a cluster");
     assert_eq!((look.phase, look.last.expect("it ended").safe_point), (Phase::Idle, safe_point));
     world.pass(599);
     assert_eq!(world.marks().0, safe_point);
@@ -135,7 +135,7 @@ fn a_barrier_holds_it_back_until_it_falls() {
     world.collect();
     assert_eq!(world.marks(), (needed, needed));
     let obstacle = |world: &World| {
-        let look = world.0.cluster.collection_look(world.0.now()).expect("there is a cluster");
+        let look = world.0.cluster.gc_status(world.0.now()).expect("there is a cluster");
         look.obstacle
     };
     assert!(obstacle(&world).expect("it is held back").contains("backup"));
@@ -150,7 +150,7 @@ fn a_barrier_holds_it_back_until_it_falls() {
     assert_eq!(world.marks().1, world.ten_minutes_ago());
     assert_eq!(obstacle(&world), None);
     let marks = world.0.cluster.marks().expect("there is a cluster");
-    assert_eq!(marks.fallen(u64::MAX).count(), 0, "its row is gone");
+    assert_eq!(marks.expired(u64::MAX).count(), 0, "its row is gone");
 }
 
 /// As JuiceFS does it: every hour, up to three hours back.
@@ -187,7 +187,7 @@ fn a_client_that_drives_keeps_what_it_has_not_asked_to_collect() {
             ask(&mut world, target);
         }
         world.pass(3_600);
-        let look = world.0.cluster.collection_look(world.0.now()).expect("there is a cluster");
+        let look = world.0.cluster.gc_status(world.0.now()).expect("there is a cluster");
         assert!(look.obstacle.expect("it is held back").contains("a client"), "people see why");
         let target = three_hours_ago(&world);
         assert_eq!(ask(&mut world, target), target, "three hours have passed");
@@ -321,7 +321,7 @@ fn the_newer_calls_keep_the_gc_safe_point_below_the_other() {
 #[test]
 fn a_cluster_without_a_life_time_collects_when_somebody_asks() {
     let mut world = World::new();
-    world.0.cluster.habit.life_time = Duration::ZERO;
+    world.0.cluster.gc_schedule.life_time = Duration::ZERO;
     world.pass(100_000);
     assert_eq!(world.marks(), (0, 0));
     world.0.cluster.want_collection().expect("there is a cluster");

@@ -13,7 +13,7 @@ use super::rules::parse_edit;
 use super::world::{Traffic, World};
 use super::*;
 use crate::balance::Name;
-use crate::cluster::control::Wish;
+use crate::cluster::control::AdminRequest;
 use crate::operator::limits::Way;
 
 /// Script commands.
@@ -574,13 +574,13 @@ impl World {
             }
             Command::Why => cluster.explain_balancers(now).expect("bootstrapped"),
             Command::Balancers => {
-                let standings = cluster.balancers(now).expect("bootstrapped");
-                let line = |it: crate::balance::Standing| {
+                let statuses = cluster.balancers(now).expect("bootstrapped");
+                let line = |it: crate::balance::BalancerStatus| {
                     let pause = it.pauses_for.map(|it| format!(", pauses for {} s", it.as_secs()));
                     let (name, stores) = (it.spec.name.text(), it.spec.stores);
                     format!("{name} {stores:?}{}", pause.unwrap_or_default())
                 };
-                standings.into_iter().map(line).collect()
+                statuses.into_iter().map(line).collect()
             }
             Command::Leaving { store } => {
                 let leaving = cluster.leaving(StoreId::new(*store), now);
@@ -593,27 +593,28 @@ impl World {
     }
 }
 
-fn parse_wish(text: &str) -> Wish {
+fn parse_wish(text: &str) -> AdminRequest {
     let words: Vec<&str> = text.split(' ').collect();
     let store = |place: usize| StoreId::new(words[place].parse().expect("a number"));
     match words[0] {
-        "transfer-leader" => Wish::TransferLeader(store(1)),
-        "transfer-peer" => Wish::TransferPeer { from: store(1), to: store(2) },
-        "transfer-region" => {
-            Wish::TransferRegion { voters: (1..words.len()).map(store).collect(), leader: None }
-        }
-        "add-peer" => Wish::AddPeer(store(1)),
-        "add-learner" => Wish::AddLearner(store(1)),
-        "remove-peer" => Wish::RemovePeer(store(1)),
+        "transfer-leader" => AdminRequest::TransferLeader(store(1)),
+        "transfer-peer" => AdminRequest::TransferPeer { from: store(1), to: store(2) },
+        "transfer-region" => AdminRequest::TransferRegion {
+            voters: (1..words.len()).map(store).collect(),
+            leader: None,
+        },
+        "add-peer" => AdminRequest::AddPeer(store(1)),
+        "add-learner" => AdminRequest::AddLearner(store(1)),
+        "remove-peer" => AdminRequest::RemovePeer(store(1)),
         "split" => {
             let keys = words[1..].iter().map(|key| Bytes::copy_from_slice(key.as_bytes()));
-            Wish::Split { policy: CheckPolicy::Usekey, keys: keys.collect() }
+            AdminRequest::Split { policy: CheckPolicy::Usekey, keys: keys.collect() }
         }
         other => panic!("nobody can wish {other}"),
     }
 }
 
-fn print_several(several: &crate::cluster::scatter::Several) -> String {
+fn print_several(several: &crate::cluster::scatter::BatchOutcome) -> String {
     let failed = several.failed.iter().map(|(id, reason)| format!("{id}: {reason}\n"));
     format!("{}% {:?}\n{}", several.percentage(), several.well, failed.collect::<String>())
 }

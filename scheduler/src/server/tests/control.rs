@@ -67,7 +67,7 @@ async fn an_operator_is_created_listed_and_cancelled() {
     let object = get(&served, "/operators?object=true").await;
     assert_eq!((&object[0]["region_id"], &object[0]["done"]), (&json!(2), &json!(0)));
     assert_eq!(object[0]["steps"].as_array().map(Vec::len), Some(2));
-    assert_eq!(object[0]["why"], "somebody asked for it");
+    assert_eq!(object[0]["why"], "it was requested manually");
     assert_eq!(get(&served, "/operators/records").await, json!([]));
 
     // One operator per region.

@@ -51,7 +51,7 @@ fn log_is_whole(node: &Node, status: &PeerStatus) -> Result<(), Broken> {
     let key = keys::apply_state(region_id);
     let durable = node
         .disk()
-        .surely(ColumnFamily::Raft, &key)
+        .get_durable(ColumnFamily::Raft, &key)
         .map_or(0, |bytes| RaftApplyState::decode(bytes).expect("a store wrote it").applied_index);
     hold(cut <= durable, CUT_IS_DURABLE, || format!("{}, durably applied is {durable}", told()))
 }

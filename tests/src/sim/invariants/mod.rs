@@ -24,7 +24,7 @@ use skerry_raftstore::peer::PeerStatus;
 use super::node::Node;
 use super::trace::{Moment, Trace};
 
-pub mod circles;
+pub mod cycles;
 mod disks;
 mod promises;
 pub mod records;
@@ -127,8 +127,8 @@ invariants! {
     SEEN_STAYS = "what a read at or above the safe point sees stays";
     TOLD_STAYS = "what was told of a transaction's end stays true";
     MAX_TS_GROWS = "max_ts never falls in a life of a store";
-    NO_CIRCLE = "nobody waits in a circle of one store";
-    CIRCLES_BREAK = "a circle of waits is broken within a second";
+    NO_CYCLE = "nobody waits in a circle of one store";
+    CYCLES_BREAK = "a circle of waits is broken within a second";
     NAMED_TRULY = "a deadlock is a circle of waits that were there";
     SNAPSHOTS = "every transaction sees a snapshot, and no update is lost";
     CLIENTS_CONTENT = "what clients of transactions see makes sense";

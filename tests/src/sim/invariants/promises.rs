@@ -103,8 +103,8 @@ fn changes_are_known(
     let is_change = |entry: &&Entry| entry.get_entry_type() != EntryType::EntryNormal;
     let changes: Vec<u64> = entries.iter().filter(is_change).map(|entry| entry.index).collect();
     let [.., before, last] = changes[..] else { return Ok(()) };
-    // The log does not know it, but the data engine may.
-    let stored = node.disk().surely(ColumnFamily::Raft, &keys::apply_state(region_id));
+    // The log's commit index does not cover the first change, but the data engine's may.
+    let stored = node.disk().get_durable(ColumnFamily::Raft, &keys::apply_state(region_id));
     let state = stored.map(|bytes| RaftApplyState::decode(bytes).expect("a store encoded it"));
     let known = state.map_or(0, |state| state.commit_index);
     hold(before <= known, CHANGE_KNOWN, || {

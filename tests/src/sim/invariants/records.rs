@@ -21,7 +21,7 @@ use skerry_raftstore::engine::{ColumnFamily, Operation, View};
 use skerry_raftstore::keys::region_key;
 
 use super::{
-    ALL_OR_NOTHING, Broken, COMMIT_AFTER_START, LOCK_IS_OPEN, MAX_TS_GROWS, NO_CIRCLE, ONE_COMMIT,
+    ALL_OR_NOTHING, Broken, COMMIT_AFTER_START, LOCK_IS_OPEN, MAX_TS_GROWS, NO_CYCLE, ONE_COMMIT,
     ONE_END, ONE_MOMENT, PRIMARY_FIRST, PROMISE_KEPT, READ_IS_WHOLE, READ_STAYS, SEEN_STAYS,
     SHARED_STAYS, TOLD_STAYS, VALUE_IS_THERE, hold,
 };
@@ -279,8 +279,8 @@ impl Records {
                 }
             }
         }
-        let is_circle = waits.contains(&new) && reached.contains(&new.waiter);
-        hold(!is_circle, NO_CIRCLE, || format!("{new:?} among {waits:?}"))
+        let is_cycle = waits.contains(&new) && reached.contains(&new.waiter);
+        hold(!is_cycle, NO_CYCLE, || format!("{new:?} among {waits:?}"))
     }
 }
 

@@ -66,7 +66,7 @@ impl Invariants {
         before: &PeerStatus,
     ) -> Result<(), Broken> {
         self.destroyed.insert((node.number, before.peer.id));
-        let state = surely(node, before.region.id);
+        let state = get_durable(node, before.region.id);
         let is_tombstone = state.is_some_and(|state| state.state() == PeerState::Tombstone);
         hold(is_tombstone, TOMBSTONE_DURABLE, || describe(node, before))
     }
@@ -242,7 +242,7 @@ pub(super) fn is_whole(status: &PeerStatus) -> bool {
 }
 
 fn is_born_durably(node: &Node, status: &PeerStatus) -> Result<(), Broken> {
-    let state = surely(node, status.region.id);
+    let state = get_durable(node, status.region.id);
     let is_born = state.is_some_and(|state| state.state() == PeerState::Normal);
     hold(is_born, BIRTH_DURABLE, || describe(node, status))
 }
@@ -279,7 +279,7 @@ fn is_on_majority(
 ) -> Result<(), Broken> {
     // A replica that has applied its own removal did acknowledge the entry, but has since deleted its log.
     let left = |holder: &Node| {
-        let state = surely(holder, status.region.id);
+        let state = get_durable(holder, status.region.id);
         state.is_some_and(|state| state.state() == PeerState::Tombstone)
     };
     let has = |peer: &Peer| {
@@ -308,10 +308,10 @@ fn has_durable(node: &Node, region_id: u64, index: u64) -> bool {
     kept.last.unwrap_or(0).max(state) >= index
 }
 
-/// What a power loss at this moment would leave of a region's state.
-fn surely(node: &Node, region_id: u64) -> Option<RegionLocalState> {
+/// Returns the region state that would survive a power loss now.
+fn get_durable(node: &Node, region_id: u64) -> Option<RegionLocalState> {
     use prost::Message as _;
-    let bytes = node.disk().surely(ColumnFamily::Raft, &keys::region_state(region_id))?;
+    let bytes = node.disk().get_durable(ColumnFamily::Raft, &keys::region_state(region_id))?;
     Some(RegionLocalState::decode(bytes).expect("a store wrote it"))
 }
 

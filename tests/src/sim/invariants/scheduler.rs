@@ -38,22 +38,22 @@ struct Known {
 }
 
 #[derive(Default)]
-pub struct Overseer {
-    /// Regions, as they were known in this life.
+pub struct SchedulerInvariants {
+    /// Regions reported since the last restart.
     known: BTreeMap<RegionId, Known>,
     /// Whether most regions have reported since the last restart.
     most_have_spoken: bool,
     /// The region or replica that each id was allocated for.
     named: BTreeMap<u64, (RegionId, Option<StoreId>)>,
-    /// Replicas of which a leader has said that they follow: what they lack since then, they get from its log.
-    fed: BTreeSet<PeerId>,
-    /// The newest timestamp of all lives.
+    /// Replicas that a leader has reported as caught up. They get any later entries from its log.
+    caught_up: BTreeSet<PeerId>,
+    /// The newest timestamp, across restarts.
     newest: Ts,
     broken: Option<Broken>,
 }
 
-impl Overseer {
-    /// What did not hold, if anything.
+impl SchedulerInvariants {
+    /// Takes the first violation, if any.
     pub fn verdict(&mut self) -> Result<(), Broken> {
         self.broken.take().map_or(Ok(()), Err)
     }
@@ -68,14 +68,14 @@ impl Overseer {
     pub fn restarted(&mut self) {
         self.known.clear();
         self.most_have_spoken = false;
-        self.fed.clear();
+        self.caught_up.clear();
     }
 
     /// A leader has reported `region`, whether or not that was accepted.
     pub fn heard(&mut self, cluster: &Cluster, region: &Region) {
         let Ok(Some(record)) = cluster.region_by_id(region.region_id()) else { return };
         let follows = record.region.peers.iter().filter(|peer| record.is_well(peer));
-        self.fed.extend(follows.map(Peer::peer_id));
+        self.caught_up.extend(follows.map(Peer::peer_id));
         let epoch = record.region.epoch();
         let (before_leaving, after_leaving) = voters_of(&record.region);
         let voters = before_leaving.min(after_leaving).min(WANTED);
@@ -128,7 +128,7 @@ impl Overseer {
             match change.change_type() {
                 ConfChangeType::AddNode => {
                     voters += 1;
-                    let has_data = self.fed.contains(&peer.peer_id());
+                    let has_data = self.caught_up.contains(&peer.peer_id());
                     let what = || format!("{peer} of {}", record.region);
                     self.keep(hold(has_data && !votes, VOTES_HAVE_DATA, what));
                 }

@@ -44,7 +44,7 @@ impl Scheduler {
 
     /// Returns the safe point of the last round finished since the scheduler started.
     pub(in crate::sim) fn finished_round(&self) -> Ts {
-        let look = self.cluster.collection_look(Reading::default());
+        let look = self.cluster.gc_status(Reading::default());
         let last = look.expect("the cluster is bootstrapped").last;
         last.map_or(Ts::ZERO, |finished| Ts::from(finished.safe_point))
     }

@@ -245,7 +245,7 @@ impl World {
             self.trace.count("step by the scheduler, unasked");
             self.plan_step(step);
         }
-        self.look_into_graves()?;
+        self.check_buried_store()?;
         self.scheduler.overseer.verdict()
     }
 

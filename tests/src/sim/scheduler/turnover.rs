@@ -97,9 +97,9 @@ impl World {
         }
     }
 
-    /// Looks whether the store that was buried just now is empty. One that had been silent for long was given up:
-    /// it comes back to find that it has nothing any more.
-    pub(in crate::sim) fn look_into_graves(&mut self) -> Result<(), Broken> {
+    /// Checks that a store that has just been buried has no voters. A store that was down is exempt: it learns of its
+    /// removal only when it comes back.
+    pub(in crate::sim) fn check_buried_store(&mut self) -> Result<(), Broken> {
         let Some((store, is_heard)) = self.scheduler.burial(self.now) else { return Ok(()) };
         self.trace.count("store buried");
         self.trace.tell(self.now, "scheduler", || format!("buries {store}"));

@@ -15,7 +15,7 @@ use skerry_kv::txn::Error;
 use skerry_proto::types::Ts;
 use skerry_raftstore::keys::region_key;
 
-use super::post::{Address, Heard, Outbox, Route, Slot, Wish};
+use super::mailbox::{Address, Effect, Outbox, Response, Route, Slot};
 use crate::checker::isolation::Transaction;
 use crate::sim::chance::Chance;
 use crate::sim::trace::MILLISECOND;
@@ -53,9 +53,8 @@ pub(super) struct Client {
     routes: BTreeMap<u64, Route>,
 }
 
-/// What came of a request for some keys.
-pub(super) enum Came<T> {
-    /// The answer.
+/// The outcome of a request for some keys.
+pub(super) enum Outcome<T> {
     Answer(T),
     /// An error about keys.
     Error(Error),
@@ -77,11 +76,11 @@ impl Client {
     }
 
     pub(super) fn count(&self, what: &'static str) {
-        self.outbox.wish(Wish::Count(what));
+        self.outbox.push(Effect::Count(what));
     }
 
     pub(super) fn tell(&self, what: String) {
-        self.outbox.wish(Wish::Tell(what));
+        self.outbox.push(Effect::Tell(what));
     }
 
     /// Reports a violation. Only the first is kept.
@@ -95,7 +94,7 @@ impl Client {
     }
 
     /// A short pause before something is tried again.
-    pub(super) async fn breathe(&mut self) {
+    pub(super) async fn back_off(&mut self) {
         let span = self.chance.between(3 * MILLISECOND, 60 * MILLISECOND);
         self.outbox.pause(span).await;
     }
@@ -104,8 +103,8 @@ impl Client {
     pub(super) async fn round<T: 'static>(
         &mut self,
         keys: &[Key],
-        send: impl Fn(&Outbox, &Address, Vec<Key>) -> Slot<Heard<T>>,
-    ) -> Vec<(Vec<Key>, Came<T>)> {
+        send: impl Fn(&Outbox, &Address, Vec<Key>) -> Slot<Response<T>>,
+    ) -> Vec<(Vec<Key>, Outcome<T>)> {
         let (groups, mut came) = self.groups(keys).await;
         let mut sent = Vec::new();
         for (to, keys) in groups {
@@ -113,16 +112,16 @@ impl Client {
         }
         for (region, keys, slot) in sent {
             let heard = match slot.take().await {
-                Heard::Answer(Ok(answer)) => Came::Answer(answer),
-                Heard::Answer(Err(Error::Other(error))) => {
+                Response::Answer(Ok(answer)) => Outcome::Answer(answer),
+                Response::Answer(Err(Error::Other(error))) => {
                     self.learn(region, &error);
-                    Came::Nothing
+                    Outcome::Nothing
                 }
-                Heard::Answer(Err(error)) => Came::Error(error),
-                Heard::Silence => {
+                Response::Answer(Err(error)) => Outcome::Error(error),
+                Response::Silence => {
                     self.routes.clear();
                     self.count("txn: no answer in time");
-                    Came::Nothing
+                    Outcome::Nothing
                 }
             };
             came.push((keys, heard));
@@ -134,8 +133,8 @@ impl Client {
     pub(super) async fn one<T: 'static>(
         &mut self,
         key: &Key,
-        send: impl Fn(&Outbox, &Address) -> Slot<Heard<T>>,
-    ) -> Came<T> {
+        send: impl Fn(&Outbox, &Address) -> Slot<Response<T>>,
+    ) -> Outcome<T> {
         let came = self.round(std::slice::from_ref(key), |outbox, to, _| send(outbox, to)).await;
         came.into_iter().next().expect("there is an outcome for each key").1
     }
@@ -144,7 +143,7 @@ impl Client {
     pub(super) async fn groups<T>(
         &mut self,
         keys: &[Key],
-    ) -> (Vec<(Address, Vec<Key>)>, Vec<(Vec<Key>, Came<T>)>) {
+    ) -> (Vec<(Address, Vec<Key>)>, Vec<(Vec<Key>, Outcome<T>)>) {
         let mut groups: BTreeMap<u64, (Address, Vec<Key>)> = BTreeMap::new();
         let mut lost = Vec::new();
         for key in keys {
@@ -155,7 +154,7 @@ impl Client {
                 None => lost.push(key.clone()),
             }
         }
-        let unknown = if lost.is_empty() { Vec::new() } else { vec![(lost, Came::Nothing)] };
+        let unknown = if lost.is_empty() { Vec::new() } else { vec![(lost, Outcome::Nothing)] };
         let mut groups: Vec<_> = groups.into_values().collect();
         self.chance.shuffle(&mut groups);
         (groups, unknown)
@@ -170,7 +169,7 @@ impl Client {
             Some(route) => route,
             None => {
                 let slot = Slot::new();
-                self.outbox.wish(Wish::LookUp(boundary.to_vec(), slot.clone()));
+                self.outbox.push(Effect::LookUp(boundary.to_vec(), slot.clone()));
                 let route = slot.take().await?;
                 self.routes.insert(route.region.id, route.clone());
                 route

@@ -16,26 +16,28 @@ use std::time::Duration;
 
 use skerry_kv::storage::reply::{Replies, Reply};
 use skerry_kv::txn::deadlock::Detector;
+use skerry_kv::txn::deadlock_reporter::{
+    DeadlockReporter, DetectorTransport, Pause, ReportedWaits,
+};
 use skerry_kv::txn::planted::Planted;
-use skerry_kv::txn::telling::{Courier, Pause, Telling, Watched};
 use skerry_proto::deadlock::{DeadlockRequest, DeadlockResponse};
 use skerry_raftstore::keys::region_key;
 use skerry_raftstore::time::Clock;
 
-use super::Happening;
+use super::TxnEvent;
 use crate::sim::invariants::Broken;
-use crate::sim::invariants::circles::{Reign, Standing, holder_of};
+use crate::sim::invariants::cycles::{ActiveWait, LeaderTerm, holder_of};
 use crate::sim::trace::{MILLISECOND, Moment};
 use crate::sim::world::World;
 
-/// How long a word may take: a line that does not bring it in that time is given up.
-const LINE_MAX: Moment = 1_000 * MILLISECOND;
+/// A connection that does not deliver a message within this time is closed.
+const TIMEOUT: Moment = 1_000 * MILLISECOND;
 
 /// The delay before reconnecting.
 const PAUSE: Moment = 200 * MILLISECOND;
 
-/// How long a word is, about.
-const WORD_BYTES: u64 = 100;
+/// The approximate size of a message.
+const MESSAGE_BYTES: u64 = 100;
 
 /// The range of retransmission delays.
 const AGAIN: (Moment, Moment) = (200 * MILLISECOND, 400 * MILLISECOND);
@@ -43,23 +45,22 @@ const AGAIN: (Moment, Moment) = (200 * MILLISECOND, 400 * MILLISECOND);
 /// How often all waits are checked.
 const LOOK: Moment = 100 * MILLISECOND;
 
-/// Something that is going to happen to what stores tell each other of waits.
-pub(in crate::sim) enum Talk {
-    /// A wait is told again.
+pub(in crate::sim) enum DetectorEvent {
+    /// It is time to report a wait again.
     Again { node: usize, life: u64, bell: Reply<()> },
-    /// A word reaches the other end of a line.
-    Hear { line: Ends, word: DeadlockRequest },
+    /// A report reaches the other end of a connection.
+    Hear { conn: ConnectionId, message: DeadlockRequest },
     /// An answer comes back.
-    Answer { line: Ends, answer: DeadlockResponse },
-    /// A line breaks.
-    Break { line: Ends },
-    /// All waits are looked at.
+    Answer { conn: ConnectionId, answer: DeadlockResponse },
+    /// A connection breaks.
+    Break { conn: ConnectionId },
+    /// All waits are checked.
     Look,
 }
 
 /// Uniquely identifies a connection: the number and life of the store at each end, and the sender's connection number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(in crate::sim) struct Ends {
+pub(in crate::sim) struct ConnectionId {
     from: (usize, u64),
     number: u64,
     to: (usize, u64),
@@ -67,16 +68,16 @@ pub(in crate::sim) struct Ends {
 
 /// A store's deadlock detection state.
 pub(super) struct Deadlocks {
-    words: Arc<Words>,
-    watched: Arc<Watched>,
-    /// What it knows of the waits of all stores, while it is the detector.
+    messages: Arc<SimTransport>,
+    watched: Arc<ReportedWaits>,
+    /// The waits of all stores, while this store is the detector.
     detector: Detector,
-    line: Line,
+    conn: Connection,
 }
 
 /// A store's connection to the detector.
 #[derive(Default)]
-struct Line {
+struct Connection {
     /// The other end, while there is one.
     to: Option<(usize, u64)>,
     /// Counts this store's connections.
@@ -91,43 +92,46 @@ struct Line {
 }
 
 impl Deadlocks {
-    /// Of a store that has just started.
-    pub(super) fn new(clock: Arc<dyn Clock>, planted: Option<Planted>) -> (Deadlocks, Telling) {
-        let words = Arc::new(Words { clock, replies: Replies::new(), said: Mutex::default() });
-        let telling = Telling::new(words.clone());
+    pub(super) fn new(
+        clock: Arc<dyn Clock>,
+        planted: Option<Planted>,
+    ) -> (Deadlocks, DeadlockReporter) {
+        let messages =
+            Arc::new(SimTransport { clock, replies: Replies::new(), said: Mutex::default() });
+        let reporter = DeadlockReporter::new(messages.clone());
         let detector = Detector::with_planted(planted);
-        let watched = telling.watched();
-        (Deadlocks { words, watched, detector, line: Line::default() }, telling)
+        let watched = reporter.watched();
+        (Deadlocks { messages, watched, detector, conn: Connection::default() }, reporter)
     }
 
-    /// What it has said.
-    pub(super) fn take(&self) -> Said {
-        std::mem::take(&mut *self.words.said.lock().expect("no holder panics"))
+    /// Takes the pending reports and timers.
+    pub(super) fn take(&self) -> Outgoing {
+        std::mem::take(&mut *self.messages.said.lock().expect("no holder panics"))
     }
 
-    /// Whether it has something to say.
-    pub(super) fn has_words(&self) -> bool {
-        !self.words.said.lock().expect("no holder panics").words.is_empty()
+    /// Whether reports are waiting to be sent.
+    pub(super) fn has_messages(&self) -> bool {
+        !self.messages.said.lock().expect("no holder panics").messages.is_empty()
     }
 }
 
 /// Reports to send and timers to start.
 #[derive(Default)]
-pub(super) struct Said {
-    words: Vec<DeadlockRequest>,
+pub(super) struct Outgoing {
+    messages: Vec<DeadlockRequest>,
     pauses: Vec<(Duration, Reply<()>)>,
 }
 
-/// Words on their way out of a store.
-struct Words {
+/// Queues a store's outgoing reports and timers for the world.
+struct SimTransport {
     clock: Arc<dyn Clock>,
     replies: Arc<Replies>,
-    said: Mutex<Said>,
+    said: Mutex<Outgoing>,
 }
 
-impl Courier for Words {
-    fn send(&self, word: DeadlockRequest) {
-        self.said.lock().expect("no holder panics").words.push(word);
+impl DetectorTransport for SimTransport {
+    fn send(&self, message: DeadlockRequest) {
+        self.said.lock().expect("no holder panics").messages.push(message);
     }
 
     fn pause(&self, span: Duration) -> Pause {
@@ -146,84 +150,84 @@ impl Courier for Words {
 }
 
 impl World {
-    pub(super) fn talk(&mut self, talk: Talk) -> Result<(), Broken> {
+    pub(super) fn talk(&mut self, talk: DetectorEvent) -> Result<(), Broken> {
         match talk {
-            Talk::Again { node, life, bell } => {
+            DetectorEvent::Again { node, life, bell } => {
                 if self.server_of(node, life).is_some() {
                     bell.answer(Ok(()));
-                    self.look_after_executor(node);
+                    self.wake_executor(node);
                 }
                 Ok(())
             }
-            Talk::Hear { line, word } => self.hear(line, word),
-            Talk::Answer { line, answer } => {
-                self.hear_answer(line, answer);
+            DetectorEvent::Hear { conn, message } => self.hear(conn, message),
+            DetectorEvent::Answer { conn, answer } => {
+                self.hear_answer(conn, answer);
                 Ok(())
             }
-            Talk::Break { line } => {
-                self.break_line(line);
+            DetectorEvent::Break { conn } => {
+                self.disconnect(conn);
                 Ok(())
             }
-            Talk::Look => {
-                self.plan_talk(self.now + LOOK, Talk::Look);
-                self.look_for_circles()
+            DetectorEvent::Look => {
+                self.plan_detector_event(self.now + LOOK, DetectorEvent::Look);
+                self.check_cycles()
             }
         }
     }
 
-    pub(super) fn plan_talk(&mut self, at: Moment, talk: Talk) {
-        self.plan_happening(at, Happening::Talk(talk));
+    pub(super) fn plan_detector_event(&mut self, at: Moment, talk: DetectorEvent) {
+        self.plan_txn_event(at, TxnEvent::DetectorEvent(talk));
     }
 
-    /// A store has said something.
-    pub(super) fn carry_said(&mut self, node: usize, said: Said) {
+    /// Starts a store's timers and sends its reports.
+    pub(super) fn send_outgoing(&mut self, node: usize, said: Outgoing) {
         let life = self.nodes[node].life;
         for (span, bell) in said.pauses {
             let span = Moment::try_from(span.as_micros()).expect("pauses are short");
-            self.plan_talk(self.now + span, Talk::Again { node, life, bell });
+            self.plan_detector_event(self.now + span, DetectorEvent::Again { node, life, bell });
         }
-        for word in said.words {
-            self.carry_word(node, word);
+        for message in said.messages {
+            self.send_to_detector(node, message);
         }
     }
 
-    fn carry_word(&mut self, node: usize, word: DeadlockRequest) {
+    fn send_to_detector(&mut self, node: usize, message: DeadlockRequest) {
         let (now, life) = (self.now, self.nodes[node].life);
-        let Some(line) = self.line_of(node) else { return };
-        if line.is_dead || line.rests_until > now {
+        let Some(conn) = self.connection_of(node) else { return };
+        if conn.is_dead || conn.rests_until > now {
             return;
         }
-        if line.to.is_none() {
+        if conn.to.is_none() {
             let found = self.known_detector();
-            let line = self.line_of(node).expect("looked at above");
-            line.number += 1;
-            (line.to, line.there, line.here) = (found, now, now);
+            let conn = self.connection_of(node).expect("looked at above");
+            conn.number += 1;
+            (conn.to, conn.there, conn.here) = (found, now, now);
             if found.is_none() {
-                line.rests_until = now + PAUSE;
+                conn.rests_until = now + PAUSE;
                 return;
             }
         }
-        let line = self.line_of(node).expect("looked at above");
-        let (to, number) = (line.to.expect("it was made above"), line.number);
-        let ends = Ends { from: (node, life), number, to };
+        let conn = self.connection_of(node).expect("looked at above");
+        let (to, number) = (conn.to.expect("it was made above"), conn.number);
+        let ends = ConnectionId { from: (node, life), number, to };
         let way = self.way(node, to.0);
-        let line = self.line_of(node).expect("looked at above");
+        let conn = self.connection_of(node).expect("looked at above");
         match way {
             Some(way) => {
-                // In this order, like all that is on it.
-                line.there = line.there.max(now + way);
-                let at = line.there;
-                self.plan_talk(at, Talk::Hear { line: ends, word });
+                // Never overtake an earlier message.
+                conn.there = conn.there.max(now + way);
+                let at = conn.there;
+                self.plan_detector_event(at, DetectorEvent::Hear { conn: ends, message });
             }
             None => {
-                line.is_dead = true;
-                self.plan_talk(now + LINE_MAX, Talk::Break { line: ends });
+                conn.is_dead = true;
+                self.plan_detector_event(now + TIMEOUT, DetectorEvent::Break { conn: ends });
             }
         }
     }
 
-    fn line_of(&mut self, node: usize) -> Option<&mut Line> {
-        self.nodes[node].server.as_mut().map(|server| &mut server.deadlocks.line)
+    fn connection_of(&mut self, node: usize) -> Option<&mut Connection> {
+        self.nodes[node].server.as_mut().map(|server| &mut server.deadlocks.conn)
     }
 
     /// Returns the detector according to the scheduler, if both are up.
@@ -246,8 +250,8 @@ impl World {
             return None;
         }
         let again = self.chance.between(AGAIN.0, AGAIN.1);
-        let [way, _] = self.network.send(from, to, WORD_BYTES, self.now);
-        way.or(Some(again)).filter(|way| *way <= LINE_MAX)
+        let [way, _] = self.network.send(from, to, MESSAGE_BYTES, self.now);
+        way.or(Some(again)).filter(|way| *way <= TIMEOUT)
     }
 
     fn leads_first(&self, node: usize) -> Option<u64> {
@@ -255,14 +259,14 @@ impl World {
         led.find(|status| status.region.start_key.is_empty()).map(|status| status.term)
     }
 
-    /// A word reaches a store, who may be the detector.
-    fn hear(&mut self, line: Ends, word: DeadlockRequest) -> Result<(), Broken> {
-        let (node, life) = line.to;
+    /// Delivers a report to a store, which may no longer be the detector.
+    fn hear(&mut self, conn: ConnectionId, message: DeadlockRequest) -> Result<(), Broken> {
+        let (node, life) = conn.to;
         let now = self.now;
         if let Some(until) = self.sleeps(node) {
-            match until <= now + LINE_MAX {
-                true => self.plan_talk(until, Talk::Hear { line, word }),
-                false => self.plan_talk(now + LINE_MAX, Talk::Break { line }),
+            match until <= now + TIMEOUT {
+                true => self.plan_detector_event(until, DetectorEvent::Hear { conn, message }),
+                false => self.plan_detector_event(now + TIMEOUT, DetectorEvent::Break { conn }),
             }
             return Ok(());
         }
@@ -270,16 +274,16 @@ impl World {
         self.nodes[node].move_clock(now);
         let shows = self.nodes[node].shows_at(now);
         let Some(server) = self.server_of(node, life) else {
-            self.plan_talk(now + MILLISECOND, Talk::Break { line });
+            self.plan_detector_event(now + MILLISECOND, DetectorEvent::Break { conn });
             return Ok(());
         };
         if !leads {
             server.deadlocks.detector.clear();
             self.trace.count("txn: told who is not the detector");
-            self.answer_on(line, |line| Talk::Break { line });
+            self.answer_on(conn, |conn| DetectorEvent::Break { conn });
             return Ok(());
         }
-        let answer = server.deadlocks.detector.take(word, shows);
+        let answer = server.deadlocks.detector.take(message, shows);
         self.trace.mix(now, 8, node as u64);
         let Some(answer) = answer else { return Ok(()) };
         self.trace.count("txn: deadlock over stores");
@@ -287,46 +291,46 @@ impl World {
             self.trace.count("txn: deadlock over stores, of three or more");
         }
         self.trace.tell(now, self.nodes[node].id, || format!("finds a deadlock: {answer:?}"));
-        self.dealings().circles.named(&answer, now)?;
-        self.answer_on(line, |line| Talk::Answer { line, answer });
+        self.txns().cycles.named(&answer, now)?;
+        self.answer_on(conn, |conn| DetectorEvent::Answer { conn, answer });
         Ok(())
     }
 
-    /// Sends something back to where a line begins.
-    fn answer_on(&mut self, line: Ends, talk: impl FnOnce(Ends) -> Talk) {
+    /// Sends an event back to the store that opened the connection.
+    fn answer_on(&mut self, conn: ConnectionId, talk: impl FnOnce(ConnectionId) -> DetectorEvent) {
         let now = self.now;
-        let Some(way) = self.way(line.to.0, line.from.0) else {
-            return self.plan_talk(now + LINE_MAX, Talk::Break { line });
+        let Some(way) = self.way(conn.to.0, conn.from.0) else {
+            return self.plan_detector_event(now + TIMEOUT, DetectorEvent::Break { conn });
         };
-        let Some(open) = self.line(line) else { return };
+        let Some(open) = self.conn(conn) else { return };
         open.here = open.here.max(now + way);
         let at = open.here;
-        self.plan_talk(at, talk(line));
+        self.plan_detector_event(at, talk(conn));
     }
 
-    /// The line with these ends, if there still is one.
-    fn line(&mut self, ends: Ends) -> Option<&mut Line> {
+    /// Returns the connection if it is still open.
+    fn conn(&mut self, ends: ConnectionId) -> Option<&mut Connection> {
         let server = self.server_of(ends.from.0, ends.from.1)?;
-        Some(&mut server.deadlocks.line)
-            .filter(|line| line.to.is_some() && line.number == ends.number)
+        Some(&mut server.deadlocks.conn)
+            .filter(|conn| conn.to.is_some() && conn.number == ends.number)
     }
 
-    fn hear_answer(&mut self, line: Ends, answer: DeadlockResponse) {
-        let node = line.from.0;
+    fn hear_answer(&mut self, conn: ConnectionId, answer: DeadlockResponse) {
+        let node = conn.from.0;
         if let Some(until) = self.sleeps(node) {
-            return self.plan_talk(until, Talk::Answer { line, answer });
+            return self.plan_detector_event(until, DetectorEvent::Answer { conn, answer });
         }
-        if self.line(line).is_some()
-            && let Some(server) = self.server_of(node, line.from.1)
+        if self.conn(conn).is_some()
+            && let Some(server) = self.server_of(node, conn.from.1)
         {
-            server.deadlocks.watched.answered(&answer);
-            self.look_after_executor(node);
+            server.deadlocks.watched.on_deadlock(&answer);
+            self.wake_executor(node);
         }
     }
 
-    fn break_line(&mut self, line: Ends) {
+    fn disconnect(&mut self, conn: ConnectionId) {
         let now = self.now;
-        if let Some(open) = self.line(line) {
+        if let Some(open) = self.conn(conn) {
             (open.to, open.is_dead, open.rests_until) = (None, false, now + PAUSE);
             self.trace.count("txn: line to the detector broke");
         }
@@ -339,12 +343,12 @@ impl World {
         let store = server.store();
         if store.waiting() > 0 {
             let edges = store.lock_waits();
-            self.dealings().circles.saw(&edges, now);
+            self.txns().cycles.saw(&edges, now);
         }
     }
 
-    /// Looks at all waits of all stores: circles among them must not last.
-    fn look_for_circles(&mut self) -> Result<(), Broken> {
+    /// Checks that no cycle among the waits of all stores lasts too long.
+    fn check_cycles(&mut self) -> Result<(), Broken> {
         let now = self.now;
         (0..self.nodes.len()).for_each(|node| self.note_waits(node));
         let running = |node: &usize| self.nodes[*node].server.is_some();
@@ -358,20 +362,20 @@ impl World {
             [seat] if self.nodes[seat.0].is_awake(now) => Some(seat),
             _ => None,
         };
-        let mut lines = Vec::new();
+        let mut conns = Vec::new();
         let mut standing = Vec::new();
         for (number, node) in self.nodes.iter().enumerate() {
             let Some(server) = &node.server else {
-                lines.push(None);
+                conns.push(None);
                 continue;
             };
-            let line = &server.deadlocks.line;
-            let ends_there = seat.is_some_and(|(to, life, _)| line.to == Some((to, life)));
+            let conn = &server.deadlocks.conn;
+            let ends_there = seat.is_some_and(|(to, life, _)| conn.to == Some((to, life)));
             let lags = |to: usize| self.network.lags(number, to) || self.network.lags(to, number);
             let is_slow = seat.is_some_and(|(to, ..)| lags(to));
             let stands = node.is_awake(now) && server.stands_until(now) == now;
-            let is_well = stands && !line.is_dead && !is_slow;
-            lines.push((ends_there && is_well).then_some((node.life, line.number)));
+            let is_well = stands && !conn.is_dead && !is_slow;
+            conns.push((ends_there && is_well).then_some((node.life, conn.number)));
             let waits = server.numbered_waits();
             if waits.is_empty() {
                 continue;
@@ -386,18 +390,18 @@ impl World {
                 let boundary = region_key(place.key.as_bytes()).expect("a user's key");
                 let mut led = self.invariants.shown(number).filter(|status| status.is_leader);
                 let led = led.find(|status| status.region.contains_key(boundary));
-                let reign = led.map(|status| Reign(status.region.id, status.term));
+                let leader_term = led.map(|status| LeaderTerm(status.region.id, status.term));
                 let wait = (number, node.life, wait);
-                standing.push(Standing {
+                standing.push(ActiveWait {
                     wait,
                     waiter: place.waiter,
                     key: place.key,
                     holder,
-                    reign,
+                    leader_term,
                 });
             }
         }
-        let circles = &mut self.dealings().circles;
-        circles.look(now, seat, lines, standing)
+        let cycles = &mut self.txns().cycles;
+        cycles.look(now, seat, conns, standing)
     }
 }

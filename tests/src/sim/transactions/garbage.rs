@@ -29,10 +29,10 @@ use skerry_proto::kvrpcpb::{
 use skerry_proto::types::Ts;
 use skerry_raftstore::keys::region_key;
 
-use super::Happening;
-use super::post::{Address, Sealed};
+use super::TxnEvent;
+use super::mailbox::{Address, Delivery};
 use super::resolve::{end_by_keys, end_of};
-use super::server::{Going, Server, Told};
+use super::server::{Observation, Server, TaskFuture};
 use crate::sim::invariants::Broken;
 use crate::sim::trace::{MILLISECOND, Moment, SECOND};
 use crate::sim::world::World;
@@ -117,7 +117,7 @@ impl Elsewhere for Questions {
 impl World {
     /// Runs every [`INTERVAL`]: sometimes raises the safe point, and advances the round.
     pub(super) fn drive_collection(&mut self) -> Result<(), Broken> {
-        self.plan_happening(self.now + INTERVAL, Happening::Collect);
+        self.plan_txn_event(self.now + INTERVAL, TxnEvent::Collect);
         if self.scheduler.is_away(self.now) {
             return Ok(());
         }
@@ -143,7 +143,7 @@ impl World {
     /// Makes a store continue its GC work, report its progress and fetch its next order.
     pub(super) fn confer(&mut self, node: usize) {
         let again = self.now + self.chance.between(INTERVAL, 3 * INTERVAL);
-        self.plan_happening(again, Happening::Confer { node });
+        self.plan_txn_event(again, TxnEvent::Confer { node });
         let (now, life) = (self.now, self.nodes[node].life);
         if self.sleeps(node).is_some() {
             return;
@@ -165,12 +165,12 @@ impl World {
             Some(order) => {
                 let at = now + self.chance.between(100, 5 * MILLISECOND);
                 let order = Box::new(order);
-                self.plan_happening(at, Happening::Ordered { node, life, order, asked_at });
+                self.plan_txn_event(at, TxnEvent::Ordered { node, life, order, asked_at });
             }
-            None => server.part().unheard(),
+            None => server.part().on_report_lost(),
         }
         self.note_safe_point();
-        self.look_after_executor(node);
+        self.wake_executor(node);
     }
 
     pub(super) fn ordered(
@@ -182,17 +182,17 @@ impl World {
     ) {
         if let Some(server) = self.server_of(node, life) {
             let lease = Duration::from_millis(order.lease_ms);
-            server.part().heard(order, asked_at, Some(lease));
-            self.look_after_executor(node);
+            server.part().on_response(order, asked_at, Some(lease));
+            self.wake_executor(node);
         }
     }
 
     /// Passes the scheduler's safe point on to the clients and the invariants.
     fn note_safe_point(&mut self) {
         let safe_point = self.scheduler.safe_point();
-        let dealings = self.dealings();
-        if dealings.shared.safe_point.replace(safe_point) < safe_point {
-            dealings.records.collected_to(safe_point);
+        let txns = self.txns();
+        if txns.shared.safe_point.replace(safe_point) < safe_point {
+            txns.records.collected_to(safe_point);
             self.trace.count("txn: safe point raised");
             self.trace.tell(self.now, "scheduler", || format!("safe point {safe_point}"));
         }
@@ -224,13 +224,13 @@ impl World {
         };
         self.trace.count("txn: collection asked about a transaction");
         let at = self.now + self.chance.between(100, 5 * MILLISECOND);
-        self.plan_happening(at, Happening::Inquire { to, question });
+        self.plan_txn_event(at, TxnEvent::Inquire { to, question });
     }
 
     pub(super) fn inquire(&mut self, to: Address, question: Question) {
         let Some(node) = self.node_of(to.store.get()) else { return };
         if let Some(until) = self.sleeps(node) {
-            return self.plan_happening(until, Happening::Inquire { to, question });
+            return self.plan_txn_event(until, TxnEvent::Inquire { to, question });
         }
         let life = self.nodes[node].life;
         let Some(server) = &mut self.nodes[node].server else {
@@ -238,9 +238,9 @@ impl World {
         };
         let going = answer(server, to, question);
         let task = server.begin(None, going);
-        let deadline = Happening::Deadline { node, life, task };
-        self.plan_happening(self.now + super::DEADLINE, deadline);
-        self.look_after_executor(node);
+        let deadline = TxnEvent::Deadline { node, life, task };
+        self.plan_txn_event(self.now + super::DEADLINE, deadline);
+        self.wake_executor(node);
     }
 
     /// Raises the safe point to now and checks that a whole round finishes.
@@ -263,7 +263,7 @@ impl World {
 }
 
 /// The task that answers a question.
-fn answer(server: &Server, to: Address, question: Question) -> Going {
+fn answer(server: &Server, to: Address, question: Question) -> TaskFuture {
     let (store, side, context) = (server.store(), server.side(), to.context());
     match question {
         Question::Status(request, reply) => Box::pin(async move {
@@ -271,7 +271,7 @@ fn answer(server: &Server, to: Address, question: Question) -> Going {
             let permit = store.permits().acquire(super::WRITE_BYTES).await;
             let status = store.write(&context, &check, permit).await;
             if let Ok(status) = &status {
-                let end = end_of(status).map(|end| Told::Ended(check.start_ts, end));
+                let end = end_of(status).map(|end| Observation::Ended(check.start_ts, end));
                 side.borrow_mut().told.extend(end);
             }
             let answer = match status {
@@ -281,7 +281,7 @@ fn answer(server: &Server, to: Address, question: Question) -> Going {
                     ..CheckTxnStatusResponse::default()
                 }),
             };
-            Box::new(move || reply.answer(answer)) as Sealed
+            Box::new(move || reply.answer(answer)) as Delivery
         }),
         Question::Secondaries(start_ts, keys, reply) => Box::pin(async move {
             let count = keys.len();
@@ -290,7 +290,7 @@ fn answer(server: &Server, to: Address, question: Question) -> Going {
             let permit = store.permits().acquire(super::WRITE_BYTES).await;
             let locks = store.write(&context, &check, permit).await;
             if let Ok(locks) = &locks {
-                let end = end_by_keys(locks).map(|end| Told::Ended(start_ts, end));
+                let end = end_by_keys(locks).map(|end| Observation::Ended(start_ts, end));
                 side.borrow_mut().told.extend(end);
             }
             let answer = match locks.and_then(|locks| locks.to_wire()) {
@@ -300,7 +300,7 @@ fn answer(server: &Server, to: Address, question: Question) -> Going {
                     (count, CheckSecondaryLocksResponse { error, ..Default::default() })
                 }),
             };
-            Box::new(move || reply.answer(answer)) as Sealed
+            Box::new(move || reply.answer(answer)) as Delivery
         }),
     }
 }

@@ -40,7 +40,7 @@ use skerry_proto::metapb::Peer;
 use skerry_proto::types::Ts;
 
 use super::chance::Chance;
-use super::invariants::circles::Circles;
+use super::invariants::cycles::Cycles;
 use super::invariants::records::Records;
 use super::invariants::{Broken, CLIENTS_CONTENT, SNAPSHOTS, TOLD_STAYS, hold};
 use super::queue::Event;
@@ -50,21 +50,21 @@ use crate::checker::isolation::{Checked, check};
 
 mod client;
 mod deadlocks;
-mod errands;
 mod garbage;
+mod mailbox;
 mod percolator;
-mod post;
 mod resolve;
 pub mod server;
 mod stale_reads;
 mod stores;
 mod trouble;
+mod workloads;
 
 use self::client::{Client, Shared};
-use self::deadlocks::Talk;
-use self::errands::Manner;
+use self::deadlocks::DetectorEvent;
 use self::garbage::Question;
-use self::post::{Address, Outbox, Parcel, Route, Sealed, Slot, Wish};
+use self::mailbox::{Address, Delivery, Effect, Outbox, Route, Rpc, Slot};
+use self::workloads::Profile;
 
 /// The size of the permit that a write acquires.
 const WRITE_BYTES: usize = 64;
@@ -89,45 +89,90 @@ const STRAGGLERS: u64 = 200;
 /// Draws from [`STRAGGLERS`] up to this give a prewrite that a leader change overtakes.
 const OVERTAKEN: u64 = 300;
 
-/// Something that is going to happen in a run with transactions.
-pub(super) enum Happening {
-    /// A client begins a life.
-    Begin { client: usize },
+/// A future event in a run with transactions.
+pub(super) enum TxnEvent {
+    /// A client starts or restarts.
+    Begin {
+        client: usize,
+    },
     /// Something reaches a client.
-    Reach { client: usize, life: u64, sealed: Sealed },
+    Reach {
+        client: usize,
+        life: u64,
+        delivery: Delivery,
+    },
     /// A client wants a timestamp.
-    Stamp { client: usize, life: u64, slot: Slot<Ts> },
+    Stamp {
+        client: usize,
+        life: u64,
+        slot: Slot<Ts>,
+    },
     /// A store wants a timestamp.
-    StampStore { reply: Reply<Ts> },
+    StampStore {
+        reply: Reply<Ts>,
+    },
     /// A request reaches a store.
-    Arrive { client: usize, life: u64, parcel: Rc<Parcel> },
-    /// The threads of an executor go on.
-    Poll { node: usize, life: u64 },
+    Arrive {
+        client: usize,
+        life: u64,
+        rpc: Rc<Rpc>,
+    },
+    /// An executor's tasks are polled.
+    Poll {
+        node: usize,
+        life: u64,
+    },
     /// A pause in an executor is over.
-    Ring { node: usize, life: u64, bell: Slot<()> },
-    /// A store gives a request up.
-    Deadline { node: usize, life: u64, task: u64 },
-    /// Something may go wrong.
+    Ring {
+        node: usize,
+        life: u64,
+        bell: Slot<()>,
+    },
+    /// A request's deadline passes.
+    Deadline {
+        node: usize,
+        life: u64,
+        task: u64,
+    },
+    /// A fault may be injected.
     Disturb,
-    /// The leadership of a region is to go to a replica.
-    HandOver { region: u64, heir: Peer },
-    /// The scheduler looks after garbage collection.
+    /// A region's leadership is transferred to `heir`.
+    HandOver {
+        region: u64,
+        heir: Peer,
+    },
+    /// The scheduler advances garbage collection.
     Collect,
-    /// A store tells the scheduler what it has done of that.
-    Confer { node: usize },
-    /// And is told what to do.
-    Ordered { node: usize, life: u64, order: Box<ReportResponse>, asked_at: Duration },
-    /// It asks another what became of a transaction.
-    Inquire { to: Address, question: Question },
+    /// A store reports its GC progress to the scheduler.
+    Confer {
+        node: usize,
+    },
+    /// The scheduler's GC order reaches the store.
+    Ordered {
+        node: usize,
+        life: u64,
+        order: Box<ReportResponse>,
+        asked_at: Duration,
+    },
+    /// A GC query about a transaction reaches a leader.
+    Inquire {
+        to: Address,
+        question: Question,
+    },
     /// A store begins a round of resolved timestamps.
-    Resolve { node: usize },
+    Resolve {
+        node: usize,
+    },
     /// The round goes on.
-    CheckLeader { node: usize, life: u64, round: Round },
-    /// Something about deadlocks.
-    Talk(Talk),
+    CheckLeader {
+        node: usize,
+        life: u64,
+        round: Round,
+    },
+    DetectorEvent(DetectorEvent),
 }
 
-impl std::fmt::Debug for Happening {
+impl std::fmt::Debug for TxnEvent {
     fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         formatter.write_str("a happening of transactions")
     }
@@ -137,9 +182,9 @@ impl std::fmt::Debug for Happening {
 pub(super) struct Transactions {
     lives: Vec<Life>,
     shared: Rc<Shared>,
-    manner: Manner,
+    profile: Profile,
     pub(super) records: Records,
-    circles: Circles,
+    cycles: Cycles,
     chance: Chance,
 }
 
@@ -169,9 +214,9 @@ impl Transactions {
             // One extra client does the final cleanup and reads.
             lives: (0..=clients).map(life).collect(),
             shared: Rc::default(),
-            manner: Manner::of_seed(seed),
+            profile: Profile::of_seed(seed),
             records: Records::new(stores),
-            circles: Circles::default(),
+            cycles: Cycles::default(),
             chance: Chance::new(seed, "happenings"),
         }
     }
@@ -203,89 +248,89 @@ impl Transactions {
 
 impl World {
     /// The clients of a run with transactions; other runs have none.
-    fn dealings(&mut self) -> &mut Transactions {
+    fn txns(&mut self) -> &mut Transactions {
         self.transactions.as_mut().expect("only runs with transactions have such happenings")
     }
 
-    fn plan_happening(&mut self, at: Moment, happening: Happening) {
+    fn plan_txn_event(&mut self, at: Moment, happening: TxnEvent) {
         self.queue.plan(at, Event::Transactions(Box::new(happening)));
     }
 
     /// Schedules the initial events of a run with transactions.
     pub(super) fn begin_transactions(&mut self) {
-        self.dealings().set_busy(true);
-        for client in 0..self.dealings().lives.len() - 1 {
+        self.txns().set_busy(true);
+        for client in 0..self.txns().lives.len() - 1 {
             let at = self.chance.between(SECOND, 2 * SECOND);
-            self.plan_happening(at, Happening::Begin { client });
+            self.plan_txn_event(at, TxnEvent::Begin { client });
         }
-        self.plan_happening(5 * SECOND, Happening::Disturb);
-        self.plan_happening(SECOND / 2, Happening::Collect);
-        self.plan_talk(SECOND, Talk::Look);
+        self.plan_txn_event(5 * SECOND, TxnEvent::Disturb);
+        self.plan_txn_event(SECOND / 2, TxnEvent::Collect);
+        self.plan_detector_event(SECOND, DetectorEvent::Look);
         for node in 0..self.nodes.len() {
-            self.plan_happening(SECOND / 2, Happening::Confer { node });
-            if self.dealings().manner.is_modern {
-                self.plan_happening(SECOND, Happening::Resolve { node });
+            self.plan_txn_event(SECOND / 2, TxnEvent::Confer { node });
+            if self.txns().profile.is_modern {
+                self.plan_txn_event(SECOND, TxnEvent::Resolve { node });
             }
         }
     }
 
-    pub(super) fn happens(&mut self, happening: Happening) -> Result<(), Broken> {
+    pub(super) fn happens(&mut self, happening: TxnEvent) -> Result<(), Broken> {
         match happening {
-            Happening::Begin { client } => self.client_begins(client),
-            Happening::Reach { client, life, sealed } => self.reach(client, life, sealed),
-            Happening::Stamp { client, life, slot } => match self.timestamp()? {
+            TxnEvent::Begin { client } => self.client_begins(client),
+            TxnEvent::Reach { client, life, delivery } => self.reach(client, life, delivery),
+            TxnEvent::Stamp { client, life, slot } => match self.timestamp()? {
                 Some(ts) => {
                     self.answer_client(client, life, Box::new(move || slot.fill(ts)));
                     Ok(())
                 }
                 None => {
-                    let again = Happening::Stamp { client, life, slot };
-                    self.plan_happening(self.now + 20 * MILLISECOND, again);
+                    let again = TxnEvent::Stamp { client, life, slot };
+                    self.plan_txn_event(self.now + 20 * MILLISECOND, again);
                     Ok(())
                 }
             },
-            Happening::StampStore { reply } => self.stamp_store(reply),
-            Happening::Arrive { client, life, parcel } => self.arrive(client, life, parcel),
-            Happening::Poll { node, life } => self.poll(node, life),
-            Happening::Ring { node, life, bell } => {
+            TxnEvent::StampStore { reply } => self.stamp_store(reply),
+            TxnEvent::Arrive { client, life, rpc } => self.arrive(client, life, rpc),
+            TxnEvent::Poll { node, life } => self.poll(node, life),
+            TxnEvent::Ring { node, life, bell } => {
                 if let Some(server) = self.server_of(node, life) {
                     server.ring(bell);
-                    self.look_after_executor(node);
+                    self.wake_executor(node);
                 }
                 Ok(())
             }
-            Happening::Deadline { node, life, task } => {
+            TxnEvent::Deadline { node, life, task } => {
                 if let Some(server) = self.server_of(node, life) {
                     server.abandon(task);
-                    // What it kept may be what others wait for.
-                    self.look_after_executor(node);
+                    // Other tasks may have been waiting for something that it held.
+                    self.wake_executor(node);
                 }
                 Ok(())
             }
-            Happening::Disturb => self.disturb_transactions(),
-            Happening::HandOver { region, heir } => {
+            TxnEvent::Disturb => self.disturb_transactions(),
+            TxnEvent::HandOver { region, heir } => {
                 self.hand_over(region, heir);
                 Ok(())
             }
-            Happening::Collect => self.drive_collection(),
-            Happening::Confer { node } => {
+            TxnEvent::Collect => self.drive_collection(),
+            TxnEvent::Confer { node } => {
                 self.confer(node);
                 Ok(())
             }
-            Happening::Ordered { node, life, order, asked_at } => {
+            TxnEvent::Ordered { node, life, order, asked_at } => {
                 self.ordered(node, life, *order, asked_at);
                 Ok(())
             }
-            Happening::Inquire { to, question } => {
+            TxnEvent::Inquire { to, question } => {
                 self.inquire(to, question);
                 Ok(())
             }
-            Happening::Resolve { node } => self.begin_to_resolve(node),
-            Happening::CheckLeader { node, life, round } => {
+            TxnEvent::Resolve { node } => self.begin_to_resolve(node),
+            TxnEvent::CheckLeader { node, life, round } => {
                 self.check_leader(node, life, round);
                 Ok(())
             }
-            Happening::Talk(talk) => self.talk(talk),
+            TxnEvent::DetectorEvent(talk) => self.talk(talk),
         }
     }
 
@@ -293,12 +338,12 @@ impl World {
         match self.timestamp()? {
             Some(ts) => reply.answer(Ok(ts)),
             None => {
-                let again = Happening::StampStore { reply };
-                self.plan_happening(self.now + 20 * MILLISECOND, again);
+                let again = TxnEvent::StampStore { reply };
+                self.plan_txn_event(self.now + 20 * MILLISECOND, again);
                 return Ok(());
             }
         }
-        (0..self.nodes.len()).for_each(|node| self.look_after_executor(node));
+        (0..self.nodes.len()).for_each(|node| self.wake_executor(node));
         Ok(())
     }
 
@@ -318,81 +363,81 @@ impl World {
 
     fn client_begins(&mut self, number: usize) -> Result<(), Broken> {
         let seed = self.settings.seed;
-        let dealings = self.dealings();
-        let closes = number + 1 == dealings.lives.len();
-        let (shared, manner) = (dealings.shared.clone(), dealings.manner.clone());
-        let life = &mut dealings.lives[number];
+        let txns = self.txns();
+        let closes = number + 1 == txns.lives.len();
+        let (shared, profile) = (txns.shared.clone(), txns.profile.clone());
+        let life = &mut txns.lives[number];
         life.number += 1;
         life.outbox = Outbox::default();
         life.current = Rc::default();
         let client = Client::new(
             number,
-            errands::chance_of(seed, number, life.number),
+            workloads::chance_of(seed, number, life.number),
             life.outbox.clone(),
             shared,
             life.current.clone(),
             [life.ended.clone(), life.values.clone()],
         );
         life.going = Some(match closes {
-            true => Box::pin(errands::close(client, manner)),
-            false => Box::pin(errands::live(client, manner)),
+            true => Box::pin(workloads::close(client, profile)),
+            false => Box::pin(workloads::live(client, profile)),
         });
         self.go_on(number)
     }
 
-    /// Something reaches a client, if it still lives and survives it.
-    fn reach(&mut self, number: usize, life: u64, sealed: Sealed) -> Result<(), Broken> {
+    /// Delivers to a client if it is still in the same life, or occasionally kills it instead.
+    fn reach(&mut self, number: usize, life: u64, delivery: Delivery) -> Result<(), Broken> {
         let (is_dangerous, now) = (self.is_dangerous, self.now);
-        let dealings = self.dealings();
-        let client = &mut dealings.lives[number];
+        let txns = self.txns();
+        let client = &mut txns.lives[number];
         if client.number != life || client.going.is_none() {
             return Ok(());
         }
-        if is_dangerous && dealings.chance.below(1_000) < DEATHS {
+        if is_dangerous && txns.chance.below(1_000) < DEATHS {
             client.going = None;
             let current = client.current.get();
-            dealings.shared.dead.borrow_mut().insert(current);
-            let again = now + dealings.chance.between(20 * MILLISECOND, 800 * MILLISECOND);
+            txns.shared.dead.borrow_mut().insert(current);
+            let again = now + txns.chance.between(20 * MILLISECOND, 800 * MILLISECOND);
             self.trace.count("txn: client died");
             self.trace.tell(now, format_args!("t{number}"), || format!("dies over {current}"));
-            self.plan_happening(again, Happening::Begin { client: number });
+            self.plan_txn_event(again, TxnEvent::Begin { client: number });
             return Ok(());
         }
-        sealed();
+        delivery();
         self.go_on(number)
     }
 
     /// Polls a client until it blocks, and carries out its effects.
     fn go_on(&mut self, number: usize) -> Result<(), Broken> {
         let steps = self.steps;
-        let dealings = self.dealings();
-        dealings.shared.now.set(steps);
-        let client = &mut dealings.lives[number];
+        let txns = self.txns();
+        txns.shared.now.set(steps);
+        let client = &mut txns.lives[number];
         let Some(going) = &mut client.going else { return Ok(()) };
         let mut context = Context::from_waker(Waker::noop());
         if going.as_mut().poll(&mut context).is_ready() {
             client.going = None;
         }
-        let (life, wishes) = (client.number, client.outbox.take());
-        let wrong = dealings.shared.wrong.borrow_mut().take();
-        for wish in wishes {
-            self.carry_wish(number, life, wish);
+        let (life, effects) = (client.number, client.outbox.take());
+        let wrong = txns.shared.wrong.borrow_mut().take();
+        for effect in effects {
+            self.run_effect(number, life, effect);
         }
         let story = wrong.clone().unwrap_or_default();
         hold(wrong.is_none(), CLIENTS_CONTENT, || story)
     }
 
-    fn carry_wish(&mut self, client: usize, life: u64, wish: Wish) {
-        match wish {
-            Wish::Pause(span, slot) => {
-                let sealed: Sealed = Box::new(move || slot.fill(()));
-                self.plan_happening(self.now + span, Happening::Reach { client, life, sealed });
+    fn run_effect(&mut self, client: usize, life: u64, effect: Effect) {
+        match effect {
+            Effect::Pause(span, slot) => {
+                let delivery: Delivery = Box::new(move || slot.fill(()));
+                self.plan_txn_event(self.now + span, TxnEvent::Reach { client, life, delivery });
             }
-            Wish::Stamp(slot) => {
+            Effect::Stamp(slot) => {
                 let at = self.now + self.chance.between(50, 500);
-                self.plan_happening(at, Happening::Stamp { client, life, slot });
+                self.plan_txn_event(at, TxnEvent::Stamp { client, life, slot });
             }
-            Wish::LookUp(key, slot) => {
+            Effect::LookUp(key, slot) => {
                 let found = match self.scheduler.is_away(self.now) {
                     true => None,
                     false => self.scheduler.look_up(&key),
@@ -400,31 +445,31 @@ impl World {
                 let route = found.map(|(region, leader)| Route { region, leader });
                 self.answer_client(client, life, Box::new(move || slot.fill(route)));
             }
-            Wish::Send(parcel) => self.send_parcel(client, life, parcel),
-            Wish::Tell(line) => {
+            Effect::Send(rpc) => self.send_rpc(client, life, rpc),
+            Effect::Tell(line) => {
                 self.trace.tell(self.now, format_args!("t{client}"), || line);
             }
-            Wish::Count(what) => self.trace.count(what),
+            Effect::Count(what) => self.trace.count(what),
         }
     }
 
-    fn send_parcel(&mut self, client: usize, life: u64, parcel: Parcel) {
+    fn send_rpc(&mut self, client: usize, life: u64, rpc: Rpc) {
         self.trace.tell(self.now, format_args!("t{client}"), || {
-            format!("asks {} for {}", parcel.store, parcel.name)
+            format!("asks {} for {}", rpc.store, rpc.name)
         });
-        let sealed = parcel.give_up.borrow_mut().take().expect("it is sent once");
-        let late = self.now + PATIENCE + parcel.waits;
-        self.plan_happening(late, Happening::Reach { client, life, sealed });
-        let parcel = Rc::new(parcel);
+        let delivery = rpc.give_up.borrow_mut().take().expect("it is sent once");
+        let late = self.now + PATIENCE + rpc.waits;
+        self.plan_txn_event(late, TxnEvent::Reach { client, life, delivery });
+        let rpc = Rc::new(rpc);
         let mut ways = vec![self.chance.between(100, MILLISECOND)];
-        if self.is_dangerous && parcel.name == "prewrite" {
+        if self.is_dangerous && rpc.name == "prewrite" {
             match self.chance.below(1_000) {
                 0..STRAGGLERS => {
                     self.trace.count("txn: prewrite straggles");
                     ways[0] += self.chance.below(PATIENCE - 100 * MILLISECOND);
                 }
                 STRAGGLERS..OVERTAKEN => {
-                    self.hand_to_ignorant(parcel.region);
+                    self.hand_to_ignorant(rpc.region);
                     ways[0] += self.chance.below(100 * MILLISECOND);
                 }
                 _ => {}
@@ -439,14 +484,14 @@ impl World {
             ways.push(self.chance.between(100, SECOND));
         }
         for way in ways {
-            let parcel = parcel.clone();
-            self.plan_happening(self.now + way, Happening::Arrive { client, life, parcel });
+            let rpc = rpc.clone();
+            self.plan_txn_event(self.now + way, TxnEvent::Arrive { client, life, rpc });
         }
     }
 
-    /// Sends something to a client that only it can open.
-    fn answer_client(&mut self, client: usize, life: u64, sealed: Sealed) {
+    /// Schedules a delivery to a client.
+    fn answer_client(&mut self, client: usize, life: u64, delivery: Delivery) {
         let at = self.now + self.chance.between(100, MILLISECOND);
-        self.plan_happening(at, Happening::Reach { client, life, sealed });
+        self.plan_txn_event(at, TxnEvent::Reach { client, life, delivery });
     }
 }

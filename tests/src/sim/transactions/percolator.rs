@@ -20,14 +20,14 @@ use skerry_kv::txn::get::Get;
 use skerry_kv::txn::heartbeat::HeartBeat;
 use skerry_kv::txn::pessimistic_lock::{LockMode, PessimisticLock};
 use skerry_kv::txn::pessimistic_rollback::PessimisticRollback;
-use skerry_kv::txn::prewrite::{Change, Mutation, Prewrite, Prewritten, Way};
+use skerry_kv::txn::prewrite::{Change, CommitMode, Mutation, Prewrite, Prewritten};
 use skerry_kv::txn::rollback::Rollback;
 use skerry_proto::kvrpcpb::AssertionLevel;
 use skerry_proto::kvrpcpb::prewrite_request::PessimisticAction;
 use skerry_proto::types::Ts;
 
-use super::client::{Came, Client};
-use super::server::Told;
+use super::client::{Client, Outcome};
+use super::server::Observation;
 use crate::checker::isolation::{Read, Transaction, Write};
 use crate::sim::trace::{MILLISECOND, Moment};
 
@@ -151,7 +151,7 @@ impl Txn {
     }
 
     /// The prewrite of some of its keys.
-    fn prewrite(&self, keys: &[Key], way: Way) -> Prewrite {
+    fn prewrite(&self, keys: &[Key], way: CommitMode) -> Prewrite {
         let mutation = |key: &Key| {
             let locked_at = self.locked.get(key).copied();
             let pessimistic = match locked_at {
@@ -216,7 +216,7 @@ impl Client {
                             let gotten = store.read(&context, get.clone()).await?;
                             if get.rules.committed.is_empty() {
                                 let at = gotten.version.as_ref().map(|version| version.commit_ts);
-                                let told = Told::Read(get.key.clone(), get.rules.ts, at);
+                                let told = Observation::Read(get.key.clone(), get.rules.ts, at);
                                 side.borrow_mut().told.push(told);
                             }
                             Ok(gotten)
@@ -225,24 +225,24 @@ impl Client {
                 })
                 .await;
             match came {
-                Came::Answer(gotten) => {
+                Outcome::Answer(gotten) => {
                     let found = gotten.version.map(|version| version.value);
                     let read = Read { key: user(key), at: txn.start_ts, found: found.clone() };
                     self.note(txn, |noted, _| noted.reads.push(read));
                     return Ok(found);
                 }
-                Came::Error(Error::Locked { lock, .. }) => {
-                    self.meet(txn, key, &lock, txn.start_ts).await;
+                Outcome::Error(Error::Locked { lock, .. }) => {
+                    self.handle_lock(txn, key, &lock, txn.start_ts).await;
                 }
-                Came::Error(Error::TooOld { .. }) => {
+                Outcome::Error(Error::TooOld { .. }) => {
                     self.count("txn: too old to read");
                     return Err(Stop::Refused);
                 }
-                Came::Error(error) => {
+                Outcome::Error(error) => {
                     self.is_wrong(format!("a read of {key:?} fails: {error}"));
                     return Err(Stop::Unknown);
                 }
-                Came::Nothing => self.breathe().await,
+                Outcome::Nothing => self.back_off().await,
             }
         }
         Err(Stop::Unknown)
@@ -294,7 +294,7 @@ impl Client {
                 self.round(&left, |outbox, to, keys| outbox.lock(to, command(keys), patience));
             for (keys, came) in came.await {
                 match came {
-                    Came::Answer(results) => {
+                    Outcome::Answer(results) => {
                         for (key, result) in keys.into_iter().zip(results) {
                             let at = at.max(result.locked_with_conflict_ts);
                             let value = result.value.filter(|_| result.exists == Some(true));
@@ -305,30 +305,30 @@ impl Client {
                             found.insert(key, value);
                         }
                     }
-                    Came::Error(Error::Locked { key, lock }) => {
+                    Outcome::Error(Error::Locked { key, lock }) => {
                         if !lock.other_holders().is_empty() {
                             self.count("txn: met a lock of several holders");
                         }
-                        self.meet(txn, &Key::of(&key), &lock, Ts::ZERO).await;
+                        self.handle_lock(txn, &Key::of(&key), &lock, Ts::ZERO).await;
                     }
-                    Came::Error(Error::WriteConflict(_)) => {
+                    Outcome::Error(Error::WriteConflict(_)) => {
                         txn.for_update_ts = self.outbox.stamp().await;
                     }
-                    Came::Error(Error::Deadlock(circle)) => {
+                    Outcome::Error(Error::Deadlock(circle)) => {
                         self.count("txn: deadlock");
-                        self.check_circle(txn, &keys, &circle);
+                        self.check_cycle(txn, &keys, &circle);
                         return Err(Stop::Refused);
                     }
-                    Came::Error(_) => return Err(Stop::Refused),
-                    Came::Nothing => self.breathe().await,
+                    Outcome::Error(_) => return Err(Stop::Refused),
+                    Outcome::Nothing => self.back_off().await,
                 }
             }
         }
         Err(Stop::Unknown)
     }
 
-    /// A request for these locks was refused with a circle: it must be one, and lead through the request.
-    fn check_circle(&self, txn: &Txn, keys: &[Key], circle: &[WaitsFor]) {
+    /// Checks that the cycle in a deadlock error is closed and starts with this request.
+    fn check_cycle(&self, txn: &Txn, keys: &[Key], circle: &[WaitsFor]) {
         let next = circle.iter().cycle().skip(1);
         let is_closed = circle.iter().zip(next).all(|(edge, next)| edge.holder == next.waiter);
         let waiters: BTreeSet<Ts> = circle.iter().map(|edge| edge.waiter).collect();
@@ -352,7 +352,7 @@ impl Client {
         let ttl_ms = txn.ttl_ms;
         let beat =
             HeartBeat { primary: primary.clone(), start_ts, ttl_ms, min_commit_ts: Ts::ZERO };
-        if let Came::Answer(_) =
+        if let Outcome::Answer(_) =
             self.one(&primary, |outbox, to| outbox.write(to, beat.clone())).await
         {
             self.count("txn: heart beat");
@@ -433,10 +433,10 @@ impl Client {
                 return Err(Stop::Unknown);
             }
             let way = |sent: &[Key]| match (may_be_one && sent.len() == keys.len(), is_async) {
-                _ if txn.generation > 0 => Way::Pipelined { generation: txn.generation },
-                (true, _) => Way::OnePhase,
-                (false, true) => Way::Async(txn.secondaries()),
-                (false, false) => Way::TwoPhases,
+                _ if txn.generation > 0 => CommitMode::Pipelined { generation: txn.generation },
+                (true, _) => CommitMode::OnePhase,
+                (false, true) => CommitMode::Async(txn.secondaries()),
+                (false, false) => CommitMode::TwoPhases,
             };
             was_one |= may_be_one;
             let came = self
@@ -444,12 +444,12 @@ impl Client {
             let came = came.await;
             for (sent, came) in came {
                 match came {
-                    Came::Answer(Prewritten::Done { one_phase_commit_ts, .. })
+                    Outcome::Answer(Prewritten::Done { one_phase_commit_ts, .. })
                         if one_phase_commit_ts != Ts::ZERO =>
                     {
                         return Ok(Some(one_phase_commit_ts));
                     }
-                    Came::Answer(Prewritten::Done { min_commit_ts, .. }) => {
+                    Outcome::Answer(Prewritten::Done { min_commit_ts, .. }) => {
                         if is_async && min_commit_ts == Ts::ZERO {
                             self.count("txn: async commit given up");
                             is_async = false;
@@ -457,21 +457,21 @@ impl Client {
                         txn.min_commit_ts = txn.min_commit_ts.max(min_commit_ts);
                         left.retain(|key| !sent.contains(key));
                     }
-                    Came::Answer(Prewritten::Locked(errors)) => {
+                    Outcome::Answer(Prewritten::Locked(errors)) => {
                         for error in errors {
                             let Error::Locked { key, lock } = error else {
                                 panic!("a lock in the way is none: {error}")
                             };
-                            self.meet(txn, &Key::of(&key), &lock, txn.start_ts).await;
+                            self.handle_lock(txn, &Key::of(&key), &lock, txn.start_ts).await;
                         }
                     }
                     // An earlier attempt may have locked or committed, long ago.
-                    Came::Error(Error::TooOld { .. }) => {
+                    Outcome::Error(Error::TooOld { .. }) => {
                         self.count("txn: too old to lock");
                         return Err(Stop::Unknown);
                     }
-                    Came::Error(_) => return Err(Stop::Refused),
-                    Came::Nothing => self.breathe().await,
+                    Outcome::Error(_) => return Err(Stop::Refused),
+                    Outcome::Nothing => self.back_off().await,
                 }
             }
             if left.is_empty() {
@@ -492,24 +492,26 @@ impl Client {
             let (keys, start_ts) = (vec![primary.clone()], txn.start_ts);
             let command = Commit { keys, start_ts, commit_ts };
             match self.one(&primary, |outbox, to| outbox.write(to, command.clone())).await {
-                Came::Answer(_) => return Ok(commit_ts),
-                Came::Error(Error::CommitTsExpired { .. }) => {
+                Outcome::Answer(_) => return Ok(commit_ts),
+                Outcome::Error(Error::CommitTsExpired { .. }) => {
                     self.count("txn: commit below what was promised");
                     commit_ts = self.outbox.stamp().await;
                 }
-                Came::Error(_) if self.may_be_forgotten(txn.start_ts) => return Err(Stop::Unknown),
-                Came::Error(Error::TxnLockNotFound { .. }) => {
+                Outcome::Error(_) if self.may_be_forgotten(txn.start_ts) => {
+                    return Err(Stop::Unknown);
+                }
+                Outcome::Error(Error::TxnLockNotFound { .. }) => {
                     self.count("txn: commit refused, rolled back");
                     return Err(Stop::Refused);
                 }
-                Came::Error(error) => {
+                Outcome::Error(error) => {
                     self.is_wrong(format!(
                         "the commit of {} at {commit_ts} fails: {error}",
                         txn.start_ts
                     ));
                     return Err(Stop::Unknown);
                 }
-                Came::Nothing => self.breathe().await,
+                Outcome::Nothing => self.back_off().await,
             }
         }
         Err(Stop::Unknown)
@@ -521,7 +523,7 @@ impl Client {
         let came = self
             .round(keys, |outbox, to, keys| outbox.write(to, Commit { keys, start_ts, commit_ts }));
         for (keys, came) in came.await {
-            if let Came::Error(error) = came
+            if let Outcome::Error(error) = came
                 && !self.may_be_forgotten(start_ts)
             {
                 self.is_wrong(format!("{start_ts} is committed at {commit_ts}, {keys:?}: {error}"));
@@ -555,6 +557,6 @@ impl Client {
     }
 }
 
-fn is_open<T>((_, came): &(Vec<Key>, Came<T>)) -> bool {
-    matches!(came, Came::Nothing)
+fn is_open<T>((_, came): &(Vec<Key>, Outcome<T>)) -> bool {
+    matches!(came, Outcome::Nothing)
 }

@@ -17,9 +17,9 @@ use skerry_kv::txn::{Error, scan_lock::ScanLock};
 use skerry_proto::kvrpcpb::Action;
 use skerry_proto::types::Ts;
 
-use super::client::{Came, Client};
+use super::client::{Client, Outcome};
 use super::percolator::Txn;
-use super::server::Told;
+use super::server::Observation;
 use crate::sim::trace::MILLISECOND;
 
 /// What became of a transaction.
@@ -33,22 +33,22 @@ enum Fate {
 }
 
 impl Client {
-    /// Another's lock on `key` is in the way of `txn`: ends it, or finds a way past, or waits a little. `caller` is
-    /// below what the other shall not commit; 0 if that does not matter.
-    pub(super) async fn meet(&mut self, txn: &mut Txn, key: &Key, lock: &Lock, caller: Ts) {
+    /// Handles a lock on `key` that blocks `txn`: resolves it, bypasses it, or waits a little. The owner's commit is
+    /// pushed above `caller`, unless that is 0.
+    pub(super) async fn handle_lock(&mut self, txn: &mut Txn, key: &Key, lock: &Lock, caller: Ts) {
         match self.fate_of(lock, caller).await {
             Some(Fate::Committed(commit_ts)) => {
                 txn.resolve(lock.start_ts, commit_ts);
                 // A reader that knows the outcome can proceed without resolving the lock.
                 if self.chance.percent(80) {
-                    self.end_lock(key, lock, commit_ts).await;
+                    self.resolve_lock(key, lock, commit_ts).await;
                 }
             }
             Some(Fate::RolledBack) => {
                 if !lock.is_pessimistic() {
                     txn.resolve(lock.start_ts, Ts::ZERO);
                 }
-                self.end_lock(key, lock, Ts::ZERO).await;
+                self.resolve_lock(key, lock, Ts::ZERO).await;
             }
             Some(Fate::Alive(true)) => {
                 self.count("txn: reader pushed a lock");
@@ -107,7 +107,8 @@ impl Client {
                     Box::pin(async move {
                         let permit = store.permits().acquire(super::WRITE_BYTES).await;
                         let status = store.write(&context, &check, permit).await?;
-                        let end = end_of(&status).map(|end| Told::Ended(check.start_ts, end));
+                        let end =
+                            end_of(&status).map(|end| Observation::Ended(check.start_ts, end));
                         side.borrow_mut().told.extend(end);
                         Ok(status)
                     })
@@ -115,14 +116,14 @@ impl Client {
             })
             .await;
         match came {
-            Came::Answer(status) => Some(status),
+            Outcome::Answer(status) => Some(status),
             // Its lock may still be on its way, or it has another primary key by now.
-            Came::Error(Error::TxnNotFound { .. } | Error::PrimaryMismatch { .. }) => None,
-            Came::Error(error) => {
+            Outcome::Error(Error::TxnNotFound { .. } | Error::PrimaryMismatch { .. }) => None,
+            Outcome::Error(error) => {
                 self.is_wrong(format!("the status of {} is {error}", check.start_ts));
                 None
             }
-            Came::Nothing => None,
+            Outcome::Nothing => None,
         }
     }
 
@@ -140,7 +141,8 @@ impl Client {
                         Box::pin(async move {
                             let permit = store.permits().acquire(super::WRITE_BYTES).await;
                             let locks = store.write(&context, &check, permit).await?;
-                            let end = end_by_keys(&locks).map(|end| Told::Ended(start_ts, end));
+                            let end =
+                                end_by_keys(&locks).map(|end| Observation::Ended(start_ts, end));
                             side.borrow_mut().told.extend(end);
                             Ok(locks)
                         })
@@ -150,37 +152,37 @@ impl Client {
             left.clear();
             for (keys, came) in came {
                 match came {
-                    Came::Answer(SecondaryLocks::Committed(commit_ts)) => {
+                    Outcome::Answer(SecondaryLocks::Committed(commit_ts)) => {
                         return Some(Some(Fate::Committed(commit_ts)));
                     }
-                    Came::Answer(SecondaryLocks::RolledBack) => {
+                    Outcome::Answer(SecondaryLocks::RolledBack) => {
                         return Some(Some(Fate::RolledBack));
                     }
-                    Came::Answer(SecondaryLocks::Locked(locks)) => {
+                    Outcome::Answer(SecondaryLocks::Locked(locks)) => {
                         if locks.iter().any(|(_, lock)| !lock.use_async_commit) {
                             return Some(None);
                         }
                         let all = locks.iter().map(|(_, lock)| lock.min_commit_ts);
                         commit_ts = all.fold(commit_ts, Ts::max);
                     }
-                    Came::Error(error) => {
+                    Outcome::Error(error) => {
                         self.is_wrong(format!("secondaries of {start_ts} say {error}"));
                         return None;
                     }
-                    Came::Nothing => left.extend(keys),
+                    Outcome::Nothing => left.extend(keys),
                 }
             }
             if left.is_empty() {
                 self.count("txn: async commit found complete");
                 return Some(Some(Fate::Committed(commit_ts)));
             }
-            self.breathe().await;
+            self.back_off().await;
         }
         None
     }
 
-    /// Ends what a transaction that is over has left at a key, or in all of its region.
-    async fn end_lock(&mut self, key: &Key, lock: &Lock, commit_ts: Ts) {
+    /// Resolves a finished transaction's lock on a key, or all its locks in the region.
+    async fn resolve_lock(&mut self, key: &Key, lock: &Lock, commit_ts: Ts) {
         let (start_ts, keys) = (lock.start_ts, vec![key.clone()]);
         let came = if lock.is_pessimistic() {
             let for_update_ts = lock.for_update_ts;
@@ -201,15 +203,15 @@ impl Client {
             self.one(key, |outbox, to| outbox.write(to, command.clone())).await
         };
         match came {
-            Came::Answer(()) if self.shared.dead.borrow().contains(&start_ts) => {
+            Outcome::Answer(()) if self.shared.dead.borrow().contains(&start_ts) => {
                 self.count("txn: lock of a dead client resolved");
                 if lock.use_async_commit {
                     self.count("txn: async commit of a dead client resolved");
                 }
             }
-            Came::Answer(()) | Came::Nothing => {}
-            Came::Error(_) if self.may_be_forgotten(start_ts) => {}
-            Came::Error(error) => {
+            Outcome::Answer(()) | Outcome::Nothing => {}
+            Outcome::Error(_) if self.may_be_forgotten(start_ts) => {}
+            Outcome::Error(error) => {
                 self.is_wrong(format!("{start_ts} ended at {commit_ts}, {key:?} says {error}"));
             }
         }
@@ -227,13 +229,13 @@ impl Client {
                 })
                 .await;
             for (_, came) in came {
-                let Came::Answer(locks) = came else {
+                let Outcome::Answer(locks) = came else {
                     met += 1;
                     continue;
                 };
                 for (key, lock) in locks {
                     met += 1;
-                    self.meet(txn, &key, &lock, Ts::ZERO).await;
+                    self.handle_lock(txn, &key, &lock, Ts::ZERO).await;
                 }
             }
         }

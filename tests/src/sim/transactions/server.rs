@@ -26,7 +26,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use skerry_kv::gc::SafePoints;
-use skerry_kv::gc::part::{Means, Part};
+use skerry_kv::gc::worker::{GcDeps, GcWorker};
 use skerry_kv::mvcc::{Key, Lock};
 use skerry_kv::storage::replicated::Commands;
 use skerry_kv::storage::reply::{Replies, Reply};
@@ -34,8 +34,8 @@ use skerry_kv::storage::{
     Answer, ApiVersion, Permit, Permits, ReadPool, RegionView, ReplicatedStorage, RequestContext,
     Storage,
 };
+use skerry_kv::txn::lock_retry::until_locked;
 use skerry_kv::txn::lock_waits::Turn;
-use skerry_kv::txn::patience::until_locked;
 use skerry_kv::txn::pessimistic_lock::{KeyLocked, PessimisticLock};
 use skerry_kv::txn::planted::Planted;
 use skerry_kv::txn::resolved::ResolvedTs;
@@ -47,9 +47,9 @@ use skerry_raftstore::message::Command;
 use skerry_raftstore::store::Store;
 use skerry_raftstore::time::Clock;
 
-use super::deadlocks::{Deadlocks, Said};
+use super::deadlocks::{Deadlocks, Outgoing};
 use super::garbage::{Question, Questions};
-use super::post::{Sealed, Slot};
+use super::mailbox::{Delivery, Slot};
 use crate::sim::trace::{MILLISECOND, Moment};
 
 /// The number of write permits: enough that writes only occasionally wait.
@@ -58,8 +58,8 @@ const WRITES_MAX: usize = 8;
 /// The pause between two steps of garbage collection.
 const BREATH: Moment = MILLISECOND / 2;
 
-/// What a task is, and how it ends.
-pub(super) type Going = Pin<Box<dyn Future<Output = Sealed>>>;
+/// A task's future. It yields the closure that delivers its result.
+pub(super) type TaskFuture = Pin<Box<dyn Future<Output = Delivery>>>;
 
 pub struct Server {
     store: Arc<TxnStore>,
@@ -71,15 +71,15 @@ pub struct Server {
     reads: Arc<ReadPool>,
     /// Its part in finding deadlocks over several stores.
     pub(super) deadlocks: Deadlocks,
-    /// Its part in garbage collection, what it leads of what is collected, and whether it is at it.
-    part: Rc<Part>,
+    /// The GC worker, the regions that this store leads, and whether a GC pass is running.
+    part: Rc<GcWorker>,
     led: Arc<Mutex<Vec<Arc<Region>>>>,
     is_working: Rc<Cell<bool>>,
     tasks: BTreeMap<u64, Task>,
     /// Numbers the tasks; never used twice.
     next_task: u64,
-    side: Rc<RefCell<Side>>,
-    /// Whether the world is going to poll.
+    side: Rc<RefCell<SideChannel>>,
+    /// Whether a poll is scheduled.
     pub(super) is_due: bool,
     /// No task runs until `hangs_until`, except that before `drowsy_until` only those that wait for a view are blocked.
     pub(super) hangs_until: Moment,
@@ -87,7 +87,7 @@ pub struct Server {
 }
 
 struct Task {
-    going: Going,
+    going: TaskFuture,
     woken: Arc<Woken>,
     client: Client,
 }
@@ -97,10 +97,10 @@ pub(super) type Client = Option<(usize, u64)>;
 
 /// The tasks' side channel to the world: timers, observations and lock waits.
 #[derive(Default)]
-pub(super) struct Side {
+pub(super) struct SideChannel {
     pub(super) pauses: Vec<(Moment, Slot<()>)>,
-    pub(super) told: Vec<Told>,
-    /// Who waits for which lock, by the number of the wait.
+    pub(super) told: Vec<Observation>,
+    /// Current lock waits, by number.
     waits: BTreeMap<u64, Wait>,
     next_wait: u64,
 }
@@ -115,9 +115,9 @@ pub struct Wait {
     pub holder: Ts,
 }
 
-/// What the executor has answered or begun, as far as the invariants want to know.
-pub(super) enum Told {
-    /// A plain read: the key, its timestamp, and whether and when what it found was committed.
+/// An executor event that the invariants check.
+pub(super) enum Observation {
+    /// A plain read: the key, the read timestamp, and the commit timestamp of the version found.
     Read(Key, Ts, Option<Ts>),
     /// That read was served by a follower alone.
     ReadAtFollower,
@@ -129,13 +129,13 @@ pub(super) enum Told {
 
 /// The output of a poll.
 pub(super) struct Polled {
-    pub(super) ended: Vec<(Client, Sealed)>,
+    pub(super) ended: Vec<(Client, Delivery)>,
     pub(super) commands: Vec<Command>,
     pub(super) pauses: Vec<(Moment, Slot<()>)>,
-    pub(super) told: Vec<Told>,
+    pub(super) told: Vec<Observation>,
     pub(super) stamps: Vec<Reply<Ts>>,
     pub(super) questions: Vec<Question>,
-    pub(super) said: Said,
+    pub(super) said: Outgoing,
 }
 
 impl Server {
@@ -167,16 +167,16 @@ impl Server {
         };
         let executor =
             TxnStore::new(gate.clone(), ApiVersion::V1, limits, stamps.clone(), reads.clone());
-        let (deadlocks, telling) = Deadlocks::new(clock.clone(), planted);
+        let (deadlocks, reporter) = Deadlocks::new(clock.clone(), planted);
         let executor = executor
-            .keeping(SafePoints::new(clock))
+            .with_safe_points(SafePoints::new(clock))
             .with_planted(planted)
-            .resolving(id, store.handle().stored())
-            .detecting(Arc::new(telling));
+            .with_resolved_ts(id, store.handle().stored())
+            .with_deadlock_watcher(Arc::new(reporter));
         let (store, questions) = (Arc::new(executor), Questions::new());
         let led: Arc<Mutex<Vec<Arc<Region>>>> = Arc::default();
         let looked_at = led.clone();
-        let part = Part::new(Means {
+        let part = GcWorker::new(GcDeps {
             store_id: id,
             txn: store.clone(),
             led: Box::new(move || looked_at.lock().expect("no holder panics").clone()),
@@ -213,13 +213,11 @@ impl Server {
         self.store.resolved().expect("it was made with them")
     }
 
-    /// Where tasks put what the world shall know.
-    pub(super) fn side(&self) -> Rc<RefCell<Side>> {
+    pub(super) fn side(&self) -> Rc<RefCell<SideChannel>> {
         self.side.clone()
     }
 
-    /// Its part in garbage collection.
-    pub(super) fn part(&self) -> &Part {
+    pub(super) fn part(&self) -> &GcWorker {
         &self.part
     }
 
@@ -234,7 +232,7 @@ impl Server {
         let task = async move {
             part.pass(|_| pause(&side, BREATH)).await;
             is_working.set(false);
-            Box::new(|| {}) as Sealed
+            Box::new(|| {}) as Delivery
         };
         self.begin(None, Box::pin(task));
     }
@@ -260,8 +258,8 @@ impl Server {
         side.waits.iter().map(|(number, wait)| (*number, wait.clone())).collect()
     }
 
-    /// Begins a task; its number.
-    pub(super) fn begin(&mut self, client: Client, going: Going) -> u64 {
+    /// Spawns a task and returns its number.
+    pub(super) fn begin(&mut self, client: Client, going: TaskFuture) -> u64 {
         self.next_task += 1;
         let woken = Arc::new(Woken(AtomicBool::new(true)));
         self.tasks.insert(self.next_task, Task { going, woken, client });
@@ -277,7 +275,7 @@ impl Server {
     pub(super) fn has_woken(&self) -> bool {
         let is_woken = |task: &Task| task.woken.0.load(Ordering::Relaxed);
         !self.gate.lock().is_empty()
-            || self.deadlocks.has_words()
+            || self.deadlocks.has_messages()
             || self.tasks.values().any(is_woken)
     }
 
@@ -304,8 +302,8 @@ impl Server {
                 let Some(task) = self.tasks.get_mut(&number) else { continue };
                 let waker = Waker::from(task.woken.clone());
                 let poll = task.going.as_mut().poll(&mut Context::from_waker(&waker));
-                if let Poll::Ready(sealed) = poll {
-                    ended.extend(self.tasks.remove(&number).map(|task| (task.client, sealed)));
+                if let Poll::Ready(delivery) = poll {
+                    ended.extend(self.tasks.remove(&number).map(|task| (task.client, delivery)));
                 }
             }
         }
@@ -335,7 +333,7 @@ impl Server {
                 pause(&side, gap).await;
             }
             reply.answer(view);
-            Box::new(|| {}) as Sealed
+            Box::new(|| {}) as Delivery
         };
         self.begin(None, Box::pin(task));
     }
@@ -361,7 +359,7 @@ impl Server {
 }
 
 /// Does nothing for a while.
-async fn pause(side: &Rc<RefCell<Side>>, span: Moment) {
+async fn pause(side: &Rc<RefCell<SideChannel>>, span: Moment) {
     let slot = Slot::new();
     side.borrow_mut().pauses.push((span, slot.clone()));
     slot.take().await;
@@ -369,12 +367,12 @@ async fn pause(side: &Rc<RefCell<Side>>, span: Moment) {
 
 /// Keeps a lock wait registered until dropped.
 struct Waiting {
-    side: Rc<RefCell<Side>>,
+    side: Rc<RefCell<SideChannel>>,
     number: u64,
 }
 
 impl Waiting {
-    fn begin(side: &Rc<RefCell<Side>>, waiter: Ts, locked: &Error) -> Waiting {
+    fn begin(side: &Rc<RefCell<SideChannel>>, waiter: Ts, locked: &Error) -> Waiting {
         let Error::Locked { key, lock } = locked else {
             panic!("whoever waits is told for which lock: {locked}")
         };
@@ -383,7 +381,7 @@ impl Waiting {
         open.next_wait += 1;
         let number = open.next_wait;
         open.waits.insert(number, wait.clone());
-        open.told.push(Told::Waits(wait));
+        open.told.push(Observation::Waits(wait));
         drop(open);
         Waiting { side: side.clone(), number }
     }

@@ -14,9 +14,9 @@ use skerry_kv::txn::resolved::Round;
 use skerry_proto::types::Ts;
 use skerry_raftstore::keys::region_key;
 
-use super::Happening;
-use super::post::Sealed;
-use super::server::{Server, Told};
+use super::TxnEvent;
+use super::mailbox::Delivery;
+use super::server::{Observation, Server};
 use crate::sim::invariants::Broken;
 use crate::sim::trace::{MILLISECOND, SECOND};
 use crate::sim::world::World;
@@ -26,7 +26,7 @@ impl World {
     pub(super) fn begin_to_resolve(&mut self, node: usize) -> Result<(), Broken> {
         if self.is_dangerous {
             let again = self.now + self.chance.between(20 * MILLISECOND, 400 * MILLISECOND);
-            self.plan_happening(again, Happening::Resolve { node });
+            self.plan_txn_event(again, TxnEvent::Resolve { node });
         }
         let Some((now, server)) = self.timestamp()?.zip(self.awake_server(node)) else {
             return Ok(());
@@ -61,7 +61,7 @@ impl World {
     fn plan_check(&mut self, node: usize, life: u64, round: Round) {
         let longest = if self.chance.percent(3) { 2 * SECOND } else { MILLISECOND };
         let at = self.now + self.chance.between(50, longest);
-        self.plan_happening(at, Happening::CheckLeader { node, life, round });
+        self.plan_txn_event(at, TxnEvent::CheckLeader { node, life, round });
     }
 
     fn awake_server(&self, node: usize) -> Option<&Server> {
@@ -69,7 +69,7 @@ impl World {
     }
 
     fn read_stale(&mut self, node: usize) {
-        let (keys, store_id) = (self.dealings().manner.keys(), self.nodes[node].id);
+        let (keys, store_id) = (self.txns().profile.keys(), self.nodes[node].id);
         let server = self.nodes[node].server.as_mut().expect("the caller has looked");
         for status in self.invariants.shown(node) {
             let ts = server.resolved().of_region(status.region.region_id());
@@ -87,7 +87,7 @@ impl World {
                 );
             }
         }
-        self.look_after_executor(node);
+        self.wake_executor(node);
     }
 }
 
@@ -98,14 +98,14 @@ fn begin_read(server: &mut Server, context: RequestContext, get: Get, is_leader:
             Ok(gotten) => {
                 let found = gotten.version.map(|version| version.commit_ts);
                 let told = &mut side.borrow_mut().told;
-                told.push(Told::Read(get.key, get.rules.ts, found));
-                told.extend((!is_leader).then_some(Told::ReadAtFollower));
+                told.push(Observation::Read(get.key, get.rules.ts, found));
+                told.extend((!is_leader).then_some(Observation::ReadAtFollower));
             }
             // The replica has changed meanwhile, so that the read went the usual way; or the safe point has passed.
             Err(Error::Other(_) | Error::Locked { .. } | Error::TooOld { .. }) => {}
             Err(error) => panic!("a stale read fails: {error}"),
         }
-        Box::new(|| {}) as Sealed
+        Box::new(|| {}) as Delivery
     };
     server.begin(None, Box::pin(read));
 }

@@ -14,7 +14,7 @@ use skerry_proto::raft_cmdpb::TransferLeaderRequest;
 use skerry_proto::raft_cmdpb::admin_request::Command;
 use skerry_proto::types::Ts;
 
-use super::{Happening, Transactions};
+use super::{Transactions, TxnEvent};
 use crate::sim::invariants::Broken;
 use crate::sim::scheduler::Step;
 use crate::sim::trace::{MILLISECOND, Moment, SECOND};
@@ -47,7 +47,7 @@ impl World {
         if !self.is_dangerous {
             return Ok(());
         }
-        self.plan_happening(self.now + INTERVAL, Happening::Disturb);
+        self.plan_txn_event(self.now + INTERVAL, TxnEvent::Disturb);
         if self.chance.below(1_000) < CRASHES && !self.scheduler.is_away(self.now) {
             let lasts = self.chance.between(50 * MILLISECOND, 2 * SECOND);
             self.scheduler.crash(self.now, lasts);
@@ -90,8 +90,8 @@ impl World {
                 )
             });
             let (away, back) = (self.now + DROWSY, self.now + lasts - BACK_BEFORE);
-            self.plan_happening(away, Happening::HandOver { region: region.id, heir });
-            self.plan_happening(back, Happening::HandOver { region: region.id, heir: leader });
+            self.plan_txn_event(away, TxnEvent::HandOver { region: region.id, heir });
+            self.plan_txn_event(back, TxnEvent::HandOver { region: region.id, heir: leader });
         }
     }
 
@@ -129,33 +129,33 @@ impl World {
 
     /// Checks that every client finishes a few transactions soon after healing, then runs the final cleanup and reads.
     pub(in crate::sim) fn transactions_must_end(&mut self) -> Result<(), Broken> {
-        let Some(dealings) = &self.transactions else { return Ok(()) };
-        let goals: Vec<u64> = dealings.ended().iter().map(|ended| ended + 3).collect();
+        let Some(txns) = &self.transactions else { return Ok(()) };
+        let goals: Vec<u64> = txns.ended().iter().map(|ended| ended + 3).collect();
         let what = "clients of transactions get on";
-        self.until(what, |dealings| {
-            dealings.ended().iter().zip(&goals).all(|(ended, goal)| ended >= goal)
+        self.until(what, |txns| {
+            txns.ended().iter().zip(&goals).all(|(ended, goal)| ended >= goal)
         })?;
-        self.dealings().set_busy(false);
+        self.txns().set_busy(false);
         let what = "transactions end, and nobody begins another";
-        self.until(what, |dealings| {
-            let clients = &dealings.lives[..dealings.lives.len() - 1];
+        self.until(what, |txns| {
+            let clients = &txns.lives[..txns.lives.len() - 1];
             clients.iter().all(|life| life.current.get() == Ts::ZERO)
         })?;
-        let last = self.dealings().lives.len() - 1;
-        self.plan_happening(self.now, Happening::Begin { client: last });
+        let last = self.txns().lives.len() - 1;
+        self.plan_txn_event(self.now, TxnEvent::Begin { client: last });
         let what = "all locks end, and everything can be read";
-        self.until(what, |dealings| dealings.lives[last].ended.get() > 0)?;
+        self.until(what, |txns| txns.lives[last].ended.get() > 0)?;
         self.must_collect()?;
-        self.plan_happening(self.now, Happening::Begin { client: last });
+        self.plan_txn_event(self.now, TxnEvent::Begin { client: last });
         let what = "everything can be read when all garbage is gone";
-        self.until(what, |dealings| dealings.lives[last].ended.get() > 1)
+        self.until(what, |txns| txns.lives[last].ended.get() > 1)
     }
 
     fn until(&mut self, what: &str, is_so: impl Fn(&Transactions) -> bool) -> Result<(), Broken> {
         let end = self.now + END_MAX;
         while self.now < end {
             self.run_until(self.now + SECOND / 10)?;
-            if is_so(self.dealings()) {
+            if is_so(self.txns()) {
                 return Ok(());
             }
         }

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use skerry_raftstore::time::{Clock, SystemClock};
 use tokio::task::JoinSet;
 
-use crate::cli::bench::keys::{Dice, key_at, key_bytes, value_bytes};
+use crate::cli::bench::keys::{Rng, key_at, key_bytes, value_bytes};
 use crate::cli::bench::target::Target;
 use crate::error::{Error, Result};
 
@@ -21,7 +21,7 @@ const BUCKET: Duration = Duration::from_millis(100);
 
 /// One operation.
 #[derive(Clone, Copy, Debug)]
-struct Seen {
+struct Sample {
     key: u64,
     began: Duration,
     took: Duration,
@@ -29,7 +29,7 @@ struct Seen {
 }
 
 pub(super) struct Background {
-    clients: JoinSet<Vec<Seen>>,
+    clients: JoinSet<Vec<Sample>>,
     is_over: Arc<AtomicBool>,
 }
 
@@ -44,48 +44,48 @@ impl Background {
         Background { clients: tasks, is_over }
     }
 
-    /// Ends them.
-    pub(super) async fn stop(mut self) -> Witness {
+    /// Stops the clients and returns their operations.
+    pub(super) async fn stop(mut self) -> History {
         self.is_over.store(true, Ordering::Relaxed);
         let mut seen = Vec::new();
         while let Some(one) = self.clients.join_next().await {
             seen.extend(one.unwrap_or_default());
         }
-        Witness { seen }
+        History { seen }
     }
 }
 
-async fn write(target: Arc<Target>, is_over: Arc<AtomicBool>, number: usize) -> Vec<Seen> {
+async fn write(target: Arc<Target>, is_over: Arc<AtomicBool>, number: usize) -> Vec<Sample> {
     let clock = SystemClock;
-    let (mut dice, mut seen) = (Dice::new(number as u64), Vec::new());
+    let (mut rng, mut seen) = (Rng::new(number as u64), Vec::new());
     while !is_over.load(Ordering::Relaxed) {
-        let key = dice.number() % KEYS;
-        let value = Bytes::from(value_bytes(&mut dice, VALUE_BYTES));
+        let key = rng.number() % KEYS;
+        let value = Bytes::from(value_bytes(&mut rng, VALUE_BYTES));
         let began = clock.monotonic();
         let is_done = target.put(number, &key_bytes(key, 0), value).await.is_ok();
-        seen.push(Seen { key, began, took: clock.monotonic() - began, is_done });
+        seen.push(Sample { key, began, took: clock.monotonic() - began, is_done });
     }
     seen
 }
 
-/// What clients saw.
-pub(super) struct Witness {
-    seen: Vec<Seen>,
+/// All operations of the background clients.
+pub(super) struct History {
+    seen: Vec<Sample>,
 }
 
-impl Witness {
-    /// Milliseconds of the longest operation of which a part lies between two moments.
+impl History {
+    /// Returns the highest latency among operations that overlap `from..to`.
     pub(super) fn worst_ms(&self, from: Duration, to: Duration) -> f64 {
         let inside = self.seen.iter().filter(|it| it.began < to && it.began + it.took > from);
         let longest = inside.map(|it| it.took).max().unwrap_or_default();
         longest.as_secs_f64() * 1e3
     }
 
-    /// The longest operation of every key of which a part lies in one of some whiles; of these, in milliseconds, what
-    /// 99 of 100 keys did not exceed.
-    pub(super) fn worst_of_keys_ms(&self, whiles: &[(Duration, Duration)]) -> f64 {
-        let is_inside = |it: &&Seen| {
-            whiles.iter().any(|(from, to)| it.began < *to && it.began + it.took > *from)
+    /// Takes each key's highest latency among operations that overlap one of the intervals, and returns the 99th
+    /// percentile over the keys.
+    pub(super) fn worst_of_keys_ms(&self, intervals: &[(Duration, Duration)]) -> f64 {
+        let is_inside = |it: &&Sample| {
+            intervals.iter().any(|(from, to)| it.began < *to && it.began + it.took > *from)
         };
         let mut longest: BTreeMap<u64, Duration> = BTreeMap::new();
         for seen in self.seen.iter().filter(is_inside) {
@@ -150,40 +150,40 @@ pub(super) async fn put_everywhere(target: &Arc<Target>, parts: u64) -> Result<V
 mod tests {
     use super::*;
 
-    fn seen(began_ms: u64, took_ms: u64, is_done: bool) -> Seen {
+    fn seen(began_ms: u64, took_ms: u64, is_done: bool) -> Sample {
         let (began, took) = (Duration::from_millis(began_ms), Duration::from_millis(took_ms));
-        Seen { key: 0, began, took, is_done }
+        Sample { key: 0, began, took, is_done }
     }
 
     #[test]
     fn a_key_counts_once_with_its_longest_operation_around_the_events() {
         let ms = Duration::from_millis;
-        let of = |key, began, took| Seen { key, ..seen(began, took, true) };
+        let of = |key, began, took| Sample { key, ..seen(began, took, true) };
         // Ninety-nine keys wait between 1 and 99 ms for the first event; one, far more, for the second.
-        let mut all: Vec<Seen> = (1..=99).map(|key| of(key, 100, key)).collect();
+        let mut all: Vec<Sample> = (1..=99).map(|key| of(key, 100, key)).collect();
         all.extend([of(100, 900, 800), of(99, 110, 2), of(7, 300, 500)]);
-        let witness = Witness { seen: all };
+        let history = History { seen: all };
         let first = [(ms(100), ms(200))];
-        assert_eq!(witness.worst_of_keys_ms(&first), 99.0, "what came between counts for nothing");
+        assert_eq!(history.worst_of_keys_ms(&first), 99.0, "what came between counts for nothing");
         let both = [first[0], (ms(1_000), ms(1_100))];
-        assert_eq!(witness.worst_of_keys_ms(&both), 99.0, "one of a hundred keys may be worse");
-        assert_eq!(witness.worst_of_keys_ms(&both[1..]), 800.0);
-        assert_eq!(witness.worst_of_keys_ms(&[]), 0.0);
+        assert_eq!(history.worst_of_keys_ms(&both), 99.0, "one of a hundred keys may be worse");
+        assert_eq!(history.worst_of_keys_ms(&both[1..]), 800.0);
+        assert_eq!(history.worst_of_keys_ms(&[]), 0.0);
     }
 
     #[test]
     fn a_stall_is_seen_wherever_it_began() {
         let ms = Duration::from_millis;
-        let witness =
-            Witness { seen: vec![seen(0, 10, true), seen(90, 200, true), seen(400, 5, true)] };
-        assert_eq!(witness.worst_ms(ms(0), ms(50)), 10.0);
-        assert_eq!(witness.worst_ms(ms(100), ms(150)), 200.0, "it was under way");
-        assert_eq!(witness.worst_ms(ms(300), ms(400)), 0.0);
+        let history =
+            History { seen: vec![seen(0, 10, true), seen(90, 200, true), seen(400, 5, true)] };
+        assert_eq!(history.worst_ms(ms(0), ms(50)), 10.0);
+        assert_eq!(history.worst_ms(ms(100), ms(150)), 200.0, "it was under way");
+        assert_eq!(history.worst_ms(ms(300), ms(400)), 0.0);
     }
 
     #[test]
     fn rates_count_what_was_done_in_each_tenth_of_a_second() {
-        let witness = Witness {
+        let history = History {
             seen: vec![
                 seen(1_000, 0, true),
                 seen(1_010, 20, true),
@@ -192,8 +192,8 @@ mod tests {
                 seen(1_100, 120, true),
             ],
         };
-        let rates = witness.rates(Duration::from_millis(1_100));
+        let rates = history.rates(Duration::from_millis(1_100));
         assert_eq!(rates, [(-0.1, 20.0), (0.0, 10.0)]);
-        assert_eq!(witness.failed(), 1);
+        assert_eq!(history.failed(), 1);
     }
 }

@@ -36,10 +36,10 @@ pub(super) async fn play(scene: &mut Scene<'_>, report: &mut Report) -> Result<(
         all_back.push(took(times.len() - 1));
         half_back.push(took(times.len() / 2));
         tokio::time::sleep(watched).await;
-        let witness = background.stop().await;
-        worst.push(witness.worst_ms(killed, clock.monotonic()));
+        let history = background.stop().await;
+        worst.push(history.worst_ms(killed, clock.monotonic()));
         if trial == 0 {
-            report.rates = witness.rates(killed);
+            report.rates = history.rates(killed);
         }
         eprintln!("{leader} killed: all regions took writes after {:.2} s", took(times.len() - 1));
         scene.servers.restart(&leader)?;

@@ -10,9 +10,9 @@ use skerry_raftstore::time::{Clock, SystemClock};
 
 use super::clients::Background;
 use super::{Report, Scene};
-use crate::cli::bench::keys::{Dice, value_bytes};
-use crate::cli::bench::servers::is_whole;
-use crate::cli::bench::{Shape, load};
+use crate::cli::bench::keys::{Rng, value_bytes};
+use crate::cli::bench::servers::check_replicated;
+use crate::cli::bench::{RunParams, load};
 use crate::error::{Error, Result};
 
 const VALUE_BYTES: usize = 4 << 10;
@@ -27,7 +27,7 @@ const CHUNK: usize = 1 << 20;
 pub(super) async fn play(scene: &mut Scene<'_>, report: &mut Report) -> Result<()> {
     let (clock, watched) = (SystemClock, scene.watched());
     let bytes = scene.arguments.data << 20;
-    let shape = Shape {
+    let params = RunParams {
         clients: 1,
         batch_size: 1,
         keys: bytes / (KEY_BYTES + VALUE_BYTES) as u64,
@@ -43,7 +43,7 @@ pub(super) async fn play(scene: &mut Scene<'_>, report: &mut Report) -> Result<(
         seed: 1,
         is_quiet: true,
     };
-    load(&shape, &scene.target, &Arc::new(AtomicBool::new(false))).await?;
+    load(&params, &scene.target, &Arc::new(AtomicBool::new(false))).await?;
     let disk = disk_rate(scene, bytes)?;
     let background = Background::start(&scene.target, 1);
     tokio::time::sleep(watched).await;
@@ -51,7 +51,7 @@ pub(super) async fn play(scene: &mut Scene<'_>, report: &mut Report) -> Result<(
     scene.servers.add_store()?;
     scene.servers.add_store()?;
     let schedulers = scene.servers.addresses();
-    while let Err(missing) = is_whole(&schedulers, 3).await {
+    while let Err(missing) = check_replicated(&schedulers, 3).await {
         scene.servers.expect_running()?;
         if clock.monotonic() - began > TIME_MAX {
             return Err(Error::Startup(format!("after {} s {missing}", TIME_MAX.as_secs())));
@@ -59,15 +59,15 @@ pub(super) async fn play(scene: &mut Scene<'_>, report: &mut Report) -> Result<(
         tokio::time::sleep(PAUSE).await;
     }
     let ended = clock.monotonic();
-    let witness = background.stop().await;
+    let history = background.stop().await;
     let rate = 2.0 * bytes as f64 / (ended - began).as_secs_f64() / f64::from(1 << 20);
     report.add("into two empty stores, together", rate, "MiB/s");
     report.add("the same bytes written and synced once", disk, "MiB/s");
     report.add("until every region has its replicas", (ended - began).as_secs_f64(), "s");
-    report.add("longest operation", witness.worst_ms(began, ended), "ms");
-    let before = witness.worst_ms(began.saturating_sub(watched), began);
+    report.add("longest operation", history.worst_ms(began, ended), "ms");
+    let before = history.worst_ms(began.saturating_sub(watched), began);
     report.add("longest operation before", before, "ms");
-    report.add("failed operations", witness.failed() as f64, "");
+    report.add("failed operations", history.failed() as f64, "");
     Ok(())
 }
 
@@ -75,7 +75,7 @@ pub(super) async fn play(scene: &mut Scene<'_>, report: &mut Report) -> Result<(
 fn disk_rate(scene: &Scene<'_>, bytes: u64) -> Result<f64> {
     let clock = SystemClock;
     let path = scene.servers.directory().join("reference");
-    let mut chunk = value_bytes(&mut Dice::new(1), CHUNK);
+    let mut chunk = value_bytes(&mut Rng::new(1), CHUNK);
     let mut written = || -> std::io::Result<()> {
         let mut file = std::fs::File::create(&path)?;
         for number in 0..bytes / CHUNK as u64 {

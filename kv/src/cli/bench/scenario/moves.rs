@@ -44,12 +44,12 @@ pub(super) async fn evict(scene: &mut Scene<'_>, report: &mut Report) -> Result<
         }
         gone.push((clock.monotonic() - began).as_secs_f64());
         tokio::time::sleep(watched).await;
-        let witness = background.stop().await;
-        worst.push(witness.worst_ms(began, clock.monotonic()));
-        usual.push(witness.worst_ms(began.saturating_sub(watched), began));
-        failed += witness.failed();
+        let history = background.stop().await;
+        worst.push(history.worst_ms(began, clock.monotonic()));
+        usual.push(history.worst_ms(began.saturating_sub(watched), began));
+        failed += history.failed();
         if report.rates.is_empty() {
-            report.rates = witness.rates(began);
+            report.rates = history.rates(began);
         }
         http.delete(&format!("/schedulers/evict-leader-scheduler-{store}")).await?;
     }
@@ -84,22 +84,22 @@ pub(super) async fn split(scene: &mut Scene<'_>, report: &mut Report) -> Result<
         http.post("/regions/split", &json!({ "split_keys": [key], "retry_limit": 100 })).await?;
         tokio::time::sleep(AFTER_CUT).await;
     }
-    let witness = background.stop().await;
+    let history = background.stop().await;
     let around: Vec<_> = cuts.iter().map(|cut| (*cut, *cut + AFTER_CUT)).collect();
-    let worst = around.iter().map(|(from, to)| witness.worst_ms(*from, *to)).collect();
+    let worst = around.iter().map(|(from, to)| history.worst_ms(*from, *to)).collect();
     let before = cuts[0].saturating_sub(watched);
     let looks = (watched.as_nanos() / AFTER_CUT.as_nanos()) as u32;
     let usual = (0..looks).map(|look| before + AFTER_CUT * look);
     let usual: Vec<_> = usual.map(|from| (from, from + AFTER_CUT)).collect();
-    let usual_of_keys = witness.worst_of_keys_ms(&usual);
-    let usual = usual.into_iter().map(|(from, to)| witness.worst_ms(from, to)).collect();
-    report.rates = witness.rates(cuts[0]);
-    let of_keys = witness.worst_of_keys_ms(&around);
+    let usual_of_keys = history.worst_of_keys_ms(&usual);
+    let usual = usual.into_iter().map(|(from, to)| history.worst_ms(from, to)).collect();
+    report.rates = history.rates(cuts[0]);
+    let of_keys = history.worst_of_keys_ms(&around);
     report.add("longest operation of a key around a cut, p99 of keys", of_keys, "ms");
     report.add_trials("longest operation around a cut", worst, "ms");
     report.add("longest operation of a key before, p99 of keys", usual_of_keys, "ms");
     report.add_trials("longest operation of as long a while before", usual, "ms");
-    report.add("failed operations", witness.failed() as f64, "");
+    report.add("failed operations", history.failed() as f64, "");
     Ok(())
 }
 
@@ -114,13 +114,13 @@ pub(super) async fn cut(scene: &mut Scene<'_>, report: &mut Report) -> Result<()
     regions::cut(&schedulers, scene.target.own()?, count, replicas).await?;
     let ended = clock.monotonic();
     tokio::time::sleep(watched).await;
-    let witness = background.stop().await;
-    report.rates = witness.rates(began);
+    let history = background.stop().await;
+    report.rates = history.rates(began);
     let took = (ended - began).as_secs_f64();
     report.add(format!("until one region is {count}, which serve"), took, "s");
-    report.add("longest operation meanwhile", witness.worst_ms(began, ended), "ms");
-    let before = witness.worst_ms(began.saturating_sub(watched), began);
+    report.add("longest operation meanwhile", history.worst_ms(began, ended), "ms");
+    let before = history.worst_ms(began.saturating_sub(watched), began);
     report.add("longest operation before", before, "ms");
-    report.add("failed operations", witness.failed() as f64, "");
+    report.add("failed operations", history.failed() as f64, "");
     Ok(())
 }

@@ -11,7 +11,7 @@ use std::ffi::OsString;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use super::{Call, Wanted, free_ports};
+use super::{ServerCommand, ServerSpec, free_ports};
 use crate::cli::bench::{BATCH_SIZE_MAX, System};
 use crate::error::{Error, Result};
 
@@ -19,23 +19,23 @@ use crate::error::{Error, Result};
 pub(super) const SCHEDULER: &str = "scheduler";
 /// The configuration file of Skerry servers.
 const SETTINGS: &str = "settings.toml";
-/// What our own servers print when they are ready.
-const PROMISE: &str = "Ready:";
+/// Printed by Skerry servers when they are ready.
+const READY_LINE: &str = "Ready:";
 
-/// All processes of what is wanted.
-pub(super) fn calls(wanted: &Wanted, directory: &Path) -> Result<Vec<Call>> {
-    match wanted.system {
+/// Returns one command per process to start.
+pub(super) fn calls(spec: &ServerSpec, directory: &Path) -> Result<Vec<ServerCommand>> {
+    match spec.system {
         System::Skerry => {
             let path = directory.join(SETTINGS);
-            std::fs::write(&path, &wanted.settings).map_err(|error| {
+            std::fs::write(&path, &spec.settings).map_err(|error| {
                 Error::Startup(format!("{} cannot be written: {error}", path.display()))
             })?;
-            match wanted.is_separate {
-                true => separate(wanted, directory),
-                false => Ok(vec![playground(wanted, directory)?]),
+            match spec.is_separate {
+                true => separate(spec, directory),
+                false => Ok(vec![playground(spec, directory)?]),
             }
         }
-        System::Etcd => etcd(wanted, directory),
+        System::Etcd => etcd(spec, directory),
         System::Redis => Ok(vec![redis(directory)?]),
     }
 }
@@ -60,38 +60,38 @@ fn with_paths(mut words: Vec<OsString>, directory: &Path, data: &str) -> Vec<OsS
     words
 }
 
-fn playground(wanted: &Wanted, directory: &Path) -> Result<Call> {
-    let stores = wanted.stores;
+fn playground(spec: &ServerSpec, directory: &Path) -> Result<ServerCommand> {
+    let stores = spec.stores;
     let first = free_ports(1 + 2 * stores, |_| false)?;
     let (scheduler, store, status) = (at(first), at(first + 1), at(first + 1 + stores));
     let mut words = words(["playground", "--scheduler-addr", &scheduler]);
     words.extend(["--store-addr", &store, "--status-addr", &status].map(OsString::from));
     words.extend(["--stores".into(), stores.to_string().into()]);
-    Ok(Call {
+    Ok(ServerCommand {
         name: "playground".to_string(),
         program: this_program()?,
         words: with_paths(words, directory, "data"),
         address: scheduler,
-        promise: Some(PROMISE),
+        ready_line: Some(READY_LINE),
         statuses: (0..stores).map(|number| at(first + 1 + stores + number)).collect(),
     })
 }
 
-fn separate(wanted: &Wanted, directory: &Path) -> Result<Vec<Call>> {
-    let first = free_ports(1 + 2 * wanted.stores, |_| false)?;
+fn separate(spec: &ServerSpec, directory: &Path) -> Result<Vec<ServerCommand>> {
+    let first = free_ports(1 + 2 * spec.stores, |_| false)?;
     let scheduler = at(first);
     let words = words(["scheduler", "--addr", &scheduler]);
-    let mut calls = vec![Call {
+    let mut calls = vec![ServerCommand {
         name: SCHEDULER.to_string(),
         program: this_program()?,
         words: with_paths(words, directory, SCHEDULER),
         address: scheduler.clone(),
-        promise: Some(PROMISE),
+        ready_line: Some(READY_LINE),
         statuses: Vec::new(),
     }];
-    for number in 1..=wanted.stores {
+    for number in 1..=spec.stores {
         let port = first + number;
-        calls.push(store(number, &scheduler, port, port + wanted.stores, directory)?);
+        calls.push(store(number, &scheduler, port, port + spec.stores, directory)?);
     }
     Ok(calls)
 }
@@ -103,27 +103,27 @@ pub(super) fn store(
     port: u16,
     status: u16,
     directory: &Path,
-) -> Result<Call> {
+) -> Result<ServerCommand> {
     let (address, status) = (at(port), at(status));
     let name = format!("store-{number}");
     let mut words = words(["server", "--addr", &address, "--status-addr", &status]);
     words.extend(["--scheduler-addr", scheduler].map(OsString::from));
-    Ok(Call {
+    Ok(ServerCommand {
         words: with_paths(words, directory, &name),
         name,
         program: this_program()?,
         address,
-        promise: Some(PROMISE),
+        ready_line: Some(READY_LINE),
         statuses: vec![status],
     })
 }
 
-fn etcd(wanted: &Wanted, directory: &Path) -> Result<Vec<Call>> {
+fn etcd(spec: &ServerSpec, directory: &Path) -> Result<Vec<ServerCommand>> {
     installed("etcd", "etcd-server")?;
-    let first = free_ports(2 * wanted.stores, |_| false)?;
+    let first = free_ports(2 * spec.stores, |_| false)?;
     let name = |number: u16| format!("member-{number}");
-    let peer = |number: u16| format!("http://{}", at(first + wanted.stores + number));
-    let members = (0..wanted.stores).map(|number| format!("{}={}", name(number), peer(number)));
+    let peer = |number: u16| format!("http://{}", at(first + spec.stores + number));
+    let members = (0..spec.stores).map(|number| format!("{}={}", name(number), peer(number)));
     let members = members.collect::<Vec<_>>().join(",");
     let call = |number: u16| {
         let address = at(first + number);
@@ -140,23 +140,23 @@ fn etcd(wanted: &Wanted, directory: &Path) -> Result<Vec<Call>> {
         words.extend(["--logger", "zap", "--log-level", "error"].map(OsString::from));
         words.extend(["--data-dir".into(), directory.join(name(number)).into_os_string()]);
         let (program, name) = ("etcd".into(), name(number));
-        Call { name, program, words, address, promise: None, statuses: Vec::new() }
+        ServerCommand { name, program, words, address, ready_line: None, statuses: Vec::new() }
     };
-    Ok((0..wanted.stores).map(call).collect())
+    Ok((0..spec.stores).map(call).collect())
 }
 
-fn redis(directory: &Path) -> Result<Call> {
+fn redis(directory: &Path) -> Result<ServerCommand> {
     installed("redis-server", "redis-server")?;
     let port = free_ports(1, |_| false)?;
     let mut words = words(["--port", &port.to_string(), "--bind", "127.0.0.1", "--save", ""]);
     words.extend(["--appendonly", "yes", "--appendfsync", "always"].map(OsString::from));
     words.extend(["--dir".into(), directory.as_os_str().to_os_string()]);
-    Ok(Call {
+    Ok(ServerCommand {
         name: "redis".to_string(),
         program: "redis-server".into(),
         words,
         address: at(port),
-        promise: None,
+        ready_line: None,
         statuses: Vec::new(),
     })
 }

@@ -81,7 +81,7 @@ impl Stand {
         let replica = |text: &String| {
             let (store, kind) = match text.split_at(text.len() - 1) {
                 (store, "L") => (store, Kind::Leader),
-                (store, "F") => (store, Kind::Fed),
+                (store, "F") => (store, Kind::CatchingUp),
                 (store, "X") => (store, Kind::Lost),
                 _ => (&text[..], Kind::Follower),
             };
@@ -147,7 +147,8 @@ impl goldenscript::Runner for Stand {
             Command::Clients { acknowledged, longest, rates } => {
                 let longest = Duration::from_millis(*longest);
                 let (acknowledged, rates) = (*acknowledged, rates.clone());
-                self.scene.count = Some(Count { acknowledged, longest, rates, ..Count::default() });
+                self.scene.count =
+                    Some(ClientStats { acknowledged, longest, rates, ..ClientStats::default() });
             }
             Command::Read { keys, lost } => {
                 let count = self.scene.count.as_mut().ok_or("there are no clients")?;

@@ -11,7 +11,7 @@ use tokio_stream::StreamExt;
 use tokio_stream::wrappers::ReceiverStream;
 
 use super::*;
-use crate::server::admission::Room;
+use crate::server::admission::Reservation;
 use crate::storage::Storage;
 
 type Frames = mpsc::Sender<Result<BatchCommandsRequest, Status>>;
@@ -26,8 +26,11 @@ impl Line {
     fn open(service: &KvService) -> Line {
         let (frames, inbound) = mpsc::channel(100);
         let inbound = ReceiverStream::new(inbound);
-        let answers =
-            crate::server::kv_service::batch::serve(service.clone(), inbound, Room::default());
+        let answers = crate::server::kv_service::batch::serve(
+            service.clone(),
+            inbound,
+            Reservation::default(),
+        );
         Line { frames, answers }
     }
 

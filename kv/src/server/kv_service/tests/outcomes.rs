@@ -6,7 +6,7 @@ use skerry_raftstore::engine::{ColumnFamily, Engine};
 use skerry_raftstore::keys::data_key;
 use skerry_raftstore::time::{Clock as _, SystemClock};
 
-use super::super::commands::{self, Lost};
+use super::super::commands::{self, UnknownOutcome};
 use super::*;
 
 /// Runs a call to completion, driving the writer as needed.
@@ -95,8 +95,8 @@ async fn no_write_is_answered_that_may_have_happened_or_not() {
         served(&mut world, service.kv_prewrite(prewrite("k", "v", 10))).await;
         served(&mut world, service.kv_pessimistic_lock(early_lock("p"))).await;
         let name = format!("{write:?}");
-        // Nobody turns the writer.
-        assert_eq!(commands::run(&service, write).await, Err(Lost), "{name}");
+        // The writer is not driven.
+        assert_eq!(commands::run(&service, write).await, Err(UnknownOutcome), "{name}");
         assert!(world.writer.try_round().expect("written"), "in the end it has happened: {name}");
     }
 }

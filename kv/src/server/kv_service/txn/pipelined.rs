@@ -4,7 +4,7 @@ use skerry_proto::kvrpcpb::*;
 use skerry_proto::types::Ts;
 use tonic::Request;
 
-use super::{Call, Reply, TxnCalls, finish_about_keys, mutation_sizes, wire};
+use super::{Call, Reply, TxnCalls, finish_txn, mutation_sizes, wire};
 use crate::txn::pipelined::BufferBatchGet;
 
 impl TxnCalls {
@@ -28,13 +28,13 @@ impl TxnCalls {
                 reply_bytes_max: self.store.reply_bytes_max(),
             };
             let mut pairs = Vec::new();
-            for (key, value) in self.store.read_at_length(&call.context, command).await? {
+            for (key, value) in self.store.read_long(&call.context, command).await? {
                 let (key, value) = (key.user_key()?, value.unwrap_or_default());
                 pairs.push(KvPair { key, value, ..Default::default() });
             }
             Ok(pairs)
         };
-        finish_about_keys(
+        finish_txn(
             call.read(read).await,
             |pairs| BufferBatchGetResponse { pairs, ..Default::default() },
             |region_error, error| BufferBatchGetResponse { region_error, error, pairs: Vec::new() },

@@ -8,7 +8,7 @@ use skerry_proto::metapb::Region;
 use skerry_raftstore::engine::{Durability, Engine};
 
 use super::*;
-use crate::gc::part::{Means, Part};
+use crate::gc::worker::{GcDeps, GcWorker};
 use crate::mvcc::tests::drawing::{locks, records};
 use crate::mvcc::{Changes, Lock, LockKind, Write, WriteKind};
 
@@ -54,21 +54,22 @@ impl Elsewhere for Here {
 
 fn free_up_to(world: &mut World, ts: u64, elsewhere: impl Elsewhere + 'static) -> Result<()> {
     let (store, up_to) = (world.store.clone(), Ts::from(ts));
-    store.safe_points().hear(up_to, Duration::ZERO, None);
+    store.safe_points().update(up_to, Duration::ZERO, None);
     let freeing = async move { free_region(&store, &context(), up_to, &elsewhere).await };
     world.finish(begin(freeing))
 }
 
 /// A prewrite of one key of a larger transaction.
-fn part_of(primary: &'static str, user: &'static str, start_ts: u64, way: Way) -> Prewrite {
+fn part_of(primary: &'static str, user: &'static str, start_ts: u64, way: CommitMode) -> Prewrite {
     Prewrite { primary: primary.into(), ..put(user, start_ts, way) }
 }
 
 #[test]
 fn whatever_clients_have_left_comes_to_the_end_that_its_transaction_has() {
     let mut world = World::new();
-    let with =
-        |others: &[&'static str]| Way::Async(others.iter().map(|key| (*key).into()).collect());
+    let with = |others: &[&'static str]| {
+        CommitMode::Async(others.iter().map(|key| (*key).into()).collect())
+    };
     // From now on commits that the store chooses are above 100.
     let first = world.begin(part_of("both", "both", 10, with(&["both 2"])));
     assert_eq!(world.scheduler.answer(100), 1);
@@ -80,23 +81,23 @@ fn whatever_clients_have_left_comes_to_the_end_that_its_transaction_has() {
     world.write(part_of("lacking", "lacking 2", 11, with(&["lacking 2", "lacking 3"]))).unwrap();
     // One key fell back to two-phase commit.
     world.write(part_of("mixed", "mixed", 12, with(&["mixed 2"]))).unwrap();
-    world.write(part_of("mixed", "mixed 2", 12, Way::TwoPhases)).unwrap();
-    // Somebody has ended the other key.
+    world.write(part_of("mixed", "mixed 2", 12, CommitMode::TwoPhases)).unwrap();
+    // The other key is already resolved.
     world.write(part_of("ended", "ended", 13, with(&["ended 2"]))).unwrap();
     world.write(part_of("ended", "ended 2", 13, with(&["ended 2"]))).unwrap();
     world.write(commit("ended 2", 13, 120)).unwrap();
     for (start_ts, primary, other) in [(14, "open", "open 2"), (15, "committed", "committed 2")] {
-        world.write(part_of(primary, primary, start_ts, Way::TwoPhases)).unwrap();
-        world.write(part_of(primary, other, start_ts, Way::TwoPhases)).unwrap();
+        world.write(part_of(primary, primary, start_ts, CommitMode::TwoPhases)).unwrap();
+        world.write(part_of(primary, other, start_ts, CommitMode::TwoPhases)).unwrap();
     }
     world.write(commit("committed", 15, 30)).unwrap();
-    // The prewrite of the primary key has never come.
-    world.write(part_of("nothing", "orphan", 16, Way::TwoPhases)).unwrap();
-    // A client that is wrong: each says that the other one decides.
-    world.write(part_of("circle 2", "circle", 18, Way::TwoPhases)).unwrap();
-    world.write(part_of("circle", "circle 2", 18, Way::TwoPhases)).unwrap();
-    assert!(matches!(world.lock(lock("reserved", 17, 17), None), Ok(Locking::Done(_))));
-    world.write(put("young", 51, Way::TwoPhases)).unwrap();
+    // The prewrite of the primary key never arrived.
+    world.write(part_of("nothing", "orphan", 16, CommitMode::TwoPhases)).unwrap();
+    // A buggy client: each lock names the other key as its primary.
+    world.write(part_of("circle 2", "circle", 18, CommitMode::TwoPhases)).unwrap();
+    world.write(part_of("circle", "circle 2", 18, CommitMode::TwoPhases)).unwrap();
+    assert!(matches!(world.lock(lock("reserved", 17, 17), None), Ok(LockOutcome::Done(_))));
+    world.write(put("young", 51, CommitMode::TwoPhases)).unwrap();
 
     let here = Here(world.store.clone());
     free_up_to(&mut world, 50, here).unwrap();
@@ -165,7 +166,7 @@ fn many_versions(world: &World, count: usize, is_overwritten: impl Fn(usize) -> 
 
 /// A GC worker for a store with one region.
 struct Round {
-    part: Arc<Part>,
+    part: Arc<GcWorker>,
     region: Arc<Region>,
     news: Arc<AtomicUsize>,
     /// The total bytes passed to `pace`.
@@ -177,7 +178,7 @@ impl Round {
         let region = world.storage.regions()[0].clone();
         let (led, news) = (vec![region.clone()], Arc::new(AtomicUsize::new(0)));
         let told = news.clone();
-        let part = Part::new(Means {
+        let part = GcWorker::new(GcDeps {
             store_id: StoreId::new(1),
             txn: world.store.clone(),
             led: Box::new(move || led.clone()),
@@ -211,16 +212,16 @@ impl Round {
 fn a_store_tells_what_it_has_done_of_a_round_once_and_again_if_that_was_lost() {
     let mut world = World::new();
     many_versions(&world, 20_000, |number| number > 19_000 && number % 4 == 0);
-    world.write(put("dead", 30, Way::TwoPhases)).unwrap();
+    world.write(put("dead", 30, CommitMode::TwoPhases)).unwrap();
     let round = Round::new(&world, Here(world.store.clone()));
     let order = ReportResponse { safe_point: 50, resolve_to: 50, ..Default::default() };
-    assert!(round.part.heard(order.clone(), Duration::ZERO, None), "there is work");
+    assert!(round.part.on_response(order.clone(), Duration::ZERO, None), "there is work");
     assert_eq!(round.pass(&mut world), (0, true));
     let (start_key, end_key) = (round.region.start_key.clone(), round.region.end_key.clone());
     let whole = || vec![KeyRange { start_key: start_key.clone(), end_key: end_key.clone() }];
     assert_eq!(round.told_free(), (50, whole()));
     assert_eq!((round.pass(&mut world), round.told_free()), ((0, false), (50, Vec::new())));
-    round.part.unheard();
+    round.part.on_report_lost();
     round.pass(&mut world);
     assert_eq!(round.told_free(), (50, whole()), "the answer has not come, nor may the report");
 
@@ -228,15 +229,15 @@ fn a_store_tells_what_it_has_done_of_a_round_once_and_again_if_that_was_lost() {
         |(user, ts, write): &(String, Ts, Write)| key(user).at(*ts).len() + write.encode().len();
     let size: usize = records(&*world.engine).iter().map(size).sum();
     let order = ReportResponse { collect_to: 50, ..order };
-    assert!(round.part.heard(order.clone(), Duration::ZERO, None), "there is more work");
-    // With them goes the record of how the dead one ended.
+    assert!(round.part.on_response(order.clone(), Duration::ZERO, None), "there is more work");
+    // The dead transaction's record is dropped with them.
     assert_eq!(round.pass(&mut world), (250, true));
     let paced = round.paced.load(Ordering::Relaxed);
     assert!(paced > size as u64, "what is read and what is written both take time from others");
     let report = round.part.report();
     assert_eq!((report.kept, report.collecting_to, report.records_dropped), (50, 50, 250));
     assert_eq!((report.regions, report.regions_left), (1, 0));
-    assert!(!round.part.heard(order, Duration::ZERO, None), "it is the same work");
+    assert!(!round.part.on_response(order, Duration::ZERO, None), "it is the same work");
     assert_eq!(round.pass(&mut world), (0, false));
     let left = records(&*world.engine);
     assert_eq!(left.iter().filter(|(_, _, write)| write.kind == WriteKind::Put).count(), 20_000);
@@ -245,10 +246,10 @@ fn a_store_tells_what_it_has_done_of_a_round_once_and_again_if_that_was_lost() {
 #[test]
 fn a_region_whose_locks_cannot_be_ended_is_not_called_free_of_them() {
     let mut world = World::new();
-    world.write(put("dead", 10, Way::TwoPhases)).unwrap();
+    world.write(put("dead", 10, CommitMode::TwoPhases)).unwrap();
     let round = Round::new(&world, AllButOne(10));
     let order = ReportResponse { safe_point: 50, resolve_to: 50, ..Default::default() };
-    round.part.heard(order, Duration::ZERO, None);
+    round.part.on_response(order, Duration::ZERO, None);
     assert_eq!(round.pass(&mut world), (0, false));
     assert!(round.told_free().1.is_empty(), "its versions would be dropped under it");
     assert!(round.part.report().obstacle.contains("no leader"));

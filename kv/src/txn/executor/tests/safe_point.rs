@@ -15,11 +15,11 @@ fn is_too_old<T>(answer: Option<Result<T>>) -> bool {
 #[test]
 fn below_the_safe_point_nothing_is_read_and_no_old_transaction_locks_any_more() {
     let mut world = World::new();
-    world.write(put("k", 10, Way::TwoPhases)).unwrap();
+    world.write(put("k", 10, CommitMode::TwoPhases)).unwrap();
     world.write(commit("k", 10, 20)).unwrap();
     // Its client has hung up.
-    drop(world.begin(put("slow", 30, Way::TwoPhases)));
-    world.store.safe_points().hear(Ts::from(50), Duration::ZERO, None);
+    drop(world.begin(put("slow", 30, CommitMode::TwoPhases)));
+    world.store.safe_points().update(Ts::from(50), Duration::ZERO, None);
     assert_eq!(world.store.safe_points().kept(), Ts::ZERO, "an old lock is still on its way");
     assert!(world.writer.try_round().unwrap());
     assert_eq!(world.store.safe_points().kept(), Ts::from(50));
@@ -35,34 +35,34 @@ fn below_the_safe_point_nothing_is_read_and_no_old_transaction_locks_any_more() 
     }
     assert!(matches!(poll(&mut world.begin_read(batch(50))), Some(Ok(()))));
     for mut late in [
-        told(world.begin(put("k", 50, Way::TwoPhases))),
+        told(world.begin(put("k", 50, CommitMode::TwoPhases))),
         told(world.begin_lock(lock("k", 50, 60), None)),
     ] {
         assert!(is_too_old(poll(&mut late)), "what would tell it of its end may be gone");
     }
     world.write(commit("slow", 30, 40)).expect("what old ones have locked may be ended");
-    world.write(put("k", 51, Way::TwoPhases)).expect("it began later");
+    world.write(put("k", 51, CommitMode::TwoPhases)).expect("it began later");
 }
 
 #[test]
 fn who_has_heard_nothing_of_the_safe_point_for_long_waits_for_news() {
     let (clock, lease) = (ManualClock::default(), Some(Duration::from_secs(60)));
     let points = SafePoints::new(Arc::new(clock.clone()));
-    points.hear(Ts::from(5), clock.monotonic(), lease);
+    points.update(Ts::from(5), clock.monotonic(), lease);
     let mut world = World::keeping(points.clone());
-    world.write(put("k", 10, Way::TwoPhases)).unwrap();
+    world.write(put("k", 10, CommitMode::TwoPhases)).unwrap();
     world.write(commit("k", 10, 20)).unwrap();
     clock.advance_ms(60_000);
 
     let (mut read, mut old) = (world.begin_read(get_at(30)), world.begin_read(get_at(6)));
-    let mut write = world.begin(put("other", 31, Way::TwoPhases));
+    let mut write = world.begin(put("other", 31, CommitMode::TwoPhases));
     assert!(poll(&mut read).is_none() && poll(&mut old).is_none() && poll(&mut write).is_none());
     assert!(!world.writer.try_round().unwrap(), "the others may collect above it by now");
     world
         .write(Rollback { keys: vec![key("m")], start_ts: Ts::from(7) })
         .expect("it locks nothing");
 
-    points.hear(Ts::from(25), clock.monotonic(), lease);
+    points.update(Ts::from(25), clock.monotonic(), lease);
     assert!(matches!(poll(&mut read), Some(Ok(()))));
     assert!(is_too_old(poll(&mut old)));
     world.finish(write).unwrap();

@@ -11,7 +11,10 @@ fn share(start_ts: u64) -> PessimisticLock {
 fn shared_by(holders: impl IntoIterator<Item = u64>) -> World {
     let mut world = World::new();
     for start_ts in holders {
-        assert!(matches!(world.lock(share(start_ts), None), Ok(Locking::Done(_))), "{start_ts}");
+        assert!(
+            matches!(world.lock(share(start_ts), None), Ok(LockOutcome::Done(_))),
+            "{start_ts}"
+        );
     }
     world
 }
@@ -30,15 +33,15 @@ fn a_writer_waits_for_all_holders_and_no_new_one_overtakes_it() {
     let writer = PessimisticLock { force: true, ..lock("k", 12, 12) };
     let mut waiting = world.wait(writer.clone());
     let mut latecomer = world.wait(share(13));
-    assert!(matches!(world.lock(share(11), None), Ok(Locking::Done(_))), "a holder asks again");
+    assert!(matches!(world.lock(share(11), None), Ok(LockOutcome::Done(_))), "a holder asks again");
     assert_eq!(holders(&mut world), [10, 11]);
     world.write(unlock("k", 10)).unwrap();
-    let Ok(Locking::Wait { wait, .. }) = world.lock(writer.clone(), poll(&mut waiting)) else {
+    let Ok(LockOutcome::Wait { wait, .. }) = world.lock(writer.clone(), poll(&mut waiting)) else {
         panic!("one holder is left");
     };
     world.write(unlock("k", 11)).unwrap();
     let turn = poll(&mut begin(wait.turn())).expect("the key is free");
-    assert!(matches!(world.lock(writer, Some(turn)), Ok(Locking::Done(_))));
+    assert!(matches!(world.lock(writer, Some(turn)), Ok(LockOutcome::Done(_))));
     assert!(poll(&mut latecomer).is_none());
 }
 
@@ -48,7 +51,7 @@ fn sharers_do_not_keep_each_other_out_when_the_writer_has_given_up() {
     let writer = world.wait(lock("k", 11, 11));
     let _behind_it = world.wait(share(12));
     drop(writer);
-    assert!(matches!(world.lock(share(13), None), Ok(Locking::Done(_))));
+    assert!(matches!(world.lock(share(13), None), Ok(LockOutcome::Done(_))));
 }
 
 #[test]
@@ -60,7 +63,7 @@ fn all_that_wait_to_share_get_on_when_the_writer_has_ended() {
     world.write(unlock("k", 10)).unwrap();
     for (sharer, mut wait) in sharers.into_iter().zip(waits) {
         let turn = poll(&mut wait).expect("the one before has passed it on");
-        assert!(matches!(world.lock(sharer, Some(turn)), Ok(Locking::Done(_))));
+        assert!(matches!(world.lock(sharer, Some(turn)), Ok(LockOutcome::Done(_))));
     }
 }
 

@@ -80,7 +80,7 @@ fn what_commits_while_a_view_is_on_its_way_to_a_reader_commits_above_it() {
     let reading = begin(async move { store.read(&context(), get).await });
     storage.is_late.store(false, Ordering::Relaxed);
 
-    let going = world.begin(put("k", 10, Way::OnePhase));
+    let going = world.begin(put("k", 10, CommitMode::OnePhase));
     assert_eq!(world.scheduler.answer(20), 1);
     let Ok(Prewritten::Done { one_phase_commit_ts, .. }) = world.finish(going) else {
         panic!("nobody is in its way")
@@ -104,7 +104,7 @@ fn what_was_decided_in_a_former_term_is_written_in_none() {
         store.delete_range(&context(), &all, permit).await
     });
     for mut write in [
-        told(world.begin(put("k", 10, Way::TwoPhases))),
+        told(world.begin(put("k", 10, CommitMode::TwoPhases))),
         told(world.begin(Rollback { keys: vec![key("k")], start_ts: Ts::from(10) })),
         told(world.begin_lock(lock("k", 10, 10), None)),
         delete,
@@ -120,7 +120,7 @@ fn what_was_decided_in_a_former_term_is_written_in_none() {
 fn no_range_is_removed_between_the_decision_of_a_commit_and_its_record() {
     let mut world = World::new();
     let long = Bytes::from(vec![b'v'; 300]);
-    let mut prewrite = put("k", 10, Way::TwoPhases);
+    let mut prewrite = put("k", 10, CommitMode::TwoPhases);
     prewrite.mutations[0].change = Change::Put(long);
     world.write(prewrite).unwrap();
     let committing = world.begin(commit("k", 10, 20));
@@ -130,7 +130,7 @@ fn no_range_is_removed_between_the_decision_of_a_commit_and_its_record() {
         store.delete_range(&context(), &all, permit).await
     });
     // Nor does the next transaction decide before the range is gone.
-    let late = world.begin(put("k", 30, Way::TwoPhases));
+    let late = world.begin(put("k", 30, CommitMode::TwoPhases));
     world.finish(committing).unwrap();
     world.finish(deleting).unwrap();
     world.finish(late).unwrap();

@@ -34,12 +34,14 @@ const ENDS: [(&str, End); 10] = [
         world.finish(walk).unwrap();
     }),
     ("committed", |world| {
-        let prewrite = Prewrite { for_update_ts: Ts::from(10), ..put("k", 10, Way::TwoPhases) };
+        let prewrite =
+            Prewrite { for_update_ts: Ts::from(10), ..put("k", 10, CommitMode::TwoPhases) };
         world.write(prewrite).unwrap();
         world.write(commit("k", 10, 20)).unwrap();
     }),
     ("committed in one phase", |world| {
-        let prewrite = Prewrite { for_update_ts: Ts::from(10), ..put("k", 10, Way::OnePhase) };
+        let prewrite =
+            Prewrite { for_update_ts: Ts::from(10), ..put("k", 10, CommitMode::OnePhase) };
         let going = world.begin(prewrite);
         assert_eq!(world.scheduler.answer(100), 1);
         world.finish(going).unwrap();
@@ -50,7 +52,7 @@ const ENDS: [(&str, End); 10] = [
 fn whoever_waits_has_its_turn_however_the_lock_has_gone() {
     for (how, end) in ENDS {
         let mut world = World::new();
-        assert!(matches!(world.lock(lock("k", 10, 10), None), Ok(Locking::Done(_))));
+        assert!(matches!(world.lock(lock("k", 10, 10), None), Ok(LockOutcome::Done(_))));
         let mut waiting = world.wait(lock("k", 11, 11));
         assert!(poll(&mut waiting).is_none());
         end(&mut world);
@@ -67,8 +69,8 @@ fn a_key_that_stays_free_is_the_next_ones() {
         let keys = vec![(key("a"), false), (key("b"), false)];
         PessimisticLock { keys, ..lock("a", 12, 12) }
     };
-    assert!(matches!(world.lock(lock("a", 10, 10), None), Ok(Locking::Done(_))));
-    assert!(matches!(world.lock(lock("b", 9, 9), None), Ok(Locking::Done(_))));
+    assert!(matches!(world.lock(lock("a", 10, 10), None), Ok(LockOutcome::Done(_))));
+    assert!(matches!(world.lock(lock("b", 9, 9), None), Ok(LockOutcome::Done(_))));
     let (mut first, mut second) = (world.wait(if_exists()), world.wait(both()));
     let mut third = world.wait(lock("a", 13, 13));
     world.write(unlock("a", 10)).unwrap();
@@ -77,7 +79,7 @@ fn a_key_that_stays_free_is_the_next_ones() {
     assert!(matches!(world.lock(if_exists(), Some(turn)), Err(Error::WriteConflict(_))));
     let turn = poll(&mut second).expect("it was not locked");
     let elsewhere = world.lock(both(), Some(turn));
-    assert!(matches!(elsewhere, Ok(Locking::Wait { .. })), "it has all its locks or none");
+    assert!(matches!(elsewhere, Ok(LockOutcome::Wait { .. })), "it has all its locks or none");
     assert!(poll(&mut third).is_some(), "the second one waits for another key by now");
 }
 
@@ -85,18 +87,18 @@ fn a_key_that_stays_free_is_the_next_ones() {
 #[test]
 fn a_lock_that_another_one_has_taken_meanwhile_wakes_nobody() {
     let mut world = World::new();
-    assert!(matches!(world.lock(lock("k", 10, 10), None), Ok(Locking::Done(_))));
+    assert!(matches!(world.lock(lock("k", 10, 10), None), Ok(LockOutcome::Done(_))));
     let (mut first, mut second) = (world.wait(lock("k", 11, 11)), world.wait(lock("k", 13, 13)));
     world.write(unlock("k", 10)).unwrap();
-    assert!(matches!(world.lock(lock("k", 12, 12), None), Ok(Locking::Done(_))));
+    assert!(matches!(world.lock(lock("k", 12, 12), None), Ok(LockOutcome::Done(_))));
 
     let turn = poll(&mut first).expect("the lock is gone");
-    let Ok(Locking::Wait { wait, .. }) = world.lock(lock("k", 11, 11), Some(turn)) else {
+    let Ok(LockOutcome::Wait { wait, .. }) = world.lock(lock("k", 11, 11), Some(turn)) else {
         panic!("12 has it");
     };
     let mut again = begin(wait.turn());
     assert!(poll(&mut again).is_none() && poll(&mut second).is_none(), "it would ask for ever");
-    assert!(matches!(world.lock(lock("m", 13, 13), None), Ok(Locking::Done(_))));
-    let circle = world.lock(lock("m", 12, 12), None);
-    assert!(matches!(circle, Err(Error::Deadlock(_))), "13 waits for 12 by now");
+    assert!(matches!(world.lock(lock("m", 13, 13), None), Ok(LockOutcome::Done(_))));
+    let cycle = world.lock(lock("m", 12, 12), None);
+    assert!(matches!(cycle, Err(Error::Deadlock(_))), "13 waits for 12 by now");
 }

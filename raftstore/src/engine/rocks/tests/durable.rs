@@ -6,7 +6,8 @@ use super::*;
 
 /// Reopens the engine, and returns options whose statistics count WAL syncs.
 fn telling_of_syncs(home: &Path, engine: RocksEngine) -> (RocksEngine, Options) {
-    let RocksEngine { database, config, shared, holders, read, buffered, synced, damage } = engine;
+    let RocksEngine { database, config, shared, open_views, read, buffered, synced, damage } =
+        engine;
     drop(database);
     let mut options = options::database(&config, &shared, false);
     options.enable_statistics();
@@ -16,7 +17,8 @@ fn telling_of_syncs(home: &Path, engine: RocksEngine) -> (RocksEngine, Options) 
     });
     let database = DB::open_cf_descriptors(&options, home, families).expect("open");
     let database = Arc::new(database);
-    let engine = RocksEngine { database, config, shared, holders, read, buffered, synced, damage };
+    let engine =
+        RocksEngine { database, config, shared, open_views, read, buffered, synced, damage };
     (engine, options)
 }
 

@@ -1,4 +1,4 @@
-//! What people are shown of stores and of regions that are not as they should be. Nothing is changed here.
+//! Read-only status of stores and of unhealthy regions, for display.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -6,7 +6,7 @@ use std::sync::Arc;
 use skerry_proto::types::StoreId;
 
 use super::Cluster;
-use super::store_life::Leaving;
+use super::store_life::DrainProgress;
 use crate::Result;
 use crate::moment::Moment;
 use crate::operator::limits::Way;
@@ -14,45 +14,37 @@ use crate::region_tree::RegionRecord;
 use crate::rules::Rules;
 use crate::stores::{Liveness, StoreRecord};
 
-/// From how many MiB on a region counts as too large: half as much again as stores make their parts.
+/// The size at which a region is oversized: 1.5 times the stores' split size.
 const OVERSIZED_MIB: u64 = 144;
 
-/// Up to how many MiB it counts as small.
+/// The size up to which a region is undersized.
 const UNDERSIZED_MIB: u64 = 20;
 
-/// A store as balance sees it.
+/// A store with its scores, limits and counts.
 #[derive(Clone, Debug)]
-pub struct StoreLook {
-    /// What is known of it.
+pub struct StoreSummary {
     pub record: StoreRecord,
-    /// How it stands.
     pub liveness: Liveness,
-    /// By what its leaders are compared with those of others.
     pub leader_score: f64,
-    /// By what its replicas are.
     pub region_score: f64,
-    /// Replicas of usual size that may come in a minute.
+    /// Replicas of typical size that may be added per minute.
     pub add_limit: u32,
-    /// Those that may go.
+    /// Likewise for removals.
     pub remove_limit: u32,
-    /// Replicas it has, and leaders among them.
     pub replicas: usize,
-    /// See `replicas`.
     pub leaders: usize,
-    /// MiB of its replicas, and of its leaders.
     pub replica_mib: u64,
-    /// See `replica_mib`.
     pub leader_mib: u64,
-    /// How far it is with being emptied, if it is.
-    pub leaving: Option<Leaving>,
+    /// Set while the store is being emptied.
+    pub leaving: Option<DrainProgress>,
 }
 
-/// What may be wrong with a region, in PD's words.
+/// Region problems, named as in PD.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fault {
     /// Fewer replicas than wanted.
     MissPeer,
-    /// More.
+    /// More replicas than wanted.
     ExtraPeer,
     /// A replica that its leader has not heard from.
     DownPeer,
@@ -62,16 +54,15 @@ pub enum Fault {
     LearnerPeer,
     /// A replica on a store that is being emptied.
     OfflinePeer,
-    /// Next to nothing in it.
+    /// Nearly empty.
     EmptyRegion,
     /// Larger than stores with the usual configuration let a region become.
     OversizedRegion,
-    /// So small that it could be joined with its neighbour.
+    /// Small enough to merge with its neighbour.
     UndersizedRegion,
 }
 
 impl Fault {
-    /// Reads a name.
     pub fn parse(text: &str) -> Option<Fault> {
         Some(match text {
             "miss-peer" => Fault::MissPeer,
@@ -95,15 +86,14 @@ impl Cluster {
         busiest.filter_map(|(_, id)| self.regions.get(*id).cloned()).collect()
     }
 
-    /// One store.
-    pub fn look(&self, id: StoreId, now: Moment) -> Result<StoreLook> {
+    pub fn summary(&self, id: StoreId, now: Moment) -> Result<StoreSummary> {
         let (record, picture) = (self.store(id)?, self.picture(now));
         let liveness = match picture.liveness(id) {
             Liveness::Up if record.has_stopped() => Liveness::Disconnected,
             liveness => liveness,
         };
         let held = self.regions.on(id);
-        Ok(StoreLook {
+        Ok(StoreSummary {
             record: record.clone(),
             liveness,
             leader_score: picture.leader_score(id, 0),
@@ -119,29 +109,29 @@ impl Cluster {
     }
 
     /// All stores, by id.
-    pub fn looks(&self, now: Moment) -> Result<Vec<StoreLook>> {
-        self.stores()?.map(|record| self.look(record.id(), now)).collect()
+    pub fn summaries(&self, now: Moment) -> Result<Vec<StoreSummary>> {
+        self.stores()?.map(|record| self.summary(record.id(), now)).collect()
     }
 
-    /// What regions are compared with to find those that are not as they should be.
-    pub fn norm(&self, now: Moment) -> Result<Norm> {
+    /// Copies the state needed to check regions for faults.
+    pub fn fault_check(&self, now: Moment) -> Result<FaultCheck> {
         self.settings()?;
         let picture = self.picture(now);
         let ids = self.stores.iter().map(StoreRecord::id);
         let leaving = ids.filter(|id| picture.liveness(*id) == Liveness::Offline).collect();
-        Ok(Norm { rules: self.rules.clone(), leaving })
+        Ok(FaultCheck { rules: self.rules.clone(), leaving })
     }
 }
 
-/// How regions should be, as it is at a moment.
+/// A copy of the state needed to check regions for a [`Fault`].
 #[derive(Clone, Debug)]
-pub struct Norm {
+pub struct FaultCheck {
     rules: Rules,
     /// Stores that are being emptied.
     leaving: BTreeSet<StoreId>,
 }
 
-impl Norm {
+impl FaultCheck {
     /// Whether a region has a fault.
     pub fn is_broken(&self, fault: Fault, record: &RegionRecord) -> bool {
         let peers = &record.region.peers;

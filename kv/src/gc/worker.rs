@@ -1,13 +1,13 @@
-//! What a store has done of a round and what it is to do next, whoever turns it.
+//! One store's share of a GC round.
 //!
-//! 1. [`Part::report`] is what the scheduler is told, [`Part::heard`] what it answers; what may not have arrived is
-//!    done again ([`Part::unheard`]).
-//! 2. [`Part::pass`] goes over the regions that the store leads, one after the other: first locks
-//!    ([`super::resolve`]), then old versions ([`super::collect`]), at the pace of its caller. What cannot be done
-//!    now (a split, an election, a store that is away) is for the next pass; what was in the way is told.
+//! 1. [`GcWorker::report`] builds the report for the scheduler, and [`GcWorker::on_response`] takes its orders. If a
+//!    report may have been lost, the work is redone ([`GcWorker::on_report_lost`]).
+//! 2. [`GcWorker::pass`] visits the regions that the store leads, one by one and at the caller's pace: first for locks
+//!    ([`super::resolve`]), then for old versions ([`super::collect`]). A region that fails (a split, an election, an
+//!    unreachable store) is retried in the next pass, and the error is reported.
 //!
-//! What it does not do: it has no clock and no connection. The task at the edge ([`crate::net::collector`]) has them;
-//! in a test the simulator does.
+//! What it does not do: it has no clock and no connection. It is driven by a task ([`crate::net::collector`]), or by
+//! the simulator.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;
@@ -23,43 +23,41 @@ use super::resolve::{Elsewhere, free_region};
 use crate::storage::RequestContext;
 use crate::txn::TxnStore;
 
-/// What a store's part needs of the store.
-pub struct Means {
-    /// Whose part it is.
+/// The parts of the store that a [`GcWorker`] uses.
+pub struct GcDeps {
     pub store_id: StoreId,
-    /// Runs commands.
     pub txn: Arc<TxnStore>,
-    /// The regions that the store leads now.
+    /// Returns the regions that the store currently leads.
     pub led: Box<dyn Fn() -> Vec<Arc<metapb::Region>> + Send + Sync>,
-    /// Where primary keys are asked.
+    /// Looks up the status of transactions at their primary keys.
     pub elsewhere: Arc<dyn Elsewhere>,
-    /// Called when there is something to tell the scheduler.
+    /// Called when there is progress to report to the scheduler.
     pub news: Box<dyn Fn() + Send + Sync>,
 }
 
-/// See the module. One for a store.
-pub struct Part {
-    means: Means,
-    /// Nothing is awaited under it.
+/// Does a store's GC work and tracks its progress. One per store.
+pub struct GcWorker {
+    deps: GcDeps,
+    /// Never held across an await.
     progress: Mutex<Progress>,
 }
 
-/// What a store does is known by region and version: a region that was cut is another one.
-type Known = BTreeMap<(u64, u64), u64>;
+/// The safe point reached, by region id and version. After a split, a region counts as new.
+type ByRegion = BTreeMap<(u64, u64), u64>;
 
 #[derive(Default)]
 struct Progress {
-    /// What the scheduler said last.
+    /// The scheduler's latest response.
     order: ReportResponse,
-    /// Regions that are free of locks, up to where.
-    resolved: Known,
-    /// Free of locks up to `resolved_to`, and not told yet.
+    /// How far each region's locks are resolved.
+    resolved: ByRegion,
+    /// Ranges that are free of locks up to `resolved_to` and not yet reported.
     free: Vec<KeyRange>,
     resolved_to: u64,
-    /// Up to where all regions were looked at for locks, with or without success.
+    /// The safe point for which resolving was attempted in all regions, successfully or not.
     tried: u64,
-    /// Regions that were collected, up to where.
-    collected: Known,
+    /// How far each region is collected.
+    collected: ByRegion,
     collecting_to: u64,
     regions: u64,
     regions_left: u64,
@@ -67,18 +65,17 @@ struct Progress {
     obstacle: String,
 }
 
-impl Part {
-    /// Nothing is done yet.
-    pub fn new(means: Means) -> Part {
-        Part { means, progress: Mutex::default() }
+impl GcWorker {
+    pub fn new(deps: GcDeps) -> GcWorker {
+        GcWorker { deps, progress: Mutex::default() }
     }
 
-    /// What is to be told now. The header is the caller's.
+    /// Builds the next report. The caller fills in the header.
     pub fn report(&self) -> ReportRequest {
         let mut progress = self.progress();
         ReportRequest {
             header: None,
-            store_id: self.means.store_id.get(),
+            store_id: self.deps.store_id.get(),
             kept: self.kept(),
             resolved_to: progress.resolved_to,
             free_of_locks: std::mem::take(&mut progress.free),
@@ -90,23 +87,23 @@ impl Part {
         }
     }
 
-    /// The safe point below which nothing is under way here.
+    /// Returns the safe point below which no write is in flight on this store.
     pub fn kept(&self) -> u64 {
-        self.means.txn.safe_points().kept().get()
+        self.deps.txn.safe_points().kept().get()
     }
 
-    /// Takes an order, to be relied upon for so long from `asked_at` on; without a lease, for ever. Answers whether
-    /// there is other work than before.
-    pub fn heard(
+    /// Takes the scheduler's order, valid for `lease` from `asked_at`, or forever without a lease. Returns whether the
+    /// work to do has changed.
+    pub fn on_response(
         &self,
         order: ReportResponse,
         asked_at: Duration,
         lease: Option<Duration>,
     ) -> bool {
-        self.means.txn.safe_points().hear(Ts::from(order.safe_point), asked_at, lease);
+        self.deps.txn.safe_points().update(Ts::from(order.safe_point), asked_at, lease);
         let mut progress = self.progress();
         if progress.order.resolve_to != order.resolve_to {
-            // A scheduler that was started again has forgotten what it was told.
+            // Start over: a restarted scheduler has forgotten earlier reports.
             progress.resolved.clear();
             (progress.resolved_to, progress.free) = (order.resolve_to, Vec::new());
             progress.tried = 0;
@@ -117,15 +114,15 @@ impl Part {
         is_new
     }
 
-    /// What was told may be lost. It is cheap to find out again.
-    pub fn unheard(&self) {
+    /// Called when a report may not have arrived. Forgets the resolved regions, which are cheap to check again.
+    pub fn on_report_lost(&self) {
         let mut progress = self.progress();
         progress.resolved.clear();
         progress.tried = 0;
     }
 
-    /// Does what is ordered, once for every region. Answers how many records were dropped. `pace` is told of bytes that
-    /// were read or written for old versions, and is waited for.
+    /// Carries out the current order, trying each region once. Returns the number of records removed. Awaits `pace`
+    /// with the bytes read or written while collecting.
     pub async fn pass<P, F>(&self, pace: P) -> u64
     where
         P: Fn(u64) -> F,
@@ -143,11 +140,11 @@ impl Part {
         dropped
     }
 
-    /// Frees the regions of locks that are not known to be.
+    /// Resolves old locks in the regions not yet known to be free of them.
     async fn resolve(&self, up_to: u64, obstacle: &mut String) {
-        let Means { txn, elsewhere, .. } = &self.means;
-        for region in (self.means.led)() {
-            let known = known_by(&region);
+        let GcDeps { txn, elsewhere, .. } = &self.deps;
+        for region in (self.deps.led)() {
+            let known = id_and_version(&region);
             if self.progress().resolved.get(&known) == Some(&up_to) {
                 continue;
             }
@@ -161,7 +158,7 @@ impl Part {
                         let (start_key, end_key) =
                             (region.start_key.clone(), region.end_key.clone());
                         progress.free.push(KeyRange { start_key, end_key });
-                        (self.means.news)();
+                        (self.deps.news)();
                     }
                 }
                 Err(error) => *obstacle = format!("locks of region {}: {error}", region.id),
@@ -170,7 +167,7 @@ impl Part {
         self.progress().tried = up_to;
     }
 
-    /// Collects what is left of the regions, until there are other locks to resolve.
+    /// Collects the remaining regions. Stops early if a new order to resolve locks arrives.
     async fn collect<P, F>(&self, up_to: u64, obstacle: &mut String, pace: P) -> u64
     where
         P: Fn(u64) -> F,
@@ -183,15 +180,15 @@ impl Part {
                 break;
             }
             let context = self.context(&region);
-            match collect_region(&self.means.txn, &context, Ts::from(up_to), &pace).await {
+            match collect_region(&self.deps.txn, &context, Ts::from(up_to), &pace).await {
                 Ok(dropped) => {
                     total += dropped;
                     let mut progress = self.progress();
-                    progress.collected.insert(known_by(&region), up_to);
+                    progress.collected.insert(id_and_version(&region), up_to);
                     progress.dropped += dropped;
                     progress.regions_left -= 1;
                     if progress.regions_left == 0 {
-                        (self.means.news)();
+                        (self.deps.news)();
                     }
                 }
                 Err(error) => *obstacle = format!("garbage of region {}: {error}", region.id),
@@ -200,26 +197,27 @@ impl Part {
         total
     }
 
-    /// The regions that are left, which are counted for whoever asks how far it is.
+    /// Returns the regions still to be collected, and updates the progress counters.
     fn uncollected(&self, up_to: u64) -> Vec<Arc<metapb::Region>> {
-        let mut led = (self.means.led)();
-        let present: BTreeSet<(u64, u64)> = led.iter().map(|region| known_by(region)).collect();
+        let mut led = (self.deps.led)();
+        let present: BTreeSet<(u64, u64)> =
+            led.iter().map(|region| id_and_version(region)).collect();
         let mut progress = self.progress();
-        // What is led elsewhere now, or was cut, is forgotten.
+        // Forget regions that have split or are now led by another store.
         progress.collected.retain(|known, _| present.contains(known));
         progress.resolved.retain(|known, _| present.contains(known));
-        led.retain(|region| progress.collected.get(&known_by(region)) != Some(&up_to));
+        led.retain(|region| progress.collected.get(&id_and_version(region)) != Some(&up_to));
         let before = (progress.collecting_to, progress.regions_left);
         progress.regions = present.len() as u64;
         (progress.collecting_to, progress.regions_left) = (up_to, led.len() as u64);
         if led.is_empty() && before != (up_to, 0) {
-            (self.means.news)();
+            (self.deps.news)();
         }
         led
     }
 
     fn context(&self, region: &metapb::Region) -> RequestContext {
-        let Means { store_id, txn, .. } = &self.means;
+        let GcDeps { store_id, txn, .. } = &self.deps;
         RequestContext::inside(region, *store_id, txn.keys().version)
     }
 
@@ -228,6 +226,6 @@ impl Part {
     }
 }
 
-fn known_by(region: &metapb::Region) -> (u64, u64) {
+fn id_and_version(region: &metapb::Region) -> (u64, u64) {
     (region.id, region.epoch().version)
 }

@@ -1,10 +1,9 @@
-//! What clients expect at a scheduler's address beside the scheduler: the health service that gRPC libraries know, and
-//! of etcd, which a real PD carries, the list of members and a place for a few keys.
+//! Other services that clients expect at PD's address: the standard gRPC health service, and the member list and
+//! key-value API of PD's embedded etcd.
 //!
-//! A transactional client goes by the list when it is made. Where it does not know GetGCState, it reads the safe
-//! point among the keys every ten seconds, so as to end reads that are too old by itself. Every Go client looks among
-//! the keys for a router service when it is opened, through an interface of PD's own (`meta_storagepb`), and tries
-//! for five seconds if that is refused.
+//! A transactional client reads the member list when it is created. If it predates GetGCState, it reads the safe point
+//! from etcd every ten seconds, so that it can abort reads that are too old. Every Go client looks up a router service
+//! at startup through PD's `meta_storagepb`, and retries for five seconds if that call fails.
 
 use std::sync::Arc;
 
@@ -34,23 +33,22 @@ use super::reply::{Reply, status as status_of, stopping};
 /// Names that clients may ask for: the process as a whole, and its services.
 const SERVED: [&str; 3] = ["", "pdpb.PD", "keyspacepb.Keyspace"];
 
-/// The present status and its end.
+/// A health watch sends at most two messages: the current status, and shutdown.
 const WATCHED_MAX: usize = 2;
 
-/// Of the keys of other services, of which there are none.
+/// The revision of the meta storage, which is always empty.
 const REVISION: i64 = 1;
 
-/// See the module. Clones are the same.
+/// Implements the services of this module. Cheap to clone.
 #[derive(Clone)]
-pub(super) struct Company {
+pub(super) struct EtcdCompat {
     shared: Arc<Shared>,
     member: pdpb::Member,
 }
 
-impl Company {
-    /// Beside the scheduler that is listed as `member`.
-    pub(super) fn new(shared: Arc<Shared>, member: pdpb::Member) -> Company {
-        Company { shared, member }
+impl EtcdCompat {
+    pub(super) fn new(shared: Arc<Shared>, member: pdpb::Member) -> EtcdCompat {
+        EtcdCompat { shared, member }
     }
 
     fn header(&self) -> Option<ResponseHeader> {
@@ -68,7 +66,7 @@ impl Company {
         Ok(TxnResponse { header: self.header(), ..answer })
     }
 
-    /// Changes one thing and answers what came of it.
+    /// Runs one operation as a transaction and returns its response.
     async fn change_one(&self, operation: Operation) -> Result<Option<Done>, Status> {
         let success = vec![RequestOp { request: Some(operation) }];
         let answer = self.change(TxnRequest { success, ..TxnRequest::default() }).await?;
@@ -77,7 +75,7 @@ impl Company {
 }
 
 #[tonic::async_trait]
-impl Cluster for Company {
+impl Cluster for EtcdCompat {
     async fn member_list(&self, _: Request<MemberListRequest>) -> Reply<MemberListResponse> {
         let pdpb::Member { name, member_id, peer_urls, client_urls, .. } = self.member.clone();
         let member = Member {
@@ -93,7 +91,7 @@ impl Cluster for Company {
 }
 
 #[tonic::async_trait]
-impl Kv for Company {
+impl Kv for EtcdCompat {
     async fn range(&self, request: Request<RangeRequest>) -> Reply<RangeResponse> {
         let found = self.shared.cluster().etcd_range(request.get_ref());
         let found = found.map_err(|error| status_of(&error))?;
@@ -127,14 +125,14 @@ impl Kv for Company {
 }
 
 #[tonic::async_trait]
-impl MetaStorage for Company {
+impl MetaStorage for EtcdCompat {
     async fn get(&self, _: Request<GetRequest>) -> Reply<GetResponse> {
         let cluster_id = self.shared.id.get();
         let header = Some(meta_storagepb::ResponseHeader { cluster_id, revision: REVISION });
         Ok(Response::new(GetResponse { header, ..GetResponse::default() }))
     }
 
-    /// Nothing changes among no keys: the stream says nothing until the scheduler stops.
+    /// There are no keys, so the stream is silent until the scheduler stops.
     async fn watch(&self, _: Request<WatchRequest>) -> Reply<BoxStream<WatchResponse>> {
         let mut stop = self.shared.stop.subscribe();
         let (told, stream) = mpsc::channel(1);
@@ -142,7 +140,7 @@ impl MetaStorage for Company {
             tokio::select! {
                 // An error means that the server is gone, which is a stop as well.
                 _ = stop.wait_for(|stop| *stop) => {
-                    // A client that went since is told nothing.
+                    // The client may have disconnected.
                     let _ = told.try_send(Err(stopping()));
                 }
                 () = told.closed() => {}
@@ -153,7 +151,7 @@ impl MetaStorage for Company {
 }
 
 #[tonic::async_trait]
-impl Health for Company {
+impl Health for EtcdCompat {
     async fn check(&self, request: Request<HealthCheckRequest>) -> Reply<HealthCheckResponse> {
         if !SERVED.contains(&request.get_ref().service.as_str()) {
             return Err(Status::not_found("there is no such service here"));
@@ -162,7 +160,7 @@ impl Health for Company {
         Ok(Response::new(HealthCheckResponse { status }))
     }
 
-    /// The present status at once, and then that it stops, which ends the stream.
+    /// Sends the current status, then a final one at shutdown.
     async fn watch(
         &self,
         request: Request<HealthCheckRequest>,
@@ -182,7 +180,7 @@ impl Health for Company {
                 () = told.closed() => false,
             };
             if is_stopping && now == ServingStatus::Serving {
-                // Whoever went since is told nothing.
+                // The client may have disconnected.
                 let _ = told.try_send(tell(ServingStatus::NotServing));
             }
         });

@@ -1,7 +1,7 @@
-//! What passes between a client of transactions and the world: wishes go out, and what comes back fills slots.
+//! The interface between a transactional client and the world: effects go out, and results fill slots.
 //!
-//! A client is a future. It awaits [`Slot`]s only; the world fills one, and then lets the client go on. Nobody wakes
-//! anybody: a client is polled when something has come for it, and at no other time.
+//! A client is a future that awaits only [`Slot`]s. There are no wakers: the world polls a client after it has filled
+//! one of its slots, and at no other time.
 
 use std::cell::RefCell;
 use std::future::{Future, poll_fn};
@@ -16,10 +16,10 @@ use skerry_kv::txn::{ReadCommand, WriteCommand};
 use skerry_proto::metapb::{Peer, Region};
 use skerry_proto::types::{StoreId, Ts};
 
-use super::server::{Going, Server};
+use super::server::{Server, TaskFuture};
 use crate::sim::trace::Moment;
 
-/// A place for one thing that will come.
+/// A one-shot cell for a future value.
 pub(in crate::sim) struct Slot<T>(Rc<RefCell<Option<T>>>);
 
 impl<T> Clone for Slot<T> {
@@ -33,12 +33,12 @@ impl<T> Slot<T> {
         Slot(Rc::default())
     }
 
-    /// Puts it there. What comes a second time is not listened to.
+    /// Stores the value, unless the slot already has one.
     pub(super) fn fill(&self, thing: T) {
         self.0.borrow_mut().get_or_insert(thing);
     }
 
-    /// Waits until it is there.
+    /// Waits for the value.
     pub(super) async fn take(self) -> T {
         poll_fn(|_| match self.0.borrow_mut().take() {
             Some(thing) => Poll::Ready(thing),
@@ -55,73 +55,70 @@ pub(super) struct Route {
     pub(super) leader: Option<Peer>,
 }
 
-/// Something that is done when it reaches its client.
-pub(in crate::sim) type Sealed = Box<dyn FnOnce()>;
+/// A closure that runs when a result reaches its client.
+pub(in crate::sim) type Delivery = Box<dyn FnOnce()>;
 
 /// A request on its way to a store.
-pub(in crate::sim) struct Parcel {
-    /// What it is called in the story.
+pub(in crate::sim) struct Rpc {
+    /// Its name in the story.
     pub(super) name: &'static str,
-    /// To whom.
     pub(super) store: StoreId,
-    /// For which region.
     pub(super) region: u64,
-    /// How long it may wait there for others, beyond the time that any request takes.
+    /// How long it may wait for locks, in addition to the usual timeout.
     pub(super) waits: Moment,
-    /// Begins to serve it. It may arrive twice.
-    pub(super) begin: Box<dyn Fn(&Server) -> Going>,
-    /// Tells the client that no answer came in time.
-    pub(super) give_up: RefCell<Option<Sealed>>,
+    /// Starts the task that serves it. Called twice if the request is duplicated.
+    pub(super) begin: Box<dyn Fn(&Server) -> TaskFuture>,
+    /// Delivers a timeout to the client.
+    pub(super) give_up: RefCell<Option<Delivery>>,
 }
 
-/// What a client wants of the world.
-pub(super) enum Wish {
-    /// To be left alone for a while.
+/// An action that a client asks the world to perform.
+pub(super) enum Effect {
+    /// Sleep.
     Pause(Moment, Slot<()>),
-    /// A timestamp.
+    /// Get a timestamp.
     Stamp(Slot<Ts>),
-    /// The region of a key, as boundaries are written, and who leads it.
+    /// Look up the region and leader of a key, encoded like a region boundary.
     LookUp(Vec<u8>, Slot<Option<Route>>),
-    /// A request to be carried.
-    Send(Parcel),
-    /// A line of the story.
+    /// Send a request.
+    Send(Rpc),
+    /// Add a line to the story.
     Tell(String),
-    /// Something to be counted.
+    /// Count an event.
     Count(&'static str),
 }
 
-/// What came of a request.
-pub(super) enum Heard<T> {
-    /// An answer.
+/// A store's answer, or the lack of one.
+pub(super) enum Response<T> {
     Answer(txn::Result<T>),
-    /// Nothing, for so long that nothing will come.
+    /// The request timed out.
     Silence,
 }
 
-/// Where a client puts its wishes.
+/// A client's pending effects.
 #[derive(Clone, Default)]
-pub(super) struct Outbox(Rc<RefCell<Vec<Wish>>>);
+pub(super) struct Outbox(Rc<RefCell<Vec<Effect>>>);
 
 impl Outbox {
-    pub(super) fn wish(&self, wish: Wish) {
-        self.0.borrow_mut().push(wish);
+    pub(super) fn push(&self, effect: Effect) {
+        self.0.borrow_mut().push(effect);
     }
 
-    pub(super) fn take(&self) -> Vec<Wish> {
+    pub(super) fn take(&self) -> Vec<Effect> {
         std::mem::take(&mut self.0.borrow_mut())
     }
 
     /// Does nothing for a while.
     pub(super) async fn pause(&self, span: Moment) {
         let slot = Slot::new();
-        self.wish(Wish::Pause(span, slot.clone()));
+        self.push(Effect::Pause(span, slot.clone()));
         slot.take().await;
     }
 
     /// A new timestamp.
     pub(super) async fn stamp(&self) -> Ts {
         let slot = Slot::new();
-        self.wish(Wish::Stamp(slot.clone()));
+        self.push(Effect::Stamp(slot.clone()));
         slot.take().await
     }
 
@@ -131,7 +128,7 @@ impl Outbox {
         name: &'static str,
         to: &Address,
         command: C,
-    ) -> Slot<Heard<C::Answer>>
+    ) -> Slot<Response<C::Answer>>
     where
         C: ReadCommand + Clone + 'static,
     {
@@ -143,7 +140,7 @@ impl Outbox {
     }
 
     /// Sends a write.
-    pub(super) fn write<C>(&self, to: &Address, command: C) -> Slot<Heard<C::Answer>>
+    pub(super) fn write<C>(&self, to: &Address, command: C) -> Slot<Response<C::Answer>>
     where
         C: WriteCommand + Clone + 'static,
     {
@@ -163,41 +160,41 @@ impl Outbox {
         to: &Address,
         command: PessimisticLock,
         patience: Moment,
-    ) -> Slot<Heard<Vec<KeyLocked>>> {
+    ) -> Slot<Response<Vec<KeyLocked>>> {
         let context = to.context;
         let run = move |server: &Server| server.lock(context, command.clone(), patience);
         self.send_to_wait("lock", to, patience, run)
     }
 
-    /// Sends anything.
+    /// Sends a request that `run` serves.
     pub(super) fn send<T: 'static>(
         &self,
         name: &'static str,
         to: &Address,
         run: impl Fn(&Server) -> Pin<Box<dyn Future<Output = txn::Result<T>>>> + 'static,
-    ) -> Slot<Heard<T>> {
+    ) -> Slot<Response<T>> {
         self.send_to_wait(name, to, 0, run)
     }
 
-    /// Sends what may wait for others for so long.
+    /// Sends a request that may block at the store for up to `waits`.
     fn send_to_wait<T: 'static>(
         &self,
         name: &'static str,
         to: &Address,
         waits: Moment,
         run: impl Fn(&Server) -> Pin<Box<dyn Future<Output = txn::Result<T>>>> + 'static,
-    ) -> Slot<Heard<T>> {
+    ) -> Slot<Response<T>> {
         let slot = Slot::new();
         let (answered, late) = (slot.clone(), slot.clone());
         let begin = move |server: &Server| {
             let (running, answered) = (run(server), answered.clone());
             Box::pin(async move {
                 let answer = running.await;
-                Box::new(move || answered.fill(Heard::Answer(answer))) as Sealed
-            }) as Going
+                Box::new(move || answered.fill(Response::Answer(answer))) as Delivery
+            }) as TaskFuture
         };
-        let give_up: Sealed = Box::new(move || late.fill(Heard::Silence));
-        self.wish(Wish::Send(Parcel {
+        let give_up: Delivery = Box::new(move || late.fill(Response::Silence));
+        self.push(Effect::Send(Rpc {
             name,
             store: to.store,
             region: to.region,
@@ -209,7 +206,7 @@ impl Outbox {
     }
 }
 
-/// To which store a request goes, and for which region it is.
+/// The store and region that a request goes to.
 #[derive(Clone, Copy, Debug)]
 pub(in crate::sim) struct Address {
     pub(super) store: StoreId,

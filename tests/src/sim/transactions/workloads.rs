@@ -1,20 +1,20 @@
-//! What clients of transactions do: a bank, lists that grow, and pairs that lean on each other.
+//! The workloads of transactional clients: a bank, growing lists, and keys that depend on each other.
 //!
-//! | errand | reads | writes |
+//! | workload | reads | writes |
 //! | --- | --- | --- |
 //! | transfer | two accounts | both, so that their total stays |
 //! | audit | all accounts, one of them twice | nothing: the total must be what it was at the beginning |
 //! | append | one or two lists | their values with one entry more |
-//! | blind write | nothing, but a pessimistic one locks the first | one to three lists anew |
+//! | blind write | nothing, but a pessimistic one locks the first | overwrites one to three lists |
 //! | skew | two lists | one of them; now and then it holds the other by a lock |
 //! | removal | a list | removes it |
-//! | index | the first list | that list, and an entry of an index that nobody reads, without locking it |
-//! | prophecy | a list, at a timestamp that nobody was given | nothing, and must not move commits there |
-//! | share | a list, and a string that it locks together with others | the list |
-//! | knot | some strings, which it locks one after the other, with pauses and long patience | the same |
+//! | index | the first list | that list, and an index entry that it neither reads nor locks |
+//! | prophecy | a list, at a future timestamp | nothing; the read must not push commits into the future |
+//! | share | a list, and a string under a shared lock | the list |
+//! | knot | some strings, locked one by one with pauses and long timeouts, to provoke deadlocks | the same |
 //!
-//! Every value has a part that occurs nowhere else, so that a read tells whose write it saw. Keys are spread over the
-//! letters, so that regions are cut between them.
+//! Every value has a unique part, so a read identifies the write it saw. Keys start with different letters, so that
+//! regions are split between them.
 
 use bytes::Bytes;
 use skerry_kv::mvcc::{Key, ReadRules};
@@ -25,51 +25,51 @@ use skerry_kv::txn::prewrite::Change;
 use skerry_proto::types::Ts;
 use skerry_raftstore::time::splitmix64;
 
-use super::client::{Came, Client};
+use super::client::{Client, Outcome};
 use super::percolator::{Stop, Style, Txn};
 use crate::sim::chance::Chance;
 use crate::sim::clients::KEYS;
 use crate::sim::trace::{MILLISECOND, Moment, SECOND};
 
-/// What every account has at the beginning.
+/// The initial balance of every account.
 const BALANCE: u64 = 100;
 
 /// Entries of the index.
 const ENTRIES: u64 = 2;
 
-/// Keys that are there to be tied.
+/// The number of *strings*: keys reserved for knots and shared locks.
 const STRINGS: u64 = 3;
 
-/// Of a hundred transactions, those that ask for what is to come.
+/// The percentage of transactions that read at a future timestamp.
 const PROPHETS: u64 = 1;
 
-/// How long whoever ties them waits for others: long enough that only who looks for circles breaks one in a second.
+/// The lock wait timeout of knots. Long enough that only deadlock detection breaks a cycle within a second.
 const LONG_PATIENCE: (Moment, Moment) = (2 * SECOND, 4 * SECOND);
 
-/// Bytes after which a list begins anew. Long values lie elsewhere than short ones.
+/// The size at which a list starts over. Long values are stored apart from short ones.
 const LIST_BYTES_MAX: usize = 330;
 
-/// What clients of a seed are like.
+/// The keys and the workload mix of one run.
 #[derive(Clone, Debug)]
-pub(super) struct Manner {
+pub(super) struct Profile {
     pub(super) accounts: Vec<Key>,
     pub(super) lists: Vec<Key>,
     entries: Vec<Key>,
     strings: Vec<Key>,
-    /// Of a hundred transactions, those that tie knots.
+    /// The percentage of transactions that are knots.
     knotted: u64,
-    /// Of a hundred transactions, those that write an entry of the index.
+    /// The percentage of transactions that write an index entry.
     indexed: u64,
-    /// The longest pause between two errands.
+    /// The longest pause between two transactions.
     pause_max: Moment,
-    /// Of a hundred transactions, those that lock in advance.
+    /// The percentage of pessimistic transactions.
     pessimistic: u64,
-    /// Whether they pipeline, share locks and read stale.
+    /// Whether the run uses pipelining, shared locks and stale reads.
     pub(super) is_modern: bool,
 }
 
-impl Manner {
-    pub(super) fn of_seed(seed: u64) -> Manner {
+impl Profile {
+    pub(super) fn of_seed(seed: u64) -> Profile {
         let mut chance = Chance::new(seed, "errands");
         let accounts = chance.between(3, 6);
         let lists = chance.between(2, 8);
@@ -81,7 +81,7 @@ impl Manner {
         let mut lists = keys.split_off(accounts as usize);
         let strings = lists.split_off(lists.len() - STRINGS as usize);
         let entries = lists.split_off(lists.len() - ENTRIES as usize);
-        Manner {
+        Profile {
             accounts: keys,
             lists,
             entries,
@@ -100,9 +100,8 @@ impl Manner {
     }
 }
 
-/// What a client is to do.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Errand {
+enum Workload {
     Open,
     Transfer,
     Audit,
@@ -116,38 +115,38 @@ enum Errand {
     Share,
 }
 
-/// A client's draws in one of its lives.
+/// Returns the random number generator for one life of a client.
 pub(super) fn chance_of(seed: u64, number: usize, life: u64) -> Chance {
     Chance::new(splitmix64(seed ^ life << 32) ^ number as u64, "transactions")
 }
 
-/// A life: one errand after the other, for as long as the run is busy.
-pub(super) async fn live(mut client: Client, manner: Manner) {
+/// A client's main loop: runs one transaction after another while the run is busy.
+pub(super) async fn live(mut client: Client, profile: Profile) {
     let mut again = None;
     loop {
-        let pause = client.chance.between(MILLISECOND, manner.pause_max);
+        let pause = client.chance.between(MILLISECOND, profile.pause_max);
         client.outbox.pause(pause).await;
         if !client.shared.is_busy.get() {
             continue;
         }
         let errand = match client.chance.below(100) {
-            _ if again.is_some() || client.chance.percent(manner.knotted) => Errand::Knot,
-            _ if manner.is_modern && client.chance.percent(25) => Errand::Share,
-            _ if client.chance.percent(manner.indexed) => Errand::Index,
-            _ if client.chance.percent(PROPHETS) => Errand::Prophecy,
-            // Somebody has to open the bank; that it is open already does no harm.
-            0..5 => Errand::Open,
-            5..35 => Errand::Transfer,
-            35..50 => Errand::Audit,
-            50..65 => Errand::Append,
-            65..85 => Errand::BlindWrite,
-            85..95 => Errand::Skew,
-            _ => Errand::Removal,
+            _ if again.is_some() || client.chance.percent(profile.knotted) => Workload::Knot,
+            _ if profile.is_modern && client.chance.percent(25) => Workload::Share,
+            _ if client.chance.percent(profile.indexed) => Workload::Index,
+            _ if client.chance.percent(PROPHETS) => Workload::Prophecy,
+            // Some client has to open the bank; trying again does no harm.
+            0..5 => Workload::Open,
+            5..35 => Workload::Transfer,
+            35..50 => Workload::Audit,
+            50..65 => Workload::Append,
+            65..85 => Workload::BlindWrite,
+            85..95 => Workload::Skew,
+            _ => Workload::Removal,
         };
-        let is_pessimistic = matches!(errand, Errand::Knot | Errand::Share)
-            || client.chance.percent(manner.pessimistic);
+        let is_pessimistic = matches!(errand, Workload::Knot | Workload::Share)
+            || client.chance.percent(profile.pessimistic);
         let style = match client.chance.below(3) {
-            _ if manner.is_modern && !is_pessimistic && client.chance.percent(50) => {
+            _ if profile.is_modern && !is_pessimistic && client.chance.percent(50) => {
                 Style::Pipelined
             }
             0 => Style::TwoPhases,
@@ -157,10 +156,10 @@ pub(super) async fn live(mut client: Client, manner: Manner) {
         let mut txn = Txn::begin(&mut client, is_pessimistic, style).await;
         let told = format!("{} begins: {errand:?}, {is_pessimistic}, {style:?}", txn.start_ts);
         client.tell(told);
-        let outcome = run(&mut client, &manner, errand, &mut txn).await;
-        // Who was refused for the sake of others tries again when they have ended.
-        again =
-            Some(errand).filter(|errand| *errand == Errand::Knot && outcome == Err(Stop::Refused));
+        let outcome = run(&mut client, &profile, errand, &mut txn).await;
+        // Retry a refused knot, such as a deadlock victim.
+        again = Some(errand)
+            .filter(|errand| *errand == Workload::Knot && outcome == Err(Stop::Refused));
         let told = format!("{} ends: {outcome:?}", txn.start_ts);
         client.tell(told);
         match outcome {
@@ -175,7 +174,7 @@ pub(super) async fn live(mut client: Client, manner: Manner) {
                 client.roll_back(&txn).await;
             }
             Err(Stop::Unknown) => {
-                // Nothing may be undone: it may be committed, here or by whoever finds its locks.
+                // Do not roll back: it may be committed, by this client or by one that resolves its locks.
                 client.count("txn: of unknown outcome");
             }
         }
@@ -183,9 +182,9 @@ pub(super) async fn live(mut client: Client, manner: Manner) {
     }
 }
 
-/// The last client: ends all locks that others have left, and reads everything.
-pub(super) async fn close(mut client: Client, manner: Manner) {
-    let keys = manner.keys();
+/// The last client: resolves all leftover locks and reads everything.
+pub(super) async fn close(mut client: Client, profile: Profile) {
+    let keys = profile.keys();
     let mut txn = Txn::begin(&mut client, false, Style::TwoPhases).await;
     while client.sweep(&mut txn, &keys).await > 0 {
         client.outbox.pause(SECOND / 2).await;
@@ -199,18 +198,18 @@ pub(super) async fn close(mut client: Client, manner: Manner) {
 
 async fn run(
     client: &mut Client,
-    manner: &Manner,
-    errand: Errand,
+    profile: &Profile,
+    errand: Workload,
     txn: &mut Txn,
 ) -> Result<(), Stop> {
     match errand {
-        Errand::Audit => return audit(client, manner, txn).await,
-        Errand::Prophecy => return prophesy(client, manner, txn).await,
-        Errand::Open => open(client, manner, txn).await?,
-        Errand::Transfer => transfer(client, manner, txn).await?,
-        Errand::Append => append(client, manner, txn).await?,
-        Errand::BlindWrite => {
-            let keys = client.some(&manner.lists, 3);
+        Workload::Audit => return audit(client, profile, txn).await,
+        Workload::Prophecy => return prophesy(client, profile, txn).await,
+        Workload::Open => open(client, profile, txn).await?,
+        Workload::Transfer => transfer(client, profile, txn).await?,
+        Workload::Append => append(client, profile, txn).await?,
+        Workload::BlindWrite => {
+            let keys = client.some(&profile.lists, 3);
             if txn.is_pessimistic {
                 // The others are written without a lock, as entries of an index are.
                 client.lock(txn, &keys[..1]).await?;
@@ -220,17 +219,17 @@ async fn run(
                 txn.change(key, Change::Put(value.into()));
             }
         }
-        Errand::Skew => skew(client, manner, txn).await?,
-        Errand::Removal => {
-            let key = client.some(&manner.lists, 1).remove(0);
+        Workload::Skew => skew(client, profile, txn).await?,
+        Workload::Removal => {
+            let key = client.some(&profile.lists, 1).remove(0);
             if client.see(txn, std::slice::from_ref(&key)).await?[0].is_none() {
                 return Err(Stop::Idle);
             }
             txn.change(key, Change::Delete);
         }
-        Errand::Index => index(client, manner, txn).await?,
-        Errand::Knot => knot(client, manner, txn).await?,
-        Errand::Share => share(client, manner, txn).await?,
+        Workload::Index => index(client, profile, txn).await?,
+        Workload::Knot => knot(client, profile, txn).await?,
+        Workload::Share => share(client, profile, txn).await?,
     }
     if txn.is_pessimistic && client.chance.percent(10) {
         client.heart_beat(txn).await;
@@ -245,21 +244,21 @@ async fn run(
     client.commit(txn).await
 }
 
-async fn open(client: &mut Client, manner: &Manner, txn: &mut Txn) -> Result<(), Stop> {
-    let found = client.see(txn, &manner.accounts).await?;
+async fn open(client: &mut Client, profile: &Profile, txn: &mut Txn) -> Result<(), Stop> {
+    let found = client.see(txn, &profile.accounts).await?;
     if found.iter().any(Option::is_some) {
         return Err(Stop::Idle);
     }
-    for key in &manner.accounts {
+    for key in &profile.accounts {
         let value = client.balance(BALANCE);
         txn.change(key.clone(), Change::Put(value));
     }
     Ok(())
 }
 
-async fn transfer(client: &mut Client, manner: &Manner, txn: &mut Txn) -> Result<(), Stop> {
+async fn transfer(client: &mut Client, profile: &Profile, txn: &mut Txn) -> Result<(), Stop> {
     let keys = {
-        let mut keys = manner.accounts.clone();
+        let mut keys = profile.accounts.clone();
         client.chance.shuffle(&mut keys);
         keys.truncate(2);
         keys
@@ -275,9 +274,9 @@ async fn transfer(client: &mut Client, manner: &Manner, txn: &mut Txn) -> Result
     Ok(())
 }
 
-/// The total of all accounts is what it was when the bank opened.
-async fn audit(client: &mut Client, manner: &Manner, txn: &mut Txn) -> Result<(), Stop> {
-    let mut keys = manner.accounts.clone();
+/// Checks that the total of all accounts has not changed since the bank opened.
+async fn audit(client: &mut Client, profile: &Profile, txn: &mut Txn) -> Result<(), Stop> {
+    let mut keys = profile.accounts.clone();
     client.chance.shuffle(&mut keys);
     let mut found = Vec::new();
     for key in &keys {
@@ -298,9 +297,9 @@ async fn audit(client: &mut Client, manner: &Manner, txn: &mut Txn) -> Result<()
     Ok(())
 }
 
-/// Nobody sees what is committed above such a read, should it be let in: the history shows it.
-async fn prophesy(client: &mut Client, manner: &Manner, txn: &Txn) -> Result<(), Stop> {
-    let key = client.some(&manner.lists, 1).remove(0);
+/// Reads at a future timestamp. If a store allowed it, commits above it would be invisible, which the history shows.
+async fn prophesy(client: &mut Client, profile: &Profile, txn: &Txn) -> Result<(), Stop> {
+    let key = client.some(&profile.lists, 1).remove(0);
     let ahead_ms = client.chance.between(60_000, 600_000);
     let at = Ts::compose(txn.start_ts.physical_ms() + ahead_ms, 0);
     let came = client.one(&key, |outbox, to| {
@@ -310,14 +309,14 @@ async fn prophesy(client: &mut Client, manner: &Manner, txn: &Txn) -> Result<(),
             Box::pin(async move { store.read(&context, get).await })
         })
     });
-    if let Came::Error(Error::NotGiven { .. }) = came.await {
+    if let Outcome::Error(Error::NotGiven { .. }) = came.await {
         client.count("txn: read at a timestamp that nobody was given refused");
     }
     Err(Stop::Idle)
 }
 
-async fn append(client: &mut Client, manner: &Manner, txn: &mut Txn) -> Result<(), Stop> {
-    let keys = client.some(&manner.lists, 2);
+async fn append(client: &mut Client, profile: &Profile, txn: &mut Txn) -> Result<(), Stop> {
+    let keys = client.some(&profile.lists, 2);
     let found = client.see(txn, &keys).await?;
     for (key, before) in keys.into_iter().zip(found) {
         let before = before.filter(|before| before.len() < LIST_BYTES_MAX).unwrap_or_default();
@@ -325,18 +324,18 @@ async fn append(client: &mut Client, manner: &Manner, txn: &mut Txn) -> Result<(
         let value = client.value(&before);
         txn.change(key, Change::Put(value.into()));
     }
-    // A statement may write what it has not locked.
+    // A statement may write keys that it has not locked.
     if txn.is_pessimistic && client.chance.percent(40) {
-        let key = client.some(&manner.lists, 1).remove(0);
+        let key = client.some(&profile.lists, 1).remove(0);
         let value = client.value("");
         txn.change(key, Change::Put(value.into()));
     }
     Ok(())
 }
 
-async fn skew(client: &mut Client, manner: &Manner, txn: &mut Txn) -> Result<(), Stop> {
+async fn skew(client: &mut Client, profile: &Profile, txn: &mut Txn) -> Result<(), Stop> {
     let keys = {
-        let mut keys = manner.lists.clone();
+        let mut keys = profile.lists.clone();
         client.chance.shuffle(&mut keys);
         keys.truncate(2);
         keys
@@ -353,10 +352,9 @@ async fn skew(client: &mut Client, manner: &Manner, txn: &mut Txn) -> Result<(),
     Ok(())
 }
 
-/// A row that everybody wants, and an entry for it in an index. Who holds the row writes the entry as of now, without a
-/// lock of its own.
-async fn index(client: &mut Client, manner: &Manner, txn: &mut Txn) -> Result<(), Stop> {
-    let row = manner.lists[..1].to_vec();
+/// Writes a contended row and an index entry for it. The entry is written as of now, without a lock of its own.
+async fn index(client: &mut Client, profile: &Profile, txn: &mut Txn) -> Result<(), Stop> {
+    let row = profile.lists[..1].to_vec();
     client.see(txn, &row).await?;
     if client.chance.percent(50) {
         let span = client.chance.below(SECOND / 2);
@@ -365,17 +363,16 @@ async fn index(client: &mut Client, manner: &Manner, txn: &mut Txn) -> Result<()
     if txn.is_pessimistic {
         client.begin_statement(txn).await;
     }
-    for key in row.into_iter().chain(client.some(&manner.entries, 1)) {
+    for key in row.into_iter().chain(client.some(&profile.entries, 1)) {
         let value = client.value("");
         txn.change(key, Change::Put(value.into()));
     }
     Ok(())
 }
 
-/// Keys of several regions that each client locks in an order of its own, and slowly: whoever meets another half way
-/// waits for it in a circle.
-async fn knot(client: &mut Client, manner: &Manner, txn: &mut Txn) -> Result<(), Stop> {
-    let mut keys = manner.strings.clone();
+/// Slowly locks keys of several regions in random order, so that clients deadlock.
+async fn knot(client: &mut Client, profile: &Profile, txn: &mut Txn) -> Result<(), Stop> {
+    let mut keys = profile.strings.clone();
     client.chance.shuffle(&mut keys);
     keys.truncate(client.chance.between(2, STRINGS) as usize);
     txn.patience = LONG_PATIENCE;
@@ -389,15 +386,15 @@ async fn knot(client: &mut Client, manner: &Manner, txn: &mut Txn) -> Result<(),
     Ok(())
 }
 
-/// Writes a list while it keeps a string from changing, as a row does that refers to another.
-async fn share(client: &mut Client, manner: &Manner, txn: &mut Txn) -> Result<(), Stop> {
-    let row = client.some(&manner.lists, 1);
+/// Writes a list while holding a shared lock on a string, as a foreign key check does.
+async fn share(client: &mut Client, profile: &Profile, txn: &mut Txn) -> Result<(), Stop> {
+    let row = client.some(&profile.lists, 1);
     client.lock(txn, &row).await?;
-    client.lock_as(txn, &manner.strings[..1], LockMode::SHARED).await?;
+    client.lock_as(txn, &profile.strings[..1], LockMode::SHARED).await?;
     let span = client.chance.below(200 * MILLISECOND);
     client.outbox.pause(span).await;
     txn.change(row[0].clone(), Change::Put(client.value("").into()));
-    txn.change(manner.strings[0].clone(), Change::SharedLock);
+    txn.change(profile.strings[0].clone(), Change::SharedLock);
     Ok(())
 }
 
@@ -410,8 +407,8 @@ impl Client {
         keys
     }
 
-    /// What keys hold that are going to be written: optimistic transactions read them, pessimistic ones lock them, one
-    /// after the other or all at once.
+    /// Returns the values of keys that are about to be written. An optimistic transaction reads them; a pessimistic one
+    /// locks them, one by one or all at once.
     async fn see(&mut self, txn: &mut Txn, keys: &[Key]) -> Result<Vec<Option<Bytes>>, Stop> {
         if txn.is_pessimistic && self.chance.percent(30) {
             return self.lock(txn, keys).await;
@@ -426,13 +423,13 @@ impl Client {
         Ok(found)
     }
 
-    /// A value that occurs once: `before` and a new entry.
+    /// Returns a unique value: `before` plus a new entry.
     fn value(&mut self, before: &str) -> String {
         self.values.set(self.values.get() + 1);
         format!("{before}c{}-{} ", self.number, self.values.get())
     }
 
-    /// A balance that occurs once. Some are long.
+    /// Encodes a balance as a unique value. Some are long.
     fn balance(&mut self, amount: u64) -> Bytes {
         let width = if self.chance.percent(10) { 300 } else { 0 };
         let mark = self.value("");
@@ -440,7 +437,7 @@ impl Client {
     }
 }
 
-/// The balance that a value says.
+/// Decodes a balance.
 fn amount(value: &[u8]) -> u64 {
     let text = std::str::from_utf8(value).expect("clients write text");
     let digits = text.split(' ').next().expect("there is a first part");

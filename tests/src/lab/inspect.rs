@@ -1,4 +1,4 @@
-//! What lies in stores and what their replicas show: looked at from outside, without asking anybody.
+//! Inspects the stores' engines and replicas directly, without sending requests.
 
 use std::sync::Arc;
 
@@ -15,7 +15,7 @@ use super::Lab;
 use crate::sim::script::value_in;
 use crate::sim::trace::{Moment, SECOND};
 
-/// How long something that must come about by itself may take.
+/// The timeout for conditions that must eventually hold.
 pub const SOON: Moment = 10 * SECOND;
 
 impl Lab {
@@ -24,12 +24,12 @@ impl Lab {
         self.world().engine(store - 1)
     }
 
-    /// What a store's engine has under a key.
+    /// Reads a raw key from a store's engine.
     pub fn value_on(&self, store: usize, key: &str) -> Option<Bytes> {
         self.value_in(store, ColumnFamily::Raw, key)
     }
 
-    /// What a store's engine has under a key of a family.
+    /// Reads a key of a column family from a store's engine.
     pub fn value_in(&self, store: usize, family: ColumnFamily, key: &str) -> Option<Bytes> {
         value_in(&*self.engine(store), family, key.as_bytes())
     }
@@ -49,7 +49,7 @@ impl Lab {
         self.until(&what, SOON, |lab| lab.value_on(store, key).is_none()).await;
     }
 
-    /// What a store shows of its replica of a region.
+    /// Returns the status of a store's replica of a region.
     pub fn status(&self, store: usize, region_id: u64) -> Option<PeerStatus> {
         self.world().shown(store - 1).find(|status| status.region.id == region_id).cloned()
     }
@@ -60,8 +60,7 @@ impl Lab {
         all.filter(|(_, status)| status.is_leader).max_by_key(|(_, status)| status.term)
     }
 
-    /// The regions as their leaders show them, in the order of their keys. A region that two believe they lead
-    /// stands there twice.
+    /// Returns the regions as their leaders see them, in key order. A region with a stale leader may appear twice.
     pub fn regions(&self) -> Vec<Arc<Region>> {
         self.world().regions()
     }
@@ -83,7 +82,7 @@ impl Lab {
         Some(self.leader_of(newest.id)?.1.region)
     }
 
-    /// Index of the last applied entry and of the last entry in front of the log, as a store's engine has them.
+    /// Returns the applied and the truncated index from a store's engine.
     pub fn applied_and_truncated(&self, store: usize, region_id: u64) -> Option<(u64, u64)> {
         let engine = self.engine(store);
         let bytes =
@@ -109,7 +108,7 @@ impl Lab {
         all.filter_map(length).max().unwrap_or(0)
     }
 
-    /// Every replica on a line, for a failure.
+    /// Describes every replica, one per line, for a failure message.
     pub fn picture(&self) -> String {
         self.world().picture()
     }

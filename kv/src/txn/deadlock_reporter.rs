@@ -1,0 +1,319 @@
+//! Reports local lock waits to the cluster's deadlock detector, and fails those that it finds deadlocked.
+//!
+//! The detector ([`super::deadlock`]) runs on one of the stores. A [`DetectorTransport`] delivers messages to it:
+//!
+//! 1. A wait is reported when it begins, and then every [`REPORT_INTERVAL`], with the key's current holder.
+//! 2. The detector responds only if an edge closes a cycle. That edge's wait then fails with the cycle
+//!    ([`ReportedWaits::on_deadlock`]).
+//! 3. When a transaction stops waiting for a key, that is reported too.
+//!
+//! Any message may be lost: reports are repeated, and stale edges expire. Waits continue in the meantime, and some may
+//! time out instead.
+//!
+//! What it does not do: it has no clock and no streams, and does not know where the detector is. Real stores and the
+//! simulator therefore run the same code.
+
+use std::collections::BTreeMap;
+use std::future::{Future, pending, poll_fn};
+use std::pin::Pin;
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::task::Poll;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_channel::oneshot;
+use skerry_proto::deadlock::{
+    DeadlockRequest, DeadlockRequestType, DeadlockResponse, WaitForEntry,
+};
+use skerry_proto::types::Ts;
+
+use super::error::key_hash;
+use super::lock_waits::{DeadlockWatcher, Edge, Waiting, Watch};
+use crate::mvcc::Key;
+
+/// Short enough that an edge does not expire when one report is lost.
+pub const REPORT_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Delivers messages to the detector, and provides a clock.
+pub trait DetectorTransport: Send + Sync {
+    /// Sends the message if that is possible without waiting, and drops it otherwise.
+    fn send(&self, message: DeadlockRequest);
+
+    /// Returns a future that completes after `span`.
+    fn pause(&self, span: Duration) -> Pause;
+
+    /// Returns monotonic time.
+    fn now(&self) -> Duration;
+}
+
+/// See [`DetectorTransport::pause`].
+pub type Pause = Pin<Box<dyn Future<Output = ()> + Send>>;
+
+/// Reports local lock waits to the cluster's deadlock detector. Cheap to clone.
+#[derive(Clone)]
+pub struct DeadlockReporter {
+    transport: Arc<dyn DetectorTransport>,
+    watched: Arc<ReportedWaits>,
+}
+
+/// The reported waits that have not ended yet.
+#[derive(Debug, Default)]
+pub struct ReportedWaits {
+    /// Never held across an await.
+    waits: Mutex<Waits>,
+}
+
+/// Response channels by transaction and user key. No list is empty.
+type Waits = BTreeMap<(u64, Bytes), Vec<oneshot::Sender<DeadlockResponse>>>;
+
+impl ReportedWaits {
+    /// Delivers a cycle found by the detector to the requests whose edge closes it.
+    pub fn on_deadlock(&self, answer: &DeadlockResponse) {
+        let Some(entry) = &answer.entry else { return };
+        let waits = self.lock().remove(&(entry.txn, entry.key.clone()));
+        for wait in waits.into_iter().flatten() {
+            // The request may have stopped waiting.
+            let _ = wait.send(answer.clone());
+        }
+    }
+
+    /// The number of reported waits.
+    pub fn waiting(&self) -> usize {
+        self.lock().values().map(Vec::len).sum()
+    }
+
+    fn begin(&self, entry: &WaitForEntry) -> oneshot::Receiver<DeadlockResponse> {
+        let (wait, answer) = oneshot::channel();
+        self.lock().entry((entry.txn, entry.key.clone())).or_default().push(wait);
+        answer
+    }
+
+    /// Removes the finished waits for this transaction and key. Returns whether none is left.
+    fn end(&self, entry: &WaitForEntry) -> bool {
+        let place = (entry.txn, entry.key.clone());
+        let mut waits = self.lock();
+        let Some(of_place) = waits.get_mut(&place) else { return true };
+        of_place.retain(|wait| !wait.is_canceled());
+        let is_empty = of_place.is_empty();
+        if is_empty {
+            waits.remove(&place);
+        }
+        is_empty
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Waits> {
+        self.waits.lock().expect("nothing panics while it holds this lock")
+    }
+}
+
+impl DeadlockReporter {
+    /// The transport must deliver the detector's responses to [`DeadlockReporter::watched`].
+    pub fn new(transport: Arc<dyn DetectorTransport>) -> DeadlockReporter {
+        DeadlockReporter { transport, watched: Arc::default() }
+    }
+
+    pub fn watched(&self) -> Arc<ReportedWaits> {
+        Arc::clone(&self.watched)
+    }
+
+    /// Reports a wait repeatedly. Returns only on a deadlock, with the cycle.
+    async fn until_deadlock(&self, waiting: Waiting) -> Vec<Edge> {
+        let Ok(key) = waiting.key.user_key() else { return pending().await };
+        let began = self.transport.now();
+        let entry = WaitForEntry {
+            txn: waiting.waiter.get(),
+            wait_for_txn: 0,
+            key_hash: key_hash(&key),
+            key,
+            resource_group_tag: waiting.tag.clone(),
+            wait_time: 0,
+        };
+        let mut report = ReportGuard { reporter: self, answer: self.watched.begin(&entry), entry };
+        loop {
+            if let Some(holder) = waiting.holder() {
+                report.entry.wait_for_txn = holder.get();
+                let waited = self.transport.now().saturating_sub(began).as_millis();
+                report.entry.wait_time = u64::try_from(waited).unwrap_or(u64::MAX);
+                self.send(DeadlockRequestType::Detect, report.entry.clone());
+            }
+            let mut pause = self.transport.pause(REPORT_INTERVAL);
+            let ended = poll_fn(|task| match Pin::new(&mut report.answer).poll(task) {
+                Poll::Ready(answer) => Poll::Ready(Some(answer)),
+                Poll::Pending => pause.as_mut().poll(task).map(|()| None),
+            });
+            match ended.await {
+                None => {}
+                Some(Ok(answer)) => return cycle(&answer),
+                Some(Err(_gone)) => return pending().await,
+            }
+        }
+    }
+
+    fn send(&self, kind: DeadlockRequestType, entry: WaitForEntry) {
+        self.transport.send(DeadlockRequest { tp: kind.into(), entry: Some(entry) });
+    }
+}
+
+impl DeadlockWatcher for DeadlockReporter {
+    fn watch(&self, waiting: Waiting) -> Watch {
+        let reporter = self.clone();
+        Box::pin(async move { reporter.until_deadlock(waiting).await })
+    }
+}
+
+/// Reports the end of a wait when dropped.
+struct ReportGuard<'a> {
+    reporter: &'a DeadlockReporter,
+    entry: WaitForEntry,
+    answer: oneshot::Receiver<DeadlockResponse>,
+}
+
+impl Drop for ReportGuard<'_> {
+    fn drop(&mut self) {
+        self.answer.close();
+        // Keep the edge if a duplicate of the request is still waiting.
+        if self.reporter.watched.end(&self.entry) {
+            self.reporter.send(DeadlockRequestType::CleanUpWaitFor, self.entry.clone());
+        }
+    }
+}
+
+/// Returns the edges of the cycle in order, starting with the one that closed it.
+fn cycle(answer: &DeadlockResponse) -> Vec<Edge> {
+    let edge = |entry: &WaitForEntry| Edge {
+        waiter: Ts::from(entry.txn),
+        holder: Ts::from(entry.wait_for_txn),
+        key: Key::of(&entry.key),
+        tag: entry.resource_group_tag.clone(),
+        waited_ms: entry.wait_time,
+    };
+    answer.entry.iter().chain(&answer.wait_chain).map(edge).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::task::{Context, Waker};
+
+    use super::*;
+    use crate::txn::deadlock::Detector;
+    use crate::txn::lock_waits::{LockWait, LockWaits, Turn};
+
+    type Ending = Pin<Box<dyn Future<Output = Result<Turn, Vec<Edge>>>>>;
+
+    /// Records sent messages, and has a manual clock.
+    #[derive(Default)]
+    struct Memory {
+        now: Mutex<Duration>,
+        messages: Mutex<Vec<DeadlockRequest>>,
+    }
+
+    impl Memory {
+        fn pass(&self, milliseconds: u64) {
+            *self.now.lock().unwrap() += Duration::from_millis(milliseconds);
+        }
+
+        /// Drains the sent messages, as (kind, waiter, holder, wait time).
+        fn messages(&self) -> Vec<(DeadlockRequestType, u64, u64, u64)> {
+            let messages = std::mem::take(&mut *self.messages.lock().unwrap());
+            let short = |message: DeadlockRequest| {
+                let (kind, entry) = (message.tp(), message.entry.unwrap());
+                (kind, entry.txn, entry.wait_for_txn, entry.wait_time)
+            };
+            messages.into_iter().map(short).collect()
+        }
+    }
+
+    struct FakeTransport(Arc<Memory>);
+
+    impl DetectorTransport for FakeTransport {
+        fn send(&self, message: DeadlockRequest) {
+            self.0.messages.lock().unwrap().push(message);
+        }
+
+        fn pause(&self, span: Duration) -> Pause {
+            let memory = Arc::clone(&self.0);
+            let end = self.now() + span;
+            Box::pin(poll_fn(move |_| match *memory.now.lock().unwrap() >= end {
+                true => Poll::Ready(()),
+                false => Poll::Pending,
+            }))
+        }
+
+        fn now(&self) -> Duration {
+            *self.0.now.lock().unwrap()
+        }
+    }
+
+    fn setting() -> (Arc<Memory>, DeadlockReporter, Arc<LockWaits>) {
+        let memory = Arc::new(Memory::default());
+        let reporter = DeadlockReporter::new(Arc::new(FakeTransport(Arc::clone(&memory))));
+        (memory, reporter, LockWaits::new())
+    }
+
+    /// Transaction 20 waits for a key held by 10.
+    fn wait(waits: &Arc<LockWaits>, reporter: &DeadlockReporter) -> Ending {
+        let (key, waiter, tag) = (Key::of(b"k"), Ts::from(20), Bytes::new());
+        let joined: Result<LockWait, _> = waits.join(&key, Ts::from(10), waiter, &tag);
+        let Ok(wait) = joined else { panic!("there is no circle here") };
+        Box::pin(wait.watched(reporter, waiter, &key, &tag).turn_or_deadlock())
+    }
+
+    fn poll(ending: &mut Ending) -> Option<Result<Turn, Vec<Edge>>> {
+        match ending.as_mut().poll(&mut Context::from_waker(Waker::noop())) {
+            Poll::Ready(ended) => Some(ended),
+            Poll::Pending => None,
+        }
+    }
+
+    const TOLD: DeadlockRequestType = DeadlockRequestType::Detect;
+    const OVER: DeadlockRequestType = DeadlockRequestType::CleanUpWaitFor;
+
+    #[test]
+    fn a_wait_is_told_again_until_it_ends() {
+        let (memory, reporter, waits) = setting();
+        let mut waiting = wait(&waits, &reporter);
+        assert!(poll(&mut waiting).is_none());
+        assert_eq!(memory.messages(), [(TOLD, 20, 10, 0)]);
+        memory.pass(499);
+        assert!(poll(&mut waiting).is_none() && memory.messages().is_empty());
+        memory.pass(1);
+        assert!(poll(&mut waiting).is_none());
+        assert_eq!(memory.messages(), [(TOLD, 20, 10, 500)]);
+        waits.wake(&Key::of(b"k"));
+        assert!(matches!(poll(&mut waiting), Some(Ok(_))));
+        drop(waiting);
+        assert_eq!(memory.messages(), [(OVER, 20, 10, 500)]);
+        assert_eq!(reporter.watched().waiting(), 0, "nothing is left of it");
+    }
+
+    #[test]
+    fn a_wait_that_goes_on_in_another_request_is_not_over() {
+        let (memory, reporter, waits) = setting();
+        let (mut first, mut second) = (wait(&waits, &reporter), wait(&waits, &reporter));
+        assert!(poll(&mut first).is_none() && poll(&mut second).is_none());
+        assert_eq!(memory.messages().len(), 2);
+        drop(first);
+        assert_eq!((memory.messages(), reporter.watched().waiting()), (Vec::new(), 1));
+        drop(second);
+        assert_eq!(memory.messages(), [(OVER, 20, 10, 0)]);
+    }
+
+    #[test]
+    fn a_wait_that_closes_a_circle_ends_with_it() {
+        let (memory, reporter, waits) = setting();
+        let mut waiting = wait(&waits, &reporter);
+        assert!(poll(&mut waiting).is_none());
+        let mut detector = Detector::default();
+        let back = WaitForEntry { txn: 10, wait_for_txn: 20, ..WaitForEntry::default() };
+        detector.take(DeadlockRequest { tp: TOLD.into(), entry: Some(back) }, Duration::ZERO);
+        let message = memory.messages.lock().unwrap().remove(0);
+        let answer = detector.take(message, Duration::ZERO).expect("a circle");
+        reporter.watched().on_deadlock(&answer);
+        let Some(Err(cycle)) = poll(&mut waiting) else { panic!("it would wait for ever") };
+        let report: Vec<_> =
+            cycle.iter().map(|edge| (edge.waiter.get(), edge.holder.get())).collect();
+        assert_eq!(report, [(20, 10), (10, 20)]);
+        assert_eq!(memory.messages(), [(OVER, 20, 10, 0)]);
+        assert_eq!(reporter.watched().waiting(), 0);
+    }
+}
