@@ -1,4 +1,4 @@
-//! The client-facing store: storage, the raw API, the gRPC server, and the binary around them.
+//! The client-facing store: storage, the raw and transactional APIs, the gRPC server, and the embedded database.
 //!
 //! Layer map, from the bottom:
 //!
@@ -16,12 +16,10 @@
 //! | [`server`] | gRPC and HTTP: services, limits, status pages | all above |
 //! | [`node`] | a store: everything assembled in order and stopped in reverse | all above |
 //! | [`embedded`] | the library: a database in this process | all above, and the scheduler |
-//! | [`cli`] | the command line | all above, and the scheduler |
 //!
-//! **Invariant.** Only `server`, `net`, `cli` and the assembly code in `node` and `embedded` use tokio, tonic and axum,
+//! **Invariant.** Only `server`, `net` and the assembly code in `node` and `embedded` use tokio, tonic and axum,
 //! so every layer below them can run in a simulator.
 
-pub mod cli;
 pub mod config;
 pub mod embedded;
 pub mod error;

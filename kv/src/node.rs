@@ -59,8 +59,8 @@ pub(crate) mod identity;
 pub mod limits;
 pub(crate) mod membership;
 pub mod opened;
-pub(crate) mod scheduler;
-pub(crate) mod together;
+pub mod scheduler;
+pub mod together;
 mod vitals;
 
 use core::{Core, Engines};

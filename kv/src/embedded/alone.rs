@@ -20,6 +20,7 @@ use skerry_raftstore::engine::Engine;
 use skerry_raftstore::engine::directory::{DataDirectory, Identity, Purpose};
 use skerry_raftstore::engine::rocks::RocksEngine;
 use skerry_raftstore::time::{Clock, SystemClock};
+use skerry_scheduler::keyspace::VERSION_LABEL;
 use slog::Logger;
 
 use super::client::{Client, Member};
@@ -36,7 +37,6 @@ use crate::raw::RawStore;
 use crate::storage::regions::fixed_regions;
 use crate::storage::{ApiVersion, LocalStorage, Storage};
 use crate::txn::{Timestamps, TxnStore};
-use skerry_scheduler::keyspace::VERSION_LABEL;
 
 /// The version of all data of the library: keys are what the application says.
 const VERSION: ApiVersion = ApiVersion::V1;

@@ -73,6 +73,8 @@ impl std::fmt::Display for Failure {
     }
 }
 
+impl std::error::Error for Failure {}
+
 impl From<Failure> for Error {
     fn from(failure: Failure) -> Error {
         Error::Startup(failure.to_string())

@@ -24,14 +24,14 @@ use crate::server;
 
 /// Binds a scheduler's port, and replaces port 0 in `config` with the assigned port. `flag` is the address flag to name
 /// in errors.
-pub(crate) async fn bind(config: &mut SchedulerConfig, flag: &str) -> Result<TcpListener> {
+pub async fn bind(config: &mut SchedulerConfig, flag: &str) -> Result<TcpListener> {
     let bound = server::listen(&mut config.addr, flag).await?;
     server::settle_port(&mut config.advertise_addr, &bound)?;
     Ok(bound)
 }
 
 /// A scheduler with its data, ready to serve.
-pub(crate) struct Opened {
+pub struct Opened {
     scheduler: Scheduler,
     engine: Arc<RocksEngine>,
     /// `None` if another component monitors the disk.
@@ -43,11 +43,7 @@ pub(crate) struct Opened {
 
 impl Opened {
     /// Opens or creates the data in `directory`.
-    pub(crate) fn open(
-        config: &SchedulerConfig,
-        directory: &Path,
-        logger: Logger,
-    ) -> Result<Opened> {
+    pub fn open(config: &SchedulerConfig, directory: &Path, logger: Logger) -> Result<Opened> {
         let (directory, engine) = data_in(directory)?;
         let shared = Arc::clone(&engine) as Arc<dyn Engine>;
         let clock = Arc::new(SystemClock);
@@ -59,14 +55,14 @@ impl Opened {
     }
 
     /// Enables the configured disk reserve, for a scheduler in its own process.
-    pub(crate) fn keeping_reserve(self, config: &StorageConfig) -> Opened {
+    pub fn keeping_reserve(self, config: &StorageConfig) -> Opened {
         let (limits, logger) = (Limits::of_scheduler(config), self.logger.clone());
         let disk_monitor = Some(DiskMonitor::new(self.directory.path(), limits, logger));
         Opened { disk_monitor, ..self }
     }
 
     /// Serves until `stop` is ready, then closes the engine.
-    pub(crate) async fn serve(
+    pub async fn serve(
         self,
         listener: TcpListener,
         stop: impl Future<Output = ()> + Send,
@@ -87,7 +83,7 @@ fn data_in(directory: &Path) -> Result<(DataDirectory, Arc<RocksEngine>)> {
 }
 
 /// Rebuilds a lost scheduler's data from the stores' reports. `directory` must be empty.
-pub(crate) fn recover(
+pub fn recover(
     witnesses: &[Witness],
     lost: &BTreeSet<u64>,
     config: &SchedulerConfig,

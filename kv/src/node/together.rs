@@ -20,26 +20,26 @@ use crate::error::Result;
 use crate::storage::ApiVersion;
 
 /// A store that is to be started.
-pub(crate) struct Member {
+pub struct Member {
     /// This store's configuration, with the ports it listens on.
-    pub(crate) config: Config,
-    pub(crate) directory: PathBuf,
-    pub(crate) listeners: Listeners,
+    pub config: Config,
+    pub directory: PathBuf,
+    pub listeners: Listeners,
     /// Tagged with the store.
-    pub(crate) logger: Logger,
+    pub logger: Logger,
 }
 
 /// Startup options common to all stores.
 #[derive(Clone)]
-pub(crate) struct StartOptions {
+pub struct StartOptions {
     /// The API version that was asked for.
-    pub(crate) wanted: Option<ApiVersion>,
+    pub wanted: Option<ApiVersion>,
     /// Set to true to halt startup.
-    pub(crate) halted: watch::Receiver<bool>,
+    pub halted: watch::Receiver<bool>,
 }
 
 /// Opens the data of all stores, or returns the first error.
-pub(crate) async fn open(members: Vec<Member>, mode: Mode) -> Result<Vec<(Member, Opened)>> {
+pub async fn open(members: Vec<Member>, mode: Mode) -> Result<Vec<(Member, Opened)>> {
     let open = |member: Member| {
         spawn_blocking(move || {
             let Member { config, directory, logger, .. } = &member;
@@ -51,7 +51,7 @@ pub(crate) async fn open(members: Vec<Member>, mode: Mode) -> Result<Vec<(Member
 }
 
 /// Starts all stores, unless halted. Started stores are added to `nodes` even if another one fails.
-pub(crate) async fn start(
+pub async fn start(
     members: Vec<(Member, Opened)>,
     options: &StartOptions,
     nodes: &mut Vec<Node>,
@@ -71,7 +71,7 @@ pub(crate) async fn start(
 }
 
 /// Stops the stores one at a time, because finishing accepted requests needs a majority.
-pub(crate) async fn stop(nodes: Vec<Node>) -> Result<()> {
+pub async fn stop(nodes: Vec<Node>) -> Result<()> {
     nodes.iter().for_each(Node::expect_shutdown);
     let mut stopped = Ok(());
     for node in nodes {

@@ -3,6 +3,7 @@
 use std::path::{Path, PathBuf, absolute};
 use std::sync::Arc;
 
+use serde_json::{Value, json};
 use skerry_proto::store::standalone_label;
 use skerry_proto::types::Ts;
 use skerry_proto::{metapb, pdpb};
@@ -12,8 +13,7 @@ use skerry_raftstore::engine::{ColumnFamily, Engine, KeyRange};
 use skerry_raftstore::keys::DataSpace;
 use skerry_raftstore::store::threads::StoreHandle;
 use skerry_raftstore::time::{Clock, SystemClock};
-
-use serde_json::{Value, json};
+use skerry_scheduler::keyspace::VERSION_LABEL;
 
 use super::core::Core;
 use super::identity::StoreIdentity;
@@ -26,7 +26,6 @@ use crate::net::reporter::Reporter;
 use crate::slow_score::slow_score;
 use crate::storage::{Room, Storage};
 use crate::txn::TxnStore;
-use skerry_scheduler::keyspace::VERSION_LABEL;
 
 /// Supplies the contents of heartbeats and of `/status`.
 pub(super) struct StoreVitals {

@@ -260,7 +260,7 @@ impl<'a> Stage<'a> {
         if self.grammar.commands.contains(&words.join(" ")) {
             return Ok(());
         }
-        let matched = skerry_kv::cli::grammar().try_get_matches_from(words);
+        let matched = skerry_cli::grammar().try_get_matches_from(words);
         matched.map(drop).map_err(|error| error.to_string())
     }
 

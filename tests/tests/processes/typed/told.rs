@@ -51,7 +51,7 @@ impl Grammar {
     pub(super) fn of_program() -> Grammar {
         let mut grammar =
             Grammar { commands: BTreeSet::new(), flags: BTreeSet::new(), help: Vec::new() };
-        let mut open = vec![("skerry".to_string(), skerry_kv::cli::grammar())];
+        let mut open = vec![("skerry".to_string(), skerry_cli::grammar())];
         while let Some((name, command)) = open.pop() {
             let mut help: Vec<String> = Vec::new();
             help.extend(
@@ -97,7 +97,7 @@ impl Grammar {
         let are_names = flags
             .split(" --")
             .all(|flag| flag.is_empty() || self.flags.contains(&format!("--{flag}")));
-        let matched = skerry_kv::cli::grammar().try_get_matches_from(command.split(' '));
+        let matched = skerry_cli::grammar().try_get_matches_from(command.split(' '));
         let is_refused = matched.is_err_and(|error| error.exit_code() != 0);
         self.commands.contains(name) && are_names && is_refused
     }
@@ -121,7 +121,9 @@ pub(super) fn everywhere(grammar: &Grammar) -> Vec<Told> {
             told.extend(by_document(&path, &text, grammar));
         }
     }
-    for (path, text) in files(&["kv/src/*.rs", "scheduler/src/*.rs", "raftstore/src/*.rs"]) {
+    for (path, text) in
+        files(&["kv/src/*.rs", "kv/cli/*.rs", "scheduler/src/*.rs", "raftstore/src/*.rs"])
+    {
         if !path.contains("/tests/") && !path.ends_with("tests.rs") {
             told.extend(by_messages(&path, &text, grammar));
         }

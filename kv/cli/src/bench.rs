@@ -1,0 +1,564 @@
+//! `skerry bench`: measures a cluster through its client protocol, and etcd or Redis for comparison.
+//!
+//! 1. Without `--scheduler-addr`, servers are started for the run and stopped afterwards: a playground, separate
+//!    processes with `--separate`, or another system with `--target` ([`servers`]).
+//! 2. Keys are loaded if a workload reads, and accounts are opened for the [`bank`] workload.
+//! 3. Each workload runs with closed-loop clients or at a fixed rate ([`run`]). At a fixed rate, latency counts from
+//!    when an operation was due, not when it was sent: otherwise a stall would hide the operations queued behind it.
+//! 4. Progress goes to stderr every second. The results are printed as a table or as JSON.
+//! 5. Keys written to an existing cluster are removed ([`removal`]), unless they are kept for a later run.
+//!
+//! `skerry bench scenario` measures events instead of rates ([`scenario`]).
+//!
+//! The run ends early on an interrupt or if one of its servers exits; the results so far are printed and marked as
+//! partial. If this process is killed, the kernel kills the servers ([`super::guarded`]).
+//!
+//! What it does not do: interpret results. Rates from a shared machine mean little alone; `make bench-compare` adds
+//! other systems and baselines from the same run (`docs/benchmarks.md`).
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use bytes::Bytes;
+use clap::{Args, Subcommand};
+use serde_json::json;
+use skerry_raftstore::time::{Clock, SystemClock};
+use tokio::task::JoinSet;
+
+use self::bank::{Bank, Verdict};
+use self::keys::{Distribution, Rng, key_at, key_bytes, value_bytes};
+use self::line::Api;
+use self::record::Outcome;
+use self::run::Run;
+use self::servers::{ServerSpec, Servers};
+use self::target::{ClientOptions, System, Target};
+use self::workload::Workload;
+use super::text::table;
+use super::{SCHEDULER_VARIABLE, StopSignals, say, schedulers};
+use crate::error::{Error, Result};
+
+mod bank;
+mod batch;
+pub(super) mod cluster;
+mod etcd;
+pub(super) mod keys;
+pub(super) mod line;
+mod record;
+mod redis;
+mod regions;
+mod removal;
+mod run;
+mod scenario;
+mod servers;
+mod stream;
+mod target;
+mod timestamps;
+mod txn;
+mod vitals;
+mod workload;
+
+/// Default number of stores.
+const STORES: u16 = 3;
+/// Maximum pairs per request while loading.
+const LOAD_BATCH: u64 = 256;
+/// Maximum keys per request. etcd is configured to accept as many.
+const BATCH_SIZE_MAX: u64 = 1_024;
+/// Maximum key and value bytes per batch request: below the limit of every measured system.
+const REQUEST_BYTES_MAX: u64 = 1 << 20;
+/// Keys sampled to find out whether the key space spans several regions.
+const PLACES: u32 = 64;
+/// Concurrent requests while loading.
+const LOADERS: usize = 8;
+
+#[derive(Debug, Args)]
+#[command(args_conflicts_with_subcommands = true)]
+pub(super) struct Arguments {
+    #[command(subcommand)]
+    events: Option<Events>,
+    #[command(flatten)]
+    load: LoadArguments,
+}
+
+#[derive(Debug, Subcommand)]
+enum Events {
+    /// Measure an event: a dead store, a split, a restart...
+    Scenario(scenario::Arguments),
+}
+
+#[derive(Debug, Args)]
+struct LoadArguments {
+    /// Workloads to run, in order
+    #[arg(value_enum, default_values = ["put", "get", "scan"])]
+    workloads: Vec<Workload>,
+    /// The system to measure; etcd and Redis are started for the run
+    #[arg(long, value_enum, default_value = "skerry")]
+    target: System,
+    /// The schedulers of a running cluster, separated by commas; default: SKERRY_SCHEDULER_ADDR, unless other flags ask
+    /// to start servers. With neither, servers are started
+    #[arg(long, value_name = "HOST:PORT,...", conflicts_with_all = ["separate", "stores", "scratch"])]
+    scheduler_addr: Option<String>,
+    /// Configuration file for the servers that are started
+    #[arg(long, value_name = "FILE", conflicts_with = "scheduler_addr")]
+    config: Option<PathBuf>,
+    /// Run each store and the scheduler in its own process
+    #[arg(long)]
+    separate: bool,
+    /// Stores (or etcd members) to start; default: 3
+    #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u16).range(1..=9))]
+    stores: Option<u16>,
+    /// Split the keys into this many regions first
+    #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u64).range(1..=100_000))]
+    regions: Option<u64>,
+    /// Where servers that are started keep their data
+    #[arg(long, value_name = "DIR")]
+    scratch: Option<PathBuf>,
+    /// How requests are sent
+    #[arg(long, value_enum, default_value = "unary")]
+    api: Api,
+    /// Clients, each with one operation at a time
+    #[arg(long, default_value_t = 64, value_name = "COUNT", value_parser = clap::value_parser!(u16).range(1..=10_000))]
+    clients: u16,
+    /// Keys per request, which still counts as one operation; for put, get, mixed, ycsb-a, -b, -c, -d and -f
+    #[arg(long, default_value_t = 1, value_name = "KEYS", value_parser = clap::value_parser!(u64).range(1..=BATCH_SIZE_MAX))]
+    batch_size: u64,
+    /// Connections to each store, shared by all clients
+    #[arg(long, default_value_t = 4, value_name = "COUNT", value_parser = clap::value_parser!(u8).range(1..))]
+    connections: u8,
+    /// Number of keys
+    #[arg(long, default_value_t = 100_000, value_name = "COUNT", value_parser = clap::value_parser!(u64).range(1..=1_000_000_000))]
+    keys: u64,
+    /// Key size, at least 21
+    #[arg(long, default_value_t = 21, value_name = "BYTES", value_parser = clap::value_parser!(u16).range(21..=4_096))]
+    key_size: u16,
+    /// Value size
+    #[arg(long, default_value_t = 100, value_name = "BYTES", value_parser = clap::value_parser!(u32).range(1..=4 << 20))]
+    value_size: u32,
+    /// Spread gets over all replicas; they stay linearizable by asking the leader for a read index
+    #[arg(long)]
+    replica_read: bool,
+    /// Key distribution; default: the workload's own, or uniform
+    #[arg(long, value_enum)]
+    distribution: Option<Distribution>,
+    /// Percentage of reads in `mixed`
+    #[arg(long, default_value_t = 50, value_name = "PERCENT", value_parser = clap::value_parser!(u8).range(0..=100))]
+    reads: u8,
+    /// Number of accounts in `bank`
+    #[arg(long, default_value_t = 100, value_name = "COUNT", value_parser = clap::value_parser!(u64).range(..=10_000))]
+    accounts: u64,
+    /// Pairs per scan
+    #[arg(long, default_value_t = 100, value_name = "COUNT")]
+    scan_length: u32,
+    /// How long each workload runs
+    #[arg(long, default_value_t = 10, value_name = "SECONDS", value_parser = clap::value_parser!(u32).range(1..))]
+    seconds: u32,
+    /// How long clients work before they are measured
+    #[arg(long, default_value_t = 0, value_name = "SECONDS")]
+    warm_up: u32,
+    /// End a workload early after this many operations (requests, regardless of --batch-size)
+    #[arg(long, value_name = "COUNT")]
+    operations: Option<u64>,
+    /// Operations per second across all clients; default: unlimited
+    #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u64).range(1..))]
+    rate: Option<u64>,
+    /// How long an operation is retried before it counts as failed
+    #[arg(long, default_value_t = 10, value_name = "SECONDS", value_parser = clap::value_parser!(u32).range(1..))]
+    patience: u32,
+    /// Do not load keys; use those of an earlier run
+    #[arg(long)]
+    no_load: bool,
+    /// Leave the written keys in a running cluster, for a later run with --no-load or a concurrent one
+    #[arg(long, requires = "scheduler_addr")]
+    keep: bool,
+    /// Random seed
+    #[arg(long, default_value_t = 1)]
+    seed: u64,
+    /// Print JSON instead of a table
+    #[arg(long)]
+    json: bool,
+}
+
+/// Parameters of a run, common to all workloads.
+#[derive(Clone, Debug)]
+struct RunParams {
+    clients: usize,
+    /// Keys per operation, for workloads that support batches.
+    batch_size: usize,
+    keys: u64,
+    key_size: usize,
+    value_size: usize,
+    distribution: Option<Distribution>,
+    reads: u64,
+    scan_length: u32,
+    warm_up: Duration,
+    time: Duration,
+    operations: Option<u64>,
+    rate: Option<u64>,
+    seed: u64,
+    /// Suppresses progress output.
+    is_quiet: bool,
+}
+
+impl LoadArguments {
+    fn params(&self) -> RunParams {
+        RunParams {
+            clients: self.clients.into(),
+            batch_size: self.batch_size as usize,
+            keys: self.keys,
+            key_size: self.key_size.into(),
+            value_size: self.value_size as usize,
+            distribution: self.distribution,
+            reads: self.reads.into(),
+            scan_length: self.scan_length,
+            warm_up: Duration::from_secs(self.warm_up.into()),
+            time: Duration::from_secs(self.seconds.into()),
+            operations: self.operations,
+            rate: self.rate,
+            seed: self.seed,
+            is_quiet: false,
+        }
+    }
+
+    fn stores(&self) -> u16 {
+        self.stores.unwrap_or(STORES)
+    }
+
+    /// Takes the scheduler addresses from the environment, unless the flags name a cluster or ask to start one.
+    fn in_environment(mut self) -> LoadArguments {
+        let is_own = self.separate || self.stores.is_some();
+        let has_place = self.scratch.is_some() || self.config.is_some();
+        let is_given = self.scheduler_addr.is_some() || self.target != System::Skerry;
+        if is_given || is_own || has_place {
+            return self;
+        }
+        self.scheduler_addr = super::schedulers_in_environment();
+        if let Some(addresses) = &self.scheduler_addr {
+            eprintln!("measuring the cluster of {addresses}, which {SCHEDULER_VARIABLE} names");
+        }
+        self
+    }
+
+    fn spec(&self) -> Result<ServerSpec> {
+        let settings = self.config.as_deref().map_or_else(|| Ok(String::new()), read)?;
+        Ok(ServerSpec {
+            system: self.target,
+            stores: if self.target == System::Redis { 1 } else { self.stores() },
+            is_separate: self.separate,
+            settings,
+            scratch: self.scratch.clone().unwrap_or_else(std::env::temp_dir),
+        })
+    }
+
+    fn options(&self) -> ClientOptions {
+        ClientOptions {
+            api: self.api,
+            connections: self.connections.into(),
+            clients: self.clients.into(),
+            patience: Duration::from_secs(self.patience.into()),
+            replica_read: self.replica_read,
+            attempt: Duration::MAX,
+        }
+    }
+
+    /// Rejects a batch size that the workload, the key count or the request size limit does not allow.
+    fn check_batches(&self) -> Result<()> {
+        let (size, keys) = (self.batch_size, self.keys);
+        if size == 1 {
+            return Ok(());
+        }
+        let refused = |reason: String| Err(Error(format!("--batch-size {size}: {reason}")));
+        if let Some(workload) = self.workloads.iter().find(|it| !it.takes_batches()) {
+            let takers = "put, get, mixed, ycsb-a, ycsb-b, ycsb-c, ycsb-d and ycsb-f";
+            return refused(format!("{} has no batches; {takers} have", workload.name()));
+        }
+        if size > keys {
+            return refused(format!("a request has different keys, and --keys are only {keys}"));
+        }
+        let bytes = size * self.params().pair_bytes();
+        match bytes > REQUEST_BYTES_MAX {
+            false => Ok(()),
+            true => refused(format!(
+                "so many keys and values are {} KiB, and a request of many may have {}",
+                bytes >> 10,
+                REQUEST_BYTES_MAX >> 10
+            )),
+        }
+    }
+
+    /// Rejects options that the target does not support, before anything is started.
+    fn check(&self) -> Result<()> {
+        let refused = |reason: String| Err(Error(reason));
+        let name = self.target.name();
+        if self.target != System::Skerry {
+            let is_own = self.regions.is_some() || self.separate || self.replica_read;
+            if self.scheduler_addr.is_some() || is_own {
+                let flags = "--scheduler-addr, --regions, --separate and --replica-read";
+                return refused(format!("{flags} are about Skerry, not about {name}"));
+            }
+            if let Some(workload) = self.workloads.iter().find(|it| it.is_transactional()) {
+                return refused(format!("{} is not measured on {name}", workload.name()));
+            }
+        }
+        if self.target == System::Redis && self.workloads.iter().any(|it| it.scans()) {
+            let reason = "redis keeps keys in no order: there is nothing to scan; name what to measure, \
+                          like put and get";
+            return refused(reason.to_string());
+        }
+        self.check_batches()?;
+        if self.workloads.contains(&Workload::Bank) {
+            Bank::check(self.accounts)?;
+        }
+        if self.scheduler_addr.is_none() {
+            fits(&self.spec()?, &self.params(), &self.workloads)?;
+        }
+        Ok(())
+    }
+}
+
+impl RunParams {
+    /// Bytes of a key and its value.
+    fn pair_bytes(&self) -> u64 {
+        (self.key_size + self.value_size) as u64
+    }
+
+    /// Pairs per request while loading.
+    fn load_batch(&self) -> u64 {
+        (REQUEST_BYTES_MAX / self.pair_bytes()).clamp(1, LOAD_BATCH)
+    }
+}
+
+fn read(path: &Path) -> Result<String> {
+    std::fs::read_to_string(path)
+        .map_err(|error| Error(format!("{} cannot be read: {error}", path.display())))
+}
+
+/// Rejects a data set that would fill the disk: each store holds all keys, some twice during compaction.
+fn fits(spec: &ServerSpec, params: &RunParams, workloads: &[Workload]) -> Result<()> {
+    let place = spec.scratch.display();
+    let disk = rustix::fs::statvfs(&spec.scratch)
+        .map_err(|error| Error(format!("nothing can be kept in {place}: {error}")))?;
+    let free = disk.f_bavail.saturating_mul(disk.f_frsize);
+    let needed =
+        params.pair_bytes().saturating_mul(params.keys).saturating_mul(2 * u64::from(spec.stores));
+    let is_loaded = workloads.iter().any(|workload| workload.reads());
+    match is_loaded && needed > free {
+        false => Ok(()),
+        true => Err(Error(format!(
+            "{} keys take about {} MiB on {} stores; {place} has {} MiB free",
+            params.keys,
+            needed >> 20,
+            spec.stores,
+            free >> 20,
+        ))),
+    }
+}
+
+pub(super) fn run(arguments: Arguments) -> Result<()> {
+    let runtime = super::runtime(0)?;
+    match arguments.events {
+        Some(Events::Scenario(scenario)) => runtime.block_on(scenario::run(scenario)),
+        None => runtime.block_on(run_load(&arguments.load.in_environment())),
+    }
+}
+
+async fn run_load(arguments: &LoadArguments) -> Result<()> {
+    arguments.check()?;
+    let mut signals = StopSignals::catch()?;
+    let mut servers = match &arguments.scheduler_addr {
+        Some(_) => None,
+        None => Some(start(&arguments.spec()?, &mut signals).await?),
+    };
+    let (outcomes, ended) = measure(arguments, servers.as_mut(), signals).await?;
+    drop(servers);
+    print_results(arguments, &outcomes, ended.is_ok());
+    outcomes.iter().filter_map(|outcome| outcome.bank.as_ref()).try_for_each(Verdict::check)?;
+    ended?;
+    match outcomes.iter().find(|outcome| outcome.window.count() == 0) {
+        None => Ok(()),
+        Some(outcome) => {
+            let reason = outcome.window.failures().first().map_or("", |(reason, _)| reason);
+            let reason = format!("no {} was done: {reason}", outcome.workload);
+            Err(Error(reason))
+        }
+    }
+}
+
+fn print_results(arguments: &LoadArguments, outcomes: &[Outcome], is_complete: bool) {
+    let results: Vec<_> = outcomes.iter().map(Outcome::json).collect();
+    match arguments.json {
+        true => {
+            let target = arguments.target.name();
+            let all = json!({ "complete": is_complete, "target": target, "results": results });
+            say(&format!("{all}\n"));
+        }
+        false => {
+            let speed = outcomes.iter().map(Outcome::speed).collect();
+            let cost = outcomes.iter().map(Outcome::cost).collect();
+            say(&format!("{}\n{}", named_columns(speed), named_columns(cost)));
+        }
+    }
+    for outcome in outcomes {
+        outcome.bank.iter().for_each(|bank| eprintln!("{}", bank.summary()));
+        for (reason, count) in outcome.window.failures() {
+            eprintln!("{}: {count} failed: {reason}", outcome.workload);
+        }
+    }
+}
+
+/// Formats rows of (column name, cell) as a table. All rows have the same columns.
+fn named_columns(rows: Vec<Vec<(&str, String)>>) -> String {
+    let names = rows.first().into_iter().map(|row| row.iter().map(|it| it.0.into()).collect());
+    let names: Vec<Vec<String>> = names.collect();
+    let cells = rows.into_iter().map(|row| row.into_iter().map(|it| it.1).collect());
+    table(&names.into_iter().chain(cells).collect::<Vec<_>>())
+}
+
+/// Starts the servers and waits until they are ready.
+async fn start(spec: &ServerSpec, signals: &mut StopSignals) -> Result<Servers> {
+    let mut servers = Servers::start(spec)?;
+    let addresses = servers.addresses().join(",");
+    match spec.system {
+        System::Skerry if spec.is_separate => {
+            eprintln!("starting {} stores, scheduler {addresses}", spec.stores);
+        }
+        System::Skerry => eprintln!("starting a playground, scheduler {addresses}"),
+        peer => eprintln!("starting {}, {addresses}", peer.name()),
+    }
+    tokio::select! {
+        ready = servers.ready() => ready?,
+        () = signals.next() => return Err(interrupted_early()),
+    }
+    Ok(servers)
+}
+
+fn interrupted_early() -> Error {
+    Error("interrupted before it began".to_string())
+}
+
+/// Runs all workloads. Returns their outcomes, with an error if the run ended early.
+async fn measure(
+    arguments: &LoadArguments,
+    mut servers: Option<&mut Servers>,
+    mut signals: StopSignals,
+) -> Result<(Vec<Outcome>, Result<()>)> {
+    let addresses = match (&servers, &arguments.scheduler_addr) {
+        (Some(servers), _) => servers.addresses(),
+        (None, given) => schedulers(given.as_deref().unwrap_or_default())?,
+    };
+    let target = tokio::select! {
+        target = prepared(arguments, &addresses) => target?,
+        () = signals.next() => return Err(interrupted_early()),
+    };
+    let interrupted = Arc::new(AtomicBool::new(false));
+    let flag = interrupted.clone();
+    tokio::spawn(async move {
+        signals.next().await;
+        flag.store(true, Ordering::Relaxed);
+    });
+    let params = arguments.params();
+    if !arguments.no_load && arguments.workloads.iter().any(|workload| workload.reads()) {
+        load(&params, &target, &interrupted).await?;
+    }
+    let mut outcomes = Vec::new();
+    for &workload in &arguments.workloads {
+        if interrupted.load(Ordering::Relaxed) {
+            break;
+        }
+        let bank = match workload {
+            Workload::Bank => {
+                let (accounts, is_new) = (arguments.accounts, !arguments.no_load);
+                Some(Bank::open(target.own()?, accounts, is_new).await?)
+            }
+            _ => None,
+        };
+        let run = Run::new(workload, &params, &target, bank, &interrupted);
+        outcomes.push(run.measure(servers.as_deref_mut()).await);
+        if let Some(Err(error)) = servers.as_deref_mut().map(Servers::expect_running) {
+            let reason = format!("{error}; the results are partial");
+            return Ok((outcomes, Err(Error(reason))));
+        }
+    }
+    let ended = match interrupted.load(Ordering::Relaxed) {
+        false => Ok(()),
+        true => Err(Error("interrupted; the results are partial".to_string())),
+    };
+    if arguments.scheduler_addr.is_some() && !arguments.keep && !arguments.no_load {
+        removal::remove(target.own()?, &interrupted).await;
+    }
+    Ok((outcomes, ended))
+}
+
+/// Connects to the target, splits it if requested, and checks that it can run the workloads.
+async fn prepared(arguments: &LoadArguments, addresses: &[String]) -> Result<Arc<Target>> {
+    let connect = || Target::connect(arguments.target, addresses, arguments.options());
+    let mut target = connect().await?;
+    if let Some(regions) = arguments.regions {
+        let replicas = usize::from(arguments.stores().min(3));
+        regions::cut(addresses, target.own()?, regions, replicas).await?;
+        target = connect().await?;
+    }
+    let is_transactional = arguments.workloads.iter().any(|it| it.is_transactional());
+    if is_transactional && !target.own()?.has_transactions() {
+        let reason = "transactions are measured on clusters of API version 1";
+        return Err(Error(reason.to_string()));
+    }
+    if arguments.workloads.contains(&Workload::TxnTwoRegions) {
+        let cluster = target.own()?;
+        let keys: Vec<_> =
+            (0..PLACES).map(|it| key_at(f64::from(it) / f64::from(PLACES))).collect();
+        if keys.iter().all(|key| cluster.are_together(key, &keys[0])) {
+            let reason = "all keys lie in one region: --regions 2 or more cuts them before";
+            return Err(Error(reason.to_string()));
+        }
+    }
+    Ok(Arc::new(target))
+}
+
+/// Writes every key once.
+async fn load(
+    params: &RunParams,
+    target: &Arc<Target>,
+    interrupted: &Arc<AtomicBool>,
+) -> Result<()> {
+    let (clock, keys) = (SystemClock, params.keys);
+    let began = clock.monotonic();
+    let mut told = began;
+    let mut tasks = JoinSet::new();
+    let (mut next, batch) = (0, params.load_batch());
+    while next < keys && !interrupted.load(Ordering::Relaxed) {
+        while tasks.len() < LOADERS && next < keys {
+            let end = keys.min(next + batch);
+            let (target, params, numbers) = (target.clone(), params.clone(), next..end);
+            let mut rng = Rng::new(params.seed ^ next);
+            let mut pair = move |number| {
+                let value = value_bytes(&mut rng, params.value_size);
+                (key_bytes(number, params.key_size), Bytes::from(value))
+            };
+            let pairs: Vec<_> = numbers.map(&mut pair).collect();
+            let loader = (next / batch) as usize;
+            tasks.spawn(async move { target.put_many(loader, pairs).await });
+            next = end;
+        }
+        joined(tasks.join_next().await)?;
+        let now = clock.monotonic();
+        if now - told >= Duration::from_secs(1) {
+            told = now;
+            eprintln!("loading: {next} of {keys} keys, {:.0}%", next as f64 * 100.0 / keys as f64);
+        }
+    }
+    while let Some(done) = tasks.join_next().await {
+        joined(Some(done))?;
+    }
+    let took = (clock.monotonic() - began).as_secs_f64();
+    eprintln!("loaded {next} keys in {took:.1} s");
+    Ok(())
+}
+
+fn joined(done: Option<std::result::Result<Result<()>, tokio::task::JoinError>>) -> Result<()> {
+    match done {
+        None => Ok(()),
+        Some(Ok(done)) => done.map_err(|error| Error(format!("loading keys: {error}"))),
+        Some(Err(error)) => Err(Error(format!("a client failed: {error}"))),
+    }
+}

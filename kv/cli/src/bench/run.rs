@@ -1,0 +1,308 @@
+//! Runs one workload: drives the clients, prints progress on stderr every second, and returns an [`Outcome`].
+//!
+//! A batch request counts as one operation. Keys per second are reported alongside operations per second.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::Duration;
+
+use bytes::Bytes;
+use skerry_kv::metrics::cpu_seconds;
+use skerry_raftstore::time::{Clock, SystemClock};
+use tokio::task::JoinSet;
+
+use super::bank::Bank;
+use super::keys::{Rng, key_bytes, value_bytes};
+use super::record::{self, Outcome, Slot, Window};
+use super::servers::Servers;
+use super::target::Target;
+use super::vitals::{ResourceUsage, raft_log_bytes};
+use super::workload::{Operation, Plan, Workload};
+use super::{RunParams, txn};
+use crate::error::{Error, Result};
+
+/// Backoff after a failed operation.
+const AFTER_FAILURE: Duration = Duration::from_millis(10);
+/// How long operations may go on after an interrupt.
+const GRACE: Duration = Duration::from_secs(1);
+/// Random keys tried to find one in another region.
+const OTHER_REGION_TRIES: u32 = 200;
+
+pub(super) struct Run {
+    workload: Workload,
+    target: Arc<Target>,
+    interrupted: Arc<AtomicBool>,
+    /// Set for the bank workload.
+    bank: Option<Bank>,
+    plan: Plan,
+    slots: Vec<Slot>,
+    params: RunParams,
+    /// The interval between one client's operations, if the rate is fixed.
+    pace: Option<Duration>,
+    /// Operations that may still begin.
+    left: AtomicU64,
+    is_over: AtomicBool,
+    is_quiet: bool,
+}
+
+impl Run {
+    pub(super) fn new(
+        workload: Workload,
+        params: &RunParams,
+        target: &Arc<Target>,
+        bank: Option<Bank>,
+        interrupted: &Arc<AtomicBool>,
+    ) -> Arc<Run> {
+        let pace = |rate: u64| Duration::from_secs_f64(params.clients as f64 / rate as f64);
+        Arc::new(Run {
+            workload,
+            target: target.clone(),
+            interrupted: interrupted.clone(),
+            bank,
+            plan: Plan::new(workload, params.keys, params.reads, params.distribution),
+            slots: (0..params.clients).map(|_| Slot::new(Window::new())).collect(),
+            params: params.clone(),
+            pace: params.rate.map(pace),
+            left: AtomicU64::new(params.operations.unwrap_or(u64::MAX)),
+            is_over: AtomicBool::new(false),
+            is_quiet: params.is_quiet,
+        })
+    }
+
+    /// Runs the workload to its end, or until one of `servers` exits.
+    pub(super) async fn measure(self: Arc<Run>, mut servers: Option<&mut Servers>) -> Outcome {
+        let clock = SystemClock;
+        let statuses = servers.as_deref().map(Servers::status_addresses).unwrap_or_default();
+        let mut clients = JoinSet::new();
+        for number in 0..self.slots.len() {
+            clients.spawn(self.clone().client(number));
+        }
+        // Discard the operations of the warm-up.
+        if !self.params.warm_up.is_zero() {
+            tokio::time::sleep(self.params.warm_up).await;
+            record::take(&self.slots);
+        }
+        let log_before = raft_log_bytes(&statuses).await;
+        let (before, repeated_before) = (taken(servers.as_deref()), self.target.repeated());
+        let began = clock.monotonic();
+        // Report every second until time is up, the clients finish, or the run must stop early.
+        let (mut all, mut have_ended) = (Window::new(), false);
+        let mut seconds = tokio::time::interval(Duration::from_secs(1));
+        seconds.tick().await;
+        loop {
+            tokio::select! {
+                _ = seconds.tick() => {
+                    self.print_progress(&mut all, clock.monotonic() - began);
+                    let running = servers.as_deref_mut().map(Servers::expect_running);
+                    have_ended = running.is_some_and(|running| running.is_err());
+                    if have_ended || self.should_stop() {
+                        break;
+                    }
+                }
+                ended = clients.join_next() => if ended.is_none() { break },
+                () = tokio::time::sleep(self.params.time.saturating_sub(clock.monotonic() - began)) => break,
+            }
+        }
+        self.end(clients, have_ended).await;
+        let took = clock.monotonic() - began;
+        all.add(&record::take(&self.slots));
+        // Resource usage cannot be read once a server has exited.
+        let after = taken(servers.as_deref().filter(|_| !have_ended));
+        let log_after = raft_log_bytes(&statuses).await;
+        if let (Some(bank), Ok(cluster)) = (&self.bank, self.target.own()) {
+            bank.close(cluster).await;
+        }
+        Outcome {
+            workload: self.workload.name(),
+            clients: self.slots.len(),
+            took,
+            window: all,
+            repeated: self.target.repeated() - repeated_before,
+            regions: self.target.regions(),
+            client_cpu: after.0 - before.0,
+            servers: after.1.zip(before.1).map(|(after, before)| after.since(&before)),
+            raft_log_bytes: log_after.zip(log_before).map(|(after, before)| after - before),
+            batch: self.batch(),
+            user_bytes: self.user_bytes(),
+            bank: self.bank.as_ref().map(Bank::verdict),
+        }
+    }
+
+    /// Whether the run must stop early.
+    fn should_stop(&self) -> bool {
+        self.interrupted.load(Ordering::Relaxed) || self.bank.as_ref().is_some_and(Bank::is_broken)
+    }
+
+    /// Bytes of keys and values that one operation writes.
+    fn user_bytes(&self) -> u64 {
+        self.workload.writes() * self.params.batch_size as u64 * self.params.pair_bytes()
+    }
+
+    /// Keys per operation; `None` for scans and transactions.
+    fn batch(&self) -> Option<u64> {
+        self.workload.takes_batches().then_some(self.params.batch_size as u64)
+    }
+
+    /// Waits for operations in flight. After an interrupt or a server's exit, waits at most [`GRACE`], because the
+    /// cluster may not respond.
+    async fn end(&self, mut clients: JoinSet<()>, have_ended: bool) {
+        self.is_over.store(true, Ordering::Relaxed);
+        let drained = async { while clients.join_next().await.is_some() {} };
+        match have_ended || self.interrupted.load(Ordering::Relaxed) {
+            false => drained.await,
+            // Dropping the set aborts the remaining clients.
+            true => drop(tokio::time::timeout(GRACE, drained).await),
+        }
+    }
+
+    /// Prints a progress line for the last second, and adds that second to `all`.
+    fn print_progress(&self, all: &mut Window, passed: Duration) {
+        let window = record::take(&self.slots);
+        if !self.is_quiet {
+            // Without batches, keys/s equals ops/s.
+            let keys = self
+                .batch()
+                .filter(|batch| *batch > 1)
+                .map_or(String::new(), |batch| format!("{:>9} keys/s   ", window.count() * batch));
+            eprintln!(
+                "{:>15} {:>4.0} s {:>8} ops/s   {keys}p50 {:>7.2} ms   p99 {:>7.2} ms   failed {}",
+                self.workload.name(),
+                passed.as_secs_f64(),
+                window.count(),
+                window.at_ms(0.5),
+                window.at_ms(0.99),
+                window.failure_count(),
+            );
+        }
+        all.add(&window);
+    }
+
+    fn may_begin(&self) -> bool {
+        let take = |left: u64| left.checked_sub(1);
+        !self.is_over.load(Ordering::Relaxed)
+            && self.left.fetch_update(Ordering::Relaxed, Ordering::Relaxed, take).is_ok()
+    }
+
+    async fn client(self: Arc<Run>, number: usize) {
+        let clock = SystemClock;
+        let mut rng = Rng::new(self.params.seed.wrapping_mul(1_000_003) ^ number as u64);
+        // Stagger the clients' starts.
+        let mut due = clock.monotonic() + self.pace.unwrap_or_default().mul_f64(rng.share());
+        while self.may_begin() {
+            if let Some(pace) = self.pace {
+                tokio::time::sleep(due.saturating_sub(clock.monotonic())).await;
+                if self.is_over.load(Ordering::Relaxed) {
+                    return;
+                }
+                let done = self.operate(number, &mut rng).await;
+                // Measure from the due time, so that a stall also counts against the operations queued behind it.
+                self.record(number, done, clock.monotonic() - due).await;
+                due += pace;
+            } else {
+                let began = clock.monotonic();
+                let done = self.operate(number, &mut rng).await;
+                self.record(number, done, clock.monotonic() - began).await;
+            }
+        }
+    }
+
+    async fn record(&self, client: usize, done: Result<()>, time: Duration) {
+        let slot = || self.slots[client].lock().expect("no holder panics");
+        match done {
+            Ok(()) => slot().done(time),
+            Err(error) => {
+                slot().failed(error.to_string());
+                // Without a backoff, immediate failures would hog the CPU.
+                tokio::time::sleep(AFTER_FAILURE).await;
+            }
+        }
+    }
+
+    async fn operate(&self, client: usize, rng: &mut Rng) -> Result<()> {
+        let (operation, number) = self.plan.next(rng);
+        if self.params.batch_size > 1 {
+            return self.operate_on_many(client, operation, number, rng).await;
+        }
+        let key = key_bytes(number, self.params.key_size);
+        let put = async |rng: &mut Rng| self.target.put(client, &key, self.value(rng)).await;
+        match operation {
+            Operation::Get => self.target.get(client, &key).await.map(drop),
+            Operation::Put | Operation::Insert => put(rng).await,
+            Operation::Scan => self.target.scan(&key, self.params.scan_length).await.map(drop),
+            Operation::ReadModifyWrite => {
+                self.target.get(client, &key).await?;
+                put(rng).await
+            }
+            Operation::WriteTogether => {
+                let pairs = self.pairs(&key, neighbour(&key), rng);
+                self.target.own()?.write_in_one_phase(&pairs).await
+            }
+            Operation::WriteApart => {
+                let other = self.in_another_region(&key, rng)?;
+                let pairs = self.pairs(&key, other, rng);
+                self.target.own()?.write_in_two_phases(&pairs).await
+            }
+            Operation::Transfer => self.open_bank()?.transfer(self.target.own()?, rng).await,
+            Operation::Audit => self.open_bank()?.audit(self.target.own()?).await,
+        }
+    }
+
+    /// Like `operate`, for a batch of keys in one request (two for a read-modify-write).
+    async fn operate_on_many(
+        &self,
+        client: usize,
+        operation: Operation,
+        number: u64,
+        rng: &mut Rng,
+    ) -> Result<()> {
+        let numbers = self.plan.keys_with(operation, number, self.params.batch_size, rng);
+        let size = self.params.key_size;
+        let keys: Vec<_> = numbers.into_iter().map(|number| key_bytes(number, size)).collect();
+        if matches!(operation, Operation::Get | Operation::ReadModifyWrite) {
+            self.target.get_many(client, keys.clone()).await?;
+        }
+        if operation != Operation::Get {
+            let pairs = keys.into_iter().map(|key| (key, self.value(rng))).collect();
+            self.target.put_many(client, pairs).await?;
+        }
+        Ok(())
+    }
+
+    fn open_bank(&self) -> Result<&Bank> {
+        self.bank.as_ref().ok_or_else(|| Error("no account was opened".to_string()))
+    }
+
+    fn value(&self, rng: &mut Rng) -> Bytes {
+        Bytes::from(value_bytes(rng, self.params.value_size))
+    }
+
+    fn pairs(&self, key: &[u8], other: Vec<u8>, rng: &mut Rng) -> txn::Pairs {
+        let (one, two) = (self.value(rng), self.value(rng));
+        vec![(Bytes::copy_from_slice(key), one), (Bytes::from(other), two)]
+    }
+
+    /// Returns a key outside the region of `key`.
+    fn in_another_region(&self, key: &[u8], rng: &mut Rng) -> Result<Vec<u8>> {
+        let cluster = self.target.own()?;
+        for _ in 0..OTHER_REGION_TRIES {
+            let other = key_bytes(rng.number(), self.params.key_size);
+            if !cluster.are_together(key, &other) {
+                return Ok(other);
+            }
+        }
+        Err(Error("all keys lie in one region: say --regions 2 or more".to_string()))
+    }
+}
+
+/// Returns the CPU seconds of this process and the resource usage of the servers.
+fn taken(servers: Option<&Servers>) -> (f64, Option<ResourceUsage>) {
+    (cpu_seconds(None), servers.map(Servers::vitals))
+}
+
+/// Returns a key that sorts just after `key`.
+fn neighbour(key: &[u8]) -> Vec<u8> {
+    let mut other = key.to_vec();
+    let last = other.last_mut().expect("a key has bytes");
+    *last = last.saturating_add(1);
+    other
+}

@@ -1,0 +1,138 @@
+//! One client interface for Skerry, etcd and Redis, so that all three get the same load.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use clap::ValueEnum;
+
+use super::cluster::Cluster;
+use super::etcd::Etcd;
+use super::line::Api;
+use super::redis::Redis;
+use crate::error::{Error, Result};
+
+/// The system under test.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub(super) enum System {
+    /// Skerry itself
+    Skerry,
+    /// etcd: linearizable reads and writes, three members
+    Etcd,
+    /// Redis, not replicated, every write synced
+    Redis,
+}
+
+impl System {
+    pub(super) fn name(self) -> String {
+        self.to_possible_value().map_or_else(String::new, |value| value.get_name().to_string())
+    }
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(super) struct ClientOptions {
+    pub(super) api: Api,
+    /// Connections to each server that all clients share.
+    pub(super) connections: usize,
+    /// For Redis, which gets one connection per client.
+    pub(super) clients: usize,
+    pub(super) patience: Duration,
+    /// Spreads Skerry's gets over all replicas.
+    pub(super) replica_read: bool,
+    /// How long an attempt at etcd may take ([`super::etcd`] says why).
+    pub(super) attempt: Duration,
+}
+
+/// A system with its clients.
+pub(super) enum Target {
+    Skerry(Box<Cluster>),
+    Etcd(Etcd),
+    Redis(Redis),
+}
+
+impl Target {
+    pub(super) async fn connect(
+        system: System,
+        addresses: &[String],
+        options: ClientOptions,
+    ) -> Result<Target> {
+        let ClientOptions { api, connections, clients, patience, replica_read, attempt } = options;
+        if system != System::Skerry && api == Api::Batch {
+            return Err(Error(format!("{} has no batch commands", system.name())));
+        }
+        Ok(match system {
+            System::Skerry => {
+                let cluster = Cluster::connect(addresses, api, connections, patience).await?;
+                Target::Skerry(Box::new(cluster.reading_anywhere(replica_read)))
+            }
+            System::Etcd => Target::Etcd(Etcd::connect(addresses, connections, patience, attempt)?),
+            System::Redis => Target::Redis(Redis::connect(&addresses[0], clients, patience)?),
+        })
+    }
+
+    /// Returns the Skerry client, or an error if the target is another system.
+    pub(super) fn own(&self) -> Result<&Cluster> {
+        match self {
+            Target::Skerry(cluster) => Ok(cluster),
+            _ => Err(Error("this is measured on Skerry alone".to_string())),
+        }
+    }
+
+    pub(super) async fn get(&self, client: usize, key: &[u8]) -> Result<Option<Bytes>> {
+        match self {
+            Target::Skerry(cluster) => cluster.get(key).await,
+            Target::Etcd(etcd) => etcd.get(key).await,
+            Target::Redis(redis) => redis.get(client, key).await,
+        }
+    }
+
+    pub(super) async fn put(&self, client: usize, key: &[u8], value: Bytes) -> Result<()> {
+        match self {
+            Target::Skerry(cluster) => cluster.put(key, value).await,
+            Target::Etcd(etcd) => etcd.put(key, value).await,
+            Target::Redis(redis) => redis.put(client, key, &value).await,
+        }
+    }
+
+    pub(super) async fn scan(&self, key: &[u8], limit: u32) -> Result<usize> {
+        match self {
+            Target::Skerry(cluster) => cluster.scan(key, limit).await,
+            Target::Etcd(etcd) => etcd.scan(key, limit).await,
+            Target::Redis(_) => Err(Error("Redis keeps keys in no order".to_string())),
+        }
+    }
+
+    /// Writes many pairs in one request. For Skerry, that is one concurrent request per region.
+    pub(super) async fn put_many(&self, client: usize, pairs: Vec<(Vec<u8>, Bytes)>) -> Result<()> {
+        match self {
+            Target::Skerry(cluster) => cluster.put_many(pairs).await,
+            Target::Etcd(etcd) => etcd.put_many(pairs).await,
+            Target::Redis(redis) => redis.put_many(client, &pairs).await,
+        }
+    }
+
+    /// Reads many keys, batched like `put_many`. Returns how many exist.
+    pub(super) async fn get_many(&self, client: usize, keys: Vec<Vec<u8>>) -> Result<usize> {
+        match self {
+            Target::Skerry(cluster) => cluster.get_many(keys).await,
+            Target::Etcd(etcd) => etcd.get_many(keys).await,
+            Target::Redis(redis) => redis.get_many(client, &keys).await,
+        }
+    }
+
+    /// Retries so far.
+    pub(super) fn repeated(&self) -> u64 {
+        match self {
+            Target::Skerry(cluster) => cluster.repeated(),
+            Target::Etcd(etcd) => etcd.repeated(),
+            Target::Redis(_) => 0,
+        }
+    }
+
+    /// The number of independently written shards.
+    pub(super) fn regions(&self) -> usize {
+        match self {
+            Target::Skerry(cluster) => cluster.regions(),
+            Target::Etcd(_) | Target::Redis(_) => 1,
+        }
+    }
+}

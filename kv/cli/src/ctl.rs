@@ -1,0 +1,245 @@
+//! `skerry ctl`: inspects and changes a running cluster, as a client.
+//!
+//! With API version 2, raw commands use the keyspace DEFAULT, adding and stripping its key prefix. Keys and values are
+//! text; unprintable bytes are written as `\xNN` in input and output. With `--json` every command prints one JSON
+//! value.
+//!
+//! Pairs, regions and timestamps are requested over gRPC, as client libraries do. Admin commands ([`store`],
+//! [`operator`], [`balancer`], [`gc`]) use the JSON API on the same port ([`super::http`]).
+
+use clap::{Args, Subcommand};
+use serde_json::{Value, json};
+use skerry_kv::metrics::Metrics;
+use skerry_kv::net::{Failure, SchedulerClient};
+use skerry_kv::storage::ApiVersion;
+use skerry_proto::pdpb;
+use skerry_proto::types::Ts;
+
+use super::http::{self, Http};
+use super::text::{escape, escape_briefly, in_json, table, unescape};
+use super::{SCHEDULER_VARIABLE, say, schedulers};
+use crate::error::{Error, Result};
+
+mod answering;
+mod balancer;
+mod behind;
+mod gc;
+mod health;
+mod leaders;
+mod load;
+mod named;
+mod operator;
+mod raw;
+mod ready;
+mod store;
+
+pub(super) const DEFAULT_SCHEDULER: &str = "127.0.0.1:2379";
+
+/// Appended to a scheduler address that has no port.
+pub(super) const SCHEDULER_PORT: &str = ":2379";
+
+/// Maximum number of regions listed.
+const REGIONS_MAX: i32 = 100_000;
+
+#[derive(Debug, Args)]
+pub(super) struct Arguments {
+    /// The schedulers, separated by commas
+    #[arg(long, alias = "endpoints", global = true, env = SCHEDULER_VARIABLE, default_value = DEFAULT_SCHEDULER, value_name = "HOST:PORT,...")]
+    scheduler_addr: String,
+    /// Print JSON instead of text
+    #[arg(long, global = true)]
+    json: bool,
+    #[command(subcommand)]
+    command: Command,
+}
+
+#[derive(Debug, Subcommand)]
+enum Command {
+    /// Read and write pairs without transactions
+    #[command(subcommand)]
+    Raw(raw::Command),
+    /// List and manage stores
+    Store(Stores),
+    /// Show regions
+    Region(Regions),
+    /// List, add and cancel operators, the changes in progress on regions
+    #[command(subcommand)]
+    Operator(operator::Command),
+    /// List and manage balancers
+    #[command(subcommand)]
+    Scheduler(balancer::Command),
+    /// Show and change placement settings
+    #[command(subcommand)]
+    Config(balancer::Settings),
+    /// Inspect and control garbage collection of old transaction versions
+    #[command(subcommand)]
+    Gc(gc::Command),
+    /// Report whether the cluster is healthy, also in the exit code
+    #[command(visible_alias = "status")]
+    Health,
+    /// Report whether the cluster serves clients, or wait until it does
+    Ready(ready::Arguments),
+    /// Print a timestamp of the cluster
+    Tso,
+}
+
+#[derive(Debug, Args)]
+struct Stores {
+    /// Default: list
+    #[command(subcommand)]
+    command: Option<store::Command>,
+}
+
+#[derive(Debug, Args)]
+struct Regions {
+    /// The region; default: all
+    id: Option<u64>,
+    #[command(subcommand)]
+    list: Option<List>,
+}
+
+#[derive(Debug, Subcommand)]
+enum List {
+    /// List all regions; --json shows long keys in full
+    List,
+}
+
+/// A command's output in both formats. [`run`] chooses which to print.
+struct Answer {
+    text: String,
+    json: Value,
+}
+
+pub(super) fn run(arguments: Arguments) -> Result<()> {
+    let addresses = schedulers(&arguments.scheduler_addr)?;
+    let runtime = super::runtime(1)?;
+    let is_json = arguments.json;
+    let mut verdict = Ok(());
+    let answer = runtime.block_on(async {
+        let http = Http::new(addresses.clone());
+        match arguments.command {
+            Command::Store(Stores { command }) => {
+                store::run(command.unwrap_or(store::Command::List), &http, is_json).await
+            }
+            Command::Operator(command) => operator::run(command, &http).await,
+            Command::Scheduler(command) => balancer::run(command, &http).await,
+            Command::Config(command) => balancer::settings(command, &http).await,
+            Command::Gc(command) => gc::run(command, &http).await,
+            Command::Ready(arguments) => ready::run(arguments, &addresses).await,
+            Command::Health => {
+                let answer;
+                (answer, verdict) = health::health(&http, &connected(&addresses).await?).await?;
+                Ok(answer)
+            }
+            Command::Raw(command) => raw::run(command, &connected(&addresses).await?).await,
+            Command::Region(Regions { id, .. }) => regions(&connected(&addresses).await?, id).await,
+            Command::Tso => timestamp(&connected(&addresses).await?).await,
+        }
+    })?;
+    say(&if arguments.json { format!("{}\n", answer.json) } else { answer.text });
+    verdict
+}
+
+async fn connected(addresses: &[String]) -> Result<SchedulerClient> {
+    let scheduler = SchedulerClient::new(addresses, Metrics::new())?;
+    let id = scheduler.cluster_id().await.map_err(|failure| match failure {
+        Failure::Unreachable(reason) => {
+            Error(format!("no scheduler answers; is a cluster running? {reason}"))
+        }
+        other => other.into(),
+    })?;
+    scheduler.expect_cluster(id);
+    Ok(scheduler)
+}
+
+/// Passes the scheduler's response through as the command's output.
+fn said(answer: Value) -> Answer {
+    Answer { text: shown(&answer) + "\n", json: answer }
+}
+
+/// Formats a table cell: strings without quotes, null as empty.
+fn shown(value: &Value) -> String {
+    match value {
+        Value::Null => String::new(),
+        Value::String(text) => text.clone(),
+        other => other.to_string(),
+    }
+}
+
+fn titled(heading: &[&str]) -> Vec<String> {
+    heading.iter().map(ToString::to_string).collect()
+}
+
+async fn regions(scheduler: &SchedulerClient, wanted: Option<u64>) -> Result<Answer> {
+    let mut regions = scheduler.regions(b"", REGIONS_MAX).await?;
+    if let Some(id) = wanted {
+        regions.retain(|found| found.region.as_ref().is_some_and(|region| region.id == id));
+        if regions.is_empty() {
+            let reason = format!("there is no region {id}; `skerry ctl region list` lists all");
+            return Err(Error(reason));
+        }
+    }
+    let heading = ["id", "start", "end", "epoch", "leader", "stores"].map(String::from).to_vec();
+    let mut rows = vec![heading];
+    let mut list = Vec::new();
+    for found in &regions {
+        let Some(region) = &found.region else { continue };
+        let epoch = region.epoch();
+        let leader = found.leader.map_or(0, |leader| leader.store_id);
+        let stores: Vec<u64> = region.peers.iter().map(|peer| peer.store_id).collect();
+        let bound = |key: &[u8], open: &str| match key {
+            [] => open.to_string(),
+            key => escape_briefly(key),
+        };
+        rows.push(vec![
+            region.id.to_string(),
+            bound(&region.start_key, "(first)"),
+            bound(&region.end_key, "(last)"),
+            format!("{}.{}", epoch.conf_ver, epoch.version),
+            if leader == 0 { "none".to_string() } else { format!("store {leader}") },
+            stores.iter().map(u64::to_string).collect::<Vec<_>>().join(","),
+        ]);
+        list.push(json!({
+            "id": region.id,
+            "start_key": escape(&region.start_key),
+            "end_key": escape(&region.end_key),
+            "conf_ver": epoch.conf_ver,
+            "version": epoch.version,
+            "leader_store": leader,
+            "stores": stores,
+        }));
+    }
+    Ok(Answer { text: table(&rows) + &why_several(&regions), json: Value::from(list) })
+}
+
+/// Explains why a new cluster has several regions. Returns an empty string once the boundaries have changed.
+fn why_several(regions: &[pdpb::Region]) -> String {
+    let cuts = regions.iter().skip(1).filter_map(|found| found.region.as_ref());
+    let cuts: Vec<_> = cuts.map(|region| region.start_key.clone()).collect();
+    let reason =
+        match [ApiVersion::V1, ApiVersion::V2].into_iter().find(|it| it.boundaries() == cuts) {
+            Some(ApiVersion::V1) => "the last region lies above all keys in use",
+            Some(ApiVersion::V2) => {
+                "raw pairs and transactions have a region each, between three others"
+            }
+            None => return String::new(),
+        };
+    format!(
+        "A new cluster has {} regions: {reason}, so that scans of clients find an end.\n",
+        cuts.len() + 1
+    )
+}
+
+async fn timestamp(scheduler: &SchedulerClient) -> Result<Answer> {
+    let timestamp = scheduler.timestamp().await?;
+    let (Ok(physical), Ok(logical)) =
+        (u64::try_from(timestamp.physical), u64::try_from(timestamp.logical))
+    else {
+        return Err(Error("the scheduler answered a timestamp before 1970".to_string()));
+    };
+    let ts = Ts::compose(physical, logical).get();
+    Ok(Answer {
+        text: format!("{ts}\nphysical {physical} ms, logical {logical}\n"),
+        json: json!({ "ts": ts, "physical_ms": physical, "logical": logical }),
+    })
+}

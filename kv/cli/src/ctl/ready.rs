@@ -1,0 +1,139 @@
+//! `skerry ctl ready`: whether the cluster serves clients, for scripts and the health checks of containers.
+//!
+//! 1. The scheduler must know at least the initial regions, each with a leader and `--replicas` caught-up replicas. A
+//!    new cluster starts with one replica, so losing that store would lose its data.
+//! 2. One key is read, which succeeds only if the leader has a quorum.
+//!
+//! With `--wait` both are retried until they succeed or time runs out. Nothing is written.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use clap::Args;
+use serde_json::json;
+use skerry_kv::storage::ApiVersion;
+use skerry_proto::kvrpcpb::RawGetRequest;
+use skerry_proto::pdpb;
+use skerry_proto::tikvpb::tikv_client::TikvClient;
+use skerry_raftstore::time::{Clock, SystemClock};
+use tonic::transport::Endpoint;
+
+use super::{Answer, REGIONS_MAX, connected};
+use crate::error::{Error, Result};
+use crate::raw_space::RawSpace;
+
+/// Delay between attempts.
+const PAUSE: Duration = Duration::from_millis(50);
+/// A health check must not hang.
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(5);
+/// The key that is read. It need not exist.
+const KEY: &[u8] = b"ready";
+
+#[derive(Debug, Args)]
+pub(super) struct Arguments {
+    /// Retry for up to this many seconds
+    #[arg(long, default_value_t = 0, value_name = "SECONDS")]
+    wait: u32,
+    /// Require this many up-to-date replicas per region; 3 survive the loss of any store
+    #[arg(long, default_value_t = 1, value_name = "COUNT")]
+    replicas: usize,
+}
+
+pub(super) async fn run(arguments: Arguments, addresses: &[String]) -> Result<Answer> {
+    let patience = Duration::from_secs(arguments.wait.into());
+    let end = SystemClock.monotonic() + patience;
+    loop {
+        let attempt = attempt(addresses, arguments.replicas);
+        let failure = match tokio::time::timeout(ATTEMPT_TIMEOUT, attempt).await {
+            Ok(Ok((regions, replicas))) => {
+                let each =
+                    if replicas == 1 { "1 replica" } else { &format!("{replicas} replicas") };
+                let text = format!("ready: {regions} regions have a leader and at least {each}\n");
+                let json = json!({ "ready": true, "regions": regions, "replicas": replicas });
+                return Ok(Answer { text, json });
+            }
+            Ok(Err(failure)) => failure.to_string(),
+            Err(_) => format!("no answer within {ATTEMPT_TIMEOUT:?}"),
+        };
+        if SystemClock.monotonic() >= end {
+            return Err(Error(format!("not ready: {failure}")));
+        }
+        tokio::time::sleep(PAUSE).await;
+    }
+}
+
+/// Returns the region count and the lowest replica count, if the cluster is ready.
+async fn attempt(addresses: &[String], replicas_wanted: usize) -> Result<(usize, usize)> {
+    let scheduler = connected(addresses).await?;
+    let regions = scheduler.regions(b"", REGIONS_MAX).await?;
+    // A new cluster splits into its initial regions just after bootstrap.
+    let (count, fewest) = (regions.len(), ApiVersion::V1.region_count());
+    if count < fewest {
+        return Err(Error(format!("{count} of {fewest} regions are there")));
+    }
+    let leaderless = regions.iter().filter(|region| leader(region).is_none()).count();
+    if leaderless > 0 {
+        return Err(Error(format!("{leaderless} of {count} regions have no leader")));
+    }
+    let replicas = regions.iter().map(replicas).min().unwrap_or(0);
+    if replicas < replicas_wanted {
+        let reason = format!("a region has {replicas} of {replicas_wanted} replicas");
+        return Err(Error(reason));
+    }
+    let space = RawSpace::of(&scheduler).await?;
+    let key = space.key(KEY);
+    let found = scheduler.region(&space.region_key(&key)).await?;
+    let (Some(region), Some(leader)) = (found.region, found.leader) else {
+        return Err(Error("a region has no leader".to_string()));
+    };
+    let stores = scheduler.stores().await?;
+    let store = stores.into_iter().find(|store| store.id == leader.store_id);
+    let address = store.map(|store| store.address).unwrap_or_default();
+    let silent = |reason: String| Error(format!("store {address}: {reason}"));
+    let endpoint = Endpoint::from_shared(format!("http://{address}"))
+        .map_err(|error| silent(error.to_string()))?;
+    let context = Some(space.context(&region, leader));
+    let request = RawGetRequest { context, key, ..Default::default() };
+    let answer = TikvClient::new(endpoint.connect_lazy()).raw_get(request).await;
+    let answer = answer.map_err(|status| silent(status.message().to_string()))?.into_inner();
+    match (answer.region_error, answer.error) {
+        (None, error) if error.is_empty() => Ok((count, replicas)),
+        (None, error) => Err(silent(error)),
+        (Some(error), _) => Err(silent(error.message)),
+    }
+}
+
+/// Counts the replicas that are neither down nor pending.
+fn replicas(found: &pdpb::Region) -> usize {
+    // A replica that has been down for long is in both lists.
+    let down = found.down_peers.iter().filter_map(|down| down.peer.as_ref());
+    let unwell: BTreeSet<u64> = down.chain(&found.pending_peers).map(|peer| peer.id).collect();
+    let peers = found.region.iter().flat_map(|region| &region.peers);
+    peers.filter(|peer| !unwell.contains(&peer.id)).count()
+}
+
+fn leader(region: &pdpb::Region) -> Option<u64> {
+    region.leader.map(|leader| leader.id).filter(|id| *id != 0)
+}
+
+#[cfg(test)]
+mod tests {
+    use skerry_proto::metapb;
+
+    use super::*;
+
+    #[test]
+    fn a_replica_that_is_silent_and_lacks_data_is_missing_once() {
+        let peer = |id| metapb::Peer { id, ..Default::default() };
+        let found = pdpb::Region {
+            region: Some(metapb::Region {
+                peers: (1..=3).map(peer).collect(),
+                ..Default::default()
+            }),
+            down_peers: vec![pdpb::PeerStats { peer: Some(peer(3)), down_seconds: 60 }],
+            pending_peers: vec![peer(3)],
+            ..Default::default()
+        };
+        assert_eq!(replicas(&found), 2);
+    }
+}

@@ -1,0 +1,19 @@
+//! The error of a command. Nothing handles it: it is printed, and the program exits with code 1.
+
+pub(crate) type Result<T> = std::result::Result<T, Error>;
+
+/// A sentence for the terminal.
+#[derive(Debug)]
+pub(crate) struct Error(pub(crate) String);
+
+impl<E: std::error::Error> From<E> for Error {
+    fn from(error: E) -> Error {
+        Error(error.to_string())
+    }
+}
+
+impl std::fmt::Display for Error {
+    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        formatter.write_str(&self.0)
+    }
+}

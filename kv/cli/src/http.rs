@@ -1,0 +1,118 @@
+//! A minimal HTTP client for the scheduler's JSON API and the stores' status pages, with one connection per request.
+//!
+//! It speaks HTTP/1.0, where a response ends when the connection closes, so no client library is needed.
+
+use std::io::ErrorKind;
+
+use serde_json::Value;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
+
+use crate::error::{Error, Result};
+
+/// The body of a store's status page.
+pub(crate) async fn page(address: &str, path: &str) -> std::io::Result<String> {
+    let mut connection = TcpStream::connect(address).await?;
+    connection.write_all(format!("GET {path} HTTP/1.0\r\n\r\n").as_bytes()).await?;
+    let mut answer = String::new();
+    connection.read_to_string(&mut answer).await?;
+    let body = answer.split_once("\r\n\r\n").map(|(_, body)| body.to_string());
+    Ok(body.unwrap_or_default())
+}
+
+/// The JSON interface of the schedulers at these addresses.
+pub(crate) struct Http {
+    addresses: Vec<String>,
+}
+
+impl Http {
+    /// Requests go to the first address that accepts a connection.
+    pub(crate) fn new(addresses: Vec<String>) -> Http {
+        Http { addresses }
+    }
+
+    pub(crate) async fn get(&self, path: &str) -> Result<Value> {
+        self.send("GET", path, None).await
+    }
+
+    pub(crate) async fn post(&self, path: &str, body: &Value) -> Result<Value> {
+        self.send("POST", path, Some(body)).await
+    }
+
+    pub(crate) async fn delete(&self, path: &str) -> Result<Value> {
+        self.send("DELETE", path, None).await
+    }
+
+    async fn send(&self, method: &str, path: &str, body: Option<&Value>) -> Result<Value> {
+        let mut connection = self.connect().await?;
+        let body = body.map(Value::to_string).unwrap_or_default();
+        let length = body.len();
+        let request = format!(
+            "{method} /pd/api/v1{path} HTTP/1.0\r\nContent-Type: application/json\r\n\
+             Content-Length: {length}\r\n\r\n{body}"
+        );
+        let exchange = async {
+            connection.write_all(request.as_bytes()).await?;
+            let mut answer = Vec::new();
+            connection.read_to_end(&mut answer).await?;
+            std::io::Result::Ok(answer)
+        };
+        let answer = exchange.await.map_err(|error| match error.kind() {
+            // A store speaks HTTP/2 only.
+            ErrorKind::ConnectionReset => no_scheduler(),
+            _ => Error(format!("the scheduler does not answer: {error}")),
+        })?;
+        parsed(&answer)
+    }
+
+    async fn connect(&self) -> Result<TcpStream> {
+        let mut failures = Vec::new();
+        for address in &self.addresses {
+            let host = address.trim_start_matches("http://");
+            match TcpStream::connect(host).await {
+                Ok(connection) => return Ok(connection),
+                Err(error) => failures.push(format!("{address}: {error}")),
+            }
+        }
+        let reason = format!("no scheduler can be reached: {}", failures.join("; "));
+        Err(Error(reason))
+    }
+}
+
+fn no_scheduler() -> Error {
+    let reason = "what answers there is no scheduler; is it the port of a store?";
+    Error(reason.to_string())
+}
+
+/// Returns the JSON body of a successful response, or the scheduler's error message.
+fn parsed(answer: &[u8]) -> Result<Value> {
+    let text = String::from_utf8_lossy(answer);
+    let (head, body) = text.split_once("\r\n\r\n").ok_or_else(no_scheduler)?;
+    let status: u16 =
+        head.split(' ').nth(1).and_then(|it| it.parse().ok()).ok_or_else(no_scheduler)?;
+    let json = serde_json::from_str::<Value>(body);
+    if status == 200 {
+        return json.map_err(|_| no_scheduler());
+    }
+    if status == 404 && json.is_err() {
+        return Err(no_scheduler());
+    }
+    let sentence = json.ok().and_then(|json| Some(json["error"].as_str()?.to_string()));
+    Err(Error(sentence.unwrap_or_else(|| format!("the scheduler answers {status}: {body}"))))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn answers_are_json_or_a_reason() {
+        let good = parsed(b"HTTP/1.0 200 OK\r\nContent-Length: 2\r\n\r\n[]").expect("good");
+        assert_eq!(good, Value::Array(vec![]));
+        let why = |answer: &[u8]| parsed(answer).expect_err("refused").to_string();
+        assert_eq!(why(b"HTTP/1.0 400 Bad\r\n\r\n{\"error\": \"not so\"}"), "not so");
+        assert!(why(b"HTTP/1.0 502 Bad\r\n\r\nsorry").contains("502"));
+        assert!(why(b"what?").contains("no scheduler"));
+        assert!(why(b"HTTP/1.0 404 Not Found\r\n\r\n").contains("no scheduler"));
+    }
+}

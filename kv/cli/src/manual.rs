@@ -1,0 +1,53 @@
+//! `skerry completions` and `skerry man`: shell completions and manual pages, generated from the clap definitions.
+
+use std::path::{Path, PathBuf};
+
+use clap::{Args, CommandFactory};
+use clap_complete::Shell;
+use clap_mangen::Man;
+
+use super::{CommandLine, say};
+use crate::error::{Error, Result};
+
+#[derive(Debug, Args)]
+pub(super) struct Completions {
+    /// The shell to generate completions for
+    shell: Shell,
+}
+
+#[derive(Debug, Args)]
+pub(super) struct Manual {
+    /// Write one page for each command into this directory, which is made if it is missing
+    #[arg(value_name = "DIR")]
+    directory: Option<PathBuf>,
+}
+
+/// Prints the completion script.
+pub(super) fn completions(arguments: Completions) -> Result<()> {
+    let mut script = Vec::new();
+    clap_complete::generate(arguments.shell, &mut CommandLine::command(), "skerry", &mut script);
+    say(&String::from_utf8_lossy(&script));
+    Ok(())
+}
+
+/// Prints the page about the whole program, or writes all pages.
+pub(super) fn manual(arguments: Manual) -> Result<()> {
+    match arguments.directory {
+        Some(directory) => write_pages(&directory).map_err(|error| {
+            let directory = directory.display();
+            Error(format!("the manual cannot be written into {directory}: {error}"))
+        }),
+        None => {
+            let mut page = Vec::new();
+            let rendered = Man::new(CommandLine::command()).render(&mut page);
+            rendered.expect("writing to memory cannot fail");
+            say(&String::from_utf8_lossy(&page));
+            Ok(())
+        }
+    }
+}
+
+fn write_pages(directory: &Path) -> std::io::Result<()> {
+    std::fs::create_dir_all(directory)?;
+    clap_mangen::generate_to(CommandLine::command(), directory)
+}

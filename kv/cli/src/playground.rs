@@ -1,0 +1,207 @@
+//! `skerry playground`: a whole cluster in one process, for development, tests and trying Skerry out.
+//!
+//! 1. The [`plan`] sets the number of stores and their addresses. All ports are bound, then the scheduler and the
+//!    stores open their data concurrently ([`skerry_kv::node::together`]). The stores then start as usual, and talk to
+//!    the scheduler and each other over loopback.
+//! 2. `Ready:` is printed when every region has its replicas and a leader ([`ready`]), with three commands that
+//!    can be pasted ([`invitation`]).
+//! 3. A signal stops the stores first, then the scheduler, even during startup.
+
+use std::path::{Path, PathBuf};
+
+use clap::Args;
+use skerry_kv::config::address::from_here;
+use skerry_kv::node::opened::Opened;
+use skerry_kv::node::scheduler::{self, Opened as OpenedScheduler};
+use skerry_kv::node::together::{self, Member, StartOptions};
+use skerry_kv::node::{Listeners, Node, PortFlags};
+use skerry_raftstore::time;
+use slog::Logger;
+use tokio::net::TcpListener;
+use tokio::sync::{oneshot, watch};
+use tokio::task::spawn_blocking;
+
+use super::ready_file::{ReadyFile, ReadyInfo};
+use super::{Common, StopSignals, say, serve};
+use crate::error::{Error, Result};
+
+mod invitation;
+mod plan;
+mod reach;
+mod ready;
+
+use plan::{Plan, STORES_MAX};
+
+/// The hint shown when the port of this flag is in use.
+macro_rules! instead_of {
+    ($flag:literal) => {
+        concat!(
+            $flag,
+            ". For a second playground beside the first: --any-port --data-dir ./data2, or --any-port --ephemeral"
+        )
+    };
+}
+
+const SCHEDULER_PORT: &str = instead_of!("--scheduler-addr");
+const STORE_PORT: &str = instead_of!("--store-addr");
+const STATUS_PORT: &str = instead_of!("--status-addr");
+
+#[derive(Debug, Args)]
+pub(super) struct Arguments {
+    #[command(flatten)]
+    common: Common,
+    /// How many stores; default 3, or as many as the data directory has. Each region has a replica on three of them,
+    /// or on all if there are fewer
+    #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u16).range(1..=i64::from(STORES_MAX)))]
+    stores: Option<u16>,
+    /// One store without replication
+    #[arg(long, conflicts_with = "stores")]
+    standalone: bool,
+    /// Where the scheduler listens; port 0 picks a free port, here and below
+    #[arg(long, value_name = "HOST:PORT")]
+    scheduler_addr: Option<String>,
+    /// Where the first store serves clients; the others use the following ports
+    #[arg(long, value_name = "HOST:PORT")]
+    store_addr: Option<String>,
+    /// Where the first store serves /metrics, /status and /config
+    #[arg(long, value_name = "HOST:PORT")]
+    status_addr: Option<String>,
+    /// Add this to every port
+    #[arg(long, default_value_t = 0, value_name = "NUMBER")]
+    port_offset: u16,
+    /// Pick free ports unless another flag sets them; the `Ready:` line shows which
+    #[arg(long, conflicts_with = "port_offset")]
+    any_port: bool,
+    /// Accept remote clients, which reach this machine by this name or address; `auto` detects the address
+    #[arg(long, env = "SKERRY_ADVERTISE_HOST", value_name = "HOST")]
+    advertise_host: Option<String>,
+    /// Keep data below this directory; default `./data`
+    #[arg(long, value_name = "DIR", conflicts_with = "ephemeral")]
+    data_dir: Option<PathBuf>,
+    /// Keep data in a temporary directory that is removed at the end
+    #[arg(long)]
+    ephemeral: bool,
+    /// 1 or 2; fixed when the data directory is made
+    #[arg(long, value_name = "VERSION")]
+    api_version: Option<u32>,
+    /// Write this file when ready: name=value lines for scripts. Removed on exit
+    #[arg(long, value_name = "FILE")]
+    ready_file: Option<PathBuf>,
+}
+
+pub(super) fn run(arguments: Arguments) -> Result<()> {
+    let temporary = match arguments.ephemeral {
+        true => Some(
+            tempfile::Builder::new()
+                .prefix("skerry-")
+                .tempdir()
+                .map_err(|error| Error(format!("no temporary directory can be made: {error}")))?,
+        ),
+        false => None,
+    };
+    let plan = Plan::of(&arguments, temporary.as_ref().map(|directory| directory.path()))?;
+    let data = match &temporary {
+        Some(directory) => directory.path().to_path_buf(),
+        None => PathBuf::from(&plan.first().storage.data_dir),
+    };
+    let ready_file = ReadyFile::at(arguments.ready_file)?;
+    let place = Place { data, is_ephemeral: arguments.ephemeral, ready_file };
+    serve(&plan.first().clone(), async |logger| play(plan, &place, logger).await)
+}
+
+/// The playground's files on disk.
+struct Place {
+    data: PathBuf,
+    /// Whether the data is removed at the end.
+    is_ephemeral: bool,
+    ready_file: ReadyFile,
+}
+
+async fn play(mut plan: Plan, place: &Place, logger: Logger) -> Result<()> {
+    let mut signals = StopSignals::catch()?;
+    signals.temporary = place.is_ephemeral.then(|| place.data.clone());
+    let (scheduler_port, members) = bind(&mut plan, &place.data, &logger).await?;
+    let (config, directory) = (plan.first().scheduler.clone(), place.data.join("scheduler"));
+    let opening = spawn_blocking({
+        let logger = logger.clone();
+        move || OpenedScheduler::open(&config, &directory, logger)
+    });
+    let members = together::open(members, plan.mode).await;
+    // If both fail, the cause is the same, so one error is enough.
+    let opened = opening
+        .await
+        .map_err(|error| Error(format!("the scheduler failed while it was opened: {error}")))??;
+    let members = members?;
+    let (stop, stopped) = oneshot::channel::<()>();
+    let scheduler = tokio::spawn(async {
+        // An error means that the sender is gone: the playground is ending.
+        let stop = async { stopped.await.unwrap_or_default() };
+        if let Err(error) = opened.serve(scheduler_port, stop).await {
+            time::fatal(&error.to_string());
+        }
+    });
+    let mut nodes = Vec::new();
+    let played =
+        until_asked_to_stop(&plan, members, place, &logger, &mut signals, &mut nodes).await;
+    let stopping = async {
+        together::stop(nodes).await?;
+        let _ = stop.send(());
+        scheduler.await.map_err(|error| Error(format!("the scheduler failed: {error}")))
+    };
+    let stopped = signals.or_force_exit(stopping).await;
+    if !place.is_ephemeral && played.is_ok() && stopped.is_ok() {
+        say(&format!("Stopped. The data stays in {}\n", place.data.display()));
+    }
+    played.and(stopped)
+}
+
+/// Binds every port and records the actual addresses in `plan`.
+async fn bind(plan: &mut Plan, data: &Path, logger: &Logger) -> Result<(TcpListener, Vec<Member>)> {
+    let mut config = plan.first().scheduler.clone();
+    let port = scheduler::bind(&mut config, SCHEDULER_PORT).await?;
+    let mut members = Vec::new();
+    for (number, store) in (1..).zip(&mut plan.stores) {
+        store.scheduler = config.clone();
+        store.server.scheduler_addr = from_here(&config.addr);
+        let flags = PortFlags { store: STORE_PORT, status: STATUS_PORT };
+        let listeners = Listeners::bind(store, flags).await?;
+        members.push(Member {
+            directory: data.join(plan::directory_name(number)),
+            listeners,
+            logger: logger.new(slog::o!("at" => store.server.addr.clone())),
+            config: store.clone(),
+        });
+    }
+    Ok((port, members))
+}
+
+/// Starts the stores, announces readiness, and returns on a signal at any point. Started stores are left in `nodes`.
+async fn until_asked_to_stop(
+    plan: &Plan,
+    members: Vec<(Member, Opened)>,
+    place: &Place,
+    logger: &Logger,
+    signals: &mut StopSignals,
+    nodes: &mut Vec<Node>,
+) -> Result<()> {
+    let (halt, halted) = watch::channel(false);
+    let manner = StartOptions { wanted: plan.wanted, halted };
+    signals.halting(&halt, together::start(members, &manner, nodes)).await?;
+    if *manner.halted.borrow() {
+        return Ok(());
+    }
+    tokio::select! {
+        ready = ready::until_ready(plan.first(), plan.stores.len(), &place.data, logger) => ready?,
+        () = signals.next() => return Ok(()),
+    }
+    let servers = || plan.stores.iter().map(|store| &store.server);
+    place.ready_file.write(&ReadyInfo {
+        scheduler: plan.first().scheduler.advertised().to_string(),
+        stores: servers().map(|server| server.advertised().to_string()).collect(),
+        status: servers().map(|server| server.advertised_status()).collect(),
+        data: place.data.clone(),
+    })?;
+    say(&invitation::invitation(&plan.stores, &place.data, place.is_ephemeral));
+    signals.next().await;
+    Ok(())
+}

@@ -1,0 +1,83 @@
+//! The playground's startup banner: the `Ready:` line that programs wait for, and three example commands.
+
+use std::path::{Path, PathBuf};
+
+use skerry_kv::config::Config;
+use skerry_kv::config::address::port_of;
+
+use crate::ctl::DEFAULT_SCHEDULER;
+use crate::ready_file::quoted;
+
+/// Returns the banner. `is_ephemeral` means that `data` is removed on exit.
+pub(super) fn invitation(stores: &[Config], data: &Path, is_ephemeral: bool) -> String {
+    let binary = std::env::current_exe().unwrap_or_else(|_| PathBuf::from("skerry"));
+    // Use absolute paths: the commands may be pasted in another working directory.
+    let binary = quoted(&binary.display().to_string());
+    let scheduler = stores[0].scheduler.advertised();
+    let ctl = match scheduler == DEFAULT_SCHEDULER {
+        true => format!("{binary} ctl"),
+        false => format!("{binary} ctl --scheduler-addr {scheduler}"),
+    };
+    let data = std::path::absolute(data).unwrap_or_else(|_| data.to_path_buf());
+    let data = data.display();
+    let fate = match (is_ephemeral, stores.len()) {
+        (true, _) => "all data is removed at the end".to_string(),
+        (false, 1) => format!("data is kept in {data}; remove that folder to start anew"),
+        (false, count) => {
+            format!("data of {count} stores is kept in {data}; remove that folder to start anew")
+        }
+    };
+    format!(
+        "Ready: scheduler {scheduler}, {stores}, status http://{status}, data in {data}\n  \
+         {ctl} raw put hello world\n  {ctl} raw get hello\n  \
+         curl http://{scheduler}/pd/api/v1/stores\n{fate}\n",
+        status = stores[0].server.advertised_status(),
+        stores = of_stores(stores),
+    )
+}
+
+/// Lists the stores' addresses, abbreviated if their ports are consecutive.
+fn of_stores(stores: &[Config]) -> String {
+    let addresses: Vec<&str> = stores.iter().map(|config| config.server.advertised()).collect();
+    let ports = addresses.iter().map(|address| u32::from(port_of(address)));
+    let is_row = ports.clone().zip(ports.skip(1)).all(|(port, next)| next == port + 1);
+    match (addresses.len(), is_row) {
+        (1, _) => format!("store {}", addresses[0]),
+        (count, true) => {
+            format!("store {} and {} more on the ports behind it", addresses[0], count - 1)
+        }
+        (_, false) => format!("stores {}", addresses.join(" ")),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn store(port: u16) -> Config {
+        let mut config = Config::default();
+        config.server.addr = format!("127.0.0.1:{port}");
+        config
+    }
+
+    #[test]
+    fn the_scheduler_is_named_in_commands_only_when_it_must() {
+        let usual = invitation(&[Config::default()], Path::new("/data"), false);
+        assert!(usual.starts_with("Ready: scheduler 127.0.0.1:2379, store 127.0.0.1:20160"));
+        assert!(usual.contains(" ctl raw put hello world\n"), "{usual}");
+        assert!(usual.ends_with("data is kept in /data; remove that folder to start anew\n"));
+        let mut moved = Config::default();
+        moved.scheduler.addr = "127.0.0.1:2380".to_string();
+        let moved = invitation(&[moved], Path::new("data"), true);
+        assert!(moved.contains(" ctl --scheduler-addr 127.0.0.1:2380 raw get hello\n"), "{moved}");
+        assert!(moved.ends_with("all data is removed at the end\n"), "{moved}");
+    }
+
+    #[test]
+    fn stores_that_are_not_in_a_row_are_all_named() {
+        let row = of_stores(&[store(7), store(8), store(9)]);
+        assert_eq!(row, "store 127.0.0.1:7 and 2 more on the ports behind it");
+        let any = of_stores(&[store(7), store(5)]);
+        assert_eq!(any, "stores 127.0.0.1:7 127.0.0.1:5");
+    }
+}

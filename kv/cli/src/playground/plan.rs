@@ -1,0 +1,242 @@
+//! What a playground starts: how many stores, on which ports, with which settings.
+//!
+//! * Store 2 listens one port above store 1, and so on; `--port-offset` shifts all ports. With port 0, each store picks
+//!   a free port.
+//! * An existing data directory keeps its store count unless more stores are requested. Fewer are refused, because all
+//!   of them hold replicas.
+
+use std::path::Path;
+
+use skerry_kv::config::Config;
+use skerry_kv::config::address::{host_of, is_loopback, port_of};
+use skerry_kv::logging::LogLevel;
+use skerry_kv::node::Mode;
+use skerry_kv::storage::ApiVersion;
+use skerry_raftstore::config::ByteSize;
+
+use super::{Arguments, reach};
+use crate::error::{Error, Result};
+use crate::{checked, set, wanted_version};
+
+/// Default number of stores in a new playground.
+const STORES: u16 = 3;
+pub(super) const STORES_MAX: u16 = 9;
+
+pub(super) struct Plan {
+    /// One per store; the first also configures the scheduler.
+    pub(super) stores: Vec<Config>,
+    pub(super) mode: Mode,
+    /// The API version that was asked for.
+    pub(super) wanted: Option<ApiVersion>,
+}
+
+impl Plan {
+    /// `data` overrides the configured data directory.
+    pub(super) fn of(arguments: &Arguments, data: Option<&Path>) -> Result<Plan> {
+        let (config, wanted) = configured(arguments)?;
+        let data = data.unwrap_or(Path::new(&config.storage.data_dir));
+        let (mode, count) = match arguments.standalone {
+            true => (Mode::Standalone, 1),
+            false => (Mode::Replicated, count(arguments.stores, data)?),
+        };
+        let stores = (0..count).map(|number| store_config(&config, number));
+        Ok(Plan { stores: stores.collect::<Result<Vec<Config>>>()?, mode, wanted })
+    }
+
+    /// The configuration of the first store and the scheduler.
+    pub(super) fn first(&self) -> &Config {
+        &self.stores[0]
+    }
+}
+
+/// The name of a store's directory; numbers begin with 1.
+pub(super) fn directory_name(number: usize) -> String {
+    format!("store-{number}")
+}
+
+/// Returns the number of stores to start.
+fn count(asked: Option<u16>, data: &Path) -> Result<u16> {
+    let is_there = |number: &u16| data.join(directory_name(usize::from(*number))).exists();
+    let present = (1..=STORES_MAX).rev().find(is_there).unwrap_or(0);
+    match asked {
+        Some(asked) if asked < present => Err(Error(format!(
+            "{data} has the data of {present} stores, and --stores {asked} would leave some out: leave it away, or \
+             choose another --data-dir",
+            data = data.display(),
+        ))),
+        Some(asked) => Ok(asked),
+        None if present > 0 => Ok(present),
+        None => Ok(STORES),
+    }
+}
+
+/// Derives a store's configuration from the first store's.
+fn store_config(first: &Config, number: u16) -> Result<Config> {
+    let mut config = first.clone();
+    config.server.addr = shift(&config.server.addr, number)?;
+    config.server.status_addr = shift(&config.server.status_addr, number)?;
+    if !config.server.advertise_addr.is_empty() {
+        config.server.advertise_addr = shift(&config.server.advertise_addr, number)?;
+    }
+    Ok(config)
+}
+
+/// Defaults, overridden by the file, overridden by flags; and the API version, if one was asked for.
+fn configured(arguments: &Arguments) -> Result<(Config, Option<ApiVersion>)> {
+    let mut loaded = arguments.common.load()?;
+    let wanted = wanted_version(&mut loaded, arguments.api_version);
+    let mut config = loaded.config;
+    if !loaded.given.contains("log.level") {
+        // Keep the user's terminal quiet.
+        config.log.level = LogLevel::Warn;
+    }
+    if !loaded.given.contains("storage.disk-reserve-size") {
+        // Otherwise every store would reserve space on the user's one disk.
+        config.storage.disk_reserve_size = ByteSize(0);
+    }
+    if !loaded.given.contains("storage.disk-free-min") {
+        // Laptops and CI runners often have only a few GiB free, and a playground has little to compact.
+        config.storage.disk_free_min = ByteSize::mib(512);
+    }
+    let addresses = [
+        ("scheduler.addr", &mut config.scheduler.addr, &arguments.scheduler_addr),
+        ("server.addr", &mut config.server.addr, &arguments.store_addr),
+        ("server.status-addr", &mut config.server.status_addr, &arguments.status_addr),
+    ];
+    for (key, address, flag) in addresses {
+        if arguments.any_port && !loaded.given.contains(key) {
+            *address = format!("{}:0", host_of(address));
+        }
+        // Remote clients cannot reach loopback, so listen on all interfaces.
+        let is_open = arguments.advertise_host.as_ref().is_some_and(|host| !is_loopback(host));
+        if is_open && !loaded.given.contains(key) {
+            *address = format!("0.0.0.0:{}", port_of(address));
+        }
+        set(address, flag.clone());
+    }
+    if let Some(host) = &arguments.advertise_host {
+        let host = reach::host(host)?;
+        let named = |address: &str| format!("{host}:{}", port_of(address));
+        config.scheduler.advertise_addr = named(&config.scheduler.addr);
+        config.server.advertise_addr = named(&config.server.addr);
+    }
+    let data_dir = arguments.data_dir.as_ref().map(|directory| directory.display().to_string());
+    set(&mut config.storage.data_dir, data_dir);
+    let config = checked(config)?;
+    let config = checked(shifted(config, arguments.port_offset)?)?;
+    Ok((config, wanted.and_then(ApiVersion::from_number)))
+}
+
+/// Moves all ports by `offset`.
+pub(super) fn shifted(mut config: Config, offset: u16) -> Result<Config> {
+    for address in
+        [&mut config.scheduler.addr, &mut config.server.addr, &mut config.server.status_addr]
+    {
+        *address = shift(address, offset)?;
+    }
+    for address in [&mut config.scheduler.advertise_addr, &mut config.server.advertise_addr] {
+        if !address.is_empty() {
+            *address = shift(address, offset)?;
+        }
+    }
+    Ok(config)
+}
+
+/// Adds `offset` to the port. Port 0 stays 0.
+fn shift(address: &str, offset: u16) -> Result<String> {
+    let port = match port_of(address) {
+        0 => 0,
+        port => port
+            .checked_add(offset)
+            .ok_or_else(|| Error(format!("port {port} moved by {offset} would be beyond 65535")))?,
+    };
+    Ok(format!("{}:{port}", host_of(address)))
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::Parser;
+
+    use super::*;
+
+    #[derive(Parser)]
+    struct Line {
+        #[command(flatten)]
+        arguments: Arguments,
+    }
+
+    fn plan(words: &[&str], data: &Path) -> Result<Plan> {
+        let words = std::iter::once("playground").chain(words.iter().copied());
+        Plan::of(&Line::try_parse_from(words).expect("a command line").arguments, Some(data))
+    }
+
+    fn addresses(words: &[&str]) -> Vec<String> {
+        let plan = plan(words, Path::new("/nowhere")).expect("a plan");
+        let scheduler = plan.first().scheduler.addr.clone();
+        let stores = plan.stores.iter().map(|config| config.server.addr.clone());
+        std::iter::once(scheduler).chain(stores).collect()
+    }
+
+    #[test]
+    fn a_playground_asks_little_of_a_disk() {
+        let storage = plan(&[], Path::new("/nowhere")).expect("a plan").first().storage.clone();
+        assert_eq!(
+            (storage.disk_free_min, storage.disk_reserve_size),
+            (ByteSize::mib(512), ByteSize(0))
+        );
+    }
+
+    #[test]
+    fn one_offset_moves_every_port() {
+        let config = shifted(Config::default(), 100).expect("ports have room");
+        assert_eq!(config.scheduler.addr, "127.0.0.1:2479");
+        assert_eq!(config.server.addr, "127.0.0.1:20260");
+        assert_eq!(config.server.status_addr, "127.0.0.1:20280");
+        let beyond = shifted(Config::default(), 60_000).expect_err("20160 + 60000 is no port");
+        assert!(beyond.to_string().contains("moved by 60000"), "{beyond}");
+    }
+
+    #[test]
+    fn any_port_is_any_for_each_and_a_port_that_is_named_is_kept() {
+        let any = ["127.0.0.1:0"; 3];
+        assert_eq!(addresses(&["--any-port", "--stores", "2"]), any);
+        let named = addresses(&["--any-port", "--stores", "2", "--scheduler-addr", "[::1]:2379"]);
+        assert_eq!(named, ["[::1]:2379", any[1], any[2]]);
+        let stores = addresses(&["--stores", "2", "--store-addr", "127.0.0.1:0"]);
+        assert_eq!(stores, ["127.0.0.1:2379", any[1], any[2]]);
+    }
+
+    #[test]
+    fn a_playground_on_every_interface_tells_others_a_host_that_they_reach() {
+        let nowhere = Path::new("/nowhere");
+        let every = ["--store-addr", "0.0.0.0:20160", "--scheduler-addr", "0.0.0.0:2379"];
+        let refused = plan(&every, nowhere).err().expect("nobody reaches 0.0.0.0").to_string();
+        assert!(refused.contains("--advertise-host"), "{refused}");
+        let words = [&every[..], &["--advertise-host", "tikv"]].concat();
+        let plan = plan(&words, nowhere).expect("a plan");
+        assert_eq!(plan.first().scheduler.advertise_addr, "tikv:2379");
+        let told: Vec<&str> = plan.stores.iter().map(|store| store.server.advertised()).collect();
+        assert_eq!(told, ["tikv:20160", "tikv:20161", "tikv:20162"]);
+        let open = addresses(&["--advertise-host", "tikv", "--stores", "1"]);
+        assert_eq!(open, ["0.0.0.0:2379", "0.0.0.0:20160"]);
+        for host in ["localhost", "127.0.0.1", "::1", "[::1]"] {
+            let closed = addresses(&["--advertise-host", host, "--stores", "1"]);
+            assert_eq!(closed, ["127.0.0.1:2379", "127.0.0.1:20160"], "{host}");
+        }
+    }
+
+    #[test]
+    fn a_directory_keeps_the_number_of_its_stores() {
+        let directory = tempfile::tempdir().expect("a directory");
+        let count = |words: &[&str]| plan(words, directory.path()).map(|plan| plan.stores.len());
+        assert_eq!(count(&[]).expect("a new one"), 3);
+        for number in 1..=5 {
+            let store = directory.path().join(directory_name(number));
+            std::fs::create_dir(store).expect("a directory");
+        }
+        assert_eq!(count(&[]).expect("as many as there are"), 5);
+        assert_eq!(count(&["--stores", "6"]).expect("one more"), 6);
+        let refused = count(&["--stores", "3"]).expect_err("two would be left out").to_string();
+        assert!(refused.contains("5 stores") && refused.contains("--stores 3"), "{refused}");
+    }
+}

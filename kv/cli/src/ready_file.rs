@@ -1,0 +1,132 @@
+//! `--ready-file`: the contents of the `Ready:` line, in a form for scripts.
+//!
+//! The file has `name=value` lines that a shell can source; values with spaces are quoted. It appears atomically when
+//! the process is ready and is removed on exit. A file left by a killed process is removed at the next start, so a
+//! waiting script never reads a stale one.
+//!
+//! | name | value |
+//! | --- | --- |
+//! | `scheduler` | where clients find the cluster |
+//! | `stores` | where the stores of this process are, separated by commas |
+//! | `status` | their status pages, in the same order |
+//! | `data` | where data is kept |
+//! | `pid` | the process, to be stopped by SIGTERM |
+
+use std::fs;
+use std::io;
+use std::path::{Path, PathBuf};
+
+use crate::error::{Error, Result};
+
+/// Removes the file when dropped.
+pub(super) struct ReadyFile(Option<PathBuf>);
+
+/// The file's contents. Empty values are omitted.
+#[derive(Default)]
+pub(super) struct ReadyInfo {
+    pub(super) scheduler: String,
+    pub(super) stores: Vec<String>,
+    pub(super) status: Vec<String>,
+    pub(super) data: PathBuf,
+}
+
+impl ReadyFile {
+    /// Removes any file that an earlier process left at `path`.
+    pub(super) fn at(path: Option<PathBuf>) -> Result<ReadyFile> {
+        let file = ReadyFile(path);
+        match &file.0 {
+            Some(path) => file.remove().map_err(|error| failed(path, &error)).map(|()| file),
+            None => Ok(file),
+        }
+    }
+
+    /// Writes the file, if a path was given.
+    pub(super) fn write(&self, info: &ReadyInfo) -> Result<()> {
+        let Some(path) = &self.0 else { return Ok(()) };
+        let mut unfinished = path.clone().into_os_string();
+        unfinished.push(".tmp");
+        let written =
+            fs::write(&unfinished, info.lines()).and_then(|()| fs::rename(&unfinished, path));
+        written.map_err(|error| failed(path, &error))
+    }
+
+    fn remove(&self) -> io::Result<()> {
+        let removed = self.0.as_ref().map_or(Ok(()), fs::remove_file);
+        removed.or_else(|error| match error.kind() {
+            io::ErrorKind::NotFound => Ok(()),
+            _ => Err(error),
+        })
+    }
+}
+
+impl Drop for ReadyFile {
+    fn drop(&mut self) {
+        // If this fails, the next start removes the file.
+        let _ = self.remove();
+    }
+}
+
+fn failed(path: &Path, error: &io::Error) -> Error {
+    Error(format!("--ready-file {} cannot be written: {error}", path.display()))
+}
+
+impl ReadyInfo {
+    fn lines(&self) -> String {
+        // The script may have a different working directory.
+        let data = std::path::absolute(&self.data).unwrap_or_else(|_| self.data.clone());
+        let values = [
+            ("scheduler", self.scheduler.clone()),
+            ("stores", self.stores.join(",")),
+            ("status", self.status.join(",")),
+            ("data", data.display().to_string()),
+            ("pid", std::process::id().to_string()),
+        ];
+        let info = values.iter().filter(|(_, value)| !value.is_empty());
+        info.map(|(name, value)| format!("{name}={}\n", quoted(value))).collect()
+    }
+}
+
+/// Quotes `word` for a shell, if needed.
+pub(super) fn quoted(word: &str) -> String {
+    let plain = |byte: u8| byte.is_ascii_alphanumeric() || b"/._-+:,[]".contains(&byte);
+    match word.bytes().all(plain) {
+        true => word.to_string(),
+        false => format!("'{}'", word.replace('\'', r"'\''")),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_path_with_spaces_or_quotes_is_still_one_word_of_a_shell() {
+        assert_eq!(quoted("/opt/skerry-0.1/skerry"), "/opt/skerry-0.1/skerry");
+        assert_eq!(quoted("/home/a b/skerry"), "'/home/a b/skerry'");
+        assert_eq!(quoted("it's"), r"'it'\''s'");
+    }
+
+    #[test]
+    fn the_file_is_there_while_the_process_is_ready_and_never_an_old_one() {
+        let directory = tempfile::tempdir().expect("a directory");
+        let path = directory.path().join("ready");
+        fs::write(&path, "scheduler=of-a-killed-one\n").expect("write");
+        let file = ReadyFile::at(Some(path.clone())).expect("it can be removed");
+        assert!(!path.exists(), "a script would take it for the new one");
+        let info = ReadyInfo {
+            scheduler: "127.0.0.1:2379".to_string(),
+            stores: vec!["127.0.0.1:20160".to_string(), "127.0.0.1:20161".to_string()],
+            data: PathBuf::from("/a b"),
+            ..ReadyInfo::default()
+        };
+        file.write(&info).expect("write");
+        let text = fs::read_to_string(&path).expect("it is there");
+        let expected = format!(
+            "scheduler=127.0.0.1:2379\nstores=127.0.0.1:20160,127.0.0.1:20161\ndata='/a b'\npid={}\n",
+            std::process::id()
+        );
+        assert_eq!(text, expected);
+        drop(file);
+        assert_eq!(fs::read_dir(directory.path()).expect("list").count(), 0);
+    }
+}

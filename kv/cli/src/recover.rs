@@ -1,0 +1,92 @@
+//! `skerry scheduler --recover`: asks every store what it knows of its cluster ([`skerry_scheduler::recover`]).
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use serde_json::Value;
+use skerry_proto::metapb::{Store, StoreLabel};
+use skerry_proto::store::standalone_label;
+use skerry_scheduler::keyspace::VERSION_LABEL;
+use skerry_scheduler::recover::Witness;
+
+use super::http::page;
+use crate::error::{Error, Result};
+
+/// How long a store may take to answer.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Reads the status page of each store. All must respond.
+pub(super) async fn ask(addresses: &[String]) -> Result<Vec<Witness>> {
+    let mut witnesses = Vec::new();
+    for address in addresses {
+        let asked = tokio::time::timeout(ANSWER_TIMEOUT, page(address, "/status")).await;
+        let reason = match asked {
+            Ok(Ok(body)) => match serde_json::from_str(&body).ok().and_then(|it| witness(&it)) {
+                Some(witness) => {
+                    witnesses.push(witness);
+                    continue;
+                }
+                None => {
+                    "what answers there is no status page of a store; is it the port for clients?"
+                        .to_string()
+                }
+            },
+            Ok(Err(error)) => error.to_string(),
+            Err(_) => "it does not answer".to_string(),
+        };
+        return Err(Error(format!("cannot ask the store at {address}: {reason}")));
+    }
+    Ok(witnesses)
+}
+
+fn witness(status: &Value) -> Option<Witness> {
+    let number = |name: &str| status[name].as_u64();
+    let regions = status["regions"].as_array()?;
+    let peers = regions.iter().flat_map(|region| region["peers"].as_array().into_iter().flatten());
+    let named: BTreeSet<u64> = peers.clone().filter_map(|peer| peer["store_id"].as_u64()).collect();
+    let ids = regions.iter().chain(peers).filter_map(|item| item["id"].as_u64());
+    let text = |name: &str| status[name].as_str().map(str::to_string);
+    let (key, value) = (VERSION_LABEL.to_string(), number("api_version")?.to_string());
+    let is_alone = status["mode"] == "standalone";
+    let labels = [StoreLabel { key, value }].into_iter();
+    let store = Store {
+        id: number("store_id")?,
+        address: text("address")?,
+        version: text("protocol_version")?,
+        labels: labels.chain(is_alone.then(standalone_label)).collect(),
+        ..Store::default()
+    };
+    Some(Witness {
+        cluster_id: number("cluster_id")?,
+        store,
+        id_max: ids.chain(named.iter().copied()).max().unwrap_or(0),
+        named,
+        timestamp: number("newest_timestamp").unwrap_or(0),
+        wall_ms: number("now_ms").unwrap_or(0),
+        safe_point: number("gc_safe_point").unwrap_or(0),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn a_status_page_tells_the_highest_id_and_all_stores() {
+        let peer = |id: u64, store: u64| json!({ "id": id, "store_id": store, "role": "Voter" });
+        let status = json!({
+            "cluster_id": 7, "store_id": 4, "address": "a:1", "now_ms": 9, "gc_safe_point": 5,
+            "api_version": 1, "protocol_version": "8.5.5", "mode": "replicated",
+            "regions": [
+                { "id": 2, "peers": [peer(3, 1), peer(88, 4)] },
+                { "id": 60, "peers": [peer(61, 4)] },
+            ],
+        });
+        let witness = witness(&status).expect("it is whole");
+        assert_eq!((witness.id_max, witness.named), (88, [1, 4].into()));
+        assert_eq!((witness.timestamp, witness.wall_ms, witness.safe_point), (0, 9, 5));
+        assert_eq!(super::witness(&json!({ "cluster_id": 7 })), None);
+    }
+}

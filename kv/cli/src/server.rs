@@ -1,0 +1,115 @@
+//! `skerry server`: one store in a process of its own.
+
+use std::path::PathBuf;
+
+use clap::Args;
+use skerry_kv::node::opened::Opened;
+use skerry_kv::node::{Listeners, Mode, Node, PortFlags};
+use skerry_kv::storage::ApiVersion;
+use tokio::sync::watch;
+use tokio::task::block_in_place;
+
+use super::ready_file::{ReadyFile, ReadyInfo};
+use super::{
+    Common, SCHEDULER_VARIABLE, StopSignals, checked, data_directory, say, serve, set,
+    wanted_version,
+};
+use crate::error::Result;
+
+/// The default offset from a store's port to its status port.
+const STATUS_PORT_ABOVE: u16 = 20;
+
+#[derive(Debug, Args)]
+pub(super) struct Arguments {
+    #[command(flatten)]
+    common: Common,
+    /// Keep data on this store alone, without replicas
+    #[arg(long)]
+    standalone: bool,
+    /// Where to serve clients; port 0 picks a free port
+    #[arg(long, value_name = "HOST:PORT")]
+    addr: Option<String>,
+    /// The address given to clients, if it differs from --addr
+    #[arg(long, value_name = "HOST:PORT")]
+    advertise_addr: Option<String>,
+    /// Where to serve /metrics, /status and /config; default: 127.0.0.1, 20 ports above --addr
+    #[arg(long, value_name = "HOST:PORT")]
+    status_addr: Option<String>,
+    /// The schedulers, separated by commas
+    #[arg(long, env = SCHEDULER_VARIABLE, value_name = "HOST:PORT,...")]
+    scheduler_addr: Option<String>,
+    /// Keep data here; default `store-1` below `storage.data-dir`
+    #[arg(long, value_name = "DIR")]
+    data_dir: Option<PathBuf>,
+    /// 1 or 2; fixed when the store is made
+    #[arg(long, value_name = "VERSION")]
+    api_version: Option<u32>,
+    /// Write this file when ready: name=value lines for scripts. Removed on exit
+    #[arg(long, value_name = "FILE")]
+    ready_file: Option<PathBuf>,
+}
+
+pub(super) fn run(arguments: Arguments) -> Result<()> {
+    let mode = if arguments.standalone { Mode::Standalone } else { Mode::Replicated };
+    let mut loaded = arguments.common.load()?;
+    let wanted = wanted_version(&mut loaded, arguments.api_version);
+    let mut config = loaded.config;
+    set(&mut config.server.addr, arguments.addr);
+    if !loaded.given.contains("server.status-addr") {
+        set(&mut config.server.status_addr, status_beside(&config.server.addr));
+    }
+    set(&mut config.server.advertise_addr, arguments.advertise_addr);
+    set(&mut config.server.status_addr, arguments.status_addr);
+    set(&mut config.server.scheduler_addr, arguments.scheduler_addr);
+    let mut config = checked(config)?;
+    let ready_file = ReadyFile::at(arguments.ready_file)?;
+    let wanted = wanted.and_then(ApiVersion::from_number);
+    let directory =
+        arguments.data_dir.unwrap_or_else(|| data_directory(&config.storage, "store-1"));
+    serve(&config.clone(), async |logger| {
+        let mut signals = StopSignals::catch()?;
+        let flags = PortFlags { store: "--addr", status: "--status-addr" };
+        let listeners = Listeners::bind(&mut config, flags).await?;
+        let (halt, halted) = watch::channel(false);
+        let start = async {
+            let opened = block_in_place(|| Opened::open(&config, mode, &directory, &logger))?;
+            Node::start(config.clone(), wanted, opened, listeners, halted, logger).await
+        };
+        let Some(node) = signals.halting(&halt, start).await? else { return Ok(()) };
+        let (address, status) = (config.server.advertised(), config.server.advertised_status());
+        ready_file.write(&ReadyInfo {
+            scheduler: config.server.scheduler_addr.clone(),
+            stores: vec![address.to_string()],
+            status: vec![status.clone()],
+            data: directory,
+        })?;
+        say(&format!("Ready: store {} at {address}, status http://{status}\n", node.store_id()));
+        signals.next().await;
+        Ok(signals.or_force_exit(node.stop()).await?)
+    })
+}
+
+/// Derives the default status address from the store's, so that stores on one machine do not collide. Returns `None` if
+/// the port would be out of range.
+fn status_beside(address: &str) -> Option<String> {
+    let port: u16 = address.rsplit_once(':')?.1.parse().ok()?;
+    match port {
+        // The OS picks both ports.
+        0 => Some("127.0.0.1:0".to_string()),
+        port => port.checked_add(STATUS_PORT_ABOVE).map(|port| format!("127.0.0.1:{port}")),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_status_port_follows_that_of_the_store() {
+        assert_eq!(status_beside("10.0.0.1:20161").as_deref(), Some("127.0.0.1:20181"));
+        assert_eq!(status_beside("[::]:0").as_deref(), Some("127.0.0.1:0"));
+        assert_eq!(status_beside("127.0.0.1:65530"), None);
+        let default = skerry_kv::config::ServerConfig::default();
+        assert_eq!(status_beside(&default.addr), Some(default.status_addr));
+    }
+}
