@@ -106,7 +106,7 @@ fn work(db: &Db, thread: u64) -> Result<Model, Error> {
 }
 
 /// Moves one coin, if there is one. `Db::transaction` reruns this after a conflict with the other thread.
-fn transfer(txn: &mut Transaction<'_>, from: u64, to: u64) -> Result<(), Error> {
+fn transfer(txn: &mut Transaction, from: u64, to: u64) -> Result<(), Error> {
     let rich = balance(txn, from)?;
     if rich == 0 || from == to {
         return Ok(());
@@ -116,12 +116,12 @@ fn transfer(txn: &mut Transaction<'_>, from: u64, to: u64) -> Result<(), Error> 
     txn.put(name(to), (poor + 1).to_string())
 }
 
-fn balance(txn: &mut Transaction<'_>, account: u64) -> Result<u64, Error> {
+fn balance(txn: &mut Transaction, account: u64) -> Result<u64, Error> {
     let value = txn.get(name(account))?.expect("accounts are never closed");
     Ok(text(value).parse().expect("balances are numbers"))
 }
 
-fn sum_of(txn: &mut Transaction<'_>) -> Result<u64, Error> {
+fn sum_of(txn: &mut Transaction) -> Result<u64, Error> {
     let accounts = txn.scan("account/", "account0", 100)?;
     Ok(accounts.into_iter().map(|(_, value)| text(value).parse::<u64>().expect("a number")).sum())
 }

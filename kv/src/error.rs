@@ -196,6 +196,13 @@ pub enum WireError {
     Damaged(String),
 }
 
+/// A store is a client of the scheduler, and its own client errors stop it only at startup.
+impl From<skerry_client::Error> for Error {
+    fn from(error: skerry_client::Error) -> Error {
+        Error::Startup(error.to_string())
+    }
+}
+
 impl Error {
     /// Whether the request may have happened. `false` is a promise that it did not and will not.
     pub fn is_unknown(&self) -> bool {

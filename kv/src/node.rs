@@ -20,8 +20,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use skerry_client::grpc::{Grpc, Transport};
+use skerry_client::{Client, Options};
 use skerry_proto::metapb;
 use skerry_proto::pdpb::{RegionHeartbeatRequest, StoreStats};
+use skerry_proto::types::KeyspaceId;
 use skerry_raftstore::engine::Engine;
 use skerry_raftstore::engine::directory::DataDirectory;
 use skerry_raftstore::engine::log::LogEngine;
@@ -39,7 +42,6 @@ use crate::metrics::Metrics;
 use crate::net::claim::claim;
 use crate::net::collector::{Collector, CollectorParts, Leads};
 use crate::net::deadlocks;
-use crate::net::elsewhere::RegionCalls;
 use crate::net::heartbeats::{Heartbeats, Intervals, Registration, Vitals, register};
 use crate::net::resolved::Advancer;
 use crate::net::scheduler_client::{Failure, SchedulerClient};
@@ -48,7 +50,7 @@ use crate::raw::RawStore;
 use crate::server::deadlocks::{DeadlockService, IsDetector};
 use crate::server::kv_service::{KvService, StoreContext};
 use crate::server::{self, status};
-use crate::storage::{ApiVersion, Storage};
+use crate::storage::ApiVersion;
 use crate::txn::TxnStore;
 use crate::txn::deadlock_reporter::DeadlockReporter;
 
@@ -75,6 +77,9 @@ pub const PROTOCOL_VERSION: &str = "8.5.5";
 
 /// How long shutdown waits for reads that still hold a view of the engine.
 pub const VIEWS_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// How long garbage collection tries to reach a primary key. The next pass tries again.
+const TXN_STATUS_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// How long shutdown waits for the scheduler to acknowledge the final heartbeat.
 const FAREWELL_TIMEOUT: Duration = Duration::from_millis(500);
@@ -124,7 +129,7 @@ pub struct Node {
     engine: Arc<RocksEngine>,
     core: Core,
     raw: Arc<RawStore>,
-    txn: Arc<TxnStore>,
+    service: KvService,
     timestamps: Arc<PatientTimestamps>,
     metrics: Arc<Metrics>,
     /// Set to true at shutdown; both servers watch it.
@@ -191,8 +196,7 @@ impl Node {
         logger: Logger,
     ) -> Result<Option<(Node, Startup)>> {
         let metrics = Metrics::new();
-        let scheduler =
-            Arc::new(SchedulerClient::new(&config.server.schedulers(), Arc::clone(&metrics))?);
+        let scheduler = scheduler_client(&config, Arc::clone(&metrics))?;
         let (stopping, _) = watch::channel(false);
         let parts =
             Parts { opened: &opened, scheduler: &scheduler, stopping: stopping.subscribe() };
@@ -227,9 +231,10 @@ impl Node {
         let pages = pages(&config, &vitals, &metrics);
         let context = store_context(&core, &identity, &engine, &metrics, &stopping, &config);
         let service = KvService::new(Arc::clone(&raw), Arc::clone(&txn), context);
-        let service = (service, DeadlockService::new(is_detector(&core), stopping.subscribe()));
+        let both =
+            (service.clone(), DeadlockService::new(is_detector(&core), stopping.subscribe()));
         let servers = vec![
-            spawn_server(serve_clients(&config, listeners.store, service, &metrics, &stopping)),
+            spawn_server(serve_clients(&config, listeners.store, both, &metrics, &stopping)),
             spawn_server(status::serve(listeners.status, pages, shutdown_signal(&stopping))),
         ];
         let node = Node {
@@ -238,7 +243,7 @@ impl Node {
             core,
             raw,
             disk_monitor: tokio::spawn(keeping),
-            txn,
+            service,
             timestamps,
             metrics,
             stopping,
@@ -255,19 +260,9 @@ impl Node {
         self.identity.store_id.get()
     }
 
-    /// The storage, for in-process callers. They must drop it before the node stops.
-    pub(crate) fn storage(&self) -> Arc<dyn Storage> {
-        self.core.storage()
-    }
-
-    /// The raw API. Must be dropped before the node stops.
-    pub(crate) fn raw(&self) -> Arc<RawStore> {
-        Arc::clone(&self.raw)
-    }
-
-    /// The transactional API. Must be dropped before the node stops.
-    pub(crate) fn transactions(&self) -> Arc<TxnStore> {
-        Arc::clone(&self.txn)
+    /// Returns the service, for callers in this process. They must drop it before the node stops.
+    pub(crate) fn service(&self) -> KvService {
+        self.service.clone()
     }
 
     /// The timestamp source. Must be dropped before the node stops.
@@ -340,6 +335,7 @@ impl Node {
         }
         // The monitor releases the engines after at most one more reclaim step.
         let _ = self.disk_monitor.await;
+        drop(self.service);
         // The metric sources hold components that are about to close.
         self.metrics.forget_sources();
         // Joining threads and writing files blocks, and nothing else is left to run here.
@@ -462,6 +458,7 @@ fn store_context(
         stopping: stopping.subscribe(),
         metrics: Arc::clone(metrics),
         command_bytes_max: config.server.requests_in_flight_size_max.length(),
+        timer: None,
     }
 }
 
@@ -483,12 +480,16 @@ fn start_tasks(
     txn: &Arc<TxnStore>,
     logger: &Logger,
 ) -> [JoinHandle<()>; 3] {
-    let elsewhere = RegionCalls::new(Arc::clone(scheduler), identity.api_version);
+    let stores = Arc::new(Grpc::new(Arc::clone(scheduler), Transport::CALLS));
+    // Locks name their keys in full, so this client reaches those of all keyspaces.
+    let keyspace = (identity.api_version == ApiVersion::V2).then_some(KeyspaceId::DEFAULT);
+    let options = Options { timeout: TXN_STATUS_TIMEOUT, ..Options::default() };
+    let client = Arc::new(Client::new(stores.clone(), keyspace).with_options(options));
     let advancer = Advancer {
         cluster_id: identity.cluster_id,
         store_id: identity.store_id,
         txn: Arc::clone(txn),
-        stores: Arc::clone(&elsewhere),
+        stores,
         scheduler: Arc::clone(scheduler),
         interval: Duration::from_millis(config.storage.resolved_ts_interval_ms.into()),
         logger: logger.clone(),
@@ -499,7 +500,7 @@ fn start_tasks(
         txn: Arc::clone(txn),
         storage: core.storage(),
         leads: leads(core),
-        elsewhere,
+        client,
         config: config.gc.clone(),
         logger: logger.clone(),
     });
@@ -580,6 +581,11 @@ fn pages(config: &Config, vitals: &Arc<StoreVitals>, metrics: &Arc<Metrics>) -> 
         status: Arc::new(move || vitals.status()),
         config: Arc::new(status::config_page(config)),
     }
+}
+
+fn scheduler_client(config: &Config, metrics: Arc<Metrics>) -> Result<Arc<SchedulerClient>> {
+    let client = SchedulerClient::new(&config.server.schedulers())?;
+    Ok(Arc::new(client.observed(move |call, result| metrics.scheduler_exchange(call, result))))
 }
 
 fn milliseconds(count: u32) -> Duration {

@@ -207,10 +207,13 @@ fn every_file_is_reached_by_a_mod() {
 }
 
 /// Folders that may speak to the network.
-const EDGE: [&str; 7] = [
+const EDGE: [&str; 10] = [
     "kv/src/server/",
     "kv/src/net/",
     "kv/cli/",
+    "kv/client/src/grpc/",
+    "kv/client/src/message.rs",
+    "kv/client/src/blocking.rs",
     "scheduler/src/server",
     "scheduler/src/api",
     "tests/",

@@ -28,8 +28,8 @@ use skerry_raftstore::time::{Clock, SystemClock};
 use tokio::task::JoinSet;
 
 use self::bank::{Bank, Verdict};
+use self::cluster::Api;
 use self::keys::{Distribution, Rng, key_at, key_bytes, value_bytes};
-use self::line::Api;
 use self::record::Outcome;
 use self::run::Run;
 use self::servers::{ServerSpec, Servers};
@@ -40,11 +40,9 @@ use super::{SCHEDULER_VARIABLE, StopSignals, say, schedulers};
 use crate::error::{Error, Result};
 
 mod bank;
-mod batch;
 pub(super) mod cluster;
 mod etcd;
 pub(super) mod keys;
-pub(super) mod line;
 mod record;
 mod redis;
 mod regions;
@@ -52,10 +50,7 @@ mod removal;
 mod run;
 mod scenario;
 mod servers;
-mod stream;
 mod target;
-mod timestamps;
-mod txn;
 mod vitals;
 mod workload;
 
@@ -499,7 +494,7 @@ async fn prepared(arguments: &LoadArguments, addresses: &[String]) -> Result<Arc
         target = connect().await?;
     }
     let is_transactional = arguments.workloads.iter().any(|it| it.is_transactional());
-    if is_transactional && !target.own()?.has_transactions() {
+    if is_transactional && target.own()?.keyspace().is_some() {
         let reason = "transactions are measured on clusters of API version 1";
         return Err(Error(reason.to_string()));
     }

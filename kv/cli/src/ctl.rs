@@ -9,11 +9,9 @@
 
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
-use skerry_kv::metrics::Metrics;
-use skerry_kv::net::{Failure, SchedulerClient};
+use skerry_kv::net::SchedulerClient;
 use skerry_kv::storage::ApiVersion;
 use skerry_proto::pdpb;
-use skerry_proto::types::Ts;
 
 use super::http::{self, Http};
 use super::text::{escape, escape_briefly, in_json, table, unescape};
@@ -25,13 +23,14 @@ mod balancer;
 mod behind;
 mod gc;
 mod health;
-mod leaders;
 mod load;
 mod named;
 mod operator;
+mod pairs;
 mod raw;
 mod ready;
 mod store;
+mod txn;
 
 pub(super) const DEFAULT_SCHEDULER: &str = "127.0.0.1:2379";
 
@@ -58,6 +57,9 @@ enum Command {
     /// Read and write pairs without transactions
     #[command(subcommand)]
     Raw(raw::Command),
+    /// Read and write the pairs of transactions, each command as one transaction
+    #[command(subcommand)]
+    Txn(txn::Command),
     /// List and manage stores
     Store(Stores),
     /// Show regions
@@ -117,6 +119,7 @@ pub(super) fn run(arguments: Arguments) -> Result<()> {
     let mut verdict = Ok(());
     let answer = runtime.block_on(async {
         let http = Http::new(addresses.clone());
+        let scheduler = SchedulerClient::connect(&addresses);
         match arguments.command {
             Command::Store(Stores { command }) => {
                 store::run(command.unwrap_or(store::Command::List), &http, is_json).await
@@ -128,28 +131,21 @@ pub(super) fn run(arguments: Arguments) -> Result<()> {
             Command::Ready(arguments) => ready::run(arguments, &addresses).await,
             Command::Health => {
                 let answer;
-                (answer, verdict) = health::health(&http, &connected(&addresses).await?).await?;
+                (answer, verdict) = health::health(&http, &scheduler.await?).await?;
                 Ok(answer)
             }
-            Command::Raw(command) => raw::run(command, &connected(&addresses).await?).await,
-            Command::Region(Regions { id, .. }) => regions(&connected(&addresses).await?, id).await,
-            Command::Tso => timestamp(&connected(&addresses).await?).await,
+            Command::Raw(command) => {
+                pairs::with_client(&addresses, async |client| raw::run(command, client).await).await
+            }
+            Command::Txn(command) => {
+                pairs::with_client(&addresses, async |client| txn::run(command, client).await).await
+            }
+            Command::Region(Regions { id, .. }) => regions(&scheduler.await?, id).await,
+            Command::Tso => timestamp(&scheduler.await?).await,
         }
     })?;
     say(&if arguments.json { format!("{}\n", answer.json) } else { answer.text });
     verdict
-}
-
-async fn connected(addresses: &[String]) -> Result<SchedulerClient> {
-    let scheduler = SchedulerClient::new(addresses, Metrics::new())?;
-    let id = scheduler.cluster_id().await.map_err(|failure| match failure {
-        Failure::Unreachable(reason) => {
-            Error(format!("no scheduler answers; is a cluster running? {reason}"))
-        }
-        other => other.into(),
-    })?;
-    scheduler.expect_cluster(id);
-    Ok(scheduler)
 }
 
 /// Passes the scheduler's response through as the command's output.
@@ -232,12 +228,7 @@ fn why_several(regions: &[pdpb::Region]) -> String {
 
 async fn timestamp(scheduler: &SchedulerClient) -> Result<Answer> {
     let timestamp = scheduler.timestamp().await?;
-    let (Ok(physical), Ok(logical)) =
-        (u64::try_from(timestamp.physical), u64::try_from(timestamp.logical))
-    else {
-        return Err(Error("the scheduler answered a timestamp before 1970".to_string()));
-    };
-    let ts = Ts::compose(physical, logical).get();
+    let (ts, physical, logical) = (timestamp.get(), timestamp.physical_ms(), timestamp.logical());
     Ok(Answer {
         text: format!("{ts}\nphysical {physical} ms, logical {logical}\n"),
         json: json!({ "ts": ts, "physical_ms": physical, "logical": logical }),

@@ -37,7 +37,6 @@ mod http;
 mod manual;
 mod playground;
 mod progress;
-mod raw_space;
 mod ready_file;
 mod recover;
 mod scheduler;

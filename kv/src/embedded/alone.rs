@@ -1,21 +1,19 @@
-//! A database of one server: its store and its scheduler's parts, called directly.
+//! An embedded database of one store, without sockets. It opens in this order, and stops in reverse:
 //!
-//! 1. The placement is opened, and with its lock the whole directory is ours.
-//! 2. The store's directory and engine; on the first start ids and regions, each durable before the next, as a
-//!    standalone server does it (`kv/src/node/identity.rs`), with which this shares its form: what was written through
-//!    the library can be served by `skerry playground --standalone`, and the other way round.
-//! 3. The raw and the transactional API over it.
-//! 4. Old versions are collected ([`super::collector`]), if they are not to stay for ever.
-//!
-//! **Invariant.** It is stopped in the opposite order, and what was accepted is answered before.
+//! 1. The placement, whose lock protects the whole directory.
+//! 2. The store's engine; on the first start also its ids and regions. The layout is that of a standalone server
+//!    (`kv/src/node/identity.rs`), so `skerry playground --standalone` can serve the same directory.
+//! 3. The raw and transactional APIs, and a client of them.
+//! 4. Garbage collection ([`super::collector`]), unless versions are kept forever.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use skerry_client::Client;
 use skerry_proto::metapb::{Region, Store, StoreLabel};
 use skerry_proto::store::standalone_label;
-use skerry_proto::types::{StoreId, Ts};
+use skerry_proto::types::StoreId;
 use skerry_raftstore::engine::Engine;
 use skerry_raftstore::engine::directory::{DataDirectory, Identity, Purpose};
 use skerry_raftstore::engine::rocks::RocksEngine;
@@ -23,10 +21,9 @@ use skerry_raftstore::time::{Clock, SystemClock};
 use skerry_scheduler::keyspace::VERSION_LABEL;
 use slog::Logger;
 
-use super::client::{Client, Member};
-use super::collector::{Collector, Ground};
+use super::carrier::{InProcess, Stores};
+use super::collector::{Collected, Collector};
 use super::placement::Placement;
-use super::wait::Waiter;
 use crate::config::Config;
 use crate::error::Result;
 use crate::gc::SafePoints;
@@ -34,15 +31,16 @@ use crate::node::identity::{read_regions, write_regions};
 use crate::node::opened::open_engine;
 use crate::node::{Mode, PROTOCOL_VERSION, VIEWS_TIMEOUT};
 use crate::raw::RawStore;
+use crate::server::kv_service::{KvService, StoreContext};
 use crate::storage::regions::fixed_regions;
 use crate::storage::{ApiVersion, LocalStorage, Storage};
 use crate::txn::{Timestamps, TxnStore};
 
-/// The version of all data of the library: keys are what the application says.
+/// Embedded databases store keys without a keyspace prefix.
 const VERSION: ApiVersion = ApiVersion::V1;
 
-/// See the head of this file.
 pub(super) struct Alone {
+    pub(super) carrier: Arc<InProcess>,
     storage: Arc<LocalStorage>,
     raw: Arc<RawStore>,
     engine: Arc<RocksEngine>,
@@ -54,8 +52,7 @@ pub(super) struct Alone {
 }
 
 impl Alone {
-    /// Opens or begins the database below `path`; answers who reaches it. Timestamps, and with them the age of
-    /// versions, are of `clock`.
+    /// Opens or creates the database in `path`, and returns it with a client. Timestamps come from `clock`.
     pub(super) fn open(
         path: &Path,
         config: &Config,
@@ -80,26 +77,33 @@ impl Alone {
         let reads = Arc::clone(raw.read_pool());
         let limits = config.storage.txn_limits();
         let safe_points = SafePoints::none();
-        // What earlier lives have collected is gone.
+        // Earlier runs may have collected up to here.
         safe_points.update(placement.safe_point()?, Duration::ZERO, None);
         let txn =
             TxnStore::new(Arc::clone(&shared), VERSION, limits, Arc::clone(&timestamps), reads);
         let txn = Arc::new(txn.with_safe_points(safe_points));
-        let ground = Ground { store_id, storage: Arc::clone(&shared), txn: Arc::clone(&txn) };
-        let member = Member { store_id, storage: shared, raw: Arc::clone(&raw), txn };
-        // Nobody else has ever written here: transactions of earlier lives ended with their processes.
-        let began: Ts = placement.timestamp();
-        let client = Client::new(vec![member], timestamps, Waiter::default(), began);
-        let collector = (config.scheduler.gc_life_time_ms > 0)
-            .then(|| Collector::start(ground, Arc::clone(&placement), &config.gc, logger.clone()));
-        Ok((Alone { storage, raw, engine, placement, collector, _directory: directory }, client))
+        let context = StoreContext::bare(store_id, engine.clone(), Arc::clone(&shared));
+        let services =
+            [(store_id, KvService::new(Arc::clone(&raw), Arc::clone(&txn), context))].into();
+        // Only this process can write here, so all earlier transactions died with theirs.
+        let (carrier, client) =
+            InProcess::open(Stores { services, timestamps, dead_before: placement.timestamp() });
+        let collected = Collected { store_id, storage: shared, txn, client: client.clone() };
+        let collector = (config.scheduler.gc_life_time_ms > 0).then(|| {
+            Collector::start(collected, Arc::clone(&placement), &config.gc, logger.clone())
+        });
+        Ok((
+            Alone { carrier, storage, raw, engine, placement, collector, _directory: directory },
+            client,
+        ))
     }
 
-    /// Answers everything accepted and closes the engines. The client must be gone.
+    /// Finishes the accepted requests and closes the engines.
     pub(super) fn stop(self) -> Result<()> {
         if let Some(collector) = self.collector {
             collector.stop();
         }
+        self.carrier.close();
         self.raw.stop();
         self.storage.stop();
         let closed = self.engine.close(VIEWS_TIMEOUT);
@@ -134,7 +138,7 @@ fn establish(
     Ok((store_id, regions))
 }
 
-/// How the store is known to its scheduler. It has no address: nobody can come.
+/// Returns the store's record for the scheduler. It has no network address.
 fn record(store_id: StoreId, directory: &Path) -> Store {
     let version =
         StoreLabel { key: VERSION_LABEL.to_string(), value: VERSION.number().to_string() };

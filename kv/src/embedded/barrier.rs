@@ -2,7 +2,9 @@
 
 use std::time::Duration;
 
-use super::{Db, Error, Result, Servers, Transaction};
+use skerry_client::blocking::block_on;
+
+use super::{Db, Error, Fleet, Result, Servers, Transaction};
 
 /// The longest TTL. A barrier survives a crash of its process, and then only expiry removes it.
 const TIME_MAX: Duration = Duration::from_secs(7 * 86_400);
@@ -17,13 +19,13 @@ pub struct Barrier<'db> {
 impl Db {
     /// Keeps `txn` usable for `time` from now, regardless of the lifetime of old versions: no version it can see is
     /// collected. Returns [`Error::TooOld`] if the safe point has already reached its start.
-    pub fn keep(&self, txn: &Transaction<'_>, time: Duration) -> Result<Barrier<'_>> {
+    pub fn keep(&self, txn: &Transaction, time: Duration) -> Result<Barrier<'_>> {
         if time > TIME_MAX {
             return Err(Error::Invalid("a transaction is kept for a week at most".to_string()));
         }
-        let barrier = Barrier { db: self, name: format!("library-{}", self.client().timestamp()) };
+        let barrier = Barrier { db: self, name: format!("library-{}", self.timestamp()?) };
         // Just below its start: a transaction that began at the safe point may read, but not commit.
-        let ts = txn.start_ts() - 1;
+        let ts = txn.start_ts().previous().get();
         let seconds = i64::try_from(time.as_millis().div_ceil(1_000)).expect("at most a week");
         let lowest = barrier.set(ts, seconds)?;
         if lowest > ts {
@@ -39,12 +41,10 @@ impl Db {
 impl Barrier<'_> {
     /// Sets the barrier at `ts` for `seconds`; 0 removes it. Returns the lowest timestamp that is kept.
     fn set(&self, ts: u64, seconds: i64) -> Result<u64> {
-        match &self.db.open.as_ref().expect("only the end takes it").servers {
+        match self.db.servers.as_ref().expect("a borrowed database is open") {
             Servers::Alone(alone) => Ok(alone.placement.set_barrier(&self.name, ts, seconds)?),
-            Servers::Fleet(fleet) => {
-                let set =
-                    self.db.client().wait(fleet.scheduler.set_barrier(&self.name, ts, seconds));
-                set.map_err(|failure| Error::Busy(failure.to_string()))
+            Servers::Fleet(Fleet { scheduler, .. }) | Servers::Remote(scheduler) => {
+                Ok(block_on(scheduler.set_barrier(&self.name, ts, seconds))?)
             }
         }
     }

@@ -18,6 +18,7 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use crossbeam_channel::{Sender, bounded};
+use skerry_client::Client;
 use skerry_proto::metapb::PeerRole;
 use skerry_proto::pdpb;
 use skerry_proto::types::{StoreId, Ts};
@@ -25,21 +26,19 @@ use skerry_raftstore::config::ByteSize;
 use skerry_raftstore::time;
 use skerry_scheduler::config::SchedulerConfig;
 use slog::Logger;
-use tokio::runtime::{Builder, Handle};
+use tokio::runtime::Builder;
 use tokio::sync::{oneshot, watch};
 
-use super::client::{Client, Member};
-use super::error::{Error, Result};
+use super::carrier::{InProcess, Stores};
 use super::settings::Settings;
-use super::wait::Waiter;
+use super::{Error, Result};
 use crate::config::Config;
 use crate::config::address::from_here;
 use crate::error::Error as StoreError;
-use crate::metrics::Metrics;
 use crate::net::SchedulerClient;
-use crate::net::timestamps::PatientTimestamps;
+use crate::net::patiently;
 use crate::node::scheduler::{self, Opened};
-use crate::node::together::{self, Member as Starting, StartOptions};
+use crate::node::together::{self, Member, StartOptions};
 use crate::node::{Listeners, Mode, Node, PortFlags};
 use crate::storage::ApiVersion;
 
@@ -61,6 +60,7 @@ const REGIONS_MAX: i32 = 1 << 20;
 /// A handle to the thread that runs the servers.
 pub(super) struct Fleet {
     pub(super) scheduler: Arc<SchedulerClient>,
+    carrier: Arc<InProcess>,
     stop: oneshot::Sender<()>,
     thread: JoinHandle<crate::Result<()>>,
 }
@@ -74,11 +74,7 @@ struct Plan {
 }
 
 /// The handles through which the library calls the running stores.
-struct Running {
-    members: Vec<Member>,
-    timestamps: Arc<PatientTimestamps>,
-    runtime: Handle,
-}
+type Running = (Stores, Arc<SchedulerClient>);
 
 /// Refuses a directory that has data of more than `count` servers.
 pub(super) fn refuse_other_count(path: &Path, count: u16) -> Result<()> {
@@ -104,10 +100,9 @@ impl Fleet {
         let (stop, stopped) = oneshot::channel();
         let thread = time::spawn("skerry-fleet", move || run_thread(&plan, &started, stopped));
         match running.recv() {
-            Ok(Running { members, timestamps, runtime }) => {
-                let scheduler = timestamps.scheduler();
-                let client = Client::new(members, timestamps, Waiter::on(runtime), Ts::ZERO);
-                Ok((Fleet { scheduler, stop, thread }, client))
+            Ok((stores, scheduler)) => {
+                let (carrier, client) = InProcess::open(stores);
+                Ok((Fleet { scheduler, carrier, stop, thread }, client))
             }
             // The thread exited during startup; its result has the reason.
             Err(_ended) => Err(match thread.join() {
@@ -117,8 +112,9 @@ impl Fleet {
         }
     }
 
-    /// Stops all servers. The client must be dropped first.
+    /// Stops all servers.
     pub(super) fn stop(self) -> Result<()> {
+        self.carrier.close();
         // Sending fails if the thread has already exited; `join` returns the reason.
         let _ = self.stop.send(());
         match self.thread.join() {
@@ -188,7 +184,7 @@ async fn serve(
         let listeners = Listeners::bind(&mut config, flags).await?;
         let directory = plan.path.join(store_name(number));
         let logger = plan.logger.new(slog::o!("server" => number));
-        members.push(Starting { config, directory, listeners, logger });
+        members.push(Member { config, directory, listeners, logger });
     }
     let logger = plan.logger.clone();
     let opened = Opened::open(&scheduler, &plan.path.join("scheduler"), logger)?;
@@ -220,7 +216,7 @@ async fn serve(
 /// Starts the stores and waits for replication. Started stores are left in `nodes`, even on an error.
 async fn start_stores(
     plan: &Plan,
-    members: Vec<Starting>,
+    members: Vec<Member>,
     nodes: &mut Vec<Node>,
 ) -> crate::Result<()> {
     // Startup is never cancelled: the caller blocks until the database is open.
@@ -237,8 +233,8 @@ async fn start_stores(
 
 /// Waits until every region has a leader and a replica on every server.
 async fn until_replicated(plan: &Plan, schedulers: &[String]) -> crate::Result<()> {
-    let scheduler = SchedulerClient::new(schedulers, Metrics::new())?;
-    let cluster_id = scheduler.patiently(&plan.logger, || scheduler.cluster_id()).await?;
+    let scheduler = SchedulerClient::new(schedulers)?;
+    let cluster_id = patiently(&plan.logger, || scheduler.cluster_id()).await?;
     scheduler.expect_cluster(cluster_id);
     let is_whole = |region: &pdpb::Region| {
         let peers = region.region.iter().flat_map(|region| &region.peers);
@@ -256,12 +252,10 @@ async fn until_replicated(plan: &Plan, schedulers: &[String]) -> crate::Result<(
 }
 
 fn running(nodes: &[Node]) -> Running {
-    let member = |node: &Node| Member {
-        store_id: StoreId::new(node.store_id()),
-        storage: node.storage(),
-        raw: node.raw(),
-        txn: node.transactions(),
-    };
+    let services =
+        nodes.iter().map(|node| (StoreId::new(node.store_id()), node.service())).collect();
     let timestamps = nodes[0].timestamps();
-    Running { members: nodes.iter().map(member).collect(), timestamps, runtime: Handle::current() }
+    let scheduler = timestamps.scheduler();
+    // Clients on the network may have transactions that outlive a restart.
+    (Stores { services, timestamps, dead_before: Ts::ZERO }, scheduler)
 }

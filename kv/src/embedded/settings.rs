@@ -17,7 +17,7 @@ use std::path::{Path, PathBuf};
 use serde::Deserialize;
 use skerry_scheduler::config::SchedulerConfig;
 
-use super::error::{Error, Result};
+use super::{Error, Result};
 use crate::config::address::plain;
 
 /// The allowed server counts. Three and five survive the loss of one and two servers.

@@ -1,20 +1,21 @@
-//! The library with one server: what each call does, what two of them do to each other, and what is there after
-//! the end. Several servers, and deaths of the process, have their stories in `tests/tests/processes/embedded.rs`.
+//! The client against one embedded store. Several stores and killed processes are in
+//! `tests/tests/processes/embedded.rs`.
 
 use std::thread;
 
 use bytes::Bytes;
-use skerry_proto::kvrpcpb::AssertionLevel;
+use skerry_client::Carrier;
+use skerry_client::message::{Request, Response};
+use skerry_proto::codec::encode_bytes;
+use skerry_proto::kvrpcpb::*;
 use skerry_proto::types::Ts;
 use tempfile::TempDir;
 
-use super::client::region_key;
 use super::*;
-use crate::txn::WriteCommand;
-use crate::txn::pessimistic_lock::{PessimisticLock, PessimisticLocked};
-use crate::txn::prewrite::{Change, CommitMode, Mutation, Prewrite, Prewritten};
 
 mod garbage;
+mod locking;
+mod scans;
 
 fn home() -> TempDir {
     tempfile::tempdir().expect("a temporary directory can be made")
@@ -79,7 +80,7 @@ fn what_was_written_is_there_after_the_end_however_it_ends() {
     db.close().expect("it closes");
     let db = open(&home);
     assert_eq!(db.get("raw"), Ok(value("kept")));
-    assert_eq!(db.begin().get("txn"), Ok(value("kept")));
+    assert_eq!(db.begin().unwrap().get("txn"), Ok(value("kept")));
     db.put("raw", "again").expect("a put");
     drop(db);
     let db = open(&home);
@@ -117,12 +118,12 @@ fn calls_that_can_never_succeed_are_refused_in_words() {
     assert!(matches!(db.put("", "v"), Err(Error::Invalid(text)) if text.contains("empty")));
     assert!(matches!(db.get(&long), Err(Error::Invalid(text)) if text.contains("over the limit")));
     assert!(matches!(db.put("k", vec![0; 9 << 20]), Err(Error::Invalid(_))));
-    let mut txn = db.begin();
+    let mut txn = db.begin().unwrap();
     assert!(matches!(txn.put("", "v"), Err(Error::Invalid(_))));
     assert!(matches!(txn.get(&long), Err(Error::Invalid(_))));
     txn.put("k", vec![0; 9 << 20]).expect("it is only kept");
     assert!(matches!(txn.commit(), Err(Error::Invalid(_))));
-    assert_eq!(db.begin().get("k"), Ok(None), "nothing of it is left");
+    assert_eq!(db.begin().unwrap().get("k"), Ok(None), "nothing of it is left");
 }
 
 #[test]
@@ -131,7 +132,7 @@ fn a_transaction_sees_its_own_changes_and_nobody_else_does_before_it_commits() {
     let db = open(&home);
     db.transaction(|txn| txn.put_many([("a", "1"), ("b", "2"), ("c", "3"), ("d", "4")]))
         .expect("nobody is in its way");
-    let mut txn = db.begin();
+    let mut txn = db.begin().unwrap();
     txn.put("b", "two").expect("kept");
     txn.put("bb", "new").expect("kept");
     txn.delete("c").expect("kept");
@@ -143,12 +144,12 @@ fn a_transaction_sees_its_own_changes_and_nobody_else_does_before_it_commits() {
     assert_eq!(txn.scan("bc", "", 1), Ok(pairs(&[("d", "4")])), "behind what it has deleted");
     let many = txn.get_many(["a", "b", "c", "x"]).expect("a batch");
     assert_eq!(many, pairs(&[("a", "1"), ("b", "two")]).into_iter().collect());
-    let before = db.begin().scan("", "", 10);
+    let before = db.begin().unwrap().scan("", "", 10);
     assert_eq!(before, Ok(pairs(&[("a", "1"), ("b", "2"), ("c", "3"), ("d", "4")])));
-    let mut earlier = db.begin();
+    let earlier = db.begin().unwrap();
     txn.commit().expect("nobody is in its way");
     assert_eq!(earlier.get("b"), Ok(value("2")), "it reads as of its beginning");
-    assert_eq!(db.begin().scan("", "", 10), Ok(mine));
+    assert_eq!(db.begin().unwrap().scan("", "", 10), Ok(mine));
 }
 
 #[test]
@@ -166,7 +167,7 @@ fn a_transaction_that_was_overtaken_is_run_again_and_one_that_fails_leaves_nothi
         Ok(seen)
     });
     assert_eq!((seen, runs), (Ok(value("faster")), 2));
-    assert_eq!(db.begin().get("k"), Ok(value("slower")));
+    assert_eq!(db.begin().unwrap().get("k"), Ok(value("slower")));
 
     #[derive(Debug)]
     struct Mine;
@@ -180,12 +181,12 @@ fn a_transaction_that_was_overtaken_is_run_again_and_one_that_fails_leaves_nothi
         Err(Mine)
     });
     failed.expect_err("the application has said so");
-    let mut by_hand = db.begin();
+    let mut by_hand = db.begin().unwrap();
     by_hand.put("k", "never").expect("kept");
     drop(by_hand);
-    assert_eq!(db.begin().get("k"), Ok(value("slower")));
+    assert_eq!(db.begin().unwrap().get("k"), Ok(value("slower")));
 
-    let mut late = db.begin();
+    let mut late = db.begin().unwrap();
     late.put("k", "late").expect("kept");
     db.transaction(|txn| txn.put("k", "first")).expect("nobody is in its way");
     assert!(matches!(late.commit(), Err(Error::Conflict(_))));
@@ -201,15 +202,15 @@ fn a_transaction_over_two_regions_is_one() {
         txn.put(high, "2")
     })
     .expect("nobody is in its way");
-    let mut txn = db.begin();
+    let txn = db.begin().unwrap();
     assert_eq!(txn.get_many([&b"low"[..], &high]).expect("a batch").len(), 2);
     assert_eq!(txn.scan("", "", 9).expect("a scan").len(), 2);
-    let mut late = db.begin();
+    let mut late = db.begin().unwrap();
     late.put("low", "late").expect("kept");
     late.put(high, "late").expect("kept");
     db.transaction(|txn| txn.put(high, "3")).expect("nobody is in its way");
     assert!(matches!(late.commit(), Err(Error::Conflict(_))), "the second region has refused");
-    assert_eq!(db.begin().get("low"), Ok(value("1")), "and the first is as it was");
+    assert_eq!(db.begin().unwrap().get("low"), Ok(value("1")), "and the first is as it was");
 }
 
 #[test]
@@ -219,46 +220,62 @@ fn a_transaction_of_ten_thousand_keys_and_many_parts_is_one() {
     let name = |number: u32| format!("{number:05}");
     db.transaction(|txn| txn.put_many((0..10_000).map(|number| (name(number), vec![7; 300]))))
         .expect("nobody is in its way");
-    let mut txn = db.begin();
+    let txn = db.begin().unwrap();
     assert_eq!(txn.get_many((0..10_000).map(name)).expect("a batch").len(), 10_000);
     assert_eq!(txn.scan(name(10), name(9_990), 20_000).expect("a scan").len(), 9_980);
 }
 
 /// Locks keys as a transaction that stops after its first phase.
 fn prewrite(db: &Db, keys: &[&str], ttl_ms: u64) {
-    prewrite_as(db, db.client().timestamp(), keys[0], keys, ttl_ms, CommitMode::TwoPhases);
+    prewrite_as(db, db.timestamp().unwrap(), keys[0], keys, ttl_ms, Vec::new());
 }
 
-/// Locks keys for a transaction, as one request of it does.
-fn prewrite_as(db: &Db, start_ts: Ts, primary: &str, keys: &[&str], ttl_ms: u64, way: CommitMode) {
-    let client = db.client();
-    let put = |user: &&str| {
-        let key = client.key(user.as_bytes()).expect("a key");
-        Mutation::new(key, Change::Put(Bytes::from_static(b"lost")))
+/// Sends one prewrite of a transaction, with async commit if there are `secondaries`.
+fn prewrite_as(
+    db: &Db,
+    start_ts: Ts,
+    primary: &str,
+    keys: &[&str],
+    lock_ttl: u64,
+    secondaries: Vec<Bytes>,
+) {
+    let put = |key: &&str| Mutation {
+        key: key.to_string().into(),
+        value: "lost".into(),
+        ..Default::default()
     };
-    let command = Prewrite {
+    let request = PrewriteRequest {
         mutations: keys.iter().map(put).collect(),
-        primary: Bytes::copy_from_slice(primary.as_bytes()),
-        start_ts,
-        ttl_ms,
-        txn_size: keys.len() as u64,
-        for_update_ts: Ts::ZERO,
-        min_commit_ts: start_ts.next(),
-        max_commit_ts: Ts::ZERO,
-        assertion_level: AssertionLevel::Off,
-        way,
+        primary_lock: primary.to_string().into(),
+        start_version: start_ts.get(),
+        min_commit_ts: start_ts.next().get(),
+        lock_ttl,
+        use_async_commit: !secondaries.is_empty(),
+        secondaries,
+        ..Default::default()
     };
-    let locked = run(db, &command);
-    assert!(matches!(locked, Prewritten::Done { .. }), "{locked:?}");
+    assert!(matches!(send(db, request.into()), Response::Prewrite(it) if it.errors.is_empty()));
 }
 
-/// Runs a command as somebody else.
-fn run<C: WriteCommand>(db: &Db, command: &C) -> C::Answer {
-    let answer = db.client().at(region_key(&command.keys()[0]), |target| {
-        let permit = target.wait(target.member.txn.permits().acquire(1));
-        target.wait(target.member.txn.write(&target.context, command, permit))
-    });
-    answer.unwrap_or_else(|error| panic!("{}: {error}", command.name()))
+fn alone(db: &Db) -> &Alone {
+    let Some(Servers::Alone(alone)) = &db.servers else { panic!("it has one store") };
+    alone
+}
+
+/// Returns the context of a request for the region of `key`.
+fn context(db: &Db, key: &[u8]) -> Context {
+    let (region, _) = block_on(alone(db).carrier.region(&encode_bytes(key))).unwrap();
+    let (region_epoch, peer) = (region.region_epoch, Some(region.peers[0]));
+    Context { region_id: region.id, region_epoch, peer, ..Default::default() }
+}
+
+/// Sends a request to the first region, as another client would.
+fn send(db: &Db, mut request: Request) -> Response {
+    *request.context() = context(db, b"a");
+    let store = request.context().peer.unwrap().store();
+    let mut response = block_on(alone(db).carrier.send(store, request)).unwrap();
+    assert_eq!(*response.region_error(), None);
+    response
 }
 
 #[test]
@@ -266,13 +283,13 @@ fn locks_of_a_process_that_died_hold_nobody_up() {
     let home = home();
     let db = open(&home);
     db.transaction(|txn| txn.put_many([("a", "old"), ("b", "old")])).expect("a commit");
-    // A lock for an hour: nobody could wait for its end.
+    // A lock for an hour: the test cannot wait for it to expire.
     prewrite(&db, &["a", "b"], 3_600_000);
     drop(db);
     let db = open(&home);
-    assert_eq!(db.begin().scan("", "", 9), Ok(pairs(&[("a", "old"), ("b", "old")])));
+    assert_eq!(db.begin().unwrap().scan("", "", 9), Ok(pairs(&[("a", "old"), ("b", "old")])));
     db.transaction(|txn| txn.put("b", "new")).expect("its owner is dead");
-    assert_eq!(db.begin().get("b"), Ok(value("new")));
+    assert_eq!(db.begin().unwrap().get("b"), Ok(value("new")));
 }
 
 #[test]
@@ -280,13 +297,13 @@ fn a_transaction_that_fell_back_to_two_phases_at_one_key_is_not_committed_by_its
     let home = home();
     let db = open(&home);
     db.transaction(|txn| txn.put_many([("a", "old"), ("b", "old")])).expect("a commit");
-    let start_ts = db.client().timestamp();
+    let start_ts = db.timestamp().unwrap();
     let secondaries = vec![Bytes::from_static(b"b")];
-    prewrite_as(&db, start_ts, "a", &["a"], 3_600_000, CommitMode::Async(secondaries));
-    prewrite_as(&db, start_ts, "a", &["b"], 3_600_000, CommitMode::TwoPhases);
+    prewrite_as(&db, start_ts, "a", &["a"], 3_600_000, secondaries);
+    prewrite_as(&db, start_ts, "a", &["b"], 3_600_000, Vec::new());
     drop(db);
     let db = open(&home);
-    assert_eq!(db.begin().scan("", "", 9), Ok(pairs(&[("a", "old"), ("b", "old")])));
+    assert_eq!(db.begin().unwrap().scan("", "", 9), Ok(pairs(&[("a", "old"), ("b", "old")])));
 }
 
 #[test]
@@ -295,12 +312,12 @@ fn a_reader_passes_a_lock_that_can_only_commit_later_and_a_writer_waits_for_it()
     let db = open(&home);
     db.transaction(|txn| txn.put_many([("a", "old"), ("b", "old")])).expect("a commit");
     prewrite(&db, &["a", "b"], 1_500);
-    let mut reader = db.begin();
+    let reader = db.begin().unwrap();
     assert_eq!(reader.get("b"), Ok(value("old")), "it need not wait");
     assert_eq!(reader.get_many(["a", "b"]).expect("a batch").len(), 2);
     assert_eq!(reader.scan("", "", 9), Ok(pairs(&[("a", "old"), ("b", "old")])));
     db.transaction(|txn| txn.put("b", "new")).expect("in the end its time is over");
-    assert_eq!(db.begin().scan("", "", 9), Ok(pairs(&[("a", "old"), ("b", "new")])));
+    assert_eq!(db.begin().unwrap().scan("", "", 9), Ok(pairs(&[("a", "old"), ("b", "new")])));
 }
 
 /// A client of the fleet locked `c` in a statement that it gave up, and chose another primary key in the next one.
@@ -308,25 +325,20 @@ fn a_reader_passes_a_lock_that_can_only_commit_later_and_a_writer_waits_for_it()
 fn a_lock_of_a_statement_that_was_given_up_goes_while_its_transaction_lives() {
     let home = home();
     let db = open(&home);
-    let start_ts = db.client().timestamp();
-    let left = PessimisticLock {
-        keys: vec![(db.client().key(b"c").expect("a key"), false)],
-        primary: Bytes::from_static(b"b"),
-        start_ts,
-        ttl_ms: 3_600_000,
-        for_update_ts: start_ts,
-        min_commit_ts: Ts::ZERO,
-        return_values: false,
-        check_existence: false,
-        lock_only_if_exists: false,
-        force: false,
-        no_wait: false,
-        mode: Default::default(),
+    let start_ts = db.timestamp().unwrap();
+    let lock = Mutation { op: Op::PessimisticLock.into(), key: "c".into(), ..Default::default() };
+    let left = PessimisticLockRequest {
+        mutations: vec![lock],
+        primary_lock: "b".into(),
+        start_version: start_ts.get(),
+        for_update_ts: start_ts.get(),
+        lock_ttl: 3_600_000,
+        ..Default::default()
     };
-    assert!(matches!(run(&db, &left), PessimisticLocked::Done(_)));
-    prewrite_as(&db, start_ts, "a", &["a", "b"], 3_600_000, CommitMode::TwoPhases);
+    assert!(matches!(send(&db, left.into()), Response::Lock(it) if it.errors.is_empty()));
+    prewrite_as(&db, start_ts, "a", &["a", "b"], 3_600_000, Vec::new());
     db.transaction(|txn| txn.put("c", "new")).expect("nobody holds it any more");
-    assert_eq!(db.begin().get("c"), Ok(value("new")));
+    assert_eq!(db.begin().unwrap().get("c"), Ok(value("new")));
 }
 
 #[test]
@@ -338,7 +350,7 @@ fn a_counter_of_many_threads_counts_every_step() {
             scope.spawn(|| (0..25).for_each(|_| count_up(&db)));
         }
     });
-    assert_eq!(db.begin().get("count"), Ok(value("100")));
+    assert_eq!(db.begin().unwrap().get("count"), Ok(value("100")));
 }
 
 fn count_up(db: &Db) {

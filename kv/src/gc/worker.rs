@@ -14,12 +14,13 @@ use std::future::Future;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
+use skerry_client::locks::TxnStatusClient;
 use skerry_proto::gcpb::{KeyRange, ReportRequest, ReportResponse};
 use skerry_proto::metapb;
 use skerry_proto::types::{StoreId, Ts};
 
 use super::collect::collect_region;
-use super::resolve::{Elsewhere, free_region};
+use super::resolve::free_region;
 use crate::storage::RequestContext;
 use crate::txn::TxnStore;
 
@@ -30,7 +31,7 @@ pub struct GcDeps {
     /// Returns the regions that the store currently leads.
     pub led: Box<dyn Fn() -> Vec<Arc<metapb::Region>> + Send + Sync>,
     /// Looks up the status of transactions at their primary keys.
-    pub elsewhere: Arc<dyn Elsewhere>,
+    pub client: Arc<dyn TxnStatusClient>,
     /// Called when there is progress to report to the scheduler.
     pub news: Box<dyn Fn() + Send + Sync>,
 }
@@ -142,14 +143,14 @@ impl GcWorker {
 
     /// Resolves old locks in the regions not yet known to be free of them.
     async fn resolve(&self, up_to: u64, obstacle: &mut String) {
-        let GcDeps { txn, elsewhere, .. } = &self.deps;
+        let GcDeps { txn, client, .. } = &self.deps;
         for region in (self.deps.led)() {
             let known = id_and_version(&region);
             if self.progress().resolved.get(&known) == Some(&up_to) {
                 continue;
             }
             let context = self.context(&region);
-            let freed = free_region(txn, &context, Ts::from(up_to), &**elsewhere).await;
+            let freed = free_region(txn, &context, Ts::from(up_to), &**client).await;
             let mut progress = self.progress();
             match freed {
                 Ok(()) => {

@@ -13,6 +13,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use skerry_client::locks::TxnStatusClient;
 use skerry_proto::gcpb::{ReportRequest, ReportResponse};
 use skerry_proto::types::{RegionId, StoreId};
 use skerry_raftstore::snapshot::RateLimit;
@@ -22,7 +23,6 @@ use tokio::sync::Notify;
 
 use super::scheduler_client::{Outcome, SchedulerClient};
 use crate::gc::GcConfig;
-use crate::gc::resolve::Elsewhere;
 use crate::gc::worker::{GcDeps, GcWorker};
 use crate::storage::Storage;
 use crate::txn::TxnStore;
@@ -56,14 +56,14 @@ pub struct CollectorParts {
     pub storage: Arc<dyn Storage>,
     pub leads: Leads,
     /// Looks up the status of transactions at their primary keys.
-    pub elsewhere: Arc<dyn Elsewhere>,
+    pub client: Arc<dyn TxnStatusClient>,
     pub config: GcConfig,
     pub logger: Logger,
 }
 
 impl Collector {
     pub fn new(parts: CollectorParts) -> Collector {
-        let CollectorParts { scheduler, store_id, txn, storage, leads, elsewhere, config, logger } =
+        let CollectorParts { scheduler, store_id, txn, storage, leads, client, config, logger } =
             parts;
         let led = move || {
             let mut regions = storage.regions();
@@ -76,7 +76,7 @@ impl Collector {
             store_id,
             txn,
             led: Box::new(led),
-            elsewhere,
+            client,
             news: Box::new(move || told.notify_one()),
         };
         Collector {

@@ -12,6 +12,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use skerry_client::grpc::describe;
 use skerry_proto::deadlock::DeadlockRequest;
 use skerry_proto::deadlock::deadlock_client::DeadlockClient;
 use skerry_raftstore::time::{Clock, SystemClock};
@@ -21,7 +22,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::{Channel, Endpoint};
 
 use super::resolver::Resolver;
-use super::scheduler_client::{SchedulerClient, shown};
+use super::scheduler_client::SchedulerClient;
 use crate::txn::deadlock_reporter::{DeadlockReporter, DetectorTransport, Pause, ReportedWaits};
 
 /// Capacity of the message queue.
@@ -89,10 +90,10 @@ impl StreamTask {
         let (requests, outgoing) = mpsc::channel(QUEUED_MAX);
         let _ = requests.try_send(first);
         let answers = client.detect(ReceiverStream::new(outgoing)).await;
-        let mut answers = answers.map_err(|status| shown(&status))?.into_inner();
+        let mut answers = answers.map_err(|status| describe(&status))?.into_inner();
         loop {
             tokio::select! {
-                answer = answers.message() => match answer.map_err(|status| shown(&status))? {
+                answer = answers.message() => match answer.map_err(|status| describe(&status))? {
                     None => return Err("the detector has closed it".to_string()),
                     Some(answer) => self.watched.on_deadlock(&answer),
                 },

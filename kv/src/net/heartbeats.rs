@@ -127,7 +127,7 @@ impl Heartbeats {
             register(&self.scheduler, self.vitals.registration()).await?;
             let vitals = self.vitals.clone();
             let instructed = move |answer| vitals.instructed(answer);
-            self.stream = Some(self.scheduler.region_heartbeats(instructed));
+            self.stream = Some(RegionHeartbeats::open(&self.scheduler, instructed));
             self.report_regions(true).await?;
             self.until_regions = self.intervals.region;
         } else if self.until_regions.is_zero() {

@@ -7,7 +7,6 @@
 //! | [`heartbeats`] | store and region heartbeats to the scheduler |
 //! | [`collector`] | the garbage collection task |
 //! | [`deadlocks`] | reports local lock waits to the cluster's deadlock detector |
-//! | [`elsewhere`] | asks other regions for the status of transactions |
 //! | [`reporter`] | raftstore's reports to the scheduler, and the scheduler's instructions to regions |
 //! | [`resolved`] | advances resolved timestamps |
 //! | [`resolver`] | resolves store ids to addresses |
@@ -19,7 +18,6 @@
 pub mod claim;
 pub mod collector;
 pub mod deadlocks;
-pub mod elsewhere;
 pub mod heartbeats;
 pub mod inlet;
 pub mod reporter;
@@ -32,4 +30,4 @@ pub(crate) mod stage;
 pub mod timestamps;
 pub mod transport;
 
-pub use scheduler_client::{Failure, SchedulerClient};
+pub use scheduler_client::{Failure, SchedulerClient, patiently};

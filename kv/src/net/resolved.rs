@@ -7,12 +7,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use skerry_client::grpc::{Grpc, describe};
 use skerry_proto::kvrpcpb::CheckLeaderRequest;
 use skerry_proto::types::StoreId;
 use skerry_raftstore::time::{Clock, SystemClock};
 use slog::{Logger, debug, warn};
 
-use super::elsewhere::RegionCalls;
 use super::scheduler_client::SchedulerClient;
 use crate::txn::resolved::ResolvedTs;
 use crate::txn::{Result, TxnStore};
@@ -32,7 +32,7 @@ pub struct Advancer {
     pub store_id: StoreId,
     pub txn: Arc<TxnStore>,
     /// The client for other stores.
-    pub stores: Arc<RegionCalls>,
+    pub stores: Arc<Grpc>,
     pub scheduler: Arc<SchedulerClient>,
     /// The minimum pause between rounds; 0 disables them.
     pub interval: Duration,
@@ -75,13 +75,31 @@ impl Advancer {
         let answers = questions.map(|(store, regions)| async move {
             let request =
                 CheckLeaderRequest { regions, store_id: store.get(), cluster_id: self.cluster_id };
-            (store, self.stores.check_leader(request, ANSWER_TIMEOUT).await)
+            (store, self.check_leader(store, request).await)
         });
         for (store, confirmed) in join_all(answers).await {
-            round.answered(store, &confirmed.unwrap_or_default());
+            round.answered(store, &confirmed);
         }
         resolved.finish(round);
         Ok(took)
+    }
+
+    /// Returns the regions in which `store` confirms this one as leader; none if it does not respond in time.
+    async fn check_leader(&self, store: StoreId, request: CheckLeaderRequest) -> Vec<u64> {
+        let call = async {
+            let mut connection =
+                self.stores.store(store).await.map_err(|error| error.to_string())?;
+            connection.check_leader(request).await.map_err(|status| describe(&status))
+        };
+        let reason = match tokio::time::timeout(ANSWER_TIMEOUT, call).await {
+            Ok(Ok(response)) => return response.into_inner().regions,
+            Ok(Err(reason)) => reason,
+            Err(_) => "no response in time".to_string(),
+        };
+        debug!(self.logger, "a store did not confirm leaders"; "store" => store.get(), "reason" => reason);
+        // The store may have moved, or the connection may be open at this end only.
+        self.stores.disconnect(store);
+        Vec::new()
     }
 }
 

@@ -22,6 +22,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
+use skerry_client::grpc::describe;
 use skerry_proto::raft_serverpb::{Done, RaftMessage, SnapshotChunk};
 use skerry_proto::types::{PeerId, RegionId, StoreId};
 use skerry_raftstore::snapshot::{self, Activity, Incoming, Outgoing};
@@ -34,7 +35,6 @@ use tokio::time::timeout;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Response, Status, Streaming};
 
-use super::scheduler_client::shown;
 use super::transport::Shared;
 
 /// Chunks that may wait between disk and network, on either side.
@@ -104,7 +104,7 @@ async fn try_send(
     drop(registration);
     // Report a read error first: it explains why the stream ended early.
     read?;
-    answer.map(|_| ()).map_err(|status| shown(&status))
+    answer.map(|_| ()).map_err(|status| describe(&status))
 }
 
 /// Resolves when `moved` has not changed for [`STALL_TIMEOUT`].

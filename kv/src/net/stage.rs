@@ -31,7 +31,6 @@ use tonic::transport::server::TcpIncoming;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::scheduler_client::SchedulerClient;
-use crate::metrics::Metrics;
 
 /// The cluster id of all fixtures.
 pub(crate) const CLUSTER: u64 = 7;
@@ -191,7 +190,7 @@ type Header = Option<ResponseHeader>;
 
 /// A client of the schedulers at these addresses.
 pub(crate) fn client_of(addresses: &[String]) -> Arc<SchedulerClient> {
-    let client = SchedulerClient::new(addresses, Metrics::new()).expect("these are addresses");
+    let client = SchedulerClient::new(addresses).expect("these are addresses");
     client.expect_cluster(CLUSTER);
     Arc::new(client)
 }

@@ -10,6 +10,7 @@ use skerry_raftstore::time::{Clock as _, SystemClock};
 use slog::{Logger, warn};
 
 use super::scheduler_client::SchedulerClient;
+use crate::net::patiently;
 use crate::txn::{Timestamps, TxnStore};
 
 /// The pause after a rejection or an empty response.
@@ -38,13 +39,9 @@ impl Timestamps for PatientTimestamps {
     fn newest(&self) -> Pin<Box<dyn Future<Output = Ts> + Send + '_>> {
         Box::pin(async {
             loop {
-                let asked = self.scheduler.patiently(&self.logger, || self.scheduler.timestamp());
+                let asked = patiently(&self.logger, || self.scheduler.timestamp());
                 let reason = match asked.await {
-                    Ok(newest) if newest.physical > 0 => {
-                        let physical = newest.physical.unsigned_abs() << Ts::LOGICAL_BITS;
-                        return Ts::from(physical | newest.logical.unsigned_abs());
-                    }
-                    Ok(_) => "it answers without one".to_string(),
+                    Ok(newest) => return newest,
                     Err(failure) => failure.to_string(),
                 };
                 // For example, a scheduler of another cluster. A different one may respond next time.
@@ -82,7 +79,6 @@ mod tests {
 
     use super::super::stage::{StoppedTime, port};
     use super::*;
-    use crate::metrics::Metrics;
 
     /// A scheduler that first rejects, then sends an empty response, then a timestamp.
     #[derive(Default)]
@@ -112,7 +108,7 @@ mod tests {
         let (listener, address) = port().await;
         let service = Server::builder().add_service(PdServer::new(Reluctant::default()));
         tokio::spawn(service.serve_with_incoming(TcpIncoming::from(listener)));
-        let scheduler = SchedulerClient::new(&[address], Metrics::new()).expect("an address");
+        let scheduler = SchedulerClient::new(&[address]).expect("an address");
         let timestamps = PatientTimestamps::new(Arc::new(scheduler), Logger::root(Discard, o!()));
         let time = StoppedTime::now();
         tokio::select! {

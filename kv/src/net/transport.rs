@@ -23,6 +23,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
+use skerry_client::grpc::describe;
 use skerry_proto::raft_serverpb::RaftMessage;
 use skerry_proto::tikvpb::BatchRaftMessage;
 use skerry_proto::tikvpb::tikv_client::TikvClient;
@@ -39,7 +40,6 @@ use tonic::metadata::{Ascii, MetadataValue};
 use tonic::transport::{Channel, Endpoint};
 
 use super::resolver::Resolver;
-use super::scheduler_client::shown;
 use super::snapshots;
 use crate::storage::Room;
 
@@ -369,7 +369,7 @@ impl ConnectionTask {
                     self.has_stopped = ended.is_ok();
                     return match ended {
                         Ok(_) => "the other store stops".to_string(),
-                        Err(status) => shown(&status),
+                        Err(status) => describe(&status),
                     };
                 }
                 room = batches.reserve(), if !waiting.is_empty() => {

@@ -22,6 +22,7 @@ use skerry_raftstore::keys;
 use slog::{Logger, info};
 
 use crate::error::{Error, Result};
+use crate::net::patiently;
 use crate::net::scheduler_client::{Failure, SchedulerClient};
 use crate::storage::ApiVersion;
 use crate::storage::regions::fixed_regions;
@@ -75,10 +76,10 @@ pub(super) async fn establish(
         return Ok((identity, regions));
     }
     let api_version = wanted.unwrap_or_default();
-    let cluster_id = scheduler.patiently(logger, || scheduler.cluster_id()).await?;
+    let cluster_id = patiently(logger, || scheduler.cluster_id()).await?;
     scheduler.expect_cluster(cluster_id);
     let count = 1 + 2 * u32::try_from(api_version.region_count()).expect("a handful of regions");
-    let ids = scheduler.patiently(logger, || scheduler.allocate_ids(count)).await?;
+    let ids = patiently(logger, || scheduler.allocate_ids(count)).await?;
     let (store_id, region_ids) = ids.split_first().expect("at least one id was asked for");
     let store_id = StoreId::new(*store_id);
     let regions = fixed_regions(api_version, store_id, region_ids);

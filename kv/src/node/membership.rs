@@ -26,6 +26,7 @@ use slog::{Logger, info};
 
 use super::identity::{StoreIdentity, known};
 use crate::error::{Error, Result};
+use crate::net::patiently;
 use crate::net::scheduler_client::SchedulerClient;
 use crate::storage::ApiVersion;
 
@@ -40,14 +41,14 @@ pub(super) async fn establish(
     if let Some(identity) = known(directory, scheduler, wanted).await? {
         return Ok(identity);
     }
-    let cluster_id = scheduler.patiently(logger, || scheduler.cluster_id()).await?;
+    let cluster_id = patiently(logger, || scheduler.cluster_id()).await?;
     scheduler.expect_cluster(cluster_id);
-    let begun = scheduler.patiently(logger, || scheduler.is_bootstrapped()).await?;
+    let begun = patiently(logger, || scheduler.is_bootstrapped()).await?;
     let api_version = match begun {
         true => version_of_cluster(scheduler, None, wanted, logger).await?,
         false => wanted.unwrap_or_default(),
     };
-    let ids = scheduler.patiently(logger, || scheduler.allocate_ids(1)).await?;
+    let ids = patiently(logger, || scheduler.allocate_ids(1)).await?;
     let store_id = StoreId::new(ids[0]);
     directory.ensure_identity(Identity {
         cluster_id: Some(cluster_id),
@@ -65,7 +66,7 @@ async fn version_of_cluster(
     wanted: Option<ApiVersion>,
     logger: &Logger,
 ) -> Result<ApiVersion> {
-    let stores = scheduler.patiently(logger, || scheduler.stores()).await?;
+    let stores = patiently(logger, || scheduler.stores()).await?;
     let mut version = None;
     for store in stores.iter().filter(|store| Some(store.id) != own.map(StoreId::get)) {
         let mut labels = store.labels.iter().filter(|_| !store.is_standalone());
@@ -104,7 +105,7 @@ pub(super) async fn found(
     if prepared.is_none() && has_regions(engine)? {
         return Ok(());
     }
-    let begun = scheduler.patiently(logger, || scheduler.is_bootstrapped()).await?;
+    let begun = patiently(logger, || scheduler.is_bootstrapped()).await?;
     let region = match (prepared, begun) {
         (None, true) => {
             // Join. Check the version again: another store may have bootstrapped since this one chose its version.
@@ -114,14 +115,14 @@ pub(super) async fn found(
         }
         (Some(region), _) => region,
         (None, false) => {
-            let ids = scheduler.patiently(logger, || scheduler.allocate_ids(2)).await?;
+            let ids = patiently(logger, || scheduler.allocate_ids(2)).await?;
             let region = first_region(ids[0], ids[1], identity.store_id);
             bootstrap::prepare(engine, log, &region)?;
             region
         }
     };
     let offer = || scheduler.bootstrap(store.clone(), region.clone());
-    let taken = !begun && scheduler.patiently(logger, offer).await?;
+    let taken = !begun && patiently(logger, offer).await?;
     if taken || is_ours(&region, scheduler, logger).await? {
         info!(logger, "this store has founded the cluster"; "region" => region.id);
         return Ok(bootstrap::confirm(engine)?);
@@ -138,7 +139,7 @@ async fn is_ours(
     scheduler: &SchedulerClient,
     logger: &Logger,
 ) -> Result<bool> {
-    let known = scheduler.patiently(logger, || scheduler.region_by_id(region.id)).await?;
+    let known = patiently(logger, || scheduler.region_by_id(region.id)).await?;
     Ok(known.region.is_some_and(|known| known.peers == region.peers))
 }
 

@@ -17,6 +17,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use skerry_proto::errorpb;
 use skerry_proto::kvrpcpb::*;
+use skerry_proto::metapb::Region;
 use skerry_proto::raft_serverpb::{Done, SnapshotChunk};
 use skerry_proto::tikvpb::tikv_server::Tikv;
 use skerry_proto::tikvpb::{BatchCommandsRequest, BatchCommandsResponse, BatchRaftMessage};
@@ -38,7 +39,8 @@ mod store;
 mod txn;
 mod txn_wire;
 
-use call::{Call, Refused, finish};
+pub use call::Timer;
+use call::{Call, CallSetup, Refused, finish};
 use store::StoreCalls;
 pub use store::StoreContext;
 use txn::TxnCalls;
@@ -50,16 +52,25 @@ pub struct KvService {
     txn: TxnCalls,
     /// Calls about the store itself.
     home: Arc<StoreCalls>,
-    /// The cluster that requests may name.
-    cluster_id: u64,
+    setup: CallSetup,
 }
 
 impl KvService {
     /// Serves raw calls from `raw`, transactional calls from `txn`, and the rest from `store`.
     pub fn new(raw: Arc<RawStore>, txn: Arc<TxnStore>, store: StoreContext) -> KvService {
-        let cluster_id = store.cluster_id;
         let home = Arc::new(StoreCalls::new(store, Arc::clone(&txn)));
-        KvService { raw, txn: TxnCalls::new(txn, cluster_id), home, cluster_id }
+        let setup = home.setup.clone();
+        KvService { raw, txn: TxnCalls::new(txn, setup.clone()), home, setup }
+    }
+
+    /// Returns the regions that have a replica on this store.
+    pub(crate) fn regions(&self) -> Vec<Arc<Region>> {
+        self.home.storage.regions()
+    }
+
+    #[cfg(test)]
+    pub(crate) fn safe_point(&self) -> skerry_proto::types::Ts {
+        self.home.txn.safe_points().kept()
     }
 
     fn inlet(&self) -> Result<&RaftInlet, Status> {
@@ -91,7 +102,7 @@ impl Tikv for KvService {
     }
 
     async fn raw_get(&self, request: Request<RawGetRequest>) -> Reply<RawGetResponse> {
-        let (call, request) = Call::open(self.cluster_id, request, |request| &request.context)?;
+        let (call, request) = Call::open(&self.setup, request, |request| &request.context)?;
         let got = call.read(self.raw.get(&call.context, &request.cf, &request.key)).await;
         finish(
             got,
@@ -108,7 +119,7 @@ impl Tikv for KvService {
         &self,
         request: Request<RawBatchGetRequest>,
     ) -> Reply<RawBatchGetResponse> {
-        let (call, request) = Call::open(self.cluster_id, request, |request| &request.context)?;
+        let (call, request) = Call::open(&self.setup, request, |request| &request.context)?;
         let read = self.raw.batch_get(&call.context, &request.cf, request.keys);
         finish_pairs(call.read(read).await, |region_error, pairs| RawBatchGetResponse {
             region_error,
@@ -117,7 +128,7 @@ impl Tikv for KvService {
     }
 
     async fn raw_put(&self, request: Request<RawPutRequest>) -> Reply<RawPutResponse> {
-        let (call, request) = Call::open(self.cluster_id, request, |request| &request.context)?;
+        let (call, request) = Call::open(&self.setup, request, |request| &request.context)?;
         let RawPutRequest { key, value, cf, ttl, for_cas, .. } = request;
         let bytes = key.len() + value.len();
         let puts = vec![Put { key, value, ttl_seconds: ttl }];
@@ -134,7 +145,7 @@ impl Tikv for KvService {
         &self,
         request: Request<RawBatchPutRequest>,
     ) -> Reply<RawBatchPutResponse> {
-        let (call, request) = Call::open(self.cluster_id, request, |request| &request.context)?;
+        let (call, request) = Call::open(&self.setup, request, |request| &request.context)?;
         let RawBatchPutRequest { pairs, cf, ttl, ttls, for_cas, .. } = request;
         let bytes = pairs.iter().map(|pair| pair.key.len() + pair.value.len()).sum();
         let ordering = Ordering::from_wire(for_cas);
@@ -155,7 +166,7 @@ impl Tikv for KvService {
     }
 
     async fn raw_delete(&self, request: Request<RawDeleteRequest>) -> Reply<RawDeleteResponse> {
-        let (call, request) = Call::open(self.cluster_id, request, |request| &request.context)?;
+        let (call, request) = Call::open(&self.setup, request, |request| &request.context)?;
         let RawDeleteRequest { key, cf, for_cas, .. } = request;
         let (bytes, ordering) = (key.len(), Ordering::from_wire(for_cas));
         let write = |permit| self.raw.delete(&call.context, &cf, vec![key], ordering, permit);
@@ -170,7 +181,7 @@ impl Tikv for KvService {
         &self,
         request: Request<RawBatchDeleteRequest>,
     ) -> Reply<RawBatchDeleteResponse> {
-        let (call, request) = Call::open(self.cluster_id, request, |request| &request.context)?;
+        let (call, request) = Call::open(&self.setup, request, |request| &request.context)?;
         let RawBatchDeleteRequest { keys, cf, for_cas, .. } = request;
         let (bytes, ordering) = (keys.iter().map(Bytes::len).sum(), Ordering::from_wire(for_cas));
         let write = |permit| self.raw.delete(&call.context, &cf, keys, ordering, permit);
@@ -182,7 +193,7 @@ impl Tikv for KvService {
     }
 
     async fn raw_scan(&self, request: Request<RawScanRequest>) -> Reply<RawScanResponse> {
-        let (call, request) = Call::open(self.cluster_id, request, |request| &request.context)?;
+        let (call, request) = Call::open(&self.setup, request, |request| &request.context)?;
         let scan = Scan {
             ranges: vec![(request.start_key, request.end_key)],
             limit: request.limit,
@@ -197,7 +208,7 @@ impl Tikv for KvService {
         &self,
         request: Request<RawBatchScanRequest>,
     ) -> Reply<RawBatchScanResponse> {
-        let (call, request) = Call::open(self.cluster_id, request, |request| &request.context)?;
+        let (call, request) = Call::open(&self.setup, request, |request| &request.context)?;
         let scan = Scan {
             ranges: plain_ranges(request.ranges),
             limit: request.each_limit,
@@ -212,7 +223,7 @@ impl Tikv for KvService {
         &self,
         request: Request<RawDeleteRangeRequest>,
     ) -> Reply<RawDeleteRangeResponse> {
-        let (call, request) = Call::open(self.cluster_id, request, |request| &request.context)?;
+        let (call, request) = Call::open(&self.setup, request, |request| &request.context)?;
         let RawDeleteRangeRequest { start_key, end_key, cf, .. } = request;
         let (bytes, range) = (start_key.len() + end_key.len(), (&start_key[..], &end_key[..]));
         let write = |permit| self.raw.delete_range(&call.context, &cf, range, permit);
@@ -227,7 +238,7 @@ impl Tikv for KvService {
         &self,
         request: Request<RawGetKeyTtlRequest>,
     ) -> Reply<RawGetKeyTtlResponse> {
-        let (call, request) = Call::open(self.cluster_id, request, |request| &request.context)?;
+        let (call, request) = Call::open(&self.setup, request, |request| &request.context)?;
         let got = call.read(self.raw.key_ttl(&call.context, &request.cf, &request.key)).await;
         finish(
             got,
@@ -245,7 +256,7 @@ impl Tikv for KvService {
     }
 
     async fn raw_compare_and_swap(&self, request: Request<RawCasRequest>) -> Reply<RawCasResponse> {
-        let (call, request) = Call::open(self.cluster_id, request, |request| &request.context)?;
+        let (call, request) = Call::open(&self.setup, request, |request| &request.context)?;
         let RawCasRequest { key, value, cf, ttl, .. } = request;
         let bytes = key.len() + value.len();
         let expected = (!request.previous_not_exist).then_some(request.previous_value);
@@ -269,7 +280,7 @@ impl Tikv for KvService {
         &self,
         request: Request<RawChecksumRequest>,
     ) -> Reply<RawChecksumResponse> {
-        let (call, request) = Call::open(self.cluster_id, request, |request| &request.context)?;
+        let (call, request) = Call::open(&self.setup, request, |request| &request.context)?;
         let ranges = plain_ranges(request.ranges);
         let sum = call.read(self.raw.checksum(&call.context, request.algorithm, ranges)).await;
         finish(

@@ -50,7 +50,7 @@ fn a_process_that_is_killed_while_it_writes_loses_nothing_acknowledged() {
     for life in 0..LIVES {
         next = write_until_killed(&directory, next, 20 + 31 * life);
         let db = Db::open(&directory).expect("a killed database opens");
-        let mut txn = db.begin();
+        let txn = db.begin().expect("a timestamp");
         for number in 0..next {
             let value = Some(number.to_string().into_bytes());
             assert_eq!(db.get(format!("raw/{number}")), Ok(value.clone()), "raw pair {number}");
@@ -94,7 +94,7 @@ fn three_servers_in_a_process_replicate_and_keep_everything() {
     assert_eq!(db.scan("", "", 1_000).expect("a scan").len(), 99);
     db.transaction(|txn| txn.put_many((0..50).map(|number| (name(number), "txn"))))
         .expect("a transaction");
-    assert_eq!(db.begin().scan("", "", 1_000).expect("a scan").len(), 50);
+    assert_eq!(db.begin().expect("a timestamp").scan("", "", 1_000).expect("a scan").len(), 50);
     let is_kept = || {
         let (_, page) = skerry_tests::client::http(
             ([127, 0, 0, 1], scheduler).into(),
@@ -103,7 +103,9 @@ fn three_servers_in_a_process_replicate_and_keep_everything() {
         );
         page.contains("library-")
     };
-    let barrier = db.keep(&db.begin(), std::time::Duration::from_secs(600)).expect("it is young");
+    let barrier = db
+        .keep(&db.begin().expect("a timestamp"), std::time::Duration::from_secs(600))
+        .expect("it is young");
     assert!(is_kept());
     drop(barrier);
     assert!(!is_kept());
@@ -116,7 +118,7 @@ fn three_servers_in_a_process_replicate_and_keep_everything() {
 
     let db = Db::from_config(&file).expect("they start again");
     assert_eq!(db.scan("", "", 1_000).expect("a scan").len(), 99);
-    let mut txn = db.begin();
+    let txn = db.begin().expect("a timestamp");
     assert_eq!(txn.get(name(7)), Ok(Some(b"txn".to_vec())));
     assert_eq!(txn.get("from outside"), Ok(Some(b"hello".to_vec())));
     drop(txn);

@@ -8,6 +8,7 @@ mod bench_command;
 mod bench_compare;
 mod catching_up;
 mod clients;
+mod connect;
 mod crashes;
 mod damage;
 mod deadlocks;

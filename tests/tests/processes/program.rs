@@ -292,15 +292,26 @@ fn ctl_reads_and_writes_what_a_user_types() {
         }
         let deleted = ctl(scheduler, "raw delete --prefix app");
         deleted.assert_clean();
-        assert!(deleted.stdout.contains("from 1 region"), "{deleted:?}");
+        assert!(deleted.stdout.ends_with("begin with app: 3"), "{deleted:?}");
         let left = ctl(scheduler, "raw scan").stdout;
         assert_eq!(left.lines().collect::<Vec<_>>(), ["ap\tv", "aq\tv", "cherry\tdark"]);
         ctl(scheduler, "raw delete --prefix ").assert_failed(&["every key"]);
         let regions = ctl(scheduler, "region list").stdout;
         assert!(regions.contains("A new cluster has"), "{regions}");
         changes_on_condition_and_in_bulk(scheduler, &ground.path("pairs"));
+        changes_in_transactions(scheduler);
         process.stop().assert_clean();
     }
+}
+
+fn changes_in_transactions(scheduler: SocketAddr) {
+    ctl(scheduler, "txn get cherry").assert_failed(&["not found"]);
+    ctl(scheduler, "txn put a 1 b -2 c 3").assert_clean();
+    ctl(scheduler, "txn put a 9 b").assert_failed(&["no VALUE"]);
+    assert_eq!(ctl(scheduler, "txn get a").stdout, "1");
+    assert_eq!(ctl(scheduler, "txn get c x b").stdout, "c\t3\nb\t-2");
+    ctl(scheduler, "txn delete b x").assert_clean();
+    assert_eq!(ctl(scheduler, "txn scan --reverse").stdout, "c\t3\na\t1");
 }
 
 fn changes_on_condition_and_in_bulk(scheduler: SocketAddr, file: &Path) {

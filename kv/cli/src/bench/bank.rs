@@ -12,20 +12,17 @@ use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
-use futures_util::future::try_join_all;
 use serde_json::{Value, json};
+use skerry_client::{CommitMode, Options, Transaction};
 use skerry_proto::types::Ts;
 
 use super::cluster::Cluster;
 use super::keys::{Rng, key_at};
-use super::txn::{ATTEMPTS_MAX, met_too_often};
 use crate::error::{Error, Result};
 
 const FIRST_BALANCE: u64 = 1_000;
 /// Largest amount of a transfer.
 const AMOUNT_MAX: u64 = 10;
-/// Accounts opened or read concurrently.
-const TOGETHER: usize = 16;
 
 #[derive(Debug)]
 pub(super) struct Bank {
@@ -62,15 +59,8 @@ impl Bank {
     }
 
     async fn fill(&self, cluster: &Cluster) -> Result<()> {
-        let balance = Bytes::from(FIRST_BALANCE.to_string());
-        for some in self.keys().chunks(TOGETHER) {
-            let opened = some.iter().map(async |account| {
-                let pairs = vec![(account.clone(), balance.clone())];
-                cluster.write_in_one_phase(&pairs).await
-            });
-            try_join_all(opened).await?;
-        }
-        Ok(())
+        let open = |account: Bytes| (account.into(), FIRST_BALANCE.to_string().into());
+        cluster.write(self.keys().into_iter().map(open).collect()).await
     }
 
     fn keys(&self) -> Vec<Bytes> {
@@ -87,20 +77,15 @@ impl Bank {
         let to = (from + 1 + rng.number() % (self.accounts - 1)) % self.accounts;
         let (from, to) = (self.key(from), self.key(to));
         let wanted = 1 + rng.number() % AMOUNT_MAX;
-        for _ in 0..ATTEMPTS_MAX {
-            let start = cluster.timestamp().await?;
-            let (giver, taker) =
-                tokio::try_join!(balance(cluster, &from, start), balance(cluster, &to, start))?;
-            let amount = wanted.min(giver);
-            let pairs = vec![
-                (from.clone(), (giver - amount).to_string().into()),
-                (to.clone(), (taker + amount).to_string().into()),
-            ];
-            if cluster.try_in_two_phases(&pairs, start).await? {
-                return Ok(());
-            }
-        }
-        Err(met_too_often())
+        let client =
+            cluster.with_options(Options { commit: CommitMode::TwoPhase, ..cluster.options() });
+        let transfer = async move |txn: &mut Transaction| {
+            let found = balances(txn, vec![from.clone(), to.clone()]).await?;
+            let amount = wanted.min(found[0]);
+            txn.put(&from, (found[0] - amount).to_string())?;
+            Ok(txn.put(&to, (found[1] + amount).to_string())?)
+        };
+        client.transaction(transfer).await
     }
 
     /// Checks the sum of all accounts at one timestamp.
@@ -119,12 +104,8 @@ impl Bank {
     }
 
     async fn sum(&self, cluster: &Cluster) -> Result<(Ts, u64)> {
-        let (at, mut sum) = (cluster.timestamp().await?, 0);
-        for some in self.keys().chunks(TOGETHER) {
-            let balances = some.iter().map(|account| balance(cluster, account, at));
-            sum += try_join_all(balances).await?.iter().sum::<u64>();
-        }
-        Ok((at, sum))
+        let txn = cluster.begin().await?;
+        Ok((txn.start_ts(), balances(&txn, self.keys()).await?.iter().sum()))
     }
 
     fn judge(&self, at: Ts, sum: u64) {
@@ -185,14 +166,16 @@ impl Verdict {
     }
 }
 
-async fn balance(cluster: &Cluster, account: &Bytes, at: Ts) -> Result<u64> {
-    let found = cluster.read_at(account, at).await?;
-    let text = found.ok_or_else(|| {
-        let account = String::from_utf8_lossy(account);
-        Error(format!("bank: there is no account {account}: --no-load wants them there"))
-    })?;
-    let balance = std::str::from_utf8(&text).ok().and_then(|text| text.parse().ok());
-    balance.ok_or_else(|| Error(format!("bank: an account holds {text:?}")))
+async fn balances(txn: &Transaction, accounts: Vec<Bytes>) -> Result<Vec<u64>> {
+    let found = txn.get_many(accounts.clone()).await?;
+    let balance = |account: &Bytes| {
+        let text = String::from_utf8_lossy(found.get(&account[..]).ok_or_else(|| {
+            let account = String::from_utf8_lossy(account);
+            Error(format!("bank: there is no account {account}: --no-load wants them there"))
+        })?);
+        text.parse().map_err(|_| Error(format!("bank: an account holds {text:?}")))
+    };
+    accounts.iter().map(balance).collect()
 }
 
 #[cfg(test)]

@@ -4,19 +4,16 @@
 //! generates are touched.
 
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
 
-use bytes::Bytes;
-use skerry_proto::codec::next_prefix;
+use futures_util::stream::{BoxStream, StreamExt};
+use skerry_client::{Pair, Scan};
 
 use super::cluster::Cluster;
 use super::keys::{KEY_PREFIX, is_key};
 use crate::error::{Error, Result};
 
-/// Attempts to resolve blocking locks: enough to outlast their TTL.
-const LOCK_ATTEMPTS_MAX: u32 = 50;
-/// Delay between those attempts.
-const PAUSE: Duration = Duration::from_millis(100);
+/// Keys that are deleted together.
+const CHUNK: usize = 1_024;
 
 /// Removes all benchmark keys. Prints the count or, on failure, how to remove them by hand.
 pub(super) async fn remove(cluster: &Cluster, interrupted: &AtomicBool) {
@@ -30,67 +27,30 @@ pub(super) async fn remove(cluster: &Cluster, interrupted: &AtomicBool) {
     }
 }
 
-async fn removed(cluster: &Cluster, interrupted: &AtomicBool) -> Result<u64> {
-    let pairs = remove_pairs(cluster, interrupted).await?;
-    let versions = match cluster.has_transactions() {
-        true => remove_versions(cluster, interrupted).await?,
-        false => 0,
+async fn removed(cluster: &Cluster, interrupted: &AtomicBool) -> Result<usize> {
+    let scan = Scan { keys_only: true, ..Scan::prefix(KEY_PREFIX) };
+    let delete = async |keys| cluster.delete_many(keys).await;
+    let raw = delete_all(cluster.stream(&scan), delete, interrupted).await?;
+    let snapshot = cluster.begin().await?;
+    let delete = async |keys: Vec<_>| {
+        cluster.transaction(async |txn| keys.iter().try_for_each(|key| txn.delete(key))).await
     };
-    Ok(pairs + versions)
+    Ok(raw + delete_all(snapshot.stream(&scan), delete, interrupted).await?)
 }
 
-async fn remove_pairs(cluster: &Cluster, interrupted: &AtomicBool) -> Result<u64> {
-    let first = cluster.request_key(KEY_PREFIX.as_bytes());
-    let end = Bytes::from(next_prefix(&first));
-    let of_keyspace = first.len() - KEY_PREFIX.len();
-    let (mut count, mut next) = (0, Some(first));
-    while let Some(start) = next {
-        check(interrupted)?;
-        let mut listed = cluster.pairs_from(&start, &end).await?;
-        listed.keys.retain(|key| is_key(&key[of_keyspace..]));
-        count += listed.keys.len() as u64;
-        if !listed.keys.is_empty() {
-            cluster.delete_many(listed.keys).await?;
-        }
-        next = listed.next;
+/// Deletes the benchmark's keys among `pairs`. Returns how many there were.
+async fn delete_all(
+    pairs: BoxStream<'_, skerry_client::Result<Pair>>,
+    delete: impl AsyncFn(Vec<Vec<u8>>) -> skerry_client::Result<()>,
+    interrupted: &AtomicBool,
+) -> Result<usize> {
+    let (mut chunks, mut count) = (pairs.chunks(CHUNK), 0);
+    while !interrupted.load(Ordering::Relaxed) {
+        let Some(chunk) = chunks.next().await else { return Ok(count) };
+        let mut keys = chunk.into_iter().map(|pair| Ok(pair?.0)).collect::<Result<Vec<_>>>()?;
+        keys.retain(|key| is_key(key));
+        count += keys.len();
+        delete(keys).await?;
     }
-    Ok(count)
-}
-
-/// Deletes transactional keys, using transactions. Garbage collection drops their versions later.
-async fn remove_versions(cluster: &Cluster, interrupted: &AtomicBool) -> Result<u64> {
-    let first = Bytes::from_static(KEY_PREFIX.as_bytes());
-    let end = Bytes::from(next_prefix(&first));
-    let (mut count, mut looks, mut next) = (0, 0, Some(first));
-    while let Some(start) = next {
-        check(interrupted)?;
-        let at = cluster.timestamp().await?;
-        let mut listed = cluster.versions_from(&start, &end, at).await?;
-        listed.keys.retain(|key| is_key(key));
-        count += listed.keys.len() as u64;
-        if !listed.keys.is_empty() {
-            cluster.remove_in_one_phase(listed.keys).await?;
-        }
-        next = listed.next;
-        // Locked keys may be missing from the listing: resolve the locks and scan this part again.
-        if !listed.locks.is_empty() {
-            looks += 1;
-            if looks == LOCK_ATTEMPTS_MAX {
-                return Err(Error("locks stay in the way".to_string()));
-            }
-            for lock in &listed.locks {
-                cluster.pass(lock).await?;
-            }
-            tokio::time::sleep(PAUSE).await;
-            next = Some(start);
-        }
-    }
-    Ok(count)
-}
-
-fn check(interrupted: &AtomicBool) -> Result<()> {
-    match interrupted.load(Ordering::Relaxed) {
-        false => Ok(()),
-        true => Err(Error("interrupted".to_string())),
-    }
+    Err(Error("interrupted".to_string()))
 }

@@ -7,10 +7,12 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
+use skerry_client::Pair;
 use skerry_kv::metrics::cpu_seconds;
 use skerry_raftstore::time::{Clock, SystemClock};
 use tokio::task::JoinSet;
 
+use super::RunParams;
 use super::bank::Bank;
 use super::keys::{Rng, key_bytes, value_bytes};
 use super::record::{self, Outcome, Slot, Window};
@@ -18,7 +20,6 @@ use super::servers::Servers;
 use super::target::Target;
 use super::vitals::{ResourceUsage, raft_log_bytes};
 use super::workload::{Operation, Plan, Workload};
-use super::{RunParams, txn};
 use crate::error::{Error, Result};
 
 /// Backoff after a failed operation.
@@ -235,12 +236,12 @@ impl Run {
             }
             Operation::WriteTogether => {
                 let pairs = self.pairs(&key, neighbour(&key), rng);
-                self.target.own()?.write_in_one_phase(&pairs).await
+                self.target.own()?.write(pairs).await
             }
             Operation::WriteApart => {
                 let other = self.in_another_region(&key, rng)?;
                 let pairs = self.pairs(&key, other, rng);
-                self.target.own()?.write_in_two_phases(&pairs).await
+                self.target.own()?.write(pairs).await
             }
             Operation::Transfer => self.open_bank()?.transfer(self.target.own()?, rng).await,
             Operation::Audit => self.open_bank()?.audit(self.target.own()?).await,
@@ -276,9 +277,9 @@ impl Run {
         Bytes::from(value_bytes(rng, self.params.value_size))
     }
 
-    fn pairs(&self, key: &[u8], other: Vec<u8>, rng: &mut Rng) -> txn::Pairs {
+    fn pairs(&self, key: &[u8], other: Vec<u8>, rng: &mut Rng) -> Vec<Pair> {
         let (one, two) = (self.value(rng), self.value(rng));
-        vec![(Bytes::copy_from_slice(key), one), (Bytes::from(other), two)]
+        vec![(key.to_vec(), one.into()), (other, two.into())]
     }
 
     /// Returns a key outside the region of `key`.

@@ -26,7 +26,7 @@ use clap::{Args, ValueEnum};
 use serde_json::{Value, json};
 
 use super::super::{StopSignals, say};
-use super::line::Api;
+use super::cluster::Api;
 use super::servers::{ServerSpec, Servers};
 use super::target::{ClientOptions, System, Target};
 use super::{read, regions, start};

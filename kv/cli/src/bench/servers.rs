@@ -17,7 +17,6 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Stdio};
 use std::time::Duration;
 
-use skerry_kv::metrics::Metrics;
 use skerry_kv::net::SchedulerClient;
 use skerry_raftstore::time::{Clock, SystemClock};
 use tempfile::TempDir;
@@ -260,8 +259,7 @@ impl Drop for Servers {
 
 /// Checks that every region has a leader and `replicas` caught-up replicas.
 pub(super) async fn check_replicated(scheduler: &[String], replicas: usize) -> Result<()> {
-    let scheduler = SchedulerClient::new(scheduler, Metrics::new())?;
-    scheduler.expect_cluster(scheduler.cluster_id().await?);
+    let scheduler = SchedulerClient::connect(scheduler).await?;
     let regions = scheduler.regions(b"", REGIONS_MAX).await?;
     let is_led = |it: &&skerry_proto::pdpb::Region| it.leader.is_some_and(|peer| peer.id != 0);
     let has_all = |it: &&skerry_proto::pdpb::Region| {

@@ -5,9 +5,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use clap::ValueEnum;
 
+use super::cluster::Api;
 use super::cluster::Cluster;
 use super::etcd::Etcd;
-use super::line::Api;
 use super::redis::Redis;
 use crate::error::{Error, Result};
 
@@ -79,7 +79,7 @@ impl Target {
 
     pub(super) async fn get(&self, client: usize, key: &[u8]) -> Result<Option<Bytes>> {
         match self {
-            Target::Skerry(cluster) => cluster.get(key).await,
+            Target::Skerry(cluster) => Ok(cluster.get(key).await?.map(Bytes::from)),
             Target::Etcd(etcd) => etcd.get(key).await,
             Target::Redis(redis) => redis.get(client, key).await,
         }
@@ -87,7 +87,7 @@ impl Target {
 
     pub(super) async fn put(&self, client: usize, key: &[u8], value: Bytes) -> Result<()> {
         match self {
-            Target::Skerry(cluster) => cluster.put(key, value).await,
+            Target::Skerry(cluster) => Ok(cluster.put(key, value).await?),
             Target::Etcd(etcd) => etcd.put(key, value).await,
             Target::Redis(redis) => redis.put(client, key, &value).await,
         }
@@ -95,7 +95,7 @@ impl Target {
 
     pub(super) async fn scan(&self, key: &[u8], limit: u32) -> Result<usize> {
         match self {
-            Target::Skerry(cluster) => cluster.scan(key, limit).await,
+            Target::Skerry(cluster) => Ok(cluster.scan(key, "", limit as usize).await?.len()),
             Target::Etcd(etcd) => etcd.scan(key, limit).await,
             Target::Redis(_) => Err(Error("Redis keeps keys in no order".to_string())),
         }
@@ -104,7 +104,7 @@ impl Target {
     /// Writes many pairs in one request. For Skerry, that is one concurrent request per region.
     pub(super) async fn put_many(&self, client: usize, pairs: Vec<(Vec<u8>, Bytes)>) -> Result<()> {
         match self {
-            Target::Skerry(cluster) => cluster.put_many(pairs).await,
+            Target::Skerry(cluster) => Ok(cluster.put_many(pairs).await?),
             Target::Etcd(etcd) => etcd.put_many(pairs).await,
             Target::Redis(redis) => redis.put_many(client, &pairs).await,
         }
@@ -113,7 +113,7 @@ impl Target {
     /// Reads many keys, batched like `put_many`. Returns how many exist.
     pub(super) async fn get_many(&self, client: usize, keys: Vec<Vec<u8>>) -> Result<usize> {
         match self {
-            Target::Skerry(cluster) => cluster.get_many(keys).await,
+            Target::Skerry(cluster) => Ok(cluster.get_many(keys).await?.len()),
             Target::Etcd(etcd) => etcd.get_many(keys).await,
             Target::Redis(redis) => redis.get_many(client, &keys).await,
         }
@@ -122,7 +122,7 @@ impl Target {
     /// Retries so far.
     pub(super) fn repeated(&self) -> u64 {
         match self {
-            Target::Skerry(cluster) => cluster.repeated(),
+            Target::Skerry(cluster) => cluster.retries(),
             Target::Etcd(etcd) => etcd.repeated(),
             Target::Redis(_) => 0,
         }
@@ -131,7 +131,7 @@ impl Target {
     /// The number of independently written shards.
     pub(super) fn regions(&self) -> usize {
         match self {
-            Target::Skerry(cluster) => cluster.regions(),
+            Target::Skerry(cluster) => cluster.regions().count(),
             Target::Etcd(_) | Target::Redis(_) => 1,
         }
     }

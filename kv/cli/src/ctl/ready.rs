@@ -11,16 +11,14 @@ use std::time::Duration;
 
 use clap::Args;
 use serde_json::json;
+use skerry_client::Client;
+use skerry_client::grpc::{SchedulerClient, Transport};
 use skerry_kv::storage::ApiVersion;
-use skerry_proto::kvrpcpb::RawGetRequest;
 use skerry_proto::pdpb;
-use skerry_proto::tikvpb::tikv_client::TikvClient;
 use skerry_raftstore::time::{Clock, SystemClock};
-use tonic::transport::Endpoint;
 
-use super::{Answer, REGIONS_MAX, connected};
+use super::{Answer, REGIONS_MAX};
 use crate::error::{Error, Result};
-use crate::raw_space::RawSpace;
 
 /// Delay between attempts.
 const PAUSE: Duration = Duration::from_millis(50);
@@ -64,7 +62,7 @@ pub(super) async fn run(arguments: Arguments, addresses: &[String]) -> Result<An
 
 /// Returns the region count and the lowest replica count, if the cluster is ready.
 async fn attempt(addresses: &[String], replicas_wanted: usize) -> Result<(usize, usize)> {
-    let scheduler = connected(addresses).await?;
+    let scheduler = SchedulerClient::connect(addresses).await?;
     let regions = scheduler.regions(b"", REGIONS_MAX).await?;
     // A new cluster splits into its initial regions just after bootstrap.
     let (count, fewest) = (regions.len(), ApiVersion::V1.region_count());
@@ -80,27 +78,9 @@ async fn attempt(addresses: &[String], replicas_wanted: usize) -> Result<(usize,
         let reason = format!("a region has {replicas} of {replicas_wanted} replicas");
         return Err(Error(reason));
     }
-    let space = RawSpace::of(&scheduler).await?;
-    let key = space.key(KEY);
-    let found = scheduler.region(&space.region_key(&key)).await?;
-    let (Some(region), Some(leader)) = (found.region, found.leader) else {
-        return Err(Error("a region has no leader".to_string()));
-    };
-    let stores = scheduler.stores().await?;
-    let store = stores.into_iter().find(|store| store.id == leader.store_id);
-    let address = store.map(|store| store.address).unwrap_or_default();
-    let silent = |reason: String| Error(format!("store {address}: {reason}"));
-    let endpoint = Endpoint::from_shared(format!("http://{address}"))
-        .map_err(|error| silent(error.to_string()))?;
-    let context = Some(space.context(&region, leader));
-    let request = RawGetRequest { context, key, ..Default::default() };
-    let answer = TikvClient::new(endpoint.connect_lazy()).raw_get(request).await;
-    let answer = answer.map_err(|status| silent(status.message().to_string()))?.into_inner();
-    match (answer.region_error, answer.error) {
-        (None, error) if error.is_empty() => Ok((count, replicas)),
-        (None, error) => Err(silent(error)),
-        (Some(error), _) => Err(silent(error.message)),
-    }
+    let client = Client::over_grpc(scheduler.into(), Transport::CALLS).await?;
+    client.with_deadline(ATTEMPT_TIMEOUT / 2).get(KEY).await?;
+    Ok((count, replicas))
 }
 
 /// Counts the replicas that are neither down nor pending.

@@ -17,9 +17,9 @@ use bytes::Bytes;
 use skerry_raftstore::time::{Clock, SystemClock, splitmix64};
 use tokio::task::JoinSet;
 
+use crate::bench::cluster::Api;
 use crate::bench::cluster::Cluster;
 use crate::bench::keys::{Rng, value_bytes};
-use crate::bench::line::Api;
 use crate::error::Result;
 
 /// How long a write is retried.
@@ -172,7 +172,7 @@ impl Shared {
             value[..8].copy_from_slice(&number.to_le_bytes());
             self.note(&key, |written| written.tried = number);
             let began = SystemClock.monotonic();
-            let done = self.cluster.put(&key, value.into()).await;
+            let done = self.cluster.put(&key, value).await;
             let took = SystemClock.monotonic() - began;
             let took = u64::try_from(took.as_micros()).unwrap_or(u64::MAX);
             self.longest_us.fetch_max(took, Ordering::Relaxed);

@@ -7,8 +7,8 @@ use std::path::Path;
 use std::time::Duration;
 
 use skerry_kv::config::Config;
-use skerry_kv::metrics::Metrics;
 use skerry_kv::net::SchedulerClient;
+use skerry_kv::net::patiently;
 use skerry_kv::storage::ApiVersion;
 use skerry_proto::metapb::PeerRole;
 use skerry_proto::pdpb;
@@ -32,13 +32,13 @@ pub(super) async fn until_ready(
     logger: &Logger,
 ) -> Result<()> {
     let replicas = stores.min(config.scheduler.replicas_max as usize);
-    let scheduler = SchedulerClient::new(&config.server.schedulers(), Metrics::new())?;
-    let cluster_id = scheduler.patiently(logger, || scheduler.cluster_id()).await?;
+    let scheduler = SchedulerClient::new(&config.server.schedulers())?;
+    let cluster_id = patiently(logger, || scheduler.cluster_id()).await?;
     scheduler.expect_cluster(cluster_id);
     let version = ApiVersion::from_number(config.storage.api_version).unwrap_or_default();
     let mut questions = 0;
     loop {
-        let regions = scheduler.patiently(logger, || scheduler.regions(b"", REGIONS_MAX)).await;
+        let regions = patiently(logger, || scheduler.regions(b"", REGIONS_MAX)).await;
         let missing = match regions {
             Ok(regions) => missing(&regions, version, replicas),
             // The scheduler has no region yet.

@@ -1,13 +1,17 @@
-//! Old versions go from a database of one server, when nobody can read them any more and not before. Time is moved by
+//! Old versions go from a database of one server, when no transaction can read them and not before. Time is moved by
 //! hand; the collector's thread is waited for.
 
+use std::time::Duration;
+
 use skerry_proto::kvrpcpb::MvccInfo;
+use skerry_proto::tikvpb::tikv_server::Tikv;
 use skerry_raftstore::config::ByteSize;
 use skerry_raftstore::time::{Clock, ManualClock};
 use skerry_scheduler::config::SchedulerConfig;
 
 use super::*;
 use crate::gc::GcConfig;
+use crate::server::kv_service::KvService;
 
 const MINUTE_MS: u64 = 60_000;
 /// How long versions live here.
@@ -29,7 +33,7 @@ fn open_by(home: &TempDir, clock: &ManualClock, io_rate: u64) -> Db {
     let (alone, client) = Alone::open(&home.path().join("db"), &config, clock, &logger)
         .expect("a directory of our own opens");
     let servers = Servers::Alone(Box::new(alone));
-    Db { open: Some(Open { client, servers, _logging: None }) }
+    Db { client: client.into(), servers: Some(servers), _logging: None }
 }
 
 fn clock() -> ManualClock {
@@ -38,19 +42,25 @@ fn clock() -> ManualClock {
 
 /// Waits for the collector.
 fn until(what: &str, mut is_so: impl FnMut() -> bool) {
-    let mut patience = Patience::of(PATIENCE, 1);
+    let deadline = SystemClock.monotonic() + Duration::from_secs(20);
     while !is_so() {
-        assert!(patience.pause(), "in vain: {what}");
+        assert!(SystemClock.monotonic() < deadline, "in vain: {what}");
+        block_on(async { tokio::time::sleep(Duration::from_millis(5)).await });
     }
 }
 
 /// Everything that the engine has of a key.
-fn history(db: &Db, user: &str) -> MvccInfo {
-    let key = db.client().key(user.as_bytes()).expect("a key");
-    let found = db.client().at(region_key(&key), |target| {
-        target.wait(target.member.txn.history(&target.context, &key))
-    });
-    found.expect("the engine can be read")
+fn history(db: &Db, key: &str) -> MvccInfo {
+    let request = MvccGetByKeyRequest {
+        context: Some(context(db, key.as_bytes())),
+        key: key.to_string().into(),
+    };
+    let found = block_on(service(db).mvcc_get_by_key(tonic::Request::new(request)));
+    found.unwrap().into_inner().info.expect("the engine can be read")
+}
+
+fn service(db: &Db) -> KvService {
+    alone(db).carrier.stores().unwrap().services.values().next().unwrap().clone()
 }
 
 fn records(db: &Db, user: &str) -> usize {
@@ -63,9 +73,7 @@ fn put(db: &Db, key: &str, text: &str) {
 
 /// The safe point that the store keeps.
 fn safe_point(db: &Db) -> Ts {
-    db.client()
-        .at(b"", |target| Ok(target.member.txn.safe_points().kept()))
-        .expect("the first region is there")
+    service(db).safe_point()
 }
 
 #[test]
@@ -93,7 +101,7 @@ fn old_versions_go_from_the_engine_and_the_newest_stay() {
     until("the old versions go", || records(&db, "short") == 2 && records(&db, &high) == 1);
     until("what was deleted goes", || history(&db, "gone") == MvccInfo::default());
     until("long values go with their records", || history(&db, "long").values.len() == 1);
-    let mut txn = db.begin();
+    let txn = db.begin().unwrap();
     assert_eq!(txn.get("short"), Ok(value("young")));
     assert_eq!(txn.get("long"), Ok(value(&long(19))));
     assert_eq!(txn.get("gone"), Ok(None));
@@ -106,7 +114,7 @@ fn a_transaction_sees_its_moment_for_as_long_as_versions_live_and_is_refused_the
     let db = open_by(&home, &clock, 0);
     (1..=3).for_each(|round| put(&db, "k", &round.to_string()));
     clock.advance_ms(LIFE_MS / 2);
-    let mut reader = db.begin();
+    let mut reader = db.begin().unwrap();
     (4..=6).for_each(|round| put(&db, "k", &round.to_string()));
     // Now the first writes are too old to be seen, and the reader is not.
     clock.advance_ms(LIFE_MS / 2 + MINUTE_MS);
@@ -125,16 +133,20 @@ fn a_transaction_sees_its_moment_for_as_long_as_versions_live_and_is_refused_the
     too_old(reader.scan("", "", 9).map(|_| ()));
     reader.put("other", "never").expect("it is only kept");
     too_old(reader.commit());
-    assert_eq!(db.begin().scan("", "", 9), Ok(pairs(&[("k", "6")])), "nothing of it is left");
+    assert_eq!(
+        db.begin().unwrap().scan("", "", 9),
+        Ok(pairs(&[("k", "6")])),
+        "nothing of it is left"
+    );
 }
 
 #[test]
 fn a_transaction_that_is_kept_outlives_old_versions_and_one_that_asks_too_late_is_told() {
     let (home, clock) = (home(), clock());
     let (db, day) = (open_by(&home, &clock, 0), std::time::Duration::from_secs(86_400));
-    let late = db.begin();
+    let late = db.begin().unwrap();
     (0..=2).for_each(|round| put(&db, "k", &round.to_string()));
-    let mut reader = db.begin();
+    let mut reader = db.begin().unwrap();
     assert!(matches!(db.keep(&reader, 8 * day), Err(Error::Invalid(_))));
     let barrier = db.keep(&reader, day).expect("it has just begun");
     put(&db, "k", "3");
@@ -157,12 +169,12 @@ fn a_closure_that_takes_longer_than_versions_live_is_not_run_again() {
         runs += 1;
         txn.put("k", "never")?;
         clock.advance_ms(LIFE_MS + MINUTE_MS);
-        until("the safe point rises above it", || safe_point(&db).get() > txn.start_ts());
+        until("the safe point rises above it", || safe_point(&db) > txn.start_ts());
         Ok::<(), Error>(())
     });
     assert!(matches!(answer, Err(Error::TooOld(_))), "{answer:?}");
     assert_eq!(runs, 1, "it would take as long again");
-    assert_eq!(db.begin().get("k"), Ok(None));
+    assert_eq!(db.begin().unwrap().get("k"), Ok(None));
 }
 
 #[test]
@@ -172,16 +184,16 @@ fn locks_that_were_left_are_ended_before_versions_go() {
     put(&db, "a", "old");
     // One that stopped after its first phase, one whose locks say that it is committed, each with a lock for ever.
     prewrite(&db, &["a", "b"], u64::MAX >> 20);
-    let start_ts = db.client().timestamp();
+    let start_ts = db.timestamp().unwrap();
     let (secondaries, ttl_ms) = (vec![Bytes::from_static(b"d")], u64::MAX >> 20);
-    prewrite_as(&db, start_ts, "c", &["c", "d"], ttl_ms, CommitMode::Async(secondaries));
+    prewrite_as(&db, start_ts, "c", &["c", "d"], ttl_ms, secondaries);
     let is_locked = |user: &str| history(&db, user).lock.is_some();
     assert!(["a", "b", "c", "d"].into_iter().all(is_locked));
 
     clock.advance_ms(LIFE_MS + MINUTE_MS);
     until("their owners are asked for", || !["a", "b", "c", "d"].into_iter().any(is_locked));
     let expected = pairs(&[("a", "old"), ("c", "lost"), ("d", "lost")]);
-    assert_eq!(db.begin().scan("", "", 9), Ok(expected), "the second one is committed");
+    assert_eq!(db.begin().unwrap().scan("", "", 9), Ok(expected), "the second one is committed");
 }
 
 #[test]
@@ -198,9 +210,9 @@ fn it_stops_in_the_middle_and_goes_on_in_the_next_life() {
     let db = open_by(&home, &clock, 0);
     assert!(safe_point(&db) >= kept, "what may be gone stays refused");
     assert!(records(&db, "k") > 1, "it was stopped in the middle");
-    assert_eq!(db.begin().get("k"), Ok(value("1999")));
+    assert_eq!(db.begin().unwrap().get("k"), Ok(value("1999")));
     clock.advance_ms(MINUTE_MS);
     until("the next round goes on", || records(&db, "k") == 1);
-    assert_eq!(db.begin().get("k"), Ok(value("1999")));
+    assert_eq!(db.begin().unwrap().get("k"), Ok(value("1999")));
     db.close().expect("it closes");
 }

@@ -1,9 +1,10 @@
 //! Tests how long a store may rely on a safe point it received.
 
+use skerry_client::Client;
+use skerry_client::grpc::{Grpc, Transport};
 use skerry_proto::types::Ts;
 use skerry_raftstore::engine::memory::MemoryEngine;
 
-use super::super::elsewhere::RegionCalls;
 use super::super::stage::{StandIn, nobody, silence};
 use super::super::timestamps::PatientTimestamps;
 use super::*;
@@ -36,7 +37,7 @@ async fn collector(scheduler: &StandIn) -> (Collector, Arc<SafePoints>) {
         txn: Arc::new(txn.with_safe_points(safe_points.clone())),
         storage,
         leads: Box::new(|_| true),
-        elsewhere: RegionCalls::new(nobody(), VERSION),
+        client: Arc::new(Client::new(Arc::new(Grpc::new(nobody(), Transport::CALLS)), None)),
         config: GcConfig::default(),
         logger: silence(),
     };

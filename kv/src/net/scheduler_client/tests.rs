@@ -1,8 +1,8 @@
 //! Tests failover, timeouts and response validation.
 
-use std::sync::atomic::AtomicU32;
+use std::sync::atomic::{AtomicU32, Ordering};
 
-use super::super::stage::{CLUSTER, StandIn, StoppedTime, client_of, nobody, port, silence};
+use super::super::stage::{CLUSTER, StandIn, StoppedTime, client_of, port, silence};
 use super::*;
 
 #[tokio::test]
@@ -65,8 +65,8 @@ async fn who_waits_for_the_scheduler_asks_every_few_seconds_however_long_it_is_a
         asked.fetch_add(1, Ordering::Relaxed);
         Err::<(), _>(Failure::Unreachable("it is away".to_string()))
     };
-    let (client, logger) = (nobody(), silence());
-    let waits = client.patiently(&logger, call);
+    let logger = silence();
+    let waits = patiently(&logger, call);
     let answered = tokio::time::timeout(Duration::from_secs(600), waits).await;
     assert!(answered.is_err(), "nobody answers");
     let asked = asked.into_inner();

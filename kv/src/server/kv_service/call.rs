@@ -12,6 +12,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use skerry_proto::{errorpb, kvrpcpb};
 use skerry_raftstore::time::{Clock as _, SystemClock};
 use tonic::metadata::MetadataMap;
@@ -24,12 +25,24 @@ use crate::txn;
 /// The time limit of a call without a deadline, so that calls do not pile up forever behind a stuck disk.
 const BUDGET_MAX: Duration = Duration::from_secs(60);
 
+/// Replaces tokio's timer, so that the simulator can run the service.
+pub type Timer = Arc<dyn Fn(Duration) -> BoxFuture<'static, ()> + Send + Sync>;
+
+/// What all calls of a store have in common.
+#[derive(Clone)]
+pub(super) struct CallSetup {
+    /// The cluster that requests may name.
+    pub(super) cluster_id: u64,
+    pub(super) timer: Option<Timer>,
+}
+
 /// A call in progress.
 pub(super) struct Call {
     /// The target region, as the client knows it.
     pub(super) context: RequestContext,
     /// The deadline, on the monotonic clock.
     end: Duration,
+    timer: Option<Timer>,
 }
 
 /// Why a call failed.
@@ -49,7 +62,7 @@ impl Call {
     /// Extracts the context and deadline from a request. Rejects a request for another cluster (id 0 matches any). A
     /// request without a context names no store, so the storage rejects it later.
     pub(super) fn open<T>(
-        cluster_id: u64,
+        setup: &CallSetup,
         request: Request<T>,
         context_of: impl FnOnce(&T) -> &Option<kvrpcpb::Context>,
     ) -> std::result::Result<(Call, T), Status> {
@@ -57,23 +70,22 @@ impl Call {
         let request = request.into_inner();
         let none = kvrpcpb::Context::default();
         let wire = context_of(&request).as_ref().unwrap_or(&none);
-        let named = wire.cluster_id;
+        let (named, cluster_id) = (wire.cluster_id, setup.cluster_id);
         if named != 0 && cluster_id != 0 && named != cluster_id {
             let reason = format!("the request is for cluster {named}, this is {cluster_id}");
             return Err(Status::invalid_argument(reason));
         }
         let end = SystemClock.monotonic() + budget(from_client, wire.max_execution_duration_ms);
-        Ok((Call { context: RequestContext::from(wire), end }, request))
+        Ok((Call { context: RequestContext::from(wire), end, timer: setup.timer.clone() }, request))
     }
 
-    /// Caps `wanted` at the time left before the deadline.
-    pub(super) fn at_most(&self, wanted: Duration) -> Duration {
-        wanted.min(self.time_left())
-    }
-
-    /// Time left before the deadline.
-    fn time_left(&self) -> Duration {
-        self.end.saturating_sub(SystemClock.monotonic())
+    /// Sleeps for `wanted`, but not beyond the deadline.
+    pub(super) async fn sleep(&self, wanted: Duration) {
+        let time = wanted.min(self.end.saturating_sub(SystemClock.monotonic()));
+        match &self.timer {
+            None => tokio::time::sleep(time).await,
+            Some(timer) => timer(time).await,
+        }
     }
 
     /// Runs a read until the deadline.
@@ -81,9 +93,10 @@ impl Call {
         &self,
         read: impl Future<Output = std::result::Result<T, E>>,
     ) -> std::result::Result<T, Refused<E>> {
-        match tokio::time::timeout(self.time_left(), read).await {
-            Ok(result) => result.map_err(Refused::Error),
-            Err(_elapsed) => Err(Refused::Late("the deadline passed before the read was done")),
+        tokio::select! {
+            biased;
+            result = read => result.map_err(Refused::Error),
+            () = self.sleep(BUDGET_MAX) => Err(Refused::Late("the deadline passed before the read was done")),
         }
     }
 
@@ -98,7 +111,7 @@ impl Call {
         F: Future<Output = std::result::Result<T, E>>,
         E: From<Error>,
     {
-        let mut deadline = pin!(tokio::time::sleep(self.time_left()));
+        let mut deadline = pin!(self.sleep(BUDGET_MAX));
         let permit = tokio::select! {
             biased;
             permit = permits.acquire(bytes) => permit,

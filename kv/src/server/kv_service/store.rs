@@ -21,7 +21,7 @@ use tokio::sync::watch;
 use tonic::{Request, Response, Status};
 
 use super::batch::CommandBudget;
-use super::call::{Call, Refused, finish, finish_txn};
+use super::call::{Call, CallSetup, Refused, Timer, finish, finish_txn};
 use super::txn::into_text;
 use super::{Reply, txn_wire};
 use crate::error::{Error, Result};
@@ -61,6 +61,8 @@ pub struct StoreContext {
     pub metrics: Arc<Metrics>,
     /// Memory for the commands of all streams.
     pub command_bytes_max: usize,
+    /// `None` outside the simulator.
+    pub timer: Option<Timer>,
 }
 
 impl StoreContext {
@@ -80,18 +82,19 @@ impl StoreContext {
             stopping: watch::channel(false).1,
             metrics: Metrics::new(),
             command_bytes_max: 64 << 20,
+            timer: None,
         }
     }
 }
 
 /// Handles region and store calls.
 pub(super) struct StoreCalls {
-    cluster_id: u64,
+    pub(super) setup: CallSetup,
     store_id: StoreId,
     engine: Arc<dyn Engine>,
-    storage: Arc<dyn Storage>,
+    pub(super) storage: Arc<dyn Storage>,
     reporter: Option<Arc<Reporter>>,
-    txn: Arc<TxnStore>,
+    pub(super) txn: Arc<TxnStore>,
     pub(super) inlet: Option<RaftInlet>,
     pub(super) metrics: Arc<Metrics>,
     pub(super) command_budget: CommandBudget,
@@ -103,7 +106,7 @@ pub(super) struct StoreCalls {
 impl StoreCalls {
     pub(super) fn new(context: StoreContext, txn: Arc<TxnStore>) -> StoreCalls {
         StoreCalls {
-            cluster_id: context.cluster_id,
+            setup: CallSetup { cluster_id: context.cluster_id, timer: context.timer },
             store_id: context.store_id,
             engine: context.engine,
             storage: context.storage,
@@ -140,7 +143,7 @@ impl StoreCalls {
         &self,
         request: Request<UnsafeDestroyRangeRequest>,
     ) -> Reply<UnsafeDestroyRangeResponse> {
-        let (call, request) = Call::open(self.cluster_id, request, |request| &request.context)?;
+        let (call, request) = Call::open(&self.setup, request, |request| &request.context)?;
         let UnsafeDestroyRangeRequest { start_key: start, end_key: end, .. } = request;
         let command = UnsafeDestroyRange { start, end };
         let destroy = async {
@@ -181,7 +184,7 @@ impl StoreCalls {
         &self,
         request: Request<SplitRegionRequest>,
     ) -> Reply<SplitRegionResponse> {
-        let (call, mut request) = Call::open(self.cluster_id, request, |request| &request.context)?;
+        let (call, mut request) = Call::open(&self.setup, request, |request| &request.context)?;
         if request.split_keys.is_empty() {
             request.split_keys.push(request.split_key);
         }
@@ -252,7 +255,7 @@ impl StoreCalls {
         &self,
         request: Request<ReadIndexRequest>,
     ) -> Reply<ReadIndexResponse> {
-        let (call, request) = Call::open(self.cluster_id, request, |request| &request.context)?;
+        let (call, request) = Call::open(&self.setup, request, |request| &request.context)?;
         let read = async {
             let rules = txn_wire::rules(&request.context, request.start_ts)?;
             let ranges = request.ranges.into_iter().map(|range| (range.start_key, range.end_key));
@@ -287,9 +290,9 @@ impl StoreCalls {
         request: CheckLeaderRequest,
     ) -> Reply<CheckLeaderResponse> {
         let is_meant =
-            (request.cluster_id, request.store_id) == (self.cluster_id, self.store_id.get());
+            (request.cluster_id, request.store_id) == (self.setup.cluster_id, self.store_id.get());
         let Some(resolved) = self.txn.resolved().filter(|_| is_meant).cloned() else {
-            let reason = format!("this is {} of cluster {}", self.store_id, self.cluster_id);
+            let reason = format!("this is {} of cluster {}", self.store_id, self.setup.cluster_id);
             return Err(Status::failed_precondition(reason));
         };
         let checked = self.txn.on_read_pool(move || resolved.check(&request.regions)).await;

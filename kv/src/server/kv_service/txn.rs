@@ -10,6 +10,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use skerry_client::REQUEST_SOURCE;
 use skerry_proto::errorpb;
 use skerry_proto::kvrpcpb::*;
 use skerry_proto::types::Ts;
@@ -17,7 +18,7 @@ use skerry_raftstore::time::{Clock, SystemClock};
 use tonic::{Request, Response};
 
 use super::Reply;
-use super::call::{Call, Refused, finish, finish_txn};
+use super::call::{Call, CallSetup, Refused, finish, finish_txn};
 use super::past_waits::PastWaits;
 use super::txn_wire as wire;
 use crate::mvcc::{Key, Version};
@@ -51,16 +52,15 @@ const CLIENTS_KNOW_AFTER: Duration = Duration::from_secs(12);
 #[derive(Clone)]
 pub(super) struct TxnCalls {
     store: Arc<TxnStore>,
-    /// The cluster that requests may name.
-    cluster_id: u64,
+    setup: CallSetup,
     past_waits: Arc<PastWaits>,
 }
 
 type Outcome<T> = std::result::Result<T, Refused<Error>>;
 
 impl TxnCalls {
-    pub(super) fn new(store: Arc<TxnStore>, cluster_id: u64) -> TxnCalls {
-        TxnCalls { store, cluster_id, past_waits: Arc::default() }
+    pub(super) fn new(store: Arc<TxnStore>, setup: CallSetup) -> TxnCalls {
+        TxnCalls { store, setup, past_waits: Arc::default() }
     }
 
     /// Runs a write command of size `bytes`, or returns the error from building it.
@@ -76,7 +76,7 @@ impl TxnCalls {
     }
 
     pub(super) async fn get(&self, request: Request<GetRequest>) -> Reply<GetResponse> {
-        let (call, request) = Call::open(self.cluster_id, request, |request| &request.context)?;
+        let (call, request) = Call::open(&self.setup, request, |request| &request.context)?;
         let (version, need_commit_ts) = (request.version, request.need_commit_ts);
         let read = async {
             let rules = wire::rules_for_get(&request.context, version, need_commit_ts)?;
@@ -99,7 +99,7 @@ impl TxnCalls {
         &self,
         request: Request<BatchGetRequest>,
     ) -> Reply<BatchGetResponse> {
-        let (call, request) = Call::open(self.cluster_id, request, |request| &request.context)?;
+        let (call, request) = Call::open(&self.setup, request, |request| &request.context)?;
         let (version, need_commit_ts) = (request.version, request.need_commit_ts);
         let read = async {
             let rules = wire::rules_for_get(&request.context, version, need_commit_ts)?;
@@ -123,15 +123,19 @@ impl TxnCalls {
     }
 
     pub(super) async fn scan(&self, request: Request<ScanRequest>) -> Reply<ScanResponse> {
-        let (call, request) = Call::open(self.cluster_id, request, |request| &request.context)?;
+        let (call, request) = Call::open(&self.setup, request, |request| &request.context)?;
+        let is_own_client =
+            request.context.as_ref().is_some_and(|it| it.request_source == REQUEST_SOURCE);
         let read = async {
             let command = wire::scan(request, self.store.reply_bytes_max())?;
             pairs(self.store.read_long(&call.context, command).await?.found, false)
         };
         let scanned = call.read(read).await;
-        if let Err(Refused::Error(Error::TooOld { .. })) = &scanned {
+        if let Err(Refused::Error(Error::TooOld { .. })) = &scanned
+            && !is_own_client
+        {
             let unknown = CLIENTS_KNOW_AFTER.saturating_sub(self.store.safe_points().age());
-            tokio::time::sleep(call.at_most(unknown)).await;
+            call.sleep(unknown).await;
         }
         finish_txn(
             scanned,
@@ -147,7 +151,7 @@ impl TxnCalls {
         &self,
         request: Request<PrewriteRequest>,
     ) -> Reply<PrewriteResponse> {
-        let (call, request) = Call::open(self.cluster_id, request, |request| &request.context)?;
+        let (call, request) = Call::open(&self.setup, request, |request| &request.context)?;
         let bytes = mutation_sizes(&request.mutations);
         self.run_prewrite(&call, bytes, wire::prewrite(self.store.keys(), request)).await
     }
@@ -174,7 +178,7 @@ impl TxnCalls {
         &self,
         request: Request<PessimisticLockRequest>,
     ) -> Reply<PessimisticLockResponse> {
-        let (call, request) = Call::open(self.cluster_id, request, |request| &request.context)?;
+        let (call, request) = Call::open(&self.setup, request, |request| &request.context)?;
         let longest = self.store.lock_wait();
         let patience = match request.wait_timeout {
             0 => longest,
@@ -217,7 +221,7 @@ impl TxnCalls {
             let lock = |permit| self.store.lock_tagged(&call.context, command, tag, turn, permit);
             call.write(self.store.permits(), bytes, lock).await
         };
-        let patience = tokio::time::sleep(call.at_most(patience));
+        let patience = call.sleep(patience);
         let waits = |locked: &Error| {
             lock_age.note(locked);
             self.past_waits.begin(command.start_ts, locked, tag)
@@ -234,7 +238,7 @@ impl TxnCalls {
         &self,
         request: Request<PessimisticRollbackRequest>,
     ) -> Reply<PessimisticRollbackResponse> {
-        let (call, request) = Call::open(self.cluster_id, request, |request| &request.context)?;
+        let (call, request) = Call::open(&self.setup, request, |request| &request.context)?;
         let (start_ts, for_update_ts) =
             (Ts::from(request.start_version), Ts::from(request.for_update_ts));
         let done = if request.keys.is_empty() {
@@ -256,7 +260,7 @@ impl TxnCalls {
     }
 
     pub(super) async fn commit(&self, request: Request<CommitRequest>) -> Reply<CommitResponse> {
-        let (call, request) = Call::open(self.cluster_id, request, |request| &request.context)?;
+        let (call, request) = Call::open(&self.setup, request, |request| &request.context)?;
         let (start_ts, commit_ts) =
             (Ts::from(request.start_version), Ts::from(request.commit_version));
         let keys = self.store.keys().keys(&request.keys);
@@ -272,7 +276,7 @@ impl TxnCalls {
         &self,
         request: Request<BatchRollbackRequest>,
     ) -> Reply<BatchRollbackResponse> {
-        let (call, request) = Call::open(self.cluster_id, request, |request| &request.context)?;
+        let (call, request) = Call::open(&self.setup, request, |request| &request.context)?;
         let start_ts = Ts::from(request.start_version);
         let keys = self.store.keys().keys(&request.keys);
         let command = keys.map(|keys| Rollback { keys, start_ts });
@@ -288,7 +292,7 @@ impl TxnCalls {
     }
 
     pub(super) async fn cleanup(&self, request: Request<CleanupRequest>) -> Reply<CleanupResponse> {
-        let (call, request) = Call::open(self.cluster_id, request, |request| &request.context)?;
+        let (call, request) = Call::open(&self.setup, request, |request| &request.context)?;
         let (start_ts, current_ts) =
             (Ts::from(request.start_version), Ts::from(request.current_ts));
         let key = self.store.keys().key(&request.key);
@@ -310,7 +314,7 @@ impl TxnCalls {
         &self,
         request: Request<TxnHeartBeatRequest>,
     ) -> Reply<TxnHeartBeatResponse> {
-        let (call, request) = Call::open(self.cluster_id, request, |request| &request.context)?;
+        let (call, request) = Call::open(&self.setup, request, |request| &request.context)?;
         let command = self.store.keys().key(&request.primary_lock).map(|primary| HeartBeat {
             primary,
             start_ts: Ts::from(request.start_version),
@@ -332,7 +336,7 @@ impl TxnCalls {
         &self,
         request: Request<CheckTxnStatusRequest>,
     ) -> Reply<CheckTxnStatusResponse> {
-        let (call, request) = Call::open(self.cluster_id, request, |request| &request.context)?;
+        let (call, request) = Call::open(&self.setup, request, |request| &request.context)?;
         let primary = self.store.keys().key(&request.primary_key);
         let command = primary.map(|primary| CheckTxnStatus::asked(primary, &request));
         finish_txn(
@@ -350,7 +354,7 @@ impl TxnCalls {
         &self,
         request: Request<CheckSecondaryLocksRequest>,
     ) -> Reply<CheckSecondaryLocksResponse> {
-        let (call, request) = Call::open(self.cluster_id, request, |request| &request.context)?;
+        let (call, request) = Call::open(&self.setup, request, |request| &request.context)?;
         let start_ts = Ts::from(request.start_version);
         let keys = self.store.keys().keys(&request.keys);
         let command = keys.map(|keys| CheckSecondaryLocks { keys, start_ts });
@@ -372,7 +376,7 @@ impl TxnCalls {
         &self,
         request: Request<ResolveLockRequest>,
     ) -> Reply<ResolveLockResponse> {
-        let (call, request) = Call::open(self.cluster_id, request, |request| &request.context)?;
+        let (call, request) = Call::open(&self.setup, request, |request| &request.context)?;
         let (start_ts, commit_ts) =
             (Ts::from(request.start_version), Ts::from(request.commit_version));
         let done = if request.keys.is_empty() {
@@ -399,7 +403,7 @@ impl TxnCalls {
         &self,
         request: Request<ScanLockRequest>,
     ) -> Reply<ScanLockResponse> {
-        let (call, request) = Call::open(self.cluster_id, request, |request| &request.context)?;
+        let (call, request) = Call::open(&self.setup, request, |request| &request.context)?;
         let ScanLockRequest { max_version, start_key, end_key, limit, .. } = request;
         let command = ScanLock::new(Ts::from(max_version), start_key, end_key, limit as usize);
         let read = async {
@@ -417,7 +421,7 @@ impl TxnCalls {
         &self,
         request: Request<DeleteRangeRequest>,
     ) -> Reply<DeleteRangeResponse> {
-        let (call, request) = Call::open(self.cluster_id, request, |request| &request.context)?;
+        let (call, request) = Call::open(&self.setup, request, |request| &request.context)?;
         let (start, end) = (request.start_key, request.end_key);
         let (bytes, command) = (start.len() + end.len(), DeleteRange { start, end });
         let done = if request.notify_only {
@@ -437,7 +441,7 @@ impl TxnCalls {
         &self,
         request: Request<MvccGetByKeyRequest>,
     ) -> Reply<MvccGetByKeyResponse> {
-        let (call, request) = Call::open(self.cluster_id, request, |request| &request.context)?;
+        let (call, request) = Call::open(&self.setup, request, |request| &request.context)?;
         let read = async {
             let key = self.store.keys().key(&request.key)?;
             self.store.history(&call.context, &key).await
@@ -457,7 +461,7 @@ impl TxnCalls {
         &self,
         request: Request<MvccGetByStartTsRequest>,
     ) -> Reply<MvccGetByStartTsResponse> {
-        let (call, request) = Call::open(self.cluster_id, request, |request| &request.context)?;
+        let (call, request) = Call::open(&self.setup, request, |request| &request.context)?;
         let read = async {
             let found = self.store.history_of(&call.context, Ts::from(request.start_ts)).await?;
             let named = found.map(|(key, info)| Ok::<_, Error>((key.user_key()?, info)));

@@ -9,6 +9,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_channel::oneshot;
+use skerry_client::carrier::BoxFuture;
+use skerry_client::locks::TxnStatusClient;
 use skerry_proto::kvrpcpb::{
     self, CheckSecondaryLocksResponse, CheckTxnStatusRequest, CheckTxnStatusResponse,
 };
@@ -29,7 +31,7 @@ use super::super::rollback::{Cleanup, Rollback};
 use super::super::scan::Scan;
 use super::super::scan_lock::ScanLock;
 use super::*;
-use crate::gc::resolve::{Asked, Elsewhere, free_region};
+use crate::gc::resolve::free_region;
 use crate::mvcc::ReadRules;
 use crate::storage::local::Writer;
 use crate::storage::regions::fixed_regions;
@@ -560,13 +562,13 @@ fn a_client_of_the_other_version_is_refused() {
 /// Reports every transaction but one as rolled back.
 struct AllButOne(u64);
 
-impl Elsewhere for AllButOne {
+impl TxnStatusClient for AllButOne {
     fn check_txn_status(
         &self,
         request: CheckTxnStatusRequest,
-    ) -> Asked<'_, CheckTxnStatusResponse> {
+    ) -> BoxFuture<'_, skerry_client::Result<CheckTxnStatusResponse>> {
         let is_away = request.lock_ts == self.0;
-        let away = crate::Error::NotNow("its primary key has no leader");
+        let away = skerry_client::Error::Busy("its primary key has no leader".into());
         let answer = if is_away { Err(away) } else { Ok(Default::default()) };
         Box::pin(async { answer })
     }
@@ -575,7 +577,7 @@ impl Elsewhere for AllButOne {
         &self,
         _: Ts,
         _: Vec<Bytes>,
-    ) -> Asked<'_, (usize, CheckSecondaryLocksResponse)> {
+    ) -> BoxFuture<'_, skerry_client::Result<(usize, CheckSecondaryLocksResponse)>> {
         panic!("none of them commits asynchronously")
     }
 }

@@ -15,8 +15,9 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
+use skerry_client::carrier::BoxFuture;
+use skerry_client::locks::TxnStatusClient;
 use skerry_kv::Error as Refused;
-use skerry_kv::gc::resolve::{Asked, Elsewhere};
 use skerry_kv::mvcc::Key;
 use skerry_kv::storage::reply::{Replies, Reply};
 use skerry_kv::txn;
@@ -93,24 +94,24 @@ impl Questions {
     }
 }
 
-impl Elsewhere for Questions {
+impl TxnStatusClient for Questions {
     fn check_txn_status(
         &self,
         request: CheckTxnStatusRequest,
-    ) -> Asked<'_, CheckTxnStatusResponse> {
+    ) -> BoxFuture<'_, skerry_client::Result<CheckTxnStatusResponse>> {
         let (reply, answer) = self.replies.pair();
         self.ask(Question::Status(Box::new(request), reply));
-        Box::pin(answer)
+        Box::pin(async { Ok(answer.await?) })
     }
 
     fn check_secondary_locks(
         &self,
         start_ts: Ts,
         keys: Vec<Bytes>,
-    ) -> Asked<'_, (usize, CheckSecondaryLocksResponse)> {
+    ) -> BoxFuture<'_, skerry_client::Result<(usize, CheckSecondaryLocksResponse)>> {
         let (reply, answer) = self.replies.pair();
         self.ask(Question::Secondaries(start_ts, keys, reply));
-        Box::pin(answer)
+        Box::pin(async { Ok(answer.await?) })
     }
 }
 

@@ -180,7 +180,7 @@ impl Server {
             store_id: id,
             txn: store.clone(),
             led: Box::new(move || looked_at.lock().expect("no holder panics").clone()),
-            elsewhere: questions.clone(),
+            client: questions.clone(),
             // No notification is needed: the store reports often.
             news: Box::new(|| {}),
         });

@@ -5,7 +5,6 @@
 
 use std::collections::BTreeMap;
 
-use skerry_kv::metrics::Metrics;
 use skerry_kv::net::SchedulerClient;
 use skerry_raftstore::time::{Clock, SystemClock};
 
@@ -73,8 +72,7 @@ pub(super) async fn leading_store(
     let is_written = |region: &skerry_proto::metapb::Region| {
         region.start_key <= last && (region.end_key.is_empty() || region.end_key > first)
     };
-    let scheduler = SchedulerClient::new(schedulers, Metrics::new())?;
-    scheduler.expect_cluster(scheduler.cluster_id().await?);
+    let scheduler = SchedulerClient::connect(schedulers).await?;
     let mut led: BTreeMap<u64, u64> = BTreeMap::new();
     for region in scheduler.regions(b"", REGIONS_MAX).await? {
         if !region.region.as_ref().is_some_and(is_written) {

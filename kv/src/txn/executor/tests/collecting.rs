@@ -22,11 +22,11 @@ impl Here {
     }
 }
 
-impl Elsewhere for Here {
+impl TxnStatusClient for Here {
     fn check_txn_status(
         &self,
         request: CheckTxnStatusRequest,
-    ) -> Asked<'_, CheckTxnStatusResponse> {
+    ) -> BoxFuture<'_, skerry_client::Result<CheckTxnStatusResponse>> {
         Box::pin(async move {
             let check = CheckTxnStatus::asked(Key::of(&request.primary_key), &request);
             Ok(match self.ask(check).await {
@@ -43,7 +43,7 @@ impl Elsewhere for Here {
         &self,
         start_ts: Ts,
         keys: Vec<Bytes>,
-    ) -> Asked<'_, (usize, CheckSecondaryLocksResponse)> {
+    ) -> BoxFuture<'_, skerry_client::Result<(usize, CheckSecondaryLocksResponse)>> {
         Box::pin(async move {
             let check = CheckSecondaryLocks { keys: vec![Key::of(&keys[0])], start_ts };
             let locks = self.ask(check).await.expect("it is asked of any transaction");
@@ -52,10 +52,10 @@ impl Elsewhere for Here {
     }
 }
 
-fn free_up_to(world: &mut World, ts: u64, elsewhere: impl Elsewhere + 'static) -> Result<()> {
+fn free_up_to(world: &mut World, ts: u64, client: impl TxnStatusClient + 'static) -> Result<()> {
     let (store, up_to) = (world.store.clone(), Ts::from(ts));
     store.safe_points().update(up_to, Duration::ZERO, None);
-    let freeing = async move { free_region(&store, &context(), up_to, &elsewhere).await };
+    let freeing = async move { free_region(&store, &context(), up_to, &client).await };
     world.finish(begin(freeing))
 }
 
@@ -174,7 +174,7 @@ struct Round {
 }
 
 impl Round {
-    fn new(world: &World, elsewhere: impl Elsewhere + 'static) -> Round {
+    fn new(world: &World, client: impl TxnStatusClient + 'static) -> Round {
         let region = world.storage.regions()[0].clone();
         let (led, news) = (vec![region.clone()], Arc::new(AtomicUsize::new(0)));
         let told = news.clone();
@@ -182,7 +182,7 @@ impl Round {
             store_id: StoreId::new(1),
             txn: world.store.clone(),
             led: Box::new(move || led.clone()),
-            elsewhere: Arc::new(elsewhere),
+            client: Arc::new(client),
             news: Box::new(move || {
                 told.fetch_add(1, Ordering::Relaxed);
             }),

@@ -1,0 +1,138 @@
+//! What `ctl raw` and `ctl txn` share: the client, the arguments of a scan, and the way pairs are printed.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use clap::Args;
+use futures_util::stream::{BoxStream, TryStreamExt};
+use serde_json::json;
+use skerry_client::grpc::{SchedulerClient, Transport};
+use skerry_client::{Client, Options, Pair, Scan};
+
+use super::answering::{do_not_answer, missing_for_a_leader, silent};
+use super::{Answer, REGIONS_MAX, escape, in_json, unescape};
+use crate::error::{Error, Result};
+
+/// Pairs that a scan prints by default.
+const PAIRS: usize = 20;
+/// Longer than an election takes.
+const TIMEOUT: Duration = Duration::from_secs(5);
+/// A leader that has lost its majority never responds.
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Runs a command. If it times out, names the stores whose absence may be the reason.
+pub(super) async fn with_client(
+    schedulers: &[String],
+    command: impl AsyncFnOnce(&Client) -> Result<Answer>,
+) -> Result<Answer> {
+    let scheduler = Arc::new(SchedulerClient::connect(schedulers).await?);
+    let options = Options {
+        timeout: TIMEOUT,
+        attempt_timeout: ATTEMPT_TIMEOUT,
+        repeat_raw_writes: true,
+        ..Options::default()
+    };
+    let client =
+        Client::over_grpc(Arc::clone(&scheduler), Transport::CALLS).await?.with_options(options);
+    match command(&client).await {
+        Err(error) if client.retries() > 0 => match lost_majority(&scheduler, &client).await {
+            Some(reason) => Err(Error(format!("{reason} ({error})"))),
+            None => Err(error),
+        },
+        result => result,
+    }
+}
+
+/// Describes a region that the client has used and that cannot elect a leader.
+async fn lost_majority(scheduler: &SchedulerClient, client: &Client) -> Option<String> {
+    let silent = silent(&scheduler.stores().await.ok()?).await;
+    scheduler.regions(b"", REGIONS_MAX).await.ok()?.into_iter().find_map(|found| {
+        let region = client.regions().find(&found.region?.start_key)?.region;
+        let missing = Some(missing_for_a_leader(&region, &silent)).filter(|it| !it.is_empty())?;
+        Some(format!("region {} has no leader: {}", region.id, do_not_answer(missing)))
+    })
+}
+
+#[derive(Debug, Args)]
+pub(super) struct ScanArguments {
+    /// The first key; default: from the beginning
+    start: Option<String>,
+    /// The same as --end
+    #[arg(value_name = "END", conflicts_with_all = ["end", "prefix"])]
+    until: Option<String>,
+    /// The first key that is not printed any more; default: to the end
+    #[arg(long, value_name = "KEY")]
+    end: Option<String>,
+    /// Only keys that begin with START
+    #[arg(long, requires = "start", conflicts_with = "end")]
+    prefix: bool,
+    /// How many pairs at most; 0 is all, default 20
+    #[arg(long, value_name = "COUNT")]
+    limit: Option<usize>,
+    /// From the end backwards; START stays the lower bound
+    #[arg(long)]
+    reverse: bool,
+}
+
+impl ScanArguments {
+    pub(super) async fn run<'a>(
+        self,
+        stream: impl FnOnce(&Scan) -> BoxStream<'a, skerry_client::Result<Pair>>,
+    ) -> Result<Answer> {
+        let start = self.start.unwrap_or_default();
+        if start.ends_with('*') {
+            eprintln!(
+                "skerry: * is no pattern here; for keys that begin alike, leave it out and add --prefix"
+            );
+        }
+        let range = match self.prefix {
+            true => Scan::prefix(unescape(&start)),
+            false => Scan::range(
+                unescape(&start),
+                unescape(&self.end.or(self.until).unwrap_or_default()),
+            ),
+        };
+        // One pair more than is printed shows whether the list is cut short.
+        let limit = Some(self.limit.unwrap_or(PAIRS + 1)).filter(|limit| *limit > 0);
+        let mut pairs: Vec<Pair> =
+            stream(&Scan { limit, reverse: self.reverse, ..range }).try_collect().await?;
+        if self.limit.is_none() && pairs.len() > PAIRS {
+            pairs.truncate(PAIRS);
+            eprintln!("skerry: only {PAIRS} pairs; --limit COUNT prints more, and --limit 0 all");
+        }
+        Ok(listed(&pairs))
+    }
+}
+
+pub(super) fn unescaped(keys: &[String]) -> Vec<Vec<u8>> {
+    keys.iter().map(|key| unescape(key)).collect()
+}
+
+/// Formats the result of a `get`: the value of a single key, or the pairs of several in the order asked for.
+pub(super) fn values(keys: &[String], found: &BTreeMap<Vec<u8>, Vec<u8>>) -> Result<Answer> {
+    let pair = |key| found.get(&key).map(|value| (key, value.clone()));
+    match &unescaped(keys).into_iter().filter_map(pair).collect::<Vec<_>>()[..] {
+        [] => Err(not_found()),
+        [(_, value)] if keys.len() == 1 => Ok(Answer {
+            text: format!("{}\n", escape(value)),
+            json: json!({ "value": in_json(value) }),
+        }),
+        pairs => Ok(listed(pairs)),
+    }
+}
+
+/// Formats one pair per line, as `raw load` reads them.
+pub(super) fn listed(pairs: &[Pair]) -> Answer {
+    let line = |(key, value): &Pair| format!("{}\t{}\n", escape(key), escape(value));
+    let object = |(key, value): &Pair| json!({ "key": in_json(key), "value": in_json(value) });
+    Answer { text: pairs.iter().map(line).collect(), json: pairs.iter().map(object).collect() }
+}
+
+pub(super) fn not_found() -> Error {
+    Error("not found".to_string())
+}
+
+pub(super) fn done() -> Answer {
+    Answer { text: "ok\n".to_string(), json: json!({ "ok": true }) }
+}

@@ -1,0 +1,60 @@
+//! `skerry ctl txn`: gets, puts, deletes and scans transactional pairs. Each command is one transaction.
+
+use clap::Subcommand;
+use skerry_client::Client;
+
+use super::Answer;
+use super::pairs::{ScanArguments, done, unescaped, values};
+use crate::error::{Error, Result};
+
+#[derive(Debug, Subcommand)]
+pub(super) enum Command {
+    /// Print the value of KEY, and fail if there is none; of several keys, print those that exist as `scan` does
+    Get {
+        /// The keys. \xNN is a byte
+        #[arg(allow_negative_numbers = true, required = true, value_name = "KEY")]
+        keys: Vec<String>,
+    },
+    /// Set each KEY to its VALUE, all or none
+    #[command(visible_alias = "set")]
+    Put {
+        /// One or more pairs. \xNN is a byte
+        #[arg(allow_negative_numbers = true, required = true, num_args = 2.., value_names = ["KEY", "VALUE"])]
+        pairs: Vec<String>,
+    },
+    /// Delete each KEY, all or none; a key need not exist
+    #[command(visible_alias = "del")]
+    Delete {
+        /// The keys
+        #[arg(allow_negative_numbers = true, required = true, value_name = "KEY")]
+        keys: Vec<String>,
+    },
+    /// Print the pairs of one snapshot in the order of their keys
+    Scan(ScanArguments),
+}
+
+pub(super) async fn run(command: Command, client: &Client) -> Result<Answer> {
+    match command {
+        Command::Get { keys } => {
+            values(&keys, &client.begin().await?.get_many(unescaped(&keys)).await?)
+        }
+        Command::Put { pairs } => {
+            let words = unescaped(&pairs);
+            let (pairs, []) = words.as_chunks() else {
+                return Err(Error("the last KEY has no VALUE".to_string()));
+            };
+            let pairs = pairs.iter().map(|[key, value]| (key, value.clone()));
+            client.transaction(async |txn| txn.put_many(pairs.clone())).await?;
+            Ok(done())
+        }
+        Command::Delete { keys } => {
+            let keys = unescaped(&keys);
+            client.transaction(async |txn| keys.iter().try_for_each(|key| txn.delete(key))).await?;
+            Ok(done())
+        }
+        Command::Scan(arguments) => {
+            let txn = client.begin().await?;
+            arguments.run(|scan| txn.stream(scan)).await
+        }
+    }
+}

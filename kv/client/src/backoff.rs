@@ -1,0 +1,52 @@
+//! The pauses between attempts, and the point at which the client gives up.
+
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use crate::client::Client;
+use crate::error::{Error, Result};
+
+/// The pause between attempts doubles from the first value to the second.
+const PAUSE_MIN: Duration = Duration::from_millis(2);
+const PAUSE_MAX: Duration = Duration::from_millis(100);
+
+/// Exponential backoff for one step, until the client's timeout or deadline.
+pub(crate) struct Backoff<'a> {
+    client: &'a Client,
+    began: Duration,
+    pause: Duration,
+}
+
+impl<'a> Backoff<'a> {
+    pub(crate) fn new(client: &'a Client) -> Backoff<'a> {
+        Backoff { client, began: client.carrier().now(), pause: PAUSE_MIN }
+    }
+
+    pub(crate) fn elapsed(&self) -> Duration {
+        self.client.carrier().now().saturating_sub(self.began)
+    }
+
+    pub(crate) fn time_left(&self) -> Duration {
+        let end = self.began.saturating_add(self.client.options.timeout).min(self.client.deadline);
+        end.saturating_sub(self.client.carrier().now())
+    }
+
+    pub(crate) fn attempt_time(&self) -> Duration {
+        self.time_left().min(self.client.options.attempt_timeout)
+    }
+
+    /// Pauses before the next attempt, or returns `error` if there is no time for one.
+    pub(crate) async fn pause(&mut self, error: Error) -> Result<()> {
+        // An attempt with almost no time would turn a clear refusal into an unknown outcome.
+        if self.time_left() <= 2 * self.pause {
+            return Err(error);
+        }
+        self.client.shared.retries.fetch_add(1, Ordering::Relaxed);
+        // Jitter keeps two clients from colliding again. The clock's low digits serve, and the simulator can replay
+        // them.
+        let jitter = self.client.carrier().now().subsec_micros() % 64;
+        self.client.carrier().sleep(self.pause * (64 + jitter) / 128).await;
+        self.pause = (2 * self.pause).min(PAUSE_MAX);
+        Ok(())
+    }
+}

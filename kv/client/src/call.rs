@@ -1,0 +1,275 @@
+//! Sends a request to the leader of a region, and retries until it is served.
+//!
+//! 1. Find the region in the cache, or ask the scheduler.
+//! 2. Build the request for that region and send it.
+//! 3. If the store redirects or does not respond: correct the cache, back off, and go to 1. The request is built again,
+//!    because the region may have split.
+//!
+//! **Invariant.** Once a write was sent and its response lost, the caller learns of it: by [`Error::Unknown`], or by
+//! [`Reply::after_loss`].
+
+use std::pin::pin;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use futures_util::future::{Either, select};
+use skerry_proto::errorpb;
+use skerry_proto::kvrpcpb::ApiVersion;
+use skerry_proto::metapb::Region;
+use skerry_proto::region::compare_ends;
+use skerry_proto::types::Ts;
+
+use crate::backoff::Backoff;
+use crate::client::Client;
+use crate::error::{Error, Result};
+use crate::keys::KeyForm;
+use crate::message::{Call, Effect, Request, Response};
+use crate::regions::Route;
+
+/// How long to wait for the scheduler when the cache has another replica to try.
+const REFRESH_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// Selects a region by a boundary.
+#[derive(Clone, Copy)]
+pub(crate) enum Target<'a> {
+    /// The region that contains it.
+    At(&'a [u8]),
+    /// The region that contains the keys just below it.
+    Below(&'a [u8]),
+}
+
+pub(crate) struct Reply<T> {
+    pub(crate) response: T,
+    /// The region that served the request.
+    pub(crate) region: Arc<Region>,
+    /// The response to an earlier attempt was lost. That attempt may have been executed, or may still be.
+    pub(crate) after_loss: bool,
+}
+
+/// Why an attempt failed.
+enum Failure {
+    /// It was not executed, and another attempt may succeed.
+    Refused(String),
+    /// It may have been executed.
+    Lost(String),
+    /// It was not executed, and another attempt would fail too.
+    Fatal(Error),
+}
+
+impl From<Error> for Failure {
+    fn from(error: Error) -> Failure {
+        match error {
+            Error::Busy(reason) => Failure::Refused(reason),
+            Error::Unknown(reason) => Failure::Lost(reason),
+            fatal => Failure::Fatal(fatal),
+        }
+    }
+}
+
+impl Client {
+    /// Returns a timestamp above all that the cluster has issued before.
+    pub async fn timestamp(&self) -> Result<Ts> {
+        let mut backoff = Backoff::new(self);
+        loop {
+            let result = self.within(backoff.attempt_time(), self.carrier().timestamp()).await;
+            match result.map_err(Error::without_effect) {
+                Err(Error::Busy(reason)) => {
+                    backoff.pause(Error::Busy(format!("no timestamp: {reason}"))).await?
+                }
+                result => return result,
+            }
+        }
+    }
+
+    /// Sends the request that `build` makes for the target's region.
+    pub(crate) async fn call<R: Call>(
+        &self,
+        target: Target<'_>,
+        mut build: impl FnMut(&Region) -> R + Send,
+    ) -> Result<Reply<R::Response>> {
+        let mut build = |region: &Region| build(region).into();
+        let Reply { response, region, after_loss } =
+            self.retry(target, R::EFFECT, &mut build).await?;
+        Ok(Reply { response: response.try_into()?, region, after_loss })
+    }
+
+    /// Sends a request about one wire key.
+    pub(crate) async fn call_at<R: Call + Clone + Sync>(
+        &self,
+        form: KeyForm,
+        key: &[u8],
+        request: &R,
+    ) -> Result<R::Response> {
+        Ok(self.call(Target::At(&form.boundary(key)), |_| request.clone()).await?.response)
+    }
+
+    async fn retry(
+        &self,
+        target: Target<'_>,
+        effect: Effect,
+        build: &mut (dyn FnMut(&Region) -> Request + Send),
+    ) -> Result<Reply<Response>> {
+        let may_repeat = match effect {
+            Effect::Harmless | Effect::Idempotent => true,
+            Effect::Overwrites => self.options.repeat_raw_writes,
+            Effect::Swaps => false,
+        };
+        let (mut backoff, mut after_loss) = (Backoff::new(self), false);
+        let attempts = async {
+            loop {
+                let route = self.route(target, &mut backoff).await?;
+                // A request that cannot be sent twice gets all the time there is.
+                let time = if may_repeat { backoff.attempt_time() } else { backoff.time_left() };
+                let reason = match self.attempt(&route, build(&route.region), time).await {
+                    Ok(response) => {
+                        return Ok(Reply { response, region: route.region, after_loss });
+                    }
+                    Err(Failure::Fatal(error)) => return Err(error),
+                    Err(Failure::Refused(reason)) => reason,
+                    Err(Failure::Lost(reason)) if !may_repeat => {
+                        return Err(Error::Unknown(reason));
+                    }
+                    Err(Failure::Lost(reason)) => {
+                        after_loss |= effect != Effect::Harmless;
+                        reason
+                    }
+                };
+                let region = route.region.id;
+                backoff
+                    .pause(Error::Busy(format!("region {region} is unavailable: {reason}")))
+                    .await?;
+            }
+        };
+        attempts.await.map_err(|error| if after_loss { error.into_unknown() } else { error })
+    }
+
+    /// Sends a request once. If that fails, corrects the cache for the next attempt.
+    async fn attempt(
+        &self,
+        route: &Route,
+        mut request: Request,
+        time: Duration,
+    ) -> Result<Response, Failure> {
+        let context = request.context();
+        let peer = match context.replica_read {
+            true => route.rotated(self.shared.replica_reads.fetch_add(1, Ordering::Relaxed)).peer,
+            false => route.peer,
+        };
+        context.peer = Some(peer);
+        context.region_id = route.region.id;
+        context.region_epoch = route.region.region_epoch;
+        context.api_version = self.keyspace().map_or(ApiVersion::V1, |_| ApiVersion::V2).into();
+        let send = async { self.carrier().send(peer.store(), request).await };
+        let failure = match self.within(time, send).await {
+            Ok(mut response) => match response.region_error().take() {
+                None => return Ok(response),
+                Some(error) if self.follow_hint(route, &error) => {
+                    return Err(Failure::Refused(error.message));
+                }
+                Some(error) => region_failure(error),
+            },
+            Err(error) => Failure::from(error),
+        };
+        if !matches!(failure, Failure::Fatal(_)) {
+            // Boxed, so that the futures of all operations need no room for this rare step.
+            Box::pin(self.reroute(route)).await;
+        }
+        Err(failure)
+    }
+
+    /// Corrects the cache from a store's redirect. Returns whether the redirect said where to go.
+    fn follow_hint(&self, failed: &Route, error: &errorpb::Error) -> bool {
+        if let Some(peer) = error.not_leader.as_ref().and_then(|hint| hint.leader) {
+            self.regions().insert(Route { peer, ..failed.clone() });
+            return true;
+        }
+        let current = error.epoch_not_match.iter().flat_map(|hint| &hint.current_regions);
+        let mut has_split = false;
+        for region in
+            current.filter(|region| region.epoch().version > failed.region.epoch().version)
+        {
+            // After a split, the parts are usually led from the same store.
+            let leader = region.peer_on_store(failed.peer.store()).copied();
+            self.regions().insert(Route::new(region.clone(), leader));
+            has_split = true;
+        }
+        has_split
+    }
+
+    /// Asks the scheduler for a better route. If it has none, or is down, moves on to the next replica.
+    async fn reroute(&self, failed: &Route) {
+        // First the fallback: the cache ignores the scheduler's region if that is older than ours.
+        self.regions().insert(failed.rotated(1));
+        let time = Backoff::new(self).time_left().min(REFRESH_TIMEOUT);
+        let found = self.within(time, self.carrier().region(&failed.region.start_key)).await;
+        if let Ok((region, leader)) = found {
+            let route = Route::new(region, leader.or(Some(failed.peer)));
+            self.regions().insert(if route.peer.id == failed.peer.id {
+                route.rotated(1)
+            } else {
+                route
+            });
+        }
+    }
+
+    async fn route(&self, target: Target<'_>, backoff: &mut Backoff<'_>) -> Result<Route> {
+        let end = match target {
+            Target::At(boundary) => return self.route_at(boundary, backoff).await,
+            Target::Below(end) => end,
+        };
+        // Regions are looked up by a key inside them, so walk up from the nearest known one.
+        let mut boundary = self.regions().last_start_before(end);
+        loop {
+            let route = self.route_at(&boundary, backoff).await?;
+            if compare_ends(&route.region.end_key, end).is_ge() {
+                return Ok(route);
+            }
+            boundary = route.region.end_key.clone();
+        }
+    }
+
+    pub(crate) async fn route_at(
+        &self,
+        boundary: &[u8],
+        backoff: &mut Backoff<'_>,
+    ) -> Result<Route> {
+        loop {
+            if let Some(route) = self.regions().find(boundary) {
+                return Ok(route);
+            }
+            let found = self.within(backoff.attempt_time(), self.carrier().region(boundary)).await;
+            match found.map_err(Error::without_effect) {
+                Ok((region, leader)) => {
+                    let route = Route::new(region, leader);
+                    self.regions().insert(route.clone());
+                    return Ok(route);
+                }
+                Err(busy @ Error::Busy(_)) => backoff.pause(busy).await?,
+                Err(error) => return Err(error),
+            }
+        }
+    }
+
+    /// Gives up on `work` after `time`. With no time at all, does not start it.
+    async fn within<T>(&self, time: Duration, work: impl Future<Output = Result<T>>) -> Result<T> {
+        if time.is_zero() {
+            return Err(Error::Busy("the deadline has passed".to_string()));
+        }
+        // In a block, so that no timer is set for work that is ready at once.
+        let timer = async { self.carrier().sleep(time).await };
+        match select(pin!(work), pin!(timer)).await {
+            Either::Left((result, _)) => result,
+            Either::Right(_) => Err(Error::Unknown("no response in time".to_string())),
+        }
+    }
+}
+
+fn region_failure(error: errorpb::Error) -> Failure {
+    match error.message {
+        reason if error.raft_entry_too_large.is_some() => Failure::Fatal(Error::Invalid(reason)),
+        reason if error.disk_full.is_some() => Failure::Fatal(Error::Busy(reason)),
+        reason if error.undetermined_result.is_some() => Failure::Lost(reason),
+        reason => Failure::Refused(reason),
+    }
+}

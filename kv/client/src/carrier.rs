@@ -1,0 +1,40 @@
+//! Everything that the client needs from the outside: stores, the scheduler, a clock and background tasks.
+
+use std::time::Duration;
+
+pub use futures_util::future::BoxFuture;
+use skerry_proto::metapb::{Peer, Region};
+use skerry_proto::types::{StoreId, Ts};
+
+use crate::error::Result;
+use crate::message::{Request, Response};
+
+/// Carries a client's requests. A carrier never retries, and needs no timeouts: the client does both.
+///
+/// The client retries after [`Busy`](crate::Error::Busy), which promises that the request was not executed, and after
+/// [`Unknown`](crate::Error::Unknown). It reports any other error at once.
+pub trait Carrier: Send + Sync {
+    /// Delivers a request to a store, at most once.
+    fn send(&self, store: StoreId, request: Request) -> BoxFuture<'_, Result<Response>>;
+
+    /// Returns the region that contains `boundary` (see [`crate::keys`]), and its leader if that is known.
+    fn region<'a>(&'a self, boundary: &'a [u8]) -> BoxFuture<'a, Result<(Region, Option<Peer>)>>;
+
+    /// Returns a timestamp above all that were issued before this call.
+    fn timestamp(&self) -> BoxFuture<'_, Result<Ts>>;
+
+    /// Reads a monotonic clock.
+    fn now(&self) -> Duration;
+
+    /// Waits on the same clock.
+    fn sleep(&self, time: Duration) -> BoxFuture<'_, ()>;
+
+    /// Runs a task in the background. Correctness never depends on its finishing.
+    fn spawn(&self, task: BoxFuture<'static, ()>);
+
+    /// Returns the timestamp before which all transactions are known to be dead, whatever their locks say. An embedded
+    /// store knows this: its earlier transactions died with their process.
+    fn dead_before(&self) -> Ts {
+        Ts::ZERO
+    }
+}

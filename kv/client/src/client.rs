@@ -1,0 +1,130 @@
+//! The client and its options. Its operations are in `raw.rs` and `transaction.rs`.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::time::Duration;
+
+use skerry_proto::codec::KeyMode;
+use skerry_proto::types::KeyspaceId;
+
+use crate::carrier::Carrier;
+use crate::keys::KeyForm;
+use crate::regions::RegionCache;
+
+/// An async client of one cluster. Clones are cheap, and share connections and the region cache.
+#[derive(Clone)]
+pub struct Client {
+    pub(crate) shared: Arc<Shared>,
+    pub(crate) options: Options,
+    /// On the carrier's clock.
+    pub(crate) deadline: Duration,
+}
+
+pub(crate) struct Shared {
+    pub(crate) carrier: Arc<dyn Carrier>,
+    pub(crate) retries: AtomicU64,
+    /// Counts replica reads, so that replicas take turns.
+    pub(crate) replica_reads: AtomicUsize,
+    keyspace: Option<KeyspaceId>,
+    regions: RegionCache,
+}
+
+/// How a client behaves. The defaults are the safe choices.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Options {
+    /// How long one step is retried: a request to a region, a wait for a lock, or a transaction that keeps losing
+    /// conflicts. Default: 20 seconds. To limit a whole operation, use [`Client::with_deadline`].
+    pub timeout: Duration,
+    /// How long to wait for a response before sending a repeatable request again. Default: 5 seconds.
+    pub attempt_timeout: Duration,
+    /// Repeat a raw put or delete whose response was lost, instead of returning [`Unknown`](crate::Error::Unknown).
+    /// It may then take effect twice, and overwrite a write in between. Default: no.
+    pub repeat_raw_writes: bool,
+    /// Order raw puts and deletes with compare-and-swap, at the cost of a latch per key. Default: yes.
+    pub atomic_raw_writes: bool,
+    /// Spread raw gets over all replicas. They stay linearizable. Default: no.
+    pub replica_reads: bool,
+    /// Default: [`CommitMode::OnePhase`].
+    pub commit: CommitMode,
+    /// Save one timestamp per one-phase or async commit. Snapshots stay consistent, but one may then include a
+    /// transaction that committed after it began. Default: no.
+    pub causal_consistency: bool,
+}
+
+/// The shortcuts that a commit may take. A transaction that does not qualify commits in two phases.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum CommitMode {
+    /// None.
+    TwoPhase,
+    /// Commit with a single request if all writes fit into one.
+    OnePhase,
+    /// As `OnePhase`; otherwise, with up to 256 keys, return after the first phase and finish in the background.
+    Async,
+}
+
+impl Default for Options {
+    fn default() -> Options {
+        Options {
+            timeout: Duration::from_secs(20),
+            attempt_timeout: Duration::from_secs(5),
+            repeat_raw_writes: false,
+            atomic_raw_writes: true,
+            replica_reads: false,
+            commit: CommitMode::OnePhase,
+            causal_consistency: false,
+        }
+    }
+}
+
+impl Client {
+    /// Creates a client over any carrier. A cluster of API V2 needs a keyspace; one of API V1 has none.
+    pub fn new(carrier: Arc<dyn Carrier>, keyspace: Option<KeyspaceId>) -> Client {
+        let (regions, retries, replica_reads) = Default::default();
+        let shared = Arc::new(Shared { carrier, keyspace, regions, retries, replica_reads });
+        Client { shared, options: Options::default(), deadline: Duration::MAX }
+    }
+
+    /// Returns a clone with other options.
+    pub fn with_options(&self, options: Options) -> Client {
+        Client { options, ..self.clone() }
+    }
+
+    /// Returns a clone whose operations and transactions all fail once `time` has passed from now.
+    pub fn with_deadline(&self, time: Duration) -> Client {
+        Client { deadline: self.carrier().now().saturating_add(time), ..self.clone() }
+    }
+
+    /// Returns the options in force.
+    pub fn options(&self) -> Options {
+        self.options
+    }
+
+    /// Returns the keyspace, if the cluster has API V2.
+    pub fn keyspace(&self) -> Option<KeyspaceId> {
+        self.shared.keyspace
+    }
+
+    /// Returns the form of raw keys.
+    pub fn raw_keys(&self) -> KeyForm {
+        KeyForm::new(KeyMode::Raw, self.keyspace())
+    }
+
+    /// Returns the form of transactional keys.
+    pub fn txn_keys(&self) -> KeyForm {
+        KeyForm::new(KeyMode::Transactional, self.keyspace())
+    }
+
+    /// Returns the region cache, to inspect it or to fill it in advance.
+    pub fn regions(&self) -> &RegionCache {
+        &self.shared.regions
+    }
+
+    /// Returns how often this client and its clones have retried a request or a transaction.
+    pub fn retries(&self) -> u64 {
+        self.shared.retries.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn carrier(&self) -> &dyn Carrier {
+        &*self.shared.carrier
+    }
+}

@@ -1,0 +1,355 @@
+//! Commits a transaction.
+//!
+//! 1. **Prewrite**: lock all keys and store their values, in all regions in parallel.
+//! 2. **Commit the primary key** at a new timestamp.
+//! 3. **Commit the other keys.** If this fails, the next reader of such a key finishes it ([`crate::locks`]).
+//!
+//! | mode | the transaction is committed when | the caller waits for |
+//! | --- | --- | --- |
+//! | two phases | step 2 is durable | steps 1 to 3 |
+//! | async commit | all locks of step 1 are durable | step 1 |
+//! | one phase | the only request of step 1 is durable | step 1, which leaves no locks |
+//!
+//! **Invariant.** The client rolls back only a transaction that certainly has not committed. If the response to a
+//! deciding request was lost and no retry settles it, the client returns [`Error::Unknown`] and leaves the locks alone.
+
+use std::collections::BTreeMap;
+use std::convert::Infallible;
+use std::pin::pin;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::future::{Either, FutureExt, select};
+use skerry_proto::kvrpcpb::prewrite_request::PessimisticAction;
+use skerry_proto::kvrpcpb::*;
+use skerry_proto::types::Ts;
+
+use crate::backoff::Backoff;
+use crate::batch::Keyed;
+use crate::client::{Client, CommitMode};
+use crate::error::{Error, Result};
+use crate::locks::{TxnStatus, is_pessimistic, locked, locks_in};
+
+/// How long locks outlive the last heartbeat of their client.
+const LOCK_TTL: Duration = Duration::from_secs(3);
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
+/// Limits for async commit, whose primary lock lists all other keys.
+const ASYNC_KEYS_MAX: usize = 256;
+const ASYNC_KEY_BYTES_MAX: usize = 16 << 10;
+
+/// What a transaction has done to one key.
+#[derive(Clone, Default)]
+pub(crate) struct Entry {
+    /// The value that the transaction sees.
+    pub(crate) value: Option<Bytes>,
+    pub(crate) is_written: bool,
+    pub(crate) is_locked: bool,
+}
+
+type Change = (Bytes, Entry);
+
+impl Keyed for Change {
+    fn key(&self) -> &Bytes {
+        &self.0
+    }
+
+    fn value_bytes(&self) -> usize {
+        self.1.value.as_ref().filter(|_| self.1.is_written).map_or(0, Bytes::len)
+    }
+}
+
+/// What all locks of one transaction have in common.
+#[derive(Clone)]
+pub(crate) struct LockOwner {
+    pub(crate) client: Client,
+    pub(crate) start_ts: Ts,
+    /// The first key that was locked, or else the smallest one; empty until then.
+    pub(crate) primary: Bytes,
+    /// The timestamp of the latest pessimistic lock; 0 without one.
+    pub(crate) for_update_ts: Ts,
+    /// The carrier's clock just before `start_ts`.
+    began: Duration,
+}
+
+impl LockOwner {
+    pub(crate) async fn begin(client: &Client) -> Result<LockOwner> {
+        let (began, start_ts) = (client.carrier().now(), client.timestamp().await?);
+        Ok(LockOwner {
+            client: client.clone(),
+            start_ts,
+            primary: Bytes::new(),
+            for_update_ts: Ts::ZERO,
+            began,
+        })
+    }
+
+    /// Stores count a lock's time to live from `start_ts`, so it includes the age of the transaction.
+    fn ttl_ms(&self) -> u64 {
+        (self.client.carrier().now().saturating_sub(self.began) + LOCK_TTL).as_millis() as u64
+    }
+
+    /// Extends the life of the primary lock until this future is dropped.
+    pub(crate) async fn keep_alive(self) -> Infallible {
+        loop {
+            self.client.carrier().sleep(HEARTBEAT_INTERVAL).await;
+            let request = TxnHeartBeatRequest {
+                primary_lock: self.primary.clone(),
+                start_version: self.start_ts.get(),
+                advise_lock_ttl: self.ttl_ms(),
+                ..Default::default()
+            };
+            // The lock may not be there yet. If it is gone, the commit finds out.
+            let _ = Box::pin(self.client.call_at(self.client.txn_keys(), &self.primary, &request))
+                .await;
+        }
+    }
+
+    pub(crate) fn lock_request(&self, key: &Bytes, wait: Duration) -> PessimisticLockRequest {
+        let op = Op::PessimisticLock.into();
+        PessimisticLockRequest {
+            mutations: vec![Mutation { op, key: key.clone(), ..Default::default() }],
+            primary_lock: self.primary.clone(),
+            start_version: self.start_ts.get(),
+            for_update_ts: self.for_update_ts.get(),
+            min_commit_ts: self.for_update_ts.next().get(),
+            lock_ttl: self.ttl_ms(),
+            wait_timeout: wait.min(HEARTBEAT_INTERVAL).as_millis().max(1) as i64,
+            return_values: true,
+            ..Default::default()
+        }
+    }
+}
+
+/// One commit in progress.
+pub(crate) struct Committer {
+    owner: LockOwner,
+    /// Sorted by key; not empty.
+    changes: Vec<Change>,
+    is_one_phase: bool,
+    is_async: bool,
+    /// The response to a request that could have committed the transaction was lost.
+    may_have_committed: bool,
+}
+
+/// What is left to do once the transaction is committed.
+enum Committed {
+    /// Nothing: one phase.
+    Completely,
+    /// Step 3, for these changes.
+    Except(Vec<Change>, Ts),
+}
+
+impl Committer {
+    /// Returns `None` if there is nothing to commit.
+    pub(crate) fn new(mut owner: LockOwner, buffer: BTreeMap<Bytes, Entry>) -> Option<Committer> {
+        let first = buffer.keys().next()?;
+        if owner.primary.is_empty() {
+            owner.primary = first.clone();
+        }
+        let is_async = owner.client.options.commit == CommitMode::Async
+            && buffer.len() <= ASYNC_KEYS_MAX
+            && buffer.keys().map(Bytes::len).sum::<usize>() <= ASYNC_KEY_BYTES_MAX;
+        let changes = buffer.into_iter().collect();
+        Some(Committer { owner, changes, is_one_phase: false, is_async, may_have_committed: false })
+    }
+
+    pub(crate) async fn run(mut self) -> Result<()> {
+        // A large transaction takes longer than its locks would live without heartbeats.
+        let heartbeat = self.owner.clone().keep_alive();
+        let decided = {
+            let Either::Left((decided, _)) = select(pin!(self.decide()), pin!(heartbeat)).await;
+            decided
+        };
+        match decided {
+            Ok(Committed::Completely) => {}
+            Ok(Committed::Except(rest, commit_ts)) if self.is_async => {
+                let client = self.owner.client.with_deadline(Duration::MAX);
+                self.owner.client = client.clone();
+                client.carrier().spawn(self.commit_rest(rest, commit_ts).boxed());
+            }
+            Ok(Committed::Except(rest, commit_ts)) => self.commit_rest(rest, commit_ts).await,
+            Err(error) if self.may_have_committed => return Err(error.into_unknown()),
+            Err(error) => {
+                self.roll_back().await;
+                return Err(error.without_effect());
+            }
+        }
+        Ok(())
+    }
+
+    /// Runs the steps up to the point at which the transaction is committed.
+    async fn decide(&mut self) -> Result<Committed> {
+        let client = &self.owner.client;
+        self.is_one_phase = client.options.commit != CommitMode::TwoPhase
+            && client.batches(client.txn_keys(), &self.changes).await?.len() == 1;
+        // With a shortcut the stores choose the commit timestamp. It must be above the snapshots that exist by now.
+        let floor = match self.prewrite_decides() && !client.options.causal_consistency {
+            true => client.timestamp().await?,
+            false => self.owner.start_ts.max(self.owner.for_update_ts),
+        };
+        let responses = self.prewrite(floor.next()).await?;
+        if responses.iter().any(|response| response.one_pc_commit_ts != 0) {
+            return Ok(Committed::Completely);
+        }
+        // A store declines async commit by naming no timestamp.
+        self.is_async &= responses.iter().all(|response| response.min_commit_ts != 0);
+        if self.is_async {
+            let commit_ts =
+                responses.iter().map(|response| response.min_commit_ts).fold(0, u64::max);
+            return Ok(Committed::Except(std::mem::take(&mut self.changes), commit_ts.into()));
+        }
+        self.commit_primary().await
+    }
+
+    fn prewrite_decides(&self) -> bool {
+        self.is_one_phase || self.is_async
+    }
+
+    /// Step 1. Returns the successful response for each batch.
+    async fn prewrite(&mut self, min_commit_ts: Ts) -> Result<Vec<PrewriteResponse>> {
+        let client = self.owner.client.clone();
+        let (mut pending, mut done, mut backoff) =
+            (self.changes.clone(), Vec::new(), Backoff::new(&client));
+        loop {
+            let build = |batch: &[Change]| self.prewrite_request(batch, min_commit_ts);
+            let replies = client.call_all(client.txn_keys(), &pending, build).await;
+            self.may_have_committed |= self.prewrite_decides()
+                && match &replies {
+                    Ok(replies) => replies.iter().any(|(_, reply)| reply.after_loss),
+                    Err(error) => matches!(error, Error::Unknown(_)),
+                };
+            let (mut blocked, mut errors) = (Vec::new(), Vec::new());
+            for (batch, reply) in replies? {
+                if reply.response.errors.is_empty() {
+                    done.push(reply.response);
+                } else {
+                    blocked.extend_from_slice(batch);
+                    errors.extend(reply.response.errors);
+                }
+            }
+            if errors.is_empty() {
+                return Ok(done);
+            }
+            // A write conflict is permanent: a lost attempt has failed on it too, or will.
+            self.may_have_committed &= errors.iter().all(|error| error.conflict.is_none());
+            self.wait_or_give_up(&locks_in(errors)?, &mut backoff).await?;
+            pending = blocked;
+            pending.sort_by(|one, other| one.0.cmp(&other.0));
+        }
+    }
+
+    /// The deadlock detector does not see prewrites that wait. To rule out cycles, a prewrite waits only for the
+    /// prewrites of older transactions, which in turn wait only for older ones.
+    async fn wait_or_give_up(&self, locks: &[LockInfo], backoff: &mut Backoff<'_>) -> Result<()> {
+        let client = &self.owner.client;
+        if let Some(younger) =
+            locks.iter().find(|lock| lock.lock_version > self.owner.start_ts.get())
+        {
+            return Err(Error::Conflict(locked(younger)));
+        }
+        if !locks.iter().any(is_pessimistic) {
+            return client.wait_for(locks, Ts::ZERO, backoff).await.map(drop);
+        }
+        let statuses = Box::pin(client.resolve(locks, Ts::ZERO)).await?;
+        match statuses.iter().find(|(_, status)| !matches!(status, TxnStatus::Ended(_))) {
+            Some((alive, _)) => Err(Error::Conflict(locked(alive))),
+            None => backoff.pause(Error::Conflict(locked(&locks[0]))).await,
+        }
+    }
+
+    fn prewrite_request(&self, batch: &[Change], min_commit_ts: Ts) -> PrewriteRequest {
+        let LockOwner { start_ts, for_update_ts, primary, .. } = &self.owner;
+        let mut request = PrewriteRequest {
+            mutations: batch.iter().map(mutation).collect(),
+            primary_lock: primary.clone(),
+            start_version: start_ts.get(),
+            for_update_ts: for_update_ts.get(),
+            min_commit_ts: min_commit_ts.get(),
+            lock_ttl: self.owner.ttl_ms(),
+            txn_size: self.changes.len() as u64,
+            // The region may have split since `is_one_phase` was decided.
+            try_one_pc: self.is_one_phase && batch.len() == self.changes.len(),
+            use_async_commit: self.is_async,
+            ..Default::default()
+        };
+        if self.is_async && batch.iter().any(|(key, _)| key == primary) {
+            request.secondaries = keys(&self.changes);
+            request.secondaries.retain(|key| key != primary);
+        }
+        if *for_update_ts != Ts::ZERO {
+            // The constraint check looks for conflicts since `start_ts`, as in an optimistic transaction.
+            let action = |(_, entry): &Change| match entry.is_locked {
+                true => PessimisticAction::DoPessimisticCheck as i32,
+                false => PessimisticAction::DoConstraintCheck as i32,
+            };
+            request.pessimistic_actions = batch.iter().map(action).collect();
+        }
+        request
+    }
+
+    /// Step 2. The keys that follow the primary key in its region are committed with it.
+    async fn commit_primary(&mut self) -> Result<Committed> {
+        let client = self.owner.client.clone();
+        let primary = self.changes.partition_point(|(key, _)| *key < self.owner.primary);
+        let backoff = Backoff::new(&client);
+        loop {
+            let commit_ts = client.timestamp().await?;
+            let build = |batch: &[Change]| self.commit_request(batch, commit_ts);
+            let result =
+                client.call_first(client.txn_keys(), &self.changes[primary..], &build).await;
+            self.may_have_committed |= matches!(result, Err(Error::Unknown(_)));
+            let (batch, reply) = result?;
+            match reply.response.error {
+                None => {
+                    let rest =
+                        [&self.changes[..primary], &self.changes[primary + batch.len()..]].concat();
+                    return Ok(Committed::Except(rest, commit_ts));
+                }
+                Some(error) if error.commit_ts_expired.is_none() => {
+                    self.may_have_committed |= reply.after_loss;
+                    return Err(error.into());
+                }
+                // A reader has pushed the commit above this timestamp, so a lost attempt cannot succeed either.
+                Some(_) if !backoff.time_left().is_zero() => {}
+                Some(_) => return Err(Error::Busy("readers keep delaying the commit".to_string())),
+            }
+        }
+    }
+
+    /// Step 3.
+    async fn commit_rest(self, rest: Vec<Change>, commit_ts: Ts) {
+        let client = &self.owner.client;
+        let build = |batch: &[Change]| self.commit_request(batch, commit_ts);
+        let _ = client.call_all(client.txn_keys(), &rest, build).await;
+    }
+
+    fn commit_request(&self, batch: &[Change], commit_ts: Ts) -> CommitRequest {
+        let (start_version, commit_version) = (self.owner.start_ts.get(), commit_ts.get());
+        CommitRequest { keys: keys(batch), start_version, commit_version, ..Default::default() }
+    }
+
+    /// Removes the locks. It tries only for as long as they would live anyway.
+    async fn roll_back(&self) {
+        let (mut client, start_version) = (self.owner.client.clone(), self.owner.start_ts.get());
+        client.options.timeout = client.options.timeout.min(LOCK_TTL);
+        let build = |batch: &[Change]| BatchRollbackRequest {
+            keys: keys(batch),
+            start_version,
+            ..Default::default()
+        };
+        let _ = client.call_all(client.txn_keys(), &self.changes, build).await;
+    }
+}
+
+fn keys(changes: &[Change]) -> Vec<Bytes> {
+    changes.iter().map(|(key, _)| key.clone()).collect()
+}
+
+fn mutation((key, entry): &Change) -> Mutation {
+    let (op, value) = match &entry.value {
+        _ if !entry.is_written => (Op::Lock, Bytes::new()),
+        Some(value) => (Op::Put, value.clone()),
+        None => (Op::Del, Bytes::new()),
+    };
+    Mutation { op: op.into(), key: key.clone(), value, ..Default::default() }
+}

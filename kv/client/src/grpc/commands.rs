@@ -1,0 +1,51 @@
+//! The `BatchCommands` stream of a store. Responses come in any order, with the ids of their requests.
+
+use std::collections::BTreeMap;
+
+use skerry_proto::tikvpb::batch_commands_request::{Request, request};
+use skerry_proto::tikvpb::tikv_client::TikvClient;
+use skerry_proto::tikvpb::{BatchCommandsRequest, BatchCommandsResponse};
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::Status;
+use tonic::transport::Channel;
+
+use super::stream::{Caller, Opening, Protocol};
+use crate::message::Response;
+
+pub(super) struct Commands(pub(super) TikvClient<Channel>);
+
+impl Protocol for Commands {
+    type Request = request::Cmd;
+    type Response = Response;
+    type Outgoing = BatchCommandsRequest;
+    type Incoming = BatchCommandsResponse;
+
+    const IS_PIPELINED: bool = true;
+
+    fn open(
+        &self,
+        messages: ReceiverStream<BatchCommandsRequest>,
+    ) -> Opening<BatchCommandsResponse> {
+        let mut store = self.0.clone();
+        Box::pin(async move { store.batch_commands(messages).await })
+    }
+
+    fn size(request: &request::Cmd) -> usize {
+        request.encoded_len()
+    }
+
+    fn pack(&self, first_id: u64, requests: Vec<request::Cmd>) -> BatchCommandsRequest {
+        let mut message = BatchCommandsRequest::default();
+        message.request_ids.extend((first_id..).take(requests.len()));
+        message.requests.extend(requests.into_iter().map(|cmd| Request { cmd: Some(cmd) }));
+        message
+    }
+
+    fn unpack(message: BatchCommandsResponse, callers: &mut BTreeMap<u64, Caller<Response>>) {
+        for (id, response) in message.request_ids.into_iter().zip(message.responses) {
+            let Some(caller) = callers.remove(&id) else { continue };
+            let unknown = || Status::unimplemented("the store does not know this command");
+            let _ = caller.send(response.cmd.and_then(Response::from_streamed).ok_or_else(unknown));
+        }
+    }
+}

@@ -1,0 +1,257 @@
+//! The carrier for a cluster on the network. It needs a tokio runtime.
+//!
+//! Connections open on first use, and again after they break. After a failure the scheduler is asked whether the store
+//! has moved; if the scheduler is down, the old address stays in use.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::{Arc, RwLock};
+use std::time::{Duration, Instant};
+
+use skerry_proto::codec::{KeyMode, keyspace_bounds};
+use skerry_proto::metapb::{Peer, Region, Store};
+use skerry_proto::tikvpb::tikv_client::TikvClient;
+use skerry_proto::types::{KeyspaceId, StoreId, Ts};
+use tokio::runtime::Handle;
+use tonic::transport::{Channel, Endpoint};
+use tonic::{Code, Status};
+
+use self::commands::Commands;
+use self::stream::SharedStream;
+use self::timestamps::Timestamps;
+use crate::carrier::{BoxFuture, Carrier};
+use crate::client::Client;
+use crate::error::{Error, Result};
+use crate::message::{Request, Response};
+
+mod commands;
+pub mod scheduler;
+mod stream;
+mod timestamps;
+
+pub use scheduler::SchedulerClient;
+
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+/// A machine that loses power closes no connection, so a silent one is pinged. PD treats more frequent pings as abuse.
+const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(10);
+const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long to wait for the scheduler when there is an old address to fall back on.
+const ADDRESS_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// How requests travel to a store.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Transport {
+    /// Pack concurrent requests into the messages of a `BatchCommands` stream, instead of making a call for each.
+    pub is_streamed: bool,
+    /// Connections per store. Requests take turns on them.
+    pub connections: usize,
+}
+
+impl Transport {
+    /// One connection, and a call per request.
+    pub const CALLS: Transport = Transport { is_streamed: false, connections: 1 };
+    /// One connection with one stream, which is cheaper under load.
+    pub const STREAM: Transport = Transport { is_streamed: true, connections: 1 };
+}
+
+impl Client {
+    /// Connects to the cluster of these schedulers: `HOST:PORT`, or several separated by commas.
+    pub async fn connect(schedulers: &str) -> Result<Client> {
+        let scheduler = SchedulerClient::connect(&scheduler::addresses(schedulers)).await?;
+        Client::over_grpc(Arc::new(scheduler), Transport::STREAM).await
+    }
+
+    /// Connects to the cluster of `scheduler`. If it has API V2, the client works in the keyspace `DEFAULT`.
+    pub async fn over_grpc(
+        scheduler: Arc<SchedulerClient>,
+        transport: Transport,
+    ) -> Result<Client> {
+        // Only with API V2 does a region start exactly where that keyspace does.
+        let (start, _) = keyspace_bounds(KeyMode::Raw, KeyspaceId::DEFAULT);
+        let (found, stores) = tokio::try_join!(scheduler.region(&start), scheduler.stores())?;
+        let keyspace =
+            found.region.filter(|region| region.start_key == start).map(|_| KeyspaceId::DEFAULT);
+        let carrier = Grpc::new(scheduler, transport);
+        for store in stores {
+            // An unusable address is reported when a request needs that store.
+            let _ = carrier.add(store);
+        }
+        Ok(Client::new(Arc::new(carrier), keyspace))
+    }
+}
+
+/// The [`Carrier`] over gRPC.
+pub struct Grpc {
+    scheduler: Arc<SchedulerClient>,
+    timestamps: SharedStream<Timestamps>,
+    transport: Transport,
+    stores: RwLock<BTreeMap<StoreId, Arc<Pool>>>,
+    runtime: Handle,
+    created: Instant,
+}
+
+/// The connections to one store.
+struct Pool {
+    address: String,
+    connections: Vec<(TikvClient<Channel>, Option<SharedStream<Commands>>)>,
+    next: AtomicUsize,
+    has_failed: AtomicBool,
+}
+
+impl Grpc {
+    /// Creates the carrier on the current runtime, without connecting.
+    #[allow(clippy::disallowed_methods)] // This is the client's real clock; the simulator has another carrier.
+    pub fn new(scheduler: Arc<SchedulerClient>, transport: Transport) -> Grpc {
+        let timestamps = SharedStream::new(Timestamps(Arc::clone(&scheduler)));
+        let (stores, runtime, created) = (RwLock::default(), Handle::current(), Instant::now());
+        Grpc { scheduler, timestamps, transport, stores, runtime, created }
+    }
+
+    /// Returns a connection to a store, for calls that are not about one region.
+    pub async fn store(&self, store: StoreId) -> Result<TikvClient<Channel>> {
+        Ok(self.pool(store).await?.connections[0].0.clone())
+    }
+
+    /// Drops the connections to a store, so that the next request looks it up and connects again.
+    pub fn disconnect(&self, store: StoreId) {
+        self.stores.write().expect("no holder panics").remove(&store);
+    }
+
+    async fn pool(&self, store: StoreId) -> Result<Arc<Pool>> {
+        let known = self.stores.read().expect("no holder panics").get(&store).cloned();
+        match known {
+            Some(pool) if !pool.has_failed.swap(false, Ordering::Relaxed) => Ok(pool),
+            Some(pool) => {
+                match tokio::time::timeout(ADDRESS_TIMEOUT, Box::pin(self.scheduler.store(store)))
+                    .await
+                {
+                    Ok(Ok(found)) => self.add(found),
+                    _ => Ok(pool),
+                }
+            }
+            None => self.add(Box::pin(self.scheduler.store(store)).await?),
+        }
+    }
+
+    /// Returns the pool for a store, replacing it if the address has changed.
+    fn add(&self, Store { id, address, .. }: Store) -> Result<Arc<Pool>> {
+        let mut stores = self.stores.write().expect("no holder panics");
+        if let Some(pool) = stores.get(&StoreId::new(id)).filter(|pool| pool.address == address) {
+            return Ok(Arc::clone(pool));
+        }
+        let endpoint =
+            endpoint(&address).map_err(|error| Error::Busy(format!("store {id}: {error}")))?;
+        // The tasks of a connection must outlive the runtime of the caller that happens to need it first.
+        let _entered = self.runtime.enter();
+        let connect = |_| {
+            let calls =
+                TikvClient::new(endpoint.connect_lazy()).max_decoding_message_size(usize::MAX);
+            let stream =
+                self.transport.is_streamed.then(|| SharedStream::new(Commands(calls.clone())));
+            (calls, stream)
+        };
+        let connections = (0..self.transport.connections.max(1)).map(connect).collect();
+        let pool =
+            Arc::new(Pool { address, connections, next: 0.into(), has_failed: false.into() });
+        stores.insert(StoreId::new(id), Arc::clone(&pool));
+        Ok(pool)
+    }
+}
+
+impl Pool {
+    async fn send(&self, mut request: Request) -> Result<Response, Status> {
+        let turn = self.next.fetch_add(1, Ordering::Relaxed);
+        let (calls, stream) = &self.connections[turn % self.connections.len()];
+        if let Some(stream) = stream {
+            match request.into_streamed() {
+                Ok(command) => return stream.send(command).await,
+                Err(unstreamed) => request = unstreamed,
+            }
+        }
+        Box::pin(request.call(calls.clone())).await
+    }
+}
+
+impl Carrier for Grpc {
+    fn send(&self, store: StoreId, request: Request) -> BoxFuture<'_, Result<Response>> {
+        Box::pin(async move {
+            let pool = self.pool(store).await?;
+            let mut result = pool.send(request).await;
+            let has_failed = match &mut result {
+                Ok(response) => response
+                    .region_error()
+                    .as_ref()
+                    .is_some_and(|error| error.store_not_match.is_some()),
+                Err(_) => true,
+            };
+            if has_failed {
+                pool.has_failed.store(true, Ordering::Relaxed);
+            }
+            result.map_err(|status| status_error(&status))
+        })
+    }
+
+    fn region<'a>(&'a self, boundary: &'a [u8]) -> BoxFuture<'a, Result<(Region, Option<Peer>)>> {
+        Box::pin(async move {
+            let found = self.scheduler.region(boundary).await?;
+            let unknown = || Error::Busy("the scheduler knows no region for the key".to_string());
+            Ok((found.region.ok_or_else(unknown)?, found.leader.filter(|leader| leader.id != 0)))
+        })
+    }
+
+    fn timestamp(&self) -> BoxFuture<'_, Result<Ts>> {
+        Box::pin(async move {
+            match self.timestamps.send(()).await {
+                Ok(ts) => Ok(ts),
+                // A single call tries every scheduler, and the next stream opens at the one that responds.
+                Err(_) => Ok(Box::pin(self.scheduler.timestamp()).await?),
+            }
+        })
+    }
+
+    fn now(&self) -> Duration {
+        self.created.elapsed()
+    }
+
+    fn sleep(&self, time: Duration) -> BoxFuture<'_, ()> {
+        Box::pin(tokio::time::sleep(time))
+    }
+
+    fn spawn(&self, task: BoxFuture<'static, ()>) {
+        self.runtime.spawn(task);
+    }
+}
+
+fn endpoint(address: &str) -> Result<Endpoint> {
+    let endpoint = Endpoint::from_shared(format!("http://{address}"))
+        .map_err(|error| Error::Open(format!("address {address:?} cannot be used: {error}")))?;
+    Ok(endpoint
+        .connect_timeout(CONNECT_TIMEOUT)
+        .tcp_nodelay(true)
+        .http2_keep_alive_interval(KEEP_ALIVE_INTERVAL)
+        .keep_alive_timeout(KEEP_ALIVE_TIMEOUT))
+}
+
+/// Converts the status of a failed call. In doubt, the request may have been executed.
+pub(crate) fn status_error(status: &Status) -> Error {
+    let reason = describe(status);
+    match status.code() {
+        _ if causes(status).any(|cause| cause.is::<tonic::ConnectError>()) => Error::Busy(reason),
+        Code::InvalidArgument | Code::OutOfRange | Code::Unimplemented => Error::Invalid(reason),
+        Code::DataLoss => Error::Damaged(reason),
+        _ => Error::Unknown(reason),
+    }
+}
+
+/// Describes a status with its causes: *transport error* alone says nothing.
+pub fn describe(status: &Status) -> String {
+    let reasons = causes(status).map(ToString::to_string);
+    reasons.fold(status.message().to_string(), |text, reason| match text.contains(&reason) {
+        true => text,
+        false => format!("{text}: {reason}"),
+    })
+}
+
+fn causes(status: &Status) -> impl Iterator<Item = &(dyn std::error::Error + 'static)> {
+    std::iter::successors(std::error::Error::source(status), |error| error.source())
+}

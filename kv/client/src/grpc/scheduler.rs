@@ -1,0 +1,369 @@
+//! Calls to the scheduler, for clients and for stores.
+//!
+//! 1. A call goes to the address that responded last. If that fails, it tries each of the others once.
+//! 2. Once the cluster id is known, every request carries it and every response is checked against it.
+//!
+//! **Invariant.** Every call here is safe to repeat: lost ids are not missed, and the other calls set or read state.
+
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::time::Duration;
+
+use bytes::Bytes;
+use skerry_proto::gcpb::gc_client::GcClient;
+use skerry_proto::health::HealthCheckRequest;
+use skerry_proto::health::health_client::HealthClient;
+use skerry_proto::pdpb::pd_client::PdClient;
+use skerry_proto::types::{StoreId, Ts};
+use skerry_proto::{gcpb, metapb, pdpb};
+use tonic::transport::Channel;
+use tonic::{Code, Status};
+
+use super::{describe, endpoint};
+use crate::error::{Error, Result};
+
+/// How long one address may take to respond. Allocating ids may need a sync on a slow disk.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Why a call to the scheduler failed.
+#[derive(Debug, thiserror::Error)]
+pub enum Failure {
+    /// No scheduler responded. The call may have been executed.
+    #[error("the scheduler does not answer: {0}")]
+    Unreachable(String),
+    /// The scheduler refused the call.
+    #[error("the scheduler refuses: {}", .0.message)]
+    Refused(pdpb::Error),
+    /// The thing that was asked for does not exist.
+    #[error("{0}")]
+    Gone(String),
+    /// The scheduler belongs to another cluster.
+    #[error("{0}")]
+    WrongCluster(String),
+}
+
+impl From<Failure> for Error {
+    fn from(failure: Failure) -> Error {
+        match failure {
+            Failure::WrongCluster(reason) => Error::Open(reason),
+            other => Error::Busy(other.to_string()),
+        }
+    }
+}
+
+/// The result of a call to the scheduler.
+pub type Outcome<T> = Result<T, Failure>;
+
+/// A client of the scheduler.
+pub struct SchedulerClient {
+    endpoints: Vec<(String, Channel)>,
+    /// The index of the address that responded last.
+    current: AtomicUsize,
+    /// 0 until [`SchedulerClient::expect_cluster`].
+    cluster_id: AtomicU64,
+    observer: Box<dyn Fn(&'static str, &'static str) + Send + Sync>,
+}
+
+/// Calls a method of the placement service with a request of the given fields.
+macro_rules! call {
+    ($self:ident.$method:ident($request:ident { $($fields:tt)* })) => {{
+        let request = &pdpb::$request { header: $self.header(), $($fields)* };
+        let call = |channel| async move {
+            let mut client = PdClient::new(channel).max_decoding_message_size(usize::MAX);
+            let response = client.$method(request.clone()).await?.into_inner();
+            Ok((response.header.clone(), response))
+        };
+        $self.exchange(stringify!($method), call).await
+    }};
+}
+
+/// Splits a list of addresses at its commas, and drops `http://`.
+pub fn addresses(list: &str) -> Vec<String> {
+    let plain = |address: &str| {
+        address.trim().trim_start_matches("http://").trim_end_matches('/').to_string()
+    };
+    list.split(',').map(plain).collect()
+}
+
+impl SchedulerClient {
+    /// Creates a client of the schedulers at `addresses` (`HOST:PORT`), without connecting.
+    pub fn new(addresses: &[String]) -> Result<SchedulerClient> {
+        assert!(!addresses.is_empty(), "a cluster has at least one scheduler");
+        let connect = |address: &String| Ok((address.clone(), endpoint(address)?.connect_lazy()));
+        let endpoints = addresses.iter().map(connect).collect::<Result<_>>()?;
+        Ok(SchedulerClient {
+            endpoints,
+            current: 0.into(),
+            cluster_id: 0.into(),
+            observer: Box::new(|_, _| {}),
+        })
+    }
+
+    /// Connects, and ties the client to the cluster that it finds.
+    pub async fn connect(addresses: &[String]) -> Result<SchedulerClient> {
+        let scheduler = SchedulerClient::new(addresses)?;
+        match scheduler.cluster_id().await {
+            Err(Failure::Unreachable(reason)) => {
+                return Err(Error::Open(format!(
+                    "no scheduler answers; is a cluster running? {reason}"
+                )));
+            }
+            cluster_id => scheduler.expect_cluster(cluster_id?),
+        }
+        Ok(scheduler)
+    }
+
+    /// Reports the name of each call and its result (`ok`, `refused` or `unreachable`) to `observer`.
+    pub fn observed(
+        self,
+        observer: impl Fn(&'static str, &'static str) + Send + Sync + 'static,
+    ) -> SchedulerClient {
+        SchedulerClient { observer: Box::new(observer), ..self }
+    }
+
+    /// Returns the addresses, for messages.
+    pub fn addresses(&self) -> String {
+        self.endpoints.iter().map(|(address, _)| address.as_str()).collect::<Vec<_>>().join(",")
+    }
+
+    /// From now on, accepts only responses from this cluster.
+    pub fn expect_cluster(&self, cluster_id: u64) {
+        self.cluster_id.store(cluster_id, Ordering::SeqCst);
+    }
+
+    /// Returns the header for the next request.
+    pub fn header(&self) -> Option<pdpb::RequestHeader> {
+        let cluster_id = self.cluster_id.load(Ordering::SeqCst);
+        Some(pdpb::RequestHeader { cluster_id, ..Default::default() })
+    }
+
+    /// Returns the connection to the address that responded last, for streams.
+    pub fn connection(&self) -> PdClient<Channel> {
+        PdClient::new(self.endpoints[self.current.load(Ordering::Relaxed)].1.clone())
+    }
+
+    /// Returns the id of the scheduler's cluster.
+    pub async fn cluster_id(&self) -> Outcome<u64> {
+        let header = call!(self.get_members(GetMembersRequest {}))?.header;
+        let cluster_id = header.map(|header| header.cluster_id).filter(|id| *id != 0);
+        cluster_id
+            .ok_or_else(|| Failure::Unreachable("it does not know its cluster yet".to_string()))
+    }
+
+    /// Returns a timestamp above all earlier ones.
+    pub async fn timestamp(&self) -> Outcome<Ts> {
+        let call = |channel| async move {
+            let request = tokio_stream::once(pdpb::TsoRequest { header: self.header(), count: 1 });
+            let response = PdClient::new(channel).tso(request).await?.get_mut().message().await?;
+            let response = response.ok_or_else(|| Status::unavailable("the stream was closed"))?;
+            Ok((response.header.clone(), largest_timestamp(&response)))
+        };
+        let ts = self.exchange("tso", call).await?;
+        ts.ok_or_else(|| Failure::Gone("the scheduler issued no timestamp".to_string()))
+    }
+
+    /// Returns the region that contains `boundary`, and its leader.
+    pub async fn region(&self, boundary: &[u8]) -> Outcome<pdpb::GetRegionResponse> {
+        call!(self.get_region(GetRegionRequest { region_key: Bytes::copy_from_slice(boundary) }))
+    }
+
+    /// Returns a region and its leader.
+    pub async fn region_by_id(&self, region_id: u64) -> Outcome<pdpb::GetRegionResponse> {
+        call!(self.get_region_by_id(GetRegionByIdRequest { region_id }))
+    }
+
+    /// Returns at most `limit` regions, starting with the one that contains `boundary`.
+    pub async fn regions(&self, boundary: &[u8], limit: i32) -> Outcome<Vec<pdpb::Region>> {
+        let start_key = Bytes::copy_from_slice(boundary);
+        Ok(call!(self.scan_regions(ScanRegionsRequest { start_key, limit, ..Default::default() }))?
+            .regions)
+    }
+
+    /// Returns a store's address and state.
+    pub async fn store(&self, store_id: StoreId) -> Outcome<metapb::Store> {
+        let found = self.store_and_stats(store_id).await?.store;
+        found.ok_or_else(|| Failure::Gone(format!("the scheduler does not know {store_id}")))
+    }
+
+    /// Returns a store with its last heartbeat.
+    pub async fn store_and_stats(&self, store_id: StoreId) -> Outcome<pdpb::GetStoreResponse> {
+        call!(self.get_store(GetStoreRequest { store_id: store_id.get() }))
+    }
+
+    /// Returns all stores that have not been removed.
+    pub async fn stores(&self) -> Outcome<Vec<metapb::Store>> {
+        Ok(call!(self.get_all_stores(GetAllStoresRequest { exclude_tombstone_stores: true }))?
+            .stores)
+    }
+
+    /// Returns the timestamp below which old versions may be gone.
+    pub async fn gc_safe_point(&self) -> Outcome<u64> {
+        Ok(call!(self.get_gc_safe_point(GetGcSafePointRequest {}))?.safe_point)
+    }
+
+    /// Keeps all versions from `ts` on for `seconds`. Returns the lowest timestamp that is kept.
+    pub async fn set_barrier(&self, name: &str, ts: u64, seconds: i64) -> Outcome<u64> {
+        let response = call!(self.update_service_gc_safe_point(UpdateServiceGcSafePointRequest {
+            service_id: name.to_string().into(),
+            ttl: seconds,
+            safe_point: ts,
+        }))?;
+        Ok(response.min_safe_point)
+    }
+
+    /// Makes one call, at each address until one responds. `call` returns the response's header and its content.
+    async fn exchange<T, F>(&self, name: &'static str, call: impl Fn(Channel) -> F) -> Outcome<T>
+    where
+        F: Future<Output = Result<(Option<pdpb::ResponseHeader>, T), Status>>,
+    {
+        let (first, mut reasons) = (self.current.load(Ordering::Relaxed), Vec::new());
+        for step in 0..self.endpoints.len() {
+            let index = (first + step) % self.endpoints.len();
+            let (address, channel) = &self.endpoints[index];
+            let reason = match tokio::time::timeout(RESPONSE_TIMEOUT, call(channel.clone())).await {
+                Ok(Ok((header, response))) => {
+                    self.current.store(index, Ordering::Relaxed);
+                    let checked = self.check(address, header.unwrap_or_default());
+                    (self.observer)(name, if checked.is_ok() { "ok" } else { "refused" });
+                    return checked.map(|()| response);
+                }
+                Ok(Err(status)) if status.code() == Code::FailedPrecondition => {
+                    (self.observer)(name, "refused");
+                    let reason =
+                        format!("the scheduler at {address} refuses: {}", status.message());
+                    return Err(Failure::WrongCluster(reason));
+                }
+                Ok(Err(status)) => explain(status, channel.clone()).await,
+                Err(_) => format!("no answer within {} s", RESPONSE_TIMEOUT.as_secs()),
+            };
+            reasons.push(format!("{address}: {reason}"));
+        }
+        (self.observer)(name, "unreachable");
+        Err(Failure::Unreachable(reasons.join("; ")))
+    }
+
+    fn check(&self, address: &str, header: pdpb::ResponseHeader) -> Outcome<()> {
+        let expected = self.cluster_id.load(Ordering::SeqCst);
+        if expected != 0 && header.cluster_id != expected {
+            return Err(Failure::WrongCluster(format!(
+                "the scheduler at {address} serves cluster {}, not cluster {expected}",
+                header.cluster_id
+            )));
+        }
+        match header.error {
+            Some(error) if error.r#type() != pdpb::ErrorType::Ok => Err(Failure::Refused(error)),
+            _ => Ok(()),
+        }
+    }
+}
+
+/// The calls that only stores make.
+impl SchedulerClient {
+    /// Returns `count` ids that have never been used in the cluster.
+    pub async fn allocate_ids(&self, count: u32) -> Outcome<Vec<u64>> {
+        let last = call!(self.alloc_id(AllocIdRequest { count }))?.id;
+        match last.checked_sub(count.into()) {
+            Some(before) => Ok((before + 1..=last).collect()),
+            None => {
+                Err(Failure::Unreachable(format!("it returned {last} as the last of {count} ids")))
+            }
+        }
+    }
+
+    /// Returns whether the cluster has its first store and region.
+    pub async fn is_bootstrapped(&self) -> Outcome<bool> {
+        Ok(call!(self.is_bootstrapped(IsBootstrappedRequest {}))?.bootstrapped)
+    }
+
+    /// Registers the cluster's first store and region. Returns `false` if the cluster was already bootstrapped.
+    pub async fn bootstrap(&self, store: metapb::Store, region: metapb::Region) -> Outcome<bool> {
+        match call!(self.bootstrap(BootstrapRequest { store: Some(store), region: Some(region) })) {
+            Err(Failure::Refused(error))
+                if error.r#type() == pdpb::ErrorType::AlreadyBootstrapped =>
+            {
+                Ok(false)
+            }
+            result => result.map(|_| true),
+        }
+    }
+
+    /// Registers a store, or its new address.
+    pub async fn put_store(&self, store: metapb::Store) -> Outcome<()> {
+        call!(self.put_store(PutStoreRequest { store: Some(store) })).map(drop)
+    }
+
+    /// Reports that a store is alive, and how full it is.
+    pub async fn store_heartbeat(&self, stats: pdpb::StoreStats) -> Outcome<()> {
+        call!(self.store_heartbeat(StoreHeartbeatRequest { stats: Some(stats) })).map(drop)
+    }
+
+    /// Reports the lowest resolved timestamp of a store's replicas.
+    pub async fn report_resolved(&self, store_id: StoreId, ts: Ts) -> Outcome<()> {
+        let (store_id, min_resolved_ts) = (store_id.get(), ts.get());
+        call!(self.report_min_resolved_ts(ReportMinResolvedTsRequest { store_id, min_resolved_ts }))
+            .map(drop)
+    }
+
+    /// Returns the ids for splitting `region` at `split_count` keys.
+    pub async fn ask_split(
+        &self,
+        region: metapb::Region,
+        split_count: u32,
+    ) -> Outcome<Vec<pdpb::SplitId>> {
+        let region = Some(region);
+        Ok(call!(self.ask_batch_split(AskBatchSplitRequest {
+            region,
+            split_count,
+            ..Default::default()
+        }))?
+        .ids)
+    }
+
+    /// Reports that a region has split into `regions`, in key order.
+    pub async fn report_split(&self, regions: Vec<metapb::Region>) -> Outcome<()> {
+        call!(self.report_batch_split(ReportBatchSplitRequest { regions })).map(drop)
+    }
+
+    /// Reports a store's progress in garbage collection. Returns its next task, or `None` from a PD, which has none.
+    pub async fn report_collection(
+        &self,
+        request: &gcpb::ReportRequest,
+    ) -> Outcome<Option<gcpb::ReportResponse>> {
+        let call = |channel| async move {
+            match GcClient::new(channel).report(request.clone()).await {
+                Ok(response) => {
+                    Ok((response.get_ref().header.clone(), Some(response.into_inner())))
+                }
+                Err(status) if status.code() == Code::Unimplemented => {
+                    let cluster_id = self.cluster_id.load(Ordering::SeqCst);
+                    Ok((Some(pdpb::ResponseHeader { cluster_id, error: None }), None))
+                }
+                Err(status) => Err(status),
+            }
+        };
+        self.exchange("report_collection", call).await
+    }
+}
+
+/// The scheduler issues consecutive timestamps, and names the largest.
+pub(super) fn largest_timestamp(response: &pdpb::TsoResponse) -> Option<Ts> {
+    let timestamp = response.timestamp.filter(|timestamp| timestamp.physical > 0)?;
+    Some(Ts::from(
+        timestamp.physical.unsigned_abs() << Ts::LOGICAL_BITS | timestamp.logical.unsigned_abs(),
+    ))
+}
+
+/// Describes a failed call. People mix up ports, so it says what else listens there.
+async fn explain(status: Status, channel: Channel) -> String {
+    let is_store = async {
+        let request = HealthCheckRequest { service: "tikvpb.Tikv".to_string() };
+        let mut client = HealthClient::new(channel);
+        matches!(tokio::time::timeout(RESPONSE_TIMEOUT, client.check(request)).await, Ok(Ok(_)))
+    };
+    if status.code() == Code::Unimplemented && is_store.await {
+        "a store answers there, not a scheduler".to_string()
+    } else if status.code() == Code::Internal && status.message().contains("compression flag") {
+        "something answers there that is no scheduler, perhaps a status page".to_string()
+    } else {
+        describe(&status)
+    }
+}

@@ -1,0 +1,135 @@
+//! Shares one gRPC stream between many callers, so that concurrent requests travel in one message.
+//!
+//! 1. A caller queues its request and waits for its own response.
+//! 2. One task owns the stream. It packs the queued requests into a message, and hands out the responses.
+//! 3. When the stream breaks, the requests in flight fail, and the next request opens a new stream.
+
+use std::collections::BTreeMap;
+
+use tokio::sync::{mpsc, oneshot};
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::{Code, Response, Status, Streaming};
+
+use crate::carrier::BoxFuture;
+
+/// Requests that wait for the task. Further callers wait for room.
+const QUEUED_MAX: usize = 16_384;
+/// A message takes no more requests once it has this many, or this many bytes.
+const PACKED_MAX: usize = 256;
+const PACKED_BYTES: usize = 1 << 20;
+/// Messages that wait for the network.
+const MESSAGES_MAX: usize = 2;
+
+/// The messages of one kind of stream. Requests are numbered consecutively.
+pub(super) trait Protocol: Send + Sync + 'static {
+    type Request: Send;
+    type Response: Send;
+    type Outgoing: Send;
+    type Incoming: Send;
+
+    /// Whether a message may be sent before the previous one has its response.
+    const IS_PIPELINED: bool;
+
+    fn open(&self, messages: ReceiverStream<Self::Outgoing>) -> Opening<Self::Incoming>;
+
+    fn size(request: &Self::Request) -> usize;
+
+    fn pack(&self, first_id: u64, requests: Vec<Self::Request>) -> Self::Outgoing;
+
+    /// Hands each response to its caller.
+    fn unpack(message: Self::Incoming, callers: &mut BTreeMap<u64, Caller<Self::Response>>);
+}
+
+pub(super) type Opening<T> = BoxFuture<'static, Result<Response<Streaming<T>>, Status>>;
+
+/// Receives one response. Sending fails if the caller has given up, which is no error.
+pub(super) type Caller<T> = oneshot::Sender<Result<T, Status>>;
+
+type Queued<P> = (<P as Protocol>::Request, Caller<<P as Protocol>::Response>);
+
+pub(super) struct SharedStream<P: Protocol>(mpsc::Sender<Queued<P>>);
+
+impl<P: Protocol> SharedStream<P> {
+    /// Starts the task, which ends when this is dropped.
+    pub(super) fn new(protocol: P) -> SharedStream<P> {
+        let (sender, queue) = mpsc::channel(QUEUED_MAX);
+        let task = Task { protocol, queue, held: None, callers: BTreeMap::new(), next_id: 1 };
+        tokio::spawn(task.run());
+        SharedStream(sender)
+    }
+
+    pub(super) async fn send(&self, request: P::Request) -> Result<P::Response, Status> {
+        let (caller, response) = oneshot::channel();
+        self.0.send((request, caller)).await.map_err(|_| closed())?;
+        response.await.map_err(|_| closed())?
+    }
+}
+
+struct Task<P: Protocol> {
+    protocol: P,
+    queue: mpsc::Receiver<Queued<P>>,
+    /// Taken from the queue and not sent yet.
+    held: Option<Queued<P>>,
+    /// The callers of the requests in flight.
+    callers: BTreeMap<u64, Caller<P::Response>>,
+    next_id: u64,
+}
+
+impl<P: Protocol> Task<P> {
+    async fn run(mut self) {
+        while let Some(first) = self.queue.recv().await {
+            self.held = Some(first);
+            let Err(mut status) = self.serve_stream().await else { return };
+            // Such a status would promise that nothing was executed, but it is about one message among many.
+            if status.code() != Code::Unavailable {
+                status = Status::unknown(super::describe(&status));
+            }
+            let held = self.held.take().map(|(_, caller)| caller);
+            for caller in std::mem::take(&mut self.callers).into_values().chain(held) {
+                let _ = caller.send(Err(status.clone()));
+            }
+        }
+    }
+
+    async fn serve_stream(&mut self) -> Result<(), Status> {
+        let (outgoing, messages) = mpsc::channel(MESSAGES_MAX);
+        let (mut opening, mut incoming) = (self.protocol.open(ReceiverStream::new(messages)), None);
+        loop {
+            let may_send = self.held.is_some() && (P::IS_PIPELINED || self.callers.is_empty());
+            // A server may send its headers only with its first response, so sending does not wait for them.
+            tokio::select! {
+                opened = &mut opening, if incoming.is_none() => incoming = Some(opened?.into_inner()),
+                message = next(&mut incoming) => P::unpack(message?, &mut self.callers),
+                queued = self.queue.recv(), if self.held.is_none() => match queued {
+                    Some(queued) => self.held = Some(queued),
+                    None => return Ok(()),
+                },
+                // If the stream is closed, one of the first two branches learns why.
+                Ok(room) = outgoing.reserve(), if may_send => room.send(self.pack()),
+            }
+        }
+    }
+
+    fn pack(&mut self) -> P::Outgoing {
+        let (first_id, mut requests, mut bytes) = (self.next_id, Vec::new(), 0);
+        while requests.len() < PACKED_MAX
+            && bytes < PACKED_BYTES
+            && let Some((request, caller)) = self.held.take().or_else(|| self.queue.try_recv().ok())
+        {
+            bytes += P::size(&request);
+            requests.push(request);
+            self.callers.insert(self.next_id, caller);
+            self.next_id += 1;
+        }
+        self.protocol.pack(first_id, requests)
+    }
+}
+
+async fn next<T>(incoming: &mut Option<Streaming<T>>) -> Result<T, Status> {
+    let Some(incoming) = incoming else { return std::future::pending().await };
+    incoming.message().await?.ok_or_else(closed)
+}
+
+fn closed() -> Status {
+    Status::unknown("the stream was closed")
+}

@@ -1,0 +1,102 @@
+//! The three forms of a key: as the application writes it, as requests carry it, and as region boundaries are written.
+//!
+//! | | user key | wire key | boundary |
+//! | --- | --- | --- | --- |
+//! | API V1, raw | `k` | `k` | `k` |
+//! | API V1, transactional | `k` | `k` | `encode(k)` |
+//! | API V2 | `k` | `r` or `x`, keyspace id, `k` | `encode(wire key)` |
+//!
+//! All three sort in the same order. As the end of a range, an empty key means *no end*.
+
+use std::borrow::Cow;
+
+use bytes::Bytes;
+use skerry_proto::codec::{KeyMode, encode_bytes, keyspace_prefix, next_prefix};
+use skerry_proto::types::KeyspaceId;
+
+/// The encoding cuts a key into groups of this many bytes, each followed by a marker.
+const GROUP: usize = 8;
+/// The marker of a group that is not the last.
+const MORE: u8 = 0xFF;
+
+/// Converts raw or transactional keys between their forms.
+#[derive(Clone, Copy, Debug)]
+pub struct KeyForm {
+    prefix: Option<[u8; 4]>,
+    is_encoded: bool,
+}
+
+impl KeyForm {
+    pub(crate) fn new(mode: KeyMode, keyspace: Option<KeyspaceId>) -> KeyForm {
+        let prefix = keyspace.map(|keyspace| keyspace_prefix(mode, keyspace));
+        KeyForm { prefix, is_encoded: prefix.is_some() || mode == KeyMode::Transactional }
+    }
+
+    fn prefix(&self) -> &[u8] {
+        self.prefix.as_ref().map_or(&[], |prefix| prefix)
+    }
+
+    /// Converts a user key to a wire key.
+    pub fn wire(&self, user: &[u8]) -> Bytes {
+        [self.prefix(), user].concat().into()
+    }
+
+    /// Converts the end of a range. A range without an end stops at the end of the keyspace.
+    pub(crate) fn wire_end(&self, user: &[u8]) -> Bytes {
+        if user.is_empty() { next_prefix(self.prefix()).into() } else { self.wire(user) }
+    }
+
+    pub(crate) fn user(&self, wire: &[u8]) -> Vec<u8> {
+        wire.strip_prefix(self.prefix()).unwrap_or(wire).to_vec()
+    }
+
+    /// Converts a wire key to a boundary.
+    pub fn boundary<'a>(&self, wire: &'a [u8]) -> Cow<'a, [u8]> {
+        if self.is_encoded { encode_bytes(wire).into() } else { wire.into() }
+    }
+
+    /// Returns the smallest wire key at or after a boundary. The boundary need not be an encoded key: with API V1,
+    /// regions also split at raw keys.
+    pub(crate) fn first_key_from(&self, boundary: &[u8]) -> Bytes {
+        if !self.is_encoded {
+            return Bytes::copy_from_slice(boundary);
+        }
+        let (mut key, mut rest) = (Vec::new(), boundary);
+        while rest.get(GROUP) == Some(&MORE) {
+            key.extend(&rest[..GROUP]);
+            rest = &rest[GROUP + 1..];
+        }
+        // Each further byte makes the key larger. A full group is always enough, because its marker is the largest.
+        let mut bytes = rest.iter().copied();
+        while encode_bytes(&key).as_slice() < boundary {
+            key.push(bytes.next().unwrap_or(0));
+        }
+        key.into()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::collection::vec;
+    use proptest::prelude::*;
+    use proptest::sample::select;
+
+    use super::*;
+
+    proptest! {
+        #[test]
+        fn the_first_key_from_a_boundary_divides_keys_as_the_boundary_does(
+            key in vec(select(&[0u8, 1, 0xFF][..]), 0..20),
+            kept in 0..30usize,
+            tail in vec(select(&[0u8, 1, 0xF8, 0xFF][..]), 0..3),
+        ) {
+            let encoded = encode_bytes(&key);
+            let boundary = [&encoded[..kept.min(encoded.len())], &tail[..]].concat();
+            let first = KeyForm::new(KeyMode::Transactional, None).first_key_from(&boundary);
+            for length in 0..=key.len() {
+                let key = &key[..length];
+                prop_assert_eq!(key >= &first[..], encode_bytes(key) >= boundary);
+            }
+        }
+    }
+}

@@ -1,0 +1,256 @@
+//! Resolves the locks of other transactions. The transaction's primary key says what became of it:
+//!
+//! | the transaction | a reader | a writer |
+//! | --- | --- | --- |
+//! | has committed or rolled back | finishes the lock the same way | the same |
+//! | has expired | rolls it back at the primary key, then as above | the same |
+//! | has expired, with async commit | checks all its keys: it has committed if all are locked | the same |
+//! | is alive | pushes its commit above the read, and ignores the lock; or else waits | waits |
+//!
+//! Garbage collection uses the same [`txn_status`], with a clock at which every lock has expired.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use bytes::Bytes;
+use skerry_proto::kvrpcpb::*;
+use skerry_proto::types::Ts;
+
+use crate::backoff::Backoff;
+use crate::carrier::BoxFuture;
+use crate::client::Client;
+use crate::error::{Error, Result};
+
+/// Most locks are about to be committed. Waiting this long is cheaper than a status check, which is a raft write.
+const GRACE: Duration = Duration::from_millis(20);
+
+/// What became of a transaction.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum TxnStatus {
+    /// It committed at this timestamp, or rolled back if that is 0.
+    Ended(Ts),
+    /// It is alive, but can commit only above the reader's timestamp.
+    Pushed,
+    /// It is alive.
+    Alive,
+}
+
+/// The two requests that [`txn_status`] needs, sent to whichever stores lead the keys.
+pub trait TxnStatusClient: Send + Sync {
+    /// Checks a transaction's primary key.
+    fn check_txn_status(
+        &self,
+        request: CheckTxnStatusRequest,
+    ) -> BoxFuture<'_, Result<CheckTxnStatusResponse>>;
+
+    /// Checks the first of the sorted `keys`, and possibly more. Also returns how many were checked.
+    fn check_secondary_locks(
+        &self,
+        start_ts: Ts,
+        keys: Vec<Bytes>,
+    ) -> BoxFuture<'_, Result<(usize, CheckSecondaryLocksResponse)>>;
+}
+
+/// Returns the status of the transaction that holds `lock`, and ends it if it has expired at `now`. `read_ts` is the
+/// timestamp of the blocked reader, or 0 for a writer.
+pub async fn txn_status(
+    client: &dyn TxnStatusClient,
+    lock: &LockInfo,
+    read_ts: Ts,
+    now: Ts,
+) -> Result<TxnStatus> {
+    let mut request = CheckTxnStatusRequest {
+        primary_key: lock.primary_lock.clone(),
+        lock_ts: lock.lock_version,
+        caller_start_ts: read_ts.get(),
+        current_ts: now.get(),
+        // Keys are prewritten in parallel, so the primary lock may still be on its way.
+        rollback_if_not_exist: is_expired(lock, now),
+        resolving_pessimistic_lock: is_pessimistic(lock),
+        verify_is_primary: true,
+        ..Default::default()
+    };
+    loop {
+        let status = client.check_txn_status(request.clone()).await?;
+        let is_pushed = status.action() == Action::MinCommitTsPushed;
+        match (status.error, status.lock_info) {
+            (None, None) => return Ok(TxnStatus::Ended(status.commit_version.into())),
+            (None, Some(primary))
+                if primary.use_async_commit
+                    && is_expired(&primary, now)
+                    && !request.force_sync_commit =>
+            {
+                match async_commit_ts(client, primary).await? {
+                    Some(commit_ts) => return Ok(TxnStatus::Ended(commit_ts)),
+                    None => request.force_sync_commit = true,
+                }
+            }
+            (None, Some(_)) => {
+                return Ok(if is_pushed { TxnStatus::Pushed } else { TxnStatus::Alive });
+            }
+            (Some(error), _) if error.txn_not_found.is_some() => return Ok(TxnStatus::Alive),
+            (Some(error), _) if error.primary_mismatch.is_none() => return Err(error.into()),
+            // The lock is left over from an abandoned statement: its transaction has chosen another primary key since.
+            (Some(_), _) if is_pessimistic(lock) => return Ok(TxnStatus::Ended(Ts::ZERO)),
+            // A faulty client left locks that name each other as primary. They must not block garbage collection.
+            (Some(_), _) if now == Ts::MAX && request.verify_is_primary => {
+                request.verify_is_primary = false
+            }
+            (Some(error), _) => return Err(error.into()),
+        }
+    }
+}
+
+/// Decides an async commit by its secondary keys. Returns its commit timestamp, 0 if it rolled back, or `None` if it
+/// fell back to two phases, where the primary key decides.
+async fn async_commit_ts(client: &dyn TxnStatusClient, primary: LockInfo) -> Result<Option<Ts>> {
+    let (mut keys, mut commit_ts) = (primary.secondaries, primary.min_commit_ts);
+    keys.sort();
+    while !keys.is_empty() {
+        let (count, response) =
+            client.check_secondary_locks(primary.lock_version.into(), keys.clone()).await?;
+        assert!(count > 0, "at least the first key is checked");
+        check(response.error)?;
+        if response.locks.len() < count {
+            // That key is committed, or the check has just made sure that it never will be.
+            return Ok(Some(response.commit_ts.into()));
+        }
+        if response.locks.iter().any(|lock| !lock.use_async_commit) {
+            return Ok(None);
+        }
+        commit_ts = response.locks.iter().map(|lock| lock.min_commit_ts).fold(commit_ts, u64::max);
+        keys.drain(..count);
+    }
+    Ok(Some(commit_ts.into()))
+}
+
+impl Client {
+    /// Resolves the locks of transactions that have ended. Returns the status of each transaction with one of its
+    /// locks.
+    pub(crate) async fn resolve<'a>(
+        &self,
+        locks: &'a [LockInfo],
+        read_ts: Ts,
+    ) -> Result<Vec<(&'a LockInfo, TxnStatus)>> {
+        // The status says less about a pessimistic lock than about a prewritten one, so they are not mixed.
+        let mut groups: BTreeMap<_, (&LockInfo, Vec<Bytes>)> = BTreeMap::new();
+        for lock in locks {
+            let group = (lock.lock_version, &lock.primary_lock, is_pessimistic(lock));
+            groups.entry(group).or_insert((lock, Vec::new())).1.push(lock.key.clone());
+        }
+        let (now, mut statuses) = (self.timestamp().await?, Vec::new());
+        for (lock, mut keys) in groups.into_values() {
+            let is_dead = lock.lock_version < self.carrier().dead_before().get();
+            let status =
+                txn_status(self, lock, read_ts, if is_dead { Ts::MAX } else { now }).await?;
+            keys.sort();
+            match status {
+                TxnStatus::Ended(_) if is_pessimistic(lock) => {
+                    self.unlock(&keys, lock.lock_version, lock.lock_for_update_ts).await?
+                }
+                TxnStatus::Ended(commit_ts) => {
+                    self.finish(&keys, lock.lock_version, commit_ts.get()).await?
+                }
+                TxnStatus::Pushed | TxnStatus::Alive => {}
+            }
+            statuses.push((lock, status));
+        }
+        Ok(statuses)
+    }
+
+    /// Resolves `locks` or pauses, so that the blocked request can be tried again. Returns the start timestamps of the
+    /// transactions that a reader may ignore.
+    pub(crate) async fn wait_for(
+        &self,
+        locks: &[LockInfo],
+        read_ts: Ts,
+        backoff: &mut Backoff<'_>,
+    ) -> Result<Vec<u64>> {
+        let statuses = match backoff.elapsed() < GRACE {
+            true => Vec::new(),
+            // Boxed, so that the futures of all reads need no room for this rare step.
+            false => Box::pin(self.resolve(locks, read_ts)).await?,
+        };
+        backoff.pause(Error::Busy(locked(&locks[0]))).await?;
+        let pushed = statuses.into_iter().filter(|(_, status)| *status == TxnStatus::Pushed);
+        Ok(pushed.map(|(lock, _)| lock.lock_version).collect())
+    }
+
+    /// Releases the pessimistic locks that a transaction took at or before `for_update_ts`.
+    pub(crate) async fn unlock(
+        &self,
+        keys: &[Bytes],
+        start_version: u64,
+        for_update_ts: u64,
+    ) -> Result<()> {
+        let build = |keys: &[Bytes]| PessimisticRollbackRequest {
+            keys: keys.to_vec(),
+            start_version,
+            for_update_ts,
+            ..Default::default()
+        };
+        let replies = self.call_all(self.txn_keys(), keys, build).await?;
+        check(replies.into_iter().flat_map(|(_, reply)| reply.response.errors).next())
+    }
+
+    /// Commits a transaction's locks, or rolls them back if `commit_version` is 0.
+    async fn finish(&self, keys: &[Bytes], start_version: u64, commit_version: u64) -> Result<()> {
+        let build = |keys: &[Bytes]| ResolveLockRequest {
+            keys: keys.to_vec(),
+            start_version,
+            commit_version,
+            ..Default::default()
+        };
+        let replies = self.call_all(self.txn_keys(), keys, build).await?;
+        check(replies.into_iter().find_map(|(_, reply)| reply.response.error))
+    }
+}
+
+impl TxnStatusClient for Client {
+    fn check_txn_status(
+        &self,
+        request: CheckTxnStatusRequest,
+    ) -> BoxFuture<'_, Result<CheckTxnStatusResponse>> {
+        Box::pin(async move { self.call_at(self.txn_keys(), &request.primary_key, &request).await })
+    }
+
+    fn check_secondary_locks(
+        &self,
+        start_ts: Ts,
+        keys: Vec<Bytes>,
+    ) -> BoxFuture<'_, Result<(usize, CheckSecondaryLocksResponse)>> {
+        let build = move |keys: &[Bytes]| CheckSecondaryLocksRequest {
+            context: None,
+            keys: keys.to_vec(),
+            start_version: start_ts.get(),
+        };
+        Box::pin(async move {
+            let (checked, reply) = self.call_first(self.txn_keys(), &keys, &build).await?;
+            Ok((checked.len(), reply.response))
+        })
+    }
+}
+
+/// Returns the locks that `errors` name, or the first error of another kind.
+pub(crate) fn locks_in(errors: impl IntoIterator<Item = KeyError>) -> Result<Vec<LockInfo>> {
+    errors.into_iter().map(|mut error| error.locked.take().ok_or_else(|| error.into())).collect()
+}
+
+/// Describes a lock for an error message.
+pub(crate) fn locked(lock: &LockInfo) -> String {
+    let (key, start_ts) = (lock.key.escape_ascii(), lock.lock_version);
+    format!("key \"{key}\" is locked by the transaction that began at {start_ts}")
+}
+
+fn check(error: Option<KeyError>) -> Result<()> {
+    error.map_or(Ok(()), |error| Err(error.into()))
+}
+
+pub(crate) fn is_pessimistic(lock: &LockInfo) -> bool {
+    matches!(lock.lock_type(), Op::PessimisticLock | Op::SharedPessimisticLock)
+}
+
+fn is_expired(lock: &LockInfo, now: Ts) -> bool {
+    let expires_ms = Ts::from(lock.lock_version).physical_ms().saturating_add(lock.lock_ttl);
+    now == Ts::MAX || expires_ms < now.physical_ms()
+}

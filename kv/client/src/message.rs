@@ -1,0 +1,166 @@
+//! The requests that the client sends to stores. One table ties each to its response and its gRPC method.
+
+use prost::Message;
+use skerry_proto::errorpb;
+use skerry_proto::kvrpcpb::*;
+use skerry_proto::tikvpb::batch_commands_request::request::Cmd as StreamedRequest;
+use skerry_proto::tikvpb::batch_commands_response::response::Cmd as StreamedResponse;
+use skerry_proto::tikvpb::tikv_client::TikvClient;
+use skerry_proto::tikvpb::tikv_server::Tikv;
+use tonic::transport::Channel;
+use tonic::{Code, Status};
+
+use crate::error::{Error, Result};
+
+/// A larger request gets a call of its own: if the store refused it for its size, the whole stream would break.
+const STREAMED_BYTES_MAX: usize = 1 << 20;
+
+/// What happens if a request is executed twice.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Effect {
+    /// Nothing that the caller could notice.
+    Harmless,
+    /// The store recognizes the second copy by its transaction.
+    Idempotent,
+    /// The second copy could overwrite a later write of another client.
+    Overwrites,
+    /// The second copy could report failure because the first one succeeded.
+    Swaps,
+}
+
+/// A request with the type of its response.
+pub(crate) trait Call: Into<Request> + Send {
+    type Response: TryFrom<Response, Error = Error> + Send;
+    const EFFECT: Effect;
+}
+
+macro_rules! messages {
+    ($($name:ident $effect:ident $method:ident $request:ident $response:ident $($streamed:ident)?;)*) => {
+        /// Any request to a store.
+        #[derive(Clone, Debug)]
+        #[allow(missing_docs)]
+        pub enum Request {
+            $($name(Box<$request>),)*
+        }
+
+        /// The response to the [`Request`] of the same name.
+        #[derive(Clone, Debug)]
+        #[allow(missing_docs)]
+        pub enum Response {
+            $($name(Box<$response>),)*
+        }
+
+        impl Request {
+            /// Returns the name of the gRPC method.
+            pub fn name(&self) -> &'static str {
+                match self {
+                    $(Request::$name(_) => stringify!($method),)*
+                }
+            }
+
+            /// Returns the part of the request that names its region and replica.
+            pub fn context(&mut self) -> &mut Context {
+                match self {
+                    $(Request::$name(request) => request.context.get_or_insert_default(),)*
+                }
+            }
+
+            /// Hands the request to a store in this process.
+            pub async fn serve(self, store: &impl Tikv) -> Result<Response> {
+                let served = match self {
+                    $(Request::$name(request) => {
+                        let served = store.$method(tonic::Request::new(*request)).await;
+                        served.map(|response| Response::$name(response.into_inner().into()))
+                    })*
+                };
+                served.map_err(|status| match status.code() {
+                    // With no network in between, only a store that is stopping says this.
+                    Code::Unavailable => Error::Busy(status.message().to_string()),
+                    _ => crate::grpc::status_error(&status),
+                })
+            }
+
+            /// Sends the request as a gRPC call of its own.
+            pub(crate) async fn call(self, mut store: TikvClient<Channel>) -> Result<Response, Status> {
+                Ok(match self {
+                    $(Request::$name(request) => Response::$name(store.$method(*request).await?.into_inner().into()),)*
+                })
+            }
+
+            /// Converts the request for a `BatchCommands` stream, or gives it back if streams cannot carry it.
+            pub(crate) fn into_streamed(self) -> Result<StreamedRequest, Request> {
+                match self {
+                    $($(Request::$name(request) if request.encoded_len() <= STREAMED_BYTES_MAX => {
+                        Ok(StreamedRequest::$streamed(request))
+                    })?)*
+                    other => Err(other),
+                }
+            }
+        }
+
+        impl Response {
+            /// Returns the part of the response that redirects or refuses the request.
+            pub fn region_error(&mut self) -> &mut Option<errorpb::Error> {
+                match self {
+                    $(Response::$name(response) => &mut response.region_error,)*
+                }
+            }
+
+            pub(crate) fn from_streamed(response: StreamedResponse) -> Option<Response> {
+                match response {
+                    $($(StreamedResponse::$streamed(response) => Some(Response::$name(response.into())),)?)*
+                    _ => None,
+                }
+            }
+        }
+
+        $(
+            impl Call for $request {
+                type Response = $response;
+                const EFFECT: Effect = Effect::$effect;
+            }
+
+            impl From<$request> for Request {
+                fn from(request: $request) -> Request {
+                    Request::$name(request.into())
+                }
+            }
+
+            impl TryFrom<Response> for $response {
+                type Error = Error;
+
+                fn try_from(response: Response) -> Result<$response> {
+                    match response {
+                        Response::$name(response) => Ok(*response),
+                        _ => Err(Error::Unknown("the response belongs to another request".to_string())),
+                    }
+                }
+            }
+        )*
+    };
+}
+
+// The last column is the name in `BatchCommands`, where there is one.
+messages! {
+    RawGet Harmless raw_get RawGetRequest RawGetResponse RawGet;
+    RawBatchGet Harmless raw_batch_get RawBatchGetRequest RawBatchGetResponse RawBatchGet;
+    RawScan Harmless raw_scan RawScanRequest RawScanResponse RawScan;
+    RawTtl Harmless raw_get_key_ttl RawGetKeyTtlRequest RawGetKeyTtlResponse;
+    RawPut Overwrites raw_put RawPutRequest RawPutResponse RawPut;
+    RawBatchPut Overwrites raw_batch_put RawBatchPutRequest RawBatchPutResponse RawBatchPut;
+    RawBatchDelete Overwrites raw_batch_delete RawBatchDeleteRequest RawBatchDeleteResponse RawBatchDelete;
+    RawDeleteRange Overwrites raw_delete_range RawDeleteRangeRequest RawDeleteRangeResponse RawDeleteRange;
+    RawSwap Swaps raw_compare_and_swap RawCasRequest RawCasResponse;
+    BatchGet Harmless kv_batch_get BatchGetRequest BatchGetResponse BatchGet;
+    Scan Harmless kv_scan ScanRequest ScanResponse Scan;
+    Lock Harmless kv_pessimistic_lock PessimisticLockRequest PessimisticLockResponse PessimisticLock;
+    Unlock Harmless kv_pessimistic_rollback PessimisticRollbackRequest PessimisticRollbackResponse PessimisticRollback;
+    HeartBeat Harmless kv_txn_heart_beat TxnHeartBeatRequest TxnHeartBeatResponse TxnHeartBeat;
+    Prewrite Idempotent kv_prewrite PrewriteRequest PrewriteResponse Prewrite;
+    Commit Idempotent kv_commit CommitRequest CommitResponse Commit;
+    Rollback Harmless kv_batch_rollback BatchRollbackRequest BatchRollbackResponse BatchRollback;
+    Status Harmless kv_check_txn_status CheckTxnStatusRequest CheckTxnStatusResponse CheckTxnStatus;
+    Secondaries Harmless kv_check_secondary_locks CheckSecondaryLocksRequest CheckSecondaryLocksResponse
+        CheckSecondaryLocks;
+    Resolve Harmless kv_resolve_lock ResolveLockRequest ResolveLockResponse ResolveLock;
+}

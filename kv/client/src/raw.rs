@@ -1,0 +1,224 @@
+//! Raw pairs: each key is read and written on its own, linearizably, without timestamps or locks.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use futures_util::stream::{BoxStream, TryStreamExt};
+use skerry_proto::kvrpcpb::*;
+
+use crate::batch::sorted_keys;
+use crate::client::Client;
+use crate::error::{Error, Result};
+use crate::scan::{self, Cursor, Pages, Pair, Scan};
+
+/// The result of [`Client::compare_and_swap`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Swapped {
+    /// The key had the expected value, and has the new one now.
+    Yes,
+    /// Nothing changed, because the key has this value instead.
+    No(Option<Vec<u8>>),
+}
+
+impl Client {
+    /// Returns the value of a raw key.
+    pub async fn get(&self, key: impl AsRef<[u8]>) -> Result<Option<Vec<u8>>> {
+        let key = self.raw_keys().wire(key.as_ref());
+        let request = RawGetRequest { context: self.read_context(), key, ..Default::default() };
+        let response = self.call_at(self.raw_keys(), &request.key, &request).await?;
+        check(response.error)?;
+        Ok((!response.not_found).then(|| response.value.into()))
+    }
+
+    /// Returns the values of those raw keys that exist.
+    pub async fn get_many(
+        &self,
+        keys: impl IntoIterator<Item: AsRef<[u8]>>,
+    ) -> Result<BTreeMap<Vec<u8>, Vec<u8>>> {
+        let keys = sorted_keys(self.raw_keys(), keys);
+        let build = |keys: &[Bytes]| RawBatchGetRequest {
+            context: self.read_context(),
+            keys: keys.to_vec(),
+            ..Default::default()
+        };
+        let replies = self.call_all(self.raw_keys(), &keys, build).await?;
+        let pairs = replies.into_iter().flat_map(|(_, reply)| reply.response.pairs);
+        pairs.map(|pair| self.raw_pair(pair)).collect()
+    }
+
+    /// Sets the value of a raw key.
+    pub async fn put(&self, key: impl AsRef<[u8]>, value: impl Into<Vec<u8>>) -> Result<()> {
+        self.put_with_ttl(key, value, 0).await
+    }
+
+    /// Sets the value of a raw key that expires after `ttl_seconds`, or never if that is 0.
+    pub async fn put_with_ttl(
+        &self,
+        key: impl AsRef<[u8]>,
+        value: impl Into<Vec<u8>>,
+        ttl_seconds: u64,
+    ) -> Result<()> {
+        let request = RawPutRequest {
+            key: self.raw_keys().wire(key.as_ref()),
+            value: value.into().into(),
+            ttl: ttl_seconds,
+            for_cas: self.options.atomic_raw_writes,
+            ..Default::default()
+        };
+        check(self.call_at(self.raw_keys(), &request.key, &request).await?.error)
+    }
+
+    /// Sets many raw keys. Not atomic: after an error, some of them may be set.
+    pub async fn put_many(
+        &self,
+        pairs: impl IntoIterator<Item = (impl AsRef<[u8]>, impl Into<Vec<u8>>)>,
+    ) -> Result<()> {
+        let (form, for_cas) = (self.raw_keys(), self.options.atomic_raw_writes);
+        let sorted: BTreeMap<Bytes, Bytes> = pairs
+            .into_iter()
+            .map(|(key, value)| (form.wire(key.as_ref()), value.into().into()))
+            .collect();
+        let pairs: Vec<KvPair> = sorted
+            .into_iter()
+            .map(|(key, value)| KvPair { key, value, ..Default::default() })
+            .collect();
+        let build = |pairs: &[KvPair]| RawBatchPutRequest {
+            pairs: pairs.to_vec(),
+            for_cas,
+            ..Default::default()
+        };
+        let replies = self.call_all(form, &pairs, build).await?;
+        replies.into_iter().try_for_each(|(_, reply)| check(reply.response.error))
+    }
+
+    /// Returns the seconds until a raw key expires: 0 if it never does, `None` if it does not exist.
+    pub async fn ttl(&self, key: impl AsRef<[u8]>) -> Result<Option<u64>> {
+        let key = self.raw_keys().wire(key.as_ref());
+        let request = RawGetKeyTtlRequest { key, ..Default::default() };
+        let response = self.call_at(self.raw_keys(), &request.key, &request).await?;
+        check(response.error)?;
+        Ok((!response.not_found).then_some(response.ttl))
+    }
+
+    /// Deletes raw keys, whether or not they exist. Not atomic: after an error, some of them may be gone.
+    pub async fn delete_many(&self, keys: impl IntoIterator<Item: AsRef<[u8]>>) -> Result<()> {
+        let (keys, for_cas) = (sorted_keys(self.raw_keys(), keys), self.options.atomic_raw_writes);
+        let build = |keys: &[Bytes]| RawBatchDeleteRequest {
+            keys: keys.to_vec(),
+            for_cas,
+            ..Default::default()
+        };
+        let replies = self.call_all(self.raw_keys(), &keys, build).await?;
+        replies.into_iter().try_for_each(|(_, reply)| check(reply.response.error))
+    }
+
+    /// Deletes the raw keys from `start` up to but not including `end`, one region after the other. An empty `end` is
+    /// no end. Returns the number of regions.
+    pub async fn delete_range(
+        &self,
+        start: impl AsRef<[u8]>,
+        end: impl AsRef<[u8]>,
+    ) -> Result<usize> {
+        let (mut cursor, mut regions) = (Cursor::new(self.raw_keys(), &Scan::range(start, end)), 0);
+        while !cursor.is_done {
+            let (start_key, end_key) = cursor.request_keys();
+            let request = RawDeleteRangeRequest { start_key, end_key, ..Default::default() };
+            let reply = self.call(cursor.target(), |_| request.clone()).await?;
+            check(reply.response.error)?;
+            cursor.advance(&reply.region, &[]);
+            regions += 1;
+        }
+        Ok(regions)
+    }
+
+    /// Replaces the value of a raw key if it is `expected`. `None` stands for a key that does not exist.
+    pub async fn compare_and_swap(
+        &self,
+        key: impl AsRef<[u8]>,
+        expected: Option<&[u8]>,
+        new: Option<&[u8]>,
+        ttl_seconds: u64,
+    ) -> Result<Swapped> {
+        let request = RawCasRequest {
+            key: self.raw_keys().wire(key.as_ref()),
+            previous_not_exist: expected.is_none(),
+            previous_value: Bytes::copy_from_slice(expected.unwrap_or_default()),
+            delete: new.is_none(),
+            value: Bytes::copy_from_slice(new.unwrap_or_default()),
+            ttl: ttl_seconds,
+            ..Default::default()
+        };
+        let response = self.call_at(self.raw_keys(), &request.key, &request).await?;
+        check(response.error)?;
+        let found = (!response.previous_not_exist).then(|| response.previous_value.into());
+        Ok(if response.succeed { Swapped::Yes } else { Swapped::No(found) })
+    }
+
+    /// Sets the value of a raw key if it exists. Returns whether it did.
+    pub async fn update(&self, key: impl AsRef<[u8]>, value: impl Into<Vec<u8>>) -> Result<bool> {
+        self.replace_existing(key.as_ref(), Some(&value.into())).await
+    }
+
+    /// Deletes a raw key. Returns whether it existed.
+    pub async fn remove(&self, key: impl AsRef<[u8]>) -> Result<bool> {
+        self.replace_existing(key.as_ref(), None).await
+    }
+
+    /// Returns at most `limit` raw pairs from `start` up to but not including `end`. An empty `end` is no end.
+    pub async fn scan(
+        &self,
+        start: impl AsRef<[u8]>,
+        end: impl AsRef<[u8]>,
+        limit: usize,
+    ) -> Result<Vec<Pair>> {
+        self.stream(&Scan { limit: Some(limit), ..Scan::range(start, end) }).try_collect().await
+    }
+
+    /// Streams raw pairs. This is no snapshot: it may or may not include concurrent writes.
+    pub fn stream(&self, scan: &Scan) -> BoxStream<'_, Result<Pair>> {
+        scan::stream(self, self.raw_keys(), scan)
+    }
+
+    async fn replace_existing(&self, key: &[u8], new: Option<&[u8]>) -> Result<bool> {
+        let mut current = self.get(key).await?;
+        while let Some(value) = current {
+            match self.compare_and_swap(key, Some(&value), new, 0).await? {
+                Swapped::Yes => return Ok(true),
+                Swapped::No(found) => current = found,
+            }
+        }
+        Ok(false)
+    }
+
+    fn read_context(&self) -> Option<Context> {
+        self.options.replica_reads.then(|| Context { replica_read: true, ..Default::default() })
+    }
+
+    fn raw_pair(&self, pair: KvPair) -> Result<Pair> {
+        match pair.error {
+            Some(error) => Err((*error).into()),
+            None => Ok((self.raw_keys().user(&pair.key), pair.value.into())),
+        }
+    }
+}
+
+impl Pages for Client {
+    async fn page(&self, cursor: &mut Cursor) -> Result<Vec<Pair>> {
+        let (start_key, end_key) = cursor.request_keys();
+        let (limit, reverse, key_only) = (cursor.page as u32, cursor.reverse, cursor.keys_only);
+        let request =
+            RawScanRequest { start_key, end_key, limit, reverse, key_only, ..Default::default() };
+        let reply = self.call(cursor.target(), |_| request.clone()).await?;
+        let mut pairs = reply.response.kvs;
+        if let Some(error) = pairs.iter_mut().find_map(|pair| pair.error.take()) {
+            return Err((*error).into());
+        }
+        cursor.advance(&reply.region, &pairs);
+        pairs.into_iter().map(|pair| self.raw_pair(pair)).collect()
+    }
+}
+
+/// Raw responses carry their error as text, which is empty on success.
+fn check(error: String) -> Result<()> {
+    if error.is_empty() { Ok(()) } else { Err(Error::Invalid(error)) }
+}

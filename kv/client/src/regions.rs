@@ -1,0 +1,92 @@
+//! The region cache: which region contains a key, and which of its replicas probably leads.
+//!
+//! An entry may be out of date, because stores refuse a request that names the wrong replica or an old region version.
+//! Entries are replaced and never dropped, so the client keeps working while the scheduler is down.
+//!
+//! **Invariant.** Cached regions do not overlap. Of two that would, the one with the higher version stays.
+
+use std::collections::BTreeMap;
+use std::ops::Bound::{Excluded, Included, Unbounded};
+use std::sync::{Arc, RwLock, RwLockReadGuard};
+
+use bytes::Bytes;
+use skerry_proto::metapb::{Peer, Region};
+
+/// A region, and the replica to send its requests to.
+#[derive(Clone, Debug)]
+pub struct Route {
+    /// The region as last seen.
+    pub region: Arc<Region>,
+    /// Its leader, or a guess.
+    pub peer: Peer,
+}
+
+impl Route {
+    /// Without a known leader, any replica will do: it redirects the client.
+    pub fn new(region: Region, leader: Option<Peer>) -> Route {
+        let peer = leader.filter(|leader| leader.id != 0).or(region.peers.first().copied());
+        Route { region: Arc::new(region), peer: peer.unwrap_or_default() }
+    }
+
+    /// Returns the route to the voter that is `steps` places after this replica, wrapping around.
+    pub(crate) fn rotated(&self, steps: usize) -> Route {
+        let voters: Vec<_> = self.region.peers.iter().filter(|peer| !peer.is_learner()).collect();
+        let place = voters.iter().position(|peer| peer.id == self.peer.id).unwrap_or(0);
+        let next = voters.get(place.wrapping_add(steps) % voters.len().max(1));
+        Route { region: Arc::clone(&self.region), peer: next.map_or(self.peer, |peer| **peer) }
+    }
+}
+
+/// Routes by the start of their region. Shared by all clones of a client.
+#[derive(Debug, Default)]
+pub struct RegionCache(RwLock<BTreeMap<Bytes, Route>>);
+
+impl RegionCache {
+    /// Returns the route to the region that contains `boundary`.
+    pub fn find(&self, boundary: &[u8]) -> Option<Route> {
+        let routes = self.routes();
+        let (_, route) = routes.range::<[u8], _>((Unbounded, Included(boundary))).next_back()?;
+        route.region.contains_key(boundary).then(|| route.clone())
+    }
+
+    /// Returns how many regions are cached.
+    pub fn count(&self) -> usize {
+        self.routes().len()
+    }
+
+    /// Replaces the routes that overlap this one, unless one of them is newer.
+    pub fn insert(&self, route: Route) {
+        let mut routes = self.0.write().expect("no holder panics");
+        let (bounds, version) = (route.region.bounds(), route.region.epoch().version);
+        let overlapping =
+            starting_before(&routes, bounds.end).take_while(|old| old.bounds().overlaps(&bounds));
+        let overlapping: Vec<_> = overlapping.cloned().collect();
+        if overlapping.iter().any(|old| old.epoch().version > version) {
+            return;
+        }
+        for old in overlapping {
+            routes.remove(&old.start_key);
+        }
+        routes.insert(route.region.start_key.clone(), route);
+    }
+
+    /// Returns the start of the last cached region that starts before `end`.
+    pub(crate) fn last_start_before(&self, end: &[u8]) -> Bytes {
+        let routes = self.routes();
+        let last = starting_before(&routes, end).next();
+        last.map(|region| region.start_key.clone()).unwrap_or_default()
+    }
+
+    fn routes(&self) -> RwLockReadGuard<'_, BTreeMap<Bytes, Route>> {
+        self.0.read().expect("no holder panics")
+    }
+}
+
+/// Iterates backwards over the regions that start before `end`.
+fn starting_before<'a>(
+    routes: &'a BTreeMap<Bytes, Route>,
+    end: &[u8],
+) -> impl Iterator<Item = &'a Arc<Region>> {
+    let end = if end.is_empty() { Unbounded } else { Excluded(end) };
+    routes.range::<[u8], _>((Unbounded, end)).rev().map(|(_, route)| &route.region)
+}

@@ -1,0 +1,274 @@
+//! What the client repeats and what it reports, against a scripted cluster with a manual clock.
+//!
+//! Against real stores it is tested in `kv/src/embedded/tests.rs`, and under faults by the simulator's library seeds.
+
+use std::collections::VecDeque;
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::Duration;
+
+use futures_executor::block_on;
+use skerry_proto::codec::encode_bytes;
+use skerry_proto::errorpb::{self, EpochNotMatch, NotLeader};
+use skerry_proto::kvrpcpb::*;
+use skerry_proto::metapb::{Peer, Region, RegionEpoch};
+use skerry_proto::types::{StoreId, Ts};
+
+use crate::carrier::BoxFuture;
+use crate::locks::{TxnStatus, txn_status};
+use crate::message::{Request, Response};
+use crate::regions::{RegionCache, Route};
+use crate::{Carrier, Client, CommitMode, Error, Options, Result};
+
+/// Gives the scripted responses in order, and then refuses. Its scheduler knows no regions.
+#[derive(Default)]
+struct Script(Mutex<State>);
+
+#[derive(Default)]
+struct State {
+    responses: VecDeque<Result<Response>>,
+    sent: Vec<(u64, Request)>,
+    now: Duration,
+    ts: u64,
+}
+
+impl Script {
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.0.lock().unwrap()
+    }
+
+    /// Returns the names of the requests, without immediate repetitions.
+    fn steps(&self) -> Vec<&'static str> {
+        let mut names: Vec<_> =
+            self.state().sent.iter().map(|(_, request)| request.name()).collect();
+        names.dedup();
+        names
+    }
+}
+
+impl Carrier for Script {
+    fn send(&self, store: StoreId, request: Request) -> BoxFuture<'_, Result<Response>> {
+        self.state().sent.push((store.get(), request));
+        Box::pin(async { self.state().responses.pop_front().unwrap_or_else(refused) })
+    }
+
+    fn region<'a>(&'a self, _: &'a [u8]) -> BoxFuture<'a, Result<(Region, Option<Peer>)>> {
+        Box::pin(async { refused() })
+    }
+
+    fn timestamp(&self) -> BoxFuture<'_, Result<Ts>> {
+        self.state().ts += 1;
+        Box::pin(async { Ok(self.state().ts.into()) })
+    }
+
+    fn now(&self) -> Duration {
+        self.state().now
+    }
+
+    fn sleep(&self, time: Duration) -> BoxFuture<'_, ()> {
+        Box::pin(async move { self.state().now += time })
+    }
+
+    fn spawn(&self, _: BoxFuture<'static, ()>) {}
+}
+
+fn refused<T>() -> Result<T> {
+    Err(Error::Busy("connection refused".into()))
+}
+
+fn lost() -> Result<Response> {
+    Err(Error::Unknown("connection reset".into()))
+}
+
+fn peer(id: u64) -> Peer {
+    Peer { id, store_id: id, ..Peer::default() }
+}
+
+fn region(version: u64, start: &str, end: &str) -> Region {
+    let bound =
+        |key: &str| if key.is_empty() { Vec::new() } else { encode_bytes(key.as_bytes()) }.into();
+    let region_epoch = Some(RegionEpoch { conf_ver: 1, version });
+    Region {
+        id: 1,
+        start_key: bound(start),
+        end_key: bound(end),
+        region_epoch,
+        peers: (1..=3).map(peer).collect(),
+    }
+}
+
+/// Returns a client that knows two regions, split at `m`.
+fn scripted(responses: impl IntoIterator<Item = Result<Response>>) -> (Client, Arc<Script>) {
+    let script = Arc::new(Script::default());
+    script.state().responses.extend(responses);
+    let client = Client::new(script.clone(), None);
+    client.regions().insert(Route::new(region(1, "", "m"), None));
+    client.regions().insert(Route::new(region(1, "m", ""), None));
+    (client, script)
+}
+
+fn put(region_error: Option<errorpb::Error>) -> Result<Response> {
+    Ok(Response::RawPut(RawPutResponse { region_error, ..Default::default() }.into()))
+}
+
+fn prewritten(change: impl FnOnce(&mut PrewriteResponse)) -> Result<Response> {
+    let mut response = PrewriteResponse::default();
+    change(&mut response);
+    Ok(Response::Prewrite(response.into()))
+}
+
+fn committed(error: Option<KeyError>) -> Result<Response> {
+    Ok(Response::Commit(CommitResponse { error, ..Default::default() }.into()))
+}
+
+fn write(client: &Client, commit: CommitMode, keys: &[&str]) -> Result<()> {
+    let mut txn = block_on(client.with_options(Options { commit, ..Options::default() }).begin())?;
+    txn.put_many(keys.iter().map(|key| (key, "v")))?;
+    block_on(txn.commit())
+}
+
+#[test]
+fn without_a_scheduler_the_leader_is_found_by_hints_and_by_trying_each_replica() {
+    let hint = |leader| {
+        let not_leader = Some(NotLeader { region_id: 1, leader });
+        put(Some(errorpb::Error { not_leader, ..Default::default() }))
+    };
+    let (client, script) =
+        scripted([refused(), hint(None), hint(Some(peer(2))), put(None), put(None)]);
+    (0..2).for_each(|_| block_on(client.put("k", "v")).unwrap());
+    let stores: Vec<u64> = script.state().sent.iter().map(|(store, _)| *store).collect();
+    assert_eq!((stores, client.retries()), (vec![1, 2, 3, 2, 2], 3));
+}
+
+#[test]
+fn a_lost_raw_write_is_repeated_only_on_request_and_a_swap_never() {
+    let repeating = Options { repeat_raw_writes: true, ..Options::default() };
+    let (client, script) = scripted([lost(), lost(), put(None), lost(), lost(), lost()]);
+    assert!(matches!(block_on(client.put("k", "v")), Err(Error::Unknown(_))));
+    let client = client.with_options(repeating);
+    assert_eq!(block_on(client.put("k", "v")), Ok(()));
+    assert!(matches!(
+        block_on(client.compare_and_swap("k", None, None, 0)),
+        Err(Error::Unknown(_))
+    ));
+    assert_eq!(script.state().sent.len(), 4);
+    let refused_later = block_on(client.put("k", "v"));
+    assert!(matches!(refused_later, Err(Error::Unknown(_))), "the first attempt may have worked");
+    assert!(matches!(block_on(scripted([lost()]).0.get("k")), Err(Error::Busy(_))));
+}
+
+#[test]
+fn retries_end_at_the_deadline_and_nothing_is_sent_after_it() {
+    let (client, script) = scripted([]);
+    let client = client.with_deadline(Duration::from_secs(2));
+    assert!(matches!(block_on(client.put("k", "v")), Err(Error::Busy(_))));
+    assert!((1_700..=2_000).contains(&script.now().as_millis()));
+    *script.state() = State { now: Duration::from_secs(2), ..State::default() };
+    assert!(matches!(block_on(client.put("k", "v")), Err(Error::Busy(_))));
+    assert!(script.steps().is_empty());
+}
+
+#[test]
+fn a_transaction_is_rolled_back_only_if_it_cannot_have_committed() {
+    use CommitMode::{Async, OnePhase, TwoPhase};
+    let done = || prewritten(|response| response.min_commit_ts = 9);
+    let error = KeyError {
+        retryable: "conflict".into(),
+        conflict: Some(Default::default()),
+        ..Default::default()
+    };
+    let conflict = prewritten(|response| response.errors.push(error));
+    let gone =
+        committed(Some(KeyError { retryable: "TxnLockNotFound".into(), ..Default::default() }));
+    let cases = [
+        (TwoPhase, &["a"][..], vec![lost()], false),
+        (TwoPhase, &["a"], vec![done()], false),
+        (TwoPhase, &["a"], vec![done(), lost()], true),
+        (TwoPhase, &["a"], vec![done(), gone.clone()], false),
+        (TwoPhase, &["a"], vec![done(), lost(), gone], true),
+        (OnePhase, &["a"], vec![], false),
+        (OnePhase, &["a"], vec![lost()], true),
+        (OnePhase, &["a"], vec![lost(), conflict], false),
+        (OnePhase, &["a", "z"], vec![done(), lost()], false),
+        (Async, &["a", "z"], vec![done()], false),
+        (Async, &["a", "z"], vec![done(), lost()], true),
+    ];
+    for (case, (mode, keys, responses, is_unknown)) in cases.into_iter().enumerate() {
+        let (client, script) = scripted(responses);
+        let error = write(&client, mode, keys).unwrap_err();
+        assert_eq!(matches!(error, Error::Unknown(_)), is_unknown, "case {case}: {error}");
+        assert_eq!(script.steps().contains(&"kv_batch_rollback"), !is_unknown, "case {case}");
+    }
+}
+
+#[test]
+fn a_split_turns_one_phase_into_two_and_a_pushed_commit_takes_a_new_timestamp() {
+    let epoch_not_match =
+        Some(EpochNotMatch { current_regions: vec![region(2, "", "b"), region(2, "b", "m")] });
+    let split = prewritten(|it| {
+        it.region_error = Some(errorpb::Error { epoch_not_match, ..Default::default() })
+    });
+    let pushed = committed(Some(KeyError {
+        commit_ts_expired: Some(Default::default()),
+        ..Default::default()
+    }));
+    let (client, script) = scripted([
+        split,
+        prewritten(|_| {}),
+        prewritten(|_| {}),
+        pushed,
+        committed(None),
+        committed(None),
+    ]);
+    write(&client, CommitMode::OnePhase, &["a", "c"]).unwrap();
+    let describe = |(_, request): &(u64, Request)| match request {
+        Request::Prewrite(it) => format!("{} {}", it.mutations.len(), it.try_one_pc),
+        Request::Commit(it) => {
+            format!("{} at {}", it.keys.concat().escape_ascii(), it.commit_version)
+        }
+        other => other.name().to_string(),
+    };
+    let sent: Vec<String> = script.state().sent.iter().map(describe).collect();
+    assert_eq!(sent, ["2 true", "1 false", "1 false", "a at 3", "a at 4", "c at 4"]);
+}
+
+#[test]
+fn an_expired_async_commit_is_decided_by_its_secondary_keys() {
+    let lock = |min_commit_ts, use_async_commit| LockInfo {
+        min_commit_ts,
+        use_async_commit,
+        ..Default::default()
+    };
+    let status = |lock_info| {
+        Ok(Response::Status(CheckTxnStatusResponse { lock_info, ..Default::default() }.into()))
+    };
+    let keys = |locks, commit_ts| {
+        Ok(Response::Secondaries(
+            CheckSecondaryLocksResponse { locks, commit_ts, ..Default::default() }.into(),
+        ))
+    };
+    let primary = LockInfo { secondaries: vec!["z".into(), "b".into()], ..lock(14, true) };
+    let cases = [
+        (keys(vec![lock(15, true)], 0), 15),
+        (keys(vec![lock(13, true)], 0), 14),
+        (keys(vec![], 21), 21),
+        (keys(vec![], 0), 0),
+        // It fell back to two phases, so the primary key is rolled back.
+        (keys(vec![lock(15, false)], 0), 0),
+    ];
+    for (last, expected) in cases {
+        let first = keys(vec![lock(12, true)], 0);
+        let (client, _) = scripted([status(Some(primary.clone())), first, last, status(None)]);
+        let found = block_on(txn_status(&client, &primary, Ts::ZERO, Ts::MAX));
+        assert_eq!(found, Ok(TxnStatus::Ended(expected.into())));
+    }
+}
+
+#[test]
+fn a_region_from_before_a_split_replaces_none_of_its_parts() {
+    let cache = RegionCache::default();
+    for region in [region(1, "", ""), region(2, "c", "m"), region(1, "", ""), region(2, "m", "")] {
+        cache.insert(Route::new(region, None));
+    }
+    let versions = [b"a", b"d", b"z"].map(|key| Some(cache.find(key)?.region.epoch().version));
+    assert_eq!((versions, cache.count()), ([None, Some(2), Some(2)], 2));
+}

@@ -1,0 +1,321 @@
+//! A transaction: reads a snapshot, buffers its writes, and commits all of them or none (`commit.rs`).
+//!
+//! Each key is optimistic unless [`Transaction::get_for_update`] has locked it. The commit fails if another transaction
+//! has written an optimistic key since this one began. On a locked key, other writers wait instead.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::future::{AbortHandle, FutureExt, abortable};
+use futures_util::stream::{BoxStream, TryStreamExt};
+use skerry_proto::kvrpcpb::*;
+use skerry_proto::types::Ts;
+
+use crate::backoff::Backoff;
+use crate::batch::sorted_keys;
+use crate::client::Client;
+use crate::commit::{Committer, Entry, LockOwner};
+use crate::error::{Error, Result};
+use crate::locks::locks_in;
+use crate::scan::{self, Cursor, Pages, Pair, Scan};
+
+/// A transaction with snapshot isolation. Dropping it rolls it back.
+pub struct Transaction {
+    owner: LockOwner,
+    /// The keys that it has written or locked, by wire key.
+    buffer: BTreeMap<Bytes, Entry>,
+    /// Stops the task that keeps its locks alive. Set by the first lock.
+    heartbeat: Option<AbortHandle>,
+    /// Why a lock request failed. That lock may or may not be held, so the transaction can only roll back.
+    failure: Option<Error>,
+}
+
+impl Client {
+    /// Begins a transaction.
+    pub async fn begin(&self) -> Result<Transaction> {
+        let owner = LockOwner::begin(self).await?;
+        Ok(Transaction { owner, buffer: BTreeMap::new(), heartbeat: None, failure: None })
+    }
+
+    /// Runs `work` in a transaction and commits it. After a conflict or deadlock, runs it again in a new one, so `work`
+    /// should have no other side effects. If `work` fails, nothing is written.
+    pub async fn transaction<T, E: From<Error>>(
+        &self,
+        mut work: impl AsyncFnMut(&mut Transaction) -> Result<T, E>,
+    ) -> Result<T, E> {
+        let mut backoff = Backoff::new(self);
+        loop {
+            let mut txn = self.begin().await?;
+            let result = work(&mut txn).await;
+            if txn.conclude(result.is_ok(), &mut backoff).await? {
+                return result;
+            }
+        }
+    }
+}
+
+impl Transaction {
+    /// Returns the timestamp of the snapshot.
+    pub fn start_ts(&self) -> Ts {
+        self.owner.start_ts
+    }
+
+    /// Returns the value of a key.
+    pub async fn get(&self, key: impl AsRef<[u8]>) -> Result<Option<Vec<u8>>> {
+        Ok(self.get_many([key]).await?.into_values().next())
+    }
+
+    /// Returns the values of those keys that exist.
+    pub async fn get_many(
+        &self,
+        keys: impl IntoIterator<Item: AsRef<[u8]>>,
+    ) -> Result<BTreeMap<Vec<u8>, Vec<u8>>> {
+        self.read(sorted_keys(self.owner.client.txn_keys(), keys)).await
+    }
+
+    /// Locks a key until the transaction ends, waiting for its present holder. Returns its *latest* value, which later
+    /// reads of this transaction also see. A key that the transaction has already written stays optimistic.
+    pub async fn get_for_update(&mut self, key: impl AsRef<[u8]>) -> Result<Option<Vec<u8>>> {
+        let key = self.wire_key(key.as_ref())?;
+        if let Some(error) = &self.failure {
+            return Err(error.clone());
+        }
+        if !self.buffer.contains_key(&key) {
+            // Set in advance, in case the caller drops this future.
+            self.failure = Some(Error::Busy("a lock request was cancelled".to_string()));
+            let locked = self.lock(&key).await;
+            self.failure = locked.clone().err();
+            locked?;
+        }
+        Ok(self.buffer[&key].value.clone().map(Vec::from))
+    }
+
+    /// Returns at most `limit` pairs from `start` up to but not including `end`. An empty `end` is no end.
+    pub async fn scan(
+        &self,
+        start: impl AsRef<[u8]>,
+        end: impl AsRef<[u8]>,
+        limit: usize,
+    ) -> Result<Vec<Pair>> {
+        self.stream(&Scan { limit: Some(limit), ..Scan::range(start, end) }).try_collect().await
+    }
+
+    /// Streams the pairs of the snapshot, with the transaction's own writes.
+    pub fn stream(&self, scan: &Scan) -> BoxStream<'_, Result<Pair>> {
+        scan::stream(self, self.owner.client.txn_keys(), scan)
+    }
+
+    /// Sets the value of a key.
+    pub fn put(&mut self, key: impl AsRef<[u8]>, value: impl Into<Vec<u8>>) -> Result<()> {
+        self.write(key.as_ref(), Some(value.into().into()))
+    }
+
+    /// Sets the values of many keys.
+    pub fn put_many(
+        &mut self,
+        pairs: impl IntoIterator<Item = (impl AsRef<[u8]>, impl Into<Vec<u8>>)>,
+    ) -> Result<()> {
+        pairs.into_iter().try_for_each(|(key, value)| self.put(key, value))
+    }
+
+    /// Deletes a key, whether or not it exists.
+    pub fn delete(&mut self, key: impl AsRef<[u8]>) -> Result<()> {
+        self.write(key.as_ref(), None)
+    }
+
+    /// Commits all writes, atomically and durably. If this future is dropped, the outcome is unknown.
+    pub async fn commit(mut self) -> Result<()> {
+        if let Some(error) = self.failure.take() {
+            self.rollback().await;
+            return Err(error);
+        }
+        match Committer::new(self.owner.clone(), std::mem::take(&mut self.buffer)) {
+            Some(committer) => Box::pin(committer.run()).await,
+            None => Ok(()),
+        }
+    }
+
+    /// Discards all writes and releases all locks. A lock that cannot be reached expires after a few seconds.
+    pub async fn rollback(mut self) {
+        self.release(self.owner.client.clone()).await;
+    }
+
+    /// Ends one run of [`Client::transaction`]. Returns `false` if the work should run again.
+    pub(crate) async fn conclude(
+        self,
+        has_succeeded: bool,
+        backoff: &mut Backoff<'_>,
+    ) -> Result<bool> {
+        // The work's own error type is opaque, so a deadlock is recognized by `failure`, which `commit` returns.
+        if !has_succeeded && self.failure.is_none() {
+            self.rollback().await;
+            return Ok(true);
+        }
+        match self.commit().await {
+            Err(error) if error.is_retryable() => backoff.pause(error).await.map(|()| false),
+            result => result.map(|()| true),
+        }
+    }
+
+    fn wire_key(&self, key: &[u8]) -> Result<Bytes> {
+        match key {
+            [] => Err(Error::Invalid("the key is empty".to_string())),
+            key => Ok(self.owner.client.txn_keys().wire(key)),
+        }
+    }
+
+    fn write(&mut self, key: &[u8], value: Option<Bytes>) -> Result<()> {
+        let entry = self.buffer.entry(self.wire_key(key)?).or_default();
+        (entry.value, entry.is_written) = (value, true);
+        Ok(())
+    }
+
+    async fn read(&self, keys: Vec<Bytes>) -> Result<BTreeMap<Vec<u8>, Vec<u8>>> {
+        let (client, form) = (&self.owner.client, self.owner.client.txn_keys());
+        let (own, mut keys): (Vec<_>, Vec<_>) =
+            keys.into_iter().partition(|key| self.buffer.contains_key(key));
+        let mut found = BTreeMap::new();
+        own.iter().for_each(|key| self.overlay(&mut found, key));
+        let (mut backoff, mut context) = (Backoff::new(client), Context::default());
+        loop {
+            let build = |keys: &[Bytes]| BatchGetRequest {
+                context: Some(context.clone()),
+                keys: keys.to_vec(),
+                version: self.start_ts().get(),
+                ..Default::default()
+            };
+            let (mut blocked, mut locks) = (Vec::new(), Vec::new());
+            for (batch, reply) in client.call_all(form, &keys, build).await? {
+                let BatchGetResponse { mut pairs, error, .. } = reply.response;
+                let met = take_locks(error, &mut pairs)?;
+                match met.is_empty() {
+                    true => found.extend(pairs.into_iter().map(|pair| self.user_pair(pair))),
+                    false => blocked.extend_from_slice(batch),
+                }
+                locks.extend(met);
+            }
+            if locks.is_empty() {
+                return Ok(found);
+            }
+            context
+                .resolved_locks
+                .extend(client.wait_for(&locks, self.start_ts(), &mut backoff).await?);
+            keys = blocked;
+            keys.sort();
+        }
+    }
+
+    fn user_pair(&self, pair: KvPair) -> Pair {
+        (self.owner.client.txn_keys().user(&pair.key), pair.value.into())
+    }
+
+    /// Applies the buffered entry of `key` to pairs from the snapshot.
+    fn overlay(&self, pairs: &mut BTreeMap<Vec<u8>, Vec<u8>>, key: &Bytes) {
+        let user = self.owner.client.txn_keys().user(key);
+        match &self.buffer[key].value {
+            Some(value) => pairs.insert(user, value.to_vec()),
+            None => pairs.remove(&user),
+        };
+    }
+
+    async fn lock(&mut self, key: &Bytes) -> Result<()> {
+        let client = self.owner.client.clone();
+        if self.heartbeat.is_none() {
+            self.owner.primary = key.clone();
+            self.owner.for_update_ts = self.owner.start_ts;
+            let (task, handle) = abortable(self.owner.clone().keep_alive());
+            client.carrier().spawn(task.map(drop).boxed());
+            self.heartbeat = Some(handle);
+        }
+        // Buffered first, so that a rollback also releases a lock whose response was lost.
+        let entry =
+            self.buffer.entry(key.clone()).or_insert(Entry { is_locked: true, ..Entry::default() });
+        let mut backoff = Backoff::new(&client);
+        loop {
+            // The store must stop waiting, and name the holder, before this attempt times out.
+            let request = self.owner.lock_request(key, backoff.attempt_time() / 2);
+            let mut response = client.call_at(client.txn_keys(), key, &request).await?;
+            match response.errors.pop() {
+                None => {
+                    entry.value = response.values.pop().filter(|_| response.not_founds != [true]);
+                    return Ok(());
+                }
+                Some(error) if error.conflict.is_some() => {
+                    // The key has a newer version. No pause: the lock is free right now.
+                    if backoff.time_left().is_zero() {
+                        return Err(error.into());
+                    }
+                    self.owner.for_update_ts = client.timestamp().await?;
+                }
+                Some(error) => {
+                    drop(client.wait_for(&locks_in([error])?, Ts::ZERO, &mut backoff).await?)
+                }
+            }
+        }
+    }
+
+    /// Empties the buffer. Returns a future that releases its locks.
+    fn release(&mut self, client: Client) -> impl Future<Output = ()> + use<> {
+        let locked =
+            std::mem::take(&mut self.buffer).into_iter().filter(|(_, entry)| entry.is_locked);
+        let keys: Vec<Bytes> = locked.map(|(key, _)| key).collect();
+        let (start_ts, for_update_ts) = (self.owner.start_ts.get(), self.owner.for_update_ts.get());
+        async move { drop(client.unlock(&keys, start_ts, for_update_ts).await) }
+    }
+}
+
+impl Pages for Transaction {
+    async fn page(&self, cursor: &mut Cursor) -> Result<Vec<Pair>> {
+        let (client, version) = (&self.owner.client, self.start_ts().get());
+        let (start_key, end_key) = cursor.request_keys();
+        let (limit, reverse, key_only) = (cursor.page as u32, cursor.reverse, cursor.keys_only);
+        let mut request = ScanRequest {
+            start_key,
+            end_key,
+            limit,
+            reverse,
+            key_only,
+            version,
+            ..Default::default()
+        };
+        request.context.get_or_insert_default().request_source = crate::REQUEST_SOURCE.to_string();
+        let mut backoff = Backoff::new(client);
+        let (region, pairs) = loop {
+            let reply = client.call(cursor.target(), |_| request.clone()).await?;
+            let ScanResponse { mut pairs, error, .. } = reply.response;
+            let locks = take_locks(error, &mut pairs)?;
+            if locks.is_empty() {
+                break (reply.region, pairs);
+            }
+            let pushed = client.wait_for(&locks, self.start_ts(), &mut backoff).await?;
+            request.context.get_or_insert_default().resolved_locks.extend(pushed);
+        };
+        let covered = cursor.advance(&region, &pairs);
+        let mut pairs = pairs.into_iter().map(|pair| self.user_pair(pair)).collect();
+        self.buffer.range(covered).for_each(|(key, _)| self.overlay(&mut pairs, key));
+        if key_only {
+            pairs.values_mut().for_each(Vec::clear);
+        }
+        Ok(if reverse { pairs.into_iter().rev().collect() } else { pairs.into_iter().collect() })
+    }
+}
+
+impl Drop for Transaction {
+    fn drop(&mut self) {
+        let Some(heartbeat) = self.heartbeat.take() else { return };
+        heartbeat.abort();
+        if !self.buffer.is_empty() {
+            let release = self.release(self.owner.client.with_deadline(Duration::MAX));
+            self.owner.client.carrier().spawn(release.boxed());
+        }
+    }
+}
+
+/// Returns the locks that blocked a read. The response names them either for the whole request or pair by pair.
+fn take_locks(error: Option<KeyError>, pairs: &mut [KvPair]) -> Result<Vec<LockInfo>> {
+    match error {
+        Some(error) => locks_in([error]),
+        None => locks_in(pairs.iter_mut().filter_map(|pair| Some(*pair.error.take()?))),
+    }
+}

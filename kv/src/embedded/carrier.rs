@@ -1,0 +1,95 @@
+//! The client's [`Carrier`] for stores in the same process: a request is a function call on the caller's thread.
+//!
+//! Clones of the client may outlive the database. They get an error once it is closed.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, RwLock};
+use std::time::Duration;
+
+use skerry_client::blocking::{block_on, runtime};
+use skerry_client::carrier::BoxFuture;
+use skerry_client::message::{Request, Response};
+use skerry_client::{Carrier, Client, Error, Result};
+use skerry_proto::metapb::{Peer, Region};
+use skerry_proto::types::{StoreId, Ts};
+use skerry_raftstore::time::{Clock, SystemClock};
+
+use crate::node::VIEWS_TIMEOUT;
+use crate::server::kv_service::KvService;
+use crate::txn::Timestamps;
+
+/// The running stores of an embedded database.
+pub(super) struct Stores {
+    pub(super) services: BTreeMap<StoreId, KvService>,
+    pub(super) timestamps: Arc<dyn Timestamps>,
+    /// See [`Carrier::dead_before`].
+    pub(super) dead_before: Ts,
+}
+
+pub(super) struct InProcess(RwLock<Option<Arc<Stores>>>);
+
+impl InProcess {
+    /// Returns the carrier and a client over it.
+    pub(super) fn open(stores: Stores) -> (Arc<InProcess>, Client) {
+        let carrier = Arc::new(InProcess(RwLock::new(Some(Arc::new(stores)))));
+        (Arc::clone(&carrier), Client::new(carrier, None))
+    }
+
+    /// Refuses new requests, and waits a while for those in progress.
+    pub(super) fn close(&self) {
+        let Some(stores) = self.0.write().expect("no holder panics").take() else { return };
+        let deadline = self.now() + VIEWS_TIMEOUT;
+        while Arc::strong_count(&stores) > 1 && self.now() < deadline {
+            block_on(self.sleep(Duration::from_millis(1)));
+        }
+    }
+
+    pub(super) fn stores(&self) -> Result<Arc<Stores>> {
+        let stores = self.0.read().expect("no holder panics").clone();
+        stores.ok_or_else(|| Error::Open("the database is closed".to_string()))
+    }
+}
+
+impl Carrier for InProcess {
+    fn send(&self, store: StoreId, request: Request) -> BoxFuture<'_, Result<Response>> {
+        Box::pin(async move {
+            match self.stores()?.services.get(&store) {
+                Some(service) => request.serve(service).await,
+                None => Err(Error::Busy(format!("{store} does not run in this process"))),
+            }
+        })
+    }
+
+    fn region<'a>(&'a self, boundary: &'a [u8]) -> BoxFuture<'a, Result<(Region, Option<Peer>)>> {
+        Box::pin(async move {
+            // A replica that lags may still have the region as it was before a split.
+            let stores = self.stores()?;
+            let copies = stores.services.values().flat_map(KvService::regions);
+            let newest = copies
+                .filter(|region| region.contains_key(boundary))
+                .max_by_key(|region| (region.epoch().version, region.epoch().conf_ver))
+                .ok_or_else(|| Error::Busy("no store has the region of this key".to_string()))?;
+            Ok((Region::clone(&newest), None))
+        })
+    }
+
+    fn timestamp(&self) -> BoxFuture<'_, Result<Ts>> {
+        Box::pin(async move { Ok(self.stores()?.timestamps.newest().await) })
+    }
+
+    fn now(&self) -> Duration {
+        SystemClock.monotonic()
+    }
+
+    fn sleep(&self, time: Duration) -> BoxFuture<'_, ()> {
+        Box::pin(async move { tokio::time::sleep(time).await })
+    }
+
+    fn spawn(&self, task: BoxFuture<'static, ()>) {
+        runtime().spawn(task);
+    }
+
+    fn dead_before(&self) -> Ts {
+        self.stores().map_or(Ts::ZERO, |stores| stores.dead_before)
+    }
+}

@@ -1,0 +1,84 @@
+//! Pessimistic locks, async commit, deadlines, and the async client.
+
+use std::sync::Barrier;
+use std::time::Duration;
+
+use super::*;
+
+/// A key in the second region.
+const HIGH: [u8; 12] = [0xFF; 12];
+
+#[test]
+fn a_locked_key_has_its_latest_value_and_an_unlocked_one_still_conflicts() {
+    let home = home();
+    let db = open(&home);
+    let [mut locking, mut mixed] = [(); 2].map(|()| db.begin().unwrap());
+    db.transaction(|txn| txn.put_many([("a", "new"), ("b", "new")])).unwrap();
+    assert_eq!(locking.get("a"), Ok(None));
+    assert_eq!(locking.get_for_update("a"), Ok(value("new")));
+    assert_eq!(locking.get("a"), Ok(value("new")));
+    assert_eq!(locking.get_for_update(HIGH), Ok(None));
+    locking.put(HIGH, "mine").unwrap();
+    locking.commit().expect("it has seen the newer version");
+    assert_eq!(mixed.get_for_update("a"), Ok(value("new")), "a lock alone changes no value");
+    mixed.put("b", "lost update").unwrap();
+    assert!(matches!(mixed.commit(), Err(Error::Conflict(_))));
+}
+
+#[test]
+fn a_lock_lives_as_long_as_its_transaction_and_a_waiter_as_long_as_its_deadline() {
+    let home = home();
+    let db = open(&home);
+    let mut holder = db.begin().unwrap();
+    holder.get_for_update("k").unwrap();
+    // Longer than a lock lives without heartbeats.
+    let mut waiter = db.with_deadline(Duration::from_secs(5)).begin().unwrap();
+    assert!(matches!(waiter.get_for_update("k"), Err(Error::Busy(_))));
+    assert!(waiter.commit().is_err(), "a failed lock fails the transaction");
+    drop(holder);
+    db.transaction(|txn| txn.put("k", "free")).unwrap();
+}
+
+#[test]
+fn the_victim_of_a_deadlock_runs_again() {
+    let home = home();
+    let (db, both_hold_one) = (open(&home), Barrier::new(2));
+    let lock_both = |first, second| {
+        let mut runs = 0;
+        let committed = db.transaction(|txn| {
+            txn.get_for_update(first)?;
+            runs += 1;
+            if runs == 1 {
+                both_hold_one.wait();
+            }
+            txn.get_for_update(second).map(drop)
+        });
+        committed.map(|()| runs).unwrap()
+    };
+    let runs = thread::scope(|scope| {
+        let other = scope.spawn(|| lock_both("a", "b"));
+        lock_both("b", "a") + other.join().unwrap()
+    });
+    assert!(runs >= 3, "{runs}");
+}
+
+#[tokio::test]
+async fn every_commit_mode_is_visible_at_once_to_the_async_and_the_blocking_client() {
+    let home = home();
+    let db = open(&home);
+    for commit in [CommitMode::TwoPhase, CommitMode::OnePhase, CommitMode::Async] {
+        let client = db.as_async().with_options(Options { commit, ..Options::default() });
+        let written = tokio::spawn(async move {
+            let pairs = move || [&b"low"[..], &HIGH].map(|key| (key, format!("{commit:?}")));
+            client.transaction(async move |txn| txn.put_many(pairs())).await
+        });
+        written.await.unwrap().unwrap();
+        let found = db.begin().unwrap().scan("", "", 9).unwrap();
+        let values: Vec<_> = found.into_iter().map(|(_, value)| value).collect();
+        assert_eq!(values, [format!("{commit:?}").as_bytes(); 2]);
+    }
+    let client = db.as_async().clone();
+    db.close().unwrap();
+    assert_eq!(client.get("k").await, Err(Error::Open("the database is closed".into())));
+    open(&home).close().expect("a leftover client does not hold the directory");
+}

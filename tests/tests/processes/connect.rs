@@ -1,0 +1,65 @@
+//! Skerry's own client against real processes that die.
+
+use skerry_client::{Client, CommitMode, Error, Options};
+use skerry_kv::embedded::{Db, Scan};
+use skerry_tests::chaos::Cluster;
+use skerry_tests::process::Ground;
+use skerry_tests::wait::{PATIENCE, Stopwatch, until_async};
+use tikv_client::{Config, TransactionClient};
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn transactions_survive_their_leader_and_raw_pairs_the_scheduler_too() {
+    let mut cluster = Cluster::start(3, &[]).await;
+    let (address, watch) = (cluster.scheduler().to_string(), Stopwatch::start());
+    let client = Client::connect(&address).await.expect("a cluster");
+    println!("skerry-client opens in {:?}", watch.elapsed());
+    let client = client.with_options(Options {
+        commit: CommitMode::Async,
+        timeout: PATIENCE,
+        ..Options::default()
+    });
+    let mut txn = client.begin().await.expect("a timestamp");
+    assert_eq!(txn.get_for_update("low").await, Ok(None));
+    let leader = until_async("a leader", async || cluster.leader().await).await;
+    cluster.kill(leader);
+    txn.put_many([(&b"low"[..], "1"), (&[0xFF; 12], "2")]).expect("valid keys");
+    txn.commit().await.expect("the lock was replicated");
+    cluster.revive(leader);
+    cluster.until_whole(3).await;
+
+    let (config, watch) = (Config::default().with_timeout(PATIENCE), Stopwatch::start());
+    let other = TransactionClient::new_with_config(vec![address], config).await.expect("a cluster");
+    println!("tikv-client opens in {:?}", watch.elapsed());
+    let mut seen = other.begin_optimistic().await.expect("a timestamp");
+    assert_eq!(seen.get("low".to_string()).await.expect("a read"), Some(b"1".to_vec()));
+    seen.rollback().await.expect("it wrote nothing");
+
+    client.put("k", "v").await.expect("a put");
+    let leader = until_async("a leader", async || cluster.leader().await).await;
+    cluster.kill_scheduler();
+    cluster.kill(leader);
+    assert_eq!(client.get("k").await, Ok(Some(b"v".to_vec())));
+}
+
+#[test]
+fn a_connected_database_takes_large_transactions_and_knows_when_a_write_was_not_sent() {
+    let ground = Ground::new();
+    let process = ground.playground().start();
+    let address = process.addresses().scheduler.to_string();
+    let db = Db::connect(&address).expect("a cluster");
+    // More than a message, an entry of the log, or a response may have.
+    db.transaction(|txn| txn.put_many((1..=80).map(|key| ([key], vec![key; 1 << 20]))))
+        .expect("a commit");
+    let txn = db.begin().expect("a timestamp");
+    let barrier = db.keep(&txn, PATIENCE).expect("it has just begun");
+    assert!(txn.iter(&Scan::default()).map(|pair| pair.expect("a pair").1[0]).eq(1..=80));
+    assert!(matches!(db.put("k", vec![0; 40 << 20]), Err(Error::Invalid(_))));
+    drop(barrier);
+
+    let unused = Db::connect(&address).expect("a cluster");
+    unused.as_async().regions().insert(db.as_async().regions().find(b"k").expect("it is cached"));
+    process.kill();
+    let refused = unused.with_deadline(std::time::Duration::from_secs(2)).put("k", "v");
+    assert!(matches!(refused, Err(Error::Busy(_))), "{refused:?}");
+    assert!(matches!(Db::connect(&address), Err(Error::Open(_))));
+}
