@@ -79,6 +79,7 @@ fn run(settings: Settings) -> Summary {
     let seed = settings.seed;
     let kind = match settings {
         Settings { governed: true, .. } => "GOVERNED=1 ",
+        Settings { library: true, .. } => "LIBRARY=1 ",
         Settings { transactions: true, .. } => "TRANSACTIONS=1 ",
         Settings { lasting: true, .. } => "LASTING=1 ",
         _ => "",
@@ -107,6 +108,7 @@ fn seeds_hold() {
         let transactions = number_from_environment("TRANSACTIONS").is_some();
         let settings = match number_from_environment("LASTING") {
             Some(_) => long(seed),
+            None if number_from_environment("LIBRARY").is_some() => library(seed),
             None if transactions => transactional(seed),
             None => Settings::of_seed(seed),
         };
@@ -133,12 +135,7 @@ fn seeds_hold() {
     println!("{seeds} seeds, {simulated} simulated seconds, {steps} events in {seconds:.1} s");
     println!("{:.0} simulated seconds per second", simulated as f64 / seconds);
     println!("{done} operations done, {unknown} of unknown outcome");
-    for (name, count) in &counts {
-        println!("{count:9} {name}");
-    }
-    let missing: Vec<_> = EVENTS.iter().filter(|name| !counts.contains_key(*name)).collect();
-    let is_enough = seeds + 1 >= first_seed() + SEEDS;
-    assert!(!is_enough || missing.is_empty(), "in {seeds} seeds never happened: {missing:?}");
+    check_events(&counts, &EVENTS, seeds, SEEDS);
 }
 
 /// The default number of governed seeds.
@@ -178,13 +175,7 @@ fn governed_seeds_hold() {
             *counts.entry(name).or_default() += count;
         }
     }
-    for (name, count) in &counts {
-        println!("{count:9} {name}");
-    }
-    let missing: Vec<_> =
-        GOVERNED_EVENTS.iter().filter(|name| !counts.contains_key(*name)).collect();
-    let is_enough = seeds + 1 >= first_seed() + GOVERNED_SEEDS;
-    assert!(!is_enough || missing.is_empty(), "in {seeds} seeds never happened: {missing:?}");
+    check_events(&counts, &GOVERNED_EVENTS, seeds, GOVERNED_SEEDS);
     let (first, second) = (run(governed(1)), run(governed(1)));
     assert_eq!((first.trace, first.counts), (second.trace, second.counts));
 }
@@ -271,15 +262,55 @@ fn transactional_seeds_hold() {
     let seconds = (clock.monotonic() - started).as_secs_f64();
     println!("{seeds} seeds with transactions, {simulated} simulated seconds in {seconds:.1} s");
     println!("{committed} transactions committed, {reads} reads");
-    for (name, count) in &counts {
-        println!("{count:9} {name}");
-    }
-    let missing: Vec<_> =
-        TRANSACTIONAL_EVENTS.iter().filter(|name| !counts.contains_key(*name)).collect();
-    let is_enough = seeds + 1 >= first_seed() + TRANSACTIONAL_SEEDS;
-    assert!(!is_enough || missing.is_empty(), "in {seeds} seeds never happened: {missing:?}");
+    check_events(&counts, &TRANSACTIONAL_EVENTS, seeds, TRANSACTIONAL_SEEDS);
     let (first, second) = (run(transactional(1)), run(transactional(1)));
     assert_eq!((first.trace, first.counts), (second.trace, second.counts));
+}
+
+/// The default number of seeds with the shipped client.
+const LIBRARY_SEEDS: u64 = 25;
+
+/// Its outcomes and its rarer requests, which must all occur.
+const LIBRARY_EVENTS: [&str; 11] = [
+    "library: committed",
+    "library: unknown",
+    "library: conflict",
+    "library: busy",
+    "library: too old",
+    "kv_scan",
+    "kv_batch_rollback",
+    "kv_pessimistic_rollback",
+    "kv_txn_heart_beat",
+    "kv_check_secondary_locks",
+    "kv_resolve_lock",
+];
+
+/// The run that `LIBRARY=1 make sim` makes of a seed.
+fn library(seed: u64) -> Settings {
+    Settings { library: true, ..transactional(seed) }
+}
+
+/// The shipped client commits under the same faults, and reports each outcome truthfully.
+#[test]
+fn library_seeds_hold() {
+    if number_from_environment("SEED").is_some() {
+        return;
+    }
+    let seeds = number_from_environment("SEEDS").unwrap_or(LIBRARY_SEEDS);
+    let mut counts: BTreeMap<&str, u64> = BTreeMap::new();
+    for (name, count) in (first_seed()..=seeds).flat_map(|seed| run(library(seed)).counts) {
+        *counts.entry(name).or_default() += count;
+    }
+    check_events(&counts, &LIBRARY_EVENTS, seeds, LIBRARY_SEEDS);
+    assert_eq!(run(library(1)).trace, run(library(1)).trace);
+}
+
+/// Prints the counts. If at least `enough` seeds have run, requires each of `events` among them.
+fn check_events(counts: &BTreeMap<&str, u64>, events: &[&str], seeds: u64, enough: u64) {
+    counts.iter().for_each(|(name, count)| println!("{count:9} {name}"));
+    let missing: Vec<_> = events.iter().filter(|name| !counts.contains_key(*name)).collect();
+    let is_enough = seeds + 1 >= first_seed() + enough;
+    assert!(!is_enough || missing.is_empty(), "in {seeds} seeds never happened: {missing:?}");
 }
 
 /// The default number of seeds with a lasting fault.
@@ -317,13 +348,7 @@ fn lasting_seeds_hold() {
             *counts.entry(name).or_default() += count;
         }
     }
-    for (name, count) in &counts {
-        println!("{count:9} {name}");
-    }
-    let missing: Vec<_> =
-        LASTING_EVENTS.iter().filter(|name| !counts.contains_key(*name)).collect();
-    let is_enough = seeds + 1 >= first_seed() + LASTING_SEEDS;
-    assert!(!is_enough || missing.is_empty(), "in {seeds} seeds never happened: {missing:?}");
+    check_events(&counts, &LASTING_EVENTS, seeds, LASTING_SEEDS);
 }
 
 /// The default number of seeds within which a planted bug must be found (`make planted SEEDS=200`).

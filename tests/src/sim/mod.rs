@@ -88,6 +88,8 @@ pub struct Settings {
     pub governed: bool,
     /// Whether clients run transactions; else they read and write single keys.
     pub transactions: bool,
+    /// Whether half of those clients are the shipped one.
+    pub library: bool,
     /// Whether there is one long fault instead of many short ones.
     pub lasting: bool,
     /// A bug in every store, to show that it is found.
@@ -109,6 +111,7 @@ impl Settings {
             tells: false,
             governed: false,
             transactions: false,
+            library: false,
             lasting: false,
             planted: None,
             planted_above: None,

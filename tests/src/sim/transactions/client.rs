@@ -18,7 +18,7 @@ use skerry_raftstore::keys::region_key;
 use super::mailbox::{Address, Effect, Outbox, Response, Route, Slot};
 use crate::checker::isolation::Transaction;
 use crate::sim::chance::Chance;
-use crate::sim::trace::MILLISECOND;
+use crate::sim::trace::{MILLISECOND, Moment};
 
 /// State shared by all clients of a run.
 #[derive(Default)]
@@ -29,6 +29,10 @@ pub(super) struct Shared {
     pub(super) dead: RefCell<BTreeSet<Ts>>,
     /// The history's logical clock.
     pub(super) now: Cell<u64>,
+    /// The simulated time.
+    pub(super) time: Cell<Moment>,
+    /// Whether the shipped client reported each transaction as committed. Unknown outcomes are left out.
+    pub(super) reported: RefCell<BTreeMap<Ts, bool>>,
     /// Whether new transactions begin.
     pub(super) is_busy: Cell<bool>,
     /// Versions below it may be gone.

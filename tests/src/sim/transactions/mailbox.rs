@@ -13,6 +13,7 @@ use skerry_kv::storage::RequestContext;
 use skerry_kv::txn;
 use skerry_kv::txn::pessimistic_lock::{KeyLocked, PessimisticLock};
 use skerry_kv::txn::{ReadCommand, WriteCommand};
+use skerry_proto::kvrpcpb;
 use skerry_proto::metapb::{Peer, Region};
 use skerry_proto::types::{StoreId, Ts};
 
@@ -227,6 +228,11 @@ impl Address {
             stale_read: false,
         };
         Address { store: peer.store(), region: region.id, context }
+    }
+
+    pub(super) fn of_context(wire: &kvrpcpb::Context) -> Address {
+        let context = RequestContext::from(wire);
+        Address { store: context.store_id, region: wire.region_id, context }
     }
 
     pub(super) fn context(&self) -> RequestContext {

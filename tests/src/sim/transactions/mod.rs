@@ -24,7 +24,8 @@
 //! In every third seed clients also pipeline and share locks, and replicas are read without leaders ([`stale_reads`]).
 //! Not in all: rounds of resolved timestamps raise `max_ts`, which would hide a command that fails to.
 //!
-//! What it does not do: it skips the wire protocol; requests are executor commands.
+//! These clients send executor commands. In a *library* run, every other one is the shipped client instead
+//! ([`library`], [`carrier`]), and sends protocol messages.
 
 use std::cell::Cell;
 use std::future::Future;
@@ -48,9 +49,11 @@ use super::trace::{MILLISECOND, Moment, SECOND};
 use super::world::World;
 use crate::checker::isolation::{Checked, check};
 
+mod carrier;
 mod client;
 mod deadlocks;
 mod garbage;
+mod library;
 mod mailbox;
 mod percolator;
 mod resolve;
@@ -92,83 +95,38 @@ const OVERTAKEN: u64 = 300;
 /// A future event in a run with transactions.
 pub(super) enum TxnEvent {
     /// A client starts or restarts.
-    Begin {
-        client: usize,
-    },
+    Begin { client: usize },
     /// Something reaches a client.
-    Reach {
-        client: usize,
-        life: u64,
-        delivery: Delivery,
-    },
+    Reach { client: usize, life: u64, delivery: Delivery },
     /// A client wants a timestamp.
-    Stamp {
-        client: usize,
-        life: u64,
-        slot: Slot<Ts>,
-    },
+    Stamp { client: usize, life: u64, slot: Slot<Ts> },
     /// A store wants a timestamp.
-    StampStore {
-        reply: Reply<Ts>,
-    },
+    StampStore { reply: Reply<Ts> },
     /// A request reaches a store.
-    Arrive {
-        client: usize,
-        life: u64,
-        rpc: Rc<Rpc>,
-    },
+    Arrive { client: usize, life: u64, rpc: Rc<Rpc> },
     /// An executor's tasks are polled.
-    Poll {
-        node: usize,
-        life: u64,
-    },
+    Poll { node: usize, life: u64 },
     /// A pause in an executor is over.
-    Ring {
-        node: usize,
-        life: u64,
-        bell: Slot<()>,
-    },
+    Ring { node: usize, life: u64, bell: Slot<()> },
     /// A request's deadline passes.
-    Deadline {
-        node: usize,
-        life: u64,
-        task: u64,
-    },
+    Deadline { node: usize, life: u64, task: u64 },
     /// A fault may be injected.
     Disturb,
     /// A region's leadership is transferred to `heir`.
-    HandOver {
-        region: u64,
-        heir: Peer,
-    },
+    HandOver { region: u64, heir: Peer },
     /// The scheduler advances garbage collection.
     Collect,
     /// A store reports its GC progress to the scheduler.
-    Confer {
-        node: usize,
-    },
+    Confer { node: usize },
     /// The scheduler's GC order reaches the store.
-    Ordered {
-        node: usize,
-        life: u64,
-        order: Box<ReportResponse>,
-        asked_at: Duration,
-    },
+    Ordered { node: usize, life: u64, order: Box<ReportResponse>, asked_at: Duration },
     /// A GC query about a transaction reaches a leader.
-    Inquire {
-        to: Address,
-        question: Question,
-    },
+    Inquire { to: Address, question: Question },
     /// A store begins a round of resolved timestamps.
-    Resolve {
-        node: usize,
-    },
+    Resolve { node: usize },
     /// The round goes on.
-    CheckLeader {
-        node: usize,
-        life: u64,
-        round: Round,
-    },
+    CheckLeader { node: usize, life: u64, round: Round },
+    /// A step of deadlock detection.
     DetectorEvent(DetectorEvent),
 }
 
@@ -237,7 +195,9 @@ impl Transactions {
         for transaction in &mut history {
             let recorded = self.records.commit_of(transaction.start_ts);
             let told = transaction.commit_ts;
-            let is_true = told.is_none() || told == recorded;
+            let reported = self.shared.reported.borrow().get(&transaction.start_ts).copied();
+            let is_true =
+                (told.is_none() || told == recorded) && reported != Some(recorded.is_none());
             hold(is_true, TOLD_STAYS, || format!("recorded is {recorded:?}: {transaction}"))?;
             transaction.commit_ts = recorded;
         }
@@ -361,8 +321,12 @@ impl World {
 
     // ---- Clients ------------------------------------------------------------------------------------
 
+    fn is_library(&self, client: usize) -> bool {
+        self.settings.library && client.is_multiple_of(2)
+    }
+
     fn client_begins(&mut self, number: usize) -> Result<(), Broken> {
-        let seed = self.settings.seed;
+        let (seed, is_library) = (self.settings.seed, self.is_library(number));
         let txns = self.txns();
         let closes = number + 1 == txns.lives.len();
         let (shared, profile) = (txns.shared.clone(), txns.profile.clone());
@@ -380,6 +344,7 @@ impl World {
         );
         life.going = Some(match closes {
             true => Box::pin(workloads::close(client, profile)),
+            false if is_library => Box::pin(library::live(client, profile)),
             false => Box::pin(workloads::live(client, profile)),
         });
         self.go_on(number)
@@ -409,9 +374,10 @@ impl World {
 
     /// Polls a client until it blocks, and carries out its effects.
     fn go_on(&mut self, number: usize) -> Result<(), Broken> {
-        let steps = self.steps;
+        let (steps, now) = (self.steps, self.now);
         let txns = self.txns();
         txns.shared.now.set(steps);
+        txns.shared.time.set(now);
         let client = &mut txns.lives[number];
         let Some(going) = &mut client.going else { return Ok(()) };
         let mut context = Context::from_waker(Waker::noop());
@@ -479,7 +445,8 @@ impl World {
             self.trace.count("txn: request late");
             ways[0] += self.chance.below(2 * SECOND);
         }
-        if self.is_dangerous && self.chance.below(1_000) < TWICE {
+        // A carrier delivers at most once, as gRPC does. The shipped client makes duplicates by its own retries.
+        if self.is_dangerous && !self.is_library(client) && self.chance.below(1_000) < TWICE {
             self.trace.count("txn: request arrives twice");
             ways.push(self.chance.between(100, SECOND));
         }

@@ -28,6 +28,8 @@ use bytes::Bytes;
 use skerry_kv::gc::SafePoints;
 use skerry_kv::gc::worker::{GcDeps, GcWorker};
 use skerry_kv::mvcc::{Key, Lock};
+use skerry_kv::raw::{RawLimits, RawStore};
+use skerry_kv::server::kv_service::{KvService, StoreContext, Timer};
 use skerry_kv::storage::replicated::Commands;
 use skerry_kv::storage::reply::{Replies, Reply};
 use skerry_kv::storage::{
@@ -42,10 +44,12 @@ use skerry_kv::txn::resolved::ResolvedTs;
 use skerry_kv::txn::{self, Error, Timestamps, TxnLimits, TxnStore};
 use skerry_proto::metapb::Region;
 use skerry_proto::types::{StoreId, Ts};
+use skerry_raftstore::engine::memory::MemoryEngine;
 use skerry_raftstore::engine::{ColumnFamily, WriteBatch};
 use skerry_raftstore::message::Command;
 use skerry_raftstore::store::Store;
 use skerry_raftstore::time::Clock;
+use tokio::sync::oneshot;
 
 use super::deadlocks::{Deadlocks, Outgoing};
 use super::garbage::{Question, Questions};
@@ -61,7 +65,12 @@ const BREATH: Moment = MILLISECOND / 2;
 /// A task's future. It yields the closure that delivers its result.
 pub(super) type TaskFuture = Pin<Box<dyn Future<Output = Delivery>>>;
 
+/// Timers that the service has set, and that the world does not know yet.
+type Sleeps = Arc<Mutex<Vec<(Moment, oneshot::Sender<()>)>>>;
+
 pub struct Server {
+    service: KvService,
+    sleeps: Sleeps,
     store: Arc<TxnStore>,
     storage: Arc<ReplicatedStorage>,
     gate: Arc<Gate>,
@@ -169,7 +178,7 @@ impl Server {
             TxnStore::new(gate.clone(), ApiVersion::V1, limits, stamps.clone(), reads.clone());
         let (deadlocks, reporter) = Deadlocks::new(clock.clone(), planted);
         let executor = executor
-            .with_safe_points(SafePoints::new(clock))
+            .with_safe_points(SafePoints::new(clock.clone()))
             .with_planted(planted)
             .with_resolved_ts(id, store.handle().stored())
             .with_deadlock_watcher(Arc::new(reporter));
@@ -184,7 +193,10 @@ impl Server {
             // No notification is needed: the store reports often.
             news: Box::new(|| {}),
         });
+        let (service, sleeps) = service(id, &store, gate.clone(), clock);
         Server {
+            service,
+            sleeps,
             store,
             storage,
             gate,
@@ -203,6 +215,10 @@ impl Server {
             hangs_until: 0,
             drowsy_until: 0,
         }
+    }
+
+    pub(super) fn service(&self) -> KvService {
+        self.service.clone()
     }
 
     pub(super) fn store(&self) -> Arc<TxnStore> {
@@ -292,6 +308,16 @@ impl Server {
             for (answer, reply) in held {
                 self.hold_back(answer, reply, gap());
             }
+            let sleeps = std::mem::take(&mut *self.sleeps.lock().expect("no holder panics"));
+            for (span, sender) in sleeps {
+                let side = self.side.clone();
+                let task = async move {
+                    pause(&side, span).await;
+                    let _ = sender.send(());
+                    Box::new(|| {}) as Delivery
+                };
+                self.begin(None, Box::pin(task));
+            }
             let woken = |task: &Task| task.woken.0.swap(false, Ordering::Relaxed);
             let numbers: Vec<u64> =
                 self.tasks.iter().filter(|(_, task)| woken(task)).map(|(id, _)| *id).collect();
@@ -356,6 +382,37 @@ impl Server {
             until_locked(ask, pause(&side, patience), waits).await
         })
     }
+}
+
+/// Creates the store's gRPC handlers, on simulated time. Only those of transactions are called.
+fn service(
+    id: StoreId,
+    txn: &Arc<TxnStore>,
+    storage: Arc<Gate>,
+    clock: Arc<dyn Clock>,
+) -> (KvService, Sleeps) {
+    let sleeps = Sleeps::default();
+    let queue = sleeps.clone();
+    let timer: Timer = Arc::new(move |time| {
+        let (span, (sender, receiver)) = (time.as_micros() as Moment, oneshot::channel());
+        // The world drops a task at its own deadline, so a later timer could never fire.
+        if span >= super::DEADLINE {
+            return Box::pin(std::future::pending());
+        }
+        queue.lock().expect("no holder panics").push((span, sender));
+        Box::pin(async { receiver.await.expect("timers die only with their store") })
+    });
+    let raw = RawStore::new(
+        storage.clone(),
+        ApiVersion::V1,
+        clock,
+        RawLimits { read_threads: 0, ..RawLimits::default() },
+    );
+    let context = StoreContext {
+        timer: Some(timer),
+        ..StoreContext::bare(id, Arc::new(MemoryEngine::new()), storage)
+    };
+    (KvService::new(Arc::new(raw), txn.clone(), context), sleeps)
 }
 
 /// Does nothing for a while.

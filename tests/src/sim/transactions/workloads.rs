@@ -400,7 +400,7 @@ async fn share(client: &mut Client, profile: &Profile, txn: &mut Txn) -> Result<
 
 impl Client {
     /// One to `most` of the keys.
-    fn some(&mut self, keys: &[Key], most: u64) -> Vec<Key> {
+    pub(super) fn some(&mut self, keys: &[Key], most: u64) -> Vec<Key> {
         let mut keys = keys.to_vec();
         self.chance.shuffle(&mut keys);
         keys.truncate(self.chance.between(1, most) as usize);
@@ -424,13 +424,13 @@ impl Client {
     }
 
     /// Returns a unique value: `before` plus a new entry.
-    fn value(&mut self, before: &str) -> String {
+    pub(super) fn value(&mut self, before: &str) -> String {
         self.values.set(self.values.get() + 1);
         format!("{before}c{}-{} ", self.number, self.values.get())
     }
 
     /// Encodes a balance as a unique value. Some are long.
-    fn balance(&mut self, amount: u64) -> Bytes {
+    pub(super) fn balance(&mut self, amount: u64) -> Bytes {
         let width = if self.chance.percent(10) { 300 } else { 0 };
         let mark = self.value("");
         format!("{amount} {mark:width$}").into()
@@ -438,7 +438,7 @@ impl Client {
 }
 
 /// Decodes a balance.
-fn amount(value: &[u8]) -> u64 {
+pub(super) fn amount(value: &[u8]) -> u64 {
     let text = std::str::from_utf8(value).expect("clients write text");
     let digits = text.split(' ').next().expect("there is a first part");
     digits.parse().expect("it is a number")
