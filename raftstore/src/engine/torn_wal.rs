@@ -8,7 +8,8 @@
 //! So before RocksDB opens the logs, [`drop_holes`]:
 //!
 //! 1. scans each log, oldest first, up to the first record whose length and kind are zero;
-//! 2. if there is any non-zero byte from there on, truncates the file at that record and removes all newer logs.
+//! 2. if there is any non-zero byte from there on, removes all newer logs and syncs the directory;
+//! 3. only then truncates the file at that record, so that an interrupted repair finds the hole again.
 //!
 //! **Invariant.** No synced data is removed. Syncing any log makes all earlier writes durable, so nothing after a hole
 //! was synced.
@@ -20,6 +21,7 @@
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 
+use super::files::sync_directory;
 use crate::{Error, Result};
 
 /// Records are split at block boundaries.
@@ -29,21 +31,20 @@ const HEADER: usize = 7;
 
 /// Removes everything from the first hole onwards from the logs in `directory`.
 pub(crate) fn drop_holes(directory: &Path) -> Result<()> {
-    let mut has_hole = false;
-    for path in logs(directory) {
-        let mut change = || -> std::io::Result<()> {
-            if has_hole {
-                return fs::remove_file(&path);
-            }
-            if let Some(length) = hole_in(&fs::read(&path)?) {
-                has_hole = true;
-                let file = File::options().write(true).open(&path)?;
-                file.set_len(length as u64)?;
-                file.sync_all()?;
-            }
-            Ok(())
+    let mut logs = logs(directory).into_iter();
+    while let Some(path) = logs.next() {
+        let bytes = fs::read(&path).map_err(|error| Error::directory(&path, error))?;
+        let Some(length) = hole_in(&bytes) else { continue };
+        for newer in logs {
+            fs::remove_file(&newer).map_err(|error| Error::directory(&newer, error))?;
+        }
+        sync_directory(directory).map_err(|error| Error::directory(directory, error))?;
+        let truncate = || -> std::io::Result<()> {
+            let file = File::options().write(true).open(&path)?;
+            file.set_len(length as u64)?;
+            file.sync_all()
         };
-        change().map_err(|error| Error::directory(&path, error))?;
+        return truncate().map_err(|error| Error::directory(&path, error));
     }
     Ok(())
 }
@@ -170,5 +171,19 @@ mod tests {
             assert_eq!(fs::read(&log).expect("reads"), bytes);
         }
         assert_eq!(found(home.path()).len(), 100);
+    }
+
+    #[test]
+    fn an_interrupted_repair_is_finished_by_the_next() {
+        let (home, log) = killed();
+        lose_a_page(&log, 4096);
+        // A directory cannot be removed as a file, so the repair stops there.
+        let newer = home.path().join("999999.log");
+        fs::create_dir(&newer).expect("creates");
+        drop_holes(home.path()).expect_err("interrupted");
+        fs::remove_dir(&newer).expect("removes");
+        fs::write(&newer, "newer").expect("writes");
+        drop_holes(home.path()).expect("cuts");
+        assert!(!newer.exists());
     }
 }
