@@ -11,6 +11,9 @@
 //!
 //! **Invariant.** Only a zeroed sector counts as a torn write. Any other invalid record was synced and corrupted later.
 //! It stays, and RocksDB refuses the directory.
+//!
+//! What it does not do: distinguish a synced sector that was zeroed later from an unwritten one. Valid records after it
+//! prove nothing: RocksDB syncs several records at once, and their pages reach the disk in any order.
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
@@ -77,11 +80,12 @@ fn is_whole(record: &[u8]) -> bool {
     kind != 0 && complete && checksum == u32::from_le_bytes([a, b, c, d])
 }
 
-/// Whether a sector, or the part of one that belongs to `begin..end`, is zeros and nothing else.
+/// Whether a sector that overlaps `begin..end` is zeros up to its end, or the end of the file. Bytes before `begin` are
+/// ignored, because an earlier write may have synced them.
 fn has_blank_sector(bytes: &[u8], begin: usize, end: usize) -> bool {
     let mut from = begin;
     while from < end.min(bytes.len()) {
-        let to = ((from / SECTOR + 1) * SECTOR).min(end).min(bytes.len());
+        let to = ((from / SECTOR + 1) * SECTOR).min(bytes.len());
         if bytes[from..to].iter().all(|byte| *byte == 0) {
             return true;
         }
@@ -185,5 +189,35 @@ mod tests {
         drop_torn_end(home.path()).expect("an empty one");
         fs::write(home.path().join("CURRENT"), "MANIFEST-000007\n").expect("writes");
         drop_torn_end(home.path()).expect("one that lost it");
+    }
+
+    fn record(payload: &[u8]) -> Vec<u8> {
+        let body = [&[1], payload].concat();
+        let checksum = crc32c::crc32c(&body).rotate_right(15).wrapping_add(0xA282_EAD8);
+        let length = u16::try_from(payload.len()).expect("short");
+        [&checksum.to_le_bytes()[..], &length.to_le_bytes(), &body].concat()
+    }
+
+    #[test]
+    fn a_zero_byte_in_a_written_sector_is_not_a_torn_write() {
+        let ends_in_zero = record(&[&[7; SECTOR - HEADER][..], &[0]].concat());
+        let mut bytes = [ends_in_zero, record(b"synced later")].concat();
+        bytes[100] ^= 0x10;
+        assert_eq!(torn_at(&bytes), None);
+    }
+
+    #[test]
+    fn any_lost_sector_of_several_unsynced_records_is_a_torn_write() {
+        for length in 0..SECTOR {
+            let (synced, unsynced) = (record(&vec![7; length]), record(&[8; 600]));
+            let whole = [synced.clone(), unsynced.repeat(3)].concat();
+            for sector in synced.len() / SECTOR..whole.len().div_ceil(SECTOR) {
+                let from = (sector * SECTOR).max(synced.len());
+                let mut torn = whole.clone();
+                torn[from..((sector + 1) * SECTOR).min(whole.len())].fill(0);
+                let begin = from - (from - synced.len()) % unsynced.len();
+                assert_eq!(torn_at(&torn), Some(begin), "{length}, {sector}");
+            }
+        }
     }
 }
