@@ -383,6 +383,11 @@ impl Stores {
     }
 }
 
+/// Whether only the store itself may set this label. Its mode and API version decide which stores may join.
+pub(crate) fn is_reserved_label(key: &str) -> bool {
+    key.starts_with("skerry.")
+}
+
 /// Keeps the labels that an operator has set through the scheduler: a store that starts again names only
 /// those of its own configuration, and these win.
 fn merge_labels(labels: &mut Vec<metapb::StoreLabel>, known: &[metapb::StoreLabel]) {

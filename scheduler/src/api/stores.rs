@@ -16,9 +16,8 @@ use super::input::{Parameters, build_blocking, parsed, refused, store_id};
 use super::shapes::{LimitShape, StoreShape, StoresShape};
 use super::{Answer, Api, Refusal};
 use crate::cluster::{Cluster, Decision};
-use crate::keyspace::VERSION_LABEL;
 use crate::operator::limits::Way;
-use crate::stores::Liveness;
+use crate::stores::{Liveness, is_reserved_label};
 
 pub(super) fn router() -> Router<Api> {
     Router::new()
@@ -175,7 +174,7 @@ async fn remove_tombstones(State(api): State<Api>) -> Answer<String> {
 // ---- Labels, weights and limits ---------------------------------------------------------------------
 
 /// The body maps labels to values; an empty value deletes a label. `?force=true` deletes all other labels except the
-/// API version label.
+/// reserved ones.
 async fn set_labels(
     State(api): State<Api>,
     Path(id): Path<String>,
@@ -187,7 +186,7 @@ async fn set_labels(
     let decided = api.shared.decide(move |cluster, _| {
         let label = |(key, value)| StoreLabel { key, value };
         let mut labels: Vec<StoreLabel> = wanted.clone().into_iter().map(label).collect();
-        let known = cluster.store(id)?.store.labels.iter().filter(|it| it.key != VERSION_LABEL);
+        let known = cluster.store(id)?.store.labels.iter().filter(|it| !is_reserved_label(&it.key));
         let others = known.filter(|it| is_only && !wanted.contains_key(&it.key));
         labels.extend(others.map(|it| StoreLabel { key: it.key.clone(), value: String::new() }));
         cluster.set_labels(id, &labels)

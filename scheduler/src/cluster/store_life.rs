@@ -26,7 +26,7 @@ use crate::moment::Moment;
 use crate::operator::limits::Way;
 use crate::persist::Change;
 use crate::planted::Planted;
-use crate::stores::{Liveness, StoreRecord, StoreTuning};
+use crate::stores::{Liveness, StoreRecord, StoreTuning, is_reserved_label};
 use crate::{Error, Result};
 
 /// Regions sampled to explain why a store is not draining. Each is checked against all stores.
@@ -131,6 +131,10 @@ impl Cluster {
             let reason =
                 format!("{:?}={:?} is no label: letters, digits and -_./$", bad.key, bad.value);
             return Err(invalid(reason));
+        }
+        let mut changed = labels.iter().filter(|it| record.label(&it.key) != Some(&it.value));
+        if let Some(StoreLabel { key, .. }) = changed.find(|it| is_reserved_label(&it.key)) {
+            return Err(invalid(format!("label {key} is reserved: only the store sets it")));
         }
         let mut store = record.store.clone();
         store.labels.retain(|known| !labels.iter().any(|new| new.key == known.key));

@@ -1,10 +1,11 @@
 //! Several keyspaces over the wire: each has its own safe points and barriers.
 
 use skerry_proto::keyspacepb::{KeyspaceState, UpdateKeyspaceStateRequest};
+use skerry_proto::metapb::StoreLabel;
 use skerry_proto::pdpb::*;
 use skerry_proto::types::Ts;
 
-use super::harness::Served;
+use super::harness::{Served, store};
 use super::http::tell;
 use crate::keyspace::VERSION_LABEL;
 
@@ -15,7 +16,9 @@ const CLUSTER: u32 = u32::MAX;
 async fn three_keyspaces() -> Served {
     let served = Served::start().await;
     served.bootstrap().await;
-    tell(&served, "POST", "/store/1/label", &format!(r#"{{"{VERSION_LABEL}": "2"}}"#)).await;
+    let mut store = store(1);
+    store.labels.push(StoreLabel { key: VERSION_LABEL.to_string(), value: "2".to_string() });
+    served.shared.decide(|it, now| it.put_store(Some(store), now)).await.expect("registered");
     for name in ["one", "two"] {
         let made = served.shared.decide(|it, now| it.create_keyspace(name, [].into(), now));
         made.await.expect("a keyspace");
