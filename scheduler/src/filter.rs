@@ -156,6 +156,17 @@ pub fn replica_place(
     store: &StoreRecord,
     leaves: Option<StoreId>,
 ) -> Result<(), Reason> {
+    replica_place_among(picture, record, store, leaves, || picture.peer_stores(record, leaves))
+}
+
+/// Like [`replica_place`], but checks the isolation level against `others` instead of the present replicas.
+pub fn replica_place_among<'a>(
+    picture: &Picture<'a>,
+    record: &RegionRecord,
+    store: &StoreRecord,
+    leaves: Option<StoreId>,
+    others: impl FnOnce() -> Vec<&'a StoreRecord>,
+) -> Result<(), Reason> {
     stays(picture, store.id())?;
     if record.region.peer_on_store(store.id()).is_some() {
         return Err(Reason::HasReplica);
@@ -164,8 +175,7 @@ pub fn replica_place(
     if let Some(fit) = picture.fit(record) {
         return keeps_rules(&fit, store, leaves);
     }
-    let peer_stores = picture.peer_stores(record, leaves);
-    match broken_isolation(store, &peer_stores, picture.settings.into()) {
+    match broken_isolation(store, &others(), picture.settings.into()) {
         Some(place) => Err(Reason::Isolation(place)),
         None => Ok(()),
     }

@@ -14,7 +14,7 @@ use skerry_proto::types::{RegionId, StoreId};
 use super::{Cluster, Decision, invalid};
 use crate::balance::{BalancerStatus, Name, Spec};
 use crate::checkers::replica::heirs;
-use crate::filter::{leader_target, replica_place};
+use crate::filter::{leader_target, replica_place, replica_place_among};
 use crate::moment::Moment;
 use crate::operator::{Ended, Ending, Goal, Kind, Operator, Plan, Priority, Step, Task};
 use crate::persist::Change;
@@ -116,10 +116,7 @@ impl Cluster {
                 }
             }
             AdminRequest::TransferRegion { voters: stores, leader } => {
-                let new = stores.iter().filter(|id| record.region.peer_on_store(**id).is_none());
-                for store in new {
-                    self.check_place(record, *store, None, now)?;
-                }
+                self.check_places(record, stores, now)?;
                 if stores.is_empty() {
                     return Err(invalid("a region needs a replica"));
                 }
@@ -165,6 +162,17 @@ impl Cluster {
         let known = self.stores.get(store).ok_or(Error::NoSuchStore(store.get()))?;
         let refused = replica_place(&self.picture(now), record, known, leaves);
         refused.map_err(|reason| invalid(format!("{store} {reason}: {}", record.region)))
+    }
+
+    /// Checks the new stores of a region that will have replicas on exactly `stores`.
+    fn check_places(&self, record: &RegionRecord, stores: &[StoreId], now: Moment) -> Result<()> {
+        let picture = self.picture(now);
+        let all = || stores.iter().filter_map(|id| self.stores.get(*id)).collect();
+        for store in stores.iter().filter(|id| record.region.peer_on_store(**id).is_none()) {
+            let refused = replica_place_among(&picture, record, self.store(*store)?, None, all);
+            refused.map_err(|reason| invalid(format!("{store} {reason}: {}", record.region)))?;
+        }
+        Ok(())
     }
 
     fn transfer(&self, record: &RegionRecord, to: StoreId, now: Moment) -> Result<Task> {
