@@ -290,8 +290,8 @@ async fn split(State(api): State<Api>, body: Bytes) -> Answer<Value> {
 #[derive(Default)]
 struct Scatter {
     regions_id: Vec<u64>,
-    start_key: String,
-    end_key: String,
+    start_key: Option<String>,
+    end_key: Option<String>,
     /// Regions of the same group are spread evenly.
     group: String,
     #[serde(rename = "retry_limit")]
@@ -302,7 +302,12 @@ async fn scatter(State(api): State<Api>, body: Bytes) -> Answer<Value> {
     let request: Scatter = parsed(&body)?;
     let mut regions: Vec<RegionId> = request.regions_id.into_iter().map(RegionId::new).collect();
     if regions.is_empty() {
-        let (start, end) = (key(&request.start_key)?, key(&request.end_key)?);
+        let (Some(start), Some(end)) = (&request.start_key, &request.end_key) else {
+            return Err(refused(
+                "no regions to scatter: give regions_id, or start_key and end_key",
+            ));
+        };
+        let (start, end) = (key(start)?, key(end)?);
         let records = api.shared.regions_in(KeyBounds::new(&start, &end), usize::MAX)?;
         regions = records.iter().map(|record| record.id()).collect();
     }

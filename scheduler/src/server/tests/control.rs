@@ -550,3 +550,13 @@ async fn reserved_labels_cannot_be_changed() {
     // Tools may send back the labels that they have read.
     assert_done(&served, "POST", "/store/1/label", json!({ "skerry.mode": "standalone" })).await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_scatter_must_name_regions_or_a_range() {
+    let served = cluster_of_four().await;
+    let refusals = ["", r#"{"regions_id": []}"#]
+        .map(|body| ("POST", "/regions/scatter", body, 400, "no regions"));
+    assert_refused(&served, &refusals).await;
+    let all = json!({ "start_key": "", "end_key": "" });
+    assert_done(&served, "POST", "/regions/scatter", all).await;
+}
