@@ -2,6 +2,8 @@
 //! `/config/rules`), the order of groups (`/config/rule_group`), and groups with their rules
 //! (`/config/placement-rule`). Each change becomes a list of edits that is applied atomically.
 
+use std::sync::Arc;
+
 use axum::body::Bytes;
 use axum::extract::{Path, State};
 use axum::http::{StatusCode, Uri};
@@ -16,6 +18,7 @@ use super::input::{Parameters, build_blocking, key, parsed, parsed_list, refused
 use super::shapes::PeerShape;
 use super::{Answer, Api, Refusal};
 use crate::Error;
+use crate::region_tree::RegionRecord;
 use crate::rules::{Book, Bundle, Edit, Rule};
 
 pub(super) fn router() -> Router<Api> {
@@ -134,12 +137,29 @@ async fn replicated(State(api): State<Api>, uri: Uri) -> Done {
     let named = |name| key(&parameters.texts(name).next().unwrap_or_default());
     let (start, end) = (named("startKey")?, named("endKey")?);
     build_blocking(move || {
-        let records = api.shared.regions_in(KeyBounds::new(&start, &end), usize::MAX)?;
+        let range = KeyBounds::new(&start, &end);
+        let records = api.shared.regions_in(range, usize::MAX)?;
         let now = api.shared.now();
-        let is_done = records.iter().all(|record| api.shared.cluster().is_replicated(record, now));
+        let is_done = covers(&records, range)
+            && records.iter().all(|record| api.shared.cluster().is_replicated(record, now));
         Ok(if is_done { "REPLICATED" } else { "INPROGRESS" })
     })
     .await
+}
+
+/// Whether `records`, in key order, leave no hole in `range`.
+fn covers(records: &[Arc<RegionRecord>], range: KeyBounds<'_>) -> bool {
+    let mut rest = range;
+    for record in records {
+        if !record.region.contains_key(rest.start) {
+            return false;
+        }
+        if record.region.end_key.is_empty() {
+            return true;
+        }
+        rest.start = &record.region.end_key;
+    }
+    rest.is_empty()
 }
 
 // ---- Groups -----------------------------------------------------------------------------------------

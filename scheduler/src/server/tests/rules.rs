@@ -3,7 +3,7 @@
 use serde_json::{Value, json};
 
 use super::control::{assert_done, assert_refused, cluster_of_four};
-use super::harness::Served;
+use super::harness::{Served, region};
 use super::http::get;
 
 /// The key `m` as a region boundary.
@@ -109,4 +109,23 @@ async fn one_wrong_rule_refuses_the_whole_request() {
         ("GET", "/config/rule/a/b", "", 404, "no rule a/b"),
     ];
     assert_refused(&served, &refusals).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_range_with_a_hole_is_not_replicated() {
+    let served = cluster_of_four().await;
+    assert_done(&served, "POST", "/config", json!({ "max-replicas": 1 })).await;
+    for part in [region(2, 2, "b", "d"), region(20, 2, "d", "f"), region(22, 2, "g", "i")] {
+        let (report, now) = (served.report(part), served.shared.now());
+        served.shared.cluster().region_heartbeat(report, now).expect("accepted");
+    }
+    let state = async |(start, end): (&str, &str)| {
+        get(&served, &format!("/regions/replicated?startKey={start}&endKey={end}")).await
+    };
+    for covered in [("62", "66"), ("63", "65")] {
+        assert_eq!(state(covered).await, "REPLICATED", "{covered:?}");
+    }
+    for open in [("", "63"), ("62", "68"), ("62", "67"), ("66", "67"), ("67", "")] {
+        assert_eq!(state(open).await, "INPROGRESS", "{open:?}");
+    }
 }
