@@ -47,7 +47,7 @@ use skerry_proto::region::KeyBounds;
 use skerry_proto::types::{ClusterId, PeerId, RegionId, StoreId};
 
 use crate::balance::Balancers;
-use crate::config::SchedulerConfig;
+use crate::config::{REPLICAS_LIMIT, SchedulerConfig};
 use crate::etcd_keys::EtcdKeys;
 use crate::gc::{Collection, GcSchedule};
 use crate::ids::IdAllocator;
@@ -338,6 +338,11 @@ impl Cluster {
         }
         if settings.max_peer_count == 0 {
             return Err(invalid("max_peer_count is 0"));
+        }
+        if settings.max_peer_count > REPLICAS_LIMIT {
+            let count = settings.max_peer_count;
+            let reason = format!("max-replicas is {count}; allowed is from 1 to {REPLICAS_LIMIT}");
+            return Err(invalid(reason));
         }
         let changes = if settings == known { vec![] } else { vec![Change::Cluster(settings)] };
         Ok(Decision { answer: (), changes })

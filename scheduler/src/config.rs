@@ -13,6 +13,9 @@ use crate::settings::Settings;
 use crate::stores::StoreTimeouts;
 use crate::{Error, Result};
 
+/// The highest `replicas-max`, in the file and at runtime, so that a typo cannot copy every region to every store.
+pub(crate) const REPLICAS_LIMIT: u32 = 9;
+
 /// `[scheduler]`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case", deny_unknown_fields, default)]
@@ -141,7 +144,7 @@ impl SchedulerConfig {
         if self.name.is_empty() {
             check.problems.push("scheduler.name is empty".to_string());
         }
-        check.within("replicas-max", self.replicas_max, 1..=9);
+        check.within("replicas-max", self.replicas_max, 1..=REPLICAS_LIMIT);
         check.within("tso-window-ms", self.tso_window_ms, 100..=60_000);
         check.within("id-batch", self.id_batch, 1..=1_000_000);
         check.within("store-disconnected-ms", self.store_disconnected_ms, 1_000..=3_600_000);

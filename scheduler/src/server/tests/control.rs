@@ -560,3 +560,11 @@ async fn a_scatter_must_name_regions_or_a_range() {
     let all = json!({ "start_key": "", "end_key": "" });
     assert_done(&served, "POST", "/regions/scatter", all).await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn max_replicas_has_the_same_limit_as_in_the_file() {
+    let served = cluster_of_four().await;
+    assert_refused(&served, &[("POST", "/config", r#"{"max-replicas": 10}"#, 400, "from 1 to 9")])
+        .await;
+    assert_done(&served, "POST", "/config", json!({ "max-replicas": 9 })).await;
+}
