@@ -20,7 +20,7 @@ use super::{Cluster, Decision};
 use crate::Result;
 use crate::checkers::replica::{heirs, is_whole};
 use crate::filter::{Reason, leader_target, replica_place};
-use crate::location::Crowding;
+use crate::location::{Crowding, broken_isolation};
 use crate::moment::Moment;
 use crate::operator::{Goal, Kind, Plan, Priority, Step, Task};
 use crate::persist::Change;
@@ -249,6 +249,10 @@ fn chosen(picture: &Picture<'_>, record: &RegionRecord, spread: &Spread) -> Vec<
         let best = left.iter().copied().min_by_key(rank).expect("some are left");
         left.retain(|store| store.id() != best.id());
         chosen.push(best);
+        // Present stores stay eligible, so that the region never ends up with fewer replicas.
+        left.retain(|store| {
+            has(store.id()) || broken_isolation(store, &chosen, picture.settings.into()).is_none()
+        });
     }
     chosen.into_iter().map(StoreRecord::id).collect()
 }
