@@ -226,12 +226,14 @@ impl Stores {
             Some(record) => {
                 store.state = record.store.state;
                 store.node_state = record.store.node_state;
+                store.physically_destroyed = record.store.physically_destroyed;
                 store.last_heartbeat = record.store.last_heartbeat;
                 merge_labels(&mut store.labels, &record.store.labels);
             }
             None => {
                 store.state = StoreState::Up.into();
                 store.node_state = NodeState::Serving.into();
+                store.physically_destroyed = false;
                 store.last_heartbeat = 0;
             }
         }
@@ -469,5 +471,15 @@ mod tests {
         // Registering again, as after a store restart, keeps the last heartbeat.
         stores.install(store, at(2_000));
         assert_eq!(liveness(&stores, 120), Liveness::Up);
+    }
+
+    #[test]
+    fn a_registration_does_not_change_whether_a_store_is_destroyed() {
+        let mut stores = Stores::default();
+        let store = metapb::Store { id: 1, address: "a:1".to_string(), ..metapb::Store::default() };
+        let destroyed = metapb::Store { physically_destroyed: true, ..store.clone() };
+        stores.install(destroyed.clone(), Moment::default());
+        assert!(stores.admit(store).expect("admitted").physically_destroyed);
+        assert!(!Stores::default().admit(destroyed).expect("admitted").physically_destroyed);
     }
 }
