@@ -93,7 +93,7 @@ impl World {
         let mut outcome = Ok(());
         for _ in 0..RESTS_MAX {
             outcome = self.rest();
-            if outcome.is_ok() {
+            if !outcome.as_ref().is_err_and(|broken| broken.invariant == AT_REST) {
                 break;
             }
         }
