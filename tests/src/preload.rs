@@ -17,7 +17,7 @@ pub fn compiled(name: &str, text: &str) -> Result<PathBuf, String> {
     if library.exists() {
         return Ok(library);
     }
-    let unfinished = folder.join(format!("{name}-{version:016x}.{}", std::process::id()));
+    let unfinished = folder.join(format!("{name}-{version:016x}-{}.tmp", std::process::id()));
     let source = unfinished.with_extension("c");
     std::fs::write(&source, text).map_err(|error| error.to_string())?;
     let compiled = ["clang", "cc", "gcc"].into_iter().find_map(|compiler| {
