@@ -9,18 +9,22 @@
 //! | ids | the highest of any store, region or replica, plus [`IDS_UNSEEN`] |
 //! | timestamps | the highest timestamp estimate or clock of any store, plus [`TIME_UNSEEN_MS`] |
 //! | safe points | the highest of any store |
+//! | keyspace ids | region boundaries |
 //! | regions and their leaders | later heartbeats |
 //!
 //! Recovery fails if a region names a store that has neither reported nor been declared lost: it might know higher ids.
 //!
-//! What it does not do: restore runtime settings, store weights or barriers.
+//! What it does not do: restore runtime settings, placement rules, balancers, store weights and limits, barriers, or
+//! the names, states, configuration and safe points of keyspaces.
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use skerry_proto::codec::{KeyMode, keyspace_bounds};
+use skerry_proto::keyspacepb::{KeyspaceMeta, KeyspaceState};
 use skerry_proto::metapb::{Cluster, NodeState, Store, StoreState};
-use skerry_proto::types::{ClusterId, Ts};
+use skerry_proto::types::{ClusterId, KeyspaceId, Ts};
 
-use crate::keyspace::default_keyspace;
+use crate::keyspace::{DEFAULT_ID, default_keyspace};
 use crate::persist::{Change, Storage};
 use crate::{Error, Result};
 
@@ -39,6 +43,8 @@ pub struct Witness {
     pub id_max: u64,
     /// All stores that its regions name.
     pub named: BTreeSet<u64>,
+    /// The start and end keys of its regions.
+    pub boundaries: BTreeSet<Vec<u8>>,
     /// Its estimated upper bound of all issued timestamps; 0 if it has seen none.
     pub timestamp: u64,
     /// Its clock.
@@ -85,6 +91,7 @@ pub fn rows(
         Change::TimestampLimit(told_ms.max(now_ms) + TIME_UNSEEN_MS),
         Change::Keyspace(default_keyspace(now_ms)),
     ];
+    changes.extend(keyspaces(witnesses, now_ms).into_iter().map(Change::Keyspace));
     if safe_point > 0 {
         changes.extend([Change::SafePoint(safe_point), Change::TxnSafePoint(safe_point)]);
     }
@@ -109,6 +116,28 @@ pub fn rows(
     Ok(changes)
 }
 
+/// Returns a record for each keyspace but the default, so that no new tenant gets its id and data. Regions are split at
+/// the bounds of every keyspace, and never merge. The records are disabled, because the keyspace may have been retired.
+fn keyspaces(witnesses: &[Witness], now_ms: u64) -> Vec<KeyspaceMeta> {
+    let boundaries: BTreeSet<&Vec<u8>> =
+        witnesses.iter().flat_map(|witness| &witness.boundaries).collect();
+    let starting_at = |key: &Vec<u8>| {
+        let [_, high, middle, low] = *key.first_chunk()?;
+        let id = KeyspaceId::try_from(u32::from_be_bytes([0, high, middle, low])).ok()?;
+        let bounds = [KeyMode::Raw, KeyMode::Transactional].map(|mode| keyspace_bounds(mode, id));
+        let is_split = bounds.iter().any(|(start, end)| start == key && boundaries.contains(end));
+        is_split.then_some(id.get())
+    };
+    let ids: BTreeSet<u32> = boundaries.iter().copied().filter_map(starting_at).collect();
+    let record = |id| KeyspaceMeta {
+        id: Some(id),
+        name: format!("recovered-{id}"),
+        state: KeyspaceState::Disabled.into(),
+        ..default_keyspace(now_ms)
+    };
+    ids.into_iter().filter(|id| *id != DEFAULT_ID).map(record).collect()
+}
+
 /// Writes the rows. Fails unless the storage is empty.
 pub fn write(storage: &Storage, rows: &[Change]) -> Result<()> {
     if !storage.load()?.is_empty() {
@@ -130,6 +159,7 @@ mod tests {
     use skerry_raftstore::engine::memory::MemoryEngine;
 
     use super::*;
+    use crate::keyspace::Keyspaces;
 
     const MINUTE_MS: u64 = 60_000;
 
@@ -198,5 +228,33 @@ mod tests {
         let other = Witness { cluster_id: 8, ..witness(4, 9) };
         assert!(reason(&[witness(1, 9), other], &[]).contains("store 4 to cluster 8"));
         assert!(reason(&[], &[]).contains("no store"));
+    }
+
+    #[test]
+    fn the_ids_of_keyspaces_are_not_issued_again() {
+        let mut witnesses = [witness(1, 9), witness(4, 9), witness(5, 9)];
+        let bounds = |mode, id: u32| keyspace_bounds(mode, id.try_into().expect("an id"));
+        for (mode, id) in [(KeyMode::Raw, 0), (KeyMode::Raw, 1), (KeyMode::Transactional, 255)] {
+            let (start, end) = bounds(mode, id);
+            witnesses[0].boundaries.insert(start);
+            witnesses[1].boundaries.insert(end);
+        }
+        // Other splits are not keyspaces.
+        witnesses[2].boundaries = [vec![], b"rabbit".to_vec(), bounds(KeyMode::Raw, 900).0].into();
+        let mut keyspaces = Keyspaces::default();
+        for row in rows(&witnesses, &BTreeSet::new(), 3, 0).expect("all are there") {
+            if let Change::Keyspace(keyspace) = row {
+                keyspaces.install(keyspace);
+            }
+        }
+        assert_eq!(keyspaces.next_id().expect("some are left"), 256);
+        let all = keyspaces.list(0, 0);
+        let found: Vec<_> = all.iter().map(|it| (&it.name[..], it.state())).collect();
+        let expected = [
+            ("DEFAULT", KeyspaceState::Enabled),
+            ("recovered-1", KeyspaceState::Disabled),
+            ("recovered-255", KeyspaceState::Disabled),
+        ];
+        assert_eq!(found, expected);
     }
 }

@@ -10,6 +10,7 @@ use skerry_scheduler::keyspace::VERSION_LABEL;
 use skerry_scheduler::recover::Witness;
 
 use super::http::page;
+use super::text::unescape;
 use crate::error::{Error, Result};
 
 /// How long a store may take to answer.
@@ -45,6 +46,7 @@ fn witness(status: &Value) -> Option<Witness> {
     let peers = regions.iter().flat_map(|region| region["peers"].as_array().into_iter().flatten());
     let named: BTreeSet<u64> = peers.clone().filter_map(|peer| peer["store_id"].as_u64()).collect();
     let ids = regions.iter().chain(peers).filter_map(|item| item["id"].as_u64());
+    let keys = regions.iter().flat_map(|region| [&region["start_key"], &region["end_key"]]);
     let text = |name: &str| status[name].as_str().map(str::to_string);
     let (key, value) = (VERSION_LABEL.to_string(), number("api_version")?.to_string());
     let is_alone = status["mode"] == "standalone";
@@ -61,6 +63,7 @@ fn witness(status: &Value) -> Option<Witness> {
         store,
         id_max: ids.chain(named.iter().copied()).max().unwrap_or(0),
         named,
+        boundaries: keys.filter_map(Value::as_str).map(unescape).collect(),
         timestamp: number("newest_timestamp").unwrap_or(0),
         wall_ms: number("now_ms").unwrap_or(0),
         safe_point: number("gc_safe_point").unwrap_or(0),
@@ -81,11 +84,12 @@ mod tests {
             "api_version": 1, "protocol_version": "8.5.5", "mode": "replicated",
             "regions": [
                 { "id": 2, "peers": [peer(3, 1), peer(88, 4)] },
-                { "id": 60, "peers": [peer(61, 4)] },
+                { "id": 60, "start_key": r"r\x00\\", "end_key": "", "peers": [peer(61, 4)] },
             ],
         });
         let witness = witness(&status).expect("it is whole");
         assert_eq!((witness.id_max, witness.named), (88, [1, 4].into()));
+        assert_eq!(witness.boundaries, [vec![], b"r\0\\".to_vec()].into());
         assert_eq!((witness.timestamp, witness.wall_ms, witness.safe_point), (0, 9, 5));
         assert_eq!(super::witness(&json!({ "cluster_id": 7 })), None);
     }
