@@ -21,7 +21,6 @@ use futures_util::stream::{BoxStream, StreamExt};
 use skerry_proto::types::Ts;
 use tokio::runtime::{Builder, Handle, Runtime};
 
-use crate::backoff::Backoff;
 use crate::{Error, Options, Pair, Result, Scan, Swapped};
 
 /// Returns the runtime of the background thread, starting it on first use.
@@ -41,7 +40,7 @@ pub fn runtime() -> &'static Handle {
 pub fn block_on<F: Future>(future: F) -> F::Output {
     let _entered = runtime().enter();
     // Inside a tokio task, a future that has used up the task's budget would never be polled again.
-    futures_executor::block_on(tokio::task::unconstrained(future))
+    pollster::block_on(tokio::task::unconstrained(future))
 }
 
 /// Defines methods that wait for the async methods of the same name.
@@ -116,11 +115,11 @@ impl Client {
         &self,
         mut work: impl FnMut(&mut Transaction) -> Result<T, E>,
     ) -> Result<T, E> {
-        let mut backoff = Backoff::new(&self.0);
+        let mut backoff = None;
         loop {
             let mut txn = self.begin()?;
             let result = work(&mut txn);
-            if block_on(txn.0.conclude(result.is_ok(), &mut backoff))? {
+            if block_on(txn.0.conclude(&self.0, result.is_ok(), &mut backoff))? {
                 return result;
             }
         }

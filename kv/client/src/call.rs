@@ -164,16 +164,18 @@ impl Client {
         let failure = match self.within(time, send).await {
             Ok(mut response) => match response.region_error().take() {
                 None => return Ok(response),
-                Some(error) if self.follow_hint(route, &error) => {
+                Some(error)
+                    if error.server_is_busy.is_some() || self.follow_hint(route, &error) =>
+                {
                     return Err(Failure::Refused(error.message));
                 }
                 Some(error) => region_failure(error),
             },
             Err(error) => Failure::from(error),
         };
-        if !matches!(failure, Failure::Fatal(_)) {
+        if !matches!(failure, Failure::Fatal(_)) && !time.is_zero() {
             // Boxed, so that the futures of all operations need no room for this rare step.
-            Box::pin(self.reroute(route)).await;
+            Box::pin(self.reroute(route, peer.id)).await;
         }
         Err(failure)
     }
@@ -198,18 +200,17 @@ impl Client {
     }
 
     /// Asks the scheduler for a better route. If it has none, or is down, moves on to the next replica.
-    async fn reroute(&self, failed: &Route) {
+    async fn reroute(&self, failed: &Route, failed_peer: u64) {
+        // After a read at a follower, the route to the leader is as good as before.
+        let avoiding =
+            |route: Route| if route.peer.id == failed_peer { route.rotated(1) } else { route };
         // First the fallback: the cache ignores the scheduler's region if that is older than ours.
-        self.regions().insert(failed.rotated(1));
+        self.regions().insert(avoiding(failed.clone()));
         let time = Backoff::new(self).time_left().min(REFRESH_TIMEOUT);
         let found = self.within(time, self.carrier().region(&failed.region.start_key)).await;
         if let Ok((region, leader)) = found {
             let route = Route::new(region, leader.or(Some(failed.peer)));
-            self.regions().insert(if route.peer.id == failed.peer.id {
-                route.rotated(1)
-            } else {
-                route
-            });
+            self.regions().insert(avoiding(route));
         }
     }
 

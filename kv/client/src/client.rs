@@ -7,7 +7,7 @@ use std::time::Duration;
 use skerry_proto::codec::KeyMode;
 use skerry_proto::types::KeyspaceId;
 
-use crate::carrier::Carrier;
+use crate::carrier::{BoxFuture, Carrier};
 use crate::keys::KeyForm;
 use crate::regions::RegionCache;
 
@@ -122,6 +122,11 @@ impl Client {
     /// Returns how often this client and its clones have retried a request or a transaction.
     pub fn retries(&self) -> u64 {
         self.shared.retries.load(Ordering::Relaxed)
+    }
+
+    /// Waits for a rollback, so that a retry does not meet its own locks. Under a deadline it runs in the background.
+    pub(crate) async fn clean_up(&self, task: BoxFuture<'static, ()>) {
+        if self.deadline == Duration::MAX { task.await } else { self.carrier().spawn(task) }
     }
 
     pub(crate) fn carrier(&self) -> &dyn Carrier {

@@ -13,7 +13,7 @@
 //! **Invariant.** The client rolls back only a transaction that certainly has not committed. If the response to a
 //! deciding request was lost and no retry settles it, the client returns [`Error::Unknown`] and leaves the locks alone.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::pin::pin;
 use std::time::Duration;
@@ -88,6 +88,13 @@ impl LockOwner {
         (self.client.carrier().now().saturating_sub(self.began) + LOCK_TTL).as_millis() as u64
     }
 
+    /// Returns a client for removing locks. It has no deadline, and tries for as long as they would live anyway.
+    pub(crate) fn cleanup_client(&self) -> Client {
+        let mut client = self.client.with_deadline(Duration::MAX);
+        client.options.timeout = client.options.timeout.min(LOCK_TTL);
+        client
+    }
+
     /// Extends the life of the primary lock until this future is dropped.
     pub(crate) async fn keep_alive(self) -> Infallible {
         loop {
@@ -129,6 +136,8 @@ pub(crate) struct Committer {
     is_async: bool,
     /// The response to a request that could have committed the transaction was lost.
     may_have_committed: bool,
+    /// Keys at which every prewrite was refused.
+    refused: BTreeSet<Bytes>,
 }
 
 /// What is left to do once the transaction is committed.
@@ -150,7 +159,14 @@ impl Committer {
             && buffer.len() <= ASYNC_KEYS_MAX
             && buffer.keys().map(Bytes::len).sum::<usize>() <= ASYNC_KEY_BYTES_MAX;
         let changes = buffer.into_iter().collect();
-        Some(Committer { owner, changes, is_one_phase: false, is_async, may_have_committed: false })
+        Some(Committer {
+            owner,
+            changes,
+            is_one_phase: false,
+            is_async,
+            may_have_committed: false,
+            refused: BTreeSet::new(),
+        })
     }
 
     pub(crate) async fn run(mut self) -> Result<()> {
@@ -170,7 +186,7 @@ impl Committer {
             Ok(Committed::Except(rest, commit_ts)) => self.commit_rest(rest, commit_ts).await,
             Err(error) if self.may_have_committed => return Err(error.into_unknown()),
             Err(error) => {
-                self.roll_back().await;
+                self.owner.client.clone().clean_up(self.roll_back().boxed()).await;
                 return Err(error.without_effect());
             }
         }
@@ -210,14 +226,16 @@ impl Committer {
         let client = self.owner.client.clone();
         let (mut pending, mut done, mut backoff) =
             (self.changes.clone(), Vec::new(), Backoff::new(&client));
+        let mut any_lost = false;
         loop {
             let build = |batch: &[Change]| self.prewrite_request(batch, min_commit_ts);
             let replies = client.call_all(client.txn_keys(), &pending, build).await;
-            self.may_have_committed |= self.prewrite_decides()
-                && match &replies {
-                    Ok(replies) => replies.iter().any(|(_, reply)| reply.after_loss),
-                    Err(error) => matches!(error, Error::Unknown(_)),
-                };
+            any_lost |= match &replies {
+                Ok(replies) => replies.iter().any(|(_, reply)| reply.after_loss),
+                Err(error) => matches!(error, Error::Unknown(_)),
+            };
+            self.may_have_committed = any_lost && self.prewrite_decides();
+            self.refused.clear();
             let (mut blocked, mut errors) = (Vec::new(), Vec::new());
             for (batch, reply) in replies? {
                 if reply.response.errors.is_empty() {
@@ -230,9 +248,17 @@ impl Committer {
             if errors.is_empty() {
                 return Ok(done);
             }
+            if !any_lost {
+                self.refused.extend(keys(&blocked));
+            }
             // A write conflict is permanent: a lost attempt has failed on it too, or will.
             self.may_have_committed &= errors.iter().all(|error| error.conflict.is_none());
-            self.wait_or_give_up(&locks_in(errors)?, &mut backoff).await?;
+            let mut locks = locks_in(errors)?;
+            // Stores hide the time to live from a pessimistic prewrite. Taken as 0, it would kill a live transaction.
+            locks
+                .iter_mut()
+                .for_each(|lock| lock.lock_ttl = lock.lock_ttl.max(LOCK_TTL.as_millis() as u64));
+            self.wait_or_give_up(&locks, &mut backoff).await?;
             pending = blocked;
             pending.sort_by(|one, other| one.0.cmp(&other.0));
         }
@@ -328,10 +354,11 @@ impl Committer {
         CommitRequest { keys: keys(batch), start_version, commit_version, ..Default::default() }
     }
 
-    /// Removes the locks. It tries only for as long as they would live anyway.
-    async fn roll_back(&self) {
-        let (mut client, start_version) = (self.owner.client.clone(), self.owner.start_ts.get());
-        client.options.timeout = client.options.timeout.min(LOCK_TTL);
+    /// Removes the locks. Those that it cannot reach expire.
+    async fn roll_back(mut self) {
+        // A rollback leaves a record that older transactions conflict with, so keys without a lock are left alone.
+        self.changes.retain(|(key, entry)| entry.is_locked || !self.refused.contains(key));
+        let (client, start_version) = (self.owner.cleanup_client(), self.owner.start_ts.get());
         let build = |batch: &[Change]| BatchRollbackRequest {
             keys: keys(batch),
             start_version,

@@ -11,7 +11,7 @@
 use std::borrow::Cow;
 
 use bytes::Bytes;
-use skerry_proto::codec::{KeyMode, encode_bytes, keyspace_prefix, next_prefix};
+use skerry_proto::codec::{KeyMode, encode_bytes, keyspace_prefix};
 use skerry_proto::types::KeyspaceId;
 
 /// The encoding cuts a key into groups of this many bytes, each followed by a marker.
@@ -43,7 +43,12 @@ impl KeyForm {
 
     /// Converts the end of a range. A range without an end stops at the end of the keyspace.
     pub(crate) fn wire_end(&self, user: &[u8]) -> Bytes {
-        if user.is_empty() { next_prefix(self.prefix()).into() } else { self.wire(user) }
+        match self.prefix {
+            Some(prefix) if user.is_empty() => {
+                (u32::from_be_bytes(prefix) + 1).to_be_bytes().to_vec().into()
+            }
+            _ => self.wire(user),
+        }
     }
 
     pub(crate) fn user(&self, wire: &[u8]) -> Vec<u8> {
@@ -82,6 +87,12 @@ mod tests {
     use proptest::sample::select;
 
     use super::*;
+
+    #[test]
+    fn a_keyspace_ends_at_the_whole_prefix_of_the_next() {
+        let form = KeyForm::new(KeyMode::Raw, KeyspaceId::try_from(255).ok());
+        assert_eq!(form.wire_end(b""), b"r\0\x01\0"[..]);
+    }
 
     proptest! {
         #[test]

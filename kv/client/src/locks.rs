@@ -171,7 +171,11 @@ impl Client {
             // Boxed, so that the futures of all reads need no room for this rare step.
             false => Box::pin(self.resolve(locks, read_ts)).await?,
         };
-        backoff.pause(Error::Busy(locked(&locks[0]))).await?;
+        let is_clear =
+            !statuses.is_empty() && statuses.iter().all(|(_, status)| *status != TxnStatus::Alive);
+        if !is_clear || backoff.time_left().is_zero() {
+            backoff.pause(Error::Busy(locked(&locks[0]))).await?;
+        }
         let pushed = statuses.into_iter().filter(|(_, status)| *status == TxnStatus::Pushed);
         Ok(pushed.map(|(lock, _)| lock.lock_version).collect())
     }

@@ -6,7 +6,7 @@ use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
-use futures_executor::block_on;
+use pollster::block_on;
 use skerry_proto::codec::encode_bytes;
 use skerry_proto::errorpb::{self, EpochNotMatch, NotLeader};
 use skerry_proto::kvrpcpb::*;

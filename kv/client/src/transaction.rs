@@ -1,10 +1,10 @@
 //! A transaction: reads a snapshot, buffers its writes, and commits all of them or none (`commit.rs`).
 //!
 //! Each key is optimistic unless [`Transaction::get_for_update`] has locked it. The commit fails if another transaction
-//! has written an optimistic key since this one began. On a locked key, other writers wait instead.
+//! has written an optimistic key since this one began. No other transaction can write a locked key.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
+use std::sync::Mutex;
 
 use bytes::Bytes;
 use futures_util::future::{AbortHandle, FutureExt, abortable};
@@ -25,6 +25,8 @@ pub struct Transaction {
     owner: LockOwner,
     /// The keys that it has written or locked, by wire key.
     buffer: BTreeMap<Bytes, Entry>,
+    /// Transactions that can commit only above this snapshot, so that reads ignore their locks.
+    pushed: Mutex<Vec<u64>>,
     /// Stops the task that keeps its locks alive. Set by the first lock.
     heartbeat: Option<AbortHandle>,
     /// Why a lock request failed. That lock may or may not be held, so the transaction can only roll back.
@@ -35,7 +37,13 @@ impl Client {
     /// Begins a transaction.
     pub async fn begin(&self) -> Result<Transaction> {
         let owner = LockOwner::begin(self).await?;
-        Ok(Transaction { owner, buffer: BTreeMap::new(), heartbeat: None, failure: None })
+        Ok(Transaction {
+            owner,
+            buffer: BTreeMap::new(),
+            pushed: Mutex::default(),
+            heartbeat: None,
+            failure: None,
+        })
     }
 
     /// Runs `work` in a transaction and commits it. After a conflict or deadlock, runs it again in a new one, so `work`
@@ -44,11 +52,11 @@ impl Client {
         &self,
         mut work: impl AsyncFnMut(&mut Transaction) -> Result<T, E>,
     ) -> Result<T, E> {
-        let mut backoff = Backoff::new(self);
+        let mut backoff = None;
         loop {
             let mut txn = self.begin().await?;
             let result = work(&mut txn).await;
-            if txn.conclude(result.is_ok(), &mut backoff).await? {
+            if txn.conclude(self, result.is_ok(), &mut backoff).await? {
                 return result;
             }
         }
@@ -78,9 +86,7 @@ impl Transaction {
     /// reads of this transaction also see. A key that the transaction has already written stays optimistic.
     pub async fn get_for_update(&mut self, key: impl AsRef<[u8]>) -> Result<Option<Vec<u8>>> {
         let key = self.wire_key(key.as_ref())?;
-        if let Some(error) = &self.failure {
-            return Err(error.clone());
-        }
+        self.check_usable()?;
         if !self.buffer.contains_key(&key) {
             // Set in advance, in case the caller drops this future.
             self.failure = Some(Error::Busy("a lock request was cancelled".to_string()));
@@ -138,14 +144,16 @@ impl Transaction {
 
     /// Discards all writes and releases all locks. A lock that cannot be reached expires after a few seconds.
     pub async fn rollback(mut self) {
-        self.release(self.owner.client.clone()).await;
+        let (client, release) = (self.owner.client.clone(), self.release());
+        client.clean_up(release.boxed()).await;
     }
 
     /// Ends one run of [`Client::transaction`]. Returns `false` if the work should run again.
-    pub(crate) async fn conclude(
+    pub(crate) async fn conclude<'a>(
         self,
+        client: &'a Client,
         has_succeeded: bool,
-        backoff: &mut Backoff<'_>,
+        backoff: &mut Option<Backoff<'a>>,
     ) -> Result<bool> {
         // The work's own error type is opaque, so a deadlock is recognized by `failure`, which `commit` returns.
         if !has_succeeded && self.failure.is_none() {
@@ -153,9 +161,34 @@ impl Transaction {
             return Ok(true);
         }
         match self.commit().await {
-            Err(error) if error.is_retryable() => backoff.pause(error).await.map(|()| false),
+            // The timeout counts from the first failure, however long the work takes.
+            Err(error) if error.is_retryable() => backoff
+                .get_or_insert_with(|| Backoff::new(client))
+                .pause(error)
+                .await
+                .map(|()| false),
             result => result.map(|()| true),
         }
+    }
+
+    fn check_usable(&self) -> Result<()> {
+        self.failure.clone().map_or(Ok(()), Err)
+    }
+
+    fn read_context(&self) -> Option<Context> {
+        let resolved_locks = self.pushed.lock().expect("no holder panics").clone();
+        Some(Context {
+            resolved_locks,
+            request_source: crate::REQUEST_SOURCE.into(),
+            ..Default::default()
+        })
+    }
+
+    /// Deals with the locks that blocked a read, so that it can be tried again.
+    async fn pass(&self, locks: &[LockInfo], backoff: &mut Backoff<'_>) -> Result<()> {
+        let pushed = self.owner.client.wait_for(locks, self.start_ts(), backoff).await?;
+        self.pushed.lock().expect("no holder panics").extend(pushed);
+        Ok(())
     }
 
     fn wire_key(&self, key: &[u8]) -> Result<Bytes> {
@@ -172,15 +205,16 @@ impl Transaction {
     }
 
     async fn read(&self, keys: Vec<Bytes>) -> Result<BTreeMap<Vec<u8>, Vec<u8>>> {
+        self.check_usable()?;
         let (client, form) = (&self.owner.client, self.owner.client.txn_keys());
         let (own, mut keys): (Vec<_>, Vec<_>) =
             keys.into_iter().partition(|key| self.buffer.contains_key(key));
         let mut found = BTreeMap::new();
         own.iter().for_each(|key| self.overlay(&mut found, key));
-        let (mut backoff, mut context) = (Backoff::new(client), Context::default());
+        let mut backoff = Backoff::new(client);
         loop {
             let build = |keys: &[Bytes]| BatchGetRequest {
-                context: Some(context.clone()),
+                context: self.read_context(),
                 keys: keys.to_vec(),
                 version: self.start_ts().get(),
                 ..Default::default()
@@ -198,9 +232,7 @@ impl Transaction {
             if locks.is_empty() {
                 return Ok(found);
             }
-            context
-                .resolved_locks
-                .extend(client.wait_for(&locks, self.start_ts(), &mut backoff).await?);
+            self.pass(&locks, &mut backoff).await?;
             keys = blocked;
             keys.sort();
         }
@@ -256,7 +288,8 @@ impl Transaction {
     }
 
     /// Empties the buffer. Returns a future that releases its locks.
-    fn release(&mut self, client: Client) -> impl Future<Output = ()> + use<> {
+    fn release(&mut self) -> impl Future<Output = ()> + use<> {
+        let client = self.owner.cleanup_client();
         let locked =
             std::mem::take(&mut self.buffer).into_iter().filter(|(_, entry)| entry.is_locked);
         let keys: Vec<Bytes> = locked.map(|(key, _)| key).collect();
@@ -267,6 +300,7 @@ impl Transaction {
 
 impl Pages for Transaction {
     async fn page(&self, cursor: &mut Cursor) -> Result<Vec<Pair>> {
+        self.check_usable()?;
         let (client, version) = (&self.owner.client, self.start_ts().get());
         let (start_key, end_key) = cursor.request_keys();
         let (limit, reverse, key_only) = (cursor.page as u32, cursor.reverse, cursor.keys_only);
@@ -279,17 +313,16 @@ impl Pages for Transaction {
             version,
             ..Default::default()
         };
-        request.context.get_or_insert_default().request_source = crate::REQUEST_SOURCE.to_string();
         let mut backoff = Backoff::new(client);
         let (region, pairs) = loop {
+            request.context = self.read_context();
             let reply = client.call(cursor.target(), |_| request.clone()).await?;
             let ScanResponse { mut pairs, error, .. } = reply.response;
             let locks = take_locks(error, &mut pairs)?;
             if locks.is_empty() {
                 break (reply.region, pairs);
             }
-            let pushed = client.wait_for(&locks, self.start_ts(), &mut backoff).await?;
-            request.context.get_or_insert_default().resolved_locks.extend(pushed);
+            self.pass(&locks, &mut backoff).await?;
         };
         let covered = cursor.advance(&region, &pairs);
         let mut pairs = pairs.into_iter().map(|pair| self.user_pair(pair)).collect();
@@ -306,7 +339,7 @@ impl Drop for Transaction {
         let Some(heartbeat) = self.heartbeat.take() else { return };
         heartbeat.abort();
         if !self.buffer.is_empty() {
-            let release = self.release(self.owner.client.with_deadline(Duration::MAX));
+            let release = self.release();
             self.owner.client.carrier().spawn(release.boxed());
         }
     }

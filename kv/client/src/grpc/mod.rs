@@ -69,8 +69,9 @@ impl Client {
         // Only with API V2 does a region start exactly where that keyspace does.
         let (start, _) = keyspace_bounds(KeyMode::Raw, KeyspaceId::DEFAULT);
         let (found, stores) = tokio::try_join!(scheduler.region(&start), scheduler.stores())?;
-        let keyspace =
-            found.region.filter(|region| region.start_key == start).map(|_| KeyspaceId::DEFAULT);
+        let region =
+            found.region.ok_or_else(|| Error::Busy("the cluster is not ready yet".to_string()))?;
+        let keyspace = (region.start_key == start).then_some(KeyspaceId::DEFAULT);
         let carrier = Grpc::new(scheduler, transport);
         for store in stores {
             // An unusable address is reported when a request needs that store.

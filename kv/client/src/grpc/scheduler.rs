@@ -219,7 +219,10 @@ impl SchedulerClient {
         for step in 0..self.endpoints.len() {
             let index = (first + step) % self.endpoints.len();
             let (address, channel) = &self.endpoints[index];
-            let reason = match tokio::time::timeout(RESPONSE_TIMEOUT, call(channel.clone())).await {
+            let on_cancel = MoveOn(&self.current, (index + 1) % self.endpoints.len());
+            let result = tokio::time::timeout(RESPONSE_TIMEOUT, call(channel.clone())).await;
+            std::mem::forget(on_cancel);
+            let reason = match result {
                 Ok(Ok((header, response))) => {
                     self.current.store(index, Ordering::Relaxed);
                     let checked = self.check(address, header.unwrap_or_default());
@@ -341,6 +344,16 @@ impl SchedulerClient {
             }
         };
         self.exchange("report_collection", call).await
+    }
+}
+
+/// Selects the next address if a call is cancelled. Callers with a short timeout would otherwise never get past a
+/// silent one.
+struct MoveOn<'a>(&'a AtomicUsize, usize);
+
+impl Drop for MoveOn<'_> {
+    fn drop(&mut self) {
+        self.0.store(self.1, Ordering::Relaxed);
     }
 }
 

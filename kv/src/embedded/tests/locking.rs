@@ -34,6 +34,7 @@ fn a_lock_lives_as_long_as_its_transaction_and_a_waiter_as_long_as_its_deadline(
     // Longer than a lock lives without heartbeats.
     let mut waiter = db.with_deadline(Duration::from_secs(5)).begin().unwrap();
     assert!(matches!(waiter.get_for_update("k"), Err(Error::Busy(_))));
+    assert!(waiter.get("k").is_err(), "it must not look absent");
     assert!(waiter.commit().is_err(), "a failed lock fails the transaction");
     drop(holder);
     db.transaction(|txn| txn.put("k", "free")).unwrap();
@@ -60,6 +61,18 @@ fn the_victim_of_a_deadlock_runs_again() {
         lock_both("b", "a") + other.join().unwrap()
     });
     assert!(runs >= 3, "{runs}");
+}
+
+#[test]
+fn a_writer_that_loses_to_a_lock_does_not_harm_its_holder() {
+    let home = home();
+    let db = open(&home);
+    let [mut holder, mut loser] = [(); 2].map(|()| db.begin().unwrap());
+    holder.get_for_update("a").unwrap();
+    loser.put_many([("a", "lost"), ("b", "lost")]).unwrap();
+    assert!(matches!(loser.commit(), Err(Error::Conflict(_))));
+    holder.put("b", "won").unwrap();
+    futures_executor::block_on(async { holder.commit() }).expect("also inside another executor");
 }
 
 #[tokio::test]
