@@ -15,6 +15,8 @@ use crate::{Error, Result};
 
 /// Well below the message size limit, but large enough that per-message overhead is negligible.
 pub const CHUNK_BYTES_MAX: usize = 1 << 20;
+/// A table that is being received is synced after every this many bytes.
+const SYNC_BYTES: u64 = 1 << 20;
 
 /// Reads a complete snapshot of this store for sending.
 #[derive(Debug)]
@@ -169,6 +171,10 @@ impl Incoming {
             progress.add(now);
             bytes = later;
             if progress.bytes < table.size {
+                // One sync of a whole table would stall the raft log on the same disk.
+                if progress.bytes % SYNC_BYTES < now.len() as u64 {
+                    disk::sync(&path, &file)?;
+                }
                 self.writing = Some((file, progress));
                 continue;
             }
