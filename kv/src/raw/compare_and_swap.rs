@@ -14,7 +14,7 @@ use skerry_raftstore::engine::{ColumnFamily, WriteBatch};
 use super::RawStore;
 use super::value::StoredValue;
 use crate::error::Result;
-use crate::storage::{Permit, RequestContext};
+use crate::storage::{Permit, RequestContext, check_key};
 
 /// A compare-and-swap request.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -60,7 +60,7 @@ impl RawStore {
         let key = self.admit(context, family)?.point(&request.key)?;
         let latch = self.latches.acquire([key.clone()]).await;
         let view = self.storage.async_snapshot(context).await?;
-        view.check_key(&key)?;
+        check_key(&view.region, &key)?;
         let now_seconds = self.now_seconds();
         let stored = view.view.get(ColumnFamily::Raw, &key)?;
         let value = stored.map(StoredValue::decode).transpose()?;

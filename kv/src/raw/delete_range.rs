@@ -4,7 +4,7 @@ use skerry_raftstore::engine::{ColumnFamily, WriteBatch};
 
 use super::RawStore;
 use crate::error::{Error, Result};
-use crate::storage::{Permit, RequestContext};
+use crate::storage::{Permit, RequestContext, clamp};
 
 impl RawStore {
     /// Removes the part of the range that is inside the region. The range must start there. An end beyond the region is
@@ -23,7 +23,9 @@ impl RawStore {
             return Ok(());
         }
         let begins_inside = view.region.contains_key(&range.start);
-        let Some(inside) = view.clamp(form.space, &range.bounds()).filter(|_| begins_inside) else {
+        let Some(inside) =
+            clamp(&view.region, form.space, &range.bounds()).filter(|_| begins_inside)
+        else {
             return Err(Error::KeyNotInRegion { key: range.start, region: view.region });
         };
         drop(view);

@@ -8,7 +8,7 @@ use super::value::StoredValue;
 use super::{INLINE_KEYS_MAX, RawStore};
 use crate::error::{Error, Result};
 use crate::storage::read_pool::ReadJob;
-use crate::storage::{RegionView, RequestContext};
+use crate::storage::{RegionView, RequestContext, check_key};
 
 /// The size of a reply pair in addition to its key and value.
 const PAIR_OVERHEAD_BYTES: usize = 64;
@@ -40,7 +40,7 @@ impl RawStore {
         let mut data_keys = Vec::with_capacity(keys.len());
         for key in &keys {
             let data_key = form.point(key)?;
-            view.check_key(&data_key)?;
+            check_key(&view.region, &data_key)?;
             data_keys.push(data_key);
         }
         let large = keys.len() > INLINE_KEYS_MAX;

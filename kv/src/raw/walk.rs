@@ -8,7 +8,7 @@ use skerry_raftstore::engine::{ColumnFamily, KeyRange};
 use super::key::KeyForm;
 use super::value;
 use crate::error::{Error, Result};
-use crate::storage::RegionView;
+use crate::storage::{RegionView, clamp};
 
 /// Pairs to visit before yielding to another request. Expired pairs count, so that they cannot hog a thread either.
 const SLICE_PAIRS: usize = 1_024;
@@ -41,7 +41,7 @@ impl Walk {
             return Ok(None);
         }
         let begins_inside = reverse || view.region.contains_key(&range.start);
-        match view.clamp(keys.space, &range.bounds()) {
+        match clamp(&view.region, keys.space, &range.bounds()) {
             Some(remaining) if begins_inside => Ok(Some(Walk { remaining, reverse })),
             _ => Err(Error::KeyNotInRegion { key: range.start, region: view.region.clone() }),
         }

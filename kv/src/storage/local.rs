@@ -33,7 +33,6 @@ use skerry_proto::metapb;
 use skerry_proto::types::{RegionId, StoreId, Term};
 use skerry_raftstore::engine::{ColumnFamily, Durability, Engine, Operation, WriteBatch};
 use skerry_raftstore::extent::FlowTally;
-use skerry_raftstore::message;
 use skerry_raftstore::stored::{StoredReplica, StoredReplicas};
 use skerry_raftstore::{keys, time};
 
@@ -259,7 +258,7 @@ impl StoredReplicas for LocalStorage {
     fn replica(&self, region_id: RegionId) -> skerry_raftstore::Result<Option<StoredReplica>> {
         Ok(self.regions.get(&region_id).map(|region| {
             let (view, region, reads) = (self.engine.view(), region.clone(), self.reads.clone());
-            let view = message::RegionView { view, region, term: STANDALONE_TERM, reads };
+            let view = RegionView { view, region, term: STANDALONE_TERM, reads };
             StoredReplica { view, applied_index: 0, leads: true }
         }))
     }

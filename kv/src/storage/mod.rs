@@ -25,7 +25,7 @@
 //! 5. **A write computed from a view** carries the view's term in its context, and is rejected if leadership has
 //!    changed since.
 //! 6. Only single keys and range starts are checked against the region. **Range ends are clamped**
-//!    ([`RegionView::clamp`]), because clients send the end of their whole range to every region it covers.
+//!    ([`clamp`]), because clients send the end of their whole range to every region it covers.
 //!
 //! **Invariant.** Keys and [`KeyRange`]s here are *data keys*: they have the data prefix, as in the engine. Region
 //! boundaries and [`KeyBounds`] do not.
@@ -38,8 +38,7 @@ use bytes::Bytes;
 use skerry_proto::region::KeyBounds;
 use skerry_proto::types::{PeerId, RegionId, StoreId, Term, Ts};
 use skerry_proto::{kvrpcpb, metapb};
-use skerry_raftstore::engine::{ColumnFamily, KeyRange, View, WriteBatch};
-use skerry_raftstore::extent::FlowTally;
+use skerry_raftstore::engine::{ColumnFamily, KeyRange, WriteBatch};
 use skerry_raftstore::keys::{self, DataSpace};
 
 use crate::error::{Error, Result};
@@ -61,6 +60,7 @@ pub use regions::ApiVersion;
 pub use replicated::ReplicatedStorage;
 pub use reply::{Answer, Replies, Reply};
 pub use room::{Room, Weight};
+pub use skerry_raftstore::message::RegionView;
 
 /// See the contract above. Shared by all threads; no call blocks on anything but the engine's own
 /// reads.
@@ -161,32 +161,6 @@ impl From<&kvrpcpb::Context> for RequestContext {
             replica_read: wire.replica_read || wire.stale_read,
             stale_read: wire.stale_read,
         }
-    }
-}
-
-/// A consistent view of a region, with the region's metadata at that moment.
-#[derive(Clone)]
-pub struct RegionView {
-    /// Covers the whole engine. Readers use [`RegionView::clamp`] to stay inside the region.
-    pub view: Arc<dyn View>,
-    /// The region when the view was taken.
-    pub region: Arc<metapb::Region>,
-    /// The term in which it was taken (contract, 5).
-    pub term: Term,
-    /// Counts client reads, for the scheduler.
-    pub reads: Arc<FlowTally>,
-}
-
-impl RegionView {
-    /// Refuses a data key outside the region.
-    pub fn check_key(&self, key: &[u8]) -> Result<()> {
-        check_key(&self.region, key)
-    }
-
-    /// The part of `bounds` that lies in the region, as data keys of `space`; `None` if there is no
-    /// such part.
-    pub fn clamp(&self, space: DataSpace, bounds: &KeyBounds<'_>) -> Option<KeyRange> {
-        clamp(&self.region, space, bounds)
     }
 }
 

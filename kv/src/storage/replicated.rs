@@ -120,7 +120,7 @@ impl ReplicatedStorage {
         &self,
         context: CommandContext,
         consistency: Consistency,
-        then: impl FnOnce(message::RegionView) -> Result<T> + Send + 'static,
+        then: impl FnOnce(RegionView) -> Result<T> + Send + 'static,
     ) -> Answer<T> {
         let (reply, answer) = self.replies.pair();
         let reply = self.outcomes.reply(move |outcome| {
@@ -174,9 +174,9 @@ impl Storage for ReplicatedStorage {
         if !context.replica_read
             && let Some(read) = self.reader.read(&command)
         {
-            return Answer::ready(read.map(RegionView::from).map_err(Error::from));
+            return Answer::ready(read.map_err(Error::from));
         }
-        self.ask(command, consistency(context), |view| Ok(view.into()))
+        self.ask(command, consistency(context), Ok)
     }
 
     fn async_snapshot_at(&self, context: &RequestContext, ts: Ts) -> Answer<RegionView> {
@@ -189,9 +189,9 @@ impl Storage for ReplicatedStorage {
             Err(error) => return Answer::ready(Err(error)),
         };
         if let Some(read) = self.reader.read(&command) {
-            return Answer::ready(read.map(RegionView::from).map_err(Error::from));
+            return Answer::ready(read.map_err(Error::from));
         }
-        self.ask(command, Consistency::ReplicaAt(ts.get()), |view| Ok(view.into()))
+        self.ask(command, Consistency::ReplicaAt(ts.get()), Ok)
     }
 
     fn async_write(
@@ -246,13 +246,6 @@ pub(crate) fn result_of<T>(outcome: Outcome<T>) -> Result<T> {
         Outcome::Done(value) => Ok(value),
         Outcome::Refused(refusal) => Err(Error::from(refusal)),
         Outcome::Unknown(reason) => Err(Error::Unknown(reason.to_string())),
-    }
-}
-
-impl From<message::RegionView> for RegionView {
-    fn from(view: message::RegionView) -> RegionView {
-        let message::RegionView { view, region, term, reads } = view;
-        RegionView { view, region, term, reads }
     }
 }
 

@@ -15,7 +15,7 @@ use skerry_raftstore::keys::DataSpace;
 use super::error::{Error, Result};
 use super::{encode_bound, range_in, range_of};
 use crate::mvcc::Changes;
-use crate::storage::{ApiVersion, RegionView};
+use crate::storage::{ApiVersion, RegionView, check_key};
 
 /// Removes a range within one region. Needs the latches of the whole range: otherwise a commit in flight could write a
 /// record whose value was just deleted, and every read of that record would fail.
@@ -31,7 +31,7 @@ impl DeleteRange {
     /// Returns the range of data keys to delete, or `None` if it is empty.
     pub fn range(&self, view: &RegionView) -> Result<Option<KeyRange>> {
         let whole = range_of(&self.start, &self.end);
-        view.check_key(&whole.start)?;
+        check_key(&view.region, &whole.start)?;
         Ok(range_in(view, &self.start, &self.end).filter(|range| !range.is_empty()))
     }
 

@@ -9,7 +9,7 @@ use super::ReadCommand;
 use super::concurrency::Concurrency;
 use super::error::{Error, Result};
 use crate::mvcc::{Key, ReadRules, Reader, Statistics, Version};
-use crate::storage::RegionView;
+use crate::storage::{RegionView, check_key};
 
 /// Reads one key.
 #[derive(Clone, Debug)]
@@ -45,7 +45,7 @@ impl ReadCommand for Get {
     }
 
     fn run(&self, view: &RegionView) -> Result<GetResult> {
-        view.check_key(self.key.as_bytes())?;
+        check_key(&view.region, self.key.as_bytes())?;
         let mut reader = Reader::of_key(&*view.view, &self.key);
         let answer = reader.read(&self.key, &self.rules)?;
         reader.statistics().note(&view.reads);
@@ -96,7 +96,7 @@ impl ReadCommand for BatchGet {
         let mut reader = Reader::of_keys(&*view.view, &self.keys);
         let (mut found, mut bytes) = (Vec::new(), 0);
         for key in &self.keys {
-            view.check_key(key.as_bytes())?;
+            check_key(&view.region, key.as_bytes())?;
             let answer = match reader.read(key, &self.rules)? {
                 Ok(Some(version)) => Ok(version),
                 Ok(None) => continue,

@@ -10,11 +10,11 @@ use super::error::{Result, lock_op};
 use super::range_in;
 use crate::mvcc::key::split_version;
 use crate::mvcc::{Key, Lock, WriteKind, WriteRef};
-use crate::storage::RegionView;
+use crate::storage::{RegionView, check_key};
 
 /// Returns everything that the view holds for `key`, newest first. Does not raise `max_ts`.
 pub fn of_key(view: &RegionView, key: &Key) -> Result<MvccInfo> {
-    view.check_key(key.as_bytes())?;
+    check_key(&view.region, key.as_bytes())?;
     let mut info = MvccInfo::default();
     if let Some(bytes) = view.view.get(ColumnFamily::Lock, key.as_bytes())? {
         info.lock = Some(wire_lock(Lock::decode(&bytes)?));

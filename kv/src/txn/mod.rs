@@ -53,7 +53,7 @@ use skerry_raftstore::engine::{KeyRange, WriteBatch};
 use skerry_raftstore::keys::{DataSpace, data_range};
 
 use crate::mvcc::{Key, ReadRules};
-use crate::storage::RegionView;
+use crate::storage::{RegionView, check_key, clamp};
 
 pub mod check_secondary_locks;
 pub mod check_txn_status;
@@ -179,7 +179,7 @@ pub trait WriteCommand {
         concurrency: &Arc<Concurrency>,
     ) -> Result<Effect<Self::Answer>> {
         for key in self.keys() {
-            view.check_key(key.as_bytes())?;
+            check_key(&view.region, key.as_bytes())?;
         }
         self.decide(view, concurrency)
     }
@@ -234,7 +234,7 @@ pub(crate) fn range_of(start: &[u8], end: &[u8]) -> KeyRange {
 /// Like [`range_of`], clamped to the region.
 pub(crate) fn range_in(view: &RegionView, start: &[u8], end: &[u8]) -> Option<KeyRange> {
     let (start, end) = (encode_bound(start), encode_bound(end));
-    view.clamp(DataSpace::Main, &KeyBounds::new(&start, &end))
+    clamp(&view.region, DataSpace::Main, &KeyBounds::new(&start, &end))
 }
 
 fn encode_bound(user: &[u8]) -> Vec<u8> {

@@ -16,7 +16,7 @@ use super::ReadCommand;
 use super::concurrency::Concurrency;
 use super::error::Result;
 use crate::mvcc::{Key, Lock, Reader};
-use crate::storage::RegionView;
+use crate::storage::{RegionView, check_key};
 
 /// Reads what a transaction has flushed.
 #[derive(Clone, Debug)]
@@ -50,7 +50,7 @@ impl ReadCommand for BufferBatchGet {
         let mut reader = Reader::of_keys(&*view.view, &self.keys);
         let (mut found, mut bytes) = (Vec::new(), 0);
         for key in &self.keys {
-            view.check_key(key.as_bytes())?;
+            check_key(&view.region, key.as_bytes())?;
             let own = reader.lock_of(key, self.start_ts)?;
             let Some(lock) = own.filter(Lock::changes_data) else { continue };
             let value = reader.value_under(key, lock)?;

@@ -15,7 +15,7 @@ use super::{ReadCommand, range_in, range_of};
 use crate::mvcc::{
     ForwardScan, Found, Key, Lock, LockCheck, ReadRules, ReverseScan, Statistics, Version,
 };
-use crate::storage::RegionView;
+use crate::storage::{RegionView, check_key};
 
 /// Reads a range.
 #[derive(Clone, Debug)]
@@ -65,7 +65,7 @@ impl Scan {
     fn clamp(&self, view: &RegionView) -> Result<KeyRange> {
         let whole = range_of(&self.start, &self.end);
         if !self.reverse {
-            view.check_key(&whole.start)?;
+            check_key(&view.region, &whole.start)?;
         }
         let outside = || crate::Error::KeyNotInRegion {
             key: whole.start.slice(1..),

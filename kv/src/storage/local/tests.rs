@@ -349,15 +349,22 @@ fn a_view_is_clamped_to_its_region_and_shows_one_moment() {
         LocalStorage::by_hand(engine, StoreId::new(7), regions(), LocalLimits::default());
     let context = RequestContext::from(&context(2));
     let view = block_on(storage.async_snapshot(&context)).expect("the region is here");
-    let whole = view
-        .clamp(keys::DataSpace::Main, &skerry_proto::region::KeyBounds::ALL)
-        .expect("not empty");
+    let whole = crate::storage::clamp(
+        &view.region,
+        keys::DataSpace::Main,
+        &skerry_proto::region::KeyBounds::ALL,
+    )
+    .expect("not empty");
     assert_eq!(whole, KeyRange::new(&b"zm"[..], &b"{"[..]));
     assert!(
-        view.clamp(keys::DataSpace::Main, &skerry_proto::region::KeyBounds::new(b"a", b"m"))
-            .is_none()
+        crate::storage::clamp(
+            &view.region,
+            keys::DataSpace::Main,
+            &skerry_proto::region::KeyBounds::new(b"a", b"m")
+        )
+        .is_none()
     );
-    assert!(view.check_key(b"zm").is_ok() && view.check_key(b"zl").is_err());
+    assert!(check_key(&view.region, b"zm").is_ok() && check_key(&view.region, b"zl").is_err());
 
     let batch = puts(&[("n".to_string(), "1".to_string())]);
     let permit = block_on(storage.permits().acquire(1));

@@ -142,7 +142,7 @@ fn a_key_that_is_read_by_the_worker_must_lie_in_the_region_as_it_is_then() {
         let answer = storage.async_get(&context(), ColumnFamily::Raw, key);
         let CommandKind::Read { reply, .. } = worker.asked().kind else { panic!("it is a read") };
         let (view, term) = (engine.view(), Term::new(6));
-        reply.done(message::RegionView { view, region: region(), term, reads: Arc::default() });
+        reply.done(RegionView { view, region: region(), term, reads: Arc::default() });
         match poll(answer).expect("it was answered") {
             Ok(value) => assert!(is_inside && value.as_deref() == Some(b"value")),
             Err(error) => assert!(!is_inside && matches!(error, Error::KeyNotInRegion { .. })),

@@ -121,7 +121,7 @@ impl ResolvedTs {
             replica.applied_index >= state.applied_index
                 && replica.view.region.epoch().version == context.epoch.version
         });
-        Ok(replica.map(|replica| replica.view.into()))
+        Ok(replica.map(|replica| replica.view))
     }
 
     /// The resolved timestamp of the replica of a region; 0 if it has none.

@@ -6,7 +6,6 @@ use skerry_proto::metapb::{Peer, Region, RegionEpoch};
 use skerry_proto::types::Term;
 use skerry_raftstore::engine::memory::MemoryEngine;
 use skerry_raftstore::engine::{Durability, Engine};
-use skerry_raftstore::message;
 use skerry_raftstore::stored::StoredReplica;
 
 use super::*;
@@ -37,7 +36,7 @@ impl StoredReplicas for Store {
         let it = self.0.lock().unwrap();
         let (view, region, term) =
             (it.engine.view(), Arc::new(it.region.clone()), Term::new(it.term));
-        let view = message::RegionView { view, region, term, reads: Arc::default() };
+        let view = RegionView { view, region, term, reads: Arc::default() };
         Ok(Some(StoredReplica { view, applied_index: it.applied_index, leads: it.term == 6 }))
     }
 }
