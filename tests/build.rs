@@ -11,7 +11,7 @@ use std::{env, fs};
 const FILES: [&str; 11] = [
     "raftstore/src/registry.rs",
     "raftstore/src/store/inbox.rs",
-    "kv/src/gc/safe_points.rs",
+    "kv/src/txn/safe_points.rs",
     "kv/src/storage/latches.rs",
     "kv/src/storage/permits.rs",
     "kv/src/storage/read_pool.rs",

@@ -37,7 +37,6 @@ use tokio::task::JoinHandle;
 
 use crate::config::{Config, ServerConfig};
 use crate::error::{Error, Result};
-use crate::gc::SafePoints;
 use crate::metrics::Metrics;
 use crate::net::claim::claim;
 use crate::net::collector::{Collector, CollectorParts, Leads};
@@ -51,6 +50,7 @@ use crate::server::deadlocks::{DeadlockService, IsDetector};
 use crate::server::kv_service::{KvService, StoreContext};
 use crate::server::{self, status};
 use crate::storage::ApiVersion;
+use crate::txn::SafePoints;
 use crate::txn::TxnStore;
 use crate::txn::deadlock_reporter::DeadlockReporter;
 

@@ -19,8 +19,8 @@ use crate::outside::ReadGuard;
 use crate::planted::Planted;
 use crate::registry::Registry;
 use crate::snapshot;
-use crate::store::WorkerTicks;
 use crate::time::{Clock, splitmix64};
+use crate::worker_ticks::WorkerTicks;
 
 /// Handles to a store's shared state. Cheap to clone.
 #[derive(Clone)]

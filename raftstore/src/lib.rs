@@ -51,5 +51,6 @@ pub mod state;
 pub mod store;
 pub mod stored;
 pub mod time;
+pub mod worker_ticks;
 
 pub use error::{Error, Result};

@@ -88,12 +88,6 @@ mod raftstore {
 mod kv {
     pub use skerry_kv::*;
 
-    pub mod gc {
-        pub mod safe_points {
-            production!("kv/src/gc/safe_points.rs");
-        }
-    }
-
     pub mod storage {
         pub use self::latches::Latches;
 
@@ -117,6 +111,9 @@ mod kv {
     pub mod txn {
         pub use skerry_kv::txn::*;
 
+        pub mod safe_points {
+            production!("kv/src/txn/safe_points.rs");
+        }
         pub mod concurrency {
             production!("kv/src/txn/concurrency.rs");
         }

@@ -26,7 +26,6 @@ use super::collector::{Collected, Collector};
 use super::placement::Placement;
 use crate::config::Config;
 use crate::error::Result;
-use crate::gc::SafePoints;
 use crate::node::identity::{read_regions, write_regions};
 use crate::node::opened::open_engine;
 use crate::node::{Mode, PROTOCOL_VERSION, VIEWS_TIMEOUT};
@@ -34,6 +33,7 @@ use crate::raw::RawStore;
 use crate::server::kv_service::{KvService, StoreContext};
 use crate::storage::regions::fixed_regions;
 use crate::storage::{ApiVersion, LocalStorage, Storage};
+use crate::txn::SafePoints;
 use crate::txn::{Timestamps, TxnStore};
 
 /// Embedded databases store keys without a keyspace prefix.

@@ -2,23 +2,21 @@
 //!
 //! The scheduler chooses the safe point and starts each round (see `scheduler/src/gc.rs`). A store then
 //!
-//! 1. *keeps* the safe point ([`SafePoints`]): it rejects reads below it and locks of transactions that started at or
-//!    below it, and reports this once all writes admitted earlier have finished;
+//! 1. *keeps* the safe point ([`crate::txn::SafePoints`]): it rejects reads below it and locks of transactions that
+//!    started at or below it, and reports this once all writes admitted earlier have finished;
 //! 2. *resolves* ([`resolve`]) the remaining locks of such transactions in the regions it leads, by checking each
 //!    transaction's status at its primary key;
 //! 3. *collects* ([`collect`]), key by key and through raft, the versions that no read at or above the safe point can
 //!    see ([`crate::txn::garbage`]).
 //!
 //! [`worker`] tracks the progress, driven by a task in [`crate::net::collector`]. Transactions, views and latches
-//! belong to [`crate::txn::executor`], which consults [`SafePoints`] for every command.
+//! belong to [`crate::txn::executor`], which consults the safe point for every command.
 //!
 //! **Invariant.** A store never collects above the safe point that it keeps itself.
 
 pub mod collect;
 pub mod config;
 pub mod resolve;
-pub mod safe_points;
 pub mod worker;
 
 pub use config::GcConfig;
-pub use safe_points::{Admission, SafePoints};

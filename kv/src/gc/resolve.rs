@@ -1,7 +1,7 @@
 //! Resolves the locks that old transactions have left in a region, before their versions are collected.
 //!
-//! A transaction that began at or below the safe point can add no more locks ([`super::SafePoints`]). The region is
-//! scanned until it has none of theirs left:
+//! A transaction that began at or below the safe point can add no more locks ([`crate::txn::SafePoints`]). The region
+//! is scanned until it has none of theirs left:
 //!
 //! 1. A pessimistic lock holds no data, and is removed.
 //! 2. Any other lock is committed or rolled back, as its transaction was ([`txn_status`]). A transaction that has not

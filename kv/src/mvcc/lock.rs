@@ -108,11 +108,6 @@ impl Lock {
         matches!(self.kind, LockKind::Put | LockKind::Delete)
     }
 
-    /// Whether its owner locks keys before it writes them.
-    pub fn is_of_pessimistic_txn(&self) -> bool {
-        self.for_update_ts != Ts::ZERO
-    }
-
     /// Whether the TTL has run out at `now`. [`Ts::MAX`] forces expiry.
     pub fn is_expired(&self, now: Ts) -> bool {
         now == Ts::MAX

@@ -62,12 +62,12 @@ use super::pessimistic_lock::{KeyLocked, PessimisticLock, PessimisticLocked};
 use super::planted::Planted;
 use super::resolved::ResolvedTs;
 use super::{Effect, ReadCommand, Released, Steps, WriteCommand};
-use crate::gc::{Admission, SafePoints};
 use crate::mvcc::{Isolation, Key};
 use crate::storage::read_pool::ReadJob;
 use crate::storage::{
     ApiVersion, Latch, Latches, Permit, Permits, ReadPool, RegionView, RequestContext, Storage,
 };
+use crate::txn::{Admission, SafePoints};
 
 /// Permit size for one step of a region-wide command: roughly the size of its keys and records.
 const STEP_BYTES: usize = 64 << 10;

@@ -26,7 +26,7 @@
 //! The [`executor`] runs commands through three traits:
 //!
 //! 1. Reads ([`ReadCommand`]): reject a timestamp that was never issued ([`horizon`]); `prepare` with the store's
-//!    [`Concurrency`]; take a view; reject a read below the safe point ([`crate::gc::SafePoints`]); `run`.
+//!    [`Concurrency`]; take a view; reject a read below the safe point ([`crate::txn::SafePoints`]); `run`.
 //! 2. Writes ([`WriteCommand`]): check timestamps likewise; latch the `keys`; `prepare`; take a view; get a safe point
 //!    admission if the command may lock; refresh `max_ts` and start over if necessary; `run`; check disk space if it
 //!    adds data; write [`Effect::batch`] with the view's term; drop [`Effect::published`], the latches and the
@@ -83,6 +83,7 @@ pub mod read_index;
 pub mod resolve_lock;
 pub mod resolved;
 pub mod rollback;
+pub mod safe_points;
 pub mod scan;
 pub mod scan_lock;
 
@@ -90,6 +91,7 @@ pub use concurrency::{Concurrency, Published};
 pub use error::{Error, Result};
 pub use executor::{LockOutcome, TxnLimits, TxnStore};
 pub use horizon::Timestamps;
+pub use safe_points::{Admission, SafePoints};
 
 /// A command that writes nothing.
 pub trait ReadCommand {

@@ -1,20 +1,6 @@
 //! "Did you mean" suggestions for misspelled words.
 
-/// Returns the Levenshtein distance between two words.
-pub fn edits(from: &str, to: &str) -> usize {
-    let to: Vec<char> = to.chars().collect();
-    let mut row: Vec<usize> = (0..=to.len()).collect();
-    for (index, letter) in from.chars().enumerate() {
-        let mut diagonal = row[0];
-        row[0] = index + 1;
-        for (column, other) in to.iter().enumerate() {
-            let replaced = diagonal + usize::from(letter != *other);
-            diagonal = row[column + 1];
-            row[column + 1] = replaced.min(diagonal + 1).min(row[column] + 1);
-        }
-    }
-    row[to.len()]
-}
+pub use strsim::levenshtein as edits;
 
 /// Returns the closest of `words`, if `word` could be a typo of it.
 pub fn nearest<'a>(word: &str, words: impl IntoIterator<Item = &'a str>) -> Option<&'a str> {
@@ -31,15 +17,6 @@ pub fn edits_max(word: &str) -> usize {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn edits_counts_letters() {
-        let cases = [("", "abc", 3), ("abc", "abc", 0), ("adr", "addr", 1), ("flaw", "lawn", 2)];
-        for (from, to, count) in cases {
-            assert_eq!(edits(from, to), count, "{from} to {to}");
-            assert_eq!(edits(to, from), count, "{to} to {from}");
-        }
-    }
 
     #[test]
     fn only_a_slip_is_put_right() {

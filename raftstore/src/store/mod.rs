@@ -24,7 +24,6 @@ use slog::Logger;
 use self::actor::StoreActor;
 use self::inbox::Wakeable;
 use self::log_writer::LogWriter;
-pub use self::neighbours::WorkerTicks;
 pub use self::offered::Offer;
 use self::outbox::Outbox;
 use self::queues::Queues;
@@ -47,6 +46,7 @@ use crate::planted::Planted;
 use crate::registry::Registry;
 use crate::snapshot;
 use crate::time::Clock;
+use crate::worker_ticks::WorkerTicks;
 
 mod actor;
 pub mod bootstrap;

@@ -15,7 +15,6 @@
 //! Each worker measures time in its own ticks, as its replicas do.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use skerry_proto::metapb;
@@ -25,29 +24,6 @@ use slog::warn;
 
 use crate::environment::{Counters, Environment};
 use crate::planted::Planted;
-
-/// The time of each raft worker's last tick, in nanoseconds on the store's clock.
-#[derive(Debug)]
-pub struct WorkerTicks(Vec<AtomicU64>);
-
-impl WorkerTicks {
-    /// Starts as if every worker had ticked at `now`.
-    pub fn new(workers: usize, now: Duration) -> WorkerTicks {
-        WorkerTicks((0..workers).map(|_| AtomicU64::new(nanoseconds(now))).collect())
-    }
-
-    fn beat(&self, worker: usize, now: Duration) {
-        self.0[worker].store(nanoseconds(now), Ordering::Relaxed);
-    }
-
-    fn all_since(&self, moment: Duration) -> bool {
-        self.0.iter().all(|pulse| pulse.load(Ordering::Relaxed) >= nanoseconds(moment))
-    }
-}
-
-fn nanoseconds(moment: Duration) -> u64 {
-    u64::try_from(moment.as_nanos()).expect("five hundred years")
-}
 
 /// The last known state of another store.
 #[derive(Debug, Default)]

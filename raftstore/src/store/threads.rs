@@ -33,7 +33,7 @@ use crate::message::{BackgroundTask, Command, CommandKind, WorkerMessage};
 use crate::outside::{ReadGuard, SchedulerClient, Transport};
 use crate::registry::LocalReader;
 use crate::reply::Refusal;
-use crate::snapshot::{self, Activity, SnapshotId};
+use crate::snapshot::{self};
 use crate::stored::StoredReplicas;
 use crate::time::{fatal, spawn};
 
@@ -275,11 +275,6 @@ impl StoreHandle {
     /// Decides whether to receive the files of a snapshot that another store offers.
     pub fn judge_snapshot(&self, offered: &RaftMessage) -> crate::Result<Offer> {
         offered::judge(&self.queues.environment, offered)
-    }
-
-    /// The snapshot operations in progress.
-    pub fn snapshot_activity(&self) -> Vec<(SnapshotId, Activity)> {
-        self.queues.environment.snapshots.list()
     }
 
     /// The rate limits for building, sending and receiving snapshots.

@@ -8,10 +8,10 @@ use skerry_raftstore::engine::memory::MemoryEngine;
 use super::super::stage::{StandIn, nobody, silence};
 use super::super::timestamps::PatientTimestamps;
 use super::*;
-use crate::gc::SafePoints;
 use crate::raw::{RawLimits, RawStore};
 use crate::storage::regions::fixed_regions;
 use crate::storage::{ApiVersion, LocalLimits, LocalStorage};
+use crate::txn::SafePoints;
 use crate::txn::TxnLimits;
 
 const VERSION: ApiVersion = ApiVersion::V1;

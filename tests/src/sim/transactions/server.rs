@@ -25,7 +25,6 @@ use std::task::{Context, Poll, Wake, Waker};
 use std::time::Duration;
 
 use bytes::Bytes;
-use skerry_kv::gc::SafePoints;
 use skerry_kv::gc::worker::{GcDeps, GcWorker};
 use skerry_kv::mvcc::{Key, Lock};
 use skerry_kv::raw::{RawLimits, RawStore};
@@ -36,6 +35,7 @@ use skerry_kv::storage::{
     Answer, ApiVersion, Permit, Permits, ReadPool, RegionView, ReplicatedStorage, RequestContext,
     Storage,
 };
+use skerry_kv::txn::SafePoints;
 use skerry_kv::txn::lock_retry::until_locked;
 use skerry_kv::txn::lock_waits::Turn;
 use skerry_kv::txn::pessimistic_lock::{KeyLocked, PessimisticLock};
