@@ -7,7 +7,7 @@
 //! simulator, driven by scripts (`tests/src/lab/mod.rs`); 3C is the scheduler's `Cluster` alone. Project 4 is the
 //! transaction commands, on an in-memory engine (`txn`); `kv` has the course's unnumbered tests.
 //!
-//! `lab-tests.tsv` maps the names; [`LANDED`] says which projects are due.
+//! `lab-tests.tsv` maps the names.
 
 #[path = "labs/generic.rs"]
 mod generic;
@@ -15,6 +15,8 @@ mod generic;
 mod kv;
 #[path = "labs/kv_disk.rs"]
 mod kv_disk;
+#[path = "labs/kv_txn.rs"]
+mod kv_txn;
 #[path = "labs/raft_2aa.rs"]
 mod raft_2aa;
 #[path = "labs/raft_2ab_group.rs"]
@@ -80,10 +82,6 @@ use tonic::{Code, Request};
 
 /// The names of all labs, with the course's.
 const LAB_TESTS: &str = include_str!("../lab-tests.tsv");
-/// Projects whose tests are all due.
-const LANDED: [&str; 13] =
-    ["1", "2AA", "2AB", "2AC", "2B", "2C", "3A", "3B", "3C", "4A", "4B", "4C", "kv"];
-
 /// The labs of the raw service choose no timestamps.
 struct NoScheduler;
 
@@ -403,12 +401,11 @@ async fn what_is_not_built_yet_is_unimplemented_and_not_wrong() {
     .await;
 }
 
-/// The names of the labs that are due, out of the table.
+/// The names of all labs in the table.
 fn due() -> BTreeSet<&'static str> {
     let rows = LAB_TESTS.lines().filter(|line| !line.starts_with('#'));
     let columns = rows.map(|row| row.split('\t').collect::<Vec<_>>());
-    let due = columns.filter(|row| LANDED.contains(&row[0]));
-    due.map(|row| row[2]).collect()
+    columns.map(|row| row[2]).collect()
 }
 
 /// Runs this test binary with these arguments and returns its output.
@@ -439,7 +436,7 @@ fn every_lab_is_named_as_in_the_table() {
 #[test]
 fn every_lab_of_a_landed_project_has_run_and_passed() {
     let due = due();
-    assert!(due.len() >= 217, "the table of labs was not understood: {due:?}");
+    assert!(due.len() >= 221, "the table of labs was not understood: {due:?}");
     // Skip the tests that spawn a child themselves, and those that are not in the table.
     let said = runner(&["test_", "--skip", "every_lab"]);
     let lines = said.lines().filter_map(|line| line.strip_prefix("test "));
