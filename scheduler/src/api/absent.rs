@@ -2,14 +2,14 @@
 //! saying what to do instead. Where PD's response is usually empty, that empty response is returned. `docs/protocol.md`
 //! lists them all.
 
+use axum::Router;
 use axum::body::Bytes;
 use axum::http::StatusCode;
 use axum::routing::{any, get, post};
-use axum::{Json, Router};
 use serde_json::{Value, json};
 
 use super::input::parsed;
-use super::{Answer, Api, Refusal};
+use super::{Answer, Api, Json, Refusal};
 
 /// Groups of names, each with the reason why it is unsupported.
 type Reasons = &'static [(&'static [&'static str], &'static str)];

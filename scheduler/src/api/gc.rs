@@ -1,17 +1,17 @@
 //! `/gc`: shows the safe points and their barriers, in PD's format and in more detail. Also starts rounds, and sets and
 //! deletes barriers.
 
+use axum::Router;
 use axum::body::Bytes;
 use axum::extract::{Path, State};
 use axum::routing::{delete, get, post};
-use axum::{Json, Router};
 use serde::Deserialize;
 use serde_json::{Value, json};
 use skerry_proto::types::StoreId;
 
 use super::input::parsed;
 use super::text::hexadecimal;
-use super::{Answer, Api};
+use super::{Answer, Api, Json};
 use crate::Error;
 use crate::cluster::Decision;
 use crate::gc::round::StoreProgress;

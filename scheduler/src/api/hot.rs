@@ -4,16 +4,16 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use axum::Router;
 use axum::extract::{Path, State};
 use axum::http::{StatusCode, Uri};
 use axum::routing::get;
-use axum::{Json, Router};
 use serde::Serialize;
 use serde_json::{Value, json};
 use skerry_proto::types::StoreId;
 
 use super::input::{Parameters, store_id};
-use super::{Answer, Api, Refusal};
+use super::{Answer, Api, Json, Refusal};
 use crate::region_tree::RegionRecord;
 
 pub(super) fn router() -> Router<Api> {

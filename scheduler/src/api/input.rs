@@ -4,7 +4,6 @@
 
 use std::time::Duration;
 
-use axum::Json;
 use axum::body::Bytes;
 use axum::http::{StatusCode, Uri};
 use serde::Serialize;
@@ -14,7 +13,7 @@ use skerry_proto::types::{RegionId, StoreId};
 use tokio::task::spawn_blocking;
 
 use super::text::{from_hexadecimal, percent_decoded};
-use super::{Answer, Refusal};
+use super::{Answer, Json, Refusal};
 use crate::Error;
 
 /// Parses a body that is a JSON object.

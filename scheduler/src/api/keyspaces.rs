@@ -5,18 +5,18 @@
 
 use std::collections::BTreeMap;
 
+use axum::Router;
 use axum::body::Bytes;
 use axum::extract::{Path, State};
 use axum::http::{StatusCode, Uri};
 use axum::routing::{get, patch, put};
-use axum::{Json, Router};
 use serde::{Deserialize, Serialize};
 use skerry_proto::codec::{KeyMode, keyspace_bounds};
 use skerry_proto::keyspacepb::{KeyspaceMeta, KeyspaceState};
 use skerry_proto::types::KeyspaceId;
 
 use super::input::{Parameters, parsed, refused};
-use super::{Answer, Api, Refusal};
+use super::{Answer, Api, Json, Refusal};
 use crate::cluster::Cluster;
 use crate::server::moves;
 

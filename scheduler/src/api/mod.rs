@@ -36,12 +36,12 @@ mod text;
 
 use std::sync::Arc;
 
+use axum::Router;
 use axum::extract::{Request, State};
 use axum::http::{HeaderMap, HeaderValue, Method, StatusCode, Uri, header};
 use axum::middleware::{Next, from_fn};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
-use axum::{Json, Router};
 use serde_json::{Value, json};
 use skerry_proto::pdpb::Member;
 
@@ -97,7 +97,7 @@ pub(crate) fn router(shared: Arc<Shared>, member: Member) -> Router {
         .route("/pd/health", get(health))
         .route("/metrics", get(metrics::page))
         // etcd's health path, for probes that know no other.
-        .route("/health", get(async || Json(json!({ "health": "true" }))))
+        .route("/health", get(async || axum::Json(json!({ "health": "true" }))))
         .fallback(unknown_path)
         .with_state(Api { shared, member: Arc::new(member) })
 }
@@ -119,6 +119,18 @@ async fn unknown_path(headers: HeaderMap, uri: Uri) -> Response {
     }
     let text = format!("nothing is at {}; try /health, {PREFIX}/stores or /metrics", uri.path());
     Refusal(StatusCode::NOT_FOUND, text).into_response()
+}
+
+/// A JSON response, indented for people who use `curl`.
+struct Json<T>(T);
+
+impl<T: serde::Serialize> IntoResponse for Json<T> {
+    fn into_response(self) -> Response {
+        match serde_json::to_string_pretty(&self.0) {
+            Ok(text) => ([(header::CONTENT_TYPE, "application/json")], text + "\n").into_response(),
+            Err(error) => (StatusCode::INTERNAL_SERVER_ERROR, error.to_string()).into_response(),
+        }
+    }
 }
 
 /// An error status and its message, sent as JSON.

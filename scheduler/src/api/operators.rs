@@ -1,18 +1,18 @@
 //! `/operators`: lists, creates, cancels and explains operators.
 
+use axum::Router;
 use axum::body::Bytes;
 use axum::extract::{Path, State};
 use axum::http::Uri;
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
-use axum::{Json, Router};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use skerry_proto::pdpb::CheckPolicy;
 use skerry_proto::types::{RegionId, StoreId};
 
 use super::input::{Parameters, keys, parsed, refused, region_id};
-use super::{Answer, Api, Refusal};
+use super::{Answer, Api, Json, Refusal};
 use crate::Error;
 use crate::cluster::control::AdminRequest;
 use crate::moment::Moment;

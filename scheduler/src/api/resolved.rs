@@ -3,14 +3,14 @@
 
 use std::collections::BTreeMap;
 
+use axum::Router;
 use axum::extract::{Path, State};
 use axum::http::Uri;
 use axum::routing::get;
-use axum::{Json, Router};
 use serde_json::{Value, json};
 
 use super::input::{Parameters, store_id};
-use super::{Answer, Api};
+use super::{Answer, Api, Json};
 
 pub(super) fn router() -> Router<Api> {
     Router::new()

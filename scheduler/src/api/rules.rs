@@ -4,11 +4,11 @@
 
 use std::sync::Arc;
 
+use axum::Router;
 use axum::body::Bytes;
 use axum::extract::{Path, State};
 use axum::http::{StatusCode, Uri};
 use axum::routing::{get, post};
-use axum::{Json, Router};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use skerry_proto::metapb::Peer;
@@ -16,7 +16,7 @@ use skerry_proto::region::KeyBounds;
 
 use super::input::{Parameters, build_blocking, key, parsed, parsed_list, refused, region_id};
 use super::shapes::PeerShape;
-use super::{Answer, Api, Refusal};
+use super::{Answer, Api, Json, Refusal};
 use crate::Error;
 use crate::region_tree::RegionRecord;
 use crate::rules::{Book, Bundle, Edit, Rule};

@@ -5,18 +5,18 @@
 
 use std::time::Duration;
 
+use axum::Router;
 use axum::body::Bytes;
 use axum::extract::{Path, State};
 use axum::http::Uri;
 use axum::routing::get;
-use axum::{Json, Router};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 use skerry_proto::types::StoreId;
 
 use super::absent::{self, absent};
 use super::input::{Parameters, parsed, refused, store_id};
-use super::{Answer, Api, Refusal};
+use super::{Answer, Api, Json, Refusal};
 use crate::balance::{BalancerStatus, Name, Spec};
 
 pub(super) fn router() -> Router<Api> {

@@ -11,17 +11,17 @@
 
 use std::time::Duration;
 
+use axum::Router;
 use axum::body::Bytes;
 use axum::extract::State;
 use axum::http::Uri;
 use axum::routing::get;
-use axum::{Json, Router};
 use serde_json::{Map, Value, json};
 use skerry_proto::metapb;
 use slog::warn;
 
 use super::input::{Parameters, parsed, refused};
-use super::{Answer, Api, Refusal};
+use super::{Answer, Api, Json, Refusal};
 use crate::cluster::{Cluster, Decision};
 use crate::config::SchedulerConfig;
 use crate::durations::exact_duration;

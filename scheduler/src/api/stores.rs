@@ -2,11 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use axum::Router;
 use axum::body::Bytes;
 use axum::extract::{Path, State};
 use axum::http::Uri;
 use axum::routing::{delete, get, post};
-use axum::{Json, Router};
 use serde::Deserialize;
 use serde_json::{Value, json};
 use skerry_proto::metapb::{StoreLabel, StoreState};
@@ -14,7 +14,7 @@ use skerry_proto::types::StoreId;
 
 use super::input::{Parameters, build_blocking, parsed, refused, store_id};
 use super::shapes::{LimitShape, StoreShape, StoresShape};
-use super::{Answer, Api, Refusal};
+use super::{Answer, Api, Json, Refusal};
 use crate::cluster::{Cluster, Decision};
 use crate::operator::limits::Way;
 use crate::stores::{Liveness, is_reserved_label};

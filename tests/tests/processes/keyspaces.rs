@@ -29,7 +29,7 @@ fn a_keyspace_is_made_found_configured_and_switched_off() {
     // Regions are split at the keyspace's bounds, so that a full scan stops there.
     let (_, regions) = client::http(address, "GET", "/pd/api/v1/regions");
     for prefix in ["72000001", "72000002", "78000001", "78000002"] {
-        assert!(regions.contains(&format!("\"start_key\":\"{prefix}")), "{prefix}: {regions}");
+        assert!(regions.contains(&format!("\"start_key\": \"{prefix}")), "{prefix}: {regions}");
     }
     assert_eq!(keyspaces(address, "GET", "/tenant", &nothing), (200, made.clone()));
     assert_eq!(keyspaces(address, "GET", "/id/1", &nothing), (200, made));
