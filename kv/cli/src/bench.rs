@@ -391,6 +391,10 @@ fn print_results(arguments: &LoadArguments, outcomes: &[Outcome], is_complete: b
             let speed = outcomes.iter().map(Outcome::speed).collect();
             let cost = outcomes.iter().map(Outcome::cost).collect();
             say(&format!("{}\n{}", named_columns(speed), named_columns(cost)));
+            eprintln!(
+                "repeated: retries; us/op: microseconds of processor time per operation; \
+                 disk B/B: bytes written to disk per byte of keys and values"
+            );
         }
     }
     for outcome in outcomes {

@@ -14,9 +14,10 @@ use tokio::sync::watch;
 use tokio::task::{JoinHandle, spawn_blocking};
 
 use super::opened::Opened;
-use super::{Listeners, Mode, Node};
+use super::{Listeners, Mode, Node, membership};
 use crate::config::Config;
 use crate::error::Result;
+use crate::net::SchedulerClient;
 use crate::storage::ApiVersion;
 
 /// A store that is to be started.
@@ -56,6 +57,13 @@ pub async fn start(
     options: &StartOptions,
     nodes: &mut Vec<Node>,
 ) -> Result<()> {
+    // Ids are drawn in order and before any region's, so that `store-2` is the directory of store 2.
+    for (Member { config, logger, .. }, Opened { directory, log, .. }) in &members {
+        if log.is_some() {
+            let scheduler = SchedulerClient::new(&config.server.schedulers())?;
+            membership::establish(directory, &scheduler, options.wanted, logger).await?;
+        }
+    }
     let start = |(member, opened): (Member, Opened)| {
         let StartOptions { wanted, halted } = options.clone();
         let Member { config, listeners, logger, .. } = member;

@@ -23,6 +23,11 @@ fn the_examples_split_regions_and_place_leaders_voters_and_learners() {
     let labels = [("c", "hdd"), ("b", "ssd"), ("b", "ssd"), ("b", "ssd"), ("a", "hdd")];
     let listed = ask("GET", "/stores", "");
     let stores = [0, 1, 2, 3, 4].map(|at| &listed["stores"][at]["store"]["id"]);
+    assert_eq!(
+        stores.map(Value::as_u64),
+        [1, 2, 3, 4, 5].map(Some),
+        "as their directories are named"
+    );
     for (store, (zone, disk)) in stores.iter().zip(labels) {
         let labels = json!({ "zone": zone, "disk": disk }).to_string();
         ask("POST", &format!("/store/{store}/label"), &labels);

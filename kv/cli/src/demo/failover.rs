@@ -70,7 +70,7 @@ pub(super) async fn play(director: &mut Director, stores: u16) -> Result<String,
     director.note("catching_up_seconds", catching_up.as_secs_f64());
     Ok(format!(
         "{} writes were acknowledged before store {} was killed, {} after. The unluckiest waited {} ms (before: \
-         {} ms); the scheduler saw new leaders of all {led} regions after {:.1} s. {} keys read back, lost: {}",
+         {} ms); the scheduler saw new leaders of its {led} regions after {:.1} s. {} keys read back, lost: {}",
         calm.acknowledged,
         victim.id,
         director.count().acknowledged - calm.acknowledged,
