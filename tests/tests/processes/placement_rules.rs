@@ -1,9 +1,12 @@
 //! The examples of `docs/placement_rules.md`, all at once, on real stores.
 
+use std::net::SocketAddr;
+
 use serde_json::{Value, json};
+use skerry_proto::kvrpcpb::{Context, RawGetRequest};
 use skerry_tests::client;
 use skerry_tests::process::Ground;
-use skerry_tests::wait::until;
+use skerry_tests::wait::{until, until_async};
 
 const DOCUMENT: &str = include_str!("../../../docs/placement_rules.md");
 
@@ -49,5 +52,26 @@ fn the_examples_split_regions_and_place_leaders_voters_and_learners() {
         let are_placed = is_placed("a", false) && is_placed("l", true) && is_placed("z", false);
         (are_placed && ask("GET", "/regions/replicated", "") == "REPLICATED").then_some(())
     });
+    learner_serves_reads(process.addresses().scheduler, &listed["stores"][0]["store"]);
     process.stop().assert_clean();
+}
+
+#[tokio::main(flavor = "current_thread")]
+async fn learner_serves_reads(scheduler: SocketAddr, store: &Value) {
+    let writer = skerry_client::Client::connect(&scheduler.to_string()).await.expect("a cluster");
+    writer.put("a", "fresh").await.expect("a put");
+    let region = writer.regions().find(b"a").expect("it is cached").region;
+    let peer = region.peers.iter().find(|peer| store["id"] == peer.store_id).copied();
+    let (region_id, region_epoch) = (region.id, region.region_epoch);
+    let context =
+        Some(Context { region_id, region_epoch, peer, replica_read: true, ..Context::default() });
+    let address: SocketAddr =
+        store["address"].as_str().and_then(|text| text.parse().ok()).expect("an address");
+    let read = until_async("the learner responds", async || {
+        let request =
+            RawGetRequest { context: context.clone(), key: "a".into(), ..Default::default() };
+        let response = client::store(address).raw_get(request).await.ok()?.into_inner();
+        response.region_error.is_none().then_some(response.value)
+    });
+    assert_eq!(read.await, "fresh");
 }
