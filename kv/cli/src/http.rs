@@ -3,12 +3,15 @@
 //! It speaks HTTP/1.0, where a response ends when the connection closes, so no client library is needed.
 
 use std::io::ErrorKind;
+use std::time::Duration;
 
 use serde_json::Value;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
 use crate::error::{Error, Result};
+
+const QUERY_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The body of a store's status page.
 pub(crate) async fn page(address: &str, path: &str) -> std::io::Result<String> {
@@ -57,7 +60,11 @@ impl Http {
             connection.read_to_end(&mut answer).await?;
             std::io::Result::Ok(answer)
         };
-        let answer = exchange.await.map_err(|error| match error.kind() {
+        // A change may take long, such as thousands of splits. A query does not, unless the scheduler hangs.
+        let limit = if method == "GET" { QUERY_TIMEOUT } else { Duration::MAX };
+        let answer =
+            tokio::time::timeout(limit, exchange).await.unwrap_or(Err(ErrorKind::TimedOut.into()));
+        let answer = answer.map_err(|error| match error.kind() {
             // A store speaks HTTP/2 only.
             ErrorKind::ConnectionReset => no_scheduler(),
             _ => Error(format!("the scheduler does not answer: {error}")),
