@@ -367,8 +367,21 @@ macro_rules! lines {
 }
 
 /// The lines of Rust in documents, copied, so that they are compiled.
-fn rust_lines() -> [Lines; 3] {
+fn rust_lines() -> [Lines; 4] {
     [
+        lines! {
+            use skerry_kv::embedded::{Db, Scan};
+
+            let db = Db::open("./db")?;
+            db.transaction(|txn| {
+                let visits = txn.get_for_update("page/1")?.map_or(0, |text| text.len());
+                txn.put("page/1", "x".repeat(visits + 1))
+            })?;
+            let snapshot = db.begin()?;
+            for pair in snapshot.iter(&Scan::prefix("page/")) {
+                println!("{:?}", pair?);
+            }
+        },
         lines! {
             let db = skerry_kv::embedded::Db::open("./db")?;
             db.put("apple", "red")?;
