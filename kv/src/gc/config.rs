@@ -48,4 +48,4 @@ impl GcConfig {
 
 const POLL_INTERVAL: &str =
     "How often the store asks the scheduler what is to be collected, in milliseconds.";
-const IO_RATE: &str = "How much is read and written for it in a second. `\"0B\"` is no limit.";
+const IO_RATE: &str = "Bytes that GC may read and write per second. `\"0B\"` is no limit.";

@@ -28,7 +28,7 @@ use crate::txn::{TxnStore, WriteCommand};
 const SCAN_LOCKS_MAX: usize = 256;
 /// The pass gives up after this many failed status checks, because each takes a timeout.
 const UNDECIDED_MAX: usize = 8;
-/// The size of the write permit for resolving them.
+/// Permit size for one command that resolves locks.
 const STEP_BYTES: usize = 64 << 10;
 
 /// Resolves all locks of transactions that began at or below `up_to`, in the region as `context` describes it.
@@ -53,7 +53,7 @@ pub async fn free_region(
             return undecided.failure.map_or(Ok(()), Err);
         }
         if undecided.failure.is_some() {
-            // Resolved locks are gone, so the scan must skip ahead only once a lock stays.
+            // Skip the locks that could not be resolved, or the next scan would return them again.
             from = after_last;
         }
     }

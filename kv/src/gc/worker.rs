@@ -88,7 +88,7 @@ impl GcWorker {
         }
     }
 
-    /// Returns the safe point below which no write is in flight on this store.
+    /// Returns the kept safe point: no transaction that began at or below it can still add a lock on this store.
     pub fn kept(&self) -> u64 {
         self.deps.txn.safe_points().kept().get()
     }
@@ -104,7 +104,8 @@ impl GcWorker {
         self.deps.txn.safe_points().update(Ts::from(order.safe_point), asked_at, lease);
         let mut progress = self.progress();
         if progress.order.resolve_to != order.resolve_to {
-            // Start over: a restarted scheduler has forgotten earlier reports.
+            // Progress counts for one order only. A restarted scheduler may order the same safe point again later,
+            // and then needs every range reported again.
             progress.resolved.clear();
             (progress.resolved_to, progress.free) = (order.resolve_to, Vec::new());
             progress.tried = 0;

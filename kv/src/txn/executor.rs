@@ -24,9 +24,9 @@
 //!    the safe point ([`SafePoints`]). One that may choose a commit timestamp needs a `max_ts` that covers the reads of
 //!    earlier leaders ([`freshness`](super::freshness)), and releases its latches to get one. New values are rejected
 //!    while a disk is nearly full ([`crate::storage::room`]).
-//! 4. Write the batch with the view's term, so that it is rejected if the leader has changed in between. The permit
-//!    takes over the latches, admission, in-memory locks and wake-up, so that they last until the write completes even
-//!    if the caller is cancelled. Then return the answer.
+//! 4. Write the batch with the view's term, so that it is rejected if the leader has changed in between. The latches,
+//!    in-memory locks and safe point's permission to lock ([`Admission`]) are held until the write completes, even
+//!    if the caller is cancelled. Then wake the requests that wait for the unlocked keys, and return the answer.
 //!
 //! A command with an empty batch is answered from its view.
 //!
@@ -38,7 +38,8 @@
 //! **Invariant.** Latches, `Published` and the view's term work together: between a command's view and the end of its
 //! write, successful or not, no other command decides about its keys.
 //!
-//! What it does not do: it knows no wire format, tracks no deadlines, and retries nothing but steps 2 and 3.
+//! What it does not do: it knows no wire format, tracks no deadlines, and never retries a failed command. It starts
+//! over only to wait for the scheduler: to renew the safe point's lease, or to refresh `max_ts`.
 
 use std::borrow::Cow;
 use std::sync::Arc;

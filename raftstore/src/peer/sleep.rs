@@ -38,7 +38,8 @@ use crate::planted::Planted;
 
 /// A sleeping leader with nothing new reports only once in this many report intervals.
 const EMPTY_REPORT_INTERVALS: u32 = 5;
-/// Sweeps after which a sleeping replica is woken to re-check its membership.
+/// The raft worker visits each of its replicas once per report interval: a *sweep*. After this many sweeps, a
+/// sleeping replica is woken to re-check its membership.
 const SWEEPS_MAX: u32 = 10;
 
 /// A replica's hibernation state.
