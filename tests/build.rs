@@ -15,7 +15,7 @@ const FILES: [&str; 11] = [
     "kv/src/storage/latches.rs",
     "kv/src/storage/permits.rs",
     "kv/src/storage/read_pool.rs",
-    "kv/src/storage/reply.rs",
+    "kv/src/storage/answer.rs",
     "kv/src/storage/room.rs",
     "kv/src/txn/concurrency.rs",
     "kv/src/txn/horizon.rs",

@@ -12,8 +12,6 @@ use criterion::{
 use futures_executor::block_on;
 use raft::eraftpb::Entry;
 use skerry_benches::{SyncProbe, VALUE_BYTES, in_parallel, key, plain_rocks, synced, value};
-use skerry_kv::storage::regions::fixed_regions;
-use skerry_kv::storage::{ApiVersion, LocalLimits, LocalStorage, RequestContext, Storage};
 use skerry_proto::types::StoreId;
 use skerry_raftstore::config::{RaftEngineConfig, RocksConfig};
 use skerry_raftstore::engine::log::{LogBatch, LogEngine, LogOperation};
@@ -107,7 +105,6 @@ fn synced_puts(criterion: &mut Criterion) {
                 })
             });
         });
-        local_storage(&mut group, &pair, threads);
         group.bench_function("reference: plain RocksDB", |bencher| {
             bencher.iter_custom(|iterations| {
                 in_parallel(threads, iterations, |_, number| {
@@ -120,34 +117,6 @@ fn synced_puts(criterion: &mut Criterion) {
         group.bench_function("reference: fdatasync", |bencher| bencher.iter(|| probe.sync_once()));
         group.finish();
     }
-}
-
-/// The same puts through the standalone storage, whose writer thread merges them into shared syncs.
-fn local_storage(group: &mut Group<'_>, pair: &Pair, threads: u64) {
-    let store = StoreId::new(1);
-    let regions = fixed_regions(ApiVersion::V1, store, &[2, 3, 4, 5]);
-    let region = regions.first().expect("API V1 has a region for all keys in use");
-    let context = RequestContext {
-        region_id: region.region_id(),
-        epoch: region.epoch(),
-        peer_id: region.peer_on_store(store).expect("its peer is here").peer_id(),
-        store_id: store,
-        term: None,
-        api_version: 0,
-        replica_read: false,
-        stale_read: false,
-    };
-    let storage = LocalStorage::start(pair.engine.clone(), store, regions, LocalLimits::default());
-    group.bench_function("standalone storage", |bencher| {
-        bencher.iter_custom(|iterations| {
-            in_parallel(threads, iterations, |_, number| {
-                let batch = one_put(key(number % PAIRS), value(number, VALUE_BYTES));
-                let permit = block_on(storage.permits().acquire(batch.byte_size()));
-                block_on(storage.async_write(&context, batch, permit)).expect("write");
-            })
-        });
-    });
-    storage.stop();
 }
 
 fn reads(criterion: &mut Criterion) {

@@ -20,7 +20,7 @@ use skerry_proto::metapb::Region;
 use skerry_proto::types::RegionId;
 use skerry_raftstore::engine::{ColumnFamily, WriteBatch};
 use skerry_raftstore::keys::data_key;
-use skerry_raftstore::message::{Command, CommandContext, CommandKind, Written};
+use skerry_raftstore::message::{Command, CommandKind, RequestContext, Written};
 use skerry_raftstore::reply::Reply;
 use skerry_raftstore::time::{Clock, SystemClock, splitmix64};
 
@@ -53,10 +53,10 @@ pub fn put_into(
     user_key.extend_from_slice(&splitmix64(number).to_be_bytes());
     let mut batch = WriteBatch::new();
     batch.put(ColumnFamily::Raw, data_key(&user_key), value(number, value_bytes));
-    let context = CommandContext {
+    let context = RequestContext {
         region_id: RegionId::new(region.id),
         epoch: region.epoch(),
-        ..CommandContext::default()
+        ..RequestContext::default()
     };
     Command { context, kind: CommandKind::Write { batch, reply } }
 }

@@ -55,7 +55,7 @@ use skerry_raftstore::engine::log::raft_engine::RaftEngineLog;
 use skerry_raftstore::engine::rocks::RocksEngine;
 use skerry_raftstore::engine::{ColumnFamily, Engine as _, WriteBatch};
 use skerry_raftstore::keys;
-use skerry_raftstore::message::{Command, CommandContext, CommandKind, Consistency};
+use skerry_raftstore::message::{Command, CommandKind, Consistency, RequestContext};
 use skerry_raftstore::outside::SchedulerClient;
 use skerry_raftstore::reply::{Outcome, Refusal, Reply};
 use skerry_raftstore::store::bootstrap::bootstrap;
@@ -257,7 +257,7 @@ impl Wire {
             let _ = answer.send(outcome);
         });
         let context =
-            CommandContext { region_id: REGION, epoch: region.epoch(), ..Default::default() };
+            RequestContext { region_id: REGION, epoch: region.epoch(), ..Default::default() };
         store.command(Command { context, kind: make(reply) });
         outcomes.recv_timeout(time).ok()
     }

@@ -34,10 +34,8 @@
 //! | file | purpose |
 //! | --- | --- |
 //! | [`settings`] | the YAML file |
-//! | `alone`, `placement` | one store, and the parts of a scheduler that it needs |
-//! | `collector`, `barrier` | collect its old versions; keep them for longer |
-//! | `fleet` | several stores and their scheduler, on their own runtime |
-//! | `carrier` | carries the client's requests to these stores as function calls |
+//! | `fleet` | the stores and their scheduler, on their own runtime |
+//! | `barrier` | keeps old versions for longer |
 
 #![warn(missing_docs)]
 
@@ -47,21 +45,14 @@ use std::sync::Arc;
 
 use skerry_client::blocking::{Client, block_on};
 use skerry_client::grpc::{SchedulerClient, Transport, scheduler};
-use skerry_raftstore::time::SystemClock;
 use slog::{Discard, Logger, o};
 
-use self::alone::Alone;
-use self::fleet::Fleet;
-use crate::config::Config;
+use self::fleet::{Fleet, Plan};
 use crate::logging::{self, LogConfig, LogLevel, Logging};
 
-mod alone;
 mod barrier;
-mod carrier;
-mod collector;
 mod error;
 mod fleet;
-mod placement;
 pub mod settings;
 #[cfg(test)]
 mod tests;
@@ -74,16 +65,11 @@ pub use skerry_client::{CommitMode, Error, Options, Pair, Result, Scan, Swapped}
 /// An open database. `&Db` can be shared between threads.
 pub struct Db {
     client: Client,
-    /// `None` once it is closed.
-    servers: Option<Servers>,
+    scheduler: Arc<SchedulerClient>,
+    /// `None` if the servers run elsewhere or have stopped.
+    fleet: Option<Fleet>,
     /// Dropped last, so that the shutdown is logged.
     _logging: Option<Logging>,
-}
-
-enum Servers {
-    Alone(Box<Alone>),
-    Fleet(Fleet),
-    Remote(Arc<SchedulerClient>),
 }
 
 impl Db {
@@ -106,20 +92,13 @@ impl Db {
         let logger = logging
             .as_ref()
             .map_or_else(|| Logger::root(Discard, o!()), |logging| logging.logger.clone());
-        let (client, servers) = match settings.servers {
-            1 => {
-                fleet::refuse_other_count(&settings.path, 1)?;
-                let config = Config { scheduler: settings.scheduler(), ..Config::default() };
-                let clock = Arc::new(SystemClock);
-                let (alone, client) = Alone::open(&settings.path, &config, clock, &logger)?;
-                (client, Servers::Alone(Box::new(alone)))
-            }
-            _ => {
-                let (fleet, client) = Fleet::open(settings, logger)?;
-                (client, Servers::Fleet(fleet))
-            }
-        };
-        Ok(Db { client: client.into(), servers: Some(servers), _logging: logging })
+        Db::start(Plan::of(settings, logger)?, logging)
+    }
+
+    fn start(plan: Plan, logging: Option<Logging>) -> Result<Db> {
+        let (fleet, client) = Fleet::open(plan)?;
+        let scheduler = Arc::clone(&fleet.scheduler);
+        Ok(Db { client: client.into(), scheduler, fleet: Some(fleet), _logging: logging })
     }
 
     /// Connects to a running cluster: `HOST:PORT` of its scheduler, or several separated by commas.
@@ -128,7 +107,7 @@ impl Db {
             Arc::new(block_on(SchedulerClient::connect(&scheduler::addresses(schedulers)))?);
         let client =
             block_on(skerry_client::Client::over_grpc(Arc::clone(&scheduler), Transport::STREAM))?;
-        Ok(Db { client: client.into(), servers: Some(Servers::Remote(scheduler)), _logging: None })
+        Ok(Db { client: client.into(), scheduler, fleet: None, _logging: None })
     }
 
     /// Finishes the requests in progress and releases the directory.
@@ -137,11 +116,7 @@ impl Db {
     }
 
     fn stop(&mut self) -> Result<()> {
-        match self.servers.take() {
-            Some(Servers::Alone(alone)) => Ok(alone.stop()?),
-            Some(Servers::Fleet(fleet)) => fleet.stop(),
-            Some(Servers::Remote(_)) | None => Ok(()),
-        }
+        self.fleet.take().map_or(Ok(()), Fleet::stop)
     }
 }
 

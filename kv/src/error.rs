@@ -13,64 +13,17 @@
 
 use std::sync::Arc;
 
-use bytes::Bytes;
 use skerry_proto::{errorpb, metapb};
-
-use crate::storage::ApiVersion;
+pub use skerry_raftstore::reply::Refusal;
 
 pub type Result<T> = std::result::Result<T, Error>;
 
 /// An error of a request or of the process.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// Redirect: the request was meant for another store.
-    #[error("the request is for store {requested}, this is store {actual}")]
-    StoreNotMatch {
-        /// The store of the request's peer; 0 if the request names none.
-        requested: u64,
-        actual: u64,
-    },
-
-    /// Redirect: another replica leads the region.
-    #[error("region {region_id} is led by another replica")]
-    NotLeader {
-        region_id: u64,
-        /// The leader, if known.
-        leader: Option<metapb::Peer>,
-    },
-
-    /// Redirect: this store has no such region.
-    #[error("region {0} is not on this store")]
-    RegionNotFound(u64),
-
-    /// Redirect: the region is on this store, but its peer id differs from the request's.
-    #[error("the request is for peer {requested}, the peer on this store is {actual}")]
-    PeerNotMatch { requested: u64, actual: u64 },
-
-    /// Redirect: the region was split or merged since the client looked it up.
-    #[error("the region's version is not that of the request")]
-    EpochNotMatch {
-        /// The regions that now cover the requested region's range.
-        current: Vec<Arc<metapb::Region>>,
-    },
-
-    /// Redirect: a key to be read or written, or the start of a range, lies outside the region.
-    /// Never returned for the end of a range, which is clamped instead.
-    #[error("a key is not in region {}", .region.id)]
-    KeyNotInRegion {
-        /// Encoded like a region boundary.
-        key: Bytes,
-        region: Arc<metapb::Region>,
-    },
-
-    /// Retry: leadership changed after the request's view was taken.
-    #[error("the term of the request has passed")]
-    StaleCommand,
-
-    /// Retry soon: the region is in transition, for example between leaders. Common clients retry this error
-    /// themselves, whereas they pass `ServerIsBusy` on to the application.
-    #[error("not now: {0}")]
-    NotNow(&'static str),
+    /// The replica refused. In most cases the client looks the region up again and retries.
+    #[error(transparent)]
+    Refused(#[from] Refusal),
 
     /// Retry later: the request was queued until its deadline. Common clients pass this on to the application, so it is
     /// never returned before the deadline.
@@ -92,26 +45,16 @@ pub enum Error {
     #[error("the store is stopping")]
     Stopping,
 
-    /// Change the request: one write may not be larger than one entry of the raft log.
-    #[error(
-        "a write of {bytes} bytes is over the limit of {bytes_max} bytes (setting storage.entry-size-max)"
-    )]
-    EntryTooLarge {
-        region_id: u64,
-        /// Total size of the keys and values.
-        bytes: usize,
-        bytes_max: usize,
-    },
-
     /// Change the request: client and cluster speak different API versions.
     #[error(
-        "the request is {request}, this cluster was bootstrapped with {cluster}: use {}",
-        cluster.client_hint()
+        "the request is {request}, this cluster was bootstrapped with API V{cluster}: use {client}"
     )]
     ApiVersionNotMatch {
         /// The request's version, for example "API V1".
         request: &'static str,
-        cluster: ApiVersion,
+        cluster: u32,
+        /// Describes the right kind of client.
+        client: &'static str,
     },
 
     /// Change the request: an empty key.
@@ -163,10 +106,6 @@ pub enum Error {
     /// Change the request: a checksum of an unknown kind.
     #[error("checksum algorithm {0} is not known: the only one is 0 (Crc64_Xor)")]
     UnknownAlgorithm(i32),
-
-    /// Change the request: an admin command that is invalid in the region's current state.
-    #[error("{0}")]
-    Admin(String),
 
     /// The request was accepted, but its outcome was not observed.
     #[error("the outcome is unknown: {0}")]
@@ -227,37 +166,7 @@ impl Error {
     fn region_error(&self) -> Option<errorpb::Error> {
         let mut wire = errorpb::Error { message: self.to_string(), ..Default::default() };
         match self {
-            &Error::StoreNotMatch { requested, actual } => {
-                let (request_store_id, actual_store_id) = (requested, actual);
-                wire.store_not_match =
-                    Some(errorpb::StoreNotMatch { request_store_id, actual_store_id });
-            }
-            &Error::NotLeader { region_id, leader } => {
-                wire.not_leader = Some(errorpb::NotLeader { region_id, leader });
-            }
-            // Message only: clients look the region up again and retry.
-            Error::NotNow(_) => {}
-            &Error::RegionNotFound(region_id) => {
-                wire.region_not_found = Some(errorpb::RegionNotFound { region_id });
-            }
-            &Error::PeerNotMatch { requested, actual } => {
-                let (request_peer_id, store_peer_id) = (requested, actual);
-                wire.mismatch_peer_id =
-                    Some(errorpb::MismatchPeerId { request_peer_id, store_peer_id });
-            }
-            Error::EpochNotMatch { current } => {
-                let current_regions = current.iter().map(|region| (**region).clone()).collect();
-                wire.epoch_not_match = Some(errorpb::EpochNotMatch { current_regions });
-            }
-            Error::KeyNotInRegion { key, region } => {
-                wire.key_not_in_region = Some(errorpb::KeyNotInRegion {
-                    key: key.clone(),
-                    region_id: region.id,
-                    start_key: region.start_key.clone(),
-                    end_key: region.end_key.clone(),
-                });
-            }
-            Error::StaleCommand => wire.stale_command = Some(errorpb::StaleCommand {}),
+            Error::Refused(refusal) => return refusal_to_wire(refusal, wire),
             Error::ServerIsBusy(reason) => {
                 let reason = reason.to_string();
                 wire.server_is_busy = Some(errorpb::ServerIsBusy { reason, ..Default::default() });
@@ -266,15 +175,50 @@ impl Error {
                 let (store_id, reason) = (stores.clone(), self.to_string());
                 wire.disk_full = Some(errorpb::DiskFull { store_id, reason });
             }
-            &Error::EntryTooLarge { region_id, bytes, .. } => {
-                let entry_size = bytes as u64;
-                wire.raft_entry_too_large =
-                    Some(errorpb::RaftEntryTooLarge { region_id, entry_size });
-            }
             _ => return None,
         }
         Some(wire)
     }
+}
+
+/// Sets the field of `wire` that stands for `refusal`.
+fn refusal_to_wire(refusal: &Refusal, mut wire: errorpb::Error) -> Option<errorpb::Error> {
+    match refusal.clone() {
+        Refusal::StoreMismatch { asked, present } => {
+            let (request_store_id, actual_store_id) = (asked.get(), present.get());
+            wire.store_not_match =
+                Some(errorpb::StoreNotMatch { request_store_id, actual_store_id });
+        }
+        Refusal::NotLeader { region_id, leader } => {
+            wire.not_leader = Some(errorpb::NotLeader { region_id: region_id.get(), leader });
+        }
+        Refusal::RegionNotFound(id) => {
+            wire.region_not_found = Some(errorpb::RegionNotFound { region_id: id.get() });
+        }
+        Refusal::PeerMismatch { asked, present } => {
+            let (request_peer_id, store_peer_id) = (asked.get(), present.get());
+            wire.mismatch_peer_id =
+                Some(errorpb::MismatchPeerId { request_peer_id, store_peer_id });
+        }
+        Refusal::EpochNotMatch(current) => {
+            let current_regions = current.into_iter().map(Arc::unwrap_or_clone).collect();
+            wire.epoch_not_match = Some(errorpb::EpochNotMatch { current_regions });
+        }
+        Refusal::KeyNotInRegion { key, region } => {
+            let metapb::Region { id, start_key, end_key, .. } = Arc::unwrap_or_clone(region);
+            wire.key_not_in_region =
+                Some(errorpb::KeyNotInRegion { key, region_id: id, start_key, end_key });
+        }
+        Refusal::StaleCommand => wire.stale_command = Some(errorpb::StaleCommand {}),
+        Refusal::EntryTooLarge { region_id, bytes, .. } => {
+            let (region_id, entry_size) = (region_id.get(), bytes as u64);
+            wire.raft_entry_too_large = Some(errorpb::RaftEntryTooLarge { region_id, entry_size });
+        }
+        // Only a message. Clients retry that themselves, whereas they pass `ServerIsBusy` on to the application.
+        Refusal::Busy(_) => {}
+        Refusal::Admin(_) => return None,
+    }
+    Some(wire)
 }
 
 /// `store 4`, `stores 4, 7`.

@@ -5,7 +5,7 @@
 //! | module | purpose | may depend on |
 //! | --- | --- | --- |
 //! | [`error`] | the one error enum of the crate and its wire forms | `storage` for one type |
-//! | [`storage`] | the seam between requests and regions; the standalone implementation | `error` |
+//! | [`storage`] | the seam between requests and regions | `error` |
 //! | [`mvcc`] | versions of keys: locks, records, values, and how they are read | `error` |
 //! | [`txn`] | the commands of transactions, as functions of a view | `mvcc`, `storage`, `error` |
 //! | [`gc`] | garbage collection: safe points, lock resolution, dropping old versions | `txn`, `storage` |

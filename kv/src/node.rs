@@ -4,9 +4,9 @@
 //!
 //! 1. bind the ports, so that a port conflict is detected before any data is touched;
 //! 2. open the data directory and the engines ([`opened`]); any error aborts startup;
-//! 3. load or obtain the store's identity ([`identity`]); a replicated store also bootstraps or joins its cluster
-//!    ([`membership`]) and checks that no other store uses its id ([`claim`]);
-//! 4. start the storage backend ([`core`]) and the raw and transactional APIs;
+//! 3. load or obtain the store's identity (`identity`), bootstrap or join the cluster
+//!    (`membership`), and check that no other store uses its id ([`claim`]);
+//! 4. start the raftstore (`replicas`) and the raw and transactional APIs;
 //! 5. serve clients and the status pages, and monitor the disk ([`disk`]);
 //! 6. register with the scheduler and start heartbeats ([`crate::net::heartbeats`]); clients now find the store.
 //!
@@ -22,18 +22,18 @@ use std::time::Duration;
 
 use skerry_client::grpc::{Grpc, Transport};
 use skerry_client::{Client, Options};
-use skerry_proto::metapb;
 use skerry_proto::pdpb::{RegionHeartbeatRequest, StoreStats};
 use skerry_proto::types::KeyspaceId;
+use skerry_proto::types::Ts;
 use skerry_raftstore::engine::Engine;
 use skerry_raftstore::engine::directory::DataDirectory;
-use skerry_raftstore::engine::log::LogEngine;
 use skerry_raftstore::engine::rocks::RocksEngine;
 use skerry_raftstore::time::{self, SystemClock};
-use slog::{Logger, info, warn};
+use slog::{Logger, info};
 use tokio::net::TcpListener;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinHandle;
+use tonic::transport::Channel;
 
 use crate::config::{Config, ServerConfig};
 use crate::error::{Error, Result};
@@ -41,7 +41,7 @@ use crate::metrics::Metrics;
 use crate::net::claim::claim;
 use crate::net::collector::{Collector, CollectorParts, Leads};
 use crate::net::deadlocks;
-use crate::net::heartbeats::{Heartbeats, Intervals, Registration, Vitals, register};
+use crate::net::heartbeats::{Heartbeats, Intervals, Vitals};
 use crate::net::resolved::Advancer;
 use crate::net::scheduler_client::{Failure, SchedulerClient};
 use crate::net::timestamps::{PatientTimestamps, keep_time};
@@ -49,26 +49,27 @@ use crate::raw::RawStore;
 use crate::server::deadlocks::{DeadlockService, IsDetector};
 use crate::server::kv_service::{KvService, StoreContext};
 use crate::server::{self, status};
-use crate::storage::ApiVersion;
+use crate::storage::{ApiVersion, Storage};
 use crate::txn::SafePoints;
 use crate::txn::TxnStore;
-use crate::txn::deadlock_reporter::DeadlockReporter;
 
-mod core;
 mod disk;
 mod hand_over;
-pub(crate) mod identity;
+mod identity;
+pub(crate) mod in_process;
 pub mod limits;
 pub(crate) mod membership;
 pub mod opened;
+mod replicas;
 pub mod scheduler;
 pub mod together;
 mod vitals;
 
-use core::{Core, Engines};
 use disk::{Clearable, DiskMonitor, Limits};
 use identity::StoreIdentity;
+use in_process::{InProcess, Stores};
 use opened::Opened;
+use replicas::Replicas;
 use vitals::StoreVitals;
 
 /// The version that stores report to the scheduler: the TiKV release whose protocol they speak. Clients and the real PD
@@ -83,12 +84,6 @@ const TXN_STATUS_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// How long shutdown waits for the scheduler to acknowledge the final heartbeat.
 const FAREWELL_TIMEOUT: Duration = Duration::from_millis(500);
-
-/// How long startup waits for the scheduler to learn of the regions.
-const KNOWN_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// The poll interval during that wait.
-const KNOWN_PAUSE: Duration = Duration::from_millis(10);
 
 /// Ports of a store, bound and not yet served.
 pub struct Listeners {
@@ -116,18 +111,29 @@ impl Listeners {
     }
 }
 
-/// Whether the store's regions are replicated.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Mode {
-    Standalone,
-    Replicated,
+/// How a store is connected to the rest of its cluster.
+pub enum Link {
+    Ports(Listeners),
+    /// No sockets: the store is the only one, its clients call it directly, and this channel leads to its scheduler.
+    InProcess(Channel),
+}
+
+impl Link {
+    fn scheduler(&self, config: &Config) -> Result<SchedulerClient> {
+        Ok(match self {
+            Link::Ports(_) => SchedulerClient::new(&config.server.schedulers())?,
+            Link::InProcess(channel) => {
+                SchedulerClient::over(vec![("this process".to_string(), channel.clone())])
+            }
+        })
+    }
 }
 
 /// A running store.
 pub struct Node {
     identity: StoreIdentity,
     engine: Arc<RocksEngine>,
-    core: Core,
+    replicas: Replicas,
     raw: Arc<RawStore>,
     service: KvService,
     timestamps: Arc<PatientTimestamps>,
@@ -138,7 +144,7 @@ pub struct Node {
     /// Set once the store is registered.
     heartbeat: Option<HeartbeatTask>,
     /// Background tasks for transactions. They run until aborted.
-    tasks: [JoinHandle<()>; 3],
+    tasks: Vec<JoinHandle<()>>,
     /// Monitors the disk. Exits on its own at shutdown.
     disk_monitor: JoinHandle<()>,
     logger: Logger,
@@ -161,11 +167,11 @@ impl Node {
         config: Config,
         wanted: Option<ApiVersion>,
         opened: Opened,
-        listeners: Listeners,
+        link: Link,
         halted: watch::Receiver<bool>,
         logger: Logger,
     ) -> Result<Option<Node>> {
-        let serving = Node::serve(config, wanted, opened, listeners, &halted, logger);
+        let serving = Node::serve(config, wanted, opened, link, &halted, logger);
         let Some((mut node, mut startup)) = serving.await? else { return Ok(None) };
         let begun = unless_halted(&halted, node.start_heartbeats(&mut startup)).await;
         let is_halted = begun.is_none() || *halted.borrow();
@@ -191,69 +197,135 @@ impl Node {
         mut config: Config,
         wanted: Option<ApiVersion>,
         opened: Opened,
-        listeners: Listeners,
+        link: Link,
         halted: &watch::Receiver<bool>,
         logger: Logger,
     ) -> Result<Option<(Node, Startup)>> {
         let metrics = Metrics::new();
-        let scheduler = scheduler_client(&config, Arc::clone(&metrics))?;
+        let scheduler = observed(link.scheduler(&config)?, Arc::clone(&metrics));
         let (stopping, _) = watch::channel(false);
-        let parts =
-            Parts { opened: &opened, scheduler: &scheduler, stopping: stopping.subscribe() };
-        let started = unless_halted(halted, async {
-            match &opened.log {
-                None => start_standalone(parts, &config, wanted, &logger).await,
-                Some(log) => start_replicas(parts, log, &config, wanted, &logger).await,
-            }
-        });
-        let Some(started) = started.await else {
+        let joining = join(&opened, &link, &scheduler, &config, wanted, &logger);
+        let Some(identity) = unless_halted(halted, joining).await.transpose()? else {
             info!(logger, "store has stopped before it was started");
             tokio::task::block_in_place(|| opened.close())?;
             return Ok(None);
         };
-        let (identity, core, reports) = started?;
+        let (replicas, reports) = Replicas::start(
+            &opened,
+            &identity,
+            &scheduler,
+            &config,
+            stopping.subscribe(),
+            &logger,
+        )?;
         let Opened { engine, log, directory } = opened;
         config.storage.api_version = identity.api_version.number();
         let (version, limits) = (identity.api_version, config.storage.raw_limits());
-        let raw = Arc::new(RawStore::new(core.storage(), version, Arc::new(SystemClock), limits));
-        metrics.add_source(vitals::readings(Arc::clone(&engine), &core, directory.path()));
+        let raw = Arc::new(RawStore::new(
+            replicas.storage.clone(),
+            version,
+            Arc::new(SystemClock),
+            limits,
+        ));
+        metrics.add_source(vitals::readings(Arc::clone(&engine), &replicas, directory.path()));
         let monitor =
             DiskMonitor::new(directory.path(), Limits::of_store(&config.storage), logger.clone());
         let clearable = Clearable { engine: Arc::clone(&engine), log };
-        let keeping = monitor.run_store(core.room(), clearable, shutdown_signal(&stopping));
+        let keeping =
+            monitor.run_store(replicas.room.clone(), clearable, shutdown_signal(&stopping));
         let timestamps = PatientTimestamps::new(Arc::clone(&scheduler), logger.clone());
-        let detecting = deadlocks::start(Arc::clone(&scheduler), logger.clone());
-        let deps = (Arc::clone(&timestamps), detecting);
-        let txn = transactions(&core, &identity, &config, deps, &raw);
+        let txn = transactions(&replicas, &identity, &config, Arc::clone(&timestamps), &raw);
+        let txn = Arc::new(match link {
+            Link::Ports(_) => txn.with_deadlock_watcher(Arc::new(deadlocks::start(
+                Arc::clone(&scheduler),
+                logger.clone(),
+            ))),
+            // A store finds the cycles among its own waits without a detector.
+            Link::InProcess(_) => txn,
+        });
         let owned = (Arc::clone(&engine), Arc::clone(&txn));
-        let vitals = StoreVitals::new(identity, owned, &core, &config, directory.path());
-        let tasks = start_tasks(&core, &identity, &config, &scheduler, &txn, &logger);
-        let pages = pages(&config, &vitals, &metrics);
-        let context = store_context(&core, &identity, &engine, &metrics, &stopping, &config);
+        let vitals = StoreVitals::new(identity, owned, &replicas, &config, directory.path());
+        let context = store_context(&replicas, &identity, &engine, &metrics, &stopping, &config);
         let service = KvService::new(Arc::clone(&raw), Arc::clone(&txn), context);
-        let both =
-            (service.clone(), DeadlockService::new(is_detector(&core), stopping.subscribe()));
-        let servers = vec![
-            spawn_server(serve_clients(&config, listeners.store, both, &metrics, &stopping)),
-            spawn_server(status::serve(listeners.status, pages, shutdown_signal(&stopping))),
-        ];
-        let node = Node {
+        let mut node = Node {
             identity,
             engine,
-            core,
+            replicas,
             raw,
             disk_monitor: tokio::spawn(keeping),
             service,
             timestamps,
             metrics,
             stopping,
-            servers,
+            servers: Vec::new(),
             heartbeat: None,
-            tasks,
+            tasks: Vec::new(),
             logger,
             _directory: directory,
         };
+        node.start_tasks(&config, &link, &txn);
+        if let Link::Ports(listeners) = link {
+            node.start_servers(&config, listeners, &vitals);
+        }
         Ok(Some((node, Startup { config, scheduler, vitals, reports: Some(reports) })))
+    }
+
+    fn start_servers(&mut self, config: &Config, listeners: Listeners, vitals: &Arc<StoreVitals>) {
+        let deadlocks =
+            DeadlockService::new(is_detector(&self.replicas), self.stopping.subscribe());
+        let (service, server) = (self.service(), config.server.clone());
+        let (metrics, stop) = (Arc::clone(&self.metrics), shutdown_signal(&self.stopping));
+        let pages = pages(config, vitals, &metrics);
+        self.servers = vec![
+            spawn_server(async move {
+                server::serve(listeners.store, service, deadlocks, &server, metrics, stop).await
+            }),
+            spawn_server(status::serve(listeners.status, pages, shutdown_signal(&self.stopping))),
+        ];
+    }
+
+    /// Starts the tasks that collect garbage, advance resolved timestamps, and poll the scheduler's time.
+    fn start_tasks(&mut self, config: &Config, link: &Link, txn: &Arc<TxnStore>) {
+        let StoreIdentity { cluster_id, store_id, api_version } = self.identity;
+        let scheduler = self.scheduler();
+        let stores = Arc::new(Grpc::new(Arc::clone(&scheduler), Transport::CALLS));
+        let client = match link {
+            // Locks name their keys in full, so this client reaches those of all keyspaces.
+            Link::Ports(_) => Client::new(
+                stores.clone(),
+                (api_version == ApiVersion::V2).then_some(KeyspaceId::DEFAULT),
+            ),
+            Link::InProcess(_) => {
+                let (services, timestamps) =
+                    ([(store_id, self.service())].into(), self.timestamps.clone());
+                InProcess::open(Stores { services, timestamps, dead_before: Ts::ZERO }).1
+            }
+        };
+        let options = Options { timeout: TXN_STATUS_TIMEOUT, ..Options::default() };
+        let advancer = Advancer {
+            cluster_id,
+            store_id,
+            txn: Arc::clone(txn),
+            stores,
+            scheduler: Arc::clone(&scheduler),
+            interval: milliseconds(config.storage.resolved_ts_interval_ms),
+            logger: self.logger.clone(),
+        };
+        let collector = Collector::new(CollectorParts {
+            scheduler,
+            store_id,
+            txn: Arc::clone(txn),
+            storage: self.replicas.storage.clone(),
+            leads: leads(&self.replicas),
+            client: Arc::new(client.with_options(options)),
+            config: config.gc.clone(),
+            logger: self.logger.clone(),
+        });
+        self.tasks = vec![
+            tokio::spawn(collector.run()),
+            tokio::spawn(advancer.run()),
+            tokio::spawn(keep_time(Arc::clone(txn))),
+        ];
     }
 
     pub fn store_id(&self) -> u64 {
@@ -265,41 +337,27 @@ impl Node {
         self.service.clone()
     }
 
-    /// The timestamp source. Must be dropped before the node stops.
-    pub(crate) fn timestamps(&self) -> Arc<PatientTimestamps> {
-        Arc::clone(&self.timestamps)
+    pub(crate) fn scheduler(&self) -> Arc<SchedulerClient> {
+        self.timestamps.scheduler()
     }
 
-    /// Step 6: registers, starts heartbeats, and waits until the scheduler routes clients here. Does not wait for an
-    /// unreachable scheduler: a later heartbeat registers the store.
+    /// Step 6. Does not wait for an unreachable scheduler: a later heartbeat registers the store.
     async fn start_heartbeats(&mut self, startup: &mut Startup) -> Result<()> {
         let Startup { config, scheduler, vitals, reports } = startup;
-        let registration = vitals.registration();
-        let regions = match &registration {
-            Registration::Alone(_, regions) => regions.clone(),
-            // Leadership depends on other stores. A caller that needs leaders must poll the scheduler itself.
-            Registration::Member(_) => Vec::new(),
-        };
-        let registered = match register(scheduler, registration).await {
-            Ok(()) => true,
-            Err(Failure::Unreachable(_)) => false,
+        match scheduler.put_store(vitals.registration()).await {
+            Ok(()) | Err(Failure::Unreachable(_)) => {}
             Err(failure) => return Err(Error::from(failure)),
-        };
+        }
         let intervals = Intervals {
             store: milliseconds(config.server.store_heartbeat_interval_ms),
             region: milliseconds(config.server.region_heartbeat_interval_ms),
         };
         let reports = reports.take().expect("a store begins to beat once");
         let (scheduler, vitals) = (Arc::clone(scheduler), Arc::clone(vitals));
-        let known = Arc::clone(&scheduler);
         let last = (Arc::clone(&scheduler), Arc::clone(&vitals));
         let heartbeats =
             Heartbeats::new(scheduler, vitals, intervals, reports, self.logger.clone());
         self.heartbeat = Some(HeartbeatTask { beats: tokio::spawn(heartbeats.run()), last });
-        let known = tokio::time::timeout(KNOWN_TIMEOUT, until_known(&known, &regions));
-        if registered && known.await.is_err() {
-            warn!(self.logger, "the scheduler has not confirmed all regions yet");
-        }
         Ok(())
     }
 
@@ -316,14 +374,16 @@ impl Node {
 
     /// Announces that the other stores and then this one are about to stop, so lost connections are expected.
     pub(crate) fn expect_shutdown(&self) {
-        self.core.expect_shutdown();
+        self.replicas.transport.expect_shutdown();
     }
 
     /// Stops the store after finishing accepted requests. If other stores keep running, transfers leadership to them
     /// first.
     pub async fn stop(mut self) -> Result<()> {
         self.announce_shutdown().await;
-        self.core.hand_over(&self.logger).await;
+        if !self.replicas.transport.expects_shutdown() {
+            hand_over::hand_over(&self.replicas.handle(), &self.logger).await;
+        }
         self.expect_shutdown();
         self.stopping.send_replace(true);
         for server in self.servers {
@@ -341,7 +401,7 @@ impl Node {
         // Joining threads and writing files blocks, and nothing else is left to run here.
         tokio::task::block_in_place(|| {
             self.raw.stop();
-            self.core.stop();
+            self.replicas.stop();
             self.engine.close(VIEWS_TIMEOUT)
         })?;
         info!(self.logger, "store has stopped"; "store_id" => self.identity.store_id.get());
@@ -365,83 +425,49 @@ struct Startup {
     reports: Option<mpsc::Receiver<RegionHeartbeatRequest>>,
 }
 
-/// Startup inputs common to both modes.
-struct Parts<'a> {
-    opened: &'a Opened,
-    scheduler: &'a Arc<SchedulerClient>,
-    stopping: watch::Receiver<bool>,
-}
-
-/// The store's identity, its storage backend, and the receiver of its replicas' heartbeats.
-type Started = (StoreIdentity, Core, mpsc::Receiver<RegionHeartbeatRequest>);
-
-async fn start_standalone(
-    parts: Parts<'_>,
+/// Step 3.
+async fn join(
+    opened: &Opened,
+    link: &Link,
+    scheduler: &SchedulerClient,
     config: &Config,
     wanted: Option<ApiVersion>,
     logger: &Logger,
-) -> Result<Started> {
-    let Parts { opened: Opened { directory, engine, .. }, scheduler, .. } = parts;
-    let (identity, regions) =
-        identity::establish(directory, &**engine, scheduler, wanted, logger).await?;
-    let engine = Arc::clone(engine) as Arc<dyn Engine>;
-    // A standalone store has no replica reports, so the sender is dropped.
-    let (_, reports) = mpsc::channel(1);
-    Ok((identity, Core::standalone(engine, &identity, regions, config), reports))
-}
-
-async fn start_replicas(
-    parts: Parts<'_>,
-    log: &Arc<dyn LogEngine>,
-    config: &Config,
-    wanted: Option<ApiVersion>,
-    logger: &Logger,
-) -> Result<Started> {
-    let Parts { opened: Opened { directory, engine, .. }, scheduler, stopping } = parts;
+) -> Result<StoreIdentity> {
+    let Opened { directory, engine, log } = opened;
     let identity = membership::establish(directory, scheduler, wanted, logger).await?;
-    let path = directory.path();
-    let store = vitals::store_record(&identity, &config.server, path, Mode::Replicated);
+    let store = vitals::store_record(&identity, &config.server, directory.path());
     membership::found(&identity, &**engine, &**log, scheduler, store.clone(), logger).await?;
-    claim(identity.cluster_id, store, scheduler).await?;
-    let engines = Engines {
-        data: Arc::clone(engine) as Arc<dyn Engine>,
-        log: Arc::clone(log),
-        snapshots: &path.join("snapshots"),
-    };
-    let (core, reports) =
-        Core::replicated(engines, &identity, scheduler, config, stopping, logger)?;
-    Ok((identity, core, reports))
+    if let Link::Ports(_) = link {
+        claim(identity.cluster_id, store, scheduler).await?;
+    }
+    Ok(identity)
 }
 
 /// Builds the transactional API. It shares the raw API's read pool.
 fn transactions(
-    core: &Core,
+    replicas: &Replicas,
     identity: &StoreIdentity,
     config: &Config,
-    (timestamps, detecting): (Arc<PatientTimestamps>, DeadlockReporter),
+    timestamps: Arc<PatientTimestamps>,
     raw: &RawStore,
-) -> Arc<TxnStore> {
+) -> TxnStore {
     let (version, limits) = (identity.api_version, config.storage.txn_limits());
     let reads = Arc::clone(raw.read_pool());
-    let store = TxnStore::new(core.storage(), version, limits, timestamps, reads);
-    let store = store.with_resolved_ts(identity.store_id, core.stored());
-    core.guard_reads(store.concurrency().clone());
-    let safe_points = SafePoints::new(Arc::new(SystemClock));
-    Arc::new(store.with_safe_points(safe_points).with_deadlock_watcher(Arc::new(detecting)))
+    let store = TxnStore::new(replicas.storage.clone(), version, limits, timestamps, reads);
+    let store = store.with_resolved_ts(identity.store_id, replicas.handle().stored());
+    replicas.handle().guard_reads(store.concurrency().clone());
+    store.with_safe_points(SafePoints::new(Arc::new(SystemClock)))
 }
 
 /// Returns a predicate for whether this store leads a region.
-fn leads(core: &Core) -> Leads {
-    let reporter = core.reporter();
-    Box::new(move |region_id| match &reporter {
-        Some(reporter) => reporter.store().is_some_and(|store| store.led(region_id).is_some()),
-        // A standalone store leads all its regions.
-        None => true,
-    })
+fn leads(replicas: &Replicas) -> Leads {
+    let reporter = replicas.reporter.clone();
+    Box::new(move |region_id| reporter.store().is_some_and(|store| store.led(region_id).is_some()))
 }
 
 fn store_context(
-    core: &Core,
+    replicas: &Replicas,
     identity: &StoreIdentity,
     engine: &Arc<RocksEngine>,
     metrics: &Arc<Metrics>,
@@ -452,9 +478,9 @@ fn store_context(
         cluster_id: identity.cluster_id,
         store_id: identity.store_id,
         engine: Arc::clone(engine) as Arc<dyn Engine>,
-        storage: core.storage(),
-        inlet: core.inlet(),
-        reporter: core.reporter(),
+        storage: replicas.storage.clone(),
+        inlet: Some(replicas.inlet.clone()),
+        reporter: Some(replicas.reporter.clone()),
         stopping: stopping.subscribe(),
         metrics: Arc::clone(metrics),
         command_bytes_max: config.server.requests_in_flight_size_max.length(),
@@ -463,52 +489,12 @@ fn store_context(
 }
 
 /// Returns a predicate for whether this store is the deadlock detector, that is, leads the first region.
-fn is_detector(core: &Core) -> IsDetector {
-    let (storage, leads) = (core.storage(), leads(core));
+fn is_detector(replicas: &Replicas) -> IsDetector {
+    let (storage, leads) = (replicas.storage.clone(), leads(replicas));
     Arc::new(move || {
         let first = storage.regions().into_iter().find(|region| region.start_key.is_empty());
         first.is_some_and(|region| leads(region.region_id()))
     })
-}
-
-/// Starts the tasks that collect garbage, advance resolved timestamps, and poll the scheduler's time.
-fn start_tasks(
-    core: &Core,
-    identity: &StoreIdentity,
-    config: &Config,
-    scheduler: &Arc<SchedulerClient>,
-    txn: &Arc<TxnStore>,
-    logger: &Logger,
-) -> [JoinHandle<()>; 3] {
-    let stores = Arc::new(Grpc::new(Arc::clone(scheduler), Transport::CALLS));
-    // Locks name their keys in full, so this client reaches those of all keyspaces.
-    let keyspace = (identity.api_version == ApiVersion::V2).then_some(KeyspaceId::DEFAULT);
-    let options = Options { timeout: TXN_STATUS_TIMEOUT, ..Options::default() };
-    let client = Arc::new(Client::new(stores.clone(), keyspace).with_options(options));
-    let advancer = Advancer {
-        cluster_id: identity.cluster_id,
-        store_id: identity.store_id,
-        txn: Arc::clone(txn),
-        stores,
-        scheduler: Arc::clone(scheduler),
-        interval: Duration::from_millis(config.storage.resolved_ts_interval_ms.into()),
-        logger: logger.clone(),
-    };
-    let collector = Collector::new(CollectorParts {
-        scheduler: Arc::clone(scheduler),
-        store_id: identity.store_id,
-        txn: Arc::clone(txn),
-        storage: core.storage(),
-        leads: leads(core),
-        client,
-        config: config.gc.clone(),
-        logger: logger.clone(),
-    });
-    [
-        tokio::spawn(collector.run()),
-        tokio::spawn(advancer.run()),
-        tokio::spawn(keep_time(Arc::clone(txn))),
-    ]
 }
 
 /// Returns the result of `work`, or `None` if startup is halted first.
@@ -528,32 +514,6 @@ async fn unless_halted<T>(
         () = halt => None,
         done = work => Some(done),
     }
-}
-
-/// Waits until the scheduler names a leader for every region.
-async fn until_known(scheduler: &SchedulerClient, regions: &[metapb::Region]) {
-    for region in regions {
-        loop {
-            let answer = scheduler.region_by_id(region.id).await;
-            if answer.is_ok_and(|answer| answer.leader.is_some()) {
-                break;
-            }
-            tokio::time::sleep(KNOWN_PAUSE).await;
-        }
-    }
-}
-
-fn serve_clients(
-    config: &Config,
-    listener: TcpListener,
-    service: (KvService, DeadlockService),
-    metrics: &Arc<Metrics>,
-    stopping: &watch::Sender<bool>,
-) -> impl Future<Output = Result<()>> + Send + 'static {
-    let config = config.server.clone();
-    let (metrics, stop) = (Arc::clone(metrics), shutdown_signal(stopping));
-    let (service, deadlocks) = service;
-    async move { server::serve(listener, service, deadlocks, &config, metrics, stop).await }
 }
 
 /// Resolves when the store stops.
@@ -583,9 +543,9 @@ fn pages(config: &Config, vitals: &Arc<StoreVitals>, metrics: &Arc<Metrics>) -> 
     }
 }
 
-fn scheduler_client(config: &Config, metrics: Arc<Metrics>) -> Result<Arc<SchedulerClient>> {
-    let client = SchedulerClient::new(&config.server.schedulers())?;
-    Ok(Arc::new(client.observed(move |call, result| metrics.scheduler_exchange(call, result))))
+/// Counts the client's calls in `metrics`.
+fn observed(client: SchedulerClient, metrics: Arc<Metrics>) -> Arc<SchedulerClient> {
+    Arc::new(client.observed(move |call, result| metrics.scheduler_exchange(call, result)))
 }
 
 fn milliseconds(count: u32) -> Duration {

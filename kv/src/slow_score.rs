@@ -15,7 +15,7 @@ use skerry_raftstore::store::threads::StoreHandle;
 
 use crate::storage::Storage;
 
-/// Computes the score. `store` is `None` for a standalone store, which has no raft log.
+/// Computes the score. `store` is `None` once the store has stopped.
 pub(crate) fn slow_score(storage: &dyn Storage, store: Option<&StoreHandle>) -> u32 {
     let permits = storage.permits();
     let ratio = |value: Duration, from: Duration, to: Duration| {

@@ -8,7 +8,6 @@
 //!   by naming the senders and receivers of its messages.
 //! * [`types`]: newtypes for ids, terms, indexes and timestamps.
 //! * [`region`]: queries on a region's key range, epoch and peers.
-//! * [`store`]: whether a store replicates.
 //! * [`codec`]: the order-preserving encoding of keys.
 //!
 //! gRPC clients and servers are compiled only with the feature `services`, which the edge of the
@@ -20,7 +19,6 @@
 pub mod codec;
 pub mod error;
 pub mod region;
-pub mod store;
 pub mod types;
 
 /// Stores, regions, peers and epochs: part of nearly every other message, and of what a store

@@ -30,6 +30,7 @@ pub mod apply;
 pub mod background;
 pub mod behind;
 pub mod config;
+mod context;
 pub mod credits;
 pub mod disk;
 pub mod effects;

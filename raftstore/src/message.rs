@@ -23,6 +23,7 @@ use skerry_proto::raft_cmdpb::admin_request;
 use skerry_proto::raft_serverpb::{ExtraMessage, RaftApplyState, RaftMessage};
 use skerry_proto::types::{PeerId, RegionId, StoreId, Term};
 
+pub use crate::context::RequestContext;
 use crate::credits::Credit;
 use crate::engine::log::LogOperation;
 use crate::engine::{KeyRange, View, WriteBatch};
@@ -95,20 +96,8 @@ pub enum WorkerMessage {
 /// A request to a region from a client or the scheduler.
 #[derive(Debug)]
 pub struct Command {
-    pub context: CommandContext,
+    pub context: RequestContext,
     pub kind: CommandKind,
-}
-
-/// The target region, and the state that the caller expects it to have.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct CommandContext {
-    pub region_id: RegionId,
-    /// The target replica; zero for any.
-    pub peer_id: PeerId,
-    /// The region's epoch when it was looked up.
-    pub epoch: metapb::RegionEpoch,
-    /// The term of the view from which the command was computed, if any.
-    pub term: Option<Term>,
 }
 
 #[derive(Debug)]

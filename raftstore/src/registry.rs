@@ -26,7 +26,7 @@ use crate::Result as EngineResult;
 use crate::engine::{ColumnFamily, Engine, View};
 use crate::extent::FlowTally;
 use crate::keys;
-use crate::message::{CommandContext, RegionView};
+use crate::message::{RegionView, RequestContext};
 use crate::planted::Planted;
 use crate::reply::Refusal;
 use crate::time::Clock;
@@ -170,7 +170,7 @@ impl LocalReader {
     /// Returns a view if this store leads the region with a valid lease. On `None`, ask the raft worker.
     pub fn read(
         &self,
-        context: &CommandContext,
+        context: &RequestContext,
     ) -> Option<std::result::Result<RegionView, Refusal>> {
         let delegate = self.registry.get(context.region_id)?;
         let applied = delegate.applied();
@@ -190,7 +190,7 @@ impl LocalReader {
     /// read. On `None`, ask the raft worker.
     pub fn get(
         &self,
-        context: &CommandContext,
+        context: &RequestContext,
         family: ColumnFamily,
         data_key: &[u8],
     ) -> Option<std::result::Result<EngineResult<Option<Bytes>>, Refusal>> {
@@ -224,7 +224,7 @@ fn holds_key(delegate: &ReadDelegate, data_key: &[u8]) -> std::result::Result<()
     }
 }
 
-fn check(delegate: &ReadDelegate, context: &CommandContext) -> std::result::Result<(), Refusal> {
+fn check(delegate: &ReadDelegate, context: &RequestContext) -> std::result::Result<(), Refusal> {
     let (asked, present) = (context.peer_id, delegate.peer.peer_id());
     if asked != PeerId::default() && asked != present {
         return Err(Refusal::PeerMismatch { asked, present });

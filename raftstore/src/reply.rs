@@ -28,16 +28,16 @@ pub enum Outcome<T> {
 #[derive(Clone, Debug, PartialEq, thiserror::Error)]
 pub enum Refusal {
     /// Ask the leader, if one is known.
-    #[error("{region_id} is led by another replica: {leader:?}")]
+    #[error("region {} is led by another replica", .region_id.get())]
     NotLeader { region_id: RegionId, leader: Option<metapb::Peer> },
     /// Look up where the region is.
-    #[error("{0} has no replica here")]
+    #[error("region {} is not on this store", .0.get())]
     RegionNotFound(RegionId),
     /// Look up the region again: its range or replicas have changed.
-    #[error("the region has changed")]
+    #[error("the region's version is not that of the request")]
     EpochNotMatch(Vec<Arc<metapb::Region>>),
     /// Look up which region holds the key.
-    #[error("a key is outside of {}", .region.region_id())]
+    #[error("a key is not in region {}", .region.id)]
     KeyNotInRegion {
         /// The key, without the data prefix.
         key: Bytes,
@@ -45,29 +45,21 @@ pub enum Refusal {
         region: Arc<metapb::Region>,
     },
     /// Look up the replica's new id.
-    #[error("{asked} was asked for, {present} is here")]
-    PeerMismatch {
-        /// In the request.
-        asked: PeerId,
-        /// On this store.
-        present: PeerId,
-    },
+    #[error("the request is for peer {}, the peer on this store is {}", .asked.get(), .present.get())]
+    PeerMismatch { asked: PeerId, present: PeerId },
     /// Look up the store's address.
-    #[error("{asked} was asked for, this is {present}")]
-    StoreMismatch {
-        /// In the request.
-        asked: StoreId,
-        /// This one.
-        present: StoreId,
-    },
+    #[error("the request is for store {}, this is store {}", .asked.get(), .present.get())]
+    StoreMismatch { asked: StoreId, present: StoreId },
     /// Retry: leadership has changed since the request was computed or proposed.
-    #[error("leadership has changed")]
+    #[error("the term of the request has passed")]
     StaleCommand,
     /// Retry later.
-    #[error("the store is busy: {0}")]
+    #[error("not now: {0}")]
     Busy(&'static str),
     /// Send a smaller request.
-    #[error("{bytes} bytes are over the limit of {bytes_max} for one entry of {region_id}")]
+    #[error(
+        "a write of {bytes} bytes is over the limit of {bytes_max} bytes (setting storage.entry-size-max)"
+    )]
     EntryTooLarge { region_id: RegionId, bytes: usize, bytes_max: usize },
     /// The admin command is invalid in the region's current state.
     #[error("{0}")]

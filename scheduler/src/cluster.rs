@@ -22,10 +22,8 @@
 //!
 //! # A cluster of API version 2
 //!
-//! Bootstrap creates one region over all keys, whatever the API version. A standalone store of version 2 serves five
-//! fixed regions and reports them after bootstrap, either all at once by ReportBatchSplit or in their first heartbeats.
-//! They may carry the version of the first region or a higher one (see rule 2 in [`crate::region_tree`]). The scheduler
-//! ignores API versions here: it compares boundaries and never decodes them.
+//! Bootstrap creates one region over all keys, whatever the API version. The first store splits it at the
+//! boundaries that its version needs. The scheduler compares boundaries and never decodes them.
 //!
 //! # Invariants
 //!

@@ -110,18 +110,6 @@ pub enum Error {
         patience_seconds: u64,
     },
 
-    /// Operator of the store: one of the two replicates nothing, so they cannot share the data.
-    #[error(
-        "store {alone} is standalone and must be the only one of its cluster, so store {refused} is refused: \
-         give it a scheduler of its own"
-    )]
-    StandaloneStore {
-        /// The standalone store.
-        alone: u64,
-        /// The registering store, which may be the same.
-        refused: u64,
-    },
-
     /// Store: it must register before it sends heartbeats.
     #[error("store {0} not found")]
     UnknownStore(u64),
@@ -171,7 +159,6 @@ impl Error {
             Error::AddressInUse { .. } => ErrorType::Unknown,
             Error::AddressOfSpeakingStore { .. } => ErrorType::Unknown,
             Error::AddressOfSilentStore { .. } => ErrorType::Unknown,
-            Error::StandaloneStore { .. } => ErrorType::Unknown,
             Error::UnknownStore(_) | Error::NoSuchStore(_) => ErrorType::Unknown,
             Error::InvalidValue(_) => ErrorType::InvalidValue,
             Error::StaleRegion(_) => ErrorType::Unknown,

@@ -6,8 +6,7 @@
 //! 1. A region is refused if any region it overlaps has a higher version, or if the tree's own record of
 //!    the same region has a higher version, configuration version or term.
 //! 2. If two overlapping regions, or two ranges of one region, have the *same* version, one must be wrong. The known
-//!    record wins if its leader has reported to this scheduler, and loses if it came only from disk or bootstrap. This
-//!    lets a standalone store split its first region without raising the version.
+//!    record wins if its leader has reported to this scheduler, and loses if it came only from disk or bootstrap.
 //! 3. An accepted region replaces its own older record and every region it overlaps, in one step.
 //!
 //! 4. A heartbeat that repeats range, epoch and peers, as nearly all do, costs two look-ups.

@@ -178,7 +178,7 @@ impl StoreRecord {
 
 /// All stores, by id.
 ///
-/// Invariant: addresses are unique, except for tombstones and destroyed stores. A standalone store is the only store.
+/// Invariant: addresses are unique, except for tombstones and destroyed stores.
 #[derive(Clone, Debug, Default)]
 pub struct Stores {
     records: BTreeMap<StoreId, StoreRecord>,
@@ -221,7 +221,6 @@ impl Stores {
         }
         self.check_version(&store)?;
         self.check_addresses(&store)?;
-        self.check_standalone(&store)?;
         match known {
             Some(record) => {
                 store.state = record.store.state;
@@ -371,21 +370,9 @@ impl Stores {
         }
         Ok(())
     }
-
-    /// A standalone store has every key and gives none away: a second store would never get any.
-    fn check_standalone(&self, store: &metapb::Store) -> Result<()> {
-        let others = self.records.values().filter(|record| record.store.id != store.id);
-        for other in others.filter(|record| !record.is_tombstone()) {
-            let alone = [store, &other.store].into_iter().find(|store| store.is_standalone());
-            if let Some(alone) = alone {
-                return Err(Error::StandaloneStore { alone: alone.id, refused: store.id });
-            }
-        }
-        Ok(())
-    }
 }
 
-/// Whether only the store itself may set this label. Its mode and API version decide which stores may join.
+/// Whether only the store itself may set this label. Its API version decides which stores may join.
 pub(crate) fn is_reserved_label(key: &str) -> bool {
     key.starts_with("skerry.")
 }
@@ -393,7 +380,7 @@ pub(crate) fn is_reserved_label(key: &str) -> bool {
 /// Keeps the labels that an operator has set through the scheduler: a store that starts again names only
 /// those of its own configuration, and these win.
 fn merge_labels(labels: &mut Vec<metapb::StoreLabel>, known: &[metapb::StoreLabel]) {
-    for label in known {
+    for label in known.iter().filter(|label| !is_reserved_label(&label.key)) {
         if !labels.iter().any(|own| own.key == label.key) {
             labels.push(label.clone());
         }

@@ -6,6 +6,7 @@
 //!
 //! What it does not do: no faults. The simulator has them.
 
+use skerry_raftstore::engine::log::memory::MemoryLog;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -24,7 +25,7 @@ use skerry_raftstore::engine::log::rocks::RocksLog;
 use skerry_raftstore::engine::rocks::RocksEngine;
 use skerry_raftstore::engine::{ColumnFamily, Engine};
 use skerry_raftstore::keys;
-use skerry_raftstore::message::{Command, CommandContext, CommandKind};
+use skerry_raftstore::message::{Command, CommandKind, RequestContext};
 use skerry_raftstore::outside::{SchedulerClient, Transport};
 use skerry_raftstore::reply::Replies;
 use skerry_raftstore::store::bootstrap::bootstrap;
@@ -57,6 +58,7 @@ pub struct LocalCluster {
 }
 
 /// The network and the scheduler of all stores.
+#[derive(Default)]
 struct World {
     stores: RwLock<BTreeMap<u64, (StoreHandle, PathBuf)>>,
     next_id: AtomicU64,
@@ -130,6 +132,27 @@ impl LocalCluster {
         // Break the reference cycle between the stores and the world.
         self.world.stores.write().expect("no holder panics").clear();
     }
+}
+
+/// Starts store 1 over `engine`, and returns once it leads its one region.
+pub fn single_store(engine: Arc<dyn Engine>, snapshots: &Path) -> (RunningStore, metapb::Region) {
+    let (region, log) = (even_regions(1, 1).remove(0), Arc::new(MemoryLog::new()));
+    bootstrap(&*engine, &*log, &region).expect("the engine writes");
+    let parts = StoreParts {
+        store_id: StoreId::new(1),
+        engine,
+        log,
+        snapshots: snapshots.to_path_buf(),
+        clock: Arc::new(SystemClock),
+        config: RaftConfig::default(),
+        seed: 1,
+        logger: Logger::root(Discard, o!()),
+        planted: None,
+    };
+    let world = Arc::new(World::default());
+    let running = Store::open(parts).expect("the store opens").run(world.clone(), world);
+    crate::wait::until("the store leads", || running.handle().led(region.region_id()));
+    (running, region)
 }
 
 /// Returns regions split evenly by the first two bytes of keys, with a replica on every store.
@@ -241,10 +264,10 @@ impl SchedulerClient for World {
             let request =
                 admin_request::Command::Splits(BatchSplitRequest { requests, right_derive: true });
             let reply = self.replies.reply(|_| {});
-            let context = CommandContext {
+            let context = RequestContext {
                 region_id: ask.region.region_id(),
                 epoch: ask.region.epoch(),
-                ..CommandContext::default()
+                ..RequestContext::default()
             };
             let stores = self.stores.read().expect("no holder panics");
             if let Some((store, _)) = stores.get(&ask.peer.store_id) {

@@ -170,11 +170,11 @@ impl Ground {
         path
     }
 
-    /// A scheduler and a standalone store in one process, with their data in `data`.
+    /// A scheduler and one store in one process, with their data in `data`.
     pub fn playground(&self) -> Launch {
         let ports = Addresses::free();
         Launch::of("playground")
-            .argument("--standalone")
+            .with("--stores", "1")
             .with("--scheduler-addr", ports.scheduler.to_string())
             .with("--store-addr", ports.store.to_string())
             .with("--status-addr", ports.status.to_string())
@@ -223,16 +223,9 @@ impl Ground {
             .at(ports)
     }
 
-    /// A standalone store alone, with its data in `store`, under the scheduler at `scheduler`.
+    /// A store with its data in `store`, under the scheduler at `scheduler`.
     pub fn server(&self, scheduler: SocketAddr) -> Launch {
-        let ports = Addresses { scheduler, ..Addresses::free() };
-        Launch::of("server")
-            .argument("--standalone")
-            .with("--addr", ports.store.to_string())
-            .with("--status-addr", ports.status.to_string())
-            .with("--scheduler-addr", scheduler.to_string())
-            .with("--data-dir", self.path("store"))
-            .at(ports)
+        self.member(scheduler, "store")
     }
 }
 

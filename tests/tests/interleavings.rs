@@ -100,8 +100,8 @@ mod kv {
         pub mod read_pool {
             production!("kv/src/storage/read_pool.rs");
         }
-        pub mod reply {
-            production!("kv/src/storage/reply.rs");
+        pub mod answer {
+            production!("kv/src/storage/answer.rs");
         }
         pub mod room {
             production!("kv/src/storage/room.rs");

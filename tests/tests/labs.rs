@@ -1,6 +1,6 @@
 //! The labs: every test of the TinyKV course by its name, each asserting at least what the course asserts.
 //!
-//! Project 1 is the raw service over standalone storage. Each of its tests runs on the memory engine and on
+//! Project 1 is the raw service over a single store. Each of its tests runs on the memory engine and on
 //! RocksDB, through the gRPC service as a client calls it, with values written and read beneath the service
 //! where the course's test does so. Projects 2A, 3A and half of 2C are the raft crate, in the modules below; where
 //! our stores configure it differently, a second test covers their behaviour. Projects 2B, 2C and 3B are stores in the
@@ -54,7 +54,10 @@ mod txn_4b;
 #[path = "labs/txn_4c.rs"]
 mod txn_4c;
 
+use skerry_raftstore::store::threads::RunningStore;
+use skerry_tests::local_cluster::single_store;
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
 use std::pin::Pin;
 use std::process::Command;
 use std::sync::Arc;
@@ -64,9 +67,8 @@ use bytes::Bytes;
 use skerry_kv::raw::value::StoredValue;
 use skerry_kv::raw::{RawLimits, RawStore};
 use skerry_kv::server::kv_service::{KvService, StoreContext};
-use skerry_kv::storage::regions::fixed_regions;
 use skerry_kv::storage::{
-    ApiVersion, LocalLimits, LocalStorage, RegionView, RequestContext, Storage,
+    ApiVersion, Permits, RegionView, ReplicatedStorage, RequestContext, Room, Storage,
 };
 use skerry_kv::txn::{Timestamps, TxnLimits, TxnStore};
 use skerry_proto::kvrpcpb::*;
@@ -95,25 +97,27 @@ impl Timestamps for NoScheduler {
     }
 }
 
-/// A service over standalone storage with fixed regions, and its engine.
+/// A service over a store with one replica of one region, and its engine.
 struct Lab {
     engine: Arc<dyn Engine>,
-    storage: Arc<LocalStorage>,
+    storage: Arc<ReplicatedStorage>,
+    running: RunningStore,
     service: KvService,
     context: Context,
 }
 
 impl Lab {
-    fn over(engine: Arc<dyn Engine>) -> Lab {
-        let regions = fixed_regions(ApiVersion::V1, StoreId::new(1), &[2, 3, 4, 5]);
+    fn over(engine: Arc<dyn Engine>, snapshots: &Path) -> Lab {
+        let (running, region) = single_store(Arc::clone(&engine), snapshots);
         let context = Context {
-            region_id: regions[0].id,
-            region_epoch: regions[0].region_epoch,
-            peer: Some(regions[0].peers[0]),
+            region_id: region.id,
+            region_epoch: region.region_epoch,
+            peer: Some(region.peers[0]),
             ..Context::default()
         };
-        let limits = LocalLimits::default();
-        let storage = LocalStorage::start(Arc::clone(&engine), StoreId::new(1), regions, limits);
+        let (store_id, permits) = (StoreId::new(1), Permits::new(64, 1 << 20));
+        let storage =
+            ReplicatedStorage::new(store_id, running.handle(), permits, Room::new(store_id));
         let shared: Arc<dyn Storage> = storage.clone();
         let clock = Arc::new(ManualClock::at(1_700_000_000_000));
         let raw = RawStore::new(shared, ApiVersion::V1, clock, RawLimits::default());
@@ -127,7 +131,7 @@ impl Lab {
         let txn = TxnStore::new(shared, version, limits, Arc::new(NoScheduler), reads);
         let bare = StoreContext::bare(StoreId::new(1), Arc::clone(&engine), storage.clone());
         let service = KvService::new(Arc::new(raw), Arc::new(txn), bare);
-        Lab { engine, storage, service, context }
+        Lab { engine, storage, running, service, context }
     }
 
     /// Writes a pair directly to the engine.
@@ -199,9 +203,9 @@ async fn on_every_engine(story: impl AsyncFn(&Lab)) {
     let engines: [Arc<dyn Engine>; 2] =
         [Arc::new(MemoryEngine::new()), Arc::new(rocks.expect("an empty directory is opened"))];
     for engine in engines {
-        let lab = Lab::over(engine);
+        let lab = Lab::over(engine, &directory.path().join("snapshots"));
         story(&lab).await;
-        lab.storage.stop();
+        lab.running.stop();
     }
 }
 

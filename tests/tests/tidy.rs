@@ -252,7 +252,7 @@ fn modules_inside_a_crate_keep_their_layers() {
         ("raftstore/src/keys.rs", &["crate::engine", "crate::config"]),
         ("raftstore/src/time.rs", &["crate::engine", "crate::config", "crate::keys"]),
         ("kv/src/storage/", &["crate::raw", "crate::server", "crate::net", "crate::node"]),
-        ("kv/src/raw/", &["crate::server", "crate::net", "crate::node", "storage::local"]),
+        ("kv/src/raw/", &["crate::server", "crate::net", "crate::node"]),
         ("scheduler/src/cluster", &["crate::server", "crate::api"]),
         ("scheduler/src/tso", &["crate::server", "crate::api", "crate::cluster"]),
     ];

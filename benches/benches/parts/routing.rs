@@ -12,7 +12,7 @@ use skerry_proto::types::{RegionId, Term};
 use skerry_raftstore::engine::memory::MemoryEngine;
 use skerry_raftstore::engine::{ColumnFamily, Durability, Engine, WriteBatch};
 use skerry_raftstore::keys::data_key;
-use skerry_raftstore::message::CommandContext;
+use skerry_raftstore::message::RequestContext;
 use skerry_raftstore::registry::{LocalReader, ReadDelegate, Registry};
 use skerry_raftstore::time::ManualClock;
 use skerry_scheduler::region_tree::{RegionRecord, RegionTree};
@@ -52,11 +52,11 @@ fn reads(criterion: &mut Criterion, regions: &[Region]) {
     }
     let reader = LocalReader::new(registry, engine.clone(), Arc::new(ManualClock::default()));
     let asked = |region: &Region| {
-        let context = CommandContext {
+        let context = RequestContext {
             region_id: RegionId::new(region.id),
             epoch: region.region_epoch.expect("every region has one"),
             term: Some(Term::new(TERM)),
-            ..CommandContext::default()
+            ..RequestContext::default()
         };
         (context, data_key(&key_in(region)))
     };

@@ -14,10 +14,9 @@ use skerry_kv::config::address::from_here;
 use skerry_kv::node::opened::Opened;
 use skerry_kv::node::scheduler::{self, Opened as OpenedScheduler};
 use skerry_kv::node::together::{self, Member, StartOptions};
-use skerry_kv::node::{Listeners, Node, PortFlags};
+use skerry_kv::node::{Link, Listeners, Node, PortFlags};
 use skerry_raftstore::time;
 use slog::Logger;
-use tokio::net::TcpListener;
 use tokio::sync::{oneshot, watch};
 use tokio::task::spawn_blocking;
 
@@ -54,9 +53,6 @@ pub(super) struct Arguments {
     /// or on all if there are fewer
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u16).range(1..=i64::from(STORES_MAX)))]
     stores: Option<u16>,
-    /// One store without replication
-    #[arg(long, conflicts_with = "stores")]
-    standalone: bool,
     /// Where the scheduler listens; port 0 picks a free port, here and below
     #[arg(long, value_name = "HOST:PORT")]
     scheduler_addr: Option<String>,
@@ -126,7 +122,7 @@ async fn play(mut plan: Plan, place: &Place, logger: Logger) -> Result<()> {
         let logger = logger.clone();
         move || OpenedScheduler::open(&config, &directory, logger)
     });
-    let members = together::open(members, plan.mode).await;
+    let members = together::open(members).await;
     // If both fail, the cause is the same, so one error is enough.
     let opened = opening
         .await
@@ -156,7 +152,11 @@ async fn play(mut plan: Plan, place: &Place, logger: Logger) -> Result<()> {
 }
 
 /// Binds every port and records the actual addresses in `plan`.
-async fn bind(plan: &mut Plan, data: &Path, logger: &Logger) -> Result<(TcpListener, Vec<Member>)> {
+async fn bind(
+    plan: &mut Plan,
+    data: &Path,
+    logger: &Logger,
+) -> Result<(scheduler::Port, Vec<Member>)> {
     let mut config = plan.first().scheduler.clone();
     let port = scheduler::bind(&mut config, SCHEDULER_PORT).await?;
     let mut members = Vec::new();
@@ -167,7 +167,7 @@ async fn bind(plan: &mut Plan, data: &Path, logger: &Logger) -> Result<(TcpListe
         let listeners = Listeners::bind(store, flags).await?;
         members.push(Member {
             directory: data.join(plan::directory_name(number)),
-            listeners,
+            link: Link::Ports(listeners),
             logger: logger.new(slog::o!("at" => store.server.addr.clone())),
             config: store.clone(),
         });

@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use serde_json::Value;
 use skerry_proto::metapb::{Store, StoreLabel};
-use skerry_proto::store::standalone_label;
 use skerry_scheduler::keyspace::VERSION_LABEL;
 use skerry_scheduler::recover::Witness;
 
@@ -49,13 +48,11 @@ fn witness(status: &Value) -> Option<Witness> {
     let keys = regions.iter().flat_map(|region| [&region["start_key"], &region["end_key"]]);
     let text = |name: &str| status[name].as_str().map(str::to_string);
     let (key, value) = (VERSION_LABEL.to_string(), number("api_version")?.to_string());
-    let is_alone = status["mode"] == "standalone";
-    let labels = [StoreLabel { key, value }].into_iter();
     let store = Store {
         id: number("store_id")?,
         address: text("address")?,
         version: text("protocol_version")?,
-        labels: labels.chain(is_alone.then(standalone_label)).collect(),
+        labels: vec![StoreLabel { key, value }],
         ..Store::default()
     };
     Some(Witness {
@@ -81,7 +78,7 @@ mod tests {
         let peer = |id: u64, store: u64| json!({ "id": id, "store_id": store, "role": "Voter" });
         let status = json!({
             "cluster_id": 7, "store_id": 4, "address": "a:1", "now_ms": 9, "gc_safe_point": 5,
-            "api_version": 1, "protocol_version": "8.5.5", "mode": "replicated",
+            "api_version": 1, "protocol_version": "8.5.5",
             "regions": [
                 { "id": 2, "peers": [peer(3, 1), peer(88, 4)] },
                 { "id": 60, "start_key": r"r\x00\\", "end_key": "", "peers": [peer(61, 4)] },

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use clap::Args;
 use skerry_kv::node::opened::Opened;
-use skerry_kv::node::{Listeners, Mode, Node, PortFlags};
+use skerry_kv::node::{Link, Listeners, Node, PortFlags};
 use skerry_kv::storage::ApiVersion;
 use tokio::sync::watch;
 use tokio::task::block_in_place;
@@ -23,9 +23,6 @@ const STATUS_PORT_ABOVE: u16 = 20;
 pub(super) struct Arguments {
     #[command(flatten)]
     common: Common,
-    /// Keep data on this store alone, without replicas
-    #[arg(long)]
-    standalone: bool,
     /// Where to serve clients; port 0 picks a free port
     #[arg(long, value_name = "HOST:PORT")]
     addr: Option<String>,
@@ -50,7 +47,6 @@ pub(super) struct Arguments {
 }
 
 pub(super) fn run(arguments: Arguments) -> Result<()> {
-    let mode = if arguments.standalone { Mode::Standalone } else { Mode::Replicated };
     let mut loaded = arguments.common.load()?;
     let wanted = wanted_version(&mut loaded, arguments.api_version);
     let mut config = loaded.config;
@@ -69,11 +65,11 @@ pub(super) fn run(arguments: Arguments) -> Result<()> {
     serve(&config.clone(), async |logger| {
         let mut signals = StopSignals::catch()?;
         let flags = PortFlags { store: "--addr", status: "--status-addr" };
-        let listeners = Listeners::bind(&mut config, flags).await?;
+        let link = Link::Ports(Listeners::bind(&mut config, flags).await?);
         let (halt, halted) = watch::channel(false);
         let start = async {
-            let opened = block_in_place(|| Opened::open(&config, mode, &directory, &logger))?;
-            Node::start(config.clone(), wanted, opened, listeners, halted, logger).await
+            let opened = block_in_place(|| Opened::open(&config, &link, &directory, &logger))?;
+            Node::start(config.clone(), wanted, opened, link, halted, logger).await
         };
         let Some(node) = signals.halting(&halt, start).await? else { return Ok(()) };
         let (address, status) = (config.server.advertised(), config.server.advertised_status());

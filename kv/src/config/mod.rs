@@ -141,10 +141,8 @@ const LOG: &str = "Logs go to stderr, one line an event.";
 const SERVER: &str = "The gRPC and status servers of a store, and how it talks to the scheduler.";
 const STORAGE: &str = "Where data lies and what clients may store.";
 const ROCKS: &str = "The data engine of a store.";
-const RAFT_ENGINE: &str = "The raft log of a store. A standalone store has none and reads no key of this \
-    section.";
-const RAFTSTORE: &str = "Replication: raft groups, their logs, splits and snapshots. A standalone store reads no \
-    key of this section.";
+const RAFT_ENGINE: &str = "The raft log of a store.";
+const RAFTSTORE: &str = "Replication: raft groups, their logs, splits and snapshots.";
 const GC: &str = "A store's part in collecting old versions of transactional data. The scheduler decides when to \
     collect and what to keep: see `gc-life-time-ms` and `gc-interval-ms` below.";
 const SCHEDULER: &str = "The scheduler (placement driver), alone or inside a playground.";

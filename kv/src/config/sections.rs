@@ -3,6 +3,7 @@
 //! The engine and scheduler sections are defined next to the code they configure.
 
 use std::fmt::Display;
+use std::sync::Arc;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
@@ -11,7 +12,7 @@ use skerry_raftstore::config::{ByteSize, Check, Knob};
 use super::address::{host_of, is_address, is_every_interface, listed, port_of};
 use crate::logging::LogConfig;
 use crate::raw::RawLimits;
-use crate::storage::LocalLimits;
+use crate::storage::Permits;
 use crate::txn::TxnLimits;
 
 /// Whether responses are compressed.
@@ -236,8 +237,6 @@ pub struct StorageConfig {
     pub pending_writes_max: u32,
     /// The maximum total size of those writes.
     pub pending_writes_size_max: ByteSize,
-    /// The size at which a group commit takes no more writes.
-    pub merged_writes_size_max: ByteSize,
     /// How long a lock request waits for another transaction.
     pub lock_wait_ms: u32,
     /// How often resolved timestamps advance.
@@ -260,7 +259,6 @@ impl Default for StorageConfig {
             pending_reads_max: 1_024,
             pending_writes_max: 4_096,
             pending_writes_size_max: ByteSize::mib(64),
-            merged_writes_size_max: ByteSize::mib(4),
             lock_wait_ms: 1_000,
             resolved_ts_interval_ms: 1_000,
             disk_free_min: ByteSize::gib(5),
@@ -271,13 +269,8 @@ impl Default for StorageConfig {
 
 impl StorageConfig {
     /// Limits on pending writes.
-    pub fn local_limits(&self) -> LocalLimits {
-        LocalLimits {
-            pending_commands_max: self.pending_writes_max as usize,
-            pending_bytes_max: self.pending_writes_size_max.length(),
-            merged_bytes_max: self.merged_writes_size_max.length(),
-            entry_bytes_max: self.entry_size_max.length(),
-        }
+    pub fn write_permits(&self) -> Arc<Permits> {
+        Permits::new(self.pending_writes_max as usize, self.pending_writes_size_max.length())
     }
 
     /// Limits on raw requests.
@@ -318,8 +311,6 @@ impl StorageConfig {
         let pending = self.entry_size_max..=ByteSize::gib(64);
         let reason = "the value of entry-size-max";
         check.at_least("pending-writes-size-max", self.pending_writes_size_max, pending, reason);
-        let merged = ByteSize(1)..=ByteSize::gib(1);
-        check.within("merged-writes-size-max", self.merged_writes_size_max, merged);
         check.within("lock-wait-ms", self.lock_wait_ms, 1..=60_000);
         check.within("resolved-ts-interval-ms", self.resolved_ts_interval_ms, 0..=600_000);
         let part = ByteSize(0)..=ByteSize::gib(1_024);
@@ -333,7 +324,6 @@ impl StorageConfig {
         let default = StorageConfig::default();
         let knob =
             |name, default, description| Knob { section: "storage", name, default, description };
-        let merged = default.merged_writes_size_max;
         vec![
             knob("data-dir", quoted(&default.data_dir), DATA_DIR),
             knob("api-version", default.api_version.to_string(), API_VERSION),
@@ -344,7 +334,6 @@ impl StorageConfig {
             knob("pending-reads-max", default.pending_reads_max.to_string(), PENDING_READS),
             knob("pending-writes-max", default.pending_writes_max.to_string(), PENDING_WRITES),
             knob("pending-writes-size-max", quoted(default.pending_writes_size_max), PENDING_SIZE),
-            knob("merged-writes-size-max", quoted(merged), MERGED_SIZE),
             knob("lock-wait-ms", default.lock_wait_ms.to_string(), LOCK_WAIT),
             knob(
                 "resolved-ts-interval-ms",
@@ -383,8 +372,6 @@ const DISK_FREE: &str = "Disk space that must stay free, capped at a fifth of th
 const DISK_RESERVE: &str = "Size of the file `reserve` in a data directory, capped at a tenth of the disk. It is \
     removed when the disk is full, so that a store can still start and delete, and recreated when there is space. A \
     scheduler keeps at most 64 MiB. 0 disables it, which is the default in playgrounds, whose stores share a disk.";
-const MERGED_SIZE: &str = "Writes that wait at the same time share one sync of the disk, up to this many \
-    bytes of keys and values.";
 
 /// Returns one reference entry per field of `[log]`, in order.
 pub fn log_reference() -> Vec<Knob> {

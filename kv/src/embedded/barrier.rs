@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use skerry_client::blocking::block_on;
 
-use super::{Db, Error, Fleet, Result, Servers, Transaction};
+use super::{Db, Error, Result, Transaction};
 
 /// The longest TTL. A barrier survives a crash of its process, and then only expiry removes it.
 const TIME_MAX: Duration = Duration::from_secs(7 * 86_400);
@@ -41,12 +41,7 @@ impl Db {
 impl Barrier<'_> {
     /// Sets the barrier at `ts` for `seconds`; 0 removes it. Returns the lowest timestamp that is kept.
     fn set(&self, ts: u64, seconds: i64) -> Result<u64> {
-        match self.db.servers.as_ref().expect("a borrowed database is open") {
-            Servers::Alone(alone) => Ok(alone.placement.set_barrier(&self.name, ts, seconds)?),
-            Servers::Fleet(Fleet { scheduler, .. }) | Servers::Remote(scheduler) => {
-                Ok(block_on(scheduler.set_barrier(&self.name, ts, seconds))?)
-            }
-        }
+        Ok(block_on(self.db.scheduler.set_barrier(&self.name, ts, seconds))?)
     }
 }
 

@@ -1,5 +1,5 @@
-//! An embedded database with several servers: full stores and a scheduler, all in this process. They talk gRPC to each
-//! other, as in a playground, and TiKV clients can connect too.
+//! The servers of an embedded database: stores and a scheduler, all in this process. A single store uses no socket.
+//! Several talk gRPC to each other, as in a playground, and TiKV clients can connect too.
 //!
 //! 1. A dedicated thread owns their runtime. It binds all ports, opens the scheduler, starts the stores
 //!    ([`crate::node::together`]) and waits until every region has its replicas and a leader. The database is then
@@ -10,7 +10,7 @@
 //! Ports are consecutive from `port`: the servers', the scheduler's, then each server's status port. If `port` is 0,
 //! free ports are picked.
 //!
-//! What it does not do: add or remove servers, as a real cluster can. A directory keeps its server count.
+//! What it does not do: remove servers, as a real cluster can.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -19,27 +19,25 @@ use std::time::Duration;
 
 use crossbeam_channel::{Sender, bounded};
 use skerry_client::Client;
-use skerry_proto::metapb::PeerRole;
-use skerry_proto::pdpb;
 use skerry_proto::types::{StoreId, Ts};
 use skerry_raftstore::config::ByteSize;
-use skerry_raftstore::time;
+use skerry_raftstore::time::{self, Clock, SystemClock};
 use skerry_scheduler::config::SchedulerConfig;
+use skerry_scheduler::server::Scheduler;
 use slog::Logger;
 use tokio::runtime::Builder;
 use tokio::sync::{oneshot, watch};
 
-use super::carrier::{InProcess, Stores};
 use super::settings::Settings;
 use super::{Error, Result};
 use crate::config::Config;
 use crate::config::address::from_here;
 use crate::error::Error as StoreError;
 use crate::net::SchedulerClient;
-use crate::net::patiently;
-use crate::node::scheduler::{self, Opened};
+use crate::node::in_process::{InProcess, Stores};
+use crate::node::scheduler::{self, Opened, Port};
 use crate::node::together::{self, Member, StartOptions};
-use crate::node::{Listeners, Mode, Node, PortFlags};
+use crate::node::{Link, Listeners, Node, PortFlags};
 use crate::storage::ApiVersion;
 
 /// The hint shown when a port is in use.
@@ -53,22 +51,24 @@ const RUNTIME_STOP_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long startup waits for replicas and leaders. After that, replication continues in the background.
 const REPLICAS_TIMEOUT: Duration = Duration::from_secs(30);
 /// Polling interval during that wait.
-const POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// High enough to list all regions.
-const REGIONS_MAX: i32 = 1 << 20;
+const POLL_INTERVAL: Duration = Duration::from_millis(2);
+/// The address of a store that has no port.
+const NO_ADDRESS: &str = "in-process:0";
 
 /// A handle to the thread that runs the servers.
 pub(super) struct Fleet {
     pub(super) scheduler: Arc<SchedulerClient>,
-    carrier: Arc<InProcess>,
+    pub(super) carrier: Arc<InProcess>,
     stop: oneshot::Sender<()>,
     thread: JoinHandle<crate::Result<()>>,
 }
 
 /// Describes the servers to start.
-struct Plan {
+pub(super) struct Plan {
     /// One per store; the first also configures the scheduler.
-    stores: Vec<Config>,
+    pub(super) stores: Vec<Config>,
+    /// The source of timestamps.
+    pub(super) clock: Arc<dyn Clock>,
     path: PathBuf,
     logger: Logger,
 }
@@ -77,7 +77,7 @@ struct Plan {
 type Running = (Stores, Arc<SchedulerClient>);
 
 /// Refuses a directory that has data of more than `count` servers.
-pub(super) fn refuse_other_count(path: &Path, count: u16) -> Result<()> {
+fn refuse_other_count(path: &Path, count: u16) -> Result<()> {
     if path.join(store_name(count + 1)).exists() {
         let path = path.display();
         return Err(Error::Open(format!(
@@ -93,9 +93,7 @@ fn store_name(number: u16) -> String {
 
 impl Fleet {
     /// Starts all servers and returns them with a client.
-    pub(super) fn open(settings: &Settings, logger: Logger) -> Result<(Fleet, Client)> {
-        refuse_other_count(&settings.path, settings.servers)?;
-        let plan = Plan::of(settings, logger)?;
+    pub(super) fn open(plan: Plan) -> Result<(Fleet, Client)> {
         let (started, running) = bounded(1);
         let (stop, stopped) = oneshot::channel();
         let thread = time::spawn("skerry-fleet", move || run_thread(&plan, &started, stopped));
@@ -125,10 +123,12 @@ impl Fleet {
 }
 
 impl Plan {
-    fn of(settings: &Settings, logger: Logger) -> Result<Plan> {
+    pub(super) fn of(settings: &Settings, logger: Logger) -> Result<Plan> {
+        refuse_other_count(&settings.path, settings.servers)?;
         let Settings { servers, address, port, path, .. } = settings;
         let scheduler = settings.scheduler();
         let at = |offset: u16| match port {
+            _ if *servers == 1 => NO_ADDRESS.to_string(),
             0 => format!("{address}:0"),
             port => format!("{address}:{}", port + offset),
         };
@@ -138,6 +138,12 @@ impl Plan {
             config.server.status_addr = at(servers + 1 + number);
             // Reserve no space: the disk belongs to the application.
             config.storage.disk_reserve_size = ByteSize(0);
+            config.storage.disk_free_min = ByteSize::mib(512);
+            if *servers == 1 {
+                // No other store could take over from a hung one, and none serves stale reads.
+                config.raftstore.hang_ticks_max = 0;
+                config.storage.resolved_ts_interval_ms = 0;
+            }
             config.scheduler = SchedulerConfig { addr: at(*servers), ..scheduler.clone() };
             config
         };
@@ -145,7 +151,7 @@ impl Plan {
         let problems: Vec<String> = stores.iter().flat_map(Config::problems).collect();
         match problems.first() {
             Some(problem) => Err(Error::Open(problem.clone())),
-            None => Ok(Plan { stores, path: path.clone(), logger }),
+            None => Ok(Plan { stores, clock: Arc::new(SystemClock), path: path.clone(), logger }),
         }
     }
 }
@@ -174,29 +180,23 @@ async fn serve(
     started: &Sender<Running>,
     stopped: oneshot::Receiver<()>,
 ) -> crate::Result<()> {
-    let mut scheduler = plan.stores[0].scheduler.clone();
-    let port = scheduler::bind(&mut scheduler, PORT).await?;
-    let mut members = Vec::new();
-    for (config, number) in plan.stores.iter().zip(1..) {
-        let mut config = config.clone();
-        config.server.scheduler_addr = from_here(&scheduler.addr);
-        let flags = PortFlags { store: PORT, status: PORT };
-        let listeners = Listeners::bind(&mut config, flags).await?;
-        let directory = plan.path.join(store_name(number));
-        let logger = plan.logger.new(slog::o!("server" => number));
-        members.push(Member { config, directory, listeners, logger });
-    }
-    let logger = plan.logger.clone();
-    let opened = Opened::open(&scheduler, &plan.path.join("scheduler"), logger)?;
+    let mut config = plan.stores[0].scheduler.clone();
+    let (port, members) = connect(plan, &mut config).await?;
+    let opened = Opened::with_clock(
+        &config,
+        &plan.path.join("scheduler"),
+        plan.clock.clone(),
+        plan.logger.clone(),
+    )?;
+    let handle = opened.scheduler.clone();
     let (stop, stop_scheduler) = oneshot::channel::<()>();
     let scheduler = tokio::spawn(async {
         // An error means that the sender was dropped, which is also a shutdown.
         opened.serve(port, async { stop_scheduler.await.unwrap_or_default() }).await
     });
     let mut nodes = Vec::new();
-    let served = match start_stores(plan, members, &mut nodes).await {
-        Ok(()) => {
-            let running = running(&nodes);
+    let served = match start_stores(handle, members, &mut nodes).await {
+        Ok(running) => {
             // An error on either channel means that the library dropped its end, so shut down.
             if started.send(running).is_ok() {
                 let _ = stopped.await;
@@ -213,49 +213,54 @@ async fn serve(
     served.and(stopping).and(ended?)
 }
 
+/// Binds the ports of all servers, unless there is only one.
+async fn connect(
+    plan: &Plan,
+    scheduler: &mut SchedulerConfig,
+) -> crate::Result<(Port, Vec<Member>)> {
+    let member = |number, config, link| Member {
+        config,
+        directory: plan.path.join(store_name(number)),
+        link,
+        logger: plan.logger.new(slog::o!("server" => number)),
+    };
+    if let [only] = &plan.stores[..] {
+        let (port, channel) = scheduler::in_process_port();
+        return Ok((port, vec![member(1, only.clone(), Link::InProcess(channel))]));
+    }
+    let port = scheduler::bind(scheduler, PORT).await?;
+    let mut members = Vec::new();
+    for (mut config, number) in plan.stores.iter().cloned().zip(1..) {
+        config.server.scheduler_addr = from_here(&scheduler.addr);
+        let listeners =
+            Listeners::bind(&mut config, PortFlags { store: PORT, status: PORT }).await?;
+        members.push(member(number, config, Link::Ports(listeners)));
+    }
+    Ok((port, members))
+}
+
 /// Starts the stores and waits for replication. Started stores are left in `nodes`, even on an error.
 async fn start_stores(
-    plan: &Plan,
+    scheduler: Scheduler,
     members: Vec<Member>,
     nodes: &mut Vec<Node>,
-) -> crate::Result<()> {
+) -> crate::Result<Running> {
     // Startup is never cancelled: the caller blocks until the database is open.
     let (_halt, halted) = watch::channel(false);
-    let manner = StartOptions { wanted: Some(VERSION), halted };
-    let schedulers = members[0].config.server.schedulers();
-    let members = together::open(members, Mode::Replicated).await?;
-    together::start(members, &manner, nodes).await?;
-    let replicated = until_replicated(plan, &schedulers);
+    let options = StartOptions { wanted: Some(VERSION), halted };
+    together::start(together::open(members).await?, &options, nodes).await?;
+    let client = nodes[0].scheduler();
+    let replicated = async {
+        while together::missing(&client, VERSION, nodes.len()).await.is_some() {
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    };
     // On a timeout, replication continues in the background and calls wait as needed.
     let _ = tokio::time::timeout(REPLICAS_TIMEOUT, replicated).await;
-    Ok(())
-}
-
-/// Waits until every region has a leader and a replica on every server.
-async fn until_replicated(plan: &Plan, schedulers: &[String]) -> crate::Result<()> {
-    let scheduler = SchedulerClient::new(schedulers)?;
-    let cluster_id = patiently(&plan.logger, || scheduler.cluster_id()).await?;
-    scheduler.expect_cluster(cluster_id);
-    let is_whole = |region: &pdpb::Region| {
-        let peers = region.region.iter().flat_map(|region| &region.peers);
-        let voters = peers.filter(|peer| peer.role() == PeerRole::Voter).count();
-        let is_led = region.leader.is_some_and(|leader| leader.id != 0);
-        is_led && voters >= plan.stores.len() && region.pending_peers.is_empty()
-    };
-    loop {
-        let regions = scheduler.regions(b"", REGIONS_MAX).await.unwrap_or_default();
-        if regions.len() >= VERSION.region_count() && regions.iter().all(is_whole) {
-            return Ok(());
-        }
-        tokio::time::sleep(POLL_INTERVAL).await;
-    }
-}
-
-fn running(nodes: &[Node]) -> Running {
+    scheduler.start_collecting().map_err(scheduler::convert)?;
+    // Without ports, all earlier transactions died with their process. Clients on a network outlive a restart.
+    let dead_before = if nodes.len() == 1 { scheduler.timestamp().await } else { Ts::ZERO };
     let services =
         nodes.iter().map(|node| (StoreId::new(node.store_id()), node.service())).collect();
-    let timestamps = nodes[0].timestamps();
-    let scheduler = timestamps.scheduler();
-    // Clients on the network may have transactions that outlive a restart.
-    (Stores { services, timestamps, dead_before: Ts::ZERO }, scheduler)
+    Ok((Stores { services, timestamps: Arc::new(scheduler), dead_before }, client))
 }

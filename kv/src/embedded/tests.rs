@@ -16,6 +16,7 @@ use super::*;
 mod garbage;
 mod locking;
 mod scans;
+mod standalone;
 
 fn home() -> TempDir {
     tempfile::tempdir().expect("a temporary directory can be made")
@@ -257,14 +258,13 @@ fn prewrite_as(
     assert!(matches!(send(db, request.into()), Response::Prewrite(it) if it.errors.is_empty()));
 }
 
-fn alone(db: &Db) -> &Alone {
-    let Some(Servers::Alone(alone)) = &db.servers else { panic!("it has one store") };
-    alone
+fn fleet(db: &Db) -> &Fleet {
+    db.fleet.as_ref().expect("it runs here")
 }
 
 /// Returns the context of a request for the region of `key`.
 fn context(db: &Db, key: &[u8]) -> Context {
-    let (region, _) = block_on(alone(db).carrier.region(&encode_bytes(key))).unwrap();
+    let (region, _) = block_on(fleet(db).carrier.region(&encode_bytes(key))).unwrap();
     let (region_epoch, peer) = (region.region_epoch, Some(region.peers[0]));
     Context { region_id: region.id, region_epoch, peer, ..Default::default() }
 }
@@ -273,7 +273,7 @@ fn context(db: &Db, key: &[u8]) -> Context {
 fn send(db: &Db, mut request: Request) -> Response {
     *request.context() = context(db, b"a");
     let store = request.context().peer.unwrap().store();
-    let mut response = block_on(alone(db).carrier.send(store, request)).unwrap();
+    let mut response = block_on(fleet(db).carrier.send(store, request)).unwrap();
     assert_eq!(*response.region_error(), None);
     response
 }

@@ -15,6 +15,7 @@ use skerry_client::locks::{TxnStatus, TxnStatusClient, txn_status};
 use skerry_proto::types::Ts;
 
 use crate::error::Error;
+use crate::error::Refusal;
 use crate::mvcc::{Key, Lock};
 use crate::storage::RequestContext;
 use crate::txn::error::{Result, lock_info};
@@ -144,5 +145,5 @@ async fn end_of(lock: &Lock, up_to: Ts, client: &dyn TxnStatusClient) -> Result<
         Ok(_) => format!("the transaction that began at {} does not end", lock.start_ts),
         Err(error) => error.to_string(),
     };
-    Err(Error::Admin(format!("locks cannot be resolved: {reason}")).into())
+    Err(Error::Refused(Refusal::Admin(format!("locks cannot be resolved: {reason}"))).into())
 }

@@ -15,7 +15,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use skerry_proto::types::StoreId;
 use skerry_proto::{metapb, pdpb};
 use slog::{Logger, error, info, warn};
 use tokio::sync::mpsc;
@@ -26,21 +25,11 @@ use super::scheduler_client::{Failure, Outcome, RegionHeartbeats, SchedulerClien
 pub trait Vitals: Send + Sync {
     /// Capacity, use and load of the store.
     fn store_stats(&self) -> pdpb::StoreStats;
-    /// Returns a heartbeat, without header, for each region that does not report on its own, and prompts the others to
-    /// report. Sleeping regions are prompted only on a new stream, whose scheduler may not know them.
-    fn region_heartbeats(&self, is_new_stream: bool) -> Vec<pdpb::RegionHeartbeatRequest>;
-    fn registration(&self) -> Registration;
+    /// Prompts the leaders to report. Sleeping ones are needed only on a new stream, whose scheduler may not know them.
+    fn prompt_reports(&self, sleepers: bool);
+    fn registration(&self) -> metapb::Store;
     /// Handles the scheduler's response to a region heartbeat.
     fn instructed(&self, answer: pdpb::RegionHeartbeatResponse);
-}
-
-/// How a store registers with the scheduler.
-#[derive(Clone, Debug)]
-pub enum Registration {
-    /// A standalone store, which bootstraps the cluster with its first region.
-    Alone(metapb::Store, Vec<metapb::Region>),
-    /// A replicated store in a bootstrapped cluster.
-    Member(metapb::Store),
 }
 
 /// Heartbeat intervals.
@@ -124,31 +113,18 @@ impl Heartbeats {
     async fn tick(&mut self) -> Outcome<()> {
         if self.stream.as_ref().is_none_or(RegionHeartbeats::is_closed) {
             self.stream = None;
-            register(&self.scheduler, self.vitals.registration()).await?;
+            self.scheduler.put_store(self.vitals.registration()).await?;
             let vitals = self.vitals.clone();
             let instructed = move |answer| vitals.instructed(answer);
             self.stream = Some(RegionHeartbeats::open(&self.scheduler, instructed));
-            self.report_regions(true).await?;
+            self.vitals.prompt_reports(true);
             self.until_regions = self.intervals.region;
         } else if self.until_regions.is_zero() {
-            self.report_regions(false).await?;
+            self.vitals.prompt_reports(false);
             self.until_regions = self.intervals.region;
         }
         self.until_regions = self.until_regions.saturating_sub(self.intervals.store);
         self.scheduler.store_heartbeat(self.vitals.store_stats()).await
-    }
-
-    async fn report_regions(&mut self, is_new_stream: bool) -> Outcome<()> {
-        let Some(stream) = &self.stream else { return Ok(()) };
-        for mut heartbeat in self.vitals.region_heartbeats(is_new_stream) {
-            heartbeat.header = self.scheduler.header();
-            if !stream.send(heartbeat).await {
-                return Err(Failure::Unreachable(
-                    "the stream of region heartbeats ended".to_string(),
-                ));
-            }
-        }
-        Ok(())
     }
 
     /// Records a heartbeat's result, and drops the stream on failure. Logs only changes, since an outage may last days.
@@ -177,61 +153,6 @@ impl Heartbeats {
                     "reason" => %refusal);
             }
         }
-    }
-}
-
-/// Registers a store. Idempotent.
-pub async fn register(scheduler: &SchedulerClient, registration: Registration) -> Outcome<()> {
-    match registration {
-        Registration::Alone(store, regions) => {
-            register_standalone(scheduler, store, &regions).await
-        }
-        Registration::Member(store) => scheduler.put_store(store).await,
-    }
-}
-
-/// Bootstraps the cluster with a region that spans all keys; heartbeats later report the actual regions. Fails if
-/// another store bootstrapped the cluster, since both would claim every key.
-async fn register_standalone(
-    scheduler: &SchedulerClient,
-    store: metapb::Store,
-    regions: &[metapb::Region],
-) -> Outcome<()> {
-    let mut first = regions.first().expect("a store has a region").clone();
-    first.start_key.clear();
-    first.end_key.clear();
-    let (store_id, region_id) = (StoreId::new(store.id), first.id);
-    if scheduler.bootstrap(store.clone(), first).await? {
-        return Ok(());
-    }
-    let known = scheduler.region_by_id(region_id).await?.region;
-    if known.is_none_or(|region| region.peer_on_store(store_id).is_none()) {
-        let others = scheduler.stores().await?;
-        let others = others.iter().filter(|other| other.id != store.id);
-        let others: Vec<String> =
-            others.map(|other| format!("store {} at {}", other.id, other.address)).collect();
-        return Err(Failure::WrongCluster(format!(
-            "the cluster of the scheduler at {} keeps its data on {} already; a standalone store is alone \
-             in its cluster: give it a scheduler of its own",
-            scheduler.addresses(),
-            others.join(" and "),
-        )));
-    }
-    scheduler.put_store(store).await
-}
-
-/// Builds the heartbeat of a standalone store's region.
-pub fn of_region(
-    region: &metapb::Region,
-    store_id: StoreId,
-    size: u64,
-) -> pdpb::RegionHeartbeatRequest {
-    pdpb::RegionHeartbeatRequest {
-        region: Some(region.clone()),
-        leader: region.peer_on_store(store_id).copied(),
-        // 0 would mean that the size is not known yet.
-        approximate_size: size.max(1),
-        ..Default::default()
     }
 }
 

@@ -31,7 +31,7 @@ use skerry_proto::types::{PeerId, RegionId};
 use skerry_proto::{metapb, pdpb};
 use skerry_raftstore::effects::{OrphanedPeer, RegionReport, SplitAsk};
 use skerry_raftstore::extent::{Extent, FlowTally};
-use skerry_raftstore::message::{AdminDone, Command, CommandContext, CommandKind};
+use skerry_raftstore::message::{AdminDone, Command, CommandKind, RequestContext};
 use skerry_raftstore::outside;
 use skerry_raftstore::reply::{Outcome, Refusal, Replies};
 use skerry_raftstore::store::threads::{StoreHandle, WeakStoreHandle};
@@ -243,13 +243,10 @@ impl Reporter {
         keys: Vec<Bytes>,
     ) -> crate::Result<Vec<Arc<metapb::Region>>> {
         let Some(store) = self.store() else { return Err(crate::Error::Stopping) };
-        let no_ids = crate::Error::NotNow("the scheduler gives no ids for the new regions");
+        let no_ids =
+            crate::Error::Refused(Refusal::Busy("the scheduler gives no ids for the new regions"));
         let command = self.split_command(region, keys).await.ok_or(no_ids)?;
-        let context = CommandContext {
-            region_id: region.region_id(),
-            epoch: region.epoch(),
-            ..CommandContext::default()
-        };
+        let context = RequestContext::of(region);
         for tries_left in (0..ORDER_TRIES).rev() {
             let (sender, outcome) = oneshot::channel();
             let reply = self.replies.reply(move |outcome| drop(sender.send(outcome)));
@@ -265,7 +262,7 @@ impl Reporter {
                 }
             }
         }
-        Err(crate::Error::NotNow("the region is at another change"))
+        Err(crate::Error::Refused(Refusal::Busy("the region is at another change")))
     }
 
     /// Hands a command to the replica that leads the region.
@@ -378,18 +375,18 @@ fn pause(tries_left: u32) -> Duration {
 
 /// An admin command on its way to a region.
 struct Order {
-    context: CommandContext,
+    context: RequestContext,
     command: AdminCommand,
     tries_left: u32,
 }
 
 impl Order {
     fn new(region: &metapb::Region, peer: metapb::Peer, command: AdminCommand) -> Order {
-        let context = CommandContext {
+        let context = RequestContext {
             region_id: region.region_id(),
             peer_id: PeerId::new(peer.id),
             epoch: region.epoch(),
-            term: None,
+            ..Default::default()
         };
         Order { context, command, tries_left: ORDER_TRIES }
     }

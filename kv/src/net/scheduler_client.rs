@@ -15,7 +15,7 @@ use crate::error::Error;
 const PAUSE_MIN: Duration = Duration::from_millis(50);
 const PAUSE_MAX: Duration = Duration::from_secs(2);
 const ATTEMPTS_PER_WARNING: u32 = 5;
-/// Region heartbeats that may wait for the stream. Beyond that, the sender waits.
+/// Region heartbeats that may wait for the stream. Further ones are dropped.
 const HEARTBEATS_WAITING_MAX: usize = 16_384;
 
 impl From<Failure> for Error {
@@ -68,11 +68,6 @@ impl RegionHeartbeats {
             Ok(())
         });
         RegionHeartbeats { sender, stream }
-    }
-
-    /// Sends a heartbeat. Returns `false` if the stream has closed and must be reopened.
-    pub async fn send(&self, heartbeat: pdpb::RegionHeartbeatRequest) -> bool {
-        self.sender.send(heartbeat).await.is_ok()
     }
 
     /// Sends a heartbeat unless the queue is full.

@@ -104,16 +104,15 @@ impl Limits {
 /// The engines from which a store can reclaim space.
 pub(super) struct Clearable {
     pub(super) engine: Arc<RocksEngine>,
-    /// `None` for a standalone store.
-    pub(super) log: Option<Arc<dyn LogEngine>>,
+    pub(super) log: Arc<dyn LogEngine>,
 }
 
 impl Clearable {
     /// Runs one blocking reclaim step. Returns whether there may be more to reclaim. Only some steps purge the log:
     /// after too many fruitless purges, the log engine rewrites the entries that pin its files.
     fn clear(&self, step: u32, logger: &Logger) -> bool {
-        let log = self.log.as_ref().filter(|_| step.is_multiple_of(STEPS_PER_PURGE));
-        let purged = log.map_or(Ok(Vec::new()), |log| log.purge());
+        let purged =
+            if step.is_multiple_of(STEPS_PER_PURGE) { self.log.purge() } else { Ok(Vec::new()) };
         // Only warn: a broken engine also fails its writes, which terminates the process.
         match purged.and_then(|_| self.engine.reclaim()) {
             Ok(any) => any,

@@ -11,7 +11,7 @@ use std::time::Duration;
 use skerry_proto::metapb;
 use skerry_proto::raft_cmdpb::TransferLeaderRequest;
 use skerry_proto::raft_cmdpb::admin_request::Command as AdminCommand;
-use skerry_raftstore::message::{Command, CommandContext, CommandKind};
+use skerry_raftstore::message::{Command, CommandKind, RequestContext};
 use skerry_raftstore::reply::Replies;
 use skerry_raftstore::store::threads::StoreHandle;
 use slog::{Logger, info};
@@ -59,11 +59,7 @@ fn transfer(store: &StoreHandle, region: &metapb::Region, replies: &Arc<Replies>
     let Some((own, _)) = store.led(region.region_id()) else { return };
     let heirs = region.peers.iter().filter(|peer| peer.id != own.id && !peer.is_learner());
     let request = TransferLeaderRequest { peer: None, peers: heirs.copied().collect() };
-    let context = CommandContext {
-        region_id: region.region_id(),
-        epoch: region.epoch(),
-        ..CommandContext::default()
-    };
+    let context = RequestContext::of(region);
     // Ignore the outcome: the caller polls for leadership.
     let reply = replies.reply(|_| ());
     let request = AdminCommand::TransferLeader(request);

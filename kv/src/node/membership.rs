@@ -1,4 +1,4 @@
-//! Bootstraps or joins a cluster, for a replicated store.
+//! Bootstraps or joins a cluster.
 //!
 //! The first startup runs these steps, each durable before the next. After a crash it repeats them:
 //!
@@ -69,14 +69,12 @@ async fn version_of_cluster(
     let stores = patiently(logger, || scheduler.stores()).await?;
     let mut version = None;
     for store in stores.iter().filter(|store| Some(store.id) != own.map(StoreId::get)) {
-        let mut labels = store.labels.iter().filter(|_| !store.is_standalone());
-        let label = labels.find(|label| label.key == VERSION_LABEL);
+        let label = store.labels.iter().find(|label| label.key == VERSION_LABEL);
         let told =
             label.and_then(|label| label.value.parse().ok().and_then(ApiVersion::from_number));
         let Some(told) = told else {
             return Err(Error::Startup(format!(
-                "store {} at {} does not replicate: it was started with --standalone, or is no skerry. A \
-                 replicated store needs a cluster of such stores; give it a scheduler of its own",
+                "store {} at {} is not a Skerry store, so this one cannot replicate with it; use another scheduler",
                 store.id, store.address
             )));
         };
@@ -84,7 +82,7 @@ async fn version_of_cluster(
     }
     match (version, wanted) {
         (Some(cluster), Some(wanted)) if cluster != wanted => Err(Error::Startup(format!(
-            "the cluster at {} was begun with {cluster}, and {wanted} is asked for: leave --api-version away",
+            "the cluster at {} was bootstrapped with {cluster}, not {wanted}: omit --api-version",
             scheduler.addresses()
         ))),
         (Some(cluster), _) => Ok(cluster),

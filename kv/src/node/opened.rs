@@ -4,13 +4,16 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use skerry_raftstore::engine::directory::{DataDirectory, Purpose};
+use skerry_raftstore::engine::directory::{DataDirectory, LogKind, Purpose};
 use skerry_raftstore::engine::log::LogEngine;
 use skerry_raftstore::engine::rocks::{RawExpiry, RocksEngine};
+use skerry_raftstore::engine::{ColumnFamily, Durability, Engine, KeyRange, WriteBatch};
+use skerry_raftstore::keys;
+use skerry_raftstore::store::bootstrap::adopt_regions;
 use skerry_raftstore::time::{SystemClock, side_by_side};
-use slog::{Logger, info};
+use slog::{Logger, info, warn};
 
-use super::{Mode, VIEWS_TIMEOUT, limits};
+use super::{Link, VIEWS_TIMEOUT, limits};
 use crate::config::Config;
 use crate::error::Result;
 use crate::raw::value::expiry_of;
@@ -18,25 +21,28 @@ use crate::raw::value::expiry_of;
 /// A store's open data directory and engines.
 pub struct Opened {
     pub(super) engine: Arc<RocksEngine>,
-    /// `None` for a standalone store.
-    pub(super) log: Option<Arc<dyn LogEngine>>,
+    pub(super) log: Arc<dyn LogEngine>,
     /// Dropped last: the directory lock must outlive all writers.
     pub(super) directory: DataDirectory,
 }
 
 impl Opened {
     /// Opens or creates the store at `path`. Any error aborts startup. Blocks on the disk.
-    pub fn open(config: &Config, mode: Mode, path: &Path, logger: &Logger) -> Result<Opened> {
-        let directory = DataDirectory::open(path, purpose(mode, config))?;
-        let open_log = || match mode {
-            Mode::Standalone => Ok(None),
-            Mode::Replicated => directory.open_log(&config.raft_engine, &config.rocksdb).map(Some),
-        };
+    pub fn open(config: &Config, link: &Link, path: &Path, logger: &Logger) -> Result<Opened> {
+        let directory = DataDirectory::open(path, Purpose::replicated_store(&config.raft_engine))?;
+        if directory.manifest().log == LogKind::None {
+            convert_standalone(config, &directory, logger)?;
+        }
+        let open_log = || directory.open_log(&config.raft_engine, &config.rocksdb);
         // In parallel: a new engine syncs many files, and an existing one replays its logs.
         let (log, engine) =
-            side_by_side("open-log", open_log, || open_engine(config, mode, &directory, logger));
-        let engine = Arc::new(engine?);
-        Ok(Opened { engine, log: log?, directory })
+            side_by_side("open-log", open_log, || open_engine(config, &directory, logger));
+        let engine = match link {
+            // Exiting lets the other replicas take over.
+            Link::Ports(_) => engine?.ending_when_damaged(),
+            Link::InProcess(_) => engine?,
+        };
+        Ok(Opened { engine: Arc::new(engine), log: log?, directory })
     }
 
     /// Closes a store that was never started. Blocks on the disk.
@@ -45,28 +51,30 @@ impl Opened {
     }
 }
 
-fn purpose(mode: Mode, config: &Config) -> Purpose {
-    match mode {
-        Mode::Standalone => Purpose::STANDALONE_STORE,
-        Mode::Replicated => Purpose::replicated_store(&config.raft_engine),
-    }
+/// Converts the directory of a standalone store, which earlier versions wrote without a raft log.
+fn convert_standalone(config: &Config, directory: &DataDirectory, logger: &Logger) -> Result<()> {
+    let engine = open_engine(config, directory, logger)?;
+    directory.add_log(&config.raft_engine, &config.rocksdb, |log| {
+        if directory.manifest().identity.store_id.is_some() {
+            return adopt_regions(&engine, log);
+        }
+        // The first start was interrupted: these regions belong to a store id that was never saved.
+        let ((start, end), mut batch) = (keys::region_states(), WriteBatch::new());
+        batch.delete_range(ColumnFamily::Raft, KeyRange { start, end });
+        engine.write(batch, Durability::Synced)
+    })?;
+    warn!(
+        logger,
+        "this standalone store is now an ordinary one, and other stores may join its cluster"
+    );
+    Ok(engine.close(VIEWS_TIMEOUT)?)
 }
 
-/// Opens the data engine of a store.
-pub(crate) fn open_engine(
-    config: &Config,
-    mode: Mode,
-    directory: &DataDirectory,
-    logger: &Logger,
-) -> Result<RocksEngine> {
+fn open_engine(config: &Config, directory: &DataDirectory, logger: &Logger) -> Result<RocksEngine> {
     let allowed = limits::raise_open_files();
     let mut rocks = config.rocksdb.clone();
     rocks.open_files_max = limits::engine_files(allowed, rocks.open_files_max);
     info!(logger, "open files"; "allowed" => allowed, "engine_max" => rocks.open_files_max);
     let expiry = RawExpiry { clock: Arc::new(SystemClock), expiry_seconds: expiry_of };
-    let engine = RocksEngine::open(&directory.data_path(), &rocks, Some(expiry))?;
-    Ok(match mode {
-        Mode::Standalone => engine,
-        Mode::Replicated => engine.ending_when_damaged(),
-    })
+    Ok(RocksEngine::open(&directory.data_path(), &rocks, Some(expiry))?)
 }

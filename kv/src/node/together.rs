@@ -8,24 +8,29 @@
 
 use std::path::PathBuf;
 
+use skerry_proto::metapb::PeerRole;
+use skerry_proto::pdpb;
 use skerry_raftstore::time::fatal;
 use slog::Logger;
 use tokio::sync::watch;
 use tokio::task::{JoinHandle, spawn_blocking};
 
 use super::opened::Opened;
-use super::{Listeners, Mode, Node, membership};
+use super::{Link, Node, membership};
 use crate::config::Config;
 use crate::error::Result;
 use crate::net::SchedulerClient;
 use crate::storage::ApiVersion;
+
+/// More regions than one process will have.
+const REGIONS_MAX: i32 = 1 << 20;
 
 /// A store that is to be started.
 pub struct Member {
     /// This store's configuration, with the ports it listens on.
     pub config: Config,
     pub directory: PathBuf,
-    pub listeners: Listeners,
+    pub link: Link,
     /// Tagged with the store.
     pub logger: Logger,
 }
@@ -40,11 +45,11 @@ pub struct StartOptions {
 }
 
 /// Opens the data of all stores, or returns the first error.
-pub async fn open(members: Vec<Member>, mode: Mode) -> Result<Vec<(Member, Opened)>> {
+pub async fn open(members: Vec<Member>) -> Result<Vec<(Member, Opened)>> {
     let open = |member: Member| {
         spawn_blocking(move || {
-            let Member { config, directory, logger, .. } = &member;
-            let opened = Opened::open(config, mode, directory, logger)?;
+            let Member { config, directory, link, logger } = &member;
+            let opened = Opened::open(config, link, directory, logger)?;
             Ok((member, opened))
         })
     };
@@ -58,16 +63,13 @@ pub async fn start(
     nodes: &mut Vec<Node>,
 ) -> Result<()> {
     // Ids are drawn in order and before any region's, so that `store-2` is the directory of store 2.
-    for (Member { config, logger, .. }, Opened { directory, log, .. }) in &members {
-        if log.is_some() {
-            let scheduler = SchedulerClient::new(&config.server.schedulers())?;
-            membership::establish(directory, &scheduler, options.wanted, logger).await?;
-        }
+    for (Member { config, link, logger, .. }, Opened { directory, .. }) in &members {
+        membership::establish(directory, &link.scheduler(config)?, options.wanted, logger).await?;
     }
     let start = |(member, opened): (Member, Opened)| {
         let StartOptions { wanted, halted } = options.clone();
-        let Member { config, listeners, logger, .. } = member;
-        tokio::spawn(Node::start(config, wanted, opened, listeners, halted, logger))
+        let Member { config, link, logger, .. } = member;
+        tokio::spawn(Node::start(config, wanted, opened, link, halted, logger))
     };
     let mut members = members.into_iter();
     let first: Vec<_> = members.by_ref().take(1).map(start).collect();
@@ -76,6 +78,34 @@ pub async fn start(
         failure = keep(all(members.map(start).collect()).await, nodes);
     }
     failure
+}
+
+/// Describes what the cluster still lacks for every region to have a leader and `replicas` replicas, if anything.
+pub async fn missing(
+    scheduler: &SchedulerClient,
+    version: ApiVersion,
+    replicas: usize,
+) -> Option<String> {
+    let regions = match scheduler.regions(b"", REGIONS_MAX).await {
+        Ok(regions) => regions,
+        Err(failure) => return Some(failure.to_string()),
+    };
+    let (count, wanted) = (regions.len(), version.region_count());
+    if count < wanted {
+        return Some(format!("{count} of {wanted} regions are there"));
+    }
+    let is_led = |region: &&pdpb::Region| region.leader.is_some_and(|leader| leader.id != 0);
+    let led = regions.iter().filter(is_led).count();
+    let whole = regions.iter().filter(|region| has_replicas(region, replicas)).count();
+    (led < count || whole < count).then(|| {
+        format!("of {count} regions {led} have a leader and {whole} their {replicas} replicas")
+    })
+}
+
+fn has_replicas(region: &pdpb::Region, replicas: usize) -> bool {
+    let peers = region.region.iter().flat_map(|region| &region.peers);
+    let voters = peers.filter(|peer| peer.role() == PeerRole::Voter).count();
+    voters >= replicas && region.pending_peers.is_empty()
 }
 
 /// Stops the stores one at a time, because finishing accepted requests needs a majority.

@@ -4,24 +4,21 @@ use std::path::{Path, PathBuf, absolute};
 use std::sync::Arc;
 
 use serde_json::{Value, json};
-use skerry_proto::store::standalone_label;
 use skerry_proto::types::Ts;
 use skerry_proto::{metapb, pdpb};
 use skerry_raftstore::engine::disk::{Disk, Reserve};
 use skerry_raftstore::engine::rocks::{FamilyStatistics, RocksEngine, Statistics};
-use skerry_raftstore::engine::{ColumnFamily, Engine, KeyRange};
-use skerry_raftstore::keys::DataSpace;
 use skerry_raftstore::store::threads::StoreHandle;
 use skerry_raftstore::time::{Clock, SystemClock};
 use skerry_scheduler::keyspace::VERSION_LABEL;
 
-use super::core::Core;
+use super::PROTOCOL_VERSION;
 use super::identity::StoreIdentity;
-use super::{Mode, PROTOCOL_VERSION};
+use super::replicas::Replicas;
 use crate::config::{Config, ServerConfig};
 use crate::logging::Escaped;
 use crate::metrics::{self, Reading, Source};
-use crate::net::heartbeats::{self, Registration, Vitals};
+use crate::net::heartbeats::Vitals;
 use crate::net::reporter::Reporter;
 use crate::slow_score::slow_score;
 use crate::storage::{Room, Storage};
@@ -34,8 +31,7 @@ pub(super) struct StoreVitals {
     txn: Arc<TxnStore>,
     storage: Arc<dyn Storage>,
     room: Arc<Room>,
-    /// `None` for a standalone store.
-    reporter: Option<Arc<Reporter>>,
+    reporter: Arc<Reporter>,
     config: ServerConfig,
     directory: PathBuf,
     /// The process start time in Unix seconds. Lets clients detect a restart.
@@ -46,7 +42,7 @@ impl StoreVitals {
     pub(super) fn new(
         identity: StoreIdentity,
         (engine, txn): (Arc<RocksEngine>, Arc<TxnStore>),
-        core: &Core,
+        replicas: &Replicas,
         config: &Config,
         directory: &Path,
     ) -> Arc<StoreVitals> {
@@ -54,22 +50,13 @@ impl StoreVitals {
             identity,
             engine,
             txn,
-            storage: core.storage(),
-            room: core.room(),
-            reporter: core.reporter(),
+            storage: replicas.storage.clone(),
+            room: replicas.room.clone(),
+            reporter: replicas.reporter.clone(),
             config: config.server.clone(),
             directory: directory.to_path_buf(),
             start_seconds: started_at(),
         })
-    }
-
-    /// Estimates the size of a region's raw pairs. Returns 0 on engine errors, which the scheduler treats as tiny.
-    fn size_of(&self, region: &metapb::Region) -> u64 {
-        let size = |space: DataSpace| {
-            let (start, end) = space.range(&region.start_key, &region.end_key);
-            self.engine.approximate_size(ColumnFamily::Raw, &KeyRange { start, end }).unwrap_or(0)
-        };
-        DataSpace::ALL.into_iter().map(size).sum()
     }
 }
 
@@ -84,7 +71,6 @@ pub(super) fn store_record(
     identity: &StoreIdentity,
     config: &ServerConfig,
     directory: &Path,
-    mode: Mode,
 ) -> metapb::Store {
     let version = metapb::StoreLabel {
         key: VERSION_LABEL.to_string(),
@@ -99,10 +85,7 @@ pub(super) fn store_record(
         start_timestamp: i64::try_from(started_at()).unwrap_or(i64::MAX),
         // Absolute, because its readers have other working directories.
         deploy_path: absolute(directory).as_deref().unwrap_or(directory).display().to_string(),
-        labels: match mode {
-            Mode::Standalone => vec![version, standalone_label()],
-            Mode::Replicated => vec![version],
-        },
+        labels: vec![version],
         ..Default::default()
     }
 }
@@ -134,13 +117,12 @@ fn snapshots_status(store: &StoreHandle) -> Value {
 impl StoreVitals {
     /// The replicas, while they run.
     fn store(&self) -> Option<StoreHandle> {
-        self.reporter.as_ref()?.store()
+        self.reporter.store()
     }
 
     fn region_status(&self, region: &metapb::Region, store: Option<&StoreHandle>) -> Value {
         let peer = region.peer_on_store(self.identity.store_id).map_or(0, |peer| peer.id);
         let led = store.and_then(|store| store.led(region.region_id()));
-        let leads = self.reporter.is_none() || led.is_some();
         let peer_of = |peer: &metapb::Peer| json!({ "id": peer.id, "store_id": peer.store_id, "role": peer.role().as_str_name() });
         json!({
             "id": region.id,
@@ -150,7 +132,7 @@ impl StoreVitals {
             "conf_version": region.epoch().conf_ver,
             "peer": peer,
             "peers": region.peers.iter().map(peer_of).collect::<Vec<_>>(),
-            "leads": leads,
+            "leads": led.is_some(),
             "term": led.map(|(_, term)| term.get()),
         })
     }
@@ -180,10 +162,6 @@ impl StoreVitals {
             "version": env!("CARGO_PKG_VERSION"),
             "git_hash": option_env!("SKERRY_GIT_HASH"),
             "protocol_version": PROTOCOL_VERSION,
-            "mode": match self.reporter {
-                Some(_) => "replicated",
-                None => "standalone",
-            },
             "cluster_id": identity.cluster_id,
             "store_id": identity.store_id.get(),
             "api_version": identity.api_version.number(),
@@ -241,45 +219,28 @@ impl StoreVitals {
 
 impl Vitals for StoreVitals {
     fn store_stats(&self) -> pdpb::StoreStats {
-        let Some(reporter) = &self.reporter else { return self.stats() };
-        reporter.take_flow().add_to(self.stats())
+        self.reporter.take_flow().add_to(self.stats())
     }
 
-    fn region_heartbeats(&self, is_new_stream: bool) -> Vec<pdpb::RegionHeartbeatRequest> {
-        if let Some(reporter) = &self.reporter {
-            reporter.store().into_iter().for_each(|store| store.report(is_new_stream));
-            return Vec::new();
-        }
-        let of_region = |region: &Arc<metapb::Region>| {
-            heartbeats::of_region(region, self.identity.store_id, self.size_of(region))
-        };
-        self.storage.regions().iter().map(of_region).collect()
+    fn prompt_reports(&self, sleepers: bool) {
+        self.store().into_iter().for_each(|store| store.report(sleepers));
     }
 
-    fn registration(&self) -> Registration {
-        let record = |mode| store_record(&self.identity, &self.config, &self.directory, mode);
-        match &self.reporter {
-            Some(_) => Registration::Member(record(Mode::Replicated)),
-            None => {
-                let store = record(Mode::Standalone);
-                let regions = self.storage.regions();
-                let regions = regions.iter().map(|region| metapb::Region::clone(region));
-                Registration::Alone(store, regions.collect())
-            }
-        }
+    fn registration(&self) -> metapb::Store {
+        store_record(&self.identity, &self.config, &self.directory)
     }
 
     fn instructed(&self, answer: pdpb::RegionHeartbeatResponse) {
-        // A standalone store has fixed regions and ignores instructions.
-        self.reporter.iter().for_each(|reporter| reporter.instructed(answer.clone()));
+        self.reporter.instructed(answer);
     }
 }
 
 /// Returns the `/metrics` source for engine, storage and disk.
-pub(super) fn readings(engine: Arc<RocksEngine>, core: &Core, directory: &Path) -> Source {
-    let (room, directory, core) = (core.room(), directory.to_path_buf(), core.source());
+pub(super) fn readings(engine: Arc<RocksEngine>, replicas: &Replicas, directory: &Path) -> Source {
+    let (room, directory, of_raft) =
+        (replicas.room.clone(), directory.to_path_buf(), replicas.source());
     Box::new(move || {
-        let mut readings = core();
+        let mut readings = of_raft();
         readings.extend(of_disk(&directory, &room));
         // Skip errors: a broken engine also fails its writes, which terminates the process.
         if let Ok(statistics) = engine.statistics() {
@@ -293,11 +254,11 @@ fn of_disk(directory: &Path, room: &Room) -> Vec<Reading> {
     let Disk { capacity, free } = Disk::of(directory).unwrap_or_default();
     let state = i32::from(room.own()).unsigned_abs().into();
     vec![
-        Reading::new("skerry_disk_capacity_bytes", "Of the disk with the data.", capacity),
-        Reading::new("skerry_disk_free_bytes", "Of it, what may still be written.", free),
+        Reading::new("skerry_disk_capacity_bytes", "Size of the data disk.", capacity),
+        Reading::new("skerry_disk_free_bytes", "Free space on the data disk.", free),
         Reading::new(
             "skerry_disk_reserve_bytes",
-            "Kept for when the disk is full, and given back then.",
+            "Reserved space, which is released when the disk is full.",
             Reserve::of(directory).held(),
         ),
         Reading::new("skerry_disk_room", DISK_ROOM, state),
@@ -355,9 +316,7 @@ fn of_engine(statistics: &Statistics) -> Vec<Reading> {
         ("skerry_engine_memtable_bytes", "Newest writes in memory.", |family| {
             family.memtable_bytes
         }),
-        ("skerry_engine_level0_files", "Files that no merge has sorted in yet.", |family| {
-            family.level0_files
-        }),
+        ("skerry_engine_level0_files", "Table files at level 0.", |family| family.level0_files),
         ("skerry_engine_pending_compaction_bytes", "Bytes that wait to be merged.", |family| {
             family.pending_compaction_bytes
         }),
@@ -378,52 +337,57 @@ fn of_engine(statistics: &Statistics) -> Vec<Reading> {
 mod tests {
     use skerry_proto::metapb::DiskRoom;
     use skerry_proto::types::StoreId;
-    use skerry_raftstore::config::RocksConfig;
+    use skerry_raftstore::store::bootstrap::bootstrap;
+    use tonic::transport::Endpoint;
 
     use super::*;
     use crate::net::stage::{CLUSTER, nobody, silence};
     use crate::net::timestamps::PatientTimestamps;
     use crate::node::VIEWS_TIMEOUT;
+    use crate::node::{Link, Opened};
     use crate::raw::RawStore;
     use crate::storage::ApiVersion;
-    use crate::storage::regions::fixed_regions;
+    use crate::storage::tests::two_regions;
 
     /// The scheduler uses these values to decide whether to send replicas and clients here.
     #[tokio::test]
     async fn what_a_store_tells_of_itself_is_so() {
         let home = tempfile::tempdir().expect("a temporary directory can be made");
         let (config, version) = (Config::default(), ApiVersion::V1);
-        let engine = RocksEngine::open(&home.path().join("data"), &RocksConfig::small(), None);
-        let engine = Arc::new(engine.expect("an empty directory"));
+        let link = Link::InProcess(Endpoint::from_static("http://127.0.0.1:1").connect_lazy());
+        let opened =
+            Opened::open(&config, &link, home.path(), &silence()).expect("an empty directory");
+        let engine = opened.engine.clone();
         let store_id = StoreId::new(1);
         let identity = StoreIdentity { cluster_id: CLUSTER, store_id, api_version: version };
-        let regions = fixed_regions(version, store_id, &[2, 3, 4, 5]);
-        let core = Core::standalone(engine.clone(), &identity, regions, &config);
+        for region in two_regions(store_id) {
+            bootstrap(&*engine, &*opened.log, &region).expect("it is written");
+        }
+        let stopping = tokio::sync::watch::channel(false).1;
+        let (replicas, _) =
+            Replicas::start(&opened, &identity, &nobody(), &config, stopping, &silence())
+                .expect("it starts");
         let (clock, limits) = (Arc::new(SystemClock), config.storage.raw_limits());
-        let raw = RawStore::new(core.storage(), version, clock, limits);
+        let raw = RawStore::new(replicas.storage.clone(), version, clock, limits);
         let (limits, reads) = (config.storage.txn_limits(), raw.read_pool().clone());
         let timestamps = PatientTimestamps::new(nobody(), silence());
-        let txn = Arc::new(TxnStore::new(core.storage(), version, limits, timestamps, reads));
-        let vitals = StoreVitals::new(identity, (engine.clone(), txn), &core, &config, home.path());
+        let txn =
+            Arc::new(TxnStore::new(replicas.storage.clone(), version, limits, timestamps, reads));
+        let vitals =
+            StoreVitals::new(identity, (engine.clone(), txn), &replicas, &config, home.path());
 
-        core.room().set_own(DiskRoom::Full);
+        replicas.room.set_own(DiskRoom::Full);
         let stats = vitals.store_stats();
         assert_eq!((stats.store_id, stats.region_count, stats.slow_score), (1, 2, 1));
         assert_eq!(stats.disk_room(), DiskRoom::Full);
         let disk = Disk::of(home.path()).expect("a disk");
         assert_eq!(stats.capacity, disk.capacity);
         assert!((1..stats.capacity).contains(&stats.available), "{stats:?}");
-        let told = vitals.region_heartbeats(false);
-        let leaders = told.iter().map(|beat| beat.leader.map_or(0, |leader| leader.id));
-        assert_eq!(leaders.collect::<Vec<_>>(), [3, 5]);
-        let Registration::Alone(store, regions) = vitals.registration() else {
-            panic!("it replicates nothing")
-        };
-        assert!(store.is_standalone() && regions.len() == 2);
+        assert_eq!(vitals.registration().id, 1);
 
         drop(vitals);
         raw.stop();
-        core.stop();
+        replicas.stop();
         engine.close(VIEWS_TIMEOUT).expect("nobody holds it");
     }
 }

@@ -3,6 +3,7 @@
 use skerry_raftstore::engine::{ColumnFamily, WriteBatch};
 
 use super::RawStore;
+use crate::error::Refusal;
 use crate::error::{Error, Result};
 use crate::storage::{Permit, RequestContext, clamp};
 
@@ -26,7 +27,10 @@ impl RawStore {
         let Some(inside) =
             clamp(&view.region, form.space, &range.bounds()).filter(|_| begins_inside)
         else {
-            return Err(Error::KeyNotInRegion { key: range.start, region: view.region });
+            return Err(Error::Refused(Refusal::KeyNotInRegion {
+                key: range.start,
+                region: view.region,
+            }));
         };
         drop(view);
         let mut batch = WriteBatch::new();

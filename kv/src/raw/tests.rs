@@ -19,8 +19,10 @@ use skerry_raftstore::keys;
 use skerry_raftstore::time::ManualClock;
 
 use super::*;
+use crate::error::Refusal;
 use crate::error::WireError;
-use crate::storage::{LocalLimits, LocalStorage, Permit};
+use crate::storage::Permit;
+use crate::storage::tests::LocalStorage;
 
 mod model;
 mod races;
@@ -43,12 +45,7 @@ struct World {
 impl World {
     fn new(version: ApiVersion, limits: RawLimits) -> World {
         let engine = Arc::new(MemoryEngine::new());
-        let storage = LocalStorage::start(
-            engine.clone(),
-            StoreId::new(STORE),
-            World::regions(version),
-            LocalLimits::default(),
-        );
+        let storage = Arc::new(LocalStorage::new(engine.clone(), World::regions(version)));
         World::over(version, limits, engine, storage)
     }
 
@@ -150,8 +147,7 @@ impl World {
 impl Drop for World {
     fn drop(&mut self) {
         self.raw.stop();
-        self.storage.stop();
-        assert_eq!((self.storage.unanswered(), self.raw.latches.key_count()), (0, 0));
+        assert_eq!(self.raw.latches.key_count(), 0);
     }
 }
 
@@ -533,7 +529,7 @@ fn values_of_a_megabyte_and_empty_ones_come_back() {
     }
     let put = Put { key: "k".into(), value: vec![7; 9 << 20].into(), ttl_seconds: 0 };
     let refused = block_on(world.raw.put(&context, "", vec![put], Ordering::Plain, world.permit()));
-    assert!(matches!(refused, Err(crate::Error::EntryTooLarge { region_id: 2, .. })));
+    assert!(matches!(refused, Err(crate::Error::Refused(Refusal::EntryTooLarge { .. }))));
 }
 
 #[test]
@@ -587,7 +583,7 @@ fn on_a_full_disk_pairs_are_refused_and_deletes_and_reads_are_not() {
     };
     put("a").expect("there is room");
     put("b").expect("there is room");
-    let room = world.storage.room();
+    let room = &world.storage.room;
     room.set_own(metapb::DiskRoom::Full);
     let refused = put("c").expect_err("there is none");
     let WireError::Region(wire) = refused.into_wire() else {

@@ -7,6 +7,7 @@ use skerry_raftstore::engine::{ColumnFamily, KeyRange};
 
 use super::key::KeyForm;
 use super::value;
+use crate::error::Refusal;
 use crate::error::{Error, Result};
 use crate::storage::{RegionView, clamp};
 
@@ -43,7 +44,10 @@ impl Walk {
         let begins_inside = reverse || view.region.contains_key(&range.start);
         match clamp(&view.region, keys.space, &range.bounds()) {
             Some(remaining) if begins_inside => Ok(Some(Walk { remaining, reverse })),
-            _ => Err(Error::KeyNotInRegion { key: range.start, region: view.region.clone() }),
+            _ => Err(Error::Refused(Refusal::KeyNotInRegion {
+                key: range.start,
+                region: view.region.clone(),
+            })),
         }
     }
 

@@ -75,7 +75,7 @@ impl KvService {
 
     fn inlet(&self) -> Result<&RaftInlet, Status> {
         let inlet = self.home.inlet.as_ref();
-        inlet.ok_or_else(|| Status::unimplemented("a standalone store has no replicas"))
+        inlet.ok_or_else(|| Status::unimplemented("this service receives no raft messages"))
     }
 }
 

@@ -1,8 +1,7 @@
 //! The [`Storage`] trait: the interface between the request APIs (raw and transactional) and the regions that hold the
 //! data. Method names follow TiKV's RaftKV, whose snapshots are called *views* here.
 //!
-//! [`replicated`] implements it over raft groups; [`local`] over one engine without raft, for `--standalone`. Code
-//! written against the trait runs on both.
+//! [`replicated`] implements it over raft groups. Tests use others, which let them choose when each step happens.
 //!
 //! # The path of a request
 //!
@@ -35,32 +34,33 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use skerry_proto::metapb;
 use skerry_proto::region::KeyBounds;
-use skerry_proto::types::{PeerId, RegionId, StoreId, Term, Ts};
-use skerry_proto::{kvrpcpb, metapb};
+use skerry_proto::types::{StoreId, Ts};
 use skerry_raftstore::engine::{ColumnFamily, KeyRange, WriteBatch};
 use skerry_raftstore::keys::{self, DataSpace};
 
+use crate::error::Refusal;
 use crate::error::{Error, Result};
 
+pub mod answer;
+mod api_version;
 pub mod latches;
-pub mod local;
 pub mod permits;
 pub mod read_pool;
-pub mod regions;
 pub mod replicated;
-pub mod reply;
 pub mod room;
+#[cfg(test)]
+pub(crate) mod tests;
 
+pub use answer::Answer;
+pub use api_version::ApiVersion;
 pub use latches::{Latch, Latches};
-pub use local::{LocalLimits, LocalStorage};
 pub use permits::{Permit, Permits, Submitted};
 pub use read_pool::ReadPool;
-pub use regions::ApiVersion;
 pub use replicated::ReplicatedStorage;
-pub use reply::{Answer, Replies, Reply};
 pub use room::{Room, Weight};
-pub use skerry_raftstore::message::RegionView;
+pub use skerry_raftstore::message::{RegionView, RequestContext};
 
 /// See the contract above. Shared by all threads; no call blocks on anything but the engine's own
 /// reads.
@@ -104,63 +104,11 @@ pub trait Storage: Send + Sync {
     fn regions(&self) -> Vec<Arc<metapb::Region>>;
 }
 
-/// A request's routing information: the fields of `kvrpcpb.Context` that the storage uses.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct RequestContext {
-    /// The region that the client looked up.
-    pub region_id: RegionId,
-    /// The epoch at that lookup. All zeros, which matches no region, if the request has none.
-    pub epoch: metapb::RegionEpoch,
-    /// The replica that the client believes is the leader.
-    pub peer_id: PeerId,
-    /// The store that the client meant to reach.
-    pub store_id: StoreId,
-    /// The term of the view that the request was computed from. `None` for most requests.
-    pub term: Option<Term>,
-    /// The raw wire value, which may be invalid.
-    pub api_version: i32,
-    /// Whether a follower may serve the read.
-    pub replica_read: bool,
-    /// Whether the follower may skip asking its leader if the read's timestamp is resolved.
-    pub stale_read: bool,
-}
-
-impl RequestContext {
-    /// Builds the context for an in-process request to the replica of `region` on `store_id`, assumed to be the leader.
-    /// The request is rejected if the region has changed since.
-    pub fn inside(
-        region: &metapb::Region,
-        store_id: StoreId,
-        version: ApiVersion,
-    ) -> RequestContext {
-        let peer = region.peer_on_store(store_id).copied().unwrap_or_default();
-        RequestContext {
-            region_id: region.region_id(),
-            epoch: region.epoch(),
-            peer_id: peer.peer_id(),
-            store_id,
-            term: None,
-            api_version: version.to_wire(),
-            replica_read: false,
-            stale_read: false,
-        }
-    }
-}
-
-impl From<&kvrpcpb::Context> for RequestContext {
-    fn from(wire: &kvrpcpb::Context) -> RequestContext {
-        let peer = wire.peer.unwrap_or_default();
-        RequestContext {
-            region_id: RegionId::new(wire.region_id),
-            epoch: wire.region_epoch.unwrap_or_default(),
-            peer_id: peer.peer_id(),
-            store_id: peer.store(),
-            term: (wire.term != 0).then_some(Term::new(wire.term)),
-            api_version: wire.api_version,
-            // A stale read that is too new for its replica falls back to a replica read.
-            replica_read: wire.replica_read || wire.stale_read,
-            stale_read: wire.stale_read,
-        }
+/// Refuses a request that was meant for another store.
+fn check_store(context: &RequestContext, present: StoreId) -> Result<()> {
+    match context.store_id {
+        asked if asked == present => Ok(()),
+        asked => Err(Refusal::StoreMismatch { asked, present }.into()),
     }
 }
 
@@ -170,7 +118,10 @@ pub fn check_key(region: &Arc<metapb::Region>, key: &[u8]) -> Result<()> {
     if region.contains_key(key) {
         return Ok(());
     }
-    Err(Error::KeyNotInRegion { key: Bytes::copy_from_slice(key), region: region.clone() })
+    Err(Error::Refused(Refusal::KeyNotInRegion {
+        key: Bytes::copy_from_slice(key),
+        region: region.clone(),
+    }))
 }
 
 /// The part of `bounds` that lies in `region`, as data keys of `space`; `None` if there is no such part.

@@ -13,8 +13,8 @@ use std::thread::JoinHandle;
 
 use skerry_raftstore::time;
 
+use super::answer::{Answer, Sender};
 use super::permits::{Permit, Permits};
-use super::reply::{Replies, Reply};
 use crate::error::{Error, Result};
 
 /// A read in slices.
@@ -28,7 +28,6 @@ pub trait ReadJob: Send + 'static {
 /// The owner must call [`ReadPool::stop`].
 pub struct ReadPool {
     permits: Arc<Permits>,
-    replies: Arc<Replies>,
     shared: Arc<Shared>,
     threads: Mutex<Vec<JoinHandle<()>>>,
 }
@@ -57,21 +56,17 @@ trait Task: Send {
 
 struct Running<J: ReadJob> {
     job: J,
-    reply: Reply<J::Output>,
+    reply: Sender<J::Output>,
     _permit: Permit,
 }
 
 impl<J: ReadJob> Task for Running<J> {
     fn turn(mut self: Box<Self>) -> Option<Box<dyn Task>> {
-        if self.reply.is_abandoned() {
-            self.reply.answer(Err(Error::Unknown("the caller has gone".to_string())));
+        if self.reply.is_canceled() {
             return None;
         }
-        match self.job.slice() {
-            Ok(None) => return Some(self),
-            Ok(Some(output)) => self.reply.answer(Ok(output)),
-            Err(error) => self.reply.answer(Err(error)),
-        }
+        let Some(result) = self.job.slice().transpose() else { return Some(self) };
+        let _ = self.reply.send(result);
         None
     }
 }
@@ -89,7 +84,6 @@ impl ReadPool {
             .collect();
         Arc::new(ReadPool {
             permits: Permits::new(jobs_max, jobs_max),
-            replies: Replies::new(),
             shared,
             threads: Mutex::new(handles),
         })
@@ -98,14 +92,13 @@ impl ReadPool {
     /// Runs `job` to completion.
     pub async fn run<J: ReadJob>(&self, job: J) -> Result<J::Output> {
         let permit = self.permits.acquire(1).await;
-        let (reply, answer) = self.replies.pair();
+        let (reply, answer) = Answer::channel();
         {
             let mut queue = self.shared.lock();
             if queue.stopping {
-                reply.answer(Err(Error::Stopping));
-            } else {
-                queue.jobs.push_back(Box::new(Running { job, reply, _permit: permit }));
+                return Err(Error::Stopping);
             }
+            queue.jobs.push_back(Box::new(Running { job, reply, _permit: permit }));
         }
         self.shared.arrived.notify_one();
         answer.await
@@ -212,7 +205,6 @@ mod tests {
         assert_eq!(*log.lock().unwrap(), ["long", "short", "gone", "long", "long"]);
         assert!(matches!(long.as_mut().poll(&mut context), Poll::Ready(Ok("long"))));
         assert!(matches!(short.as_mut().poll(&mut context), Poll::Ready(Ok("short"))));
-        assert_eq!(pool.replies.unanswered(), 0);
     }
 
     #[test]

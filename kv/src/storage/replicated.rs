@@ -25,15 +25,14 @@ use bytes::Bytes;
 use skerry_proto::metapb;
 use skerry_proto::types::{StoreId, Ts};
 use skerry_raftstore::engine::{ColumnFamily, WriteBatch};
-use skerry_raftstore::message::{self, Command, CommandContext, CommandKind, Consistency};
+use skerry_raftstore::message::{self, Command, CommandKind, Consistency};
 use skerry_raftstore::registry::LocalReader;
-use skerry_raftstore::reply::{self, Outcome, Refusal};
+use skerry_raftstore::reply::{Outcome, Replies};
 use skerry_raftstore::store::threads::StoreHandle;
 
 use super::permits::{Permit, Permits};
-use super::reply::{Answer, Replies, Reply};
 use super::room::{Room, Weight};
-use super::{RegionView, RequestContext, Storage, check_key};
+use super::{Answer, RegionView, RequestContext, Storage, check_key, check_store};
 use crate::error::{Error, Result};
 
 /// A store's command queues, whether threads or a simulator drive the store.
@@ -62,10 +61,7 @@ pub struct ReplicatedStorage {
     reader: LocalReader,
     permits: Arc<Permits>,
     room: Arc<Room>,
-    /// Tracks replies to callers.
     replies: Arc<Replies>,
-    /// Tracks replies from raftstore.
-    outcomes: Arc<reply::Replies>,
 }
 
 impl ReplicatedStorage {
@@ -97,34 +93,25 @@ impl ReplicatedStorage {
         permits: Arc<Permits>,
         room: Arc<Room>,
     ) -> Arc<ReplicatedStorage> {
-        let (replies, outcomes) = (Replies::new(), reply::Replies::new());
-        Arc::new(ReplicatedStorage { store_id, store, reader, permits, room, replies, outcomes })
+        let replies = Replies::new();
+        Arc::new(ReplicatedStorage { store_id, store, reader, permits, room, replies })
     }
 
     /// How many answers were dropped; 0 in a healthy store.
     pub fn unanswered(&self) -> u64 {
-        self.replies.unanswered() + self.outcomes.dropped()
-    }
-
-    fn command_context(&self, context: &RequestContext) -> Result<CommandContext> {
-        if context.store_id != self.store_id {
-            let (requested, actual) = (context.store_id.get(), self.store_id.get());
-            return Err(Error::StoreNotMatch { requested, actual });
-        }
-        let &RequestContext { region_id, peer_id, epoch, term, .. } = context;
-        Ok(CommandContext { region_id, peer_id, epoch, term })
+        self.replies.dropped()
     }
 
     /// Requests a view from the region's worker. `then` computes the result from the view.
     fn ask<T: Send + 'static>(
         &self,
-        context: CommandContext,
+        context: RequestContext,
         consistency: Consistency,
         then: impl FnOnce(RegionView) -> Result<T> + Send + 'static,
     ) -> Answer<T> {
-        let (reply, answer) = self.replies.pair();
-        let reply = self.outcomes.reply(move |outcome| {
-            reply.answer(result_of(outcome).and_then(then));
+        let (reply, answer) = Answer::channel();
+        let reply = self.replies.reply(move |outcome| {
+            let _ = reply.send(result_of(outcome).and_then(then));
         });
         self.store.command(Command { context, kind: CommandKind::Read { consistency, reply } });
         answer
@@ -137,7 +124,7 @@ impl Storage for ReplicatedStorage {
     }
 
     fn admit_data(&self, context: &RequestContext) -> Result<()> {
-        self.command_context(context)?;
+        check_store(context, self.store_id)?;
         self.room.admit(Weight::Adds, || self.reader.region(context.region_id))
     }
 
@@ -147,18 +134,17 @@ impl Storage for ReplicatedStorage {
         family: ColumnFamily,
         key: &[u8],
     ) -> Answer<Option<Bytes>> {
-        let command = match self.command_context(context) {
-            Ok(command) => command,
-            Err(error) => return Answer::ready(Err(error)),
-        };
+        if let Err(error) = check_store(context, self.store_id) {
+            return Answer::ready(Err(error));
+        }
         if !context.replica_read
-            && let Some(read) = self.reader.get(&command, family, key)
+            && let Some(read) = self.reader.get(context, family, key)
         {
             let read = read.map_err(Error::from).and_then(|value| Ok(value?));
             return Answer::ready(read);
         }
         let key = Bytes::copy_from_slice(key);
-        self.ask(command, consistency(context), move |view| {
+        self.ask(*context, consistency(context), move |view| {
             check_key(&view.region, &key)?;
             let value = view.view.get(family, &key)?;
             view.reads.count(1, (key.len() + value.as_ref().map_or(0, Bytes::len)) as u64);
@@ -167,16 +153,15 @@ impl Storage for ReplicatedStorage {
     }
 
     fn async_snapshot(&self, context: &RequestContext) -> Answer<RegionView> {
-        let command = match self.command_context(context) {
-            Ok(command) => command,
-            Err(error) => return Answer::ready(Err(error)),
-        };
+        if let Err(error) = check_store(context, self.store_id) {
+            return Answer::ready(Err(error));
+        }
         if !context.replica_read
-            && let Some(read) = self.reader.read(&command)
+            && let Some(read) = self.reader.read(context)
         {
             return Answer::ready(read.map_err(Error::from));
         }
-        self.ask(command, consistency(context), Ok)
+        self.ask(*context, consistency(context), Ok)
     }
 
     fn async_snapshot_at(&self, context: &RequestContext, ts: Ts) -> Answer<RegionView> {
@@ -184,14 +169,13 @@ impl Storage for ReplicatedStorage {
         if !context.replica_read || ts == Ts::MAX {
             return self.async_snapshot(&RequestContext { replica_read: false, ..*context });
         }
-        let command = match self.command_context(context) {
-            Ok(command) => command,
-            Err(error) => return Answer::ready(Err(error)),
-        };
-        if let Some(read) = self.reader.read(&command) {
+        if let Err(error) = check_store(context, self.store_id) {
+            return Answer::ready(Err(error));
+        }
+        if let Some(read) = self.reader.read(context) {
             return Answer::ready(read.map_err(Error::from));
         }
-        self.ask(command, Consistency::ReplicaAt(ts.get()), Ok)
+        self.ask(*context, Consistency::ReplicaAt(ts.get()), Ok)
     }
 
     fn async_write(
@@ -202,19 +186,17 @@ impl Storage for ReplicatedStorage {
     ) -> Answer<()> {
         assert!(permit.is_of(&self.permits), "a permit of another storage is no room here");
         permit.mark_submitted();
-        let context = self.command_context(context).and_then(|context| {
-            let region = || self.reader.region(context.region_id);
-            self.room.admit(Weight::Frees, region).map(|()| context)
-        });
-        let context = match context {
-            Ok(context) => context,
-            Err(error) => return Answer::ready(Err(error)),
-        };
-        let (reply, answer): (Reply<()>, Answer<()>) = self.replies.pair();
-        let reply = self.outcomes.reply(move |outcome| {
+        let region = || self.reader.region(context.region_id);
+        let admitted = check_store(context, self.store_id)
+            .and_then(|()| self.room.admit(Weight::Frees, region));
+        if let Err(error) = admitted {
+            return Answer::ready(Err(error));
+        }
+        let (context, (reply, answer)) = (*context, Answer::channel());
+        let reply = self.replies.reply(move |outcome| {
             // Release the permit's guards first, so that the client cannot run into its own in-memory locks.
             drop(permit);
-            reply.answer(result_of(outcome).map(|_: message::Written| ()));
+            let _ = reply.send(result_of(outcome).map(|_: message::Written| ()));
         });
         self.store.command(Command { context, kind: CommandKind::Write { batch, reply } });
         answer
@@ -246,31 +228,6 @@ pub(crate) fn result_of<T>(outcome: Outcome<T>) -> Result<T> {
         Outcome::Done(value) => Ok(value),
         Outcome::Refused(refusal) => Err(Error::from(refusal)),
         Outcome::Unknown(reason) => Err(Error::Unknown(reason.to_string())),
-    }
-}
-
-impl From<Refusal> for Error {
-    fn from(refusal: Refusal) -> Error {
-        match refusal {
-            Refusal::NotLeader { region_id, leader } => {
-                Error::NotLeader { region_id: region_id.get(), leader }
-            }
-            Refusal::RegionNotFound(region_id) => Error::RegionNotFound(region_id.get()),
-            Refusal::EpochNotMatch(current) => Error::EpochNotMatch { current },
-            Refusal::KeyNotInRegion { key, region } => Error::KeyNotInRegion { key, region },
-            Refusal::PeerMismatch { asked, present } => {
-                Error::PeerNotMatch { requested: asked.get(), actual: present.get() }
-            }
-            Refusal::StoreMismatch { asked, present } => {
-                Error::StoreNotMatch { requested: asked.get(), actual: present.get() }
-            }
-            Refusal::StaleCommand => Error::StaleCommand,
-            Refusal::Busy(reason) => Error::NotNow(reason),
-            Refusal::EntryTooLarge { region_id, bytes, bytes_max } => {
-                Error::EntryTooLarge { region_id: region_id.get(), bytes, bytes_max }
-            }
-            Refusal::Admin(reason) => Error::Admin(reason),
-        }
     }
 }
 

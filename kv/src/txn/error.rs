@@ -347,6 +347,7 @@ pub fn lock_op(kind: LockKind) -> kvrpcpb::Op {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::error::Refusal;
 
     #[test]
     fn keys_of_a_deadlock_have_the_fingerprint_that_clients_compute() {
@@ -425,8 +426,8 @@ mod tests {
 
     #[test]
     fn what_is_not_about_a_key_is_given_back() {
-        let error = Error::from(crate::Error::StaleCommand);
-        assert!(matches!(error.to_wire(), Err(crate::Error::StaleCommand)));
+        let error = Error::from(crate::Error::Refused(Refusal::StaleCommand));
+        assert!(matches!(error.to_wire(), Err(crate::Error::Refused(Refusal::StaleCommand))));
     }
 
     /// JuiceFS looks for these words in what the Go client passes on, and repeats the whole transaction if they are

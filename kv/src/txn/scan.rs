@@ -12,6 +12,7 @@ use skerry_raftstore::engine::KeyRange;
 use super::concurrency::Concurrency;
 use super::error::{Error, Result};
 use super::{ReadCommand, range_in, range_of};
+use crate::error::Refusal;
 use crate::mvcc::{
     ForwardScan, Found, Key, Lock, LockCheck, ReadRules, ReverseScan, Statistics, Version,
 };
@@ -67,9 +68,11 @@ impl Scan {
         if !self.reverse {
             check_key(&view.region, &whole.start)?;
         }
-        let outside = || crate::Error::KeyNotInRegion {
-            key: whole.start.slice(1..),
-            region: view.region.clone(),
+        let outside = || {
+            crate::Error::Refused(Refusal::KeyNotInRegion {
+                key: whole.start.slice(1..),
+                region: view.region.clone(),
+            })
         };
         Ok(range_in(view, &self.start, &self.end).ok_or_else(outside)?)
     }

@@ -5,7 +5,7 @@
 //! skerry-manifest.toml   what the directory is (see `manifest`)
 //! data/                  the data engine
 //! raft/raft-engine/      the raft log, in the engine that the manifest names;
-//! raft/rocksdb/          there is none in standalone stores and schedulers
+//! raft/rocksdb/          a scheduler has none
 //! */skerry-owner         in data/ and raft/: the store they belong to (see `owner`)
 //! ```
 //!
@@ -13,7 +13,7 @@
 //!
 //! 1. create any missing directories and take the lock; release the reserve if the disk is full;
 //! 2. read the manifest, or write one if the directory is new;
-//! 3. refuse a directory with the wrong format, kind, mode or cluster, with missing data, or with another store's
+//! 3. refuse a directory with the wrong format, kind or cluster, with missing data, or with another store's
 //!    subdirectory;
 //! 4. migrate the log if the configuration selects the other log engine (see `migrate`).
 //!
@@ -59,7 +59,7 @@ pub enum Kind {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Mode {
-    /// Writes go directly to the data engine.
+    /// Writes go directly to the data engine: a scheduler, or a store of an earlier version.
     Standalone,
     /// Writes go through a raft log first.
     Replicated,
@@ -105,10 +105,6 @@ impl Purpose {
     /// An unreplicated scheduler.
     pub const SCHEDULER: Purpose =
         Purpose { kind: Kind::Scheduler, mode: Mode::Standalone, log: LogKind::None };
-
-    /// An unreplicated store.
-    pub const STANDALONE_STORE: Purpose =
-        Purpose { kind: Kind::Store, mode: Mode::Standalone, log: LogKind::None };
 
     /// A store that replicates, with the log engine that `config` names.
     pub fn replicated_store(config: &RaftEngineConfig) -> Purpose {
@@ -212,6 +208,23 @@ impl DataDirectory {
         migrate::open(self, &migrate::Opener { raft_engine, rocks }, &mut |_| Ok(()))
     }
 
+    /// Adds a raft log to a directory that has none. `fill` must write the initial state of all regions durably.
+    /// Replacing the manifest is the commit point: after a crash before it, the next call starts over.
+    pub fn add_log(
+        &self,
+        raft_engine: &RaftEngineConfig,
+        rocks: &RocksConfig,
+        fill: impl FnOnce(&dyn LogEngine) -> Result<()>,
+    ) -> Result<()> {
+        let (manifest, log) = (self.manifest(), LogKind::wanted(raft_engine));
+        assert_eq!(manifest.log, LogKind::None, "an existing log must not be replaced");
+        let leftover = self.path.join("raft");
+        files::remove_directory(&leftover).map_err(|error| failed(&leftover, error))?;
+        fill(&*migrate::Opener { raft_engine, rocks }.open(self, log)?)?;
+        owner::write(&self.path, &manifest.identity)?;
+        self.replace_manifest(Manifest { mode: Mode::Replicated, log, ..manifest })
+    }
+
     /// Where the log of `kind` lives.
     fn log_path(&self, kind: LogKind) -> PathBuf {
         self.path.join("raft").join(kind.directory_name())
@@ -307,21 +320,7 @@ fn check_purpose(path: &Path, manifest: &Manifest, purpose: Purpose) -> Result<(
             format!("it belongs to {is}, not to {wanted}; choose another --data-dir"),
         ));
     }
-    match (manifest.mode, purpose.mode) {
-        (Mode::Standalone, Mode::Replicated) => Err(mismatch(
-            path,
-            "it was made with --standalone and has no raft log to replicate; keep --standalone, or \
-             choose another --data-dir"
-                .to_string(),
-        )),
-        (Mode::Replicated, Mode::Standalone) => Err(mismatch(
-            path,
-            "it is one replica of a cluster, and writing to it alone would make it differ from the \
-             others; start without --standalone, or choose another --data-dir"
-                .to_string(),
-        )),
-        (Mode::Standalone, Mode::Standalone) | (Mode::Replicated, Mode::Replicated) => Ok(()),
-    }
+    Ok(())
 }
 
 /// Checks or creates `data/`. A directory with an identity has been used, so its data engine must have a `CURRENT`

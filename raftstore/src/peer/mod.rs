@@ -45,8 +45,8 @@ use crate::effects::Effects;
 use crate::environment::Environment;
 use crate::extent::{Estimate, Extent, FlowTally};
 use crate::message::{
-    Applied, ApplyMessage, BackgroundTask, Change, Command, CommandContext, CommandKind, NewPeer,
-    Origin, PeerSerial, Proposal, Registration,
+    Applied, ApplyMessage, BackgroundTask, Change, Command, CommandKind, NewPeer, Origin,
+    PeerSerial, Proposal, Registration, RequestContext,
 };
 use crate::planted::Planted;
 use crate::registry::ReadDelegate;
@@ -512,7 +512,7 @@ fn epoch_not_match(region: &Arc<metapb::Region>) -> Refusal {
 }
 
 /// Checks a command's peer id and term. The caller checks the epoch.
-fn check_context(peer: &Peer, context: &CommandContext) -> std::result::Result<(), Refusal> {
+fn check_context(peer: &Peer, context: &RequestContext) -> std::result::Result<(), Refusal> {
     let (asked, present) = (context.peer_id, peer.peer.peer_id());
     if asked != PeerId::default() && asked != present {
         return Err(Refusal::PeerMismatch { asked, present });

@@ -24,7 +24,7 @@ use super::{Peer, check_context, epoch_not_match};
 use crate::effects::Effects;
 use crate::engine::{ColumnFamily, Operation, WriteBatch};
 use crate::keys;
-use crate::message::{AdminDone, CommandContext, Proposal, Waiters, Written};
+use crate::message::{AdminDone, Proposal, RequestContext, Waiters, Written};
 use crate::reply::{Refusal, Reply};
 
 /// The approximate overhead of an entry.
@@ -50,7 +50,7 @@ impl Peer {
     /// Checks a write and adds it to the next entry.
     pub(super) fn write(
         &mut self,
-        context: &CommandContext,
+        context: &RequestContext,
         batch: WriteBatch,
         reply: Reply<Written>,
     ) {
@@ -70,7 +70,7 @@ impl Peer {
 
     fn check_write(
         &self,
-        context: &CommandContext,
+        context: &RequestContext,
         batch: &WriteBatch,
     ) -> std::result::Result<(), Refusal> {
         check_context(self, context)?;
@@ -177,7 +177,7 @@ impl Peer {
     /// Handles an admin command, which changes the region itself.
     pub(super) fn admin(
         &mut self,
-        context: &CommandContext,
+        context: &RequestContext,
         request: admin_request::Command,
         reply: Reply<AdminDone>,
         effects: &mut Effects,

@@ -29,7 +29,7 @@ use raft::{INVALID_ID, ReadState, StateRole};
 use skerry_proto::types::Term;
 
 use super::{Peer, check_context, epoch_not_match};
-use crate::message::{CommandContext, Consistency, RegionView};
+use crate::message::{Consistency, RegionView, RequestContext};
 use crate::planted::Planted;
 use crate::reply::{Refusal, Reply};
 
@@ -44,7 +44,7 @@ const HELD_BACK_MAX: usize = 1_024;
 
 #[derive(Debug)]
 struct Read {
-    context: CommandContext,
+    context: RequestContext,
     consistency: Consistency,
     reply: Reply<RegionView>,
     ticks: u64,
@@ -97,7 +97,7 @@ impl Peer {
     /// Serves a read at once if the lease allows it; otherwise it joins the next round.
     pub(super) fn read(
         &mut self,
-        context: &CommandContext,
+        context: &RequestContext,
         consistency: Consistency,
         reply: Reply<RegionView>,
     ) {
@@ -117,7 +117,7 @@ impl Peer {
 
     fn check_read(
         &self,
-        context: &CommandContext,
+        context: &RequestContext,
         consistency: Consistency,
     ) -> std::result::Result<(), Refusal> {
         check_context(self, context)?;

@@ -44,9 +44,9 @@ fn delegate() -> Arc<ReadDelegate> {
     Arc::new(delegate)
 }
 
-fn context() -> CommandContext {
+fn context() -> RequestContext {
     let epoch = metapb::RegionEpoch { conf_ver: 1, version: 3 };
-    CommandContext { region_id: REGION, epoch, ..CommandContext::default() }
+    RequestContext { region_id: REGION, epoch, ..RequestContext::default() }
 }
 
 /// An engine whose readers are descheduled right after they read.
@@ -142,7 +142,7 @@ fn a_read_for_the_region_as_it_was_or_for_another_replica_is_refused() {
     let (registry, engine) = (Arc::new(Registry::default()), Arc::new(MemoryEngine::new()));
     registry.set(delegate());
     let reader = LocalReader::new(registry, engine, Arc::new(ManualClock::default()));
-    let refusal = |context: CommandContext, key: &[u8]| {
+    let refusal = |context: RequestContext, key: &[u8]| {
         let read = reader.get(&context, FAMILY, &data_key(key)).expect("it has a lease");
         read.err()
     };
@@ -150,18 +150,18 @@ fn a_read_for_the_region_as_it_was_or_for_another_replica_is_refused() {
     assert!(matches!(refusal(context(), b"m"), Some(Refusal::KeyNotInRegion { .. })));
     let epoch = |version| metapb::RegionEpoch { conf_ver: 1, version };
     for version in [2, 4] {
-        let other = refusal(CommandContext { epoch: epoch(version), ..context() }, b"k");
+        let other = refusal(RequestContext { epoch: epoch(version), ..context() }, b"k");
         assert!(matches!(other, Some(Refusal::EpochNotMatch(_))), "{other:?}");
     }
-    let in_term = |term| CommandContext { term: Some(Term::new(term)), ..context() };
+    let in_term = |term| RequestContext { term: Some(Term::new(term)), ..context() };
     assert_eq!(
         [5, 6].map(|term| refusal(in_term(term), b"k")),
         [Some(Refusal::StaleCommand), None]
     );
-    let of_peer = |peer| CommandContext { peer_id: PeerId::new(peer), ..context() };
+    let of_peer = |peer| RequestContext { peer_id: PeerId::new(peer), ..context() };
     assert!(matches!(refusal(of_peer(12), b"k"), Some(Refusal::PeerMismatch { .. })));
     assert_eq!(refusal(of_peer(11), b"k"), None);
     assert!(
-        reader.read(&CommandContext { epoch: epoch(2), ..context() }).expect("a lease").is_err()
+        reader.read(&RequestContext { epoch: epoch(2), ..context() }).expect("a lease").is_err()
     );
 }

@@ -17,7 +17,7 @@ use crate::engine::memory::MemoryEngine;
 use crate::engine::{ColumnFamily, WriteBatch};
 use crate::keys::data_key;
 use crate::message::{
-    AdminDone, ApplyMessage, BackgroundTask, CommandContext, CommandKind, Consistency, RegionView,
+    AdminDone, ApplyMessage, BackgroundTask, CommandKind, Consistency, RegionView, RequestContext,
     Written,
 };
 use crate::reply::{Outcome, Refusal, Replies};
@@ -251,16 +251,16 @@ impl Cluster {
         of_region.max_by_key(|(_, status)| status.term).expect("somebody leads")
     }
 
-    fn context(&self, region_id: u64) -> CommandContext {
+    fn context(&self, region_id: u64) -> RequestContext {
         let (_, leader) = self.leader(region_id);
-        CommandContext {
+        RequestContext {
             region_id: RegionId::new(region_id),
             epoch: leader.region.epoch(),
-            ..CommandContext::default()
+            ..RequestContext::default()
         }
     }
 
-    fn send(&mut self, store: u64, context: CommandContext, kind: CommandKind) {
+    fn send(&mut self, store: u64, context: RequestContext, kind: CommandKind) {
         let machine = self.machine(store);
         machine.store.command(Command { context, kind });
     }

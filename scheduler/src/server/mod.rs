@@ -49,15 +49,17 @@ use skerry_proto::health::health_server::HealthServer;
 use skerry_proto::keyspacepb::keyspace_server::KeyspaceServer;
 use skerry_proto::meta_storagepb::meta_storage_server::MetaStorageServer;
 use skerry_proto::pdpb::pd_server::PdServer;
-use skerry_proto::types::ClusterId;
+use skerry_proto::types::{ClusterId, Ts};
 use skerry_raftstore::engine::{Durability, Engine};
 use skerry_raftstore::time::{Clock, entropy};
 use slog::{Logger, info, warn};
+use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpListener;
+use tokio_stream::Stream;
 use tonic::codec::CompressionEncoding;
 use tonic::service::Routes;
 use tonic::transport::Server;
-use tonic::transport::server::TcpIncoming;
+use tonic::transport::server::{Connected, TcpIncoming};
 
 pub(crate) use self::reply::COMPATIBLE_VERSION;
 pub(crate) use self::shared::Shared;
@@ -75,6 +77,7 @@ const PING_INTERVAL: Duration = Duration::from_secs(30);
 const PING_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A scheduler that has read its state and is ready to serve.
+#[derive(Clone)]
 pub struct Scheduler {
     shared: Arc<Shared>,
 }
@@ -114,6 +117,21 @@ impl Scheduler {
         self.shared.id
     }
 
+    /// Returns a new timestamp to a caller in this process. The scheduler must be serving.
+    pub async fn timestamp(&self) -> Ts {
+        self.shared.timestamps.allocate(&[1]).await[0]
+    }
+
+    /// Requests a round of garbage collection if there has never been one. Later rounds are timed from the last one,
+    /// but the first from the start of the process, which may never live that long.
+    pub fn start_collecting(&self) -> Result<()> {
+        let mut cluster = self.shared.cluster();
+        if cluster.marks()?.txn() == 0 && self.shared.config.gc_life_time_ms > 0 {
+            cluster.want_collection()?;
+        }
+        Ok(())
+    }
+
     /// Serves `listener` until `shutdown` is ready. Returns when the last client is answered, or a grace
     /// period later.
     pub async fn serve(
@@ -121,12 +139,25 @@ impl Scheduler {
         listener: TcpListener,
         shutdown: impl Future<Output = ()> + Send,
     ) -> Result<()> {
+        let address = advertised(&self.shared.config, &listener)?;
+        let incoming = TcpIncoming::from(listener).with_nodelay(Some(true));
+        self.serve_connections(incoming, address, shutdown).await
+    }
+
+    /// Like [`Scheduler::serve`], for connections of any kind. Clients are told to use `address`.
+    pub async fn serve_connections<C>(
+        self,
+        incoming: impl Stream<Item = std::io::Result<C>>,
+        address: String,
+        shutdown: impl Future<Output = ()> + Send,
+    ) -> Result<()>
+    where
+        C: AsyncRead + AsyncWrite + Connected + Unpin + Send + 'static,
+    {
         let shared = self.shared;
-        let address = advertised(&shared.config, &listener)?;
         info!(shared.logger, "scheduler serves"; "advertised" => &address,
             "cluster_id" => shared.id.get(), "bootstrapped" => shared.cluster().is_bootstrapped());
         let routes = routes(&shared, address);
-        let incoming = TcpIncoming::from(listener).with_nodelay(Some(true));
         let mut stopping = shared.stop.subscribe();
         let server = Server::builder()
             .accept_http1(true)

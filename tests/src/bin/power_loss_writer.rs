@@ -129,8 +129,7 @@ const FAMILIES: [ColumnFamily; 2] = [ColumnFamily::Default, ColumnFamily::Raw];
 
 impl DataRecords {
     fn open(path: &Path, config: RocksConfig) -> DataRecords {
-        let directory =
-            DataDirectory::open(path, Purpose::STANDALONE_STORE).expect("the directory opens");
+        let directory = DataDirectory::open(path, Purpose::SCHEDULER).expect("the directory opens");
         let engine = RocksEngine::open(&directory.data_path(), &config, None);
         let engine = engine.expect("the data engine opens");
         directory.ensure_identity(identity()).expect("the directory is ours");

@@ -9,7 +9,7 @@ use skerry_proto::eraftpb::ConfChangeType;
 use skerry_proto::metapb::{Peer, PeerRole};
 use skerry_proto::raft_cmdpb::TransferLeaderRequest;
 use skerry_proto::raft_cmdpb::admin_request::Command;
-use skerry_raftstore::message::CommandContext;
+use skerry_raftstore::message::RequestContext;
 use skerry_raftstore::peer::PeerStatus;
 
 use super::Lab;
@@ -147,10 +147,10 @@ impl Lab {
             self.pause(SECOND / 10).await;
             return None;
         };
-        let context = CommandContext {
+        let context = RequestContext {
             region_id: status.region.region_id(),
             epoch: status.region.epoch(),
-            ..CommandContext::default()
+            ..RequestContext::default()
         };
         let store = self.store_id(leader);
         self.ask(ScriptRequest { store, context, wish: ScriptCommand::Admin(command) }).await

@@ -8,7 +8,7 @@ use skerry_proto::metapb::{Peer, Region};
 use skerry_proto::region::is_before_end;
 use skerry_raftstore::engine::{ColumnFamily, KeyRange, WriteBatch};
 use skerry_raftstore::keys::{data_key, region_key};
-use skerry_raftstore::message::{CommandContext, Consistency, RegionView};
+use skerry_raftstore::message::{Consistency, RegionView, RequestContext};
 use skerry_raftstore::reply::Refusal;
 
 use super::Lab;
@@ -138,11 +138,7 @@ impl Lab {
         let is_for_anybody = matches!(wish, ScriptCommand::Read(Consistency::Replica));
         let leader = leader.filter(|_| !is_for_anybody);
         let peer = leader.or_else(|| self.pick(&region.peers))?;
-        let context = CommandContext {
-            region_id: region.region_id(),
-            epoch: region.epoch(),
-            ..CommandContext::default()
-        };
+        let context = RequestContext::of(&region);
         self.ask(ScriptRequest { store: peer.store(), context, wish }).await
     }
 

@@ -15,7 +15,7 @@ use skerry_raftstore::config::RaftConfig;
 use skerry_raftstore::engine::{ColumnFamily, WriteBatch};
 use skerry_raftstore::keys::data_key;
 use skerry_raftstore::message::{
-    Command, CommandContext, CommandKind, Consistency, RegionView, Written,
+    Command, CommandKind, Consistency, RegionView, RequestContext, Written,
 };
 use skerry_raftstore::reply::{Outcome, Refusal};
 
@@ -159,10 +159,10 @@ impl World {
             self.queue.plan(until, Event::Request(Box::new(request)));
             return Ok(());
         }
-        let context = CommandContext {
+        let context = RequestContext {
             region_id: request.region.region_id(),
             epoch: request.region.epoch(),
-            ..CommandContext::default()
+            ..RequestContext::default()
         };
         self.nodes[node].move_clock(self.now);
         let acting = &mut self.nodes[node];
@@ -210,10 +210,10 @@ impl World {
         if self.sleeps(node).is_some() || !self.network.reaches_scheduler(node) {
             return Ok(());
         }
-        let context = CommandContext {
+        let context = RequestContext {
             region_id: step.region.region_id(),
             epoch: step.region.epoch(),
-            ..CommandContext::default()
+            ..RequestContext::default()
         };
         let (name, id) = (name_of(&step.command), self.nodes[node].id);
         self.trace.tell(self.now, "op", || format!("{id} {name} {}", step.region));

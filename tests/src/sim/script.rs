@@ -20,7 +20,7 @@ use skerry_raftstore::config::RaftConfig;
 use skerry_raftstore::engine::log::LogEngine;
 use skerry_raftstore::engine::{ColumnFamily, Engine, WriteBatch};
 use skerry_raftstore::message::{
-    AdminDone, Command, CommandContext, CommandKind, Consistency, RegionView, Written,
+    AdminDone, Command, CommandKind, Consistency, RegionView, RequestContext, Written,
 };
 use skerry_raftstore::peer::PeerStatus;
 use skerry_raftstore::reply::{Outcome, Refusal, Replies, Reply};
@@ -38,7 +38,7 @@ use super::{Failure, Settings, Summary};
 pub struct ScriptRequest {
     pub store: StoreId,
     /// The region, as the script believes it to be.
-    pub context: CommandContext,
+    pub context: RequestContext,
     pub wish: ScriptCommand,
 }
 

@@ -16,7 +16,7 @@ use crate::raftstore::engine::{
     ColumnFamily, Cursor, Durability, Engine, KeyRange, TableWriter, View, WriteBatch,
 };
 use crate::raftstore::keys::data_key;
-use crate::raftstore::message::CommandContext;
+use crate::raftstore::message::RequestContext;
 use crate::raftstore::registry::{LocalReader, ReadDelegate, Registry};
 use crate::raftstore::time::ManualClock;
 
@@ -48,7 +48,7 @@ impl Leader {
 
     /// Reads the value, with or without a view. Returns `None` if the read is not served here.
     fn read(&self, with_view: bool) -> Option<u64> {
-        let context = CommandContext { region_id: REGION, ..CommandContext::default() };
+        let context = RequestContext { region_id: REGION, ..RequestContext::default() };
         let (family, key) = (ColumnFamily::Raw, data_key(b"k"));
         let value = match with_view {
             true => self.reader.read(&context)?.expect("it leads").view.get(family, &key),

@@ -26,7 +26,7 @@ use skerry_raftstore::engine::log::memory::MemoryLog;
 use skerry_raftstore::engine::memory::MemoryEngine;
 use skerry_raftstore::engine::{ColumnFamily, Engine, KeyRange, WriteBatch};
 use skerry_raftstore::keys::{apply_state, data_key, region_state};
-use skerry_raftstore::message::{CommandContext, Consistency};
+use skerry_raftstore::message::{Consistency, RequestContext};
 use skerry_raftstore::reply::Refusal;
 use skerry_raftstore::store::bootstrap::{bootstrap, withdraw};
 use skerry_raftstore::store::{Store, StoreParts};
@@ -179,7 +179,7 @@ fn change_of(kind: ConfChangeType, peer: Peer) -> ChangePeerV2Request {
 /// Whether the leader refuses a command because of this epoch. Retries if the answer is lost.
 async fn is_refused(lab: &Lab, region: &Region, epoch: RegionEpoch, wish: ScriptCommand) -> bool {
     let context =
-        CommandContext { region_id: region.region_id(), epoch, ..CommandContext::default() };
+        RequestContext { region_id: region.region_id(), epoch, ..RequestContext::default() };
     loop {
         let (leader, _) = lab.leader_of(region.id).expect("nothing disturbs the leader");
         let store = lab.store_id(leader);

@@ -9,7 +9,7 @@ use skerry_proto::eraftpb::ConfChangeType;
 use skerry_raftstore::config::{ByteSize, RaftConfig};
 use skerry_raftstore::engine::{ColumnFamily, WriteBatch};
 use skerry_raftstore::keys::data_key;
-use skerry_raftstore::message::{CommandContext, Consistency};
+use skerry_raftstore::message::{Consistency, RequestContext};
 use skerry_raftstore::planted::Planted;
 use skerry_raftstore::reply::Refusal;
 use skerry_tests::lab::inspect::SOON;
@@ -157,11 +157,7 @@ fn test_one_split_3b() {
         assert_eq!(left.end_key, right.start_key);
         assert!(left.epoch().version > whole.epoch().version);
 
-        let context = CommandContext {
-            region_id: left.region_id(),
-            epoch: left.epoch(),
-            ..CommandContext::default()
-        };
+        let context = RequestContext::of(&left);
         let (leader, _) = lab.leader_of(left.id).expect("it was led just now");
         let store = lab.store_id(leader);
         let mut batch = WriteBatch::new();

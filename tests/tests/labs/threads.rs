@@ -13,7 +13,7 @@ use skerry_proto::raft_cmdpb::admin_request;
 use skerry_raftstore::config::{ByteSize, RaftConfig};
 use skerry_raftstore::engine::{ColumnFamily, WriteBatch};
 use skerry_raftstore::keys::data_key;
-use skerry_raftstore::message::{Command, CommandContext, CommandKind, Consistency, RegionView};
+use skerry_raftstore::message::{Command, CommandKind, Consistency, RegionView, RequestContext};
 use skerry_raftstore::reply::{Outcome, Reply};
 use skerry_tests::checker::{Action, Checked, Ending, History};
 use skerry_tests::local_cluster::{Layout, LocalCluster};
@@ -90,7 +90,7 @@ impl Clients<'_> {
     }
 
     /// By the leader's lease if it holds, else through its queue.
-    fn read(&self, context: CommandContext, store: u64, key: &Bytes) -> Option<Ending> {
+    fn read(&self, context: RequestContext, store: u64, key: &Bytes) -> Option<Ending> {
         let view = match self.cluster.store(store).reader().read(&context) {
             Some(view) => view.ok()?,
             None => {
@@ -107,7 +107,7 @@ impl Clients<'_> {
 
     fn ask<T: Send + 'static>(
         &self,
-        context: CommandContext,
+        context: RequestContext,
         store: u64,
         kind: impl FnOnce(Reply<T>) -> CommandKind,
     ) -> Outcome<T> {
@@ -115,15 +115,15 @@ impl Clients<'_> {
     }
 }
 
-fn context_of(region: &Region) -> CommandContext {
+fn context_of(region: &Region) -> RequestContext {
     let (region_id, epoch) = (region.region_id(), region.epoch());
-    CommandContext { region_id, epoch, ..CommandContext::default() }
+    RequestContext { region_id, epoch, ..RequestContext::default() }
 }
 
 /// Asks a store and waits: every request is answered.
 fn ask<T: Send + 'static>(
     cluster: &LocalCluster,
-    context: CommandContext,
+    context: RequestContext,
     store: u64,
     kind: impl FnOnce(Reply<T>) -> CommandKind,
 ) -> Outcome<T> {

@@ -168,7 +168,7 @@ fn read_as_a_client(scheduler: u16) {
 
 /// The library and the server share one disk format, so each can read the other's data.
 #[test]
-fn a_standalone_playground_serves_what_the_library_has_written() {
+fn a_playground_serves_what_the_library_has_written() {
     let ground = Ground::new();
     let db = Db::open(ground.path("data")).expect("it opens");
     db.put("k", "from the library").expect("a put");
@@ -188,4 +188,12 @@ fn a_standalone_playground_serves_what_the_library_has_written() {
     let db = Db::open(ground.path("data")).expect("it opens");
     assert_eq!(db.get("k"), Ok(Some(b"from a client".to_vec())));
     assert!(fs::read_dir(ground.path("data")).expect("it is there").count() >= 2);
+}
+
+#[test]
+fn a_database_of_one_server_can_grow_to_three() {
+    let ground = Ground::new();
+    Db::open(ground.path("data")).and_then(|db| db.put("k", "v")).expect("a put");
+    let db = Db::from_config(config(&ground, 3).0).expect("three servers start");
+    assert_eq!(db.get("k"), Ok(Some(b"v".to_vec())));
 }

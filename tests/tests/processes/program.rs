@@ -61,7 +61,7 @@ fn one_switch_moves_all_ports_together() {
     let strangers = [base.scheduler, base.store, base.status].map(TcpListener::bind);
     assert!(strangers.iter().all(Result::is_ok), "free ports can be taken");
     let process = Launch::of("playground")
-        .argument("--standalone")
+        .with("--stores", "1")
         .with("--scheduler-addr", base.scheduler.to_string())
         .with("--store-addr", base.store.to_string())
         .with("--status-addr", base.status.to_string())
@@ -80,7 +80,7 @@ fn an_ephemeral_playground_leaves_nothing_behind() {
     let ground = Ground::new();
     let ports = Addresses::free();
     let process = Launch::of("playground")
-        .argument("--standalone")
+        .with("--stores", "1")
         .with("--scheduler-addr", ports.scheduler.to_string())
         .with("--store-addr", ports.store.to_string())
         .with("--status-addr", ports.status.to_string())
@@ -167,18 +167,6 @@ async fn a_store_of_another_cluster_is_refused_and_keeps_its_data() {
     let value = connect(own.addresses().scheduler).await.get("home").await.expect("a get");
     assert_eq!(value.as_deref(), Some(&b"sweet"[..]));
     store.stop().assert_clean();
-}
-
-#[test]
-fn a_second_standalone_store_is_refused_and_the_first_goes_on() {
-    let ground = Ground::new();
-    let scheduler = ground.scheduler().start();
-    let first = ground.server(scheduler.addresses().scheduler).start();
-    let second = ground.server(scheduler.addresses().scheduler);
-    second.with("--data-dir", ground.path("second")).run_to_end().assert_refused(&["standalone"]);
-
-    ctl(scheduler.addresses().scheduler, "raw put mine first").assert_clean();
-    first.stop().assert_clean();
 }
 
 #[test]

@@ -30,7 +30,6 @@ async fn a_playground_of_three_stores_has_three_replicas_and_keeps_its_data() {
     let launch = ground.replicated_playground();
     let process = launch.start();
     let shown = status(&launch);
-    assert_eq!(shown["mode"], "replicated");
     let regions = shown["regions"].as_array().expect("a list");
     assert_eq!(regions.len(), 2, "{shown}");
     for region in regions {
@@ -57,18 +56,6 @@ async fn a_playground_of_one_replicated_store_grows_no_replicas() {
     let process = launch.start();
     connect(&launch).await.put("k", "v").await.expect("a put");
     process.stop().assert_clean();
-}
-
-#[test]
-fn a_directory_of_one_mode_is_refused_in_the_other() {
-    let ground = Ground::new();
-    ground.playground().start().stop().assert_clean();
-    ground.replicated_playground().run_to_end().assert_refused(&["--standalone", "--data-dir"]);
-    let other = ground.path("other");
-    let replicated = ground.replicated_playground().with("--data-dir", &other);
-    replicated.start().stop().assert_clean();
-    let alone = ground.playground().with("--data-dir", other).run_to_end();
-    alone.assert_refused(&["replica"]);
 }
 
 #[test]

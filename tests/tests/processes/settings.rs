@@ -69,7 +69,6 @@ fn the_scheduler_is_found_by_every_form_of_its_address_also_in_the_environment()
     let file = ground.file("store.toml", &file);
     let ports = Addresses::free();
     let store = Launch::of("server")
-        .argument("--standalone")
         .with("--config", file)
         .with("--addr", format!("http://{}/", ports.store))
         .with("--status-addr", ports.status.to_string())

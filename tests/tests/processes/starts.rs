@@ -105,7 +105,6 @@ async fn a_store_that_comes_back_on_another_port_is_found_there() {
     let found = told(&ground.path("scheduler.ready"))["scheduler"].clone();
     assert_eq!(scheduler.ready_line(), format!("Ready: scheduler {found}"));
     let store = any_port(&ground, "server", "store")
-        .argument("--standalone")
         .with("--status-addr", "127.0.0.1:0")
         .with("--scheduler-addr", &found);
     let mut homes = Vec::new();
@@ -153,7 +152,7 @@ fn a_second_playground_beside_the_first_is_told_what_to_do() {
     let first = ground.playground();
     let process = first.start();
     first.run_to_end().assert_refused(&["address in use", "--any-port --data-dir ./data2"]);
-    let same_data = Launch::of("playground").argument("--standalone").argument("--any-port");
+    let same_data = Launch::of("playground").with("--stores", "1").argument("--any-port");
     let same_data = same_data.with("--data-dir", ground.path("data"));
     same_data.run_to_end().assert_refused(&["in use by another process", "--data-dir"]);
     process.stop().assert_clean();

@@ -220,9 +220,7 @@ impl<'a> Stage<'a> {
             launch = launch.with(flag, address);
         }
         if verb == "server" && is_free("--scheduler-addr") {
-            // A standalone store cannot share its scheduler with other stores.
-            let known = self.scheduler.clone().filter(|_| !has("--standalone"));
-            let scheduler = known.unwrap_or_else(|| self.start_scheduler());
+            let scheduler = self.scheduler.clone().unwrap_or_else(|| self.start_scheduler());
             launch = launch.with("--scheduler-addr", scheduler);
         }
         if !has("--ephemeral") {

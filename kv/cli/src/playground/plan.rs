@@ -10,7 +10,6 @@ use std::path::Path;
 use skerry_kv::config::Config;
 use skerry_kv::config::address::{host_of, is_loopback, port_of};
 use skerry_kv::logging::LogLevel;
-use skerry_kv::node::Mode;
 use skerry_kv::storage::ApiVersion;
 use skerry_raftstore::config::ByteSize;
 
@@ -25,7 +24,6 @@ pub(super) const STORES_MAX: u16 = 9;
 pub(super) struct Plan {
     /// One per store; the first also configures the scheduler.
     pub(super) stores: Vec<Config>,
-    pub(super) mode: Mode,
     /// The API version that was asked for.
     pub(super) wanted: Option<ApiVersion>,
 }
@@ -35,12 +33,9 @@ impl Plan {
     pub(super) fn of(arguments: &Arguments, data: Option<&Path>) -> Result<Plan> {
         let (config, wanted) = configured(arguments)?;
         let data = data.unwrap_or(Path::new(&config.storage.data_dir));
-        let (mode, count) = match arguments.standalone {
-            true => (Mode::Standalone, 1),
-            false => (Mode::Replicated, count(arguments.stores, data)?),
-        };
+        let count = count(arguments.stores, data)?;
         let stores = (0..count).map(|number| store_config(&config, number));
-        Ok(Plan { stores: stores.collect::<Result<Vec<Config>>>()?, mode, wanted })
+        Ok(Plan { stores: stores.collect::<Result<Vec<Config>>>()?, wanted })
     }
 
     /// The configuration of the first store and the scheduler.

@@ -9,9 +9,8 @@ use std::time::Duration;
 use skerry_kv::config::Config;
 use skerry_kv::net::SchedulerClient;
 use skerry_kv::net::patiently;
+use skerry_kv::node::together::missing;
 use skerry_kv::storage::ApiVersion;
-use skerry_proto::metapb::PeerRole;
-use skerry_proto::pdpb;
 use skerry_raftstore::engine::disk::Disk;
 use slog::Logger;
 
@@ -21,8 +20,6 @@ use crate::error::Result;
 const PAUSE: Duration = Duration::from_millis(5);
 /// Polls between lines on stderr: one line every five seconds.
 const QUESTIONS_PER_LINE: u32 = 1_000;
-/// More regions than a playground will have.
-const REGIONS_MAX: i32 = 1 << 20;
 
 /// Waits until every region has a leader and the configured number of replicas, capped at `stores`.
 pub(super) async fn until_ready(
@@ -38,33 +35,13 @@ pub(super) async fn until_ready(
     let version = ApiVersion::from_number(config.storage.api_version).unwrap_or_default();
     let mut questions = 0;
     loop {
-        let regions = patiently(logger, || scheduler.regions(b"", REGIONS_MAX)).await;
-        let missing = match regions {
-            Ok(regions) => missing(&regions, version, replicas),
-            // The scheduler has no region yet.
-            Err(failure) => Some(failure.to_string()),
-        };
-        let Some(missing) = missing else { return Ok(()) };
+        let Some(missing) = missing(&scheduler, version, replicas).await else { return Ok(()) };
         questions += 1;
         if questions % QUESTIONS_PER_LINE == 0 {
             eprintln!("skerry: waiting, {missing}{}", full_disk(data, config).unwrap_or_default());
         }
         tokio::time::sleep(PAUSE).await;
     }
-}
-
-/// Describes what is still missing, if anything.
-fn missing(regions: &[pdpb::Region], version: ApiVersion, replicas: usize) -> Option<String> {
-    let (count, wanted) = (regions.len(), version.region_count());
-    if count < wanted {
-        return Some(format!("{count} of {wanted} regions are there"));
-    }
-    let is_led = |region: &&pdpb::Region| region.leader.is_some_and(|leader| leader.id != 0);
-    let led = regions.iter().filter(is_led).count();
-    let whole = regions.iter().filter(|region| has_replicas(region, replicas)).count();
-    (led < count || whole < count).then(|| {
-        format!("of {count} regions {led} have a leader and {whole} their {replicas} replicas")
-    })
 }
 
 /// Returns a hint if the disk is nearly full.
@@ -78,10 +55,4 @@ fn full_disk(data: &Path, config: &Config) -> Option<String> {
             free >> 20,
         )
     })
-}
-
-fn has_replicas(region: &pdpb::Region, replicas: usize) -> bool {
-    let peers = region.region.iter().flat_map(|region| &region.peers);
-    let voters = peers.filter(|peer| peer.role() == PeerRole::Voter).count();
-    voters >= replicas && region.pending_peers.is_empty()
 }

@@ -87,15 +87,19 @@ pub fn addresses(list: &str) -> Vec<String> {
 impl SchedulerClient {
     /// Creates a client of the schedulers at `addresses` (`HOST:PORT`), without connecting.
     pub fn new(addresses: &[String]) -> Result<SchedulerClient> {
-        assert!(!addresses.is_empty(), "a cluster has at least one scheduler");
         let connect = |address: &String| Ok((address.clone(), endpoint(address)?.connect_lazy()));
-        let endpoints = addresses.iter().map(connect).collect::<Result<_>>()?;
-        Ok(SchedulerClient {
+        Ok(SchedulerClient::over(addresses.iter().map(connect).collect::<Result<_>>()?))
+    }
+
+    /// Creates a client over existing channels, each with a name for error messages.
+    pub fn over(endpoints: Vec<(String, Channel)>) -> SchedulerClient {
+        assert!(!endpoints.is_empty(), "a cluster has at least one scheduler");
+        SchedulerClient {
             endpoints,
             current: 0.into(),
             cluster_id: 0.into(),
             observer: Box::new(|_, _| {}),
-        })
+        }
     }
 
     /// Connects, and ties the client to the cluster that it finds.

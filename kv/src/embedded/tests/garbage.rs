@@ -1,13 +1,12 @@
 //! Old versions go from a database of one server, when no transaction can read them and not before. Time is moved by
-//! hand; the collector's thread is waited for.
+//! hand; the collector is waited for.
 
 use std::time::Duration;
 
 use skerry_proto::kvrpcpb::MvccInfo;
 use skerry_proto::tikvpb::tikv_server::Tikv;
 use skerry_raftstore::config::ByteSize;
-use skerry_raftstore::time::{Clock, ManualClock};
-use skerry_scheduler::config::SchedulerConfig;
+use skerry_raftstore::time::{Clock, ManualClock, SystemClock};
 
 use super::*;
 use crate::gc::GcConfig;
@@ -19,21 +18,12 @@ const LIFE_MS: u64 = 10 * MINUTE_MS;
 
 /// A database by this clock, whose collector reads and writes so many bytes a second; 0 is no limit.
 fn open_by(home: &TempDir, clock: &ManualClock, io_rate: u64) -> Db {
-    let config = Config {
-        scheduler: SchedulerConfig {
-            gc_life_time_ms: LIFE_MS,
-            gc_interval_ms: MINUTE_MS,
-            ..SchedulerConfig::default()
-        },
-        gc: GcConfig { poll_interval_ms: 2, io_rate: ByteSize(io_rate) },
-        ..Config::default()
-    };
-    let clock: Arc<dyn Clock> = Arc::new(clock.clone());
-    let logger = Logger::root(Discard, o!());
-    let (alone, client) = Alone::open(&home.path().join("db"), &config, clock, &logger)
-        .expect("a directory of our own opens");
-    let servers = Servers::Alone(Box::new(alone));
-    Db { client: client.into(), servers: Some(servers), _logging: None }
+    let settings = Settings { gc_life_time_ms: LIFE_MS, ..Settings::at(home.path().join("db")) };
+    let mut plan = Plan::of(&settings, Logger::root(Discard, o!())).expect("valid settings");
+    plan.stores[0].scheduler.gc_interval_ms = MINUTE_MS;
+    plan.stores[0].gc = GcConfig { poll_interval_ms: 2, io_rate: ByteSize(io_rate) };
+    plan.clock = Arc::new(clock.clone());
+    Db::start(plan, None).expect("a directory of our own opens")
 }
 
 fn clock() -> ManualClock {
@@ -60,7 +50,7 @@ fn history(db: &Db, key: &str) -> MvccInfo {
 }
 
 fn service(db: &Db) -> KvService {
-    alone(db).carrier.stores().unwrap().services.values().next().unwrap().clone()
+    fleet(db).carrier.stores().unwrap().services.values().next().unwrap().clone()
 }
 
 fn records(db: &Db, user: &str) -> usize {
@@ -208,6 +198,7 @@ fn it_stops_in_the_middle_and_goes_on_in_the_next_life() {
     db.close().expect("it closes, and does not wait for hours");
 
     let db = open_by(&home, &clock, 0);
+    db.begin().unwrap().get("k").expect("a read waits until the safe point is known");
     assert!(safe_point(&db) >= kept, "what may be gone stays refused");
     assert!(records(&db, "k") > 1, "it was stopped in the middle");
     assert_eq!(db.begin().unwrap().get("k"), Ok(value("1999")));

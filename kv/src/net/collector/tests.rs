@@ -9,8 +9,9 @@ use super::super::stage::{StandIn, nobody, silence};
 use super::super::timestamps::PatientTimestamps;
 use super::*;
 use crate::raw::{RawLimits, RawStore};
-use crate::storage::regions::fixed_regions;
-use crate::storage::{ApiVersion, LocalLimits, LocalStorage};
+use crate::storage::ApiVersion;
+use crate::storage::tests::LocalStorage;
+use crate::storage::tests::two_regions;
 use crate::txn::SafePoints;
 use crate::txn::TxnLimits;
 
@@ -19,10 +20,9 @@ const VERSION: ApiVersion = ApiVersion::V1;
 /// Returns a collector that has not contacted the scheduler yet, and its safe points.
 async fn collector(scheduler: &StandIn) -> (Collector, Arc<SafePoints>) {
     let store_id = StoreId::new(1);
-    let regions = fixed_regions(VERSION, store_id, &[2, 3, 4, 5]);
+    let regions = two_regions(store_id);
     let engine = Arc::new(MemoryEngine::new());
-    let (storage, _writer) =
-        LocalStorage::by_hand(engine, store_id, regions, LocalLimits::default());
+    let (storage, _writer) = LocalStorage::by_hand(engine, regions, 4_096);
     let clock = Arc::new(SystemClock);
     let raw = RawStore::new(storage.clone(), VERSION, clock, RawLimits::default());
     let limits =

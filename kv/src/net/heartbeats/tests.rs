@@ -23,14 +23,13 @@ impl Vitals for Present {
         pdpb::StoreStats { store_id: 1, ..Default::default() }
     }
 
-    fn region_heartbeats(&self, is_new_stream: bool) -> Vec<pdpb::RegionHeartbeatRequest> {
+    fn prompt_reports(&self, is_new_stream: bool) {
         let beat = *self.beats.lock().expect("no holder panics");
         self.asked.lock().expect("no holder panics").push((beat, is_new_stream));
-        vec![of_region(&region(2), StoreId::new(1), 0)]
     }
 
-    fn registration(&self) -> Registration {
-        Registration::Member(metapb::Store { id: 1, ..Default::default() })
+    fn registration(&self) -> metapb::Store {
+        metapb::Store { id: 1, ..Default::default() }
     }
 
     fn instructed(&self, _: pdpb::RegionHeartbeatResponse) {}
@@ -60,16 +59,14 @@ async fn a_store_tells_of_itself_with_each_beat_and_of_its_regions_at_once_and_t
     heartbeats.forward(report(4));
     assert_eq!(*present.asked.lock().expect("no panic"), [(0, true), (3, false), (6, false)]);
     assert_eq!((scheduler.count("put_store"), scheduler.count("store_heartbeat")), (1, 7));
-    until("the reports are there", || scheduler.knows().beats.len() == 4).await;
+    until("the reports are there", || scheduler.knows().beats.len() == 1).await;
     let result = scheduler.knows().beats.clone();
     let regions: Vec<u64> = result.iter().flat_map(|beat| &beat.region).map(|it| it.id).collect();
-    assert_eq!(regions, [2, 2, 2, 4], "what had no stream is dropped");
+    assert_eq!(regions, [4], "what had no stream is dropped");
     let of_cluster = |beat: &pdpb::RegionHeartbeatRequest| {
         beat.header.as_ref().is_some_and(|header| header.cluster_id == CLUSTER)
     };
     assert!(result.iter().all(of_cluster));
-    assert_eq!(result[0].leader.map(|leader| leader.id), Some(11));
-    assert!(result[0].approximate_size > 0, "0 is a size that is not known");
 }
 
 /// The scheduler may have restarted and know nothing.

@@ -252,12 +252,8 @@ impl Pair {
     /// Returns the pairs found on restart after a power loss.
     fn after_crash(&self) -> Vec<(String, String)> {
         let engine = Arc::new(self.world.engine.crash(0));
-        let storage = LocalStorage::start(
-            engine.clone(),
-            StoreId::new(STORE),
-            World::regions(self.world.version),
-            LocalLimits::default(),
-        );
+        let storage =
+            Arc::new(LocalStorage::new(engine.clone(), World::regions(self.world.version)));
         let after = World::over(self.world.version, RawLimits::default(), engine, storage);
         after.clock.set_wall_ms(self.world.clock.wall_ms());
         let ranges = vec![after.range("", "")];

@@ -6,14 +6,14 @@ use std::pin::pin;
 use std::task::{Context, Poll, Waker};
 
 use super::*;
-use crate::storage::local::Writer;
-use crate::storage::local::tests::deposed::Deposed;
+use crate::error::Refusal;
+use crate::storage::tests::Writer;
+use crate::storage::tests::deposed::Deposed;
 
 fn world_by_hand() -> (World, Writer) {
     let (version, engine) = (ApiVersion::V1, Arc::new(MemoryEngine::new()));
     let regions = World::regions(version);
-    let (storage, writer) =
-        LocalStorage::by_hand(engine.clone(), StoreId::new(STORE), regions, LocalLimits::default());
+    let (storage, writer) = LocalStorage::by_hand(engine.clone(), regions, 4_096);
     (World::over(version, RawLimits::default(), engine, storage), writer)
 }
 
@@ -44,7 +44,7 @@ fn of_two_swaps_with_one_expectation_one_fails_and_sees_the_other() {
     let mut two = pin!(world.raw.compare_and_swap(&context, "", cas(None, "two"), world.permit()));
     assert!(poll(one.as_mut()).is_none(), "its write waits for the disk");
     assert!(poll(two.as_mut()).is_none(), "it waits for the latch");
-    assert!(writer.try_round().expect("written"));
+    assert!(writer.flush());
     assert!(poll(one.as_mut()).expect("answered").expect("no error").succeeded);
     let two = poll(two.as_mut()).expect("the latch is free").expect("no error");
     assert_eq!(two, Swapped { succeeded: false, previous: Some("one".into()) });
@@ -62,7 +62,7 @@ fn a_client_that_hangs_up_does_not_let_the_next_swap_read_past_its_write() {
     let mut next =
         pin!(world.raw.compare_and_swap(&context, "", cas(None, "next"), world.permit()));
     assert!(poll(next.as_mut()).is_none(), "the write that nobody waits for keeps its latch");
-    assert!(writer.try_round().expect("written"));
+    assert!(writer.flush());
     let next = poll(next.as_mut()).expect("the latch is free").expect("no error");
     assert_eq!(next, Swapped { succeeded: false, previous: Some("gone".into()) });
 }
@@ -79,12 +79,12 @@ fn a_for_cas_write_waits_for_a_swap_and_a_plain_one_does_not() {
     let permit = world.permit();
     let mut plain = pin!(world.raw.put(&context, "", put("plain"), Ordering::Plain, permit));
     assert!(poll(for_cas.as_mut()).is_none() && poll(plain.as_mut()).is_none());
-    assert!(writer.try_round().expect("written"));
-    assert_eq!(world.storage.counts().commands, 2, "the swap and the plain one");
+    assert!(writer.flush());
+    assert_eq!(world.storage.written(), 2, "the swap and the plain one");
     assert!(poll(swap.as_mut()).expect("answered").expect("no error").succeeded);
     poll(plain.as_mut()).expect("answered").expect("no error");
     assert!(poll(for_cas.as_mut()).is_none(), "it has only now the latch");
-    assert!(writer.try_round().expect("written"));
+    assert!(writer.flush());
     poll(for_cas.as_mut()).expect("answered").expect("no error");
     assert_eq!(
         block_on(world.raw.get(&context, "", b"k")).expect("read").as_deref(),
@@ -100,7 +100,7 @@ fn a_swap_that_fails_or_removes_what_is_not_there_gives_everything_back() {
     let failed = poll(pin!(failed)).expect("it writes nothing").expect("no error");
     assert_eq!(failed, Swapped { succeeded: false, previous: None });
     assert_eq!(world.raw.latches.key_count(), 0);
-    assert!(!writer.try_round().expect("the engine works"));
+    assert!(!writer.flush());
 }
 
 #[test]
@@ -112,32 +112,10 @@ fn a_swap_that_looked_before_another_replica_came_to_lead_writes_nothing() {
     for swap in [cas(None, "new"), CompareAndSwap { swap: Swap::Delete, ..cas(None, "") }] {
         let mut swap = Box::pin(raw.compare_and_swap(&context, "", swap, world.permit()));
         let refused = poll(swap.as_mut()).expect("it is not on its way").expect_err("stale");
-        assert!(matches!(refused, crate::Error::StaleCommand), "{refused}");
+        assert!(matches!(refused, crate::Error::Refused(Refusal::StaleCommand)), "{refused}");
     }
-    assert!(!writer.try_round().expect("the engine works"));
+    assert!(!writer.flush());
     raw.stop();
-}
-
-#[test]
-fn many_clients_that_write_at_once_share_one_sync() {
-    const CLIENTS: usize = 100;
-    let (world, mut writer) = world_by_hand();
-    let context = world.context(1);
-    let mut clients: Vec<_> = (0..CLIENTS)
-        .map(|number| {
-            let key = format!("a{number}").into();
-            let puts = vec![Put { key, value: "v".into(), ttl_seconds: 0 }];
-            let permit = world.permit();
-            Box::pin(world.raw.put(&context, "", puts, Ordering::Plain, permit))
-        })
-        .collect();
-    assert!(clients.iter_mut().all(|client| poll(client.as_mut()).is_none()));
-    assert!(writer.try_round().expect("written"));
-    for client in &mut clients {
-        poll(client.as_mut()).expect("answered").expect("no error");
-    }
-    let counts = world.storage.counts();
-    assert_eq!((counts.commands, counts.engine_writes), (CLIENTS as u64, 1));
 }
 
 #[test]

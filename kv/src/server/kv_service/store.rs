@@ -24,6 +24,7 @@ use super::batch::CommandBudget;
 use super::call::{Call, CallSetup, Refused, Timer, finish, finish_txn};
 use super::txn::into_text;
 use super::{Reply, txn_wire};
+use crate::error::Refusal;
 use crate::error::{Error, Result};
 use crate::metrics::Metrics;
 use crate::net::inlet::RaftInlet;
@@ -51,9 +52,9 @@ pub struct StoreContext {
     pub store_id: StoreId,
     pub engine: Arc<dyn Engine>,
     pub storage: Arc<dyn Storage>,
-    /// Receives raft messages. `None` for a standalone store.
+    /// Receives raft messages. `None` in tests without a network.
     pub inlet: Option<RaftInlet>,
-    /// Gets split ids from the scheduler. `None` for a standalone store, which never splits.
+    /// Gets split ids from the scheduler. `None` in tests without a network.
     pub reporter: Option<Arc<Reporter>>,
     /// Set to true at shutdown.
     pub stopping: watch::Receiver<bool>,
@@ -230,7 +231,7 @@ impl StoreCalls {
         keys.retain(|key| *key != region.start_key);
         let is_outside = |key: &&Bytes| !region.contains_key(key);
         if let Some(outside) = keys.iter().find(is_outside) {
-            return Err(Error::KeyNotInRegion { key: outside.clone(), region });
+            return Err(Error::Refused(Refusal::KeyNotInRegion { key: outside.clone(), region }));
         }
         if keys.is_empty() {
             return Ok(vec![metapb::Region::clone(&region)]);
@@ -242,10 +243,10 @@ impl StoreCalls {
                  {SPLIT_BYTES_MAX} bytes are allowed at a time",
                 keys.len()
             );
-            return Err(Error::Admin(reason));
+            return Err(Error::Refused(Refusal::Admin(reason)));
         }
         let reporter = self.reporter.as_ref().ok_or_else(|| {
-            Error::Admin("the regions of a standalone store are never cut".to_string())
+            Error::Refused(Refusal::Admin("a split needs a scheduler".to_string()))
         })?;
         let parts = reporter.split(&region, keys).await?;
         Ok(parts.into_iter().map(|part| metapb::Region::clone(&part)).collect())

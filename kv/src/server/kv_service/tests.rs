@@ -13,9 +13,10 @@ use tonic::Code;
 
 use super::*;
 use crate::raw::RawLimits;
-use crate::storage::local::Writer;
-use crate::storage::regions::fixed_regions;
-use crate::storage::{ApiVersion, LocalLimits, LocalStorage};
+use crate::storage::ApiVersion;
+use crate::storage::tests::LocalStorage;
+use crate::storage::tests::Writer;
+use crate::storage::tests::two_regions;
 use crate::txn::{Timestamps, TxnLimits};
 
 mod batch;
@@ -56,11 +57,10 @@ impl World {
 
     /// A world with `pending_commands_max` write permits.
     fn with(lock_wait: Duration, pending_commands_max: usize) -> World {
-        let regions = fixed_regions(ApiVersion::V1, StoreId::new(1), &[2, 3, 4, 5]);
-        let limits = LocalLimits { pending_commands_max, ..LocalLimits::default() };
+        let regions = two_regions(StoreId::new(1));
         let engine = Arc::new(MemoryEngine::new());
         let (storage, writer) =
-            LocalStorage::by_hand(engine.clone(), StoreId::new(1), regions, limits);
+            LocalStorage::by_hand(engine.clone(), regions, pending_commands_max);
         let clock = Arc::new(ManualClock::at(1_000_000));
         let limits = RawLimits { reply_bytes_max: 10_000, ..RawLimits::default() };
         let raw = RawStore::new(storage.clone(), ApiVersion::V1, clock, limits);
@@ -89,7 +89,7 @@ impl World {
             reply = &mut call => return reply.expect("a reply").into_inner(),
             () = async {} => {}
         }
-        assert!(self.writer.try_round().expect("written"));
+        assert!(self.writer.flush());
         call.await.expect("a reply").into_inner()
     }
 
@@ -305,9 +305,9 @@ async fn a_write_that_found_no_room_is_busy_and_one_that_did_is_unknown() {
     let error = waiting.expect("a reply").into_inner().region_error.expect("certainly not done");
     assert!(error.server_is_busy.is_some());
     // The first write is applied later, the second never.
-    assert!(world.writer.try_round().expect("written"));
-    assert!(!world.writer.try_round().expect("nothing is left"));
-    assert_eq!(world.storage.counts().commands, 1);
+    assert!(world.writer.flush());
+    assert!(!world.writer.flush());
+    assert_eq!(world.storage.written(), 1);
 }
 
 /// The write picks its own commit timestamp, which needs the scheduler, and there is none.
@@ -328,20 +328,18 @@ async fn a_write_whose_time_ends_before_it_began_is_busy_and_has_kept_no_room() 
     let error = waiting.await.expect("a reply").into_inner().region_error;
     let busy = error.and_then(|error| error.server_is_busy).expect("certainly not done");
     assert!(busy.reason.contains("before the write began"), "{busy:?}");
-    assert_eq!(world.storage.counts().commands, 1, "only the other was written");
+    assert_eq!(world.storage.written(), 1, "only the other was written");
 }
 
 #[tokio::test]
 async fn a_lost_request_is_unknown_and_a_stopped_store_is_unavailable() {
-    let World { service, storage, writer, .. } = World::new();
+    let World { service, writer, .. } = World::new();
     // Drop the queue with the accepted write in it: this is the only way to lose a request.
     let lose = async {
-        storage.stop();
-        drop(writer);
+        writer.crash();
     };
     let (lost, ()) = tokio::join!(service.raw_put(put("k", "v")), lose);
     assert_eq!(lost.expect_err("nobody knows").code(), Code::Unknown);
-    assert_eq!(storage.unanswered(), 1);
     let refused = service.raw_put(put("k", "v")).await.expect_err("not done");
     assert_eq!(refused.code(), Code::Unavailable);
 }

@@ -21,6 +21,7 @@ use super::Reply;
 use super::call::{Call, CallSetup, Refused, finish, finish_txn};
 use super::past_waits::PastWaits;
 use super::txn_wire as wire;
+use crate::error::Refusal;
 use crate::mvcc::{Key, Version};
 use crate::raw::INLINE_KEYS_MAX;
 use crate::txn::check_secondary_locks::CheckSecondaryLocks;
@@ -517,7 +518,9 @@ pub(super) fn into_text(refused: Refused<Error>) -> Refused {
     match refused {
         Refused::Late(reason) => Refused::Late(reason),
         Refused::Error(Error::Other(error)) => Refused::Error(*error),
-        Refused::Error(about_key) => Refused::Error(crate::Error::Admin(about_key.to_string())),
+        Refused::Error(about_key) => {
+            Refused::Error(crate::Error::Refused(Refusal::Admin(about_key.to_string())))
+        }
     }
 }
 

@@ -7,14 +7,16 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll, Wake, Waker};
 
 use skerry_proto::metapb::{DiskRoom, Peer, RegionEpoch};
-use skerry_proto::types::{PeerId, RegionId, Term};
+use skerry_proto::types::Term;
 use skerry_raftstore::engine::memory::MemoryEngine;
 use skerry_raftstore::engine::{Durability, Engine};
 use skerry_raftstore::registry::{ReadDelegate, Registry};
+use skerry_raftstore::reply;
 use skerry_raftstore::time::ManualClock;
 
 use super::*;
-use crate::storage::{LocalLimits, LocalStorage, Submitted};
+use crate::error::Refusal;
+use crate::storage::Submitted;
 
 /// Records the commands it receives.
 #[derive(Default)]
@@ -97,14 +99,11 @@ fn what_a_request_knows_of_its_region_goes_along() {
     let permitted = permit(&*storage).notify_on_submit(&submitted);
     drop(storage.async_write(&asked, WriteBatch::new(), permitted));
     assert!(submitted.is_true(), "whoever gives up now cannot know whether it happens");
-    let epoch = RegionEpoch { conf_ver: 1, version: 3 };
-    let (region_id, peer_id) = (RegionId::new(2), PeerId::new(5));
-    let expected = CommandContext { region_id, peer_id, epoch, term: asked.term };
-    assert_eq!(worker.asked().context, expected, "what has changed since must refuse it");
+    assert_eq!(worker.asked().context, asked, "what has changed since must refuse it");
 
     let elsewhere = RequestContext { store_id: StoreId::new(8), ..context() };
     let refused = poll(storage.async_write(&elsewhere, WriteBatch::new(), permit(&*storage)));
-    assert!(matches!(refused, Some(Err(Error::StoreNotMatch { requested: 8, actual: 7 }))));
+    assert!(matches!(refused, Some(Err(Error::Refused(Refusal::StoreMismatch { .. })))));
     assert!(matches!(poll(storage.async_snapshot(&elsewhere)), Some(Err(_))));
 }
 
@@ -145,7 +144,9 @@ fn a_key_that_is_read_by_the_worker_must_lie_in_the_region_as_it_is_then() {
         reply.done(RegionView { view, region: region(), term, reads: Arc::default() });
         match poll(answer).expect("it was answered") {
             Ok(value) => assert!(is_inside && value.as_deref() == Some(b"value")),
-            Err(error) => assert!(!is_inside && matches!(error, Error::KeyNotInRegion { .. })),
+            Err(error) => assert!(
+                !is_inside && matches!(error, Error::Refused(Refusal::KeyNotInRegion { .. }))
+            ),
         }
     }
 }
@@ -199,11 +200,6 @@ fn a_write_has_given_everything_back_when_its_client_is_answered() {
     };
     let (storage, worker, _) = setting();
     assert!(has_room(storage, context(), &mut || worker.written().done(WRITTEN)));
-
-    let limits = LocalLimits { pending_commands_max: 1, ..LocalLimits::default() };
-    let (engine, regions) = (Arc::new(MemoryEngine::new()), vec![(*region()).clone()]);
-    let (storage, mut writer) = LocalStorage::by_hand(engine, STORE, regions, limits);
-    assert!(has_room(storage, context(), &mut || assert!(writer.try_round().unwrap())));
 }
 
 #[test]

@@ -33,9 +33,9 @@ use super::super::scan_lock::ScanLock;
 use super::*;
 use crate::gc::resolve::free_region;
 use crate::mvcc::ReadRules;
-use crate::storage::local::Writer;
-use crate::storage::regions::fixed_regions;
-use crate::storage::{LocalLimits, LocalStorage};
+use crate::storage::tests::LocalStorage;
+use crate::storage::tests::Writer;
+use crate::storage::tests::two_regions;
 
 mod collecting;
 mod safe_point;
@@ -88,11 +88,9 @@ impl World {
     }
 
     fn keeping(safe_points: Arc<SafePoints>) -> World {
-        let regions = fixed_regions(ApiVersion::V1, StoreId::new(1), &[2, 3, 4, 5]);
-        let limits = LocalLimits { pending_commands_max: 4, ..LocalLimits::default() };
+        let regions = two_regions(StoreId::new(1));
         let engine = Arc::new(MemoryEngine::new());
-        let (storage, writer) =
-            LocalStorage::by_hand(engine.clone(), StoreId::new(1), regions, limits);
+        let (storage, writer) = LocalStorage::by_hand(engine.clone(), regions, 4);
         let scheduler = Arc::new(Scheduler::default());
         let limits = TxnLimits {
             key_bytes_max: 100,
@@ -141,13 +139,13 @@ impl World {
     /// Runs a write to its end.
     fn write<C: WriteCommand + 'static>(&mut self, command: C) -> Result<C::Answer> {
         let mut going = self.begin(command);
-        self.writer.try_round().unwrap();
+        self.writer.flush();
         poll(&mut going).expect("nothing is in its way")
     }
 
     fn lock(&mut self, command: PessimisticLock, turn: Option<Turn>) -> Result<LockOutcome> {
         let mut going = self.begin_lock(command, turn);
-        self.writer.try_round().unwrap();
+        self.writer.flush();
         poll(&mut going).expect("nothing is in its way")
     }
 
@@ -157,7 +155,7 @@ impl World {
             if let Some(done) = poll(&mut going) {
                 return done;
             }
-            let has_written = self.writer.try_round().unwrap();
+            let has_written = self.writer.flush();
             assert!(self.reads.turn() || has_written, "it waits for something else");
         }
     }
@@ -284,7 +282,7 @@ fn of_two_that_race_for_a_key_the_second_finds_the_lock_of_the_first() {
     let mut first = world.begin(put("k", 10, CommitMode::TwoPhases));
     let mut second = world.begin(put("k", 11, CommitMode::TwoPhases));
     let mut other = world.begin(put("other", 12, CommitMode::TwoPhases));
-    assert!(world.writer.try_round().unwrap(), "the first and the other are written");
+    assert!(world.writer.flush(), "the first and the other are written");
     assert!(matches!(poll(&mut first), Some(Ok(Prewritten::Done { .. }))));
     assert!(matches!(poll(&mut other), Some(Ok(Prewritten::Done { .. }))));
     let Some(Ok(Prewritten::Locked(in_the_way))) = poll(&mut second) else {
@@ -309,7 +307,7 @@ fn on_a_full_disk_transactions_end_and_delete_and_bring_no_values() {
         world.write(put(user, ts, CommitMode::TwoPhases)).unwrap();
     }
     world.write(commit("committed", 10, 20)).unwrap();
-    world.storage.room().set_own(DiskRoom::Full);
+    world.storage.room.set_own(DiskRoom::Full);
     let refused = world.write(put("k", 30, CommitMode::TwoPhases)).map(drop);
     let refused = refused.expect_err("there is no room");
     assert!(matches!(refused.to_wire(), Err(crate::Error::DiskFull { .. })), "{refused}");
@@ -336,7 +334,7 @@ fn a_client_that_hangs_up_gives_nothing_back_before_its_write_is_in() {
     drop(gone);
     let mut next = world.begin(put("k", 11, CommitMode::TwoPhases));
     assert!(poll(&mut next).is_none(), "the latch is held by the write");
-    assert!(world.writer.try_round().unwrap());
+    assert!(world.writer.flush());
     assert!(matches!(poll(&mut next), Some(Ok(Prewritten::Locked(_)))));
 }
 
@@ -344,9 +342,9 @@ fn a_client_that_hangs_up_gives_nothing_back_before_its_write_is_in() {
 fn a_commit_in_one_phase_first_learns_a_fresh_timestamp_and_shows_its_lock_while_it_is_written() {
     let mut world = World::new();
     let mut going = world.begin(put("k", 10, CommitMode::OnePhase));
-    assert!(!world.writer.try_round().unwrap(), "nothing is written before max_ts is fresh");
+    assert!(!world.writer.flush(), "nothing is written before max_ts is fresh");
     let mut free = world.begin(put("k", 5, CommitMode::TwoPhases));
-    assert!(world.writer.try_round().unwrap(), "nobody waits at a latch for the scheduler");
+    assert!(world.writer.flush(), "nobody waits at a latch for the scheduler");
     assert!(matches!(poll(&mut free), Some(Ok(_))));
     world.write(unlock("k", 5)).unwrap();
     world.write(Rollback { keys: vec![key("k")], start_ts: Ts::from(5) }).unwrap();
@@ -355,7 +353,7 @@ fn a_commit_in_one_phase_first_learns_a_fresh_timestamp_and_shows_its_lock_while
     assert!(poll(&mut going).is_none());
     assert!(matches!(world.get("k", 200), Err(Error::Locked { .. })), "it may commit below 200");
     assert_eq!(world.get("k", 100).unwrap(), None, "it commits above what others have read");
-    assert!(world.writer.try_round().unwrap());
+    assert!(world.writer.flush());
     let Some(Ok(Prewritten::Done { one_phase_commit_ts, .. })) = poll(&mut going) else {
         panic!("it is committed");
     };
@@ -418,7 +416,7 @@ fn who_reads_at_a_timestamp_that_nobody_was_given_is_refused_and_lifts_no_commit
 
     let mut going = world.begin(put("k", 110, CommitMode::OnePhase));
     assert_eq!(world.scheduler.answer(120), 1);
-    assert!(poll(&mut going).is_none() && world.writer.try_round().unwrap());
+    assert!(poll(&mut going).is_none() && world.writer.flush());
     let Some(Ok(Prewritten::Done { one_phase_commit_ts, .. })) = poll(&mut going) else {
         panic!("it is committed");
     };
@@ -439,7 +437,7 @@ fn who_waits_for_the_scheduler_lets_others_have_its_room() {
     assert!(going.iter_mut().all(|going| poll(going).is_none()));
     assert_eq!(world.scheduler.answer(100), 1, "the others share a question");
     assert!(going.iter_mut().all(|going| poll(going).is_none()));
-    assert!(world.writer.try_round().unwrap());
+    assert!(world.writer.flush());
     assert!(going.iter_mut().all(|going| matches!(poll(going), Some(Ok(_)))));
 }
 
@@ -540,7 +538,7 @@ fn a_walk_over_a_region_ends_what_the_dead_have_left() {
     }
     let (store, ends) = (world.store.clone(), [(Ts::from(10), Ts::from(20))].into());
     let mut walk = begin(async move { store.walk(&context(), ResolveRegion::new(ends)).await });
-    assert!(world.writer.try_round().unwrap());
+    assert!(world.writer.flush());
     assert!(matches!(poll(&mut walk), Some(Ok(()))));
     for user in ["a", "b"] {
         assert_eq!(world.get(user, 30).unwrap(), Some(Bytes::from_static(b"v")));
@@ -593,7 +591,7 @@ fn locks_that_nobody_can_tell_about_keep_no_others_from_being_ended() {
     let mut freeing =
         begin(async move { free_region(&store, &context(), Ts::from(20), &AllButOne(10)).await });
     let failure = loop {
-        world.writer.try_round().unwrap();
+        world.writer.flush();
         if let Some(done) = poll(&mut freeing) {
             break done.expect_err("two locks are left");
         }

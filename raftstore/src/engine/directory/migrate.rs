@@ -31,7 +31,11 @@ pub(super) struct Opener<'a> {
 }
 
 impl Opener<'_> {
-    fn open(&self, directory: &DataDirectory, kind: LogKind) -> Result<Arc<dyn LogEngine>> {
+    pub(super) fn open(
+        &self,
+        directory: &DataDirectory,
+        kind: LogKind,
+    ) -> Result<Arc<dyn LogEngine>> {
         let path = directory.log_path(kind);
         let raft = directory.path().join("raft");
         files::create_directory(&raft).map_err(|error| failed(&raft, error))?;

@@ -9,6 +9,7 @@ use super::*;
 use crate::engine::Durability;
 use crate::engine::log::{LogBatch, LogOperation};
 
+const STORE: Purpose = Purpose { kind: Kind::Store, ..Purpose::SCHEDULER };
 const FULL: Identity = Identity { cluster_id: Some(71), store_id: Some(4), api_version: Some(1) };
 
 fn with_log(enable: bool) -> RaftEngineConfig {
@@ -31,12 +32,12 @@ fn used(path: &Path, purpose: Purpose) {
 fn a_directory_is_created_with_all_above_it_and_remembers_what_it_is() {
     let root = tempfile::tempdir().expect("a directory");
     let path = root.path().join("deep/data");
-    let directory = DataDirectory::open(&path, Purpose::STANDALONE_STORE).expect("opens");
+    let directory = DataDirectory::open(&path, STORE).expect("opens");
     assert!(directory.data_path().is_dir());
     assert_eq!(directory.manifest().identity, Identity::default());
     drop(directory);
-    used(&path, Purpose::STANDALONE_STORE);
-    let directory = DataDirectory::open(&path, Purpose::STANDALONE_STORE).expect("opens again");
+    used(&path, STORE);
+    let directory = DataDirectory::open(&path, STORE).expect("opens again");
     assert_eq!(directory.manifest().identity, FULL);
     assert_eq!(directory.manifest().log, LogKind::None);
 }
@@ -86,39 +87,25 @@ fn what_cannot_be_used_is_refused_with_the_reason_of_the_system() {
 fn a_directory_of_something_else_is_refused_by_what_it_is() {
     let root = tempfile::tempdir().expect("a directory");
     let replicated = Purpose::replicated_store(&with_log(true));
-    let directories = [
-        ("scheduler", Purpose::SCHEDULER),
-        ("standalone", Purpose::STANDALONE_STORE),
-        ("replicated", replicated),
-    ];
+    let directories = [("scheduler", Purpose::SCHEDULER), ("replicated", replicated)];
     for (name, purpose) in directories {
         DataDirectory::open(&root.path().join(name), purpose).expect("opens");
     }
     let refused = |name: &str, purpose| refusal(&root.path().join(name), purpose);
     assert_eq!(
-        refused("scheduler", Purpose::STANDALONE_STORE),
+        refused("scheduler", STORE),
         "DIR cannot be opened: it belongs to a scheduler, not to a store; choose another --data-dir"
     );
     assert_eq!(
-        refused("standalone", Purpose::SCHEDULER),
+        refused("replicated", Purpose::SCHEDULER),
         "DIR cannot be opened: it belongs to a store, not to a scheduler; choose another --data-dir"
-    );
-    assert_eq!(
-        refused("standalone", replicated),
-        "DIR cannot be opened: it was made with --standalone and has no raft log to replicate; keep \
-         --standalone, or choose another --data-dir"
-    );
-    assert_eq!(
-        refused("replicated", Purpose::STANDALONE_STORE),
-        "DIR cannot be opened: it is one replica of a cluster, and writing to it alone would make it \
-         differ from the others; start without --standalone, or choose another --data-dir"
     );
 }
 
 #[test]
 fn an_identity_is_learned_in_parts_and_never_changes() {
     let root = tempfile::tempdir().expect("a directory");
-    let directory = DataDirectory::open(root.path(), Purpose::STANDALONE_STORE).expect("opens");
+    let directory = DataDirectory::open(root.path(), STORE).expect("opens");
     let cluster = Identity { cluster_id: Some(71), ..Identity::default() };
     directory.ensure_identity(cluster).expect("the cluster");
     let store = Identity { store_id: Some(4), api_version: Some(1), ..Identity::default() };
@@ -151,30 +138,30 @@ fn an_identity_is_learned_in_parts_and_never_changes() {
 fn engines_without_a_manifest_and_a_manifest_without_engines_are_refused() {
     let root = tempfile::tempdir().expect("a directory");
     let path = root.path().join("no-manifest");
-    used(&path, Purpose::STANDALONE_STORE);
+    used(&path, STORE);
     fs::remove_file(path.join(MANIFEST)).expect("remove");
     assert_eq!(
-        refusal(&path, Purpose::STANDALONE_STORE),
+        refusal(&path, STORE),
         "DIR cannot be opened: it holds data/ but no skerry-manifest.toml; put that file back from a \
          copy, or choose another --data-dir"
     );
 
     let path = root.path().join("no-data");
-    used(&path, Purpose::STANDALONE_STORE);
+    used(&path, STORE);
     fs::remove_dir_all(path.join("data")).expect("remove");
-    let refused = refusal(&path, Purpose::STANDALONE_STORE);
+    let refused = refusal(&path, STORE);
     assert!(refused.starts_with("DIR/data is damaged: DIR/data/CURRENT is missing"), "{refused}");
 }
 
 #[test]
 fn a_first_start_that_was_interrupted_begins_anew() {
     let root = tempfile::tempdir().expect("a directory");
-    drop(DataDirectory::open(root.path(), Purpose::STANDALONE_STORE).expect("opens"));
+    drop(DataDirectory::open(root.path(), STORE).expect("opens"));
     let half_made = root.path().join("data/MANIFEST-000001");
     fs::write(&half_made, "half").expect("write");
     // What a crash leaves between writing a new manifest and renaming it.
     fs::write(root.path().join("skerry-manifest.toml.tmp"), "format-ver").expect("write");
-    drop(DataDirectory::open(root.path(), Purpose::STANDALONE_STORE).expect("opens again"));
+    drop(DataDirectory::open(root.path(), STORE).expect("opens again"));
     assert!(!half_made.exists() && root.path().join("data").is_dir());
     assert!(!root.path().join("skerry-manifest.toml.tmp").exists());
 }
@@ -182,13 +169,13 @@ fn a_first_start_that_was_interrupted_begins_anew() {
 #[test]
 fn a_damaged_manifest_is_refused_and_left_alone() {
     let root = tempfile::tempdir().expect("a directory");
-    used(root.path(), Purpose::STANDALONE_STORE);
+    used(root.path(), STORE);
     let file = root.path().join(MANIFEST);
     let whole = fs::read(&file).expect("read");
     let half = whole[..whole.len() / 2].to_vec();
     for bytes in [vec![0xFF, 0x00, 0x9F], Vec::new(), half] {
         fs::write(&file, &bytes).expect("write");
-        let refused = refusal(root.path(), Purpose::STANDALONE_STORE);
+        let refused = refusal(root.path(), STORE);
         assert!(refused.starts_with("DIR/skerry-manifest.toml is damaged: it "), "{refused}");
         assert_eq!(fs::read(&file).expect("read"), bytes);
     }

@@ -18,7 +18,7 @@ use crate::engine::log::memory::MemoryLog;
 use crate::engine::memory::MemoryEngine;
 use crate::engine::{KeyRange, WriteBatch};
 use crate::message::{
-    Applied, ApplyMessage, ApplyTask, CommandContext, LogTask, PeerSerial, Persisted, Proposal,
+    Applied, ApplyMessage, ApplyTask, LogTask, PeerSerial, Persisted, Proposal, RequestContext,
     StoreMessage, Waiters, Written,
 };
 use crate::reply::{Outcome, Replies};
@@ -287,7 +287,7 @@ fn a_store_that_stops_answers_what_still_waits_for_its_actors() {
         replies.reply(move |outcome| told.send((name, outcome)).expect("there is room"))
     };
     let write = |name| Command {
-        context: CommandContext { region_id, ..CommandContext::default() },
+        context: RequestContext { region_id, ..RequestContext::default() },
         kind: CommandKind::Write { batch: WriteBatch::new(), reply: reply(name) },
     };
     let proposal = Proposal {

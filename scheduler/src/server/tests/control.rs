@@ -3,9 +3,8 @@
 //! Scheduling is halted in these tests, so every change comes from a request.
 
 use serde_json::{Value, json};
-use skerry_proto::metapb::{Peer, Store};
+use skerry_proto::metapb::{Peer, Store, StoreLabel};
 use skerry_proto::pdpb::*;
-use skerry_proto::store::standalone_label;
 use skerry_raftstore::time::Clock;
 
 use super::harness::{Served, region, store, within_patience};
@@ -538,17 +537,18 @@ async fn the_cluster_tells_its_safe_point_and_whether_it_is_whole() {
 async fn reserved_labels_cannot_be_changed() {
     let served = Served::start().await;
     served.bootstrap().await;
-    let alone = Store { labels: vec![standalone_label()], ..store(1) };
-    served.shared.decide(|it, now| it.put_store(Some(alone), now)).await.expect("registered");
+    let label = StoreLabel { key: "skerry.own".to_string(), value: "x".to_string() };
+    let labelled = Store { labels: vec![label], ..store(1) };
+    served.shared.decide(|it, now| it.put_store(Some(labelled), now)).await.expect("registered");
     let refusals = [
         ("POST", "/store/1/label", r#"{"skerry.api-version": "2"}"#, 400, "reserved"),
-        ("DELETE", "/store/1/label", r#""skerry.mode""#, 400, "reserved"),
+        ("DELETE", "/store/1/label", r#""skerry.own""#, 400, "reserved"),
     ];
     assert_refused(&served, &refusals).await;
     assert_done(&served, "POST", "/store/1/label?force=true", json!({ "zone": "a" })).await;
-    assert_eq!(get(&served, "/labels/stores?name=skerry.mode").await["count"], 1);
+    assert_eq!(get(&served, "/labels/stores?name=skerry.own").await["count"], 1);
     // Tools may send back the labels that they have read.
-    assert_done(&served, "POST", "/store/1/label", json!({ "skerry.mode": "standalone" })).await;
+    assert_done(&served, "POST", "/store/1/label", json!({ "skerry.own": "x" })).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -4,9 +4,8 @@
 
 use skerry_proto::gcpb::ReportRequest;
 use skerry_proto::gcpb::gc_client::GcClient;
-use skerry_proto::metapb::{self, Peer, Region, RegionEpoch, Store, StoreLabel};
+use skerry_proto::metapb::{self, Peer, Region, RegionEpoch, Store};
 use skerry_proto::pdpb::*;
-use skerry_proto::store::standalone_label;
 use tonic::Code;
 
 use super::control::cluster_of_four;
@@ -134,7 +133,6 @@ async fn stores_that_are_unknown_or_gone_are_not_listened_to() {
 async fn stores_that_cannot_be_do_not_join() {
     let served = cluster_of_four().await;
     let before = whole_state(&served).await;
-    let alone = StoreLabel { ..standalone_label() };
     let address_of_3 = store(3).address;
     let wrong = [
         (None, "no store"),
@@ -144,7 +142,6 @@ async fn stores_that_cannot_be_do_not_join() {
         (Some(Store { peer_address: address_of_3, ..store(7) }), "store 3 has address"),
         (Some(Store { version: "banana".to_string(), ..store(7) }), "has version \"banana\""),
         (Some(Store { version: "5.0.0".to_string(), ..store(7) }), "does not fit the cluster"),
-        (Some(Store { labels: vec![alone], ..store(7) }), "is standalone"),
     ];
     for (store, words) in wrong {
         let request = PutStoreRequest { header: served.header(), store };

@@ -14,6 +14,7 @@ use skerry_kv::mvcc::Key;
 use skerry_kv::txn::Error;
 use skerry_proto::types::Ts;
 use skerry_raftstore::keys::region_key;
+use skerry_raftstore::reply::Refusal;
 
 use super::mailbox::{Address, Effect, Outbox, Response, Route, Slot};
 use crate::checker::isolation::Transaction;
@@ -191,7 +192,7 @@ impl Client {
         use skerry_kv::Error as Refused;
         self.count("txn: region error, asked again");
         match error {
-            Refused::NotLeader { region_id, leader } => {
+            Refused::Refused(Refusal::NotLeader { region_id, leader }) => {
                 if self.is_committing {
                     self.count("txn: leader changed in mid-commit");
                 }
@@ -199,7 +200,7 @@ impl Client {
                     route.leader = *leader;
                 }
             }
-            Refused::EpochNotMatch { current } => {
+            Refused::Refused(Refusal::EpochNotMatch(current)) => {
                 if self.current.get() != Ts::ZERO {
                     self.count("txn: region split in mid-transaction");
                 }
@@ -209,8 +210,10 @@ impl Client {
                     self.routes.insert(region.id, route);
                 }
             }
-            Refused::StaleCommand => self.count("txn: leader changed before a write"),
-            Refused::NotNow(_) => {}
+            Refused::Refused(Refusal::StaleCommand) => {
+                self.count("txn: leader changed before a write")
+            }
+            Refused::Refused(Refusal::Busy(_)) => {}
             _ => drop(self.routes.remove(&region)),
         }
         // The hint may itself be stale, so occasionally go back to the scheduler.

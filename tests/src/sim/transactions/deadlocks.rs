@@ -14,7 +14,7 @@
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use skerry_kv::storage::reply::{Replies, Reply};
+use skerry_kv::storage::answer::{Answer, Sender};
 use skerry_kv::txn::deadlock::Detector;
 use skerry_kv::txn::deadlock_reporter::{
     DeadlockReporter, DetectorTransport, Pause, ReportedWaits,
@@ -47,7 +47,7 @@ const LOOK: Moment = 100 * MILLISECOND;
 
 pub(in crate::sim) enum DetectorEvent {
     /// It is time to report a wait again.
-    Again { node: usize, life: u64, bell: Reply<()> },
+    Again { node: usize, life: u64, bell: Sender<()> },
     /// A report reaches the other end of a connection.
     Hear { conn: ConnectionId, message: DeadlockRequest },
     /// An answer comes back.
@@ -96,8 +96,7 @@ impl Deadlocks {
         clock: Arc<dyn Clock>,
         planted: Option<Planted>,
     ) -> (Deadlocks, DeadlockReporter) {
-        let messages =
-            Arc::new(SimTransport { clock, replies: Replies::new(), said: Mutex::default() });
+        let messages = Arc::new(SimTransport { clock, said: Mutex::default() });
         let reporter = DeadlockReporter::new(messages.clone());
         let detector = Detector::with_planted(planted);
         let watched = reporter.watched();
@@ -119,13 +118,12 @@ impl Deadlocks {
 #[derive(Default)]
 pub(super) struct Outgoing {
     messages: Vec<DeadlockRequest>,
-    pauses: Vec<(Duration, Reply<()>)>,
+    pauses: Vec<(Duration, Sender<()>)>,
 }
 
 /// Queues a store's outgoing reports and timers for the world.
 struct SimTransport {
     clock: Arc<dyn Clock>,
-    replies: Arc<Replies>,
     said: Mutex<Outgoing>,
 }
 
@@ -135,7 +133,7 @@ impl DetectorTransport for SimTransport {
     }
 
     fn pause(&self, span: Duration) -> Pause {
-        let (bell, rung) = self.replies.pair();
+        let (bell, rung) = Answer::channel();
         self.said.lock().expect("no holder panics").pauses.push((span, bell));
         Box::pin(async move {
             if rung.await.is_err() {
@@ -154,7 +152,7 @@ impl World {
         match talk {
             DetectorEvent::Again { node, life, bell } => {
                 if self.server_of(node, life).is_some() {
-                    bell.answer(Ok(()));
+                    let _ = bell.send(Ok(()));
                     self.wake_executor(node);
                 }
                 Ok(())

@@ -19,7 +19,7 @@ use skerry_client::carrier::BoxFuture;
 use skerry_client::locks::TxnStatusClient;
 use skerry_kv::Error as Refused;
 use skerry_kv::mvcc::Key;
-use skerry_kv::storage::reply::{Replies, Reply};
+use skerry_kv::storage::answer::{Answer, Sender};
 use skerry_kv::txn;
 use skerry_kv::txn::check_secondary_locks::CheckSecondaryLocks;
 use skerry_kv::txn::check_txn_status::CheckTxnStatus;
@@ -29,6 +29,7 @@ use skerry_proto::kvrpcpb::{
 };
 use skerry_proto::types::Ts;
 use skerry_raftstore::keys::region_key;
+use skerry_raftstore::reply::Refusal;
 
 use super::TxnEvent;
 use super::mailbox::{Address, Delivery};
@@ -52,9 +53,9 @@ const UNHEARD: u64 = 6;
 /// A store's query about a transaction, with its reply channel.
 pub(in crate::sim) enum Question {
     /// The status at its primary key.
-    Status(Box<CheckTxnStatusRequest>, Reply<CheckTxnStatusResponse>),
+    Status(Box<CheckTxnStatusRequest>, Sender<CheckTxnStatusResponse>),
     /// Whether its other keys are locked.
-    Secondaries(Ts, Vec<Bytes>, Reply<(usize, CheckSecondaryLocksResponse)>),
+    Secondaries(Ts, Vec<Bytes>, Sender<(usize, CheckSecondaryLocksResponse)>),
 }
 
 impl Question {
@@ -68,21 +69,24 @@ impl Question {
 
     fn refuse(self, why: &'static str) {
         match self {
-            Question::Status(_, reply) => reply.answer(Err(Refused::NotNow(why))),
-            Question::Secondaries(.., reply) => reply.answer(Err(Refused::NotNow(why))),
+            Question::Status(_, reply) => {
+                drop(reply.send(Err(Refused::Refused(Refusal::Busy(why)))))
+            }
+            Question::Secondaries(.., reply) => {
+                drop(reply.send(Err(Refused::Refused(Refusal::Busy(why)))))
+            }
         }
     }
 }
 
 /// Questions on their way out of a store.
 pub(super) struct Questions {
-    replies: Arc<Replies>,
     asked: Mutex<Vec<Question>>,
 }
 
 impl Questions {
     pub(super) fn new() -> Arc<Questions> {
-        Arc::new(Questions { replies: Replies::new(), asked: Mutex::default() })
+        Arc::new(Questions { asked: Mutex::default() })
     }
 
     pub(super) fn take(&self) -> Vec<Question> {
@@ -99,7 +103,7 @@ impl TxnStatusClient for Questions {
         &self,
         request: CheckTxnStatusRequest,
     ) -> BoxFuture<'_, skerry_client::Result<CheckTxnStatusResponse>> {
-        let (reply, answer) = self.replies.pair();
+        let (reply, answer) = Answer::channel();
         self.ask(Question::Status(Box::new(request), reply));
         Box::pin(async { Ok(answer.await?) })
     }
@@ -109,7 +113,7 @@ impl TxnStatusClient for Questions {
         start_ts: Ts,
         keys: Vec<Bytes>,
     ) -> BoxFuture<'_, skerry_client::Result<(usize, CheckSecondaryLocksResponse)>> {
-        let (reply, answer) = self.replies.pair();
+        let (reply, answer) = Answer::channel();
         self.ask(Question::Secondaries(start_ts, keys, reply));
         Box::pin(async { Ok(answer.await?) })
     }
@@ -282,7 +286,7 @@ fn answer(server: &Server, to: Address, question: Question) -> TaskFuture {
                     ..CheckTxnStatusResponse::default()
                 }),
             };
-            Box::new(move || reply.answer(answer)) as Delivery
+            Box::new(move || drop(reply.send(answer))) as Delivery
         }),
         Question::Secondaries(start_ts, keys, reply) => Box::pin(async move {
             let count = keys.len();
@@ -301,7 +305,7 @@ fn answer(server: &Server, to: Address, question: Question) -> TaskFuture {
                     (count, CheckSecondaryLocksResponse { error, ..Default::default() })
                 }),
             };
-            Box::new(move || reply.answer(answer)) as Delivery
+            Box::new(move || drop(reply.send(answer))) as Delivery
         }),
     }
 }
@@ -309,7 +313,7 @@ fn answer(server: &Server, to: Address, question: Question) -> TaskFuture {
 /// Converts a key error to its wire form. Any other error is a region error.
 fn about_key(error: txn::Error) -> Result<KeyError, Refused> {
     match error {
-        txn::Error::Other(_) => Err(Refused::NotNow("the region has changed")),
+        txn::Error::Other(_) => Err(Refusal::Busy("the region has changed").into()),
         about_key => Ok(about_key.to_wire().expect("only the variant above has no such form")),
     }
 }

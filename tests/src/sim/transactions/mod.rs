@@ -34,7 +34,7 @@ use std::rc::Rc;
 use std::task::{Context, Waker};
 use std::time::Duration;
 
-use skerry_kv::storage::reply::Reply;
+use skerry_kv::storage::answer::Sender;
 use skerry_kv::txn::resolved::Round;
 use skerry_proto::gcpb::ReportResponse;
 use skerry_proto::metapb::Peer;
@@ -101,7 +101,7 @@ pub(super) enum TxnEvent {
     /// A client wants a timestamp.
     Stamp { client: usize, life: u64, slot: Slot<Ts> },
     /// A store wants a timestamp.
-    StampStore { reply: Reply<Ts> },
+    StampStore { reply: Sender<Ts> },
     /// A request reaches a store.
     Arrive { client: usize, life: u64, rpc: Rc<Rpc> },
     /// An executor's tasks are polled.
@@ -294,9 +294,9 @@ impl World {
         }
     }
 
-    fn stamp_store(&mut self, reply: Reply<Ts>) -> Result<(), Broken> {
+    fn stamp_store(&mut self, reply: Sender<Ts>) -> Result<(), Broken> {
         match self.timestamp()? {
-            Some(ts) => reply.answer(Ok(ts)),
+            Some(ts) => drop(reply.send(Ok(ts))),
             None => {
                 let again = TxnEvent::StampStore { reply };
                 self.plan_txn_event(self.now + 20 * MILLISECOND, again);

@@ -29,8 +29,8 @@ use skerry_kv::gc::worker::{GcDeps, GcWorker};
 use skerry_kv::mvcc::{Key, Lock};
 use skerry_kv::raw::{RawLimits, RawStore};
 use skerry_kv::server::kv_service::{KvService, StoreContext, Timer};
+use skerry_kv::storage::answer::Sender;
 use skerry_kv::storage::replicated::Commands;
-use skerry_kv::storage::reply::{Replies, Reply};
 use skerry_kv::storage::{
     Answer, ApiVersion, Permit, Permits, ReadPool, RegionView, ReplicatedStorage, RequestContext,
     Storage,
@@ -142,7 +142,7 @@ pub(super) struct Polled {
     pub(super) commands: Vec<Command>,
     pub(super) pauses: Vec<(Moment, Slot<()>)>,
     pub(super) told: Vec<Observation>,
-    pub(super) stamps: Vec<Reply<Ts>>,
+    pub(super) stamps: Vec<Sender<Ts>>,
     pub(super) questions: Vec<Question>,
     pub(super) said: Outgoing,
 }
@@ -158,16 +158,8 @@ impl Server {
         let queue = Arc::new(Queue::default());
         let permits = Permits::new(WRITES_MAX, 1 << 20);
         let storage = ReplicatedStorage::over(id, queue.clone(), store.handle().reader(), permits);
-        let gate = Arc::new(Gate {
-            inner: storage.clone(),
-            replies: Replies::new(),
-            held: Mutex::default(),
-        });
-        let stamps = Arc::new(Stamps {
-            clock: clock.clone(),
-            replies: Replies::new(),
-            asked: Mutex::default(),
-        });
+        let gate = Arc::new(Gate { inner: storage.clone(), held: Mutex::default() });
+        let stamps = Arc::new(Stamps { clock: clock.clone(), asked: Mutex::default() });
         let reads = ReadPool::start(0, WRITES_MAX);
         let limits = TxnLimits {
             key_bytes_max: 100,
@@ -351,14 +343,14 @@ impl Server {
     }
 
     /// Delivers a view after a delay of `gap`.
-    fn hold_back(&mut self, answer: Answer<RegionView>, reply: Reply<RegionView>, gap: Moment) {
+    fn hold_back(&mut self, answer: Answer<RegionView>, reply: Sender<RegionView>, gap: Moment) {
         let side = self.side.clone();
         let task = async move {
             let view = answer.await;
             if gap > 0 {
                 pause(&side, gap).await;
             }
-            reply.answer(view);
+            let _ = reply.send(view);
             Box::new(|| {}) as Delivery
         };
         self.begin(None, Box::pin(task));
@@ -481,12 +473,11 @@ impl Commands for Queue {
 }
 
 /// A pending view and the reply to forward it to.
-type HeldView = (Answer<RegionView>, Reply<RegionView>);
+type HeldView = (Answer<RegionView>, Sender<RegionView>);
 
 /// Storage whose views come a little after they were taken.
 struct Gate {
     inner: Arc<ReplicatedStorage>,
-    replies: Arc<Replies>,
     held: Mutex<Vec<HeldView>>,
 }
 
@@ -511,7 +502,7 @@ impl Storage for Gate {
     }
 
     fn async_snapshot(&self, context: &RequestContext) -> Answer<RegionView> {
-        let (reply, answer) = self.replies.pair();
+        let (reply, answer) = Answer::channel();
         self.lock().push((self.inner.async_snapshot(context), reply));
         answer
     }
@@ -533,19 +524,18 @@ impl Storage for Gate {
 /// Timestamps that the executor has asked the scheduler for.
 struct Stamps {
     clock: Arc<dyn Clock>,
-    replies: Arc<Replies>,
-    asked: Mutex<Vec<Reply<Ts>>>,
+    asked: Mutex<Vec<Sender<Ts>>>,
 }
 
 impl Stamps {
-    fn lock(&self) -> std::sync::MutexGuard<'_, Vec<Reply<Ts>>> {
+    fn lock(&self) -> std::sync::MutexGuard<'_, Vec<Sender<Ts>>> {
         self.asked.lock().expect("no holder panics")
     }
 }
 
 impl Timestamps for Stamps {
     fn newest(&self) -> Pin<Box<dyn Future<Output = Ts> + Send + '_>> {
-        let (reply, answer) = self.replies.pair();
+        let (reply, answer) = Answer::channel();
         self.lock().push(reply);
         Box::pin(async {
             match answer.await {

@@ -101,7 +101,7 @@ async fn what_is_ready_leaves_together_and_waits_for_nothing_else() {
     };
     assert_eq!(got.value, "v");
     assert_eq!(*empty, Answer::Empty(BatchCommandsEmptyResponse { test_id: 5 }));
-    assert!(world.writer.try_round().expect("written"));
+    assert!(world.writer.flush());
     let answers = line.next().await;
     assert_eq!(answers, [(7, Some(Answer::RawPut(RawPutResponse::default())))]);
     drop(line.frames);
@@ -115,7 +115,7 @@ async fn a_client_that_has_said_all_is_still_answered() {
     line.send([(1, raw_put("k", "v"))]).await;
     line.frames = mpsc::channel(1).0;
     settle().await;
-    assert!(world.writer.try_round().expect("written"));
+    assert!(world.writer.flush());
     assert_eq!(line.next().await.len(), 1);
     assert!(line.answers.next().await.is_none());
 }
@@ -167,7 +167,7 @@ async fn a_client_that_does_not_read_holds_up_nobody() {
         tokio::select! {
             biased;
             reply = &mut friend => break reply,
-            () = settle() => assert!(world.writer.try_round().expect("written")),
+            () = settle() => assert!(world.writer.flush()),
         }
     };
     assert_eq!(reply.expect("a reply").into_inner(), RawPutResponse::default());
@@ -185,7 +185,7 @@ async fn a_client_that_goes_away_waits_no_longer() {
     let mut line = Line::open(&world.service);
     line.send([(1, lock(10))]).await;
     settle().await;
-    assert!(world.writer.try_round().expect("written"));
+    assert!(world.writer.flush());
     assert!(matches!(&line.next().await[..], [(1, Some(Answer::PessimisticLock(_)))]));
     line.send([(2, lock(11)), (3, lock(12))]).await;
     settle().await;
@@ -267,7 +267,7 @@ async fn a_store_that_stops_answers_what_is_under_way_and_says_so() {
     stop.send_replace(true);
     settle().await;
     assert!(line.frames.is_closed(), "nothing more is read");
-    assert!(world.writer.try_round().expect("written"));
+    assert!(world.writer.flush());
     assert!(matches!(&line.next().await[..], [(1, Some(Answer::RawPut(_)))]));
     assert_eq!(line.end().await.expect("an error").code(), Code::Unavailable);
 }
@@ -302,7 +302,7 @@ async fn a_stream_that_must_end_does_not_wait_for_long() {
     let mut line = Line::open(&world.service);
     line.send([(1, lock(10))]).await;
     settle().await;
-    assert!(world.writer.try_round().expect("written"));
+    assert!(world.writer.flush());
     assert!(matches!(&line.next().await[..], [(1, Some(Answer::PessimisticLock(_)))]));
     line.send([(2, lock(11)), (3, late_put())]).await;
     let end = tokio::time::timeout(Duration::from_millis(500), line.end()).await;
@@ -321,7 +321,7 @@ async fn a_client_with_very_many_commands_under_way_is_not_read_from() {
     settle().await;
     let soon = tokio::time::timeout(Duration::ZERO, line.next()).await;
     assert!(soon.is_err(), "all wait, and nothing else has begun");
-    assert!(world.writer.try_round().expect("written"));
+    assert!(world.writer.flush());
     let mut ids = Vec::new();
     while ids.len() < 2 {
         ids.extend(line.next().await.into_iter().map(|(id, _)| id));

@@ -19,7 +19,7 @@ async fn served<T>(world: &mut World, call: impl Future<Output = Reply<T>>) -> T
             biased;
             reply = &mut call => return reply.expect("a reply").into_inner(),
             () = tokio::task::yield_now() => {
-                world.writer.try_round().expect("written");
+                world.writer.flush();
             }
         }
     }
@@ -97,7 +97,7 @@ async fn no_write_is_answered_that_may_have_happened_or_not() {
         let name = format!("{write:?}");
         // The writer is not driven.
         assert_eq!(commands::run(&service, write).await, Err(UnknownOutcome), "{name}");
-        assert!(world.writer.try_round().expect("written"), "in the end it has happened: {name}");
+        assert!(world.writer.flush(), "in the end it has happened: {name}");
     }
 }
 

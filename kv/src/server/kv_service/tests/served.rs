@@ -82,7 +82,7 @@ async fn a_server_that_stops_answers_what_is_under_way() {
     let reply = tokio::spawn(async move { client.raw_put(put("k", "v")).await });
     until("it has begun", || is_at_work(&world)).await;
     stop.send_replace(true);
-    until("it is written", || world.writer.try_round().expect("written")).await;
+    until("it is written", || world.writer.flush()).await;
     let reply = reply.await.expect("no panic").expect("it was under way");
     assert_eq!(reply.into_inner(), RawPutResponse::default());
     serving.await.expect("no panic").expect("a good end");

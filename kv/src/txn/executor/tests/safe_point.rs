@@ -21,7 +21,7 @@ fn below_the_safe_point_nothing_is_read_and_no_old_transaction_locks_any_more() 
     drop(world.begin(put("slow", 30, CommitMode::TwoPhases)));
     world.store.safe_points().update(Ts::from(50), Duration::ZERO, None);
     assert_eq!(world.store.safe_points().kept(), Ts::ZERO, "an old lock is still on its way");
-    assert!(world.writer.try_round().unwrap());
+    assert!(world.writer.flush());
     assert_eq!(world.store.safe_points().kept(), Ts::from(50));
 
     let batch =
@@ -57,7 +57,7 @@ fn who_has_heard_nothing_of_the_safe_point_for_long_waits_for_news() {
     let (mut read, mut old) = (world.begin_read(get_at(30)), world.begin_read(get_at(6)));
     let mut write = world.begin(put("other", 31, CommitMode::TwoPhases));
     assert!(poll(&mut read).is_none() && poll(&mut old).is_none() && poll(&mut write).is_none());
-    assert!(!world.writer.try_round().unwrap(), "the others may collect above it by now");
+    assert!(!world.writer.flush(), "the others may collect above it by now");
     world
         .write(Rollback { keys: vec![key("m")], start_ts: Ts::from(7) })
         .expect("it locks nothing");

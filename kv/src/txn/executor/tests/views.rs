@@ -5,14 +5,15 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use skerry_raftstore::engine::ColumnFamily;
 
 use super::*;
-use crate::storage::local::tests::deposed::Deposed;
-use crate::storage::{Answer, Replies, Reply};
+use crate::error::Refusal;
+use crate::storage::answer::{Answer, Sender};
+use crate::storage::tests::deposed::Deposed;
 
 /// Storage that returns views only when the test says so.
 struct Late {
     inner: Arc<LocalStorage>,
     is_late: AtomicBool,
-    held: Mutex<Vec<(Reply<RegionView>, RegionView)>>,
+    held: Mutex<Vec<(Sender<RegionView>, RegionView)>>,
 }
 
 impl Storage for Late {
@@ -35,7 +36,7 @@ impl Storage for Late {
         if !self.is_late.load(Ordering::Relaxed) {
             return Answer::ready(Ok(view));
         }
-        let (reply, answer) = Replies::new().pair();
+        let (reply, answer) = Answer::channel();
         self.held.lock().unwrap().push((reply, view));
         answer
     }
@@ -86,7 +87,7 @@ fn what_commits_while_a_view_is_on_its_way_to_a_reader_commits_above_it() {
         panic!("nobody is in its way")
     };
     let (reply, view) = storage.held.lock().unwrap().remove(0);
-    reply.answer(Ok(view));
+    let _ = reply.send(Ok(view));
     assert_eq!(world.finish(reading).unwrap().version, None, "its view was taken before");
     assert!(one_phase_commit_ts > Ts::from(50), "who reads at 50 again must see the same");
 }
@@ -110,9 +111,12 @@ fn what_was_decided_in_a_former_term_is_written_in_none() {
         delete,
     ] {
         let refused = poll(&mut write).expect("it is not on its way").expect_err("it is late");
-        assert!(matches!(refused.to_wire(), Err(crate::Error::StaleCommand)), "{refused}");
+        assert!(
+            matches!(refused.to_wire(), Err(crate::Error::Refused(Refusal::StaleCommand))),
+            "{refused}"
+        );
     }
-    assert!(!world.writer.try_round().unwrap());
+    assert!(!world.writer.flush());
 }
 
 /// Otherwise the commit record would have no value, and every read of it would fail.

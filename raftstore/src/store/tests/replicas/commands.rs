@@ -9,7 +9,7 @@ use crate::keys::DataSpace;
 
 impl Cluster {
     /// Writes with the given, possibly stale, context.
-    fn write_as(&mut self, context: CommandContext, batch: WriteBatch) -> Outcome<Written> {
+    fn write_as(&mut self, context: RequestContext, batch: WriteBatch) -> Outcome<Written> {
         let store = self.leader(context.region_id.get()).0;
         let (reply, answers) = self.reply();
         self.send(store, context, CommandKind::Write { batch, reply });
@@ -27,16 +27,16 @@ fn batch_of_one(key: &[u8]) -> WriteBatch {
 fn what_was_computed_for_another_region_replica_or_term_is_refused() {
     let mut cluster = Cluster::led(3, 3);
     let (store, leader) = cluster.leader(1);
-    let right = CommandContext {
+    let right = RequestContext {
         peer_id: leader.peer.peer_id(),
         term: Some(Term::new(leader.term)),
         ..cluster.context(1)
     };
     let before = metapb::RegionEpoch { version: right.epoch.version - 1, ..right.epoch };
     let wrong = [
-        ("StaleCommand", CommandContext { term: Some(Term::new(leader.term - 1)), ..right }),
-        ("PeerMismatch", CommandContext { peer_id: PeerId::new(99), ..right }),
-        ("EpochNotMatch", CommandContext { epoch: before, ..right }),
+        ("StaleCommand", RequestContext { term: Some(Term::new(leader.term - 1)), ..right }),
+        ("PeerMismatch", RequestContext { peer_id: PeerId::new(99), ..right }),
+        ("EpochNotMatch", RequestContext { epoch: before, ..right }),
     ];
     for (reason, context) in wrong {
         let written = format!("{:?}", cluster.write_as(context, batch_of_one(b"a")));

@@ -1,6 +1,5 @@
-//! The API version of a cluster, and the fixed regions of a standalone store that follow from it.
+//! The API version of a cluster, and the boundaries at which it splits its first region.
 //!
-//! A standalone store never splits, so its regions are made once, when the cluster is bootstrapped.
 //! With API V1 one region holds all keys in practical use, and a second the keys above eight bytes of
 //! 0xFF. With API V2 the DEFAULT keyspace (id 0) has a region of its own for raw data and one for
 //! transactions, with three more around them:
@@ -19,8 +18,8 @@ use std::fmt;
 
 use bytes::Bytes;
 use skerry_proto::codec::{self, KeyMode};
-use skerry_proto::types::{KeyspaceId, StoreId};
-use skerry_proto::{kvrpcpb, metapb};
+use skerry_proto::kvrpcpb;
+use skerry_proto::types::KeyspaceId;
 
 use crate::error::{Error, Result};
 
@@ -55,14 +54,6 @@ impl ApiVersion {
         }
     }
 
-    /// The number of this version in requests.
-    pub fn to_wire(self) -> i32 {
-        match self {
-            ApiVersion::V1 => kvrpcpb::ApiVersion::V1.into(),
-            ApiVersion::V2 => kvrpcpb::ApiVersion::V2.into(),
-        }
-    }
-
     /// Rejects a request with a different API version. V1 and V1TTL are equivalent, since every value can have a TTL.
     pub fn check(self, api_version: i32) -> Result<()> {
         use kvrpcpb::ApiVersion as Wire;
@@ -75,7 +66,11 @@ impl ApiVersion {
         if of_client == Some(self) {
             return Ok(());
         }
-        Err(Error::ApiVersionNotMatch { request, cluster: self })
+        Err(Error::ApiVersionNotMatch {
+            request,
+            cluster: self.number(),
+            client: self.client_hint(),
+        })
     }
 
     /// Describes the right kind of client, for error messages.
@@ -86,7 +81,7 @@ impl ApiVersion {
         }
     }
 
-    /// Returns the region boundaries of a standalone store, in ascending order.
+    /// Returns the boundaries that every cluster has, in ascending order.
     pub fn boundaries(self) -> Vec<Bytes> {
         match self {
             ApiVersion::V1 => vec![codec::encode_bytes(&V1_LAST_CUT).into()],
@@ -99,9 +94,19 @@ impl ApiVersion {
         }
     }
 
-    /// How many regions a standalone store has.
+    /// How many regions an empty cluster has.
     pub fn region_count(self) -> usize {
         self.boundaries().len() + 1
+    }
+}
+
+/// The number of the version in requests.
+impl From<ApiVersion> for i32 {
+    fn from(version: ApiVersion) -> i32 {
+        match version {
+            ApiVersion::V1 => kvrpcpb::ApiVersion::V1.into(),
+            ApiVersion::V2 => kvrpcpb::ApiVersion::V2.into(),
+        }
     }
 }
 
@@ -111,50 +116,26 @@ impl fmt::Display for ApiVersion {
     }
 }
 
-/// The regions of a standalone store, by start key. `ids` are fresh ids of the scheduler: for each
-/// region one for itself and one for its only peer.
-pub fn fixed_regions(version: ApiVersion, store_id: StoreId, ids: &[u64]) -> Vec<metapb::Region> {
-    let boundaries = version.boundaries();
-    assert_eq!(ids.len(), 2 * version.region_count(), "a region needs an id and a peer id");
-    let starts = std::iter::once(Bytes::new()).chain(boundaries.iter().cloned());
-    let ends = boundaries.iter().cloned().chain(std::iter::once(Bytes::new()));
-    let region = |((start_key, end_key), ids): ((Bytes, Bytes), &[u64])| metapb::Region {
-        id: ids[0],
-        start_key,
-        end_key,
-        region_epoch: Some(metapb::RegionEpoch { conf_ver: 1, version: 1 }),
-        peers: vec![metapb::Peer { id: ids[1], store_id: store_id.get(), ..Default::default() }],
-    };
-    starts.zip(ends).zip(ids.chunks(2)).map(region).collect()
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
+    fn region_of(version: ApiVersion, key: &[u8]) -> usize {
+        version.boundaries().partition_point(|boundary| &boundary[..] <= key)
+    }
+
     #[test]
-    fn regions_tile_the_key_space_and_raw_data_has_one_of_its_own() {
-        let ids: Vec<u64> = (1..=10).collect();
-        let regions = fixed_regions(ApiVersion::V2, StoreId::new(9), &ids);
-        assert!(regions[0].start_key.is_empty() && regions[4].end_key.is_empty());
-        for pair in regions.windows(2) {
-            assert!(pair[0].end_key == pair[1].start_key && pair[0].start_key < pair[0].end_key);
-        }
-        assert!(regions[1].contains_key(&codec::encode_bytes(b"r\0\0\0user key")));
-        assert!(regions[3].contains_key(&codec::encode_bytes(b"x\0\0\0user key")));
-        assert_eq!(
-            (regions[1].id, regions[1].peers[0].id, regions[1].peers[0].store_id),
-            (3, 4, 9)
-        );
+    fn raw_data_and_transactions_have_a_region_each_in_version_2() {
+        assert!(ApiVersion::V2.boundaries().is_sorted());
+        assert_eq!(region_of(ApiVersion::V2, &codec::encode_bytes(b"r\0\0\0user key")), 1);
+        assert_eq!(region_of(ApiVersion::V2, &codec::encode_bytes(b"x\0\0\0user key")), 3);
     }
 
     #[test]
     fn version_1_has_a_boundary_above_every_key_in_use_that_all_clients_can_decode() {
-        let regions = fixed_regions(ApiVersion::V1, StoreId::new(9), &[5, 6, 7, 8]);
-        assert_eq!(regions.len(), 2);
-        assert!(regions[0].start_key.is_empty() && regions[1].end_key.is_empty());
-        assert!(regions[0].contains_key(b"zebra") && regions[0].contains_key(&[0xFF; 7]));
-        let (decoded, rest) = codec::decode_bytes(&regions[0].end_key).expect("a whole boundary");
+        assert_eq!(region_of(ApiVersion::V1, &[0xFF; 7]), 0);
+        let boundaries = ApiVersion::V1.boundaries();
+        let (decoded, rest) = codec::decode_bytes(&boundaries[0]).expect("a whole boundary");
         assert_eq!((&decoded[..], rest), (&V1_LAST_CUT[..], &b""[..]));
     }
 }

@@ -19,24 +19,24 @@ use crate::server::kv_service::KvService;
 use crate::txn::Timestamps;
 
 /// The running stores of an embedded database.
-pub(super) struct Stores {
-    pub(super) services: BTreeMap<StoreId, KvService>,
-    pub(super) timestamps: Arc<dyn Timestamps>,
+pub(crate) struct Stores {
+    pub(crate) services: BTreeMap<StoreId, KvService>,
+    pub(crate) timestamps: Arc<dyn Timestamps>,
     /// See [`Carrier::dead_before`].
-    pub(super) dead_before: Ts,
+    pub(crate) dead_before: Ts,
 }
 
-pub(super) struct InProcess(RwLock<Option<Arc<Stores>>>);
+pub(crate) struct InProcess(RwLock<Option<Arc<Stores>>>);
 
 impl InProcess {
     /// Returns the carrier and a client over it.
-    pub(super) fn open(stores: Stores) -> (Arc<InProcess>, Client) {
+    pub(crate) fn open(stores: Stores) -> (Arc<InProcess>, Client) {
         let carrier = Arc::new(InProcess(RwLock::new(Some(Arc::new(stores)))));
         (Arc::clone(&carrier), Client::new(carrier, None))
     }
 
     /// Refuses new requests, and waits a while for those in progress.
-    pub(super) fn close(&self) {
+    pub(crate) fn close(&self) {
         let Some(stores) = self.0.write().expect("no holder panics").take() else { return };
         let deadline = self.now() + VIEWS_TIMEOUT;
         while Arc::strong_count(&stores) > 1 && self.now() < deadline {
@@ -44,7 +44,7 @@ impl InProcess {
         }
     }
 
-    pub(super) fn stores(&self) -> Result<Arc<Stores>> {
+    pub(crate) fn stores(&self) -> Result<Arc<Stores>> {
         let stores = self.0.read().expect("no holder panics").clone();
         stores.ok_or_else(|| Error::Open("the database is closed".to_string()))
     }

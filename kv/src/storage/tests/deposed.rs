@@ -1,7 +1,7 @@
 //! A storage whose leadership always changes between a view and the write computed from it. Such a write must be
 //! rejected, or it would undo the new leader's writes.
 
-use super::super::*;
+use super::*;
 
 /// Returns views from the previous term.
 pub(crate) struct Deposed(pub(crate) Arc<LocalStorage>);
@@ -24,7 +24,7 @@ impl Storage for Deposed {
         let Answer::Ready(Some(shown)) = self.0.async_snapshot(context) else {
             panic!("local storage knows at once")
         };
-        let term = Term::new(STANDALONE_TERM.get() - 1);
+        let term = Term::new(TERM.get() - 1);
         Answer::ready(shown.map(|view| RegionView { term, ..view }))
     }
 

@@ -1,0 +1,66 @@
+//! The future result of a storage call. One that is ready at once does not allocate.
+
+use std::future::Future;
+use std::pin::Pin;
+use std::task::{Context, Poll};
+
+use futures_channel::oneshot;
+
+use crate::error::{Error, Result};
+
+/// Completes an [`Answer`]. Dropping it makes the outcome unknown. Sending fails only if the caller is gone.
+pub type Sender<T> = oneshot::Sender<Result<T>>;
+
+/// Dropping an answer does not cancel an accepted write.
+#[derive(Debug)]
+pub enum Answer<T> {
+    /// Ready immediately; `None` once taken.
+    Ready(Option<Result<T>>),
+    Waiting(oneshot::Receiver<Result<T>>),
+}
+
+impl<T> Answer<T> {
+    pub fn channel() -> (Sender<T>, Answer<T>) {
+        let (sender, receiver) = oneshot::channel();
+        (sender, Answer::Waiting(receiver))
+    }
+
+    pub fn ready(result: Result<T>) -> Answer<T> {
+        Answer::Ready(Some(result))
+    }
+}
+
+// Nothing in it is ever pinned: a ready result is moved out, a receiver is itself `Unpin`.
+impl<T> Unpin for Answer<T> {}
+
+impl<T> Future for Answer<T> {
+    type Output = Result<T>;
+
+    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Result<T>> {
+        match &mut *self {
+            Answer::Ready(result) => {
+                Poll::Ready(result.take().expect("an answer is not polled after it was taken"))
+            }
+            Answer::Waiting(receiver) => Pin::new(receiver).poll(context).map(|sent| {
+                sent.unwrap_or_else(|_canceled| {
+                    let reason = "the request was dropped without an answer";
+                    Err(Error::Unknown(reason.to_string()))
+                })
+            }),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_executor::block_on;
+
+    use super::*;
+
+    #[test]
+    fn a_dropped_sender_makes_the_outcome_unknown() {
+        let (sender, answer) = Answer::<()>::channel();
+        drop(sender);
+        assert!(block_on(answer).unwrap_err().is_unknown());
+    }
+}
