@@ -154,7 +154,6 @@ fn open(
         config: RaftConfig { workers: 1, apply_workers: 1, ..RaftConfig::default() },
         seed: store_id,
         logger: Logger::root(Discard, o!()),
-        planted: None,
     };
     Store::open(parts).expect("the store opens")
 }

@@ -122,7 +122,6 @@ impl Node {
             // Different seeds keep nodes from starting elections at the same time.
             seed: *id,
             logger: Logger::root(Discard, o!()),
-            planted: None,
         })?;
         let wire = Wire::open(*id, addresses);
         let running = store.run(wire.clone(), Arc::new(NoScheduler));

@@ -20,6 +20,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use crate::credits::Credits;
+use crate::planted::planted;
 
 /// Each sync has a weight of `1 / SHARE` in the moving average.
 const SHARE: u64 = 8;
@@ -97,6 +98,7 @@ pub(crate) struct ProgressWatch {
 impl ProgressWatch {
     /// Checks for progress, and publishes the result in `disk`.
     pub(crate) fn tick(&mut self, worker: usize, credits: &Credits, disk: &DiskHealth) {
+        planted!(HangOverlooked, return);
         for (number, (has_work, returns)) in credits.pace().into_iter().enumerate() {
             let has_moved = std::mem::replace(&mut self.returns[number], returns) != returns;
             let ticks = &mut self.ticks[number];

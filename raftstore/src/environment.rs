@@ -16,7 +16,6 @@ use crate::engine::log::LogEngine;
 use crate::extent::FlowTally;
 use crate::meta::StoreMeta;
 use crate::outside::ReadGuard;
-use crate::planted::Planted;
 use crate::registry::Registry;
 use crate::snapshot;
 use crate::time::{Clock, splitmix64};
@@ -59,8 +58,6 @@ pub struct Environment {
     pub follower_reads: Arc<FlowTally>,
     /// Guards transactional follower reads. Those reads wait until it is set.
     pub read_guard: Arc<OnceLock<Arc<dyn ReadGuard>>>,
-    /// The bug that a test has planted.
-    pub planted: Option<Planted>,
 }
 
 /// Statistics since the store started, for `/metrics` and benchmarks.
@@ -103,11 +100,6 @@ const RAFT_WORKERS: u64 = 0;
 const APPLY_WORKERS: u64 = 0x5EED;
 
 impl Environment {
-    /// Whether a test has planted this bug.
-    pub fn has(&self, bug: Planted) -> bool {
-        self.planted == Some(bug)
-    }
-
     /// The raft worker that owns a region. Region ids are allocated in strides, so they are hashed first.
     pub fn worker_of(&self, region_id: RegionId) -> usize {
         pick(region_id, RAFT_WORKERS, self.config.workers)

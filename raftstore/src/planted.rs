@@ -1,8 +1,69 @@
 //! Bugs that a test plants, to show that the simulator would find them.
 //!
-//! Each is placed where the real mistake would be made. A store is opened with at most one
-//! ([`StoreParts::planted`](crate::store::StoreParts)), and only in tests; in production each costs one comparison.
+//! Each is one `planted!` line where the real mistake would be made. **Skip those lines when reading**: the code around
+//! them is complete and correct, and in production each costs one comparison.
+//!
+//! ```text
+//! planted!(CacheKept, return);                                        runs a statement
+//! planted!(SkipFsync, let must_sync = false);                         shadows a variable
+//! planted!(CommitForgotten if !must_sync, let hard_state = None);     either, under a condition
+//! ```
+//!
+//! The stores, the scheduler and the transaction executor each have a list of bugs and a thread-local switch, which
+//! [`plant`] sets. That suffices because the simulator runs a seed on one thread; a store with its own threads never
+//! sees a bug. The macros are exported because `tests/tests/interleavings.rs` compiles some sites in another crate.
 //! `docs/testing.md` lists which check caught which bug.
+
+use std::cell::Cell;
+use std::thread::LocalKey;
+
+type Switch<Bug> = &'static LocalKey<Cell<Option<Bug>>>;
+
+/// Sets this thread's `switch` until the guard is dropped. `None` suspends a bug.
+pub fn plant<Bug: 'static>(switch: Switch<Bug>, bug: Option<Bug>) -> Guard<Bug> {
+    Guard { switch, previous: switch.replace(bug) }
+}
+
+/// Restores a switch's previous value. Drop guards on their own thread, newest first.
+#[must_use]
+pub struct Guard<Bug: 'static> {
+    switch: Switch<Bug>,
+    previous: Option<Bug>,
+}
+
+impl<Bug: 'static> Drop for Guard<Bug> {
+    fn drop(&mut self) {
+        self.switch.set(self.previous.take());
+    }
+}
+
+/// The expansion of every crate's `planted!`.
+#[macro_export]
+macro_rules! planted_site {
+    ($switch:expr, $bugs:ty, $bug:ident $(if $condition:expr)?, let $name:ident = $wrong:expr) => {
+        let is_on = $switch.get() == Some(<$bugs>::$bug) $(&& $condition)?;
+        let $name = if is_on { $wrong } else { $name };
+    };
+    ($switch:expr, $bugs:ty, $bug:ident $(if $condition:expr)?, $mistake:expr) => {
+        if $switch.get() == Some(<$bugs>::$bug) $(&& $condition)? {
+            $mistake;
+        }
+    };
+}
+
+thread_local! {
+    /// The bug that is planted on this thread.
+    pub static SWITCH: Cell<Option<Planted>> = const { Cell::new(None) };
+}
+
+/// Marks the site of a [`Planted`] bug. Imported as `planted!`.
+#[macro_export]
+macro_rules! planted_in_store {
+    ($($site:tt)+) => {
+        $crate::planted_site!($crate::planted::SWITCH, $crate::planted::Planted, $($site)+);
+    };
+}
+pub use planted_in_store as planted;
 
 /// A bug that a test can turn on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

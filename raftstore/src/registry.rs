@@ -27,7 +27,7 @@ use crate::engine::{ColumnFamily, Engine, View};
 use crate::extent::FlowTally;
 use crate::keys;
 use crate::message::{RegionView, RequestContext};
-use crate::planted::Planted;
+use crate::planted::planted;
 use crate::reply::Refusal;
 use crate::time::Clock;
 
@@ -47,7 +47,6 @@ pub struct ReadDelegate {
     read_floor: AtomicU64,
     /// Counts the region's read traffic.
     reads: Arc<FlowTally>,
-    planted: Option<Planted>,
 }
 
 impl ReadDelegate {
@@ -57,10 +56,8 @@ impl ReadDelegate {
         peer: metapb::Peer,
         term: u64,
         reads: Arc<FlowTally>,
-        planted: Option<Planted>,
     ) -> ReadDelegate {
         ReadDelegate {
-            planted,
             reads,
             region,
             peer,
@@ -103,14 +100,10 @@ impl ReadDelegate {
 
     /// Whether a view may be served, given that it was taken before `now` and includes index `applied`.
     pub fn holds(&self, now: Duration, applied: u64) -> bool {
-        let mut lease = Duration::from_nanos(self.lease.load(Ordering::SeqCst));
-        let mut promised = self.read_floor.load(Ordering::SeqCst);
-        if self.planted == Some(Planted::StaleLease) && !lease.is_zero() {
-            lease += Duration::from_secs(10);
-        }
-        if self.planted == Some(Planted::ReadFloorIgnored) {
-            promised = 0;
-        }
+        let lease = Duration::from_nanos(self.lease.load(Ordering::SeqCst));
+        let promised = self.read_floor.load(Ordering::SeqCst);
+        planted!(StaleLease if !lease.is_zero(), let lease = lease + Duration::from_secs(10));
+        planted!(ReadFloorIgnored, let promised = 0);
         self.valid.load(Ordering::SeqCst) && now < lease && applied >= promised
     }
 }

@@ -54,7 +54,6 @@ use crate::moment::Moment;
 use crate::operator::Operators;
 use crate::operator::limits::StoreLimits;
 use crate::persist::Change;
-use crate::planted::Planted;
 use crate::region_tree::{RegionRecord, RegionTree, Tally};
 use crate::rules::Rules;
 use crate::schedule::Schedule;
@@ -143,7 +142,6 @@ pub struct Cluster {
     gc_schedule: GcSchedule,
     keyspaces: Keyspaces,
     etcd_keys: EtcdKeys,
-    planted: Option<Planted>,
 }
 
 impl Cluster {
@@ -185,19 +183,10 @@ impl Cluster {
             gc_schedule: config.gc_schedule(),
             keyspaces: Keyspaces::default(),
             etcd_keys: EtcdKeys::default(),
-            planted: None,
         };
         cluster.install(rows, now);
         cluster.ids.skip_to_bound();
         cluster
-    }
-
-    /// Plants a bug.
-    pub fn plant(&mut self, planted: Option<Planted>) {
-        self.planted = planted;
-        self.ids.plant(planted);
-        self.regions.plant(planted);
-        self.operators.plant(planted);
     }
 
     /// Applies changes that have been persisted.

@@ -1,7 +1,7 @@
 //! Ids of stores, regions and peers: one sequence that never repeats, even after a crash.
 //! The cluster hands them out; their upper bound is made durable in batches, not one by one.
 
-use crate::planted::Planted;
+use crate::planted::planted;
 
 /// The sequence. Ids begin at 1.
 ///
@@ -15,7 +15,6 @@ pub struct IdAllocator {
     durable: u64,
     /// How many ids one durable write reserves.
     batch: u64,
-    planted: Option<Planted>,
 }
 
 /// Allocated ids, and the bound to persist before handing them out.
@@ -30,22 +29,17 @@ pub struct TakenIds {
 impl IdAllocator {
     pub fn new(batch: u64) -> IdAllocator {
         assert!(batch > 0, "ids are reserved in batches of at least one");
-        IdAllocator { last: 0, durable: 0, batch, planted: None }
+        IdAllocator { last: 0, durable: 0, batch }
     }
 
     /// Takes `count` consecutive ids. They are gone even if the bound never becomes durable.
     pub fn take(&mut self, count: u64) -> TakenIds {
         assert!(count > 0, "no ids asked for");
         self.last = self.last.checked_add(count).expect("2^64 ids outlast every cluster");
-        let is_saved = self.planted == Some(Planted::IdBoundNotSaved) && self.durable > 0;
-        let is_beyond = self.last > self.durable && !is_saved;
+        let is_beyond = self.last > self.durable;
+        planted!(IdBoundNotSaved if self.durable > 0, let is_beyond = false);
         let bound = is_beyond.then(|| self.last.saturating_add(self.batch));
         TakenIds { last: self.last, bound }
-    }
-
-    /// Plants a bug.
-    pub fn plant(&mut self, planted: Option<Planted>) {
-        self.planted = planted;
     }
 
     /// Reports that `bound` is durable, by this process or one before it.

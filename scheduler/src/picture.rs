@@ -15,7 +15,6 @@ use crate::checkers::replica::REPLACE_DOWN;
 use crate::moment::Moment;
 use crate::operator::limits::{StoreLimits, Way};
 use crate::operator::{Operator, Operators, Step, catch_up_timeout};
-use crate::planted::Planted;
 use crate::region_tree::{RegionRecord, RegionTree};
 use crate::rules::{Fit, Replica, Rules};
 use crate::settings::Settings;
@@ -68,8 +67,6 @@ pub struct Picture<'a> {
     /// Whether enough is known for decisions that compare stores.
     pub is_prepared: bool,
     pub now: Moment,
-    /// The bug that a test has planted.
-    pub planted: Option<Planted>,
 }
 
 impl<'a> Picture<'a> {

@@ -1,8 +1,22 @@
 //! Bugs that a test plants, to show that the simulator would find them.
 //!
-//! Each sits where it would really be made. [`Cluster::plant`](crate::cluster::Cluster::plant) and
-//! [`Oracle::plant`](crate::tso::Oracle::plant) plant one. Only tests call them; in production each site costs one
-//! comparison. `docs/testing.md` lists which check catches which bug.
+//! [`skerry_raftstore::planted`] explains the mechanism. `docs/testing.md` lists which check catches which bug.
+
+use std::cell::Cell;
+
+thread_local! {
+    /// The bug that is planted on this thread.
+    pub static SWITCH: Cell<Option<Planted>> = const { Cell::new(None) };
+}
+
+/// Marks the site of a [`Planted`] bug. Imported as `planted!`.
+#[macro_export]
+macro_rules! planted_in_scheduler {
+    ($($site:tt)+) => {
+        skerry_raftstore::planted_site!($crate::planted::SWITCH, $crate::planted::Planted, $($site)+);
+    };
+}
+pub use planted_in_scheduler as planted;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Planted {

@@ -28,7 +28,7 @@ use skerry_proto::region::{KeyBounds, is_before_end};
 use skerry_proto::types::{RegionId, StoreId};
 
 use crate::moment::Moment;
-use crate::planted::Planted;
+use crate::planted::planted;
 use crate::{Error, Result};
 
 mod load;
@@ -223,15 +223,9 @@ pub struct RegionTree {
     tallies: Tallies,
     /// The number of regions with a known leader.
     spoken: usize,
-    planted: Option<Planted>,
 }
 
 impl RegionTree {
-    /// Plants a bug.
-    pub fn plant(&mut self, planted: Option<Planted>) {
-        self.planted = planted;
-    }
-
     /// Inserts `record` if the epoch rules allow. Returns the ids of other regions that it replaced.
     pub fn accept(&mut self, record: RegionRecord) -> Result<Vec<RegionId>> {
         if self.repeats(&record) {
@@ -261,9 +255,8 @@ impl RegionTree {
     /// rules.
     fn repeats(&self, record: &RegionRecord) -> bool {
         let is_repeated = |known: &Arc<RegionRecord>| {
-            let is_believed = self.planted == Some(Planted::OldTermBelieved);
-            known.region == record.region
-                && (record.term == 0 || record.term >= known.term || is_believed)
+            planted!(OldTermBelieved, return known.region == record.region);
+            known.region == record.region && (record.term == 0 || record.term >= known.term)
         };
         self.by_id.get(&record.id()).is_some_and(is_repeated)
     }
@@ -353,9 +346,7 @@ impl RegionTree {
 
     /// Applies rules 1 and 2 of the module docs.
     fn check(&self, record: &RegionRecord) -> Result<()> {
-        if self.planted == Some(Planted::StaleHeartbeat) {
-            return Ok(());
-        }
+        planted!(StaleHeartbeat, return Ok(()));
         let (id, epoch) = (record.id(), record.region.epoch());
         if let Some(known) = self.by_id.get(&id) {
             let known_epoch = known.region.epoch();

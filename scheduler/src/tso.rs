@@ -33,7 +33,7 @@ use std::time::Duration;
 use skerry_proto::types::Ts;
 
 use crate::moment::Moment;
-use crate::planted::Planted;
+use crate::planted::planted;
 
 /// The largest counter, and so the most timestamps one request can get. Counter 0 is never handed out:
 /// it is left to clients that make a timestamp out of a time.
@@ -67,7 +67,6 @@ pub struct Oracle {
     limit_ms: u64,
     /// Something was handed out since the limit was last saved.
     used: bool,
-    planted: Option<Planted>,
 }
 
 impl Oracle {
@@ -75,6 +74,7 @@ impl Oracle {
     /// out nothing before a new limit is saved.
     pub fn restore(limit_ms: u64, window_ms: u64, now: Moment) -> Oracle {
         assert!(window_ms > 0, "without a window every timestamp would need a disk write");
+        planted!(WindowForgotten, let limit_ms = 0);
         Oracle {
             window_ms,
             physical_ms: limit_ms,
@@ -82,15 +82,6 @@ impl Oracle {
             moved_at: now.monotonic,
             limit_ms,
             used: false,
-            planted: None,
-        }
-    }
-
-    /// Plants a bug.
-    pub fn plant(&mut self, planted: Option<Planted>) {
-        self.planted = planted;
-        if planted == Some(Planted::WindowForgotten) {
-            (self.physical_ms, self.limit_ms) = (0, 0);
         }
     }
 
@@ -104,7 +95,9 @@ impl Oracle {
             }
             self.move_to(self.physical_ms + 1, now);
         }
-        if self.physical_ms >= self.limit_ms && self.planted != Some(Planted::BeyondWindow) {
+        let is_beyond = self.physical_ms >= self.limit_ms;
+        planted!(BeyondWindow, let is_beyond = false);
+        if is_beyond {
             return Allocation::NeedsWindow;
         }
         self.logical += count;

@@ -147,7 +147,6 @@ pub fn single_store(engine: Arc<dyn Engine>, snapshots: &Path) -> (RunningStore,
         config: RaftConfig::default(),
         seed: 1,
         logger: Logger::root(Discard, o!()),
-        planted: None,
     };
     let world = Arc::new(World::default());
     let running = Store::open(parts).expect("the store opens").run(world.clone(), world);
@@ -213,7 +212,6 @@ fn open_store(store_id: u64, home: &Path, layout: &Layout, regions: &[metapb::Re
         config: layout.config.clone(),
         seed: store_id,
         logger: Logger::root(Discard, o!()),
-        planted: None,
     };
     Store::open(parts).expect("the store opens")
 }

@@ -87,7 +87,6 @@ impl ManualStore {
             config: RaftConfig { workers: 1, apply_workers: 1, ..RaftConfig::default() },
             seed: 1,
             logger: Logger::root(Discard, o!()),
-            planted: None,
         };
         let mut manual = ManualStore {
             store: Store::open(parts).expect("it opens"),

@@ -15,7 +15,7 @@ use crate::storage::RequestContext;
 use crate::txn::TxnStore;
 use crate::txn::error::Result;
 use crate::txn::garbage::CollectRegion;
-use crate::txn::planted::Planted;
+use crate::txn::planted::planted;
 
 /// Permit size for one command.
 const STEP_BYTES: usize = 64 << 10;
@@ -34,10 +34,7 @@ where
 {
     let kept = store.safe_points().kept();
     assert!(safe_point <= kept, "garbage collection up to {safe_point}, and reads from {kept} on");
-    let safe_point = match store.has(Planted::CollectAboveSafePoint) {
-        true => safe_point.max(store.max_ts()),
-        false => safe_point,
-    };
+    planted!(CollectAboveSafePoint, let safe_point = safe_point.max(store.max_ts()));
     let (mut steps, mut dropped) = (CollectRegion::new(safe_point), 0);
     loop {
         let (looked, command) = store.next_step(context, steps).await?;

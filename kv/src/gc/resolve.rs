@@ -20,7 +20,7 @@ use crate::mvcc::{Key, Lock};
 use crate::storage::RequestContext;
 use crate::txn::error::{Result, lock_info};
 use crate::txn::pessimistic_rollback::PessimisticRollback;
-use crate::txn::planted::Planted;
+use crate::txn::planted::planted;
 use crate::txn::resolve_lock::{Ends, ResolveLocks};
 use crate::txn::scan_lock::ScanLock;
 use crate::txn::{TxnStore, WriteCommand};
@@ -48,7 +48,7 @@ pub async fn free_region(
             return undecided.failure.map_or(Ok(()), Err);
         };
         let after_last: Bytes = [&last.user_key()?[..], &[0]].concat().into();
-        let findings = find_out(store, locks, up_to, client, &mut undecided).await;
+        let findings = find_out(locks, up_to, client, &mut undecided).await;
         findings.carry_out(store, context).await?;
         if undecided.transactions.len() == UNDECIDED_MAX {
             return undecided.failure.map_or(Ok(()), Err);
@@ -79,7 +79,6 @@ struct Undecided {
 }
 
 async fn find_out(
-    store: &TxnStore,
     locks: Vec<(Key, Lock)>,
     up_to: Ts,
     client: &dyn TxnStatusClient,
@@ -96,7 +95,6 @@ async fn find_out(
         }
         let end = match findings.ends.get(&lock.start_ts) {
             Some(end) => Ok(*end),
-            None if store.has(Planted::ResolveUnasked) => Ok(Ts::ZERO),
             None => end_of(&lock, up_to, client).await,
         };
         match end {
@@ -140,6 +138,7 @@ async fn write<C: WriteCommand>(
 
 /// Returns the commit timestamp of a lock's transaction, or 0 if it is rolled back.
 async fn end_of(lock: &Lock, up_to: Ts, client: &dyn TxnStatusClient) -> Result<Ts> {
+    planted!(ResolveUnasked, return Ok(Ts::ZERO));
     let reason = match txn_status(client, &lock_info(&Bytes::new(), lock), up_to, Ts::MAX).await {
         Ok(TxnStatus::Ended(commit_ts)) => return Ok(commit_ts),
         Ok(_) => format!("the transaction that began at {} does not end", lock.start_ts),

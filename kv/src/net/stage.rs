@@ -110,7 +110,6 @@ pub(crate) fn store_parts(home: &Path) -> StoreParts {
         config: RaftConfig::default(),
         seed: 1,
         logger: silence(),
-        planted: None,
     }
 }
 

@@ -73,7 +73,6 @@ impl Replicas {
             // Stores need different seeds, so that they do not campaign at the same time.
             seed: splitmix64(cluster_id ^ SystemClock.wall_ms()).wrapping_add(store_id.get()),
             logger: logger.clone(),
-            planted: None,
         })?;
         let own = (store_id, config.server.advertised());
         let room = Room::new(store_id);

@@ -86,19 +86,11 @@ impl WriteCommand for CheckTxnStatus {
         of_asker.filter(|ts| *ts < END_OF_TIME).fold(self.start_ts, Ts::max)
     }
 
-    fn decide(
-        &self,
-        view: &RegionView,
-        concurrency: &Arc<Concurrency>,
-    ) -> Result<Effect<TxnStatus>> {
+    fn decide(&self, view: &RegionView, _: &Arc<Concurrency>) -> Result<Effect<TxnStatus>> {
         let mut reader = Reader::of_key(&*view.view, &self.primary);
         let (mut changes, mut released) = (Changes::new(), Vec::new());
-        let mut finalizer = Finalizer {
-            reader: &mut reader,
-            changes: &mut changes,
-            released: &mut released,
-            planted: concurrency.planted(),
-        };
+        let mut finalizer =
+            Finalizer { reader: &mut reader, changes: &mut changes, released: &mut released };
         let lock = finalizer.reader.lock_of(&self.primary, self.start_ts)?;
         let answer = match lock {
             Some(lock) => self.decide_locked(&mut finalizer, lock)?,

@@ -30,7 +30,7 @@ use skerry_raftstore::keys::data_range;
 use skerry_raftstore::outside::ReadGuard;
 
 use super::error::{Error, Result};
-use super::planted::Planted;
+use super::planted::planted;
 use crate::mvcc::{Key, Lock, LockCheck, ReadRules};
 
 /// `max_ts` and the in-memory lock table. One per store.
@@ -42,23 +42,11 @@ pub struct Concurrency {
     locks: RwLock<BTreeMap<Key, Arc<Lock>>>,
     /// The size of `locks`. Updated under its write lock, but read without locking: it is nearly always 0.
     count: AtomicUsize,
-    /// The bug that a test has planted.
-    planted: Option<Planted>,
 }
 
 impl Concurrency {
     pub fn new() -> Arc<Concurrency> {
         Arc::new(Concurrency::default())
-    }
-
-    /// Like `new`, with a planted bug.
-    pub fn with_planted(planted: Option<Planted>) -> Arc<Concurrency> {
-        Arc::new(Concurrency { planted, ..Concurrency::default() })
-    }
-
-    /// The bug that a test has planted.
-    pub fn planted(&self) -> Option<Planted> {
-        self.planted
     }
 
     /// The highest timestamp read on this store.
@@ -69,7 +57,8 @@ impl Concurrency {
     /// Makes all later async and one-phase commits choose a timestamp above `ts`. [`Ts::MAX`] means "newest" and raises
     /// nothing: such a read is blocked by every lock that may already be committed.
     pub fn raise_max_ts(&self, ts: Ts) {
-        if ts != Ts::MAX && self.planted != Some(Planted::MaxTsNotRaised) {
+        planted!(MaxTsNotRaised, return);
+        if ts != Ts::MAX {
             self.max_ts.fetch_max(ts.get(), Ordering::SeqCst);
         }
     }
@@ -120,10 +109,8 @@ impl Concurrency {
         let mut table = self.write();
         // Counted before `max_ts` is read: see `check_key`.
         self.count.fetch_add(locks.len(), Ordering::SeqCst);
-        let above = match self.planted {
-            Some(Planted::CommitAtRead) => self.max_ts(),
-            _ => self.max_ts().next(),
-        };
+        let above = self.max_ts().next();
+        planted!(CommitAtRead, let above = self.max_ts());
         let floor = above.max(at_least);
         let min_commit_ts = locks.iter().map(|(_, lock)| lock.min_commit_ts).fold(floor, Ts::max);
         if max_commit_ts != Ts::ZERO && min_commit_ts > max_commit_ts {

@@ -25,7 +25,7 @@ use skerry_proto::deadlock::{
 use skerry_proto::types::Ts;
 
 use super::error::key_hash;
-use super::planted::Planted;
+use super::planted::planted;
 
 /// An edge expires if it is not reported again within this time.
 pub const EDGE_LIFE: Duration = Duration::from_secs(3);
@@ -50,8 +50,6 @@ pub struct WaitEdge {
 pub struct Detector {
     /// By waiter and key. A transaction may wait for many keys.
     edges: BTreeMap<(Ts, Bytes), ReportedEdge>,
-    /// The bug that a test has planted.
-    planted: Option<Planted>,
 }
 
 #[derive(Debug)]
@@ -62,11 +60,6 @@ struct ReportedEdge {
 }
 
 impl Detector {
-    /// Creates an empty detector with a planted bug.
-    pub fn with_planted(planted: Option<Planted>) -> Detector {
-        Detector { planted, ..Detector::default() }
-    }
-
     /// Handles a store's request. Returns a response only if a wait closes a cycle.
     pub fn take(&mut self, request: DeadlockRequest, now: Duration) -> Option<DeadlockResponse> {
         let kind = request.tp();
@@ -86,12 +79,7 @@ impl Detector {
     /// Adds an edge. If it would close a cycle, returns the path from its holder back to its waiter instead.
     pub fn detect(&mut self, edge: WaitEdge, now: Duration) -> Option<Vec<WaitEdge>> {
         let place = (edge.waiter, edge.key.clone());
-        if self.planted == Some(Planted::DetectorEdgeForgotten)
-            && let Some(known) = self.edges.get_mut(&place).filter(|known| is_live(known, now))
-        {
-            known.reported_at = now;
-            return None;
-        }
+        planted!(DetectorEdgeForgotten, let edge = self.live(&place, now).map_or(edge, |known| known.edge.clone()));
         let is_known = self.live(&place, now).is_some_and(|known| known.edge.holder == edge.holder);
         if !is_known {
             // A former holder of the key does not matter any more.

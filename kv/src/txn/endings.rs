@@ -17,7 +17,7 @@ use skerry_proto::types::Ts;
 
 use super::Released;
 use super::error::{Error, Result};
-use super::planted::Planted;
+use super::planted::planted;
 use crate::mvcc::{Changes, Key, Lock, LockKind, Reader, TxnRecord, Write, WriteKind};
 
 /// The outcome of trying to roll back a transaction at a key.
@@ -36,8 +36,6 @@ pub(super) struct Finalizer<'a, 'view> {
     pub(super) reader: &'a mut Reader<'view>,
     pub(super) changes: &'a mut Changes,
     pub(super) released: &'a mut Vec<Released>,
-    /// The bug that a test has planted.
-    pub(super) planted: Option<Planted>,
 }
 
 impl Finalizer<'_, '_> {
@@ -157,7 +155,8 @@ impl Finalizer<'_, '_> {
     /// Removes a transaction's lock. The other holders of a shared lock keep theirs.
     pub(super) fn unlock(&mut self, key: &Key, lock: &Lock, commit_ts: Ts) {
         let rest = Lock::shared_by(lock.other_holders().to_vec());
-        match rest.filter(|_| self.planted != Some(Planted::SharersForgotten)) {
+        planted!(SharersForgotten, let rest = None);
+        match rest {
             Some(rest) => self.changes.put_lock(key, &rest),
             None => self.changes.delete_lock(key),
         }
@@ -171,10 +170,8 @@ impl Finalizer<'_, '_> {
         protected: bool,
         overlapped: Option<Write>,
     ) -> Result<()> {
-        if self.planted == Some(Planted::RollbackForgotten) {
-            return Ok(());
-        }
-        let protected = protected && self.planted != Some(Planted::RollbackUnprotected);
+        planted!(RollbackForgotten, return Ok(()));
+        planted!(RollbackUnprotected, let protected = false);
         if let Some(commit) = overlapped {
             let marked = Write { overlapped_rollback: true, ..commit };
             self.changes.put_write(key, start_ts, &marked);

@@ -60,7 +60,7 @@ use super::history;
 use super::horizon::{Horizon, Timestamps};
 use super::lock_waits::{DeadlockWatcher, Edge, LockWait, LockWaits, Turn};
 use super::pessimistic_lock::{KeyLocked, PessimisticLock, PessimisticLocked};
-use super::planted::Planted;
+use super::planted::planted;
 use super::resolved::ResolvedTs;
 use super::{Effect, ReadCommand, Released, Steps, WriteCommand};
 use crate::mvcc::{Isolation, Key};
@@ -151,13 +151,7 @@ impl TxnStore {
         TxnStore { watcher: Some(watcher), ..self }
     }
 
-    /// Plants a bug, for tests.
-    pub fn with_planted(self, planted: Option<Planted>) -> TxnStore {
-        let waits = LockWaits::with_planted(planted);
-        TxnStore { concurrency: Concurrency::with_planted(planted), waits, ..self }
-    }
-
-    /// Tracks resolved timestamps for `replicas`. Call after `with_planted`, which replaces `concurrency`.
+    /// Tracks resolved timestamps for `replicas`.
     pub fn with_resolved_ts(
         self,
         store_id: StoreId,
@@ -460,7 +454,8 @@ impl TxnStore {
     }
 
     async fn admit_ts(&self, ts: Ts) -> Result<()> {
-        if self.has(Planted::HorizonForgotten) { Ok(()) } else { self.horizon.admit(ts).await }
+        planted!(HorizonForgotten, return Ok(()));
+        self.horizon.admit(ts).await
     }
 
     /// Raises `max_ts` above all reads served before `leader_term`. That term has already begun, so a timestamp fetched
@@ -475,10 +470,8 @@ impl TxnStore {
         let Decided { effect, term, latch, admission, permit } = decided;
         let Effect { batch, answer, published, released } = effect;
         let wake = WakeOnDrop { waits: Arc::clone(&self.waits), released };
-        // Always true outside tests. Even the planted bug keeps the latch of a published lock, because publishing a key
-        // twice would panic at once.
-        let is_kept = published.is_some() || !self.has(Planted::LatchReleasedEarly);
-        let latch = Some(latch).filter(|_| is_kept);
+        let mut latch = Some(latch);
+        planted!(LatchReleasedEarly if published.is_none(), drop(latch.take()));
         let guards = WriteGuards {
             _published: published,
             _latch: latch,
@@ -504,18 +497,14 @@ impl TxnStore {
         }
         // Latches are local to this store. The term rejects the write if another leader may have changed the keys since
         // the view was taken.
-        let term = Some(term).filter(|_| !self.has(Planted::StaleTerm));
-        let context = RequestContext { term, ..*context };
+        let context = RequestContext { term: Some(term), ..*context };
+        planted!(StaleTerm, let context = RequestContext { term: None, ..context });
         Ok(self.storage.async_write(&context, batch, permit).await?)
     }
 
     fn is_fresh(&self, leader_term: LeaderTerm) -> bool {
-        self.freshness.is_fresh(leader_term) || self.has(Planted::MaxTsNotFresh)
-    }
-
-    /// Whether a test has planted this bug.
-    pub(crate) fn has(&self, bug: Planted) -> bool {
-        self.concurrency.planted() == Some(bug)
+        planted!(MaxTsNotFresh, return true);
+        self.freshness.is_fresh(leader_term)
     }
 
     /// Steps 1 and 2 of a read: returns a view with every version that the read may need.

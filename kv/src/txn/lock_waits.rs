@@ -32,7 +32,7 @@ use bytes::Bytes;
 use futures_channel::oneshot;
 use skerry_proto::types::Ts;
 
-use super::planted::Planted;
+use super::planted::planted;
 use crate::mvcc::Key;
 
 /// All wait queues of a store.
@@ -52,8 +52,6 @@ struct WaitQueues {
     places: BTreeMap<(Ts, u64), (Key, Bytes)>,
     /// The waits that ask for a shared lock.
     sharing: BTreeSet<(Ts, u64)>,
-    /// The bug that a test has planted.
-    planted: Option<Planted>,
 }
 
 struct WaitQueue {
@@ -78,12 +76,6 @@ pub struct Edge {
 impl LockWaits {
     pub fn new() -> Arc<LockWaits> {
         Arc::new(LockWaits::default())
-    }
-
-    /// Like `new`, with a planted bug.
-    pub fn with_planted(planted: Option<Planted>) -> Arc<LockWaits> {
-        let queues = WaitQueues { planted, ..WaitQueues::default() };
-        Arc::new(LockWaits { queues: Mutex::new(queues) })
     }
 
     /// Queues `waiter` for `key`, which `holder` has locked. If that would close a cycle, returns the cycle instead,
@@ -193,11 +185,7 @@ impl WaitQueues {
         while let Some(waiter) = next.pop_front() {
             for (place, (key, tag)) in self.places.range((waiter, 0)..=(waiter, u64::MAX)) {
                 let queue = &self.by_key[key];
-                if self.planted == Some(Planted::DeadlockEdgeForgotten)
-                    && queue.waiters.keys().next() != Some(place)
-                {
-                    continue;
-                }
+                planted!(DeadlockEdgeForgotten if queue.waiters.keys().next() != Some(place), continue);
                 let holder = queue.holder;
                 if holder == from || reached.contains_key(&holder) {
                     continue;

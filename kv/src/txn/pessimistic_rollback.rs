@@ -44,15 +44,11 @@ impl WriteCommand for PessimisticRollback {
         self.keys.clone()
     }
 
-    fn decide(&self, view: &RegionView, concurrency: &Arc<Concurrency>) -> Result<Effect<()>> {
+    fn decide(&self, view: &RegionView, _: &Arc<Concurrency>) -> Result<Effect<()>> {
         let mut reader = Reader::of_keys(&*view.view, &self.keys);
         let (mut changes, mut released) = (Changes::new(), Vec::new());
-        let mut finalizer = Finalizer {
-            reader: &mut reader,
-            changes: &mut changes,
-            released: &mut released,
-            planted: concurrency.planted(),
-        };
+        let mut finalizer =
+            Finalizer { reader: &mut reader, changes: &mut changes, released: &mut released };
         for key in &self.keys {
             let lock = finalizer.reader.lock_of(key, self.start_ts)?;
             if let Some(lock) = lock.filter(|lock| self.releases(lock)) {

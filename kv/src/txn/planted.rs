@@ -1,8 +1,22 @@
 //! Transaction bugs that tests plant, to show that the simulator would find them.
 //!
-//! Each is placed where the real mistake would be made. An executor has at most one
-//! ([`TxnStore::with_planted`](super::TxnStore::with_planted)), and none in production, where each check costs one
-//! comparison. `docs/testing.md` lists which check catches which bug.
+//! [`skerry_raftstore::planted`] explains the mechanism. `docs/testing.md` lists which check catches which bug.
+
+use std::cell::Cell;
+
+thread_local! {
+    /// The bug that is planted on this thread.
+    pub static SWITCH: Cell<Option<Planted>> = const { Cell::new(None) };
+}
+
+/// Marks the site of a [`Planted`] bug. Imported as `planted!`.
+#[macro_export]
+macro_rules! planted_in_txn {
+    ($($site:tt)+) => {
+        skerry_raftstore::planted_site!($crate::txn::planted::SWITCH, $crate::txn::planted::Planted, $($site)+);
+    };
+}
+pub use planted_in_txn as planted;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Planted {
@@ -20,7 +34,8 @@ pub enum Planted {
     MaxTsNotFresh,
     /// A one-phase commit ignores other transactions' locks.
     OnePhaseIgnoresLock,
-    /// Latches are released before the command's write completes.
+    /// Latches are released before the command's write completes. Those of a published lock are kept, because
+    /// publishing a key twice would panic at once.
     LatchReleasedEarly,
     /// A write does not carry the term of the view that it was computed from.
     StaleTerm,

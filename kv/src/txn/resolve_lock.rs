@@ -43,15 +43,11 @@ impl WriteCommand for ResolveLocks {
         self.keys.clone()
     }
 
-    fn decide(&self, view: &RegionView, concurrency: &Arc<Concurrency>) -> Result<Effect<()>> {
+    fn decide(&self, view: &RegionView, _: &Arc<Concurrency>) -> Result<Effect<()>> {
         let mut reader = Reader::of_keys(&*view.view, &self.keys);
         let (mut changes, mut released) = (Changes::new(), Vec::new());
-        let mut finalizer = Finalizer {
-            reader: &mut reader,
-            changes: &mut changes,
-            released: &mut released,
-            planted: concurrency.planted(),
-        };
+        let mut finalizer =
+            Finalizer { reader: &mut reader, changes: &mut changes, released: &mut released };
         for key in BTreeSet::from_iter(&self.keys) {
             if let Some(lock) = finalizer.reader.load_lock(key)? {
                 self.resolve(&mut finalizer, key, lock)?;
@@ -108,15 +104,11 @@ impl WriteCommand for ResolveLite {
         if self.commit_ts == Ts::ZERO { self.start_ts } else { Ts::ZERO }
     }
 
-    fn decide(&self, view: &RegionView, concurrency: &Arc<Concurrency>) -> Result<Effect<()>> {
+    fn decide(&self, view: &RegionView, _: &Arc<Concurrency>) -> Result<Effect<()>> {
         let mut reader = Reader::of_keys(&*view.view, &self.keys);
         let (mut changes, mut released) = (Changes::new(), Vec::new());
-        let mut finalizer = Finalizer {
-            reader: &mut reader,
-            changes: &mut changes,
-            released: &mut released,
-            planted: concurrency.planted(),
-        };
+        let mut finalizer =
+            Finalizer { reader: &mut reader, changes: &mut changes, released: &mut released };
         let start_ts = self.start_ts;
         for key in &self.keys {
             if self.commit_ts != Ts::ZERO {

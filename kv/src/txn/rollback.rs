@@ -36,8 +36,8 @@ impl WriteCommand for Rollback {
         self.start_ts
     }
 
-    fn decide(&self, view: &RegionView, concurrency: &Arc<Concurrency>) -> Result<Effect<()>> {
-        roll_back(view, concurrency, &self.keys, self.start_ts, false)
+    fn decide(&self, view: &RegionView, _: &Arc<Concurrency>) -> Result<Effect<()>> {
+        roll_back(view, &self.keys, self.start_ts, false)
     }
 }
 
@@ -65,7 +65,7 @@ impl WriteCommand for Cleanup {
         self.start_ts
     }
 
-    fn decide(&self, view: &RegionView, concurrency: &Arc<Concurrency>) -> Result<Effect<()>> {
+    fn decide(&self, view: &RegionView, _: &Arc<Concurrency>) -> Result<Effect<()>> {
         let lock = Reader::of_key(&*view.view, &self.key).lock_of(&self.key, self.start_ts)?;
         if let Some(lock) = lock
             && self.current_ts != Ts::ZERO
@@ -73,26 +73,16 @@ impl WriteCommand for Cleanup {
         {
             return Err(Error::locked(&self.key, &lock));
         }
-        roll_back(view, concurrency, std::slice::from_ref(&self.key), self.start_ts, true)
+        roll_back(view, std::slice::from_ref(&self.key), self.start_ts, true)
     }
 }
 
-fn roll_back(
-    view: &RegionView,
-    concurrency: &Concurrency,
-    keys: &[Key],
-    start_ts: Ts,
-    protect: bool,
-) -> Result<Effect<()>> {
+fn roll_back(view: &RegionView, keys: &[Key], start_ts: Ts, protect: bool) -> Result<Effect<()>> {
     let mut reader = Reader::of_keys(&*view.view, keys);
     let mut changes = Changes::new();
     let mut released: Vec<Released> = Vec::new();
-    let mut finalizer = Finalizer {
-        reader: &mut reader,
-        changes: &mut changes,
-        released: &mut released,
-        planted: concurrency.planted(),
-    };
+    let mut finalizer =
+        Finalizer { reader: &mut reader, changes: &mut changes, released: &mut released };
     for key in keys {
         if let End::Committed(commit_ts) = finalizer.roll_back(key, start_ts, protect)? {
             return Err(Error::Committed { key: key.user_key()?, start_ts, commit_ts });

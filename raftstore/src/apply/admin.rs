@@ -10,8 +10,7 @@ use prost::Message as _;
 use raft::eraftpb::ConfChangeV2;
 use skerry_proto::metapb;
 use skerry_proto::raft_cmdpb::{
-    BatchSplitRequest, ChangePeerV2Request, CompactLogRequest, RaftCmdRequest, RaftRequestHeader,
-    admin_request,
+    BatchSplitRequest, CompactLogRequest, RaftCmdRequest, RaftRequestHeader, admin_request,
 };
 use skerry_proto::raft_serverpb::{PeerState, RaftTruncatedState, RegionLocalState};
 
@@ -21,7 +20,7 @@ use crate::engine::{ColumnFamily, WriteBatch};
 use crate::environment::Environment;
 use crate::keys;
 use crate::message::Change;
-use crate::planted::Planted;
+use crate::planted::planted;
 use crate::region;
 use crate::reply::Refusal;
 use crate::state::initial_apply_state;
@@ -30,7 +29,6 @@ pub(super) fn change_peers(
     applier: &mut Applier,
     command: &RaftCmdRequest,
     change: ConfChangeV2,
-    environment: &Environment,
     batch: &mut WriteBatch,
 ) -> Done {
     let header = command.header.as_ref().expect("every command has a header");
@@ -44,16 +42,9 @@ pub(super) fn change_peers(
     }
     match region::change_peers(&applier.region, request) {
         Err(reason) => Done::refused(Refusal::Admin(reason)),
-        Ok(mut region) => {
-            if environment.has(Planted::ConfChangeTwice) && !batch.is_empty() {
-                let mut epoch = region.epoch();
-                epoch.conf_ver += 1;
-                region.region_epoch = Some(epoch);
-            }
-            if environment.has(Planted::JointLeftEarly) && region::is_joint(&region) {
-                let leave = ChangePeerV2Request::default();
-                region = region::change_peers(&region, &leave).expect("it is joint");
-            }
+        Ok(region) => {
+            planted!(ConfChangeTwice if !batch.is_empty(), let region = super::planted::count_again(region));
+            planted!(JointLeftEarly if region::is_joint(&region), let region = super::planted::leave_joint(&region));
             let region = applier.set_region(region);
             match region.peer_by_id(applier.peer.peer_id()) {
                 Some(_) => write_state(batch, &region),

@@ -17,7 +17,7 @@ use crate::engine::{ColumnFamily, KeyRange, WriteBatch};
 use crate::environment::Environment;
 use crate::extent::Extent;
 use crate::message::{Applied, ApplyTask, Change, PeerSerial, Registration};
-use crate::planted::Planted;
+use crate::planted::planted;
 use crate::reply::Refusal;
 
 /// The result of applying one entry.
@@ -122,7 +122,7 @@ impl Applier {
                 let command = decode(&self.region, entry.index, &entry.context)?;
                 let change = ConfChangeV2::parse_from_bytes(&entry.data);
                 let change = change.expect("raft has made this entry");
-                Ok(admin::change_peers(self, &command, change, environment, batch))
+                Ok(admin::change_peers(self, &command, change, batch))
             }
         }
     }
@@ -136,10 +136,7 @@ impl Applier {
         let command = decode(&self.region, entry.index, &entry.data)?;
         let header = command.header.as_ref().expect("every command has a header");
         Ok(match command.admin_request.and_then(|request| request.command) {
-            None => {
-                let is_blind = environment.has(Planted::IgnoreEpochAtApply);
-                self.write(header, command.requests, is_blind, batch)
-            }
+            None => self.write(header, command.requests, batch),
             Some(admin_request::Command::Splits(request)) => {
                 admin::split(self, header, &request, environment, batch)
             }
@@ -152,12 +149,12 @@ impl Applier {
         &mut self,
         header: &RaftRequestHeader,
         requests: Vec<Request>,
-        is_blind: bool,
         batch: &mut WriteBatch,
     ) -> Done {
         let epoch = header.region_epoch.unwrap_or_default();
+        planted!(IgnoreEpochAtApply, let epoch = self.region.epoch());
         // The keys were checked when they were proposed. If the version is unchanged, so is the range.
-        if epoch.version != self.region.epoch().version && !is_blind {
+        if epoch.version != self.region.epoch().version {
             return Done::refused(Refusal::EpochNotMatch(vec![self.region.clone()]));
         }
         let mut written = Extent::default();
@@ -167,16 +164,6 @@ impl Applier {
             written += Extent::of_pair(family, (batch.byte_size() - before) as u64);
         }
         Done::written(written)
-    }
-
-    /// Applies the writes of an entry once more (a planted bug).
-    pub(super) fn apply_again(&mut self, entry: &Entry, batch: &mut WriteBatch) {
-        if entry.get_entry_type() == EntryType::EntryNormal && !entry.data.is_empty() {
-            let command = decode(&self.region, entry.index, &entry.data);
-            for request in command.map(|command| command.requests).unwrap_or_default() {
-                put_request(batch, request);
-            }
-        }
     }
 
     pub(super) fn set_region(&mut self, region: metapb::Region) -> Region {
@@ -189,7 +176,7 @@ impl Applier {
 }
 
 /// Adds a request's write to the batch, and returns its column family.
-fn put_request(batch: &mut WriteBatch, request: Request) -> ColumnFamily {
+pub(super) fn put_request(batch: &mut WriteBatch, request: Request) -> ColumnFamily {
     match request.command.expect("a request has a command") {
         request::Command::Put(put) => {
             let family = family(put.column_family());

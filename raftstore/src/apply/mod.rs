@@ -34,13 +34,14 @@ use crate::keys;
 use crate::message::{
     Applied, ApplyMessage, ApplyTask, BackgroundTask, PeerSerial, Registration, SnapshotOrder,
 };
-use crate::planted::Planted;
+use crate::planted::planted;
 use crate::snapshot::SnapshotId;
 
 mod admin;
 mod answers;
 mod applier;
 mod decode;
+mod planted;
 
 /// The size at which a batch is written without waiting for the end of the round.
 const BATCH_BYTES_MAX: usize = 16 << 20;
@@ -126,9 +127,7 @@ impl ApplyWorker {
             let proposed_at = self.answers.decide(region_id, entry, done.outcome);
             report.proposed_at = report.proposed_at.max(proposed_at);
         }
-        if self.environment.has(Planted::ApplyTwice) {
-            applier.apply_again(&task.entries[0], &mut self.batch);
-        }
+        planted!(ApplyTwice, applier.apply_again(&task.entries[0], &mut self.batch));
         (report.state, report.term) = applier.state();
         self.applied.insert(region_id, report);
         self.credits.push(task.credit);

@@ -30,7 +30,7 @@ use crate::environment::Environment;
 use crate::extent::Estimate;
 use crate::keys::{self, DataSpace};
 use crate::message::{BackgroundTask, LogTask, SnapshotOrder, WorkerMessage};
-use crate::planted::Planted;
+use crate::planted::planted;
 use crate::snapshot::{self, Activity, Side, SnapshotId};
 use crate::state::conf_state;
 
@@ -220,6 +220,11 @@ impl Background {
         Ok(())
     }
 
+    fn sync_data(&self) -> Result<()> {
+        planted!(TruncatePastDurable, return Ok(()));
+        self.environment.engine.write(WriteBatch::new(), Durability::Synced)
+    }
+
     /// Truncates logs, after one sync of the data engine for all of them (invariant 1).
     fn truncate_logs(
         &self,
@@ -229,9 +234,7 @@ impl Background {
         if cuts.is_empty() {
             return Ok(());
         }
-        if !self.environment.has(Planted::TruncatePastDurable) {
-            self.environment.engine.write(WriteBatch::new(), Durability::Synced)?;
-        }
+        self.sync_data()?;
         effects.log.extend(cuts.into_iter().map(|(region_id, serial, first)| LogTask {
             region_id,
             serial,
@@ -252,7 +255,7 @@ pub fn install_snapshot(
 ) -> Result<()> {
     let engine = environment.engine.as_ref();
     let directory = environment.snapshots.directory();
-    snapshot::install(directory, id, region, engine, environment.planted)?;
+    snapshot::install(directory, id, region, engine)?;
     let state = RegionLocalState { state: PeerState::Normal.into(), region: Some(region.clone()) };
     let mut batch = WriteBatch::new();
     batch.put(ColumnFamily::Raft, keys::region_state(region.id), state.encode_to_vec());

@@ -24,7 +24,7 @@ use crate::engine::log::LogOperation;
 use crate::engine::{ColumnFamily, WriteBatch};
 use crate::keys;
 use crate::message::{ApplyMessage, BackgroundTask, LogTask};
-use crate::planted::Planted;
+use crate::planted::planted;
 
 /// How many times a replica asks its peers about its membership before it asks the scheduler.
 const PEER_CHECKS_MAX: u64 = 3;
@@ -120,10 +120,8 @@ impl Peer {
         let state = RegionLocalState { state: PeerState::Tombstone.into(), region: Some(region) };
         let (raft, id) = (ColumnFamily::Raft, region_id.get());
         let mut batch = WriteBatch::new();
-        match self.environment.has(Planted::TombstoneForgotten) {
-            true => batch.delete(raft, keys::region_state(id)),
-            false => batch.put(raft, keys::region_state(id), state.encode_to_vec()),
-        }
+        batch.put(raft, keys::region_state(id), state.encode_to_vec());
+        planted!(TombstoneForgotten, batch = super::planted::delete_state(id));
         batch.delete(raft, keys::apply_state(id));
         batch.delete(raft, keys::snapshot_raft_state(id));
         let task = LogTask {

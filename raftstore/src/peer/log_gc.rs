@@ -20,7 +20,7 @@ use super::Peer;
 use crate::behind::{self, Lag};
 use crate::environment::Environment;
 use crate::message::{AdminDone, Waiters};
-use crate::planted::Planted;
+use crate::planted::planted;
 use crate::reply::{Refusal, Reply};
 
 impl Peer {
@@ -82,11 +82,10 @@ impl Peer {
     /// Whether the entries in `from + 1..=to` are too many or too large to keep for a follower.
     fn is_too_long(&self, from: u64, to: u64) -> bool {
         let (config, storage) = (&self.environment.config, self.raft_group.store());
+        planted!(LogKept, return to.saturating_sub(from) > config.log_gc_count_max);
         let bytes = || storage.bytes_after(from).saturating_sub(storage.bytes_after(to));
         to.saturating_sub(from) > config.log_gc_count_max
-            || to > from
-                && bytes() > config.log_gc_size_max.bytes()
-                && !self.environment.has(Planted::LogKept)
+            || to > from && bytes() > config.log_gc_size_max.bytes()
     }
 
     /// Compacts now, because this region's old entries pin whole log files. Truncates the entries that all replicas
@@ -110,9 +109,7 @@ impl Peer {
         let Environment { config, counters, .. } = &self.environment;
         let held = counters.cached_bytes.load(Ordering::Relaxed);
         let keeps = self.is_leader() && held <= config.entry_caches_size_max.bytes();
-        if self.environment.has(Planted::CacheKept) {
-            return;
-        }
+        planted!(CacheKept, return);
         let usual = config.entry_cache_size.length();
         let (handed, kept) = (self.handed, if keeps { usual } else { 0 });
         self.raft_group.mut_store().trim_cache(handed, kept, usual);

@@ -19,7 +19,7 @@ use slog::info;
 use super::{Peer, assert_same_configuration, epoch_not_match};
 use crate::effects::Effects;
 use crate::message::{AdminDone, Waiters};
-use crate::planted::Planted;
+use crate::planted::planted;
 use crate::region::{change_peers, knows_changes};
 use crate::reply::{Refusal, Reply};
 
@@ -181,10 +181,7 @@ impl Peer {
     fn configure_raft(&mut self, change: &ConfChangeV2) {
         let applied = self.raft_group.apply_conf_change(change);
         applied.expect("apply has checked that the change is possible");
-        if self.environment.has(Planted::JointLeftEarly) && change.changes.len() > 1 {
-            let left = self.raft_group.apply_conf_change(&ConfChangeV2::default());
-            left.expect("it was entered just now");
-        }
+        planted!(JointLeftEarly if change.changes.len() > 1, super::planted::leave_joint(self));
         assert_same_configuration(self);
     }
 

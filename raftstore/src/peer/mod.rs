@@ -48,7 +48,7 @@ use crate::message::{
     Applied, ApplyMessage, BackgroundTask, Change, Command, CommandKind, NewPeer, Origin,
     PeerSerial, Proposal, Registration, RequestContext,
 };
-use crate::planted::Planted;
+use crate::planted::planted;
 use crate::registry::ReadDelegate;
 use crate::reply::Refusal;
 use crate::state::conf_state;
@@ -62,6 +62,7 @@ mod lease;
 mod log_gc;
 mod log_size;
 mod membership;
+mod planted;
 mod propose;
 mod read;
 mod ready;
@@ -441,11 +442,7 @@ impl Peer {
         self.writes_lost_leadership();
         self.reads_lost_leadership();
         self.stop_feeding();
-        if self.environment.has(Planted::AnswersAtStepDown) && role != StateRole::Leader {
-            for proposal in std::mem::take(&mut self.proposals) {
-                proposal.waiters.refuse(Refusal::StaleCommand);
-            }
-        }
+        planted!(AnswersAtStepDown if role != StateRole::Leader, planted::refuse_proposals(self));
         if role == StateRole::Leader {
             self.led_since = self.ticks;
             info!(self.environment.logger, "leads"; "region" => %self.region(), "term" => term);
@@ -530,8 +527,8 @@ fn no_vote_ticks(environment: &Environment, origin: &Origin) -> usize {
     let whole = config.election_ticks;
     let since_start = environment.clock.monotonic().saturating_sub(environment.started);
     let passed = since_start.as_millis() / u128::from(config.tick_ms);
+    planted!(VoteAfterRestart, return 0);
     match origin {
-        _ if environment.has(Planted::VoteAfterRestart) => 0,
         Origin::Disk => whole,
         Origin::Message => whole.saturating_sub(usize::try_from(passed).unwrap_or(usize::MAX)),
         Origin::Split { .. } => 0,

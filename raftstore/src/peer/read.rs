@@ -30,7 +30,7 @@ use skerry_proto::types::Term;
 
 use super::{Peer, check_context, epoch_not_match};
 use crate::message::{Consistency, RegionView, RequestContext};
-use crate::planted::Planted;
+use crate::planted::planted;
 use crate::reply::{Refusal, Reply};
 
 /// Bytes of a round's context without a timestamp.
@@ -138,7 +138,8 @@ impl Peer {
         if self.reads.joining.is_empty() || self.is_splitting() || !self.may_ask_to_read() {
             return;
         }
-        self.reads.count += u64::from(!self.environment.has(Planted::ReusedReadContext));
+        self.reads.count += 1;
+        planted!(ReusedReadContext, self.reads.count -= 1);
         let parts = [self.peer.id, self.environment.incarnation, self.serial.0, self.reads.count];
         let joining = self.reads.joining.iter();
         let timestamp = joining.filter_map(|read| timestamp_of(read.consistency)).max();

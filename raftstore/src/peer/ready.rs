@@ -10,8 +10,6 @@
 //!
 //! A new commit index alone is not worth a write. It is stored with the next entries or the next vote.
 //!
-//! The [`Planted`] branches are bugs that only tests turn on.
-//!
 //! **Invariants.**
 //!
 //! 1. Readies become durable in order, because the log writer completes its tasks in order.
@@ -31,7 +29,7 @@ use skerry_proto::types::PeerId;
 use super::Peer;
 use crate::effects::Effects;
 use crate::message::{ApplyMessage, ApplyTask, LogTask, Proposal};
-use crate::planted::Planted;
+use crate::planted::planted;
 
 /// A log task in flight, and the messages that wait for it.
 #[derive(Debug)]
@@ -119,19 +117,15 @@ impl Peer {
         // everything after `kept`.
         let kept = ready.entries().first().map_or(u64::MAX, |first| first.index - 1);
         self.hand_to_apply(ready.take_committed_entries(), kept, effects);
-        // `forgets` is always false outside of tests.
-        let is_only_vote = ready.entries().is_empty() && ready.snapshot().is_empty();
-        let forgets = is_only_vote && self.environment.has(Planted::VoteNotPersisted)
-            || !ready.must_sync() && self.environment.has(Planted::CommitForgotten);
-        let hard_state = ready.hs().filter(|_| !forgets).cloned();
+        let hard_state = ready.hs().cloned();
+        planted!(VoteNotPersisted if ready.entries().is_empty() && ready.snapshot().is_empty(), let hard_state = None);
+        planted!(CommitForgotten if !ready.must_sync(), let hard_state = None);
         let (number, task) = (ready.number(), self.next_task());
         // Check this before `append` below replaces the storage's hard state.
         let has_vote = ready.hs().is_some_and(|state| self.raft_group.store().is_vote_new(state));
         // These messages promise that something is durable, so they must wait for the write.
         let (must_sync, mut messages) = (ready.must_sync(), ready.take_persisted_messages());
-        if self.environment.has(Planted::AcknowledgeBeforePersist) {
-            self.send_all(std::mem::take(&mut messages), effects);
-        }
+        planted!(AcknowledgeBeforePersist, self.send_all(std::mem::take(&mut messages), effects));
         // Heartbeat and vote responses acknowledge no entries, so a large append must not delay them.
         let answers = messages.extract_if(.., |message| is_urgent_response(message)).collect();
         // A snapshot clears the log, so its operations come before any append.

@@ -34,7 +34,7 @@ use skerry_proto::types::{PeerId, StoreId};
 use super::Peer;
 use crate::effects::Effects;
 use crate::extent::Extent;
-use crate::planted::Planted;
+use crate::planted::planted;
 
 /// A sleeping leader with nothing new reports only once in this many report intervals.
 const EMPTY_REPORT_INTERVALS: u32 = 5;
@@ -84,10 +84,8 @@ impl Peer {
         let patience = self.environment.config.election_ticks;
         let leader = self.leader().filter(|_| !self.is_leader());
         let silent = leader.map_or(0, |leader| silence(leader.store()));
-        let silent = match self.environment.has(Planted::WokenImpatient) {
-            true => patience,
-            false => usize::try_from(silent).unwrap_or(patience).min(patience),
-        };
+        let silent = usize::try_from(silent).unwrap_or(patience).min(patience);
+        planted!(WokenImpatient, let silent = patience);
         self.raft_group.raft.election_elapsed = silent;
     }
 

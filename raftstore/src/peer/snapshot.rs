@@ -32,7 +32,7 @@ use crate::engine::{ColumnFamily, WriteBatch};
 use crate::extent::Estimate;
 use crate::keys;
 use crate::message::{ApplyMessage, BackgroundTask, StoreMessage, WorkerMessage};
-use crate::planted::Planted;
+use crate::planted::planted;
 use crate::snapshot::{Side, SnapshotId};
 use crate::state::local_state;
 
@@ -119,8 +119,8 @@ impl Peer {
             return false;
         }
         let conflict = meta.conflict(&region.bounds(), region.region_id());
-        let is_blind = self.environment.has(Planted::SnapshotOverRegion);
-        if let Some(other) = conflict.filter(|_| !is_blind) {
+        planted!(SnapshotOverRegion, let conflict = None);
+        if let Some(other) = conflict {
             drop(meta);
             info!(self.environment.logger, "a snapshot has to wait for its range";
                 "region" => %region, "held by" => %other);

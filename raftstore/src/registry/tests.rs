@@ -14,7 +14,7 @@ const FAMILY: ColumnFamily = ColumnFamily::Raw;
 #[test]
 fn what_is_applied_after_a_view_was_taken_does_not_make_it_newer() {
     let region = Arc::new(metapb::Region { id: 1, ..metapb::Region::default() });
-    let delegate = ReadDelegate::new(region, metapb::Peer::default(), 6, Arc::default(), None);
+    let delegate = ReadDelegate::new(region, metapb::Peer::default(), 6, Arc::default());
     let now = Duration::from_secs(1);
     delegate.set_lease(2 * now);
     delegate.set_applied(7);
@@ -38,7 +38,7 @@ fn delegate() -> Arc<ReadDelegate> {
         ..metapb::Region::default()
     };
     let peer = metapb::Peer { id: 11, store_id: 1, ..metapb::Peer::default() };
-    let delegate = ReadDelegate::new(Arc::new(region), peer, 6, Arc::default(), None);
+    let delegate = ReadDelegate::new(Arc::new(region), peer, 6, Arc::default());
     delegate.set_lease(Duration::from_secs(1));
     delegate.set_applied(7);
     Arc::new(delegate)

@@ -8,7 +8,7 @@ use super::format::{self, Stored};
 use super::{Side, SnapshotId};
 use crate::Result;
 use crate::engine::{ColumnFamily, Durability, Engine, WriteBatch};
-use crate::planted::Planted;
+use crate::planted::planted;
 
 /// Durably replaces all data of `region` with the received snapshot `id`. Keys outside the region and the snapshot's
 /// files are untouched. Everything is verified before the first change. Safe to repeat after an error or crash, which
@@ -18,7 +18,6 @@ pub fn install(
     id: SnapshotId,
     region: &metapb::Region,
     engine: &dyn Engine,
-    planted: Option<Planted>,
 ) -> Result<()> {
     let stored = Stored::open(directory, Side::Receiver, id)?;
     let built_for = stored.data.region.as_ref().expect("a list without region is not acceptable");
@@ -31,9 +30,9 @@ pub fn install(
         );
         return Err(format::damaged(&stored.list_path(), reason));
     }
-    if planted != Some(Planted::SnapshotUnchecked) {
-        stored.verify()?;
-    }
+    let verified = stored.verify();
+    planted!(SnapshotUnchecked, let verified = Ok(()));
+    verified?;
     clear_without_table(&stored, region, engine)?;
     for family in ColumnFamily::DATA {
         let tables = stored.tables.iter().filter(|table| table.family == family);

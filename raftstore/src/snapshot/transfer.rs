@@ -10,7 +10,7 @@ use skerry_proto::raft_serverpb::RaftSnapshotData;
 
 use super::format::{self, Stored, Table};
 use super::{Side, SnapshotId, disk};
-use crate::planted::Planted;
+use crate::planted::planted;
 use crate::{Error, Result};
 
 /// Well below the message size limit, but large enough that per-message overhead is negligible.
@@ -119,7 +119,6 @@ pub struct Incoming {
     writing: Option<(File, Progress)>,
     /// Once set, nothing more is written or removed.
     is_complete: bool,
-    planted: Option<Planted>,
 }
 
 impl Incoming {
@@ -139,13 +138,7 @@ impl Incoming {
             position: 0,
             writing: None,
             is_complete: found.is_some(),
-            planted: None,
         })
-    }
-
-    /// Enables a planted bug, for tests.
-    pub fn plant(&mut self, planted: Option<Planted>) {
-        self.planted = planted;
     }
 
     /// Whether the snapshot was already here. If so, the sender may stop, and further chunks are ignored.
@@ -178,9 +171,9 @@ impl Incoming {
                 self.writing = Some((file, progress));
                 continue;
             }
-            if self.planted != Some(Planted::SnapshotUnchecked) {
-                progress.compare(&table).map_err(|reason| refused(file_name(&path), reason))?;
-            }
+            let compared = progress.compare(&table);
+            planted!(SnapshotUnchecked, let compared = Ok(()));
+            compared.map_err(|reason| refused(file_name(&path), reason))?;
             disk::sync(&path, &file)?;
             self.position += 1;
         }

@@ -15,7 +15,7 @@ use crate::engine::Durability;
 use crate::engine::log::LogBatch;
 use crate::environment::{Counters, Environment};
 use crate::message::{LogTask, Persisted};
-use crate::planted::Planted;
+use crate::planted::planted;
 
 pub(super) struct LogWriter {
     environment: Environment,
@@ -40,7 +40,7 @@ impl LogWriter {
             effects.persisted.push(Persisted { region_id, serial, number });
         }
         if !log.is_empty() {
-            let must_sync = must_sync && !self.environment.has(Planted::SkipFsync);
+            planted!(SkipFsync, let must_sync = false);
             let durability = if must_sync { Durability::Synced } else { Durability::Buffered };
             let (clock, disk) = (&self.environment.clock, &self.environment.disk);
             let began = clock.monotonic();

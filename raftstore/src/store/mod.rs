@@ -42,7 +42,7 @@ use crate::environment::Environment;
 use crate::message::{Command, WorkerMessage};
 use crate::meta::StoreMeta;
 use crate::peer::PeerStatus;
-use crate::planted::Planted;
+use crate::planted::planted;
 use crate::registry::Registry;
 use crate::snapshot;
 use crate::time::Clock;
@@ -55,6 +55,7 @@ mod log_writer;
 mod neighbours;
 mod offered;
 mod outbox;
+mod planted;
 mod queues;
 pub mod recover;
 #[cfg(test)]
@@ -77,8 +78,6 @@ pub struct StoreParts {
     /// The only source of randomness.
     pub seed: u64,
     pub logger: Logger,
-    /// A deliberate bug, for tests that check that it is detected.
-    pub planted: Option<Planted>,
 }
 
 /// A store's actors. Drive them with [`Store::turn`], or give them threads with [`Store::run`].
@@ -90,6 +89,7 @@ pub struct Store {
     appliers: Vec<ApplyWorker>,
     actor: StoreActor,
     background: Background,
+    /// Used only by the planted bug `TicksMadeUp`.
     ticked_at: Duration,
     /// Dropped to stop the tick thread, if threads are started.
     stop_ticking: Sender<()>,
@@ -125,7 +125,6 @@ impl Store {
             counters: Arc::default(),
             follower_reads: Arc::default(),
             read_guard: Arc::default(),
-            planted: parts.planted,
         };
         let found = recover::recover(&environment)?;
         let count = environment.config.workers;
@@ -217,23 +216,7 @@ impl Store {
     /// Queues a tick.
     pub fn tick(&mut self) {
         self.handle.queues.tick();
-        let ticks_to_replay = self.ticks_to_replay();
-        if ticks_to_replay > 0 {
-            let ticks = || (0..ticks_to_replay).map(|_| WorkerMessage::Tick);
-            self.handle.queues.workers.iter().for_each(|worker| worker.push(ticks()));
-        }
-    }
-
-    /// Returns how many missed ticks to replay: always 0, except with a planted bug.
-    fn ticks_to_replay(&mut self) -> u64 {
-        let environment = &self.handle.queues.environment;
-        let now = environment.clock.monotonic();
-        let since = now.saturating_sub(std::mem::replace(&mut self.ticked_at, now));
-        if !environment.has(Planted::TicksMadeUp) {
-            return 0;
-        }
-        let due = since.as_millis() / u128::from(environment.config.tick_ms);
-        u64::try_from(due).expect("few").saturating_sub(1)
+        planted!(TicksMadeUp, planted::replay_missed_ticks(self));
     }
 
     /// The handle for commands, messages and reads. It wakes actors by the same rules as with threads.

@@ -23,7 +23,7 @@ use skerry_proto::types::StoreId;
 use slog::warn;
 
 use crate::environment::{Counters, Environment};
-use crate::planted::Planted;
+use crate::planted::planted;
 
 /// The last known state of another store.
 #[derive(Debug, Default)]
@@ -143,9 +143,7 @@ impl Neighbours {
         self.ticks += 1;
         let now = self.environment.clock.monotonic();
         self.environment.worker_ticks.beat(self.worker, now);
-        if self.environment.has(Planted::SilenceOverheard) {
-            return Vec::new();
-        }
+        planted!(SilenceOverheard, return Vec::new());
         // Wait one tick beyond the election timeout, so that a replica that campaigns at once is rarely rejected by
         // voters that heard from the store slightly later.
         let timeout = self.environment.config.election_ticks as u64 + 1;

@@ -427,7 +427,6 @@ fn open_with(
         config,
         seed: store_id,
         logger: Logger::root(slog::Discard, slog::o!()),
-        planted: None,
     };
     Store::open(parts).expect("the store opens")
 }

@@ -37,7 +37,7 @@ use crate::message::{
     WorkerMessage,
 };
 use crate::peer::{Peer, PeerStatus};
-use crate::planted::Planted;
+use crate::planted::planted;
 use crate::reply::Refusal;
 use crate::state::{initial_apply_state, initial_hard_state, local_state};
 
@@ -231,9 +231,7 @@ impl RaftWorker {
     /// or is slow. Sleeping leaders move only if it hangs, since their next write would block.
     fn watch_disk(&mut self) {
         let Environment { credits, disk, config, logger, .. } = &self.environment;
-        if !self.environment.has(Planted::HangOverlooked) {
-            self.watch.0.tick(self.number, credits, disk);
-        }
+        self.watch.0.tick(self.number, credits, disk);
         let hangs = disk.silent_ticks() >= config.hang_ticks;
         let hung = std::mem::replace(&mut self.watch.1, hangs);
         if hangs && !hung {
@@ -389,8 +387,7 @@ impl RaftWorker {
         let stored = self.environment.log.state(region_id.get())?;
         let stored = stored.map(|state| crate::state::hard_state(region_id, &state)).transpose()?;
         let newest = stored.filter(|stored| stored.term > former.term).unwrap_or(former.clone());
-        let forgets = self.environment.has(Planted::ChildForgetsVote);
-        let newest = if forgets { HardState::default() } else { newest };
+        planted!(ChildForgetsVote, let newest = HardState::default());
         let state = initial_hard_state(&newest);
         effects.log.push(LogTask {
             region_id,

@@ -6,11 +6,12 @@ use skerry_raftstore::region::is_joint;
 use super::Verdict;
 use crate::operator::{Kind, Plan, Priority, Step, Task};
 use crate::picture::Picture;
-use crate::planted::Planted;
+use crate::planted::planted;
 use crate::region_tree::RegionRecord;
 
-pub fn check(picture: &Picture<'_>, record: &RegionRecord) -> Verdict {
-    if !is_joint(&record.region) || picture.planted == Some(Planted::JointNeverLeft) {
+pub fn check(_: &Picture<'_>, record: &RegionRecord) -> Verdict {
+    planted!(JointNeverLeft, return Verdict::Well);
+    if !is_joint(&record.region) {
         return Verdict::Well;
     }
     Verdict::Do(Plan {

@@ -26,9 +26,11 @@ use crate::filter::{Refusal, leader_target, replica_target, snapshot_sender};
 use crate::location::{Crowding, broken_isolation};
 use crate::operator::{Goal, Kind, Plan, Priority, Task};
 use crate::picture::Picture;
-use crate::planted::Planted;
+use crate::planted::planted;
 use crate::region_tree::RegionRecord;
 use crate::stores::StoreRecord;
+
+mod planted;
 
 /// The name of the operator that replaces a dead replica.
 pub const REPLACE_DOWN: &str = "replace-down-replica";
@@ -52,10 +54,7 @@ pub fn check(picture: &Picture<'_>, record: &RegionRecord) -> Verdict {
     }
     let dead = record.voters().find(|peer| picture.is_dead(record, peer));
     if let Some(peer) = dead {
-        if picture.planted == Some(Planted::DeadReplicaDropped) {
-            let goal = Goal::unchanged(record).without(peer.store());
-            return plan(record, REPLACE_DOWN, goal);
-        }
+        planted!(DeadReplicaDropped, return planted::drop_replica(record, peer));
         return replace(picture, record, peer, REPLACE_DOWN);
     }
     if let Some(peer) = leaving() {
@@ -96,11 +95,8 @@ fn remove_voter(picture: &Picture<'_>, record: &RegionRecord) -> Verdict {
     });
     match leader_leaves.as_ref().or_else(|| others().max_by(heavier)) {
         Some(peer) => {
-            let mut goal = Goal::unchanged(record).without(peer.store()).with_heirs(heirs);
-            if picture.planted == Some(Planted::TwoRemovals) {
-                let second = record.voters().find(|it| it.id != peer.id && Some(it.id) != leader);
-                goal = second.map_or(goal.clone(), |second| goal.without(second.store()));
-            }
+            let goal = Goal::unchanged(record).without(peer.store()).with_heirs(heirs);
+            planted!(TwoRemovals, let goal = planted::remove_another(goal, record, peer.id, leader));
             plan(record, "remove-extra-replica", goal)
         }
         None => Verdict::Well,

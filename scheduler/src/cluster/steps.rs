@@ -29,7 +29,7 @@ use crate::operator::limits::Way;
 use crate::operator::{Ending, Kind, Order, Plan, Task};
 use crate::persist::Change;
 use crate::picture::Picture;
-use crate::planted::Planted;
+use crate::planted::planted;
 use crate::region_tree::RegionRecord;
 use crate::waiting::Slot;
 
@@ -147,7 +147,6 @@ impl Cluster {
             patience: self.patience(),
             is_prepared: self.is_prepared,
             now,
-            planted: self.planted,
         }
     }
 
@@ -221,8 +220,8 @@ impl Cluster {
         let is_known = all > 0 && spoken * 100 >= all * SPOKEN_PERCENT;
         self.is_prepared = self.is_prepared
             || (is_known && self.stores.most_have_spoken())
-            || self.planted == Some(Planted::BalanceUnprepared)
             || now.since(self.began) >= PREPARING_MAX;
+        planted!(BalanceUnprepared, self.is_prepared = true);
     }
 
     /// Runs all balancers.

@@ -10,8 +10,10 @@ use skerry_proto::types::{RegionId, StoreId};
 use super::build::steps;
 use super::{Effect, Ending, Kind, Operator, Plan, Priority, Progress, Step, Task};
 use crate::moment::Moment;
-use crate::planted::Planted;
+use crate::planted::planted;
 use crate::region_tree::{RegionRecord, RegionTree};
+
+mod planted;
 
 /// How many ended operators are remembered.
 const HISTORY_MAX: usize = 1_000;
@@ -45,15 +47,9 @@ pub struct Operators {
     moves: VecDeque<(Moment, RegionId)>,
     /// Per store, the regions whose leader should get an instruction without waiting for a heartbeat.
     to_tell: BTreeMap<StoreId, BTreeSet<RegionId>>,
-    planted: Option<Planted>,
 }
 
 impl Operators {
-    /// Plants a bug.
-    pub fn plant(&mut self, planted: Option<Planted>) {
-        self.planted = planted;
-    }
-
     pub fn get(&self, region: RegionId) -> Option<&Operator> {
         self.by_region.get(&region)
     }
@@ -114,7 +110,7 @@ impl Operators {
             return None;
         }
         self.end(region, Ending::Replaced, now);
-        let operator = Operator::new(plan, steps, record, now).planted(self.planted);
+        let operator = Operator::new(plan, steps, record, now);
         *self.counts.entry(operator.kind).or_default() += 1;
         self.count_effects(&operator.effects, 1);
         if let Some(leader) = record.leader {
@@ -201,14 +197,7 @@ impl Operators {
             self.history.pop_front();
         }
         let ended = Ended { operator, ending, at: now };
-        if self.planted == Some(Planted::CancelledGoesOn)
-            && matches!(ended.ending, Ending::Cancelled(_))
-        {
-            let operator = ended.operator.clone();
-            *self.counts.entry(operator.kind).or_default() += 1;
-            self.count_effects(&operator.effects, 1);
-            self.by_region.insert(region, operator);
-        }
+        planted!(CancelledGoesOn, planted::resume_if_cancelled(self, region, &ended));
         self.history.push_back(ended);
         true
     }

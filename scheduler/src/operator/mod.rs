@@ -24,7 +24,7 @@ use skerry_proto::metapb::Peer;
 use skerry_proto::types::{RegionId, StoreId};
 
 use crate::moment::Moment;
-use crate::planted::Planted;
+use crate::planted::planted;
 use crate::region_tree::RegionRecord;
 
 pub mod build;
@@ -185,7 +185,6 @@ pub struct Operator {
     version: u64,
     /// The outstanding effect on each store.
     effects: Vec<(StoreId, Effect)>,
-    planted: Option<Planted>,
 }
 
 /// An operator's state after a heartbeat.
@@ -215,14 +214,9 @@ impl Operator {
             peers_at_end,
             version: record.region.epoch().version,
             effects: Vec::new(),
-            planted: None,
         };
         operator.effects = operator.effects_beyond(record);
         operator
-    }
-
-    fn planted(self, planted: Option<Planted>) -> Operator {
-        Operator { planted, ..self }
     }
 
     /// The current step; `None` if all are done.
@@ -249,18 +243,17 @@ impl Operator {
 
     /// Whether `step` is only waiting for a replica to catch up.
     fn is_waiting_for(&self, step: &Step, record: &RegionRecord) -> bool {
-        let hasty = [Some(Planted::PromoteBeforeData), Some(Planted::LearnerPromotedUnseen)];
-        let is_fed = matches!(step, Step::AddLearner(_));
-        step.is_waiting(record) && (is_fed || !hasty.contains(&self.planted))
+        planted!(PromoteBeforeData if !matches!(step, Step::AddLearner(_)), return false);
+        planted!(LearnerPromotedUnseen if !matches!(step, Step::AddLearner(_)), return false);
+        step.is_waiting(record)
     }
 
     /// Advances past the steps that `record` shows as done, then checks for conflicts and timeouts.
     fn progress(&mut self, record: &RegionRecord, now: Moment) -> Progress {
         while let Some(step) = self.steps.get(self.done) {
-            let is_seen = self.planted == Some(Planted::PromoteBeforeData)
-                && matches!(step, Step::AddLearner(_))
-                && step.is_waiting(record);
-            if !is_seen && !step.is_done(record, &self.peers, self.version) {
+            let is_done = step.is_done(record, &self.peers, self.version);
+            planted!(PromoteBeforeData if self.is_waiting_for(step, record), let is_done = true);
+            if !is_done {
                 break;
             }
             self.peers = step.applied(&self.peers);
@@ -270,8 +263,8 @@ impl Operator {
         }
         self.effects = self.effects_beyond(record);
         let Some(step) = self.steps.get(self.done) else {
-            let stays = self.planted == Some(Planted::DoneStays);
-            return if stays { Progress::Running } else { Progress::Over(Ending::Done) };
+            planted!(DoneStays, return Progress::Running);
+            return Progress::Over(Ending::Done);
         };
         if !self.is_waiting && self.is_waiting_for(step, record) {
             self.is_waiting = true;
@@ -280,7 +273,8 @@ impl Operator {
         // The peers must be those from before or after the current step.
         let current = ordered(&record.region.peers);
         let is_foreign = current != self.peers && current != step.applied(&self.peers);
-        if is_foreign && self.planted != Some(Planted::ForeignChangeIgnored) {
+        planted!(ForeignChangeIgnored, let is_foreign = false);
+        if is_foreign {
             let reason = format!("somebody else has changed the peers: {}", record.region);
             return Progress::Over(Ending::Cancelled(reason));
         }

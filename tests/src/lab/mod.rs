@@ -107,6 +107,7 @@ fn run_seed(setup: &Setup, seed: u64, script: impl AsyncFn(Lab)) -> Summary {
         planted: setup.planted,
         ..Settings::of_seed(seed)
     };
+    let _planted = settings.plant();
     let world = must(World::scripted(settings, setup.config.clone()));
     let lab = Lab { world: Rc::new(RefCell::new(world)), tasks: tasks::Tasks::default() };
     lab.drive(script(lab.clone()));

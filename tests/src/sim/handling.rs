@@ -119,7 +119,6 @@ impl World {
                 self.nodes[from].disk(),
                 self.nodes[node].disk(),
                 &message,
-                self.settings.planted,
                 is_restless,
                 &mut self.chance,
             ),

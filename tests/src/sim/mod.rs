@@ -45,7 +45,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 
 use skerry_kv::txn::planted::Planted as TxnPlanted;
-use skerry_raftstore::planted::Planted;
+use skerry_raftstore::planted::{Planted, plant};
 
 use self::trace::{Moment, SECOND};
 use self::world::World;
@@ -101,6 +101,17 @@ pub struct Settings {
 }
 
 impl Settings {
+    /// Plants the run's bugs on this thread until the result is dropped. A [`World`] does not hold the guards, because
+    /// a lab's unfinished tasks keep their world alive.
+    #[must_use]
+    pub(crate) fn plant(&self) -> impl Sized + use<> {
+        (
+            plant(&skerry_raftstore::planted::SWITCH, self.planted),
+            plant(&skerry_scheduler::planted::SWITCH, self.planted_above),
+            plant(&skerry_kv::txn::planted::SWITCH, self.planted_txn),
+        )
+    }
+
     /// The settings that `make sim` uses.
     pub fn of_seed(seed: u64) -> Settings {
         Settings {
@@ -158,5 +169,6 @@ impl fmt::Display for Failure {
 
 /// Runs one seed.
 pub fn run(settings: Settings) -> Result<Summary, Failure> {
+    let _planted = settings.plant();
     World::new(settings).run()
 }

@@ -7,10 +7,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use skerry_kv::txn::planted::Planted as TxnPlanted;
 use skerry_proto::types::StoreId;
 use skerry_raftstore::config::RaftConfig;
-use skerry_raftstore::planted::Planted;
 use skerry_raftstore::reply::Replies;
 use skerry_raftstore::store::{Store, StoreParts};
 use skerry_raftstore::time::Clock;
@@ -87,17 +85,14 @@ pub struct Node {
     pub traced_writes: u64,
     /// Until when its disk refuses writes, once it has begun to.
     pub fails_until: Moment,
-    /// The bug that the run has planted.
-    pub planted: Option<Planted>,
     /// `Some` while the store runs, in runs with transactions.
     pub server: Option<Server>,
-    /// `Some` in runs with transactions; holds the executor's planted bug, if any.
-    transactions: Option<Option<TxnPlanted>>,
+    serves_transactions: bool,
 }
 
 impl Node {
     /// A node with an empty disk, not running.
-    pub fn new(number: usize, id: StoreId, planted: Option<Planted>) -> Node {
+    pub fn new(number: usize, id: StoreId) -> Node {
         Node {
             number,
             id,
@@ -115,15 +110,14 @@ impl Node {
             moved: (0, 0),
             traced_writes: 0,
             fails_until: 0,
-            planted,
             server: None,
-            transactions: None,
+            serves_transactions: false,
         }
     }
 
-    /// Makes the store serve transactions from its next start, optionally with a planted bug.
-    pub fn serve_transactions(&mut self, planted: Option<TxnPlanted>) {
-        self.transactions = Some(planted);
+    /// Makes the store serve transactions from its next start.
+    pub fn serve_transactions(&mut self) {
+        self.serves_transactions = true;
         self.disk().note();
     }
 
@@ -159,7 +153,6 @@ impl Node {
             config: config.clone(),
             seed,
             logger: slog::Logger::root(slog::Discard, slog::o!()),
-            planted: self.planted,
         });
         if self.disk().is_unplugged() {
             return false;
@@ -167,8 +160,8 @@ impl Node {
         let store = store.unwrap_or_else(|error| panic!("{} does not start: {error}", self.id));
         self.scheduled = vec![false; store.actors()];
         self.stalled = vec![0; store.actors()];
-        let serves = |planted| Server::new(self.id, &store, self.clock.clone(), planted);
-        self.server = self.transactions.map(serves);
+        let serves = || Server::new(self.id, &store, self.clock.clone());
+        self.server = self.serves_transactions.then(serves);
         self.store = Some(store);
         true
     }
@@ -185,7 +178,7 @@ impl Node {
         self.kill();
         let disk = self.disk.take().expect("a disk is taken only here");
         self.disk = Some(disk.lose_power(chance));
-        if self.transactions.is_some() {
+        if self.serves_transactions {
             self.disk().note();
         }
         self.traced_writes = 0;
@@ -203,7 +196,7 @@ impl Node {
     /// that the scheduler may have issued.
     pub fn leap(&mut self, now: Moment, chance: &mut Chance) {
         self.move_clock(now);
-        if self.transactions.is_none() {
+        if !self.serves_transactions {
             self.moved.1 += chance.below(AN_HOUR);
         }
         self.clock.skew_ms.store(chance.below(AN_HOUR / 1_000_000), Ordering::Relaxed);

@@ -30,7 +30,6 @@ use skerry_scheduler::config::SchedulerConfig;
 use skerry_scheduler::moment::Moment as Reading;
 use skerry_scheduler::operator::Order;
 use skerry_scheduler::persist::{Change, Storage};
-use skerry_scheduler::planted::Planted;
 use skerry_scheduler::region_tree::RegionRecord;
 use skerry_scheduler::tso::{Allocation, Oracle};
 
@@ -79,8 +78,6 @@ pub struct Scheduler {
     /// The store that leaves, and the one that joins.
     turnover: Option<Turnover>,
     pub(super) overseer: SchedulerInvariants,
-    /// The bug that the run has planted.
-    planted: Option<Planted>,
 }
 
 impl Scheduler {
@@ -91,7 +88,6 @@ impl Scheduler {
         replicas: usize,
         seed: u64,
         is_governing: bool,
-        planted: Option<Planted>,
     ) -> (Scheduler, Region) {
         let config = governor::config(is_governing);
         let began = Reading::default();
@@ -106,9 +102,7 @@ impl Scheduler {
             away_until: 0,
             turnover: None,
             overseer: SchedulerInvariants::default(),
-            planted,
         };
-        scheduler.plant();
         let count = (stores + 1 + replicas) as u64;
         let last = scheduler.decide(|cluster| cluster.allocate_ids(count));
         let ids: Vec<u64> = (last + 1 - count..=last).collect();
@@ -131,12 +125,6 @@ impl Scheduler {
         };
         scheduler.stores = ids[..stores].iter().copied().map(StoreId::new).collect();
         (scheduler, region)
-    }
-
-    /// Plants the run's bug after a start or restart.
-    fn plant(&mut self) {
-        self.cluster.plant(self.planted);
-        self.oracle.plant(self.planted);
     }
 
     /// The stores, in order.

@@ -2,7 +2,7 @@
 //! notice. It may also lose power midway and find a torn file after the restart.
 
 use skerry_proto::raft_serverpb::RaftMessage;
-use skerry_raftstore::planted::Planted;
+use skerry_raftstore::planted::{SWITCH, plant};
 use skerry_raftstore::snapshot::{Incoming, Outgoing, of_message};
 use skerry_raftstore::{Error, Result};
 
@@ -35,7 +35,6 @@ pub(super) fn carry(
     from: &Disk,
     to: &Disk,
     message: &RaftMessage,
-    planted: Option<Planted>,
     is_dangerous: bool,
     chance: &mut Chance,
 ) -> Transfer {
@@ -44,8 +43,7 @@ pub(super) fn carry(
         return Transfer::Cut;
     }
     let is_damaged = chance.percent(DAMAGED);
-    let outcome = Incoming::begin(to.snapshots(), id, &data).and_then(|mut incoming| {
-        incoming.plant(planted);
+    let outcome = Incoming::begin(to.snapshots(), id, &data).and_then(|incoming| {
         let outgoing = Outgoing::open(from.snapshots(), id)?;
         stream(outgoing, incoming, to.is_full(), is_damaged.then_some(chance))
     });
@@ -59,6 +57,8 @@ pub(super) fn carry(
 
 /// Transfers some of the bytes and leaves the partial files behind, which `Incoming` normally removes when dropped.
 fn begin(from: &Disk, to: &Disk, message: &RaftMessage, chance: &mut Chance) -> Result<()> {
+    // `SnapshotUnchecked` applies only to transfers that can complete.
+    let _suspended = plant(&SWITCH, None);
     let (id, data) = of_message(message).expect("only snapshots are carried");
     let mut incoming = Incoming::begin(to.snapshots(), id, &data)?;
     let mut outgoing = Outgoing::open(from.snapshots(), id)?;

@@ -104,18 +104,12 @@ impl World {
         let seed = settings.seed;
         // A run must be the same on every machine.
         let config = config.for_cores(4);
-        let (scheduler, region) = Scheduler::new(
-            settings.stores,
-            replicas,
-            seed,
-            settings.governed,
-            settings.planted_above,
-        );
+        let (scheduler, region) =
+            Scheduler::new(settings.stores, replicas, seed, settings.governed);
         let ids = scheduler.stores().iter().enumerate();
-        let mut nodes: Vec<Node> =
-            ids.map(|(number, id)| Node::new(number, *id, settings.planted)).collect();
+        let mut nodes: Vec<Node> = ids.map(|(number, id)| Node::new(number, *id)).collect();
         let transactions = settings.transactions.then(|| {
-            nodes.iter_mut().for_each(|node| node.serve_transactions(settings.planted_txn));
+            nodes.iter_mut().for_each(Node::serve_transactions);
             Transactions::new(settings.clients, settings.stores, seed)
         });
         let clients = if settings.transactions { 0 } else { settings.clients };

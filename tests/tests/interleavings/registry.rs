@@ -61,7 +61,7 @@ impl Leader {
 
 fn delegate() -> Arc<ReadDelegate> {
     let region = Arc::new(metapb::Region { id: REGION.get(), ..metapb::Region::default() });
-    Arc::new(ReadDelegate::new(region, metapb::Peer::default(), 6, Arc::default(), None))
+    Arc::new(ReadDelegate::new(region, metapb::Peer::default(), 6, Arc::default()))
 }
 
 #[test]

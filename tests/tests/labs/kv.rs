@@ -206,7 +206,6 @@ fn hears(message: &Message) -> usize {
         config: RaftConfig::default(),
         seed: 1,
         logger: slog::Logger::root(slog::Discard, slog::o!()),
-        planted: None,
     })
     .expect("an empty disk is opened");
     let peer = |id, store_id| Peer { id, store_id, role: PeerRole::Voter.into() };

@@ -264,7 +264,7 @@ fn test_snap_file() {
         copy(sender.directory(), receiver.directory(), ID, &data).expect("both can be used");
         let total = |manager: &Manager| manager.total_bytes().expect("a directory is read");
         assert_eq!(total(&receiver), total(&sender));
-        install(receiver.directory(), ID, &region, &*target, None).expect("the files are whole");
+        install(receiver.directory(), ID, &region, &*target).expect("the files are whole");
         assert_eq!(content(&*target), content(&*source));
         assert_eq!(content(&*target).is_empty(), !has_data);
         let beside = target.get(ColumnFamily::Default, &data_key(b"c")).expect("an engine is read");

@@ -206,7 +206,7 @@ fn a_write_has_given_everything_back_when_its_client_is_answered() {
 fn who_leads_a_region_asks_nobody_for_what_its_disk_cannot_take() {
     let (storage, worker, registry) = setting();
     let peer = region().peers[0];
-    let delegate = ReadDelegate::new(region(), peer, 6, Arc::default(), None);
+    let delegate = ReadDelegate::new(region(), peer, 6, Arc::default());
     registry.set(Arc::new(delegate));
     storage.room.set_own(DiskRoom::Full);
     assert!(matches!(storage.admit_data(&context()), Err(Error::DiskFull { .. })));

@@ -21,7 +21,7 @@ use skerry_proto::kvrpcpb::{Assertion, AssertionLevel};
 use skerry_proto::types::Ts;
 
 use super::super::error::{AssertionFailed, Error, Reason, Result, WriteConflict};
-use super::super::planted::Planted;
+use super::super::planted::planted;
 use super::{Change, CommitMode, Mutation, Prewrite};
 use crate::mvcc::{Key, Lock, LockKind, Reader, Write, WriteKind};
 
@@ -42,27 +42,20 @@ pub(super) enum Checked {
 
 impl Prewrite {
     /// Checks one key by the table above.
-    pub(super) fn check(
-        &self,
-        reader: &mut Reader<'_>,
-        mutation: &Mutation,
-        planted: Option<Planted>,
-    ) -> Result<Checked> {
-        let passes_over =
-            planted == Some(Planted::OnePhaseIgnoresLock) && self.way == CommitMode::OnePhase;
+    pub(super) fn check(&self, reader: &mut Reader<'_>, mutation: &Mutation) -> Result<Checked> {
         let present =
             reader.load_lock(&mutation.key)?.map(|lock| lock.with_holder_first(self.start_ts));
         let is_own = present.as_ref().is_some_and(|lock| lock.start_ts == self.start_ts);
         if mutation.change == Change::SharedLock && !is_own {
             return Err(self.lost(&mutation.key, "the transaction does not share the key")?);
         }
+        planted!(OnePhaseIgnoresLock if !is_own && self.way == CommitMode::OnePhase, let present = None);
         let reserved = match present {
-            Some(_) if !is_own && passes_over => None,
             Some(lock) if !is_own => {
                 return Err(self.in_the_way(mutation, lock)?);
             }
             Some(lock) if !lock.is_pessimistic() => {
-                return self.check_own(reader, mutation, lock, planted);
+                return self.check_own(reader, mutation, lock);
             }
             Some(lock) => Some(self.check_reserved(mutation, lock)?),
             None => None,
@@ -98,12 +91,9 @@ impl Prewrite {
         reader: &mut Reader<'_>,
         mutation: &Mutation,
         lock: Lock,
-        planted: Option<Planted>,
     ) -> Result<Checked> {
-        let is_later = match planted {
-            Some(Planted::GenerationIgnored) => self.generation() != lock.generation,
-            _ => self.generation() > lock.generation,
-        };
+        let is_later = self.generation() > lock.generation;
+        planted!(GenerationIgnored, let is_later = self.generation() != lock.generation);
         if !is_later {
             return Ok(Checked::Own(lock));
         }

@@ -33,7 +33,6 @@ use self::checks::Checked;
 use super::concurrency::{Concurrency, Published};
 use super::endings::Finalizer;
 use super::error::{Error, Result};
-use super::planted::Planted;
 use super::{Effect, Released, WriteCommand};
 use crate::mvcc::{Changes, Key, Lock, LockKind, Reader, TxnRecord, Write, WriteKind};
 use crate::storage::RegionView;
@@ -201,7 +200,7 @@ impl WriteCommand for Prewrite {
         let (mut checked, mut in_the_way) = (Vec::with_capacity(last.len()), Vec::new());
         let mut failed = None;
         for mutation in last.into_values() {
-            match self.check(&mut reader, mutation, concurrency.planted()) {
+            match self.check(&mut reader, mutation) {
                 Ok(found) => checked.push((mutation, found)),
                 // Report this last: it alarms people, and another error may be its real cause.
                 Err(error @ Error::AssertionFailed(_)) => failed = failed.or(Some(error)),
@@ -293,7 +292,7 @@ impl Prewrite {
         let Some(published) = published else { return Ok(self.in_two_phases(locks)) };
         let min_commit_ts = published.min_commit_ts();
         if self.way == CommitMode::OnePhase {
-            return self.in_one_phase(reader, locks, published, concurrency.planted());
+            return self.in_one_phase(reader, locks, published);
         }
         let mut changes = Changes::new();
         for ToLock { key, lock, value, .. } in locks {
@@ -365,7 +364,6 @@ impl Prewrite {
         reader: &mut Reader<'_>,
         locks: Vec<ToLock>,
         published: Published,
-        planted: Option<Planted>,
     ) -> Result<Effect<Prewritten>> {
         let commit_ts = published.min_commit_ts();
         let (mut changes, mut released) = (Changes::new(), Vec::<Released>::new());
@@ -378,7 +376,7 @@ impl Prewrite {
             let short = value.and_then(|value| changes.place_value(&key, self.start_ts, value));
             let write = Write::new(kind, self.start_ts, short);
             let (changes, released) = (&mut changes, &mut released);
-            let mut finalizer = Finalizer { reader: &mut *reader, changes, released, planted };
+            let mut finalizer = Finalizer { reader: &mut *reader, changes, released };
             match is_newest_seen {
                 // `commit_ts` is above every existing record, so there is no rollback to preserve.
                 true => finalizer.changes.put_write(&key, commit_ts, &write),

@@ -28,7 +28,7 @@ use skerry_raftstore::stored::StoredReplicas;
 use super::concurrency::Concurrency;
 use super::encode_bound;
 use super::error::Result;
-use super::planted::Planted;
+use super::planted::planted;
 use crate::storage::{RegionView, RequestContext};
 
 mod round;
@@ -88,10 +88,8 @@ impl ResolvedTs {
         for leader in leaders {
             let region_id = RegionId::new(leader.region_id);
             let Some(replica) = self.replicas.replica(region_id)? else { continue };
-            let mut state = leader.read_state.unwrap_or_default();
-            if self.has(Planted::ResolvedUnapplied) {
-                state.applied_index = 0;
-            }
+            let state = leader.read_state.unwrap_or_default();
+            planted!(ResolvedUnapplied, let state = ReadState { applied_index: 0, ..state });
             self.progress().entry(region_id).or_default().learn(state, replica.applied_index);
             // The epoch too: keys that were split off may have another leader while the term stays.
             let known = (replica.view.term.get(), replica.view.region.region_epoch);
@@ -104,7 +102,7 @@ impl ResolvedTs {
 
     /// Ends a round, adopting the read states that a majority has confirmed.
     pub fn finish(&self, round: Round) {
-        for (region_id, state) in round.confirmed(self.has(Planted::ResolvedUnconfirmed)) {
+        for (region_id, state) in round.confirmed() {
             self.progress().entry(region_id).or_default().learn(state, state.applied_index);
         }
     }
@@ -140,10 +138,6 @@ impl ResolvedTs {
 
     fn reached(&self, region_id: RegionId) -> ReadState {
         self.progress().get(&region_id).map(|progress| progress.reached).unwrap_or_default()
-    }
-
-    fn has(&self, bug: Planted) -> bool {
-        self.concurrency.planted() == Some(bug)
     }
 
     fn progress(&self) -> MutexGuard<'_, BTreeMap<RegionId, Progress>> {

@@ -17,8 +17,9 @@ use skerry_proto::types::{RegionId, StoreId, Ts};
 use skerry_raftstore::engine::{ColumnFamily, KeyRange, View};
 use skerry_raftstore::keys::data_range;
 
-use super::{Planted, ResolvedTs, Result};
+use super::{ResolvedTs, Result};
 use crate::mvcc::Lock;
+use crate::txn::planted::planted;
 
 /// The most locks to examine per region. A region with more does not advance: it is part of a large transaction, which
 /// would hold it back anyway.
@@ -56,10 +57,8 @@ impl Round {
         let Some(replica) = store.replicas.replica(region_id)?.filter(|it| it.leads) else {
             return Ok(());
         };
-        let mut ts = in_memory.iter().map(|(_, lock)| below(lock)).fold(now, Ts::min);
-        if !store.has(Planted::ResolvedPastLocks) {
-            ts = ts.min(below_all(&*replica.view.view, &range)?);
-        }
+        let ts = in_memory.iter().map(|(_, lock)| below(lock)).fold(now, Ts::min);
+        let ts = ts.min(below_all(&*replica.view.view, &range)?);
         let region = replica.view.region;
         let leader = LeaderInfo {
             region_id: region.id,
@@ -85,16 +84,17 @@ impl Round {
         }
     }
 
-    /// Returns the read states that a majority has confirmed, or all of them with the planted bug.
-    pub(super) fn confirmed(self, is_planted: bool) -> impl Iterator<Item = (RegionId, ReadState)> {
+    /// Returns the read states that a majority has confirmed.
+    pub(super) fn confirmed(self) -> impl Iterator<Item = (RegionId, ReadState)> {
         let all = self.candidates.into_iter();
-        all.filter(move |(_, it)| is_planted || it.has_majority()).map(|(id, it)| (id, it.state))
+        all.filter(|(_, it)| it.has_majority()).map(|(id, it)| (id, it.state))
     }
 }
 
 impl Candidate {
     /// Joint consensus needs a majority of both the old and the new voters.
     fn has_majority(&self) -> bool {
+        planted!(ResolvedUnconfirmed, return true);
         [PeerRole::DemotingVoter, PeerRole::IncomingVoter].into_iter().all(|side| {
             let peers = self.region.peers.iter();
             let voters = peers.filter(|peer| [PeerRole::Voter, side].contains(&peer.role()));
@@ -114,6 +114,7 @@ fn below(lock: &Lock) -> Ts {
 
 /// Returns the minimum of [`below`] over the locks in a range, or 0 if there are too many.
 fn below_all(view: &dyn View, range: &KeyRange) -> Result<Ts> {
+    planted!(ResolvedPastLocks, return Ok(Ts::MAX));
     let mut cursor = view.cursor(ColumnFamily::Lock, range)?;
     let (mut valid, mut lowest) = (cursor.seek_to_first()?, Ts::MAX);
     for _ in 0..=LOCKS_MAX {

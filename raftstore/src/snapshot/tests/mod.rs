@@ -83,7 +83,7 @@ impl Store {
     }
 
     fn install(&self, region: &metapb::Region) -> Result<()> {
-        install(&self.snapshots(), ID, region, self.engine(), None)
+        install(&self.snapshots(), ID, region, self.engine())
     }
 
     fn contents(&self) -> Contents {

@@ -81,7 +81,6 @@ fn queues(outside: &Arc<Outside>) -> Arc<Queues> {
         config,
         seed: 1,
         logger: Logger::root(slog::Discard, slog::o!()),
-        planted: None,
     };
     let store = Store::open(parts).expect("the store opens");
     let environment = &store.handle().queues.environment;

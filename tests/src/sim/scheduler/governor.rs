@@ -16,6 +16,7 @@
 use std::sync::Arc;
 
 use skerry_raftstore::engine::Durability;
+use skerry_raftstore::planted::plant;
 use skerry_scheduler::Error;
 use skerry_scheduler::balance::Name;
 use skerry_scheduler::persist::Change;
@@ -126,8 +127,10 @@ impl Scheduler {
         let begins = reading(self.away_until);
         self.oracle = Oracle::restore(limit.unwrap_or(0), WINDOW_MS, begins);
         let config = config(self.is_governing);
+        // `StaleHeartbeat` is a bug of heartbeats, but stored regions pass through the same check.
+        let suspended = plant(&skerry_scheduler::planted::SWITCH, None);
         self.cluster = Cluster::restore(ClusterId::new(1), &config, rows, begins);
-        self.plant();
+        drop(suspended);
         self.overseer.restarted();
     }
 

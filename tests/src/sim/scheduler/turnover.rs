@@ -90,7 +90,7 @@ impl World {
             self.trace.count("store joins");
             self.trace.tell(self.now, "operator", || format!("has {newcomer} join"));
             let node = self.nodes.len();
-            self.nodes.push(Node::new(node, newcomer, self.settings.planted));
+            self.nodes.push(Node::new(node, newcomer));
             self.network.join();
             self.invariants.join();
             self.queue.plan(self.now, Event::Start { node });

@@ -196,7 +196,7 @@ impl Client {
                 if self.is_committing {
                     self.count("txn: leader changed in mid-commit");
                 }
-                if let Some(route) = self.routes.get_mut(region_id) {
+                if let Some(route) = self.routes.get_mut(&region_id.get()) {
                     route.leader = *leader;
                 }
             }

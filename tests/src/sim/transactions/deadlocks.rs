@@ -19,7 +19,6 @@ use skerry_kv::txn::deadlock::Detector;
 use skerry_kv::txn::deadlock_reporter::{
     DeadlockReporter, DetectorTransport, Pause, ReportedWaits,
 };
-use skerry_kv::txn::planted::Planted;
 use skerry_proto::deadlock::{DeadlockRequest, DeadlockResponse};
 use skerry_raftstore::keys::region_key;
 use skerry_raftstore::time::Clock;
@@ -92,13 +91,10 @@ struct Connection {
 }
 
 impl Deadlocks {
-    pub(super) fn new(
-        clock: Arc<dyn Clock>,
-        planted: Option<Planted>,
-    ) -> (Deadlocks, DeadlockReporter) {
+    pub(super) fn new(clock: Arc<dyn Clock>) -> (Deadlocks, DeadlockReporter) {
         let messages = Arc::new(SimTransport { clock, said: Mutex::default() });
         let reporter = DeadlockReporter::new(messages.clone());
-        let detector = Detector::with_planted(planted);
+        let detector = Detector::default();
         let watched = reporter.watched();
         (Deadlocks { messages, watched, detector, conn: Connection::default() }, reporter)
     }

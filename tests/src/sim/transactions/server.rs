@@ -39,7 +39,6 @@ use skerry_kv::txn::SafePoints;
 use skerry_kv::txn::lock_retry::until_locked;
 use skerry_kv::txn::lock_waits::Turn;
 use skerry_kv::txn::pessimistic_lock::{KeyLocked, PessimisticLock};
-use skerry_kv::txn::planted::Planted;
 use skerry_kv::txn::resolved::ResolvedTs;
 use skerry_kv::txn::{self, Error, Timestamps, TxnLimits, TxnStore};
 use skerry_proto::metapb::Region;
@@ -149,12 +148,7 @@ pub(super) struct Polled {
 
 impl Server {
     /// The executor over a store that has just started.
-    pub fn new(
-        id: StoreId,
-        store: &Store,
-        clock: Arc<dyn Clock>,
-        planted: Option<Planted>,
-    ) -> Server {
+    pub fn new(id: StoreId, store: &Store, clock: Arc<dyn Clock>) -> Server {
         let queue = Arc::new(Queue::default());
         let permits = Permits::new(WRITES_MAX, 1 << 20);
         let storage = ReplicatedStorage::over(id, queue.clone(), store.handle().reader(), permits);
@@ -168,10 +162,9 @@ impl Server {
         };
         let executor =
             TxnStore::new(gate.clone(), ApiVersion::V1, limits, stamps.clone(), reads.clone());
-        let (deadlocks, reporter) = Deadlocks::new(clock.clone(), planted);
+        let (deadlocks, reporter) = Deadlocks::new(clock.clone());
         let executor = executor
             .with_safe_points(SafePoints::new(clock.clone()))
-            .with_planted(planted)
             .with_resolved_ts(id, store.handle().stored())
             .with_deadlock_watcher(Arc::new(reporter));
         let (store, questions) = (Arc::new(executor), Questions::new());

@@ -81,7 +81,6 @@ impl Cluster {
             config: config(),
             seed: store_id,
             logger: Logger::root(slog::Discard, slog::o!()),
-            planted: None,
         });
         let store = store.expect("the store opens");
         let machine = Machine { store, engine, log, directory, is_cut_off };

@@ -1,0 +1,24 @@
+//! The bodies of a replica's [planted bugs](crate::planted). Production runs none of them.
+
+use raft::eraftpb::ConfChangeV2;
+
+use super::Peer;
+use crate::engine::{ColumnFamily, WriteBatch};
+use crate::keys;
+use crate::reply::Refusal;
+
+pub(super) fn delete_state(region_id: u64) -> WriteBatch {
+    let mut batch = WriteBatch::new();
+    batch.delete(ColumnFamily::Raft, keys::region_state(region_id));
+    batch
+}
+
+pub(super) fn leave_joint(peer: &mut Peer) {
+    peer.raft_group.apply_conf_change(&ConfChangeV2::default()).expect("it was entered just now");
+}
+
+pub(super) fn refuse_proposals(peer: &mut Peer) {
+    for proposal in std::mem::take(&mut peer.proposals) {
+        proposal.waiters.refuse(Refusal::StaleCommand);
+    }
+}
