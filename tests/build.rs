@@ -11,14 +11,14 @@ use std::{env, fs};
 const FILES: [&str; 11] = [
     "raftstore/src/registry.rs",
     "raftstore/src/store/inbox.rs",
-    "kv/src/txn/safe_points.rs",
+    "kv/src/txn/timestamps/safe_points.rs",
     "kv/src/storage/latches.rs",
     "kv/src/storage/permits.rs",
     "kv/src/storage/read_pool.rs",
     "kv/src/storage/answer.rs",
     "kv/src/storage/room.rs",
-    "kv/src/txn/concurrency.rs",
-    "kv/src/txn/horizon.rs",
+    "kv/src/txn/timestamps/concurrency.rs",
+    "kv/src/txn/timestamps/horizon.rs",
     "kv/src/txn/lock_waits.rs",
 ];
 

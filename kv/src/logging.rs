@@ -18,7 +18,7 @@ const LINES_WAITING_MAX: usize = 4_096;
 static HIDE: AtomicBool = AtomicBool::new(true);
 
 /// The lowest severity that is logged.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, clap::ValueEnum)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum LogLevel {
     /// Needs an operator's attention.

@@ -111,14 +111,16 @@ mod kv {
     pub mod txn {
         pub use skerry_kv::txn::*;
 
-        pub mod safe_points {
-            production!("kv/src/txn/safe_points.rs");
-        }
-        pub mod concurrency {
-            production!("kv/src/txn/concurrency.rs");
-        }
-        pub mod horizon {
-            production!("kv/src/txn/horizon.rs");
+        pub mod timestamps {
+            pub mod safe_points {
+                production!("kv/src/txn/timestamps/safe_points.rs");
+            }
+            pub mod concurrency {
+                production!("kv/src/txn/timestamps/concurrency.rs");
+            }
+            pub mod horizon {
+                production!("kv/src/txn/timestamps/horizon.rs");
+            }
         }
         pub mod lock_waits {
             production!("kv/src/txn/lock_waits.rs");

@@ -2,8 +2,8 @@
 //! it should reach, or both. Ratios are computed per round and the median is reported, because a slow round slows both
 //! sides.
 //!
-//! A figure that misses its floor, or its goal if it has no floor, is repeated below the table with the goal's
-//! explanation and, for rates and latencies, the CPU time per operation. No figure is omitted.
+//! A figure that misses its floor, or its goal if it has no floor, is repeated below the table, for rates and
+//! latencies with the CPU time per operation. No figure is omitted.
 
 use self::list::{BACK, FILLED, GOALS};
 use super::{rounded, spread};
@@ -86,7 +86,7 @@ impl Bounds {
     }
 }
 
-/// A performance goal. `limit` is printed on a miss, and names the bottleneck and the next step.
+/// A performance goal.
 struct Goal {
     id: &'static str,
     what: &'static str,
@@ -94,7 +94,6 @@ struct Goal {
     good: Good,
     bounds: Bounds,
     from: Source,
-    limit: &'static str,
 }
 
 const fn much(
@@ -103,9 +102,8 @@ const fn much(
     unit: &'static str,
     bounds: Bounds,
     from: Source,
-    limit: &'static str,
 ) -> Goal {
-    Goal { id, what, unit, good: Good::Much, bounds, from, limit }
+    Goal { id, what, unit, good: Good::Much, bounds, from }
 }
 
 const fn little(
@@ -114,9 +112,8 @@ const fn little(
     unit: &'static str,
     bounds: Bounds,
     from: Source,
-    limit: &'static str,
 ) -> Goal {
-    Goal { id, what, unit, good: Good::Little, bounds, from, limit }
+    Goal { id, what, unit, good: Good::Little, bounds, from }
 }
 
 impl Goal {
@@ -138,7 +135,7 @@ impl Goal {
         }
     }
 
-    /// Describes a miss of the floor (or of the goal, if there is no floor), without the explanation.
+    /// Describes a miss of the floor (or of the goal, if there is no floor).
     fn miss(&self, results: &Results) -> Option<String> {
         let (name, bound) = match self.bounds {
             Bounds::Both(floor, _) | Bounds::Floor(floor) => ("floor", floor),
@@ -149,7 +146,7 @@ impl Goal {
         let (id, what, unit) = (self.id, self.what, self.unit);
         let found = format!("{found} {unit}");
         let price = price(results, self.from).unwrap_or_default();
-        Some(format!("* **{id}, {what}**: {}, {name} {bound}. {price}", found.trim_end()))
+        Some(format!("* **{id}, {what}**: {}, {name} {bound}.{price}", found.trim_end()))
     }
 
     fn cells(&self, results: &Results) -> Vec<String> {
@@ -179,19 +176,13 @@ pub(super) fn table(results: &Results) -> String {
     super::table(&heading, cells)
 }
 
-/// Lists each miss with its bottleneck and next step.
+/// Lists each miss on a line.
 pub(super) fn misses(results: &Results) -> String {
-    let (mut misses, mut told) = (String::new(), "");
-    for goal in GOALS {
-        let Some(miss) = goal.miss(results) else { continue };
-        let limit = if goal.limit == told { "As above." } else { goal.limit };
-        misses += &format!("{miss}{limit}\n");
-        told = goal.limit;
-    }
+    let misses: Vec<String> = GOALS.iter().filter_map(|goal| goal.miss(results)).collect();
     match misses.is_empty() {
         true => "Every figure that was measured reaches its floor, or its goal if it has none.\n"
             .to_string(),
-        false => misses,
+        false => misses.join("\n") + "\n",
     }
 }
 
@@ -213,8 +204,8 @@ fn price(results: &Results, from: Source) -> Option<String> {
     let client = median(|sample| sample.client_cpu_us_per_operation)?;
     let busy = (servers + client) * median(|sample| sample.per_second)? / 1e6;
     Some(format!(
-        "Here an operation takes the servers {} us of processor time and the client {} us; together that keeps \
-         {} of {} cores busy. ",
+        " Here an operation takes the servers {} us of processor time and the client {} us; together that keeps \
+         {} of {} cores busy.",
         rounded(servers),
         rounded(client),
         rounded(busy),
@@ -352,17 +343,20 @@ mod tests {
 
     #[test]
     fn every_goal_says_what_would_limit_it_and_the_next_step() {
+        let page = include_str!("../../../docs/benchmarks.md");
+        let section = page.split("\n## ").find(|it| it.starts_with("Limits and next steps"));
+        let section = section.expect("the page has this section");
         for goal in GOALS {
-            let (limit, next) = goal.limit.split_once(" Next: ").unwrap_or_default();
-            assert!(limit.len() > 40, "{}, {}: what limits it?", goal.id, goal.what);
-            assert!(next.len() > 20, "{}, {}: what is next?", goal.id, goal.what);
+            let id = format!("{},", goal.id);
+            let explains = |note: &str| note.contains(&id) && note.contains("Next:");
+            assert!(section.split("\n* ").any(explains), "{id} {}: what limits it?", goal.what);
         }
     }
 
     #[test]
     fn a_figure_is_judged_by_what_it_has() {
         let verdict = |bounds, found| {
-            let goal = much("P0", "", "", bounds, Source::FillOfDisk, "");
+            let goal = much("P0", "", "", bounds, Source::FillOfDisk);
             goal.verdict(Some(single(found)))
         };
         let both = [1.0, 2.0, 3.0].map(|found| verdict(Bounds::Both(2.0, 3.0), found));

@@ -293,7 +293,7 @@ mod tests {
     }
 
     #[test]
-    fn a_figure_under_its_floor_is_told_again_with_what_limits_it() {
+    fn a_figure_under_its_floor_is_told_again_with_its_cost() {
         let reached = goals::misses(&invented());
         assert!(
             reached.starts_with("Every figure that was measured reaches its floor"),
@@ -310,7 +310,6 @@ mod tests {
         assert!(missed.contains("2.00 x etcd, floor 4.00."), "{missed}");
         assert!(missed.contains("servers 60.0 us"), "{missed}");
         assert!(missed.contains("0.200 of 2 cores"), "{missed}");
-        assert!(missed.contains("Next: "), "{missed}");
     }
 
     #[test]
@@ -332,7 +331,7 @@ mod tests {
         assert!(line.ends_with("| 0.200 | goal missed |"), "{line}");
         let missed = goals::misses(&results);
         let told = "* **P9, pairs of these scans**: 0.200 x RocksDB's iterator, goal 0.400.";
-        assert!(missed.starts_with(told) && missed.contains("Next: "), "{missed}");
+        assert!(missed.starts_with(told), "{missed}");
     }
 
     #[test]

@@ -28,7 +28,6 @@ use skerry_raftstore::time::{Clock, SystemClock};
 use tokio::task::JoinSet;
 
 use self::bank::{Bank, Verdict};
-use self::cluster::Api;
 use self::keys::{Distribution, Rng, key_at, key_bytes, value_bytes};
 use self::record::Outcome;
 use self::run::Run;
@@ -37,10 +36,10 @@ use self::target::{ClientOptions, System, Target};
 use self::workload::Workload;
 use super::text::table;
 use super::{SCHEDULER_VARIABLE, StopSignals, say, schedulers};
+use crate::cluster::Api;
 use crate::error::{Error, Result};
 
 mod bank;
-pub(super) mod cluster;
 mod etcd;
 pub(super) mod keys;
 mod record;

@@ -12,7 +12,7 @@ use std::sync::LazyLock;
 use std::time::Duration;
 
 use clap::error::{ContextKind, ContextValue};
-use clap::{Args, Parser, Subcommand};
+use clap::{Args, Parser, Subcommand, ValueEnum};
 use skerry_kv::config::address::{is_address, listed};
 use skerry_kv::config::load::{self, Loaded};
 use skerry_kv::config::{Config, StorageConfig};
@@ -28,6 +28,7 @@ use tokio::sync::watch;
 use crate::error::{Error, Result};
 
 mod bench;
+mod cluster;
 mod config;
 mod ctl;
 mod demo;
@@ -106,7 +107,31 @@ struct Common {
     config: Option<PathBuf>,
     /// The lowest level that is logged
     #[arg(long, value_enum, value_name = "LEVEL")]
-    log_level: Option<LogLevel>,
+    log_level: Option<LevelFlag>,
+}
+
+/// The values of `--log-level`. Separate from [`LogLevel`], so that the library does not depend on clap.
+#[derive(Clone, Copy, Debug, ValueEnum)]
+enum LevelFlag {
+    /// Needs an operator's attention.
+    Error,
+    /// Unexpected, but the process carried on.
+    Warn,
+    /// Changes of state.
+    Info,
+    /// Individual messages.
+    Debug,
+}
+
+impl From<LevelFlag> for LogLevel {
+    fn from(flag: LevelFlag) -> LogLevel {
+        match flag {
+            LevelFlag::Error => LogLevel::Error,
+            LevelFlag::Warn => LogLevel::Warn,
+            LevelFlag::Info => LogLevel::Info,
+            LevelFlag::Debug => LogLevel::Debug,
+        }
+    }
 }
 
 /// Returns all commands with their flags and help, for tests that check the documentation.
@@ -162,7 +187,7 @@ impl Common {
     fn load(&self) -> Result<Loaded> {
         let mut loaded = load::read(self.config.as_deref())?;
         if let Some(level) = self.log_level {
-            loaded.config.log.level = level;
+            loaded.config.log.level = level.into();
             loaded.given.insert("log.level".to_string());
         }
         Ok(loaded)

@@ -74,7 +74,7 @@ pub struct Lock {
     pub generation: u64,
     /// The other holders of a shared lock, possibly none. `None` for an exclusive lock.
     pub shared_with: Option<Vec<Lock>>,
-    /// The lock belongs to a one-phase commit, and exists only in memory ([`crate::txn::concurrency`]).
+    /// The lock belongs to a one-phase commit, and exists only in memory ([`crate::txn::Concurrency`]).
     pub one_phase: bool,
 }
 

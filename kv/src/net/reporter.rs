@@ -1,4 +1,4 @@
-//! Passes raftstore's reports to the scheduler, and the scheduler's instructions to regions.
+//! Passes raftstore's reports to the scheduler, and the scheduler's instructions to regions (`orders.rs`).
 //!
 //! 1. *Reports* from leaders go, as heartbeats, to the task that owns the stream ([`super::heartbeats`]). If its queue
 //!    is full, the report is dropped: the leader reports again.
@@ -22,33 +22,23 @@ use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
-use skerry_proto::pdpb::{CheckPolicy, RegionHeartbeatRequest, RegionHeartbeatResponse};
-use skerry_proto::raft_cmdpb::admin_request::Command as AdminCommand;
-use skerry_proto::raft_cmdpb::{
-    BatchSplitRequest, ChangePeerRequest, ChangePeerV2Request, SplitRequest, TransferLeaderRequest,
-};
+use skerry_proto::pdpb::RegionHeartbeatRequest;
 use skerry_proto::types::{PeerId, RegionId};
 use skerry_proto::{metapb, pdpb};
 use skerry_raftstore::effects::{OrphanedPeer, RegionReport, SplitAsk};
 use skerry_raftstore::extent::{Extent, FlowTally};
-use skerry_raftstore::message::{AdminDone, Command, CommandKind, RequestContext};
 use skerry_raftstore::outside;
-use skerry_raftstore::reply::{Outcome, Refusal, Replies};
+use skerry_raftstore::reply::Replies;
 use skerry_raftstore::store::threads::{StoreHandle, WeakStoreHandle};
 use skerry_raftstore::time::{Clock, SystemClock};
-use slog::{Logger, debug, info};
+use slog::{Logger, info};
 use tokio::runtime::Handle;
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::mpsc;
 
 use super::scheduler_client::SchedulerClient;
-use crate::storage::replicated::result_of;
 
-/// How often a command is retried while the leader is busy: about a second in total.
-const ORDER_TRIES: u32 = 14;
-/// The initial backoff: roughly the time from an election to the new leader's first entry. It doubles up to the
-/// maximum.
-const ORDER_PAUSE_MIN: Duration = Duration::from_millis(5);
-const ORDER_PAUSE_MAX: Duration = Duration::from_millis(100);
+mod orders;
+
 /// Capacity of the report queue.
 const REPORTS_WAITING_MAX: usize = 16_384;
 
@@ -172,19 +162,6 @@ impl Reporter {
         self.settings.fixed_cuts.iter().filter(inside).cloned().collect()
     }
 
-    /// Spawns a task to request split ids, unless one is already running for the region.
-    fn ask(self: &Arc<Self>, ask: SplitAsk) {
-        let region_id = ask.region.region_id();
-        if !self.asking.lock().expect("nothing panics while it holds this lock").insert(region_id) {
-            return;
-        }
-        let reporter = self.clone();
-        self.runtime.spawn(async move {
-            reporter.request_split(ask).await;
-            reporter.asking.lock().expect("as above").remove(&region_id);
-        });
-    }
-
     /// Asks the scheduler whether each isolated replica is still a member of its region. Stops if a call fails; the
     /// remaining replicas ask again in a few minutes.
     async fn find_members(&self, lonely: Vec<OrphanedPeer>) {
@@ -198,197 +175,6 @@ impl Reporter {
                 store.receive([verdict]);
             }
         }
-    }
-
-    async fn request_split(self: &Arc<Self>, ask: SplitAsk) {
-        let SplitAsk { region, peer, keys } = ask;
-        // On failure the region asks again. The heartbeat task logs scheduler outages.
-        if let Some(command) = self.split_command(&region, keys).await {
-            self.order(Order::new(&region, peer, command));
-        }
-    }
-
-    /// Builds a split command with ids from the scheduler. Returns `None` if it gets none.
-    async fn split_command(
-        &self,
-        region: &metapb::Region,
-        keys: Vec<Bytes>,
-    ) -> Option<AdminCommand> {
-        let count = u32::try_from(keys.len()).expect("a region is cut in few places");
-        let ids = match self.scheduler.ask_split(region.clone(), count).await {
-            Ok(ids) if ids.len() == keys.len() => ids,
-            Ok(_) => {
-                debug!(self.logger, "the scheduler gave the wrong number of ids");
-                return None;
-            }
-            Err(failure) => {
-                debug!(self.logger, "no ids for a split"; "reason" => %failure);
-                return None;
-            }
-        };
-        let part = |(split_key, ids): (Bytes, pdpb::SplitId)| SplitRequest {
-            split_key,
-            new_region_id: ids.new_region_id,
-            new_peer_ids: ids.new_peer_ids,
-        };
-        let requests = keys.into_iter().zip(ids).map(part).collect();
-        let right_derive = self.settings.right_derive;
-        Some(AdminCommand::Splits(BatchSplitRequest { requests, right_derive }))
-    }
-
-    /// Splits a region at a client's request. Returns the resulting regions in key order.
-    pub async fn split(
-        self: &Arc<Self>,
-        region: &metapb::Region,
-        keys: Vec<Bytes>,
-    ) -> crate::Result<Vec<Arc<metapb::Region>>> {
-        let Some(store) = self.store() else { return Err(crate::Error::Stopping) };
-        let no_ids =
-            crate::Error::Refused(Refusal::Busy("the scheduler gives no ids for the new regions"));
-        let command = self.split_command(region, keys).await.ok_or(no_ids)?;
-        let context = RequestContext::of(region);
-        for tries_left in (0..ORDER_TRIES).rev() {
-            let (sender, outcome) = oneshot::channel();
-            let reply = self.replies.reply(move |outcome| drop(sender.send(outcome)));
-            let kind = CommandKind::Admin { request: command.clone(), reply };
-            store.command(Command { context, kind });
-            match outcome.await.expect("every command is answered") {
-                Outcome::Refused(Refusal::Busy(_)) => tokio::time::sleep(pause(tries_left)).await,
-                outcome => {
-                    let done: AdminDone = result_of(outcome)?;
-                    let parts = done.regions.clone();
-                    self.report_split(done);
-                    return Ok(parts);
-                }
-            }
-        }
-        Err(crate::Error::Refused(Refusal::Busy("the region is at another change")))
-    }
-
-    /// Hands a command to the replica that leads the region.
-    fn order(self: &Arc<Self>, order: Order) {
-        // If the store has stopped, drop the command: no caller waits for it.
-        let Some(store) = self.store() else { return };
-        let (context, request) = (order.context, order.command.clone());
-        let reporter = self.clone();
-        let reply = self.replies.reply(move |outcome| reporter.ended(order, outcome));
-        store.command(Command { context, kind: CommandKind::Admin { request, reply } });
-    }
-
-    /// Retries after a backoff. A leader that was just elected, or is applying another change, is only briefly busy.
-    fn order_again(self: &Arc<Self>, order: Order) {
-        let reporter = self.clone();
-        self.runtime.spawn(async move {
-            let tries_left = order.tries_left - 1;
-            tokio::time::sleep(pause(tries_left)).await;
-            reporter.order(Order { tries_left, ..order });
-        });
-    }
-
-    fn ended(self: &Arc<Self>, order: Order, outcome: Outcome<AdminDone>) {
-        let kind = name_of(&order.command);
-        match outcome {
-            Outcome::Done(done) => {
-                info!(self.logger, "done for the scheduler"; "what" => kind,
-                    "regions" => done.regions.len());
-                if done.regions.len() > 1 {
-                    self.report_split(done);
-                }
-            }
-            Outcome::Refused(Refusal::Busy(_)) if order.tries_left > 0 => self.order_again(order),
-            // Common: the scheduler acted on stale state. It will see the new state too.
-            Outcome::Refused(refusal) => {
-                debug!(self.logger, "not done for the scheduler"; "what" => kind, "reason" => %refusal);
-            }
-            Outcome::Unknown(reason) => {
-                debug!(self.logger, "perhaps done for the scheduler"; "what" => kind,
-                    "reason" => reason);
-            }
-        }
-    }
-
-    /// Reports a split at once, so that clients find the new regions before their leaders send heartbeats.
-    fn report_split(self: &Arc<Self>, done: AdminDone) {
-        let regions = done.regions.iter().map(|region| metapb::Region::clone(region)).collect();
-        let scheduler = self.scheduler.clone();
-        self.runtime.spawn(async move {
-            // If this fails, heartbeats report the regions a little later.
-            let _ = scheduler.report_split(regions).await;
-        });
-    }
-
-    /// Carries out the instruction in a heartbeat response, if any.
-    pub fn instructed(self: &Arc<Self>, answer: RegionHeartbeatResponse) {
-        let Some(leader) = answer.target_peer else { return };
-        if answer.header.as_ref().is_some_and(|header| header.error.is_some()) {
-            return;
-        }
-        let region = metapb::Region {
-            id: answer.region_id,
-            region_epoch: answer.region_epoch,
-            ..metapb::Region::default()
-        };
-        if let Some(split) = answer.split_region {
-            return self.split_as_instructed(&region, leader, split);
-        }
-        let several = |changes: Vec<pdpb::ChangePeer>| {
-            let changes = changes.into_iter().map(|change| ChangePeerRequest {
-                change_type: change.change_type,
-                peer: change.peer,
-            });
-            AdminCommand::ChangePeerV2(ChangePeerV2Request { changes: changes.collect() })
-        };
-        let command = match (answer.change_peer, answer.change_peer_v2, answer.transfer_leader) {
-            (Some(change), None, None) => several(vec![change]),
-            (None, Some(change), None) => several(change.changes),
-            (None, None, Some(heir)) => AdminCommand::TransferLeader(TransferLeaderRequest {
-                peer: heir.peer,
-                peers: heir.peers,
-            }),
-            _ => return,
-        };
-        self.order(Order::new(&region, leader, command));
-    }
-
-    /// Handles a split instruction. It carries only the region's id and epoch, so the range is looked up locally.
-    fn split_as_instructed(
-        self: &Arc<Self>,
-        told: &metapb::Region,
-        leader: metapb::Peer,
-        split: pdpb::SplitRegion,
-    ) {
-        let Some(store) = self.store() else { return };
-        let known = store.regions().into_iter().find(|region| region.id == told.id);
-        let Some(region) = known.filter(|region| region.epoch() == told.epoch()) else { return };
-        match split.policy() {
-            CheckPolicy::Usekey => self.ask(SplitAsk { region, peer: leader, keys: split.keys }),
-            CheckPolicy::Scan | CheckPolicy::Approximate => store.halve(region),
-        }
-    }
-}
-
-/// Returns the backoff before a retry that leaves `tries_left` more.
-fn pause(tries_left: u32) -> Duration {
-    let doublings = ORDER_TRIES - 1 - tries_left;
-    (ORDER_PAUSE_MIN * 2_u32.saturating_pow(doublings)).min(ORDER_PAUSE_MAX)
-}
-
-/// An admin command on its way to a region.
-struct Order {
-    context: RequestContext,
-    command: AdminCommand,
-    tries_left: u32,
-}
-
-impl Order {
-    fn new(region: &metapb::Region, peer: metapb::Peer, command: AdminCommand) -> Order {
-        let context = RequestContext {
-            region_id: region.region_id(),
-            peer_id: PeerId::new(peer.id),
-            epoch: region.epoch(),
-            ..Default::default()
-        };
-        Order { context, command, tries_left: ORDER_TRIES }
     }
 }
 
@@ -418,15 +204,6 @@ impl outside::SchedulerClient for ReportTo {
     fn ask_members(&self, lonely: Vec<OrphanedPeer>) {
         let reporter = self.0.clone();
         self.0.runtime.spawn(async move { reporter.find_members(lonely).await });
-    }
-}
-
-fn name_of(command: &AdminCommand) -> &'static str {
-    match command {
-        AdminCommand::Splits(_) => "split",
-        AdminCommand::ChangePeerV2(_) => "change of peers",
-        AdminCommand::TransferLeader(_) => "transfer of leadership",
-        AdminCommand::CompactLog(_) => "log compaction",
     }
 }
 

@@ -2,7 +2,7 @@
 //!
 //! 1. [`listen`] binds a port before any data is touched, so a port conflict only costs an error message.
 //! 2. [`serve`] runs the gRPC service. A request passes through [`observe`] (metrics), [`admission`] (memory budget)
-//!    and [`kv_service`] (handlers). [`by_sender`] gives other stores a larger message limit than clients. [`health`]
+//!    and [`kv_service`] (handlers). [`by_sender`] gives other stores a larger message limit than clients. [`Probe`]
 //!    reports liveness and shutdown, and [`deadlocks`] receives the lock waits of all stores.
 //! 3. [`status`] serves `/metrics`, `/status` and `/config` over plain HTTP on its own port.
 //!
@@ -18,6 +18,7 @@ use std::time::Duration;
 use skerry_proto::deadlock::deadlock_server::DeadlockServer;
 use skerry_proto::health::health_server::HealthServer;
 use skerry_proto::tikvpb::tikv_server::TikvServer;
+use skerry_scheduler::server::health::Probe;
 use tokio::net::TcpListener;
 use tonic::codec::CompressionEncoding;
 use tonic::transport::Server;
@@ -30,7 +31,6 @@ use crate::metrics::Metrics;
 pub mod admission;
 mod by_sender;
 pub mod deadlocks;
-pub mod health;
 pub mod kv_service;
 pub mod observe;
 pub mod status;
@@ -38,7 +38,6 @@ pub mod status;
 use admission::AdmissionLayer;
 use by_sender::BySender;
 use deadlocks::DeadlockService;
-use health::Probe;
 use kv_service::KvService;
 use observe::ObserveLayer;
 
@@ -97,7 +96,7 @@ pub async fn serve(
     let stores = TikvServer::new(service).max_decoding_message_size(between_stores);
     let service = BySender { clients, stores };
     let (stopping, mut stopped) = tokio::sync::watch::channel(false);
-    let probe = Probe::new(stopped.clone());
+    let probe = Probe::new(&["tikvpb.Tikv"], stopped.clone());
     let server = Server::builder()
         .layer(ObserveLayer::new(metrics))
         .layer(AdmissionLayer::new(config.requests_in_flight_size_max.length()))

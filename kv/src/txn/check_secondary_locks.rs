@@ -9,9 +9,9 @@ use std::sync::Arc;
 use skerry_proto::kvrpcpb::CheckSecondaryLocksResponse;
 use skerry_proto::types::Ts;
 
-use super::concurrency::Concurrency;
 use super::endings::{End, Finalizer};
 use super::error::{Result, lock_infos};
+use super::timestamps::concurrency::Concurrency;
 use super::{Effect, WriteCommand};
 use crate::mvcc::{Changes, Key, Lock, Reader};
 use crate::storage::RegionView;

@@ -24,9 +24,9 @@ use bytes::Bytes;
 use skerry_proto::kvrpcpb::{Action, CheckTxnStatusRequest, CheckTxnStatusResponse};
 use skerry_proto::types::Ts;
 
-use super::concurrency::Concurrency;
 use super::endings::{End, Finalizer};
 use super::error::{Error, Result, lock_info};
+use super::timestamps::concurrency::Concurrency;
 use super::{Effect, WriteCommand};
 use crate::mvcc::{Changes, Key, Lock, Reader, TxnRecord};
 use crate::storage::RegionView;

@@ -5,9 +5,9 @@ use std::sync::Arc;
 
 use skerry_proto::types::Ts;
 
-use super::concurrency::Concurrency;
 use super::endings::Finalizer;
 use super::error::Result;
+use super::timestamps::concurrency::Concurrency;
 use super::{Effect, WriteCommand};
 use crate::mvcc::{Changes, Key, Reader};
 use crate::storage::RegionView;

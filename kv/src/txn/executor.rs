@@ -22,7 +22,7 @@
 //! 2. Take the keys' latches ([`Latches`]), first come, first served, so that commands on a key run one at a time.
 //! 3. Raise `max_ts` if the command reads, take a view, and compute the batch. A command that may lock must be above
 //!    the safe point ([`SafePoints`]). One that may choose a commit timestamp needs a `max_ts` that covers the reads of
-//!    earlier leaders ([`freshness`](super::freshness)), and releases its latches to get one. New values are rejected
+//!    earlier leaders ([`super::timestamps::freshness`]), and releases its latches to get one. New values are rejected
 //!    while a disk is nearly full ([`crate::storage::room`]).
 //! 4. Write the batch with the view's term, so that it is rejected if the leader has changed in between. The latches,
 //!    in-memory locks and safe point's permission to lock ([`Admission`]) are held until the write completes, even
@@ -51,17 +51,17 @@ use skerry_proto::types::{StoreId, Term, Ts};
 use skerry_raftstore::engine::WriteBatch;
 use skerry_raftstore::stored::StoredReplicas;
 
-use super::concurrency::{Concurrency, Published};
 use super::delete_range::DeleteRange;
 use super::error::{Error, Result};
 use super::form::TxnKeys;
-use super::freshness::{Freshness, LeaderTerm};
 use super::history;
-use super::horizon::{Horizon, Timestamps};
 use super::lock_waits::{DeadlockWatcher, Edge, LockWait, LockWaits, Turn};
 use super::pessimistic_lock::{KeyLocked, PessimisticLock, PessimisticLocked};
 use super::planted::planted;
 use super::resolved::ResolvedTs;
+use super::timestamps::concurrency::{Concurrency, Published};
+use super::timestamps::freshness::{Freshness, LeaderTerm};
+use super::timestamps::horizon::{Horizon, Timestamps};
 use super::{Effect, ReadCommand, Released, Steps, WriteCommand};
 use crate::mvcc::{Isolation, Key};
 use crate::storage::read_pool::ReadJob;

@@ -22,8 +22,8 @@ use std::sync::Arc;
 use skerry_proto::types::Ts;
 use skerry_raftstore::engine::{ColumnFamily, Cursor, KeyRange};
 
-use super::concurrency::Concurrency;
 use super::error::Result;
+use super::timestamps::concurrency::Concurrency;
 use super::{Effect, Steps, WriteCommand, range_in};
 use crate::mvcc::key::split_version;
 use crate::mvcc::{Changes, Key, WriteKind, WriteRef};

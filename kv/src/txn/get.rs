@@ -6,8 +6,8 @@
 use skerry_proto::types::Ts;
 
 use super::ReadCommand;
-use super::concurrency::Concurrency;
 use super::error::{Error, Result};
+use super::timestamps::concurrency::Concurrency;
 use crate::mvcc::{Key, ReadRules, Reader, Statistics, Version};
 use crate::storage::{RegionView, check_key};
 

@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use skerry_proto::types::Ts;
 
-use super::concurrency::Concurrency;
 use super::error::{Error, Result};
+use super::timestamps::concurrency::Concurrency;
 use super::{Effect, WriteCommand};
 use crate::mvcc::{Changes, Key, Reader};
 use crate::storage::RegionView;

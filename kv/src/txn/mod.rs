@@ -25,7 +25,7 @@
 //!
 //! The [`executor`] runs commands through three traits:
 //!
-//! 1. Reads ([`ReadCommand`]): reject a timestamp that was never issued ([`horizon`]); `prepare` with the store's
+//! 1. Reads ([`ReadCommand`]): reject a timestamp that was never issued ([`timestamps`]); `prepare` with the store's
 //!    [`Concurrency`]; take a view; reject a read below the safe point ([`crate::txn::SafePoints`]); `run`.
 //! 2. Writes ([`WriteCommand`]): check timestamps likewise; latch the `keys`; `prepare`; take a view; get a safe point
 //!    admission if the command may lock; refresh `max_ts` and start over if necessary; `run`; check disk space if it
@@ -41,7 +41,7 @@
 //! without changing anything, or fails.
 //!
 //! What a command does not do: it never waits, takes latches, proposes, or reads a clock; all timestamps come with the
-//! request. Latches and waiting belong to the executor, helped by [`freshness`], [`horizon`], [`lock_waits`],
+//! request. Latches and waiting belong to the executor, helped by [`timestamps`], [`lock_waits`],
 //! [`lock_retry`], [`resolved`], [`deadlock_reporter`] and [`deadlock`].
 
 use std::sync::Arc;
@@ -58,7 +58,6 @@ use crate::storage::{RegionView, check_key, clamp};
 pub mod check_secondary_locks;
 pub mod check_txn_status;
 pub mod commit;
-pub mod concurrency;
 pub mod deadlock;
 pub mod deadlock_reporter;
 pub mod delete_range;
@@ -66,12 +65,10 @@ mod endings;
 pub mod error;
 pub mod executor;
 pub mod form;
-pub mod freshness;
 pub mod garbage;
 pub mod get;
 pub mod heartbeat;
 pub mod history;
-pub mod horizon;
 pub mod lock_retry;
 pub mod lock_waits;
 pub mod pessimistic_lock;
@@ -83,15 +80,15 @@ pub mod read_index;
 pub mod resolve_lock;
 pub mod resolved;
 pub mod rollback;
-pub mod safe_points;
 pub mod scan;
 pub mod scan_lock;
+pub mod timestamps;
 
-pub use concurrency::{Concurrency, Published};
 pub use error::{Error, Result};
 pub use executor::{LockOutcome, TxnLimits, TxnStore};
-pub use horizon::Timestamps;
-pub use safe_points::{Admission, SafePoints};
+pub use timestamps::concurrency::{Concurrency, Published};
+pub use timestamps::horizon::Timestamps;
+pub use timestamps::safe_points::{Admission, SafePoints};
 
 /// A command that writes nothing.
 pub trait ReadCommand {

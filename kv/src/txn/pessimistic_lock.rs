@@ -24,9 +24,9 @@ use std::sync::Arc;
 use bytes::Bytes;
 use skerry_proto::types::Ts;
 
-use super::concurrency::Concurrency;
 use super::error::{Error, Reason, Result, WriteConflict};
 use super::lock_waits::LockWaits;
+use super::timestamps::concurrency::Concurrency;
 use super::{Effect, WriteCommand};
 use crate::mvcc::shared::HOLDERS_MAX;
 use crate::mvcc::{Changes, Key, Lock, LockKind, Reader, TxnRecord, Write, WriteKind};

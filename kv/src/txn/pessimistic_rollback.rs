@@ -8,10 +8,10 @@ use std::sync::Arc;
 
 use skerry_proto::types::Ts;
 
-use super::concurrency::Concurrency;
 use super::endings::Finalizer;
 use super::error::Result;
 use super::resolve_lock::LockSearch;
+use super::timestamps::concurrency::Concurrency;
 use super::{Effect, Steps, WriteCommand};
 use crate::mvcc::{Changes, Key, Lock, Reader};
 use crate::storage::RegionView;

@@ -13,8 +13,8 @@ use bytes::Bytes;
 use skerry_proto::types::Ts;
 
 use super::ReadCommand;
-use super::concurrency::Concurrency;
 use super::error::Result;
+use super::timestamps::concurrency::Concurrency;
 use crate::mvcc::{Key, Lock, Reader};
 use crate::storage::{RegionView, check_key};
 

@@ -14,8 +14,8 @@ use skerry_proto::types::Ts;
 use skerry_raftstore::engine::ColumnFamily;
 use skerry_raftstore::keys;
 
-use super::concurrency::Concurrency;
 use super::error::Result;
+use super::timestamps::concurrency::Concurrency;
 use super::{ReadCommand, range_of};
 use crate::mvcc::ReadRules;
 use crate::storage::RegionView;

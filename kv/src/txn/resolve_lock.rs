@@ -10,9 +10,9 @@ use std::sync::Arc;
 use skerry_proto::types::Ts;
 use skerry_raftstore::engine::{ColumnFamily, KeyRange};
 
-use super::concurrency::Concurrency;
 use super::endings::{End, Finalizer};
 use super::error::{Error, Result};
+use super::timestamps::concurrency::Concurrency;
 use super::{Effect, Steps, WriteCommand, range_in};
 use crate::mvcc::{Changes, Key, Lock, Reader};
 use crate::storage::RegionView;

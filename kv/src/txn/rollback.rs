@@ -7,9 +7,9 @@ use std::sync::Arc;
 
 use skerry_proto::types::Ts;
 
-use super::concurrency::Concurrency;
 use super::endings::{End, Finalizer};
 use super::error::{Error, Result};
+use super::timestamps::concurrency::Concurrency;
 use super::{Effect, Released, WriteCommand};
 use crate::mvcc::{Changes, Key, Reader};
 use crate::storage::RegionView;

@@ -9,8 +9,8 @@ use bytes::Bytes;
 use skerry_proto::types::Ts;
 use skerry_raftstore::engine::KeyRange;
 
-use super::concurrency::Concurrency;
 use super::error::{Error, Result};
+use super::timestamps::concurrency::Concurrency;
 use super::{ReadCommand, range_in, range_of};
 use crate::error::Refusal;
 use crate::mvcc::{

@@ -13,8 +13,8 @@ use bytes::Bytes;
 use skerry_proto::types::Ts;
 use skerry_raftstore::engine::ColumnFamily;
 
-use super::concurrency::Concurrency;
 use super::error::Result;
+use super::timestamps::concurrency::Concurrency;
 use super::{ReadCommand, range_in, range_of};
 use crate::mvcc::{Key, Lock};
 use crate::storage::RegionView;

@@ -1,6 +1,7 @@
 //! Tests the defaults, the limits and the reference text.
 
 use proptest::prelude::*;
+use serde::{Serialize, de};
 
 use super::*;
 

@@ -22,12 +22,12 @@ use skerry_proto::types::StoreId;
 use slog::Logger;
 
 use self::actor::StoreActor;
+use self::handle::StoreHandle;
 use self::inbox::Wakeable;
 use self::log_writer::LogWriter;
 pub use self::offered::Offer;
 use self::outbox::Outbox;
 use self::queues::Queues;
-use self::threads::StoreHandle;
 use self::worker::RaftWorker;
 use crate::Result;
 use crate::apply::ApplyWorker;
@@ -50,6 +50,7 @@ use crate::worker_ticks::WorkerTicks;
 
 mod actor;
 pub mod bootstrap;
+mod handle;
 mod inbox;
 mod log_writer;
 mod neighbours;

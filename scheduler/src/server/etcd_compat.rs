@@ -1,5 +1,4 @@
-//! Other services that clients expect at PD's address: the standard gRPC health service, and the member list and
-//! key-value API of PD's embedded etcd.
+//! The member list and key-value API of PD's embedded etcd, which clients expect at PD's address.
 //!
 //! A transactional client reads the member list when it is created. If it predates GetGCState, it reads the safe point
 //! from etcd every ten seconds, so that it can abort reads that are too old. Every Go client looks up a router service
@@ -16,9 +15,6 @@ use skerry_proto::etcdserverpb::{
     PutRequest, PutResponse, RangeRequest, RangeResponse, RequestOp, ResponseHeader, TxnRequest,
     TxnResponse,
 };
-use skerry_proto::health::health_check_response::ServingStatus;
-use skerry_proto::health::health_server::Health;
-use skerry_proto::health::{HealthCheckRequest, HealthCheckResponse};
 use skerry_proto::meta_storagepb::meta_storage_server::MetaStorage;
 use skerry_proto::meta_storagepb::{GetRequest, GetResponse, WatchRequest, WatchResponse};
 use skerry_proto::{meta_storagepb, pdpb};
@@ -29,12 +25,6 @@ use tonic::{Request, Response, Status};
 
 use super::Shared;
 use super::reply::{Reply, status as status_of, stopping};
-
-/// Names that clients may ask for: the process as a whole, and its services.
-const SERVED: [&str; 3] = ["", "pdpb.PD", "keyspacepb.Keyspace"];
-
-/// A health watch sends at most two messages: the current status, and shutdown.
-const WATCHED_MAX: usize = 2;
 
 /// The revision of the meta storage, which is always empty.
 const REVISION: i64 = 1;
@@ -148,46 +138,4 @@ impl MetaStorage for EtcdCompat {
         });
         Ok(Response::new(Box::pin(ReceiverStream::new(stream))))
     }
-}
-
-#[tonic::async_trait]
-impl Health for EtcdCompat {
-    async fn check(&self, request: Request<HealthCheckRequest>) -> Reply<HealthCheckResponse> {
-        if !SERVED.contains(&request.get_ref().service.as_str()) {
-            return Err(Status::not_found("there is no such service here"));
-        }
-        let status = status(*self.shared.stop.borrow()).into();
-        Ok(Response::new(HealthCheckResponse { status }))
-    }
-
-    /// Sends the current status, then a final one at shutdown.
-    async fn watch(
-        &self,
-        request: Request<HealthCheckRequest>,
-    ) -> Reply<BoxStream<HealthCheckResponse>> {
-        let mut stopping = self.shared.stop.subscribe();
-        let now = match SERVED.contains(&request.get_ref().service.as_str()) {
-            true => status(*stopping.borrow()),
-            false => ServingStatus::ServiceUnknown,
-        };
-        let (told, stream) = mpsc::channel(WATCHED_MAX);
-        let tell = |status: ServingStatus| Ok(HealthCheckResponse { status: status.into() });
-        told.try_send(tell(now)).expect("there is room for the first");
-        tokio::spawn(async move {
-            let is_stopping = tokio::select! {
-                // An error means that the server is gone, which is a stop as well.
-                _ = stopping.wait_for(|stopping| *stopping) => true,
-                () = told.closed() => false,
-            };
-            if is_stopping && now == ServingStatus::Serving {
-                // The client may have disconnected.
-                let _ = told.try_send(tell(ServingStatus::NotServing));
-            }
-        });
-        Ok(Response::new(Box::pin(ReceiverStream::new(stream))))
-    }
-}
-
-fn status(is_stopping: bool) -> ServingStatus {
-    if is_stopping { ServingStatus::NotServing } else { ServingStatus::Serving }
 }

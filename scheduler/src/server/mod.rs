@@ -1,4 +1,4 @@
-//! The scheduler as a service: gRPC (`pdpb.PD`, `keyspacepb.Keyspace`, `gcpb.Gc`, and those of `etcd_compat.rs`) and
+//! The scheduler as a service: gRPC (`pdpb.PD`, `keyspacepb.Keyspace`, `gcpb.Gc`, [`health`], `etcd_compat.rs`) and
 //! HTTP/1.1 with JSON on one port, over the pure [`crate::cluster`] and [`crate::tso`].
 //!
 //! # How
@@ -27,6 +27,7 @@
 
 mod etcd_compat;
 mod gc;
+pub mod health;
 mod keyspaces;
 pub(crate) mod moves;
 mod parts;
@@ -224,14 +225,15 @@ fn routes(shared: &Arc<Shared>, address: String) -> Routes {
     let api = api::router(Arc::clone(shared), member);
     let rounds =
         GcServer::new(gc::GcService::new(Arc::clone(shared))).max_decoding_message_size(size);
+    let probe = health::Probe::new(&["pdpb.PD", "keyspacepb.Keyspace"], shared.stop.subscribe());
     Routes::from(api)
         .add_service(placement)
         .add_service(keyspaces)
         .add_service(rounds)
         .add_service(ClusterServer::new(etcd_compat.clone()))
         .add_service(KvServer::new(etcd_compat.clone()))
-        .add_service(MetaStorageServer::new(etcd_compat.clone()))
-        .add_service(HealthServer::new(etcd_compat))
+        .add_service(MetaStorageServer::new(etcd_compat))
+        .add_service(HealthServer::new(probe))
         .prepare()
 }
 

@@ -8,7 +8,7 @@ use skerry_proto::types::Ts;
 
 use crate::in_any_order;
 use crate::kv::mvcc::{Key, Lock, LockKind, ReadRules};
-use crate::kv::txn::concurrency::Concurrency;
+use crate::kv::txn::timestamps::concurrency::Concurrency;
 use crate::raftstore::engine::KeyRange;
 use crate::raftstore::keys::data_range;
 use crate::raftstore::outside::ReadGuard;

@@ -9,7 +9,7 @@ use shuttle::sync::atomic::{AtomicU64, Ordering};
 use shuttle::thread;
 use skerry_proto::types::Ts;
 
-use crate::kv::txn::horizon::{Horizon, Timestamps};
+use crate::kv::txn::timestamps::horizon::{Horizon, Timestamps};
 use crate::{impatiently, in_any_order};
 
 /// The last timestamp that the scheduler has given.

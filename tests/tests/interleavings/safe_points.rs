@@ -9,7 +9,7 @@ use shuttle::thread;
 use skerry_proto::types::Ts;
 
 use crate::in_any_order;
-use crate::kv::txn::safe_points::SafePoints;
+use crate::kv::txn::timestamps::safe_points::SafePoints;
 use crate::raftstore::time::{Clock, ManualClock};
 
 const LEASE_MS: u64 = 10;

@@ -16,8 +16,8 @@ use serde_json::{Value, json};
 use skerry_client::{CommitMode, Options, Transaction};
 use skerry_proto::types::Ts;
 
-use super::cluster::Cluster;
 use super::keys::{Rng, key_at};
+use crate::cluster::Cluster;
 use crate::error::{Error, Result};
 
 const FIRST_BALANCE: u64 = 1_000;

@@ -5,9 +5,9 @@ use std::time::Duration;
 use serde_json::json;
 use skerry_raftstore::time::{Clock, SystemClock};
 
-use super::cluster::Cluster;
 use super::keys::key_at;
 use super::servers::check_replicated;
+use crate::cluster::Cluster;
 use crate::error::{Error, Result};
 use crate::http::Http;
 

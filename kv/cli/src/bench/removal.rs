@@ -8,8 +8,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use futures_util::stream::{BoxStream, StreamExt};
 use skerry_client::{Pair, Scan};
 
-use super::cluster::Cluster;
 use super::keys::{KEY_PREFIX, is_key};
+use crate::cluster::Cluster;
 use crate::error::{Error, Result};
 
 /// Keys that are deleted together.

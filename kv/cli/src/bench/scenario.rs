@@ -26,10 +26,10 @@ use clap::{Args, ValueEnum};
 use serde_json::{Value, json};
 
 use super::super::{StopSignals, say};
-use super::cluster::Api;
 use super::servers::{ServerSpec, Servers};
 use super::target::{ClientOptions, System, Target};
 use super::{read, regions, start};
+use crate::cluster::Api;
 use crate::error::{Error, Result};
 use crate::text::table;
 

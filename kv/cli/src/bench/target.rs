@@ -5,10 +5,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use clap::ValueEnum;
 
-use super::cluster::Api;
-use super::cluster::Cluster;
 use super::etcd::Etcd;
 use super::redis::Redis;
+use crate::cluster::{Api, Cluster};
 use crate::error::{Error, Result};
 
 /// The system under test.

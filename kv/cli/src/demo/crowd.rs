@@ -17,9 +17,8 @@ use bytes::Bytes;
 use skerry_raftstore::time::{Clock, SystemClock, splitmix64};
 use tokio::task::JoinSet;
 
-use crate::bench::cluster::Api;
-use crate::bench::cluster::Cluster;
 use crate::bench::keys::{Rng, value_bytes};
+use crate::cluster::{Api, Cluster};
 use crate::error::Result;
 
 /// How long a write is retried.

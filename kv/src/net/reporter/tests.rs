@@ -1,6 +1,7 @@
 //! Tests a store's reports to the scheduler, and how it carries out instructions.
 
 use skerry_proto::eraftpb::ConfChangeType;
+use skerry_proto::pdpb::{CheckPolicy, RegionHeartbeatResponse};
 use skerry_raftstore::config::RaftConfig;
 use skerry_raftstore::outside::SchedulerClient as _;
 use skerry_raftstore::store::bootstrap::bootstrap;
@@ -11,14 +12,6 @@ use tempfile::TempDir;
 
 use super::super::stage::{Alone, StandIn, silence, store_parts, until};
 use super::*;
-
-#[test]
-fn who_finds_a_leader_busy_comes_back_soon_and_for_a_second() {
-    let pauses: Vec<Duration> = (0..ORDER_TRIES).rev().map(pause).collect();
-    let milliseconds: Vec<u128> = pauses.iter().map(Duration::as_millis).collect();
-    assert_eq!(milliseconds[..6], [5, 10, 20, 40, 80, 100]);
-    assert_eq!(pauses.iter().sum::<Duration>().as_secs(), 1);
-}
 
 #[test]
 fn what_a_store_has_taken_in_and_given_out_is_told_with_its_interval() {

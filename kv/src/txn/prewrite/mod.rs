@@ -14,7 +14,7 @@
 //! | one phase | only in memory, records are written at once | chosen here |
 //!
 //! 4. For the shortcuts the locks are published in memory first, which chooses the timestamp
-//!    ([`super::concurrency`]).
+//!    ([`super::timestamps::concurrency`]).
 //!
 //! A shortcut silently falls back to two-phase commit if its timestamp would exceed `max_commit_ts`, if a lock is
 //! shared, or if an earlier attempt left two-phase locks. A request writes all its keys or none.
@@ -30,9 +30,10 @@ use skerry_proto::kvrpcpb::{Assertion, AssertionLevel};
 use skerry_proto::types::Ts;
 
 use self::checks::Checked;
-use super::concurrency::{Concurrency, Published};
 use super::endings::Finalizer;
 use super::error::{Error, Result};
+use super::planted::planted;
+use super::timestamps::concurrency::{Concurrency, Published};
 use super::{Effect, Released, WriteCommand};
 use crate::mvcc::{Changes, Key, Lock, LockKind, Reader, TxnRecord, Write, WriteKind};
 use crate::storage::RegionView;

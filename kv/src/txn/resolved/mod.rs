@@ -25,10 +25,10 @@ use skerry_proto::region::KeyBounds;
 use skerry_proto::types::{RegionId, StoreId, Ts};
 use skerry_raftstore::stored::StoredReplicas;
 
-use super::concurrency::Concurrency;
 use super::encode_bound;
 use super::error::Result;
 use super::planted::planted;
+use super::timestamps::concurrency::Concurrency;
 use crate::storage::{RegionView, RequestContext};
 
 mod round;

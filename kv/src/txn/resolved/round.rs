@@ -1,5 +1,5 @@
 //! One round of advancing resolved timestamps on a leader. It acts as a read of whole regions at `now`, and follows the
-//! same steps as any other read ([`crate::txn::concurrency`]).
+//! same steps as any other read ([`crate::txn::timestamps::concurrency`]).
 //!
 //! | a transaction that has not committed in the view | commits above the resolved timestamp, because |
 //! | --- | --- |

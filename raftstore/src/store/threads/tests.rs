@@ -5,8 +5,9 @@ use std::sync::Mutex;
 use std::sync::mpsc::sync_channel;
 
 use crossbeam_channel::bounded;
-use skerry_proto::raft_serverpb::{ExtraMessage, ExtraMessageType};
-use skerry_proto::types::StoreId;
+use skerry_proto::metapb;
+use skerry_proto::raft_serverpb::{ExtraMessage, ExtraMessageType, RaftMessage};
+use skerry_proto::types::{PeerId, RegionId, StoreId};
 use slog::Logger;
 
 use super::super::queues::MESSAGES_WAITING_MAX;
@@ -17,11 +18,12 @@ use crate::effects::{OrphanedPeer, RegionReport, SplitAsk};
 use crate::engine::log::memory::MemoryLog;
 use crate::engine::memory::MemoryEngine;
 use crate::engine::{KeyRange, WriteBatch};
+use crate::extent::Extent;
 use crate::message::{
-    Applied, ApplyMessage, ApplyTask, LogTask, PeerSerial, Persisted, Proposal, RequestContext,
-    StoreMessage, Waiters, Written,
+    Applied, ApplyMessage, ApplyTask, BackgroundTask, Command, CommandKind, LogTask, PeerSerial,
+    Persisted, Proposal, RequestContext, StoreMessage, Waiters, WorkerMessage, Written,
 };
-use crate::reply::{Outcome, Replies};
+use crate::reply::{Outcome, Refusal, Replies};
 use crate::store::StoreParts;
 use crate::time::{ManualClock, last_words};
 use crate::{Error, apply, background};

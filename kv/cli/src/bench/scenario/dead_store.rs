@@ -10,10 +10,10 @@ use skerry_raftstore::time::{Clock, SystemClock};
 
 use super::clients::{Background, put_everywhere};
 use super::{Report, Scene};
-use crate::bench::cluster::Cluster;
 use crate::bench::etcd;
 use crate::bench::keys::key_at;
 use crate::bench::target::System;
+use crate::cluster::Cluster;
 use crate::error::{Error, Result};
 
 /// High enough to list all regions.

@@ -57,24 +57,24 @@ impl Cluster {
         })))
     }
 
-    pub(super) fn reading_anywhere(self, replica_reads: bool) -> Cluster {
+    pub(crate) fn reading_anywhere(self, replica_reads: bool) -> Cluster {
         Cluster(self.with_options(Options { replica_reads, ..self.options() }))
     }
 
     /// Returns whether two transactional keys are in the same region.
-    pub(super) fn are_together(&self, one: &[u8], other: &[u8]) -> bool {
+    pub(crate) fn are_together(&self, one: &[u8], other: &[u8]) -> bool {
         let form = self.txn_keys();
         let region = |key| Some(self.regions().find(&form.boundary(&form.wire(key)))?.region.id);
         region(one) == region(other)
     }
 
     /// Returns a region boundary at a raw key. With API V1 it divides transactional keys there too.
-    pub(super) fn boundary(&self, key: &[u8]) -> Vec<u8> {
+    pub(crate) fn boundary(&self, key: &[u8]) -> Vec<u8> {
         self.txn_keys().boundary(&self.raw_keys().wire(key)).into_owned()
     }
 
     /// Writes pairs in one transaction: in one phase if they share a region, else in two.
-    pub(super) async fn write(&self, pairs: Vec<Pair>) -> Result<()> {
+    pub(crate) async fn write(&self, pairs: Vec<Pair>) -> Result<()> {
         Ok(self.transaction(async move |txn| txn.put_many(pairs.clone())).await?)
     }
 }

@@ -1,6 +1,6 @@
-//! `grpc.health.v1`: whether this store is serving. Clients watch it, or check it before using a failed store again.
+//! `grpc.health.v1`, for the scheduler and for stores. Clients watch it, or check it before using a failed store again.
 //!
-//! The store reports SERVING until shutdown starts, after which it only finishes pending requests. Watchers are
+//! A process reports SERVING until shutdown starts, after which it only finishes pending requests. Watchers are
 //! notified at once so that they can go elsewhere, and their streams close so that shutdown does not wait for them.
 
 use skerry_proto::health::health_check_response::ServingStatus;
@@ -11,21 +11,24 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::codegen::BoxStream;
 use tonic::{Request, Response, Status};
 
-/// Names that clients may ask for: the process as a whole, and its service.
-const SERVED: [&str; 2] = ["", "tikvpb.Tikv"];
-
 /// A watcher gets at most the current status and the shutdown notice.
 const WATCHED_MAX: usize = 2;
 
 /// The health service.
 pub struct Probe {
+    services: &'static [&'static str],
     stopping: watch::Receiver<bool>,
 }
 
 impl Probe {
-    /// Reports SERVING until `stopping` is true.
-    pub fn new(stopping: watch::Receiver<bool>) -> Probe {
-        Probe { stopping }
+    /// Reports SERVING for the process and its `services` until `stopping` is true.
+    pub fn new(services: &'static [&'static str], stopping: watch::Receiver<bool>) -> Probe {
+        Probe { services, stopping }
+    }
+
+    /// The empty name stands for the process as a whole.
+    fn serves(&self, service: &str) -> bool {
+        service.is_empty() || self.services.contains(&service)
     }
 }
 
@@ -39,7 +42,7 @@ impl Health for Probe {
         &self,
         request: Request<HealthCheckRequest>,
     ) -> Result<Response<HealthCheckResponse>, Status> {
-        if !SERVED.contains(&request.get_ref().service.as_str()) {
+        if !self.serves(&request.get_ref().service) {
             return Err(Status::not_found("there is no such service here"));
         }
         let status = status(*self.stopping.borrow()).into();
@@ -51,7 +54,7 @@ impl Health for Probe {
         request: Request<HealthCheckRequest>,
     ) -> Result<Response<BoxStream<HealthCheckResponse>>, Status> {
         let mut stopping = self.stopping.clone();
-        let now = match SERVED.contains(&request.get_ref().service.as_str()) {
+        let now = match self.serves(&request.get_ref().service) {
             true => status(*stopping.borrow()),
             false => ServingStatus::ServiceUnknown,
         };
@@ -84,12 +87,13 @@ mod tests {
 
     use super::*;
 
-    /// Serves the probe as [`super::super::serve`] does. The returned sender stops it.
+    /// Serves a probe. The returned sender stops it.
     async fn served() -> (HealthClient<Channel>, watch::Sender<bool>, tokio::task::JoinHandle<()>) {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
         let address = listener.local_addr().expect("it is bound");
         let (stop, mut stopped) = watch::channel(false);
-        let server = Server::builder().add_service(HealthServer::new(Probe::new(stop.subscribe())));
+        let probe = Probe::new(&["pdpb.PD"], stop.subscribe());
+        let server = Server::builder().add_service(HealthServer::new(probe));
         let serving = tokio::spawn(async move {
             let stopped = async move { drop(stopped.wait_for(|stop| *stop).await) };
             let incoming = TcpIncoming::from(listener);
@@ -107,7 +111,7 @@ mod tests {
     async fn who_watches_hears_the_present_at_once_and_the_end_when_it_comes() {
         let (mut client, stop, serving) = served().await;
         let mut watches = Vec::new();
-        for service in SERVED {
+        for service in ["", "pdpb.PD"] {
             let checked = client.check(of(service)).await.expect("an answer").into_inner();
             assert_eq!(checked.status(), ServingStatus::Serving);
             let mut watched = client.watch(of(service)).await.expect("a stream").into_inner();

@@ -30,8 +30,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use skerry_proto::types::Ts;
 
-use super::error::{Error, Result};
 use crate::storage::Latches;
+use crate::txn::error::{Error, Result};
 
 /// Slack above the scheduler's estimated time. It saves a fetch for every small clock difference, and is how far ahead
 /// a client may be if it derives timestamps from its own clock.

@@ -29,9 +29,9 @@ use skerry_raftstore::engine::KeyRange;
 use skerry_raftstore::keys::data_range;
 use skerry_raftstore::outside::ReadGuard;
 
-use super::error::{Error, Result};
-use super::planted::planted;
 use crate::mvcc::{Key, Lock, LockCheck, ReadRules};
+use crate::txn::error::{Error, Result};
+use crate::txn::planted::planted;
 
 /// `max_ts` and the in-memory lock table. One per store.
 #[derive(Debug, Default)]
