@@ -9,10 +9,8 @@ use criterion::measurement::WallTime;
 use criterion::{
     BatchSize, BenchmarkGroup, Criterion, Throughput, criterion_group, criterion_main,
 };
-use futures_executor::block_on;
 use raft::eraftpb::Entry;
 use skerry_benches::{SyncProbe, VALUE_BYTES, in_parallel, key, plain_rocks, synced, value};
-use skerry_proto::types::StoreId;
 use skerry_raftstore::config::{RaftEngineConfig, RocksConfig};
 use skerry_raftstore::engine::log::{LogBatch, LogEngine, LogOperation};
 use skerry_raftstore::engine::memory::MemoryEngine;

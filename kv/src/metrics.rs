@@ -76,7 +76,7 @@ impl Metrics {
         );
         let connected = Opts::new(
             "skerry_scheduler_connected",
-            "1 while the last exchange with the scheduler went well.",
+            "1 while the last exchange with the scheduler succeeded.",
         );
         const WELL_FORMED: &str = "names and labels are constants of this file, well formed";
         let metrics = Metrics {

@@ -24,7 +24,7 @@ pub fn check_split(region: &metapb::Region, request: &BatchSplitRequest) -> Resu
         return Err("a split needs at least one key".to_string());
     }
     if is_joint(region) {
-        return Err("the region is between two configurations".to_string());
+        return Err("the region is in a joint configuration".to_string());
     }
     let mut previous = &region.start_key;
     for split in &request.requests {
@@ -82,7 +82,7 @@ pub fn change_peers(
     let mut after = region.clone();
     let moves = match &request.changes[..] {
         [] => leave_joint(&mut after)?,
-        _ if is_joint(region) => return Err("the region is between two configurations".to_string()),
+        _ if is_joint(region) => return Err("the region is in a joint configuration".to_string()),
         [change] => {
             change_one(&mut after, change, false)?;
             1
@@ -97,7 +97,7 @@ pub fn change_peers(
             }
             if !is_joint(&after) {
                 // Raft would enter a joint configuration, but the region would not show it.
-                return Err("several changes at once are for voters".to_string());
+                return Err("several changes at once must involve a voter".to_string());
             }
             changes.len() as u64
         }
@@ -128,7 +128,7 @@ fn leave_joint(region: &mut metapb::Region) -> Result<u64, String> {
         peer.set_role(role);
     }
     if moves == 0 {
-        Err("the region is not between two configurations".to_string())
+        Err("the region is not in a joint configuration".to_string())
     } else {
         Ok(moves)
     }
@@ -153,7 +153,9 @@ fn change_one(
         (ConfChangeType::AddLearnerNode, None) => add(region, peer, PeerRole::Learner),
         (ConfChangeType::AddLearnerNode, Some(PeerRole::Voter)) => set(region, found, learner),
         (ConfChangeType::RemoveNode, Some(PeerRole::Voter)) if joint => {
-            return Err("a voter leaves a joint configuration as a learner first".to_string());
+            return Err(
+                "a voter must be demoted to learner before a joint change removes it".to_string()
+            );
         }
         (ConfChangeType::RemoveNode, Some(_)) => {
             region.peers.remove(found.expect("it has a role"));

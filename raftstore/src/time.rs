@@ -94,7 +94,7 @@ pub fn entropy() -> u64 {
         match rustix::rand::getrandom(&mut bytes[filled..], rustix::rand::GetRandomFlags::empty()) {
             Ok(count) => filled += count,
             Err(rustix::io::Errno::INTR) => {}
-            Err(error) => fatal(&format!("the system gives no random bytes: {error}")),
+            Err(error) => fatal(&format!("cannot get random bytes from the system: {error}")),
         }
     }
     u64::from_le_bytes(bytes)

@@ -295,10 +295,13 @@ impl Cluster {
         let store = self.stores.admit(store)?;
         check_region(&region)?;
         if region.bounds() != KeyBounds::ALL {
-            return Err(invalid(format!("the first region has all keys, not {}", region.bounds())));
+            return Err(invalid(format!(
+                "the first region must cover all keys, not {}",
+                region.bounds()
+            )));
         }
         let [peer] = region.peers[..] else {
-            return Err(invalid(format!("the first region has one peer: {region}")));
+            return Err(invalid(format!("the first region must have one peer: {region}")));
         };
         if peer.store_id != store.id {
             return Err(invalid(format!(
@@ -328,7 +331,7 @@ impl Cluster {
         }
         if settings.max_peer_count > REPLICAS_LIMIT {
             let count = settings.max_peer_count;
-            let reason = format!("max-replicas is {count}; allowed is from 1 to {REPLICAS_LIMIT}");
+            let reason = format!("max-replicas is {count}; it must be from 1 to {REPLICAS_LIMIT}");
             return Err(invalid(reason));
         }
         let changes = if settings == known { vec![] } else { vec![Change::Cluster(settings)] };
@@ -361,7 +364,7 @@ impl Cluster {
             return Err(Error::StaleRegion(format!("{region} is older than {}", known.region)));
         }
         if count == 0 {
-            return Err(invalid("a split needs at least one cut"));
+            return Err(invalid("a split needs at least one split key"));
         }
         let ids_each = 1 + region.peers.len() as u64;
         let Decision { answer: last, changes } = self.allocate_ids(ids_each * u64::from(count))?;
@@ -440,7 +443,7 @@ impl Cluster {
         if region.peer_by_id(PeerId::new(leader.id)).map(|peer| peer.store())
             != Some(leader.store())
         {
-            return Err(invalid(format!("leader {leader} is no peer of {region}")));
+            return Err(invalid(format!("leader {leader} is not a peer of {region}")));
         }
         self.stores.registered(leader.store())?;
         let (id, known) = (region.region_id(), self.regions.get(region.region_id()).cloned());
@@ -624,7 +627,7 @@ fn check_ranges(ranges: &[KeyBounds<'_>]) -> Result<()> {
     }
     let apart = |pair: &[KeyBounds<'_>]| pair[0].start.max(pair[0].end) <= pair[1].start;
     if !ranges.windows(2).all(apart) {
-        return Err(invalid("the ranges do not ascend or overlap"));
+        return Err(invalid("the ranges are out of order or overlap"));
     }
     Ok(())
 }

@@ -175,14 +175,14 @@ impl SchedulerConfig {
             let is_default = name == "advertise-addr" && address.is_empty();
             if !is_default && host(address).is_none() {
                 let example = "a host and port such as 127.0.0.1:2379";
-                problems.push(format!("scheduler.{name} is {address:?}; wanted is {example}"));
+                problems.push(format!("scheduler.{name} is {address:?}; expected {example}"));
             }
         }
         let advertised = self.advertised();
         if host(advertised).is_some_and(|host| UNSPECIFIED.contains(&host)) {
             problems.push(format!(
-                "others cannot connect to {advertised}; set scheduler.advertise-addr (of a playground --advertise-host) to the address by which they \
-                 reach this machine"
+                "others cannot connect to {advertised}; set scheduler.advertise-addr (for a playground, \
+                 --advertise-host) to the address by which they reach this machine"
             ));
         }
         problems
@@ -278,11 +278,11 @@ impl SchedulerConfig {
 }
 
 const ADDR: &str = "Host and port to listen on, for gRPC and HTTP alike. Port 0 is any free one.";
-const ADVERTISE: &str = "Host and port that clients and stores are told to use, if they cannot use \
-    `addr` as it stands. Required when `addr` means every interface.";
+const ADVERTISE: &str = "Host and port advertised to clients and stores, if they cannot use `addr` as it stands. \
+    Required when `addr` means every interface.";
 const NAME: &str = "Name of this scheduler in lists of members.";
-const REPLICAS: &str = "Replicas that every region should have, as far as there are stores. Recorded at \
-    bootstrap.";
+const REPLICAS: &str =
+    "Replicas that every region should have, if there are enough stores. Recorded at bootstrap.";
 const WINDOW: &str = "Timestamps are handed out from memory up to a limit on disk; this is how far \
     ahead the limit is put, in milliseconds. After a crash timestamps may run ahead of the clock by \
     as much.";
@@ -292,24 +292,24 @@ const DISCONNECTED: &str = "Milliseconds without a heartbeat after which a store
     disconnected and gets no new replicas.";
 const DOWN: &str = "Milliseconds without a heartbeat after which a store is shown as down, and its replicas are \
     rebuilt on other stores. At least `store-disconnected-ms`.";
-const LOCATION: &str = "Labels of stores that say where they stand, from the largest unit to the smallest, such \
-    as `[\"zone\", \"host\"]`. Replicas of a region are kept as far apart as they can be.";
+const LOCATION: &str = "Store labels that describe location, from the largest unit to the smallest, such as \
+    `[\"zone\", \"host\"]`. Replicas of a region are kept as far apart as they can be.";
 const ISOLATION: &str = "The label of `location-labels` whose value no two replicas of a region may share, even \
     if a replica stays missing as a result. If empty, spreading is best effort.";
-const LEADERS: &str = "Transfers of leadership for balance that may be under way.";
-const MOVES: &str = "Moves of replicas for balance that may be under way.";
-const REPAIRS: &str = "Repairs (replicas made up, replaced, removed) that may be under way.";
-const HOT: &str = "Moves and splits of hot regions that may be under way.";
+const LEADERS: &str = "Maximum concurrent leader transfers for balancing.";
+const MOVES: &str = "Maximum concurrent replica moves for balancing.";
+const REPAIRS: &str = "Maximum concurrent repairs (adding, replacing or removing replicas).";
+const HOT: &str = "Maximum concurrent moves and splits of hot regions.";
 const SNAPSHOTS: &str =
-    "Snapshots that one store may send, or take, at once, before it is given no more.";
+    "Snapshots that one store may send or receive at once before it is given no more.";
 const PENDING: &str = "Replicas without data that one store may have before it is given no more.";
 const LIMIT: &str = "Replicas of 20 MiB or more that may be added to, and removed from, a store per minute. \
     Smaller ones count less.";
 const HIGH: &str = "Disk usage in percent above which a store gets fewer replicas than others.";
-const LOW: &str = "Used percent of a disk above which a store is given no more replicas, however many are missing \
+const LOW: &str = "Disk usage in percent above which a store is given no more replicas, however many are missing \
     elsewhere. At least `high-space-percent`.";
-const TOLERANCE: &str = "Difference between stores, in percent of what they have on average, up to which nothing \
-    is moved.";
+const TOLERANCE: &str =
+    "Difference between stores, in percent of their average, up to which nothing is moved.";
 const SPLIT: &str = "Size in MiB at which the scheduler asks a store to split a region; 0 leaves it to the \
     stores, which have their own thresholds.";
 const HOT_TIME: &str = "Seconds for which a region is hot before the scheduler moves its replicas, or splits it, \
@@ -405,18 +405,17 @@ mod tests {
         SchedulerConfig::default().validate().expect("the defaults are allowed");
         assert_eq!(
             refusal(|config| config.store_down_ms = 5_000),
-            "configuration: scheduler.store-down-ms is 5000; allowed is from 20000 \
-             (the value of store-disconnected-ms) to 2592000000"
+            "configuration: scheduler.store-down-ms is 5000; it must be from 20000 (the value of \
+             store-disconnected-ms) to 2592000000"
         );
         assert_eq!(
             refusal(|config| config.addr = "localhost".to_string()),
-            "configuration: scheduler.addr is \"localhost\"; wanted is a host and port such \
-             as 127.0.0.1:2379"
+            "configuration: scheduler.addr is \"localhost\"; expected a host and port such as 127.0.0.1:2379"
         );
         assert_eq!(
             refusal(|config| config.advertise_addr = "http://pd:2379".to_string()),
-            "configuration: scheduler.advertise-addr is \"http://pd:2379\"; wanted is a host and \
-             port such as 127.0.0.1:2379"
+            "configuration: scheduler.advertise-addr is \"http://pd:2379\"; expected a host and port such as \
+             127.0.0.1:2379"
         );
     }
 

@@ -74,9 +74,9 @@ pub enum Error {
 
     /// Operator of a new store: the address belongs to a store with a recent heartbeat.
     #[error(
-        "store {store} has address {address} already and has been silent for no more than {silent_seconds} s. Put its \
-         data directory back; or, if its disk is lost, start this new store again when it has been silent for \
-         {patience_seconds} s: then it is said what else can be done"
+        "store {store} has address {address} already and has been silent for no more than {silent_seconds} s. Put \
+         its data directory back; or, if its disk is lost, start this new store again when it has been silent for \
+         {patience_seconds} s: the error will then list further options"
     )]
     AddressOfSpeakingStore {
         /// The current owner of the address.

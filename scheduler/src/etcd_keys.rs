@@ -176,7 +176,7 @@ impl Draft {
         }
         let is_full = before.is_none() && self.keys.pairs.len() >= KEYS_MAX;
         if is_full || put.key.len() + put.value.len() > PAIR_BYTES_MAX {
-            return refuse("this is a place for notes: 1,000 keys, with 64 KiB each");
+            return refuse("only small metadata fits here: 1,000 keys, with 64 KiB each");
         }
         let kept = before.clone().unwrap_or_default();
         let pair = KeyValue {

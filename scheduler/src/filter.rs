@@ -98,7 +98,7 @@ impl fmt::Display for Reason {
                 write!(formatter, "would have its disk above {percent} %")
             }
             Reason::HasReplica => formatter.write_str("has a replica already"),
-            Reason::Labels => formatter.write_str("has other labels than the rules want"),
+            Reason::Labels => formatter.write_str("lacks the labels that the rules require"),
             Reason::Role => formatter.write_str("is not where the rules want the leader"),
             Reason::Isolation(place) => write!(formatter, "is in {place}"),
             Reason::Pending(count) => write!(formatter, "waits for the data of {count} replicas"),
@@ -106,7 +106,7 @@ impl fmt::Display for Reason {
                 write!(formatter, "did not take the data of its last {count} replicas")
             }
             Reason::Kept => {
-                formatter.write_str("keeps its next place for a region that needs it more")
+                formatter.write_str("reserves its next slot for a region that needs it more")
             }
             Reason::Snapshots(count) => write!(formatter, "is at {count} snapshots"),
             Reason::Limit(Way::Add, rate) => {
@@ -115,7 +115,7 @@ impl fmt::Display for Reason {
             Reason::Limit(Way::Remove, rate) => {
                 write!(formatter, "gives no more than {rate} replicas a minute")
             }
-            Reason::EvictsLeaders => formatter.write_str("shall lead nothing"),
+            Reason::EvictsLeaders => formatter.write_str("must not lead"),
             Reason::NoVote => formatter.write_str("has a replica without a vote"),
             Reason::Unwell => formatter.write_str("has a replica that lags or is silent"),
         }

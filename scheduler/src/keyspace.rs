@@ -29,7 +29,8 @@ pub fn check_name(name: &str) -> Result<()> {
     if (1..=NAME_MAX).contains(&name.len()) && name.chars().all(is_word) {
         return Ok(());
     }
-    let text = format!("{name:?} is no name: one has up to {NAME_MAX} letters, digits, - and _");
+    let text =
+        format!("{name:?} is not a valid name: use up to {NAME_MAX} letters, digits, - and _");
     Err(Error::InvalidValue(text))
 }
 
@@ -82,7 +83,7 @@ impl Keyspaces {
     pub fn next_id(&self) -> Result<u32> {
         let last = self.records.keys().next_back().copied().unwrap_or(DEFAULT_ID);
         let next = Some(last + 1).filter(|next| *next <= ID_MAX);
-        next.ok_or_else(|| Error::InvalidValue("all numbers of keyspaces are used".to_string()))
+        next.ok_or_else(|| Error::InvalidValue("all keyspace ids are in use".to_string()))
     }
 
     /// Adds or replaces a durable record.

@@ -90,7 +90,7 @@ const WITHOUT_EFFECT: [&str; 44] = [
     "witness-schedule-limit",
 ];
 
-const REPAIRS: &str = "repairs stop all together, with halt-scheduling";
+const REPAIRS: &str = "repairs can only be stopped as a whole, with halt-scheduling";
 
 /// PD switches with a fixed value here, and the reason. Ignoring the other value would be harmful.
 const FIXED: [(&str, bool, &str); 8] = [
@@ -143,7 +143,7 @@ impl Pair {
                 Ok(exact_duration(Duration::from_millis(length)).into())
             }
             Unit::Part => {
-                let percent = value.as_f64().ok_or_else(|| wrong("a number of percent"))?;
+                let percent = value.as_f64().ok_or_else(|| wrong("a percentage"))?;
                 Ok((percent / 100.0).into())
             }
         }
@@ -163,12 +163,12 @@ impl Pair {
                 Ok(u64::try_from(length.as_millis()).unwrap_or(u64::MAX).into())
             }
             Unit::Part => {
-                let percent = value.as_f64().ok_or_else(|| wrong("a part of 1 like 0.75"))? * 100.0;
+                let percent = value.as_f64().ok_or_else(|| wrong("a fraction like 0.75"))? * 100.0;
                 let whole = percent.round();
                 let is_whole = (percent - whole).abs() < 1e-6 && (0.0..=100.0).contains(&whole);
                 match is_whole {
                     true => Ok((whole as u64).into()),
-                    false => Err(wrong("a part of 1 in whole percent, like 0.75")),
+                    false => Err(wrong("a fraction in whole percent, like 0.75")),
                 }
             }
         }

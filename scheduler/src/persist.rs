@@ -220,7 +220,7 @@ fn decode(key: &[u8], value: &[u8]) -> Result<Change> {
     };
     Ok(change.ok_or_else(|| EngineError::Damaged {
         what: format!("scheduler row {}", key.escape_ascii()),
-        reason: "neither key nor value is of this version of the program".to_string(),
+        reason: "neither key nor value is known to this version of the program".to_string(),
     })?)
 }
 

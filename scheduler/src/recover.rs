@@ -142,7 +142,7 @@ fn keyspaces(witnesses: &[Witness], now_ms: u64) -> Vec<KeyspaceMeta> {
 pub fn write(storage: &Storage, rows: &[Change]) -> Result<()> {
     if !storage.load()?.is_empty() {
         return Err(refused(
-            "there is a scheduler's data already; recover into an empty folder".to_string(),
+            "scheduler data already exists; recover into an empty folder".to_string(),
         ));
     }
     storage.write(rows, skerry_raftstore::engine::Durability::Synced)

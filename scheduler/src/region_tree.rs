@@ -374,8 +374,7 @@ impl RegionTree {
 fn stale(record: &RegionRecord, known: &RegionRecord) -> Error {
     let (term, known_term) = (record.term, known.term);
     Error::StaleRegion(format!(
-        "region is stale or claims keys of another: reported is {} at term {term}, known is {} at \
-         term {known_term}",
+        "region is stale or claims keys of another: reported {} at term {term}, known {} at term {known_term}",
         record.region, known.region
     ))
 }

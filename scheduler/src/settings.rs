@@ -13,13 +13,13 @@ use crate::{Error, Result};
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case", deny_unknown_fields, default)]
 pub struct Settings {
-    /// Transfers of leadership for balance that may be under way.
+    /// Maximum concurrent leader transfers for balancing.
     pub leader_schedule_limit: u32,
-    /// Moves of replicas for balance that may be under way.
+    /// Maximum concurrent replica moves for balancing.
     pub region_schedule_limit: u32,
     /// Repairs that may be under way.
     pub replica_schedule_limit: u32,
-    /// Moves and splits of hot regions that may be under way.
+    /// Maximum concurrent moves and splits of hot regions.
     pub hot_region_schedule_limit: u32,
     /// How long a region must be hot before it is moved or split; 0: never.
     pub hot_region_seconds: u64,
@@ -105,7 +105,7 @@ impl Settings {
         let mut problems = Vec::new();
         let mut within = |name: &str, value: f64, low: f64, high: f64| {
             if !(low..=high).contains(&value) {
-                problems.push(format!("{name} is {value}; allowed is from {low} to {high}"));
+                problems.push(format!("{name} is {value}; it must be from {low} to {high}"));
             }
         };
         let counts = [
@@ -143,7 +143,9 @@ impl Settings {
         }
         if !self.isolation_level.is_empty() && !labels.contains(&self.isolation_level) {
             let (level, labels) = (&self.isolation_level, labels.join(", "));
-            return Some(format!("isolation-level {level} is none of location-labels ({labels})"));
+            return Some(format!(
+                "isolation-level {level} is not one of location-labels ({labels})"
+            ));
         }
         None
     }

@@ -228,7 +228,7 @@ impl LoadArguments {
         }
         self.scheduler_addr = super::schedulers_in_environment();
         if let Some(addresses) = &self.scheduler_addr {
-            eprintln!("measuring the cluster of {addresses}, which {SCHEDULER_VARIABLE} names");
+            eprintln!("measuring the cluster of {addresses}, named by {SCHEDULER_VARIABLE}");
         }
         self
     }
@@ -264,16 +264,16 @@ impl LoadArguments {
         let refused = |reason: String| Err(Error(format!("--batch-size {size}: {reason}")));
         if let Some(workload) = self.workloads.iter().find(|it| !it.takes_batches()) {
             let takers = "put, get, mixed, ycsb-a, ycsb-b, ycsb-c, ycsb-d and ycsb-f";
-            return refused(format!("{} has no batches; {takers} have", workload.name()));
+            return refused(format!("{} does not support batches; {takers} do", workload.name()));
         }
         if size > keys {
-            return refused(format!("a request has different keys, and --keys are only {keys}"));
+            return refused(format!("a batch needs distinct keys, and --keys is only {keys}"));
         }
         let bytes = size * self.params().pair_bytes();
         match bytes > REQUEST_BYTES_MAX {
             false => Ok(()),
             true => refused(format!(
-                "so many keys and values are {} KiB, and a request of many may have {}",
+                "a batch of this size is {} KiB, and the limit is {}",
                 bytes >> 10,
                 REQUEST_BYTES_MAX >> 10
             )),
@@ -288,7 +288,7 @@ impl LoadArguments {
             let is_own = self.regions.is_some() || self.separate || self.replica_read;
             if self.scheduler_addr.is_some() || is_own {
                 let flags = "--scheduler-addr, --regions, --separate and --replica-read";
-                return refused(format!("{flags} are about Skerry, not about {name}"));
+                return refused(format!("{flags} apply to Skerry, not to {name}"));
             }
             if let Some(workload) = self.workloads.iter().find(|it| it.is_transactional()) {
                 return refused(format!("{} is not measured on {name}", workload.name()));
@@ -331,7 +331,7 @@ fn read(path: &Path) -> Result<String> {
 fn fits(spec: &ServerSpec, params: &RunParams, workloads: &[Workload]) -> Result<()> {
     let place = spec.scratch.display();
     let disk = rustix::fs::statvfs(&spec.scratch)
-        .map_err(|error| Error(format!("nothing can be kept in {place}: {error}")))?;
+        .map_err(|error| Error(format!("cannot store data in {place}: {error}")))?;
     let free = disk.f_bavail.saturating_mul(disk.f_frsize);
     let needed =
         params.pair_bytes().saturating_mul(params.keys).saturating_mul(2 * u64::from(spec.stores));
@@ -506,7 +506,7 @@ async fn prepared(arguments: &LoadArguments, addresses: &[String]) -> Result<Arc
         let keys: Vec<_> =
             (0..PLACES).map(|it| key_at(f64::from(it) / f64::from(PLACES))).collect();
         if keys.iter().all(|key| cluster.are_together(key, &keys[0])) {
-            let reason = "all keys lie in one region: --regions 2 or more cuts them before";
+            let reason = "all keys lie in one region: --regions 2 or more splits them first";
             return Err(Error(reason.to_string()));
         }
     }

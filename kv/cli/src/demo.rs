@@ -88,9 +88,7 @@ pub(super) fn run(arguments: Arguments) -> Result<()> {
     // By now the terminal is restored and the cluster stopped.
     match shown {
         Ok(words) => say(&words),
-        Err(Stop::Quit) => {
-            say("left before its end; the cluster is stopped and its data removed\n")
-        }
+        Err(Stop::Quit) => say("quit early; the cluster is stopped and its data removed\n"),
         Err(Stop::Failed(error)) => return Err(error),
     }
     Ok(())
@@ -116,7 +114,7 @@ async fn show(arguments: &Arguments) -> std::result::Result<String, Stop> {
     }
     // In plain mode, print the summary now. In full-screen mode it must wait until the terminal is restored.
     let is_told = director.print_summary(&words);
-    director.act("over; the cluster stays until you leave");
+    director.act("finished; the cluster runs until you quit");
     match director.hold().await {
         Stop::Failed(error) => Err(Stop::Failed(error)),
         Stop::Quit => Ok(if is_told { String::new() } else { words }),

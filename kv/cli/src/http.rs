@@ -87,7 +87,7 @@ impl Http {
 }
 
 fn no_scheduler() -> Error {
-    let reason = "what answers there is no scheduler; is it the port of a store?";
+    let reason = "no scheduler answers at that address; is it the port of a store?";
     Error(reason.to_string())
 }
 

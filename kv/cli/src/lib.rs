@@ -226,7 +226,7 @@ fn schedulers(addresses: &str) -> Result<Vec<String>> {
     match schedulers.iter().find(|it| !is_address(it)) {
         None => Ok(schedulers),
         Some(wrong) => {
-            let reason = format!("{wrong:?} is no address of a scheduler; write HOST:PORT");
+            let reason = format!("{wrong:?} is not a scheduler address; write HOST:PORT");
             Err(Error(reason))
         }
     }
@@ -319,7 +319,7 @@ impl StopSignals {
         tokio::select! {
             stopped = stopping => stopped,
             () = self.second_signal() => {
-                eprintln!("skerry: asked twice, ending at once");
+                eprintln!("skerry: second signal, exiting immediately");
                 if let Some(temporary) = &self.temporary {
                     // Try twice, because other threads may still be creating files.
                     let _ = std::fs::remove_dir_all(temporary).or_else(|_| std::fs::remove_dir_all(temporary));

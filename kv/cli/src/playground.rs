@@ -91,7 +91,7 @@ pub(super) fn run(arguments: Arguments) -> Result<()> {
             tempfile::Builder::new()
                 .prefix("skerry-")
                 .tempdir()
-                .map_err(|error| Error(format!("no temporary directory can be made: {error}")))?,
+                .map_err(|error| Error(format!("cannot create a temporary directory: {error}")))?,
         ),
         false => None,
     };
@@ -126,7 +126,7 @@ async fn play(mut plan: Plan, place: &Place, logger: Logger) -> Result<()> {
     // If both fail, the cause is the same, so one error is enough.
     let opened = opening
         .await
-        .map_err(|error| Error(format!("the scheduler failed while it was opened: {error}")))??;
+        .map_err(|error| Error(format!("the scheduler failed to open: {error}")))??;
     let members = members?;
     let (stop, stopped) = oneshot::channel::<()>();
     let scheduler = tokio::spawn(async {

@@ -26,10 +26,8 @@ pub(super) async fn ask(addresses: &[String]) -> Result<Vec<Witness>> {
                     witnesses.push(witness);
                     continue;
                 }
-                None => {
-                    "what answers there is no status page of a store; is it the port for clients?"
-                        .to_string()
-                }
+                None => "the response is not a store's status page; is it the port for clients?"
+                    .to_string(),
             },
             Ok(Err(error)) => error.to_string(),
             Err(_) => "it does not answer".to_string(),

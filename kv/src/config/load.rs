@@ -120,7 +120,7 @@ impl<'a> Reader<'a> {
             let Some((key, value)) = section.get_key_value(pair.live) else { continue };
             let at = key.span().start;
             let converted = match section.contains_key(pair.file) {
-                true => Err(format!("is {} by another name; write one of the two", pair.file)),
+                true => Err(format!("is an alias of {}; set only one of the two", pair.file)),
                 false => pair.to_file(&json(value)).map_err(|error| error.to_string()),
             };
             let text = match converted {

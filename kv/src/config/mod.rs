@@ -137,9 +137,9 @@ impl Config {
     }
 }
 
-const LOG: &str = "Logs go to stderr, one line an event.";
+const LOG: &str = "Logs go to stderr, one line per event.";
 const SERVER: &str = "The gRPC and status servers of a store, and how it talks to the scheduler.";
-const STORAGE: &str = "Where data lies and what clients may store.";
+const STORAGE: &str = "Where data is kept and what clients may store.";
 const ROCKS: &str = "The data engine of a store.";
 const RAFT_ENGINE: &str = "The raft log of a store.";
 const RAFTSTORE: &str = "Replication: raft groups, their logs, splits and snapshots.";

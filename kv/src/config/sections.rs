@@ -110,15 +110,15 @@ impl ServerConfig {
         for one in self.schedulers() {
             address(&mut check, "scheduler-addr", &one);
             if one.ends_with(":0") {
-                let reason = "no scheduler answers on port 0; its line Ready: says which it has";
+                let reason = "no scheduler answers on port 0; its Ready: line shows its port";
                 check.problems.push(format!("server.scheduler-addr is {one:?}: {reason}"));
             }
         }
         let advertised = self.advertised();
         if is_every_interface(advertised) {
             check.problems.push(format!(
-                "server.advertise-addr: clients cannot connect to {advertised}; name the address by which \
-                 they reach this machine (--advertise-addr, of a playground --advertise-host)"
+                "server.advertise-addr: clients cannot connect to {advertised}; name the address by which they \
+                 reach this machine (--advertise-addr, or for a playground --advertise-host)"
             ));
         }
         let request = self.request_size_max;
@@ -189,9 +189,9 @@ const ADDR: &str = "Where the store answers clients, `HOST:PORT`. Port 0 is any 
     `--store-addr` of `skerry playground`.";
 const ADVERTISE_ADDR: &str = "The address advertised to clients, if it differs from `addr`: behind NAT, or when \
     `addr` is `0.0.0.0`. Empty means `addr`. Flag: `--advertise-addr`.";
-const STATUS_ADDR: &str = "Where `/metrics`, `/status` and `/config` are answered over HTTP; without it, \
-    `skerry server` takes the port 20 above that of `addr`. If that is `0.0.0.0`, others are told the host of \
-    `advertise-addr`. Flag: `--status-addr`.";
+const STATUS_ADDR: &str = "Where `/metrics`, `/status` and `/config` are served over HTTP; without it, `skerry \
+    server` takes the port 20 above that of `addr`. If that is `0.0.0.0`, the host of `advertise-addr` is \
+    advertised. Flag: `--status-addr`.";
 const SCHEDULER_ADDR: &str = "The schedulers, `HOST:PORT`, several separated by commas. A playground \
     starts its own and listens on it. Flag: `--scheduler-addr`.";
 const ANSWER_COMPRESSION: &str = "`gzip` compresses answers to clients that accept it, for slow networks. \
@@ -202,16 +202,16 @@ const IN_FLIGHT: &str = "Memory for all requests above 64 KiB that are arriving 
     `BatchCommands` streams get the same amount again. Further requests wait. At least `request-size-max`.";
 const STREAMS_PER_CONNECTION: &str = "Requests that one connection may have open at a time; further ones \
     wait at the client.";
-const KEEPALIVE_INTERVAL: &str = "Seconds of silence on a connection after which the server asks whether \
-    the client is still there.";
+const KEEPALIVE_INTERVAL: &str =
+    "Seconds of silence on a connection after which the server pings the client.";
 const KEEPALIVE_TIMEOUT: &str =
-    "Seconds a client has to answer that before its connection is closed.";
+    "Seconds a client has to answer a ping before its connection is closed.";
 const WORKER_THREADS: &str =
     "Threads that serve requests. 0 means one for each core, at most four.";
-const STOP_TIMEOUT: &str = "How long a stop waits for requests that are being served, in milliseconds; \
-    afterwards they are cut off.";
-const STORE_HEARTBEAT: &str = "How often the store tells the scheduler that it is alive. The scheduler \
-    takes it for disconnected after 20 seconds.";
+const STOP_TIMEOUT: &str = "How long shutdown waits for requests in flight, in milliseconds; afterwards they are \
+    aborted.";
+const STORE_HEARTBEAT: &str = "How often the store sends a heartbeat to the scheduler. The scheduler considers it \
+    disconnected after 20 seconds.";
 const REGION_HEARTBEAT: &str = "How often the store reports each unchanged region to the scheduler; changes are \
     reported at once. In a replicated store, this applies only to regions that are awake.";
 
@@ -352,15 +352,16 @@ const DATA_DIR: &str = "The directory under which a scheduler keeps its data in 
 const API_VERSION: &str = "1 (keys as clients send them) or 2 (keys begin with a keyspace). Fixed when the \
     store is made: another value is refused later. Flag: `--api-version`.";
 const KEY_SIZE: &str = "The longest key; longer ones are refused.";
-const ENTRY_SIZE: &str = "Keys and values of one write request, and so the longest value; larger requests \
-    are refused.";
-const REPLY_SIZE: &str = "Keys and values of one answer; a larger one is refused, never cut.";
+const ENTRY_SIZE: &str = "Maximum size of the keys and values in one write request, and so the longest value; \
+    larger requests are refused.";
+const REPLY_SIZE: &str = "Maximum size of the keys and values in one response; a larger one is refused, never \
+    truncated.";
 const READ_THREADS: &str = "Threads for scans, checksums and large batches. Reads of a few keys do not need \
     them.";
 const PENDING_READS: &str = "How many such reads are accepted at a time; further ones wait.";
 const PENDING_WRITES: &str = "How many writes are accepted at a time; further ones wait.";
-const PENDING_SIZE: &str = "Keys and values of all writes that are accepted; further ones wait. At least \
-    `entry-size-max`.";
+const PENDING_SIZE: &str = "Maximum size of the keys and values in all accepted writes; further ones wait. At \
+    least `entry-size-max`.";
 const LOCK_WAIT: &str = "The longest that a lock request waits for another transaction, even if its client asks for \
     more. The client then checks whether the holder is alive, and retries at the region's current leader.";
 const RESOLVED_TS: &str = "How often the resolved timestamp advances; up to it, any replica serves reads without its \
@@ -384,11 +385,10 @@ pub fn log_reference() -> Vec<Knob> {
     ]
 }
 
-const LEVEL: &str = "The least important line that is written: `error`, `warn`, `info` or `debug`. A \
-    playground takes `warn` unless this or `--log-level` is given.";
-const FORMAT: &str = "`text` for people or `json` for machines, one object a line.";
-const REDACT: &str = "Hides keys and values of users, who may not want them in a log. Turn it off only to \
-    look for a fault.";
+const LEVEL: &str = "The minimum log level: `error`, `warn`, `info` or `debug`. A playground uses `warn` unless \
+    this or `--log-level` is given.";
+const FORMAT: &str = "`text` for people or `json` for machines, one object per line.";
+const REDACT: &str = "Redacts user keys and values in the log. Turn it off only for debugging.";
 
 /// Requires `HOST:PORT`. Does not resolve the host, whose name may only exist later.
 fn address(check: &mut Check, name: &str, address: &str) {

@@ -132,13 +132,13 @@ impl Settings {
         if self.port.checked_add(ports - 1).is_none() {
             let (port, last) = (self.port, u16::MAX - ports + 1);
             return Err(format!(
-                "port is {port}; allowed is from 1 to {last}, because {ports} ports are used, or 0 for any"
+                "port is {port}; it must be from 1 to {last}, because {ports} ports are used, or 0 for any"
             ));
         }
         if self.gc_life_time_ms > LIFE_TIME_MS_MAX {
             let life_time = self.gc_life_time_ms;
             return Err(format!(
-                "gcLifeTimeMs is {life_time}; allowed is up to {LIFE_TIME_MS_MAX}, a year"
+                "gcLifeTimeMs is {life_time}; it must be at most {LIFE_TIME_MS_MAX}, a year"
             ));
         }
         Ok(())
@@ -197,7 +197,7 @@ mod tests {
             ("mode: config\nserversNum: 2\n", "1, 3 or 5"),
             ("mode: config\nserversNum: many\n", "line 2, column 13"),
             ("mode: config\nport: 70000\n", "line 2, column 7"),
-            ("mode: config\nserversNum: 5\nport: 65530\n", "allowed is from 1 to 65525"),
+            ("mode: config\nserversNum: 5\nport: 65530\n", "it must be from 1 to 65525"),
             ("mode: config\naddress: \"\"\n", "address"),
             ("mode: config\npersistPath: \"\"\n", "persistPath"),
             ("mode: default\nserversNum: 4\n", "1, 3 or 5"),

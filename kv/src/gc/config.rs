@@ -46,6 +46,5 @@ impl GcConfig {
     }
 }
 
-const POLL_INTERVAL: &str =
-    "How often the store asks the scheduler what is to be collected, in milliseconds.";
+const POLL_INTERVAL: &str = "How often the store asks the scheduler for GC work, in milliseconds.";
 const IO_RATE: &str = "Bytes that GC may read and write per second. `\"0B\"` is no limit.";

@@ -41,11 +41,7 @@ pub(super) fn readings() -> Vec<Reading> {
     readings.extend(thread_seconds().into_iter().map(|(kind, value)| Reading {
         label: Some(("kind", kind)),
         value,
-        ..Reading::new(
-            "skerry_thread_cpu_seconds_total",
-            "Processor time of threads, by what they do.",
-            0,
-        )
+        ..Reading::new("skerry_thread_cpu_seconds_total", "Processor time of threads, by role.", 0)
     }));
     readings
 }

@@ -50,7 +50,7 @@ impl Key {
         let encoded = keys::region_key(&self.0).ok_or_else(|| damaged("no data prefix"))?;
         match codec::decode_bytes(encoded) {
             Ok((user, [])) => Ok(user.into()),
-            Ok(_) => Err(damaged("bytes behind its end")),
+            Ok(_) => Err(damaged("it has trailing bytes")),
             Err(error) => Err(damaged(&error.to_string())),
         }
     }
@@ -121,7 +121,7 @@ mod tests {
         assert_eq!(&key.user_key().unwrap()[..], b"x\0\0\0account");
         let refused = |bytes: &[u8]| Key::from_engine(bytes).user_key().unwrap_err().to_string();
         assert!(refused(b"\x01\x01").contains("no data prefix"));
-        assert!(refused(&key.at(Ts::from(3))).contains("bytes behind its end"));
+        assert!(refused(&key.at(Ts::from(3))).contains("it has trailing bytes"));
         assert!(split_version(b"short").is_err());
     }
 

@@ -44,9 +44,9 @@ pub async fn claim(
         && is_running(cluster_id, id, before).await
     {
         return Err(Error::Startup(format!(
-            "store {id} of this cluster is running at {before}: this data directory is a copy of its own, and two \
-             stores of one name would destroy each other's data. Choose another --data-dir; if the store was \
-             moved, stop the old one first"
+            "store {id} of this cluster is running at {before}: this data directory is a copy of that store's, \
+             and two stores with the same id would destroy each other's data. Choose another --data-dir; if the \
+             store was moved, stop the old one first"
         )));
     }
     match scheduler.put_store(store).await {

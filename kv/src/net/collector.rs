@@ -103,7 +103,7 @@ impl Collector {
                 Ok(()) if self.part.kept() == request.kept => self.poll_interval,
                 Ok(()) => SOON,
                 Err(failure) => {
-                    debug!(self.logger, "no news of garbage collection"; "reason" => %failure);
+                    debug!(self.logger, "could not poll the scheduler for GC work"; "reason" => %failure);
                     self.part.on_report_lost();
                     SOON
                 }

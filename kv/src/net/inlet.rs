@@ -130,7 +130,9 @@ impl RaftInlet {
             return Ok(());
         }
         let reason = match named {
-            Some(other) => format!("this store is of cluster {}, not {other}", self.cluster_id),
+            Some(other) => {
+                format!("this store belongs to cluster {}, not {other}", self.cluster_id)
+            }
             None => format!("raft messages must name their cluster in the header {CLUSTER_HEADER}"),
         };
         warn!(self.logger, "a stream of raft messages is refused"; "reason" => &reason);

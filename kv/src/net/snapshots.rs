@@ -43,7 +43,7 @@ const CHUNKS_WAITING_MAX: usize = 2;
 /// A transfer fails after this long without progress. The response to the last chunk waits for all files to sync.
 const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 
-const STALLED: &str = "the snapshot has stood still for a minute";
+const STALLED: &str = "the snapshot has stalled for a minute";
 
 /// Sends the snapshot in `message`, and reports the result to raft.
 pub(super) async fn send(shared: Arc<Shared>, message: RaftMessage) {
@@ -160,13 +160,13 @@ pub(super) async fn receive(
     let first = stream.message().await?.unwrap_or_default();
     let invalid = |reason| Err(Status::invalid_argument(reason));
     let Some(message) = first.message else {
-        return invalid("the first chunk of a snapshot brings the message");
+        return invalid("the first chunk of a snapshot must carry the message");
     };
     if message.to_peer.unwrap_or_default().store() != store_id {
         return invalid("the snapshot is for another store");
     }
     let Some((id, data)) = snapshot::of_message(&message) else {
-        return invalid("the message brings no snapshot");
+        return invalid("the message carries no snapshot");
     };
     let offer = store.judge_snapshot(&message);
     match offer.map_err(|error| Status::internal(error.to_string()))? {

@@ -45,7 +45,7 @@ impl Timestamps for PatientTimestamps {
                     Err(failure) => failure.to_string(),
                 };
                 // For example, a scheduler of another cluster. A different one may respond next time.
-                warn!(self.logger, "the scheduler refuses timestamps, it is asked again"; "reason" => reason);
+                warn!(self.logger, "the scheduler refuses timestamps; retrying"; "reason" => reason);
                 tokio::time::sleep(REFUSED_PAUSE).await;
             }
         })

@@ -275,7 +275,7 @@ impl Shared {
         let address = self.resolver.address(store_id).await.map_err(|error| error.to_string())?;
         let endpoint = Endpoint::from_shared(format!("http://{address}"));
         let endpoint = endpoint
-            .map_err(|error| format!("{address} is no address: {error}"))?
+            .map_err(|error| format!("{address} is not a valid address: {error}"))?
             .connect_timeout(CONNECT_TIMEOUT)
             .tcp_nodelay(true)
             .http2_keep_alive_interval(KEEP_ALIVE)
@@ -368,7 +368,7 @@ impl ConnectionTask {
                     self.shared.report_lost(waiting.make_contiguous());
                     self.has_stopped = ended.is_ok();
                     return match ended {
-                        Ok(_) => "the other store stops".to_string(),
+                        Ok(_) => "the other store is stopping".to_string(),
                         Err(status) => describe(&status),
                     };
                 }

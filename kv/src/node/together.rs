@@ -92,13 +92,13 @@ pub async fn missing(
     };
     let (count, wanted) = (regions.len(), version.region_count());
     if count < wanted {
-        return Some(format!("{count} of {wanted} regions are there"));
+        return Some(format!("{count} of {wanted} regions exist"));
     }
     let is_led = |region: &&pdpb::Region| region.leader.is_some_and(|leader| leader.id != 0);
     let led = regions.iter().filter(is_led).count();
     let whole = regions.iter().filter(|region| has_replicas(region, replicas)).count();
     (led < count || whole < count).then(|| {
-        format!("of {count} regions {led} have a leader and {whole} their {replicas} replicas")
+        format!("of {count} regions, {led} have a leader and {whole} have all {replicas} replicas")
     })
 }
 

@@ -81,7 +81,7 @@ pub fn split(stored: &[u8]) -> Result<(&[u8], Option<u64>)> {
         (0, 0) => Ok((user, None)),
         (HAS_EXPIRY, expiry) if expiry > 0 => Ok((user, Some(expiry))),
         (flags, expiry) => {
-            Err(damaged(format!("flags {flags:#04x} do not go with expiry {expiry}")).into())
+            Err(damaged(format!("flags {flags:#04x} are inconsistent with expiry {expiry}")).into())
         }
     }
 }

@@ -68,7 +68,8 @@ pub async fn listen(address: &mut String, flag: &str) -> Result<TcpListener> {
 pub fn settle_port(address: &mut String, bound: &TcpListener) -> Result<()> {
     if let Some(host) = address.strip_suffix(":0") {
         let local = bound.local_addr();
-        let local = local.map_err(|error| Error::Startup(format!("a port is gone: {error}")))?;
+        let local = local
+            .map_err(|error| Error::Startup(format!("cannot read the listener's port: {error}")))?;
         *address = format!("{host}:{}", local.port());
     }
     Ok(())

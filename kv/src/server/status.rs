@@ -79,6 +79,6 @@ async fn config(State(pages): State<Pages>) -> Json<Value> {
 }
 
 async fn nothing() -> Response {
-    let answer = json!({ "error": "no such page; there are /metrics, /status and /config" });
+    let answer = json!({ "error": "no such page; try /metrics, /status and /config" });
     (StatusCode::NOT_FOUND, Json(answer)).into_response()
 }

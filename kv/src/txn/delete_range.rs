@@ -66,11 +66,11 @@ impl UnsafeDestroyRange {
     /// replying. Both ends are required: an open range would destroy unrelated data.
     pub fn ranges(&self, version: ApiVersion) -> Result<Vec<(ColumnFamily, KeyRange)>> {
         if self.start.is_empty() || self.end.is_empty() {
-            let text = "a range to be destroyed has a start and an end";
+            let text = "a range to be destroyed must have a start and an end";
             return Err(Error::Invalid(text.to_string()));
         }
         if self.start > self.end {
-            let text = "a range to be destroyed starts before its end";
+            let text = "a range to be destroyed must start before its end";
             return Err(Error::Invalid(text.to_string()));
         }
         let range = range_of(&self.start, &self.end);

@@ -86,8 +86,8 @@ pub enum Error {
 
     /// The scheduler cannot have issued this timestamp yet. Serving it would push other commits into the future.
     #[error(
-        "the scheduler has not given timestamp {ts} to anybody, its newest is {newest}: take timestamps from the \
-         scheduler of this cluster"
+        "the scheduler has not issued timestamp {ts}; its newest is {newest}: take timestamps from the scheduler \
+         of this cluster"
     )]
     NotGiven {
         /// The timestamp in the request.
@@ -97,7 +97,11 @@ pub enum Error {
     },
 
     /// Waiting for the lock would close a cycle. Lists its edges in order, starting with the rejected one.
-    #[error("deadlock: the transaction that began at {} would wait for itself, by {} others", .0[0].waiter, .0.len() - 1)]
+    #[error(
+        "deadlock: the transaction that began at {} would wait for itself, through {} others",
+        .0[0].waiter,
+        .0.len() - 1
+    )]
     Deadlock(Vec<WaitsFor>),
 
     /// The client's assertion that a key does or does not exist is wrong.

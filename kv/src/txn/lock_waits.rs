@@ -169,7 +169,7 @@ impl WaitQueues {
     /// Removes a waiter from its queue.
     fn leave(&mut self, place: (Ts, u64)) -> Option<oneshot::Sender<Turn>> {
         let (key, _) = self.places.remove(&place)?;
-        let queue = self.by_key.get_mut(&key).expect("whoever has a place stands in its line");
+        let queue = self.by_key.get_mut(&key).expect("a registered waiter is in its queue");
         let sender = queue.waiters.remove(&place);
         if queue.waiters.is_empty() {
             self.by_key.remove(&key);
@@ -277,7 +277,7 @@ impl LockWait {
     }
 }
 
-const LEAVES: &str = "a waiter leaves its line with its turn, or by giving this up";
+const LEAVES: &str = "a waiter leaves its queue only on its turn or when this is dropped";
 
 struct Place {
     waits: Arc<LockWaits>,

@@ -170,7 +170,7 @@ impl PessimisticLock {
 
     fn check_request(&self) -> Result<()> {
         if self.force && self.keys.len() != 1 {
-            let text = "a lock that is taken over newer versions is for one key";
+            let text = "a forced lock request must have exactly one key";
             return Err(Error::Invalid(text.to_string()));
         }
         // `for_update_ts` may be below `start_ts`. A write between the two is an ordinary conflict.

@@ -108,7 +108,7 @@ fn decision(entry: &Entry, outcome: EntryOutcome, waiters: &Waiters) -> Decision
         (EntryOutcome::Admin(regions), Waiters::Admin(_)) => Decision::Admin(AdminDone { regions }),
         (EntryOutcome::Refused(refusal), _) => Decision::Refused(refusal),
         // Raft replaces a membership change that it rejects with an empty entry.
-        (_, _) => Decision::Refused(Refusal::Busy("another change of the peers is under way")),
+        (_, _) => Decision::Refused(Refusal::Busy("another membership change is in progress")),
     }
 }
 

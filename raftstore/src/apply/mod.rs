@@ -197,7 +197,7 @@ impl ApplyWorker {
 pub fn abandon(message: ApplyMessage) {
     if let ApplyMessage::Apply(task) = message {
         for proposal in task.proposals {
-            proposal.waiters.unknown("the store stops before the command was applied");
+            proposal.waiters.unknown("the store stopped before the command was applied");
         }
     }
 }

@@ -283,7 +283,7 @@ pub fn clean_range(environment: &Environment, range: &KeyRange) -> Result<()> {
         }
     }
     if !batch.is_empty() {
-        info!(environment.logger, "data of no region is removed"; "ranges" => batch.operations().len());
+        info!(environment.logger, "removing data that belongs to no region"; "ranges" => batch.operations().len());
         environment.engine.write(batch, Durability::Buffered)?;
     }
     Ok(())

@@ -60,7 +60,7 @@ impl Check {
 
     fn outside(&mut self, name: &str, value: &dyn Display, low: &dyn Display, high: &dyn Display) {
         let section = self.section;
-        let problem = format!("{section}.{name} is {value}; allowed is from {low} to {high}");
+        let problem = format!("{section}.{name} is {value}; it must be from {low} to {high}");
         self.problems.push(problem);
     }
 }

@@ -13,7 +13,7 @@ pub struct RaftEngineConfig {
     pub enable: bool,
     /// Size of all log files at which old ones are cleared.
     pub purge_threshold: ByteSize,
-    /// Size at which a new log file is begun.
+    /// Size at which a new log file is started.
     pub target_file_size: ByteSize,
     /// Threads that read the log at start.
     pub recovery_threads: u32,
@@ -82,7 +82,7 @@ impl RaftEngineConfig {
 const ENABLE: &str = "Keep the raft log in raft-engine. `false` keeps it in a RocksDB of its own.";
 const PURGE: &str = "Size of the log files at which old ones are cleared; regions that hold them \
     back are compacted. At least twice `target-file-size`.";
-const LOG_FILE: &str = "Size at which a new log file is begun.";
+const LOG_FILE: &str = "Size at which a new log file is started.";
 const RECOVERY: &str = "Threads that read the log when the store starts.";
 const LOG_COMPRESSION: &str = "Batches of log entries above this size are compressed with lz4. 0 \
     turns it off.";

@@ -67,7 +67,7 @@ const ELECTION: &str = "Minimum election timeout in ticks; the maximum is twice 
 const WORKERS: &str =
     "Raft worker threads; regions are spread over them. 0: one below four cores, otherwise two.";
 const APPLY_WORKERS: &str =
-    "Threads that bring committed writes into the data engine. 0: as for `workers`.";
+    "Threads that apply committed writes to the data engine. 0: as for `workers`.";
 const BATCH: &str = "Messages that a worker takes at a time.";
 const WAITING: &str = "Bytes of raft messages that may queue for one raft worker. Further messages are dropped and \
     counted; the sender retries. At least `message-size-max`.";
@@ -119,7 +119,7 @@ const HIBERNATE_AFTER: &str = "Ticks without reads and writes after which a regi
     The next request wakes them. 0: they never stop.";
 const GENERATING: &str = "Snapshots of regions that are built at once; each holds back disk space.";
 const SENDING: &str = "Snapshots that are sent to other stores at once.";
-const RECEIVING: &str = "Snapshots that are taken from other stores at once.";
+const RECEIVING: &str = "Snapshots that are received from other stores at once.";
 const APPLYING: &str = "Snapshots that are loaded into the data engine at once.";
 const SNAPSHOT_RATE: &str =
     "Bytes per second for each of building, sending and receiving snapshots. `0B` is no limit.";

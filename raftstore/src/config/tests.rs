@@ -84,13 +84,13 @@ fn a_value_out_of_range_is_refused_with_its_key_and_the_range() {
     let config = RocksConfig { background_jobs_max: 1, ..RocksConfig::default() };
     assert_eq!(
         config.validate().expect_err("one thread cannot flush and compact").to_string(),
-        "configuration: rocksdb.background-jobs-max is 1; allowed is from 2 to 64"
+        "configuration: rocksdb.background-jobs-max is 1; it must be from 2 to 64"
     );
     let config =
         RaftEngineConfig { purge_threshold: ByteSize::mib(33), ..RaftEngineConfig::default() };
     assert_eq!(
         config.validate().expect_err("less than two files").to_string(),
-        "configuration: raft-engine.purge-threshold is 33MiB; allowed is from 64MiB (twice target-file-size) to 1TiB"
+        "configuration: raft-engine.purge-threshold is 33MiB; it must be from 64MiB (twice target-file-size) to 1TiB"
     );
 }
 
@@ -103,8 +103,8 @@ fn all_that_is_wrong_is_said_at_once_with_its_reason() {
         ..RaftConfig::default()
     };
     let expected = [
-        "raftstore.tick-ms is 1; allowed is from 10 to 10000",
-        "raftstore.region-size-max is 10MiB; allowed is from 96MiB (the value of split-size) to 64GiB",
+        "raftstore.tick-ms is 1; it must be from 10 to 10000",
+        "raftstore.region-size-max is 10MiB; it must be from 96MiB (the value of split-size) to 64GiB",
     ];
     assert_eq!(config.problems(), expected);
     let refused = config.validate().expect_err("two values are wrong").to_string();

@@ -63,7 +63,7 @@ impl Reserve {
         if Disk::of(self.path.parent().unwrap_or(&self.path))?.free < bytes {
             return Err(io::Error::new(
                 io::ErrorKind::StorageFull,
-                "less room than the reserve takes",
+                "not enough space for the reserve",
             ));
         }
         let made = File::create(&staged).and_then(|mut file| {

@@ -78,7 +78,7 @@ impl Peer {
         self.end_writes();
         self.end_reads();
         for proposal in std::mem::take(&mut self.proposals) {
-            proposal.waiters.unknown("the store stops before the command was decided");
+            proposal.waiters.unknown("the store stopped before the command was decided");
         }
     }
 

@@ -80,12 +80,10 @@ impl Peer {
         self.check_change()?;
         if !knows_changes(request) {
             // No replica of this version could apply it.
-            return Err(Refusal::Admin(
-                "the change is of a kind that is not known here".to_string(),
-            ));
+            return Err(Refusal::Admin("unknown kind of membership change".to_string()));
         }
         if self.raft_group.raft.has_pending_conf() {
-            return Err(Refusal::Busy("another change of the peers is under way"));
+            return Err(Refusal::Busy("another membership change is in progress"));
         }
         let after = change_peers(self.region(), request).map_err(Refusal::Admin)?;
         let own = after.peer_by_id(self.peer.peer_id()).map(metapb::Peer::role);
@@ -109,7 +107,7 @@ impl Peer {
         let raft = &self.raft_group.raft;
         for peer in after.peers.iter().filter(|peer| !peer.is_learner()) {
             let Some(before) = self.region().peer_by_id(peer.peer_id()) else {
-                return Err(Refusal::Admin(format!("{peer} has to come as a learner first")));
+                return Err(Refusal::Admin(format!("{peer} must be added as a learner first")));
             };
             let was_learner = before.is_learner();
             let lags = |matched: u64| matched < self.raft_group.store().truncated().index;
@@ -139,7 +137,7 @@ impl Peer {
         match alive > count / 2 {
             true => Ok(()),
             // Retryable: a new leader has not heard from its followers yet, but soon will.
-            false => Err(Refusal::Busy("too few voters that answer would be left")),
+            false => Err(Refusal::Busy("too few responsive voters would be left")),
         }
     }
 
@@ -219,7 +217,7 @@ impl Peer {
             }
             None => {
                 let reason =
-                    "nobody that was named can lead now: it must be a voter that follows closely";
+                    "none of the named peers can lead now: the target must be a caught-up voter";
                 reply.refuse(Refusal::Admin(reason.to_string()));
             }
         }

@@ -153,7 +153,7 @@ impl Peer {
         };
         while self.proposals.front().is_some_and(is_given_up) {
             let proposal = self.proposals.pop_front().expect("looked at above");
-            proposal.waiters.unknown("leadership was lost, and nobody has decided about it since");
+            proposal.waiters.unknown("leadership was lost, and the command is still undecided");
         }
     }
 

@@ -193,7 +193,7 @@ impl Peer {
     fn leave_proposals_to_snapshot(&mut self, index: u64) {
         while self.proposals.front().is_some_and(|proposal| proposal.index <= index) {
             let proposal = self.proposals.pop_front().expect("looked at above");
-            proposal.waiters.unknown("a snapshot came in the place of its entry");
+            proposal.waiters.unknown("its entry was superseded by a snapshot");
         }
     }
 

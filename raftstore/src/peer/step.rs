@@ -70,7 +70,7 @@ impl Peer {
         let epoch = envelope.region_epoch.unwrap_or_default();
         if to.id > self.peer.id {
             // Peer ids only grow and a store has one replica per region, so this one must have been removed.
-            self.end("a newer replica is wanted in its place", effects);
+            self.end("a newer replica replaces it", effects);
             return false;
         }
         if to.id < self.peer.id {

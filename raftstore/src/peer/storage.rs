@@ -531,8 +531,10 @@ fn check_log(
         && entry.term != applied.commit_term
     {
         let (index, term) = (entry.index, applied.commit_term);
-        let reason =
-            format!("entry {index} is of term {}, that of {term} was committed", entry.term);
+        let reason = format!(
+            "entry {index} has term {}, but the committed entry has term {term}",
+            entry.term
+        );
         return Err(damaged(region_id, reason));
     }
     // The engine must really have the range that the states describe.
@@ -541,7 +543,7 @@ fn check_log(
         bounds.map_or((u64::MAX, truncated.index), |bounds| (bounds.first, bounds.last));
     if first > truncated.index + 1 && last_index > truncated.index || last < last_index {
         let reason = format!(
-            "entries {}..={last_index} are needed, {first}..={last} are there",
+            "entries {}..={last_index} are needed, {first}..={last} are present",
             truncated.index + 1
         );
         return Err(damaged(region_id, reason));

@@ -166,23 +166,26 @@ pub(super) fn tables(
     data: &RaftSnapshotData,
 ) -> std::result::Result<Vec<Table>, String> {
     if data.version != VERSION {
-        return Err(format!("it has format version {}, known here is {VERSION}", data.version));
+        return Err(format!(
+            "it has format version {}, but this build supports {VERSION}",
+            data.version
+        ));
     }
     let region_id = data.region.as_ref().map(|region| region.id);
     if region_id != Some(id.region_id) {
-        return Err(format!("it is of region {region_id:?} instead of {}", id.region_id));
+        return Err(format!("it is for region {region_id:?} instead of {}", id.region_id));
     }
     let lines = data.meta.as_ref().map(|meta| &meta.cf_files[..]).unwrap_or_default();
     let mut tables: Vec<Table> = Vec::with_capacity(lines.len());
     let mut total = 0_u64;
     for line in lines {
         let (family, number) = part_of(&line.cf).ok_or_else(|| {
-            format!("it has a file of {:?}, which is no part of a region", line.cf)
+            format!("it has a file for {:?}, which is not part of a region", line.cf)
         })?;
         if line.size == 0 {
             return Err(format!("its file of {} is empty", line.cf));
         }
-        total = total.checked_add(line.size).ok_or("its size is beyond all bounds")?;
+        total = total.checked_add(line.size).ok_or("its total size overflows")?;
         tables.push(Table { family, number, size: line.size, checksum: line.checksum });
     }
     if total != data.file_size {
@@ -408,11 +411,11 @@ mod tests {
             (|data| data.region.get_or_insert_default().id = 8, "of region Some(8)"),
             (|data| data.meta = None, "0 bytes instead of 43"),
             (|data| data.file_size += 1, "43 bytes instead of 44"),
-            (|data| lines(data)[2].cf = "raft".to_string(), "\"raft\", which is no part"),
+            (|data| lines(data)[2].cf = "raft".to_string(), "\"raft\", which is not part"),
             (|data| lines(data).swap(0, 1), "do not ascend"),
             (|data| lines(data)[4].cf = "raw".to_string(), "do not ascend"),
             (|data| lines(data)[4].size = 0, "its file of raw_2 is empty"),
-            (|data| lines(data)[4].size = u64::MAX, "beyond all bounds"),
+            (|data| lines(data)[4].size = u64::MAX, "size overflows"),
         ];
         for (change, reason) in changes {
             let mut data = good();

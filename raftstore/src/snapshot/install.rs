@@ -24,7 +24,7 @@ pub fn install(
     // The tables clear the range that they were built for.
     if built_for.id != region.id || built_for.bounds() != region.bounds() {
         let reason = format!(
-            "it is of {built_for} {} instead of {region} {}",
+            "it was built for {built_for} {} instead of {region} {}",
             built_for.bounds(),
             region.bounds()
         );

@@ -57,7 +57,7 @@ impl StoreHandle {
         let message = WorkerMessage::Command(Box::new(command));
         let offered = self.queues.workers[owner].offer(message, 0, urgency);
         if let Err(WorkerMessage::Command(command)) = offered {
-            worker::refuse(command.kind, Refusal::Busy("too many commands wait"));
+            worker::refuse(command.kind, Refusal::Busy("too many commands are queued"));
         }
     }
 

@@ -32,7 +32,7 @@ impl Watchdog {
         }
         let is_over = |ticks: u64| self.ticks_max > 0 && ticks >= self.ticks_max;
         if is_over(disk.silent_ticks()) {
-            return Some("the disk has finished nothing for too long (raftstore.hang-ticks-max)");
+            return Some("the disk has made no progress for too long (raftstore.hang-ticks-max)");
         }
         let is_stuck = self.untaken.iter().any(|ticks| is_over(*ticks));
         is_stuck.then_some("a raft worker is stuck, perhaps on the disk (raftstore.hang-ticks-max)")

@@ -220,7 +220,7 @@ impl RaftWorker {
         effects.send.extend(self.neighbours.beacons());
         self.watch_disk();
         for region_id in &self.awake {
-            let peer = self.peers.get_mut(region_id).expect("who is awake is here");
+            let peer = self.peers.get_mut(region_id).expect("an awake replica is on this worker");
             peer.tick(effects);
             self.dirty.insert(*region_id);
         }
@@ -235,7 +235,7 @@ impl RaftWorker {
         let hangs = disk.silent_ticks() >= config.hang_ticks;
         let hung = std::mem::replace(&mut self.watch.1, hangs);
         if hangs && !hung {
-            warn!(logger, "the disk finishes nothing"; "ticks" => disk.silent_ticks());
+            warn!(logger, "the disk is making no progress"; "ticks" => disk.silent_ticks());
         } else if hung && !hangs {
             info!(logger, "the disk works again");
         }

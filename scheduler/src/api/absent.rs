@@ -25,18 +25,15 @@ const PATHS: Reasons = &[
         &["/admin/log"],
         "the level is read at start: log.level in the scheduler's configuration file",
     ),
-    (
-        &["/admin/unsafe/remove-failed-stores"],
-        "regions without a majority cannot be brought back yet",
-    ),
+    (&["/admin/unsafe/remove-failed-stores"], "regions without a majority cannot be recovered yet"),
     (&["/admin/unsafe/remove-failed-stores/abort"], "nothing is under way"),
     (
         &["/admin/reset-ts", "/admin/base-alloc-id"],
-        "timestamps and ids go on by themselves; after a loss of the data: skerry scheduler --recover",
+        "timestamps and ids advance automatically; after data loss: skerry scheduler --recover",
     ),
     (
         &["/admin/cache/{*rest}", "/admin/storage/{*rest}"],
-        "regions are not forgotten by hand: newer heartbeats replace them",
+        "regions cannot be removed manually: newer heartbeats replace them",
     ),
     (&["/admin/cluster/markers/{name}"], "there is no restore from snapshots of volumes"),
     (&["/admin/persist-file/{name}"], MAJORITY),
@@ -51,23 +48,23 @@ const PATHS: Reasons = &[
     ),
     (
         &["/checker/{name}"],
-        "checkers do not pause; halt-scheduling = true stops all that is not asked for by hand",
+        "checkers do not pause; halt-scheduling = true stops all but manual operators",
     ),
     (&["/plugin"], "there are no plugins"),
     (
         &["/metric/{*rest}", "/trend", "/hotspot/regions/history"],
-        "metrics are at /metrics, and no past is kept",
+        "metrics are at /metrics, and no history is kept",
     ),
-    (&["/service-middleware/{*rest}"], "there are no limits by service"),
+    (&["/service-middleware/{*rest}"], "there are no per-service limits"),
     (
         &["/regions/writequery", "/regions/readquery", "/regions/cpu"],
         "stores report bytes and keys of a region, not queries or processor time",
     ),
     (&["/stores/limit/scene"], "a store has one limit, whatever the load"),
-    (&["/stores/progress"], "a store that is being emptied shows how far it is in its own entry"),
+    (&["/stores/progress"], "a store that is being emptied shows its progress in its own entry"),
     (&["/scheduler-config/{name}/roles"], "replicas of all roles are shuffled"),
     (&["/scheduler-config/{name}/job"], RANGES),
-    (&["/debug/pprof/{name}"], "these profiles are of the Go runtime"),
+    (&["/debug/pprof/{name}"], "these profiles are specific to the Go runtime"),
 ];
 
 /// Other paths, from the root.
@@ -81,8 +78,8 @@ const OTHER_PATHS: Reasons = &[
         &["/pd/api/v2/affinity-groups", "/pd/api/v2/affinity-groups/{id}"],
         "there are no affinity groups: a placement rule keeps a range on chosen stores",
     ),
-    (&["/autoscaling"], "stores are added by hand, or by what runs them"),
-    (&["/dashboard/", "/swagger/"], "there are no pages for a browser"),
+    (&["/autoscaling"], "stores are added manually or by an orchestrator"),
+    (&["/dashboard/", "/swagger/"], "there is no web dashboard"),
     (&["/resource-manager/{*rest}"], "there are no resource groups"),
 ];
 
@@ -90,15 +87,15 @@ const OTHER_PATHS: Reasons = &[
 const BALANCERS: Reasons = &[
     (&["balance-range", "scatter-range"], RANGES),
     (&["balance-witness", "transfer-witness-leader"], "there are no witnesses"),
-    (&["evict-slow-trend"], "evict-slow-store-scheduler looks after slow stores"),
-    (&["evict-stopping-store"], "a store that stops hands its leaderships over by itself"),
-    (&["grant-hot-region", "label"], "placement rules say where leaders and replicas stand"),
+    (&["evict-slow-trend"], "evict-slow-store-scheduler handles slow stores"),
+    (&["evict-stopping-store"], "a stopping store transfers its leaders automatically"),
+    (&["grant-hot-region", "label"], "placement rules decide where leaders and replicas go"),
     (&["random-merge"], "regions are not merged yet"),
     (&["shuffle-hot-region"], "shuffle-region-scheduler moves hot regions like others"),
     (&["split-bucket"], "there are no buckets: balance-hot-region-scheduler splits hot regions"),
 ];
 
-const RANGES: &str = "ranges are not balanced apart: scatter their regions";
+const RANGES: &str = "ranges are not balanced separately: scatter their regions";
 const MAJORITY: &str = "the only mode of replication is majority";
 
 /// The error for a PD-only feature.
@@ -116,7 +113,7 @@ pub(super) fn balancer(name: &str) -> Option<Refusal> {
 pub(super) fn router() -> Router<Api> {
     let nothing = get(async || Json(json!([{ "info": "No on-going operation" }])));
     let mode = get(async || Json(json!({ "replication-mode": "majority" }))).post(set_mode);
-    let no_hurry = post(async || Json("nothing has to be hurried"));
+    let no_hurry = post(async || Json("scheduling needs no acceleration"));
     let no_properties =
         async || absent("a placement rule with the role follower keeps leaders away");
     let no_version = async || absent("the version of the cluster is the lowest among its stores");

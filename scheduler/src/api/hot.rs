@@ -49,7 +49,7 @@ async fn regions(State(api): State<Api>, Path(kind): Path<String>, uri: Uri) -> 
         "read" => false,
         "write" => true,
         _ => {
-            let sentence = format!("there are hot regions by read and by write, not by {kind:?}");
+            let sentence = format!("hot regions are listed by read or write, not by {kind:?}");
             return Err(Refusal(StatusCode::NOT_FOUND, sentence));
         }
     };

@@ -24,13 +24,13 @@ pub(super) fn parsed<T: DeserializeOwned>(body: &Bytes) -> Result<T, Refusal> {
     let object: Result<Map<String, Value>, _> = serde_json::from_slice(text);
     object
         .and_then(|object| serde_json::from_value(object.into()))
-        .map_err(|error| refused(format!("the body is not what is expected here: {error}")))
+        .map_err(|error| refused(format!("invalid request body: {error}")))
 }
 
 /// Parses a body that is a JSON list.
 pub(super) fn parsed_list<T: DeserializeOwned>(body: &Bytes) -> Result<Vec<T>, Refusal> {
     serde_json::from_slice(body)
-        .map_err(|error| refused(format!("the body is not the list that is expected: {error}")))
+        .map_err(|error| refused(format!("the body is not the expected list: {error}")))
 }
 
 /// A 400 error.
@@ -99,7 +99,7 @@ impl Parameters {
     /// A positive integer.
     pub(super) fn number(&self, name: &str, default: u64) -> Result<u64, Refusal> {
         let Some(text) = self.texts(name).next() else { return Ok(default) };
-        let wrong = || refused(format!("{name} is {text:?}, not a number from 1 on"));
+        let wrong = || refused(format!("{name} is {text:?}, not a positive number"));
         text.parse().ok().filter(|number| *number > 0).ok_or_else(wrong)
     }
 }

@@ -118,7 +118,7 @@ async fn cut(api: &Api, id: u32) -> Result<(), Refusal> {
     match several.failed.iter().next() {
         None => Ok(()),
         Some((region, reason)) => {
-            let reason = format!("try again: its regions cannot be cut now, {region}: {reason}");
+            let reason = format!("try again: its regions cannot be split now, {region}: {reason}");
             Err(Refusal(StatusCode::SERVICE_UNAVAILABLE, reason))
         }
     }

@@ -25,32 +25,36 @@ const KINDS: [Kind; 6] =
 const OF_STORES: [OfStore; 8] = [
     (
         "skerry_scheduler_store_up",
-        "1 while the store speaks and is not being emptied.",
+        "1 while the store sends heartbeats and is not being emptied.",
         |summary, _| u64::from(summary.liveness == Liveness::Up),
     ),
     ("skerry_scheduler_store_replicas", "Replicas on the store.", |_, held| {
         held.replicas.len() as u64
     }),
-    ("skerry_scheduler_store_leaders", "Regions that are led from it.", |_, held| {
+    ("skerry_scheduler_store_leaders", "Regions led by the store.", |_, held| {
         held.leaders.len() as u64
     }),
-    ("skerry_scheduler_store_replica_bytes", "Data of its replicas.", |_, held| {
+    ("skerry_scheduler_store_replica_bytes", "Data size of the store's replicas.", |_, held| {
         held.size_mib * MIB
     }),
     (
         "skerry_scheduler_store_pending_replicas",
-        "Replicas on it that lack much of their region.",
+        "Replicas on the store that lack much of their region.",
         |_, held| held.pending.len() as u64,
     ),
-    ("skerry_scheduler_store_capacity_bytes", "Size of its disk.", |summary, _| {
+    ("skerry_scheduler_store_capacity_bytes", "Capacity of the store's disk.", |summary, _| {
         summary.record.heartbeat.as_ref().map_or(0, |heartbeat| heartbeat.stats.capacity)
     }),
-    ("skerry_scheduler_store_available_bytes", "What is free of it.", |summary, _| {
+    ("skerry_scheduler_store_available_bytes", "Free space on the store's disk.", |summary, _| {
         summary.record.heartbeat.as_ref().map_or(0, |heartbeat| heartbeat.stats.available)
     }),
-    ("skerry_scheduler_store_slow_score", "How slow it is, from 1 (well) to 100.", |summary, _| {
-        summary.record.heartbeat.as_ref().map_or(0, |heartbeat| heartbeat.stats.slow_score)
-    }),
+    (
+        "skerry_scheduler_store_slow_score",
+        "The store's slow score, from 1 (healthy) to 100.",
+        |summary, _| {
+            summary.record.heartbeat.as_ref().map_or(0, |heartbeat| heartbeat.stats.slow_score)
+        },
+    ),
 ];
 
 pub(super) async fn page(State(api): State<Api>) -> impl IntoResponse {

@@ -97,29 +97,29 @@ fn why(name: &str) -> &'static str {
         "make-up-replica" => "a replica is missing",
         "replace-down-replica" => "a store is down",
         "replace-offline-replica" => "a store is being emptied",
-        "move-to-better-place" => "replicas stand too close together",
-        "remove-extra-replica" | "remove-extra-learner" => "there is one too many",
+        "move-to-better-place" => "replicas are too close together",
+        "remove-extra-replica" | "remove-extra-learner" => "there is an extra replica",
         "remove-lost-learner" => "a new replica cannot catch up",
         "remove-starved-learner" => "a new replica never got its data",
-        "promote-learner" => "a vote is missing and its data is there",
-        "leave-joint" => "a change of members is half done",
+        "promote-learner" => "a voter is missing and a learner is ready",
+        "leave-joint" => "a membership change is half done",
         "add-by-rule" => "a placement rule lacks a replica",
         "move-by-rule" => "a placement rule wants the replica on another store",
         "change-role-by-rule" => "a placement rule wants another role on that store",
         "lead-by-rule" => "a placement rule wants another leader",
         "remove-by-rule" => "no placement rule needs the replica",
         "split-by-rule" => "its keys have different placement rules",
-        "split-by-size" => "the region is larger than was set",
+        "split-by-size" => "the region exceeds the size limit",
         "split-at-keys" => "a split was requested there",
         "scatter-region" => "a scatter was requested",
-        "balance-region" => "stores hold unequal amounts",
-        "balance-leader" => "stores lead unequal numbers",
+        "balance-region" => "data is unevenly spread",
+        "balance-leader" => "leaders are unevenly spread",
         "move-hot-replica" => "one store is written more than others",
         "split-hot-region" => "no other store can take all its load",
         "balance-hot-region" | "move-hot-leader" => "one store leads more load than others",
         "evict-slow-store" => "a store is slow",
-        "evict-leader" => "a store shall lead nothing",
-        "grant-leader" => "a store shall lead",
+        "evict-leader" => "a store must not lead",
+        "grant-leader" => "a store is set to lead",
         "shuffle-leader" | "shuffle-region" => "shuffling was turned on",
         _ => "it was requested manually",
     }
@@ -132,7 +132,7 @@ async fn records(State(api): State<Api>, uri: Uri) -> Result<Response, Refusal> 
     let from = match parameters.texts("from").next().as_deref() {
         None | Some("") => 0,
         Some(text) => {
-            let refusal = |_| refused(format!("from is {text:?}; wanted are seconds since 1970"));
+            let refusal = |_| refused(format!("from is {text:?}; expected seconds since 1970"));
             text.parse::<u64>().map_err(refusal)?
         }
     };
@@ -244,7 +244,7 @@ impl Request {
     fn transfer_region(&self) -> Result<AdminRequest, Refusal> {
         let voters: Vec<StoreId> = self.to_store_ids.iter().copied().map(StoreId::new).collect();
         if ![0, voters.len()].contains(&self.peer_roles.len()) {
-            return Err(refused("peer_roles has one role for each of to_store_ids"));
+            return Err(refused("peer_roles must have one role for each of to_store_ids"));
         }
         if self.peer_roles.contains(&Role::Learner) {
             return Err(refused("transfer-region places voters: add-learner adds a learner"));

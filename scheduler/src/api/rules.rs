@@ -218,7 +218,7 @@ async fn put_bundles(State(api): State<Api>, uri: Uri, body: Bytes) -> Done {
 async fn put_bundle(State(api): State<Api>, Path(group_id): Path<String>, body: Bytes) -> Done {
     let bundle: Bundle = parsed(&body)?;
     if !bundle.group_id.is_empty() && bundle.group_id != group_id {
-        return Err(refused(format!("the body is of group {}, not {group_id}", bundle.group_id)));
+        return Err(refused(format!("the body is for group {}, not {group_id}", bundle.group_id)));
     }
     edit(&api, vec![Edit::Replace(Bundle { group_id, ..bundle })]).await
 }

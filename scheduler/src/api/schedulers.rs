@@ -50,7 +50,7 @@ async fn schedulers(State(api): State<Api>, uri: Uri) -> Answer<Vec<String>> {
         // One that is turned off is not listed at all.
         Some("disabled") => return Ok(Json(Vec::new())),
         Some(other) => {
-            return Err(refused(format!("status is {other:?}; allowed is paused or disabled")));
+            return Err(refused(format!("status is {other:?}; it must be paused or disabled")));
         }
     };
     let statuses = api.shared.cluster().balancers(api.shared.now())?;
@@ -96,7 +96,7 @@ async fn diagnosis(State(api): State<Api>, Path(name): Path<String>) -> Answer<D
     let name = named(&name)?;
     let statuses = api.shared.cluster().balancers(api.shared.now())?;
     let found = statuses.into_iter().find(|standing| standing.spec.name == name);
-    let found = found.ok_or_else(|| refused(format!("{} is not on", name.text())))?;
+    let found = found.ok_or_else(|| refused(format!("{} is not enabled", name.text())))?;
     Ok(Json(Diagnosis::new(found)))
 }
 
@@ -148,7 +148,7 @@ async fn configuration(State(api): State<Api>, Path(name): Path<String>) -> Answ
     let name = named(&name)?;
     let statuses = api.shared.cluster().balancers(api.shared.now())?;
     let found = statuses.iter().find(|standing| standing.spec.name == name);
-    let found = found.ok_or_else(|| refused(format!("{} is not on", name.text())))?;
+    let found = found.ok_or_else(|| refused(format!("{} is not enabled", name.text())))?;
     Ok(Json(stores_of(&found.spec)))
 }
 
@@ -191,7 +191,7 @@ struct Pause {
 async fn pause(State(api): State<Api>, Path(name): Path<String>, body: Bytes) -> Answer<String> {
     let Pause { delay } = parsed(&body)?;
     if delay > PAUSE_SECONDS_MAX {
-        return Err(refused(format!("delay is {delay} s; allowed is up to {PAUSE_SECONDS_MAX}")));
+        return Err(refused(format!("delay is {delay} s; it must be at most {PAUSE_SECONDS_MAX}")));
     }
     let now = api.shared.now();
     let mut cluster = api.shared.cluster();

@@ -136,7 +136,7 @@ async fn change(State(api): State<Api>, uri: Uri, body: Bytes) -> Answer<String>
     let Translated { replicas, settings, without_effect } =
         translated(parsed(&body)?, api.shared.config.replicas_max)?;
     if temporary.is_some() && replicas.is_some() {
-        return Err(refused(format!("{REPLICAS} cannot be changed for a while only")));
+        return Err(refused(format!("{REPLICAS} cannot be changed temporarily")));
     }
     let decided = api.shared.decide(move |cluster, now| {
         if let Some(time) = temporary {
@@ -155,7 +155,7 @@ async fn change(State(api): State<Api>, uri: Uri, body: Bytes) -> Answer<String>
     if !without_effect.is_empty() {
         let names = without_effect.join(", ");
         // pd-ctl does not print the answer.
-        warn!(api.shared.logger, "settings of PD are without effect here"; "names" => &names);
+        warn!(api.shared.logger, "these PD settings have no effect here"; "names" => &names);
         answer += &format!(" Without effect here: {names}.");
     }
     Ok(Json(answer))

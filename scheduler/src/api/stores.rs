@@ -112,9 +112,7 @@ async fn by_label(State(api): State<Api>, uri: Uri) -> Answer<StoresShape> {
     let [name, value] =
         ["name", "value"].map(|it| parameters.texts(it).next().unwrap_or_default().to_lowercase());
     if [&name, &value].iter().any(|text| text.contains(['^', '*', '?', '|', '(', '[', '\\'])) {
-        return Err(refused(
-            "labels are matched by a part of their text, not by regular expressions",
-        ));
+        return Err(refused("labels are matched by substring, not by regular expressions"));
     }
     let matches = |label: &StoreLabel| {
         label.key.to_lowercase().contains(&name) && label.value.to_lowercase().contains(&value)
@@ -145,8 +143,9 @@ async fn empty(api: &Api, id: StoreId, is_destroyed: bool) -> Answer<String> {
     api.shared.wake_streams();
     let begun = "The store is set as Offline.".to_string();
     Ok(Json(
-        warning
-            .map_or(begun.clone(), |warning| format!("{begun} It will not get empty: {warning}.")),
+        warning.map_or(begun.clone(), |warning| {
+            format!("{begun} It will not become empty: {warning}.")
+        }),
     ))
 }
 
@@ -162,7 +161,7 @@ async fn set_state(State(api): State<Api>, Path(id): Path<String>, uri: Uri) -> 
         Some(StoreState::Tombstone) => Err(refused(
             "a store becomes Tombstone by itself, when it is Offline and nothing is left on it",
         )),
-        None => Err(refused(format!("state is {wanted:?}; allowed is Up or Offline"))),
+        None => Err(refused(format!("state is {wanted:?}; it must be Up or Offline"))),
     }
 }
 
@@ -249,7 +248,7 @@ impl Limit {
             Some("add-peer") => Ok(vec![Way::Add]),
             Some("remove-peer") => Ok(vec![Way::Remove]),
             Some(other) => {
-                Err(refused(format!("type is {other:?}; allowed is add-peer or remove-peer")))
+                Err(refused(format!("type is {other:?}; it must be add-peer or remove-peer")))
             }
         }
     }

@@ -105,7 +105,7 @@ pub(super) fn plan(
         return move_written(picture, &stores, report);
     }
     report.summary =
-        format!("{busy} serves {most} bytes a second, and nothing of it can go elsewhere");
+        format!("{busy} serves {most} bytes a second, and none of that load can go elsewhere");
     let hot = || busiest(picture, &picture.regions.on(busy).hot);
     let lasting = || hot().filter(|record| picture.stays_hot(record));
     hot()
@@ -145,7 +145,7 @@ fn transfer(
     for store in led.takers(rate, picture.stays_hot(record)) {
         let Some(heir) = record.region.peer_on_store(store) else { continue };
         if !is_steady(picture, record) {
-            report.note(|| format!("{id} has a replica that does not follow"));
+            report.note(|| format!("{id} has a replica that is not keeping up"));
         } else if let Err(reason) = leader_target(picture, record, heir) {
             report.note(|| format!("{id} cannot be led from {store}: it {reason}"));
         } else {

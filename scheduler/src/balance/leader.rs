@@ -74,7 +74,7 @@ pub(super) fn plan(
             return Some(plan);
         }
     }
-    report.summary = "nothing that would help can be handed over now".to_string();
+    report.summary = "no useful leader transfer is possible now".to_string();
     None
 }
 
@@ -86,7 +86,7 @@ fn pick<'a>(
 ) -> Option<&'a RegionRecord> {
     let record = picture.regions.get(id?).filter(|record| is_at_rest(picture, record))?;
     if !is_steady(picture, record) {
-        report.note(|| format!("{} has a replica that does not follow", record.id()));
+        report.note(|| format!("{} has a replica that is not keeping up", record.id()));
         return None;
     }
     Some(record)

@@ -316,7 +316,8 @@ impl Balancers {
         let (running, limit) = (picture.operators.count(name.kind()), limit(name.kind(), picture));
         if running >= limit {
             let kind = name.kind().name();
-            let summary = format!("{running} operators of kind {kind} run, as many as may");
+            let summary =
+                format!("{running} operators of kind {kind} are running, which is the limit");
             balancer.report = Report::of(now, summary);
             return None;
         }

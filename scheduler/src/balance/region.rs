@@ -74,7 +74,7 @@ pub(super) fn plan(
         }
     }
     if is_possible {
-        report.summary = "nothing that would help can be moved now".to_string();
+        report.summary = "no useful move is possible now".to_string();
     } else {
         hysteresis.rest();
         report.summary = "as even as moves can make it".to_string();
@@ -143,7 +143,7 @@ pub(super) fn move_one(
         }
         let is_worse = crowds(picture, record, own, store);
         if is_worse {
-            report.note(|| format!("{id} would stand closer together on {target}"));
+            report.note(|| format!("{id} would be less isolated on {target}"));
         }
         !is_worse
     })?;

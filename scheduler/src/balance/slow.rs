@@ -87,7 +87,9 @@ pub(super) fn plan(
         report.summary = match slow_store.well_since {
             Some(since) => {
                 let (well, wanted) = (picture.now.since(since).as_secs(), RECOVERY.as_secs());
-                format!("{store} has been well for {well} s of {wanted} and leads {left} regions")
+                format!(
+                    "{store} has been healthy for {well} s of {wanted} and leads {left} regions"
+                )
             }
             None => format!("{store} is slow (score {score}) and leads {left} regions"),
         };

@@ -107,7 +107,7 @@ impl Blocked {
     /// Why it cannot be done.
     pub fn reason(&self) -> String {
         if self.is_crowded_out {
-            return "others have their turn first".to_string();
+            return "other regions go first".to_string();
         }
         let refusals = self.refusals.iter().map(Refusal::to_string).collect::<Vec<_>>().join(", ");
         match self.lack() {

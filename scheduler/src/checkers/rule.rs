@@ -170,7 +170,9 @@ impl<'a> Case<'a> {
                 Verdict::Do(self.plan("lead-by-rule", Goal::unchanged(self.record).led_from(heir)))
             }
             None if refusals.is_empty() => Verdict::Well,
-            None => Verdict::Stuck(Blocked::new("lead it from where the rules say", refusals)),
+            None => {
+                Verdict::Stuck(Blocked::new("move the leader to where the rules require", refusals))
+            }
         }
     }
 

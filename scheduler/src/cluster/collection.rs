@@ -254,7 +254,7 @@ impl Cluster {
             return Ok(());
         }
         Err(invalid(format!(
-            "safe point {target} has not come yet: it is a timestamp, milliseconds since 1970 times {}, and now is {}",
+            "safe point {target} is in the future: it is a timestamp, milliseconds since 1970 times {}, and now is {}",
             Ts::LOGICAL_COUNT,
             now.wall_ms
         )))
@@ -384,16 +384,18 @@ impl Cluster {
             let silent = self.stores.iter().find(|it| !it.is_tombstone() && !has_heard(it.id()));
             return silent.map(|it| {
                 let id = it.id().get();
-                format!("store {id} has not said yet that it keeps the safe point")
+                format!("store {id} has not yet acknowledged the safe point")
             });
         }
         let reach_ms = self.latest_ms(now).saturating_sub(milliseconds(self.gc_schedule.life_time));
         let (_, blocker) = marks.reach(Ts::compose(reach_ms, 0).get(), now.wall_ms);
         match (blocker, marks.driven_to(now.wall_ms)) {
-            (Some(name), _) => Some(format!("barrier {:?} needs what is older", name.to_string())),
+            (Some(name), _) => {
+                Some(format!("barrier {:?} still needs older versions", name.to_string()))
+            }
             (None, Some(driven)) if Ts::from(driven).physical_ms() < reach_ms => {
                 let seconds = (self.latest_ms(now) - Ts::from(driven).physical_ms()) / 1_000;
-                Some(format!("a client that collects by itself has wanted to keep {seconds} s"))
+                Some(format!("a client that runs its own GC has asked to keep {seconds} s"))
             }
             _ => None,
         }

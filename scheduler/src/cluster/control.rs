@@ -81,7 +81,7 @@ impl Cluster {
             return Err(invalid(format!("{region} has no leader that has reported yet")));
         }
         if skerry_raftstore::region::is_joint(&record.region) {
-            return Err(invalid(format!("{} is between two configurations", record.region)));
+            return Err(invalid(format!("{} is in a joint configuration", record.region)));
         }
         let running = self.operators.get(region);
         if let Some(running) = running.filter(|running| running.priority >= Priority::Admin) {
@@ -253,12 +253,12 @@ impl Cluster {
         self.settings()?;
         let mut specs = self.balancers.specs();
         let known = specs.iter_mut().find(|spec| spec.name == name);
-        let known = known.ok_or_else(|| invalid(format!("{} is not on", name.text())))?;
+        let known = known.ok_or_else(|| invalid(format!("{} is not enabled", name.text())))?;
         match store {
             None => known.stores.clear(),
             Some(store) if known.stores.remove(&store.get()) => {}
             Some(store) => {
-                return Err(invalid(format!("{} is not on for {store}", name.text())));
+                return Err(invalid(format!("{} is not enabled for {store}", name.text())));
             }
         }
         specs.retain(|spec| spec.name != name || !spec.stores.is_empty());
@@ -277,7 +277,7 @@ impl Cluster {
         let until = Moment { monotonic: now.monotonic.saturating_add(time), ..now };
         match self.balancers.pause(name, (!time.is_zero()).then_some(until)) {
             true => Ok(()),
-            false => Err(invalid(format!("{} is not on", name.text()))),
+            false => Err(invalid(format!("{} is not enabled", name.text()))),
         }
     }
 
@@ -324,7 +324,7 @@ fn split(record: &RegionRecord, policy: CheckPolicy, keys: &[Bytes]) -> Result<T
         }
         if let Some(key) = keys.iter().find(outside) {
             let (key, bounds) = (key.escape_ascii(), record.region.bounds());
-            return Err(invalid(format!("key {key} does not cut {} with {bounds}", record.id())));
+            return Err(invalid(format!("key {key} does not split {} with {bounds}", record.id())));
         }
     }
     let mut keys = keys.to_vec();

@@ -150,7 +150,7 @@ impl Cluster {
         is_missed.then(|| {
             let seconds = record.silence_of(peer).as_secs();
             let absence = format!(
-                "{peer} has not answered its leader for {seconds} s, although its store speaks"
+                "{peer} has not answered its leader for {seconds} s, although its store sends heartbeats"
             );
             (absence, Some(self.picture(now).peer_down_timeout(store.id())))
         })
@@ -164,13 +164,13 @@ impl Cluster {
         };
         if !self.picture(now).is_reachable(leader.store()) {
             return Some(format!(
-                "nothing can be done before {} or another leader speaks",
+                "nothing can be done before {} or another leader reports",
                 leader.store()
             ));
         }
         Some(match self.verdict(record, now) {
             Verdict::Well if is_told => return None,
-            Verdict::Well if !self.is_prepared => "nothing that could be done before".to_string(),
+            Verdict::Well if !self.is_prepared => "nothing to do until then".to_string(),
             Verdict::Well => "nothing is wrong with it".to_string(),
             Verdict::Stuck(blocked) => format!("stuck: {blocked}"),
             Verdict::Do(plan) => match plan.task {
@@ -218,6 +218,6 @@ fn short(length: Duration) -> String {
 }
 
 fn describe(record: &RegionRecord) -> String {
-    let leader = record.leader.map_or("nobody yet".to_string(), |leader| leader.to_string());
+    let leader = record.leader.map_or("no replica yet".to_string(), |leader| leader.to_string());
     format!("{} of {} MiB, led by {leader}", record.region, record.size_mib)
 }

@@ -224,7 +224,7 @@ impl Cluster {
                 several.failed.insert(region, "it has an operator already".to_string());
             } else {
                 changes.extend(self.start(plan, &record, now)?);
-                several.failed.insert(region, "it is being cut".to_string());
+                several.failed.insert(region, "it is being split".to_string());
             }
         }
         Ok(Decision { answer: several, changes })

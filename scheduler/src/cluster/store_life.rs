@@ -72,7 +72,7 @@ impl Cluster {
             return Err(Error::StoreTombstone(id.get()));
         }
         if destroyed && self.picture(now).is_reachable(id) {
-            return Err(invalid(format!("{id} still speaks: its disk is not gone")));
+            return Err(invalid(format!("{id} still sends heartbeats: its disk is not gone")));
         }
         let store = metapb::Store {
             state: StoreState::Offline.into(),
@@ -92,7 +92,7 @@ impl Cluster {
             let wanted = rule.count as usize;
             (others < wanted).then(|| match self.rules.is_plain(KeyBounds::ALL) {
                 true => format!(
-                    "{wanted} replicas are wanted of every region, and {others} other stores are up"
+                    "{wanted} replicas are required for every region, and {others} other stores are up"
                 ),
                 false => format!("{rule} wants {wanted} replicas, and has {others} other stores"),
             })
@@ -128,8 +128,10 @@ impl Cluster {
             .iter()
             .find(|it| it.key.is_empty() || !is_sound(&it.key) || !is_sound(&it.value));
         if let Some(bad) = bad {
-            let reason =
-                format!("{:?}={:?} is no label: letters, digits and -_./$", bad.key, bad.value);
+            let reason = format!(
+                "{:?}={:?} is not a valid label: use letters, digits and -_./$",
+                bad.key, bad.value
+            );
             return Err(invalid(reason));
         }
         let mut changed = labels.iter().filter(|it| record.label(&it.key) != Some(&it.value));
@@ -146,7 +148,7 @@ impl Cluster {
     pub fn set_weights(&self, id: StoreId, leader: f64, region: f64) -> Result<Decision<()>> {
         for weight in [leader, region] {
             if !(0.01..=100.0).contains(&weight) {
-                return Err(invalid(format!("a weight is {weight}; allowed is from 0.01 to 100")));
+                return Err(invalid(format!("a weight is {weight}; it must be from 0.01 to 100")));
             }
         }
         self.tune(id, |tuning| StoreTuning {
@@ -159,7 +161,7 @@ impl Cluster {
     /// Sets how many replicas may come to a store, or leave it, in a minute.
     pub fn set_limit(&self, id: StoreId, ways: &[Way], rate: u32) -> Result<Decision<()>> {
         if rate == 0 || rate > 1_000_000 {
-            return Err(invalid(format!("a limit is {rate}; allowed is from 1 to 1000000")));
+            return Err(invalid(format!("a limit is {rate}; it must be from 1 to 1000000")));
         }
         self.tune(id, |tuning| {
             ways.iter().fold(tuning, |tuning, way| match way {
@@ -214,7 +216,9 @@ impl Cluster {
                 (_, Some(_)) => continue,
                 (None, None) => "no leader has reported".to_string(),
                 (Some(_), None) => match self.verdict(record, now) {
-                    Verdict::Stuck(blocked) => format!("no store will do: {}", blocked.reason()),
+                    Verdict::Stuck(blocked) => {
+                        format!("no store is suitable: {}", blocked.reason())
+                    }
                     Verdict::Well | Verdict::Do(_) => continue,
                 },
             };

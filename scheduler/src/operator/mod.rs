@@ -275,12 +275,12 @@ impl Operator {
         let is_foreign = current != self.peers && current != step.applied(&self.peers);
         planted!(ForeignChangeIgnored, let is_foreign = false);
         if is_foreign {
-            let reason = format!("somebody else has changed the peers: {}", record.region);
+            let reason = format!("the peers were changed outside this operator: {}", record.region);
             return Progress::Over(Ending::Cancelled(reason));
         }
         let leads = |peer: &Peer| record.leader.is_some_and(|leader| leader.id == peer.id);
         if step.loses_vote().is_some_and(leads) {
-            let reason = format!("the replica that leaves has come to lead: {}", record.region);
+            let reason = format!("the replica being removed has become leader: {}", record.region);
             return Progress::Over(Ending::Cancelled(reason));
         }
         self.lateness(record.size_mib, now)

@@ -107,7 +107,7 @@ impl Book {
                 *self.group(&group)? = bundle;
                 for rule in rules {
                     if !rule.group_id.is_empty() && rule.group_id != group {
-                        return Err(Error::InvalidValue(format!("{rule} is not of group {group}")));
+                        return Err(Error::InvalidValue(format!("{rule} is not in group {group}")));
                     }
                     self.put(Rule { group_id: group.clone(), ..rule })?;
                 }

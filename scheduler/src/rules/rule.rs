@@ -122,14 +122,14 @@ impl Rule {
         let is_level = level.is_empty() || self.location_labels.contains(level);
         let problems = [
             (self.group_id.is_empty() || self.id.is_empty(), "needs a group_id and an id"),
-            (self.count == 0, "needs a count from 1 on"),
+            (self.count == 0, "needs a count of at least 1"),
             (self.role == Role::Leader && self.count > 1, "wants more than one leader"),
             (self.is_witness, "wants witnesses: every replica has the data here"),
             (self.bounds().is_empty(), "has an end_key that is not after its start_key"),
-            (!is_level, "has an isolation_level that is none of its location_labels"),
+            (!is_level, "has an isolation_level that is not one of its location_labels"),
             (
                 self.is_default() && self.role != Role::Voter,
-                "stands for max-replicas and has voters: give other roles another id",
+                "represents max-replicas and must have the role voter: give other roles another id",
             ),
         ];
         let found = problems.into_iter().find_map(|(is_so, words)| is_so.then(|| words.into()));

@@ -192,8 +192,8 @@ impl Scheduler {
 fn log_overridden(shared: &Shared) {
     let (cluster, logger) = (shared.cluster(), &shared.logger);
     if let Some(reason) = cluster.schedule().contradiction() {
-        warn!(logger, "what `skerry ctl config set` has set cannot hold together with the configuration file, which holds \
-            alone"; "reason" => reason);
+        warn!(logger, "settings from `skerry ctl config set` conflict with the configuration file; using only the \
+            file"; "reason" => reason);
     }
     for setting in api::overridden(&cluster, &shared.config) {
         let name = &setting.name;

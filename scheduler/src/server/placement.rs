@@ -535,7 +535,7 @@ async fn give_timestamps(
     let check = |request: &TsoRequest| {
         admit(&shared, request.header.as_ref())?;
         if !(1..=LOGICAL_MAX).contains(&request.count) {
-            let reason = format!("count is {}; allowed is 1 to {LOGICAL_MAX}", request.count);
+            let reason = format!("count is {}; it must be from 1 to {LOGICAL_MAX}", request.count);
             return Err(status(&Error::Malformed(reason)));
         }
         Ok(())

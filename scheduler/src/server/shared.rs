@@ -166,7 +166,7 @@ impl Shared {
             if let Err(error) =
                 self.decide(|cluster, now| cluster.collection_tick(drawn, now)).await
             {
-                warn!(self.logger, "garbage collection does not go on: {}", error);
+                warn!(self.logger, "garbage collection is stalled: {}", error);
             }
         }
     }

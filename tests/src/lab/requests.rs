@@ -138,7 +138,7 @@ impl Lab {
         let is_for_anybody = matches!(wish, ScriptCommand::Read(Consistency::Replica));
         let leader = leader.filter(|_| !is_for_anybody);
         let peer = leader.or_else(|| self.pick(&region.peers))?;
-        let context = RequestContext::of(&region);
+        let context = RequestContext::of(region);
         self.ask(ScriptRequest { store: peer.store(), context, wish }).await
     }
 

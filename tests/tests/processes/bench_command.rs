@@ -400,12 +400,15 @@ fn requests_that_cannot_be_made_are_refused() {
         assert!(ended.stderr.contains(&format!("invalid value '{wrong}' for '--batch-size")));
     }
     let ended = bench(&["put"]).with("--batch-size", "501").run_to_end();
-    ended.assert_refused(&["--batch-size 501", "different keys", "--keys are only 500"]);
+    ended.assert_refused(&["--batch-size 501", "distinct keys", "--keys is only 500"]);
     let large = bench(&["put"]).with("--batch-size", "100").with("--value-size", "100000");
-    large.run_to_end().assert_refused(&["--batch-size 100", "9767 KiB", "may have 1024"]);
+    large.run_to_end().assert_refused(&["--batch-size 100", "9767 KiB", "the limit is 1024"]);
     for workload in ["scan", "ycsb-e", "txn-one-region", "txn-two-regions", "bank"] {
         let ended = bench(&["put", workload]).with("--batch-size", "2").run_to_end();
-        ended.assert_refused(&[&format!("{workload} has no batches"), "put, get, mixed, ycsb-a"]);
+        ended.assert_refused(&[
+            &format!("{workload} does not support batches"),
+            "put, get, mixed, ycsb-a",
+        ]);
     }
 }
 

@@ -26,7 +26,7 @@ fn watch(demo: &str, stores: u16, seed: u64) -> Value {
         .environment([("TMPDIR", &temporary)])
         .start_until("start, with");
     let over = wait::poll(PATIENCE, || {
-        (!process.is_running() || process.stderr().contains("over; the cluster stays"))
+        (!process.is_running() || process.stderr().contains("finished; the cluster runs"))
             .then_some(())
     });
     assert!(over.is_some() && process.is_running(), "{}", process.stderr());
@@ -120,7 +120,7 @@ fn leave_by(leave: impl FnOnce(&mut Terminal)) {
     let (status, shown) = terminal.end();
     assert!(status.success(), "{status}: {shown}");
     let (_, after) = shown.rsplit_once(LEAVES).expect("the terminal was given back");
-    assert!(after.contains("left before its end"), "{after}");
+    assert!(after.contains("quit early"), "{after}");
     assert_nothing_left(&temporary);
 }
 

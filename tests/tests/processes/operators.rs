@@ -79,7 +79,7 @@ fn a_person_moves_replicas_and_empties_a_store() {
     // There is no store left to drain to: the command says so instead of hanging silently.
     let begun = ctl(scheduler, &format!("store offline {old} --no-wait"));
     begun.assert_clean();
-    assert!(begun.stdout.contains("3 replicas are wanted"), "{begun:?}");
+    assert!(begun.stdout.contains("3 replicas are required"), "{begun:?}");
     let stuck = ctl(scheduler, &format!("operator explain {id}"));
     assert!(stuck.stdout.contains("stuck: "), "{stuck:?}");
     assert!(stuck.stdout.contains("has a replica already"), "{stuck:?}");

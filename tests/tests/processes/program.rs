@@ -306,7 +306,7 @@ fn changes_on_condition_and_in_bulk(scheduler: SocketAddr, file: &Path) {
     ctl(scheduler, "raw cas lock mine").assert_clean();
     ctl(scheduler, "raw cas lock yours").assert_failed(&["not set", "mine"]);
     ctl(scheduler, "raw cas lock yours --old mine").assert_clean();
-    ctl(scheduler, "raw cas nothing x --old y").assert_failed(&["not set", "not there"]);
+    ctl(scheduler, "raw cas nothing x --old y").assert_failed(&["not set", "does not exist"]);
     assert_eq!(ctl(scheduler, "raw get lock").stdout, "yours");
     ctl(scheduler, "raw cas lock ours --old yours --ttl 1000").assert_clean();
     assert_ne!(ctl(scheduler, "raw ttl lock").stdout, "0");
@@ -366,7 +366,7 @@ fn ctl_at_the_port_of_a_store_says_what_answers_there() {
         ended.assert_failed(&["a store answers there, not a scheduler"]);
     }
     ctl(addresses.store, "store list").assert_failed(&["no scheduler"]);
-    ctl(addresses.status, "store list").assert_failed(&["there are /metrics"]);
+    ctl(addresses.status, "store list").assert_failed(&["try /metrics"]);
     process.stop().assert_clean();
 }
 

@@ -171,7 +171,9 @@ async fn balances(txn: &Transaction, accounts: Vec<Bytes>) -> Result<Vec<u64>> {
     let balance = |account: &Bytes| {
         let text = String::from_utf8_lossy(found.get(&account[..]).ok_or_else(|| {
             let account = String::from_utf8_lossy(account);
-            Error(format!("bank: there is no account {account}: --no-load wants them there"))
+            Error(format!(
+                "bank: there is no account {account}: --no-load requires existing accounts"
+            ))
         })?);
         text.parse().map_err(|_| Error(format!("bank: an account holds {text:?}")))
     };

@@ -206,7 +206,7 @@ impl Etcd {
 
 fn channel(member: &str) -> Result<Channel> {
     let endpoint = Endpoint::from_shared(format!("http://{member}"))
-        .map_err(|error| Error(format!("{member} is no address: {error}")))?;
+        .map_err(|error| Error(format!("{member} is not a valid address: {error}")))?;
     Ok(endpoint.tcp_nodelay(true).connect_lazy())
 }
 

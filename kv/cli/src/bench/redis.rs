@@ -26,7 +26,7 @@ pub(super) struct Redis {
 
 impl Redis {
     pub(super) fn connect(address: &str, clients: usize, patience: Duration) -> Result<Redis> {
-        let wrong = |error| Error(format!("{address} is no address: {error}"));
+        let wrong = |error| Error(format!("{address} is not a valid address: {error}"));
         let place = format!("redis://{address}").into_connection_info().map_err(wrong)?;
         // Set TCP_NODELAY, as on all other benchmark connections, and send no extra commands.
         let place = place.set_tcp_settings(TcpSettings::default().set_nodelay(true));
@@ -170,6 +170,6 @@ mod tests {
         assert!(nobody.contains("redis at 127.0.0.1:1 does not answer"), "{nobody}");
         let wrong = Redis::connect("no place at all", 1, PATIENCE);
         let wrong = wrong.err().expect("it is refused").to_string();
-        assert!(wrong.contains("no place at all is no address"), "{wrong}");
+        assert!(wrong.contains("no place at all is not a valid address"), "{wrong}");
     }
 }

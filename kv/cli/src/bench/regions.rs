@@ -39,7 +39,7 @@ pub(super) async fn cut(
             if done["processed-percentage"].as_u64() == Some(100) {
                 break;
             }
-            late(clock.monotonic() - began, &format!("not all regions are cut: {done}"))?;
+            late(clock.monotonic() - began, &format!("not all regions were split: {done}"))?;
         }
     }
     loop {
@@ -48,7 +48,7 @@ pub(super) async fn cut(
         tokio::time::sleep(PAUSE).await;
     }
     let took = (clock.monotonic() - began).as_secs_f64();
-    eprintln!("cut into {count} regions in {took:.1} s");
+    eprintln!("split into {count} regions in {took:.1} s");
     Ok(())
 }
 

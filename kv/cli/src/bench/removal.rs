@@ -21,8 +21,8 @@ pub(super) async fn remove(cluster: &Cluster, interrupted: &AtomicBool) {
         Ok(0) => {}
         Ok(count) => eprintln!("removed the {count} keys that were written"),
         Err(reason) => eprintln!(
-            "keys that were written are left ({reason}); another run removes them, or, without those of transactions, \
-             `skerry ctl raw delete --prefix {KEY_PREFIX}`"
+            "the written keys were not removed ({reason}); another run removes them, or, except for transactional \
+             keys, `skerry ctl raw delete --prefix {KEY_PREFIX}`"
         ),
     }
 }

@@ -291,7 +291,7 @@ impl Run {
                 return Ok(other);
             }
         }
-        Err(Error("all keys lie in one region: say --regions 2 or more".to_string()))
+        Err(Error("all keys lie in one region: use --regions 2 or more".to_string()))
     }
 }
 

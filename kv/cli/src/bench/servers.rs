@@ -86,7 +86,7 @@ impl Servers {
         let made = tempfile::Builder::new().prefix("skerry-bench-").tempdir_in(&spec.scratch);
         let directory = made.map_err(|error| {
             let place = spec.scratch.display();
-            Error(format!("no scratch directory can be made in {place}: {error}"))
+            Error(format!("cannot create a scratch directory in {place}: {error}"))
         })?;
         let calls = commands::calls(spec, directory.path())?;
         let mut servers = Servers { spec: spec.clone(), servers: Vec::new(), directory };
@@ -271,7 +271,7 @@ pub(super) async fn check_replicated(scheduler: &[String], replicas: usize) -> R
     match all > 0 && led == all && whole == all {
         true => Ok(()),
         false => Err(Error(format!(
-            "of {all} regions {led} have a leader and {whole} their {replicas} replicas"
+            "of {all} regions, {led} have a leader and {whole} have all {replicas} replicas"
         ))),
     }
 }
@@ -299,5 +299,5 @@ fn free_ports(count: u16, is_taken: impl Fn(u16) -> bool) -> Result<u16> {
     let begin = FIRST_PORT + (std::process::id() % 500) as u16 * 20;
     let runs = (begin..LAST_PORT).chain(FIRST_PORT..begin).step_by(usize::from(count));
     let mut free = runs.filter(|first| (0..count).all(|port| is_free(first + port)));
-    free.next().ok_or_else(|| Error(format!("no {count} free ports in a row")))
+    free.next().ok_or_else(|| Error(format!("cannot find {count} consecutive free ports")))
 }

@@ -96,7 +96,7 @@ impl Target {
         match self {
             Target::Skerry(cluster) => Ok(cluster.scan(key, "", limit as usize).await?.len()),
             Target::Etcd(etcd) => etcd.scan(key, limit).await,
-            Target::Redis(_) => Err(Error("Redis keeps keys in no order".to_string())),
+            Target::Redis(_) => Err(Error("Redis does not keep keys in order".to_string())),
         }
     }
 

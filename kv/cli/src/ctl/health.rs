@@ -91,7 +91,7 @@ fn full(disks: &BTreeMap<u64, DiskRoom>) -> Vec<String> {
 /// Returns a warning for each nearly full disk.
 fn short(disks: &BTreeMap<u64, DiskRoom>) -> Vec<String> {
     let short = disks.iter().filter(|(_, room)| **room == DiskRoom::Short);
-    short.map(|(id, _)| format!("room on the disk of store {id} is short")).collect()
+    short.map(|(id, _)| format!("store {id} is low on disk space")).collect()
 }
 
 /// Returns a warning if regions lack replicas because there are too few stores.
@@ -128,9 +128,10 @@ fn problems(
         let state = shown(&store["store"]["state_name"]);
         !silent.contains(&id) && ["Disconnected", "Down"].contains(&&state[..])
     };
-    let unheard = stores.iter().filter(is_unheard).map(|store| {
-        format!("store {} does not reach the scheduler", shown(&store["store"]["id"]))
-    });
+    let unheard = stores
+        .iter()
+        .filter(is_unheard)
+        .map(|store| format!("store {} cannot reach the scheduler", shown(&store["store"]["id"])));
     let mut problems = Vec::new();
     problems.extend(regions("no-leader", "has no leader", "have no leader"));
     problems.extend((!silent.is_empty()).then(|| do_not_answer(silent.iter().copied())));
@@ -181,7 +182,7 @@ mod tests {
         let is_full =
             |id| format!("the disk of store {id} is full, so its regions take deletes only");
         assert_eq!(full(&disks), [is_full(5), is_full(6)]);
-        assert_eq!(short(&disks), ["room on the disk of store 4 is short"]);
+        assert_eq!(short(&disks), ["store 4 is low on disk space"]);
     }
 
     #[test]
@@ -215,7 +216,7 @@ mod tests {
         assert_eq!(too_few_stores(&counts(0, 4, 0), &all_up, 3), None);
         assert_eq!(
             problems(&counts(0, 0, 0), &stores(["Up", "Down", "Up"]), &none, 3),
-            ["store 8 does not reach the scheduler"]
+            ["store 8 cannot reach the scheduler"]
         );
     }
 }

@@ -22,7 +22,7 @@ pub(super) async fn load(client: &Client, lines: &[u8]) -> Result<Answer> {
 
 fn parse(lines: &[u8]) -> Result<BTreeMap<Vec<u8>, Bytes>> {
     let text = std::str::from_utf8(lines)
-        .map_err(|_| Error("the lines are no text; write bytes as \\xNN".to_string()))?;
+        .map_err(|_| Error("the input is not valid text; write bytes as \\xNN".to_string()))?;
     let pair = |(number, line): (usize, &str)| match line.split_once('\t') {
         Some((key, value)) if !key.is_empty() => Ok((unescape(key), unescape(value).into())),
         _ => {

@@ -83,7 +83,7 @@ impl ScanArguments {
         let start = self.start.unwrap_or_default();
         if start.ends_with('*') {
             eprintln!(
-                "skerry: * is no pattern here; for keys that begin alike, leave it out and add --prefix"
+                "skerry: * is not a wildcard here; to match a prefix, leave it out and add --prefix"
             );
         }
         let range = match self.prefix {

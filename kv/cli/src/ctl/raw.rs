@@ -108,7 +108,7 @@ pub(super) async fn run(command: Command, client: &Client) -> Result<Answer> {
             let (old, new) = (old.as_deref().map(unescape), unescape(&value));
             match client.compare_and_swap(unescape(&key), old.as_deref(), Some(&new), ttl).await? {
                 Swapped::Yes => Ok(done()),
-                Swapped::No(None) => Err(Error("not set: it is not there".to_string())),
+                Swapped::No(None) => Err(Error("not set: the key does not exist".to_string())),
                 Swapped::No(Some(found)) => {
                     Err(Error(format!("not set: it has the value {}", escape(&found))))
                 }
@@ -135,7 +135,7 @@ pub(super) async fn run(command: Command, client: &Client) -> Result<Answer> {
 
 async fn delete_prefix(client: &Client, prefix: &str) -> Result<Answer> {
     if prefix.is_empty() {
-        return Err(Error("every key begins with nothing, and would be removed".to_string()));
+        return Err(Error("an empty prefix would remove every key".to_string()));
     }
     let scan = Scan { keys_only: true, limit: Some(COUNTED_MAX), ..Scan::prefix(unescape(prefix)) };
     let keys = client.stream(&scan).try_fold(0, async |count, _| Ok(count + 1)).await?;

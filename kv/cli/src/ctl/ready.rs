@@ -67,7 +67,7 @@ async fn attempt(addresses: &[String], replicas_wanted: usize) -> Result<(usize,
     // A new cluster splits into its initial regions just after bootstrap.
     let (count, fewest) = (regions.len(), ApiVersion::V1.region_count());
     if count < fewest {
-        return Err(Error(format!("{count} of {fewest} regions are there")));
+        return Err(Error(format!("{count} of {fewest} regions exist")));
     }
     let leaderless = regions.iter().filter(|region| leader(region).is_none()).count();
     if leaderless > 0 {

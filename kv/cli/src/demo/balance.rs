@@ -38,7 +38,7 @@ pub(super) async fn play(director: &mut Director, stores: u16) -> Result<String,
 
     let before = director.picture().clone();
     let newcomer = director.stage().add_store()?;
-    director.act(format!("a store joins at {newcomer}: replicas move to it until all hold alike"));
+    director.act(format!("a store joins at {newcomer}: replicas move to it until stores are even"));
     let joined = |picture: &Picture| picture.up().count() == stores + 1;
     let filling = director
         .until_quiet(|picture| {
@@ -52,7 +52,7 @@ pub(super) async fn play(director: &mut Director, stores: u16) -> Result<String,
     let victim = before.stores[place].clone();
     let held = before.replicas(victim.id);
     director.act(format!(
-        "store {} is killed; after 4 s of silence its {held} replicas are made anew elsewhere",
+        "store {} is killed; after 4 s of silence its {held} replicas are rebuilt elsewhere",
         victim.id
     ));
     director.stage().kill(&victim.address);
@@ -75,9 +75,8 @@ pub(super) async fn play(director: &mut Director, stores: u16) -> Result<String,
     director.note("held_by_killed", held);
     director.note("healing_seconds", healing.as_secs_f64());
     Ok(format!(
-        "A store joined: {moved} replicas of {regions} regions were moved in {:.1} s. \
-         Store {} was killed: {renewed} replicas were made anew in {:.1} s, 4 s of patience with it. \
-         {} keys read back, lost: {}",
+        "A store joined: {moved} replicas of {regions} regions were moved in {:.1} s. Store {} was killed: \
+         {renewed} replicas were rebuilt in {:.1} s, including the 4 s timeout. {} keys read back, lost: {}",
         filling.as_secs_f64(),
         victim.id,
         healing.as_secs_f64(),
@@ -94,7 +93,7 @@ pub(super) async fn begin(
 ) -> Result<(), Stop> {
     director.act(format!("a scheduler and {stores} stores start, with a region or two"));
     director.until(|picture, _| picture.up().count() == stores && is_whole(picture)).await?;
-    director.act(format!("the keys are cut into {regions} regions, and these are spread"));
+    director.act(format!("the keys are split into {regions} regions, and these are spread"));
     // Client keys are hex digits, so split that range evenly.
     let cut = |number: usize| {
         let digits = format!("{:04x}", number * 0x1_0000 / regions);
@@ -104,7 +103,7 @@ pub(super) async fn begin(
     let done =
         director.ask("/regions/split", &json!({ "split_keys": cuts, "retry_limit": 10 })).await?;
     if done["processed-percentage"] != 100 {
-        return Err(Stop::Failed(Error(format!("the region was not cut: {done}"))));
+        return Err(Stop::Failed(Error(format!("the region was not split: {done}"))));
     }
     director
         .until_quiet(|picture| {

@@ -146,7 +146,7 @@ impl Director {
             }
             if took > PATIENCE {
                 let (act, seen) = (&self.scene.act, frame::line(&self.scene));
-                let reason = format!("in vain for {PATIENCE:?}: {act}; seen last: {seen}");
+                let reason = format!("timed out after {PATIENCE:?}: {act}; last seen: {seen}");
                 return Err(Stop::Failed(Error(reason)));
             }
             tokio::select! {

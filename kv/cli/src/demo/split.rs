@@ -43,13 +43,13 @@ pub(super) async fn play(director: &mut Director, stores: u16) -> Result<String,
     let first = director.picture().regions.len();
 
     let wanted = REGIONS_PER_STORE * stores;
-    director.act("clients write; a region that has grown beyond 448 KiB is cut in two");
+    director.act("clients write; a region that has grown beyond 448 KiB is split in two");
     director.start_clients(LOAD).await?;
     let took = director.until(|picture, _| picture.regions.len() >= wanted).await?;
 
     director.act("every pair that was acknowledged is read back");
     let check = director.stop_and_verify().await?;
-    director.act("the writing has stopped; the scheduler spreads what there is");
+    director.act("the writing has stopped; the scheduler spreads the regions");
     director.until_quiet(|picture| picture.whole(REPLICAS) == picture.regions.len()).await?;
 
     let regions = director.picture().regions.len();

@@ -97,7 +97,7 @@ impl DemoCluster {
             let Some(status) = child.try_wait().map_err(failed)? else { continue };
             let log = std::fs::read_to_string(scratch.join(format!("{}.log", actor.name)));
             let log = log.unwrap_or_default();
-            let last = log.lines().last().unwrap_or("it has said nothing");
+            let last = log.lines().last().unwrap_or("it printed nothing");
             let name = &actor.name;
             return Err(Error(format!("{name} of the demo ended ({status}): {last}")));
         }

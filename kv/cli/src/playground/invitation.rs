@@ -22,9 +22,9 @@ pub(super) fn invitation(stores: &[Config], data: &Path, is_ephemeral: bool) -> 
     let data = data.display();
     let fate = match (is_ephemeral, stores.len()) {
         (true, _) => "all data is removed at the end".to_string(),
-        (false, 1) => format!("data is kept in {data}; remove that folder to start anew"),
+        (false, 1) => format!("data is kept in {data}; remove that folder to start over"),
         (false, count) => {
-            format!("data of {count} stores is kept in {data}; remove that folder to start anew")
+            format!("data of {count} stores is kept in {data}; remove that folder to start over")
         }
     };
     format!(
@@ -44,7 +44,7 @@ fn of_stores(stores: &[Config]) -> String {
     match (addresses.len(), is_row) {
         (1, _) => format!("store {}", addresses[0]),
         (count, true) => {
-            format!("store {} and {} more on the ports behind it", addresses[0], count - 1)
+            format!("store {} and {} more on the following ports", addresses[0], count - 1)
         }
         (_, false) => format!("stores {}", addresses.join(" ")),
     }
@@ -65,7 +65,7 @@ mod tests {
         let usual = invitation(&[Config::default()], Path::new("/data"), false);
         assert!(usual.starts_with("Ready: scheduler 127.0.0.1:2379, store 127.0.0.1:20160"));
         assert!(usual.contains(" ctl raw put hello world\n"), "{usual}");
-        assert!(usual.ends_with("data is kept in /data; remove that folder to start anew\n"));
+        assert!(usual.ends_with("data is kept in /data; remove that folder to start over\n"));
         let mut moved = Config::default();
         moved.scheduler.addr = "127.0.0.1:2380".to_string();
         let moved = invitation(&[moved], Path::new("data"), true);
@@ -76,7 +76,7 @@ mod tests {
     #[test]
     fn stores_that_are_not_in_a_row_are_all_named() {
         let row = of_stores(&[store(7), store(8), store(9)]);
-        assert_eq!(row, "store 127.0.0.1:7 and 2 more on the ports behind it");
+        assert_eq!(row, "store 127.0.0.1:7 and 2 more on the following ports");
         let any = of_stores(&[store(7), store(5)]);
         assert_eq!(any, "stores 127.0.0.1:7 127.0.0.1:5");
     }

@@ -55,8 +55,8 @@ fn count(asked: Option<u16>, data: &Path) -> Result<u16> {
     let present = (1..=STORES_MAX).rev().find(is_there).unwrap_or(0);
     match asked {
         Some(asked) if asked < present => Err(Error(format!(
-            "{data} has the data of {present} stores, and --stores {asked} would leave some out: leave it away, or \
-             choose another --data-dir",
+            "{data} has the data of {present} stores, and --stores {asked} would leave some out: omit the flag, \
+             or choose another --data-dir",
             data = data.display(),
         ))),
         Some(asked) => Ok(asked),

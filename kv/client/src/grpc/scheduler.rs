@@ -379,7 +379,7 @@ async fn explain(status: Status, channel: Channel) -> String {
     if status.code() == Code::Unimplemented && is_store.await {
         "a store answers there, not a scheduler".to_string()
     } else if status.code() == Code::Internal && status.message().contains("compression flag") {
-        "something answers there that is no scheduler, perhaps a status page".to_string()
+        "the server there is not a scheduler, perhaps a status page".to_string()
     } else {
         describe(&status)
     }

@@ -116,7 +116,7 @@ impl Call {
             biased;
             permit = permits.acquire(bytes) => permit,
             () = &mut deadline => {
-                let error = Error::ServerIsBusy("no room for the write until its deadline");
+                let error = Error::ServerIsBusy("no room for the write before its deadline");
                 return Err(Refused::Error(error.into()));
             }
         };

@@ -239,8 +239,8 @@ impl StoreCalls {
         let bytes: usize = keys.iter().map(Bytes::len).sum();
         if keys.len() > SPLIT_KEYS_MAX || bytes > SPLIT_BYTES_MAX {
             let reason = format!(
-                "{} keys of {bytes} bytes are too many to cut at: {SPLIT_KEYS_MAX} keys of \
-                 {SPLIT_BYTES_MAX} bytes are allowed at a time",
+                "{} keys of {bytes} bytes are too many to split at: {SPLIT_KEYS_MAX} keys of {SPLIT_BYTES_MAX} \
+                 bytes are allowed at a time",
                 keys.len()
             );
             return Err(Error::Refused(Refusal::Admin(reason)));

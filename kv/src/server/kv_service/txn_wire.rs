@@ -112,7 +112,7 @@ pub(super) fn prewrite(keys: TxnKeys, request: kvrpcpb::PrewriteRequest) -> Resu
 pub(super) fn flush(keys: TxnKeys, request: kvrpcpb::FlushRequest) -> Result<Prewrite> {
     let generation = request.generation;
     if generation == 0 {
-        return Err(Error::Invalid("the generation of a flush is at least 1".to_string()));
+        return Err(Error::Invalid("the generation of a flush must be at least 1".to_string()));
     }
     let request = kvrpcpb::PrewriteRequest {
         mutations: request.mutations,

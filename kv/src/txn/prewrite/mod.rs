@@ -32,7 +32,6 @@ use skerry_proto::types::Ts;
 use self::checks::Checked;
 use super::endings::Finalizer;
 use super::error::{Error, Result};
-use super::planted::planted;
 use super::timestamps::concurrency::{Concurrency, Published};
 use super::{Effect, Released, WriteCommand};
 use crate::mvcc::{Changes, Key, Lock, LockKind, Reader, TxnRecord, Write, WriteKind};

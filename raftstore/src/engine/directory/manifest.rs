@@ -85,7 +85,7 @@ impl Manifest {
         let lines: Lines =
             toml::from_str(guarded).map_err(|error| unknown(path, error.message()))?;
         let id = |text: Option<String>| match text.map(|digits| digits.parse()) {
-            Some(Err(_)) => Err(damaged("an id in it is no number")),
+            Some(Err(_)) => Err(damaged("an id in it is not a number")),
             Some(Ok(id)) => Ok(Some(id)),
             None => Ok(None),
         };
@@ -123,7 +123,10 @@ fn check_version(text: &str, path: &Path) -> Result<()> {
 fn unknown(path: &Path, message: &str) -> Error {
     Error::DirectoryMismatch {
         path: directory_of(path),
-        reason: format!("its {} says what this skerry does not know: {message}", super::MANIFEST),
+        reason: format!(
+            "its {} has contents that this version does not understand: {message}",
+            super::MANIFEST
+        ),
     }
 }
 

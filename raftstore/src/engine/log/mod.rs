@@ -112,6 +112,6 @@ fn outside(region: u64, low: u64, high: u64, bounds: Option<LogBounds>) -> Error
     };
     Error::Damaged {
         what: format!("the raft log of region {region}"),
-        reason: format!("entries {low}..{high} are needed and {present} are there"),
+        reason: format!("entries {low}..{high} are needed and {present} are present"),
     }
 }

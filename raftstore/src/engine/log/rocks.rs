@@ -201,7 +201,7 @@ impl LogEngine for RocksLog {
         iterator.seek_to_first();
         while let Some(key) = iterator.key() {
             let region = region_of(key);
-            let region = region.ok_or_else(|| damaged(0, "a key that is no key of a raft log"))?;
+            let region = region.ok_or_else(|| damaged(0, "a key that is not a raft log key"))?;
             regions.push(region);
             iterator.seek(region_end(region));
         }
@@ -300,10 +300,7 @@ fn decode_entry(region: u64, index: u64, bytes: &[u8]) -> Result<Entry> {
     let entry = Entry::parse_from_bytes(bytes);
     let entry = entry.map_err(|error| damaged(region, &format!("entry {index}: {error}")))?;
     if entry.index != index {
-        return Err(damaged(
-            region,
-            &format!("entry {} lies in the place of {index}", entry.index),
-        ));
+        return Err(damaged(region, &format!("entry {} is stored at index {index}", entry.index)));
     }
     Ok(entry)
 }
@@ -376,7 +373,7 @@ mod tests {
         log.database.put(entry_key(7, 3), second).expect("puts");
         log.database.delete(entry_key(7, 1)).expect("deletes");
         let refused = log.entry(7, 3).expect_err("damaged").to_string();
-        assert_eq!(refused, "the raft log of region 7 is damaged: entry 2 lies in the place of 3");
+        assert_eq!(refused, "the raft log of region 7 is damaged: entry 2 is stored at index 3");
         let refused = log.entries(7, 1, 3, usize::MAX).expect_err("damaged").to_string();
         assert_eq!(refused, "the raft log of region 7 is damaged: entry 1 is missing");
     }

@@ -104,7 +104,7 @@ impl TableWriter for MemoryTableWriter {
 
     fn finish(self: Box<Self>) -> Result<u64> {
         if self.records == 0 {
-            return Err(failed(&self.path, "a table must hold something"));
+            return Err(failed(&self.path, "a table must not be empty"));
         }
         self.close()
     }

@@ -63,7 +63,7 @@ impl TableWriter for RocksTableWriter {
     fn finish(mut self: Box<Self>) -> Result<u64> {
         // RocksDB cannot make an empty file, so no engine does.
         if !self.begun {
-            return Err(failed(&self.path, "a table must hold something"));
+            return Err(failed(&self.path, "a table must not be empty"));
         }
         self.with(|writer| writer.finish())?;
         Ok(self.writer.borrow_dependent().file_size())

@@ -157,7 +157,10 @@ fn a_start_knows_what_was_committed_and_refuses_a_log_that_has_lost_of_it() {
     let harms: [(Harm, &str); 6] = [
         (|applied, _| applied.commit_index = 11, "it ends with entry 10, entry 11 was committed"),
         (|applied, _| applied.applied_index = 11, "it ends with entry 10, entry 11 was committed"),
-        (|applied, _| applied.commit_term = 7, "entry 9 is of term 6, that of 7 was committed"),
+        (
+            |applied, _| applied.commit_term = 7,
+            "entry 9 has term 6, but the committed entry has term 7",
+        ),
         (|_, log| log.push(LogOperation::CompactTo(1, 7)), "entries 6..=10 are needed, 7..=10"),
         (|_, log| log.push(LogOperation::Clean(1)), "its raft state is missing"),
         (

@@ -149,12 +149,15 @@ fn a_snapshot_of_another_format_region_or_range_is_refused() {
     let (sender, receiver, data) = pair(Kind::Memory);
     let newer = RaftSnapshotData { version: VERSION + 1, ..data.clone() };
     let refusal = receiver.receive(&sender, &newer).expect_err("another version").to_string();
-    assert_eq!(refusal, "snapshot 7_6_120 is refused: it has format version 3, known here is 2");
+    assert_eq!(
+        refusal,
+        "snapshot 7_6_120 is refused: it has format version 3, but this build supports 2"
+    );
     let other = SnapshotId { region_id: 8, ..ID };
     let refusal = Incoming::begin(&receiver.snapshots(), other, &data).expect_err("another region");
-    assert!(refusal.to_string().contains("it is of region Some(7) instead of 8"), "{refusal}");
+    assert!(refusal.to_string().contains("it is for region Some(7) instead of 8"), "{refusal}");
     receiver.receive(&sender, &data).expect("receive");
     let error = receiver.install(&region("d", "n")).expect_err("another range").to_string();
-    assert!(error.contains("rev_7_6_120.meta is damaged: it is of r7"), "{error}");
+    assert!(error.contains("rev_7_6_120.meta is damaged: it was built for r7"), "{error}");
     assert_eq!(receiver.contents(), neighbourhood("old"));
 }

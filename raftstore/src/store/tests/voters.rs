@@ -62,7 +62,7 @@ fn a_change_that_only_a_newer_scheduler_knows_is_refused() {
     let request = ChangePeerV2Request { changes: vec![change] };
     let outcome = cluster.admin(1, admin_request::Command::ChangePeerV2(request));
     let Outcome::Refused(Refusal::Admin(reason)) = outcome else { panic!("{outcome:?}") };
-    assert!(reason.contains("not known"), "{reason}");
+    assert!(reason.contains("unknown kind"), "{reason}");
 }
 
 /// A vote cast while uninitialised could be lost, by a split or by a restart that finds its predecessor's tombstone.

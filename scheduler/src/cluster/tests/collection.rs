@@ -304,7 +304,7 @@ fn the_newer_calls_keep_the_gc_safe_point_below_the_other() {
                 cluster.update_service_safe_point(None, "gc_worker", i64::MAX, far, now)
             }),
         ];
-        assert!(refusals.iter().all(|words| words.contains("has not come yet")), "{refusals:?}");
+        assert!(refusals.iter().all(|words| words.contains("is in the future")), "{refusals:?}");
     }
     let advance = world.decide(|cluster, now| cluster.advance_txn_safe_point(None, 90, now));
     assert_eq!((advance.old, advance.new), (0, 60));

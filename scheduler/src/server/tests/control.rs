@@ -160,8 +160,8 @@ async fn an_operator_that_makes_no_sense_is_refused_by_name() {
         ),
         (r#"{"name": "fly-region", "region_id": 2}"#, 400, "no operator is called"),
         ("{}", 400, "no operator is called"),
-        ("[]", 400, "not what is expected"),
-        ("{", 400, "not what is expected"),
+        ("[]", 400, "invalid request body"),
+        ("{", 400, "invalid request body"),
     ];
     let refusals =
         refusals.map(|(body, status, words)| ("POST", "/operators", body, status, words));
@@ -188,7 +188,7 @@ async fn a_store_is_emptied_taken_back_and_tuned() {
     // The response warns that too few stores remain.
     assert_done(&served, "DELETE", "/store/4", Value::Null).await;
     let warned = assert_done(&served, "POST", "/store/3/state?state=Offline", Value::Null).await;
-    assert!(warned.as_str().expect("text").contains("3 replicas are wanted"), "{warned}");
+    assert!(warned.as_str().expect("text").contains("3 replicas are required"), "{warned}");
 
     assert_done(&served, "POST", "/store/1/weight", json!({ "leader": 2, "region": 0.5 })).await;
     assert_done(&served, "POST", "/store/1/label", json!({ "zone": "a", "host": "x" })).await;
@@ -216,11 +216,11 @@ async fn what_no_store_can_be_is_refused() {
         ("POST", "/store/1/state?state=Asleep", "", 400, "Up or Offline"),
         ("POST", "/store/9/state?state=Up", "", 404, "invalid store ID 9"),
         ("POST", "/store/1/label", r#"{"zone": 1}"#, 400, "invalid type"),
-        ("POST", "/store/1/label", r#"{"zo ne": "a"}"#, 400, "is no label"),
+        ("POST", "/store/1/label", r#"{"zo ne": "a"}"#, 400, "is not a valid label"),
         ("POST", "/store/9/label", r#"{"zone": "a"}"#, 404, "invalid store ID 9"),
-        ("POST", "/store/1/weight", r#"{"leader": -1}"#, 400, "allowed is from 0.01"),
+        ("POST", "/store/1/weight", r#"{"leader": -1}"#, 400, "must be from 0.01"),
         ("POST", "/store/1/weight", r#"{"leader": "2"}"#, 400, "invalid type"),
-        ("POST", "/store/1/limit", r#"{"rate": 0}"#, 400, "allowed is from 1"),
+        ("POST", "/store/1/limit", r#"{"rate": 0}"#, 400, "must be from 1"),
         (
             "POST",
             "/store/1/limit",
@@ -276,10 +276,10 @@ async fn balancers_are_turned_on_and_off_and_rest() {
         ("POST", "/schedulers", r#"{"name": "evict-leader", "store_id": 9}"#, 404, "invalid store"),
         ("POST", "/schedulers", r#"{"name": "balance-moon"}"#, 400, "no balancer is called"),
         ("POST", "/schedulers", r#"{"store_id": 1}"#, 400, "missing field"),
-        ("DELETE", "/schedulers/shuffle-leader", "", 400, "is not on"),
-        ("POST", "/schedulers/balance-leader", r#"{"delay": 90000}"#, 400, "allowed is up to"),
+        ("DELETE", "/schedulers/shuffle-leader", "", 400, "is not enabled"),
+        ("POST", "/schedulers/balance-leader", r#"{"delay": 90000}"#, 400, "must be at most"),
         ("POST", "/schedulers/balance-leader", r#"{"delay": "long"}"#, 400, "invalid type"),
-        ("GET", "/schedulers?status=lost", "", 400, "allowed is paused"),
+        ("GET", "/schedulers?status=lost", "", 400, "must be paused"),
     ];
     assert_refused(&served, &refusals).await;
     assert_eq!(get(&served, "/schedulers").await, json!(usual));
@@ -320,9 +320,9 @@ async fn settings_are_changed_whole_or_not_at_all() {
         (r#"{"max-replicas": "three"}"#, "not a number"),
         (r#"{"max-store-down-time": "soon"}"#, "not a time"),
         (r#"{"max-store-down-time": 10}"#, "not a time"),
-        (r#"{"isolation-level": "rack"}"#, "none of location-labels"),
+        (r#"{"isolation-level": "rack"}"#, "not one of location-labels"),
         (r#"{"moon-phase": 1}"#, "no setting is called"),
-        ("7", "not what is expected"),
+        ("7", "invalid request body"),
     ];
     let refusals = refusals.map(|(body, words)| ("POST", "/config", body, 400, words));
     assert_refused(&served, &refusals).await;
@@ -421,7 +421,7 @@ async fn settings_are_changed_for_a_while() {
     let temporary = get(&served, "/config").await["temporary"].clone();
     assert_eq!(temporary, json!({ "halt-scheduling": { "value": true, "seconds_left": 300 } }));
     let refusals = [
-        ("/config?ttlSecond=300", r#"{"max-replicas": 5}"#, "for a while"),
+        ("/config?ttlSecond=300", r#"{"max-replicas": 5}"#, "temporarily"),
         ("/config?ttlSecond=300", r#"{"moon-phase": 1}"#, "no setting is called"),
         ("/config?ttlSecond=soon", r#"{"halt-scheduling": false}"#, "a number of seconds"),
         ("/config?ttlSecond=-1", r#"{"halt-scheduling": false}"#, "a number of seconds"),

@@ -74,8 +74,8 @@ fn heartbeats_that_are_wrong(served: &Served) -> Vec<(RegionHeartbeatRequest, &'
         (beat(with_peers(&[(3, 1), (13, 1)])), "two peers on one store"),
         (beat(with_peers(&[(3, 1), (0, 2)])), "a peer without an id or a store"),
         (beat(with_peers(&[(3, 1), (13, 0)])), "a peer without an id or a store"),
-        (led_by(Peer { id: 77, store_id: 1, role: 0 }), "is no peer of"),
-        (led_by(Peer { id: 3, store_id: 2, role: 0 }), "is no peer of"),
+        (led_by(Peer { id: 77, store_id: 1, role: 0 }), "is not a peer of"),
+        (led_by(Peer { id: 3, store_id: 2, role: 0 }), "is not a peer of"),
         (beat(foreign), "store 9 not found"),
         // Nothing at all.
         (RegionHeartbeatRequest { region: None, ..beat(whole()) }, "without a region"),
@@ -164,7 +164,7 @@ async fn splits_and_settings_that_cannot_be_are_refused() {
     };
     let asks = [
         (ask(None, 1), "no region to split"),
-        (ask(Some(whole()), 0), "at least one cut"),
+        (ask(Some(whole()), 0), "at least one split key"),
         (ask(Some(whole()), u32::MAX), "ids are more than"),
         (ask(Some(with_epoch(None)), 1), "has no epoch"),
         (ask(Some(region(4, 1, "z", "a")), 1), "has no keys"),

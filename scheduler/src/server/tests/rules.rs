@@ -88,14 +88,14 @@ async fn one_wrong_rule_refuses_the_whole_request() {
     let nowhere = json!([{ "key": "zone", "op": "exists" }]);
     for (field, value, words) in [
         ("id", json!(""), "needs a group_id and an id"),
-        ("count", json!(0), "count from 1 on"),
+        ("count", json!(0), "count of at least 1"),
         ("role", json!("boss"), "unknown variant"),
         ("role", json!("leader"), "several rules for the leader"),
         ("is_witness", json!(true), "witnesses"),
         ("start_key", json!("6d"), "it is 6D00000000000000F8"),
         ("start_key", json!(format!("{M}00")), "not encoded"),
         ("end_key", json!("xy"), "hexadecimal"),
-        ("isolation_level", json!("zone"), "none of its location_labels"),
+        ("isolation_level", json!("zone"), "not one of its location_labels"),
         ("label_constraints", nowhere, "no store has the labels"),
     ] {
         let body =

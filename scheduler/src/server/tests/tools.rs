@@ -29,7 +29,7 @@ async fn leaders_are_kept_away_from_a_second_store_too() {
     done(&served, "DELETE", &format!("{path}/delete/1"), json!({})).await;
     done(&served, "DELETE", &format!("{path}/delete/2"), json!({})).await;
     let off = ask(&served, "GET", &format!("/pd/api/v1{path}/list")).await;
-    assert!(off.0 == 400 && off.1.contains("not on"), "{off:?}");
+    assert!(off.0 == 400 && off.1.contains("not enabled"), "{off:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -77,10 +77,10 @@ invariants! {
     COMMIT_QUORUM = "what a leader says is committed is durable on a majority";
     ONE_SHAPE = "an epoch names one range and one set of peers";
     ONE_LEASE = "no two replicas hold a lease over the same key";
-    LEASE_SHUTS_OUT = "nobody comes to lead while another's lease is valid";
-    SAME_DATA = "replicas that have applied the same have the same data";
+    LEASE_SHUTS_OUT = "no replica becomes leader while another's lease is valid";
+    SAME_DATA = "replicas at the same applied index have the same data";
     SLEEPERS_AGREE = "a leader falls asleep when all have what it has";
-    SLEEPERS_NOTICE = "nobody sleeps on when a store that it minds is silent";
+    SLEEPERS_NOTICE = "a replica wakes when a store it depends on is silent";
     HANGING_LEADS_NOTHING = "a store whose disk hangs leads nothing that another could lead";
     // Stores and their regions.
     NO_OVERLAP = "regions of a store do not overlap";
@@ -92,22 +92,22 @@ invariants! {
     ANSWERED = "every request is answered";
     // Disks.
     LOG_HAS_NO_GAP = "a log begins where it was cut and reaches what is applied";
-    CUT_IS_DURABLE = "a log is cut only where its application is durable";
+    CUT_IS_DURABLE = "a log is truncated only up to the durable applied index";
     APPLIED_IS_LOGGED = "what is applied is in the log or in a snapshot";
     // Promises.
-    VOTE_DURABLE = "a vote leaves after it is durable";
+    VOTE_DURABLE = "a vote is sent after it is durable";
     APPEND_DURABLE = "entries are acknowledged after they are durable";
-    CHANGE_KNOWN = "who has a change of the members knows that the one before it is committed";
+    CHANGE_KNOWN = "a replica with a membership change knows the previous one is committed";
     OWN_NAME = "a store speaks only for its own replicas";
     ANSWER_IS_TRUE = "a write is acknowledged where it was applied";
     REPORT_IS_TRUE = "who reports a region leads it";
     // The scheduler, where it governs.
-    EPOCH_KNOWN_GROWS = "what the scheduler knows of a region never gets older";
+    EPOCH_KNOWN_GROWS = "the scheduler's view of a region never gets older";
     TERM_KNOWN_GROWS = "the leader that the scheduler knows of is never an older one";
     ID_ONCE = "the scheduler gives an id once";
     BALANCE_KNOWS = "stores are compared when most regions have reported";
     ONE_OPERATOR = "a region has one operator at a time";
-    VOTERS_STAY = "the scheduler takes no vote that is needed";
+    VOTERS_STAY = "the scheduler removes no voter that is needed";
     VOTES_HAVE_DATA = "a replica gets a vote when it has the data";
     EMPTY_WHEN_BURIED = "a store is buried when no vote is left on it";
     STAMPS_GROW = "timestamps grow over every restart";
@@ -119,23 +119,23 @@ invariants! {
     ALL_OR_NOTHING = "a transaction that commits one key is rolled back at none";
     PRIMARY_FIRST = "without a shortcut the primary key is committed first";
     PROMISE_KEPT = "no commit lies below what its lock has promised";
-    LOCK_IS_OPEN = "who has a lock has not ended at its key";
+    LOCK_IS_OPEN = "a lock's transaction has not ended at that key";
     SHARED_STAYS = "a key is not written while a transaction shares it";
     VALUE_IS_THERE = "the record of a long value has its value";
     READ_STAYS = "nothing is committed at or below a timestamp that was read";
     READ_IS_WHOLE = "a read shows the newest commit up to its timestamp";
     SEEN_STAYS = "what a read at or above the safe point sees stays";
-    TOLD_STAYS = "what was told of a transaction's end stays true";
+    TOLD_STAYS = "a transaction's reported outcome never changes";
     MAX_TS_GROWS = "max_ts never falls in a life of a store";
-    NO_CYCLE = "nobody waits in a circle of one store";
-    CYCLES_BREAK = "a circle of waits is broken within a second";
+    NO_CYCLE = "lock waits on one store form no cycle";
+    CYCLES_BREAK = "a cycle of waits is broken within a second";
     NAMED_TRULY = "a deadlock is a circle of waits that were there";
     SNAPSHOTS = "every transaction sees a snapshot, and no update is lost";
     CLIENTS_CONTENT = "what clients of transactions see makes sense";
     // During a long-lasting fault, and after everything has healed.
-    SERVED_SOON = "who is not touched by a fault is served within two seconds";
+    SERVED_SOON = "a client unaffected by a fault is served within two seconds";
     CACHES_BOUNDED = "entries in memory stay within their budget";
-    LOGS_BOUNDED = "a log is cut although a store is away";
+    LOGS_BOUNDED = "a log is truncated even while a store is down";
     AT_REST = "a cluster at rest is at rest";
     // Any time.
     STORE_LIVES = "a store does not stop while its disk works";

@@ -238,7 +238,7 @@ async fn a_read_at_a_timestamp_that_nobody_was_given_is_refused_everywhere_and_l
         let context = Context { peer: Some(peer), replica_read: true, ..context };
         let refused = cluster.read_at(&mut store, context, "k", made_up).await;
         let abort = refused.error.expect("it is refused").abort;
-        assert!(abort.contains("has not given timestamp"), "{abort:?}");
+        assert!(abort.contains("has not issued timestamp"), "{abort:?}");
     }
     assert!(cluster.commits_above("k", "v", 50).await < made_up / 2);
     cluster.stop();

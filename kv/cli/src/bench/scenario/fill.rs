@@ -86,7 +86,7 @@ fn disk_rate(scene: &Scene<'_>, bytes: u64) -> Result<f64> {
         file.sync_data()
     };
     let began = clock.monotonic();
-    written().map_err(|error| Error(format!("the disk takes no file: {error}")))?;
+    written().map_err(|error| Error(format!("cannot write a file to the disk: {error}")))?;
     let took = (clock.monotonic() - began).as_secs_f64();
     // If this fails, the file is removed with the directory.
     let _ = std::fs::remove_file(&path);

@@ -49,7 +49,7 @@ fn words<const COUNT: usize>(words: [&str; COUNT]) -> Vec<OsString> {
 
 fn this_program() -> Result<OsString> {
     let path = std::env::current_exe();
-    let path = path.map_err(|error| Error(format!("this program is not found: {error}")));
+    let path = path.map_err(|error| Error(format!("cannot locate this executable: {error}")));
     Ok(path?.into_os_string())
 }
 
