@@ -162,6 +162,12 @@ impl RawClient {
         Ok(RawClient { store, context, prefix })
     }
 
+    /// The same for API V1, once the region has a leader. A `skerry server` is ready before that.
+    pub async fn connect_when_led(address: SocketAddr) -> RawClient {
+        let connect = async || RawClient::connect(address, ApiVersion::V1).await.ok();
+        crate::wait::until_async("the first region has a leader", connect).await
+    }
+
     /// The same for the region of one key, in an API V1 cluster that has been split.
     pub async fn leading(address: SocketAddr, key: &Bytes) -> Answer<RawClient> {
         let Leader { store, context } =

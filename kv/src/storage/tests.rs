@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use crossbeam_channel::{Receiver, Sender};
 use skerry_proto::types::{StoreId, Term};
 use skerry_raftstore::engine::{Durability, Engine, Operation};
+use skerry_raftstore::extent::FlowTally;
 
 use super::*;
 
@@ -33,6 +34,7 @@ pub(crate) struct LocalStorage {
     permits: Arc<Permits>,
     pub(crate) room: Arc<Room>,
     written: Arc<AtomicU64>,
+    reads: Arc<FlowTally>,
     /// `None` if writes happen at once.
     queue: Option<Sender<Write>>,
 }
@@ -68,6 +70,7 @@ impl LocalStorage {
             permits: Permits::new(4_096, 64 << 20),
             room,
             written: Arc::default(),
+            reads: Arc::default(),
             queue: None,
         }
     }
@@ -151,7 +154,7 @@ impl Storage for LocalStorage {
     }
 
     fn async_snapshot(&self, context: &RequestContext) -> Answer<RegionView> {
-        let (view, reads) = (self.engine.view(), Arc::default());
+        let (view, reads) = (self.engine.view(), self.reads.clone());
         Answer::ready(self.region(context).cloned().map(|region| RegionView {
             view,
             region,

@@ -407,8 +407,8 @@ mod tests {
         type Change = fn(&mut RaftSnapshotData);
         let changes: [(Change, &str); 10] = [
             (|data| data.version = 1, "format version 1"),
-            (|data| data.region = None, "of region None"),
-            (|data| data.region.get_or_insert_default().id = 8, "of region Some(8)"),
+            (|data| data.region = None, "for region None"),
+            (|data| data.region.get_or_insert_default().id = 8, "for region Some(8)"),
             (|data| data.meta = None, "0 bytes instead of 43"),
             (|data| data.file_size += 1, "43 bytes instead of 44"),
             (|data| lines(data)[2].cf = "raft".to_string(), "\"raft\", which is not part"),

@@ -13,7 +13,7 @@ use skerry_tests::process::{Addresses, Ground, Launch, ctl, free_port};
 use skerry_tests::{not_tested, wait};
 
 async fn connect(scheduler: SocketAddr) -> RawClient {
-    RawClient::connect(scheduler, ApiVersion::V1).await.expect("a ready store is found")
+    RawClient::connect_when_led(scheduler).await
 }
 
 #[test]

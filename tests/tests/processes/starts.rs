@@ -115,6 +115,7 @@ async fn a_store_that_comes_back_on_another_port_is_found_there() {
         assert_ne!(address(&told["status"]).port(), 0);
         assert_eq!((&told["scheduler"], &told["pid"]), (&found, &process.id().to_string()));
         // Through the scheduler, which must know where it is now.
+        RawClient::connect_when_led(address(&found)).await;
         use_once(&told, round).await;
         homes.push(told["stores"].clone());
         process.stop().assert_clean();
