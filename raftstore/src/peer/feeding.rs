@@ -38,10 +38,10 @@ impl Peer {
         });
         if raft.msgs.is_empty() {
             // Any remaining reads were for messages that raft never created.
-            self.raft_group.mut_store().forget_read();
+            self.raft_group.mut_store().catch_up.forget_read();
         }
         if self.awaits_feed_credit() && self.environment.credits.may_feed() {
-            for context in self.raft_group.mut_store().take_wanted() {
+            for context in self.raft_group.mut_store().catch_up.take_wanted() {
                 self.raft_group.on_entries_fetched(context);
             }
         }
@@ -49,7 +49,7 @@ impl Peer {
 
     /// Whether reads for lagging followers are waiting for credit.
     pub fn awaits_feed_credit(&self) -> bool {
-        self.raft_group.store().has_wanted()
+        self.raft_group.store().catch_up.has_wanted()
     }
 
     /// Tracks an outgoing append if its entries were read from disk.
@@ -58,7 +58,7 @@ impl Peer {
             return;
         };
         let (to, last) = (message.to, last.index);
-        if let Some(credit) = self.raft_group.mut_store().take_read(first.index..=last) {
+        if let Some(credit) = self.raft_group.mut_store().catch_up.take_read(first.index..=last) {
             self.feeding.push(CatchUpBatch { to, last, sent_at: self.ticks, _credit: credit });
         }
     }
@@ -67,7 +67,7 @@ impl Peer {
     pub(super) fn stop_feeding(&mut self) {
         self.feeding.clear();
         let storage = self.raft_group.mut_store();
-        storage.forget_read();
-        drop(storage.take_wanted());
+        storage.catch_up.forget_read();
+        drop(storage.catch_up.take_wanted());
     }
 }

@@ -40,7 +40,7 @@ impl Peer {
         let (truncated, applied) =
             (self.raft_group.store().truncated().index, self.applied.applied_index);
         if self.replicated() >= truncated || self.is_too_long(truncated, applied) {
-            self.raft_group.mut_store().forget_waiting_snapshot();
+            self.raft_group.store().outgoing.discard();
         }
         if let Some(index) = self.due_compaction() {
             self.propose_compaction(index, None);
@@ -132,7 +132,7 @@ impl Peer {
         let in_flight = self.raft_group.raft.prs().iter().filter_map(|(_, progress)| {
             (progress.state == ProgressState::Snapshot).then_some(progress.pending_snapshot)
         });
-        let building = self.raft_group.store().has_snapshot_order();
+        let building = self.raft_group.store().outgoing.is_pending();
         let building = building.then(|| self.raft_group.store().truncated().index);
         in_flight.chain(building).fold(self.applied.applied_index, u64::min)
     }

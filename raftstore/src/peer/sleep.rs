@@ -249,7 +249,7 @@ impl Peer {
             && self.applied_term == raft.term
             && raft.lead_transferee.is_none()
             && !raft.has_pending_conf()
-            && !self.raft_group.store().has_snapshot_order()
+            && !self.raft_group.store().outgoing.is_pending()
             // Sleeping would put off a follower's recovery report, or a log compaction that is due.
             && self.reported_unhealthy.is_empty()
             && self.due_compaction().is_none()

@@ -54,7 +54,7 @@ fn region_of(message: &Message) -> Option<metapb::Region> {
 impl Peer {
     /// Requests a snapshot if raft wants one. The request queues after all entries handed to the apply worker.
     pub(super) fn order_snapshot(&mut self, effects: &mut Effects) {
-        if self.raft_group.mut_store().take_snapshot_order() {
+        if self.raft_group.store().outgoing.start_build() {
             let (region_id, serial) = (self.region_id(), self.serial);
             effects.apply.push(ApplyMessage::Snapshot { region_id, serial });
         }
@@ -70,7 +70,8 @@ impl Peer {
                 "region" => %self.region(), "reason" => reason);
         }
         let is_there = built.is_ok();
-        self.raft_group.mut_store().snapshot_built(built.ok());
+        let storage = self.raft_group.store();
+        storage.outgoing.built(built.ok().filter(|snapshot| storage.can_send(snapshot)));
         if is_there && self.is_active() {
             // Raft takes the snapshot when the follower responds, so prompt it now. A failed build waits for the next
             // regular heartbeat, since an immediate retry would fail again.
@@ -86,9 +87,12 @@ impl Peer {
         }
         if !arrived {
             let (region_id, snapshots) = (self.region_id().get(), &self.environment.snapshots);
-            self.raft_group.mut_store().offer_again(|metadata| {
+            let storage = self.raft_group.store();
+            storage.outgoing.offer_again(|snapshot| {
+                let metadata = snapshot.get_metadata();
                 let (term, index) = (metadata.term, metadata.index);
-                snapshots.has(SnapshotId { region_id, term, index }, Side::Sender)
+                storage.can_send(snapshot)
+                    && snapshots.has(SnapshotId { region_id, term, index }, Side::Sender)
             });
         }
     }

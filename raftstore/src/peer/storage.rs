@@ -31,62 +31,46 @@
 //!
 //! # Invariants
 //!
-//! 1. `truncated <= applied <= last_index`. `apply::admin::compact_log` asserts the first half at every truncation;
-//!    [`check_log`] checks the second at startup.
-//! 2. The log holds every index in `truncated + 1..=last_index`. [`EntryCache::append`] asserts that an append leaves
-//!    no gap after the cached entries, [`check_log`] checks both ends at startup, and `term_of` fails on a missing
-//!    entry.
-//! 3. Committed entries survive a restart unchanged. [`check_log`] compares the log with the commit index and term that
-//!    the apply worker recorded in the data engine.
+//! [`check_log`] checks the first three at startup, against what the apply worker recorded in the data engine.
+//!
+//! 1. `truncated <= applied <= last_index`. Asserted at each truncation.
+//! 2. The log holds every index in `truncated + 1..=last_index`. Asserted in `append`.
+//! 3. Committed entries never change. Raft asserts this, and `append` does for truncated entries.
 //! 4. The cache is a suffix of the log. Asserted in `read_entries`.
 //! 5. Raft never reads entries past `last_index`. Asserted in `entries`.
-//! 6. Up to `persisted`, the disk holds the same entries as the log, and the cache holds all later ones. Not asserted:
-//!    `append` lowers `persisted` when it overwrites, and `trim_cache` evicts nothing past it. Tested by
-//!    `entries_that_were_replaced_on_their_way_make_nothing_durable`.
-//! 7. The commit index is written with every append, and never exceeds the stored `last_index`. Not asserted:
-//!    [`local_state`] caps it. Tested by `what_is_committed_is_written_with_the_next_entries_and_not_alone`.
+//! 6. Up to `persisted`, the disk holds the same entries as the log, and the cache holds all later ones. Asserted in
+//!    `persisted` and `trim_cache`.
+//! 7. The commit index is written with every append. [`local_state`] caps it at the stored `last_index`.
 //!
 //! # Deferred requests
 //!
 //! Raft gets "temporarily unavailable" in two cases:
 //!
-//! * It wants a snapshot, which must first be built in the background ([`SnapshotBuild`]).
+//! * It wants a snapshot, which must first be built in the background ([`OutgoingSnapshot`]).
 //! * It wants uncached entries for a lagging follower, but the worker's byte budget (*credit*) for such reads is used
-//!   up. The request is retried when credit is released ([`super::feeding`]).
+//!   up. The request is retried when credit is released ([`CatchUpReads`]).
 
-use std::cell::RefCell;
+mod catch_up;
+mod outgoing;
+
 use std::collections::VecDeque;
-use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use protobuf::Message as _;
-use raft::eraftpb::{Entry, HardState, Snapshot, SnapshotMetadata};
+use raft::eraftpb::{Entry, HardState, Snapshot};
 use raft::{GetEntriesContext, RaftState, StorageError};
 use skerry_proto::metapb;
 use skerry_proto::raft_serverpb::{RaftApplyState, RaftTruncatedState};
 use skerry_proto::types::RegionId;
 
+use self::catch_up::CatchUpReads;
+use self::outgoing::OutgoingSnapshot;
 use super::cache::EntryCache;
 use super::log_size::LogSize;
 use crate::Result;
-use crate::credits::{Credit, Credits};
+use crate::credits::Credits;
 use crate::engine::log::{LogEngine, LogOperation};
 use crate::state::{conf_state, damaged, hard_state, local_state};
-
-/// The progress of a snapshot that raft wants to send to a follower.
-#[derive(Debug, Default)]
-enum SnapshotBuild {
-    #[default]
-    Nothing,
-    /// Raft asked for one, but the build has not been requested yet.
-    Wanted,
-    Building,
-    /// Ready for raft to take. The number counts how often it was already sent.
-    Built(Box<Snapshot>, u32),
-}
-
-/// How often a snapshot is sent before it is rebuilt: the follower may be refusing it because it is corrupt.
-const SENT_MAX: u32 = 5;
 
 /// An append that is not durable yet.
 #[derive(Debug)]
@@ -113,18 +97,9 @@ pub(super) struct PeerStorage {
     appending: VecDeque<Appending>,
     cache: EntryCache,
     size: LogSize,
-    ordered: RefCell<SnapshotBuild>,
-    /// The last snapshot that raft took, and how often it was sent. Kept to retry a failed transfer.
-    taken: RefCell<Option<(Box<Snapshot>, u32)>>,
-    credits: Arc<Credits>,
-    /// Batches read from the log engine for followers but not yet sent: the last index and the credit of each.
-    read: RefCell<Vec<(u64, Credit)>>,
-    /// Raft's reads for followers that were deferred for lack of credit.
-    wanted: RefCell<Vec<GetEntriesContext>>,
+    pub(super) outgoing: OutgoingSnapshot,
+    pub(super) catch_up: CatchUpReads,
 }
-
-/// The most deferred reads to remember. Raft retries any others after the next heartbeat.
-const WANTED_MAX: usize = 16;
 
 impl PeerStorage {
     /// Loads a replica's state from the engines. Fails if the log has lost acknowledged entries.
@@ -158,11 +133,8 @@ impl PeerStorage {
             appending: VecDeque::new(),
             cache,
             size: LogSize::of_log_up_to(last_index),
-            ordered: RefCell::default(),
-            taken: RefCell::default(),
-            credits,
-            read: RefCell::default(),
-            wanted: RefCell::default(),
+            outgoing: OutgoingSnapshot::default(),
+            catch_up: CatchUpReads::new(credits),
         };
         storage.last_term = storage.term_of(last_index)?;
         Ok(storage)
@@ -213,9 +185,15 @@ impl PeerStorage {
         let region_id = self.region.id;
         let mut operations = Vec::new();
         if let Some(last) = entries.last() {
+            let first = entries[0].index;
+            assert!(first <= self.last_index + 1, "entry {first} leaves a gap (invariant 2)");
+            assert!(
+                first > self.truncated.index,
+                "entry {first} overwrites an applied entry (invariant 3)"
+            );
             (self.last_index, self.last_term) = (last.index, last.term);
             // Entries after `kept` are overwritten, so earlier writes of them no longer count (invariant 6).
-            let kept = entries[0].index - 1;
+            let kept = first - 1;
             self.persisted = self.persisted.min(kept);
             let replaces = self.appending.iter().any(|before| before.last > kept);
             self.appending.iter_mut().for_each(|before| before.last = before.last.min(kept));
@@ -257,6 +235,10 @@ impl PeerStorage {
             let done = self.appending.pop_front().map_or(0, |first| first.last);
             self.persisted = self.persisted.max(done);
         }
+        assert!(
+            self.persisted <= self.last_index,
+            "an overwritten entry counts as durable (invariant 6)"
+        );
     }
 
     /// Evicts durable entries, oldest first. Those up to `handed`, which the apply worker already has, are evicted
@@ -264,6 +246,11 @@ impl PeerStorage {
     pub(super) fn trim_cache(&mut self, handed: u64, bytes_max: usize, waiting_bytes_max: usize) {
         self.cache.shrink(handed.min(self.persisted), bytes_max);
         self.cache.shrink(self.persisted, waiting_bytes_max);
+        let cached = self.cache.first().unwrap_or(self.last_index + 1);
+        assert!(
+            cached <= self.persisted.max(self.truncated.index) + 1,
+            "an entry is neither durable nor cached (invariant 6)"
+        );
     }
 
     /// Estimates the size of the entries after `index`.
@@ -274,27 +261,6 @@ impl PeerStorage {
             let entry = entry.unwrap_or_else(|error| crate::time::fatal(&error.to_string()));
             entry.map_or(0, |entry| entry.data.len() as u64)
         })
-    }
-
-    /// Takes the credit that was charged when these entries were read for a follower.
-    pub(super) fn take_read(&mut self, entries: RangeInclusive<u64>) -> Option<Credit> {
-        let read = self.read.get_mut();
-        let found = read.iter().position(|(last, _)| entries.contains(last))?;
-        Some(read.swap_remove(found).1)
-    }
-
-    /// Releases the credit of entries that were read but will not be sent.
-    pub(super) fn forget_read(&mut self) {
-        self.read.get_mut().clear();
-    }
-
-    /// Takes the reads that were deferred for lack of credit.
-    pub(super) fn take_wanted(&mut self) -> Vec<GetEntriesContext> {
-        std::mem::take(self.wanted.get_mut())
-    }
-
-    pub(super) fn has_wanted(&self) -> bool {
-        !self.wanted.borrow().is_empty()
     }
 
     /// Whether raft may be notified of completed tasks: not while an overwrite is in flight. Raft identifies entries by
@@ -329,57 +295,14 @@ impl PeerStorage {
 
     /// Records that the log now starts after `truncated`.
     pub(super) fn compacted(&mut self, truncated: RaftTruncatedState) {
+        assert!(truncated.index <= self.last_index, "truncated past the end (invariant 1)");
         self.truncated = truncated;
         self.cache.shrink(truncated.index, 0);
         self.size.truncate(truncated.index);
     }
 
-    /// Returns true if the caller must request a snapshot build, and marks the build as started.
-    pub(super) fn take_snapshot_order(&mut self) -> bool {
-        let ordered = self.ordered.get_mut();
-        let wanted = matches!(ordered, SnapshotBuild::Wanted);
-        if wanted {
-            *ordered = SnapshotBuild::Building;
-        }
-        wanted
-    }
-
-    /// Records the result of a build. If it failed (`None`) or is already outdated, raft may ask again.
-    pub(super) fn snapshot_built(&mut self, snapshot: Option<Box<Snapshot>>) {
-        *self.ordered.get_mut() = match snapshot {
-            Some(snapshot) if self.is_useful(&snapshot) => SnapshotBuild::Built(snapshot, 0),
-            _ => SnapshotBuild::Nothing,
-        };
-    }
-
-    /// After a failed transfer, offers raft the same snapshot again if it is still usable and its files exist.
-    pub(super) fn offer_again(&mut self, has_files: impl Fn(&SnapshotMetadata) -> bool) {
-        let Some((snapshot, times)) = self.taken.get_mut().take() else { return };
-        let is_useful = self.is_useful(&snapshot) && has_files(snapshot.get_metadata());
-        let ordered = self.ordered.get_mut();
-        if is_useful
-            && times < SENT_MAX
-            && matches!(ordered, SnapshotBuild::Nothing | SnapshotBuild::Wanted)
-        {
-            *ordered = SnapshotBuild::Built(snapshot, times);
-        }
-    }
-
-    /// Whether a snapshot is wanted, being built, or waiting for raft to take it.
-    pub(super) fn has_snapshot_order(&self) -> bool {
-        !matches!(&*self.ordered.borrow(), SnapshotBuild::Nothing)
-    }
-
-    /// Discards a built snapshot that raft has not taken. Raft asks again if it still needs one.
-    pub(super) fn forget_waiting_snapshot(&mut self) {
-        let ordered = self.ordered.get_mut();
-        if matches!(ordered, SnapshotBuild::Built(..)) {
-            *ordered = SnapshotBuild::Nothing;
-        }
-    }
-
     /// A snapshot is usable if the log continues right after it and the membership has not changed.
-    fn is_useful(&self, snapshot: &Snapshot) -> bool {
+    pub(super) fn can_send(&self, snapshot: &Snapshot) -> bool {
         let metadata = snapshot.get_metadata();
         metadata.index >= self.truncated.index
             && *metadata.get_conf_state() == conf_state(&self.region)
@@ -446,18 +369,14 @@ impl raft::Storage for PeerStorage {
         // Only uncached reads for a follower cost credit. Raft cannot defer its other reads.
         let is_old = self.cache.first().is_none_or(|cached| low < cached);
         let feeds = context.can_async() && is_old;
-        if feeds && !self.credits.may_feed() {
-            let mut wanted = self.wanted.borrow_mut();
-            if wanted.len() < WANTED_MAX {
-                wanted.push(context);
-            }
+        if feeds && !self.catch_up.admit(context) {
             return Err(raft::Error::Store(StorageError::LogTemporarilyUnavailable));
         }
         let bytes_max = max_size.into().and_then(|size| usize::try_from(size).ok());
         let entries = self.read_entries(low, high, bytes_max.unwrap_or(usize::MAX));
         let entries = entries.unwrap_or_else(|error| crate::time::fatal(&error.to_string()));
-        if let Some(last) = entries.last().filter(|_| feeds) {
-            self.read.borrow_mut().push((last.index, self.credits.for_feeding(&entries)));
+        if feeds {
+            self.catch_up.charge(&entries);
         }
         Ok(entries)
     }
@@ -485,24 +404,10 @@ impl raft::Storage for PeerStorage {
     }
 
     fn snapshot(&self, request_index: u64, _: u64) -> raft::Result<Snapshot> {
-        let mut ordered = self.ordered.borrow_mut();
-        let not_yet = Err(raft::Error::Store(StorageError::SnapshotTemporarilyUnavailable));
-        match std::mem::take(&mut *ordered) {
-            SnapshotBuild::Built(snapshot, times)
-                if self.is_useful(&snapshot) && snapshot.get_metadata().index >= request_index =>
-            {
-                *self.taken.borrow_mut() = Some((snapshot.clone(), times + 1));
-                Ok(*snapshot)
-            }
-            SnapshotBuild::Building => {
-                *ordered = SnapshotBuild::Building;
-                not_yet
-            }
-            _ => {
-                *ordered = SnapshotBuild::Wanted;
-                not_yet
-            }
-        }
+        let fits = |it: &Snapshot| self.can_send(it) && it.get_metadata().index >= request_index;
+        self.outgoing
+            .take(fits)
+            .ok_or(raft::Error::Store(StorageError::SnapshotTemporarilyUnavailable))
     }
 }
 

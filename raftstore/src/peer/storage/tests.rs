@@ -203,16 +203,16 @@ fn a_snapshot_from_which_a_follower_could_not_go_on_is_ordered_anew() {
     ] {
         let storage = &mut fixture.storage;
         assert_eq!(taken(storage), None, "there is none");
-        assert!(storage.take_snapshot_order());
+        assert!(storage.outgoing.start_build());
         assert_eq!(taken(storage), None, "it is being built");
-        assert!(!storage.take_snapshot_order(), "and is not ordered twice");
-        storage.snapshot_built(built);
+        assert!(!storage.outgoing.start_build(), "and is not ordered twice");
+        storage.outgoing.built(built);
         assert_eq!(taken(storage), expected);
     }
     // The log was truncated after the snapshot was built.
     assert_eq!(taken(&fixture.storage), None);
-    assert!(fixture.storage.take_snapshot_order());
-    fixture.storage.snapshot_built(snapshot(15, &[]));
+    assert!(fixture.storage.outgoing.start_build());
+    fixture.storage.outgoing.built(snapshot(15, &[]));
     fixture.storage.compacted(RaftTruncatedState { index: 16, term: 6 });
     assert_eq!(taken(&fixture.storage), None);
 }
