@@ -11,8 +11,9 @@
 //!
 //! // All of it or nothing; run again if another transaction was faster.
 //! db.transaction(|txn| {
-//!     let count = txn.get("visits")?.map_or(0, |text| text.len());
-//!     txn.put("visits", "x".repeat(count + 1))
+//!     let motto = txn.get("draft")?.unwrap_or_default();
+//!     txn.delete("draft")?;
+//!     txn.put("motto", motto)
 //! })?;
 //! db.close()
 //! # }

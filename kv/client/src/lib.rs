@@ -6,8 +6,9 @@
 //! client.put("apple", "red").await?;
 //!
 //! let mut txn = client.begin().await?;
-//! let visits = txn.get("visits").await?.map_or(0, |text| text.len());
-//! txn.put("visits", "x".repeat(visits + 1))?;
+//! let motto = txn.get("draft").await?.unwrap_or_default();
+//! txn.delete("draft")?;
+//! txn.put("motto", motto)?;
 //! txn.commit().await
 //! # }
 //! ```

@@ -33,12 +33,12 @@ where
     F: Future<Output = ()>,
 {
     let kept = store.safe_points().kept();
-    assert!(safe_point <= kept, "garbage collection up to {safe_point}, and reads from {kept} on");
+    assert!(safe_point <= kept, "collecting up to {safe_point} would break reads at {kept}");
     planted!(CollectAboveSafePoint, let safe_point = safe_point.max(store.max_ts()));
     let (mut steps, mut dropped) = (CollectRegion::new(safe_point), 0);
     loop {
-        let (looked, command) = store.next_step(context, steps).await?;
-        steps = looked;
+        let (advanced, command) = store.next_step(context, steps).await?;
+        steps = advanced;
         pace(steps.take_bytes()).await;
         let Some(mut command) = command else { return Ok(dropped) };
         if command.keys.is_empty() {

@@ -1,4 +1,4 @@
-//! `[gc]`: garbage collection settings of a store. When and what the cluster collects is set in `[scheduler]`.
+//! `[gc]`: garbage collection settings of a store. The life time of old versions is set in `[scheduler]`.
 
 use serde::{Deserialize, Serialize};
 use skerry_raftstore::config::{ByteSize, Check, Knob};

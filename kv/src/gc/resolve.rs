@@ -6,7 +6,7 @@
 //! 1. A pessimistic lock holds no data, and is removed.
 //! 2. Any other lock is committed or rolled back, as its transaction was ([`txn_status`]). A transaction that has not
 //!    ended counts as expired.
-//! 3. If the status cannot be fetched, the lock stays for the next pass, and this pass returns the error.
+//! 3. If the status cannot be fetched, the lock stays and the error is returned. The worker tries again later.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -27,13 +27,13 @@ use crate::txn::{TxnStore, WriteCommand};
 
 /// Locks per scan.
 const SCAN_LOCKS_MAX: usize = 256;
-/// The pass gives up after this many failed status checks, because each takes a timeout.
+/// Give up on a region after this many failed status checks, because each may last a whole timeout.
 const UNDECIDED_MAX: usize = 8;
 /// Permit size for one command that resolves locks.
 const STEP_BYTES: usize = 64 << 10;
 
-/// Resolves all locks of transactions that began at or below `up_to`, in the region as `context` describes it.
-pub async fn free_region(
+/// Resolves all locks of transactions that began at or below `up_to`, in the region of `context`.
+pub async fn resolve_region(
     store: &TxnStore,
     context: &RequestContext,
     up_to: Ts,
@@ -48,7 +48,7 @@ pub async fn free_region(
             return undecided.failure.map_or(Ok(()), Err);
         };
         let after_last: Bytes = [&last.user_key()?[..], &[0]].concat().into();
-        let findings = find_out(locks, up_to, client, &mut undecided).await;
+        let findings = classify_locks(locks, up_to, client, &mut undecided).await;
         findings.carry_out(store, context).await?;
         if undecided.transactions.len() == UNDECIDED_MAX {
             return undecided.failure.map_or(Ok(()), Err);
@@ -64,7 +64,7 @@ pub async fn free_region(
 #[derive(Default)]
 struct Findings {
     /// Pessimistic locks, by transaction.
-    reserved: BTreeMap<Ts, Vec<Key>>,
+    pessimistic: BTreeMap<Ts, Vec<Key>>,
     /// The other locks, and how their transactions ended.
     keys: Vec<Key>,
     ends: Ends,
@@ -78,7 +78,7 @@ struct Undecided {
     failure: Option<crate::txn::Error>,
 }
 
-async fn find_out(
+async fn classify_locks(
     locks: Vec<(Key, Lock)>,
     up_to: Ts,
     client: &dyn TxnStatusClient,
@@ -87,7 +87,7 @@ async fn find_out(
     let mut findings = Findings::default();
     for (key, lock) in locks {
         if lock.is_pessimistic() {
-            findings.reserved.entry(lock.start_ts).or_default().push(key);
+            findings.pessimistic.entry(lock.start_ts).or_default().push(key);
             continue;
         }
         if undecided.transactions.contains(&lock.start_ts) {
@@ -116,7 +116,7 @@ async fn find_out(
 
 impl Findings {
     async fn carry_out(self, store: &TxnStore, context: &RequestContext) -> Result<()> {
-        for (start_ts, keys) in self.reserved {
+        for (start_ts, keys) in self.pessimistic {
             let command = PessimisticRollback { keys, start_ts, for_update_ts: Ts::MAX };
             write(store, context, &command).await?;
         }

@@ -1,7 +1,7 @@
 //! One store's share of a GC round.
 //!
 //! 1. [`GcWorker::report`] builds the report for the scheduler, and [`GcWorker::on_response`] takes its orders. If a
-//!    report may have been lost, the work is redone ([`GcWorker::on_report_lost`]).
+//!    report may have been lost, the regions are checked for locks again ([`GcWorker::on_report_lost`]).
 //! 2. [`GcWorker::pass`] visits the regions that the store leads, one by one and at the caller's pace: first for locks
 //!    ([`super::resolve`]), then for old versions ([`super::collect`]). A region that fails (a split, an election, an
 //!    unreachable store) is retried in the next pass, and the error is reported.
@@ -20,7 +20,7 @@ use skerry_proto::metapb;
 use skerry_proto::types::{StoreId, Ts};
 
 use super::collect::collect_region;
-use super::resolve::free_region;
+use super::resolve::resolve_region;
 use crate::storage::RequestContext;
 use crate::txn::TxnStore;
 
@@ -29,11 +29,11 @@ pub struct GcDeps {
     pub store_id: StoreId,
     pub txn: Arc<TxnStore>,
     /// Returns the regions that the store currently leads.
-    pub led: Box<dyn Fn() -> Vec<Arc<metapb::Region>> + Send + Sync>,
+    pub led_regions: Box<dyn Fn() -> Vec<Arc<metapb::Region>> + Send + Sync>,
     /// Looks up the status of transactions at their primary keys.
     pub client: Arc<dyn TxnStatusClient>,
     /// Called when there is progress to report to the scheduler.
-    pub news: Box<dyn Fn() + Send + Sync>,
+    pub on_progress: Box<dyn Fn() + Send + Sync>,
 }
 
 /// Does a store's GC work and tracks its progress. One per store.
@@ -93,8 +93,8 @@ impl GcWorker {
         self.deps.txn.safe_points().kept().get()
     }
 
-    /// Takes the scheduler's order, valid for `lease` from `asked_at`, or forever without a lease. Returns whether the
-    /// work to do has changed.
+    /// Takes the scheduler's order. Its safe point is trusted for `lease` from `asked_at`, or forever without a lease.
+    /// Returns whether the work to do has changed.
     pub fn on_response(
         &self,
         order: ReportResponse,
@@ -145,13 +145,13 @@ impl GcWorker {
     /// Resolves old locks in the regions not yet known to be free of them.
     async fn resolve(&self, up_to: u64, obstacle: &mut String) {
         let GcDeps { txn, client, .. } = &self.deps;
-        for region in (self.deps.led)() {
+        for region in (self.deps.led_regions)() {
             let known = id_and_version(&region);
             if self.progress().resolved.get(&known) == Some(&up_to) {
                 continue;
             }
             let context = self.context(&region);
-            let freed = free_region(txn, &context, Ts::from(up_to), &**client).await;
+            let freed = resolve_region(txn, &context, Ts::from(up_to), &**client).await;
             let mut progress = self.progress();
             match freed {
                 Ok(()) => {
@@ -160,7 +160,7 @@ impl GcWorker {
                         let (start_key, end_key) =
                             (region.start_key.clone(), region.end_key.clone());
                         progress.free.push(KeyRange { start_key, end_key });
-                        (self.deps.news)();
+                        (self.deps.on_progress)();
                     }
                 }
                 Err(error) => *obstacle = format!("locks of region {}: {error}", region.id),
@@ -190,7 +190,7 @@ impl GcWorker {
                     progress.dropped += dropped;
                     progress.regions_left -= 1;
                     if progress.regions_left == 0 {
-                        (self.deps.news)();
+                        (self.deps.on_progress)();
                     }
                 }
                 Err(error) => *obstacle = format!("garbage of region {}: {error}", region.id),
@@ -201,7 +201,7 @@ impl GcWorker {
 
     /// Returns the regions still to be collected, and updates the progress counters.
     fn uncollected(&self, up_to: u64) -> Vec<Arc<metapb::Region>> {
-        let mut led = (self.deps.led)();
+        let mut led = (self.deps.led_regions)();
         let present: BTreeSet<(u64, u64)> =
             led.iter().map(|region| id_and_version(region)).collect();
         let mut progress = self.progress();
@@ -213,7 +213,7 @@ impl GcWorker {
         progress.regions = present.len() as u64;
         (progress.collecting_to, progress.regions_left) = (up_to, led.len() as u64);
         if led.is_empty() && before != (up_to, 0) {
-            (self.deps.news)();
+            (self.deps.on_progress)();
         }
         led
     }

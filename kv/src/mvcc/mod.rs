@@ -54,6 +54,18 @@
 //!
 //! # Writing
 //!
+//! Of two transactions that overlap in time, at most one may write a key. With the data above:
+//!
+//! | prewrite  | result   | why                                                         |
+//! | --------- | -------- | ----------------------------------------------------------- |
+//! | T27 on a  | conflict | T27 saw a1, and would overwrite a2 without having seen it   |
+//! | T27 on b  | succeeds | the newest record, at 20, is one that T27 has seen          |
+//! | T45 on c  | locked   | T40 must end first; if it commits above 45, T45 conflicts   |
+//!
+//! To avoid such late conflicts, a transaction may take a *pessimistic lock* before it prewrites. That lock has no
+//! value and blocks only writers. Every lock also has a `min_commit_ts`: instead of waiting for T40, the reader at 45
+//! can raise it to 46 at the primary key, and then read c1.
+//!
 //! [`Changes`] collects a command's changes to the three families in one atomic batch. It is the only place where
 //! records, locks and values become engine operations.
 //!

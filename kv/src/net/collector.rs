@@ -75,9 +75,9 @@ impl Collector {
         let means = GcDeps {
             store_id,
             txn,
-            led: Box::new(led),
+            led_regions: Box::new(led),
             client,
-            news: Box::new(move || told.notify_one()),
+            on_progress: Box::new(move || told.notify_one()),
         };
         Collector {
             scheduler,

@@ -1,6 +1,6 @@
 //! Runs transaction commands over a [`Storage`]. Commands only compute; the executor does all waiting and writing.
 //!
-//! `max_ts` is the highest timestamp read on this store. Async and one-phase commits choose their commit timestamp
+//! `max_ts` is the timestamp of the newest read on this store. Async and one-phase commits choose a commit timestamp
 //! above it, and *publish* their locks in memory while they are being written ([`Concurrency`]).
 //!
 //! # A read
@@ -20,13 +20,14 @@
 //! 1. The caller brings a permit, which reserves write capacity. Reject timestamps that the scheduler cannot have
 //!    issued. Any wait for the scheduler, here or below, releases the permit so that other writes can proceed.
 //! 2. Take the keys' latches ([`Latches`]), first come, first served, so that commands on a key run one at a time.
-//! 3. Raise `max_ts` if the command reads, take a view, and compute the batch. A command that may lock must be above
-//!    the safe point ([`SafePoints`]). One that may choose a commit timestamp needs a `max_ts` that covers the reads of
-//!    earlier leaders ([`super::timestamps::freshness`]), and releases its latches to get one. New values are rejected
-//!    while a disk is nearly full ([`crate::storage::room`]).
+//! 3. Raise `max_ts` if the command reads, take a view, and compute the batch. Three checks apply:
+//!    * A command that may lock must have started above the safe point. It gets an [`Admission`] for that.
+//!    * A command that may choose a commit timestamp needs a `max_ts` that covers the reads served by earlier leaders
+//!      ([`super::timestamps::freshness`]).
+//!    * New values are rejected while a disk is nearly full ([`crate::storage::room`]).
 //! 4. Write the batch with the view's term, so that it is rejected if the leader has changed in between. The latches,
-//!    in-memory locks and safe point's permission to lock ([`Admission`]) are held until the write completes, even
-//!    if the caller is cancelled. Then wake the requests that wait for the unlocked keys, and return the answer.
+//!    in-memory locks and admission are held until the write completes, even if the caller is cancelled. Then wake the
+//!    requests that wait for the unlocked keys, and return the answer.
 //!
 //! A command with an empty batch is answered from its view.
 //!
@@ -35,8 +36,8 @@
 //! A blocked request is returned to the caller as a [`LockWait`], without permit or latches: the lock holder needs them
 //! to finish. The caller decides how long to wait, and retries when its turn comes ([`super::lock_waits`]).
 //!
-//! **Invariant.** Latches, `Published` and the view's term work together: between a command's view and the end of its
-//! write, successful or not, no other command decides about its keys.
+//! **Invariant.** From a command's view to the end of its write, no other command changes its keys. Latches ensure this
+//! on one store, and the view's term across a change of leader.
 //!
 //! What it does not do: it knows no wire format, tracks no deadlines, and never retries a failed command. It starts
 //! over only to wait for the scheduler: to renew the safe point's lease, or to refresh `max_ts`.
@@ -199,7 +200,7 @@ impl TxnStore {
         self.storage.permits()
     }
 
-    /// The highest timestamp read on this store.
+    /// The timestamp of the newest read on this store.
     pub fn max_ts(&self) -> Ts {
         self.concurrency.max_ts()
     }
@@ -303,7 +304,8 @@ impl TxnStore {
         let (key, lock) = match answer {
             PessimisticLocked::Done(answer) => {
                 // As in TiKV, a request that has waited gets a conflict, and its client reruns the statement at a new
-                // timestamp. The batch is discarded, and the turn passes to the next waiter.
+                // timestamp. The batch is discarded, and the turn passes to the next waiter. A client that sets `force`
+                // wants the lock despite the conflict.
                 if let Some(turn) = turn.as_ref().filter(|_| !command.force)
                     && let Some(key) = turn.key()
                 {
@@ -331,7 +333,7 @@ impl TxnStore {
             Err(cycle) => return Err(Error::deadlock(&cycle)?),
         };
         if command.is_shared() {
-            wait.shares();
+            wait.mark_shared();
         }
         // `join` sees only this store's waits. Other cycles are left to the cluster's detector.
         let wait = match &self.watcher {
@@ -375,7 +377,7 @@ impl TxnStore {
         let view = self.view(context).await?;
         let mut steps = Some(steps);
         let look = move || {
-            let mut steps = steps.take().expect("one slice is the whole of it");
+            let mut steps = steps.take().expect("the job runs only once");
             let command = steps.next(&view)?;
             Ok((steps, command))
         };
@@ -410,9 +412,9 @@ impl TxnStore {
         loop {
             // Wait for the scheduler while holding nothing: a latch or permit would block other writes, and a view
             // would pin old versions.
-            let (room, admitted) = permit.release_while(self.admit(command)).await;
+            let (reacquired, admitted) = permit.release_while(self.admit(command)).await;
             admitted?;
-            permit = room;
+            permit = reacquired;
             // Latch before taking the view, so that the view includes every earlier write to these keys.
             let keys = command.keys();
             let latch = self.latches.acquire(keys.iter().map(Key::to_bytes)).await;
@@ -423,7 +425,7 @@ impl TxnStore {
             let admission = match command.locks_for() {
                 None => None,
                 Some(start_ts) => match self.safe_points.admit_lock(start_ts)? {
-                    // The safe point lease has expired since `admit`, which will wait for its renewal.
+                    // The safe point lease has just expired. Start over: `admit` waits for its renewal.
                     None => continue,
                     admission => admission,
                 },

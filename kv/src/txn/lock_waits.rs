@@ -239,7 +239,7 @@ pub struct LockWait {
 
 impl LockWait {
     /// Marks this as a wait for a shared lock, which does not hold back other shared requests.
-    pub fn shares(&self) {
+    pub fn mark_shared(&self) {
         self._place.waits.lock().sharing.insert(self._place.place);
     }
 

@@ -2,13 +2,13 @@
 //!
 //! 1. The leader counts quiet ticks: those with no reads, no writes, and every member caught up.
 //! 2. After enough of them, it sends a hibernate request right after a heartbeat. A follower sleeps, and confirms it,
-//!    if its log ends at the same entry, is fully applied, and nothing is in flight.
+//!    if it has applied the leader's whole log and has nothing in flight.
 //! 3. If all followers confirm before the next heartbeat, the leader sleeps too. Otherwise that heartbeat wakes them,
 //!    and the leader tries again later.
 //! 4. Any input wakes a replica: a command, a message, or a result from another actor. A woken leader's first message
 //!    wakes its followers; a follower that was woken alone asks its leader to wake.
-//! 5. Stores exchange heartbeats on behalf of all their regions ([`crate::store`]). When a store goes silent or
-//!    restarts, the replicas that depend on it wake: followers of its leaders, and leaders of its followers.
+//! 5. Stores exchange beacons on behalf of all their regions ([`crate::store`]). When a store goes silent or
+//!    restarts, a follower wakes if its leader is on that store, and a leader if one of its followers is.
 //!
 //! A sleeping replica's tick counters are paused. Only leases expire by the clock.
 //!
@@ -20,8 +20,8 @@
 //! 3. No replica sleeps through the silence of a store that it depends on, and none sleeps forever.
 //!
 //! What it does not do: a region stays awake if it has a learner, a membership change in progress, or a replica on a
-//! store that is dead or takes longer than a heartbeat interval to respond. Garbage collection wakes all regions every
-//! ten minutes.
+//! store that is dead or takes longer than a heartbeat interval to respond. Each round of garbage collection wakes all
+//! regions, by default every ten minutes.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -36,7 +36,7 @@ use crate::effects::Effects;
 use crate::extent::Extent;
 use crate::planted::planted;
 
-/// A sleeping leader with nothing new reports only once in this many report intervals.
+/// If nothing has changed, a sleeping leader reports to the scheduler only once in this many report intervals.
 const EMPTY_REPORT_INTERVALS: u32 = 5;
 /// The raft worker visits each of its replicas once per report interval: a *sweep*. After this many sweeps, a
 /// sleeping replica is woken to re-check its membership.
@@ -81,11 +81,11 @@ impl Peer {
         self.sleep = Sleep::default();
         // Resume the election timer from the last sign of the leader's store (invariant 2). Starting at zero would
         // delay a failover; starting expired could break a live leader's lease.
-        let patience = self.environment.config.election_ticks;
+        let timeout = self.environment.config.election_ticks;
         let leader = self.leader().filter(|_| !self.is_leader());
         let silent = leader.map_or(0, |leader| silence(leader.store()));
-        let silent = usize::try_from(silent).unwrap_or(patience).min(patience);
-        planted!(WokenImpatient, let silent = patience);
+        let silent = usize::try_from(silent).unwrap_or(timeout).min(timeout);
+        planted!(WokenImpatient, let silent = timeout);
         self.raft_group.raft.election_elapsed = silent;
     }
 
@@ -108,9 +108,9 @@ impl Peer {
         let age = self.environment.clock.monotonic().saturating_sub(self.reported_at);
         // A sleeping leader still reports: promptly if it has unreported traffic, otherwise rarely.
         let has_news = self.unreported != Extent::default() || self.read_tally.keys() > 0;
-        let patience = if has_news { 1 } else { EMPTY_REPORT_INTERVALS };
-        // Sweeps come once per interval, give or take a tick. Round, so that an early sweep does not skip a report.
-        if age + interval / 2 >= interval * patience {
+        let intervals = if has_news { 1 } else { EMPTY_REPORT_INTERVALS };
+        // A sweep may come a tick early. Half an interval of slack keeps it from skipping a report.
+        if age + interval / 2 >= interval * intervals {
             self.report(effects);
             self.check_split_if_large(effects);
         }
@@ -131,8 +131,8 @@ impl Peer {
             false => 0,
         };
         // Ask only on a tick that sends heartbeats: followers then have a whole interval to confirm before the next.
-        let heartbeats_leave = !self.raft_group.raft.msgs.is_empty() || self.is_alone();
-        self.sleep.is_due = after > 0 && self.sleep.quiet_ticks >= after && heartbeats_leave;
+        let sends_heartbeats = !self.raft_group.raft.msgs.is_empty() || self.is_alone();
+        self.sleep.is_due = after > 0 && self.sleep.quiet_ticks >= after && sends_heartbeats;
     }
 
     /// Asks the leader to wake after every two missed heartbeats. This follower may have been woken alone, and would
@@ -160,8 +160,8 @@ impl Peer {
         // Leader: the confirmations count only if the log has not grown since the request (invariant 1).
         let last = self.raft_group.raft.raft_log.last_index();
         let asked = self.sleep.asked.as_ref();
-        let all_do = asked.is_some_and(|it| it.awaited.is_empty() && it.rest.index == last);
-        if all_do && self.is_group_quiescent() && !self.raft_group.has_ready() {
+        let all_confirmed = asked.is_some_and(|it| it.awaited.is_empty() && it.rest.index == last);
+        if all_confirmed && self.is_group_quiescent() && !self.raft_group.has_ready() {
             self.fall_asleep();
         }
     }
@@ -225,7 +225,7 @@ impl Peer {
             && self.is_initialised()
             && self.is_idle()
             && (log.committed, self.applied.applied_index) == (last, last)
-            // The rest expire by ticks, which stop during sleep.
+            // Everything below times out by ticks, which stop during sleep.
             && self.no_vote_ticks == 0
             && self.deferred_transfer.is_none()
             && self.proposals.is_empty()
@@ -237,12 +237,15 @@ impl Peer {
     fn is_group_quiescent(&self) -> bool {
         let raft = &self.raft_group.raft;
         let last = raft.raft_log.last_index();
-        let patience = self.environment.config.election_ticks as u64;
-        let has_all = |peer: &metapb::Peer| {
-            let has_all = raft.prs().get(peer.id).is_some_and(|progress| progress.matched == last);
+        let timeout = self.environment.config.election_ticks as u64;
+        let is_ready = |peer: &metapb::Peer| {
+            let is_caught_up =
+                raft.prs().get(peer.id).is_some_and(|progress| progress.matched == last);
             let spoke = self.heard.get(&peer.peer_id());
-            let spoke_lately = spoke.is_some_and(|tick| tick + patience >= self.ticks);
-            peer.role() == PeerRole::Voter && has_all && (peer.id == self.peer.id || spoke_lately)
+            let spoke_lately = spoke.is_some_and(|tick| tick + timeout >= self.ticks);
+            peer.role() == PeerRole::Voter
+                && is_caught_up
+                && (peer.id == self.peer.id || spoke_lately)
         };
         self.is_leader()
             && self.is_quiescent()
@@ -250,10 +253,10 @@ impl Peer {
             && raft.lead_transferee.is_none()
             && !raft.has_pending_conf()
             && !self.raft_group.store().outgoing.is_pending()
-            // Sleeping would put off a follower's recovery report, or a log compaction that is due.
+            // Stay awake to tell the scheduler that a follower has recovered, and to compact the log.
             && self.reported_unhealthy.is_empty()
             && self.due_compaction().is_none()
-            && self.region().peers.iter().all(has_all)
+            && self.region().peers.iter().all(is_ready)
     }
 
     fn is_alone(&self) -> bool {

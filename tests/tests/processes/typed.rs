@@ -384,8 +384,9 @@ fn rust_lines() -> [Lines; 4] {
             let db = skerry_kv::embedded::Db::open("./db")?;
             db.put("apple", "red")?;
             db.transaction(|txn| {
-                let visits = txn.get("visits")?.map_or(0, |text| text.len());
-                txn.put("visits", "x".repeat(visits + 1))
+                let motto = txn.get("draft")?.unwrap_or_default();
+                txn.delete("draft")?;
+                txn.put("motto", motto)
             })?;
             db.close()?;
         },
@@ -396,8 +397,9 @@ fn rust_lines() -> [Lines; 4] {
             db.put("apple", "red")?;
             assert_eq!(db.get("apple")?, Some(b"red".to_vec()));
             db.transaction(|txn| {
-                let count = txn.get("visits")?.map_or(0, |text| text.len());
-                txn.put("visits", "x".repeat(count + 1))
+                let motto = txn.get("draft")?.unwrap_or_default();
+                txn.delete("draft")?;
+                txn.put("motto", motto)
             })?;
             db.close()?;
         },

@@ -31,7 +31,7 @@ use super::super::rollback::{Cleanup, Rollback};
 use super::super::scan::Scan;
 use super::super::scan_lock::ScanLock;
 use super::*;
-use crate::gc::resolve::free_region;
+use crate::gc::resolve::resolve_region;
 use crate::mvcc::ReadRules;
 use crate::storage::tests::LocalStorage;
 use crate::storage::tests::Writer;
@@ -589,7 +589,9 @@ fn locks_that_nobody_can_tell_about_keep_no_others_from_being_ended() {
     let store = world.store.clone();
     store.safe_points().update(Ts::from(20), Duration::ZERO, None);
     let mut freeing =
-        begin(async move { free_region(&store, &context(), Ts::from(20), &AllButOne(10)).await });
+        begin(
+            async move { resolve_region(&store, &context(), Ts::from(20), &AllButOne(10)).await },
+        );
     let failure = loop {
         world.writer.flush();
         if let Some(done) = poll(&mut freeing) {

@@ -173,10 +173,10 @@ impl Server {
         let part = GcWorker::new(GcDeps {
             store_id: id,
             txn: store.clone(),
-            led: Box::new(move || looked_at.lock().expect("no holder panics").clone()),
+            led_regions: Box::new(move || looked_at.lock().expect("no holder panics").clone()),
             client: questions.clone(),
             // No notification is needed: the store reports often.
-            news: Box::new(|| {}),
+            on_progress: Box::new(|| {}),
         });
         let (service, sleeps) = service(id, &store, gate.clone(), clock);
         Server {

@@ -55,7 +55,7 @@ impl TxnStatusClient for Here {
 fn free_up_to(world: &mut World, ts: u64, client: impl TxnStatusClient + 'static) -> Result<()> {
     let (store, up_to) = (world.store.clone(), Ts::from(ts));
     store.safe_points().update(up_to, Duration::ZERO, None);
-    let freeing = async move { free_region(&store, &context(), up_to, &client).await };
+    let freeing = async move { resolve_region(&store, &context(), up_to, &client).await };
     world.finish(begin(freeing))
 }
 
@@ -181,9 +181,9 @@ impl Round {
         let part = GcWorker::new(GcDeps {
             store_id: StoreId::new(1),
             txn: world.store.clone(),
-            led: Box::new(move || led.clone()),
+            led_regions: Box::new(move || led.clone()),
             client: Arc::new(client),
-            news: Box::new(move || {
+            on_progress: Box::new(move || {
                 told.fetch_add(1, Ordering::Relaxed);
             }),
         });
