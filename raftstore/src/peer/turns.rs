@@ -3,6 +3,9 @@
 //! The span from the shortest election timeout to twice that is divided into one slot per member. Slots are reassigned
 //! every term, and a member picks a random point in the first half of its slot. So split votes are rare, and no member
 //! is always first. The assignment derives from the region id and the term, so it needs no messages.
+//!
+//! The first slot starts one tick late. A voter ignores candidates for the shortest timeout after it last heard from
+//! the leader, and its ticks may trail the candidate's by almost a whole one.
 
 use skerry_proto::metapb::Region;
 
@@ -21,7 +24,7 @@ pub(super) fn election_timeout(
     let shared = splitmix64(splitmix64(region.id) ^ term);
     let turn = (before + shared % members) % members;
     let spread = u64::try_from(shortest).expect("a small number");
-    let more = turn * spread / members + own % (spread / members / 2).max(1);
+    let more = (1 + turn * spread / members + own % (spread / members / 2).max(1)).min(spread - 1);
     shortest + usize::try_from(more).expect("below the shortest")
 }
 
@@ -50,7 +53,7 @@ mod tests {
         for (members, term) in (1..=7).flat_map(|members| (1..200).map(move |term| (members, term)))
         {
             let mut timeouts = timeouts(members, term);
-            assert!(timeouts.iter().all(|ticks| (SHORTEST..2 * SHORTEST).contains(ticks)));
+            assert!(timeouts.iter().all(|ticks| (SHORTEST + 1..2 * SHORTEST).contains(ticks)));
             timeouts.sort_unstable();
             timeouts.dedup();
             assert_eq!(timeouts.len() as u64, members, "term {term}: {timeouts:?}");
