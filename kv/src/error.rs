@@ -118,6 +118,10 @@ pub enum Error {
     /// The operator must act before the process can start. A full sentence.
     #[error("{0}")]
     Startup(String),
+
+    /// A new store cannot start yet, because the scheduler still counts on an old store at its address.
+    #[error("{0}")]
+    AddressTaken(String),
 }
 
 /// How an error is sent to the client.
@@ -139,6 +143,16 @@ pub enum WireError {
 impl From<skerry_client::Error> for Error {
     fn from(error: skerry_client::Error) -> Error {
         Error::Startup(error.to_string())
+    }
+}
+
+/// Scheduler errors are full sentences and become startup errors. Engine errors keep their type.
+impl From<skerry_scheduler::Error> for Error {
+    fn from(error: skerry_scheduler::Error) -> Error {
+        match error {
+            skerry_scheduler::Error::Engine(error) => Error::Store(error),
+            other => Error::Startup(other.to_string()),
+        }
     }
 }
 

@@ -35,6 +35,7 @@ use tokio::sync::{mpsc, watch};
 use tokio::task::JoinHandle;
 use tonic::transport::Channel;
 
+use crate::config::address::is_address;
 use crate::config::{Config, ServerConfig};
 use crate::error::{Error, Result};
 use crate::metrics::Metrics;
@@ -58,6 +59,7 @@ mod hand_over;
 mod identity;
 pub(crate) mod in_process;
 pub mod limits;
+pub mod member;
 pub(crate) mod membership;
 pub mod opened;
 mod replicas;
@@ -119,6 +121,22 @@ pub enum Link {
 }
 
 impl Link {
+    fn watch_deadlocks(
+        &self,
+        txn: TxnStore,
+        scheduler: &Arc<SchedulerClient>,
+        logger: &Logger,
+    ) -> TxnStore {
+        match self {
+            Link::Ports(_) => txn.with_deadlock_watcher(Arc::new(deadlocks::start(
+                Arc::clone(scheduler),
+                logger.clone(),
+            ))),
+            // A store finds the cycles among its own waits without a detector.
+            Link::InProcess(_) => txn,
+        }
+    }
+
     fn scheduler(&self, config: &Config) -> Result<SchedulerClient> {
         Ok(match self {
             Link::Ports(_) => SchedulerClient::new(&config.server.schedulers())?,
@@ -235,14 +253,7 @@ impl Node {
             monitor.run_store(replicas.room.clone(), clearable, shutdown_signal(&stopping));
         let timestamps = PatientTimestamps::new(Arc::clone(&scheduler), logger.clone());
         let txn = transactions(&replicas, &identity, &config, Arc::clone(&timestamps), &raw);
-        let txn = Arc::new(match link {
-            Link::Ports(_) => txn.with_deadlock_watcher(Arc::new(deadlocks::start(
-                Arc::clone(&scheduler),
-                logger.clone(),
-            ))),
-            // A store finds the cycles among its own waits without a detector.
-            Link::InProcess(_) => txn,
-        });
+        let txn = Arc::new(link.watch_deadlocks(txn, &scheduler, &logger));
         let owned = (Arc::clone(&engine), Arc::clone(&txn));
         let vitals = StoreVitals::new(identity, owned, &replicas, &config, directory.path());
         let context = store_context(&replicas, &identity, &engine, &metrics, &stopping, &config);
@@ -435,11 +446,21 @@ async fn join(
     logger: &Logger,
 ) -> Result<StoreIdentity> {
     let Opened { directory, engine, log } = opened;
+    let saved =
+        std::fs::read_to_string(directory.path().join(vitals::SCHEDULERS_FILE)).unwrap_or_default();
+    for address in saved.split(',').filter(|address| is_address(address)) {
+        scheduler.learn(address);
+    }
     let identity = membership::establish(directory, scheduler, wanted, logger).await?;
     let store = vitals::store_record(&identity, &config.server, directory.path());
     membership::found(&identity, &**engine, &**log, scheduler, store.clone(), logger).await?;
     if let Link::Ports(_) = link {
         claim(identity.cluster_id, store, scheduler).await?;
+    } else if !membership::has_regions(&**engine)? {
+        let path = directory.path().display();
+        return Err(Error::Startup(format!(
+            "{path} has none of this database's data; put the original back"
+        )));
     }
     Ok(identity)
 }

@@ -67,6 +67,12 @@ pub mod gcpb {
     include!(concat!(env!("OUT_DIR"), "/gcpb.rs"));
 }
 
+/// Calls between the members of a scheduler group. Specific to Skerry.
+#[allow(missing_docs, clippy::all, reason = "generated; see proto/memberpb.proto")]
+pub mod memberpb {
+    include!(concat!(env!("OUT_DIR"), "/memberpb.rs"));
+}
+
 /// The scheduler's service for looking up a keyspace id, used by API version 2 clients.
 #[allow(missing_docs, clippy::all, reason = "generated; see proto/keyspacepb.proto")]
 pub mod keyspacepb {

@@ -56,7 +56,7 @@ field kvrpcpb.CheckLeaderRequest 101 cluster_id uint64
 ";
 
 /// Packages absent from the public definition. Servers that lack them return UNIMPLEMENTED.
-const OWN_PACKAGES: [&str; 1] = ["gcpb"];
+const OWN_PACKAGES: [&str; 2] = ["gcpb", "memberpb"];
 
 /// One line of the table, or its equivalent from our descriptors.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]

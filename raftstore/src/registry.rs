@@ -160,6 +160,12 @@ impl LocalReader {
         self.registry.get(region_id).map(|delegate| delegate.region.clone())
     }
 
+    /// Whether this store leads the region in `term`, and no other can have been elected.
+    pub fn has_lease(&self, region_id: RegionId, term: Term) -> bool {
+        let delegate = self.registry.get(region_id).filter(|delegate| delegate.term == term.get());
+        delegate.is_some_and(|delegate| delegate.holds(self.clock.monotonic(), delegate.applied()))
+    }
+
     /// Returns a view if this store leads the region with a valid lease. On `None`, ask the raft worker.
     pub fn read(
         &self,

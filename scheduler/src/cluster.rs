@@ -29,12 +29,13 @@
 //!
 //! * A decision is on disk before its answer is sent, so it survives a crash.
 //! * Before bootstrap there are no stores or regions, and queries about them fail.
-//! * A region has a leader only if a heartbeat has named one since the process started. After a restart, clients get no
-//!   leader until the stores report.
+//! * A region has a leader only if a heartbeat has named one since the process started. Until then, clients get no
+//!   leader, or in a group the last one that was saved ([`failover`]).
 //!
 //! [`steps`] turns the plans of [`crate::checkers`] and [`crate::balance`] into instructions for leaders; [`explain`]
 //! gives the reasons.
 
+use crate::members::Roster;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -65,6 +66,7 @@ pub mod collection;
 pub mod control;
 pub mod etcd;
 pub mod explain;
+pub mod failover;
 pub mod keyspaces;
 mod patrol;
 mod resolved;
@@ -142,6 +144,8 @@ pub struct Cluster {
     gc_schedule: GcSchedule,
     keyspaces: Keyspaces,
     etcd_keys: EtcdKeys,
+    /// Empty for a scheduler that has always been the only one.
+    roster: Roster,
 }
 
 impl Cluster {
@@ -183,6 +187,7 @@ impl Cluster {
             gc_schedule: config.gc_schedule(),
             keyspaces: Keyspaces::default(),
             etcd_keys: EtcdKeys::default(),
+            roster: Roster::default(),
         };
         cluster.install(rows, now);
         cluster.ids.skip_to_bound();
@@ -235,6 +240,10 @@ impl Cluster {
                 Change::EtcdKey(pair) => self.etcd_keys.install(pair),
                 Change::EtcdKeyGone(key) => self.etcd_keys.remove(&key),
                 Change::EtcdRevision(revision) => self.etcd_keys.install_revision(revision),
+                Change::Roster(roster) => self.roster = roster,
+                Change::LastLeader(id, store) => self.regions.set_last_leader(id, store),
+                Change::SilentSince(id, since_ms) => self.stores.set_silent_since(id, since_ms),
+                Change::Temporary(temporary) => self.install_temporary(temporary, now),
             }
         }
         self.align_default_rule();
@@ -509,7 +518,7 @@ impl Cluster {
             Some(record) => Change::Region(record.region.clone()),
             None => Change::RegionGone(id),
         };
-        ids.into_iter().map(change).collect()
+        ids.into_iter().flat_map(|id| [Some(change(id)), self.last_leader(id)]).flatten().collect()
     }
 
     /// The region that contains `key`.
@@ -576,7 +585,10 @@ impl Cluster {
 
     fn accept(&mut self, record: RegionRecord, now: Moment) -> Result<()> {
         let id = record.id();
-        let saved = self.regions.get(id).is_some_and(|known| known.region == record.region);
+        let saved = self.regions.get(id).is_some_and(|known| {
+            known.region == record.region
+                && (!self.is_group() || known.likely_leader() == record.likely_leader())
+        });
         let replaced = self.regions.accept(record)?;
         if !saved {
             self.unsaved.insert(id);

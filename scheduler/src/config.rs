@@ -26,6 +26,10 @@ pub struct SchedulerConfig {
     pub advertise_addr: String,
     /// Name of this member in member lists.
     pub name: String,
+    /// The schedulers to found a group with, or to join.
+    pub join: Vec<String>,
+    /// Whether a group confirms its leader by a round of messages instead of a lease.
+    pub strict_timestamps: bool,
     /// Replicas a region should have, as told to stores and clients.
     pub replicas_max: u32,
     /// How far ahead the limit of timestamps is saved.
@@ -91,6 +95,8 @@ impl Default for SchedulerConfig {
             addr: "127.0.0.1:2379".to_string(),
             advertise_addr: String::new(),
             name: "scheduler-1".to_string(),
+            join: Vec::new(),
+            strict_timestamps: false,
             replicas_max: 3,
             tso_window_ms: 3_000,
             id_batch: 1_000,
@@ -171,7 +177,10 @@ impl SchedulerConfig {
 
     fn address_problems(&self) -> Vec<String> {
         let mut problems = Vec::new();
-        for (name, address) in [("addr", &self.addr), ("advertise-addr", &self.advertise_addr)] {
+        let own = [("addr", &self.addr), ("advertise-addr", &self.advertise_addr)];
+        for (name, address) in
+            own.into_iter().chain(self.join.iter().map(|address| ("join", address)))
+        {
             let is_default = name == "advertise-addr" && address.is_empty();
             if !is_default && host(address).is_none() {
                 let example = "a host and port such as 127.0.0.1:2379";
@@ -239,6 +248,8 @@ impl SchedulerConfig {
             knob("addr", quoted(default.addr), ADDR),
             knob("advertise-addr", quoted(default.advertise_addr), ADVERTISE),
             knob("name", quoted(default.name), NAME),
+            knob("join", list(&default.join), JOIN),
+            knob("strict-timestamps", default.strict_timestamps.to_string(), STRICT),
             knob("replicas-max", default.replicas_max.to_string(), REPLICAS),
             knob("tso-window-ms", default.tso_window_ms.to_string(), WINDOW),
             knob("id-batch", default.id_batch.to_string(), IDS),
@@ -281,6 +292,11 @@ const ADDR: &str = "Host and port to listen on, for gRPC and HTTP alike. Port 0 
 const ADVERTISE: &str = "Host and port advertised to clients and stores, if they cannot use `addr` as it stands. \
     Required when `addr` means every interface.";
 const NAME: &str = "Name of this scheduler in lists of members.";
+const JOIN: &str = "Addresses of schedulers. Without data, this one joins their cluster, or founds one with them \
+    if none of them has data. Empty: it founds a cluster by itself.";
+const STRICT: &str = "With several schedulers, confirm the leader by a round of messages for each batch of \
+    timestamps, instead of by its lease. Safe even if a virtual machine is frozen together with \
+    its clock.";
 const REPLICAS: &str =
     "Replicas that every region should have, if there are enough stores. Recorded at bootstrap.";
 const WINDOW: &str = "Timestamps are handed out from memory up to a limit on disk; this is how far \

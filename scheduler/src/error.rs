@@ -76,7 +76,7 @@ pub enum Error {
     #[error(
         "store {store} has address {address} already and has been silent for no more than {silent_seconds} s. Put \
          its data directory back; or, if its disk is lost, start this new store again when it has been silent for \
-         {patience_seconds} s: the error will then list further options"
+         {patience_seconds} s"
     )]
     AddressOfSpeakingStore {
         /// The current owner of the address.
@@ -89,13 +89,11 @@ pub enum Error {
         patience_seconds: u64,
     },
 
-    /// Operator of a new store: the address belongs to a silent store. If this is the same machine with a new disk, the
-    /// old store must be removed first.
+    /// Operator of a new store: the address belongs to a silent store. Some regions still need it.
     #[error(
-        "store {store} has address {address} and has been silent for {silent_seconds} s; {regions} regions still \
-         count on it. Put its data directory back; or, if its disk is lost, say so with `skerry ctl store offline \
-         {store} --destroyed` and start this new store again; or wait until it has been silent for \
-         {patience_seconds} s and its regions are replicated elsewhere"
+        "store {store} has address {address} and has been silent for {silent_seconds} s; {regions} regions may have no \
+         majority without it. Put its data directory back, or start the other stores; or accept the loss with `skerry \
+         ctl store offline {store} --destroyed`"
     )]
     AddressOfSilentStore {
         /// The current owner of the address.
@@ -104,11 +102,17 @@ pub enum Error {
         address: String,
         /// How long it has been silent.
         silent_seconds: u64,
-        /// Regions that have a replica there.
+        /// Regions that are not known to have a majority elsewhere.
         regions: usize,
-        /// The silence after which it counts as down.
-        patience_seconds: u64,
     },
+
+    /// Caller: ask the leader. Nothing was changed. The Go client looks for the words "not leader".
+    #[error("this scheduler is not leader")]
+    NotLeader,
+
+    /// Caller: check whether the change was made.
+    #[error("the scheduler's leader changed during the request, so its outcome is unknown")]
+    OutcomeUnknown,
 
     /// Store: it must register before it sends heartbeats.
     #[error("store {0} not found")]
@@ -152,13 +156,14 @@ impl Error {
                 return None;
             }
             Error::WrongCluster { .. } | Error::Malformed(_) => return None,
+            Error::NotLeader | Error::OutcomeUnknown => return None,
             Error::NotBootstrapped => ErrorType::NotBootstrapped,
             Error::AlreadyBootstrapped => ErrorType::AlreadyBootstrapped,
             Error::StoreTombstone(_) => ErrorType::StoreTombstone,
             Error::IncompatibleVersion { .. } => ErrorType::IncompatibleVersion,
             Error::AddressInUse { .. } => ErrorType::Unknown,
-            Error::AddressOfSpeakingStore { .. } => ErrorType::Unknown,
-            Error::AddressOfSilentStore { .. } => ErrorType::Unknown,
+            Error::AddressOfSpeakingStore { .. } => ErrorType::DuplicatedEntry,
+            Error::AddressOfSilentStore { .. } => ErrorType::DuplicatedEntry,
             Error::UnknownStore(_) | Error::NoSuchStore(_) => ErrorType::Unknown,
             Error::InvalidValue(_) => ErrorType::InvalidValue,
             Error::StaleRegion(_) => ErrorType::Unknown,

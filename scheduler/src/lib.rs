@@ -21,6 +21,7 @@
 //! | [`tso`] | timestamps | `moment` |
 //! | [`persist`] | durable state and its key layout | `error`, `settings`, `balance`, `gc`, `rules` |
 //! | [`cluster`] | owner of all state but timestamps: events in, answers out | all above |
+//! | [`members`] | several schedulers as one raft group | `persist` |
 //! | [`api`] | the JSON interface over HTTP | `cluster`, `server` |
 //! | [`server`] | gRPC and HTTP on one port; persists the cluster's decisions | everything |
 //!
@@ -41,6 +42,7 @@ mod hex;
 pub mod ids;
 pub mod keyspace;
 pub mod location;
+pub mod members;
 pub mod moment;
 pub mod names;
 pub mod operator;

@@ -1,7 +1,8 @@
 //! The scheduler's durable state: its key layout, and the only code that reads and writes it. The backend is a
 //! dedicated data engine.
 //!
-//! All keys are in the column family `raft` (local keys; the scheduler has no user data):
+//! A single scheduler keeps its rows in the column family `raft`. A group keeps the same rows as the data of its
+//! region ([`Layout`]).
 //!
 //! | key | value | written |
 //! | --- | --- | --- |
@@ -25,6 +26,15 @@
 //! | `t` | limit of timestamps in milliseconds, 8 bytes | ahead of use, about once a second |
 //! | `w` id | weights and limits of a store, as JSON | when an operator sets one |
 //!
+//! Only a group writes the following rows, so an older version can still open the directory of a single scheduler:
+//!
+//! | key | value | written |
+//! | --- | --- | --- |
+//! | `c` `g` | the members, as JSON | when they change |
+//! | `u` id | the store that last led a region, 8 bytes | with the region |
+//! | `v` id | since when a store has been silent, in Unix milliseconds | when it is disconnected |
+//! | `y` | temporary settings and pauses of balancers, as JSON | when one is set |
+//!
 //! Numbers are big-endian. A [`Change`] is one row; the cluster decides changes, this file makes them
 //! durable, and then the cluster installs them. Start-up installs the same changes, read back.
 //!
@@ -33,6 +43,9 @@
 //! **Invariant.** Every row but `r` is synced before the response is sent. Losing the last second of region rows is
 //! harmless: the next heartbeat has a newer epoch and replaces the old row.
 
+use crate::cluster::failover::Temporary;
+use crate::members::Roster;
+use skerry_raftstore::keys;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -44,15 +57,13 @@ use skerry_proto::keyspacepb::KeyspaceMeta;
 use skerry_proto::metapb::{Cluster, Region, Store};
 use skerry_proto::types::{ClusterId, RegionId, StoreId};
 use skerry_raftstore::Error as EngineError;
-use skerry_raftstore::engine::{ColumnFamily, Durability, Engine, KeyRange, WriteBatch};
+use skerry_raftstore::engine::{ColumnFamily, Durability, Engine, KeyRange, View, WriteBatch};
 
 use crate::Result;
 use crate::balance::Spec;
 use crate::gc::{Barrier, BarrierName, Points};
 use crate::rules::{Book, Rules};
 use crate::stores::StoreTuning;
-
-const FAMILY: ColumnFamily = ColumnFamily::Raft;
 
 /// One durable fact, and the row it is stored in.
 #[derive(Clone, Debug, PartialEq)]
@@ -103,9 +114,94 @@ pub enum Change {
     EtcdKeyGone(Bytes),
     /// The latest etcd revision.
     EtcdRevision(i64),
+    /// These are the members of the group.
+    Roster(Roster),
+    /// This store led the region last, if any is known.
+    LastLeader(RegionId, Option<StoreId>),
+    /// A store has been silent since this Unix millisecond, or is no longer.
+    SilentSince(StoreId, Option<u64>),
+    /// These temporary settings and pauses are in effect.
+    Temporary(Temporary),
 }
 
-/// Reads and writes the rows in an engine.
+/// Where in an engine the rows are.
+#[derive(Clone, Copy, Debug)]
+pub enum Layout {
+    Single,
+    Group,
+}
+
+impl Layout {
+    fn family(self) -> ColumnFamily {
+        match self {
+            Layout::Single => ColumnFamily::Raft,
+            Layout::Group => ColumnFamily::Raw,
+        }
+    }
+
+    fn key(self, row: &[u8]) -> Bytes {
+        match self {
+            Layout::Single => Bytes::copy_from_slice(row),
+            Layout::Group => keys::data_key(row),
+        }
+    }
+
+    /// Rows begin with a lowercase letter. Lower keys hold a member's seat and raft state.
+    fn range(self) -> KeyRange {
+        KeyRange { start: self.key(b"a"), end: self.key(b"\xff") }
+    }
+
+    /// Reads every row, in the order of the keys.
+    pub fn load(self, view: &dyn View) -> Result<Vec<Change>> {
+        let (mut cursor, prefix) =
+            (view.cursor(self.family(), &self.range())?, self.key(b"").len());
+        let mut changes = Vec::new();
+        let mut is_valid = cursor.seek_to_first()?;
+        while is_valid {
+            changes.push(decode(&cursor.key()[prefix..], cursor.value())?);
+            is_valid = cursor.next()?;
+        }
+        Ok(changes)
+    }
+
+    /// Reads only the members.
+    pub fn roster(self, engine: &dyn Engine) -> Result<Roster> {
+        let value = engine.get(self.family(), &self.key(b"cg"))?;
+        Ok(match value.map(|value| decode(b"cg", &value)).transpose()? {
+            Some(Change::Roster(roster)) => roster,
+            _ => Roster::default(),
+        })
+    }
+
+    pub fn batch(self, changes: &[Change]) -> WriteBatch {
+        let mut batch = WriteBatch::new();
+        for change in changes {
+            match encode(change) {
+                (row, Some(value)) => batch.put(self.family(), self.key(&row), value),
+                (row, None) => batch.delete(self.family(), self.key(&row)),
+            }
+        }
+        batch
+    }
+
+    /// Adds the deletion of all rows to `batch`.
+    pub fn clear(self, batch: &mut WriteBatch) {
+        batch.delete_range(self.family(), self.range());
+    }
+}
+
+/// Returns the cluster id among `rows`.
+pub fn cluster_id(rows: &[Change]) -> Option<ClusterId> {
+    rows.iter().find_map(|row| if let Change::ClusterId(id) = row { Some(*id) } else { None })
+}
+
+/// Returns the timestamp limit among `rows`, or 0.
+pub fn timestamp_limit(rows: &[Change]) -> u64 {
+    let limit = |row: &Change| if let Change::TimestampLimit(ms) = row { Some(*ms) } else { None };
+    rows.iter().find_map(limit).unwrap_or(0)
+}
+
+/// Reads and writes the rows of a single scheduler.
 #[derive(Clone)]
 pub struct Storage {
     engine: Arc<dyn Engine>,
@@ -119,27 +215,12 @@ impl Storage {
 
     /// Every row, in the order of the keys.
     pub fn load(&self) -> Result<Vec<Change>> {
-        let view = self.engine.view();
-        let mut cursor = view.cursor(FAMILY, &KeyRange::default())?;
-        let mut changes = Vec::new();
-        let mut standing = cursor.seek_to_first()?;
-        while standing {
-            changes.push(decode(cursor.key(), cursor.value())?);
-            standing = cursor.next()?;
-        }
-        Ok(changes)
+        Layout::Single.load(&*self.engine.view())
     }
 
     /// Writes `changes` atomically. Blocks on the disk.
     pub fn write(&self, changes: &[Change], durability: Durability) -> Result<()> {
-        let mut batch = WriteBatch::new();
-        for change in changes {
-            match encode(change) {
-                (key, Some(value)) => batch.put(FAMILY, key, value),
-                (key, None) => batch.delete(FAMILY, key),
-            }
-        }
-        Ok(self.engine.write(batch, durability)?)
+        Ok(self.engine.write(Layout::Single.batch(changes), durability)?)
     }
 }
 
@@ -169,6 +250,12 @@ fn encode(change: &Change) -> (Vec<u8>, Option<Vec<u8>>) {
         Change::EtcdKey(pair) => (etcd_row(&pair.key), Some(pair.encode_to_vec())),
         Change::EtcdKeyGone(key) => (etcd_row(key), None),
         Change::EtcdRevision(revision) => (b"ce".to_vec(), number(revision.cast_unsigned())),
+        Change::Roster(roster) => (b"cg".to_vec(), Some(json(roster))),
+        Change::LastLeader(id, store) => {
+            (row(b'u', id.get()), store.map(StoreId::get).and_then(number))
+        }
+        Change::SilentSince(id, ms) => (row(b'v', id.get()), ms.and_then(number)),
+        Change::Temporary(temporary) => (b"y".to_vec(), Some(json(temporary))),
         Change::Keyspace(keyspace) => {
             (row(b'k', u64::from(keyspace.id.unwrap_or_default())), Some(keyspace.encode_to_vec()))
         }
@@ -206,6 +293,14 @@ fn decode(key: &[u8], value: &[u8]) -> Result<Change> {
         [b'e', key @ ..] => {
             message(value).filter(|pair: &KeyValue| pair.key == key).map(Change::EtcdKey)
         }
+        b"cg" => serde_json::from_slice(value).ok().map(Change::Roster),
+        b"y" => serde_json::from_slice(value).ok().map(Change::Temporary),
+        [b'u', id @ ..] => number(id)
+            .zip(number(value))
+            .map(|(id, store)| Change::LastLeader(RegionId::new(id), Some(StoreId::new(store)))),
+        [b'v', id @ ..] => number(id)
+            .zip(number(value))
+            .map(|(id, ms)| Change::SilentSince(StoreId::new(id), Some(ms))),
         [b'k', ..] => message(value).map(Change::Keyspace),
         [b'p', id @ ..] => {
             let id = number(id).and_then(|id| u32::try_from(id).ok());
@@ -351,7 +446,7 @@ mod tests {
         for (key, value) in rows {
             let engine = Arc::new(MemoryEngine::new());
             let mut batch = WriteBatch::new();
-            batch.put(FAMILY, key.to_vec(), value.to_vec());
+            batch.put(ColumnFamily::Raft, key.to_vec(), value.to_vec());
             engine.write(batch, Durability::Synced).expect("write");
             let refused = Storage::new(engine).load().expect_err("this row is damaged").to_string();
             assert!(refused.contains(&key.escape_ascii().to_string()), "{refused}");

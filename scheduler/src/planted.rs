@@ -50,9 +50,41 @@ pub enum Planted {
     BeyondWindow,
     /// The saved timestamp limit is ignored after a restart.
     WindowForgotten,
+    /// A member that leads again goes on with the state of its earlier term.
+    TenureSurvives,
+    /// Timestamps rely on a confirmation of leadership that is older than the request.
+    ConfirmedFirst,
+    /// A new leader reads the rows before it has applied an entry of its own term.
+    OpenedEarly,
+    /// A new leader issues timestamps under the limit that its predecessor saved.
+    LimitOfOldTerm,
+    /// A region's last known leader counts as a report to this scheduler.
+    HintCountsAsReport,
+    /// A wiped member gets its old id back.
+    MemberIdReused,
+    /// A member is promoted before it has the rows.
+    VoteBeforeData,
+    /// A cluster is founded although some schedulers have not answered.
+    FoundedTwice,
+    /// The leader trusts its own clock.
+    WallClockBelieved,
 }
 
 impl Planted {
+    /// The bugs that need several members.
+    pub const OF_MEMBERS: [Planted; 9] = [
+        Planted::TenureSurvives,
+        Planted::ConfirmedFirst,
+        Planted::OpenedEarly,
+        Planted::LimitOfOldTerm,
+        Planted::HintCountsAsReport,
+        Planted::MemberIdReused,
+        Planted::VoteBeforeData,
+        Planted::FoundedTwice,
+        Planted::WallClockBelieved,
+    ];
+
+    /// The bugs of a single scheduler.
     pub const ALL: [Planted; 15] = [
         Planted::StaleHeartbeat,
         Planted::OldTermBelieved,

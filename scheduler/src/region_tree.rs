@@ -46,6 +46,8 @@ pub struct RegionRecord {
     pub region: Region,
     /// The leader as of the last heartbeat; `None` if none has reported to this scheduler yet.
     pub leader: Option<Peer>,
+    /// The leader that the previous scheduler knew. Good enough for clients, but not for decisions.
+    pub last_leader: Option<Peer>,
     /// The leader's term; 0 if unknown.
     pub term: u64,
     /// Peers the leader has not heard from.
@@ -113,6 +115,7 @@ impl RegionRecord {
             flow,
             region,
             leader: report.leader,
+            last_leader: None,
             term,
             down_peers: report.down_peers,
             pending_peers: report.pending_peers,
@@ -120,6 +123,11 @@ impl RegionRecord {
             size_mib,
             keys,
         }
+    }
+
+    /// The replica that clients should try first.
+    pub fn likely_leader(&self) -> Option<Peer> {
+        self.leader.or(self.last_leader)
     }
 
     /// A copy of this record with new region metadata.
@@ -271,6 +279,13 @@ impl RegionTree {
             self.tallies.add(&record);
         }
         *known = Arc::new(record);
+    }
+
+    /// Records the store on which the previous scheduler knew a region's leader.
+    pub fn set_last_leader(&mut self, id: RegionId, store: Option<StoreId>) {
+        let Some(record) = self.by_id.get_mut(&id).map(Arc::make_mut) else { return };
+        record.last_leader = store.and_then(|store| record.region.peer_on_store(store)).copied();
+        planted!(HintCountsAsReport, record.leader = record.last_leader);
     }
 
     /// Removes a region, if it is known.

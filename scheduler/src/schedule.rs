@@ -5,8 +5,8 @@
 //! 3. temporary overrides.
 //!
 //! A backup restore tool keeps renewing temporary limits, because it could not revert a durable change if it crashed.
-//! Temporary overrides end when they expire or the scheduler restarts. A durable override of the same setting is kept,
-//! and applies afterwards.
+//! Temporary overrides end when they expire or a single scheduler restarts. A durable override of the same setting is
+//! kept, and applies afterwards.
 //!
 //! **Invariant.** Only values that differ from the file are stored as overrides. So a tool that writes back every
 //! setting it has read does not mask later changes to the file.

@@ -20,6 +20,8 @@ pub struct StoreRecord {
     pub heartbeat: Option<Heartbeat>,
     /// When this process learned of the store. Silence counts from here until the first heartbeat.
     pub known_since: Moment,
+    /// When the store fell silent, in Unix milliseconds. Only a group saves this, for its next leader.
+    pub silent_since_ms: Option<u64>,
     pub tuning: StoreTuning,
     /// How long the scheduler itself has been paused since the store's last heartbeat.
     pub paused: Duration,
@@ -136,7 +138,9 @@ impl StoreRecord {
     /// Time since the last heartbeat (or since `known_since`), excluding pauses of the scheduler.
     pub fn silence(&self, now: Moment) -> Duration {
         let last = self.heartbeat.as_ref().map_or(self.known_since, |heartbeat| heartbeat.at);
-        now.since(last).saturating_sub(self.paused)
+        let since_ms = self.silent_since_ms.filter(|_| self.heartbeat.is_none());
+        let inherited_ms = since_ms.map_or(0, |since_ms| last.wall_ms.saturating_sub(since_ms));
+        now.since(last).saturating_sub(self.paused) + Duration::from_millis(inherited_ms)
     }
 
     /// The score from the last heartbeat, or 0.
@@ -149,7 +153,7 @@ impl StoreRecord {
         self.heartbeat.as_ref().is_some_and(|heartbeat| heartbeat.stats.is_stopping)
     }
 
-    /// Whether to show the store as unresponsive. For display only: scheduling waits until it is disconnected.
+    /// Whether the store seems unresponsive. Placement waits until it is disconnected.
     pub fn is_silent(&self, now: Moment, patience: StoreTimeouts) -> bool {
         self.has_stopped() || self.silence(now) > patience.disconnected / 2
     }
@@ -239,6 +243,10 @@ impl Stores {
         Ok(store)
     }
 
+    pub fn set_silent_since(&mut self, id: StoreId, since_ms: Option<u64>) {
+        self.records.entry(id).and_modify(|record| record.silent_since_ms = since_ms);
+    }
+
     /// Adds or replaces a durable record.
     pub fn install(&mut self, store: metapb::Store, now: Moment) {
         match self.records.get_mut(&StoreId::new(store.id)) {
@@ -249,6 +257,7 @@ impl Stores {
                     store,
                     heartbeat: None,
                     known_since: now,
+                    silent_since_ms: None,
                     tuning,
                     paused: Duration::ZERO,
                     intake: Intake::default(),

@@ -75,9 +75,11 @@ impl Oracle {
     pub fn restore(limit_ms: u64, window_ms: u64, now: Moment) -> Oracle {
         assert!(window_ms > 0, "without a window every timestamp would need a disk write");
         planted!(WindowForgotten, let limit_ms = 0);
+        let physical_ms = limit_ms;
+        planted!(LimitOfOldTerm, let physical_ms = limit_ms.saturating_sub(window_ms));
         Oracle {
             window_ms,
-            physical_ms: limit_ms,
+            physical_ms,
             logical: 0,
             moved_at: now.monotonic,
             limit_ms,

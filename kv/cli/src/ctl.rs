@@ -24,6 +24,7 @@ mod behind;
 mod gc;
 mod health;
 mod load;
+pub(crate) mod members;
 mod named;
 mod operator;
 mod pairs;
@@ -67,7 +68,7 @@ enum Command {
     /// List, add and cancel operators, the changes in progress on regions
     #[command(subcommand)]
     Operator(operator::Command),
-    /// List and manage balancers
+    /// List and manage the scheduler's members and balancers
     #[command(subcommand)]
     Scheduler(balancer::Command),
     /// Show and change placement settings

@@ -13,7 +13,7 @@ use clap::{Args, ValueEnum};
 use self::director::{Director, Stop};
 use self::screen::Screen;
 use super::say;
-use crate::error::Result;
+use crate::error::{Error, Result};
 
 mod balance;
 mod crowd;
@@ -21,6 +21,7 @@ mod director;
 mod failover;
 mod frame;
 mod picture;
+mod scheduler_failover;
 mod screen;
 mod split;
 mod stage;
@@ -40,6 +41,9 @@ pub(super) struct Arguments {
     /// Initial number of stores
     #[arg(long, default_value_t = 3, value_name = "COUNT", value_parser = clap::value_parser!(u16).range(3..=8))]
     stores: u16,
+    /// For failover: run three schedulers, and kill their leader instead of a store
+    #[arg(long)]
+    scheduler: bool,
     /// Random seed; decides what clients write and, where any would do, which store dies
     #[arg(long, default_value_t = 1)]
     seed: u64,
@@ -96,13 +100,18 @@ pub(super) fn run(arguments: Arguments) -> Result<()> {
 
 /// Runs the demo. Returns the text to print at the end.
 async fn show(arguments: &Arguments) -> std::result::Result<String, Stop> {
-    let Arguments { demo, stores, seed, .. } = *arguments;
+    let Arguments { demo, stores, seed, scheduler, .. } = *arguments;
+    if scheduler && !matches!(demo, Story::Failover) {
+        return Err(Error("--scheduler applies only to the failover demo".to_string()).into());
+    }
+    let schedulers = if scheduler { scheduler_failover::SCHEDULERS } else { 1 };
     let config = [COMMON, demo.config()].concat();
     let screen = Screen::open(arguments.plain, arguments.json)?;
-    let mut director = Director::begin(demo.title(), seed, stores, &config, screen)?;
+    let mut director = Director::begin(demo.title(), seed, schedulers, stores, &config, screen)?;
     let summary = match demo {
         Story::Split => split::play(&mut director, stores).await?,
         Story::Balance => balance::play(&mut director, stores).await?,
+        Story::Failover if scheduler => scheduler_failover::play(&mut director, stores).await?,
         Story::Failover => failover::play(&mut director, stores).await?,
     };
     let words = match arguments.json {

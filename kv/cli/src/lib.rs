@@ -36,6 +36,7 @@ mod error;
 mod guarded;
 mod http;
 mod manual;
+mod node;
 mod playground;
 mod progress;
 mod ready_file;
@@ -77,6 +78,8 @@ struct CommandLine {
 enum Command {
     /// Run a whole cluster in this process: a scheduler and its stores
     Playground(playground::Arguments),
+    /// Run a store and a scheduler: the same command on each of three machines is a cluster
+    Node(node::Arguments),
     /// Run one store
     Server(server::Arguments),
     /// Run the scheduler (placement driver)
@@ -170,6 +173,7 @@ fn with_advice(mut error: clap::Error) -> clap::Error {
 fn run(command: Command) -> Result<()> {
     match command {
         Command::Playground(arguments) => playground::run(arguments),
+        Command::Node(arguments) => node::run(arguments),
         Command::Server(arguments) => server::run(arguments),
         Command::Scheduler(arguments) => scheduler::run(arguments),
         Command::Config(command) => config::run(command),

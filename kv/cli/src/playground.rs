@@ -12,15 +12,15 @@ use std::path::{Path, PathBuf};
 use clap::Args;
 use skerry_kv::config::address::from_here;
 use skerry_kv::node::opened::Opened;
-use skerry_kv::node::scheduler::{self, Opened as OpenedScheduler};
 use skerry_kv::node::together::{self, Member, StartOptions};
 use skerry_kv::node::{Link, Listeners, Node, PortFlags};
-use skerry_raftstore::time;
+use skerry_kv::node::{member, scheduler};
 use slog::Logger;
-use tokio::sync::{oneshot, watch};
+use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 
 use super::ready_file::{ReadyFile, ReadyInfo};
+use super::scheduler::Beside;
 use super::{Common, StopSignals, say, serve};
 use crate::error::{Error, Result};
 
@@ -53,6 +53,9 @@ pub(super) struct Arguments {
     /// or on all if there are fewer
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u16).range(1..=i64::from(STORES_MAX)))]
     stores: Option<u16>,
+    /// How many schedulers, on consecutive ports; default 1, or as many as the data directory has
+    #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u16).range(1..=5))]
+    schedulers: Option<u16>,
     /// Where the scheduler listens; port 0 picks a free port, here and below
     #[arg(long, value_name = "HOST:PORT")]
     scheduler_addr: Option<String>,
@@ -116,11 +119,17 @@ struct Place {
 async fn play(mut plan: Plan, place: &Place, logger: Logger) -> Result<()> {
     let mut signals = StopSignals::catch()?;
     signals.temporary = place.is_ephemeral.then(|| place.data.clone());
-    let (scheduler_port, members) = bind(&mut plan, &place.data, &logger).await?;
-    let (config, directory) = (plan.first().scheduler.clone(), place.data.join("scheduler"));
+    let (ports, members) = bind(&mut plan, &place.data, &logger).await?;
     let opening = spawn_blocking({
-        let logger = logger.clone();
-        move || OpenedScheduler::open(&config, &directory, logger)
+        let (configs, data, logger) = (plan.schedulers.clone(), place.data.clone(), logger.clone());
+        let open = move |(config, number)| {
+            member::Opened::open(
+                &config,
+                &data.join(plan::scheduler_directory(number)),
+                logger.clone(),
+            )
+        };
+        move || configs.into_iter().zip(1..).map(open).collect::<skerry_kv::Result<Vec<_>>>()
     });
     let members = together::open(members).await;
     // If both fail, the cause is the same, so one error is enough.
@@ -128,21 +137,14 @@ async fn play(mut plan: Plan, place: &Place, logger: Logger) -> Result<()> {
         .await
         .map_err(|error| Error(format!("the scheduler failed to open: {error}")))??;
     let members = members?;
-    let (stop, stopped) = oneshot::channel::<()>();
-    let scheduler = tokio::spawn(async {
-        // An error means that the sender is gone: the playground is ending.
-        let stop = async { stopped.await.unwrap_or_default() };
-        if let Err(error) = opened.serve(scheduler_port, stop).await {
-            time::fatal(&error.to_string());
-        }
-    });
+    let schedulers = Beside::start(opened.into_iter().zip(ports));
     let mut nodes = Vec::new();
     let played =
         until_asked_to_stop(&plan, members, place, &logger, &mut signals, &mut nodes).await;
     let stopping = async {
         together::stop(nodes).await?;
-        let _ = stop.send(());
-        scheduler.await.map_err(|error| Error(format!("the scheduler failed: {error}")))
+        schedulers.stop(false).await;
+        Ok(())
     };
     let stopped = signals.or_force_exit(stopping).await;
     if !place.is_ephemeral && played.is_ok() && stopped.is_ok() {
@@ -156,9 +158,17 @@ async fn bind(
     plan: &mut Plan,
     data: &Path,
     logger: &Logger,
-) -> Result<(scheduler::Port, Vec<Member>)> {
-    let mut config = plan.first().scheduler.clone();
-    let port = scheduler::bind(&mut config, SCHEDULER_PORT).await?;
+) -> Result<(Vec<tokio::net::TcpListener>, Vec<Member>)> {
+    let mut ports = Vec::new();
+    for config in &mut plan.schedulers {
+        ports.push(scheduler::bind(config, SCHEDULER_PORT).await?);
+    }
+    if ports.len() > 1 {
+        let all: Vec<String> =
+            plan.schedulers.iter().map(|config| config.advertised().to_string()).collect();
+        plan.schedulers.iter_mut().for_each(|config| config.join = all.clone());
+    }
+    let config = &plan.schedulers[0];
     let mut members = Vec::new();
     for (number, store) in (1..).zip(&mut plan.stores) {
         store.scheduler = config.clone();
@@ -172,7 +182,7 @@ async fn bind(
             config: store.clone(),
         });
     }
-    Ok((port, members))
+    Ok((ports, members))
 }
 
 /// Starts the stores, announces readiness, and returns on a signal at any point. Started stores are left in `nodes`.
@@ -191,7 +201,7 @@ async fn until_asked_to_stop(
         return Ok(());
     }
     tokio::select! {
-        ready = ready::until_ready(plan.first(), plan.stores.len(), &place.data, logger) => ready?,
+        ready = ready::until_ready(plan, &place.data, logger) => ready?,
         () = signals.next() => return Ok(()),
     }
     let servers = || plan.stores.iter().map(|store| &store.server);

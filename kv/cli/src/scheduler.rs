@@ -1,9 +1,15 @@
 //! `skerry scheduler`: the placement driver in a process of its own; a playground starts it beside a store.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use clap::Args;
-use skerry_kv::node::scheduler::{self, Opened, bind};
+use futures_util::FutureExt;
+use skerry_kv::node::member::{self, Opened};
+use skerry_kv::node::scheduler::bind;
+use skerry_raftstore::time::fatal;
+use tokio::net::TcpListener;
+use tokio::sync::watch;
+use tokio::task::JoinSet;
 
 use super::ready_file::{ReadyFile, ReadyInfo};
 use super::{Common, StopSignals, checked, data_directory, recover, say, serve, set};
@@ -22,6 +28,18 @@ pub(super) struct Arguments {
     /// Keep data here; default `scheduler` below `storage.data-dir`
     #[arg(long, value_name = "DIR")]
     data_dir: Option<PathBuf>,
+    /// Other schedulers, to join or to found a cluster with; may include this one
+    #[arg(long, value_name = "HOST:PORT,...")]
+    join: Option<String>,
+    /// The name in lists of members
+    #[arg(long)]
+    name: Option<String>,
+    /// Show how this member would go on alone after most of its group is lost for good, then exit
+    #[arg(long, conflicts_with = "recover")]
+    lost_majority: bool,
+    /// Carry out the plan of --lost-majority
+    #[arg(long, requires = "lost_majority")]
+    yes: bool,
     /// Rebuild lost scheduler data from the stores; list the status addresses of all of them
     #[arg(long, value_name = "HOST:PORT,...", value_delimiter = ',')]
     recover: Vec<String>,
@@ -37,24 +55,84 @@ pub(super) fn run(arguments: Arguments) -> Result<()> {
     let mut config = arguments.common.load()?.config;
     set(&mut config.scheduler.addr, arguments.addr);
     set(&mut config.scheduler.advertise_addr, arguments.advertise_addr);
+    set(&mut config.scheduler.join, arguments.join.as_deref().map(super::schedulers).transpose()?);
+    set(&mut config.scheduler.name, arguments.name);
     let mut config = checked(config)?;
     let ready_file = ReadyFile::at(arguments.ready_file)?;
     let directory =
         arguments.data_dir.unwrap_or_else(|| data_directory(&config.storage, "scheduler"));
+    if arguments.lost_majority {
+        return go_on_alone(&directory, arguments.yes);
+    }
     serve(&config.clone(), async |logger| {
         let mut signals = StopSignals::catch()?;
         let listener = bind(&mut config.scheduler, "--addr").await?;
         if !arguments.recover.is_empty() {
             let lost = arguments.lost.iter().copied().collect();
             let witnesses = recover::ask(&arguments.recover).await?;
-            scheduler::recover(&witnesses, &lost, &config.scheduler, &directory)?;
+            member::recover::from_stores(&witnesses, &lost, &config.scheduler, &directory)?;
         }
         let opened = Opened::open(&config.scheduler, &directory, logger)?;
-        let opened = opened.keeping_reserve(&config.storage);
+        let reserve = opened.keep_reserve(&config.storage);
         let scheduler = config.scheduler.advertised().to_string();
         let ready = format!("Ready: scheduler {scheduler}\n");
         ready_file.write(&ReadyInfo { scheduler, data: directory, ..ReadyInfo::default() })?;
         say(&ready);
-        Ok(opened.serve(listener, async { signals.next().await }).await?)
+        let served = opened.serve(listener, signals.next().map(|()| true)).await;
+        reserve.abort();
+        Ok(served?)
     })
+}
+
+fn go_on_alone(directory: &Path, is_confirmed: bool) -> Result<()> {
+    let (plan, applied) = member::recover::from_survivor(directory, is_confirmed)?;
+    let next = match is_confirmed {
+        true => {
+            "Done. Start this scheduler as usual. Remove the scheduler data of the others before they join again."
+        }
+        false => {
+            "Nothing was changed. Make sure that the other members are stopped for good, then repeat with --yes."
+        }
+    };
+    say(&format!(
+        "This member has applied the group's log up to index {applied}; of several survivors, use the highest.\n  \
+         It becomes the only scheduler, without {}.\n  \
+         Timestamps go on at {} ms since 1970, and ids above {}.\n  \
+         Settings, barriers and keyspaces that it has not received are lost.\n{next}\n",
+        plan.dropped.join(" and "),
+        plan.limit_ms,
+        plan.id_bound,
+    ));
+    Ok(())
+}
+
+/// Schedulers that run beside stores, each on its own task.
+pub(super) struct Beside {
+    /// Tells them to stop, and whether to hand over first.
+    stop: watch::Sender<Option<bool>>,
+    tasks: JoinSet<()>,
+}
+
+impl Beside {
+    /// A scheduler that fails ends the process.
+    pub(super) fn start(schedulers: impl IntoIterator<Item = (Opened, TcpListener)>) -> Beside {
+        let (stop, mut tasks) = (watch::Sender::new(None), JoinSet::new());
+        for (opened, listener) in schedulers {
+            let mut stop = stop.subscribe();
+            let stop = async move {
+                stop.wait_for(Option::is_some).await.is_ok_and(|it| *it == Some(true))
+            };
+            tasks.spawn(
+                opened
+                    .serve(listener, stop)
+                    .map(|served| served.unwrap_or_else(|error| fatal(&error.to_string()))),
+            );
+        }
+        Beside { stop, tasks }
+    }
+
+    pub(super) async fn stop(self, hands_over: bool) {
+        self.stop.send_replace(Some(hands_over));
+        self.tasks.join_all().await;
+    }
 }

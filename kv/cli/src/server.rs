@@ -87,7 +87,7 @@ pub(super) fn run(arguments: Arguments) -> Result<()> {
 
 /// Derives the default status address from the store's, so that stores on one machine do not collide. Returns `None` if
 /// the port would be out of range.
-fn status_beside(address: &str) -> Option<String> {
+pub(super) fn status_beside(address: &str) -> Option<String> {
     let port: u16 = address.rsplit_once(':')?.1.parse().ok()?;
     match port {
         // The OS picks both ports.

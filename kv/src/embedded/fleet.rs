@@ -182,7 +182,7 @@ async fn serve(
 ) -> crate::Result<()> {
     let mut config = plan.stores[0].scheduler.clone();
     let (port, members) = connect(plan, &mut config).await?;
-    let opened = Opened::with_clock(
+    let opened = Opened::open(
         &config,
         &plan.path.join("scheduler"),
         plan.clock.clone(),
@@ -228,7 +228,7 @@ async fn connect(
         let (port, channel) = scheduler::in_process_port();
         return Ok((port, vec![member(1, only.clone(), Link::InProcess(channel))]));
     }
-    let port = scheduler::bind(scheduler, PORT).await?;
+    let port = Port::Tcp(scheduler::bind(scheduler, PORT).await?);
     let mut members = Vec::new();
     for (mut config, number) in plan.stores.iter().cloned().zip(1..) {
         config.server.scheduler_addr = from_here(&scheduler.addr);
@@ -257,7 +257,7 @@ async fn start_stores(
     };
     // On a timeout, replication continues in the background and calls wait as needed.
     let _ = tokio::time::timeout(REPLICAS_TIMEOUT, replicated).await;
-    scheduler.start_collecting().map_err(scheduler::convert)?;
+    scheduler.start_collecting()?;
     // Without ports, all earlier transactions died with their process. Clients on a network outlive a restart.
     let dead_before = if nodes.len() == 1 { scheduler.timestamp().await } else { Ts::ZERO };
     let services =

@@ -55,6 +55,10 @@ pub async fn claim(
             let advice = advice(&failure, before.is_some());
             let reason =
                 format!("the scheduler refuses this store as store {id} at {address}: {failure}");
+            if matches!(&failure, Failure::Refused(error) if error.r#type() == ErrorType::DuplicatedEntry)
+            {
+                return Err(Error::AddressTaken(reason));
+            }
             Err(Error::Startup(format!("{reason}{advice}")))
         }
     }

@@ -3,7 +3,7 @@
 //! One task runs for the life of the store:
 //!
 //! 1. after every scheduler outage, it registers the store again (the address may have changed, or the scheduler
-//!    restarted) and opens a new region heartbeat stream;
+//!    restarted) and opens a new region heartbeat stream at the leader;
 //! 2. on a new stream it reports all regions at once, and from then on periodically those that are awake;
 //! 3. it sends store heartbeats on their own, shorter interval;
 //! 4. it forwards replicas' reports as they arrive, or drops them if the stream is full: replicas report again;
@@ -15,11 +15,19 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::OptionFuture;
 use skerry_proto::{metapb, pdpb};
 use slog::{Logger, error, info, warn};
 use tokio::sync::mpsc;
 
 use super::scheduler_client::{Failure, Outcome, RegionHeartbeats, SchedulerClient};
+
+/// The pause before a stream that has ended is reopened. Clients may be waiting to learn of new leaders.
+const REOPEN_PAUSE: Duration = Duration::from_millis(50);
+/// After this many in a row, it waits for the next heartbeat instead.
+const SHORT_STREAMS_MAX: u32 = 20;
+/// The pause between attempts while no scheduler answers.
+const RETRY_PAUSE: Duration = Duration::from_millis(500);
 
 /// Supplies the contents of heartbeats.
 pub trait Vitals: Send + Sync {
@@ -28,6 +36,8 @@ pub trait Vitals: Send + Sync {
     /// Prompts the leaders to report. Sleeping ones are needed only on a new stream, whose scheduler may not know them.
     fn prompt_reports(&self, sleepers: bool);
     fn registration(&self) -> metapb::Store;
+    /// Saves the schedulers' addresses for the next start.
+    fn save_schedulers(&self, _addresses: String) {}
     /// Handles the scheduler's response to a region heartbeat.
     fn instructed(&self, answer: pdpb::RegionHeartbeatResponse);
 }
@@ -63,6 +73,9 @@ pub struct Heartbeats {
     until_regions: Duration,
     /// The result of the last heartbeat, so that only changes are logged.
     standing: BeatResult,
+    saved_schedulers: String,
+    /// Streams in a row that ended before the next heartbeat.
+    short_streams: u32,
 }
 
 impl Heartbeats {
@@ -75,6 +88,8 @@ impl Heartbeats {
     ) -> Heartbeats {
         let until_regions = Duration::ZERO;
         Heartbeats {
+            saved_schedulers: String::new(),
+            short_streams: 0,
             scheduler,
             vitals,
             intervals,
@@ -91,14 +106,31 @@ impl Heartbeats {
         let mut ticks = tokio::time::interval(self.intervals.store);
         ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         loop {
+            let closed = OptionFuture::from(self.stream.as_mut().map(RegionHeartbeats::closed));
             tokio::select! {
+                Some(()) = closed => {
+                    self.stream = None;
+                    ticks.reset_after(self.reopen_pause());
+                }
                 _ = ticks.tick() => {
                     let result = self.tick().await;
                     self.note(result);
+                    if self.standing == BeatResult::Unreachable {
+                        ticks.reset_after(RETRY_PAUSE.min(self.intervals.store));
+                    }
                 }
                 Some(report) = self.reports.recv() => self.forward(report),
             }
         }
+    }
+
+    /// Counts a stream that has ended, and returns the pause before the next. Only the leader keeps one open.
+    fn reopen_pause(&mut self) -> Duration {
+        self.short_streams += 1;
+        if self.short_streams == SHORT_STREAMS_MAX {
+            warn!(self.logger, "region reports are refused; can this store reach every scheduler?");
+        }
+        if self.short_streams < SHORT_STREAMS_MAX { REOPEN_PAUSE } else { self.intervals.store }
     }
 
     /// Forwards a replica's report. Drops it if the stream is missing or full: the replica reports again.
@@ -111,7 +143,19 @@ impl Heartbeats {
 
     /// Sends one heartbeat. After an outage, first registers the store and reports all regions.
     async fn tick(&mut self) -> Outcome<()> {
-        if self.stream.as_ref().is_none_or(RegionHeartbeats::is_closed) {
+        // A frozen leader does not close its streams, and members come and go.
+        self.scheduler.follow_leader().await;
+        let addresses = self.scheduler.addresses();
+        if std::mem::replace(&mut self.saved_schedulers, addresses.clone()) != addresses {
+            self.vitals.save_schedulers(addresses);
+        }
+        if self.stream.is_some() {
+            self.short_streams = 0;
+        }
+        let is_useless = |stream: &RegionHeartbeats| {
+            stream.is_closed() || stream.opened_at != self.scheduler.current()
+        };
+        if self.stream.as_ref().is_none_or(is_useless) {
             self.stream = None;
             self.scheduler.put_store(self.vitals.registration()).await?;
             let vitals = self.vitals.clone();

@@ -25,7 +25,8 @@ const ANSWER_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Shared by all components that connect to stores.
 pub struct Resolver {
-    scheduler: Arc<SchedulerClient>,
+    /// `None` if addresses are only learned.
+    scheduler: Option<Arc<SchedulerClient>>,
     cache: Arc<AddressCache>,
 }
 
@@ -49,12 +50,12 @@ struct Known {
 impl Resolver {
     /// Creates a resolver with an empty in-memory cache.
     pub fn new(scheduler: Arc<SchedulerClient>) -> Resolver {
-        Resolver { scheduler, cache: Arc::default() }
+        Resolver { scheduler: Some(scheduler), cache: Arc::default() }
     }
 
     /// Creates a resolver that loads its cache from `engine` and persists it there.
     pub fn kept(
-        scheduler: Arc<SchedulerClient>,
+        scheduler: Option<Arc<SchedulerClient>>,
         engine: Arc<dyn Engine>,
     ) -> skerry_raftstore::Result<Resolver> {
         let known = Mutex::new(read(&*engine)?);
@@ -77,7 +78,9 @@ impl Resolver {
     }
 
     async fn ask(&self, store_id: StoreId) -> Outcome<String> {
-        let store = self.scheduler.store(store_id).await?;
+        let unknown =
+            || Failure::Unreachable(format!("the address of {store_id} is not known yet"));
+        let store = self.scheduler.as_ref().ok_or_else(unknown)?.store(store_id).await?;
         if store.node_state() == NodeState::Removed || store.address.is_empty() {
             if self.cache.known().remove(&store_id).is_some() {
                 self.persist(store_id);
@@ -157,7 +160,7 @@ mod tests {
 
     /// A resolver whose scheduler is unreachable.
     fn resolver(engine: &Arc<dyn Engine>) -> Resolver {
-        Resolver::kept(nobody(), Arc::clone(engine)).expect("memory is read")
+        Resolver::kept(Some(nobody()), Arc::clone(engine)).expect("memory is read")
     }
 
     /// Regression test: a broken connection was never restored while the scheduler was down.
@@ -181,7 +184,8 @@ mod tests {
     #[tokio::test]
     async fn a_store_that_has_left_is_forgotten_for_good() {
         let (scheduler, engine) = (StandIn::default(), Arc::new(MemoryEngine::new()));
-        let resolver = Resolver::kept(scheduler.client().await, engine.clone()).expect("memory");
+        let resolver =
+            Resolver::kept(Some(scheduler.client().await), engine.clone()).expect("memory");
         resolver.learn(STORE, "a:1");
         until("it is kept", || read(&*engine).expect("memory").contains_key(&STORE)).await;
         let node_state = NodeState::Removed.into();

@@ -46,6 +46,8 @@ where
 
 /// An open stream for heartbeats of regions.
 pub struct RegionHeartbeats {
+    /// The [`SchedulerClient::current`] address when it was opened.
+    pub opened_at: usize,
     sender: mpsc::Sender<pdpb::RegionHeartbeatRequest>,
     stream: tokio::task::JoinHandle<std::result::Result<(), Status>>,
 }
@@ -67,7 +69,7 @@ impl RegionHeartbeats {
             }
             Ok(())
         });
-        RegionHeartbeats { sender, stream }
+        RegionHeartbeats { opened_at: scheduler.current(), sender, stream }
     }
 
     /// Sends a heartbeat unless the queue is full.
@@ -77,7 +79,12 @@ impl RegionHeartbeats {
     }
 
     pub fn is_closed(&self) -> bool {
-        self.sender.is_closed()
+        self.sender.is_closed() || self.stream.is_finished()
+    }
+
+    /// Resolves when the stream has ended. It must be dropped then.
+    pub async fn closed(&mut self) {
+        let _ = (&mut self.stream).await;
     }
 }
 

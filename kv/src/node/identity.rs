@@ -38,8 +38,13 @@ pub(super) async fn known(
         let path = directory.path().to_path_buf();
         Error::Store(skerry_raftstore::Error::DirectoryMismatch { path, reason })
     })?;
-    check_cluster(directory, scheduler).await?;
     scheduler.expect_cluster(cluster_id);
+    if let Err(Failure::WrongCluster(_)) = scheduler.cluster_id().await {
+        // Ask again without an expectation, so that the error can name both clusters.
+        scheduler.expect_cluster(0);
+        check_cluster(directory, scheduler).await?;
+        scheduler.expect_cluster(cluster_id);
+    }
     Ok(Some(StoreIdentity { cluster_id, store_id: StoreId::new(store_id), api_version }))
 }
 

@@ -141,7 +141,7 @@ async fn is_ours(
     Ok(known.region.is_some_and(|known| known.peers == region.peers))
 }
 
-fn has_regions(engine: &dyn Engine) -> Result<bool> {
+pub(super) fn has_regions(engine: &dyn Engine) -> Result<bool> {
     let (start, end) = keys::region_states();
     let view = engine.view();
     let mut cursor = view.cursor(ColumnFamily::Raft, &KeyRange { start, end })?;

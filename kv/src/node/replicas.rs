@@ -62,7 +62,7 @@ impl Replicas {
             right_derive: raft.right_derive,
             tick: Duration::from_millis(raft.tick_ms),
         };
-        let resolver = Arc::new(Resolver::kept(scheduler.clone(), data.clone())?);
+        let resolver = Arc::new(Resolver::kept(Some(scheduler.clone()), data.clone())?);
         let store = Store::open(StoreParts {
             store_id,
             engine: data,

@@ -24,6 +24,9 @@ use crate::slow_score::slow_score;
 use crate::storage::{Room, Storage};
 use crate::txn::TxnStore;
 
+/// Lists the schedulers that a store has learned of, so that it can start while the configured ones are down.
+pub(super) const SCHEDULERS_FILE: &str = "schedulers";
+
 /// Supplies the contents of heartbeats and of `/status`.
 pub(super) struct StoreVitals {
     identity: StoreIdentity,
@@ -228,6 +231,14 @@ impl Vitals for StoreVitals {
 
     fn registration(&self) -> metapb::Store {
         store_record(&self.identity, &self.config, &self.directory)
+    }
+
+    fn save_schedulers(&self, addresses: String) {
+        let file = self.directory.join(SCHEDULERS_FILE);
+        if addresses.contains(',') {
+            // Only a hint, so neither a failure nor a torn file matters.
+            tokio::task::spawn_blocking(move || std::fs::write(file, addresses));
+        }
     }
 
     fn instructed(&self, answer: pdpb::RegionHeartbeatResponse) {

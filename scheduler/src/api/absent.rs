@@ -37,15 +37,7 @@ const PATHS: Reasons = &[
     ),
     (&["/admin/cluster/markers/{name}"], "there is no restore from snapshots of volumes"),
     (&["/admin/persist-file/{name}"], MAJORITY),
-    (
-        &[
-            "/leader/resign",
-            "/leader/transfer/{name}",
-            "/members/{*rest}",
-            "/tso/allocator/transfer/{name}",
-        ],
-        "there is one scheduler: no other could lead",
-    ),
+    (&["/tso/allocator/transfer/{name}"], "the leader issues all timestamps"),
     (
         &["/checker/{name}"],
         "checkers do not pause; halt-scheduling = true stops all but manual operators",

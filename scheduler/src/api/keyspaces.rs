@@ -69,7 +69,7 @@ async fn list(State(api): State<Api>, uri: Uri) -> Answer<Page> {
     let wrong = |_| refused(format!("{token:?} is not a page token"));
     let start = if token.is_empty() { 0 } else { token.parse().map_err(wrong)? };
     let limit = parameters.limit(usize::MAX)?;
-    let mut found = api.shared.cluster().keyspaces(start, 0)?;
+    let mut found = api.tenure.cluster().keyspaces(start, 0)?;
     let next = found.get(limit).map(|next| next.id.unwrap_or_default().to_string());
     found.truncate(limit);
     let keyspaces = found.into_iter().map(|keyspace| Shape::new(keyspace).0).collect();
@@ -77,12 +77,12 @@ async fn list(State(api): State<Api>, uri: Uri) -> Answer<Page> {
 }
 
 async fn by_name(State(api): State<Api>, Path(name): Path<String>) -> Answer<Shape> {
-    Ok(Shape::new(api.shared.cluster().keyspace_by_name(&name)?))
+    Ok(Shape::new(api.tenure.cluster().keyspace_by_name(&name)?))
 }
 
 async fn by_id(State(api): State<Api>, Path(id): Path<String>) -> Answer<Shape> {
     let id = id.parse().map_err(|_| refused(format!("{id:?} is not a keyspace id")))?;
-    Ok(Shape::new(api.shared.cluster().keyspace_by_id(id)?))
+    Ok(Shape::new(api.tenure.cluster().keyspace_by_id(id)?))
 }
 
 #[derive(Deserialize)]
@@ -96,10 +96,10 @@ struct New {
 async fn create(State(api): State<Api>, body: Bytes) -> Answer<Shape> {
     let New { name, config } = parsed(&body)?;
     let config = config.unwrap_or_default();
-    let planned = api.shared.cluster().plan_keyspace(&name)?;
+    let planned = api.tenure.cluster().plan_keyspace(&name)?;
     cut(&api, planned).await?;
     let event = move |cluster: &mut Cluster, now| cluster.create_keyspace(&name, config, now);
-    let keyspace = api.shared.decide(event).await?;
+    let keyspace = api.tenure.decide(event).await?;
     let id = keyspace.id.unwrap_or_default();
     if id != planned {
         // A concurrent request took the planned id.
@@ -114,7 +114,7 @@ async fn cut(api: &Api, id: u32) -> Result<(), Refusal> {
     let bounds = [KeyMode::Raw, KeyMode::Transactional].map(|mode| keyspace_bounds(mode, id));
     let keys: Vec<Bytes> =
         bounds.into_iter().flat_map(|(start, end)| [start.into(), end.into()]).collect();
-    let several = moves::split(&api.shared, &keys, LOOKS).await?;
+    let several = moves::split(&api.tenure, &keys, LOOKS).await?;
     match several.failed.iter().next() {
         None => Ok(()),
         Some((region, reason)) => {
@@ -133,7 +133,7 @@ struct Configuration {
 
 async fn configure(State(api): State<Api>, Path(name): Path<String>, body: Bytes) -> Answer<Shape> {
     let Configuration { config } = parsed(&body)?;
-    let decided = api.shared.decide(move |cluster, _| cluster.configure_keyspace(&name, config));
+    let decided = api.tenure.decide(move |cluster, _| cluster.configure_keyspace(&name, config));
     Ok(Shape::new(decided.await?))
 }
 
@@ -148,6 +148,6 @@ async fn set_state(State(api): State<Api>, Path(name): Path<String>, body: Bytes
     let known = KeyspaceState::from_str_name(&state.to_uppercase());
     let state = known.ok_or_else(|| refused(format!("no state is called {state:?}")))?;
     let decided =
-        api.shared.decide(move |cluster, now| cluster.set_keyspace_state(&name, state, now));
+        api.tenure.decide(move |cluster, now| cluster.set_keyspace_state(&name, state, now));
     Ok(Shape::new(decided.await?))
 }

@@ -63,8 +63,10 @@ pub(super) async fn page(State(api): State<Api>) -> impl IntoResponse {
 
 fn text(api: &Api) -> String {
     let mut page = Page::default();
-    let now = api.shared.now();
-    let cluster = api.shared.cluster();
+    let now = api.tenure.now();
+    let cluster = api.tenure.cluster();
+    page.gauge("skerry_scheduler_leads", "1 on the leader. Other members have only this metric.");
+    page.value("", 1);
     page.gauge("skerry_scheduler_bootstrapped", "1 if there is a cluster.");
     page.value("", u64::from(cluster.is_bootstrapped()));
     // There are no other metrics before bootstrap.

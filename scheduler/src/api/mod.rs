@@ -22,6 +22,7 @@ mod gc;
 mod hot;
 mod input;
 mod keyspaces;
+mod members;
 mod metrics;
 mod operators;
 mod regions;
@@ -34,22 +35,21 @@ mod statistics;
 mod stores;
 mod text;
 
+use crate::server::gateway::is_grpc;
 use std::sync::Arc;
 
 use axum::Router;
 use axum::extract::{Request, State};
-use axum::http::{HeaderMap, HeaderValue, Method, StatusCode, Uri, header};
+use axum::http::{HeaderMap, Method, StatusCode, Uri, header};
 use axum::middleware::{Next, from_fn};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use serde_json::{Value, json};
-use skerry_proto::pdpb::Member;
 
 pub(crate) use self::settings::overridden;
-use self::shapes::MemberShape;
 use self::text::calendar;
 use crate::Error;
-use crate::server::{COMPATIBLE_VERSION, Shared};
+use crate::server::{COMPATIBLE_VERSION, Tenure};
 
 const PREFIX: &str = "/pd/api/v1";
 const PREFIX_OF_KEYSPACES: &str = "/pd/api/v2";
@@ -57,24 +57,23 @@ const PREFIX_OF_KEYSPACES: &str = "/pd/api/v2";
 /// State shared by all handlers.
 #[derive(Clone)]
 struct Api {
-    shared: Arc<Shared>,
-    member: Arc<Member>,
+    tenure: Arc<Tenure>,
+    /// The advertised address.
+    address: Arc<str>,
 }
 
 /// A handler's result.
 type Answer<T> = Result<Json<T>, Refusal>;
 
 /// The router with its fallback, to which the gRPC services are added.
-pub(crate) fn router(shared: Arc<Shared>, member: Member) -> Router {
+pub(crate) fn router(tenure: Arc<Tenure>, address: &str) -> Router {
     let paths = Router::new()
         .route("/ping", get(async || ()))
         .route("/version", get(version))
         .route("/status", get(status))
-        .route("/health", get(health))
-        .route("/members", get(members))
-        .route("/leader", get(leader))
         .route("/cluster", get(cluster))
         .route("/cluster/status", get(cluster_status))
+        .merge(members::router())
         .merge(resolved::router())
         .merge(gc::router())
         .merge(regions::router())
@@ -93,13 +92,12 @@ pub(crate) fn router(shared: Arc<Shared>, member: Member) -> Router {
         .merge(absent::root_router())
         // Always ready: requests are served only after all rows are loaded.
         .route("/pd/api/v2/ready", get(async || ()))
-        .route("/pd/ping", get(async || ()))
-        .route("/pd/health", get(health))
+        .route("/pd/health", get(members::health))
         .route("/metrics", get(metrics::page))
         // etcd's health path, for probes that know no other.
         .route("/health", get(async || axum::Json(json!({ "health": "true" }))))
         .fallback(unknown_path)
-        .with_state(Api { shared, member: Arc::new(member) })
+        .with_state(Api { tenure, address: address.into() })
 }
 
 /// The router would answer HEAD wherever there is GET.
@@ -111,8 +109,7 @@ async fn refuse_head(request: Request, next: Next) -> Response {
 }
 
 async fn unknown_path(headers: HeaderMap, uri: Uri) -> Response {
-    let kind = headers.get(header::CONTENT_TYPE).map(HeaderValue::as_bytes);
-    if kind.is_some_and(|kind| kind.starts_with(b"application/grpc")) {
+    if is_grpc(&headers) {
         // Avoid "is not served": the Go client takes those words to mean that the leader has changed.
         let status = tonic::Status::unimplemented(format!("{} does not exist here", uri.path()));
         return status.into_http::<axum::body::Body>();
@@ -148,6 +145,7 @@ impl From<Error> for Refusal {
             Error::NoSuchStore(_) | Error::UnknownRegion(_) | Error::NoOperator(_) => {
                 StatusCode::NOT_FOUND
             }
+            Error::NotLeader => StatusCode::MISDIRECTED_REQUEST,
             Error::StoreTombstone(_) => StatusCode::GONE,
             Error::InvalidValue(_) | Error::Malformed(_) => StatusCode::BAD_REQUEST,
             _ => StatusCode::INTERNAL_SERVER_ERROR,
@@ -164,7 +162,7 @@ async fn version() -> Json<Value> {
 }
 
 async fn status(State(api): State<Api>) -> Json<Value> {
-    let began_ms = api.shared.cluster().began().wall_ms;
+    let began_ms = api.tenure.cluster().began().wall_ms;
     Json(json!({
         "version": format!("v{COMPATIBLE_VERSION}"),
         "skerry_version": env!("CARGO_PKG_VERSION"),
@@ -174,36 +172,14 @@ async fn status(State(api): State<Api>) -> Json<Value> {
     }))
 }
 
-async fn health(State(api): State<Api>) -> Json<Value> {
-    let Member { name, member_id, client_urls, .. } = &*api.member;
-    let member = json!({
-        "name": name, "member_id": member_id, "client_urls": client_urls, "health": true,
-    });
-    Json(json!([member]))
-}
-
-async fn members(State(api): State<Api>) -> Json<Value> {
-    let member = MemberShape::new(&api.member);
-    Json(json!({
-        "header": { "cluster_id": api.shared.id.get() },
-        "members": [member],
-        "leader": member,
-        "etcd_leader": member,
-    }))
-}
-
-async fn leader(State(api): State<Api>) -> Json<MemberShape> {
-    Json(MemberShape::new(&api.member))
-}
-
 async fn cluster(State(api): State<Api>) -> Answer<Value> {
-    let settings = api.shared.cluster().settings()?;
+    let settings = api.tenure.cluster().settings()?;
     Ok(Json(json!({ "id": settings.id, "max_peer_count": settings.max_peer_count })))
 }
 
 /// `is_initialized` is true once the first region is fully replicated, or there is more than one region.
 async fn cluster_status(State(api): State<Api>) -> Answer<Value> {
-    let cluster = api.shared.cluster();
+    let cluster = api.tenure.cluster();
     let wanted = cluster.rules()?.voters_at(b"");
     let first = cluster.region_by_key(b"")?;
     let is_whole = first

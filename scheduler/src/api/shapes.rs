@@ -20,6 +20,7 @@ pub(super) struct MemberShape {
     member_id: u64,
     peer_urls: Vec<String>,
     client_urls: Vec<String>,
+    leader_priority: i32,
     binary_version: String,
 }
 
@@ -30,6 +31,7 @@ impl MemberShape {
             member_id: member.member_id,
             peer_urls: member.peer_urls.clone(),
             client_urls: member.client_urls.clone(),
+            leader_priority: member.leader_priority,
             binary_version: member.binary_version.clone(),
         }
     }

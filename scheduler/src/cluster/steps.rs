@@ -109,6 +109,7 @@ impl Cluster {
             }
         }
         changes.extend(self.bury_empty_stores(now));
+        changes.extend(self.silence_changes(now));
         self.drop_unreachable_pushes(now);
         let answer = self.operators.stores_to_tell().next().is_some();
         Ok(Decision { answer, changes: with_one_bound(changes) })

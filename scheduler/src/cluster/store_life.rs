@@ -8,8 +8,8 @@
 //! A forgotten store is no longer listed. Its id is still rejected, in case its old directory is started again.
 //!
 //! A store whose disk was wiped comes back with its old address and a new id. It may take over the address once the old
-//! store has been silent for `max-store-down-time` and its replicas have been rebuilt, or once an operator has declared
-//! the old disk destroyed. Until then, the error says what it is waiting for.
+//! store is disconnected and each of its regions has a majority elsewhere, or once an operator has declared the old
+//! disk destroyed. Until then, the error says what it is waiting for.
 //!
 //! **Invariant.** No store becomes a tombstone before enough regions have reported: stale records may miss its
 //! replicas.
@@ -74,12 +74,7 @@ impl Cluster {
         if destroyed && self.picture(now).is_reachable(id) {
             return Err(invalid(format!("{id} still sends heartbeats: its disk is not gone")));
         }
-        let store = metapb::Store {
-            state: StoreState::Offline.into(),
-            node_state: NodeState::Removing.into(),
-            physically_destroyed: record.store.physically_destroyed || destroyed,
-            ..record.store.clone()
-        };
+        let store = offline(&record.store, destroyed);
         Ok(Decision { answer: self.shortage(record, now), changes: changes_of(record, store) })
     }
 
@@ -288,32 +283,56 @@ impl Cluster {
                 patience_seconds: patience.disconnected.as_secs(),
             });
         }
-        let is_lost = before.store.physically_destroyed || silence > patience.down;
-        if !is_lost || (regions > 0 && !before.store.physically_destroyed) {
+        let needed = self.regions_that_need(before.id(), now);
+        if needed > 0 && !before.store.physically_destroyed {
             return Err(Error::AddressOfSilentStore {
                 store: before.store.id,
                 address: store.address.clone(),
                 silent_seconds: silence.as_secs(),
-                regions,
-                patience_seconds: patience.down.as_secs(),
+                regions: needed,
             });
         }
-        let tombstone = buried(&before.store);
+        let old = match regions == 0 && self.is_prepared {
+            true => buried(&before.store),
+            false => offline(&before.store, true),
+        };
         let mut stores = self.stores.clone();
-        if regions == 0 {
-            stores.install(tombstone.clone(), now);
-        }
-        let admitted = stores.admit(store.clone())?;
-        let mut changes = vec![Change::Store(admitted)];
-        if regions == 0 {
-            changes.insert(0, Change::Store(tombstone));
-        }
+        stores.install(old.clone(), now);
+        let mut changes = changes_of(before, old);
+        changes.push(Change::Store(stores.admit(store.clone())?));
         Ok(Some(changes))
+    }
+
+    /// Counts the regions on `store` that have no leader elsewhere, or no healthy majority without it.
+    fn regions_that_need(&self, store: StoreId, now: Moment) -> usize {
+        // Stricter than *reachable*: a second store may have died since, and its regions would still look healthy.
+        let is_alive = |id| {
+            self.stores
+                .get(id)
+                .is_some_and(|it| it.heartbeat.is_some() && !it.is_silent(now, self.patience()))
+        };
+        let is_elsewhere = |peer: &metapb::Peer| peer.store() != store && is_alive(peer.store());
+        let records = self.regions.on(store).replicas.iter().filter_map(|id| self.regions.get(id));
+        let needy = records.filter(|record| {
+            let healthy = record.voters().filter(|peer| is_elsewhere(peer) && record.is_well(peer));
+            !record.leader.as_ref().is_some_and(is_elsewhere)
+                || 2 * healthy.count() <= record.voters().count()
+        });
+        needy.count()
     }
 }
 
 fn changes_of(before: &StoreRecord, after: metapb::Store) -> Vec<Change> {
     if before.store == after { vec![] } else { vec![Change::Store(after)] }
+}
+
+fn offline(store: &metapb::Store, destroyed: bool) -> metapb::Store {
+    metapb::Store {
+        state: StoreState::Offline.into(),
+        node_state: NodeState::Removing.into(),
+        physically_destroyed: store.physically_destroyed || destroyed,
+        ..store.clone()
+    }
 }
 
 fn buried(store: &metapb::Store) -> metapb::Store {

@@ -4,6 +4,7 @@
 //! from etcd every ten seconds, so that it can abort reads that are too old. Every Go client looks up a router service
 //! at startup through PD's `meta_storagepb`, and retries for five seconds if that call fails.
 
+use super::members::Listed;
 use std::sync::Arc;
 
 use skerry_proto::etcdserverpb::cluster_server::Cluster;
@@ -15,15 +16,15 @@ use skerry_proto::etcdserverpb::{
     PutRequest, PutResponse, RangeRequest, RangeResponse, RequestOp, ResponseHeader, TxnRequest,
     TxnResponse,
 };
+use skerry_proto::meta_storagepb;
 use skerry_proto::meta_storagepb::meta_storage_server::MetaStorage;
 use skerry_proto::meta_storagepb::{GetRequest, GetResponse, WatchRequest, WatchResponse};
-use skerry_proto::{meta_storagepb, pdpb};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::codegen::BoxStream;
 use tonic::{Request, Response, Status};
 
-use super::Shared;
+use super::Tenure;
 use super::reply::{Reply, status as status_of, stopping};
 
 /// The revision of the meta storage, which is always empty.
@@ -32,26 +33,26 @@ const REVISION: i64 = 1;
 /// Implements the services of this module. Cheap to clone.
 #[derive(Clone)]
 pub(super) struct EtcdCompat {
-    shared: Arc<Shared>,
-    member: pdpb::Member,
+    tenure: Arc<Tenure>,
+    address: String,
 }
 
 impl EtcdCompat {
-    pub(super) fn new(shared: Arc<Shared>, member: pdpb::Member) -> EtcdCompat {
-        EtcdCompat { shared, member }
+    pub(super) fn new(tenure: Arc<Tenure>, address: String) -> EtcdCompat {
+        EtcdCompat { tenure, address }
     }
 
     fn header(&self) -> Option<ResponseHeader> {
         Some(ResponseHeader {
-            cluster_id: self.shared.id.get(),
-            member_id: self.member.member_id,
-            revision: self.shared.cluster().etcd_revision(),
-            raft_term: 1,
+            cluster_id: self.tenure.id.get(),
+            member_id: self.tenure.group().map_or(1, |(group, _)| group.member_id),
+            revision: self.tenure.cluster().etcd_revision(),
+            raft_term: self.tenure.group().map_or(1, |(_, term)| term.get()),
         })
     }
 
     async fn change(&self, request: TxnRequest) -> Result<TxnResponse, Status> {
-        let decided = self.shared.decide(|cluster, now| cluster.etcd_txn(&request, now)).await;
+        let decided = self.tenure.decide(|cluster, now| cluster.etcd_txn(&request, now)).await;
         let answer = decided.map_err(|error| status_of(&error))?;
         Ok(TxnResponse { header: self.header(), ..answer })
     }
@@ -67,15 +68,16 @@ impl EtcdCompat {
 #[tonic::async_trait]
 impl Cluster for EtcdCompat {
     async fn member_list(&self, _: Request<MemberListRequest>) -> Reply<MemberListResponse> {
-        let pdpb::Member { name, member_id, peer_urls, client_urls, .. } = self.member.clone();
-        let member = Member {
-            id: member_id,
-            name,
-            peer_ur_ls: peer_urls,
-            client_ur_ls: client_urls,
-            is_learner: false,
-        };
-        let (header, members) = (self.header(), vec![member]);
+        let members = self.tenure.members(&self.address).into_iter().map(
+            |Listed { member, votes, .. }| Member {
+                id: member.member_id,
+                name: member.name,
+                peer_ur_ls: member.peer_urls,
+                client_ur_ls: member.client_urls,
+                is_learner: !votes,
+            },
+        );
+        let (header, members) = (self.header(), members.collect());
         Ok(Response::new(MemberListResponse { header, members }))
     }
 }
@@ -83,7 +85,7 @@ impl Cluster for EtcdCompat {
 #[tonic::async_trait]
 impl Kv for EtcdCompat {
     async fn range(&self, request: Request<RangeRequest>) -> Reply<RangeResponse> {
-        let found = self.shared.cluster().etcd_range(request.get_ref());
+        let found = self.tenure.cluster().etcd_range(request.get_ref());
         let found = found.map_err(|error| status_of(&error))?;
         Ok(Response::new(RangeResponse { header: self.header(), ..found }))
     }
@@ -117,14 +119,14 @@ impl Kv for EtcdCompat {
 #[tonic::async_trait]
 impl MetaStorage for EtcdCompat {
     async fn get(&self, _: Request<GetRequest>) -> Reply<GetResponse> {
-        let cluster_id = self.shared.id.get();
+        let cluster_id = self.tenure.id.get();
         let header = Some(meta_storagepb::ResponseHeader { cluster_id, revision: REVISION });
         Ok(Response::new(GetResponse { header, ..GetResponse::default() }))
     }
 
     /// There are no keys, so the stream is silent until the scheduler stops.
     async fn watch(&self, _: Request<WatchRequest>) -> Reply<BoxStream<WatchResponse>> {
-        let mut stop = self.shared.stop.subscribe();
+        let mut stop = self.tenure.stop.subscribe();
         let (told, stream) = mpsc::channel(1);
         tokio::spawn(async move {
             tokio::select! {

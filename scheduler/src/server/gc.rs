@@ -11,7 +11,7 @@ use skerry_proto::pdpb::*;
 use skerry_proto::types::StoreId;
 use tonic::Request;
 
-use super::Shared;
+use super::Tenure;
 use super::reply::{Reply, admit, reply};
 use crate::cluster::Cluster;
 use crate::cluster::collection::Advance;
@@ -30,44 +30,44 @@ fn named(scope: Option<KeyspaceScope>) -> Scope {
 }
 
 pub(super) async fn get_safe_point(
-    shared: &Arc<Shared>,
+    tenure: &Arc<Tenure>,
     scope: Scope,
     request: GetGcSafePointRequest,
 ) -> Reply<GetGcSafePointResponse> {
-    admit(shared, request.header.as_ref())?;
-    let safe_point = shared.cluster().marks_of(scope).map(|marks| marks.gc());
-    reply(shared, safe_point, |header, safe_point| GetGcSafePointResponse {
+    admit(tenure, request.header.as_ref())?;
+    let safe_point = tenure.cluster().marks_of(scope).map(|marks| marks.gc());
+    reply(tenure, safe_point, |header, safe_point| GetGcSafePointResponse {
         header,
         safe_point: safe_point.unwrap_or_default(),
     })
 }
 
 pub(super) async fn update_safe_point(
-    shared: &Arc<Shared>,
+    tenure: &Arc<Tenure>,
     scope: Scope,
     request: UpdateGcSafePointRequest,
 ) -> Reply<UpdateGcSafePointResponse> {
-    admit(shared, request.header.as_ref())?;
+    admit(tenure, request.header.as_ref())?;
     let wanted = request.safe_point;
-    let raised = shared.decide(|cluster, now| cluster.raise_safe_point(scope, wanted, now)).await;
-    reply(shared, raised, |header, safe_point| UpdateGcSafePointResponse {
+    let raised = tenure.decide(|cluster, now| cluster.raise_safe_point(scope, wanted, now)).await;
+    reply(tenure, raised, |header, safe_point| UpdateGcSafePointResponse {
         header,
         new_safe_point: safe_point.unwrap_or_default(),
     })
 }
 
 pub(super) async fn update_service(
-    shared: &Arc<Shared>,
+    tenure: &Arc<Tenure>,
     scope: Scope,
     request: UpdateServiceGcSafePointRequest,
 ) -> Reply<UpdateServiceGcSafePointResponse> {
-    admit(shared, request.header.as_ref())?;
+    admit(tenure, request.header.as_ref())?;
     let UpdateServiceGcSafePointRequest { service_id, ttl, safe_point, .. } = request;
     let name = String::from_utf8_lossy(&service_id).into_owned();
     let event = |cluster: &mut Cluster, now| {
         cluster.update_service_safe_point(scope, &name, ttl, safe_point, now)
     };
-    reply(shared, shared.decide(event).await, |header, lowest| {
+    reply(tenure, tenure.decide(event).await, |header, lowest| {
         let lowest = lowest.unwrap_or_default();
         UpdateServiceGcSafePointResponse {
             header,
@@ -79,11 +79,11 @@ pub(super) async fn update_service(
 }
 
 pub(super) async fn get_safe_point_v2(
-    shared: &Arc<Shared>,
+    tenure: &Arc<Tenure>,
     request: GetGcSafePointV2Request,
 ) -> Reply<GetGcSafePointV2Response> {
     let older = GetGcSafePointRequest { header: request.header };
-    let answer = get_safe_point(shared, scope_of(request.keyspace_id), older).await?;
+    let answer = get_safe_point(tenure, scope_of(request.keyspace_id), older).await?;
     Ok(answer.map(|GetGcSafePointResponse { header, safe_point }| GetGcSafePointV2Response {
         header,
         safe_point,
@@ -91,12 +91,12 @@ pub(super) async fn get_safe_point_v2(
 }
 
 pub(super) async fn get_all_safe_points_v2(
-    shared: &Arc<Shared>,
+    tenure: &Arc<Tenure>,
     request: GetAllGcSafePointV2Request,
 ) -> Reply<GetAllGcSafePointV2Response> {
-    admit(shared, request.header.as_ref())?;
-    let all = shared.cluster().all_marks();
-    reply(shared, all, |header, all| {
+    admit(tenure, request.header.as_ref())?;
+    let all = tenure.cluster().all_marks();
+    reply(tenure, all, |header, all| {
         let keyspaces = all.into_iter().flatten().filter(|(scope, _)| scope.is_some());
         let points = keyspaces
             .map(|(id, marks)| GcSafePointV2 { keyspace_id: id, gc_safe_point: marks.gc() });
@@ -105,24 +105,24 @@ pub(super) async fn get_all_safe_points_v2(
 }
 
 pub(super) async fn update_safe_point_v2(
-    shared: &Arc<Shared>,
+    tenure: &Arc<Tenure>,
     request: UpdateGcSafePointV2Request,
 ) -> Reply<UpdateGcSafePointV2Response> {
     let UpdateGcSafePointV2Request { header, safe_point, .. } = request;
     let older = UpdateGcSafePointRequest { header, safe_point };
-    let answer = update_safe_point(shared, scope_of(request.keyspace_id), older).await?;
+    let answer = update_safe_point(tenure, scope_of(request.keyspace_id), older).await?;
     Ok(answer.map(|UpdateGcSafePointResponse { header, new_safe_point }| {
         UpdateGcSafePointV2Response { header, new_safe_point }
     }))
 }
 
 pub(super) async fn update_service_v2(
-    shared: &Arc<Shared>,
+    tenure: &Arc<Tenure>,
     request: UpdateServiceSafePointV2Request,
 ) -> Reply<UpdateServiceSafePointV2Response> {
     let UpdateServiceSafePointV2Request { header, service_id, safe_point, ttl, .. } = request;
     let older = UpdateServiceGcSafePointRequest { header, service_id, ttl, safe_point };
-    let answer = update_service(shared, scope_of(request.keyspace_id), older).await?;
+    let answer = update_service(tenure, scope_of(request.keyspace_id), older).await?;
     Ok(answer.map(|answer| UpdateServiceSafePointV2Response {
         header: answer.header,
         service_id: answer.service_id,
@@ -132,13 +132,13 @@ pub(super) async fn update_service_v2(
 }
 
 pub(super) async fn get_state(
-    shared: &Arc<Shared>,
+    tenure: &Arc<Tenure>,
     request: GetGcStateRequest,
 ) -> Reply<GetGcStateResponse> {
-    admit(shared, request.header.as_ref())?;
+    admit(tenure, request.header.as_ref())?;
     let scope = named(request.keyspace_scope);
-    let (wall_ms, marks) = (shared.now().wall_ms, shared.cluster().marks_of(scope));
-    reply(shared, marks, |header, marks| {
+    let (wall_ms, marks) = (tenure.now().wall_ms, tenure.cluster().marks_of(scope));
+    reply(tenure, marks, |header, marks| {
         let marks = marks.unwrap_or_default();
         let state = state_of(&marks, scope, request.exclude_gc_barriers, wall_ms);
         let globals = GlobalGcBarriersInfo { barriers: globals_of(&marks, wall_ms) };
@@ -152,12 +152,12 @@ pub(super) async fn get_state(
 }
 
 pub(super) async fn get_all_states(
-    shared: &Arc<Shared>,
+    tenure: &Arc<Tenure>,
     request: GetAllKeyspacesGcStatesRequest,
 ) -> Reply<GetAllKeyspacesGcStatesResponse> {
-    admit(shared, request.header.as_ref())?;
-    let (wall_ms, all) = (shared.now().wall_ms, shared.cluster().all_marks());
-    reply(shared, all, |header, all| {
+    admit(tenure, request.header.as_ref())?;
+    let (wall_ms, all) = (tenure.now().wall_ms, tenure.cluster().all_marks());
+    reply(tenure, all, |header, all| {
         let all = all.unwrap_or_default();
         let state = |(scope, marks): &(Scope, Marks)| {
             state_of(marks, *scope, request.exclude_gc_barriers, wall_ms)
@@ -173,14 +173,14 @@ pub(super) async fn get_all_states(
 }
 
 pub(super) async fn advance_txn_safe_point(
-    shared: &Arc<Shared>,
+    tenure: &Arc<Tenure>,
     request: AdvanceTxnSafePointRequest,
 ) -> Reply<AdvanceTxnSafePointResponse> {
-    admit(shared, request.header.as_ref())?;
+    admit(tenure, request.header.as_ref())?;
     let (scope, target) = (named(request.keyspace_scope), request.target);
     let raised =
-        shared.decide(|cluster, now| cluster.advance_txn_safe_point(scope, target, now)).await;
-    reply(shared, raised, |header, advance| {
+        tenure.decide(|cluster, now| cluster.advance_txn_safe_point(scope, target, now)).await;
+    reply(tenure, raised, |header, advance| {
         let Advance { old, new, blocker } = advance.unwrap_or_default();
         let described = |(name, ts): (BarrierName, u64)| format!("barrier \"{name}\" at {ts}");
         AdvanceTxnSafePointResponse {
@@ -193,79 +193,79 @@ pub(super) async fn advance_txn_safe_point(
 }
 
 pub(super) async fn advance_gc_safe_point(
-    shared: &Arc<Shared>,
+    tenure: &Arc<Tenure>,
     request: AdvanceGcSafePointRequest,
 ) -> Reply<AdvanceGcSafePointResponse> {
-    admit(shared, request.header.as_ref())?;
+    admit(tenure, request.header.as_ref())?;
     let (scope, target) = (named(request.keyspace_scope), request.target);
-    let raised = shared.decide(|cluster, _| cluster.advance_gc_safe_point(scope, target)).await;
-    reply(shared, raised, |header, advance| {
+    let raised = tenure.decide(|cluster, _| cluster.advance_gc_safe_point(scope, target)).await;
+    reply(tenure, raised, |header, advance| {
         let Advance { old, new, .. } = advance.unwrap_or_default();
         AdvanceGcSafePointResponse { header, old_gc_safe_point: old, new_gc_safe_point: new }
     })
 }
 
 pub(super) async fn set_barrier(
-    shared: &Arc<Shared>,
+    tenure: &Arc<Tenure>,
     request: SetGcBarrierRequest,
 ) -> Reply<SetGcBarrierResponse> {
-    admit(shared, request.header.as_ref())?;
+    admit(tenure, request.header.as_ref())?;
     let name = BarrierName::within(named(request.keyspace_scope), &request.barrier_id);
-    let put_up = put_up(shared, &name, request.barrier_ts, request.ttl_seconds).await;
-    let wall_ms = shared.now().wall_ms;
-    reply(shared, put_up, |header, barrier| SetGcBarrierResponse {
+    let put_up = put_up(tenure, &name, request.barrier_ts, request.ttl_seconds).await;
+    let wall_ms = tenure.now().wall_ms;
+    reply(tenure, put_up, |header, barrier| SetGcBarrierResponse {
         header,
         new_barrier_info: barrier.map(|barrier| info(&name, &barrier, wall_ms)),
     })
 }
 
 pub(super) async fn set_global_barrier(
-    shared: &Arc<Shared>,
+    tenure: &Arc<Tenure>,
     request: SetGlobalGcBarrierRequest,
 ) -> Reply<SetGlobalGcBarrierResponse> {
-    admit(shared, request.header.as_ref())?;
+    admit(tenure, request.header.as_ref())?;
     let name = BarrierName::global(&request.barrier_id);
-    let put_up = put_up(shared, &name, request.barrier_ts, request.ttl_seconds).await;
-    let wall_ms = shared.now().wall_ms;
-    reply(shared, put_up, |header, barrier| SetGlobalGcBarrierResponse {
+    let put_up = put_up(tenure, &name, request.barrier_ts, request.ttl_seconds).await;
+    let wall_ms = tenure.now().wall_ms;
+    reply(tenure, put_up, |header, barrier| SetGlobalGcBarrierResponse {
         header,
         new_barrier_info: barrier.map(|barrier| global(&name, &barrier, wall_ms)),
     })
 }
 
 async fn put_up(
-    shared: &Arc<Shared>,
+    tenure: &Arc<Tenure>,
     name: &BarrierName,
     ts: u64,
     ttl_seconds: i64,
 ) -> crate::Result<Barrier> {
     let name = name.clone();
-    shared.decide(|cluster, now| cluster.set_barrier(name, ts, ttl_seconds, now)).await
+    tenure.decide(|cluster, now| cluster.set_barrier(name, ts, ttl_seconds, now)).await
 }
 
 pub(super) async fn delete_barrier(
-    shared: &Arc<Shared>,
+    tenure: &Arc<Tenure>,
     request: DeleteGcBarrierRequest,
 ) -> Reply<DeleteGcBarrierResponse> {
-    admit(shared, request.header.as_ref())?;
+    admit(tenure, request.header.as_ref())?;
     let name = BarrierName::within(named(request.keyspace_scope), &request.barrier_id);
-    let deleted = shared.decide(|cluster, now| cluster.delete_barrier(name.clone(), now)).await;
-    let wall_ms = shared.now().wall_ms;
-    reply(shared, deleted, |header, barrier| DeleteGcBarrierResponse {
+    let deleted = tenure.decide(|cluster, now| cluster.delete_barrier(name.clone(), now)).await;
+    let wall_ms = tenure.now().wall_ms;
+    reply(tenure, deleted, |header, barrier| DeleteGcBarrierResponse {
         header,
         deleted_barrier_info: barrier.flatten().map(|barrier| info(&name, &barrier, wall_ms)),
     })
 }
 
 pub(super) async fn delete_global_barrier(
-    shared: &Arc<Shared>,
+    tenure: &Arc<Tenure>,
     request: DeleteGlobalGcBarrierRequest,
 ) -> Reply<DeleteGlobalGcBarrierResponse> {
-    admit(shared, request.header.as_ref())?;
+    admit(tenure, request.header.as_ref())?;
     let name = BarrierName::global(&request.barrier_id);
-    let deleted = shared.decide(|cluster, now| cluster.delete_barrier(name.clone(), now)).await;
-    let wall_ms = shared.now().wall_ms;
-    reply(shared, deleted, |header, barrier| DeleteGlobalGcBarrierResponse {
+    let deleted = tenure.decide(|cluster, now| cluster.delete_barrier(name.clone(), now)).await;
+    let wall_ms = tenure.now().wall_ms;
+    reply(tenure, deleted, |header, barrier| DeleteGlobalGcBarrierResponse {
         header,
         deleted_barrier_info: barrier.flatten().map(|barrier| global(&name, &barrier, wall_ms)),
     })
@@ -301,29 +301,29 @@ fn global(name: &BarrierName, barrier: &Barrier, wall_ms: u64) -> GlobalGcBarrie
 
 /// The service for stores.
 pub(super) struct GcService {
-    shared: Arc<Shared>,
+    tenure: Arc<Tenure>,
 }
 
 impl GcService {
-    pub(super) fn new(shared: Arc<Shared>) -> GcService {
-        GcService { shared }
+    pub(super) fn new(tenure: Arc<Tenure>) -> GcService {
+        GcService { tenure }
     }
 }
 
 #[tonic::async_trait]
 impl Gc for GcService {
     async fn report(&self, request: Request<ReportRequest>) -> Reply<ReportResponse> {
-        let shared = &self.shared;
+        let tenure = &self.tenure;
         let request = request.into_inner();
-        admit(shared, request.header.as_ref())?;
+        admit(tenure, request.header.as_ref())?;
         let store = StoreId::new(request.store_id);
         let report = Report::from(request);
         // Read the order in the same turn. With another decision in between, the store could get an order it already
         // has, and stay silent.
         let event = |cluster: &mut Cluster, now| cluster.collection_report(store, report, now);
-        let taken = shared.decide_and_read(event, Cluster::collection_order).await;
+        let taken = tenure.decide_and_read(event, Cluster::collection_order).await;
         let order = taken.and_then(|((), order)| order);
-        reply(shared, order, |header, order| match order {
+        reply(tenure, order, |header, order| match order {
             Some(order) => ReportResponse { header, ..order.into() },
             None => ReportResponse { header, ..ReportResponse::default() },
         })

@@ -9,44 +9,48 @@
 //!    services; HTTP/1.1 reaches [`crate::api`]; anything else gets 400 and is closed, and an unknown
 //!    gRPC method gets UNIMPLEMENTED.
 //! 3. Queries and heartbeats hold the cluster's mutex for microseconds; large scans take it once per chunk
-//!    (`parts.rs`). A decision also waits for the write permit, and is written before it is answered (`shared.rs`).
+//!    (`parts.rs`). A decision also waits for the write permit, and is written before it is answered (`tenure.rs`).
 //! 4. Timestamps have a mutex of their own; one task keeps their window ahead (`timestamps.rs`).
 //! 5. A second task writes changed regions once a second.
 //! 6. A third ticks the cluster ten times a second; the resulting instructions go out on the heartbeat streams.
 //! 7. On shutdown, streams end with UNAVAILABLE and open calls are answered. Any still open after a grace period are
 //!    dropped.
 //!
+//! A member of a group uses the same two parts directly: one [`Gateway`], and a [`Tenure`] for each term that it leads.
+//!
 //! # Invariants
 //!
 //! * No mutex is held across an await, and no disk is touched under one.
-//! * A failed write ends the process before any client sees its result.
+//! * A failed write ends the process, or in a group the [`Tenure`], before any client sees its result.
 //! * Every `pdpb` response has a header with the cluster id, including errors and stream messages.
 //!
-//! What it does not do: TLS, several members, and the methods that `proto/proto/pdpb/service.proto` lists
+//! What it does not do: TLS, and the methods that `proto/proto/pdpb/service.proto` lists
 //! beyond those in `placement.rs`.
 
 mod etcd_compat;
+pub(crate) mod gateway;
 mod gc;
 pub mod health;
 mod keyspaces;
+pub(crate) mod members;
 pub(crate) mod moves;
 mod parts;
 mod placement;
+mod relay;
 mod reply;
-mod shared;
 mod streams;
+mod tenure;
 #[cfg(test)]
 mod tests;
 mod timestamps;
 
-use std::future::Future;
+use std::future::{Future, pending};
 use std::sync::Arc;
-use std::time::Duration;
+use tokio::sync::oneshot;
 
 use skerry_proto::etcdserverpb::cluster_server::ClusterServer;
 use skerry_proto::etcdserverpb::kv_server::KvServer;
 use skerry_proto::gcpb::gc_server::GcServer;
-use skerry_proto::health::health_server::HealthServer;
 use skerry_proto::keyspacepb::keyspace_server::KeyspaceServer;
 use skerry_proto::meta_storagepb::meta_storage_server::MetaStorageServer;
 use skerry_proto::pdpb::pd_server::PdServer;
@@ -59,28 +63,22 @@ use tokio::net::TcpListener;
 use tokio_stream::Stream;
 use tonic::codec::CompressionEncoding;
 use tonic::service::Routes;
-use tonic::transport::Server;
 use tonic::transport::server::{Connected, TcpIncoming};
 
+pub use self::gateway::Gateway;
 pub(crate) use self::reply::COMPATIBLE_VERSION;
-pub(crate) use self::shared::Shared;
+use self::tenure::Home;
+pub use self::tenure::Tenure;
 
 use crate::config::SchedulerConfig;
 use crate::names::Pair;
-use crate::persist::{Change, Storage};
+use crate::persist::{self, Change, Storage};
 use crate::{Error, Result, api};
 
-/// How long shutdown waits for clients to receive their last responses.
-const STOP_GRACE: Duration = Duration::from_secs(3);
-
-/// The HTTP/2 keepalive interval and timeout. A client whose machine has died must not hold its streams for ever.
-const PING_INTERVAL: Duration = Duration::from_secs(30);
-const PING_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// A scheduler that has read its state and is ready to serve.
+/// A single scheduler that has read its state and is ready to serve.
 #[derive(Clone)]
 pub struct Scheduler {
-    shared: Arc<Shared>,
+    pub tenure: Arc<Tenure>,
 }
 
 impl Scheduler {
@@ -95,11 +93,7 @@ impl Scheduler {
         config.validate()?;
         let storage = Storage::new(engine);
         let mut rows = storage.load()?;
-        let known = rows.iter().find_map(|row| match row {
-            Change::ClusterId(id) => Some(*id),
-            _ => None,
-        });
-        let id = match known {
+        let id = match persist::cluster_id(&rows) {
             Some(id) => id,
             None => {
                 let id = new_cluster_id();
@@ -109,25 +103,27 @@ impl Scheduler {
                 id
             }
         };
-        let shared = Shared::new(config, id, rows, storage, clock, logger);
-        log_overridden(&shared);
-        Ok(Scheduler { shared: Arc::new(shared) })
+        let tenure = Tenure::new(config, id, rows, Home::Single(storage), clock, logger);
+        Ok(Scheduler { tenure: Arc::new(tenure) })
     }
 
     pub fn cluster_id(&self) -> ClusterId {
-        self.shared.id
+        self.tenure.id
     }
 
-    /// Returns a new timestamp to a caller in this process. The scheduler must be serving.
+    /// Returns a new timestamp to a caller in this process. Never returns once the scheduler has stopped.
     pub async fn timestamp(&self) -> Ts {
-        self.shared.timestamps.allocate(&[1]).await[0]
+        match self.tenure.timestamps(&[1]).await {
+            Ok(granted) => granted[0],
+            Err(_stopped) => pending().await,
+        }
     }
 
     /// Requests a round of garbage collection if there has never been one. Later rounds are timed from the last one,
     /// but the first from the start of the process, which may never live that long.
     pub fn start_collecting(&self) -> Result<()> {
-        let mut cluster = self.shared.cluster();
-        if cluster.marks()?.txn() == 0 && self.shared.config.gc_life_time_ms > 0 {
+        let mut cluster = self.tenure.cluster();
+        if cluster.marks()?.txn() == 0 && self.tenure.config.gc_life_time_ms > 0 {
             cluster.want_collection()?;
         }
         Ok(())
@@ -140,7 +136,7 @@ impl Scheduler {
         listener: TcpListener,
         shutdown: impl Future<Output = ()> + Send,
     ) -> Result<()> {
-        let address = advertised(&self.shared.config, &listener)?;
+        let address = advertised(&self.tenure.config, &listener)?;
         let incoming = TcpIncoming::from(listener).with_nodelay(Some(true));
         self.serve_connections(incoming, address, shutdown).await
     }
@@ -155,52 +151,45 @@ impl Scheduler {
     where
         C: AsyncRead + AsyncWrite + Connected + Unpin + Send + 'static,
     {
-        let shared = self.shared;
-        info!(shared.logger, "scheduler serves"; "advertised" => &address,
-            "cluster_id" => shared.id.get(), "bootstrapped" => shared.cluster().is_bootstrapped());
-        let routes = routes(&shared, address);
-        let mut stopping = shared.stop.subscribe();
-        let server = Server::builder()
-            .accept_http1(true)
-            .max_concurrent_streams(shared.config.requests_per_connection_max)
-            .http2_keepalive_interval(Some(PING_INTERVAL))
-            .http2_keepalive_timeout(Some(PING_TIMEOUT))
-            .serve_with_incoming_shutdown(routes, incoming, async {
-                shutdown.await;
-                shared.stop.send_replace(true);
-            });
-        let overdue = async {
-            // This cannot fail: the sender lives in `shared`.
-            let _ = stopping.wait_for(|stop| *stop).await;
-            tokio::time::sleep(STOP_GRACE).await;
+        let gateway = Gateway::new(self.tenure.config.clone(), address);
+        self.serve_through(gateway, incoming, shutdown).await
+    }
+
+    async fn serve_through<C>(
+        self,
+        gateway: Arc<Gateway>,
+        incoming: impl Stream<Item = std::io::Result<C>>,
+        shutdown: impl Future<Output = ()> + Send,
+    ) -> Result<()>
+    where
+        C: AsyncRead + AsyncWrite + Connected + Unpin + Send + 'static,
+    {
+        let (served, has_served) = oneshot::channel::<()>();
+        let serving = async {
+            let _served = served;
+            gateway.serve(incoming, Routes::default(), shutdown).await
         };
-        let limit = |change| shared.cluster().install(vec![change], shared.now());
-        let result = tokio::select! {
-            result = server => result.map_err(|error| Error::Serve(describe(&error))),
-            () = overdue => Ok(()),
-            never = shared.timestamps.keep_window(&shared.storage, limit) => never,
-            never = shared.keep_regions_saved() => never,
-            never = shared.run_ticks() => never,
-        };
-        shared.save_regions().await;
-        info!(shared.logger, "scheduler has stopped");
-        result
+        tokio::join!(
+            gateway.lead(&self.tenure, async { has_served.await.unwrap_or_default() }),
+            serving
+        )
+        .1
     }
 }
 
 /// Logs each overridden setting, as a warning if the configuration file sets it explicitly.
-fn log_overridden(shared: &Shared) {
-    let (cluster, logger) = (shared.cluster(), &shared.logger);
+fn log_overridden(tenure: &Tenure) {
+    let (cluster, logger) = (tenure.cluster(), &tenure.logger);
     if let Some(reason) = cluster.schedule().contradiction() {
         warn!(logger, "settings from `skerry ctl config set` conflict with the configuration file; using only the \
             file"; "reason" => reason);
     }
-    for setting in api::overridden(&cluster, &shared.config) {
+    for setting in api::overridden(&cluster, &tenure.config) {
         let name = &setting.name;
         let in_file = Pair::of_live(name).map_or(&name[..], |pair| pair.file);
         let (value, file) = (setting.value.to_string(), setting.file.to_string());
         let back = format!("skerry ctl config unset {name}");
-        if shared.config.given.contains(in_file) {
+        if tenure.config.given.contains(in_file) {
             warn!(logger, "a setting that was changed while the cluster ran wins over the configuration file";
                 "setting" => name, "value" => value, "file" => file, "to_take_the_file" => back);
         } else {
@@ -210,22 +199,20 @@ fn log_overridden(shared: &Shared) {
     }
 }
 
-/// All services and the JSON interface, by path.
-fn routes(shared: &Arc<Shared>, address: String) -> Routes {
-    let member = reply::member(shared, &address);
-    let size = shared.config.request_size_max.length();
-    let placement = placement::Placement::new(Arc::clone(shared), member.clone());
+/// The services and the JSON interface, by path.
+fn routes(tenure: &Arc<Tenure>, address: &str) -> Routes {
+    let size = tenure.config.request_size_max.length();
+    let placement = placement::Placement::new(Arc::clone(tenure), address.to_string());
     let placement = PdServer::new(placement)
         .max_decoding_message_size(size)
         .accept_compressed(CompressionEncoding::Gzip);
-    let keyspaces = KeyspaceServer::new(keyspaces::Keyspaces::new(Arc::clone(shared)))
+    let keyspaces = KeyspaceServer::new(keyspaces::Keyspaces::new(Arc::clone(tenure)))
         .max_decoding_message_size(size)
         .accept_compressed(CompressionEncoding::Gzip);
-    let etcd_compat = etcd_compat::EtcdCompat::new(Arc::clone(shared), member.clone());
-    let api = api::router(Arc::clone(shared), member);
+    let etcd_compat = etcd_compat::EtcdCompat::new(Arc::clone(tenure), address.to_string());
+    let api = api::router(Arc::clone(tenure), address);
     let rounds =
-        GcServer::new(gc::GcService::new(Arc::clone(shared))).max_decoding_message_size(size);
-    let probe = health::Probe::new(&["pdpb.PD", "keyspacepb.Keyspace"], shared.stop.subscribe());
+        GcServer::new(gc::GcService::new(Arc::clone(tenure))).max_decoding_message_size(size);
     Routes::from(api)
         .add_service(placement)
         .add_service(keyspaces)
@@ -233,7 +220,6 @@ fn routes(shared: &Arc<Shared>, address: String) -> Routes {
         .add_service(ClusterServer::new(etcd_compat.clone()))
         .add_service(KvServer::new(etcd_compat.clone()))
         .add_service(MetaStorageServer::new(etcd_compat))
-        .add_service(HealthServer::new(probe))
         .prepare()
 }
 
@@ -253,12 +239,4 @@ fn advertised(config: &SchedulerConfig, listener: &TcpListener) -> Result<String
 /// Never 0, which means *none*, and positive even for clients that read it as signed.
 fn new_cluster_id() -> ClusterId {
     ClusterId::new((entropy() >> 1).max(1))
-}
-
-/// Formats an error with its chain of causes, which tonic's `Display` omits.
-fn describe(error: &dyn std::error::Error) -> String {
-    match error.source() {
-        Some(source) => format!("{error}: {}", describe(source)),
-        None => error.to_string(),
-    }
 }

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use skerry_proto::pdpb::{GetOperatorResponse, OperatorStatus, ResponseHeader};
 use skerry_proto::types::RegionId;
 
-use super::Shared;
+use super::Tenure;
 use crate::cluster::Cluster;
 use crate::cluster::scatter::BatchOutcome;
 use crate::operator::Ending;
@@ -22,14 +22,14 @@ const SPLIT_LOOKS_MAX: u64 = 100;
 
 /// Splits regions at `keys`, and waits up to a few seconds for the result.
 pub(crate) async fn split(
-    shared: &Arc<Shared>,
+    tenure: &Arc<Tenure>,
     keys: &[Bytes],
     looks: u64,
 ) -> Result<BatchOutcome> {
     let mut left = looks.clamp(SPLIT_LOOKS_MIN, SPLIT_LOOKS_MAX);
     loop {
-        let several = shared.decide(|cluster, now| cluster.split_at(keys, now)).await?;
-        shared.wake_streams();
+        let several = tenure.decide(|cluster, now| cluster.split_at(keys, now)).await?;
+        tenure.wake_streams();
         left -= 1;
         if several.failed.is_empty() || left == 0 {
             return Ok(several);
@@ -40,12 +40,12 @@ pub(crate) async fn split(
 
 /// Starts scattering the regions of a group.
 pub(crate) async fn scatter(
-    shared: &Arc<Shared>,
+    tenure: &Arc<Tenure>,
     group: &str,
     regions: &[RegionId],
 ) -> Result<BatchOutcome> {
-    let several = shared.decide(|cluster, now| cluster.scatter(group, regions, now)).await?;
-    shared.wake_streams();
+    let several = tenure.decide(|cluster, now| cluster.scatter(group, regions, now)).await?;
+    tenure.wake_streams();
     Ok(several)
 }
 

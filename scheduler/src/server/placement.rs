@@ -1,6 +1,7 @@
 //! `pdpb.PD`: one short method per RPC. Each checks the header, calls the cluster and builds the response. The other
 //! methods of the service return UNIMPLEMENTED.
 
+use super::relay::Batch;
 use std::sync::Arc;
 
 use skerry_proto::metapb;
@@ -13,8 +14,8 @@ use tonic::codegen::BoxStream;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::reply::{Reply, admit, header, reply, status};
-use super::streams::{Answers, heartbeats};
-use super::{Shared, gc, moves};
+use super::streams::heartbeats;
+use super::{Tenure, gc, moves};
 use crate::Error;
 use crate::cluster::Cluster;
 use crate::region_tree::RegionRecord;
@@ -22,14 +23,14 @@ use crate::stores::StoreRecord;
 use crate::tso::LOGICAL_MAX;
 
 pub(super) struct Placement {
-    shared: Arc<Shared>,
-    member: Member,
+    tenure: Arc<Tenure>,
+    address: String,
 }
 
 impl Placement {
-    /// `member` is this process's entry in member lists.
-    pub(super) fn new(shared: Arc<Shared>, member: Member) -> Placement {
-        Placement { shared, member }
+    /// `address` is this process's advertised address.
+    pub(super) fn new(tenure: Arc<Tenure>, address: String) -> Placement {
+        Placement { tenure, address }
     }
 
     /// Serves a lookup of one region.
@@ -38,13 +39,13 @@ impl Placement {
         header: Option<&RequestHeader>,
         find: impl FnOnce(&Cluster) -> crate::Result<Option<Arc<RegionRecord>>>,
     ) -> Reply<GetRegionResponse> {
-        admit(&self.shared, header)?;
-        let found = find(&self.shared.cluster());
-        reply(&self.shared, found, |header, record| match record.flatten() {
+        admit(&self.tenure, header)?;
+        let found = find(&self.tenure.cluster());
+        reply(&self.tenure, found, |header, record| match record.flatten() {
             Some(record) => GetRegionResponse {
                 header,
                 region: Some(record.region.clone()),
-                leader: record.leader,
+                leader: record.likely_leader(),
                 down_peers: record.down_peers.clone(),
                 pending_peers: record.pending_peers.clone(),
             },
@@ -59,10 +60,15 @@ impl Pd for Placement {
 
     async fn get_members(&self, _: Request<GetMembersRequest>) -> Reply<GetMembersResponse> {
         Ok(Response::new(GetMembersResponse {
-            header: header(&self.shared),
-            members: vec![self.member.clone()],
-            leader: Some(self.member.clone()),
-            etcd_leader: Some(self.member.clone()),
+            header: header(&self.tenure),
+            members: self
+                .tenure
+                .members(&self.address)
+                .into_iter()
+                .map(|listed| listed.member)
+                .collect(),
+            leader: Some(self.tenure.leader(&self.address)),
+            etcd_leader: Some(self.tenure.leader(&self.address)),
         }))
     }
 
@@ -71,7 +77,7 @@ impl Pd for Placement {
         _: Request<GetClusterInfoRequest>,
     ) -> Reply<GetClusterInfoResponse> {
         Ok(Response::new(GetClusterInfoResponse {
-            header: header(&self.shared),
+            header: header(&self.tenure),
             service_modes: vec![ServiceMode::PdSvcMode.into()],
             tso_urls: vec![],
         }))
@@ -81,9 +87,9 @@ impl Pd for Placement {
         &self,
         request: Request<GetClusterConfigRequest>,
     ) -> Reply<GetClusterConfigResponse> {
-        admit(&self.shared, request.get_ref().header.as_ref())?;
-        let settings = self.shared.cluster().settings();
-        reply(&self.shared, settings, |header, cluster| GetClusterConfigResponse {
+        admit(&self.tenure, request.get_ref().header.as_ref())?;
+        let settings = self.tenure.cluster().settings();
+        reply(&self.tenure, settings, |header, cluster| GetClusterConfigResponse {
             header,
             cluster,
         })
@@ -94,38 +100,30 @@ impl Pd for Placement {
         request: Request<PutClusterConfigRequest>,
     ) -> Reply<PutClusterConfigResponse> {
         let request = request.into_inner();
-        admit(&self.shared, request.header.as_ref())?;
-        let done = self.shared.decide(|cluster, _| cluster.put_settings(request.cluster)).await;
-        reply(&self.shared, done, |header, _| PutClusterConfigResponse { header })
+        admit(&self.tenure, request.header.as_ref())?;
+        let done = self.tenure.decide(|cluster, _| cluster.put_settings(request.cluster)).await;
+        reply(&self.tenure, done, |header, _| PutClusterConfigResponse { header })
     }
 
     // ---- Ids and timestamps.
 
     async fn alloc_id(&self, request: Request<AllocIdRequest>) -> Reply<AllocIdResponse> {
         let request = request.into_inner();
-        admit(&self.shared, request.header.as_ref())?;
+        admit(&self.tenure, request.header.as_ref())?;
         let wanted = u64::from(request.count);
-        let last = self.shared.decide(|cluster, _| cluster.allocate_ids(wanted)).await;
+        let last = self.tenure.decide(|cluster, _| cluster.allocate_ids(wanted)).await;
         let count = if request.count > 1 { request.count } else { 0 };
-        reply(&self.shared, last, |header, last| match last {
+        reply(&self.tenure, last, |header, last| match last {
             Some(id) => AllocIdResponse { header, id, count },
             None => AllocIdResponse { header, ..AllocIdResponse::default() },
         })
     }
 
-    async fn tso(&self, request: Request<Streaming<TsoRequest>>) -> Reply<BoxStream<TsoResponse>> {
-        let shared = Arc::clone(&self.shared);
-        let answers = Answers::new(&self.shared, request.into_inner(), move |requests| {
-            Box::pin(give_timestamps(Arc::clone(&shared), requests))
-        });
-        Ok(Response::new(Box::pin(answers)))
-    }
-
     async fn get_min_ts(&self, request: Request<GetMinTsRequest>) -> Reply<GetMinTsResponse> {
-        admit(&self.shared, request.get_ref().header.as_ref())?;
-        let granted = self.shared.timestamps.allocate(&[1]).await;
+        admit(&self.tenure, request.get_ref().header.as_ref())?;
+        let granted = self.tenure.timestamps(&[1]).await.map_err(|error| status(&error))?;
         let timestamp = granted.first().map(|ts| to_wire(*ts));
-        Ok(Response::new(GetMinTsResponse { header: header(&self.shared), timestamp }))
+        Ok(Response::new(GetMinTsResponse { header: header(&self.tenure), timestamp }))
     }
 
     // ---- Stores.
@@ -134,47 +132,47 @@ impl Pd for Placement {
         &self,
         request: Request<IsBootstrappedRequest>,
     ) -> Reply<IsBootstrappedResponse> {
-        admit(&self.shared, request.get_ref().header.as_ref())?;
-        let bootstrapped = self.shared.cluster().is_bootstrapped();
-        Ok(Response::new(IsBootstrappedResponse { header: header(&self.shared), bootstrapped }))
+        admit(&self.tenure, request.get_ref().header.as_ref())?;
+        let bootstrapped = self.tenure.cluster().is_bootstrapped();
+        Ok(Response::new(IsBootstrappedResponse { header: header(&self.tenure), bootstrapped }))
     }
 
     async fn bootstrap(&self, request: Request<BootstrapRequest>) -> Reply<BootstrapResponse> {
         let request = request.into_inner();
-        admit(&self.shared, request.header.as_ref())?;
+        admit(&self.tenure, request.header.as_ref())?;
         let store = request.store.as_ref().map_or(0, |store| store.id);
         let event =
             |cluster: &mut Cluster, now| cluster.bootstrap(request.store, request.region, now);
-        let done = self.shared.decide(event).await;
+        let done = self.tenure.decide(event).await;
         if done.is_ok() {
-            info!(self.shared.logger, "the cluster is bootstrapped"; "store" => store);
+            info!(self.tenure.logger, "the cluster is bootstrapped"; "store" => store);
         }
-        reply(&self.shared, done, |header, _| BootstrapResponse { header })
+        reply(&self.tenure, done, |header, _| BootstrapResponse { header })
     }
 
     async fn put_store(&self, request: Request<PutStoreRequest>) -> Reply<PutStoreResponse> {
         let request = request.into_inner();
-        admit(&self.shared, request.header.as_ref())?;
+        admit(&self.tenure, request.header.as_ref())?;
         let (id, address) =
             request.store.as_ref().map_or((0, String::new()), |it| (it.id, it.address.clone()));
         // A store registers again whenever its metadata changes. Log only a new store or address.
         let is_known = |record: &StoreRecord| record.store.address == address;
-        let is_known = self.shared.cluster().store(StoreId::new(id)).is_ok_and(is_known);
-        let done = self.shared.decide(|cluster, now| cluster.put_store(request.store, now)).await;
+        let is_known = self.tenure.cluster().store(StoreId::new(id)).is_ok_and(is_known);
+        let done = self.tenure.decide(|cluster, now| cluster.put_store(request.store, now)).await;
         match &done {
             Ok(()) if is_known => {}
-            Ok(()) => info!(self.shared.logger, "store registered"; "store" => id, "at" => address),
-            Err(error) => info!(self.shared.logger, "store refused: {}", error; "store" => id),
+            Ok(()) => info!(self.tenure.logger, "store registered"; "store" => id, "at" => address),
+            Err(error) => info!(self.tenure.logger, "store refused: {}", error; "store" => id),
         }
-        reply(&self.shared, done, |header, _| PutStoreResponse { header })
+        reply(&self.tenure, done, |header, _| PutStoreResponse { header })
     }
 
     async fn get_store(&self, request: Request<GetStoreRequest>) -> Reply<GetStoreResponse> {
         let request = request.into_inner();
-        admit(&self.shared, request.header.as_ref())?;
+        admit(&self.tenure, request.header.as_ref())?;
         let id = StoreId::new(request.store_id);
-        let found = self.shared.cluster().store(id).cloned();
-        reply(&self.shared, found, |header, record| GetStoreResponse {
+        let found = self.tenure.cluster().store(id).cloned();
+        reply(&self.tenure, found, |header, record| GetStoreResponse {
             header,
             store: record.as_ref().map(|record| record.described()),
             stats: record.and_then(|record| record.heartbeat).map(|heartbeat| heartbeat.stats),
@@ -186,14 +184,14 @@ impl Pd for Placement {
         request: Request<GetAllStoresRequest>,
     ) -> Reply<GetAllStoresResponse> {
         let request = request.into_inner();
-        admit(&self.shared, request.header.as_ref())?;
-        let all = self.shared.cluster().stores().map(|stores| -> Vec<metapb::Store> {
+        admit(&self.tenure, request.header.as_ref())?;
+        let all = self.tenure.cluster().stores().map(|stores| -> Vec<metapb::Store> {
             let wanted = |store: &metapb::Store| {
                 !request.exclude_tombstone_stores || store.state() != metapb::StoreState::Tombstone
             };
             stores.map(|record| record.described()).filter(wanted).collect()
         });
-        reply(&self.shared, all, |header, stores| GetAllStoresResponse {
+        reply(&self.tenure, all, |header, stores| GetAllStoresResponse {
             header,
             stores: stores.unwrap_or_default(),
         })
@@ -204,14 +202,14 @@ impl Pd for Placement {
         request: Request<StoreHeartbeatRequest>,
     ) -> Reply<StoreHeartbeatResponse> {
         let request = request.into_inner();
-        admit(&self.shared, request.header.as_ref())?;
+        admit(&self.tenure, request.header.as_ref())?;
         let missing = || status(&Error::Malformed("a store heartbeat without stats".to_string()));
         let stats = request.stats.ok_or_else(missing)?;
-        let news = self.shared.cluster().store_heartbeat(stats, self.shared.now());
+        let news = self.tenure.cluster().store_heartbeat(stats, self.tenure.now());
         if news.as_ref().is_ok_and(|news| news.has_come_up) {
-            self.shared.tick_now();
+            self.tenure.tick_now();
         }
-        reply(&self.shared, news, |header, news| match news {
+        reply(&self.tenure, news, |header, news| match news {
             Some(news) => StoreHeartbeatResponse {
                 header,
                 cluster_version: news.cluster_version,
@@ -226,10 +224,10 @@ impl Pd for Placement {
         request: Request<ReportMinResolvedTsRequest>,
     ) -> Reply<ReportMinResolvedTsResponse> {
         let request = request.into_inner();
-        admit(&self.shared, request.header.as_ref())?;
+        admit(&self.tenure, request.header.as_ref())?;
         let store = StoreId::new(request.store_id);
-        let noted = self.shared.cluster().report_resolved_ts(store, request.min_resolved_ts);
-        reply(&self.shared, noted, |header, _| ReportMinResolvedTsResponse { header })
+        let noted = self.tenure.cluster().report_resolved_ts(store, request.min_resolved_ts);
+        reply(&self.tenure, noted, |header, _| ReportMinResolvedTsResponse { header })
     }
 
     // ---- Regions: looking up.
@@ -263,10 +261,10 @@ impl Pd for Placement {
         request: Request<ScanRegionsRequest>,
     ) -> Reply<ScanRegionsResponse> {
         let request = request.into_inner();
-        admit(&self.shared, request.header.as_ref())?;
+        admit(&self.tenure, request.header.as_ref())?;
         let range = KeyBounds::new(&request.start_key, &request.end_key);
-        let found = self.shared.regions_in(range, limit(request.limit));
-        reply(&self.shared, found, |header, records| {
+        let found = self.tenure.regions_in(range, limit(request.limit));
+        reply(&self.tenure, found, |header, records| {
             let regions = regions(records.unwrap_or_default());
             let leader = |region: &Region| region.leader.unwrap_or_default();
             ScanRegionsResponse {
@@ -283,26 +281,14 @@ impl Pd for Placement {
         request: Request<BatchScanRegionsRequest>,
     ) -> Reply<BatchScanRegionsResponse> {
         let request = request.into_inner();
-        admit(&self.shared, request.header.as_ref())?;
+        admit(&self.tenure, request.header.as_ref())?;
         let ranges: Vec<_> = request.ranges.iter().map(bounds).collect();
         let whole = request.contain_all_key_range;
-        let found = self.shared.cluster().batch_scan(&ranges, limit(request.limit), whole);
-        reply(&self.shared, found, |header, records| BatchScanRegionsResponse {
+        let found = self.tenure.cluster().batch_scan(&ranges, limit(request.limit), whole);
+        reply(&self.tenure, found, |header, records| BatchScanRegionsResponse {
             header,
             regions: regions(records.unwrap_or_default()),
         })
-    }
-
-    async fn query_region(
-        &self,
-        request: Request<Streaming<QueryRegionRequest>>,
-    ) -> Reply<BoxStream<QueryRegionResponse>> {
-        let shared = Arc::clone(&self.shared);
-        let answers = Answers::new(&self.shared, request.into_inner(), move |requests| {
-            let found = requests.iter().map(|request| query_regions(&shared, request));
-            Box::pin(std::future::ready(found.collect()))
-        });
-        Ok(Response::new(Box::pin(answers)))
     }
 
     // ---- Regions: reporting and splitting.
@@ -311,7 +297,7 @@ impl Pd for Placement {
         &self,
         request: Request<Streaming<RegionHeartbeatRequest>>,
     ) -> Reply<BoxStream<RegionHeartbeatResponse>> {
-        let stream = heartbeats(Arc::clone(&self.shared), request.into_inner());
+        let stream = heartbeats(Arc::clone(&self.tenure), request.into_inner());
         Ok(Response::new(Box::pin(stream)))
     }
 
@@ -320,10 +306,10 @@ impl Pd for Placement {
         request: Request<AskBatchSplitRequest>,
     ) -> Reply<AskBatchSplitResponse> {
         let request = request.into_inner();
-        admit(&self.shared, request.header.as_ref())?;
+        admit(&self.tenure, request.header.as_ref())?;
         let count = request.split_count;
-        let ids = self.shared.decide(|cluster, _| cluster.ask_split(request.region, count)).await;
-        reply(&self.shared, ids, |header, ids| AskBatchSplitResponse {
+        let ids = self.tenure.decide(|cluster, _| cluster.ask_split(request.region, count)).await;
+        reply(&self.tenure, ids, |header, ids| AskBatchSplitResponse {
             header,
             ids: ids.unwrap_or_default(),
         })
@@ -334,9 +320,9 @@ impl Pd for Placement {
         request: Request<ReportBatchSplitRequest>,
     ) -> Reply<ReportBatchSplitResponse> {
         let request = request.into_inner();
-        admit(&self.shared, request.header.as_ref())?;
-        let done = self.shared.cluster().report_split(request.regions, self.shared.now());
-        reply(&self.shared, done, |header, _| ReportBatchSplitResponse { header })
+        admit(&self.tenure, request.header.as_ref())?;
+        let done = self.tenure.cluster().report_split(request.regions, self.tenure.now());
+        reply(&self.tenure, done, |header, _| ReportBatchSplitResponse { header })
     }
 
     // ---- Regions: splitting and scattering on request.
@@ -346,9 +332,9 @@ impl Pd for Placement {
         request: Request<SplitRegionsRequest>,
     ) -> Reply<SplitRegionsResponse> {
         let request = request.into_inner();
-        admit(&self.shared, request.header.as_ref())?;
-        let done = moves::split(&self.shared, &request.split_keys, request.retry_limit).await;
-        reply(&self.shared, done, |header, several| {
+        admit(&self.tenure, request.header.as_ref())?;
+        let done = moves::split(&self.tenure, &request.split_keys, request.retry_limit).await;
+        reply(&self.tenure, done, |header, several| {
             let several = several.unwrap_or_default();
             let (finished_percentage, regions_id) = (several.percentage(), ids(several.well));
             SplitRegionsResponse { header, finished_percentage, regions_id }
@@ -360,22 +346,22 @@ impl Pd for Placement {
         request: Request<ScatterRegionRequest>,
     ) -> Reply<ScatterRegionResponse> {
         let request = request.into_inner();
-        admit(&self.shared, request.header.as_ref())?;
+        admit(&self.tenure, request.header.as_ref())?;
         // The legacy form names a single region.
         let named = match request.regions_id.is_empty() {
             true => vec![request.region_id],
             false => request.regions_id,
         };
         let named: Vec<RegionId> = named.into_iter().map(RegionId::new).collect();
-        let done = moves::scatter(&self.shared, &request.group, &named).await;
+        let done = moves::scatter(&self.tenure, &request.group, &named).await;
         // Clients check only the header, and retry on error. A new region may not have been reported yet.
         let is_known =
-            |id: &RegionId| matches!(self.shared.cluster().region_by_id(*id), Ok(Some(_)));
+            |id: &RegionId| matches!(self.tenure.cluster().region_by_id(*id), Ok(Some(_)));
         let done = done.and_then(|several| match named.iter().any(is_known) {
             true => Ok(several),
             false => Err(Error::UnknownRegion(named[0].get())),
         });
-        reply(&self.shared, done, |header, several| {
+        reply(&self.tenure, done, |header, several| {
             let several = several.unwrap_or_default();
             ScatterRegionResponse {
                 header,
@@ -390,14 +376,14 @@ impl Pd for Placement {
         request: Request<SplitAndScatterRegionsRequest>,
     ) -> Reply<SplitAndScatterRegionsResponse> {
         let request = request.into_inner();
-        admit(&self.shared, request.header.as_ref())?;
+        admit(&self.tenure, request.header.as_ref())?;
         let keys = &request.split_keys;
         let done = async {
-            let cut = moves::split(&self.shared, keys, request.retry_limit).await?;
-            let spread = moves::scatter(&self.shared, &request.group, &cut.well).await?;
+            let cut = moves::split(&self.tenure, keys, request.retry_limit).await?;
+            let spread = moves::scatter(&self.tenure, &request.group, &cut.well).await?;
             Ok((cut, spread))
         };
-        reply(&self.shared, done.await, |header, several| {
+        reply(&self.tenure, done.await, |header, several| {
             let (cut, spread) = several.unwrap_or_default();
             SplitAndScatterRegionsResponse {
                 header,
@@ -413,10 +399,10 @@ impl Pd for Placement {
         request: Request<GetOperatorRequest>,
     ) -> Reply<GetOperatorResponse> {
         let request = request.into_inner();
-        admit(&self.shared, request.header.as_ref())?;
+        admit(&self.tenure, request.header.as_ref())?;
         let region = RegionId::new(request.region_id);
-        let found = moves::operator(&self.shared.cluster(), region, header(&self.shared));
-        reply(&self.shared, found, |header, found| match found {
+        let found = moves::operator(&self.tenure.cluster(), region, header(&self.tenure));
+        reply(&self.tenure, found, |header, found| match found {
             Some(found) => found,
             None => GetOperatorResponse { header, ..GetOperatorResponse::default() },
         })
@@ -428,112 +414,112 @@ impl Pd for Placement {
         &self,
         request: Request<GetGcSafePointRequest>,
     ) -> Reply<GetGcSafePointResponse> {
-        gc::get_safe_point(&self.shared, None, request.into_inner()).await
+        gc::get_safe_point(&self.tenure, None, request.into_inner()).await
     }
 
     async fn update_gc_safe_point(
         &self,
         request: Request<UpdateGcSafePointRequest>,
     ) -> Reply<UpdateGcSafePointResponse> {
-        gc::update_safe_point(&self.shared, None, request.into_inner()).await
+        gc::update_safe_point(&self.tenure, None, request.into_inner()).await
     }
 
     async fn update_service_gc_safe_point(
         &self,
         request: Request<UpdateServiceGcSafePointRequest>,
     ) -> Reply<UpdateServiceGcSafePointResponse> {
-        gc::update_service(&self.shared, None, request.into_inner()).await
+        gc::update_service(&self.tenure, None, request.into_inner()).await
     }
 
     async fn get_gc_safe_point_v2(
         &self,
         request: Request<GetGcSafePointV2Request>,
     ) -> Reply<GetGcSafePointV2Response> {
-        gc::get_safe_point_v2(&self.shared, request.into_inner()).await
+        gc::get_safe_point_v2(&self.tenure, request.into_inner()).await
     }
 
     async fn get_all_gc_safe_point_v2(
         &self,
         request: Request<GetAllGcSafePointV2Request>,
     ) -> Reply<GetAllGcSafePointV2Response> {
-        gc::get_all_safe_points_v2(&self.shared, request.into_inner()).await
+        gc::get_all_safe_points_v2(&self.tenure, request.into_inner()).await
     }
 
     async fn update_gc_safe_point_v2(
         &self,
         request: Request<UpdateGcSafePointV2Request>,
     ) -> Reply<UpdateGcSafePointV2Response> {
-        gc::update_safe_point_v2(&self.shared, request.into_inner()).await
+        gc::update_safe_point_v2(&self.tenure, request.into_inner()).await
     }
 
     async fn update_service_safe_point_v2(
         &self,
         request: Request<UpdateServiceSafePointV2Request>,
     ) -> Reply<UpdateServiceSafePointV2Response> {
-        gc::update_service_v2(&self.shared, request.into_inner()).await
+        gc::update_service_v2(&self.tenure, request.into_inner()).await
     }
 
     async fn get_gc_state(&self, request: Request<GetGcStateRequest>) -> Reply<GetGcStateResponse> {
-        gc::get_state(&self.shared, request.into_inner()).await
+        gc::get_state(&self.tenure, request.into_inner()).await
     }
 
     async fn get_all_keyspaces_gc_states(
         &self,
         request: Request<GetAllKeyspacesGcStatesRequest>,
     ) -> Reply<GetAllKeyspacesGcStatesResponse> {
-        gc::get_all_states(&self.shared, request.into_inner()).await
+        gc::get_all_states(&self.tenure, request.into_inner()).await
     }
 
     async fn advance_txn_safe_point(
         &self,
         request: Request<AdvanceTxnSafePointRequest>,
     ) -> Reply<AdvanceTxnSafePointResponse> {
-        gc::advance_txn_safe_point(&self.shared, request.into_inner()).await
+        gc::advance_txn_safe_point(&self.tenure, request.into_inner()).await
     }
 
     async fn advance_gc_safe_point(
         &self,
         request: Request<AdvanceGcSafePointRequest>,
     ) -> Reply<AdvanceGcSafePointResponse> {
-        gc::advance_gc_safe_point(&self.shared, request.into_inner()).await
+        gc::advance_gc_safe_point(&self.tenure, request.into_inner()).await
     }
 
     async fn set_gc_barrier(
         &self,
         request: Request<SetGcBarrierRequest>,
     ) -> Reply<SetGcBarrierResponse> {
-        gc::set_barrier(&self.shared, request.into_inner()).await
+        gc::set_barrier(&self.tenure, request.into_inner()).await
     }
 
     async fn delete_gc_barrier(
         &self,
         request: Request<DeleteGcBarrierRequest>,
     ) -> Reply<DeleteGcBarrierResponse> {
-        gc::delete_barrier(&self.shared, request.into_inner()).await
+        gc::delete_barrier(&self.tenure, request.into_inner()).await
     }
 
     async fn set_global_gc_barrier(
         &self,
         request: Request<SetGlobalGcBarrierRequest>,
     ) -> Reply<SetGlobalGcBarrierResponse> {
-        gc::set_global_barrier(&self.shared, request.into_inner()).await
+        gc::set_global_barrier(&self.tenure, request.into_inner()).await
     }
 
     async fn delete_global_gc_barrier(
         &self,
         request: Request<DeleteGlobalGcBarrierRequest>,
     ) -> Reply<DeleteGlobalGcBarrierResponse> {
-        gc::delete_global_barrier(&self.shared, request.into_inner()).await
+        gc::delete_global_barrier(&self.tenure, request.into_inner()).await
     }
 }
 
 /// Serves a batch of timestamp requests. The first invalid one ends the stream.
-async fn give_timestamps(
-    shared: Arc<Shared>,
+pub(super) async fn give_timestamps(
+    tenure: Arc<Tenure>,
     requests: Vec<TsoRequest>,
-) -> Vec<Result<TsoResponse, Status>> {
+) -> Batch<TsoResponse> {
     let check = |request: &TsoRequest| {
-        admit(&shared, request.header.as_ref())?;
+        admit(&tenure, request.header.as_ref())?;
         if !(1..=LOGICAL_MAX).contains(&request.count) {
             let reason = format!("count is {}; it must be from 1 to {LOGICAL_MAX}", request.count);
             return Err(status(&Error::Malformed(reason)));
@@ -542,15 +528,15 @@ async fn give_timestamps(
     };
     let good = requests.iter().take_while(|request| check(request).is_ok());
     let counts: Vec<u32> = good.map(|request| request.count).collect();
-    let granted = shared.timestamps.allocate(&counts).await;
+    let granted = tenure.timestamps(&counts).await.map_err(|error| status(&error))?;
     let answer = |(count, largest): (&u32, Ts)| {
-        let (header, timestamp) = (header(&shared), Some(to_wire(largest)));
+        let (header, timestamp) = (header(&tenure), Some(to_wire(largest)));
         Ok(TsoResponse { header, count: *count, timestamp })
     };
     let mut answers: Vec<_> = counts.iter().zip(granted).map(answer).collect();
     let refused = requests.get(counts.len()).and_then(|request| check(request).err());
     answers.extend(refused.map(Err));
-    answers
+    Ok(answers)
 }
 
 fn to_wire(ts: Ts) -> Timestamp {
@@ -562,13 +548,13 @@ fn to_wire(ts: Ts) -> Timestamp {
 }
 
 /// Answers one request of the QueryRegion stream.
-fn query_regions(
-    shared: &Shared,
+pub(super) fn query_regions(
+    tenure: &Tenure,
     request: &QueryRegionRequest,
 ) -> Result<QueryRegionResponse, Status> {
-    admit(shared, request.header.as_ref())?;
-    let found = find_regions(&shared.cluster(), request);
-    let answer = reply(shared, found, |header, found| match found {
+    admit(tenure, request.header.as_ref())?;
+    let found = find_regions(&tenure.cluster(), request);
+    let answer = reply(tenure, found, |header, found| match found {
         Some(answer) => QueryRegionResponse { header, ..answer },
         None => QueryRegionResponse { header, ..QueryRegionResponse::default() },
     });
@@ -587,7 +573,7 @@ fn find_regions(
         let id = record.region.id;
         answer.regions_by_id.entry(id).or_insert_with(|| RegionResponse {
             region: Some(record.region.clone()),
-            leader: record.leader,
+            leader: record.likely_leader(),
             down_peers: record.down_peers.clone(),
             pending_peers: record.pending_peers.clone(),
         });
@@ -611,7 +597,7 @@ fn find_regions(
 fn regions(records: Vec<Arc<RegionRecord>>) -> Vec<Region> {
     let region = |record: Arc<RegionRecord>| Region {
         region: Some(record.region.clone()),
-        leader: record.leader,
+        leader: record.likely_leader(),
         down_peers: record.down_peers.clone(),
         pending_peers: record.pending_peers.clone(),
     };

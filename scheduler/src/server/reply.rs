@@ -1,11 +1,10 @@
 //! Checks request headers, builds response headers, and decides which errors become gRPC statuses.
 //! Used by every method of both services.
 
-use skerry_proto::pdpb::{Member, RequestHeader, ResponseHeader};
-use skerry_raftstore::time::splitmix64;
+use skerry_proto::pdpb::{RequestHeader, ResponseHeader};
 use tonic::{Code, Response, Status};
 
-use super::Shared;
+use super::Tenure;
 use crate::{Error, Result};
 
 pub(super) type Reply<T> = std::result::Result<Response<T>, Status>;
@@ -15,22 +14,22 @@ pub(crate) const COMPATIBLE_VERSION: &str = "8.5.5";
 
 /// Refuses a request for another cluster, and one that names none.
 pub(super) fn admit(
-    shared: &Shared,
+    tenure: &Tenure,
     header: Option<&RequestHeader>,
 ) -> std::result::Result<(), Status> {
-    let own = shared.id.get();
+    let own = tenure.id.get();
     let asked = header.map_or(0, |header| header.cluster_id);
     if asked == own { Ok(()) } else { Err(status(&Error::WrongCluster { own, asked })) }
 }
 
 /// The header of a successful response.
-pub(super) fn header(shared: &Shared) -> Option<ResponseHeader> {
-    Some(ResponseHeader { cluster_id: shared.id.get(), error: None })
+pub(super) fn header(tenure: &Tenure) -> Option<ResponseHeader> {
+    Some(ResponseHeader { cluster_id: tenure.id.get(), error: None })
 }
 
 /// Turns `result` into a response. `build` gets the header and, on success, the value.
 pub(super) fn reply<T, R>(
-    shared: &Shared,
+    tenure: &Tenure,
     result: Result<T>,
     build: impl FnOnce(Option<ResponseHeader>, Option<T>) -> R,
 ) -> Reply<R> {
@@ -38,7 +37,7 @@ pub(super) fn reply<T, R>(
         Ok(value) => (None, Some(value)),
         Err(error) => (Some(error.to_header().ok_or_else(|| status(&error))?), None),
     };
-    let header = ResponseHeader { cluster_id: shared.id.get(), error };
+    let header = ResponseHeader { cluster_id: tenure.id.get(), error };
     Ok(Response::new(build(Some(header), value)))
 }
 
@@ -47,26 +46,14 @@ pub(super) fn status(error: &Error) -> Status {
     let code = match error {
         Error::WrongCluster { .. } => Code::FailedPrecondition,
         Error::Malformed(_) => Code::InvalidArgument,
+        Error::NotLeader => Code::Unavailable,
+        Error::OutcomeUnknown => Code::Unknown,
         _ => Code::Internal,
     };
     Status::new(code, error.to_string())
 }
 
-/// The status that ends open streams at shutdown.
+/// The status that ends open streams at shutdown, or with their tenure.
 pub(super) fn stopping() -> Status {
-    Status::unavailable("the scheduler is stopping")
-}
-
-/// This process in lists of members.
-pub(super) fn member(shared: &Shared, address: &str) -> Member {
-    let url = format!("http://{address}");
-    Member {
-        name: shared.config.name.clone(),
-        // Any number but 0 will do, as long as it stays the same.
-        member_id: splitmix64(shared.id.get()).max(1),
-        peer_urls: vec![url.clone()],
-        client_urls: vec![url],
-        binary_version: format!("v{COMPATIBLE_VERSION}"),
-        ..Member::default()
-    }
+    Status::unavailable("the scheduler is stopping, or is not leader any more")
 }

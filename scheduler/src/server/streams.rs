@@ -1,5 +1,5 @@
 //! Streaming RPCs: request-response streams (Tso, QueryRegion) and region heartbeats.
-//! Used by `placement.rs`.
+//! Used by `relay.rs` and `placement.rs`.
 //!
 //! A store has one heartbeat stream for all the regions it leads. The scheduler sends four things on it: rejections of
 //! heartbeats, instructions in response to heartbeats, pushed instructions, and keep-alives.
@@ -27,7 +27,7 @@ use tokio_stream::Stream;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
 
-use super::Shared;
+use super::Tenure;
 use super::reply::{admit, header, reply, stopping};
 use crate::Error;
 use crate::cluster::Instruction;
@@ -58,11 +58,10 @@ pub(super) struct Answers<Q, A> {
 impl<Q, A> Answers<Q, A> {
     /// Answers the requests of `inbound` by `work`, until the server stops.
     pub(super) fn new(
-        shared: &Shared,
+        mut stop: watch::Receiver<bool>,
         inbound: Streaming<Q>,
         work: impl Fn(Vec<Q>) -> Work<A> + Send + 'static,
     ) -> Answers<Q, A> {
-        let mut stop = shared.stop.subscribe();
         Answers {
             inbound: Some(inbound),
             work: Box::new(work),
@@ -132,11 +131,11 @@ impl<Q, A: Unpin> Stream for Answers<Q, A> {
 
 /// Spawns a task that reads a store's region heartbeats. Returns the response stream.
 pub(super) fn heartbeats(
-    shared: Arc<Shared>,
+    tenure: Arc<Tenure>,
     inbound: Streaming<RegionHeartbeatRequest>,
 ) -> impl Stream<Item = Result<RegionHeartbeatResponse, Status>> {
     let (sender, receiver) = mpsc::channel(HEARTBEAT_ANSWERS_MAX);
-    tokio::spawn(read_heartbeats(shared, inbound, sender));
+    tokio::spawn(read_heartbeats(tenure, inbound, sender));
     ReceiverStream::new(receiver)
 }
 
@@ -148,16 +147,16 @@ enum StreamEvent {
 }
 
 async fn read_heartbeats(
-    shared: Arc<Shared>,
+    tenure: Arc<Tenure>,
     mut inbound: Streaming<RegionHeartbeatRequest>,
     outbound: mpsc::Sender<Result<RegionHeartbeatResponse, Status>>,
 ) {
-    let mut stop = shared.stop.subscribe();
+    let mut stop = tenure.stop.subscribe();
     let speaker = watch::Sender::new(None);
     // Dropping the set aborts the task when this function returns.
     let mut teller = JoinSet::new();
-    teller.spawn(tell(Arc::clone(&shared), speaker.subscribe(), outbound.clone()));
-    let mut keep_alive = tokio::time::interval(Duration::from_millis(shared.config.keep_alive_ms));
+    teller.spawn(tell(Arc::clone(&tenure), speaker.subscribe(), outbound.clone()));
+    let mut keep_alive = tokio::time::interval(Duration::from_millis(tenure.config.keep_alive_ms));
     keep_alive.set_missed_tick_behavior(MissedTickBehavior::Delay);
     keep_alive.reset();
     loop {
@@ -171,9 +170,9 @@ async fn read_heartbeats(
             () = outbound.closed() => return,
         };
         let answer = match event {
-            StreamEvent::Report(report) => on_report(&shared, *report, &speaker),
+            StreamEvent::Report(report) => on_report(&tenure, *report, &speaker),
             StreamEvent::Quiet => Some(Ok(RegionHeartbeatResponse {
-                header: header(&shared),
+                header: header(&tenure),
                 ..RegionHeartbeatResponse::default()
             })),
             StreamEvent::Stop => Some(Err(stopping())),
@@ -183,7 +182,7 @@ async fn read_heartbeats(
         match outbound.try_send(answer) {
             Ok(()) => {}
             Err(TrySendError::Full(_)) => {
-                warn!(shared.logger, "a store does not read its heartbeat answers; one is dropped");
+                warn!(tenure.logger, "a store does not read its heartbeat answers; one is dropped");
             }
             Err(TrySendError::Closed(_)) => return,
         }
@@ -195,22 +194,22 @@ async fn read_heartbeats(
 
 /// Records one heartbeat, and queues an instruction if the leader needs one. Returns a response only on rejection.
 fn on_report(
-    shared: &Shared,
+    tenure: &Tenure,
     report: RegionHeartbeatRequest,
     teller: &watch::Sender<Option<StoreId>>,
 ) -> Option<Result<RegionHeartbeatResponse, Status>> {
-    if let Err(status) = admit(shared, report.header.as_ref()) {
+    if let Err(status) = admit(tenure, report.header.as_ref()) {
         return Some(Err(status));
     }
     let target_peer = report.leader;
     let region = report.region.as_ref().map(|region| region.region_id());
-    let result = shared.cluster().region_heartbeat(report, shared.now());
+    let result = tenure.cluster().region_heartbeat(report, tenure.now());
     match &result {
         Ok(()) => {
             let speaker = target_peer.expect("none is accepted without").store();
             let region = region.expect("none is accepted without");
-            let mut cluster = shared.cluster();
-            let is_to_be_told = cluster.wants_step(region, shared.now());
+            let mut cluster = tenure.cluster();
+            let is_to_be_told = cluster.wants_step(region, tenure.now());
             if is_to_be_told {
                 cluster.tell_soon(region, speaker);
             }
@@ -220,10 +219,10 @@ fn on_report(
             return None;
         }
         // Expected after every split and change of leader.
-        Err(Error::StaleRegion(reason)) => debug!(shared.logger, "heartbeat refused: {}", reason),
-        Err(error) => warn!(shared.logger, "heartbeat refused: {}", error),
+        Err(Error::StaleRegion(reason)) => debug!(tenure.logger, "heartbeat refused: {}", reason),
+        Err(error) => warn!(tenure.logger, "heartbeat refused: {}", error),
     }
-    let refusal = reply(shared, result, |header, _| RegionHeartbeatResponse {
+    let refusal = reply(tenure, result, |header, _| RegionHeartbeatResponse {
         header,
         target_peer,
         ..RegionHeartbeatResponse::default()
@@ -234,21 +233,21 @@ fn on_report(
 /// Sends instructions to the stream's store, after heartbeats and after decisions. Those that do not fit in the
 /// outbound queue are sent later.
 async fn tell(
-    shared: Arc<Shared>,
+    tenure: Arc<Tenure>,
     mut speaker: watch::Receiver<Option<StoreId>>,
     outbound: mpsc::Sender<Result<RegionHeartbeatResponse, Status>>,
 ) {
-    let mut news = shared.news.subscribe();
+    let mut news = tenure.news.subscribe();
     loop {
         tokio::select! {
             reported = speaker.changed() => if reported.is_err() { return },
-            // Its sender lives in `shared`.
+            // Its sender lives in `tenure`.
             _ = news.changed() => {}
         }
         let Some(store) = *speaker.borrow_and_update() else { continue };
-        let told = shared.cluster().regions_to_tell(store, outbound.capacity());
+        let told = tenure.cluster().regions_to_tell(store, outbound.capacity());
         for region in told {
-            let Some(instruction) = next_step(&shared, region, store).await else { continue };
+            let Some(instruction) = next_step(&tenure, region, store).await else { continue };
             if outbound.try_send(Ok(instruction)).is_err() {
                 break;
             }
@@ -258,30 +257,31 @@ async fn tell(
 
 /// Returns the next instruction for the leader of `region` on this stream's store, once its ids are durable.
 async fn next_step(
-    shared: &Arc<Shared>,
+    tenure: &Arc<Tenure>,
     region: RegionId,
     speaker: StoreId,
 ) -> Option<RegionHeartbeatResponse> {
     // The step may have become unnecessary; then avoid waiting for the write permit.
-    if !shared.cluster().wants_step(region, shared.now()) {
+    if !tenure.cluster().wants_step(region, tenure.now()) {
         return None;
     }
-    let decided = shared.decide(|cluster, now| cluster.next_step(region, speaker, now)).await;
+    let decided = tenure.decide(|cluster, now| cluster.next_step(region, speaker, now)).await;
     match decided {
-        Ok(instruction) => instruction.map(|instruction| to_wire(shared, instruction)),
+        Ok(instruction) => instruction.map(|instruction| to_wire(tenure, instruction)),
+        Err(Error::NotLeader | Error::OutcomeUnknown) => None,
         Err(error) => {
-            warn!(shared.logger, "a region gets no instruction: {}", error; "region" => %region);
+            warn!(tenure.logger, "a region gets no instruction: {}", error; "region" => %region);
             None
         }
     }
 }
 
-fn to_wire(shared: &Shared, instruction: Instruction) -> RegionHeartbeatResponse {
+fn to_wire(tenure: &Tenure, instruction: Instruction) -> RegionHeartbeatResponse {
     let Instruction { region_id, epoch, leader, order } = instruction;
-    info!(shared.logger, "a leader is told to {}", order; "region" => %region_id, "epoch" => %epoch,
+    info!(tenure.logger, "a leader is told to {}", order; "region" => %region_id, "epoch" => %epoch,
         "leader" => %leader);
     let mut answer = RegionHeartbeatResponse {
-        header: header(shared),
+        header: header(tenure),
         region_id: region_id.get(),
         region_epoch: Some(epoch),
         target_peer: Some(leader),

@@ -1,100 +1,67 @@
-//! Timestamps for many callers: the oracle under its mutex, and the task that saves its limit.
-//! Used by the Tso stream and GetMinTS.
+//! A tenure's timestamps. Why none is issued twice or out of order, even across leaders:
+//!
+//! 1. A tenure issues timestamps from the limit that it read when it opened, and below a limit that it has saved since.
+//! 2. The next tenure reads every limit that this one saved, and this one can save none afterwards. So the next one's
+//!    timestamps are all higher, whatever the clocks do.
+//! 3. A deposed leader could still issue its remaining, lower timestamps. So leadership is confirmed after they are
+//!    taken and before they are returned. If that succeeds, no later tenure had begun when they were requested.
 
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::{Arc, MutexGuard};
 use std::time::Duration;
 
 use skerry_proto::types::Ts;
 use skerry_raftstore::engine::Durability;
-use skerry_raftstore::time::{Clock, fatal};
-use tokio::sync::{Notify, watch};
-use tokio::time::MissedTickBehavior;
+use skerry_raftstore::time::fatal;
 
-use super::shared::blocking;
-use crate::moment::Moment;
-use crate::persist::{Change, Storage};
+use super::tenure::{Tenure, every};
+use crate::Result;
+use crate::persist::Change;
+use crate::planted::planted;
 use crate::tso::{Allocation, Oracle};
 
 /// The wait when a millisecond's timestamps are used up; it has passed by then.
 const USED_UP_WAIT: Duration = Duration::from_millis(1);
 
-/// The source of timestamps of one process.
-///
-/// The mutex guards arithmetic only. A caller that finds the window used up wakes the `keep_window` task and waits for
-/// `saved`, without blocking other callers. Only that task writes, so limits reach the disk in ascending order.
-pub(super) struct Timestamps {
-    oracle: Mutex<Oracle>,
-    clock: Arc<dyn Clock>,
-    window_ms: u64,
-    /// Signalled when a caller needs a higher limit.
-    wanted: Notify,
-    /// The limit after each save.
-    saved: watch::Sender<u64>,
-}
-
-impl Timestamps {
-    /// Timestamps above everything that was handed out under the saved `limit_ms`.
-    pub(super) fn new(limit_ms: u64, window_ms: u64, clock: Arc<dyn Clock>) -> Timestamps {
-        let oracle = Oracle::restore(limit_ms, window_ms, Moment::now(&*clock));
-        Timestamps {
-            oracle: Mutex::new(oracle),
-            clock,
-            window_ms,
-            wanted: Notify::new(),
-            saved: watch::Sender::new(limit_ms),
-        }
-    }
-
+impl Tenure {
     /// Allocates a run of timestamps for each of `counts` (1 to [`crate::tso::LOGICAL_MAX`]), and returns the largest
     /// of each run. Locks and reads the clock only once, unless it has to wait.
-    pub(super) async fn allocate(&self, counts: &[u32]) -> Vec<Ts> {
+    pub async fn timestamps(self: &Arc<Self>, counts: &[u32]) -> Result<Vec<Ts>> {
         let mut granted = Vec::with_capacity(counts.len());
-        self.take(counts, &mut granted);
-        while granted.len() < counts.len() {
-            // Subscribe before retrying, so that no save is missed.
-            let mut saved = self.saved.subscribe();
-            match self.take(&counts[granted.len()..], &mut granted) {
-                Some(Allocation::NeedsWindow) => {
-                    self.wanted.notify_one();
-                    // The sender is a field of this struct.
-                    let _ = saved.changed().await;
-                }
-                Some(_) => tokio::time::sleep(USED_UP_WAIT).await,
-                None => {}
+        while let Some(obstacle) = self.allocate(&counts[granted.len()..], &mut granted) {
+            match obstacle {
+                Allocation::NeedsWindow => self.renew_limit().await?,
+                _ => tokio::time::sleep(USED_UP_WAIT).await,
             }
         }
-        granted
+        planted!(ConfirmedFirst, return Ok(granted));
+        self.confirm().await?;
+        Ok(granted)
     }
 
-    /// Keeps the saved limit ahead of use. Calls `told` with each limit once it is durable.
-    pub(super) async fn keep_window(&self, storage: &Storage, told: impl Fn(Change)) -> ! {
-        let mut ticks = tokio::time::interval(Duration::from_millis(self.window_ms / 6));
-        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        loop {
-            tokio::select! {
-                _ = ticks.tick() => {}
-                () = self.wanted.notified() => {}
-            }
-            let wanted = self.oracle().wanted_limit(Moment::now(&*self.clock));
-            let Some(limit_ms) = wanted else { continue };
-            let (storage, change) = (storage.clone(), Change::TimestampLimit(limit_ms));
-            let durable = change.clone();
-            blocking(move || {
-                if let Err(error) = storage.write(&[durable], Durability::Synced) {
-                    fatal(&format!("the limit of timestamps cannot be saved: {error}"));
-                }
-            })
-            .await;
-            told(change);
-            self.oracle().saved(limit_ms);
-            self.saved.send_replace(limit_ms);
+    /// Renews the limit ahead of use, so that requests do not wait for it.
+    pub(super) async fn keep_window(self: &Arc<Self>) {
+        let mut ticks = every(self.config.tso_window_ms / 6);
+        while self.renew_limit().await.is_ok() {
+            ticks.tick().await;
         }
+    }
+
+    /// Saves a higher limit if the oracle wants one.
+    pub async fn renew_limit(self: &Arc<Self>) -> Result<()> {
+        let turn = self.take(&self.limit_turn).await?;
+        let Some(limit_ms) = self.oracle().wanted_limit(self.now()) else { return Ok(()) };
+        let saved = move |tenure: &Tenure, changes| {
+            tenure.install(changes);
+            tenure.oracle().saved(limit_ms);
+        };
+        self.write(turn, vec![Change::TimestampLimit(limit_ms)], Durability::Synced, saved)
+            .await
+            .map(drop)
     }
 
     /// Allocates until a request cannot be granted, and returns the reason.
-    fn take(&self, counts: &[u32], granted: &mut Vec<Ts>) -> Option<Allocation> {
-        let now = Moment::now(&*self.clock);
-        let mut oracle = self.oracle();
+    fn allocate(&self, counts: &[u32], granted: &mut Vec<Ts>) -> Option<Allocation> {
+        let (now, mut oracle) = (self.now(), self.oracle());
         for count in counts {
             match oracle.allocate(*count, now) {
                 Allocation::Granted(largest) => granted.push(largest),

@@ -6,11 +6,17 @@ use skerry_scheduler::names::{self, Pair};
 
 use super::http::Http;
 use super::named::{StoreName, with_ids};
-use super::{Answer, said, shown, table, titled};
+use super::{Answer, members, said, shown, table, titled};
 use crate::error::{Error, Result};
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Command {
+    /// List and manage the schedulers themselves
+    Members {
+        /// Default: list them
+        #[command(subcommand)]
+        command: Option<members::Command>,
+    },
     /// List the enabled balancers
     List,
     /// Enable a balancer: balance-leader, balance-region, balance-hot-region, evict-slow-store, evict-leader, ...
@@ -64,6 +70,7 @@ pub(super) enum Settings {
 
 pub(super) async fn run(command: Command, http: &Http) -> Result<Answer> {
     match command {
+        Command::Members { command } => members::run(command, http).await,
         Command::List => list(http).await,
         Command::Add { name, store } => {
             let body = with_ids(json!({ "name": name, "store_id": store }), http).await?;

@@ -40,6 +40,7 @@ pub(super) async fn health(
     let wanted = http.get("/cluster").await?["max_peer_count"].as_u64().unwrap_or(0);
     let mut problems = problems(&counts, &stores, &silent, wanted);
     problems.extend(full(&disks));
+    problems.extend(super::members::problems(&members));
     let warnings: Vec<String> =
         short(&disks).into_iter().chain(too_few_stores(&counts, &stores, wanted)).collect();
     let first = match &problems[..] {

@@ -76,6 +76,7 @@ impl Director {
     pub(super) fn begin(
         title: &str,
         seed: u64,
+        schedulers: usize,
         stores: u16,
         config: &str,
         screen: Screen,
@@ -83,8 +84,8 @@ impl Director {
         let hangup = signal(SignalKind::hangup())
             .map_err(|error| Error(format!("signals cannot be caught: {error}")))?;
         let signals = Signals { stop: StopSignals::catch()?, hangup };
-        let stage = DemoCluster::start(stores, config)?;
-        let http = Http::new(vec![stage.scheduler().to_string()]);
+        let stage = DemoCluster::start(schedulers, stores, config)?;
+        let http = Http::new(stage.schedulers());
         Ok(Director {
             crowd: None,
             screen,

@@ -19,13 +19,13 @@ pub(super) const CONFIG: &str = "
 store-disconnected-ms = 1000
 ";
 
-const REGIONS_PER_STORE: usize = 4;
+pub(super) const REGIONS_PER_STORE: usize = 4;
 
-const LOAD: ClientLoad =
+pub(super) const LOAD: ClientLoad =
     ClientLoad { clients: 16, keys: 100, value_size: 256, pause: Duration::from_millis(20) };
 
 /// How long clients write before the kill, and after it.
-const WRITING: Duration = Duration::from_secs(3);
+pub(super) const WRITING: Duration = Duration::from_secs(3);
 
 pub(super) async fn play(director: &mut Director, stores: u16) -> Result<String, Stop> {
     let stores = usize::from(stores);
@@ -91,6 +91,6 @@ fn leads_most(picture: &Picture, seed: u64) -> Store {
     candidates.swap_remove(place).clone()
 }
 
-fn milliseconds(time: Duration) -> u64 {
+pub(super) fn milliseconds(time: Duration) -> u64 {
     u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
 }

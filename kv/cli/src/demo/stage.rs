@@ -21,7 +21,7 @@ const FIRST_PORT: u16 = 10_000;
 const LAST_PORT: u16 = 20_000;
 
 pub(super) struct DemoCluster {
-    scheduler: Process,
+    schedulers: Vec<Process>,
     stores: Vec<Process>,
     next_port: u16,
     /// Removed last.
@@ -37,22 +37,28 @@ struct Process {
 }
 
 impl DemoCluster {
-    /// Starts a scheduler and `stores` stores, without waiting for them to be ready.
-    pub(super) fn start(stores: u16, config: &str) -> Result<DemoCluster> {
+    /// Starts the processes, without waiting for them to be ready.
+    pub(super) fn start(schedulers: usize, stores: u16, config: &str) -> Result<DemoCluster> {
         let scratch = tempfile::Builder::new().prefix("skerry-demo-").tempdir().map_err(failed)?;
         std::fs::write(scratch.path().join("skerry.toml"), config).map_err(failed)?;
         // Concurrent demos start searching at different ports.
         let spread = (std::process::id() % 500) as u16 * 16;
         let mut stage = DemoCluster {
-            scheduler: Process::new("scheduler", String::new()),
+            schedulers: Vec::new(),
             stores: Vec::new(),
             next_port: FIRST_PORT + spread,
             scratch,
         };
-        let address = stage.free_address()?;
-        stage.scheduler = Process::new("scheduler", address.clone());
-        stage.scheduler.arguments = ["scheduler", "--addr", &address].map(String::from).to_vec();
-        stage.scheduler.start(stage.scratch.path())?;
+        let addresses =
+            (0..schedulers).map(|_| stage.free_address()).collect::<Result<Vec<_>>>()?;
+        for (address, number) in addresses.iter().zip(1..) {
+            let mut scheduler = Process::new(&format!("scheduler-{number}"), address.clone());
+            scheduler.arguments = ["scheduler", "--addr", address, "--join", &addresses.join(",")]
+                .map(String::from)
+                .to_vec();
+            scheduler.start(stage.scratch.path())?;
+            stage.schedulers.push(scheduler);
+        }
         for _ in 0..stores {
             stage.add_store()?;
         }
@@ -63,7 +69,7 @@ impl DemoCluster {
     pub(super) fn add_store(&mut self) -> Result<String> {
         let (address, status) = (self.free_address()?, self.free_address()?);
         let mut store = Process::new(&format!("store-{}", self.stores.len() + 1), address.clone());
-        let scheduler = &self.scheduler.address;
+        let scheduler = &self.schedulers().join(",");
         let words =
             ["server", "--addr", &address, "--status-addr", &status, "--scheduler-addr", scheduler];
         store.arguments = words.map(String::from).to_vec();
@@ -72,27 +78,36 @@ impl DemoCluster {
         Ok(address)
     }
 
-    /// Kills the store at `address` with SIGKILL.
+    /// Kills the process at `address` with SIGKILL.
     pub(super) fn kill(&mut self, address: &str) {
-        self.stores.iter_mut().filter(|store| store.address == address).for_each(Process::end);
+        self.stores
+            .iter_mut()
+            .chain(&mut self.schedulers)
+            .filter(|it| it.address == address)
+            .for_each(Process::end);
     }
 
-    /// Restarts a killed store on its data.
+    /// Restarts a killed process on its data.
     pub(super) fn revive(&mut self, address: &str) -> Result<()> {
         let scratch = self.scratch.path();
-        let mut killed = self.stores.iter_mut().filter(|store| store.address == address);
+        let mut killed =
+            self.stores.iter_mut().chain(&mut self.schedulers).filter(|it| it.address == address);
         killed.try_for_each(|store| store.start(scratch))
     }
 
-    /// Where the scheduler listens.
+    /// Where the first scheduler listens.
     pub(super) fn scheduler(&self) -> &str {
-        &self.scheduler.address
+        &self.schedulers[0].address
+    }
+
+    pub(super) fn schedulers(&self) -> Vec<String> {
+        self.schedulers.iter().map(|process| process.address.clone()).collect()
     }
 
     /// Fails if a process has exited unexpectedly.
     pub(super) fn check(&mut self) -> Result<()> {
         let scratch = self.scratch.path();
-        for actor in self.stores.iter_mut().chain([&mut self.scheduler]) {
+        for actor in self.stores.iter_mut().chain(&mut self.schedulers) {
             let Some(child) = &mut actor.child else { continue };
             let Some(status) = child.try_wait().map_err(failed)? else { continue };
             let log = std::fs::read_to_string(scratch.join(format!("{}.log", actor.name)));
@@ -119,7 +134,7 @@ impl DemoCluster {
 impl Drop for DemoCluster {
     fn drop(&mut self) {
         // The data is discarded, so a clean shutdown is not needed.
-        self.stores.iter_mut().chain([&mut self.scheduler]).for_each(Process::end);
+        self.stores.iter_mut().chain(&mut self.schedulers).for_each(Process::end);
     }
 }
 

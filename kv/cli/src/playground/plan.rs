@@ -12,6 +12,7 @@ use skerry_kv::config::address::{host_of, is_loopback, port_of};
 use skerry_kv::logging::LogLevel;
 use skerry_kv::storage::ApiVersion;
 use skerry_raftstore::config::ByteSize;
+use skerry_scheduler::config::SchedulerConfig;
 
 use super::{Arguments, reach};
 use crate::error::{Error, Result};
@@ -22,7 +23,7 @@ const STORES: u16 = 3;
 pub(super) const STORES_MAX: u16 = 9;
 
 pub(super) struct Plan {
-    /// One per store; the first also configures the scheduler.
+    pub(super) schedulers: Vec<SchedulerConfig>,
     pub(super) stores: Vec<Config>,
     /// The API version that was asked for.
     pub(super) wanted: Option<ApiVersion>,
@@ -33,9 +34,17 @@ impl Plan {
     pub(super) fn of(arguments: &Arguments, data: Option<&Path>) -> Result<Plan> {
         let (config, wanted) = configured(arguments)?;
         let data = data.unwrap_or(Path::new(&config.storage.data_dir));
-        let count = count(arguments.stores, data)?;
+        let schedulers =
+            count("schedulers", arguments.schedulers, data, scheduler_directory)?.unwrap_or(1);
+        let schedulers =
+            (0..schedulers).map(|number| Ok(shifted(config.clone(), number)?.scheduler));
+        let count = count("stores", arguments.stores, data, directory_name)?.unwrap_or(STORES);
         let stores = (0..count).map(|number| store_config(&config, number));
-        Ok(Plan { stores: stores.collect::<Result<Vec<Config>>>()?, wanted })
+        Ok(Plan {
+            schedulers: schedulers.collect::<Result<_>>()?,
+            stores: stores.collect::<Result<Vec<Config>>>()?,
+            wanted,
+        })
     }
 
     /// The configuration of the first store and the scheduler.
@@ -49,19 +58,26 @@ pub(super) fn directory_name(number: usize) -> String {
     format!("store-{number}")
 }
 
-/// Returns the number of stores to start.
-fn count(asked: Option<u16>, data: &Path) -> Result<u16> {
-    let is_there = |number: &u16| data.join(directory_name(usize::from(*number))).exists();
-    let present = (1..=STORES_MAX).rev().find(is_there).unwrap_or(0);
-    match asked {
-        Some(asked) if asked < present => Err(Error(format!(
-            "{data} has the data of {present} stores, and --stores {asked} would leave some out: omit the flag, \
-             or choose another --data-dir",
+pub(super) fn scheduler_directory(number: usize) -> String {
+    if number == 1 { "scheduler".to_string() } else { format!("scheduler-{number}") }
+}
+
+/// Returns the number of stores or schedulers to start, if a flag or the data directory decides it.
+fn count(
+    what: &str,
+    asked: Option<u16>,
+    data: &Path,
+    name: fn(usize) -> String,
+) -> Result<Option<u16>> {
+    let present =
+        (1..=STORES_MAX).rev().find(|number| data.join(name(usize::from(*number))).exists());
+    match asked.zip(present) {
+        Some((asked, present)) if asked < present => Err(Error(format!(
+            "{data} has the data of {present} {what}, and --{what} {asked} would leave some out: omit the flag, or \
+             choose another --data-dir",
             data = data.display(),
         ))),
-        Some(asked) => Ok(asked),
-        None if present > 0 => Ok(present),
-        None => Ok(STORES),
+        _ => Ok(asked.or(present)),
     }
 }
 

@@ -14,28 +14,33 @@ use skerry_kv::storage::ApiVersion;
 use skerry_raftstore::engine::disk::Disk;
 use slog::Logger;
 
+use super::plan::Plan;
+use crate::ctl::members::missing_members;
 use crate::error::Result;
+use crate::http::Http;
 
 /// Polling interval.
 const PAUSE: Duration = Duration::from_millis(5);
 /// Polls between lines on stderr: one line every five seconds.
 const QUESTIONS_PER_LINE: u32 = 1_000;
 
-/// Waits until every region has a leader and the configured number of replicas, capped at `stores`.
-pub(super) async fn until_ready(
-    config: &Config,
-    stores: usize,
-    data: &Path,
-    logger: &Logger,
-) -> Result<()> {
-    let replicas = stores.min(config.scheduler.replicas_max as usize);
+/// Waits until every region has a leader and the configured number of replicas, and every scheduler has joined.
+pub(super) async fn until_ready(plan: &Plan, data: &Path, logger: &Logger) -> Result<()> {
+    let config = plan.first();
+    let replicas = plan.stores.len().min(config.scheduler.replicas_max as usize);
     let scheduler = SchedulerClient::new(&config.server.schedulers())?;
     let cluster_id = patiently(logger, || scheduler.cluster_id()).await?;
     scheduler.expect_cluster(cluster_id);
     let version = ApiVersion::from_number(config.storage.api_version).unwrap_or_default();
     let mut questions = 0;
     loop {
-        let Some(missing) = missing(&scheduler, version, replicas).await else { return Ok(()) };
+        let missing = match missing(&scheduler, version, replicas).await {
+            None if plan.schedulers.len() > 1 => {
+                missing_members(&Http::new(config.server.schedulers()), plan.schedulers.len()).await
+            }
+            missing => missing,
+        };
+        let Some(missing) = missing else { return Ok(()) };
         questions += 1;
         if questions % QUESTIONS_PER_LINE == 0 {
             eprintln!("skerry: waiting, {missing}{}", full_disk(data, config).unwrap_or_default());

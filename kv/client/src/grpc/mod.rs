@@ -84,7 +84,7 @@ impl Client {
 /// The [`Carrier`] over gRPC.
 pub struct Grpc {
     scheduler: Arc<SchedulerClient>,
-    timestamps: SharedStream<Timestamps>,
+    timestamps: RwLock<Arc<SharedStream<Timestamps>>>,
     transport: Transport,
     stores: RwLock<BTreeMap<StoreId, Arc<Pool>>>,
     runtime: Handle,
@@ -103,7 +103,8 @@ impl Grpc {
     /// Creates the carrier on the current runtime, without connecting.
     #[allow(clippy::disallowed_methods)] // This is the client's real clock; the simulator has another carrier.
     pub fn new(scheduler: Arc<SchedulerClient>, transport: Transport) -> Grpc {
-        let timestamps = SharedStream::new(Timestamps(Arc::clone(&scheduler)));
+        let timestamps =
+            RwLock::new(Arc::new(SharedStream::new(Timestamps(Arc::clone(&scheduler)))));
         let (stores, runtime, created) = (RwLock::default(), Handle::current(), Instant::now());
         Grpc { scheduler, timestamps, transport, stores, runtime, created }
     }
@@ -202,11 +203,19 @@ impl Carrier for Grpc {
 
     fn timestamp(&self) -> BoxFuture<'_, Result<Ts>> {
         Box::pin(async move {
-            match self.timestamps.send(()).await {
-                Ok(ts) => Ok(ts),
-                // A single call tries every scheduler, and the next stream opens at the one that responds.
-                Err(_) => Ok(Box::pin(self.scheduler.timestamp()).await?),
+            let stream = self.timestamps.read().expect("no holder panics").clone();
+            let streamed = self.scheduler.unless_stalled(stream.send(())).await;
+            if let Some(Ok(ts)) = streamed {
+                return Ok(ts);
             }
+            // A single call tries every scheduler, and the next stream opens at the one that responds.
+            let ts = Box::pin(self.scheduler.timestamp()).await?;
+            let mut current = self.timestamps.write().expect("no holder panics");
+            if streamed.is_none() && Arc::ptr_eq(&current, &stream) {
+                let _entered = self.runtime.enter();
+                *current = Arc::new(SharedStream::new(Timestamps(Arc::clone(&self.scheduler))));
+            }
+            Ok(ts)
         })
     }
 
@@ -223,7 +232,8 @@ impl Carrier for Grpc {
     }
 }
 
-fn endpoint(address: &str) -> Result<Endpoint> {
+/// Returns the settings of a connection to `address`.
+pub fn endpoint(address: &str) -> Result<Endpoint> {
     let endpoint = Endpoint::from_shared(format!("http://{address}"))
         .map_err(|error| Error::Open(format!("address {address:?} cannot be used: {error}")))?;
     Ok(endpoint

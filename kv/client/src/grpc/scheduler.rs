@@ -1,11 +1,13 @@
 //! Calls to the scheduler, for clients and for stores.
 //!
 //! 1. A call goes to the address that responded last. If that fails, it tries each of the others once.
-//! 2. Once the cluster id is known, every request carries it and every response is checked against it.
+//! 2. Any member of a group answers. If one is slow to, the client asks all of them for their leader and moves there.
+//! 3. Once the cluster id is known, every request carries it and every response is checked against it.
 //!
 //! **Invariant.** Every call here is safe to repeat: lost ids are not missed, and the other calls set or read state.
 
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::{RwLock, RwLockReadGuard};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -20,6 +22,8 @@ use tonic::{Code, Status};
 
 use super::{describe, endpoint};
 use crate::error::{Error, Result};
+
+mod leader;
 
 /// How long one address may take to respond. Allocating ids may need a sync on a slow disk.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
@@ -55,7 +59,8 @@ pub type Outcome<T> = Result<T, Failure>;
 
 /// A client of the scheduler.
 pub struct SchedulerClient {
-    endpoints: Vec<(String, Channel)>,
+    /// The addresses that were given, then those of other members. Never shrinks.
+    endpoints: RwLock<Vec<(String, Channel)>>,
     /// The index of the address that responded last.
     current: AtomicUsize,
     /// 0 until [`SchedulerClient::expect_cluster`].
@@ -95,7 +100,7 @@ impl SchedulerClient {
     pub fn over(endpoints: Vec<(String, Channel)>) -> SchedulerClient {
         assert!(!endpoints.is_empty(), "a cluster has at least one scheduler");
         SchedulerClient {
-            endpoints,
+            endpoints: RwLock::new(endpoints),
             current: 0.into(),
             cluster_id: 0.into(),
             observer: Box::new(|_, _| {}),
@@ -126,7 +131,7 @@ impl SchedulerClient {
 
     /// Returns the addresses, for messages.
     pub fn addresses(&self) -> String {
-        self.endpoints.iter().map(|(address, _)| address.as_str()).collect::<Vec<_>>().join(",")
+        self.endpoints().iter().map(|(address, _)| address.as_str()).collect::<Vec<_>>().join(",")
     }
 
     /// From now on, accepts only responses from this cluster.
@@ -142,12 +147,14 @@ impl SchedulerClient {
 
     /// Returns the connection to the address that responded last, for streams.
     pub fn connection(&self) -> PdClient<Channel> {
-        PdClient::new(self.endpoints[self.current.load(Ordering::Relaxed)].1.clone())
+        PdClient::new(self.endpoints()[self.current.load(Ordering::Relaxed)].1.clone())
     }
 
-    /// Returns the id of the scheduler's cluster.
+    /// Returns the id of the scheduler's cluster, and learns the addresses of its members.
     pub async fn cluster_id(&self) -> Outcome<u64> {
-        let header = call!(self.get_members(GetMembersRequest {}))?.header;
+        let pdpb::GetMembersResponse { header, members, .. } =
+            call!(self.get_members(GetMembersRequest {}))?;
+        self.learn_members(&members);
         let cluster_id = header.map(|header| header.cluster_id).filter(|id| *id != 0);
         cluster_id
             .ok_or_else(|| Failure::Unreachable("it does not know its cluster yet".to_string()))
@@ -220,32 +227,51 @@ impl SchedulerClient {
         F: Future<Output = Result<(Option<pdpb::ResponseHeader>, T), Status>>,
     {
         let (first, mut reasons) = (self.current.load(Ordering::Relaxed), Vec::new());
-        for step in 0..self.endpoints.len() {
-            let index = (first + step) % self.endpoints.len();
-            let (address, channel) = &self.endpoints[index];
-            let on_cancel = MoveOn(&self.current, (index + 1) % self.endpoints.len());
-            let result = tokio::time::timeout(RESPONSE_TIMEOUT, call(channel.clone())).await;
+        // A former member's address may belong to another cluster by now, so that is no reason to stop.
+        let (count, mut stranger) = (self.endpoints().len(), None);
+        for step in 0..count {
+            let index = (first + step) % count;
+            let (address, channel) = &self.endpoints()[index].clone();
+            let on_cancel = MoveOn(&self.current, (index + 1) % count);
+            let call = async {
+                tokio::select! {
+                    biased;
+                    result = call(channel.clone()) => result,
+                    () = self.until_bypassed(index) => Err(Status::unavailable("no answer, and another member leads")),
+                }
+            };
+            let result = tokio::time::timeout(RESPONSE_TIMEOUT, call).await;
             std::mem::forget(on_cancel);
             let reason = match result {
-                Ok(Ok((header, response))) => {
-                    self.current.store(index, Ordering::Relaxed);
-                    let checked = self.check(address, header.unwrap_or_default());
-                    (self.observer)(name, if checked.is_ok() { "ok" } else { "refused" });
-                    return checked.map(|()| response);
-                }
-                Ok(Err(status)) if status.code() == Code::FailedPrecondition => {
-                    (self.observer)(name, "refused");
-                    let reason =
-                        format!("the scheduler at {address} refuses: {}", status.message());
-                    return Err(Failure::WrongCluster(reason));
-                }
+                Ok(Ok((header, response))) => match self.check(address, header.unwrap_or_default())
+                {
+                    Err(Failure::WrongCluster(reason)) => stranger.insert(reason).clone(),
+                    checked => {
+                        // Unless the leader was found meanwhile.
+                        let _ = self.current.compare_exchange(
+                            first,
+                            index,
+                            Ordering::Relaxed,
+                            Ordering::Relaxed,
+                        );
+                        (self.observer)(name, if checked.is_ok() { "ok" } else { "refused" });
+                        return checked.map(|()| response);
+                    }
+                },
+                Ok(Err(status)) if status.code() == Code::FailedPrecondition => stranger
+                    .insert(format!("the scheduler at {address} refuses: {}", status.message()))
+                    .clone(),
                 Ok(Err(status)) => explain(status, channel.clone()).await,
                 Err(_) => format!("no answer within {} s", RESPONSE_TIMEOUT.as_secs()),
             };
             reasons.push(format!("{address}: {reason}"));
         }
-        (self.observer)(name, "unreachable");
-        Err(Failure::Unreachable(reasons.join("; ")))
+        (self.observer)(name, if stranger.is_some() { "refused" } else { "unreachable" });
+        Err(stranger.map_or(Failure::Unreachable(reasons.join("; ")), Failure::WrongCluster))
+    }
+
+    fn endpoints(&self) -> RwLockReadGuard<'_, Vec<(String, Channel)>> {
+        self.endpoints.read().expect("no holder panics")
     }
 
     fn check(&self, address: &str, header: pdpb::ResponseHeader) -> Outcome<()> {

@@ -44,3 +44,15 @@ fn a_standalone_directory_keeps_its_data_even_if_its_first_conversion_is_interru
         db.put("raw", after).and_then(|()| db.transaction(|txn| txn.put("txn", after))).unwrap();
     }
 }
+
+#[test]
+fn a_missing_store_is_refused_until_it_is_put_back() {
+    let home = home();
+    let (store, aside) = (standalone(&home).path().to_path_buf(), home.path().join("aside"));
+    fs::rename(&store, &aside).unwrap();
+    assert!(
+        matches!(Db::open(home.path().join("db")), Err(Error::Open(text)) if text.contains("put the original back"))
+    );
+    fs::remove_dir_all(&store).and_then(|()| fs::rename(&aside, &store)).unwrap();
+    assert_eq!(open(&home).get("raw"), Ok(value("old")));
+}

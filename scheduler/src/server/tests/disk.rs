@@ -21,7 +21,7 @@ use super::harness::{Served, region, store, within_patience};
 use crate::Result;
 use crate::config::SchedulerConfig;
 use crate::persist::{Change, Storage};
-use crate::server::{Scheduler, Shared};
+use crate::server::{Scheduler, Tenure};
 
 type EngineResult<T> = skerry_raftstore::Result<T>;
 
@@ -103,7 +103,7 @@ impl Engine for HeldEngine {
 struct Inside {
     engine: Arc<HeldEngine>,
     clock: ManualClock,
-    shared: Arc<Shared>,
+    tenure: Arc<Tenure>,
 }
 
 impl Inside {
@@ -119,8 +119,15 @@ impl Inside {
         let storage = Storage::new(Arc::clone(&engine) as Arc<_>);
         let clock = ManualClock::at(1_700_000_000_000);
         let (id, logger) = (ClusterId::new(7), Logger::root(Discard, o!()));
-        let shared = Shared::new(config, id, rows, storage, Arc::new(clock.clone()), logger);
-        Inside { engine, clock, shared: Arc::new(shared) }
+        let tenure = Tenure::new(
+            config,
+            id,
+            rows,
+            crate::server::Home::Single(storage),
+            Arc::new(clock.clone()),
+            logger,
+        );
+        Inside { engine, clock, tenure: Arc::new(tenure) }
     }
 
     /// The rows that would survive a power loss.
@@ -130,21 +137,21 @@ impl Inside {
     }
 
     fn register(&self, store: Store) -> JoinHandle<Result<()>> {
-        let shared = Arc::clone(&self.shared);
+        let tenure = Arc::clone(&self.tenure);
         tokio::spawn(async move {
-            shared.decide(|cluster, now| cluster.put_store(Some(store), now)).await
+            tenure.decide(|cluster, now| cluster.put_store(Some(store), now)).await
         })
     }
 
     /// Saves the limit of timestamps when it is time, as the server does.
     fn keep_window(&self) {
-        let shared = Arc::clone(&self.shared);
-        tokio::spawn(async move { shared.timestamps.keep_window(&shared.storage, |_| ()).await });
+        let tenure = Arc::clone(&self.tenure);
+        tokio::spawn(async move { tenure.keep_window().await });
     }
 
     fn draw(&self) -> JoinHandle<Vec<Ts>> {
-        let shared = Arc::clone(&self.shared);
-        tokio::spawn(async move { shared.timestamps.allocate(&[1]).await })
+        let tenure = Arc::clone(&self.tenure);
+        tokio::spawn(async move { tenure.timestamps(&[1]).await.expect("it leads") })
     }
 }
 
@@ -159,14 +166,14 @@ async fn rest() {
 async fn nothing_is_told_or_seen_before_a_loss_of_power_would_leave_it() {
     let inside = Inside::with(SchedulerConfig::default());
     let disk = inside.engine.hold();
-    let shared = Arc::clone(&inside.shared);
+    let tenure = Arc::clone(&inside.tenure);
     let raised = tokio::spawn(async move {
-        shared.decide(|cluster, now| cluster.raise_safe_point(None, 50, now)).await
+        tenure.decide(|cluster, now| cluster.raise_safe_point(None, 50, now)).await
     });
     inside.engine.is_written_to().await;
     rest().await;
     assert!(!raised.is_finished());
-    let seen = || inside.shared.cluster().safe_point().expect("there is a cluster");
+    let seen = || inside.tenure.cluster().safe_point().expect("there is a cluster");
     assert_eq!(seen(), 0, "a client that asked now would be told what may be lost");
     drop(disk);
     assert_eq!(within_patience(raised).await.expect("no panic").expect("it may rise"), 50);

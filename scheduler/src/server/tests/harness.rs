@@ -20,7 +20,7 @@ use tonic::transport::Channel;
 
 use crate::Result;
 use crate::config::SchedulerConfig;
-use crate::server::{Scheduler, Shared};
+use crate::server::{Gateway, Scheduler, TcpIncoming, Tenure, advertised};
 
 /// The timeout that keeps tests from hanging.
 const PATIENCE: Duration = Duration::from_secs(20);
@@ -31,7 +31,8 @@ pub(super) struct Served {
     pub(super) cluster_id: u64,
     pub(super) engine: Arc<MemoryEngine>,
     pub(super) clock: ManualClock,
-    pub(super) shared: Arc<Shared>,
+    pub(super) tenure: Arc<Tenure>,
+    pub(super) gateway: Arc<Gateway>,
     stop: oneshot::Sender<()>,
     served: JoinHandle<Result<()>>,
 }
@@ -59,14 +60,19 @@ impl Served {
         let scheduler =
             Scheduler::open(config, Arc::clone(&engine) as Arc<_>, Arc::new(clock.clone()), logger)
                 .expect("open");
-        let (cluster_id, shared) = (scheduler.cluster_id().get(), Arc::clone(&scheduler.shared));
+        let (cluster_id, tenure) = (scheduler.cluster_id().get(), Arc::clone(&scheduler.tenure));
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("bind");
         let address = listener.local_addr().expect("bound");
         let (stop, stopped) = oneshot::channel();
-        let served = tokio::spawn(scheduler.serve(listener, async {
+        let gateway = Gateway::new(
+            tenure.config.clone(),
+            advertised(&tenure.config, &listener).expect("bound"),
+        );
+        let incoming = TcpIncoming::from(listener).with_nodelay(Some(true));
+        let served = tokio::spawn(scheduler.serve_through(gateway.clone(), incoming, async {
             let _ = stopped.await;
         }));
-        Served { address, cluster_id, engine, clock, shared, stop, served }
+        Served { address, cluster_id, engine, clock, tenure, gateway, stop, served }
     }
 
     /// Stops the scheduler cleanly and returns its result.

@@ -104,7 +104,7 @@ async fn one_wrong_rule_refuses_the_whole_request() {
     }
     let refusals = [
         ("DELETE", "/config/placement-rule/pd", "", 400, "no rule for a leader or a voter"),
-        ("POST", "/config/placement-rule/a", r#"{"group_id": "b"}"#, 400, "of group b, not a"),
+        ("POST", "/config/placement-rule/a", r#"{"group_id": "b"}"#, 400, "for group b, not a"),
         ("POST", "/config", r#"{"enable-placement-rules": "false"}"#, 400, "always on"),
         ("GET", "/config/rule/a/b", "", 404, "no rule a/b"),
     ];
@@ -116,8 +116,8 @@ async fn a_range_with_a_hole_is_not_replicated() {
     let served = cluster_of_four().await;
     assert_done(&served, "POST", "/config", json!({ "max-replicas": 1 })).await;
     for part in [region(2, 2, "b", "d"), region(20, 2, "d", "f"), region(22, 2, "g", "i")] {
-        let (report, now) = (served.report(part), served.shared.now());
-        served.shared.cluster().region_heartbeat(report, now).expect("accepted");
+        let (report, now) = (served.report(part), served.tenure.now());
+        served.tenure.cluster().region_heartbeat(report, now).expect("accepted");
     }
     let state = async |(start, end): (&str, &str)| {
         get(&served, &format!("/regions/replicated?startKey={start}&endKey={end}")).await

@@ -53,7 +53,7 @@ async fn the_busiest_regions_are_shown_by_read_and_by_write() {
         interval: Some(TimeInterval { start_timestamp: 10, end_timestamp: 20 }),
         ..served.report(served.region("").await.region.expect("known"))
     };
-    served.shared.cluster().region_heartbeat(report, served.shared.now()).expect("accepted");
+    served.tenure.cluster().region_heartbeat(report, served.tenure.now()).expect("accepted");
     let read = get(&served, "/hotspot/regions/read").await;
     assert_eq!(read["as_leader"]["1"]["statistics"][0]["flow_keys"], 4_000.0, "{read}");
     let written = get(&served, "/hotspot/regions/write?store_id=2").await;
@@ -67,11 +67,9 @@ async fn the_busiest_regions_are_shown_by_read_and_by_write() {
 #[tokio::test(flavor = "multi_thread")]
 async fn what_is_not_there_is_told_in_a_sentence() {
     let served = cluster_of_four().await;
-    for (path, words) in [
-        ("/members/name/pd-1", "one scheduler"),
-        ("/leader/resign", "one scheduler"),
-        ("/admin/log", "log.level"),
-    ] {
+    for (path, words) in
+        [("/tso/allocator/transfer/pd-1", "the leader issues"), ("/admin/log", "log.level")]
+    {
         let (status, answer) = tell(&served, "POST", path, "{}").await;
         let sentence = answer["error"].as_str().unwrap_or_default();
         assert!(status == 412 && sentence.contains(words), "{path}: {status} {answer}");

@@ -1,0 +1,209 @@
+//! `skerry node`: a store and a scheduler in one process. The same command line works on every machine, at the first
+//! start, after a restart, and after the loss of the disk.
+//!
+//! The process finds itself in `--join`: its address is the first one there that it can listen on. So the same line
+//! also works three times on one machine, if the list names three ports.
+
+use std::io::ErrorKind;
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use clap::Args;
+use skerry_kv::config::Config;
+use skerry_kv::config::address::{from_here, host_of, port_of};
+use skerry_kv::config::load::Loaded;
+use skerry_kv::node::opened::Opened;
+use skerry_kv::node::{Link, Listeners, Node, PortFlags, member, scheduler};
+use skerry_kv::storage::ApiVersion;
+use slog::{Logger, warn};
+use tokio::net::TcpListener;
+use tokio::sync::watch;
+use tokio::task::block_in_place;
+
+use super::ready_file::{ReadyFile, ReadyInfo};
+use super::scheduler::Beside;
+use super::server::status_beside;
+use super::{
+    Common, StopSignals, checked, data_directory, say, schedulers, serve, set, wanted_version,
+};
+use crate::error::{Error, Result};
+
+/// The pause before a store with a new disk asks again for the place of the old one.
+const TAKEOVER_PAUSE: Duration = Duration::from_secs(2);
+
+#[derive(Debug, Args)]
+pub(super) struct Arguments {
+    #[command(flatten)]
+    common: Common,
+    /// The scheduler addresses of all nodes, this one included; the default port is 2379
+    #[arg(long, value_name = "HOST:PORT,...")]
+    join: String,
+    /// Where the scheduler listens; default: this machine's address in --join
+    #[arg(long, value_name = "HOST:PORT")]
+    addr: Option<String>,
+    /// The scheduler's address for others, if it differs from --addr
+    #[arg(long, value_name = "HOST:PORT", requires = "addr")]
+    advertise_addr: Option<String>,
+    /// Where the store serves clients; default: the same host, port 20160
+    #[arg(long, value_name = "HOST:PORT")]
+    store_addr: Option<String>,
+    /// Where the store serves /metrics, /status and /config; default: 127.0.0.1, 20 ports above the store
+    #[arg(long, value_name = "HOST:PORT")]
+    status_addr: Option<String>,
+    /// The name in lists of members
+    #[arg(long)]
+    name: Option<String>,
+    /// Keep data here; default `node-PORT` below `storage.data-dir`
+    #[arg(long, value_name = "DIR")]
+    data_dir: Option<PathBuf>,
+    /// 1 or 2; fixed when the cluster is made
+    #[arg(long, value_name = "VERSION")]
+    api_version: Option<u32>,
+    /// Write this file when ready: name=value lines for scripts. Removed on exit
+    #[arg(long, value_name = "FILE")]
+    ready_file: Option<PathBuf>,
+}
+
+pub(super) fn run(arguments: Arguments) -> Result<()> {
+    let mut loaded = arguments.common.load()?;
+    let wanted =
+        wanted_version(&mut loaded, arguments.api_version).and_then(ApiVersion::from_number);
+    let ready_file = ReadyFile::at(arguments.ready_file.clone())?;
+    serve(&loaded.config.clone(), async |logger| {
+        let mut signals = StopSignals::catch()?;
+        let (mut config, listener) = bind(&arguments, loaded).await?;
+        let name = format!("node-{}", port_of(&config.scheduler.addr));
+        let data = arguments.data_dir.unwrap_or_else(|| data_directory(&config.storage, &name));
+        let opened = block_in_place(|| {
+            member::Opened::open(&config.scheduler, &data.join("scheduler"), logger.clone())
+        })?;
+        let beside = Beside::start([(opened, listener)]);
+        let served = async {
+            let (halt, halted) = watch::channel(false);
+            let starting = start_store(&mut config, wanted, &data, halted, &logger);
+            let Some(node) = signals.halting(&halt, starting).await? else { return Ok(()) };
+            let (scheduler, store) =
+                (config.scheduler.advertised().to_string(), config.server.advertised().to_string());
+            let (id, status) = (node.store_id(), config.server.advertised_status());
+            let line = format!(
+                "Ready: scheduler {scheduler}, store {id} at {store}, status http://{status}\n"
+            );
+            ready_file.write(&ReadyInfo {
+                scheduler,
+                stores: vec![store],
+                status: vec![status],
+                data,
+            })?;
+            say(&line);
+            signals.next().await;
+            Ok(signals.or_force_exit(node.stop()).await?)
+        };
+        let result = served.await;
+        signals.or_force_exit(beside.stop(true)).await;
+        result
+    })
+}
+
+/// Binds the scheduler's port, and derives the other addresses from it.
+async fn bind(
+    arguments: &Arguments,
+    Loaded { mut config, given, .. }: Loaded,
+) -> Result<(Config, TcpListener)> {
+    let Config { scheduler, server, .. } = &mut config;
+    scheduler.join = schedulers(&arguments.join)?;
+    set(&mut scheduler.name, arguments.name.clone());
+    set(&mut scheduler.addr, arguments.addr.clone());
+    set(&mut scheduler.advertise_addr, arguments.advertise_addr.clone());
+    let listener = match arguments.addr.is_some() || given.contains("scheduler.addr") {
+        true => scheduler::bind(scheduler, "--addr").await?,
+        false => {
+            let listener;
+            (listener, scheduler.addr, scheduler.advertise_addr) =
+                find_self(&scheduler.join).await?;
+            listener
+        }
+    };
+    let (own, host) = (scheduler.advertised(), host_of(scheduler.advertised()));
+    if !given.contains("server.addr") {
+        // Nodes on one host take consecutive ports.
+        let below = scheduler
+            .join
+            .iter()
+            .filter(|other| host_of(other) == host && port_of(other) < port_of(own));
+        server.addr = format!(
+            "{}:{}",
+            host_of(&scheduler.addr),
+            usize::from(port_of(&server.addr)) + below.count()
+        );
+    }
+    set(&mut server.addr, arguments.store_addr.clone());
+    if !given.contains("server.advertise-addr") && host_of(&server.addr) == host_of(&scheduler.addr)
+    {
+        server.advertise_addr = format!("{host}:{}", port_of(&server.addr));
+    }
+    if !given.contains("server.status-addr") {
+        set(&mut server.status_addr, status_beside(&server.addr));
+    }
+    set(&mut server.status_addr, arguments.status_addr.clone());
+    server.scheduler_addr = from_here(&scheduler.addr);
+    Ok((checked(config)?, listener))
+}
+
+/// Binds the first free address of this machine in `join`. Returns the listener, its address and the entry.
+async fn find_self(join: &[String]) -> Result<(TcpListener, String, String)> {
+    let mut reason = "belongs to another machine";
+    for entry in join {
+        match TcpListener::bind(entry).await {
+            // Debian resolves a machine's own name to a loopback address, which the others cannot reach.
+            Ok(listener)
+                if is_name(entry)
+                    && listener.local_addr().is_ok_and(|it| it.ip().is_loopback()) =>
+            {
+                drop(listener);
+                let mut everywhere = format!("0.0.0.0:{}", port_of(entry));
+                return Ok((
+                    skerry_kv::server::listen(&mut everywhere, "--addr").await?,
+                    everywhere,
+                    entry.clone(),
+                ));
+            }
+            Ok(listener) => return Ok((listener, entry.clone(), entry.clone())),
+            Err(error) if error.kind() == ErrorKind::AddrInUse => {
+                reason = "is in use, or belongs to another machine"
+            }
+            Err(_) => {}
+        }
+    }
+    Err(Error(format!("every entry of --join {reason}; add this node to the list, or set --addr")))
+}
+
+fn is_name(address: &str) -> bool {
+    address.parse::<SocketAddr>().is_err() && host_of(address) != "localhost"
+}
+
+/// Starts the store. After the loss of its disk, waits until the scheduler gives it the old store's place.
+async fn start_store(
+    config: &mut Config,
+    wanted: Option<ApiVersion>,
+    data: &Path,
+    halted: watch::Receiver<bool>,
+    logger: &Logger,
+) -> Result<Option<Node>> {
+    loop {
+        let link = Link::Ports(
+            Listeners::bind(config, PortFlags { store: "--store-addr", status: "--status-addr" })
+                .await?,
+        );
+        let opened = block_in_place(|| Opened::open(config, &link, &data.join("store"), logger))?;
+        match Node::start(config.clone(), wanted, opened, link, halted.clone(), logger.clone())
+            .await
+        {
+            Err(skerry_kv::Error::AddressTaken(reason)) => {
+                warn!(logger, "this store is empty, and keeps trying to replace the old one"; "reason" => reason);
+                tokio::time::sleep(TAKEOVER_PAUSE).await;
+            }
+            started => return Ok(started?),
+        }
+    }
+}

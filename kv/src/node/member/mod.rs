@@ -1,0 +1,309 @@
+//! Runs a scheduler that others can join: the network and the threads around [`skerry_scheduler::members`].
+//!
+//! A process goes through these stages, starting where its disk says:
+//!
+//! 1. **Empty.** It greets the addresses of `scheduler.join` until it may found a cluster (2) or has joined one (3).
+//! 2. **Single.** It serves from its own engine, without raft. The first request to join makes it a group of one.
+//! 3. **Member.** It runs its `replica` of the rows. Whenever raft makes it the leader, it opens a tenure.
+//!
+//! The port is served throughout, and holds clients' requests while there is no leader. Through `greetings`, members
+//! find the leader and each other, and compare their clocks.
+//!
+//! **Invariant.** An empty process shows no cluster id. Stores treat a wrong one as fatal.
+
+mod greetings;
+pub mod recover;
+mod replica;
+
+use std::path::Path;
+use std::sync::{Arc, Mutex, OnceLock};
+use std::time::Duration;
+
+use skerry_proto::memberpb::Seat;
+use skerry_proto::memberpb::members_server::MembersServer;
+use skerry_proto::tikvpb::tikv_server::TikvServer;
+use skerry_raftstore::config::RocksConfig;
+use skerry_raftstore::engine::directory::{DataDirectory, Identity, Purpose};
+use skerry_raftstore::engine::rocks::RocksEngine;
+use skerry_raftstore::time::{SystemClock, entropy};
+use skerry_scheduler::config::SchedulerConfig;
+use skerry_scheduler::members::clock::MedianClock;
+use skerry_scheduler::members::founding::Verdict;
+use skerry_scheduler::members::{Group, seat};
+use skerry_scheduler::persist::Storage;
+use skerry_scheduler::server::{Gateway, Scheduler, Tenure};
+use slog::{Logger, debug, info, warn};
+use tokio::net::TcpListener;
+use tokio::sync::{Notify, watch};
+use tokio::task::{JoinHandle, block_in_place};
+use tokio::time::{sleep, timeout};
+use tonic::service::Routes;
+use tonic::transport::server::TcpIncoming;
+
+use self::greetings::Peers;
+use self::replica::{Replica, open_log};
+use super::disk::{DiskMonitor, Limits};
+use super::{VIEWS_TIMEOUT, shutdown_signal};
+use crate::config::StorageConfig;
+use crate::error::Result;
+
+/// The pause between an empty process's rounds of greetings, and the number of rounds between two warnings.
+const FOUNDING_PAUSE: Duration = Duration::from_millis(50);
+const ROUNDS_PER_WARNING: u32 = 60;
+
+/// How long a stopping leader waits to see its successor.
+const SUCCESSOR_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// The size limit of a batch of raft messages.
+const RAFT_BYTES_MAX: usize = 64 << 20;
+
+/// A scheduler with its data. See the module docs.
+pub struct Member {
+    config: SchedulerConfig,
+    gateway: Arc<Gateway>,
+    clock: Arc<MedianClock>,
+    /// Distinguishes this process from earlier ones at its address.
+    process: u64,
+    peers: Mutex<Peers>,
+    /// Signalled when another scheduler asks a single one to join.
+    grow: Notify,
+    /// Signalled by each of this member's reports as the leader, and by greetings.
+    news: Arc<Notify>,
+    replica: OnceLock<Replica>,
+    /// Set once the port is closed.
+    has_served: watch::Sender<bool>,
+    logger: Logger,
+    engine: Arc<RocksEngine>,
+    /// Released last: the lock must outlive the engines.
+    directory: DataDirectory,
+}
+
+/// What the disk says.
+enum Stage {
+    Empty,
+    Single(Arc<Tenure>),
+    Member(Seat),
+}
+
+/// A scheduler that is ready to serve.
+pub struct Opened(Arc<Member>, Stage);
+
+impl Opened {
+    /// Opens or creates the data in `path`. Blocks on the disk.
+    pub fn open(config: &SchedulerConfig, path: &Path, logger: Logger) -> Result<Opened> {
+        let (directory, engine) = open_data(path)?;
+        let member = Arc::new(Member {
+            config: config.clone(),
+            gateway: Gateway::new(config.clone(), config.advertised().to_string()),
+            clock: MedianClock::new(Arc::new(SystemClock)),
+            process: entropy(),
+            peers: Mutex::new(Peers::new(&config.join)),
+            grow: Notify::new(),
+            news: Arc::default(),
+            replica: OnceLock::new(),
+            has_served: watch::Sender::new(false),
+            logger,
+            engine,
+            directory,
+        });
+        let stage = match seat::read(&*member.engine)? {
+            Some(seat) => member.take_seat(seat).map(|()| Stage::Member(seat))?,
+            None if !config.join.is_empty()
+                && Storage::new(member.engine.clone()).load()?.is_empty() =>
+            {
+                Stage::Empty
+            }
+            None => member.open_single()?,
+        };
+        Ok(Opened(member, stage))
+    }
+
+    /// Keeps the configured disk reserve until the returned task is aborted, for a scheduler in its own process.
+    pub fn keep_reserve(&self, config: &StorageConfig) -> JoinHandle<()> {
+        let Member { directory, logger, .. } = &*self.0;
+        tokio::spawn(
+            DiskMonitor::new(directory.path(), Limits::of_scheduler(config), logger.clone())
+                .run_scheduler(),
+        )
+    }
+
+    /// Serves until `stop` resolves, then closes the engine. A leader first hands over if `stop` returns true.
+    pub async fn serve(
+        self,
+        listener: TcpListener,
+        stop: impl Future<Output = bool>,
+    ) -> Result<()> {
+        let Opened(member, stage) = self;
+        info!(member.logger, "scheduler serves"; "advertised" => member.config.advertised());
+        let raft = TikvServer::from_arc(member.clone()).max_decoding_message_size(RAFT_BYTES_MAX);
+        let routes = Routes::new(MembersServer::from_arc(member.clone())).add_service(raft);
+        let shutdown = async {
+            if stop.await {
+                member.hand_over().await;
+            }
+            member.replica.get().into_iter().for_each(Replica::expect_shutdown);
+        };
+        let serving = async {
+            let incoming = TcpIncoming::from(listener).with_nodelay(Some(true));
+            let served = member.gateway.serve(incoming, routes, shutdown).await;
+            member.has_served.send_replace(true);
+            Ok(served?)
+        };
+        let result = tokio::try_join!(member.run(stage), serving);
+        block_in_place(|| {
+            member.replica.get().into_iter().for_each(Replica::stop);
+            member.engine.close(VIEWS_TIMEOUT)
+        })?;
+        info!(member.logger, "scheduler has stopped");
+        result.map(drop)
+    }
+}
+
+pub(super) fn open_data(path: &Path) -> Result<(DataDirectory, Arc<RocksEngine>)> {
+    let directory = DataDirectory::open(path, Purpose::SCHEDULER)?;
+    let engine = Arc::new(RocksEngine::open(&directory.data_path(), &RocksConfig::small(), None)?);
+    Ok((directory, engine))
+}
+
+impl Member {
+    /// Goes through the stages until the port is closed.
+    async fn run(&self, mut stage: Stage) -> Result<()> {
+        let closed = || shutdown_signal(&self.has_served);
+        loop {
+            stage = match stage {
+                Stage::Empty => tokio::select! {
+                    next = self.found_or_join() => next?,
+                    () = closed() => return Ok(()),
+                },
+                Stage::Single(tenure) => {
+                    let until = async {
+                        tokio::select! {
+                            () = self.grow.notified() => {}
+                            () = closed() => {}
+                        }
+                    };
+                    self.gateway.lead(&tenure, until).await;
+                    if *self.has_served.borrow() {
+                        return Ok(());
+                    }
+                    block_in_place(|| self.become_group())?
+                }
+                Stage::Member(seat) => {
+                    if self.config.join.is_empty() {
+                        warn!(
+                            self.logger,
+                            "add --join: without it, a wiped member founds another cluster"
+                        );
+                    }
+                    let replica = block_in_place(|| Replica::start(self, seat))?;
+                    let replica = self.replica.get_or_init(|| replica);
+                    return tokio::select! {
+                        failure = self.keep_greeting(replica) => failure,
+                        failure = self.lead_when_elected(&replica.group) => failure,
+                        () = closed() => Ok(()),
+                    };
+                }
+            };
+        }
+    }
+
+    async fn found_or_join(&self) -> Result<Stage> {
+        let mut round = 0;
+        loop {
+            let reason = match self.founding_round().await {
+                Verdict::Found => return block_in_place(|| self.open_single()),
+                Verdict::Join(leader) => match self.ask_to_join(&leader).await {
+                    Ok(seat) => return block_in_place(|| self.join_as(seat)),
+                    Err(reason) => reason,
+                },
+                Verdict::Wait(reason) => reason,
+            };
+            round += 1;
+            if round % ROUNDS_PER_WARNING == 0 {
+                warn!(self.logger, "waiting to found or join a cluster"; "reason" => reason);
+            }
+            sleep(FOUNDING_PAUSE).await;
+        }
+    }
+
+    /// Opens the rows of a single scheduler. Founds a cluster if there are none.
+    fn open_single(&self) -> Result<Stage> {
+        let (config, clock) = (self.config.clone(), Arc::new(SystemClock));
+        let Scheduler { tenure } =
+            Scheduler::open(config, self.engine.clone(), clock, self.logger.clone())?;
+        let generation = tenure.cluster().roster().generation;
+        self.take_seat(Seat { cluster_id: tenure.id.get(), generation, member_id: 0 })?;
+        Ok(Stage::Single(tenure))
+    }
+
+    fn become_group(&self) -> Result<Stage> {
+        let seat =
+            seat::become_group(&*self.engine, &*open_log(&self.directory)?, &self.greeting(false))?;
+        info!(self.logger, "this scheduler is now the first member of a group");
+        self.take_seat(seat).map(|()| Stage::Member(seat))
+    }
+
+    fn join_as(&self, seat: Seat) -> Result<Stage> {
+        // The log comes first, so that a member without one is known to have lost it.
+        open_log(&self.directory)?;
+        seat::save(&*self.engine, seat)?;
+        info!(self.logger, "this scheduler has joined a group"; "member" => seat.member_id);
+        self.take_seat(seat).map(|()| Stage::Member(seat))
+    }
+
+    /// Ties the directory to the cluster, and shows the seat in greetings from now on.
+    fn take_seat(&self, seat: Seat) -> Result<()> {
+        self.peers().seat = Some(seat);
+        Ok(self.directory.ensure_identity(Identity {
+            cluster_id: Some(seat.cluster_id),
+            ..Identity::default()
+        })?)
+    }
+
+    /// Opens a tenure whenever raft allows it. Returns only if the rows cannot be read.
+    async fn lead_when_elected(&self, group: &Group) -> Result<()> {
+        loop {
+            match Tenure::open(group, &self.config, &self.clock, &self.logger).await {
+                Ok(tenure) => {
+                    info!(self.logger, "this scheduler leads");
+                    self.gateway.lead(&tenure, self.tend_members(&tenure, group)).await;
+                    info!(self.logger, "this scheduler no longer leads");
+                    // Raft refuses writes throughout a transfer, so another tenure in this term would end at once.
+                    let _ = timeout(FOUNDING_PAUSE, self.news.notified()).await;
+                }
+                Err(skerry_scheduler::Error::NotLeader) => self.news.notified().await,
+                Err(error) => return Err(error.into()),
+            }
+        }
+    }
+
+    /// Keeps raft's configuration in line with the roster, and the roster with the members' addresses.
+    async fn tend_members(&self, tenure: &Arc<Tenure>, group: &Group) {
+        self.gateway.doubt_leader();
+        loop {
+            let tended = async {
+                self.save_addresses(tenure, group.member_id).await?;
+                let slow = self.peers().slow();
+                let Some((report, step)) = tenure.next_group_step(|id| slow.contains(&id)) else {
+                    return Ok(());
+                };
+                group.change(&report, step).await
+            };
+            if let Err(error) = tended.await {
+                debug!(self.logger, "a change of the group has to wait"; "reason" => %error);
+            }
+            self.news.notified().await;
+        }
+    }
+
+    /// Hands over, and waits until the requests that are held here can go to the successor.
+    async fn hand_over(&self) {
+        let Some(tenure) = self.gateway.tenure().filter(|tenure| tenure.group().is_some()) else {
+            return;
+        };
+        match tenure.hand_over(None).await {
+            Ok(()) => drop(timeout(SUCCESSOR_TIMEOUT, self.gateway.until_following()).await),
+            Err(error) => info!(self.logger, "stopping without a successor"; "reason" => %error),
+        }
+    }
+}

@@ -1,0 +1,68 @@
+//! Offline recovery of a scheduler: from one surviving member, or from the stores if there is none.
+
+use std::collections::BTreeSet;
+use std::path::Path;
+
+use skerry_raftstore::engine::directory::MANIFEST;
+use skerry_raftstore::time::{Clock, SystemClock};
+use skerry_scheduler::config::SchedulerConfig;
+use skerry_scheduler::members::Roster;
+use skerry_scheduler::members::group::REGION;
+use skerry_scheduler::members::seat::{self, Recovery};
+use skerry_scheduler::persist::{Change, Storage};
+use skerry_scheduler::recover::{self, Witness};
+use slog::{Discard, Logger, o};
+
+use super::open_data;
+use super::replica::open_store;
+use crate::error::{Error, Result};
+use crate::node::VIEWS_TIMEOUT;
+
+/// Plans to make the member in `path` a single scheduler, and does so if `is_confirmed`. Returns the plan, and the last
+/// log index that the member has applied.
+pub fn from_survivor(path: &Path, is_confirmed: bool) -> Result<(Recovery, u64)> {
+    let no_member = || {
+        Error::Startup(format!("{} is not the directory of a member of a group", path.display()))
+    };
+    if !path.join(MANIFEST).exists() {
+        return Err(no_member());
+    }
+    let (directory, engine) = open_data(path)?;
+    let seat = seat::read(&*engine)?.ok_or_else(no_member)?;
+    // Let the raftstore finish any snapshot, and apply the entries that it knows to be committed.
+    let mut store =
+        open_store(&directory, engine.clone(), seat, false, Logger::root(Discard, o!()))?;
+    store.tick();
+    while let Some(actor) = (0..store.actors()).find(|actor| store.has_work(*actor)) {
+        store.turn(actor)?;
+    }
+    let applied =
+        store.handle().stored().replica(REGION)?.map_or(0, |replica| replica.applied_index);
+    store.stop();
+    let recovery = Recovery::plan(&*engine, seat, SystemClock.wall_ms())?;
+    if is_confirmed {
+        recovery.apply(&*engine)?;
+    }
+    engine.close(VIEWS_TIMEOUT)?;
+    Ok((recovery, applied))
+}
+
+/// Rebuilds a lost scheduler's data from the stores' reports. `path` must be empty.
+pub fn from_stores(
+    witnesses: &[Witness],
+    lost: &BTreeSet<u64>,
+    config: &SchedulerConfig,
+    path: &Path,
+) -> Result<()> {
+    let mut rows = recover::rows(witnesses, lost, config.replicas_max, SystemClock.wall_ms())?;
+    rows.push(Change::Roster(Roster::recovered_at(SystemClock.wall_ms())));
+    let (_directory, engine) = open_data(path)?;
+    if seat::read(&*engine)?.is_some() {
+        return Err(Error::Startup(format!(
+            "{} belongs to a member of a group; use --lost-majority",
+            path.display()
+        )));
+    }
+    recover::write(&Storage::new(engine.clone()), &rows)?;
+    Ok(engine.close(VIEWS_TIMEOUT)?)
+}

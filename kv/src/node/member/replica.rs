@@ -1,0 +1,180 @@
+//! A member's raftstore on its threads. It uses the same transport as a store, on the scheduler's port.
+
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use skerry_proto::memberpb::Seat;
+use skerry_proto::raft_serverpb::{Done, SnapshotChunk};
+use skerry_proto::tikvpb::BatchRaftMessage;
+use skerry_proto::tikvpb::tikv_server::Tikv;
+use skerry_proto::types::StoreId;
+use skerry_raftstore::config::{ByteSize, RaftEngineConfig, RocksConfig};
+use skerry_raftstore::effects::{RegionReport, SplitAsk};
+use skerry_raftstore::engine::Engine;
+use skerry_raftstore::engine::directory::{DataDirectory, LogKind};
+use skerry_raftstore::engine::log::LogEngine;
+use skerry_raftstore::environment::Counters;
+use skerry_raftstore::outside::SchedulerClient;
+use skerry_raftstore::store::threads::RunningStore;
+use skerry_raftstore::store::{Store, StoreParts};
+use skerry_raftstore::time::{Clock, SystemClock, entropy, splitmix64};
+use skerry_scheduler::members::group::{Group, LastReport, raft_config};
+use slog::{Logger, o};
+use tokio::sync::Notify;
+use tonic::{Request, Response, Status, Streaming};
+
+use super::Member;
+use crate::error::Result;
+use crate::net::inlet::RaftInlet;
+use crate::net::resolver::Resolver;
+use crate::net::transport::RaftTransport;
+use crate::storage::Room;
+
+/// How long a member that gave up leadership because of its disk does not get it back by priority.
+const SLOW_FOR: Duration = Duration::from_secs(300);
+
+pub(super) struct Replica {
+    pub(super) group: Group,
+    pub(super) resolver: Arc<Resolver>,
+    inlet: RaftInlet,
+    transport: Arc<RaftTransport>,
+    counters: Arc<Counters>,
+    /// How often it has given up leadership because of its disk, and until when it counts as slow.
+    fled: Mutex<(u64, Duration)>,
+    running: Mutex<Option<RunningStore>>,
+}
+
+/// Opens the raft log, first adding one to the directory of a single scheduler.
+pub(super) fn open_log(directory: &DataDirectory) -> Result<Arc<dyn LogEngine>> {
+    let small = RaftEngineConfig {
+        purge_threshold: ByteSize::mib(8),
+        target_file_size: ByteSize::mib(2),
+        ..RaftEngineConfig::default()
+    };
+    if directory.manifest().log == LogKind::None {
+        directory.add_log(&small, &RocksConfig::small(), |_| Ok(()))?;
+    }
+    Ok(directory.open_log(&small, &RocksConfig::small())?)
+}
+
+pub(super) fn open_store(
+    directory: &DataDirectory,
+    engine: Arc<dyn Engine>,
+    seat: Seat,
+    is_strict: bool,
+    logger: Logger,
+) -> Result<Store> {
+    Ok(Store::open(StoreParts {
+        store_id: StoreId::new(seat.member_id),
+        engine,
+        log: open_log(directory)?,
+        snapshots: directory.path().join("snapshots"),
+        clock: Arc::new(SystemClock),
+        config: raft_config(is_strict),
+        seed: entropy(),
+        logger,
+    })?)
+}
+
+impl Replica {
+    pub(super) fn start(member: &Member, seat: Seat) -> Result<Replica> {
+        let Member { config, directory, engine, gateway, news, .. } = member;
+        let (id, logger) =
+            (StoreId::new(seat.member_id), member.logger.new(o!("group" => "schedulers")));
+        let store =
+            open_store(directory, engine.clone(), seat, config.strict_timestamps, logger.clone())?;
+        // Not the cluster id: messages of stores, or of members from before a recovery, must be refused.
+        let group_id = splitmix64(seat.cluster_id).wrapping_add(seat.generation);
+        let (resolver, room) = (Arc::new(Resolver::kept(None, engine.clone())?), Room::new(id));
+        let transport = RaftTransport::new(
+            group_id,
+            (id, config.advertised()),
+            resolver.clone(),
+            room.clone(),
+            logger.clone(),
+        );
+        let last = LastReport::default();
+        let running = store
+            .run(transport.clone(), Arc::new(Reports { last: last.clone(), news: news.clone() }));
+        transport.serve(&running.handle());
+        Ok(Replica {
+            group: Group::new(seat.member_id, running.handle(), last),
+            inlet: RaftInlet::new(
+                group_id,
+                id,
+                running.handle(),
+                resolver.clone(),
+                room,
+                gateway.stopping(),
+                logger,
+            ),
+            resolver,
+            transport,
+            counters: running.handle().counters(),
+            fled: Mutex::default(),
+            running: Mutex::new(Some(running)),
+        })
+    }
+
+    pub(super) fn is_slow(&self) -> bool {
+        let (count, now) = (self.counters.fled.load(Ordering::Relaxed), SystemClock.monotonic());
+        let mut fled = self.fled.lock().expect("no holder panics");
+        if count > fled.0 {
+            *fled = (count, now + SLOW_FOR);
+        }
+        now < fled.1
+    }
+
+    pub(super) fn expect_shutdown(&self) {
+        self.transport.expect_shutdown();
+    }
+
+    /// Blocks until all threads have exited.
+    pub(super) fn stop(&self) {
+        self.running
+            .lock()
+            .expect("no holder panics")
+            .take()
+            .into_iter()
+            .for_each(RunningStore::stop);
+    }
+}
+
+/// Receives the reports that a store would send to the scheduler.
+struct Reports {
+    last: LastReport,
+    news: Arc<Notify>,
+}
+
+impl SchedulerClient for Reports {
+    fn report(&self, mut reports: Vec<RegionReport>) {
+        if let Some(report) = reports.pop() {
+            *self.last.lock().expect("no holder panics") = Some(report);
+            self.news.notify_one();
+        }
+    }
+
+    fn ask_splits(&self, _: Vec<SplitAsk>) {}
+}
+
+#[tonic::async_trait]
+impl Tikv for Member {
+    async fn batch_raft(
+        &self,
+        request: Request<Streaming<BatchRaftMessage>>,
+    ) -> tonic::Result<Response<Done>> {
+        self.replica.get().ok_or_else(no_member)?.inlet.batch_raft(request).await
+    }
+
+    async fn snapshot(
+        &self,
+        request: Request<Streaming<SnapshotChunk>>,
+    ) -> tonic::Result<Response<Done>> {
+        self.replica.get().ok_or_else(no_member)?.inlet.snapshot(request).await
+    }
+}
+
+fn no_member() -> Status {
+    Status::unavailable("this scheduler is not a member of a group")
+}

@@ -1,0 +1,96 @@
+//! The members of the scheduler's group, and its leader.
+
+use axum::Router;
+use axum::body::Bytes;
+use axum::extract::{Path, State};
+use axum::routing::{delete, get, post};
+use serde::Deserialize;
+use serde_json::{Value, json};
+
+use super::input::{parsed, refused};
+use super::shapes::MemberShape;
+use super::{Answer, Api, Json};
+use crate::server::members::Listed;
+
+pub(super) fn router() -> Router<Api> {
+    Router::new()
+        .route("/health", get(health))
+        .route("/members", get(members))
+        .route("/members/name/{name}", post(set_priority).delete(remove_by_name))
+        .route("/members/id/{id}", delete(remove_by_id))
+        .route("/leader", get(leader))
+        .route("/leader/resign", post(resign))
+        .route("/leader/transfer/{name}", post(transfer))
+}
+
+/// PD's fields, and each member's role and priority.
+pub(super) async fn health(State(api): State<Api>) -> Json<Value> {
+    let shape = |Listed { member, leads, votes, is_healthy }| {
+        let role = match (leads, votes) {
+            (true, _) => "leader",
+            (false, true) => "voter",
+            (false, false) => "learner",
+        };
+        json!({
+            "name": member.name, "member_id": member.member_id, "client_urls": member.client_urls,
+            "health": is_healthy, "role": role, "leader_priority": member.leader_priority,
+        })
+    };
+    Json(api.tenure.members(&api.address).into_iter().map(shape).collect())
+}
+
+async fn members(State(api): State<Api>) -> Json<Value> {
+    let (listed, leader) =
+        (api.tenure.members(&api.address), MemberShape::new(&api.tenure.leader(&api.address)));
+    Json(json!({
+        "header": { "cluster_id": api.tenure.id.get() },
+        "members": listed.iter().map(|listed| MemberShape::new(&listed.member)).collect::<Vec<_>>(),
+        "leader": leader,
+        "etcd_leader": leader,
+    }))
+}
+
+async fn leader(State(api): State<Api>) -> Json<MemberShape> {
+    Json(MemberShape::new(&api.tenure.leader(&api.address)))
+}
+
+async fn resign(State(api): State<Api>) -> Answer<&'static str> {
+    api.tenure.hand_over(None).await?;
+    Ok(Json("another member is taking over"))
+}
+
+async fn transfer(State(api): State<Api>, Path(name): Path<String>) -> Answer<String> {
+    api.tenure.hand_over(Some(&name)).await?;
+    Ok(Json(format!("{name} is taking over")))
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "kebab-case")]
+struct Priority {
+    leader_priority: i32,
+}
+
+async fn set_priority(
+    State(api): State<Api>,
+    Path(name): Path<String>,
+    body: Bytes,
+) -> Answer<String> {
+    let Priority { leader_priority } = parsed(&body)?;
+    let edited = api.tenure.edit_roster(|roster, _| {
+        roster.member(roster.named(&name)?)?.priority = leader_priority;
+        Ok(())
+    });
+    edited.await?;
+    Ok(Json(format!("{name} has priority {leader_priority}")))
+}
+
+async fn remove_by_name(State(api): State<Api>, Path(name): Path<String>) -> Answer<String> {
+    api.tenure.edit_roster(|roster, report| roster.remove(roster.named(&name)?, report)).await?;
+    Ok(Json(format!("{name} is removed")))
+}
+
+async fn remove_by_id(State(api): State<Api>, Path(id): Path<String>) -> Answer<String> {
+    let id = id.parse().map_err(|_| refused(format!("{id:?} is not a member id")))?;
+    api.tenure.edit_roster(|roster, report| roster.remove(id, report)).await?;
+    Ok(Json(format!("member {id} is removed")))
+}

@@ -1,0 +1,87 @@
+//! State that a single scheduler keeps only in memory, but a group saves for its next leader, because leaders change
+//! far more often than a single scheduler restarts.
+//!
+//! | state | if it were lost |
+//! | --- | --- |
+//! | the last leader of each region | clients would use up their retries until the stores report |
+//! | since when a store is silent | with frequent failovers, a dead store would never be replaced |
+//! | temporary settings and paused balancers | a rolling restart would end them |
+
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+use serde_json::{Map, Value};
+use skerry_proto::types::RegionId;
+
+use super::{Cluster, Decision};
+use crate::balance::Name;
+use crate::members::Roster;
+use crate::moment::Moment;
+use crate::persist::Change;
+
+/// Temporary settings and pauses, each with its end in Unix milliseconds.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct Temporary {
+    settings: Vec<(String, Value, u64)>,
+    pauses: Vec<(Name, u64)>,
+}
+
+impl Cluster {
+    pub fn roster(&self) -> &Roster {
+        &self.roster
+    }
+
+    pub(super) fn is_group(&self) -> bool {
+        !self.roster.members.is_empty()
+    }
+
+    pub(super) fn last_leader(&self, id: RegionId) -> Option<Change> {
+        let leader = self.regions.get(id).and_then(|record| record.likely_leader());
+        self.is_group().then(|| Change::LastLeader(id, leader.map(|peer| peer.store())))
+    }
+
+    /// Returns a change for each store that has fallen silent, or is back.
+    pub(super) fn silence_changes(&self, now: Moment) -> impl Iterator<Item = Change> {
+        self.stores.iter().filter(|_| self.is_group()).filter_map(move |store| {
+            let silence = store.silence(now);
+            let is_silent = silence > self.disconnected && !store.is_tombstone();
+            let since_ms =
+                is_silent.then(|| now.wall_ms.saturating_sub(silence.as_millis() as u64));
+            (is_silent != store.silent_since_ms.is_some())
+                .then(|| Change::SilentSince(store.id(), since_ms))
+        })
+    }
+
+    /// Saves the temporary settings and pauses. Call it after changing one.
+    pub fn save_temporary(&self, now: Moment) -> Decision<()> {
+        let end = |left: Duration| now.wall_ms + left.as_millis() as u64;
+        let settings = self
+            .schedule
+            .temporary(now)
+            .map(|(name, value, left)| (name.to_string(), value.clone(), end(left)));
+        let statuses = self.balancers.statuses(now).into_iter();
+        let pauses =
+            statuses.filter_map(|status| Some((status.spec.name, end(status.pauses_for?))));
+        let temporary = Temporary { settings: settings.collect(), pauses: pauses.collect() };
+        Decision {
+            answer: (),
+            changes: Vec::from_iter(self.is_group().then_some(Change::Temporary(temporary))),
+        }
+    }
+
+    /// Skips what is no longer valid: a balancer may have been removed, and this member's file may differ.
+    pub(super) fn install_temporary(
+        &mut self,
+        Temporary { settings, pauses }: Temporary,
+        now: Moment,
+    ) {
+        let left = |end_ms: u64| Duration::from_millis(end_ms.saturating_sub(now.wall_ms));
+        // Twice, because one setting may be valid only after another.
+        for (name, value, end_ms) in settings.iter().chain(&settings).cloned() {
+            let _ = self.schedule.set_for(&Map::from_iter([(name, value)]), left(end_ms), now);
+        }
+        for (name, end_ms) in pauses {
+            let _ = self.pause_balancer(name, left(end_ms), now);
+        }
+    }
+}

@@ -1,0 +1,93 @@
+//! Decides what a scheduler without data does. All machines start with the same command line, also after losing their
+//! disk, so no flag can say "found a cluster".
+//!
+//! The process greets every address that it knows. If one of them has a cluster, it joins. Only if *all* of them answer
+//! that they have none does the lowest address found one.
+//!
+//! **Invariant.** Two processes whose lists overlap do not both found a cluster. Greetings carry the lists in both
+//! directions, so at least one of the two learns of the other and must ask it.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use skerry_proto::memberpb::Greeting;
+
+use crate::planted::planted;
+
+#[derive(Debug, PartialEq, Eq)]
+pub enum Verdict {
+    Found,
+    /// Join through the leader at this address.
+    Join(String),
+    /// Greet all addresses again. The text says why.
+    Wait(String),
+}
+
+/// The addresses of all schedulers that a process has heard of.
+#[derive(Debug, Default)]
+pub struct Known {
+    listed: BTreeSet<String>,
+    /// The latest list of each process that this one has exchanged greetings with.
+    lists: BTreeMap<String, Vec<String>>,
+}
+
+impl Known {
+    pub fn new(listed: impl IntoIterator<Item = String>) -> Known {
+        Known { listed: listed.into_iter().collect(), lists: BTreeMap::new() }
+    }
+
+    /// The addresses to send in a greeting. Hearsay is not passed on, or a typo would outlive its correction.
+    pub fn first_hand(&self) -> Vec<String> {
+        BTreeSet::from_iter(self.listed.iter().chain(self.lists.keys()))
+            .into_iter()
+            .cloned()
+            .collect()
+    }
+
+    pub fn all(&self) -> BTreeSet<String> {
+        self.lists.values().flatten().cloned().chain(self.first_hand()).collect()
+    }
+
+    /// Learns the addresses in a request or a response.
+    pub fn learn(&mut self, greeting: &Greeting) {
+        self.lists.insert(greeting.address.clone(), greeting.known.clone());
+    }
+
+    /// Judges one round of greetings, keyed by the address that was dialled. The caller must answer no greeting between
+    /// [`Verdict::Found`] and founding.
+    pub fn verdict(&mut self, own: &Greeting, answers: &BTreeMap<String, Greeting>) -> Verdict {
+        let own_address = &own.address[..];
+        if answers
+            .values()
+            .any(|answer| answer.address == own_address && answer.process != own.process)
+        {
+            return Verdict::Wait(format!("another scheduler also advertises {own_address}"));
+        }
+        answers.values().for_each(|answer| self.learn(answer));
+        if let Some((leader, _)) = answers.iter().find(|(_, answer)| answer.leads) {
+            return Verdict::Join(leader.clone());
+        }
+        if let Some(member) = answers.values().find(|answer| answer.seat.is_some()) {
+            return Verdict::Wait(format!("the group of {} has no leader", member.address));
+        }
+        let silent = self
+            .all()
+            .into_iter()
+            .find(|address| *address != own_address && !answers.contains_key(address));
+        planted!(FoundedTwice, let silent = None);
+        if let Some(silent) = silent {
+            return Verdict::Wait(format!(
+                "{silent} does not answer, and may have a cluster already"
+            ));
+        }
+        // Compare advertised addresses: one process may have been dialled under several names.
+        match answers
+            .values()
+            .map(|answer| &answer.address[..])
+            .min()
+            .filter(|lowest| *lowest < own_address)
+        {
+            Some(lowest) => Verdict::Wait(format!("{lowest} is about to found the cluster")),
+            None => Verdict::Found,
+        }
+    }
+}

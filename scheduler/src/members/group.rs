@@ -1,0 +1,150 @@
+//! A member's raftstore, as the scheduler uses it: one region whose data are the scheduler's rows.
+//!
+//! **Invariant.** Every command names a term, and raftstore refuses it in any other.
+
+use std::sync::{Arc, Mutex};
+
+use futures_channel::oneshot;
+use skerry_proto::metapb::RegionEpoch;
+use skerry_proto::raft_cmdpb::admin_request;
+use skerry_proto::types::{RegionId, Term};
+use skerry_raftstore::config::{ByteSize, RaftConfig};
+use skerry_raftstore::effects::RegionReport;
+use skerry_raftstore::message::{Command, CommandKind, Consistency, RegionView, RequestContext};
+use skerry_raftstore::registry::LocalReader;
+use skerry_raftstore::reply::{Outcome, Refusal, Replies, Reply};
+use skerry_raftstore::store::threads::StoreHandle;
+
+use crate::persist::{Change, Layout};
+use crate::planted::planted;
+use crate::{Error, Result};
+
+pub const REGION: RegionId = RegionId::new(1);
+
+/// The region's first epoch. Reads and writes check only its version, which never changes.
+pub const EPOCH: RegionEpoch = RegionEpoch { conf_ver: 1, version: 1 };
+
+/// Returns the settings of a member's raftstore. Elections are quicker than those of stores, so that the scheduler is
+/// back by the time the regions of a dead machine have new leaders to report.
+pub fn raft_config(is_strict: bool) -> RaftConfig {
+    RaftConfig {
+        election_ticks: 6,
+        workers: 1,
+        apply_workers: 1,
+        lease_reads: !is_strict,
+        hibernate_after_ticks: 0,
+        report_ticks: 5,
+        unknown_after_ticks: 6,
+        log_gc_count_max: 5_000,
+        log_gc_size_max: ByteSize::mib(16),
+        // The region never splits.
+        region_size_max: ByteSize::gib(64),
+        region_keys_max: 1_000_000_000,
+        ..RaftConfig::default()
+    }
+}
+
+/// The latest report of this member as the leader. The owner of the raftstore stores each report here.
+pub type LastReport = Arc<Mutex<Option<RegionReport>>>;
+
+/// Cheap to clone.
+#[derive(Clone)]
+pub struct Group {
+    pub member_id: u64,
+    store: StoreHandle,
+    reader: LocalReader,
+    replies: Arc<Replies>,
+    report: LastReport,
+}
+
+impl Group {
+    pub fn new(member_id: u64, store: StoreHandle, report: LastReport) -> Group {
+        Group { member_id, reader: store.reader(), store, replies: Replies::new(), report }
+    }
+
+    /// The state of the group when this member last led it.
+    pub fn report(&self) -> Option<RegionReport> {
+        self.report.lock().expect("no holder panics").clone()
+    }
+
+    /// The term in which this member believes that it leads. Only [`Group::confirm`] is sure.
+    pub fn led_term(&self) -> Option<Term> {
+        self.store.led(REGION).map(|(_, term)| term)
+    }
+
+    /// Returns the term in which this member leads, and all rows that were committed before this call.
+    pub async fn read_as_leader(&self) -> Result<(Term, Vec<Change>)> {
+        let term = Term::new(self.report().ok_or(Error::NotLeader)?.term);
+        planted!(OpenedEarly, return Ok((term, self.applied_rows()?)));
+        Ok((term, Layout::Group.load(&*self.view(term).await?.view)?))
+    }
+
+    /// Returns the rows as far as this member has applied them.
+    pub fn applied_rows(&self) -> Result<Vec<Change>> {
+        let replica = self.store.stored().replica(REGION)?.ok_or(Error::NotLeader)?;
+        Layout::Group.load(&*replica.view.view)
+    }
+
+    /// Succeeds only if no later term had a leader when it was called. Without a lease it needs a round of messages,
+    /// which concurrent callers share.
+    pub async fn confirm(&self, term: Term) -> Result<()> {
+        if self.reader.has_lease(REGION, term) { Ok(()) } else { self.view(term).await.map(drop) }
+    }
+
+    /// Writes rows, and calls `done` with them on a thread of the raftstore once they are applied or have failed.
+    pub fn write(
+        &self,
+        term: Term,
+        changes: Vec<Change>,
+        done: impl FnOnce(Result<Vec<Change>>) + Send + 'static,
+    ) {
+        let batch = Layout::Group.batch(&changes);
+        let reply = self.replies.reply(move |outcome| done(result_of(outcome).map(|_| changes)));
+        self.send(term, EPOCH, CommandKind::Write { batch, reply });
+    }
+
+    /// Changes the peers or the leader, unless they have changed since `report`.
+    pub async fn change(
+        &self,
+        report: &RegionReport,
+        request: admin_request::Command,
+    ) -> Result<()> {
+        let (term, epoch) = (Term::new(report.term), report.region.epoch());
+        self.ask(term, epoch, |reply| CommandKind::Admin { request, reply }).await.map(drop)
+    }
+
+    async fn view(&self, term: Term) -> Result<RegionView> {
+        let read = |reply| CommandKind::Read { consistency: Consistency::Leader, reply };
+        let view = self.ask(term, EPOCH, read).await;
+        view.ok().filter(|view| view.term == term).ok_or(Error::NotLeader)
+    }
+
+    async fn ask<T: Send + 'static>(
+        &self,
+        term: Term,
+        epoch: RegionEpoch,
+        kind: impl FnOnce(Reply<T>) -> CommandKind,
+    ) -> Result<T> {
+        let (sender, receiver) = oneshot::channel();
+        self.send(term, epoch, kind(self.replies.reply(move |outcome| drop(sender.send(outcome)))));
+        receiver.await.map_or(Err(Error::OutcomeUnknown), result_of)
+    }
+
+    fn send(&self, term: Term, epoch: RegionEpoch, kind: CommandKind) {
+        let context =
+            RequestContext { region_id: REGION, epoch, term: Some(term), ..Default::default() };
+        self.store.command(Command { context, kind });
+    }
+}
+
+fn result_of<T>(outcome: Outcome<T>) -> Result<T> {
+    match outcome {
+        Outcome::Done(value) => Ok(value),
+        Outcome::Refused(Refusal::Admin(reason)) => Err(Error::InvalidValue(reason)),
+        Outcome::Refused(Refusal::EntryTooLarge { bytes, .. }) => {
+            Err(Error::InvalidValue(format!("a change of {bytes} bytes is too large to replicate")))
+        }
+        Outcome::Refused(_) => Err(Error::NotLeader),
+        Outcome::Unknown(_) => Err(Error::OutcomeUnknown),
+    }
+}

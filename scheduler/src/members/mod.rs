@@ -1,0 +1,34 @@
+//! Several schedulers as one: the *members* replicate the scheduler's rows in a raft group, and its leader is the
+//! scheduler. `docs/schedulers.md` describes their use.
+//!
+//! ```text
+//!   client ─► any member's gateway ─┬─ leads: Tenure ── rows, with its term ─► Group ─► raftstore, one region
+//!                                   └─ does not: passes the call to the leader
+//! ```
+//!
+//! | file | purpose |
+//! | --- | --- |
+//! | [`group`] | writes and reads the rows through a raftstore of the member's own |
+//! | [`roster`] | the list of members, and the raft changes that follow from it |
+//! | [`founding`] | whether a process without data founds a cluster or joins one |
+//! | [`seat`] | a member's identity on disk; from a single scheduler to a group, and back |
+//! | [`clock`] | the median of the members' clocks |
+//!
+//! Nothing here needs a runtime, so the simulator runs all of it, together with [`crate::server::Tenure`].
+//! `kv/src/node/member/` adds the threads and the network.
+//!
+//! **Invariant.** The leader decides and the followers copy rows. Nothing is computed when an entry is applied, so
+//! members cannot diverge.
+//!
+//! **Invariant.** A member id belongs to one disk. A wiped member has forgotten its votes, so it gets a new id.
+
+pub mod clock;
+pub mod founding;
+pub mod group;
+pub mod roster;
+pub mod seat;
+#[cfg(test)]
+mod tests;
+
+pub use self::group::Group;
+pub use self::roster::Roster;

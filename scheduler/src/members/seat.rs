@@ -1,0 +1,117 @@
+//! A member's identity on its disk, and the two conversions that create and remove it.
+//!
+//! | the engine holds | the process is |
+//! | --- | --- |
+//! | nothing | new, or wiped |
+//! | rows in [`Layout::Single`] | a single scheduler |
+//! | a seat | a member |
+//!
+//! **Invariant.** The seat and the layout of the rows change in one synced batch, so a crash leaves no other state.
+
+use prost::Message as _;
+use skerry_proto::memberpb::{Greeting, Seat};
+use skerry_proto::metapb::{Peer, Region};
+use skerry_raftstore::Error as EngineError;
+use skerry_raftstore::engine::log::LogEngine;
+use skerry_raftstore::engine::{ColumnFamily, Durability, Engine, KeyRange, WriteBatch};
+use skerry_raftstore::store::bootstrap::bootstrap;
+
+use super::group::{EPOCH, REGION};
+use crate::persist::{self, Change, Layout};
+use crate::recover::TIME_UNSEEN_MS;
+use crate::{Error, Result};
+
+/// Sorts above raftstore's keys, and below the rows of a single scheduler.
+const KEY: &[u8] = b"Seat";
+
+/// The margin for ids that the lost majority issued after the survivor last heard from it.
+const IDS_UNSEEN: u64 = 1 << 32;
+
+pub fn read(engine: &dyn Engine) -> Result<Option<Seat>> {
+    let seat = engine.get(ColumnFamily::Raft, KEY)?.map(Seat::decode).transpose();
+    Ok(seat.map_err(|error| EngineError::Damaged {
+        what: "the member's seat".to_string(),
+        reason: error.to_string(),
+    })?)
+}
+
+/// Saves the seat of a member that joins. This must precede its first raft message.
+pub fn save(engine: &dyn Engine, seat: Seat) -> Result<()> {
+    save_with(engine, seat, WriteBatch::new())
+}
+
+fn save_with(engine: &dyn Engine, seat: Seat, mut batch: WriteBatch) -> Result<()> {
+    batch.put(ColumnFamily::Raft, KEY, seat.encode_to_vec());
+    Ok(engine.write(batch, Durability::Synced)?)
+}
+
+/// Turns a single scheduler, which must have stopped writing, into a group of one.
+pub fn become_group(engine: &dyn Engine, log: &dyn LogEngine, own: &Greeting) -> Result<Seat> {
+    let (mut rows, mut roster) =
+        (Layout::Single.load(&*engine.view())?, Layout::Single.roster(engine)?);
+    let cluster_id = persist::cluster_id(&rows).expect("a single scheduler has a cluster").get();
+    let seat = Seat { cluster_id, generation: roster.generation, member_id: roster.admit(own) };
+    let peers = vec![Peer { id: seat.member_id, store_id: seat.member_id, ..Peer::default() }];
+    // Without a seat, this region is ignored, and the next attempt overwrites it.
+    bootstrap(
+        engine,
+        log,
+        &Region { id: REGION.get(), region_epoch: Some(EPOCH), peers, ..Region::default() },
+    )?;
+    rows.push(Change::Roster(roster));
+    let mut batch = Layout::Group.batch(&rows);
+    Layout::Single.clear(&mut batch);
+    save_with(engine, seat, batch)?;
+    Ok(seat)
+}
+
+/// The plan for turning the survivor of a lost majority into a single scheduler.
+#[derive(Debug)]
+pub struct Recovery {
+    /// The names and addresses of the other members.
+    pub dropped: Vec<String>,
+    /// New timestamps begin here, in Unix milliseconds.
+    pub limit_ms: u64,
+    /// New ids begin above this.
+    pub id_bound: u64,
+    rows: Vec<Change>,
+}
+
+impl Recovery {
+    /// Reads the engine of a member that is not running. Changes nothing.
+    pub fn plan(engine: &dyn Engine, seat: Seat, now_ms: u64) -> Result<Recovery> {
+        let (mut rows, mut roster) =
+            (Layout::Group.load(&*engine.view())?, Layout::Group.roster(engine)?);
+        if roster.members.remove(&seat.member_id).is_none() {
+            return Err(Error::Recover(
+                "this member was removed, or has never received the data".to_string(),
+            ));
+        }
+        let others = std::mem::take(&mut roster.members).into_values();
+        let dropped =
+            others.map(|member| format!("{} at {}", member.name, member.address)).collect();
+        roster.generation = now_ms.max(roster.generation + 1);
+        let bound =
+            |row: &Change| if let Change::IdBound(bound) = row { Some(*bound) } else { None };
+        let id_bound = rows.iter().find_map(bound).unwrap_or(0) + IDS_UNSEEN;
+        let limit_ms = persist::timestamp_limit(&rows).max(now_ms) + TIME_UNSEEN_MS;
+        // A single scheduler would never update these.
+        rows.retain(|row| {
+            !matches!(row, Change::LastLeader(..) | Change::SilentSince(..) | Change::Temporary(_))
+        });
+        rows.extend([
+            Change::Roster(roster),
+            Change::IdBound(id_bound),
+            Change::TimestampLimit(limit_ms),
+        ]);
+        Ok(Recovery { dropped, limit_ms, id_bound, rows })
+    }
+
+    pub fn apply(&self, engine: &dyn Engine) -> Result<()> {
+        let mut batch = Layout::Single.batch(&self.rows);
+        Layout::Group.clear(&mut batch);
+        batch.delete_range(ColumnFamily::Raft, KeyRange::new(&b"\0"[..], KEY));
+        batch.delete(ColumnFamily::Raft, KEY);
+        Ok(engine.write(batch, Durability::Synced)?)
+    }
+}

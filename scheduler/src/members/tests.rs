@@ -1,0 +1,169 @@
+//! The pure rules of a group. `tests/src/sim/members/` runs them together, under faults.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use skerry_proto::memberpb::Greeting;
+use skerry_proto::metapb::{self, Peer, PeerRole, Region};
+use skerry_proto::pdpb::StoreStats;
+use skerry_proto::raft_cmdpb::admin_request::Command;
+use skerry_proto::types::{ClusterId, PeerId, StoreId};
+use skerry_raftstore::effects::RegionReport;
+use skerry_raftstore::engine::Durability;
+use skerry_raftstore::engine::memory::MemoryEngine;
+use skerry_raftstore::time::{Clock, ManualClock};
+
+use super::Roster;
+use super::clock::MedianClock;
+use super::founding::{Known, Verdict};
+use crate::cluster::Cluster;
+use crate::config::SchedulerConfig;
+use crate::moment::Moment;
+use crate::persist::{Change, Storage};
+
+fn greeting(address: &str, process: u64) -> Greeting {
+    Greeting {
+        address: address.to_string(),
+        name: "scheduler-1".to_string(),
+        process,
+        ..Greeting::default()
+    }
+}
+
+/// One letter per member, from 1 on: `V` is a voter and `L` a learner, in lowercase if it lags. Member 1 leads.
+fn group(letters: &str) -> (Roster, RegionReport) {
+    let (mut roster, mut peers, mut pending) = (Roster::default(), Vec::new(), Vec::new());
+    for (letter, number) in letters.chars().zip(1..) {
+        let id = roster.admit(&greeting(&format!("host{number}"), number));
+        let role = if "Ll".contains(letter) { PeerRole::Learner } else { PeerRole::Voter };
+        peers.push(Peer { id, store_id: id, role: role.into() });
+        pending.extend(letter.is_lowercase().then_some(PeerId::new(id)));
+    }
+    let (leader, region) = (peers[0], Region { peers, ..Region::default() });
+    let (down, size, written, read, interval) = Default::default();
+    (roster, RegionReport { region, leader, term: 6, pending, down, size, written, read, interval })
+}
+
+fn shown(step: Option<Command>) -> String {
+    match step {
+        Some(Command::ChangePeerV2(request)) => request
+            .changes
+            .iter()
+            .map(|it| format!("{:?} {};", it.change_type(), it.peer.unwrap().id))
+            .collect(),
+        Some(Command::TransferLeader(request)) => {
+            request.peers.iter().map(|it| format!("to {};", it.id)).collect()
+        }
+        _ => String::new(),
+    }
+}
+
+#[test]
+fn a_group_grows_to_an_odd_number_of_at_most_five_voters() {
+    let cases = [
+        ("VL", ""),
+        ("VLl", ""),
+        ("VLLL", "AddNode 2;AddNode 3;"),
+        ("VVlL", "AddNode 4;"),
+        ("VVVL", ""),
+        ("VVVLL", "AddNode 4;AddNode 5;"),
+        ("VVVVVLL", ""),
+    ];
+    for (letters, expected) in cases {
+        let (roster, report) = group(letters);
+        assert_eq!(shown(roster.next_step(&report)), expected, "{letters}");
+    }
+}
+
+#[test]
+fn a_wiped_member_keeps_its_name_but_not_its_id() {
+    let (mut roster, report) = group("VVv");
+    assert_eq!([(); 2].map(|()| roster.admit(&greeting("host3", 99))), [4, 4]);
+    assert_eq!(roster.named("scheduler-3").unwrap(), 4);
+    assert_eq!(shown(roster.next_step(&report)), "RemoveNode 3;");
+}
+
+#[test]
+fn a_removal_must_leave_a_healthy_majority_and_a_removed_leader_hands_over() {
+    for (letters, id, is_allowed) in
+        [("VVv", 2, false), ("VVv", 3, true), ("VL", 1, false), ("VL", 2, true)]
+    {
+        let (mut roster, report) = group(letters);
+        assert_eq!(roster.remove(id, &report).is_ok(), is_allowed, "{id} of {letters}");
+    }
+    let (mut roster, report) = group("VVV");
+    roster.member(3).unwrap().priority = 1;
+    roster.remove(1, &report).unwrap();
+    assert_eq!(shown(roster.next_step(&report)), "to 3;");
+}
+
+#[test]
+fn only_the_lowest_address_founds_and_only_once_all_have_answered() {
+    let founds = |own: &str, known_to_c: &[&str]| {
+        let known = known_to_c.iter().map(ToString::to_string).collect();
+        let answer = Greeting { known, ..greeting("c", 1) };
+        let answers =
+            BTreeMap::from(["alias", "c"].map(|dialled| (dialled.to_string(), answer.clone())));
+        Known::default().verdict(&greeting(own, 2), &answers) == Verdict::Found
+    };
+    assert_eq!([founds("b", &["b"]), founds("d", &[]), founds("b", &["e"])], [true, false, false]);
+}
+
+#[test]
+fn a_typo_is_forgotten_once_it_is_corrected_and_a_shared_address_founds_nothing() {
+    let mut known = Known::new(["b".to_string()]);
+    known.learn(&Greeting { known: vec!["typo".to_string()], ..greeting("b", 1) });
+    assert_eq!(known.first_hand(), ["b"]);
+    let corrected = BTreeMap::from([("b".to_string(), greeting("b", 2))]);
+    assert_eq!(known.verdict(&greeting("a", 3), &corrected), Verdict::Found);
+    assert_ne!(known.verdict(&greeting("b", 3), &corrected), Verdict::Found);
+}
+
+#[test]
+fn one_wrong_clock_is_outvoted() {
+    for (own, others, median) in [
+        (90_000, &[10_000][..], 10_000),
+        (0, &[10_000, 10_100], 10_000),
+        (10_000, &[10_100, 90_000], 10_000),
+    ] {
+        let machine = ManualClock::at(own);
+        let clock = MedianClock::new(Arc::new(machine.clone()));
+        others.iter().zip(1..).for_each(|(wall_ms, member)| clock.heard(member, *wall_ms));
+        machine.advance_ms(5_000);
+        assert_eq!(clock.wall_ms(), median + 5_000);
+    }
+}
+
+#[test]
+fn the_silence_of_a_store_adds_up_over_failovers() {
+    let (clock, storage) =
+        (ManualClock::at(1_000_000), Storage::new(Arc::new(MemoryEngine::new())));
+    let save = |changes: &[Change]| storage.write(changes, Durability::Synced).unwrap();
+    let take_over = || {
+        Cluster::restore(
+            ClusterId::new(7),
+            &SchedulerConfig::default(),
+            storage.load().unwrap(),
+            Moment::now(&clock),
+        )
+    };
+    let silence = || take_over().store(StoreId::new(1)).unwrap().silence(Moment::now(&clock));
+    let (settings, store) = (
+        metapb::Cluster { id: 7, max_peer_count: 3 },
+        metapb::Store { id: 1, ..Default::default() },
+    );
+    save(&[Change::Cluster(settings), Change::Store(store), Change::Roster(group("VVV").0)]);
+    let mut cluster = take_over();
+    for _ in 0..30 {
+        clock.advance_ms(1_000);
+        save(&cluster.tick(Moment::now(&clock)).unwrap().changes);
+    }
+    assert_eq!(silence(), Duration::from_secs(30));
+    let mut cluster = take_over();
+    cluster
+        .store_heartbeat(StoreStats { store_id: 1, ..Default::default() }, Moment::now(&clock))
+        .unwrap();
+    save(&cluster.tick(Moment::now(&clock)).unwrap().changes);
+    assert_eq!(silence(), Duration::ZERO);
+}

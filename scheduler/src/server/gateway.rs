@@ -1,0 +1,366 @@
+//! The port of a scheduler. It outlives tenures, so that any member answers any client.
+//!
+//! | this member | a request is |
+//! | --- | --- |
+//! | leads | served by the tenure, once leadership is confirmed |
+//! | knows the leader | passed on to it |
+//! | knows no leader | held until there is one, because clients give up quickly or sleep for long after an error |
+//!
+//! A request that certainly had no effect, or is safe to repeat, goes through this table again when the leader changes.
+//! `relay.rs` does the same for each batch on the streams of timestamps and region queries. Other streams are served
+//! only by the leader.
+//!
+//! **Invariant.** A request is passed on only once, and only to a member: no header can choose the target.
+
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::body::{Body, to_bytes};
+use axum::extract::Request;
+use axum::http::{HeaderMap, HeaderValue, Method, StatusCode, Version, header};
+use axum::response::{IntoResponse, Response};
+use axum::routing::get;
+use axum::{Json, Router};
+use serde_json::json;
+use skerry_proto::health::health_server::HealthServer;
+use skerry_proto::pdpb::pd_server::PdServer;
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::sync::{Notify, watch};
+use tokio::time::{sleep, timeout};
+use tokio_stream::Stream;
+use tonic::codec::CompressionEncoding;
+use tonic::service::Routes;
+use tonic::transport::server::Connected;
+use tonic::transport::{Channel, Server};
+use tonic::{Code, Status};
+use tower::ServiceExt;
+
+use super::health::Probe;
+use super::relay::Relay;
+use super::{Tenure, log_overridden, routes};
+use crate::config::SchedulerConfig;
+use crate::{Error, Result};
+
+/// Marks a request that a member has passed on.
+pub(super) const PASSED_ON: &str = "skerry-passed-on";
+
+/// How long a request waits for a leader: two elections, and just under the 2 s after which the Rust client gives up.
+const HOLD: Duration = Duration::from_millis(1_900);
+/// The pause between two attempts.
+const RETRY: Duration = Duration::from_millis(5);
+/// A leader that takes this long to respond may have been replaced, so the member checks.
+const DOUBT: Duration = Duration::from_millis(100);
+
+/// Streams that only the leader serves, or refuses.
+const STREAMS: [&str; 6] = [
+    "/RegionHeartbeat",
+    "/ReportBuckets",
+    "/SyncRegions",
+    "/AcquireTokenBuckets",
+    "/Watch",
+    "/LeaseKeepAlive",
+];
+
+/// How long shutdown waits for clients to receive their last responses.
+const STOP_GRACE: Duration = Duration::from_secs(3);
+/// The HTTP/2 keepalive interval and timeout. A client whose machine has died must not hold its streams for ever.
+const PING_INTERVAL: Duration = Duration::from_secs(30);
+const PING_TIMEOUT: Duration = Duration::from_secs(10);
+
+#[derive(Clone)]
+pub(super) enum Leader {
+    Here(Arc<Tenure>, Routes),
+    /// A member id, and the channel to that member.
+    Elsewhere(u64, Channel),
+}
+
+/// See the module docs.
+pub struct Gateway {
+    config: SchedulerConfig,
+    /// The advertised address.
+    address: String,
+    leader: watch::Sender<Option<Leader>>,
+    doubted: Notify,
+    pub(super) stop: watch::Sender<bool>,
+}
+
+impl Gateway {
+    pub fn new(config: SchedulerConfig, address: String) -> Arc<Gateway> {
+        let (leader, stop) = (watch::Sender::new(None), watch::Sender::new(false));
+        Arc::new(Gateway { config, address, leader, doubted: Notify::new(), stop })
+    }
+
+    /// Serves requests from `tenure` until it ends or `until` resolves, and then closes it.
+    pub async fn lead(&self, tenure: &Arc<Tenure>, until: impl Future<Output = ()>) {
+        log_overridden(tenure);
+        self.leader
+            .send_replace(Some(Leader::Here(Arc::clone(tenure), routes(tenure, &self.address))));
+        tokio::select! {
+            () = tenure.run() => {}
+            () = until => {}
+        }
+        self.leader.send_replace(None);
+        // If this fails, the stores report the regions to the next leader.
+        let _ = tenure.save_regions().await;
+        tenure.close().await;
+    }
+
+    /// Passes requests on to this member from now on, unless there is a tenure here.
+    pub fn follow(&self, member_id: u64, channel: Channel) {
+        self.leader.send_if_modified(|leader| match leader {
+            Some(Leader::Here(..)) => false,
+            Some(Leader::Elsewhere(known, _)) => {
+                let is_new = *known != member_id;
+                *leader = Some(Leader::Elsewhere(member_id, channel));
+                is_new
+            }
+            None => leader.replace(Leader::Elsewhere(member_id, channel)).is_none(),
+        });
+    }
+
+    pub fn tenure(&self) -> Option<Arc<Tenure>> {
+        let Some(Leader::Here(tenure, _)) = &*self.leader.borrow() else { return None };
+        Some(Arc::clone(tenure))
+    }
+
+    /// Resolves once another member is known to lead.
+    pub async fn until_following(&self) {
+        while !matches!(*self.leader.borrow(), Some(Leader::Elsewhere(..))) {
+            self.doubt_leader();
+            sleep(RETRY).await;
+        }
+    }
+
+    pub fn doubt_leader(&self) {
+        self.doubted.notify_one();
+    }
+
+    /// Resolves when the members should be asked for their leader.
+    pub async fn leader_doubted(&self) {
+        self.doubted.notified().await;
+    }
+
+    /// Becomes true when the server begins to stop.
+    pub fn stopping(&self) -> watch::Receiver<bool> {
+        self.stop.subscribe()
+    }
+
+    /// Serves clients, and the services in `more`, until `shutdown` resolves. Returns when the last client is answered,
+    /// or a grace period later.
+    pub async fn serve<C>(
+        self: &Arc<Self>,
+        incoming: impl Stream<Item = std::io::Result<C>>,
+        more: Routes,
+        shutdown: impl Future<Output = ()>,
+    ) -> Result<()>
+    where
+        C: AsyncRead + AsyncWrite + Connected + Unpin + Send + 'static,
+    {
+        let server = Server::builder()
+            .accept_http1(true)
+            .max_concurrent_streams(self.config.requests_per_connection_max)
+            .http2_keepalive_interval(Some(PING_INTERVAL))
+            .http2_keepalive_timeout(Some(PING_TIMEOUT))
+            .serve_with_incoming_shutdown(
+                Routes::from(self.router(more)).prepare(),
+                incoming,
+                async {
+                    shutdown.await;
+                    self.stop.send_replace(true);
+                    if let Some(tenure) = self.tenure() {
+                        tenure.stop.send_replace(true);
+                    }
+                },
+            );
+        let overdue = async {
+            let _ = self.stopping().wait_for(|stop| *stop).await;
+            sleep(STOP_GRACE).await;
+        };
+        tokio::select! {
+            result = server => result.map_err(|error| Error::Serve(describe(&error))),
+            () = overdue => Ok(()),
+        }
+    }
+
+    fn router(self: &Arc<Self>, more: Routes) -> Router {
+        let probe = Probe::new(&["pdpb.PD", "keyspacepb.Keyspace"], self.stopping());
+        let relay = PdServer::new(Relay(Arc::clone(self)))
+            .max_decoding_message_size(self.config.request_size_max.length())
+            .accept_compressed(CompressionEncoding::Gzip);
+        let gateway = Arc::clone(self);
+        let handle = move |request| {
+            let gateway = Arc::clone(&gateway);
+            async move { Ok::<_, Infallible>(gateway.handle(request).await) }
+        };
+        more.add_service(HealthServer::new(probe))
+            .into_axum_router()
+            .route_service("/pdpb.PD/Tso", relay.clone())
+            .route_service("/pdpb.PD/QueryRegion", relay)
+            .route("/pd/ping", get(async || ()))
+            .fallback_service(tower::service_fn(handle))
+    }
+
+    async fn handle(&self, request: Request) -> Response {
+        let (path, is_grpc) = (request.uri().path(), is_grpc(request.headers()));
+        let is_local =
+            path == "/metrics" || is_grpc && STREAMS.iter().any(|name| path.ends_with(name));
+        let was_passed_on = request.headers().contains_key(PASSED_ON);
+        let leader = self.leader.borrow().clone();
+        match leader {
+            Some(Leader::Here(tenure, routes)) if is_local || tenure.group().is_none() => {
+                call(routes, request).await
+            }
+            _ if path == "/metrics" => "skerry_scheduler_leads 0\n".into_response(),
+            _ if is_local => refusal(no_leader(), is_grpc, was_passed_on),
+            _ => self
+                .handle_at_leader(request)
+                .await
+                .unwrap_or_else(|status| refusal(status, is_grpc, was_passed_on)),
+        }
+    }
+
+    async fn handle_at_leader(&self, request: Request) -> std::result::Result<Response, Status> {
+        let (mut head, body) = request.into_parts();
+        let body = to_bytes(body, self.config.request_size_max.length()).await;
+        let body = body.map_err(|error| Status::out_of_range(error.to_string()))?;
+        let was_passed_on = head.headers.insert(PASSED_ON, HeaderValue::from_static("1")).is_some();
+        head.headers.remove(header::HOST);
+        head.version = Version::HTTP_2;
+        let is_repeatable = head.method == Method::GET
+            || ["/pdpb.", "/gcpb.", "/etcdserverpb.KV/Range"]
+                .iter()
+                .any(|start| head.uri.path().starts_with(start));
+        let attempt = |leader| {
+            let request = Request::from_parts(head.clone(), Body::from(body.clone()));
+            async move {
+                let response = match leader {
+                    Leader::Here(tenure, routes) => {
+                        tenure.confirm().await.map_err(|_| no_leader())?;
+                        call(routes, request).await
+                    }
+                    Leader::Elsewhere(_, channel) => channel
+                        .oneshot(request.map(tonic::body::Body::new))
+                        .await
+                        .map_err(|error| lost(&error))?
+                        .map(Body::new),
+                };
+                let status = Status::from_header_map(response.headers());
+                match status
+                    .filter(|status| matches!(status.code(), Code::Unavailable | Code::Unknown))
+                {
+                    None if response.status() == StatusCode::MISDIRECTED_REQUEST => {
+                        Err(no_leader())
+                    }
+                    status => status.map_or(Ok(response), Err),
+                }
+            }
+        };
+        self.at_leader(was_passed_on, is_repeatable, attempt).await
+    }
+
+    /// Runs `attempt` until a leader has answered. It fails with UNAVAILABLE if it had no effect, and with UNKNOWN if
+    /// it may have had one. A request that `was_passed_on` gets only one attempt here, since its sender retries.
+    pub(super) async fn at_leader<T, F>(
+        &self,
+        was_passed_on: bool,
+        is_repeatable: bool,
+        attempt: impl Fn(Leader) -> F,
+    ) -> std::result::Result<T, Status>
+    where
+        F: Future<Output = std::result::Result<T, Status>>,
+    {
+        let (mut leaders, mut deadline) = (self.leader.subscribe(), None);
+        loop {
+            let leader = leaders.borrow_and_update().clone();
+            let result = match leader {
+                Some(here @ Leader::Here(..)) => attempt(here).await,
+                Some(elsewhere) if !was_passed_on => tokio::select! {
+                    biased;
+                    result = attempt(elsewhere) => result,
+                    () = self.until_replaced(&mut leaders, is_repeatable) => Err(outcome_unknown()),
+                },
+                _ => Err(no_leader()),
+            };
+            let may_retry = |status: &Status| {
+                status.code() == Code::Unavailable
+                    || status.code() == Code::Unknown && is_repeatable
+            };
+            if was_passed_on || *self.stop.borrow() || !result.as_ref().is_err_and(may_retry) {
+                return result;
+            }
+            self.doubt_leader();
+            tokio::select! {
+                _ = timeout(RETRY, leaders.changed()) => {}
+                () = deadline.get_or_insert_with(|| Box::pin(sleep(HOLD))) => return result,
+            }
+        }
+    }
+
+    /// Resolves when there is another leader. A frozen machine closes no connection, so a request must not wait for it.
+    async fn until_replaced(
+        &self,
+        leaders: &mut watch::Receiver<Option<Leader>>,
+        is_repeatable: bool,
+    ) {
+        while timeout(DOUBT, leaders.changed()).await.is_err() {
+            self.doubt_leader();
+        }
+        if !is_repeatable {
+            // Only the old leader knows the outcome, and it may be alive.
+            sleep(HOLD).await;
+        }
+    }
+}
+
+async fn call(routes: Routes, request: Request) -> Response {
+    let Ok(response) = routes.oneshot(request).await;
+    response.map(Body::new)
+}
+
+/// The Go client looks up the leader when it sees the words "not leader".
+fn no_leader() -> Status {
+    Status::unavailable(
+        "this scheduler is not leader and reaches none; is a majority of the schedulers running?",
+    )
+}
+
+fn outcome_unknown() -> Status {
+    Status::unknown(Error::OutcomeUnknown.to_string())
+}
+
+/// Classifies a failure to pass a request on.
+fn lost(error: &(dyn std::error::Error + 'static)) -> Status {
+    let mut causes = std::iter::successors(Some(error), |error| error.source());
+    if causes.any(|cause| cause.is::<tonic::ConnectError>()) {
+        no_leader()
+    } else {
+        outcome_unknown()
+    }
+}
+
+fn refusal(status: Status, is_grpc: bool, was_passed_on: bool) -> Response {
+    let code = match status.code() {
+        _ if is_grpc => return status.into_http(),
+        // Between members, 503 would be ambiguous: handlers use it too.
+        Code::Unavailable if was_passed_on => StatusCode::MISDIRECTED_REQUEST,
+        Code::Unavailable => StatusCode::SERVICE_UNAVAILABLE,
+        Code::OutOfRange => StatusCode::PAYLOAD_TOO_LARGE,
+        _ => StatusCode::INTERNAL_SERVER_ERROR,
+    };
+    (code, Json(json!({ "error": status.message() }))).into_response()
+}
+
+pub(crate) fn is_grpc(headers: &HeaderMap) -> bool {
+    headers
+        .get(header::CONTENT_TYPE)
+        .is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc"))
+}
+
+/// Formats an error with its chain of causes, which tonic's `Display` omits.
+fn describe(error: &dyn std::error::Error) -> String {
+    match error.source() {
+        Some(source) => format!("{error}: {}", describe(source)),
+        None => error.to_string(),
+    }
+}

@@ -1,0 +1,111 @@
+//! The streams of timestamps and region queries. They belong to the gateway, not to a tenure: each batch of requests
+//! goes to the leader of the moment, so a client notices a change of leader only as a pause.
+
+use std::sync::Arc;
+
+use skerry_proto::pdpb::pd_client::PdClient;
+use skerry_proto::pdpb::pd_server::Pd;
+use skerry_proto::pdpb::{QueryRegionRequest, QueryRegionResponse, TsoRequest, TsoResponse};
+use tonic::codegen::BoxStream;
+use tonic::transport::Channel;
+use tonic::{Code, Request, Response, Status, Streaming};
+
+use super::gateway::{Gateway, Leader, PASSED_ON};
+use super::placement::{give_timestamps, query_regions};
+use super::reply::{Reply, status};
+use super::streams::Answers;
+
+/// The answers to a batch of requests, of which the last may be a refusal; or why the leader has not answered.
+pub(super) type Batch<A> = Result<Vec<Result<A, Status>>, Status>;
+
+pub(super) struct Relay(pub(super) Arc<Gateway>);
+
+#[tonic::async_trait]
+impl Pd for Relay {
+    async fn tso(&self, request: Request<Streaming<TsoRequest>>) -> Reply<BoxStream<TsoResponse>> {
+        self.relay(request, |leader, requests| async move {
+            match leader {
+                Leader::Here(tenure, _) => give_timestamps(tenure, requests).await,
+                Leader::Elsewhere(_, channel) => {
+                    collect(requests.len(), client(channel).tso(passed_on(requests)).await).await
+                }
+            }
+        })
+    }
+
+    async fn query_region(
+        &self,
+        request: Request<Streaming<QueryRegionRequest>>,
+    ) -> Reply<BoxStream<QueryRegionResponse>> {
+        self.relay(request, |leader, requests| async move {
+            match leader {
+                Leader::Here(tenure, _) => {
+                    tenure.confirm().await.map_err(|error| status(&error))?;
+                    Ok(requests.iter().map(|request| query_regions(&tenure, request)).collect())
+                }
+                Leader::Elsewhere(_, channel) => {
+                    collect(requests.len(), client(channel).query_region(passed_on(requests)).await)
+                        .await
+                }
+            }
+        })
+    }
+}
+
+impl Relay {
+    fn relay<Q, A, F>(
+        &self,
+        request: Request<Streaming<Q>>,
+        answer: fn(Leader, Vec<Q>) -> F,
+    ) -> Reply<BoxStream<A>>
+    where
+        Q: Clone + Send + Sync + 'static,
+        A: Unpin + Send + 'static,
+        F: Future<Output = Batch<A>> + Send + 'static,
+    {
+        let (gateway, was_passed_on) =
+            (Arc::clone(&self.0), request.metadata().contains_key(PASSED_ON));
+        let answers = Answers::new(self.0.stopping(), request.into_inner(), move |requests| {
+            let gateway = Arc::clone(&gateway);
+            Box::pin(async move {
+                let batch = gateway
+                    .at_leader(was_passed_on, true, |leader| answer(leader, requests.clone()));
+                batch.await.unwrap_or_else(|status| vec![Err(status)])
+            })
+        });
+        Ok(Response::new(Box::pin(answers)))
+    }
+}
+
+fn client(channel: Channel) -> PdClient<Channel> {
+    PdClient::new(channel).max_decoding_message_size(usize::MAX)
+}
+
+fn passed_on<Q>(requests: Vec<Q>) -> Request<tokio_stream::Iter<std::vec::IntoIter<Q>>> {
+    let mut request = Request::new(tokio_stream::iter(requests));
+    request.metadata_mut().insert(PASSED_ON, 1.into());
+    request
+}
+
+/// Reads the leader's `count` answers, up to the end of the stream.
+async fn collect<A>(count: usize, response: Reply<Streaming<A>>) -> Batch<A> {
+    let broken = || {
+        Status::unavailable(
+            "this scheduler is not leader, and has lost the connection to the leader",
+        )
+    };
+    let (mut stream, mut answers) = (response.map_err(|_| broken())?.into_inner(), Vec::new());
+    loop {
+        match stream.message().await {
+            Ok(Some(answer)) => answers.push(Ok(answer)),
+            Ok(None) if answers.len() == count => return Ok(answers),
+            Err(refusal)
+                if matches!(refusal.code(), Code::FailedPrecondition | Code::InvalidArgument) =>
+            {
+                answers.push(Err(refusal));
+                return Ok(answers);
+            }
+            _ => return Err(broken()),
+        }
+    }
+}
