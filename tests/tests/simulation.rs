@@ -81,6 +81,7 @@ fn run(settings: Settings) -> Summary {
         Settings { governed: true, .. } => "GOVERNED=1 ",
         Settings { library: true, .. } => "LIBRARY=1 ",
         Settings { transactions: true, .. } => "TRANSACTIONS=1 ",
+        Settings { members: true, .. } => "MEMBERS=1 ",
         Settings { lasting: true, .. } => "LASTING=1 ",
         _ => "",
     };
@@ -109,6 +110,7 @@ fn seeds_hold() {
         let settings = match number_from_environment("LASTING") {
             Some(_) => long(seed),
             None if number_from_environment("LIBRARY").is_some() => library(seed),
+            None if number_from_environment("MEMBERS").is_some() => members(seed),
             None if transactions => transactional(seed),
             None => Settings::of_seed(seed),
         };
@@ -145,7 +147,8 @@ const GOVERNED_SEEDS: u64 = 15;
 const GOVERNED_OPERATIONS: usize = 300;
 
 /// Events that must occur across the governed seeds.
-const GOVERNED_EVENTS: [&str; 11] = [
+const GOVERNED_EVENTS: [&str; 12] = [
+    "step by a deposed scheduler",
     "fault: scheduler crash",
     "fault: store loss",
     "step by the rule",
@@ -305,6 +308,42 @@ fn library_seeds_hold() {
     assert_eq!(run(library(1)).trace, run(library(1)).trace);
 }
 
+/// The default number of seeds with a group of schedulers, and the events that must occur across them.
+const MEMBER_SEEDS: u64 = 200;
+const MEMBER_EVENTS: [&str; 10] = [
+    "failover",
+    "same leader again",
+    "last leader known",
+    "transfer by the roster",
+    "operator: remove the leader",
+    "fault: wipe",
+    "fault: pause",
+    "fault: blackout",
+    "fault: clock leap",
+    "fault: power loss in the conversion",
+];
+
+/// The run that `MEMBERS=1 make sim` makes of a seed.
+fn members(seed: u64) -> Settings {
+    Settings { members: true, ..Settings::of_seed(seed) }
+}
+
+/// No timestamp or id is issued twice or out of order, and no setting or barrier is lost, over thousands of failovers.
+#[test]
+fn member_seeds_hold() {
+    if number_from_environment("SEED").is_some() {
+        return;
+    }
+    let seeds = number_from_environment("SEEDS").unwrap_or(MEMBER_SEEDS);
+    let mut counts: BTreeMap<&str, u64> = BTreeMap::new();
+    for (name, count) in (first_seed()..=seeds).flat_map(|seed| run(members(seed)).counts) {
+        *counts.entry(name).or_default() += count;
+    }
+    check_events(&counts, &MEMBER_EVENTS, seeds, MEMBER_SEEDS);
+    assert!(seeds + 1 < first_seed() + MEMBER_SEEDS || counts["failover"] >= 2_000);
+    assert_eq!(run(members(1)).trace, run(members(1)).trace);
+}
+
 /// Prints the counts. If at least `enough` seeds have run, requires each of `events` among them.
 fn check_events(counts: &BTreeMap<&str, u64>, events: &[&str], seeds: u64, enough: u64) {
     counts.iter().for_each(|(name, count)| println!("{count:9} {name}"));
@@ -363,6 +402,8 @@ enum Bug {
     StoreForLong(Planted),
     /// In the scheduler: governed seeds find it.
     Scheduler(BugAbove),
+    /// In a group of schedulers: seeds with members find it.
+    Members(BugAbove),
     /// In an executor of transactions: seeds with transactions find it.
     Executor(TxnPlanted),
 }
@@ -376,6 +417,7 @@ impl Bug {
         of_stores
             .chain(for_long.into_iter().map(Bug::StoreForLong))
             .chain(of_schedulers)
+            .chain(BugAbove::OF_MEMBERS.map(Bug::Members))
             .chain(TxnPlanted::ALL.into_iter().map(Bug::Executor))
             .collect()
     }
@@ -383,7 +425,7 @@ impl Bug {
     fn name(self) -> String {
         match self {
             Bug::Store(bug) | Bug::StoreForLong(bug) => format!("{bug:?}"),
-            Bug::Scheduler(bug) => format!("{bug:?}"),
+            Bug::Scheduler(bug) | Bug::Members(bug) => format!("{bug:?}"),
             Bug::Executor(bug) => format!("{bug:?}"),
         }
     }
@@ -394,6 +436,7 @@ impl Bug {
             Bug::StoreForLong(bug) => Settings { planted: Some(bug), ..long(seed) },
             Bug::Store(bug) => Settings { planted: Some(bug), ..plain },
             Bug::Scheduler(bug) => Settings { governed: true, planted_above: Some(bug), ..plain },
+            Bug::Members(bug) => Settings { planted_above: Some(bug), ..members(seed) },
             Bug::Executor(bug) => Settings { planted_txn: Some(bug), ..transactional(seed) },
         }
     }
@@ -440,6 +483,11 @@ fn bugs_planted_in_stores_are_found() {
 #[test]
 fn bugs_planted_in_the_scheduler_are_found() {
     find_all(|bug| matches!(bug, Bug::Scheduler(_)));
+}
+
+#[test]
+fn bugs_planted_in_members_are_found() {
+    find_all(|bug| matches!(bug, Bug::Members(_)));
 }
 
 #[test]

@@ -36,10 +36,11 @@
 //! In some runs clients commit transactions over several keys instead ([`transactions`]), and their history must
 //! satisfy snapshot isolation ([`crate::checker::isolation`]).
 //!
+//! In some runs the nodes are schedulers that form a group ([`members`]).
+//!
 //! A test may drive a world itself instead of leaving it to a seed ([`script`]): the labs do.
 //!
-//! What it does not do: it has no threads, so it finds no data races; its disks never lose synced data; and it runs
-//! only one scheduler at a time.
+//! What it does not do: it has no threads, so it finds no data races, and its disks never lose synced data.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -59,6 +60,7 @@ mod handling;
 pub mod invariants;
 pub mod lasting;
 mod line;
+pub mod members;
 mod mishaps;
 pub mod network;
 pub mod node;
@@ -92,6 +94,8 @@ pub struct Settings {
     pub library: bool,
     /// Whether there is one long fault instead of many short ones.
     pub lasting: bool,
+    /// Whether the nodes are the members of a scheduler group instead of stores.
+    pub members: bool,
     /// A bug in every store, to show that it is found.
     pub planted: Option<Planted>,
     /// A bug in the scheduler, likewise.
@@ -124,6 +128,7 @@ impl Settings {
             transactions: false,
             library: false,
             lasting: false,
+            members: false,
             planted: None,
             planted_above: None,
             planted_txn: None,
@@ -170,5 +175,5 @@ impl fmt::Display for Failure {
 /// Runs one seed.
 pub fn run(settings: Settings) -> Result<Summary, Failure> {
     let _planted = settings.plant();
-    World::new(settings).run()
+    if settings.members { members::run(&settings) } else { World::new(settings).run() }
 }

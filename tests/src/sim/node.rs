@@ -211,6 +211,11 @@ impl Node {
         self.stalled.fill(0);
     }
 
+    /// Lets the time up to `now` pass without the clock, as in a frozen virtual machine.
+    pub fn skip_clock(&mut self, now: Moment) {
+        self.moved.0 = now;
+    }
+
     /// Advances the clock to the simulated time `now`.
     pub fn move_clock(&mut self, now: Moment) {
         let shows = u64::try_from(self.shows_at(now).as_nanos()).expect("less than centuries");

@@ -39,6 +39,7 @@ use super::invariants::scheduler::SchedulerInvariants;
 use super::trace::Moment;
 
 mod collection;
+mod deposed;
 mod governor;
 mod turnover;
 
@@ -75,6 +76,8 @@ pub struct Scheduler {
     skew_ms: u64,
     /// When it is back from a loss of power.
     away_until: Moment,
+    /// A former leader that does not know it yet, and when it finds out.
+    deposed: Option<(Cluster, Moment)>,
     /// The store that leaves, and the one that joins.
     turnover: Option<Turnover>,
     pub(super) overseer: SchedulerInvariants,
@@ -101,6 +104,7 @@ impl Scheduler {
             skew_ms: 0,
             away_until: 0,
             turnover: None,
+            deposed: None,
             overseer: SchedulerInvariants::default(),
         };
         let count = (stores + 1 + replicas) as u64;
@@ -147,6 +151,9 @@ impl Scheduler {
             region: Some(report.region.clone()),
             ..RegionHeartbeatRequest::default()
         };
+        if let Some((deposed, _)) = &mut self.deposed {
+            let _ = deposed.region_heartbeat(request.clone(), reading(now));
+        }
         let _ = self.cluster.region_heartbeat(request, reading(now));
         if self.is_governing {
             self.overseer.heard(&self.cluster, &report.region);
@@ -179,23 +186,7 @@ impl Scheduler {
         if self.is_governing {
             self.overseer.told(&record, &told);
         }
-        let Instruction { leader, order, .. } = told;
-        let known = |change: ChangePeer| ChangePeerRequest {
-            change_type: change.change_type,
-            peer: change.peer,
-        };
-        let command = match order {
-            Order::Change(change) => Command::ChangePeerV2(several(vec![known(change)])),
-            Order::ChangeJointly(changes) => {
-                Command::ChangePeerV2(several(changes.into_iter().map(known).collect()))
-            }
-            Order::Transfer(heir) => {
-                Command::TransferLeader(TransferLeaderRequest { peer: Some(heir), peers: vec![] })
-            }
-            // No run asks the scheduler to order a split.
-            Order::Split { .. } => return None,
-        };
-        Some(Step { region: record.region.clone(), leader, command })
+        step_of(&record, told)
     }
 
     /// The region of a key, and its leader if one has reported.
@@ -373,6 +364,26 @@ impl Scheduler {
         let others: Vec<Peer> = peers.iter().filter(|peer| peer.id != but.id).copied().collect();
         self.chance.pick(&others)
     }
+}
+
+fn step_of(record: &RegionRecord, told: Instruction) -> Option<Step> {
+    let Instruction { leader, order, .. } = told;
+    let known = |change: ChangePeer| ChangePeerRequest {
+        change_type: change.change_type,
+        peer: change.peer,
+    };
+    let command = match order {
+        Order::Change(change) => Command::ChangePeerV2(several(vec![known(change)])),
+        Order::ChangeJointly(changes) => {
+            Command::ChangePeerV2(several(changes.into_iter().map(known).collect()))
+        }
+        Order::Transfer(heir) => {
+            Command::TransferLeader(TransferLeaderRequest { peer: Some(heir), peers: vec![] })
+        }
+        // No run asks the scheduler to order a split.
+        Order::Split { .. } => return None,
+    };
+    Some(Step { region: record.region.clone(), leader, command })
 }
 
 /// Converts simulated time to a scheduler clock reading.

@@ -111,6 +111,11 @@ invariants! {
     VOTES_HAVE_DATA = "a replica gets a vote when it has the data";
     EMPTY_WHEN_BURIED = "a store is buried when no vote is left on it";
     STAMPS_GROW = "timestamps grow over every restart";
+    // A group of schedulers.
+    FOUNDED_ONCE = "a cluster is founded once";
+    STATE_KEPT = "a scheduler's answer includes all earlier answers";
+    TIME_IS_SANE = "one wrong clock does not move the cluster's time";
+    GROUP_HEALS = "a group becomes whole again by itself";
     // Transactions, where there are any.
     COMMIT_AFTER_START = "a commit lies after the start of its transaction";
     ONE_COMMIT = "a timestamp of a key belongs to one transaction";

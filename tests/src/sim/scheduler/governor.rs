@@ -33,8 +33,9 @@ const INTERVAL: Moment = 100 * MILLISECOND;
 /// The percentage of ticks in which a store sends a heartbeat.
 const BEATS: u64 = 15;
 
-/// Scheduler crashes and long store outages, per thousand ticks.
+/// Scheduler crashes, failovers and long store outages, per thousand ticks.
 const CRASHES: u64 = 8;
+const FAILOVERS: u64 = 4;
 const LOSSES: u64 = 8;
 
 /// The percentage of reports that are delayed.
@@ -111,8 +112,8 @@ impl Scheduler {
         }
     }
 
-    /// Loses power, and is away for a while.
-    pub(in crate::sim) fn crash(&mut self, now: Moment, lasts: Moment) {
+    /// Loses power, and is away for a while. Returns its former state.
+    pub(in crate::sim) fn crash(&mut self, now: Moment, lasts: Moment) -> Cluster {
         let surviving = self.chance.below(self.engine.unsynced_batches() as u64 + 1) as usize;
         self.engine = Arc::new(self.engine.crash(surviving));
         self.away_until = now + lasts;
@@ -129,9 +130,10 @@ impl Scheduler {
         let config = config(self.is_governing);
         // `StaleHeartbeat` is a bug of heartbeats, but stored regions pass through the same check.
         let suspended = plant(&skerry_scheduler::planted::SWITCH, None);
-        self.cluster = Cluster::restore(ClusterId::new(1), &config, rows, begins);
+        let restored = Cluster::restore(ClusterId::new(1), &config, rows, begins);
         drop(suspended);
         self.overseer.restarted();
+        std::mem::replace(&mut self.cluster, restored)
     }
 
     /// Ticks, and returns the steps to send to leaders without waiting for their reports.
@@ -248,6 +250,10 @@ impl World {
             self.trace.count("step by the scheduler, unasked");
             self.plan_step(step);
         }
+        for step in self.scheduler.tick_deposed(self.now).unwrap_or_default() {
+            self.trace.count("step by a deposed scheduler");
+            self.plan_step(step);
+        }
         self.check_buried_store()?;
         self.scheduler.overseer.verdict()
     }
@@ -259,6 +265,10 @@ impl World {
             self.scheduler.crash(self.now, lasts);
             self.trace.count("fault: scheduler crash");
             self.trace.tell(self.now, "scheduler", || "loses power".to_string());
+        }
+        if self.chance.below(1_000) < FAILOVERS && !self.scheduler.is_away(self.now) {
+            self.scheduler.depose(self.now, self.now + self.chance.between(SECOND, 2 * SECOND));
+            self.trace.count("fault: scheduler deposed");
         }
         let all_live = self.nodes.iter().all(|node| node.is_awake(self.now));
         if self.chance.below(1_000) < LOSSES && all_live {
