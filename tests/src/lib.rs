@@ -45,6 +45,7 @@ pub mod director;
 pub mod go;
 pub mod lab;
 pub mod local_cluster;
+pub mod members;
 pub mod network;
 pub mod power_loss;
 pub mod preload;

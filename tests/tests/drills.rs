@@ -12,6 +12,8 @@
 //! | one store's syncs take half a second, then four | after 10 s clients have 70 % of their previous rate |
 //! | all disks fill up | every write is answered, and writes go on after a quarter was deleted |
 //! | the scheduler's data is lost | a new one recovers from the stores |
+//! | the leader of three schedulers is killed; hands over | timestamps after 1 s in the median, 2 s at most; 50 ms |
+//! | one of three nodes is killed, frozen, cut off or wiped | nothing is lost, and nothing is done by hand |
 //! | rolling restarts, ten rounds | no failed write, 99.9 % under 200 ms, the longest 1 s |
 //!
 //! Times are checked at full size only: a machine that also runs the other tests may be arbitrarily slow.
@@ -24,6 +26,8 @@ mod drills {
     mod disks;
     mod far_behind;
     mod full_disks;
+    mod members;
+    mod nodes;
     mod restarts;
     mod scheduler_away;
     mod scheduler_lost;

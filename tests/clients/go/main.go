@@ -1,5 +1,6 @@
 // Stories of the Go client of today against a cluster, unmodified. Each prints its name and "ok", or what was wrong.
-// The only argument is the scheduler's address. `tests/tests/processes/clients.rs` runs them.
+// The first argument is the scheduler's address. `tests/tests/processes/clients.rs` runs them.
+// With a second argument it runs `forever` instead.
 package main
 
 import (
@@ -40,6 +41,9 @@ func main() {
 	txn, err := txnkv.NewClient(addresses)
 	must(err)
 	fmt.Printf("both clients were open after %d ms\n", time.Since(began).Milliseconds())
+	if len(os.Args) > 2 {
+		forever(txn)
+	}
 	wrong := 0
 	for _, it := range []story{
 		{"raw pairs", rawPairs},

@@ -134,3 +134,16 @@ fn so_do_an_interrupt_and_a_signal() {
     leave_by(|terminal| terminal.press(b"\x03"));
     leave_by(|terminal| terminal.signal(rustix::process::Signal::TERM));
 }
+
+#[test]
+fn the_leader_of_three_schedulers_is_killed_and_nothing_is_lost() {
+    let _ground = Ground::new();
+    let mut process = Launch::of("demo")
+        .argument("failover")
+        .argument("--scheduler")
+        .argument("--json")
+        .start_until("");
+    wait::poll(PATIENCE, || (!process.is_running()).then_some(()));
+    let told: Value = serde_json::from_str(&process.next_line()).expect("JSON");
+    assert!(told["facts"]["lost"] == 0 && told["facts"]["gap_ms"].as_u64() > Some(0), "{told}");
+}

@@ -19,6 +19,7 @@ mod examples;
 mod gc;
 mod habits;
 mod keyspaces;
+mod members;
 mod operators;
 mod packaging;
 mod placement_rules;

@@ -1,0 +1,186 @@
+//! The leader of three schedulers hands over, is killed, or its disk hangs, while unmodified clients work.
+
+use std::io::{BufRead as _, BufReader};
+use std::process::{Child, Command, Stdio};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use skerry_raftstore::time::spawn;
+use skerry_tests::members::{Members, Witness};
+use skerry_tests::process::Ground;
+use skerry_tests::slow_disk::SlowDisk;
+use skerry_tests::wait::{let_pass, until};
+use skerry_tests::{go, python};
+use tikv_client::TransactionClient;
+use tokio::runtime::Runtime;
+
+use crate::{accept, is_full_size};
+
+/// The Rust client reconnects at most once a second, and gives up on a second failure within that time.
+const BETWEEN: Duration = Duration::from_millis(1_500);
+
+/// Unmodified clients that commit in a loop. Each reports `ok` or its error for every transaction.
+struct Clients {
+    names: Vec<&'static str>,
+    lines: Arc<Mutex<Vec<(&'static str, String)>>>,
+    children: Vec<Child>,
+    _runtime: Runtime,
+}
+
+impl Clients {
+    fn start(address: String) -> Clients {
+        let (runtime, lines) =
+            (Runtime::new().expect("a runtime starts"), Arc::new(Mutex::new(Vec::new())));
+        let client = runtime
+            .block_on(TransactionClient::new(vec![address.clone()]))
+            .expect("the cluster is ready");
+        let log = lines.clone();
+        runtime.spawn(async move {
+            for number in 0_u64.. {
+                let line = commit(&client, number)
+                    .await
+                    .map_or_else(|error| error.to_string(), |()| "ok".to_string());
+                log.lock().expect("no panic").push(("Rust (limit 2 s)", line));
+                tokio::time::sleep(Duration::from_millis(10)).await;
+            }
+        });
+        let mut clients = Clients {
+            names: vec!["Rust (limit 2 s)"],
+            lines,
+            children: Vec::new(),
+            _runtime: runtime,
+        };
+        let script = concat!(env!("CARGO_MANIFEST_DIR"), "/python/forever.py");
+        let go = go::compiler().ok_or("Go is not installed".to_string()).and_then(go::with_client);
+        for (name, program, arguments) in [
+            ("Go (limit 3 s)", go, [&address, "forever"]),
+            ("Python (limit 2 s)", python::with_client(), [script, &address]),
+        ] {
+            match program {
+                Ok(program) => clients.watch(name, Command::new(program).args(arguments)),
+                Err(reason) => println!("NOT TESTED: {name}: {reason}"),
+            }
+        }
+        clients
+    }
+
+    fn watch(&mut self, name: &'static str, command: &mut Command) {
+        let mut child = command
+            .stdout(Stdio::piped())
+            .stderr(Stdio::null())
+            .spawn()
+            .expect("it was just built");
+        let (output, log) =
+            (BufReader::new(child.stdout.take().expect("it was piped")), self.lines.clone());
+        spawn("client-output", move || {
+            let results = output
+                .lines()
+                .map_while(Result::ok)
+                .filter_map(|line| Some(line.strip_prefix("result: ")?.to_string()));
+            results.for_each(|line| log.lock().expect("no panic").push((name, line)));
+        });
+        self.names.push(name);
+        self.children.push(child);
+    }
+
+    /// Waits until each has committed again. Returns their errors since the last call.
+    fn errors(&self) -> Vec<(&'static str, String)> {
+        let lines = || self.lines.lock().expect("no panic");
+        let before = lines().len();
+        for name in &self.names {
+            until(name, || {
+                lines()[before..]
+                    .iter()
+                    .filter(|line| line.0 == *name && line.1 == "ok")
+                    .nth(1)
+                    .map(drop)
+            });
+        }
+        lines().drain(..).filter(|(_, line)| line != "ok").collect()
+    }
+}
+
+impl Drop for Clients {
+    fn drop(&mut self) {
+        for child in &mut self.children {
+            let _ = child.kill().and_then(|()| child.wait());
+        }
+    }
+}
+
+async fn commit(client: &TransactionClient, number: u64) -> tikv_client::Result<()> {
+    let options =
+        tikv_client::TransactionOptions::new_optimistic().drop_check(tikv_client::CheckLevel::None);
+    let mut txn = client.begin_with_options(options).await?;
+    txn.put(format!("rust-{number}"), "there").await?;
+    txn.commit().await.map(drop)
+}
+
+#[test]
+fn the_leader_hands_over_and_is_killed_while_unmodified_clients_work() {
+    let (ground, mut members) = (Ground::new(), Members::default());
+    members.add(&Members::schedulers(&ground, 3));
+    let _store = ground.server(members.address(0)).start();
+    members.ctl("ready --wait 60").assert_clean();
+    let (clients, witness) =
+        (Clients::start(members.address(1).to_string()), Witness::start(members.address(2)));
+    assert_eq!(clients.errors(), []);
+    let (rounds, mut hand_overs, mut kills) =
+        (if is_full_size() { 20 } else { 2 }, Vec::new(), Vec::new());
+    for _ in 0..rounds {
+        witness.pause();
+        members.ctl("scheduler members transfer").assert_clean();
+        hand_overs.push(witness.pause());
+        assert_eq!(clients.errors(), [], "at a hand-over");
+        let_pass(BETWEEN / 3);
+    }
+    for _ in 0..rounds {
+        let leader = members.leader();
+        members.take(leader).kill();
+        let (pause, errors) = (witness.pause(), clients.errors());
+        errors.iter().for_each(|(name, error)| {
+            println!("drill: in a pause of {pause:.2?}, {name}: {error}")
+        });
+        assert!(errors.is_empty() || pause >= Duration::from_secs(1) || !is_full_size());
+        kills.push(pause);
+        members.revive(leader);
+        members.until_whole();
+        let_pass(BETWEEN);
+    }
+    hand_overs.sort();
+    kills.sort();
+    println!(
+        "drill: {rounds} of each under {:?}; longest hand-over {:.2?}",
+        clients.names,
+        hand_overs[rounds - 1]
+    );
+    accept(
+        "the median pause of timestamps at a hand-over",
+        hand_overs[rounds / 2],
+        Duration::from_millis(50),
+    );
+    accept("the median pause at a kill", kills[rounds / 2], Duration::from_secs(1));
+    accept("the longest pause at a kill", kills[rounds - 1], Duration::from_secs(2));
+    println!("drill: {} commits, none lost", witness.stop());
+}
+
+#[test]
+fn a_leader_whose_disk_hangs_is_replaced() {
+    let (ground, mut members) = (Ground::new(), Members::default());
+    let Some(disk) = SlowDisk::new(ground.path("disk")) else { return };
+    let mut launches = Members::schedulers(&ground, 3);
+    launches[0] = launches[0].clone().environment(disk.environment());
+    members.add(&launches);
+    members.ctl(&format!("scheduler members transfer {}", members.address(0))).assert_clean();
+    let _store = ground.server(members.address(0)).start();
+    let witness = Witness::start(members.address(0));
+    witness.pause();
+    disk.hangs();
+    until("another member leads", || (members.leader() != 0).then_some(()));
+    accept(
+        "the pause of timestamps when the leader's disk hangs",
+        witness.pause(),
+        Duration::from_secs(2),
+    );
+    witness.stop();
+}

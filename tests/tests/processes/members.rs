@@ -1,0 +1,140 @@
+//! The life of a group of schedulers, as an operator sees it. `tests/tests/drills/` has its failures under load.
+
+use skerry_tests::client::{http, http_with_body};
+use skerry_tests::members::{Members, Witness};
+use skerry_tests::process::{Ground, Launch, ctl, free_ports};
+use skerry_tests::wait::until;
+
+#[test]
+fn a_single_scheduler_grows_to_three_and_five_and_shrinks_while_clients_work() {
+    let (ground, mut members) = (Ground::new(), Members::default());
+    members.add(&[ground.scheduler()]);
+    let store = ground.server(members.address(0));
+    let (running, witness) = (store.start(), Witness::start(members.address(0)));
+    members.ctl("config set store-limit 77").assert_clean();
+    members.ctl("scheduler members transfer").assert_refused(&["only scheduler", "--join"]);
+    let roles = |members: &Members| {
+        members.list().iter().filter(|member| member["role"] != "learner").count()
+    };
+    for (launch, voters) in Members::schedulers(&ground, 4).into_iter().zip([1, 3, 3, 5]) {
+        // Any one member is enough to find the group.
+        members
+            .add(&[launch.with("--join", members.address(members.launches.len() - 1).to_string())]);
+        assert_eq!(roles(&members), voters);
+    }
+    members.ctl("scheduler pause balance-leader 600").assert_clean();
+    assert_eq!(
+        http_with_body(
+            members.address(2),
+            "POST",
+            "/pd/api/v1/config?ttlSecond=600",
+            r#"{"max-snapshot-count": 55}"#
+        )
+        .0,
+        200
+    );
+    members.ctl("scheduler members priority scheduler-4 9").assert_clean();
+    until("the highest priority leads", || (members.leader() == 3).then_some(()));
+    for name in ["scheduler-1", "scheduler-4"] {
+        until("it can be removed", || {
+            members.ctl(&format!("scheduler members remove {name}")).status.success().then_some(())
+        });
+    }
+    assert!(![0, 3].contains(&members.leader()));
+    // A removed member still passes requests on.
+    witness.pause();
+    witness.stop();
+    assert!(ctl(members.address(0), "config get store-limit").stdout.contains("77"));
+    assert!(http(members.address(0), "GET", "/pd/api/v1/config").1.contains(r#""value": 55"#));
+    assert!(
+        http(members.address(0), "GET", "/pd/api/v1/schedulers?status=paused")
+            .1
+            .contains("balance-leader")
+    );
+    [0, 3].into_iter().for_each(|number| members.take(number).stop().assert_clean());
+    members.until_whole();
+    // The store was given only the address of the first.
+    running.stop().assert_clean();
+    let _running = store.start();
+    members.ctl("txn put after all").assert_clean();
+}
+
+#[test]
+fn a_lost_majority_is_recovered_from_one_member() {
+    let (ground, mut members) = (Ground::new(), Members::default());
+    members.add(&Members::schedulers(&ground, 3));
+    let _store = ground.server(members.address(1)).start();
+    let witness = Witness::start(members.address(1));
+    members.ctl("config set store-limit 77").assert_clean();
+    members.ctl(&format!("scheduler members transfer {}", members.address(0))).assert_clean();
+    witness.pause();
+    [1, 2].into_iter().for_each(|number| drop(members.take(number)));
+    until("it gives up", || members.ctl("store list").stderr.contains("majority").then_some(()));
+    members.take(0).kill();
+
+    let recover = members.launches[0].clone().argument("--lost-majority");
+    let plan = recover.run_to_end().stdout;
+    assert!(
+        plan.contains("Nothing was changed") && plan.contains(&members.address(2).to_string()),
+        "{plan}"
+    );
+    recover.clone().argument("--yes").run_to_end().assert_clean();
+    recover.run_to_end().assert_refused(&["not the directory of a member"]);
+    members.revive(0);
+    witness.pause();
+    assert!(members.ctl("config get store-limit").stdout.contains("77"));
+    for number in [1, 2] {
+        members.launches[number].run_to_end().assert_failed(&["recovered without this one"]);
+        std::fs::remove_dir_all(ground.path(&format!("m{number}"))).expect("it is not running");
+        members.revive(number);
+    }
+    members.until_whole();
+    members.take(members.leader()).kill();
+    witness.pause();
+    witness.stop();
+}
+
+#[test]
+fn the_same_line_three_times_is_a_cluster() {
+    let (ground, first) = (Ground::new(), free_ports(3));
+    let join = [0, 1, 2].map(|offset| format!("127.0.0.1:{}", first + offset));
+    let config =
+        format!("[storage]\ndata-dir = {:?}\ndisk-reserve-size = \"0B\"\n", ground.path("data"));
+    let line = Launch::of("node")
+        .with("--join", join.join(","))
+        .with("--store-addr", "127.0.0.1:0")
+        .with("--config", ground.file("node.toml", &config));
+    let mut nodes = [
+        line.start_until("may have a cluster already"),
+        line.start_until(""),
+        line.start_until(""),
+    ];
+    assert!(nodes.iter_mut().all(|node| node.next_line().starts_with("Ready: scheduler")));
+    ctl(join[2].parse().expect("an address"), "ready --replicas 3 --wait 60").assert_clean();
+    line.run_to_end().assert_refused(&["--join", "in use"]);
+}
+
+/// All members come back at other addresses.
+#[test]
+fn a_playground_keeps_its_three_schedulers_on_any_ports() {
+    let ground = Ground::new();
+    let playground = Launch::of("playground")
+        .argument("--any-port")
+        .with("--stores", "1")
+        .with("--data-dir", ground.path("data"));
+    for (launch, words, expected) in [
+        (playground.clone().with("--schedulers", "3"), "txn put k kept", ""),
+        (playground, "txn get k", "kept"),
+    ] {
+        let process = launch.start();
+        let address = process
+            .ready_line()
+            .split([' ', ','])
+            .nth(2)
+            .and_then(|it| it.parse().ok())
+            .expect("an address");
+        assert_eq!(ctl(address, "scheduler members").stdout.matches("healthy").count(), 3);
+        assert!(ctl(address, words).stdout.contains(expected));
+        process.stop().assert_clean();
+    }
+}
