@@ -18,6 +18,7 @@ use Care::{After, Left, Understood};
 const PEER: &str = "needs etcd or Redis";
 const RELEASE: &str = "downloads a release; tests/tests/processes/packaging.rs has what it runs";
 const CONTAINER: &str = "needs Docker";
+const GROUP: &str = "needs three schedulers; tests/tests/processes/members.rs runs it";
 const SILENT: &str = "the store must have been silent for 20 seconds";
 
 pub(super) const LISTED: &[(&str, Care)] = &[
@@ -34,6 +35,12 @@ pub(super) const LISTED: &[(&str, Care)] = &[
     ),
     ("skerry demo ...", Understood("tests/tests/processes/demo.rs runs it, half a minute")),
     ("skerry scheduler --recover ...", Understood("tests/tests/drills/scheduler_lost.rs runs it")),
+    ("skerry node --join ...", Understood(GROUP)),
+    ("skerry scheduler --join ...", Understood(GROUP)),
+    ("skerry scheduler --lost-majority ...", Understood(GROUP)),
+    ("skerry ctl scheduler members transfer ...", Understood(GROUP)),
+    ("skerry ctl scheduler members priority ...", Understood(GROUP)),
+    ("skerry ctl scheduler members remove ...", Understood(GROUP)),
     ("skerry ctl store offline ID", After("ID=$SPARE")),
     ("skerry ctl store cancel-offline ID", After("skerry ctl store offline $ID --no-wait")),
     ("skerry ctl store offline ID --destroyed", Understood(SILENT)),
@@ -52,6 +59,7 @@ pub(super) const LISTED: &[(&str, Care)] = &[
     ("curl -fLO https://github.com/OWNER/skerry/releases ...", Left(RELEASE)),
     ("use std::net::TcpListener; ...", Left(CONTAINER)),
     ("import socket ...", Left(CONTAINER)),
+    ("--standalone", Left("a flag of earlier versions")),
     ("--release", Left("a flag of cargo")),
     ("--force", Left("a flag of benches/src/bin/bench-compare.rs")),
     ("pip install tikv-client", Left("tests/src/python.rs installs that package")),
