@@ -33,7 +33,7 @@
 //!
 //! [`check_log`] checks the first three at startup, against what the apply worker recorded in the data engine.
 //!
-//! 1. `truncated <= applied <= last_index`. Asserted at each truncation.
+//! 1. `truncated <= applied <= last_index`. Asserted by `apply::admin::compact_log` and `compacted`.
 //! 2. The log holds every index in `truncated + 1..=last_index`. Asserted in `append`.
 //! 3. Committed entries never change. Raft asserts this, and `append` does for truncated entries.
 //! 4. The cache is a suffix of the log. Asserted in `read_entries`.
@@ -41,6 +41,7 @@
 //! 6. Up to `persisted`, the disk holds the same entries as the log, and the cache holds all later ones. Asserted in
 //!    `persisted` and `trim_cache`.
 //! 7. The commit index is written with every append. [`local_state`] caps it at the stored `last_index`.
+//! 8. The term never decreases, and a vote never changes within a term. Asserted in `set_hard_state`.
 //!
 //! # Deferred requests
 //!
@@ -91,7 +92,7 @@ pub(super) struct PeerStorage {
     last_index: u64,
     last_term: u64,
     truncated: RaftTruncatedState,
-    /// The index of the last durable entry.
+    /// The index of the last durable entry, or of an accepted snapshot.
     persisted: u64,
     /// Appends in flight, oldest first.
     appending: VecDeque<Appending>,
@@ -186,10 +187,15 @@ impl PeerStorage {
         let mut operations = Vec::new();
         if let Some(last) = entries.last() {
             let first = entries[0].index;
-            assert!(first <= self.last_index + 1, "entry {first} leaves a gap (invariant 2)");
+            let is_contiguous =
+                entries.iter().zip(first..).all(|(entry, index)| entry.index == index);
+            assert!(
+                is_contiguous && first <= self.last_index + 1,
+                "a gap in the log (invariant 2)"
+            );
             assert!(
                 first > self.truncated.index,
-                "entry {first} overwrites an applied entry (invariant 3)"
+                "entry {first} overwrites a truncated entry (invariant 3)"
             );
             (self.last_index, self.last_term) = (last.index, last.term);
             // Entries after `kept` are overwritten, so earlier writes of them no longer count (invariant 6).
@@ -204,13 +210,21 @@ impl PeerStorage {
         }
         let is_vote_new = state.is_some_and(|state| self.is_vote_new(state));
         if let Some(state) = state {
-            self.hard_state = state.clone();
+            self.set_hard_state(state.clone());
         }
         if !operations.is_empty() || is_vote_new {
             let state = local_state(&self.hard_state, self.last_index);
             operations.push(LogOperation::State(region_id, state));
         }
         operations
+    }
+
+    fn set_hard_state(&mut self, state: HardState) {
+        let old = &self.hard_state;
+        assert!(state.term >= old.term, "the term has decreased (invariant 8)");
+        let may_vote = state.term > old.term || old.vote == raft::INVALID_ID;
+        assert!(may_vote || state.vote == old.vote, "two votes in one term (invariant 8)");
+        self.hard_state = state;
     }
 
     /// Whether `state` has a term or vote that has not been submitted for writing.
@@ -224,7 +238,7 @@ impl PeerStorage {
             return None;
         }
         let commit = self.hard_state.commit.max(state.commit.min(self.last_index));
-        self.hard_state = HardState { commit, ..state.clone() };
+        self.set_hard_state(HardState { commit, ..state.clone() });
         let stored = local_state(&self.hard_state, self.last_index);
         Some(LogOperation::State(self.region.id, stored))
     }
@@ -286,7 +300,7 @@ impl PeerStorage {
         self.size = LogSize::of_log_up_to(metadata.index);
         self.region = region;
         if let Some(state) = state {
-            self.hard_state = state.clone();
+            self.set_hard_state(state.clone());
         }
         self.hard_state.commit = self.hard_state.commit.max(metadata.index);
         let state = local_state(&self.hard_state, self.last_index);
@@ -420,6 +434,12 @@ fn check_log(
     last_index: u64,
 ) -> Result<()> {
     let truncated = applied.truncated_state.unwrap_or_default();
+    if applied.applied_index < truncated.index {
+        return Err(damaged(
+            region_id,
+            "entries were truncated before they were applied".to_string(),
+        ));
+    }
     // The raft state may be missing only if no entry of the log has been applied.
     if !has_state && applied.applied_index != truncated.index {
         return Err(damaged(region_id, "its raft state is missing".to_string()));
