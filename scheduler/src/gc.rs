@@ -15,7 +15,7 @@
 //! ```
 //!
 //! 1. The *txn safe point* rises to `now - life time`, or as far as barriers let it, and is made durable. From now on
-//!    no transaction that began at or below it may read or lock.
+//!    no transaction may read below it, and none that began at or below it may lock.
 //! 2. *Announce*: stores learn the new safe point, wait for the requests they admitted earlier to finish, and
 //!    acknowledge. A store that is out of contact for longer than its lease stops serving transactions until it
 //!    reconnects, so the round waits no longer than that.

@@ -12,7 +12,7 @@
 //! [`worker`] tracks the progress, driven by a task in [`crate::net::collector`]. Transactions, views and latches
 //! belong to [`crate::txn::executor`], which consults the safe point for every command.
 //!
-//! **Invariant.** A store never collects above the safe point that it keeps itself.
+//! **Invariant.** A store never collects above the safe point that it already enforces.
 
 pub mod collect;
 pub mod config;

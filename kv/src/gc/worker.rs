@@ -93,7 +93,7 @@ impl GcWorker {
         self.deps.txn.safe_points().kept().get()
     }
 
-    /// Takes the scheduler's order. Its safe point is trusted for `lease` from `asked_at`, or forever without a lease.
+    /// Takes the scheduler's order. Its safe point is trusted until `asked_at + lease`; `None` means forever.
     /// Returns whether the work to do has changed.
     pub fn on_response(
         &self,

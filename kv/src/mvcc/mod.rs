@@ -50,7 +50,7 @@
 //! 2. [`Reader`] seeks the newest record at or below `ts`. A put yields a value, a delete none. Records that changed
 //!    nothing (rollbacks, and commits that only locked the key) are skipped.
 //! 3. [`ForwardScan`] and [`ReverseScan`] do this key by key, with one cursor over locks and one over records. They
-//!    step over a few versions and seek past many, so the cost of a key does not grow with its history.
+//!    step over a few versions and seek past many. Only records that changed nothing are skipped one by one.
 //!
 //! # Writing
 //!
@@ -63,8 +63,8 @@
 //! | T45 on c  | locked   | T40 must end first; if it commits above 45, T45 conflicts   |
 //!
 //! To avoid such late conflicts, a transaction may take a *pessimistic lock* before it prewrites. That lock has no
-//! value and blocks only writers. Every lock also has a `min_commit_ts`: instead of waiting for T40, the reader at 45
-//! can raise it to 46 at the primary key, and then read c1.
+//! value and blocks only writers. A lock may also have a `min_commit_ts`. Unless T40 uses async commit, the reader at
+//! 45 then need not wait: it raises that timestamp above 45 at the primary key, and reads c1.
 //!
 //! [`Changes`] collects a command's changes to the three families in one atomic batch. It is the only place where
 //! records, locks and values become engine operations.

@@ -1,6 +1,6 @@
 //! Runs transaction commands over a [`Storage`]. Commands only compute; the executor does all waiting and writing.
 //!
-//! `max_ts` is the timestamp of the newest read on this store. Async and one-phase commits choose a commit timestamp
+//! `max_ts` is at least the timestamp of every read that this store has served. Async and one-phase commits commit
 //! above it, and *publish* their locks in memory while they are being written ([`Concurrency`]).
 //!
 //! # A read
@@ -33,8 +33,8 @@
 //!
 //! # A lock request that waits
 //!
-//! A blocked request is returned to the caller as a [`LockWait`], without permit or latches: the lock holder needs them
-//! to finish. The caller decides how long to wait, and retries when its turn comes ([`super::lock_waits`]).
+//! A blocked request releases its permit and latches, because the lock's holder cannot commit without them. The caller
+//! gets a [`LockWait`], decides how long to wait, and retries when its turn comes ([`super::lock_waits`]).
 //!
 //! **Invariant.** From a command's view to the end of its write, no other command changes its keys. Latches ensure this
 //! on one store, and the view's term across a change of leader.
@@ -200,7 +200,7 @@ impl TxnStore {
         self.storage.permits()
     }
 
-    /// The timestamp of the newest read on this store.
+    /// The timestamp that new async and one-phase commits must exceed.
     pub fn max_ts(&self) -> Ts {
         self.concurrency.max_ts()
     }

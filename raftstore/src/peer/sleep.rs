@@ -5,7 +5,7 @@
 //!    if it has applied the leader's whole log and has nothing in flight.
 //! 3. If all followers confirm before the next heartbeat, the leader sleeps too. Otherwise that heartbeat wakes them,
 //!    and the leader tries again later.
-//! 4. Any input wakes a replica: a command, a message, or a result from another actor. A woken leader's first message
+//! 4. A command, a message, or a result from another actor wakes a replica. A woken leader's first message
 //!    wakes its followers; a follower that was woken alone asks its leader to wake.
 //! 5. Stores exchange beacons on behalf of all their regions ([`crate::store`]). When a store goes silent or
 //!    restarts, a follower wakes if its leader is on that store, and a leader if one of its followers is.
