@@ -14,7 +14,7 @@ use super::Roster;
 use crate::planted::planted;
 
 /// Smaller differences may be network delays, and are ignored.
-const TOLERANCE_MS: u64 = 2_000;
+pub(super) const TOLERANCE_MS: u64 = 2_000;
 
 pub struct MedianClock {
     own: Arc<dyn Clock>,

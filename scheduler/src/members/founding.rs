@@ -11,6 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use skerry_proto::memberpb::Greeting;
 
+use super::clock::TOLERANCE_MS;
 use crate::planted::planted;
 
 #[derive(Debug, PartialEq, Eq)]
@@ -76,8 +77,18 @@ impl Known {
         planted!(FoundedTwice, let silent = None);
         if let Some(silent) = silent {
             return Verdict::Wait(format!(
-                "{silent} does not answer, and may have a cluster already"
+                "{silent} does not answer, and may have a cluster already; if that address was a mistake, \
+                 stop all schedulers before starting them again"
             ));
+        }
+        // The founder starts alone, so nothing would outvote its clock.
+        let others = answers.values().filter(|answer| answer.address != own_address);
+        let behind =
+            others.clone().filter(|it| own.wall_ms.saturating_sub(it.wall_ms) > TOLERANCE_MS);
+        if 2 * behind.count() > others.count() {
+            return Verdict::Wait(
+                "this machine's clock is ahead of the others; set it".to_string(),
+            );
         }
         // Compare advertised addresses: one process may have been dialled under several names.
         match answers

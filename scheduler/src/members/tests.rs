@@ -121,6 +121,14 @@ fn a_typo_is_forgotten_once_it_is_corrected_and_a_shared_address_founds_nothing(
 }
 
 #[test]
+fn a_clock_that_is_ahead_of_most_others_founds_nothing() {
+    let at = |address: &str, wall_ms| Greeting { wall_ms, ..greeting(address, 1) };
+    let answers = BTreeMap::from([("b".into(), at("b", 0)), ("c".into(), at("c", 60_000))]);
+    assert_eq!(Known::default().verdict(&at("a", 61_000), &answers), Verdict::Found);
+    assert_ne!(Known::default().verdict(&at("a", 63_000), &answers), Verdict::Found);
+}
+
+#[test]
 fn one_wrong_clock_is_outvoted() {
     for (own, others, median) in [
         (90_000, &[10_000][..], 10_000),

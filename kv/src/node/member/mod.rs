@@ -189,10 +189,10 @@ impl Member {
                     block_in_place(|| self.become_group())?
                 }
                 Stage::Member(seat) => {
-                    if self.config.join.is_empty() {
+                    if self.config.join.iter().all(|address| address == self.config.advertised()) {
                         warn!(
                             self.logger,
-                            "add --join: without it, a wiped member founds another cluster"
+                            "list all members in --join, or this one founds another cluster if it is wiped"
                         );
                     }
                     let replica = block_in_place(|| Replica::start(self, seat))?;
