@@ -448,7 +448,9 @@ async fn join(
     let Opened { directory, engine, log } = opened;
     let saved =
         std::fs::read_to_string(directory.path().join(vitals::SCHEDULERS_FILE)).unwrap_or_default();
-    for address in saved.split(',').filter(|address| is_address(address)) {
+    // The list begins with the configured addresses. If those have changed, it may lead to another copy of the cluster.
+    let learned = saved.strip_prefix(&format!("{},", scheduler.addresses())).unwrap_or_default();
+    for address in learned.split(',').filter(|address| is_address(address)) {
         scheduler.learn(address);
     }
     let identity = membership::establish(directory, scheduler, wanted, logger).await?;

@@ -60,6 +60,25 @@ fn a_single_scheduler_grows_to_three_and_five_and_shrinks_while_clients_work() {
 }
 
 #[test]
+fn a_store_follows_the_last_member_and_forgets_it_when_pointed_elsewhere() {
+    let (ground, mut members) = (Ground::new(), Members::default());
+    members.add(&Members::schedulers(&ground, 3));
+    let (leader, store) = (members.leader(), ground.server(members.address(0)).start());
+    members.ctl("ready --wait 60").assert_clean();
+    for removed in [(leader + 1) % 3, leader] {
+        let remove = format!("scheduler members remove {}", members.address(removed));
+        until("it is removed", || members.ctl(&remove).status.success().then_some(()));
+    }
+    until("the last member leads", || (members.leader() == (leader + 2) % 3).then_some(()));
+    until("the store reports to it", || members.ctl("health").status.success().then_some(()));
+    store.stop().assert_clean();
+
+    let (other_ground, mut other) = (Ground::new(), Members::default());
+    other.add(&[other_ground.scheduler()]);
+    ground.server(other.address(0)).run_to_end().assert_refused(&["cluster"]);
+}
+
+#[test]
 fn a_lost_majority_is_recovered_from_one_member() {
     let (ground, mut members) = (Ground::new(), Members::default());
     members.add(&Members::schedulers(&ground, 3));

@@ -229,8 +229,11 @@ impl SchedulerClient {
         let (first, mut reasons) = (self.current.load(Ordering::Relaxed), Vec::new());
         // A former member's address may belong to another cluster by now, so that is no reason to stop.
         let (count, mut stranger) = (self.endpoints().len(), None);
-        for step in 0..count {
-            let index = (first + step) % count;
+        // A leader that is found meanwhile gets one more attempt: its first may have come before its election.
+        let found =
+            std::iter::once_with(|| self.current()).filter(|leader| count > 1 && *leader != first);
+        let mut may_be_ours = false;
+        for index in (first..first + count).map(|index| index % count).chain(found) {
             let (address, channel) = &self.endpoints()[index].clone();
             let on_cancel = MoveOn(&self.current, (index + 1) % count);
             let call = async {
@@ -264,8 +267,10 @@ impl SchedulerClient {
                 Ok(Err(status)) => explain(status, channel.clone()).await,
                 Err(_) => format!("no answer within {} s", RESPONSE_TIMEOUT.as_secs()),
             };
+            may_be_ours |= stranger.as_ref() != Some(&reason);
             reasons.push(format!("{address}: {reason}"));
         }
+        let stranger = stranger.filter(|_| !may_be_ours);
         (self.observer)(name, if stranger.is_some() { "refused" } else { "unreachable" });
         Err(stranger.map_or(Failure::Unreachable(reasons.join("; ")), Failure::WrongCluster))
     }

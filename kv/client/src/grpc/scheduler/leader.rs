@@ -39,7 +39,10 @@ impl SchedulerClient {
                 self.check(&address, response.header.unwrap_or_default()).map_err(drop)?;
                 self.learn_members(&response.members);
                 match response.members.len() {
-                    0 | 1 => Ok(self.current()),
+                    0 | 1 => Ok(response
+                        .leader
+                        .and_then(|leader| self.find(&leader))
+                        .unwrap_or(self.current())),
                     _ => response.leader.and_then(|leader| self.learn_member(&leader)).ok_or(()),
                 }
             })
@@ -55,6 +58,12 @@ impl SchedulerClient {
         for member in members.iter().filter(|_| members.len() > 1) {
             self.learn_member(member);
         }
+    }
+
+    /// Returns the index of a member's address, if it is known already.
+    fn find(&self, member: &Member) -> Option<usize> {
+        let address = addresses(member.client_urls.first()?).pop()?;
+        self.endpoints().iter().position(|(known, _)| *known == address)
     }
 
     fn learn_member(&self, member: &Member) -> Option<usize> {
