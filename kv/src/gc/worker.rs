@@ -24,6 +24,9 @@ use super::resolve::resolve_region;
 use crate::storage::RequestContext;
 use crate::txn::TxnStore;
 
+/// An order to resolve that lasts this long may come from a new scheduler leader, which has missed earlier reports.
+const REPORT_AGAIN: Duration = Duration::from_secs(60);
+
 /// The parts of the store that a [`GcWorker`] uses.
 pub struct GcDeps {
     pub store_id: StoreId,
@@ -50,6 +53,8 @@ type ByRegion = BTreeMap<(u64, u64), u64>;
 struct Progress {
     /// The scheduler's latest response.
     order: ReportResponse,
+    /// When the resolved regions were last forgotten.
+    resolving_since: Duration,
     /// How far each region's locks are resolved.
     resolved: ByRegion,
     /// Ranges that are free of locks up to `resolved_to` and not yet reported.
@@ -108,7 +113,10 @@ impl GcWorker {
             // and then needs every range reported again.
             progress.resolved.clear();
             (progress.resolved_to, progress.free) = (order.resolve_to, Vec::new());
-            progress.tried = 0;
+            (progress.tried, progress.resolving_since) = (0, asked_at);
+        } else if asked_at > progress.resolving_since + REPORT_AGAIN {
+            progress.resolved.clear();
+            progress.resolving_since = asked_at;
         }
         let is_new = progress.order.resolve_to != order.resolve_to
             || progress.order.collect_to != order.collect_to;

@@ -224,6 +224,9 @@ fn a_store_tells_what_it_has_done_of_a_round_once_and_again_if_that_was_lost() {
     round.part.on_report_lost();
     round.pass(&mut world);
     assert_eq!(round.told_free(), (50, whole()), "the answer has not come, nor may the report");
+    round.part.on_response(order.clone(), Duration::from_secs(61), None);
+    round.pass(&mut world);
+    assert_eq!(round.told_free(), (50, whole()), "the scheduler's leader may have changed");
 
     let size =
         |(user, ts, write): &(String, Ts, Write)| key(user).at(*ts).len() + write.encode().len();
