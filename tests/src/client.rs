@@ -162,9 +162,12 @@ impl RawClient {
         Ok(RawClient { store, context, prefix })
     }
 
-    /// The same for API V1, once the region has a leader. A `skerry server` is ready before that.
+    /// The same for API V1, once the first region is split and has a leader. A `skerry server` is ready before that.
     pub async fn connect_when_led(address: SocketAddr) -> RawClient {
-        let connect = async || RawClient::connect(address, ApiVersion::V1).await.ok();
+        let connect = async || {
+            let client = RawClient::connect(address, ApiVersion::V1).await.ok()?;
+            (client.context.region_epoch?.version > 1).then_some(client)
+        };
         crate::wait::until_async("the first region has a leader", connect).await
     }
 
