@@ -7,7 +7,7 @@
 //! 3. load or obtain the store's identity (`identity`), bootstrap or join the cluster
 //!    (`membership`), and check that no other store uses its id ([`claim`]);
 //! 4. start the raftstore (`replicas`) and the raw and transactional APIs;
-//! 5. serve clients and the status pages, and monitor the disk ([`disk`]);
+//! 5. serve clients and the status pages, and monitor the disk (`disk`);
 //! 6. register with the scheduler and start heartbeats ([`crate::net::heartbeats`]); clients now find the store.
 //!
 //! Startup can be halted while it waits for the scheduler (steps 3 and 6). It then cleans up like a normal shutdown.

@@ -119,7 +119,7 @@ impl<'a> Picture<'a> {
     /// Whether a replica should be given up. The scheduler must see the store as down *and* the leader must report the
     /// replica as down or pending; otherwise a partition between scheduler and store would have all its data copied
     /// elsewhere. The leader's report alone suffices after the down timeout if the store reports being slow, or else
-    /// after [`LEADER_ALONE`] times that timeout.
+    /// after `LEADER_ALONE` times that timeout.
     pub fn is_dead(&self, record: &RegionRecord, peer: &Peer) -> bool {
         match self.liveness(peer.store()) {
             Liveness::Tombstone => true,

@@ -1,6 +1,6 @@
 //! Generates the tables and charts of `docs/benchmarks.md` from the newest results.
 //!
-//! The page is hand-written, except for sections between `<!-- made: NAME -->` and `<!-- end -->`. [`write`]
+//! The page is hand-written, except for sections between `<!-- made: NAME -->` and `<!-- end -->`. `write`
 //! regenerates those and the charts. A test checks that the committed files are up to date.
 
 use std::path::Path;

@@ -13,7 +13,7 @@
 //! | [`timestamps`] | fetches timestamps, retrying until it succeeds |
 //! | [`transport`] | raft messages to other stores |
 //! | [`inlet`] | raft messages from other stores |
-//! | [`snapshots`] | snapshots, both ways |
+//! | `snapshots` | snapshots, both ways |
 
 pub mod claim;
 pub mod collector;

@@ -11,7 +11,7 @@
 //!
 //! Every batch carries this store's disk space state (see [`crate::storage::room`]).
 //!
-//! Snapshots use their own connection (see [`super::snapshots`]), so that they do not delay other messages.
+//! Snapshots use their own connection (see `super::snapshots`), so that they do not delay other messages.
 //!
 //! **Invariant.** Messages on one stream arrive in order or not at all. Messages from a broken stream may interleave
 //! with those of the next, which raft tolerates.

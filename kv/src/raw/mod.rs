@@ -3,7 +3,7 @@
 //!
 //! # How a request is served
 //!
-//! 1. [`RawStore::admit`] rejects the wrong API version and unknown column families.
+//! 1. `RawStore::admit` rejects the wrong API version and unknown column families.
 //! 2. [`key`] validates every key and turns it into a data key. The storage then checks region, epoch and leadership
 //!    ([`crate::storage`]).
 //! 3. **Reads** ([`get`], [`scan`], [`ttl`], [`checksum`]) decode values ([`value`]) and skip those that had expired

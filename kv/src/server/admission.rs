@@ -12,7 +12,7 @@
 //! 4. the reservation is released when the message is consumed and the response is ready or, on a stream, when the next
 //!    message starts.
 //!
-//! Streams between stores are exempt: see [`BETWEEN_STORES`]. A `BatchCommands` stream reads the next message while
+//! Streams between stores are exempt: see `BETWEEN_STORES`. A `BatchCommands` stream reads the next message while
 //! earlier commands still run, so it takes over the reservation ([`Reservation::take`]) and holds it until they finish.
 //!
 //! **Invariant.** The total length of large messages in the server never exceeds the budget, except that a message

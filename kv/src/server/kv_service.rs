@@ -1,13 +1,13 @@
 //! `tikvpb.Tikv` on the wire: one short method per call, each the same three steps.
 //!
-//! 1. [`Call::open`] takes region, version and deadline out of the request.
+//! 1. `Call::open` takes region, version and deadline out of the request.
 //! 2. The call runs on [`RawStore`]; writes first wait for their permit.
-//! 3. [`finish`] turns the result into a reply: a value, a `region_error`, an `error` text, or a gRPC status if the
+//! 3. `finish` turns the result into a reply: a value, a `region_error`, an `error` text, or a gRPC status if the
 //!    outcome is unknown. A reply without an `error` field carries the text in its first pair, where clients look for
 //!    it.
 //!
-//! Transactional calls do the same on [`TxnStore`], in [`txn`]. Region and store calls are in [`store`].
-//! `BatchCommands` streams are handled by [`batch`], which calls the methods here.
+//! Transactional calls do the same on [`TxnStore`], in `txn`. Region and store calls are in `store`.
+//! `BatchCommands` streams are handled by `batch`, which calls the methods here.
 //!
 //! Unsupported calls return UNIMPLEMENTED, the default of the generated trait. This module only translates: the
 //! semantics are in [`crate::raw`] and [`crate::txn`].

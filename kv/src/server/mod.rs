@@ -2,7 +2,7 @@
 //!
 //! 1. [`listen`] binds a port before any data is touched, so a port conflict only costs an error message.
 //! 2. [`serve`] runs the gRPC service. A request passes through [`observe`] (metrics), [`admission`] (memory budget)
-//!    and [`kv_service`] (handlers). [`by_sender`] gives other stores a larger message limit than clients. [`Probe`]
+//!    and [`kv_service`] (handlers). `by_sender` gives other stores a larger message limit than clients. [`Probe`]
 //!    reports liveness and shutdown, and [`deadlocks`] receives the lock waits of all stores.
 //! 3. [`status`] serves `/metrics`, `/status` and `/config` over plain HTTP on its own port.
 //!

@@ -3,16 +3,16 @@
 //! Only the raft worker that owns a replica calls it. A call changes the replica's state and adds to the [`Effects`],
 //! which are carried out afterwards. The path of a write:
 //!
-//! 1. [`propose`] checks the command's term and epoch, and batches the writes of one round into one entry.
-//! 2. [`ready`] turns raft's output into effects: a leader's appends are sent at once, entries go to the log writer,
+//! 1. `propose` checks the command's term and epoch, and batches the writes of one round into one entry.
+//! 2. `ready` turns raft's output into effects: a leader's appends are sent at once, entries go to the log writer,
 //!    acknowledgements wait until those are durable, and committed entries go to the apply worker.
 //! 3. [`Peer::persisted`] runs when the log writer is done. It notifies raft and sends the held messages.
 //! 4. [`Peer::applied`] runs when the apply worker has replied to the clients. It adopts any region changes.
 //!
-//! Lagging followers catch up in bounded batches ([`feeding`]). An overloaded disk delays neither heartbeats nor votes
-//! ([`urgent`]).
+//! Lagging followers catch up in bounded batches (`feeding`). An overloaded disk delays neither heartbeats nor votes
+//! (`urgent`).
 //!
-//! Reads that the lease does not cover take a round of heartbeats ([`read`]). Idle replicas hibernate ([`sleep`]).
+//! Reads that the lease does not cover take a round of heartbeats (`read`). Idle replicas hibernate (`sleep`).
 //!
 //! **Invariants.**
 //!

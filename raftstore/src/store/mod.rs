@@ -1,6 +1,6 @@
 //! The actors of one store, driven by threads ([`threads`]) or step by step, as in the simulator.
 //!
-//! Each actor has a queue ([`queues`]). [`Store::turn`] runs one actor on a bounded batch and dispatches its effects to
+//! Each actor has a queue (`queues`). [`Store::turn`] runs one actor on a bounded batch and dispatches its effects to
 //! other actors' queues, other stores and the scheduler. Nothing happens between turns, and turns are deterministic:
 //! two runs with the same turns are identical.
 //!

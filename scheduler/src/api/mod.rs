@@ -1,15 +1,15 @@
 //! The JSON interface: HTTP/1.1 (or 2) under `/pd/api/v1` on the port of the gRPC services, for people,
 //! scripts and the tools of clients.
 //!
-//! 1. A request is routed to a module by its path ([`regions`], [`stores`], [`operators`], [`schedulers`],
-//!    [`settings`], [`rules`], [`statistics`], [`gc`]; endpoints about the scheduler itself are here) and validated
-//!    ([`input`]).
+//! 1. A request is routed to a module by its path (`regions`, `stores`, `operators`, `schedulers`,
+//!    `settings`, `rules`, `statistics`, `gc`; endpoints about the scheduler itself are here) and validated
+//!    (`input`).
 //! 2. Queries read the cluster. Changes are decisions, as with gRPC: the cluster validates them, and they are persisted
 //!    before the response.
-//! 3. Responses are [`shapes`] or strings. An error describes the problem in one sentence, and means that nothing
+//! 3. Responses are `shapes` or strings. An error describes the problem in one sentence, and means that nothing
 //!    changed.
 //!
-//! * `/metrics` is for Prometheus ([`metrics`]), and has no prefix.
+//! * `/metrics` is for Prometheus (`metrics`), and has no prefix.
 //! * Paths and shapes are those that existing tools expect; hexadecimal keys are upper case.
 //! * HEAD on a path that has GET is 405: clients' readiness probes rely on it.
 //! * An unknown path gets 404 in JSON, or UNIMPLEMENTED for a gRPC request.

@@ -3,7 +3,7 @@
 //! 1. An accepted heartbeat may advance or finish the region's operator. [`Cluster::wants_step`] checks, read-only,
 //!    whether the leader needs an instruction; [`Cluster::next_step`] produces it. If the region has no operator, the
 //!    checkers run.
-//! 2. Ten times a second [`Cluster::tick`] cancels operators that are late or cannot finish, runs the [`super::patrol`]
+//! 2. Ten times a second [`Cluster::tick`] cancels operators that are late or cannot finish, runs the `super::patrol`
 //!    and the balancers, and turns emptied stores into tombstones. New operators are pushed to their leaders
 //!    ([`Cluster::regions_to_tell`]) without waiting for a heartbeat.
 //! 3. The ids of new replicas are durable before the instruction is sent, like every id.

@@ -6,7 +6,7 @@
 //!    into an operator, unless the region has one of at least equal priority.
 //! 2. The current step is sent to the leader immediately, and again with every heartbeat: stores do not remember
 //!    instructions, and messages may be lost.
-//! 3. Only heartbeats show progress ([`Operator::progress`]). A step is done when the region has exactly the expected
+//! 3. Only heartbeats show progress (`Operator::progress`). A step is done when the region has exactly the expected
 //!    peers. Any other change of peers came from elsewhere, and cancels the operator. A learner that has fallen behind
 //!    again is not promoted until it catches up.
 //! 4. The operator ends as done, timed out, cancelled with a reason, or replaced, and moves to the history.

@@ -5,7 +5,7 @@
 //!
 //! 1. Clients record a [`History`]: each operation with its start time, outcome and end time.
 //! 2. It is split by key: a history is linearizable if and only if the history of every key is.
-//! 3. For each key [`search`] looks for an order that respects real time (an operation that ended before another began
+//! 3. For each key `search` looks for an order that respects real time (an operation that ended before another began
 //!    comes first) and that explains every result.
 //! 4. If there is none, the [`Violation`] shows the longest valid prefix and the operations that cannot follow it.
 //!

@@ -6,11 +6,11 @@
 //! 1. [`PowerCut::over`] notes what a directory holds, which counts as synced;
 //! 2. the process under test is started with [`PowerCut::environment`], which loads a small library
 //!    (`shim.c`) into it that keeps a second copy of every file, as of its last sync, and a journal of
-//!    changed names and synced directories ([`names`]);
+//!    changed names and synced directories (`names`);
 //! 3. the test kills the process with SIGKILL whenever it likes, or has it die at some operation on its
 //!    files ([`PowerCut::dying_at`]), which reaches moments that cannot be seen from outside;
 //! 4. [`PowerCut::cut`] replaces the directory with a state that a power cut might have left, chosen by a seed. Synced
-//!    bytes survive; of the rest none, some or all, with a torn end or in any order of pages ([`image`]). Synced name
+//!    bytes survive; of the rest none, some or all, with a torn end or in any order of pages (`image`). Synced name
 //!    changes survive, and a random prefix of the rest;
 //! 5. the process is started again and must have everything that it acknowledged.
 //!

@@ -1,7 +1,7 @@
 //! Runs with a single fault that lasts for minutes, in some seeds for an hour. Nothing else fails.
 //!
 //! 1. At first regions are split and moved as in other runs. Then the operator stops, and a fault begins that lasts
-//!    until the end of the dangerous phase ([`LastingFault`]).
+//!    until the end of the dangerous phase (`LastingFault`).
 //! 2. In most seeds clients write long values. Limits are those of production, or an eighth so that they are reached
 //!    soon: logs are truncated to save disk space, and a store that was away catches up by snapshots.
 //! 3. Once the other stores have had time to notice, every client operation must finish soon, not counting time lost at

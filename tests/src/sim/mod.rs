@@ -20,13 +20,13 @@
 //!   scheduler ◄── reports, steps ──►   network                 faults
 //! ```
 //!
-//! 1. [`queue`] holds future events. [`world`] takes the next one, advances the clock to it and handles it: nothing
+//! 1. `queue` holds future events. [`world`] takes the next one, advances the clock to it and handles it: nothing
 //!    runs between events, and nothing waits.
-//! 2. [`node`] is a store with its disk and its clock; [`handling`] runs its actors and delivers their output. The
+//! 2. [`node`] is a store with its disk and its clock; `handling` runs its actors and delivers their output. The
 //!    actors are production code; only the disk, the clock and the network are simulated.
-//! 3. [`faults`] draws faults, [`mishaps`] injects them, and [`plots`] coordinates those that involve several stores.
+//! 3. [`faults`] draws faults, `mishaps` injects them, and `plots` coordinates those that involve several stores.
 //! 4. [`invariants`] are checked after every step.
-//! 5. At the end everything heals, clients must make progress, replicas must converge ([`settle`]), and the clients'
+//! 5. At the end everything heals, clients must make progress, replicas must converge (`settle`), and the clients'
 //!    history must be linearizable ([`crate::checker`]).
 //!
 //! A *life* of a store or client lasts from one start to the next crash. Events for an earlier life are dropped.

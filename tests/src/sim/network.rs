@@ -2,7 +2,7 @@
 //!
 //! A link is a pair of stores and a direction. Each has its own quality, and a partition closes some of them. A
 //! message's fate is decided when it is sent, so closing a link does not affect messages in flight. Some links may have
-//! little bandwidth for a while ([`super::line`]).
+//! little bandwidth for a while (`super::line`).
 //!
 //! In a partition the scheduler either shares the connectivity of one store or still reaches all of them.
 

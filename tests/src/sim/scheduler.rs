@@ -6,8 +6,8 @@
 //! information is deliberately stale, so steps may be refused. Once everything has healed it stops, and the scheduler's
 //! own rule repairs the rest: in response to reports, as in production, and occasionally unprompted.
 //!
-//! In other runs the scheduler governs from the start ([`governor`]), and the operator only splits regions; in some of
-//! them a store leaves and another joins ([`turnover`]).
+//! In other runs the scheduler governs from the start (`governor`), and the operator only splits regions; in some of
+//! them a store leaves and another joins (`turnover`).
 
 use std::sync::Arc;
 use std::time::Duration;

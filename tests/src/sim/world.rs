@@ -1,7 +1,7 @@
 //! The simulated world: stores, network, clients, scheduler and faults, moved from one event to the next.
 //!
 //! A run has three phases. In the *dangerous* phase faults come and go. Then everything heals, and each client must
-//! soon finish a few operations. Then clients stop, and all replicas must converge ([`super::settle`]). Finally the
+//! soon finish a few operations. Then clients stop, and all replicas must converge (`super::settle`). Finally the
 //! clients' history is checked.
 
 use std::fmt::Display;

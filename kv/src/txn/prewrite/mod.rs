@@ -3,7 +3,7 @@
 //!
 //! # Steps
 //!
-//! 1. Check every key for other transactions' locks and for write conflicts ([`checks`]).
+//! 1. Check every key for other transactions' locks and for write conflicts (`checks`).
 //! 2. A delayed duplicate that finds its own commit record gets the same result as the original.
 //! 3. If all keys are free, create the locks in one of three modes:
 //!

@@ -5,7 +5,7 @@
 //! invisible until the scheduler caught up. To prevent that:
 //!
 //! 1. The *horizon* is the last timestamp fetched from the scheduler, plus the time elapsed since, plus an
-//!    [`ALLOWANCE`]. Timestamps up to it are accepted locally. After the first fetch, this works even while the
+//!    `ALLOWANCE`. Timestamps up to it are accepted locally. After the first fetch, this works even while the
 //!    scheduler is down.
 //! 2. A timestamp beyond the horizon triggers a new fetch. The result is above everything issued so far, whatever the
 //!    clocks did. One fetch is in flight at a time, and callers that arrive meanwhile share the next.

@@ -5,15 +5,15 @@
 //! 1. **Durability** comes only from a synced write. The crate's `sync` is a no-op, and so is a synced empty write. A
 //!    synced empty batch therefore writes a few bytes.
 //! 2. **Misuse**: the crate panics halfway through a batch on gaps and on entries in the compacted range. Every batch
-//!    is validated first ([`super::outlook`]).
+//!    is validated first (`super::outlook`).
 //! 3. **Compaction** is only a record, which may be purged while rewritten copies of the entries survive. Those would
 //!    reappear. So every region also stores its oldest index as a value, which is never lost, and compaction is
 //!    repeated at startup.
-//! 4. **Damage** is checked for before the crate opens its files ([`log_files`]).
+//! 4. **Damage** is checked for before the crate opens its files (`log_files`).
 //! 5. **Old files are removed, not recycled.** After a crash, recycling would leave gaps in the file numbers that look
 //!    like lost files. It would never free space, and on ext4 a synced write to a recycled file was no faster than to a
 //!    fresh one, which the crate preallocates.
-//! 6. **Two logs in one process** never share a file number (see [`log_files::create`]).
+//! 6. **Two logs in one process** never share a file number (see `log_files::create`).
 //!
 //! A failed sync panics inside the crate on the writing thread, which terminates the process, as it must.
 //!

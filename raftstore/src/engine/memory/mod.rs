@@ -2,7 +2,7 @@
 //!
 //! How it works:
 //!
-//! 1. The newest state is one [`OrderedMap`] per family. A view clones the five maps, which only increments five
+//! 1. The newest state is one `OrderedMap` per family. A view clones the five maps, which only increments five
 //!    reference counts.
 //! 2. The engine also keeps the *durable* state as of the last sync, and the batches written since. A sync copies the
 //!    newest state to the durable one and drops the batches.

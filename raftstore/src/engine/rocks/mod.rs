@@ -5,10 +5,10 @@
 //! 1. A batch becomes one RocksDB batch, which is atomic across families. Keys and values are copied once. A synced
 //!    write syncs the write-ahead log (WAL), which orders the writes of all families.
 //! 2. A get copies the value once, out of its block or memtable.
-//! 3. A view is a RocksDB snapshot that keeps the database open ([`view`]).
+//! 3. A view is a RocksDB snapshot that keeps the database open (`view`).
 //! 4. Destroying a range drops whole files, then covers the rest with a range deletion.
-//! 5. Ingest syncs the WAL, then hands RocksDB hard links to the tables ([`table`]).
-//! 6. Compaction eventually frees deleted data, and is forced when the disk is nearly full ([`reclaim`]).
+//! 5. Ingest syncs the WAL, then hands RocksDB hard links to the tables (`table`).
+//! 6. Compaction eventually frees deleted data, and is forced when the disk is nearly full (`reclaim`).
 //!
 //! **Invariant.** Power loss drops only a suffix of the batches, across all families (contract, 4): there is one WAL,
 //! RocksDB syncs all but its newest file before a flush, and ingest syncs it first. The only exception is the dropped

@@ -1,7 +1,7 @@
 //! Invariants of deadlock detection, checked against a global view of the lock waits on all stores.
 //!
 //! 1. Every 100 ms [`Cycles::look`] gets all waits with their current lock holders, and tracks how long each has been
-//!    unchanged. A cycle whose waits are all [`CYCLE_AGE_MAX`] old should have been broken: every wait is reported
+//!    unchanged. A cycle whose waits are all `CYCLE_AGE_MAX` old should have been broken: every wait is reported
 //!    twice a second, and the last report closes the cycle.
 //! 2. A cycle that the detector reports must consist of waits that existed ([`Cycles::named`]).
 //!

@@ -3,10 +3,10 @@
 //! # How
 //!
 //! 1. After each actor turn [`Invariants::turned`] compares every replica of that store with its previous state, and
-//!    checks those that changed ([`replicas`]).
+//!    checks those that changed (`replicas`).
 //! 2. Every message that a store sends goes through [`Invariants::sent`]: votes and acknowledged entries must be
-//!    durable ([`promises`]).
-//! 3. Periodically [`Invariants::sweep`] checks all disks ([`disks`]), and [`sleepers`] checks hibernating replicas.
+//!    durable (`promises`).
+//! 3. Periodically [`Invariants::sweep`] checks all disks (`disks`), and `sleepers` checks hibernating replicas.
 //! 4. In governed runs, [`scheduler`] checks the scheduler's reports, decisions and instructions.
 //! 5. In runs with transactions, [`records`] checks their writes, reads and outcomes, and [`cycles`] their deadlocks.
 //!

@@ -8,24 +8,24 @@
 //!     └── timestamps, look-ups ──► scheduler, whose oracle loses power too
 //! ```
 //!
-//! 1. [`client`] routes requests, [`percolator`] runs a transaction, [`resolve`] handles the locks of others, and
-//!    [`workloads`] picks the reads and writes. [`server`] is the layer above a store; [`stores`] drives it.
+//! 1. `client` routes requests, `percolator` runs a transaction, `resolve` handles the locks of others, and
+//!    `workloads` picks the reads and writes. [`server`] is the layer above a store; `stores` drives it.
 //! 2. Requests are delayed or duplicated, and answers are lost. A client may die whenever it receives something: its
 //!    transaction is abandoned, its requests in flight still arrive, and it restarts with no state.
 //! 3. In addition the scheduler loses power, its clock jumps, and a leader's executor hangs while the leadership moves
-//!    to another store and back ([`trouble`]).
-//! 4. [`Records`](super::invariants::records::Records) checks the invariants after every step.
-//! 5. Old versions are collected throughout ([`garbage`]), so slow transactions are refused.
-//! 6. Stores report lock waits to the detector ([`deadlocks`]), and no cycle may last.
+//!    to another store and back (`trouble`).
+//! 4. [`Records`] checks the invariants after every step.
+//! 5. Old versions are collected throughout (`garbage`), so slow transactions are refused.
+//! 6. Stores report lock waits to the detector (`deadlocks`), and no cycle may last.
 //! 7. At the end a last client resolves leftover locks and reads everything, once before the final garbage collection
 //!    and once after. Unknown outcomes are filled in from the records, and [`crate::checker::isolation`] checks the
 //!    history.
 //!
-//! In every third seed clients also pipeline and share locks, and replicas are read without leaders ([`stale_reads`]).
+//! In every third seed clients also pipeline and share locks, and replicas are read without leaders (`stale_reads`).
 //! Not in all: rounds of resolved timestamps raise `max_ts`, which would hide a command that fails to.
 //!
 //! These clients send executor commands. In a *library* run, every other one is the shipped client instead
-//! ([`library`], [`carrier`]), and sends protocol messages.
+//! (`library`, `carrier`), and sends protocol messages.
 
 use std::cell::Cell;
 use std::future::Future;

@@ -7,7 +7,7 @@
 //! ```
 //!
 //! 1. A request becomes a task: a future like those that tokio runs in production.
-//! 2. [`Server::poll`] polls woken tasks in order of arrival until all are blocked. Their requests (store commands,
+//! 2. `Server::poll` polls woken tasks in order of arrival until all are blocked. Their requests (store commands,
 //!    timestamps, timers) are handed to the world.
 //! 3. A view is delivered a little after it was taken, because a production thread may be preempted between a command's
 //!    reads and its writes.
