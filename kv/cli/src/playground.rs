@@ -201,7 +201,7 @@ async fn until_asked_to_stop(
         return Ok(());
     }
     tokio::select! {
-        ready = ready::until_ready(plan, &place.data, logger) => ready?,
+        ready = ready::until_ready(plan, nodes, &place.data, logger) => ready?,
         () = signals.next() => return Ok(()),
     }
     let servers = || plan.stores.iter().map(|store| &store.server);

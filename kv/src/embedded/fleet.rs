@@ -251,7 +251,7 @@ async fn start_stores(
     together::start(together::open(members).await?, &options, nodes).await?;
     let client = nodes[0].scheduler();
     let replicated = async {
-        while together::missing(&client, VERSION, nodes.len()).await.is_some() {
+        while together::missing(&client, nodes, VERSION, nodes.len()).await.is_some() {
             tokio::time::sleep(POLL_INTERVAL).await;
         }
     };

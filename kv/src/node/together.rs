@@ -16,7 +16,7 @@ use tokio::sync::watch;
 use tokio::task::{JoinHandle, spawn_blocking};
 
 use super::opened::Opened;
-use super::{Link, Node, membership};
+use super::{Link, Node, leads, membership};
 use crate::config::Config;
 use crate::error::Result;
 use crate::net::SchedulerClient;
@@ -83,6 +83,7 @@ pub async fn start(
 /// Describes what the cluster still lacks for every region to have a leader and `replicas` replicas, if anything.
 pub async fn missing(
     scheduler: &SchedulerClient,
+    nodes: &[Node],
     version: ApiVersion,
     replicas: usize,
 ) -> Option<String> {
@@ -94,7 +95,13 @@ pub async fn missing(
     if count < wanted {
         return Some(format!("{count} of {wanted} regions exist"));
     }
-    let is_led = |region: &&pdpb::Region| region.leader.is_some_and(|leader| leader.id != 0);
+    // Ask the store too: right after a split, the scheduler only assumes a leader.
+    let is_led = |region: &&pdpb::Region| {
+        let (Some(leader), Some(region)) = (region.leader, &region.region) else { return false };
+        let node = nodes.iter().find(|node| node.store_id() == leader.store_id);
+        // A store of another process may have joined.
+        node.map_or(leader.id != 0, |node| leads(&node.replicas)(region.region_id()))
+    };
     let led = regions.iter().filter(is_led).count();
     let whole = regions.iter().filter(|region| has_replicas(region, replicas)).count();
     (led < count || whole < count).then(|| {

@@ -9,6 +9,7 @@ use std::time::Duration;
 use skerry_kv::config::Config;
 use skerry_kv::net::SchedulerClient;
 use skerry_kv::net::patiently;
+use skerry_kv::node::Node;
 use skerry_kv::node::together::missing;
 use skerry_kv::storage::ApiVersion;
 use skerry_raftstore::engine::disk::Disk;
@@ -25,7 +26,12 @@ const PAUSE: Duration = Duration::from_millis(5);
 const QUESTIONS_PER_LINE: u32 = 1_000;
 
 /// Waits until every region has a leader and the configured number of replicas, and every scheduler has joined.
-pub(super) async fn until_ready(plan: &Plan, data: &Path, logger: &Logger) -> Result<()> {
+pub(super) async fn until_ready(
+    plan: &Plan,
+    nodes: &[Node],
+    data: &Path,
+    logger: &Logger,
+) -> Result<()> {
     let config = plan.first();
     let replicas = plan.stores.len().min(config.scheduler.replicas_max as usize);
     let scheduler = SchedulerClient::new(&config.server.schedulers())?;
@@ -34,7 +40,7 @@ pub(super) async fn until_ready(plan: &Plan, data: &Path, logger: &Logger) -> Re
     let version = ApiVersion::from_number(config.storage.api_version).unwrap_or_default();
     let mut questions = 0;
     loop {
-        let missing = match missing(&scheduler, version, replicas).await {
+        let missing = match missing(&scheduler, nodes, version, replicas).await {
             None if plan.schedulers.len() > 1 => {
                 missing_members(&Http::new(config.server.schedulers()), plan.schedulers.len()).await
             }
