@@ -207,7 +207,8 @@ fn every_file_is_reached_by_a_mod() {
 }
 
 /// Folders that may speak to the network.
-const EDGE: [&str; 10] = [
+const EDGE: [&str; 11] = [
+    "security/",
     "kv/src/server/",
     "kv/src/net/",
     "kv/cli/",
@@ -297,6 +298,7 @@ fn looks_like_a_path(name: &str) -> bool {
         "raftstore/",
         "scheduler/",
         "proto/",
+        "security/",
         "tests/",
         "benches/",
         "docs/",

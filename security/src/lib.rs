@@ -1,0 +1,1 @@
+//! Both ends of every connection: TLS, certificates, roles and limits.
