@@ -61,6 +61,12 @@ pub mod pdpb {
     include!(concat!(env!("OUT_DIR"), "/pdpb.rs"));
 }
 
+/// The requests that a store has served, for the scheduler's page. Specific to Skerry.
+#[allow(missing_docs, clippy::all, reason = "generated; see proto/activitypb.proto")]
+pub mod activitypb {
+    include!(concat!(env!("OUT_DIR"), "/activitypb.rs"));
+}
+
 /// Coordinates garbage collection of old versions between stores. Specific to Skerry.
 #[allow(missing_docs, clippy::all, reason = "generated; see proto/gcpb.proto")]
 pub mod gcpb {

@@ -19,8 +19,8 @@ use prost_types::{DescriptorProto, EnumDescriptorProto, FieldDescriptorProto, Fi
 
 /// Deliberate differences from the public definition. Most are in our raft log format, which no other program reads:
 /// column families are an enum instead of a string, and a command is a `oneof` instead of a type plus optional fields.
-/// `proto/raft_cmdpb.proto` explains why. The rest carry hibernation state, disk health, and the store that a check is
-/// for.
+/// `proto/raft_cmdpb.proto` explains why. The rest carry hibernation state, disk health, request statistics, and the
+/// store that a check is for.
 const ONLY_OURS: &str = "
 enum raft_cmdpb.ColumnFamily 0 DEFAULT -
 enum raft_cmdpb.ColumnFamily 1 LOCK -
@@ -50,13 +50,14 @@ enum metapb.DiskRoom 1 Short -
 enum metapb.DiskRoom 2 Full -
 enum metapb.DiskRoom 3 Exhausted -
 field pdpb.StoreStats 100 disk_room metapb.DiskRoom
+field pdpb.StoreStats 101 activity activitypb.Activity
 field tikvpb.BatchRaftMessage 100 disk_room metapb.DiskRoom
 field kvrpcpb.CheckLeaderRequest 100 store_id uint64
 field kvrpcpb.CheckLeaderRequest 101 cluster_id uint64
 ";
 
 /// Packages absent from the public definition. Servers that lack them return UNIMPLEMENTED.
-const OWN_PACKAGES: [&str; 2] = ["gcpb", "memberpb"];
+const OWN_PACKAGES: [&str; 3] = ["activitypb", "gcpb", "memberpb"];
 
 /// One line of the table, or its equivalent from our descriptors.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
