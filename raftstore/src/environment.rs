@@ -14,6 +14,7 @@ use crate::disk::DiskHealth;
 use crate::engine::Engine;
 use crate::engine::log::LogEngine;
 use crate::extent::FlowTally;
+use crate::latencies::Latencies;
 use crate::meta::StoreMeta;
 use crate::outside::ReadGuard;
 use crate::registry::Registry;
@@ -87,6 +88,9 @@ pub struct Counters {
     pub fled: AtomicU64,
     /// Failed leader transfers, which leave the leader without a lease.
     pub transfers_failed: AtomicU64,
+    /// How often a replica here became leader.
+    pub elections_won: AtomicU64,
+    pub latencies: Latencies,
 }
 
 impl Counters {

@@ -129,11 +129,13 @@ pub enum Consistency {
     ReplicaAt(u64),
 }
 
-/// The log position of an applied write.
+/// The log position of an applied write, and when it passed each step, by the store's monotonic clock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Written {
     pub index: u64,
     pub term: Term,
+    pub proposed_at: Duration,
+    pub committed_at: Duration,
 }
 
 /// The region or regions that result from an admin command.
@@ -268,6 +270,8 @@ pub struct ApplyTask {
     pub commit_index: u64,
     /// The term of that entry.
     pub commit_term: u64,
+    /// When the replica learned that these entries are committed.
+    pub committed_at: Duration,
     /// The proposals that these entries settle.
     pub proposals: Vec<Proposal>,
     /// Released when the entries are applied.

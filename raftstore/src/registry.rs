@@ -119,6 +119,11 @@ impl Registry {
         self.delegates.get(&region_id).map(|delegate| delegate.clone())
     }
 
+    /// The number of regions that are led from this store.
+    pub fn count(&self) -> usize {
+        self.delegates.len()
+    }
+
     /// Installs a delegate, and invalidates the previous one.
     pub fn set(&self, delegate: Arc<ReadDelegate>) {
         let former = self.delegates.insert(delegate.region.region_id(), delegate);

@@ -56,6 +56,7 @@ impl PendingReplies {
         region_id: RegionId,
         entry: &Entry,
         outcome: EntryOutcome,
+        committed_at: Duration,
     ) -> Option<Duration> {
         let waiting = self.waiting.entry(region_id).or_default();
         let is_settled =
@@ -68,7 +69,7 @@ impl PendingReplies {
             let decision = match outcome.take_if(|_| own) {
                 Some(outcome) => {
                     proposed_at = Some(proposal.proposed_at);
-                    decision(entry, outcome, &proposal.waiters)
+                    decision(&proposal, outcome, committed_at)
                 }
                 None => Decision::Refused(Refusal::StaleCommand),
             };
@@ -100,10 +101,12 @@ impl PendingReplies {
     }
 }
 
-fn decision(entry: &Entry, outcome: EntryOutcome, waiters: &Waiters) -> Decision {
-    match (outcome, waiters) {
+/// Returns the reply to a proposal whose own entry was applied.
+fn decision(proposal: &Proposal, outcome: EntryOutcome, committed_at: Duration) -> Decision {
+    let Proposal { index, term, proposed_at, .. } = *proposal;
+    match (outcome, &proposal.waiters) {
         (EntryOutcome::Written, Waiters::Write(_)) => {
-            Decision::Written(Written { index: entry.index, term: Term::new(entry.term) })
+            Decision::Written(Written { index, term: Term::new(term), proposed_at, committed_at })
         }
         (EntryOutcome::Admin(regions), Waiters::Admin(_)) => Decision::Admin(AdminDone { regions }),
         (EntryOutcome::Refused(refusal), _) => Decision::Refused(refusal),
@@ -134,6 +137,7 @@ mod tests {
     use crate::reply::{Outcome, Replies};
 
     const REGION: RegionId = RegionId::new(1);
+    const COMMITTED_AT: Duration = Duration::from_secs(1);
 
     /// A write proposed at this index and term, with a proposal time derived from both.
     fn proposal(index: u64, term: u64) -> (Proposal, Receiver<Outcome<Written>>) {
@@ -151,7 +155,7 @@ mod tests {
         answers.expect(REGION, vec![proposal]);
         // Another region's entries are applied meanwhile.
         answers.expect(RegionId::new(2), Vec::new());
-        answers.decide(RegionId::new(2), &Entry::default(), EntryOutcome::Written);
+        answers.decide(RegionId::new(2), &Entry::default(), EntryOutcome::Written, COMMITTED_AT);
         answers.send();
         assert!(receiver.try_recv().is_err(), "nothing is decided");
         answers.end(REGION);
@@ -171,7 +175,7 @@ mod tests {
             let mut answers = PendingReplies::default();
             answers.expect(REGION, vec![proposal]);
             let entry = Entry { index, term, ..Entry::default() };
-            let own = answers.decide(REGION, &entry, EntryOutcome::Written);
+            let own = answers.decide(REGION, &entry, EntryOutcome::Written, COMMITTED_AT);
             assert_eq!(own, (expected == "Done").then_some(proposed_at), "a lease rests on it");
             assert!(receiver.try_recv().is_err(), "before the batch is written");
             answers.send();
@@ -189,11 +193,13 @@ mod tests {
         let mut answers = PendingReplies::default();
         answers.expect(REGION, vec![lost, own, later]);
         let entry = Entry { index: 7, term: 6, ..Entry::default() };
-        answers.decide(REGION, &entry, EntryOutcome::Written);
+        answers.decide(REGION, &entry, EntryOutcome::Written, COMMITTED_AT);
         answers.send();
         assert!(matches!(told_lost.try_recv(), Ok(Outcome::Refused(Refusal::StaleCommand))));
         let Ok(Outcome::Done(written)) = told_own.try_recv() else { panic!("it is done") };
         assert_eq!((written.index, written.term), (7, Term::new(6)));
+        let times = (written.proposed_at, written.committed_at);
+        assert_eq!(times, (Duration::from_millis(706), COMMITTED_AT));
         assert!(told_later.try_recv().is_err());
         answers.end(REGION);
     }

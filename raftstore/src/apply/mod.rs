@@ -19,6 +19,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use prost::Message as _;
 use skerry_proto::types::RegionId;
@@ -56,8 +57,8 @@ pub struct ApplyWorker {
     answers: PendingReplies,
     /// Results not yet reported, one per region.
     applied: BTreeMap<RegionId, Applied>,
-    /// The credits of the tasks in the batch.
-    credits: Vec<Credit>,
+    /// For each task in the batch, its credit and when its entries were committed.
+    tasks: Vec<(Credit, Duration)>,
 }
 
 impl ApplyWorker {
@@ -69,7 +70,7 @@ impl ApplyWorker {
             must_sync: false,
             answers: PendingReplies::default(),
             applied: BTreeMap::new(),
-            credits: Vec::new(),
+            tasks: Vec::new(),
         }
     }
 
@@ -124,13 +125,14 @@ impl ApplyWorker {
             self.must_sync |= done.must_sync;
             report.written += done.written;
             report.changes.extend(done.change);
-            let proposed_at = self.answers.decide(region_id, entry, done.outcome);
+            let proposed_at =
+                self.answers.decide(region_id, entry, done.outcome, task.committed_at);
             report.proposed_at = report.proposed_at.max(proposed_at);
         }
         planted!(ApplyTwice, applier.apply_again(&task.entries[0], &mut self.batch));
         (report.state, report.term) = applier.state();
         self.applied.insert(region_id, report);
-        self.credits.push(task.credit);
+        self.tasks.push((task.credit, task.committed_at));
         match self.batch.byte_size() >= BATCH_BYTES_MAX {
             true => self.flush(effects),
             false => Ok(()),
@@ -150,7 +152,11 @@ impl ApplyWorker {
             };
             self.environment.engine.write(std::mem::take(&mut self.batch), durability)?;
         }
-        self.credits.clear();
+        let now = self.environment.clock.monotonic();
+        for (_credit, committed_at) in self.tasks.drain(..) {
+            let took = now.saturating_sub(committed_at);
+            self.environment.counters.latencies.apply.observe(took.as_secs_f64());
+        }
         self.answers.send();
         effects.applied.extend(std::mem::take(&mut self.applied).into_values());
         Ok(())

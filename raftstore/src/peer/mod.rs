@@ -42,7 +42,7 @@ use self::read::ReadIndexQueue;
 use self::storage::PeerStorage;
 use crate::Result;
 use crate::effects::Effects;
-use crate::environment::Environment;
+use crate::environment::{Counters, Environment};
 use crate::extent::{Estimate, Extent, FlowTally};
 use crate::message::{
     Applied, ApplyMessage, BackgroundTask, Change, Command, CommandKind, NewPeer, Origin,
@@ -445,6 +445,7 @@ impl Peer {
         planted!(AnswersAtStepDown if role != StateRole::Leader, planted::refuse_proposals(self));
         if role == StateRole::Leader {
             self.led_since = self.ticks;
+            Counters::add(&self.environment.counters.elections_won, 1);
             info!(self.environment.logger, "leads"; "region" => %self.region(), "term" => term);
             self.heard =
                 self.region().peers.iter().map(|peer| (peer.peer_id(), self.ticks)).collect();

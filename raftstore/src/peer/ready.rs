@@ -210,12 +210,19 @@ impl Peer {
         let durable = self.raft_group.store().durable_up_to().min(kept);
         let commit_index = raft_log.committed.min(durable).max(last_index);
         let commit_term = raft_log.term(commit_index).unwrap_or(last_term);
+        let committed_at = self.environment.clock.monotonic();
+        let proposals = self.take_proposals(last_index, last_term);
+        for proposal in &proposals {
+            let took = committed_at.saturating_sub(proposal.proposed_at);
+            self.environment.counters.latencies.commit.observe(took.as_secs_f64());
+        }
         effects.apply.push(ApplyMessage::Apply(Box::new(ApplyTask {
             region_id: self.region_id(),
             serial: self.serial,
             commit_index,
             commit_term,
-            proposals: self.take_proposals(last_index, last_term),
+            committed_at,
+            proposals,
             credit: self.environment.credits.for_apply(&entries),
             entries,
         })));

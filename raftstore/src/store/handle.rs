@@ -172,6 +172,11 @@ impl StoreHandle {
         Some((delegate.peer, Term::new(delegate.term)))
     }
 
+    /// The number of replicas here that lead their regions.
+    pub fn leader_count(&self) -> usize {
+        self.queues.environment.registry.count()
+    }
+
     /// The regions with a replica on this store.
     pub fn regions(&self) -> Vec<Arc<metapb::Region>> {
         let meta = self.queues.environment.meta.lock().expect("no holder panics");

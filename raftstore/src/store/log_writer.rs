@@ -43,12 +43,14 @@ impl LogWriter {
             planted!(SkipFsync, let must_sync = false);
             let durability = if must_sync { Durability::Synced } else { Durability::Buffered };
             let (clock, disk) = (&self.environment.clock, &self.environment.disk);
+            let counters = &self.environment.counters;
             let began = clock.monotonic();
             let bytes = self.environment.log.write(log, durability)?;
             if must_sync {
-                disk.note_sync(clock.monotonic() - began);
+                let took = clock.monotonic() - began;
+                disk.note_sync(took);
+                counters.latencies.log_sync.observe(took.as_secs_f64());
             }
-            let counters = &self.environment.counters;
             Counters::add(&counters.log_bytes, bytes);
             Counters::add(&counters.log_writes, 1);
             Counters::add(&counters.log_syncs, u64::from(must_sync));

@@ -421,7 +421,7 @@ fn write(node: &super::node::Node, request: &Request, letters: Letters) -> Comma
     let request = Arc::new(request.clone());
     let reply = node.replies.reply(move |outcome: Outcome<Written>| {
         let answer = match outcome {
-            Outcome::Done(Written { index, term }) => {
+            Outcome::Done(Written { index, term, .. }) => {
                 Answer::Written { region_id: request.region.region_id(), index, term: term.get() }
             }
             Outcome::Refused(refusal) => Answer::Refused(refusal),

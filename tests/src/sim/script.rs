@@ -271,7 +271,7 @@ impl World {
         region: u64,
         told: ScriptResponse,
     ) -> Result<(), Broken> {
-        if let ScriptResponse::Written(Written { index, term }) = &told {
+        if let ScriptResponse::Written(Written { index, term, .. }) = &told {
             self.trace.mix(self.now, 5, *index);
             self.invariants.answered(region, *index, term.get())?;
         }

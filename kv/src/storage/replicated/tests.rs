@@ -5,6 +5,7 @@ use std::pin::{Pin, pin};
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll, Wake, Waker};
+use std::time::Duration;
 
 use skerry_proto::metapb::{DiskRoom, Peer, RegionEpoch};
 use skerry_proto::types::Term;
@@ -57,7 +58,12 @@ impl Commands for Worker {
 }
 
 const STORE: StoreId = StoreId::new(7);
-const WRITTEN: message::Written = message::Written { index: 9, term: Term::new(6) };
+const WRITTEN: message::Written = message::Written {
+    index: 9,
+    term: Term::new(6),
+    proposed_at: Duration::ZERO,
+    committed_at: Duration::ZERO,
+};
 
 /// The region `[b, d)`.
 fn region() -> Arc<metapb::Region> {

@@ -298,6 +298,7 @@ fn a_store_that_stops_answers_what_still_waits_for_its_actors() {
         waiters: Waiters::Write(vec![reply("proposed")]),
     };
     let task = ApplyTask {
+        committed_at: Duration::ZERO,
         region_id,
         serial: PeerSerial(1),
         entries: Vec::new(),
