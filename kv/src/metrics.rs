@@ -9,42 +9,19 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use prometheus::core::Collector;
-use prometheus::proto::MetricFamily;
-use prometheus::{
-    CounterVec, Encoder, GaugeVec, HistogramOpts, HistogramVec, IntCounterVec, IntGauge, Opts,
-    Registry, TextEncoder,
+use prometheus::{HistogramOpts, HistogramVec, IntCounterVec, IntGauge, Opts, Registry};
+pub use skerry_raftstore::metrics::Reading;
+pub use skerry_raftstore::metrics::process::{
+    cpu_seconds, resident_bytes, resident_bytes_of, start_time_seconds, started, thread_seconds,
+    written_bytes,
 };
-
-mod process;
-
-pub use process::{
-    cpu_seconds, resident_bytes, resident_bytes_of, started, thread_seconds, written_bytes,
-};
+use skerry_raftstore::metrics::{process, render};
 
 /// Upper bounds of the duration buckets, in seconds: from an in-memory read to a stuck disk.
 const SECONDS: &[f64] = &[
     0.000_05, 0.000_1, 0.000_25, 0.000_5, 0.001, 0.002_5, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5,
     1.0, 2.5, 10.0,
 ];
-
-/// The current value of a metric that another component keeps.
-#[derive(Clone, Copy, Debug)]
-pub struct Reading {
-    /// Readings with the same name must be adjacent. Counter names end in `_total`.
-    pub name: &'static str,
-    /// The same for all readings with this name.
-    pub help: &'static str,
-    /// Name and value of a label, for several readings of one name.
-    pub label: Option<(&'static str, &'static str)>,
-    pub value: f64,
-}
-
-impl Reading {
-    /// Creates a reading without a label.
-    pub fn new(name: &'static str, help: &'static str, value: u64) -> Reading {
-        Reading { name, help, label: None, value: value as f64 }
-    }
-}
 
 /// Returns the readings that are currently available.
 pub type Source = Box<dyn Fn() -> Vec<Reading> + Send + Sync>;
@@ -126,43 +103,12 @@ impl Metrics {
 
     /// Renders all metrics in the Prometheus text format.
     pub fn render(&self) -> String {
-        let mut families = self.registry.gather();
         let mut readings = Vec::new();
         for source in self.sources.lock().unwrap_or_else(PoisonError::into_inner).iter() {
             readings.extend(source());
         }
-        for of_one_name in readings.chunk_by(|one, other| one.name == other.name) {
-            families.extend(family(of_one_name));
-        }
-        let mut text = Vec::new();
-        match TextEncoder::new().encode(&families, &mut text) {
-            Ok(()) => String::from_utf8_lossy(&text).into_owned(),
-            Err(error) => format!("# cannot be shown: {error}\n"),
-        }
+        render(self.registry.gather(), &readings)
     }
-}
-
-/// Converts readings that share a name to a metric family.
-fn family(readings: &[Reading]) -> Vec<MetricFamily> {
-    const WELL_FORMED: &str = "names and labels of readings are constants, well formed";
-    let first = &readings[0];
-    let labels: Vec<&str> = first.label.iter().map(|(name, _)| *name).collect();
-    let values = |reading: &Reading| reading.label.map(|(_, value)| value).into_iter().collect();
-    if first.name.ends_with("_total") {
-        let counters = CounterVec::new(Opts::new(first.name, first.help), &labels);
-        let counters = counters.expect(WELL_FORMED);
-        for reading in readings {
-            let values: Vec<&str> = values(reading);
-            counters.with_label_values(&values).inc_by(reading.value);
-        }
-        return counters.collect();
-    }
-    let gauges = GaugeVec::new(Opts::new(first.name, first.help), &labels).expect(WELL_FORMED);
-    for reading in readings {
-        let values: Vec<&str> = values(reading);
-        gauges.with_label_values(&values).set(reading.value);
-    }
-    gauges.collect()
 }
 
 #[cfg(test)]
@@ -176,9 +122,9 @@ mod tests {
         metrics.rpc_answered("RawGet", "0", Duration::from_micros(70));
         metrics.scheduler_exchange("store_heartbeat", "ok");
         metrics.add_source(Box::new(|| {
-            let of_family = |family, value| Reading {
-                label: Some(("family", family)),
-                ..Reading::new("skerry_engine_table_bytes", "Table files.", value)
+            let of_family = |family: &str, value| {
+                Reading::new("skerry_engine_table_bytes", "Table files.", value)
+                    .with("family", family)
             };
             vec![
                 Reading::new("skerry_storage_writes_total", "Writes.", 9),

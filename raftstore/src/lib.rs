@@ -15,7 +15,7 @@
 //! | [`reply`], [`message`], [`effects`] | replies to requests; messages between actors; side effects | the above |
 //! | [`state`], [`region`] | a replica's stored state; region changes as pure functions | `error` |
 //! | [`behind`] | replicas that lag far behind | nothing |
-//! | [`latencies`] | histograms of the steps of a write | nothing |
+//! | [`metrics`] | the parts of `/metrics` that stores and schedulers share | `time` |
 //! | [`planted`] | bugs that a test plants | nothing |
 //! | [`meta`], [`registry`], [`environment`], [`outside`] | state and interfaces that the actors share | the above |
 //! | [`stored`] | replicas read directly from the engines, without a worker | the above |
@@ -40,9 +40,9 @@ pub mod environment;
 pub mod error;
 pub mod extent;
 pub mod keys;
-pub mod latencies;
 pub mod message;
 pub mod meta;
+pub mod metrics;
 pub mod outside;
 pub mod peer;
 pub mod planted;

@@ -37,8 +37,6 @@ pub(super) struct StoreVitals {
     reporter: Arc<Reporter>,
     config: ServerConfig,
     directory: PathBuf,
-    /// The process start time in Unix seconds. Lets clients detect a restart.
-    start_seconds: u64,
 }
 
 impl StoreVitals {
@@ -58,15 +56,8 @@ impl StoreVitals {
             reporter: replicas.reporter.clone(),
             config: config.server.clone(),
             directory: directory.to_path_buf(),
-            start_seconds: started_at(),
         })
     }
-}
-
-/// The process start time in Unix seconds.
-fn started_at() -> u64 {
-    let uptime = SystemClock.monotonic().saturating_sub(metrics::started());
-    (SystemClock.wall_ms() / 1_000).saturating_sub(uptime.as_secs())
 }
 
 /// Builds the record with which a store registers at the scheduler.
@@ -85,7 +76,7 @@ pub(super) fn store_record(
         version: PROTOCOL_VERSION.to_string(),
         status_address: config.advertised_status(),
         git_hash: format!("skerry-{}", env!("CARGO_PKG_VERSION")),
-        start_timestamp: i64::try_from(started_at()).unwrap_or(i64::MAX),
+        start_timestamp: i64::try_from(metrics::start_time_seconds()).unwrap_or(i64::MAX),
         // Absolute, because its readers have other working directories.
         deploy_path: absolute(directory).as_deref().unwrap_or(directory).display().to_string(),
         labels: vec![version],
@@ -170,7 +161,7 @@ impl StoreVitals {
             "api_version": identity.api_version.number(),
             "address": self.config.advertised(),
             "data_dir": self.directory,
-            "start_timestamp": self.start_seconds,
+            "start_timestamp": metrics::start_time_seconds(),
             "uptime_seconds": uptime.as_secs(),
             // A recovered scheduler resumes above these values.
             "now_ms": SystemClock.wall_ms(),
@@ -204,7 +195,7 @@ impl StoreVitals {
         let count = |number: usize| u32::try_from(number).unwrap_or(u32::MAX);
         pdpb::StoreStats {
             store_id: self.identity.store_id.get(),
-            start_time: u32::try_from(self.start_seconds).unwrap_or(u32::MAX),
+            start_time: u32::try_from(metrics::start_time_seconds()).unwrap_or(u32::MAX),
             capacity: disk.capacity,
             available: disk.free,
             disk_room: self.room.own().into(),
@@ -336,9 +327,8 @@ fn of_engine(statistics: &Statistics) -> Vec<Reading> {
         }),
     ];
     for (name, help, number) in numbers {
-        readings.extend(statistics.families.iter().map(|family| Reading {
-            label: Some(("family", family.family.name())),
-            ..Reading::new(name, help, number(family))
+        readings.extend(statistics.families.iter().map(|family| {
+            Reading::new(name, help, number(family)).with("family", family.family.name())
         }));
     }
     readings

@@ -4,11 +4,13 @@
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
+use std::sync::OnceLock;
 use std::time::Duration;
 
-use skerry_raftstore::time::{Clock, SystemClock};
+use rustix::process::{Resource, getrlimit};
 
 use super::Reading;
+use crate::time::{Clock, SystemClock};
 
 /// Maps thread name prefixes to kinds. The process's first thread is `main`; unlisted threads are `other`.
 const THREAD_KINDS: [(&str, &str); 8] = [
@@ -22,43 +24,48 @@ const THREAD_KINDS: [(&str, &str); 8] = [
     ("rocksdb", "rocksdb"),
 ];
 
-/// Memory, open files, uptime and CPU time of this process.
-pub(super) fn readings() -> Vec<Reading> {
-    let uptime = SystemClock.monotonic().saturating_sub(started());
-    let mut readings = vec![Reading {
-        value: uptime.as_secs_f64(),
-        ..Reading::new("process_uptime_seconds", "How long the process has run.", 0)
-    }];
-    if let Some(bytes) = resident_bytes() {
-        let (name, help) =
-            ("process_resident_memory_bytes", "Memory of the process that is in RAM.");
-        readings.push(Reading::new(name, help, bytes));
+/// The build, and this process's memory, open files and CPU time, under the names that other exporters use.
+pub fn readings() -> Vec<Reading> {
+    let uptime = SystemClock.monotonic().saturating_sub(started()).as_secs_f64();
+    let mut readings = vec![
+        Reading::new("skerry_build_info", "Always 1; the labels name the build.", 1)
+            .with("version", env!("CARGO_PKG_VERSION"))
+            .with("commit", option_env!("SKERRY_GIT_HASH").unwrap_or("unknown")),
+        Reading::new("process_start_time_seconds", "Start, since 1970.", start_time_seconds()),
+        Reading::seconds("process_uptime_seconds", "How long the process has run.", uptime),
+        Reading::seconds("process_cpu_seconds_total", "Processor time.", cpu_seconds(None)),
+    ];
+    let entries = |path| std::fs::read_dir(path).ok().map(|entries| entries.count() as u64);
+    let optional = [
+        ("process_resident_memory_bytes", "Memory that is in RAM.", resident_bytes()),
+        ("process_virtual_memory_bytes", "Address space in use.", memory("self", "VmSize:")),
+        ("process_threads", "Running and waiting threads.", entries("/proc/self/task")),
+        ("process_open_fds", "Open files and connections.", entries("/proc/self/fd")),
+        ("process_max_fds", "The limit of open files.", getrlimit(Resource::Nofile).current),
+    ];
+    for (name, help, value) in optional {
+        readings.extend(value.map(|value| Reading::new(name, help, value)));
     }
-    if let Ok(files) = std::fs::read_dir("/proc/self/fd") {
-        let help = "Files and connections that the process has open.";
-        readings.push(Reading::new("process_open_fds", help, files.count() as u64));
-    }
-    readings.extend(thread_seconds().into_iter().map(|(kind, value)| Reading {
-        label: Some(("kind", kind)),
-        value,
-        ..Reading::new("skerry_thread_cpu_seconds_total", "Processor time of threads, by role.", 0)
-    }));
+    let (name, help) = ("skerry_thread_cpu_seconds_total", "Processor time of threads, by role.");
+    let threads = thread_seconds().into_iter();
+    readings
+        .extend(threads.map(|(kind, time)| Reading::seconds(name, help, time).with("kind", kind)));
     readings
 }
 
 /// Resident memory of this process, if available.
 pub fn resident_bytes() -> Option<u64> {
-    resident("self")
+    memory("self", "VmRSS:")
 }
 
 /// Resident memory of another process, if available.
 pub fn resident_bytes_of(process: u32) -> Option<u64> {
-    resident(&process.to_string())
+    memory(&process.to_string(), "VmRSS:")
 }
 
-fn resident(process: &str) -> Option<u64> {
+fn memory(process: &str, field: &str) -> Option<u64> {
     let status = std::fs::read_to_string(format!("/proc/{process}/status")).ok()?;
-    let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"))?;
+    let line = status.lines().find_map(|line| line.strip_prefix(field))?;
     let kibibytes: u64 = line.trim().strip_suffix("kB")?.trim().parse().ok()?;
     Some(kibibytes << 10)
 }
@@ -90,8 +97,17 @@ pub fn written_bytes(process: u32) -> Option<u64> {
 
 /// The time of the first call, which `main` makes immediately. Uptime is measured from it.
 pub fn started() -> Duration {
-    static STARTED: std::sync::OnceLock<Duration> = std::sync::OnceLock::new();
+    static STARTED: OnceLock<Duration> = OnceLock::new();
     *STARTED.get_or_init(|| SystemClock.monotonic())
+}
+
+/// The start of the process in seconds since 1970. Computed once, so that a change always means a restart.
+pub fn start_time_seconds() -> u64 {
+    static START: OnceLock<u64> = OnceLock::new();
+    *START.get_or_init(|| {
+        let uptime = SystemClock.monotonic().saturating_sub(started());
+        (SystemClock.wall_ms() / 1_000).saturating_sub(uptime.as_secs())
+    })
 }
 
 /// CPU time of this process's threads, by kind. Excludes threads that have exited.
@@ -117,7 +133,7 @@ fn thread_kind(task: &Path) -> &'static str {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use skerry_raftstore::time::spawn;
+    use crate::time::spawn;
 
     #[test]
     fn threads_count_for_what_they_do_while_they_live() {
