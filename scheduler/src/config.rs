@@ -24,6 +24,8 @@ pub struct SchedulerConfig {
     pub addr: String,
     /// What clients and stores are told to connect to; empty: the address that is listened on.
     pub advertise_addr: String,
+    /// Further host names under which browsers may use this scheduler.
+    pub allowed_hosts: Vec<String>,
     /// Name of this member in member lists.
     pub name: String,
     /// The schedulers to found a group with, or to join.
@@ -94,6 +96,7 @@ impl Default for SchedulerConfig {
         SchedulerConfig {
             addr: "127.0.0.1:2379".to_string(),
             advertise_addr: String::new(),
+            allowed_hosts: Vec::new(),
             name: "scheduler-1".to_string(),
             join: Vec::new(),
             strict_timestamps: false,
@@ -187,6 +190,10 @@ impl SchedulerConfig {
                 problems.push(format!("scheduler.{name} is {address:?}; expected {example}"));
             }
         }
+        for name in self.allowed_hosts.iter().filter(|name| name.contains([':', '/', '*'])) {
+            let example = "a host name such as skerry.example.com";
+            problems.push(format!("scheduler.allowed-hosts has {name:?}; expected {example}"));
+        }
         let advertised = self.advertised();
         if host(advertised).is_some_and(|host| UNSPECIFIED.contains(&host)) {
             problems.push(format!(
@@ -247,6 +254,7 @@ impl SchedulerConfig {
         vec![
             knob("addr", quoted(default.addr), ADDR),
             knob("advertise-addr", quoted(default.advertise_addr), ADVERTISE),
+            knob("allowed-hosts", list(&default.allowed_hosts), ALLOWED_HOSTS),
             knob("name", quoted(default.name), NAME),
             knob("join", list(&default.join), JOIN),
             knob("strict-timestamps", default.strict_timestamps.to_string(), STRICT),
@@ -291,6 +299,8 @@ impl SchedulerConfig {
 const ADDR: &str = "Host and port to listen on, for gRPC and HTTP alike. Port 0 is any free one.";
 const ADVERTISE: &str = "Host and port advertised to clients and stores, if they cannot use `addr` as it stands. \
     Required when `addr` means every interface.";
+const ALLOWED_HOSTS: &str = "Host names, without a port, under which browsers may use this scheduler, besides IP \
+    addresses, `localhost` and the advertised name. Other clients may use any name.";
 const NAME: &str = "Name of this scheduler in lists of members.";
 const JOIN: &str = "Addresses of schedulers. Without data, this one joins their cluster, or founds one with them \
     if none of them has data. Empty: it founds a cluster by itself.";

@@ -19,6 +19,7 @@ use std::time::Duration;
 use axum::body::{Body, to_bytes};
 use axum::extract::Request;
 use axum::http::{HeaderMap, HeaderValue, Method, StatusCode, Version, header};
+use axum::middleware::from_fn_with_state;
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use axum::{Json, Router};
@@ -36,6 +37,7 @@ use tonic::transport::{Channel, Server};
 use tonic::{Code, Status};
 use tower::ServiceExt;
 
+use super::guard::{self, Guard};
 use super::health::Probe;
 use super::relay::Relay;
 use super::{Tenure, log_overridden, routes};
@@ -193,12 +195,14 @@ impl Gateway {
             let gateway = Arc::clone(&gateway);
             async move { Ok::<_, Infallible>(gateway.handle(request).await) }
         };
+        let guard = Guard::new(&self.address, &self.config.allowed_hosts);
         more.add_service(HealthServer::new(probe))
             .into_axum_router()
             .route_service("/pdpb.PD/Tso", relay.clone())
             .route_service("/pdpb.PD/QueryRegion", relay)
             .route("/pd/ping", get(async || ()))
             .fallback_service(tower::service_fn(handle))
+            .layer(from_fn_with_state(guard, guard::admit))
     }
 
     async fn handle(&self, request: Request) -> Response {

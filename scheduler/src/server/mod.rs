@@ -7,7 +7,7 @@
 //!    engine is new.
 //! 2. [`Scheduler::serve`] takes a bound listener. Connections that speak HTTP/2 with gRPC reach the
 //!    services; HTTP/1.1 reaches [`crate::api`]; anything else gets 400 and is closed, and an unknown
-//!    gRPC method gets UNIMPLEMENTED.
+//!    gRPC method gets UNIMPLEMENTED. Requests that a browser sends for a foreign site get 403 (`guard.rs`).
 //! 3. Queries and heartbeats hold the cluster's mutex for microseconds; large scans take it once per chunk
 //!    (`parts.rs`). A decision also waits for the write permit, and is written before it is answered (`tenure.rs`).
 //! 4. Timestamps have a mutex of their own; one task keeps their window ahead (`timestamps.rs`).
@@ -30,6 +30,7 @@
 mod etcd_compat;
 pub(crate) mod gateway;
 mod gc;
+mod guard;
 pub mod health;
 mod keyspaces;
 pub(crate) mod members;

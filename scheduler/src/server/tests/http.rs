@@ -12,7 +12,7 @@ use super::harness::{Served, region, within_patience};
 
 /// Sends `bytes` on a new connection and reads until the server closes it. `hang_up` first closes the sending side, in
 /// which case the server does not answer even a complete request.
-async fn send(address: SocketAddr, bytes: Vec<u8>, hang_up: bool) -> Vec<u8> {
+pub(super) async fn send(address: SocketAddr, bytes: Vec<u8>, hang_up: bool) -> Vec<u8> {
     let exchange = tokio::task::spawn_blocking(move || {
         let mut connection = TcpStream::connect(address).expect("connect");
         connection.set_read_timeout(Some(Duration::from_secs(20))).expect("a setting");

@@ -1,0 +1,107 @@
+//! Keeps other web sites away from the scheduler's port. A browser sends requests for any site that its user visits,
+//! from inside the network and also to loopback.
+//!
+//! | a foreign site | is betrayed by |
+//! | --- | --- |
+//! | posts to the scheduler, or fetches from it | `Origin`, which a browser adds to every request but GET and HEAD |
+//! | embeds a path as an image, a script or a frame | `Sec-Fetch-Site`; following a link is allowed |
+//! | points its own name at the scheduler's address (DNS rebinding) | `Host`, which is then the site's name |
+//!
+//! Only requests from browsers are checked, because other clients reach a scheduler under names that it cannot know,
+//! such as a container's or a Kubernetes service's. A browser is recognised by headers that a script cannot remove
+//! ([`is_from_browser`]). An IP address and `localhost` cannot be rebound, so they are allowed with any port.
+//!
+//! What it does not do: authentication. Any program that reaches the port is served.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use axum::Json;
+use axum::extract::{Request, State};
+use axum::http::uri::Authority;
+use axum::http::{HeaderMap, StatusCode, Uri, header};
+use axum::middleware::Next;
+use axum::response::{IntoResponse, Response};
+use serde_json::json;
+
+const FETCH_SITE: &str = "sec-fetch-site";
+const FETCH_DESTINATION: &str = "sec-fetch-dest";
+
+/// Headers that browsers send and other clients hardly ever do. A script can change the language, but not remove it.
+const BROWSER_HEADERS: [&str; 3] = ["origin", "accept-language", FETCH_SITE];
+
+/// The host names under which a browser may use this scheduler.
+pub(super) struct Guard {
+    /// The advertised address.
+    address: String,
+    /// `scheduler.allowed-hosts`.
+    allowed: Vec<String>,
+}
+
+/// The middleware. It must run before a request is passed on to the leader, which sees another `Host`.
+pub(super) async fn admit(
+    State(guard): State<Arc<Guard>>,
+    mut request: Request,
+    next: Next,
+) -> Response {
+    if is_from_browser(request.headers()) {
+        if let Err(reason) = guard.check(request.uri(), request.headers()) {
+            return (StatusCode::FORBIDDEN, Json(json!({ "error": reason }))).into_response();
+        }
+        // Otherwise the leader would check the request again, against its own names.
+        for name in BROWSER_HEADERS.into_iter().chain(["user-agent"]) {
+            request.headers_mut().remove(name);
+        }
+    }
+    next.run(request).await
+}
+
+fn is_from_browser(headers: &HeaderMap) -> bool {
+    BROWSER_HEADERS.iter().any(|name| headers.contains_key(*name))
+        || headers.get(header::USER_AGENT).is_some_and(|it| it.as_bytes().starts_with(b"Mozilla/"))
+}
+
+impl Guard {
+    pub(super) fn new(address: &str, allowed: &[String]) -> Arc<Guard> {
+        Arc::new(Guard { address: address.to_string(), allowed: allowed.to_vec() })
+    }
+
+    /// Returns the reason to refuse a browser's request, if there is one.
+    fn check(&self, uri: &Uri, headers: &HeaderMap) -> Result<(), String> {
+        let text = |name| headers.get(name).map(|value| value.to_str().unwrap_or_default());
+        // HTTP/2 has no `Host`, but an authority in the URI.
+        let target = uri.authority().cloned().or_else(|| text("host")?.parse().ok());
+        let target = target.ok_or("the request names no host")?;
+        if !self.is_own(target.host()) {
+            return Err(format!(
+                "browsers may not use this scheduler under the name {}; use its IP address, or add the name to \
+                 scheduler.allowed-hosts",
+                target.host()
+            ));
+        }
+        let is_foreign = match (text("origin"), text(FETCH_SITE)) {
+            (Some(origin), _) => !self.is_own_origin(origin, &target),
+            (None, Some("cross-site" | "same-site")) => text(FETCH_DESTINATION) != Some("document"),
+            (None, _) => false,
+        };
+        if is_foreign { Err("other web sites may not use this scheduler".into()) } else { Ok(()) }
+    }
+
+    fn is_own(&self, host: &str) -> bool {
+        let advertised = self.address.rsplit_once(':').map_or("", |(host, _)| host);
+        host.trim_matches(['[', ']']).parse::<IpAddr>().is_ok()
+            || ["localhost", advertised].iter().any(|name| name.eq_ignore_ascii_case(host))
+            || self.is_listed(host)
+    }
+
+    /// Another port of the same host is another site. A listed name is accepted whatever the target, because a reverse
+    /// proxy may have replaced `Host`.
+    fn is_own_origin(&self, origin: &str, target: &Authority) -> bool {
+        let origin = origin.split_once("://").and_then(|(_, it)| it.parse::<Authority>().ok());
+        origin.is_some_and(|origin| origin == *target || self.is_listed(origin.host()))
+    }
+
+    fn is_listed(&self, host: &str) -> bool {
+        self.allowed.iter().any(|name| name.eq_ignore_ascii_case(host))
+    }
+}
