@@ -10,7 +10,7 @@
 //! | [`txn`] | the commands of transactions, as functions of a view | `mvcc`, `storage`, `error` |
 //! | [`gc`] | garbage collection: safe points, lock resolution, dropping old versions | `txn`, `storage` |
 //! | [`raw`] | the raw API: pairs without transactions | `storage`, `error` |
-//! | [`logging`], [`metrics`] | logs and Prometheus metrics | nothing |
+//! | [`logging`], [`metrics`] | logs, the slow log and Prometheus metrics | `storage` for its stages |
 //! | [`config`] | one TOML file, one struct | `logging`, limits of `raw` and `storage` |
 //! | [`net`] | the client of the scheduler | `error`, `metrics` |
 //! | [`server`] | gRPC and HTTP: services, limits, status pages | all above |

@@ -9,7 +9,10 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use prometheus::core::Collector;
-use prometheus::{HistogramOpts, HistogramVec, IntCounterVec, IntGauge, Opts, Registry};
+use prometheus::{
+    HistogramOpts, HistogramVec, IntCounter, IntCounterVec, IntGauge, Opts, Registry,
+};
+use skerry_proto::kvrpcpb::KeyError;
 pub use skerry_raftstore::metrics::Reading;
 pub use skerry_raftstore::metrics::process::{
     cpu_seconds, resident_bytes, resident_bytes_of, start_time_seconds, started, thread_seconds,
@@ -17,10 +20,23 @@ pub use skerry_raftstore::metrics::process::{
 };
 use skerry_raftstore::metrics::{process, render};
 
+mod hot_keys;
+pub mod requests;
+
+use requests::{RequestLog, SlowLog};
+
 /// Upper bounds of the duration buckets, in seconds: from an in-memory read to a stuck disk.
 const SECONDS: &[f64] = &[
     0.000_05, 0.000_1, 0.000_25, 0.000_5, 0.001, 0.002_5, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5,
     1.0, 2.5, 10.0,
+];
+
+type IsKind = fn(&KeyError) -> bool;
+
+const CONFLICTS: [(&str, IsKind); 3] = [
+    ("deadlock", |error| error.deadlock.is_some()),
+    ("write", |error| error.conflict.is_some()),
+    ("locked", |error| error.locked.is_some()),
 ];
 
 /// Returns the readings that are currently available.
@@ -34,11 +50,14 @@ pub struct Metrics {
     scheduler_requests: IntCounterVec,
     /// 1 if the scheduler responded to the last call.
     pub scheduler_connected: IntGauge,
+    conflicts: IntCounterVec,
+    pub gc_dropped: IntCounter,
+    pub requests: RequestLog,
     sources: Mutex<Vec<Source>>,
 }
 
 impl Metrics {
-    pub fn new() -> Arc<Metrics> {
+    pub fn new(slow_log: Option<SlowLog>) -> Arc<Metrics> {
         let rpc_requests = Opts::new(
             "skerry_rpc_requests_total",
             "Requests answered, by method and gRPC status code; 0 is success or a region error.",
@@ -55,9 +74,19 @@ impl Metrics {
             "skerry_scheduler_connected",
             "1 while the last exchange with the scheduler succeeded.",
         );
+        let conflicts = Opts::new(
+            "skerry_txn_conflicts_total",
+            "Prewrites and lock requests that failed because of another transaction.",
+        );
+        let dropped =
+            Opts::new("skerry_gc_dropped_records_total", "Old versions that were collected.");
         const WELL_FORMED: &str = "names and labels are constants of this file, well formed";
+        let registry = Registry::new();
         let metrics = Metrics {
-            registry: Registry::new(),
+            conflicts: IntCounterVec::new(conflicts, &["kind"]).expect(WELL_FORMED),
+            gc_dropped: IntCounter::with_opts(dropped).expect(WELL_FORMED),
+            requests: RequestLog::new(&registry, slow_log),
+            registry,
             rpc_requests: IntCounterVec::new(rpc_requests, &["method", "code"]).expect(WELL_FORMED),
             rpc_seconds: HistogramVec::new(rpc_seconds.buckets(SECONDS.to_vec()), &["method"])
                 .expect(WELL_FORMED),
@@ -70,6 +99,12 @@ impl Metrics {
         metrics.register(metrics.rpc_seconds.clone());
         metrics.register(metrics.scheduler_requests.clone());
         metrics.register(metrics.scheduler_connected.clone());
+        metrics.register(metrics.conflicts.clone());
+        metrics.register(metrics.gc_dropped.clone());
+        // A series that starts at 0 shows its first increase.
+        for (kind, _) in CONFLICTS {
+            metrics.conflicts.with_label_values(&[kind]);
+        }
         Arc::new(metrics)
     }
 
@@ -95,6 +130,13 @@ impl Metrics {
         self.rpc_seconds.with_label_values(&[method]).observe(duration.as_secs_f64());
     }
 
+    /// Counts a request if one of its `errors` is a conflict with another transaction.
+    pub fn count_conflict(&self, errors: &[KeyError]) {
+        if let Some((kind, _)) = CONFLICTS.iter().find(|(_, is_kind)| errors.iter().any(is_kind)) {
+            self.conflicts.with_label_values(&[kind]).inc();
+        }
+    }
+
     /// Counts one exchange with the scheduler.
     pub fn scheduler_exchange(&self, kind: &'static str, result: &'static str) {
         self.scheduler_requests.with_label_values(&[kind, result]).inc();
@@ -117,7 +159,7 @@ mod tests {
 
     #[test]
     fn the_page_shows_counters_durations_and_foreign_numbers() {
-        let metrics = Metrics::new();
+        let metrics = Metrics::new(None);
         metrics.rpc_answered("RawGet", "0", Duration::from_micros(700));
         metrics.rpc_answered("RawGet", "0", Duration::from_micros(70));
         metrics.scheduler_exchange("store_heartbeat", "ok");

@@ -39,6 +39,7 @@ use crate::config::address::is_address;
 use crate::config::{Config, ServerConfig};
 use crate::error::{Error, Result};
 use crate::metrics::Metrics;
+use crate::metrics::requests::SlowLog;
 use crate::net::claim::claim;
 use crate::net::collector::{Collector, CollectorParts, Leads};
 use crate::net::deadlocks;
@@ -219,7 +220,7 @@ impl Node {
         halted: &watch::Receiver<bool>,
         logger: Logger,
     ) -> Result<Option<(Node, Startup)>> {
-        let metrics = Metrics::new();
+        let metrics = Metrics::new(slow_log(&config.server, &logger));
         let scheduler = observed(link.scheduler(&config)?, Arc::clone(&metrics));
         let (stopping, _) = watch::channel(false);
         let joining = join(&opened, &link, &scheduler, &config, wanted, &logger);
@@ -245,7 +246,6 @@ impl Node {
             Arc::new(SystemClock),
             limits,
         ));
-        metrics.add_source(vitals::readings(Arc::clone(&engine), &replicas, directory.path()));
         let monitor =
             DiskMonitor::new(directory.path(), Limits::of_store(&config.storage), logger.clone());
         let clearable = Clearable { engine: Arc::clone(&engine), log };
@@ -254,8 +254,9 @@ impl Node {
         let timestamps = PatientTimestamps::new(Arc::clone(&scheduler), logger.clone());
         let txn = transactions(&replicas, &identity, &config, Arc::clone(&timestamps), &raw);
         let txn = Arc::new(link.watch_deadlocks(txn, &scheduler, &logger));
-        let owned = (Arc::clone(&engine), Arc::clone(&txn));
+        let owned = (Arc::clone(&engine), Arc::clone(&txn), Arc::clone(&metrics));
         let vitals = StoreVitals::new(identity, owned, &replicas, &config, directory.path());
+        vitals.export(&replicas);
         let context = store_context(&replicas, &identity, &engine, &metrics, &stopping, &config);
         let service = KvService::new(Arc::clone(&raw), Arc::clone(&txn), context);
         let mut node = Node {
@@ -330,6 +331,7 @@ impl Node {
             leads: leads(&self.replicas),
             client: Arc::new(client.with_options(options)),
             config: config.gc.clone(),
+            dropped: self.metrics.gc_dropped.clone(),
             logger: self.logger.clone(),
         });
         self.tasks = vec![
@@ -564,6 +566,11 @@ fn pages(config: &Config, vitals: &Arc<StoreVitals>, metrics: &Arc<Metrics>) -> 
         status: Arc::new(move || vitals.status()),
         config: Arc::new(status::config_page(config)),
     }
+}
+
+fn slow_log(config: &ServerConfig, logger: &Logger) -> Option<SlowLog> {
+    let threshold = milliseconds(config.slow_request_ms);
+    (!threshold.is_zero()).then(|| SlowLog { threshold, logger: logger.clone() })
 }
 
 /// Counts the client's calls in `metrics`.

@@ -89,6 +89,8 @@ mod kv {
     pub use skerry_kv::*;
 
     pub mod storage {
+        pub use skerry_kv::storage::stages;
+
         pub use self::latches::Latches;
 
         pub mod latches {

@@ -57,6 +57,8 @@ pub struct ServerConfig {
     pub store_heartbeat_interval_ms: u32,
     /// How often the store tells the scheduler about each region, if nothing changed.
     pub region_heartbeat_interval_ms: u32,
+    /// Requests that take this long are logged; 0 logs none.
+    pub slow_request_ms: u32,
 }
 
 impl Default for ServerConfig {
@@ -76,6 +78,7 @@ impl Default for ServerConfig {
             stop_timeout_ms: 5_000,
             store_heartbeat_interval_ms: 3_000,
             region_heartbeat_interval_ms: 10_000,
+            slow_request_ms: 300,
         }
     }
 }
@@ -181,6 +184,7 @@ impl ServerConfig {
                 default.region_heartbeat_interval_ms.to_string(),
                 REGION_HEARTBEAT,
             ),
+            knob("slow-request-ms", default.slow_request_ms.to_string(), SLOW_REQUEST),
         ]
     }
 }
@@ -212,6 +216,8 @@ const STOP_TIMEOUT: &str = "How long shutdown waits for requests in flight, in m
     aborted.";
 const STORE_HEARTBEAT: &str = "How often the store sends a heartbeat to the scheduler. The scheduler considers it \
     disconnected after 20 seconds.";
+const SLOW_REQUEST: &str = "A request that takes this long is logged at level `info`, with the time of each of its \
+    waits, and may appear on the scheduler's page. 0 turns both off.";
 const REGION_HEARTBEAT: &str = "How often the store reports each unchanged region to the scheduler; changes are \
     reported at once. In a replicated store, this applies only to regions that are awake.";
 

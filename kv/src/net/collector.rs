@@ -13,6 +13,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use prometheus::IntCounter;
 use skerry_client::locks::TxnStatusClient;
 use skerry_proto::gcpb::{ReportRequest, ReportResponse};
 use skerry_proto::types::{RegionId, StoreId};
@@ -45,6 +46,7 @@ pub struct Collector {
     news: Arc<Notify>,
     /// Notified when there is new work.
     orders: Notify,
+    dropped: IntCounter,
     logger: Logger,
 }
 
@@ -58,13 +60,24 @@ pub struct CollectorParts {
     /// Looks up the status of transactions at their primary keys.
     pub client: Arc<dyn TxnStatusClient>,
     pub config: GcConfig,
+    /// Counts the collected records.
+    pub dropped: IntCounter,
     pub logger: Logger,
 }
 
 impl Collector {
     pub fn new(parts: CollectorParts) -> Collector {
-        let CollectorParts { scheduler, store_id, txn, storage, leads, client, config, logger } =
-            parts;
+        let CollectorParts {
+            scheduler,
+            store_id,
+            txn,
+            storage,
+            leads,
+            client,
+            config,
+            dropped,
+            logger,
+        } = parts;
         let led = move || {
             let mut regions = storage.regions();
             regions.retain(|region| leads(region.region_id()));
@@ -86,6 +99,7 @@ impl Collector {
             rate: RateLimit::new(Arc::new(SystemClock), config.io_rate.0),
             news,
             orders: Notify::new(),
+            dropped,
             logger,
         }
     }
@@ -135,6 +149,7 @@ impl Collector {
             let pace = |bytes| tokio::time::sleep(self.rate.take(bytes));
             let dropped = self.part.pass(pace).await;
             if dropped > 0 {
+                self.dropped.inc_by(dropped);
                 info!(self.logger, "old versions are dropped"; "records" => dropped);
             }
             tokio::select! {

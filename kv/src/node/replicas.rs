@@ -122,11 +122,13 @@ impl Replicas {
     }
 }
 
-fn of_replicas(store: &StoreHandle) -> [Reading; 4] {
+fn of_replicas(store: &StoreHandle) -> [Reading; 6] {
     let microseconds = |time: Duration| u64::try_from(time.as_micros()).unwrap_or(u64::MAX);
     let behind = store.behind().list();
     let bytes = behind.iter().map(|(_, _, lag)| lag.bytes).sum();
     [
+        Reading::new("skerry_raft_replicas", "Replicas here.", store.regions().len() as u64),
+        Reading::new("skerry_raft_leaders", "Replicas that lead.", store.leader_count() as u64),
         Reading::new("skerry_raft_log_sync_microseconds", SYNC, microseconds(store.sync_time())),
         Reading::new("skerry_disk_silent_microseconds", SILENT, microseconds(store.disk_silence())),
         Reading::new("skerry_raft_replicas_behind", BEHIND, behind.len() as u64),
@@ -159,6 +161,7 @@ fn of_log(counters: &Counters) -> Vec<Reading> {
             read(&counters.messages_dropped),
         ),
         Reading::new("skerry_raft_sleeping_replicas", ASLEEP, read(&counters.replicas_asleep)),
+        Reading::new("skerry_raft_elections_won_total", ELECTIONS, read(&counters.elections_won)),
         Reading::new("skerry_raft_cached_bytes", CACHED, read(&counters.cached_bytes)),
         Reading::new("skerry_raft_leaders_fled_total", FLED, read(&counters.fled)),
         Reading::new(
@@ -183,6 +186,7 @@ const SCANS: &str = "Regions that were scanned to find split keys.";
 const SAMPLES: &str = "Large regions that were sampled to find split keys.";
 const DROPPED: &str = "Raft messages that found no room here; their senders repeat them.";
 const ASLEEP: &str = "Replicas that hibernate, because nothing happens in their regions.";
+const ELECTIONS: &str = "How often a replica here became leader, also by a split or a transfer.";
 const CACHED: &str = "Log entries in memory, of all replicas.";
 const FLED: &str = "Leaderships that were handed over because the disk here hung or was slow.";
 const FAILED_TRANSFERS: &str = "Leader transfers that did not complete; reads on those leaders are slower until \

@@ -17,7 +17,7 @@ use super::identity::StoreIdentity;
 use super::replicas::Replicas;
 use crate::config::{Config, ServerConfig};
 use crate::logging::Escaped;
-use crate::metrics::{self, Reading, Source};
+use crate::metrics::{self, Metrics, Reading};
 use crate::net::heartbeats::Vitals;
 use crate::net::reporter::Reporter;
 use crate::slow_score::slow_score;
@@ -32,6 +32,7 @@ pub(super) struct StoreVitals {
     identity: StoreIdentity,
     engine: Arc<RocksEngine>,
     txn: Arc<TxnStore>,
+    metrics: Arc<Metrics>,
     storage: Arc<dyn Storage>,
     room: Arc<Room>,
     reporter: Arc<Reporter>,
@@ -42,7 +43,7 @@ pub(super) struct StoreVitals {
 impl StoreVitals {
     pub(super) fn new(
         identity: StoreIdentity,
-        (engine, txn): (Arc<RocksEngine>, Arc<TxnStore>),
+        (engine, txn, metrics): (Arc<RocksEngine>, Arc<TxnStore>, Arc<Metrics>),
         replicas: &Replicas,
         config: &Config,
         directory: &Path,
@@ -51,6 +52,7 @@ impl StoreVitals {
             identity,
             engine,
             txn,
+            metrics,
             storage: replicas.storage.clone(),
             room: replicas.room.clone(),
             reporter: replicas.reporter.clone(),
@@ -213,7 +215,8 @@ impl StoreVitals {
 
 impl Vitals for StoreVitals {
     fn store_stats(&self) -> pdpb::StoreStats {
-        self.reporter.take_flow().add_to(self.stats())
+        let activity = Some(self.metrics.requests.take_activity());
+        self.reporter.take_flow().add_to(pdpb::StoreStats { activity, ..self.stats() })
     }
 
     fn prompt_reports(&self, sleepers: bool) {
@@ -237,19 +240,31 @@ impl Vitals for StoreVitals {
     }
 }
 
-/// Returns the `/metrics` source for engine, storage and disk.
-pub(super) fn readings(engine: Arc<RocksEngine>, replicas: &Replicas, directory: &Path) -> Source {
-    let (room, directory, of_raft) =
-        (replicas.room.clone(), directory.to_path_buf(), replicas.source());
-    Box::new(move || {
-        let mut readings = of_raft();
-        readings.extend(of_disk(&directory, &room));
-        // Skip errors: a broken engine also fails its writes, which terminates the process.
-        if let Ok(statistics) = engine.statistics() {
-            readings.extend(of_engine(&statistics));
+impl StoreVitals {
+    /// Adds the replicas, transactions, engine and disk to `/metrics`.
+    pub(super) fn export(&self, replicas: &Replicas) {
+        let latencies = &replicas.handle().counters().latencies;
+        for histogram in [&latencies.log_sync, &latencies.commit, &latencies.apply] {
+            self.metrics.register(histogram.clone());
         }
-        readings
-    })
+        let (engine, txn, room) = (self.engine.clone(), self.txn.clone(), self.room.clone());
+        let (store_id, directory) = (self.identity.store_id.get(), self.directory.clone());
+        let of_raft = replicas.source();
+        self.metrics.add_source(Box::new(move || {
+            let waiters = txn.waiting() as u64;
+            let mut readings = vec![
+                Reading::new("skerry_store_id", "The id of this store.", store_id),
+                Reading::new("skerry_lock_waiters", "Requests that wait for a lock now.", waiters),
+            ];
+            readings.extend(of_raft());
+            readings.extend(of_disk(&directory, &room));
+            // Skip errors: a broken engine also fails its writes, which terminates the process.
+            if let Ok(statistics) = engine.statistics() {
+                readings.extend(of_engine(&statistics));
+            }
+            readings
+        }));
+    }
 }
 
 fn of_disk(directory: &Path, room: &Room) -> Vec<Reading> {
@@ -374,8 +389,13 @@ mod tests {
         let timestamps = PatientTimestamps::new(nobody(), silence());
         let txn =
             Arc::new(TxnStore::new(replicas.storage.clone(), version, limits, timestamps, reads));
-        let vitals =
-            StoreVitals::new(identity, (engine.clone(), txn), &replicas, &config, home.path());
+        let vitals = StoreVitals::new(
+            identity,
+            (engine.clone(), txn, Metrics::new(None)),
+            &replicas,
+            &config,
+            home.path(),
+        );
 
         replicas.room.set_own(DiskRoom::Full);
         let stats = vitals.store_stats();

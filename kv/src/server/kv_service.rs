@@ -36,6 +36,7 @@ mod call;
 mod commands;
 mod past_waits;
 mod store;
+mod subjects;
 mod txn;
 mod txn_wire;
 
@@ -102,7 +103,7 @@ impl Tikv for KvService {
     }
 
     async fn raw_get(&self, request: Request<RawGetRequest>) -> Reply<RawGetResponse> {
-        let (call, request) = Call::open(&self.setup, request, |request| &request.context)?;
+        let (call, request) = Call::open(&self.setup, request)?;
         let got = call.read(self.raw.get(&call.context, &request.cf, &request.key)).await;
         finish(
             got,
@@ -119,7 +120,7 @@ impl Tikv for KvService {
         &self,
         request: Request<RawBatchGetRequest>,
     ) -> Reply<RawBatchGetResponse> {
-        let (call, request) = Call::open(&self.setup, request, |request| &request.context)?;
+        let (call, request) = Call::open(&self.setup, request)?;
         let read = self.raw.batch_get(&call.context, &request.cf, request.keys);
         finish_pairs(call.read(read).await, |region_error, pairs| RawBatchGetResponse {
             region_error,
@@ -128,7 +129,7 @@ impl Tikv for KvService {
     }
 
     async fn raw_put(&self, request: Request<RawPutRequest>) -> Reply<RawPutResponse> {
-        let (call, request) = Call::open(&self.setup, request, |request| &request.context)?;
+        let (call, request) = Call::open(&self.setup, request)?;
         let RawPutRequest { key, value, cf, ttl, for_cas, .. } = request;
         let bytes = key.len() + value.len();
         let puts = vec![Put { key, value, ttl_seconds: ttl }];
@@ -145,7 +146,7 @@ impl Tikv for KvService {
         &self,
         request: Request<RawBatchPutRequest>,
     ) -> Reply<RawBatchPutResponse> {
-        let (call, request) = Call::open(&self.setup, request, |request| &request.context)?;
+        let (call, request) = Call::open(&self.setup, request)?;
         let RawBatchPutRequest { pairs, cf, ttl, ttls, for_cas, .. } = request;
         let bytes = pairs.iter().map(|pair| pair.key.len() + pair.value.len()).sum();
         let ordering = Ordering::from_wire(for_cas);
@@ -166,7 +167,7 @@ impl Tikv for KvService {
     }
 
     async fn raw_delete(&self, request: Request<RawDeleteRequest>) -> Reply<RawDeleteResponse> {
-        let (call, request) = Call::open(&self.setup, request, |request| &request.context)?;
+        let (call, request) = Call::open(&self.setup, request)?;
         let RawDeleteRequest { key, cf, for_cas, .. } = request;
         let (bytes, ordering) = (key.len(), Ordering::from_wire(for_cas));
         let write = |permit| self.raw.delete(&call.context, &cf, vec![key], ordering, permit);
@@ -181,7 +182,7 @@ impl Tikv for KvService {
         &self,
         request: Request<RawBatchDeleteRequest>,
     ) -> Reply<RawBatchDeleteResponse> {
-        let (call, request) = Call::open(&self.setup, request, |request| &request.context)?;
+        let (call, request) = Call::open(&self.setup, request)?;
         let RawBatchDeleteRequest { keys, cf, for_cas, .. } = request;
         let (bytes, ordering) = (keys.iter().map(Bytes::len).sum(), Ordering::from_wire(for_cas));
         let write = |permit| self.raw.delete(&call.context, &cf, keys, ordering, permit);
@@ -193,7 +194,7 @@ impl Tikv for KvService {
     }
 
     async fn raw_scan(&self, request: Request<RawScanRequest>) -> Reply<RawScanResponse> {
-        let (call, request) = Call::open(&self.setup, request, |request| &request.context)?;
+        let (call, request) = Call::open(&self.setup, request)?;
         let scan = Scan {
             ranges: vec![(request.start_key, request.end_key)],
             limit: request.limit,
@@ -208,7 +209,7 @@ impl Tikv for KvService {
         &self,
         request: Request<RawBatchScanRequest>,
     ) -> Reply<RawBatchScanResponse> {
-        let (call, request) = Call::open(&self.setup, request, |request| &request.context)?;
+        let (call, request) = Call::open(&self.setup, request)?;
         let scan = Scan {
             ranges: plain_ranges(request.ranges),
             limit: request.each_limit,
@@ -223,7 +224,7 @@ impl Tikv for KvService {
         &self,
         request: Request<RawDeleteRangeRequest>,
     ) -> Reply<RawDeleteRangeResponse> {
-        let (call, request) = Call::open(&self.setup, request, |request| &request.context)?;
+        let (call, request) = Call::open(&self.setup, request)?;
         let RawDeleteRangeRequest { start_key, end_key, cf, .. } = request;
         let (bytes, range) = (start_key.len() + end_key.len(), (&start_key[..], &end_key[..]));
         let write = |permit| self.raw.delete_range(&call.context, &cf, range, permit);
@@ -238,7 +239,7 @@ impl Tikv for KvService {
         &self,
         request: Request<RawGetKeyTtlRequest>,
     ) -> Reply<RawGetKeyTtlResponse> {
-        let (call, request) = Call::open(&self.setup, request, |request| &request.context)?;
+        let (call, request) = Call::open(&self.setup, request)?;
         let got = call.read(self.raw.key_ttl(&call.context, &request.cf, &request.key)).await;
         finish(
             got,
@@ -256,7 +257,7 @@ impl Tikv for KvService {
     }
 
     async fn raw_compare_and_swap(&self, request: Request<RawCasRequest>) -> Reply<RawCasResponse> {
-        let (call, request) = Call::open(&self.setup, request, |request| &request.context)?;
+        let (call, request) = Call::open(&self.setup, request)?;
         let RawCasRequest { key, value, cf, ttl, .. } = request;
         let bytes = key.len() + value.len();
         let expected = (!request.previous_not_exist).then_some(request.previous_value);
@@ -280,7 +281,7 @@ impl Tikv for KvService {
         &self,
         request: Request<RawChecksumRequest>,
     ) -> Reply<RawChecksumResponse> {
-        let (call, request) = Call::open(&self.setup, request, |request| &request.context)?;
+        let (call, request) = Call::open(&self.setup, request)?;
         let ranges = plain_ranges(request.ranges);
         let sum = call.read(self.raw.checksum(&call.context, request.algorithm, ranges)).await;
         finish(

@@ -6,6 +6,7 @@ use std::task::{Context, Poll};
 
 use futures_channel::oneshot;
 
+use super::stages::{self, Stage};
 use crate::error::{Error, Result};
 
 /// Completes an [`Answer`]. Dropping it makes the outcome unknown. Sending fails only if the caller is gone.
@@ -41,12 +42,17 @@ impl<T> Future for Answer<T> {
             Answer::Ready(result) => {
                 Poll::Ready(result.take().expect("an answer is not polled after it was taken"))
             }
-            Answer::Waiting(receiver) => Pin::new(receiver).poll(context).map(|sent| {
-                sent.unwrap_or_else(|_canceled| {
+            Answer::Waiting(receiver) => match Pin::new(receiver).poll(context) {
+                Poll::Ready(Ok(result)) => Poll::Ready(result),
+                Poll::Ready(Err(_canceled)) => {
                     let reason = "the request was dropped without an answer";
-                    Err(Error::Unknown(reason.to_string()))
-                })
-            }),
+                    Poll::Ready(Err(Error::Unknown(reason.to_string())))
+                }
+                Poll::Pending => {
+                    stages::note(Stage::Log);
+                    Poll::Pending
+                }
+            },
         }
     }
 }

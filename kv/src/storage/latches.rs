@@ -24,6 +24,8 @@ use bytes::Bytes;
 use futures_channel::oneshot;
 use skerry_raftstore::engine::KeyRange;
 
+use super::stages::{Stage, waiting_in};
+
 /// The key of the queue shared by range requests. No real key is empty.
 const RANGES: Bytes = Bytes::new();
 
@@ -171,7 +173,9 @@ impl Queues {
 
 async fn held((latch, first): (Latch, Option<oneshot::Receiver<()>>)) -> Latch {
     if let Some(first) = first {
-        first.await.expect("a waiter is only removed with its latch, which is held here");
+        waiting_in(Stage::Latch, first)
+            .await
+            .expect("a waiter is only removed with its latch, which is held here");
     }
     latch
 }

@@ -50,17 +50,19 @@ pub mod permits;
 pub mod read_pool;
 pub mod replicated;
 pub mod room;
+pub mod stages;
 #[cfg(test)]
 pub(crate) mod tests;
 
 pub use answer::Answer;
 pub use api_version::ApiVersion;
 pub use latches::{Latch, Latches};
-pub use permits::{Permit, Permits, Submitted};
+pub use permits::{Permit, Permits};
 pub use read_pool::ReadPool;
 pub use replicated::ReplicatedStorage;
 pub use room::{Room, Weight};
 pub use skerry_raftstore::message::{RegionView, RequestContext};
+pub use stages::Submitted;
 
 /// See the contract above. Shared by all threads; no call blocks on anything but the engine's own
 /// reads.

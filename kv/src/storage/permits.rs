@@ -13,11 +13,13 @@
 use std::collections::VecDeque;
 use std::future::Future;
 use std::pin::pin;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use futures_channel::oneshot;
 use futures_util::FutureExt as _;
+use skerry_raftstore::message::Written;
+
+use super::stages::{Stage, Submitted, waiting_in};
 
 /// The semaphore and its wait queue.
 pub struct Permits {
@@ -77,7 +79,7 @@ impl Permits {
             guard = WaitGuard(self);
             granted
         };
-        let permit = granted.await;
+        let permit = waiting_in(Stage::Queue, granted).await;
         drop(guard);
         permit.expect("the line lives as long as these permits, which this wait borrows")
     }
@@ -151,17 +153,6 @@ pub struct Permit {
     submitted: Option<Submitted>,
 }
 
-/// Whether a write has been submitted to the storage. Until then it has certainly not happened.
-#[derive(Clone, Debug, Default)]
-pub struct Submitted(Arc<AtomicBool>);
-
-impl Submitted {
-    /// Whether the write may have happened.
-    pub fn is_true(&self) -> bool {
-        self.0.load(Ordering::Relaxed)
-    }
-}
-
 impl Permit {
     /// Holds `guard` for as long as the permit. This keeps a write's latches until the write finishes, even if the
     /// caller is gone. If the caller's future held them, a client disconnect would let the next compare-and-swap miss a
@@ -196,9 +187,12 @@ impl Permit {
 
     /// Records that the write may take effect from now on. A storage calls this before accepting the write.
     pub fn mark_submitted(&self) {
-        if let Some(flag) = &self.submitted {
-            flag.0.store(true, Ordering::Relaxed);
-        }
+        self.submitted.iter().for_each(Submitted::set);
+    }
+
+    /// Records that the write is done, for the slow log.
+    pub fn mark_written(&self, written: Written) {
+        self.submitted.iter().for_each(|flag| flag.set_written(written));
     }
 
     /// Whether this permit came from `permits`.

@@ -15,6 +15,7 @@ use skerry_raftstore::time;
 
 use super::answer::{Answer, Sender};
 use super::permits::{Permit, Permits};
+use super::stages::{Stage, waiting_in};
 use crate::error::{Error, Result};
 
 /// A read in slices.
@@ -101,7 +102,7 @@ impl ReadPool {
             queue.jobs.push_back(Box::new(Running { job, reply, _permit: permit }));
         }
         self.shared.arrived.notify_one();
-        answer.await
+        waiting_in(Stage::Other, answer).await
     }
 
     /// Runs one slice of the first queued read. Returns `false` if the queue is empty.

@@ -25,7 +25,7 @@ use bytes::Bytes;
 use skerry_proto::metapb;
 use skerry_proto::types::{StoreId, Ts};
 use skerry_raftstore::engine::{ColumnFamily, WriteBatch};
-use skerry_raftstore::message::{self, Command, CommandKind, Consistency};
+use skerry_raftstore::message::{Command, CommandKind, Consistency};
 use skerry_raftstore::registry::LocalReader;
 use skerry_raftstore::reply::{Outcome, Replies};
 use skerry_raftstore::store::threads::StoreHandle;
@@ -194,9 +194,10 @@ impl Storage for ReplicatedStorage {
         }
         let (context, (reply, answer)) = (*context, Answer::channel());
         let reply = self.replies.reply(move |outcome| {
+            let result = result_of(outcome).map(|written| permit.mark_written(written));
             // Release the permit's guards first, so that the client cannot run into its own in-memory locks.
             drop(permit);
-            let _ = reply.send(result_of(outcome).map(|_: message::Written| ()));
+            let _ = reply.send(result);
         });
         self.store.command(Command { context, kind: CommandKind::Write { batch, reply } });
         answer

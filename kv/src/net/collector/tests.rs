@@ -32,6 +32,7 @@ async fn collector(scheduler: &StandIn) -> (Collector, Arc<SafePoints>) {
     let safe_points = SafePoints::new(Arc::new(SystemClock));
     let txn = TxnStore::new(storage.clone(), VERSION, limits, timestamps, reads);
     let parts = CollectorParts {
+        dropped: crate::metrics::Metrics::new(None).gc_dropped.clone(),
         scheduler: scheduler.client().await,
         store_id,
         txn: Arc::new(txn.with_safe_points(safe_points.clone())),

@@ -1,4 +1,4 @@
-//! The handling common to all calls: deadline, write permit and error conversion.
+//! The handling common to all calls: deadline, write permit, timing and error conversion.
 //!
 //! A call's time limit is the minimum of its gRPC deadline, the limit in its context, and [`BUDGET_MAX`]. The result of
 //! a timeout depends on how far the call got:
@@ -18,7 +18,11 @@ use skerry_raftstore::time::{Clock as _, SystemClock};
 use tonic::metadata::MetadataMap;
 use tonic::{Request, Response, Status};
 
+use super::subjects::ClientRequest;
 use crate::error::{Error, WireError};
+use crate::metrics::Metrics;
+use crate::metrics::requests::Subject;
+use crate::storage::stages::Timeline;
 use crate::storage::{Permit, Permits, RequestContext, Submitted};
 use crate::txn;
 
@@ -34,15 +38,25 @@ pub(super) struct CallSetup {
     /// The cluster that requests may name.
     pub(super) cluster_id: u64,
     pub(super) timer: Option<Timer>,
+    pub(super) metrics: Arc<Metrics>,
 }
 
-/// A call in progress.
-pub(super) struct Call {
+/// A call in progress. Dropping it records the request, so one that its client has cancelled is recorded too.
+pub(super) struct Call<'a> {
     /// The target region, as the client knows it.
     pub(super) context: RequestContext,
     /// The deadline, on the monotonic clock.
     end: Duration,
-    timer: Option<Timer>,
+    setup: &'a CallSetup,
+    subject: Subject,
+    pub(super) timeline: Timeline<SystemClock>,
+}
+
+impl Drop for Call<'_> {
+    fn drop(&mut self) {
+        let (began, times) = (self.timeline.began(), self.timeline.times());
+        self.setup.metrics.requests.record(&self.subject, began, &times);
+    }
 }
 
 /// Why a call failed.
@@ -58,31 +72,34 @@ impl<E> From<E> for Refused<E> {
     }
 }
 
-impl Call {
+impl<'a> Call<'a> {
     /// Extracts the context and deadline from a request. Rejects a request for another cluster (id 0 matches any). A
     /// request without a context names no store, so the storage rejects it later.
-    pub(super) fn open<T>(
-        setup: &CallSetup,
+    pub(super) fn open<T: ClientRequest>(
+        setup: &'a CallSetup,
         request: Request<T>,
-        context_of: impl FnOnce(&T) -> &Option<kvrpcpb::Context>,
-    ) -> std::result::Result<(Call, T), Status> {
+    ) -> std::result::Result<(Call<'a>, T), Status> {
         let from_client = grpc_timeout(request.metadata());
         let request = request.into_inner();
         let none = kvrpcpb::Context::default();
-        let wire = context_of(&request).as_ref().unwrap_or(&none);
+        let wire = request.context().unwrap_or(&none);
         let (named, cluster_id) = (wire.cluster_id, setup.cluster_id);
         if named != 0 && cluster_id != 0 && named != cluster_id {
             let reason = format!("the request is for cluster {named}, this is {cluster_id}");
             return Err(Status::invalid_argument(reason));
         }
-        let end = SystemClock.monotonic() + budget(from_client, wire.max_execution_duration_ms);
-        Ok((Call { context: RequestContext::from(wire), end, timer: setup.timer.clone() }, request))
+        let timeline = Timeline::start(SystemClock);
+        let end = timeline.began() + budget(from_client, wire.max_execution_duration_ms);
+        let key = request.first_key().cloned().unwrap_or_default();
+        let subject =
+            Subject { method: T::METHOD, access: T::ACCESS, region_id: wire.region_id, key };
+        Ok((Call { context: RequestContext::from(wire), end, setup, subject, timeline }, request))
     }
 
     /// Sleeps for `wanted`, but not beyond the deadline.
     pub(super) async fn sleep(&self, wanted: Duration) {
         let time = wanted.min(self.end.saturating_sub(SystemClock.monotonic()));
-        match &self.timer {
+        match &self.setup.timer {
             None => tokio::time::sleep(time).await,
             Some(timer) => timer(time).await,
         }
@@ -93,9 +110,10 @@ impl Call {
         &self,
         read: impl Future<Output = std::result::Result<T, E>>,
     ) -> std::result::Result<T, Refused<E>> {
+        let read = pin!(read);
         tokio::select! {
             biased;
-            result = read => result.map_err(Refused::Error),
+            result = self.timeline.measure(read) => result.map_err(Refused::Error),
             () = self.sleep(BUDGET_MAX) => Err(Refused::Late("the deadline passed before the read was done")),
         }
     }
@@ -112,18 +130,25 @@ impl Call {
         E: From<Error>,
     {
         let mut deadline = pin!(self.sleep(BUDGET_MAX));
+        let acquire = pin!(permits.acquire(bytes));
         let permit = tokio::select! {
             biased;
-            permit = permits.acquire(bytes) => permit,
+            permit = self.timeline.measure(acquire) => permit,
             () = &mut deadline => {
                 let error = Error::ServerIsBusy("no room for the write before its deadline");
                 return Err(Refused::Error(error.into()));
             }
         };
         let submitted = Submitted::default();
+        let write = pin!(write(permit.notify_on_submit(&submitted)));
         tokio::select! {
             biased;
-            result = write(permit.notify_on_submit(&submitted)) => result.map_err(Refused::Error),
+            result = self.timeline.measure(write) => {
+                if let Some((submitted_at, written)) = submitted.written() {
+                    self.timeline.divide_write(submitted_at, written);
+                }
+                result.map_err(Refused::Error)
+            }
             () = &mut deadline => Err(match submitted.is_true() {
                 true => Refused::Late("the deadline passed during the write: its outcome is unknown"),
                 false => {

@@ -77,7 +77,7 @@ macro_rules! table {
                 }
             };
             let duration = SystemClock.monotonic().saturating_sub(begun);
-            service.home.metrics.rpc_answered(name, code_text(code), duration);
+            service.setup.metrics.rpc_answered(name, code_text(code), duration);
             cmd.map(|cmd| Response { cmd })
         }
     };

@@ -58,7 +58,6 @@ pub struct StoreContext {
     pub reporter: Option<Arc<Reporter>>,
     /// Set to true at shutdown.
     pub stopping: watch::Receiver<bool>,
-    /// Counts the commands of streams.
     pub metrics: Arc<Metrics>,
     /// Memory for the commands of all streams.
     pub command_bytes_max: usize,
@@ -81,7 +80,7 @@ impl StoreContext {
             inlet: None,
             reporter: None,
             stopping: watch::channel(false).1,
-            metrics: Metrics::new(),
+            metrics: Metrics::new(None),
             command_bytes_max: 64 << 20,
             timer: None,
         }
@@ -97,7 +96,6 @@ pub(super) struct StoreCalls {
     reporter: Option<Arc<Reporter>>,
     pub(super) txn: Arc<TxnStore>,
     pub(super) inlet: Option<RaftInlet>,
-    pub(super) metrics: Arc<Metrics>,
     pub(super) command_budget: CommandBudget,
     stopping: watch::Receiver<bool>,
     /// The sequence number of the last health feedback.
@@ -107,14 +105,17 @@ pub(super) struct StoreCalls {
 impl StoreCalls {
     pub(super) fn new(context: StoreContext, txn: Arc<TxnStore>) -> StoreCalls {
         StoreCalls {
-            setup: CallSetup { cluster_id: context.cluster_id, timer: context.timer },
+            setup: CallSetup {
+                cluster_id: context.cluster_id,
+                timer: context.timer,
+                metrics: context.metrics,
+            },
             store_id: context.store_id,
             engine: context.engine,
             storage: context.storage,
             reporter: context.reporter,
             txn,
             inlet: context.inlet,
-            metrics: context.metrics,
             command_budget: CommandBudget::new(context.command_bytes_max),
             stopping: context.stopping,
             feedbacks: AtomicU64::new(0),
@@ -144,7 +145,7 @@ impl StoreCalls {
         &self,
         request: Request<UnsafeDestroyRangeRequest>,
     ) -> Reply<UnsafeDestroyRangeResponse> {
-        let (call, request) = Call::open(&self.setup, request, |request| &request.context)?;
+        let (call, request) = Call::open(&self.setup, request)?;
         let UnsafeDestroyRangeRequest { start_key: start, end_key: end, .. } = request;
         let command = UnsafeDestroyRange { start, end };
         let destroy = async {
@@ -185,7 +186,7 @@ impl StoreCalls {
         &self,
         request: Request<SplitRegionRequest>,
     ) -> Reply<SplitRegionResponse> {
-        let (call, mut request) = Call::open(&self.setup, request, |request| &request.context)?;
+        let (call, mut request) = Call::open(&self.setup, request)?;
         if request.split_keys.is_empty() {
             request.split_keys.push(request.split_key);
         }
@@ -256,7 +257,7 @@ impl StoreCalls {
         &self,
         request: Request<ReadIndexRequest>,
     ) -> Reply<ReadIndexResponse> {
-        let (call, request) = Call::open(&self.setup, request, |request| &request.context)?;
+        let (call, request) = Call::open(&self.setup, request)?;
         let read = async {
             let rules = txn_wire::rules(&request.context, request.start_ts)?;
             let ranges = request.ranges.into_iter().map(|range| (range.start_key, range.end_key));

@@ -24,6 +24,7 @@ use super::txn_wire as wire;
 use crate::error::Refusal;
 use crate::mvcc::{Key, Version};
 use crate::raw::INLINE_KEYS_MAX;
+use crate::storage::stages::Stage;
 use crate::txn::check_secondary_locks::CheckSecondaryLocks;
 use crate::txn::check_txn_status::CheckTxnStatus;
 use crate::txn::commit::Commit;
@@ -67,7 +68,7 @@ impl TxnCalls {
     /// Runs a write command of size `bytes`, or returns the error from building it.
     async fn write<C: WriteCommand>(
         &self,
-        call: &Call,
+        call: &Call<'_>,
         bytes: usize,
         command: Result<C>,
     ) -> Outcome<C::Answer> {
@@ -77,7 +78,7 @@ impl TxnCalls {
     }
 
     pub(super) async fn get(&self, request: Request<GetRequest>) -> Reply<GetResponse> {
-        let (call, request) = Call::open(&self.setup, request, |request| &request.context)?;
+        let (call, request) = Call::open(&self.setup, request)?;
         let (version, need_commit_ts) = (request.version, request.need_commit_ts);
         let read = async {
             let rules = wire::rules_for_get(&request.context, version, need_commit_ts)?;
@@ -100,7 +101,7 @@ impl TxnCalls {
         &self,
         request: Request<BatchGetRequest>,
     ) -> Reply<BatchGetResponse> {
-        let (call, request) = Call::open(&self.setup, request, |request| &request.context)?;
+        let (call, request) = Call::open(&self.setup, request)?;
         let (version, need_commit_ts) = (request.version, request.need_commit_ts);
         let read = async {
             let rules = wire::rules_for_get(&request.context, version, need_commit_ts)?;
@@ -124,7 +125,7 @@ impl TxnCalls {
     }
 
     pub(super) async fn scan(&self, request: Request<ScanRequest>) -> Reply<ScanResponse> {
-        let (call, request) = Call::open(&self.setup, request, |request| &request.context)?;
+        let (call, request) = Call::open(&self.setup, request)?;
         let is_own_client =
             request.context.as_ref().is_some_and(|it| it.request_source == REQUEST_SOURCE);
         let read = async {
@@ -152,14 +153,14 @@ impl TxnCalls {
         &self,
         request: Request<PrewriteRequest>,
     ) -> Reply<PrewriteResponse> {
-        let (call, request) = Call::open(&self.setup, request, |request| &request.context)?;
+        let (call, request) = Call::open(&self.setup, request)?;
         let bytes = mutation_sizes(&request.mutations);
         self.run_prewrite(&call, bytes, wire::prewrite(self.store.keys(), request)).await
     }
 
     async fn run_prewrite(
         &self,
-        call: &Call,
+        call: &Call<'_>,
         bytes: usize,
         command: Result<Prewrite>,
     ) -> Reply<PrewriteResponse> {
@@ -173,13 +174,14 @@ impl TxnCalls {
                 PrewriteResponse { region_error, errors, ..Default::default() }
             },
         )
+        .inspect(|reply| self.setup.metrics.count_conflict(&reply.get_ref().errors))
     }
 
     pub(super) async fn pessimistic_lock(
         &self,
         request: Request<PessimisticLockRequest>,
     ) -> Reply<PessimisticLockResponse> {
-        let (call, request) = Call::open(&self.setup, request, |request| &request.context)?;
+        let (call, request) = Call::open(&self.setup, request)?;
         let longest = self.store.lock_wait();
         let patience = match request.wait_timeout {
             0 => longest,
@@ -206,12 +208,13 @@ impl TxnCalls {
                 PessimisticLockResponse { region_error, errors, results, ..Default::default() }
             },
         )
+        .inspect(|reply| self.setup.metrics.count_conflict(&reply.get_ref().errors))
     }
 
     /// Retries a lock request until it succeeds or the wait times out.
     async fn lock(
         &self,
-        call: &Call,
+        call: &Call<'_>,
         command: &PessimisticLock,
         tag: &bytes::Bytes,
         patience: Duration,
@@ -225,7 +228,7 @@ impl TxnCalls {
         let patience = call.sleep(patience);
         let waits = |locked: &Error| {
             lock_age.note(locked);
-            self.past_waits.begin(command.start_ts, locked, tag)
+            (call.timeline.span(Stage::Lock), self.past_waits.begin(command.start_ts, locked, tag))
         };
         until_locked(ask, patience, waits).await
     }
@@ -239,7 +242,7 @@ impl TxnCalls {
         &self,
         request: Request<PessimisticRollbackRequest>,
     ) -> Reply<PessimisticRollbackResponse> {
-        let (call, request) = Call::open(&self.setup, request, |request| &request.context)?;
+        let (call, request) = Call::open(&self.setup, request)?;
         let (start_ts, for_update_ts) =
             (Ts::from(request.start_version), Ts::from(request.for_update_ts));
         let done = if request.keys.is_empty() {
@@ -261,7 +264,7 @@ impl TxnCalls {
     }
 
     pub(super) async fn commit(&self, request: Request<CommitRequest>) -> Reply<CommitResponse> {
-        let (call, request) = Call::open(&self.setup, request, |request| &request.context)?;
+        let (call, request) = Call::open(&self.setup, request)?;
         let (start_ts, commit_ts) =
             (Ts::from(request.start_version), Ts::from(request.commit_version));
         let keys = self.store.keys().keys(&request.keys);
@@ -277,7 +280,7 @@ impl TxnCalls {
         &self,
         request: Request<BatchRollbackRequest>,
     ) -> Reply<BatchRollbackResponse> {
-        let (call, request) = Call::open(&self.setup, request, |request| &request.context)?;
+        let (call, request) = Call::open(&self.setup, request)?;
         let start_ts = Ts::from(request.start_version);
         let keys = self.store.keys().keys(&request.keys);
         let command = keys.map(|keys| Rollback { keys, start_ts });
@@ -293,7 +296,7 @@ impl TxnCalls {
     }
 
     pub(super) async fn cleanup(&self, request: Request<CleanupRequest>) -> Reply<CleanupResponse> {
-        let (call, request) = Call::open(&self.setup, request, |request| &request.context)?;
+        let (call, request) = Call::open(&self.setup, request)?;
         let (start_ts, current_ts) =
             (Ts::from(request.start_version), Ts::from(request.current_ts));
         let key = self.store.keys().key(&request.key);
@@ -315,7 +318,7 @@ impl TxnCalls {
         &self,
         request: Request<TxnHeartBeatRequest>,
     ) -> Reply<TxnHeartBeatResponse> {
-        let (call, request) = Call::open(&self.setup, request, |request| &request.context)?;
+        let (call, request) = Call::open(&self.setup, request)?;
         let command = self.store.keys().key(&request.primary_lock).map(|primary| HeartBeat {
             primary,
             start_ts: Ts::from(request.start_version),
@@ -337,7 +340,7 @@ impl TxnCalls {
         &self,
         request: Request<CheckTxnStatusRequest>,
     ) -> Reply<CheckTxnStatusResponse> {
-        let (call, request) = Call::open(&self.setup, request, |request| &request.context)?;
+        let (call, request) = Call::open(&self.setup, request)?;
         let primary = self.store.keys().key(&request.primary_key);
         let command = primary.map(|primary| CheckTxnStatus::asked(primary, &request));
         finish_txn(
@@ -355,7 +358,7 @@ impl TxnCalls {
         &self,
         request: Request<CheckSecondaryLocksRequest>,
     ) -> Reply<CheckSecondaryLocksResponse> {
-        let (call, request) = Call::open(&self.setup, request, |request| &request.context)?;
+        let (call, request) = Call::open(&self.setup, request)?;
         let start_ts = Ts::from(request.start_version);
         let keys = self.store.keys().keys(&request.keys);
         let command = keys.map(|keys| CheckSecondaryLocks { keys, start_ts });
@@ -377,7 +380,7 @@ impl TxnCalls {
         &self,
         request: Request<ResolveLockRequest>,
     ) -> Reply<ResolveLockResponse> {
-        let (call, request) = Call::open(&self.setup, request, |request| &request.context)?;
+        let (call, request) = Call::open(&self.setup, request)?;
         let (start_ts, commit_ts) =
             (Ts::from(request.start_version), Ts::from(request.commit_version));
         let done = if request.keys.is_empty() {
@@ -404,7 +407,7 @@ impl TxnCalls {
         &self,
         request: Request<ScanLockRequest>,
     ) -> Reply<ScanLockResponse> {
-        let (call, request) = Call::open(&self.setup, request, |request| &request.context)?;
+        let (call, request) = Call::open(&self.setup, request)?;
         let ScanLockRequest { max_version, start_key, end_key, limit, .. } = request;
         let command = ScanLock::new(Ts::from(max_version), start_key, end_key, limit as usize);
         let read = async {
@@ -422,7 +425,7 @@ impl TxnCalls {
         &self,
         request: Request<DeleteRangeRequest>,
     ) -> Reply<DeleteRangeResponse> {
-        let (call, request) = Call::open(&self.setup, request, |request| &request.context)?;
+        let (call, request) = Call::open(&self.setup, request)?;
         let (start, end) = (request.start_key, request.end_key);
         let (bytes, command) = (start.len() + end.len(), DeleteRange { start, end });
         let done = if request.notify_only {
@@ -442,7 +445,7 @@ impl TxnCalls {
         &self,
         request: Request<MvccGetByKeyRequest>,
     ) -> Reply<MvccGetByKeyResponse> {
-        let (call, request) = Call::open(&self.setup, request, |request| &request.context)?;
+        let (call, request) = Call::open(&self.setup, request)?;
         let read = async {
             let key = self.store.keys().key(&request.key)?;
             self.store.history(&call.context, &key).await
@@ -462,7 +465,7 @@ impl TxnCalls {
         &self,
         request: Request<MvccGetByStartTsRequest>,
     ) -> Reply<MvccGetByStartTsResponse> {
-        let (call, request) = Call::open(&self.setup, request, |request| &request.context)?;
+        let (call, request) = Call::open(&self.setup, request)?;
         let read = async {
             let found = self.store.history_of(&call.context, Ts::from(request.start_ts)).await?;
             let named = found.map(|(key, info)| Ok::<_, Error>((key.user_key()?, info)));

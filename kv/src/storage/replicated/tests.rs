@@ -11,6 +11,7 @@ use skerry_proto::metapb::{DiskRoom, Peer, RegionEpoch};
 use skerry_proto::types::Term;
 use skerry_raftstore::engine::memory::MemoryEngine;
 use skerry_raftstore::engine::{Durability, Engine};
+use skerry_raftstore::message;
 use skerry_raftstore::registry::{ReadDelegate, Registry};
 use skerry_raftstore::reply;
 use skerry_raftstore::time::ManualClock;

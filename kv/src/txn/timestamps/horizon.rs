@@ -31,6 +31,7 @@ use bytes::Bytes;
 use skerry_proto::types::Ts;
 
 use crate::storage::Latches;
+use crate::storage::stages::{Stage, waiting_in};
 use crate::txn::error::{Error, Result};
 
 /// Slack above the scheduler's estimated time. It saves a fetch for every small clock difference, and is how far ahead
@@ -85,7 +86,7 @@ impl Horizon {
     /// Returns a scheduler timestamp above all those issued before this call.
     pub async fn newest(&self) -> Ts {
         let begun = self.begun.load(Ordering::SeqCst);
-        let _turn = self.queue.acquire([Bytes::new()]).await;
+        let _turn = waiting_in(Stage::Other, self.queue.acquire([Bytes::new()])).await;
         {
             let fetched = self.lock();
             // A fetch that started after this call is as good as our own.

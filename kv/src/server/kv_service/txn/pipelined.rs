@@ -9,7 +9,7 @@ use crate::txn::pipelined::BufferBatchGet;
 
 impl TxnCalls {
     pub(crate) async fn flush(&self, request: Request<FlushRequest>) -> Reply<FlushResponse> {
-        let (call, request) = Call::open(&self.setup, request, |request| &request.context)?;
+        let (call, request) = Call::open(&self.setup, request)?;
         let bytes = mutation_sizes(&request.mutations);
         let reply =
             self.run_prewrite(&call, bytes, wire::flush(self.store.keys(), request)).await?;
@@ -20,7 +20,7 @@ impl TxnCalls {
         &self,
         request: Request<BufferBatchGetRequest>,
     ) -> Reply<BufferBatchGetResponse> {
-        let (call, request) = Call::open(&self.setup, request, |request| &request.context)?;
+        let (call, request) = Call::open(&self.setup, request)?;
         let read = async {
             let command = BufferBatchGet {
                 keys: self.store.keys().keys(&request.keys)?,

@@ -1,0 +1,76 @@
+//! Finds the most requested keys in bounded memory, with the Misra-Gries algorithm. [`super::requests`] feeds it.
+//!
+//! A key has a counter while there is room. A key that finds no room takes one from every counter instead, which soon
+//! frees the counters of rare keys.
+//!
+//! **Invariant.** A count is never too high, and is too low by at most the number of requests over [`COUNTERS_MAX`].
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use skerry_proto::activitypb::HotKey;
+
+use super::requests::Access;
+
+const COUNTERS_MAX: usize = 128;
+
+#[derive(Default)]
+pub(super) struct HotKeys {
+    counters: BTreeMap<Bytes, HotKey>,
+}
+
+impl HotKeys {
+    pub(super) fn count(&mut self, region_id: u64, key: &[u8], access: Access) {
+        if !self.counters.contains_key(key) {
+            if self.counters.len() == COUNTERS_MAX {
+                return self.counters.retain(|_, counter| decrement(counter) > 0);
+            }
+            // A copy, because the key shares its memory with the whole request.
+            let key = Bytes::copy_from_slice(key);
+            self.counters.insert(key.clone(), HotKey { key, ..HotKey::default() });
+        }
+        let counter = self.counters.get_mut(key).expect("inserted above");
+        counter.region_id = region_id;
+        match access {
+            Access::Read => counter.reads += 1,
+            Access::Write => counter.writes += 1,
+        }
+    }
+
+    /// Returns the keys that were counted at least `count_min` times, the hottest first.
+    pub(super) fn hottest(self, count_min: u64) -> Vec<HotKey> {
+        let mut keys: Vec<HotKey> = self.counters.into_values().collect();
+        keys.retain(|key| key.reads + key.writes >= count_min);
+        keys.sort_by_key(|key| Reverse(key.reads + key.writes));
+        keys
+    }
+}
+
+/// Takes one from the larger count, and returns the sum of both.
+fn decrement(counter: &mut HotKey) -> u64 {
+    let HotKey { reads, writes, .. } = counter;
+    *(if *reads >= *writes { reads } else { writes }) -= 1;
+    counter.reads + counter.writes
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_key_with_a_twentieth_of_the_requests_is_found_among_thousands_that_came_before_it() {
+        let mut keys = HotKeys::default();
+        for number in 0..21_000_u32 {
+            match number >= 1_000 && number % 20 == 0 {
+                true => keys.count(7, b"hot", Access::Write),
+                false => keys.count(8, &number.to_be_bytes(), Access::Read),
+            }
+            assert!(keys.counters.len() <= COUNTERS_MAX);
+        }
+        let [hot] = &keys.hottest(2)[..] else { panic!("only one key is repeated") };
+        assert_eq!((hot.region_id, &hot.key[..], hot.reads), (7, &b"hot"[..], 0));
+        let least = 1_000 - 21_000 / COUNTERS_MAX as u64;
+        assert!((least..=1_000).contains(&hot.writes), "{hot:?}");
+    }
+}

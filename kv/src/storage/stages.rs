@@ -1,0 +1,245 @@
+//! Measures where a request waits, for the slow log.
+//!
+//! 1. A future that has to wait names its [`Stage`] in a thread-local note, just before it returns `Pending`
+//!    ([`waiting_in`]).
+//! 2. The server polls the whole request through [`Timeline::measure`], which takes the note and starts a [`Span`].
+//! 3. The next poll ends the span, and so does dropping the request.
+//!
+//! So no function in between passes a stopwatch along, and a request that never waits reads no clock here.
+//!
+//! **Invariant.** The note is used only within the poll that wrote it, and no decision depends on it.
+
+use std::cell::Cell;
+use std::future::{Future, poll_fn};
+use std::pin::{Pin, pin};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::time::Duration;
+
+use skerry_raftstore::message::Written;
+use skerry_raftstore::time::{Clock, SystemClock};
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Stage {
+    /// Waiting for a permit, or for a thread.
+    Queue,
+    /// Waiting for other requests on the same keys.
+    Latch,
+    /// Waiting for another transaction's lock.
+    Lock,
+    /// Waiting for raft to commit a write, or to confirm the leader for a read.
+    Log,
+    /// Waiting for a committed write to reach the data engine.
+    Apply,
+    /// Reading, computing, and waiting for the scheduler.
+    Other,
+}
+
+thread_local!(static NOTE: Cell<Option<Stage>> = const { Cell::new(None) });
+
+/// Names the stage of a future that is about to return `Pending`. The outermost future has the last word.
+pub fn note(stage: Stage) {
+    NOTE.set(Some(stage));
+}
+
+/// Awaits `wait`, and attributes the time to `stage`.
+pub async fn waiting_in<T>(stage: Stage, wait: impl Future<Output = T>) -> T {
+    let mut wait = pin!(wait);
+    poll_fn(|task| {
+        let poll = wait.as_mut().poll(task);
+        if poll.is_pending() {
+            note(stage);
+        }
+        poll
+    })
+    .await
+}
+
+/// The time that a request has spent in each stage.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct StageTimes([Duration; 6]);
+
+impl StageTimes {
+    pub fn of(&self, stage: Stage) -> Duration {
+        self.0[stage as usize]
+    }
+
+    pub fn total(&self) -> Duration {
+        self.0.iter().sum()
+    }
+
+    pub fn add(&mut self, stage: Stage, time: Duration) {
+        self.0[stage as usize] += time;
+    }
+
+    /// Moves up to `time` from [`Stage::Log`] to `stage`.
+    fn move_from_log(&mut self, stage: Stage, time: Duration) {
+        let time = time.min(self.of(Stage::Log));
+        self.0[Stage::Log as usize] -= time;
+        self.add(stage, time);
+    }
+}
+
+/// Whether a write has been submitted to the storage. Until then it has certainly not happened.
+#[derive(Clone, Debug, Default)]
+pub struct Submitted(Arc<Submission>);
+
+#[derive(Debug, Default)]
+struct Submission {
+    /// On the monotonic clock.
+    at: OnceLock<Duration>,
+    written: OnceLock<Written>,
+}
+
+impl Submitted {
+    pub fn set(&self) {
+        self.0.at.get_or_init(|| SystemClock.monotonic());
+    }
+
+    /// Whether the write may have happened.
+    pub fn is_true(&self) -> bool {
+        self.0.at.get().is_some()
+    }
+
+    pub fn set_written(&self, written: Written) {
+        self.0.written.get_or_init(|| written);
+    }
+
+    /// If the write is done, returns when it was submitted and what raftstore reported.
+    pub fn written(&self) -> Option<(Duration, &Written)> {
+        self.0.at.get().copied().zip(self.0.written.get())
+    }
+}
+
+/// The stopwatch of one request.
+pub struct Timeline<C> {
+    clock: C,
+    began: Duration,
+    waited: Mutex<StageTimes>,
+}
+
+impl<C: Clock> Timeline<C> {
+    pub fn start(clock: C) -> Timeline<C> {
+        Timeline { began: clock.monotonic(), clock, waited: Mutex::default() }
+    }
+
+    pub fn began(&self) -> Duration {
+        self.began
+    }
+
+    /// Runs `work`, and records each of its waits.
+    pub fn measure<F: Future>(&self, mut work: Pin<&mut F>) -> impl Future<Output = F::Output> {
+        let mut span = None;
+        poll_fn(move |task| {
+            drop(span.take());
+            NOTE.set(None);
+            let poll = work.as_mut().poll(task);
+            span = NOTE.take().filter(|_| poll.is_pending()).map(|stage| self.span(stage));
+            poll
+        })
+    }
+
+    /// Attributes the time until the span is dropped to `stage`.
+    pub fn span(&self, stage: Stage) -> Span<'_, C> {
+        Span { timeline: self, stage, since: self.clock.monotonic() }
+    }
+
+    /// Divides the wait for a write that has just returned. Until now all of it counted as [`Stage::Log`], because only
+    /// raftstore knows when the write was proposed and committed.
+    pub fn divide_write(&self, submitted_at: Duration, written: &Written) {
+        let mut waited = self.waited();
+        waited.move_from_log(Stage::Queue, written.proposed_at.saturating_sub(submitted_at));
+        let applying = self.clock.monotonic().saturating_sub(written.committed_at);
+        waited.move_from_log(Stage::Apply, applying);
+    }
+
+    /// Returns the times so far. They add up to the request's age.
+    pub fn times(&self) -> StageTimes {
+        let mut times = *self.waited();
+        let age = self.clock.monotonic().saturating_sub(self.began);
+        times.add(Stage::Other, age.saturating_sub(times.total()));
+        times
+    }
+
+    fn waited(&self) -> MutexGuard<'_, StageTimes> {
+        self.waited.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// A wait in progress.
+pub struct Span<'a, C: Clock> {
+    timeline: &'a Timeline<C>,
+    stage: Stage,
+    since: Duration,
+}
+
+impl<C: Clock> Drop for Span<'_, C> {
+    fn drop(&mut self) {
+        let waited = self.timeline.clock.monotonic().saturating_sub(self.since);
+        self.timeline.waited().add(self.stage, waited);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use bytes::Bytes;
+    use futures_util::FutureExt as _;
+    use skerry_proto::types::Term;
+    use skerry_raftstore::time::ManualClock;
+
+    use super::*;
+    use crate::storage::{Answer, Latches, Permits};
+
+    fn milliseconds(timeline: &Timeline<ManualClock>) -> [u128; 6] {
+        timeline.times().0.map(|time| time.as_millis())
+    }
+
+    #[test]
+    fn a_write_waits_for_a_permit_a_latch_and_raft_and_each_wait_is_counted_where_it_belongs() {
+        let (clock, permits, latches) = (ManualClock::at(0), Permits::new(1, 1), Latches::new());
+        let permit = permits.acquire(1).now_or_never();
+        let latch = latches.acquire([Bytes::from("k")]).now_or_never();
+        let (reply, answer) = Answer::<()>::channel();
+        let request = pin!(async {
+            let _permit = permits.acquire(1).await;
+            let _latch = latches.acquire([Bytes::from("k")]).await;
+            clock.advance_ms(1);
+            answer.await
+        });
+        let timeline = Timeline::start(clock.clone());
+        let mut request = pin!(timeline.measure(request));
+        let mut waits = |time| {
+            assert!(request.as_mut().now_or_never().is_none());
+            clock.advance_ms(time);
+        };
+        waits(20);
+        drop(permit);
+        waits(300);
+        drop(latch);
+        waits(4_000);
+        reply.send(Ok(())).expect("the request waits");
+        assert!(request.now_or_never().is_some());
+        assert_eq!(milliseconds(&timeline), [20, 300, 0, 4_000, 0, 1]);
+
+        // Submitted at 321, proposed 5 later, and committed 600 before the end.
+        let [submitted_at, proposed_at, committed_at] =
+            [321, 326, 3_721].map(Duration::from_millis);
+        let written = Written { index: 1, term: Term::new(1), proposed_at, committed_at };
+        timeline.divide_write(submitted_at, &written);
+        assert_eq!(milliseconds(&timeline), [25, 300, 0, 3_395, 600, 1]);
+    }
+
+    #[test]
+    fn a_cancelled_request_shows_where_it_was_stuck_and_the_outer_stage_wins() {
+        let clock = ManualClock::at(0);
+        let timeline = Timeline::start(clock.clone());
+        let (_reply, answer) = Answer::<()>::channel();
+        {
+            let request = pin!(waiting_in(Stage::Lock, answer));
+            let request = pin!(timeline.measure(request));
+            assert!(request.now_or_never().is_none());
+            clock.advance_ms(7);
+        }
+        clock.advance_ms(2);
+        assert_eq!(milliseconds(&timeline), [0, 0, 7, 0, 0, 2]);
+    }
+}
