@@ -18,6 +18,7 @@
 //! | [`picture`], [`filter`] | read-only view for decisions; store eligibility | all above |
 //! | [`checkers`] | find and repair the faults of one region | all above |
 //! | [`balance`] | evens out healthy regions across stores | all above |
+//! | [`activity`] | the requests of the last hour, for display | `moment` |
 //! | [`tso`] | timestamps | `moment` |
 //! | [`persist`] | durable state and its key layout | `error`, `settings`, `balance`, `gc`, `rules` |
 //! | [`cluster`] | owner of all state but timestamps: events in, answers out | all above |
@@ -28,6 +29,7 @@
 //! **Invariant.** A response is sent only once its changes are on disk. Heartbeat data is the exception, because later
 //! heartbeats repeat it.
 
+pub mod activity;
 pub mod api;
 pub mod balance;
 pub mod checkers;

@@ -1,16 +1,24 @@
-//! `/metrics`: the scheduler's state in Prometheus format.
+//! `/metrics`: the scheduler's state in Prometheus format. Only the leader describes the cluster, so a sum over all
+//! members counts nothing twice.
 //!
-//! Everything comes from tallies, so the cost grows with the number of stores, not of regions.
+//! Counting faulty regions visits all regions, in chunks and on a blocking thread. Everything else comes from tallies.
 
-use std::fmt::{Display, Write as _};
+use std::collections::BTreeSet;
 
 use axum::extract::State;
 use axum::http::header;
-use axum::response::IntoResponse;
+use axum::response::{IntoResponse, Response};
+use skerry_proto::region::KeyBounds;
+use skerry_proto::types::{StoreId, Ts};
+use skerry_raftstore::metrics::{Reading, process, render};
 
 use super::Api;
-use crate::cluster::summaries::StoreSummary;
+use crate::Result;
+use crate::cluster::Cluster;
+use crate::cluster::summaries::{Fault, StoreSummary};
+use crate::moment::Moment;
 use crate::operator::Kind;
+use crate::region_tree::RegionRecord;
 use crate::region_tree::tally::Tally;
 use crate::stores::Liveness;
 
@@ -21,6 +29,12 @@ const MIB: u64 = 1 << 20;
 
 const KINDS: [Kind; 6] =
     [Kind::Admin, Kind::Replica, Kind::Region, Kind::Leader, Kind::HotRegion, Kind::Split];
+
+const FAULTS: [(&str, Fault); 3] = [
+    ("miss-peer", Fault::MissPeer),
+    ("down-peer", Fault::DownPeer),
+    ("pending-peer", Fault::PendingPeer),
+];
 
 const OF_STORES: [OfStore; 8] = [
     (
@@ -57,54 +71,139 @@ const OF_STORES: [OfStore; 8] = [
     ),
 ];
 
-pub(super) async fn page(State(api): State<Api>) -> impl IntoResponse {
-    ([(header::CONTENT_TYPE, "text/plain; version=0.0.4")], text(&api))
+pub(super) async fn page(State(api): State<Api>) -> Response {
+    let readings = tokio::task::spawn_blocking(move || of_leader(&api)).await;
+    respond(true, readings.unwrap_or_default())
 }
 
-fn text(api: &Api) -> String {
-    let mut page = Page::default();
-    let now = api.tenure.now();
-    let cluster = api.tenure.cluster();
-    page.gauge("skerry_scheduler_leads", "1 on the leader. Other members have only this metric.");
-    page.value("", 1);
-    page.gauge("skerry_scheduler_bootstrapped", "1 if there is a cluster.");
-    page.value("", u64::from(cluster.is_bootstrapped()));
-    // There are no other metrics before bootstrap.
-    let (Ok(summaries), Ok(regions)) = (cluster.summaries(now), cluster.region_count()) else {
-        return page.text;
-    };
-    page.gauge("skerry_scheduler_regions", "Regions that are known.");
-    page.value("", regions);
+/// The page of a member that does not lead.
+pub(crate) fn page_of_follower() -> Response {
+    respond(false, Vec::new())
+}
+
+fn respond(leads: bool, mut readings: Vec<Reading>) -> Response {
+    let help = "1 on the leader. Only the leader describes the cluster.";
+    readings.push(Reading::new("skerry_scheduler_leads", help, u64::from(leads)));
+    readings.extend(process::readings());
+    let kind = (header::CONTENT_TYPE, "text/plain; version=0.0.4");
+    ([kind], render(Vec::new(), &readings)).into_response()
+}
+
+fn of_leader(api: &Api) -> Vec<Reading> {
+    let (tenure, now) = (&api.tenure, api.tenure.now());
+    let is_bootstrapped = u64::from(tenure.cluster().is_bootstrapped());
+    let mut readings = vec![
+        Reading::new("skerry_scheduler_bootstrapped", "1 if there is a cluster.", is_bootstrapped),
+        Reading::new(
+            "skerry_scheduler_timestamps_total",
+            "Timestamps that this leader has allocated.",
+            tenure.timestamps_allocated(),
+        ),
+    ];
+    let (name, help) = ("skerry_scheduler_member_up", "1 while the member answers its leader.");
+    readings.extend(tenure.members(&api.address).iter().map(|listed| {
+        Reading::new(name, help, u64::from(listed.is_healthy)).with("member", &listed.member.name)
+    }));
+    // These fail before bootstrap, when there is nothing to describe.
+    for of_cluster in [of_stores, of_operators, of_collection] {
+        readings.extend(of_cluster(&tenure.cluster(), now).unwrap_or_default());
+    }
+    readings.extend(of_regions(api, now).unwrap_or_default());
+    readings
+}
+
+fn of_stores(cluster: &Cluster, now: Moment) -> Result<Vec<Reading>> {
+    let mut summaries = cluster.summaries(now)?;
+    summaries.retain(|summary| summary.liveness != Liveness::Tombstone);
+    let mut readings = Vec::new();
     for (name, help, number) in OF_STORES {
-        page.gauge(name, help);
         for summary in &summaries {
             let id = summary.record.id();
-            let number = cluster.holdings(id).map_or(0, |held| number(summary, held));
-            page.value(&format!("{{store=\"{}\"}}", id.get()), number);
+            let number = number(summary, cluster.holdings(id)?);
+            readings.push(Reading::new(name, help, number).with("store", id.get()));
         }
     }
-    page.gauge("skerry_scheduler_operators", "Changes of regions that are under way.");
+    let (name, help) = ("skerry_scheduler_store_silent_seconds", "Time since the last heartbeat.");
+    readings.extend(summaries.iter().map(|StoreSummary { record, .. }| {
+        Reading::new(name, help, record.silence(now).as_secs()).with("store", record.id().get())
+    }));
+    Ok(readings)
+}
+
+fn of_operators(cluster: &Cluster, _: Moment) -> Result<Vec<Reading>> {
+    let mut readings = Vec::new();
+    let (name, help) = ("skerry_scheduler_operators", "Changes of regions that are under way.");
     for kind in KINDS {
-        let running = cluster.operators().map_or(0, |all| all.filter(|it| it.kind == kind).count());
-        page.value(&format!("{{kind=\"{}\"}}", kind.name()), running);
+        let running = cluster.operators()?.filter(|operator| operator.kind == kind).count();
+        readings.push(Reading::new(name, help, running as u64).with("kind", kind.name()));
     }
-    page.text
+    let (name, help) = ("skerry_scheduler_operators_ended_total", "Changes that are over.");
+    for kind in KINDS {
+        for (result, is_done) in [("done", true), ("abandoned", false)] {
+            let reading = Reading::new(name, help, cluster.ended_count(kind, is_done));
+            readings.push(reading.with("kind", kind.name()).with("result", result));
+        }
+    }
+    Ok(readings)
 }
 
-/// Builds the response text, one metric at a time.
-#[derive(Default)]
-struct Page {
-    text: String,
-    name: &'static str,
+fn of_collection(cluster: &Cluster, now: Moment) -> Result<Vec<Reading>> {
+    let gc = cluster.gc_status(now)?;
+    // A timestamp of 0 was never set, so it has lagged for at least as long as this leader has watched.
+    let lag = |ts: u64| match ts {
+        0 => now.since(cluster.began()).as_secs(),
+        ts => now.wall_ms.saturating_sub(Ts::from(ts).physical_ms()) / 1_000,
+    };
+    Ok(vec![
+        Reading::new(
+            "skerry_scheduler_gc_lag_seconds",
+            "The age of the safe point: younger versions are not collected.",
+            lag(gc.marks.gc()),
+        ),
+        Reading::new(
+            "skerry_scheduler_gc_life_time_seconds",
+            "For how long old versions must stay; 0 if only clients start collections.",
+            gc.gc_schedule.life_time.as_secs(),
+        ),
+        Reading::new(
+            "skerry_scheduler_gc_regions_left",
+            "Regions that stores have yet to collect in this round.",
+            gc.stores
+                .iter()
+                .map(|(_, store)| store.report.regions_left)
+                .fold(0, u64::saturating_add),
+        ),
+        Reading::new(
+            "skerry_scheduler_resolved_ts_lag_seconds",
+            "The age of the newest timestamp at which every replica serves stale reads.",
+            lag(cluster.resolved_ts()?),
+        ),
+    ])
 }
 
-impl Page {
-    fn gauge(&mut self, name: &'static str, help: &str) {
-        self.name = name;
-        let _ = writeln!(self.text, "# HELP {name} {help}\n# TYPE {name} gauge");
-    }
+fn of_regions(api: &Api, now: Moment) -> Result<Vec<Reading>> {
+    let (check, silent) = {
+        let cluster = api.tenure.cluster();
+        let silent = cluster.stores()?.filter(|store| store.is_silent(now, cluster.patience()));
+        (cluster.fault_check(now)?, silent.map(|store| store.id()).collect())
+    };
+    let regions = api.tenure.regions_in(KeyBounds::ALL, usize::MAX)?;
+    let faulty = |fault: &str, is_faulty: &dyn Fn(&RegionRecord) -> bool| {
+        let count = regions.iter().filter(|region| is_faulty(region)).count() as u64;
+        Reading::new("skerry_scheduler_faulty_regions", "Regions by fault.", count)
+            .with("fault", fault)
+    };
+    let mut readings = vec![
+        Reading::new("skerry_scheduler_regions", "Regions that are known.", regions.len() as u64),
+        faulty("no-leader", &|region| has_no_leader(region, &silent)),
+    ];
+    readings.extend(FAULTS.map(|(name, fault)| faulty(name, &|it| check.is_broken(fault, it))));
+    Ok(readings)
+}
 
-    fn value(&mut self, labels: &str, value: impl Display) {
-        let _ = writeln!(self.text, "{}{labels} {value}", self.name);
-    }
+/// A leader that has lost its majority steps down without a report, so its last one may still name it.
+fn has_no_leader(region: &RegionRecord, silent: &BTreeSet<StoreId>) -> bool {
+    let heard = region.voters().filter(|peer| !silent.contains(&peer.store())).count();
+    region.leader.is_none_or(|leader| silent.contains(&leader.store()))
+        || 2 * heard <= region.voters().count()
 }

@@ -18,6 +18,7 @@
 //! that serve connections.
 
 mod absent;
+mod activity;
 mod gc;
 mod hot;
 mod input;
@@ -46,6 +47,7 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use serde_json::{Value, json};
 
+pub(crate) use self::metrics::page_of_follower as metrics_of_follower;
 pub(crate) use self::settings::overridden;
 use self::text::calendar;
 use crate::Error;
@@ -94,6 +96,7 @@ pub(crate) fn router(tenure: Arc<Tenure>, address: &str) -> Router {
         .route("/pd/api/v2/ready", get(async || ()))
         .route("/pd/health", get(members::health))
         .route("/metrics", get(metrics::page))
+        .route("/page/activity", get(activity::show))
         // etcd's health path, for probes that know no other.
         .route("/health", get(async || axum::Json(json!({ "health": "true" }))))
         .fallback(unknown_path)

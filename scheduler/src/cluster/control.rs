@@ -225,6 +225,11 @@ impl Cluster {
         Ok(self.operators.history())
     }
 
+    /// The number of operators of a kind that succeeded (`is_done`) or failed.
+    pub fn ended_count(&self, kind: Kind, is_done: bool) -> u64 {
+        self.operators.ended(kind, is_done)
+    }
+
     // ---- Balancers ----------------------------------------------------------------------------------
 
     /// Enables a balancer, or adds a store to an enabled one.

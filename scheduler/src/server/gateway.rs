@@ -215,7 +215,7 @@ impl Gateway {
             Some(Leader::Here(tenure, routes)) if is_local || tenure.group().is_none() => {
                 call(routes, request).await
             }
-            _ if path == "/metrics" => "skerry_scheduler_leads 0\n".into_response(),
+            _ if path == "/metrics" => crate::api::metrics_of_follower(),
             _ if is_local => refusal(no_leader(), is_grpc, was_passed_on),
             _ => self
                 .handle_at_leader(request)

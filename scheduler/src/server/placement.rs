@@ -204,8 +204,13 @@ impl Pd for Placement {
         let request = request.into_inner();
         admit(&self.tenure, request.header.as_ref())?;
         let missing = || status(&Error::Malformed("a store heartbeat without stats".to_string()));
-        let stats = request.stats.ok_or_else(missing)?;
-        let news = self.tenure.cluster().store_heartbeat(stats, self.tenure.now());
+        let (mut stats, now) = (request.stats.ok_or_else(missing)?, self.tenure.now());
+        // The activity has users' keys, and any client can read the rest of a store's statistics.
+        let activity = stats.activity.take();
+        let news = self.tenure.cluster().store_heartbeat(stats.clone(), now);
+        if let Some(activity) = activity.filter(|_| news.is_ok()) {
+            self.tenure.activity().record(&stats, activity, now);
+        }
         if news.as_ref().is_ok_and(|news| news.has_come_up) {
             self.tenure.tick_now();
         }

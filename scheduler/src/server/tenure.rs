@@ -14,7 +14,8 @@
 //! **Invariant.** A process opens its next tenure only after [`Tenure::close`], so no write of the old one can land
 //! after the new one has read the rows, even if both belong to the same term.
 
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::atomic::AtomicU64;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use skerry_proto::types::{ClusterId, Term};
@@ -25,6 +26,7 @@ use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, oneshot, watch};
 use tokio::task::spawn_blocking;
 use tokio::time::{Interval, MissedTickBehavior};
 
+use crate::activity::History;
 use crate::cluster::{Cluster, Decision};
 use crate::config::SchedulerConfig;
 use crate::members::Group;
@@ -52,6 +54,7 @@ pub struct Tenure {
     home: Home,
     /// Held only for arithmetic.
     pub(super) oracle: Mutex<Oracle>,
+    pub(super) timestamps_allocated: AtomicU64,
     /// The permit to write the timestamp limit, so that limits are saved in ascending order.
     pub(super) limit_turn: Arc<Semaphore>,
     /// Set when the tenure ends or the server stops; streams end then.
@@ -65,6 +68,7 @@ pub struct Tenure {
     /// Guards the whole state. Held for a lookup or an insertion, never across an await, a write or a
     /// conversion of many regions.
     cluster: Mutex<Cluster>,
+    activity: Mutex<History>,
     /// The permit to write. Its holder is the only one between a decision and its installation.
     turn: Arc<Semaphore>,
 }
@@ -108,6 +112,8 @@ impl Tenure {
             logger,
             home,
             oracle: Mutex::new(oracle),
+            timestamps_allocated: AtomicU64::new(0),
+            activity: Mutex::default(),
             limit_turn: Arc::new(Semaphore::new(1)),
             stop: watch::Sender::new(false),
             is_over: watch::Sender::new(false),
@@ -159,6 +165,11 @@ impl Tenure {
         self.cluster
             .lock()
             .unwrap_or_else(|_| fatal("a call panicked while it changed the cluster"))
+    }
+
+    /// Locks the requests of the last hour.
+    pub(crate) fn activity(&self) -> MutexGuard<'_, History> {
+        self.activity.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     pub fn now(&self) -> Moment {

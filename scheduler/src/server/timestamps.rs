@@ -6,6 +6,7 @@
 //! 3. A deposed leader could still issue its remaining, lower timestamps. So leadership is confirmed after they are
 //!    taken and before they are returned. If that succeeds, no later tenure had begun when they were requested.
 
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, MutexGuard};
 use std::time::Duration;
 
@@ -38,6 +39,10 @@ impl Tenure {
         Ok(granted)
     }
 
+    pub(crate) fn timestamps_allocated(&self) -> u64 {
+        self.timestamps_allocated.load(Ordering::Relaxed)
+    }
+
     /// Renews the limit ahead of use, so that requests do not wait for it.
     pub(super) async fn keep_window(self: &Arc<Self>) {
         let mut ticks = every(self.config.tso_window_ms / 6);
@@ -67,6 +72,7 @@ impl Tenure {
                 Allocation::Granted(largest) => granted.push(largest),
                 refused => return Some(refused),
             }
+            self.timestamps_allocated.fetch_add(u64::from(*count), Ordering::Relaxed);
         }
         None
     }
