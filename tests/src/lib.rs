@@ -19,6 +19,7 @@
 //! | malformed requests do no harm | a process test | `tests/processes/bad_input.rs` |
 //! | the demo draws and cleans up after itself | a process test in a terminal | `tests/processes/demo.rs` |
 //! | a cluster survives parts that stay down, hang or fill up | a drill | `tests/drills.rs` |
+//! | an alert fires, and the board's queries find data | a drill under [`prometheus`] | `tests/drills/alerts.rs` |
 //! | the scheduler places replicas of real stores | a process test | `tests/placement.rs` |
 //! | documented commands work | nothing: they are found automatically | `tests/processes/typed.rs` |
 //! | third-party clients work | a process test through that client | `tests/processes/clients.rs` |
@@ -50,6 +51,7 @@ pub mod network;
 pub mod power_loss;
 pub mod preload;
 pub mod process;
+pub mod prometheus;
 pub mod proxy;
 pub mod python;
 pub mod sim;

@@ -14,6 +14,7 @@
 //! | the scheduler's data is lost | a new one recovers from the stores |
 //! | the leader of three schedulers is killed; hands over | timestamps after 1 s in the median, 2 s at most; 50 ms |
 //! | one of three nodes is killed, frozen, cut off or wiped | nothing is lost, and nothing is done by hand |
+//! | the cause of each alert; an hour of peace | Prometheus raises that alert; none |
 //! | rolling restarts, ten rounds | no failed write, 99.9 % under 200 ms, the longest 1 s |
 //!
 //! Times are checked at full size only: a machine that also runs the other tests may be arbitrarily slow.
@@ -23,6 +24,7 @@ use std::time::Duration;
 use skerry_tests::text_from_environment;
 
 mod drills {
+    mod alerts;
     mod disks;
     mod far_behind;
     mod full_disks;

@@ -36,6 +36,7 @@ mod error;
 mod guarded;
 mod http;
 mod manual;
+mod monitoring;
 mod node;
 mod playground;
 mod progress;
@@ -89,6 +90,9 @@ enum Command {
     Config(config::Command),
     /// Inspect and change a running cluster
     Ctl(ctl::Arguments),
+    /// Print a Grafana board and alert rules for Prometheus, or explain an alert
+    #[command(subcommand)]
+    Monitoring(monitoring::Command),
     /// Benchmark a running cluster, or one started for the purpose
     Bench(bench::Arguments),
     /// Watch a cluster split, balance itself or survive the death of a store
@@ -178,6 +182,7 @@ fn run(command: Command) -> Result<()> {
         Command::Scheduler(arguments) => scheduler::run(arguments),
         Command::Config(command) => config::run(command),
         Command::Ctl(arguments) => ctl::run(arguments),
+        Command::Monitoring(command) => monitoring::run(command),
         Command::Bench(arguments) => bench::run(arguments),
         Command::Demo(arguments) => demo::run(arguments),
         Command::Completions(arguments) => manual::completions(arguments),

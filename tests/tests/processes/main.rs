@@ -28,6 +28,7 @@ mod program;
 mod protocol;
 mod replication;
 mod settings;
+mod slow_log;
 mod stale_reads;
 mod starts;
 mod typed;

@@ -1,0 +1,170 @@
+//! The Grafana dashboard: a table of panels, and its translation to Grafana's JSON.
+
+use serde_json::{Value, json};
+
+/// A title, one of Grafana's units, and queries with their legends. In a query, `{}` selects the chosen cluster.
+type Panel = (&'static str, &'static str, &'static [(&'static str, &'static str)]);
+
+/// The width of Grafana's grid.
+const COLUMNS: usize = 24;
+
+/// Single numbers at the top. Those of [`ALARMING`] are red unless they are 0.
+#[rustfmt::skip]
+const ALARMING: [Panel; 3] = [
+    ("Regions without a leader", "none", &[(r#"sum(skerry_scheduler_faulty_regions{job="$job",fault="no-leader"})"#, "")]),
+    ("Silent stores", "none", &[("sum(skerry_scheduler_store_silent_seconds{} > bool 20)", "")]),
+    ("Silent schedulers", "none", &[("sum(1 - skerry_scheduler_member_up{})", "")]),
+];
+
+#[rustfmt::skip]
+const NEUTRAL: [Panel; 3] = [
+    ("Regions", "none", &[("sum(skerry_scheduler_regions{})", "")]),
+    ("Data of all replicas", "bytes", &[("sum(skerry_scheduler_store_replica_bytes{})", "")]),
+    ("Versions running", "none", &[("count(count by (version, commit) (skerry_build_info{}))", "")]),
+];
+
+/// Graphs by row. `[]` is the interval for rates. A histogram's name alone stands for its 99th percentile.
+#[rustfmt::skip]
+const ROWS: [(&str, [Panel; 3]); 7] = [
+    ("Clients", [
+        ("Requests", "reqps", &[
+            ("sum by (access) (rate(skerry_request_seconds_count{}[]))", "{{access}}"),
+            ("sum(rate(skerry_scheduler_timestamps_total{}[]))", "timestamps"),
+        ]),
+        ("Latency", "s", &[
+            ("histogram_quantile(0.5, sum by (access, le) (rate(skerry_request_seconds_bucket{}[])))", "{{access}} p50"),
+            ("histogram_quantile(0.99, sum by (access, le) (rate(skerry_request_seconds_bucket{}[])))", "{{access}} p99"),
+        ]),
+        ("Calls by gRPC status (0 is success)", "reqps", &[
+            ("sum by (code) (rate(skerry_rpc_requests_total{}[]))", "{{code}}"),
+            ("sum(rate(skerry_storage_unanswered_total{}[]))", "unanswered (a bug)"),
+        ]),
+    ]),
+    ("The steps of a write", [
+        ("Log sync, p99", "s", &[("skerry_raft_log_sync_seconds", "{{instance}}")]),
+        ("Propose to commit, p99", "s", &[("skerry_raft_commit_seconds", "{{instance}}")]),
+        ("Commit to apply, p99", "s", &[("skerry_raft_apply_seconds", "{{instance}}")]),
+    ]),
+    ("Transactions", [
+        ("Lock wait, p99", "s", &[("skerry_lock_wait_seconds", "{{instance}}")]),
+        ("Requests waiting for a lock", "none", &[("skerry_lock_waiters{}", "{{instance}}")]),
+        ("Conflicts", "ops", &[("sum by (kind) (rate(skerry_txn_conflicts_total{}[]))", "{{kind}}")]),
+    ]),
+    ("Regions", [
+        ("Leaders and replicas", "none", &[
+            ("skerry_raft_leaders{}", "leaders {{instance}}"),
+            ("skerry_raft_replicas{}", "replicas {{instance}}"),
+        ]),
+        ("Faulty regions", "none", &[("sum by (fault) (skerry_scheduler_faulty_regions{})", "{{fault}}")]),
+        ("Elections and moves", "ops", &[
+            ("sum(rate(skerry_raft_elections_won_total{}[]))", "new leaders"),
+            ("sum by (result) (rate(skerry_scheduler_operators_ended_total{}[]))", "operators {{result}}"),
+        ]),
+    ]),
+    ("Disks", [
+        ("Free space", "bytes", &[("skerry_disk_free_bytes{}", "{{instance}}")]),
+        ("Compaction backlog", "bytes", &[
+            ("sum by (instance) (skerry_engine_pending_compaction_bytes{})", "{{instance}}"),
+        ]),
+        ("Writes stopped by the engine", "none", &[("skerry_engine_write_stopped{}", "{{instance}}")]),
+    ]),
+    ("Old versions", [
+        ("Age of the safe point", "s", &[
+            ("max(skerry_scheduler_gc_lag_seconds{})", "safe point"),
+            ("max(skerry_scheduler_gc_life_time_seconds{})", "life time"),
+        ]),
+        ("Records collected", "ops", &[("rate(skerry_gc_dropped_records_total{}[])", "{{instance}}")]),
+        ("Age of the resolved timestamp", "s", &[("max(skerry_scheduler_resolved_ts_lag_seconds{})", "oldest")]),
+    ]),
+    ("Processes", [
+        ("Processor cores", "none", &[("rate(process_cpu_seconds_total{}[])", "{{instance}}")]),
+        ("Memory", "bytes", &[("process_resident_memory_bytes{}", "{{instance}}")]),
+        ("Open files, of the limit", "percentunit", &[("process_open_fds{} / process_max_fds{}", "{{instance}}")]),
+    ]),
+];
+
+pub(super) fn board() -> Value {
+    let mut grid = Grid::default();
+    let color = |color: &str, from: Option<u32>| json!({ "color": color, "value": from });
+    let alarming = ALARMING.map(|it| (it, json!([color("green", None), color("red", Some(1))])));
+    let neutral = NEUTRAL.map(|it| (it, json!([color("text", None)])));
+    for (number, steps) in alarming.into_iter().chain(neutral) {
+        let mut number = panel("stat", number);
+        number["fieldConfig"]["defaults"]["thresholds"] =
+            json!({ "mode": "absolute", "steps": steps });
+        number["options"] = json!({ "reduceOptions": { "calcs": ["last"] }, "graphMode": "none" });
+        grid.place(number, 4, 4);
+    }
+    for (title, graphs) in ROWS {
+        grid.place(
+            json!({ "type": "row", "title": title, "collapsed": false, "panels": [] }),
+            COLUMNS,
+            1,
+        );
+        graphs.into_iter().for_each(|graph| grid.place(panel("timeseries", graph), 8, 8));
+    }
+    json!({
+        "uid": "skerry",
+        "title": "Skerry",
+        "tags": ["skerry"],
+        "schemaVersion": 39,
+        "refresh": "30s",
+        // The cursor is shown in all graphs at once.
+        "graphTooltip": 1,
+        "time": { "from": "now-1h", "to": "now" },
+        "templating": { "list": [
+            { "name": "datasource", "label": "Data source", "type": "datasource", "query": "prometheus" },
+            {
+                "name": "job", "label": "Cluster", "type": "query", "datasource": datasource(),
+                "query": "label_values(skerry_build_info, job)", "refresh": 2,
+            },
+        ] },
+        "panels": grid.panels,
+    })
+}
+
+/// Lays out panels from left to right. All panels of a line must be equally high, and fill it.
+#[derive(Default)]
+struct Grid {
+    panels: Vec<Value>,
+    x: usize,
+    y: usize,
+}
+
+impl Grid {
+    fn place(&mut self, mut panel: Value, width: usize, height: usize) {
+        panel["id"] = json!(self.panels.len() + 1);
+        panel["gridPos"] = json!({ "x": self.x, "y": self.y, "w": width, "h": height });
+        self.panels.push(panel);
+        self.x += width;
+        if self.x == COLUMNS {
+            (self.x, self.y) = (0, self.y + height);
+        }
+    }
+}
+
+fn panel(kind: &str, (title, unit, queries): Panel) -> Value {
+    let targets = queries.iter().zip('A'..).map(|((query, legend), id)| {
+        json!({ "refId": id, "expr": expanded(query), "legendFormat": legend, "datasource": datasource() })
+    });
+    json!({
+        "type": kind,
+        "title": title,
+        "datasource": datasource(),
+        "fieldConfig": { "defaults": { "unit": unit, "min": 0 }, "overrides": [] },
+        "targets": targets.collect::<Value>(),
+    })
+}
+
+/// Expands the abbreviations of the tables above.
+fn expanded(query: &str) -> String {
+    let query = match query.contains('{') {
+        true => query.to_string(),
+        false => format!("histogram_quantile(0.99, rate({query}_bucket{{}}[]))"),
+    };
+    query.replace("{}", r#"{job="$job"}"#).replace("[]", "[$__rate_interval]")
+}
+
+fn datasource() -> Value {
+    json!({ "type": "prometheus", "uid": "${datasource}" })
+}

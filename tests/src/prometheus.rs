@@ -1,0 +1,148 @@
+//! A real Prometheus, with the configuration and the alert rules that `skerry monitoring` prints.
+//!
+//! It is the one on `PATH`, or else Debian's, unpacked below the target directory: installing that package would start
+//! a service.
+
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::process::{Child, Command, Stdio};
+use std::sync::OnceLock;
+use std::time::Duration;
+
+use serde_json::Value;
+
+use crate::process::{Ground, Launch, free_port, target_directory};
+use crate::wait::{self, PATIENCE, Stopwatch};
+
+/// Fetches the package into the current directory. A new machine has no package lists yet.
+const UNPACK: &str = "{ apt-get download prometheus || { apt-get update && apt-get download prometheus; }; } \
+    && dpkg-deb --fsys-tarfile prometheus_*.deb | tar -x --strip-components=3 ./usr/bin/prometheus";
+
+/// Longer than any rule waits or remembers.
+const REAL_PATIENCE: Duration = Duration::from_secs(25 * 60);
+const POLL: Duration = Duration::from_millis(250);
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Pace {
+    /// The files as they are printed.
+    Real,
+    /// The same thresholds, but seconds where the files say minutes.
+    Quick,
+}
+
+/// Dropping it ends the process.
+pub struct Prometheus {
+    process: Child,
+    port: u16,
+    pace: Pace,
+    _ground: Ground,
+}
+
+impl Prometheus {
+    /// Returns once it has scraped every target. Prints the reason and returns `None` if there is no Prometheus here.
+    pub fn start(targets: &[SocketAddr], pace: Pace) -> Option<Prometheus> {
+        static PROGRAM: OnceLock<Result<PathBuf, String>> = OnceLock::new();
+        let program = PROGRAM.get_or_init(program).as_ref();
+        let program = program.map_err(|why| crate::not_tested("board and alerts", why)).ok()?;
+        let (ground, port) = (Ground::new(), free_port());
+        let adapt = |text: String| text.lines().map(|line| adapted(line, targets, pace)).collect();
+        let [configuration, rules]: [String; 2] = ["prometheus", "alerts"].map(printed).map(adapt);
+        ground.file("skerry-alerts.yml", &rules);
+        let process = Command::new(program)
+            .arg("--config.file")
+            .arg(ground.file("prometheus.yml", &configuration))
+            .arg("--storage.tsdb.path")
+            .arg(ground.path("data"))
+            .args([&format!("--web.listen-address=127.0.0.1:{port}"), "--log.level=error"])
+            .stdout(Stdio::null())
+            .spawn()
+            .expect("Prometheus starts");
+        let prometheus = Prometheus { process, port, pace, _ground: ground };
+        prometheus.until(&format!("count(up == 1) == {}", targets.len()), true);
+        Some(prometheus)
+    }
+
+    /// Returns the series that a query finds now; none while Prometheus starts. Panics if the query is invalid.
+    pub fn query(&self, query: &str) -> Vec<Value> {
+        let output = Command::new("curl")
+            .args(["--silent", "--noproxy", "*", "--data-urlencode", &format!("query={query}")])
+            .arg(format!("http://127.0.0.1:{}/api/v1/query", self.port))
+            .output()
+            .expect("curl is installed");
+        let answer: Value = serde_json::from_slice(&output.stdout).unwrap_or_default();
+        assert_ne!(answer["errorType"], "bad_data", "{query}: {answer}");
+        answer["data"]["result"].as_array().cloned().unwrap_or_default()
+    }
+
+    /// Waits until `query` finds something, or nothing, and returns what it finds.
+    #[track_caller]
+    pub fn until(&self, query: &str, finds: bool) -> Vec<Value> {
+        let patience = if self.pace == Pace::Real { REAL_PATIENCE } else { 2 * PATIENCE };
+        let found = wait::poll(patience, || {
+            wait::let_pass(POLL);
+            Some(self.query(query)).filter(|series| series.is_empty() != finds)
+        });
+        found.unwrap_or_else(|| panic!("{query} still finds {:?}", self.query(query)))
+    }
+
+    /// Checks that `alert` is neither pending nor firing before `cause`, and fires after it.
+    #[track_caller]
+    pub fn fires_after(&self, alert: &str, cause: impl FnOnce()) {
+        self.until_silent(alert);
+        let watch = Stopwatch::start();
+        cause();
+        self.until(&format!(r#"ALERTS{{alertname="{alert}",alertstate="firing"}}"#), true);
+        println!("drill: {alert} fires after {:.0?}", watch.elapsed());
+    }
+
+    #[track_caller]
+    pub fn until_silent(&self, alert: &str) {
+        self.until(&format!(r#"ALERTS{{alertname="{alert}"}}"#), false);
+    }
+}
+
+impl Drop for Prometheus {
+    fn drop(&mut self) {
+        let _ = self.process.kill().and_then(|()| self.process.wait());
+    }
+}
+
+/// Returns the output of `skerry monitoring FILE`.
+pub fn printed(file: &str) -> String {
+    let ended = Launch::of("monitoring").argument(file).run_to_end();
+    ended.assert_clean();
+    ended.stdout
+}
+
+/// Adapts one line of either file to a test.
+fn adapted(line: &str, targets: &[SocketAddr], pace: Pace) -> String {
+    let (key, value) = line.split_once(": ").unwrap_or((line, ""));
+    let line = match key.trim() {
+        "- targets" => {
+            format!("{key}: {:?}", Vec::from_iter(targets.iter().map(|it| it.to_string())))
+        }
+        _ if pace == Pace::Real => line.to_string(),
+        "scrape_interval" | "evaluation_interval" => format!("{key}: 1s"),
+        "for" if value.ends_with('m') => format!("{key}: 1s"),
+        _ => line.replace("[5m]", "[10s]"),
+    };
+    line + "\n"
+}
+
+fn program() -> Result<PathBuf, String> {
+    let unpacked = target_directory().join("prometheus");
+    let runs = |program: &PathBuf| Command::new(program).arg("--version").output().is_ok();
+    if let Some(program) = [PathBuf::from("prometheus"), unpacked.clone()].into_iter().find(runs) {
+        return Ok(program);
+    }
+    // In a folder of its own, so that an interrupted download is never taken for the program.
+    let folder = tempfile::tempdir_in(target_directory()).map_err(|error| error.to_string())?;
+    let output = Command::new("sh").args(["-c", UNPACK]).current_dir(&folder).output();
+    let output = output.map_err(|error| error.to_string())?;
+    if !output.status.success() {
+        let said = String::from_utf8_lossy(&output.stderr);
+        return Err(format!("prometheus is not on PATH, and Debian's cannot be had: {said}"));
+    }
+    std::fs::rename(folder.path().join("prometheus"), &unpacked).map_err(|it| it.to_string())?;
+    Ok(unpacked)
+}

@@ -1,0 +1,183 @@
+//! The board and the alerts under a real Prometheus: each alert fires when its cause is brought about, and none in
+//! peace. At full size the rules wait as long as they do in production.
+
+use std::collections::BTreeSet;
+use std::io::Write;
+use std::net::{SocketAddr, TcpStream};
+use std::time::Duration;
+
+use rustix::process::{Pid, Resource, Rlimit, prlimit};
+use serde_json::Value;
+use skerry_proto::types::Ts;
+use skerry_raftstore::engine::disk::Disk;
+use skerry_raftstore::time::{Clock, SystemClock};
+use skerry_tests::chaos::{Cluster, WriteLoad, Writers};
+use skerry_tests::members::Members;
+use skerry_tests::process::{Ground, Launch, ctl};
+use skerry_tests::prometheus::{Pace, Prometheus, printed};
+use skerry_tests::small_disk::SmallDisk;
+use skerry_tests::wait::{Stopwatch, let_pass, until};
+
+use crate::is_full_size;
+
+const FILES_MAX: u64 = 200;
+const LOAD: WriteLoad =
+    WriteLoad { clients: 8, keys: 100, value_size: 1_000, pause: Duration::from_millis(100) };
+
+fn watch(targets: impl IntoIterator<Item = SocketAddr>) -> Option<Prometheus> {
+    let pace = if is_full_size() { Pace::Real } else { Pace::Quick };
+    Prometheus::start(&Vec::from_iter(targets), pace)
+}
+
+#[test]
+fn every_alert_has_a_drill() {
+    for line in printed("alerts").lines() {
+        if let Some((_, alert)) = line.split_once("- alert: ") {
+            assert!(include_str!("alerts.rs").contains(&format!("{alert:?}")), "{alert}");
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_playground_in_peace_fills_every_panel_and_raises_no_alert() {
+    let ground = Ground::new();
+    let launch = ground.replicated_playground().with("--config", ground.file("usual.toml", ""));
+    let (playground, addresses) = (launch.start(), launch.addresses());
+    let status = |store| SocketAddr::new(addresses.status.ip(), addresses.status.port() + store);
+    let Some(prometheus) = watch((0..3).map(status).chain([addresses.scheduler])) else { return };
+    let writers = Writers::start(addresses.scheduler, LOAD, 22);
+    let (queries, peace) = (board_queries(), Stopwatch::start());
+    for name in metric_names(&(queries.join(" ") + &printed("alerts"))) {
+        assert!(!prometheus.query(&name).is_empty(), "no target has {name}");
+    }
+    for query in queries {
+        prometheus.until(&query.replace("$job", "skerry").replace("$__rate_interval", "1m"), true);
+    }
+    while is_full_size() && peace.elapsed() < Duration::from_secs(3_600) {
+        for words in ["txn put alice 70 bob 30", "txn scan", "raw get alice"] {
+            ctl(addresses.scheduler, words);
+        }
+        let_pass(Duration::from_secs(5));
+    }
+    // The quick rules take seconds for minutes, and a machine that runs other tests can be slow for that long.
+    let ignored = if is_full_size() { "" } else { ".*Slow|.*Hangs|SkerryDiskLow" };
+    let fired =
+        format!(r#"last_over_time(ALERTS{{alertstate="firing",alertname!~"{ignored}"}}[2h])"#);
+    assert_eq!(prometheus.query(&fired), [] as [Value; 0]);
+    let pending = prometheus.query("count by (alertname) (last_over_time(ALERTS[2h]))").len();
+    let (writes, took) = (writers.stop().await.acknowledged, peace.elapsed());
+    println!(
+        "drill: {writes} writes in {took:.0?} of peace: no alert fired, {pending} were pending"
+    );
+    playground.stop().assert_clean();
+}
+
+fn board_queries() -> Vec<String> {
+    let board: Value = serde_json::from_str(&printed("board")).expect("the board is JSON");
+    let panels = board["panels"].as_array().expect("it has panels");
+    let targets = panels.iter().filter_map(|panel| panel["targets"].as_array()).flatten();
+    targets.map(|target| target["expr"].as_str().expect("a query").to_string()).collect()
+}
+
+fn metric_names(text: &str) -> BTreeSet<String> {
+    let words = text.split(|letter: char| !letter.is_alphanumeric() && letter != '_');
+    let names = words.filter(|word| word.starts_with("skerry_") || word.starts_with("process_"));
+    let names: BTreeSet<String> = names.map(String::from).collect();
+    assert!(names.len() > 30, "{names:?}");
+    names
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn disks_that_are_slow_or_hang_raise_their_alerts() {
+    let Some(cluster) = Cluster::start_on_slow_disks(3, "").await else { return };
+    let stores = (0..3).map(|number| cluster.launch(number).addresses().status);
+    let Some(prometheus) = watch(stores.chain([cluster.scheduler()])) else { return };
+    let writers = Writers::start(cluster.scheduler(), LOAD, 22);
+    let all_take = |time| (0..3).for_each(|number| cluster.disk(number).takes(time));
+    prometheus.fires_after("SkerryDiskHangs", || cluster.disk(0).hangs());
+    all_take(Duration::ZERO);
+    prometheus.until_silent("SkerryDiskHangs");
+    prometheus.fires_after("SkerryDiskSlow", || cluster.disk(0).takes(Duration::from_millis(300)));
+    prometheus.fires_after("SkerryRequestsSlow", || all_take(Duration::from_millis(1_200)));
+    all_take(Duration::ZERO);
+    assert_eq!(writers.stop().await.lost, [] as [bytes::Bytes; 0]);
+    cluster.stop();
+}
+
+#[test]
+fn a_neglected_store_raises_its_alerts() {
+    let ground = Ground::new();
+    let Some(disk) = SmallDisk::mount(ground.path("disk"), "200m") else {
+        return skerry_tests::not_tested("alerts about space", "mounting a disk is not allowed");
+    };
+    let scheduler = ground.scheduler().start();
+    let address = scheduler.addresses().scheduler;
+    let launch = ground.member(address, "unused").with("--data-dir", disk.path().join("store"));
+    let mut store = Some(launch.start());
+    let order = |words: &str| ctl(address, words).assert_clean();
+    // Before the first round of collection, while the safe point is still below that timestamp.
+    let two_days_ago = Ts::compose(SystemClock.wall_ms() - 2 * 86_400_000, 0).get();
+    order(&format!("gc barrier set forgotten {two_days_ago} --ttl 86400"));
+    order("config set max-replicas 1");
+    let Some(prometheus) = watch([address, launch.addresses().status]) else { return };
+
+    prometheus.fires_after("SkerryGcBehind", || order("gc run"));
+    prometheus.fires_after("SkerryReplicasMissing", || order("config set max-replicas 3"));
+    let leave_free = |percent: u64| {
+        let Disk { capacity, free } = Disk::of(disk.path()).expect("it is mounted");
+        let filler = vec![7; (free - capacity * percent / 100) as usize];
+        std::fs::write(disk.path().join(format!("filler-{percent}")), filler).expect("it fits");
+    };
+    prometheus.fires_after("SkerryDiskLow", || leave_free(26));
+    prometheus.fires_after("SkerryDiskFull", || leave_free(15));
+    prometheus.fires_after("SkerryRestartsOften", || {
+        for restarts in 1..=3 {
+            store.take().expect("it runs").kill();
+            store = Some(launch.start());
+            let seen = format!("changes(process_start_time_seconds[1h]) == {restarts}");
+            prometheus.until(&seen, true);
+        }
+    });
+    let limit = Rlimit { current: Some(FILES_MAX), maximum: Some(FILES_MAX) };
+    prlimit(Pid::from_raw(scheduler.id() as i32), Resource::Nofile, limit).expect("it is a child");
+    let open = std::fs::read_dir(format!("/proc/{}/fd", scheduler.id())).expect("it runs").count();
+    let mut leaked = Vec::new();
+    prometheus.fires_after("SkerryFilesRunOut", || {
+        leaked.extend((open as u64..FILES_MAX * 9 / 10).map(|_| kept_alive(address)));
+    });
+}
+
+/// Returns a connection that has made one request, like those that a careless client leaks.
+fn kept_alive(address: SocketAddr) -> TcpStream {
+    let mut stream = TcpStream::connect(address).expect("the scheduler listens");
+    write!(stream, "GET /pd/ping HTTP/1.1\r\nHost: {address}\r\n\r\n").expect("it reads");
+    stream
+}
+
+#[test]
+fn machines_that_die_one_by_one_raise_their_alerts() {
+    let (ground, mut members) = (Ground::new(), Members::default());
+    members.add(&Members::schedulers(&ground, 3));
+    let small = ground.file("small.toml", "[storage]\ndisk-reserve-size = \"0B\"\n");
+    let launches: Vec<Launch> = ["a", "b", "c"]
+        .map(|name| ground.member(members.address(0), name).with("--config", &small))
+        .into();
+    let mut stores: Vec<_> = launches.iter().map(Launch::start).collect();
+    until("every region has three replicas", || {
+        members.ctl("ready --replicas 3").status.success().then_some(())
+    });
+    let targets = launches.iter().map(|launch| launch.addresses().status);
+    let Some(prometheus) = watch(targets.chain((0..3).map(|it| members.address(it)))) else {
+        return;
+    };
+    let mut kill_store = || _ = stores.pop().expect("one runs").kill();
+    prometheus.fires_after("SkerryStoreDown", &mut kill_store);
+    prometheus.fires_after("SkerryRegionsUnavailable", &mut kill_store);
+    let leader = members.leader();
+    let mut kill_scheduler =
+        |after_leader: usize| _ = members.take((leader + after_leader) % 3).kill();
+    prometheus.fires_after("SkerrySchedulerDown", || kill_scheduler(1));
+    prometheus.fires_after("SkerryStoreCutOff", || {
+        prometheus.fires_after("SkerryNoScheduler", || kill_scheduler(2));
+    });
+}
