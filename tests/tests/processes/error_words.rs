@@ -61,10 +61,21 @@ async fn of_writes(Leader { mut store, context }: Leader) -> Said {
     let pessimistic_actions = vec![PessimisticAction::DoPessimisticCheck.into()];
     let pessimistic = PrewriteRequest { for_update_ts: 12, pessimistic_actions, ..prewrite(12) };
     let lost = store.kv_prewrite(pessimistic).await.expect("an answer").into_inner();
+    let lock = Mutation { op: Op::PessimisticLock.into(), key: "k".into(), ..Default::default() };
+    let after_commit = PessimisticLockRequest {
+        context: Some(context.clone()),
+        mutations: vec![lock],
+        primary_lock: "k".into(),
+        start_version: 10,
+        for_update_ts: 21,
+        ..Default::default()
+    };
+    let over = store.kv_pessimistic_lock(after_commit).await.expect("an answer").into_inner();
     Said::from([
         ("a prewrite meets a newer commit", conflict.errors[0].retryable.clone()),
         ("a commit finds no lock", unlocked.error.expect("an error").retryable),
         ("a prewrite finds no pessimistic lock", lost.errors[0].abort.clone()),
+        ("a pessimistic lock comes after its transaction's end", over.errors[0].abort.clone()),
     ])
 }
 
