@@ -12,7 +12,7 @@ use criterion::{
 use raft::eraftpb::Entry;
 use skerry_benches::{SyncProbe, VALUE_BYTES, in_parallel, key, plain_rocks, synced, value};
 use skerry_raftstore::config::{RaftEngineConfig, RocksConfig};
-use skerry_raftstore::engine::log::{LogBatch, LogEngine, LogOperation};
+use skerry_raftstore::engine::log::{LogEngine, LogOperation};
 use skerry_raftstore::engine::memory::MemoryEngine;
 use skerry_raftstore::engine::rocks::RocksEngine;
 use skerry_raftstore::engine::{ColumnFamily, Durability, Engine, KeyRange, WriteBatch};
@@ -200,8 +200,7 @@ fn append(group: &mut Group<'_>, name: &str, log: &dyn LogEngine) {
             index += 1;
             let mut entry = Entry { index, term: 5, ..Entry::default() };
             entry.data = value(index, VALUE_BYTES).into();
-            let mut batch = LogBatch::new();
-            batch.push(LogOperation::Append(1, vec![entry]));
+            let batch = vec![LogOperation::Append(1, vec![entry])];
             log.write(batch, Durability::Synced).expect("write")
         });
     });

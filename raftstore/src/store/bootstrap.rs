@@ -16,7 +16,7 @@ use prost::Message as _;
 use skerry_proto::metapb;
 use skerry_proto::raft_serverpb::{PeerState, RegionLocalState};
 
-use crate::engine::log::{LogBatch, LogEngine, LogOperation};
+use crate::engine::log::{LogEngine, LogOperation};
 use crate::engine::{ColumnFamily, Durability, Engine, KeyRange, WriteBatch};
 use crate::keys;
 use crate::state::{INITIAL_INDEX, initial_apply_state, initial_hard_state, local_state};
@@ -72,10 +72,11 @@ fn write(
 
 fn begin_log(log: &dyn LogEngine, region_id: u64) -> Result<()> {
     let state = initial_hard_state(&raft::eraftpb::HardState::default());
-    let mut logged = LogBatch::new();
     // Clear anything left by an attempt that crashed.
-    logged.push(LogOperation::Clean(region_id));
-    logged.push(LogOperation::State(region_id, local_state(&state, INITIAL_INDEX)));
+    let logged = vec![
+        LogOperation::Clean(region_id),
+        LogOperation::State(region_id, local_state(&state, INITIAL_INDEX)),
+    ];
     log.write(logged, Durability::Synced).map(|_| ())
 }
 
@@ -101,8 +102,7 @@ pub fn confirm(engine: &dyn Engine) -> Result<()> {
 
 /// Removes the prepared region because the cluster was bootstrapped with another. The marker is removed last.
 pub fn withdraw(engine: &dyn Engine, log: &dyn LogEngine, region_id: u64) -> Result<()> {
-    let mut logged = LogBatch::new();
-    logged.push(LogOperation::Clean(region_id));
+    let logged = vec![LogOperation::Clean(region_id)];
     log.write(logged, Durability::Synced)?;
     let mut batch = WriteBatch::new();
     batch.delete(RAFT, keys::region_state(region_id));

@@ -12,7 +12,6 @@
 use crate::Result;
 use crate::effects::Effects;
 use crate::engine::Durability;
-use crate::engine::log::LogBatch;
 use crate::environment::{Counters, Environment};
 use crate::message::{LogTask, Persisted};
 use crate::planted::planted;
@@ -28,13 +27,13 @@ impl LogWriter {
 
     /// Persists the tasks in one write.
     pub(super) fn round(&mut self, tasks: Vec<LogTask>, effects: &mut Effects) -> Result<()> {
-        let mut log = LogBatch::new();
+        let mut log = Vec::new();
         let mut must_sync = false;
         // Hold the credits until the write completes.
         let mut credits = Vec::with_capacity(tasks.len());
         for task in tasks {
             must_sync |= task.must_sync;
-            task.operations.into_iter().for_each(|operation| log.push(operation));
+            log.extend(task.operations);
             let LogTask { region_id, serial, number, .. } = task;
             credits.push(task.credit);
             effects.persisted.push(Persisted { region_id, serial, number });

@@ -17,7 +17,7 @@ use skerry_proto::raft_serverpb::{PeerState, RaftApplyState, RaftLocalState, Reg
 use skerry_proto::types::RegionId;
 
 use crate::background::{clean_range, install_snapshot};
-use crate::engine::log::{LogBatch, LogOperation};
+use crate::engine::log::LogOperation;
 use crate::engine::{ColumnFamily, Durability, Engine, KeyRange, WriteBatch};
 use crate::environment::Environment;
 use crate::keys;
@@ -102,8 +102,7 @@ fn forget(environment: &Environment, region: &metapb::Region) -> Result<()> {
     if log.state(region.id)?.is_none() && log.bounds(region.id)?.is_none() {
         return Ok(());
     }
-    let mut batch = LogBatch::new();
-    batch.push(LogOperation::Clean(region.id));
+    let batch = vec![LogOperation::Clean(region.id)];
     log.write(batch, Durability::Synced)?;
     Ok(())
 }
@@ -139,9 +138,8 @@ fn restore_raft_state(environment: &Environment, region_id: RegionId, index: u64
     if replaced {
         return Ok(());
     }
-    let mut batch = LogBatch::new();
-    batch.push(LogOperation::Clean(region_id.get()));
-    batch.push(LogOperation::State(region_id.get(), copy));
+    let batch =
+        vec![LogOperation::Clean(region_id.get()), LogOperation::State(region_id.get(), copy)];
     environment.log.write(batch, Durability::Synced)?;
     Ok(())
 }

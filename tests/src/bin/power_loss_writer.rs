@@ -19,7 +19,7 @@ use raft::eraftpb::Entry;
 use skerry_proto::raft_serverpb::RaftLocalState;
 use skerry_raftstore::config::{ByteSize, RaftEngineConfig, RocksConfig};
 use skerry_raftstore::engine::directory::{DataDirectory, Identity, LogKind, Purpose};
-use skerry_raftstore::engine::log::{LogBatch, LogEngine, LogOperation};
+use skerry_raftstore::engine::log::{LogEngine, LogOperation};
 use skerry_raftstore::engine::rocks::RocksEngine;
 use skerry_raftstore::engine::{ColumnFamily, Durability, Engine, KeyRange, WriteBatch};
 use skerry_raftstore::time::splitmix64;
@@ -223,7 +223,7 @@ impl Records for LogRecords {
     }
 
     fn write(&self, thread: u64, number: u64, durability: Durability) {
-        let mut batch = LogBatch::new();
+        let mut batch = Vec::new();
         for region in LogRecords::regions(thread) {
             let data = content(thread, number);
             let entry = Entry { index: number, term: 1, data, ..Entry::default() };

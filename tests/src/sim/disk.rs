@@ -21,7 +21,7 @@ use bytes::Bytes;
 use raft::eraftpb::Entry;
 use skerry_proto::raft_serverpb::RaftLocalState;
 use skerry_raftstore::engine::log::memory::MemoryLog;
-use skerry_raftstore::engine::log::{LogBatch, LogBounds, LogEngine, LogOperation};
+use skerry_raftstore::engine::log::{LogBounds, LogEngine, LogOperation};
 use skerry_raftstore::engine::memory::MemoryEngine;
 use skerry_raftstore::engine::{
     ColumnFamily, Durability, Engine, KeyRange, Operation, TableWriter, View, WriteBatch,
@@ -363,8 +363,8 @@ impl Ledger {
         ledger
     }
 
-    fn write(&mut self, batch: &LogBatch, durability: Durability) {
-        for operation in batch.operations() {
+    fn write(&mut self, batch: &[LogOperation], durability: Durability) {
+        for operation in batch {
             let region = match operation {
                 LogOperation::Append(region, entries) => {
                     if let Some(entry) = entries.last() {
@@ -396,11 +396,11 @@ impl Ledger {
 }
 
 impl LogEngine for PluggedLog {
-    fn write(&self, batch: LogBatch, durability: Durability) -> Result<u64> {
+    fn write(&self, batch: Vec<LogOperation>, durability: Durability) -> Result<u64> {
         self.plug.pass()?;
         let mut digest = self.plug.digest();
         digest.number(u64::from(durability == Durability::Synced));
-        for operation in batch.operations() {
+        for operation in &batch {
             match operation {
                 LogOperation::Append(region, entries) => {
                     digest.number(*region);
@@ -461,8 +461,7 @@ mod tests {
 
     fn append(disk: &Disk, index: u64, durability: Durability) {
         let entry = Entry { index, term: 1, ..Entry::default() };
-        let mut batch = LogBatch::new();
-        batch.push(LogOperation::Append(4, vec![entry]));
+        let batch = vec![LogOperation::Append(4, vec![entry])];
         disk.log().write(batch, durability).expect("the power is on");
     }
 

@@ -14,7 +14,7 @@ use skerry_raftstore::config::{RaftEngineConfig, RocksConfig};
 use skerry_raftstore::engine::log::memory::MemoryLog;
 use skerry_raftstore::engine::log::raft_engine::RaftEngineLog;
 use skerry_raftstore::engine::log::rocks::RocksLog;
-use skerry_raftstore::engine::log::{LogBatch, LogEngine, LogOperation};
+use skerry_raftstore::engine::log::{LogEngine, LogOperation};
 use skerry_raftstore::engine::memory::MemoryEngine;
 use skerry_raftstore::engine::rocks::RocksEngine;
 use skerry_raftstore::engine::{ColumnFamily, Durability, Engine, KeyRange, WriteBatch};
@@ -48,9 +48,7 @@ fn entry(index: u64, term: u64) -> Entry {
 }
 
 fn write(log: &dyn LogEngine, operations: impl IntoIterator<Item = LogOperation>) {
-    let mut batch = LogBatch::new();
-    operations.into_iter().for_each(|operation| batch.push(operation));
-    log.write(batch, Durability::Synced).expect("a log is written");
+    log.write(Vec::from_iter(operations), Durability::Synced).expect("a log is written");
 }
 
 /// Sets up a log truncated at index 3, with entries 4 and 5 of terms 4 and 5.

@@ -18,7 +18,7 @@ use crate::config::{RaftEngineConfig, RocksConfig};
 use crate::engine::Durability;
 use crate::engine::log::raft_engine::RaftEngineLog;
 use crate::engine::log::rocks::RocksLog;
-use crate::engine::log::{LogBatch, LogEngine, LogOperation};
+use crate::engine::log::{LogEngine, LogOperation};
 use crate::{Error, Result};
 
 /// Bytes of entries copied per batch. Bounds memory use.
@@ -119,7 +119,7 @@ fn move_log(
     for region in old.regions()? {
         copy_region(&*old, &*new, region, at)?;
     }
-    new.write(LogBatch::new(), Durability::Synced)?;
+    new.write(Vec::new(), Durability::Synced)?;
     at(Boundary::Copied)?;
     verify(&*old, &*new)?;
     at(Boundary::Verified)?;
@@ -139,8 +139,7 @@ fn copy_region(
     at: AtBoundary<'_>,
 ) -> Result<()> {
     if let Some(state) = old.state(region)? {
-        let mut batch = LogBatch::new();
-        batch.push(LogOperation::State(region, state));
+        let batch = vec![LogOperation::State(region, state)];
         new.write(batch, Durability::Buffered)?;
         at(Boundary::BatchWritten)?;
     }
@@ -149,8 +148,7 @@ fn copy_region(
     while next <= bounds.last {
         let entries = old.entries(region, next, bounds.last + 1, BATCH_BYTES_MAX)?;
         next += entries.len() as u64;
-        let mut batch = LogBatch::new();
-        batch.push(LogOperation::Append(region, entries));
+        let batch = vec![LogOperation::Append(region, entries)];
         new.write(batch, Durability::Buffered)?;
         at(Boundary::BatchWritten)?;
     }

@@ -7,7 +7,7 @@ use skerry_proto::raft_serverpb::RaftLocalState;
 use super::migrate::Boundary;
 use super::*;
 use crate::engine::Durability;
-use crate::engine::log::{LogBatch, LogOperation};
+use crate::engine::log::LogOperation;
 
 const STORE: Purpose = Purpose { kind: Kind::Store, ..Purpose::SCHEDULER };
 const FULL: Identity = Identity { cluster_id: Some(71), store_id: Some(4), api_version: Some(1) };
@@ -198,12 +198,13 @@ fn fill(log: &dyn LogEngine) {
         range.map(entry).collect()
     };
     let state = RaftLocalState { hard_state: Bytes::from_static(b"vote"), last_index: 9 };
-    let mut batch = LogBatch::new();
-    batch.push(LogOperation::Append(4, entries(1..60, 50_000)));
-    batch.push(LogOperation::State(8, state.clone()));
-    batch.push(LogOperation::Append(12, entries(1..30, 10)));
-    batch.push(LogOperation::State(12, state));
-    batch.push(LogOperation::CompactTo(12, 17));
+    let batch = vec![
+        LogOperation::Append(4, entries(1..60, 50_000)),
+        LogOperation::State(8, state.clone()),
+        LogOperation::Append(12, entries(1..30, 10)),
+        LogOperation::State(12, state),
+        LogOperation::CompactTo(12, 17),
+    ];
     log.write(batch, Durability::Synced).expect("writes");
 }
 

@@ -11,7 +11,7 @@ use raft::eraftpb::Entry;
 use skerry_proto::raft_serverpb::RaftLocalState;
 
 use super::outlook::PendingBounds;
-use super::{LogBatch, LogBounds, LogEngine, LogOperation, outside};
+use super::{LogBounds, LogEngine, LogOperation, outside};
 use crate::Result;
 use crate::engine::Durability;
 
@@ -29,7 +29,7 @@ struct Content {
     /// The state that survives any crash.
     durable: BTreeMap<u64, Region>,
     /// The batches since the last sync, oldest first.
-    unsynced: Vec<LogBatch>,
+    unsynced: Vec<Vec<LogOperation>>,
 }
 
 #[derive(Clone, Debug, Default)]
@@ -84,12 +84,12 @@ impl MemoryLog {
 }
 
 impl LogEngine for MemoryLog {
-    fn write(&self, batch: LogBatch, durability: Durability) -> Result<u64> {
+    fn write(&self, batch: Vec<LogOperation>, durability: Durability) -> Result<u64> {
         let mut content = self.content();
         let current = |region| content.present.get(&region).and_then(Region::bounds);
         let mut outlook = PendingBounds::from(&current);
         let mut bytes = 0;
-        for operation in batch.operations() {
+        for operation in &batch {
             match operation {
                 LogOperation::Append(region, entries) => {
                     outlook.append(*region, entries);
@@ -162,8 +162,8 @@ impl LogEngine for MemoryLog {
 }
 
 /// Applies a validated batch.
-fn apply(regions: &mut BTreeMap<u64, Region>, batch: &LogBatch) {
-    for operation in batch.operations() {
+fn apply(regions: &mut BTreeMap<u64, Region>, batch: &[LogOperation]) {
+    for operation in batch {
         match operation {
             LogOperation::Append(region, entries) => {
                 let region = regions.entry(*region).or_default();

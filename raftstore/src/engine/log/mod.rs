@@ -30,7 +30,7 @@ pub mod rocks;
 #[cfg(test)]
 mod tests;
 
-/// One part of a [`LogBatch`]. Regions are plain numbers here, as on disk.
+/// One change to a region's log. A *batch* is a list of them. Regions are plain numbers here, as on disk.
 #[derive(Clone, Debug, PartialEq)]
 pub enum LogOperation {
     /// Adds entries (contract, 2).
@@ -41,31 +41,6 @@ pub enum LogOperation {
     CompactTo(u64, u64),
     /// Deletes the region (contract, 4).
     Clean(u64),
-}
-
-/// Changes to the logs of many regions that become durable together.
-#[derive(Clone, Debug, Default, PartialEq)]
-pub struct LogBatch {
-    operations: Vec<LogOperation>,
-}
-
-impl LogBatch {
-    pub fn new() -> LogBatch {
-        LogBatch::default()
-    }
-
-    pub fn push(&mut self, operation: LogOperation) {
-        self.operations.push(operation);
-    }
-
-    /// The changes, in order.
-    pub fn operations(&self) -> &[LogOperation] {
-        &self.operations
-    }
-
-    pub fn is_empty(&self) -> bool {
-        self.operations.is_empty()
-    }
 }
 
 /// The index range of a region's stored entries.
@@ -80,7 +55,7 @@ pub struct LogBounds {
 /// The log engine. See the contract above; shared by all threads, written by one.
 pub trait LogEngine: Send + Sync {
     /// Applies `batch` atomically. Returns the bytes written, for the write amplification in `/metrics`.
-    fn write(&self, batch: LogBatch, durability: Durability) -> Result<u64>;
+    fn write(&self, batch: Vec<LogOperation>, durability: Durability) -> Result<u64>;
 
     /// The raft state of a region, if it has one.
     fn state(&self, region: u64) -> Result<Option<RaftLocalState>>;

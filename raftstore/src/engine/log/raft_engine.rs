@@ -30,7 +30,7 @@ use raft_engine::{Command, Config, MessageExt, ReadableSize, RecoveryMode};
 use skerry_proto::raft_serverpb::RaftLocalState;
 
 use super::outlook::PendingBounds;
-use super::{LogBatch, LogBounds, LogEngine, LogOperation, outside};
+use super::{LogBounds, LogEngine, LogOperation, outside};
 use crate::config::RaftEngineConfig;
 use crate::engine::Durability;
 use crate::{Error, Result};
@@ -148,7 +148,7 @@ impl RaftEngineLog {
 }
 
 impl LogEngine for RaftEngineLog {
-    fn write(&self, batch: LogBatch, durability: Durability) -> Result<u64> {
+    fn write(&self, batch: Vec<LogOperation>, durability: Durability) -> Result<u64> {
         // Poisoning is harmless: a writer panics only during validation, before any change, or in a failed sync, which
         // terminates the process.
         let _writer = self.writer.lock().unwrap_or_else(PoisonError::into_inner);
@@ -156,7 +156,7 @@ impl LogEngine for RaftEngineLog {
         let mut outlook = PendingBounds::from(&current);
         let mut target = raft_engine::LogBatch::default();
         let failed = |error| failed("writing the raft log", &self.directory, error);
-        for operation in batch.operations() {
+        for operation in &batch {
             RaftEngineLog::translate(operation, &mut outlook, &mut target).map_err(failed)?;
         }
         let synced = durability == Durability::Synced;

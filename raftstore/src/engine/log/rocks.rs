@@ -22,7 +22,7 @@ use rocksdb::{DB, DBCompressionType, DBRecoveryMode, Options, ReadOptions, Write
 use skerry_proto::raft_serverpb::RaftLocalState;
 
 use super::outlook::PendingBounds;
-use super::{LogBatch, LogBounds, LogEngine, LogOperation, outside};
+use super::{LogBounds, LogEngine, LogOperation, outside};
 use crate::config::RocksConfig;
 use crate::engine::{Durability, files, torn_manifest, torn_wal};
 use crate::{Error, Result};
@@ -122,13 +122,13 @@ impl RocksLog {
 }
 
 impl LogEngine for RocksLog {
-    fn write(&self, batch: LogBatch, durability: Durability) -> Result<u64> {
+    fn write(&self, batch: Vec<LogOperation>, durability: Durability) -> Result<u64> {
         // A writer panics only while it checks its batch, before it changes anything.
         let _writer = self.writer.lock().unwrap_or_else(PoisonError::into_inner);
         let current = |region| self.current(region);
         let mut outlook = PendingBounds::from(&current);
         let mut target = rocksdb::WriteBatch::default();
-        for operation in batch.operations() {
+        for operation in &batch {
             RocksLog::translate(operation, &mut outlook, &mut target)?;
         }
         let bytes = target.size_in_bytes() as u64;
@@ -331,8 +331,7 @@ mod tests {
         let (home, copy) = (root.path().join("log"), root.path().join("copy"));
         let log = RocksLog::open(&home, &RocksConfig::small()).expect("opens");
         for index in 1..=100 {
-            let mut batch = LogBatch::new();
-            batch.push(LogOperation::Append(7, vec![entry(index)]));
+            let batch = vec![LogOperation::Append(7, vec![entry(index)])];
             log.write(batch, Durability::Buffered).expect("writes");
         }
         copy_as_killed(&home, &copy);
@@ -365,9 +364,8 @@ mod tests {
     fn an_entry_in_the_place_of_another_is_damage() {
         let root = tempfile::tempdir().expect("a directory");
         let log = RocksLog::open(&root.path().join("log"), &RocksConfig::small()).expect("opens");
-        let mut batch = LogBatch::new();
         let entries = (1..4).map(|index| Entry { index, ..Entry::default() });
-        batch.push(LogOperation::Append(7, entries.collect()));
+        let batch = vec![LogOperation::Append(7, entries.collect())];
         log.write(batch, Durability::Synced).expect("writes");
         let second = log.database.get(entry_key(7, 2)).expect("reads").expect("there");
         log.database.put(entry_key(7, 3), second).expect("puts");

@@ -13,7 +13,7 @@ use skerry_proto::raft_serverpb::RaftLocalState;
 use super::memory::MemoryLog;
 use super::raft_engine::RaftEngineLog;
 use super::rocks::RocksLog;
-use super::{LogBatch, LogEngine, LogOperation};
+use super::{LogEngine, LogOperation};
 use crate::config::{ByteSize, RaftEngineConfig, RocksConfig};
 use crate::engine::Durability;
 use crate::time::splitmix64;
@@ -169,7 +169,7 @@ enum Command {
 
 struct Runner {
     subject: Subject,
-    batch: LogBatch,
+    batch: Vec<LogOperation>,
 }
 
 impl goldenscript::Runner for Runner {
@@ -241,7 +241,7 @@ fn run_scripts(folder: &str, subject: fn() -> Subject) {
     assert!(!scripts.is_empty(), "no script in {folder}");
     for script in scripts {
         println!("{}", script.display());
-        let mut runner = Runner { subject: subject(), batch: LogBatch::new() };
+        let mut runner = Runner { subject: subject(), batch: Vec::new() };
         goldenscript::run(&mut runner, &script).expect("the script runs");
     }
 }
@@ -280,8 +280,8 @@ impl Chance {
 }
 
 /// Random changes that respect the contract, given what the log holds.
-fn random_batch(chance: &mut Chance, log: &dyn LogEngine) -> LogBatch {
-    let mut batch = LogBatch::new();
+fn random_batch(chance: &mut Chance, log: &dyn LogEngine) -> Vec<LogOperation> {
+    let mut batch = Vec::new();
     // One operation per region, so that the bounds read from `log` stay valid.
     for region in 1..=4 {
         let bounds = log.bounds(region).expect("bounds");
@@ -376,8 +376,7 @@ fn bytes_written_are_those_of_the_entries_and_little_more() {
         // Random enough that nothing can be compressed away.
         let mut chance = Chance { seed: 1 };
         let data: Vec<u8> = (0..100_000).map(|_| chance.below(256) as u8).collect();
-        let mut batch = LogBatch::new();
-        batch.push(LogOperation::Append(1, vec![entry(1, 1, data)]));
+        let batch = vec![LogOperation::Append(1, vec![entry(1, 1, data)])];
         let bytes = subject.log().write(batch, Durability::Synced).expect("writes");
         assert!((100_000..101_000).contains(&bytes), "{bytes}");
     }
@@ -388,8 +387,7 @@ fn readers_see_whole_logs_while_one_writes_and_purges() {
     for subject in [Subject::memory(), Subject::raft_engine(), Subject::rocks()] {
         let log = subject.log.clone().expect("open");
         let append = |index| {
-            let mut batch = LogBatch::new();
-            batch.push(LogOperation::Append(1, vec![entry(index, 1, vec![7; 300])]));
+            let batch = vec![LogOperation::Append(1, vec![entry(index, 1, vec![7; 300])])];
             log.write(batch, Durability::Buffered).expect("writes");
         };
         append(1);
@@ -398,8 +396,7 @@ fn readers_see_whole_logs_while_one_writes_and_purges() {
                 for index in 2..1_500 {
                     append(index);
                     if index % 50 == 0 {
-                        let mut batch = LogBatch::new();
-                        batch.push(LogOperation::CompactTo(1, index - 20));
+                        let batch = vec![LogOperation::CompactTo(1, index - 20)];
                         log.write(batch, Durability::Buffered).expect("writes");
                         log.purge().expect("purges");
                     }

@@ -3,7 +3,6 @@
 use super::*;
 use crate::config::RaftConfig;
 use crate::engine::Durability;
-use crate::engine::log::LogBatch;
 use crate::engine::log::memory::MemoryLog;
 
 fn shares() -> (Arc<Credits>, EntryCache) {
@@ -31,15 +30,17 @@ impl Fixture {
     }
 
     /// Appends entries. Returns the batch, which is not written yet.
-    fn append(&mut self, task: u64, indexes: std::ops::RangeInclusive<u64>, term: u64) -> LogBatch {
+    fn append(
+        &mut self,
+        task: u64,
+        indexes: std::ops::RangeInclusive<u64>,
+        term: u64,
+    ) -> Vec<LogOperation> {
         let entries = indexes.map(|index| Entry { index, term, ..Entry::default() }).collect();
-        let mut batch = LogBatch::new();
-        let operations = self.storage.append(task, entries, None);
-        operations.into_iter().for_each(|operation| batch.push(operation));
-        batch
+        self.storage.append(task, entries, None)
     }
 
-    fn write(&mut self, task: u64, batch: LogBatch) {
+    fn write(&mut self, task: u64, batch: Vec<LogOperation>) {
         self.log.write(batch, Durability::Synced).expect("memory is written");
         self.storage.persisted(task);
         self.storage.trim_cache(u64::MAX, 0, 0);
@@ -111,9 +112,7 @@ fn a_crash_inside_the_acceptance_of_a_snapshot_leaves_a_raft_state_to_begin_with
     fixture.storage.accept_snapshot(region.clone(), &snapshot, Some(&ahead));
     let copy = local_state(fixture.storage.hard_state(), 100);
 
-    let mut batch = LogBatch::new();
-    batch.push(LogOperation::Clean(1));
-    batch.push(LogOperation::State(1, copy));
+    let batch = vec![LogOperation::Clean(1), LogOperation::State(1, copy)];
     fixture.log.write(batch, Durability::Synced).expect("memory is written");
     let applied = RaftApplyState {
         applied_index: 100,
@@ -127,7 +126,7 @@ fn a_crash_inside_the_acceptance_of_a_snapshot_leaves_a_raft_state_to_begin_with
 }
 
 /// Loads a log after `harm` has damaged it. It has entries 6 to 10 of term 6, applied up to 8 and committed up to 9.
-fn found(harm: impl FnOnce(&mut RaftApplyState, &mut LogBatch)) -> Result<PeerStorage> {
+fn found(harm: impl FnOnce(&mut RaftApplyState, &mut Vec<LogOperation>)) -> Result<PeerStorage> {
     let mut applied = RaftApplyState {
         applied_index: 8,
         truncated_state: Some(RaftTruncatedState { index: 5, term: 5 }),
@@ -136,9 +135,8 @@ fn found(harm: impl FnOnce(&mut RaftApplyState, &mut LogBatch)) -> Result<PeerSt
     };
     let entries = (6..=10).map(|index| Entry { index, term: 6, ..Entry::default() }).collect();
     let state = HardState { term: 6, commit: 7, ..HardState::default() };
-    let mut batch = LogBatch::new();
-    batch.push(LogOperation::Append(1, entries));
-    batch.push(LogOperation::State(1, local_state(&state, 10)));
+    let mut batch =
+        vec![LogOperation::Append(1, entries), LogOperation::State(1, local_state(&state, 10))];
     harm(&mut applied, &mut batch);
     let log = Arc::new(MemoryLog::new());
     log.write(batch, Durability::Synced).expect("memory is written");
@@ -153,7 +151,7 @@ fn a_start_knows_what_was_committed_and_refuses_a_log_that_has_lost_of_it() {
     let newer = found(|applied, _| applied.applied_index = 10).expect("it is whole");
     assert_eq!(newer.hard_state().commit, 10, "what is applied was committed");
 
-    type Harm = fn(&mut RaftApplyState, &mut LogBatch);
+    type Harm = fn(&mut RaftApplyState, &mut Vec<LogOperation>);
     let harms: [(Harm, &str); 6] = [
         (|applied, _| applied.commit_index = 11, "it ends with entry 10, entry 11 was committed"),
         (|applied, _| applied.applied_index = 11, "it ends with entry 10, entry 11 was committed"),

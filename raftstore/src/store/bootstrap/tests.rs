@@ -112,7 +112,7 @@ impl Engine for Machine {
 }
 
 impl LogEngine for Machine {
-    fn write(&self, batch: LogBatch, durability: Durability) -> Result<u64> {
+    fn write(&self, batch: Vec<LogOperation>, durability: Durability) -> Result<u64> {
         self.count()?;
         self.log.write(batch, durability)
     }

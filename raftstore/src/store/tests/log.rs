@@ -9,7 +9,7 @@ use super::*;
 use crate::background;
 use crate::credits::Credit;
 use crate::engine::Durability;
-use crate::engine::log::{LogBatch, LogBounds, LogOperation};
+use crate::engine::log::{LogBounds, LogOperation};
 use crate::message::LogTask;
 use crate::message::PeerSerial;
 
@@ -25,7 +25,7 @@ struct SlowLog {
 }
 
 impl LogEngine for SlowLog {
-    fn write(&self, batch: LogBatch, durability: Durability) -> crate::Result<u64> {
+    fn write(&self, batch: Vec<LogOperation>, durability: Durability) -> crate::Result<u64> {
         if self.is_full.load(Ordering::Relaxed) {
             let reason = "no space left".to_string();
             return Err(crate::Error::Engine { operation: "writing the raft log", reason });

@@ -17,9 +17,8 @@ fn filled(directory: &Path, count: u64) -> RaftEngineLog {
 }
 
 fn append(log: &RaftEngineLog, region: u64, index: u64, letter: u8) {
-    let mut batch = LogBatch::new();
     let data = vec![letter; 300];
-    batch.push(LogOperation::Append(region, vec![entry(index, 1, data)]));
+    let batch = vec![LogOperation::Append(region, vec![entry(index, 1, data)])];
     log.write(batch, Durability::Synced).expect("writes");
 }
 
@@ -175,7 +174,7 @@ fn a_log_that_was_not_finished_being_made_is_made_anew() {
 fn a_synced_write_of_nothing_writes_something() {
     let root = tempfile::tempdir().expect("a directory");
     let log = filled(&root.path().join("log"), 1);
-    assert!(log.write(LogBatch::new(), Durability::Synced).expect("writes") > 0);
+    assert!(log.write(Vec::new(), Durability::Synced).expect("writes") > 0);
     assert_eq!(log.regions().expect("reads"), [1], "and begins no region");
 }
 
@@ -204,8 +203,7 @@ fn what_was_compacted_does_not_come_back_when_its_record_was_purged() {
     let fill = |from: u64, to: u64| {
         for index in from..to {
             append(&log, 2, index, b'b');
-            let mut batch = LogBatch::new();
-            batch.push(LogOperation::CompactTo(2, index));
+            let batch = vec![LogOperation::CompactTo(2, index)];
             log.write(batch, Durability::Buffered).expect("writes");
         }
         log.purge().expect("purges");
@@ -214,8 +212,7 @@ fn what_was_compacted_does_not_come_back_when_its_record_was_purged() {
     let first_file = oldest(&directory);
     fill(1, 100);
     assert_ne!(oldest(&directory), first_file, "nothing was purged");
-    let mut batch = LogBatch::new();
-    batch.push(LogOperation::CompactTo(1, 15));
+    let batch = vec![LogOperation::CompactTo(1, 15)];
     log.write(batch, Durability::Synced).expect("writes");
     let compaction_file = entry_files(&directory).pop().expect("a file");
     fill(100, 200);
