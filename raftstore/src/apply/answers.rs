@@ -30,15 +30,10 @@ pub(super) enum EntryOutcome {
 #[derive(Debug, Default)]
 pub(super) struct PendingReplies {
     waiting: BTreeMap<RegionId, VecDeque<Proposal>>,
-    ready: Vec<(Waiters, Decision)>,
-}
-
-#[derive(Debug)]
-enum Decision {
-    Written(Written),
-    Admin(AdminDone),
-    Refused(Refusal),
-    Unknown(&'static str),
+    /// Each with the time at which the entry that settled it was committed.
+    settled: Vec<(Proposal, EntryOutcome, Duration)>,
+    /// Proposals that no entry will settle here.
+    abandoned: Vec<Proposal>,
 }
 
 impl PendingReplies {
@@ -66,31 +61,28 @@ impl PendingReplies {
         while waiting.front().is_some_and(is_settled) {
             let proposal = waiting.pop_front().expect("looked at above");
             let own = (proposal.index, proposal.term) == (entry.index, entry.term);
-            let decision = match outcome.take_if(|_| own) {
-                Some(outcome) => {
-                    proposed_at = Some(proposal.proposed_at);
-                    decision(&proposal, outcome, committed_at)
-                }
-                None => Decision::Refused(Refusal::StaleCommand),
-            };
-            self.ready.push((proposal.waiters, decision));
+            if own {
+                proposed_at = Some(proposal.proposed_at);
+            }
+            let lost = EntryOutcome::Refused(Refusal::StaleCommand);
+            self.settled.push((proposal, outcome.take_if(|_| own).unwrap_or(lost), committed_at));
         }
         proposed_at
     }
 
     /// Sends the queued replies. Called after the batch is written.
     pub(super) fn send(&mut self) {
-        for (waiters, decision) in self.ready.drain(..) {
-            send(waiters, decision);
+        for (proposal, outcome, committed_at) in self.settled.drain(..) {
+            reply(proposal, outcome, committed_at);
+        }
+        for proposal in self.abandoned.drain(..) {
+            proposal.waiters.unknown("the replica was removed before the command was applied");
         }
     }
 
     /// Queues *unknown* for proposals that will never be settled.
     pub(super) fn abandon(&mut self, proposals: Vec<Proposal>) {
-        for proposal in proposals {
-            let reason = "the replica was removed before the command was applied";
-            self.ready.push((proposal.waiters, Decision::Unknown(reason)));
-        }
+        self.abandoned.extend(proposals);
     }
 
     /// Replies *unknown* to the proposals of a region that this worker no longer serves.
@@ -101,31 +93,20 @@ impl PendingReplies {
     }
 }
 
-/// Returns the reply to a proposal whose own entry was applied.
-fn decision(proposal: &Proposal, outcome: EntryOutcome, committed_at: Duration) -> Decision {
-    let Proposal { index, term, proposed_at, .. } = *proposal;
-    match (outcome, &proposal.waiters) {
-        (EntryOutcome::Written, Waiters::Write(_)) => {
-            Decision::Written(Written { index, term: Term::new(term), proposed_at, committed_at })
-        }
-        (EntryOutcome::Admin(regions), Waiters::Admin(_)) => Decision::Admin(AdminDone { regions }),
-        (EntryOutcome::Refused(refusal), _) => Decision::Refused(refusal),
-        // Raft replaces a membership change that it rejects with an empty entry.
-        (_, _) => Decision::Refused(Refusal::Busy("another membership change is in progress")),
-    }
-}
-
-fn send(waiters: Waiters, decision: Decision) {
-    match (waiters, decision) {
-        (Waiters::Write(replies), Decision::Written(written)) => {
+fn reply(proposal: Proposal, outcome: EntryOutcome, committed_at: Duration) {
+    let Proposal { index, term, proposed_at, waiters } = proposal;
+    match (waiters, outcome) {
+        (Waiters::Write(replies), EntryOutcome::Written) => {
+            let written = Written { index, term: Term::new(term), proposed_at, committed_at };
             replies.into_iter().for_each(|reply| reply.done(written));
         }
-        (Waiters::Admin(reply), Decision::Admin(done)) => {
-            reply.into_iter().for_each(|reply| reply.done(done.clone()));
+        (Waiters::Admin(Some(reply)), EntryOutcome::Admin(regions)) => {
+            reply.done(AdminDone { regions });
         }
-        (waiters, Decision::Refused(refusal)) => waiters.refuse(refusal),
-        (waiters, Decision::Unknown(reason)) => waiters.unknown(reason),
-        (waiters, _) => waiters.unknown("the entry was of another kind"),
+        (Waiters::Admin(None), _) => {}
+        (waiters, EntryOutcome::Refused(refusal)) => waiters.refuse(refusal),
+        // Raft replaces a membership change that it rejects with an empty entry.
+        (waiters, _) => waiters.refuse(Refusal::Busy("another membership change is in progress")),
     }
 }
 
