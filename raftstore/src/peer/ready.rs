@@ -8,7 +8,7 @@
 //!
 //! While the worker has no credit (byte budget) for entries, only urgent messages are sent ([`super::urgent`]).
 //!
-//! A new commit index alone is not worth a write. It is stored with the next entries or the next vote.
+//! A new commit index alone is not worth a write. It is stored with the next entries.
 //!
 //! **Invariants.**
 //!

@@ -237,7 +237,8 @@ impl PeerStorage {
         if !self.is_vote_new(state) {
             return None;
         }
-        let commit = self.hard_state.commit.max(state.commit.min(self.last_index));
+        // The new commit index may cover an entry that is about to be overwritten, so it waits for the entries.
+        let commit = self.hard_state.commit;
         self.set_hard_state(HardState { commit, ..state.clone() });
         let stored = local_state(&self.hard_state, self.last_index);
         Some(LogOperation::State(self.region.id, stored))

@@ -39,6 +39,48 @@ fn what_is_written_down_as_committed_is_in_the_log() {
     cluster.run(10);
 }
 
+/// Regression: a vote that overtook entries waiting for credit was stored with their commit index. After a crash, the
+/// replica applied the entry that they would have overwritten, and its data differed from the others' for good.
+#[test]
+fn a_vote_that_overtakes_entries_does_not_commit_those_that_they_overwrite() {
+    let mut cluster = Cluster::with_little_credit();
+    let old = cluster.leader(1).0;
+    let others = [old % 3 + 1, (old + 1) % 3 + 1];
+    cluster.hang(old, |actor| matches!(actor, Actor::Applier(_)));
+    // The leader stores two entries, and only the first leaves it.
+    let _large = cluster.begin_put(1, "large", &"v".repeat(20_000));
+    turn_all(&mut cluster.machine(old).store).expect("nothing fails");
+    let appends = cluster.machine(old).store.take_sent();
+    let _lost = cluster.begin_put(1, "lost", "v");
+    turn_all(&mut cluster.machine(old).store).expect("nothing fails");
+    drop(cluster.machine(old).store.take_sent());
+    // The first is committed, and uses up the credit for the stalled apply worker.
+    appends.into_iter().for_each(|message| cluster.deliver(message));
+    for store in others {
+        turn_all(&mut cluster.machine(store).store).expect("nothing fails");
+        let acks = cluster.machine(store).store.take_sent();
+        acks.into_iter().for_each(|message| cluster.deliver(message));
+    }
+    cluster.machine(old).is_cut_off = true;
+    cluster.run(60);
+    // A new leader commits another entry in place of the second. The old one hears of it, but cannot write it.
+    cluster.machine(old).is_cut_off = false;
+    cluster.run(10);
+    let (new, leader) = cluster.leader(1);
+    assert_eq!(cluster.machine(old).store.inspect()[0].commit, leader.commit);
+    let stored = cluster.machine(old).log.entry(1, leader.commit).expect("in memory");
+    assert!(stored.expect("it has the lost entry").term < leader.term);
+    // Then it votes in the next election, and loses power.
+    cluster.hand_over(1, others[0] + others[1] - new);
+    cluster.run(2);
+    assert!(cluster.machine(old).store.inspect()[0].term > leader.term);
+    cluster.restart(old);
+    cluster.hanging = None;
+    cluster.run(20);
+    assert!(cluster.value_on(old, "large").is_some());
+    assert_eq!(cluster.value_on(old, "lost"), None);
+}
+
 /// The snapshot may include the proposal, so retrying it would be wrong.
 #[test]
 fn a_proposal_that_a_snapshot_has_overtaken_is_unknown() {
