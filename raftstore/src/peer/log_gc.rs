@@ -38,7 +38,7 @@ impl Peer {
         }
         self.record_lag();
         let (truncated, applied) =
-            (self.raft_group.store().truncated().index, self.applied.applied_index);
+            (self.raft_group.store().log.truncated().index, self.applied.applied_index);
         if self.replicated() >= truncated || self.is_too_long(truncated, applied) {
             self.raft_group.store().outgoing.discard();
         }
@@ -54,7 +54,7 @@ impl Peer {
         for peer in self.region().peers.iter().filter(|peer| peer.id != self.peer.id) {
             let progress = self.raft_group.raft.prs().get(peer.id);
             let Some(matched) = progress.map(|progress| progress.matched) else { continue };
-            let needs_snapshot = matched < storage.truncated().index;
+            let needs_snapshot = matched < storage.log.truncated().index;
             let bytes = match needs_snapshot {
                 true => self.size.extent.bytes.max(behind::FAR),
                 false => storage.bytes_after(matched),
@@ -67,7 +67,7 @@ impl Peer {
 
     /// Returns the index to truncate up to, if compaction is due.
     pub(super) fn due_compaction(&self) -> Option<u64> {
-        let truncated = self.raft_group.store().truncated().index;
+        let truncated = self.raft_group.store().log.truncated().index;
         let limit = self.compaction_limit();
         let replicated = self.replicated().min(limit);
         if self.is_too_long(replicated.max(truncated), limit) {
@@ -96,7 +96,7 @@ impl Peer {
             return;
         }
         let (truncated, limit) =
-            (self.raft_group.store().truncated().index, self.compaction_limit());
+            (self.raft_group.store().log.truncated().index, self.compaction_limit());
         let replicated = self.replicated().min(limit);
         let index = if replicated > truncated { replicated } else { limit };
         if index > truncated {
@@ -111,14 +111,15 @@ impl Peer {
         let keeps = self.is_leader() && held <= config.entry_caches_size_max.bytes();
         planted!(CacheKept, return);
         let usual = config.entry_cache_size.length();
-        let (handed, kept) = (self.handed, if keeps { usual } else { 0 });
-        self.raft_group.mut_store().trim_cache(handed, kept, usual);
+        let log = &mut self.raft_group.mut_store().log;
+        // Only followers can still need the entries that the apply worker has. Later ones will be read again.
+        log.evict(self.handed, if keeps { usual } else { 0 });
+        log.evict(u64::MAX, usual);
     }
 
     /// Evicts all entries that the apply worker has. For idle regions.
     pub(super) fn empty_cache(&mut self) {
-        let handed = self.handed;
-        self.raft_group.mut_store().trim_cache(handed, 0, usize::MAX);
+        self.raft_group.mut_store().log.evict(self.handed, 0);
     }
 
     /// The highest index that all peers have.
@@ -133,14 +134,14 @@ impl Peer {
             (progress.state == ProgressState::Snapshot).then_some(progress.pending_snapshot)
         });
         let building = self.raft_group.store().outgoing.is_pending();
-        let building = building.then(|| self.raft_group.store().truncated().index);
+        let building = building.then(|| self.raft_group.store().log.truncated().index);
         in_flight.chain(building).fold(self.applied.applied_index, u64::min)
     }
 
     /// Proposes to truncate the log up to and including `index`.
     pub(super) fn propose_compaction(&mut self, index: u64, reply: Option<Reply<AdminDone>>) {
         let store = self.raft_group.store();
-        let allowed = store.truncated().index + 1..=self.applied.applied_index;
+        let allowed = store.log.truncated().index + 1..=self.applied.applied_index;
         if !allowed.contains(&index) {
             let reason = format!("entries {allowed:?} may go");
             return Waiters::Admin(reply).refuse(Refusal::Admin(reason));

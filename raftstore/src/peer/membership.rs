@@ -110,7 +110,7 @@ impl Peer {
                 return Err(Refusal::Admin(format!("{peer} must be added as a learner first")));
             };
             let was_learner = before.is_learner();
-            let lags = |matched: u64| matched < self.raft_group.store().truncated().index;
+            let lags = |matched: u64| matched < self.raft_group.store().log.truncated().index;
             if was_learner && raft.prs().get(peer.id).is_none_or(|progress| lags(progress.matched))
             {
                 return Err(Refusal::Admin(format!("{peer} still needs a snapshot")));

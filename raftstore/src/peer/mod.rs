@@ -37,6 +37,7 @@ use slog::{Drain as _, Level, LevelFilter, Logger, debug, info};
 use self::cache::EntryCache;
 use self::destroy::Lifecycle;
 use self::lease::Lease;
+use self::log::ReplicaLog;
 use self::propose::Writes;
 use self::read::ReadIndexQueue;
 use self::storage::PeerStorage;
@@ -59,6 +60,7 @@ mod destroy;
 mod feeding;
 mod hand_over;
 mod lease;
+mod log;
 mod log_gc;
 mod log_size;
 mod membership;
@@ -186,10 +188,10 @@ impl Peer {
         born: Option<HardState>,
         effects: &mut Effects,
     ) -> Result<Peer> {
-        let shares = (environment.credits.clone(), EntryCache::new(&environment.counters));
-        let (region, log) = (new.region.clone(), environment.log.clone());
-        let mut storage = PeerStorage::load(region, log, &applied, shares)?;
-        born.into_iter().for_each(|state| storage.begin_with(state));
+        let (engine, cache) = (environment.log.clone(), EntryCache::new(&environment.counters));
+        let mut log = ReplicaLog::open(new.region.region_id(), engine, &applied, cache)?;
+        born.into_iter().for_each(|state| log.begin_with(state));
+        let storage = PeerStorage::new(new.region.clone(), log, environment.credits.clone());
         let raft_config = raft_config(environment, new.peer.id, applied.applied_index);
         let logger = raft_logger(environment, new);
         let raft_group = RawNode::new(&raft_config, storage, &logger)
@@ -280,7 +282,7 @@ impl Peer {
             leader: raft.leader_id,
             commit: raft.raft_log.committed,
             applied: self.applied.applied_index,
-            truncated: self.raft_group.store().truncated().index,
+            truncated: self.raft_group.store().log.truncated().index,
             last: raft.raft_log.last_index(),
             is_installing: self.installing.is_some(),
             is_ending: self.is_ending(),
@@ -358,7 +360,7 @@ impl Peer {
             }
             Change::Compacted { first } => {
                 let truncated = self.applied.truncated_state.unwrap_or_default();
-                self.raft_group.mut_store().compacted(truncated);
+                self.raft_group.mut_store().truncate(truncated);
                 let (region_id, serial) = (self.region_id(), self.serial);
                 effects.background.push(BackgroundTask::CompactLog { region_id, serial, first });
             }

@@ -122,7 +122,8 @@ impl Peer {
         planted!(CommitForgotten if !ready.must_sync(), let hard_state = None);
         let (number, task) = (ready.number(), self.next_task());
         // Check this before `append` below replaces the storage's hard state.
-        let has_vote = ready.hs().is_some_and(|state| self.raft_group.store().is_vote_new(state));
+        let has_vote =
+            ready.hs().is_some_and(|state| self.raft_group.store().log.is_vote_new(state));
         // These messages promise that something is durable, so they must wait for the write.
         let (must_sync, mut messages) = (ready.must_sync(), ready.take_persisted_messages());
         planted!(AcknowledgeBeforePersist, self.send_all(std::mem::take(&mut messages), effects));
@@ -181,8 +182,8 @@ impl Peer {
         while self.unpersisted.front().is_some_and(|first| first.task <= number) {
             let done = self.unpersisted.pop_front().expect("looked at above");
             if self.is_active() {
-                self.raft_group.mut_store().persisted(done.task);
-                if self.raft_group.store().may_notify_raft() {
+                self.raft_group.mut_store().log.persisted(done.task);
+                if self.raft_group.store().log.may_notify_raft() {
                     // This also covers earlier Readies that were withheld while an overwrite was in flight.
                     self.raft_group.on_persist_ready(done.number);
                 }
@@ -207,7 +208,7 @@ impl Peer {
         let raft_log = &self.raft_group.raft.raft_log;
         // The apply worker stores this commit index, and a restart refuses a log that lacks that entry. Other replicas
         // may have committed entries that are not durable here yet, so cap it.
-        let durable = self.raft_group.store().durable_up_to().min(kept);
+        let durable = self.raft_group.store().log.durable_up_to().min(kept);
         let commit_index = raft_log.committed.min(durable).max(last_index);
         let commit_term = raft_log.term(commit_index).unwrap_or(last_term);
         let committed_at = self.environment.clock.monotonic();

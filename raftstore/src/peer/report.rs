@@ -92,7 +92,7 @@ impl Peer {
 
     /// Replicas that need a snapshot to catch up.
     fn pending(&self) -> Vec<PeerId> {
-        let truncated = self.raft_group.store().truncated().index;
+        let truncated = self.raft_group.store().log.truncated().index;
         let lags = |(id, progress): (&u64, &raft::Progress)| {
             (progress.state == ProgressState::Snapshot || progress.matched < truncated)
                 .then_some(PeerId::new(*id))

@@ -174,8 +174,9 @@ impl Peer {
             commit_term: term,
         };
         let storage = self.raft_group.mut_store();
-        let operations = storage.accept_snapshot(region.clone(), snapshot, ready.hs());
-        let raft_state = local_state(storage.hard_state(), index);
+        let operations =
+            storage.restore(region.clone(), RaftTruncatedState { index, term }, ready.hs());
+        let raft_state = local_state(storage.log.hard_state(), index);
         let mut batch = WriteBatch::new();
         let local = RegionLocalState {
             state: PeerState::Applying.into(),

@@ -63,7 +63,7 @@ impl Peer {
     /// Writes term and vote, if they are new, without the entries that came with them.
     fn write_vote(&mut self, effects: &mut Effects) {
         let state = self.raft_group.raft.hard_state();
-        let Some(operation) = self.raft_group.mut_store().vote(&state) else { return };
+        let Some(operation) = self.raft_group.mut_store().log.vote(&state) else { return };
         let task = self.next_task();
         self.unpersisted.push_back(Unpersisted::vote(task));
         effects.log.push(LogTask {

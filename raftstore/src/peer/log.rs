@@ -1,0 +1,340 @@
+//! A replica's raft log: its entries, and its term, vote and commit index (the *hard state*).
+//!
+//! The log is the sequence of commands that every replica of a region applies. An entry is identified by its index and
+//! by the term of the leader that created it; `4@2` below is index 4 of term 2. Four things happen to a log:
+//!
+//! * It grows at the end ([`append`]). Once a majority has an entry on disk, the entry is *committed* and final.
+//! * Its uncommitted end is overwritten, when a new leader has other entries there (also [`append`]).
+//! * It loses its beginning, after those entries were applied ([`truncate`]).
+//! * A snapshot replaces all of it, when the leader no longer has the entries that this replica lacks ([`restore`]).
+//!
+//! # Writes are asynchronous
+//!
+//! A replica never waits for the disk, because many replicas share its thread. So a change takes effect in memory at
+//! once, and returns the [`LogOperation`]s that make it durable. The caller has them written as one atomic, numbered
+//! *task*, and calls [`persisted`] when that is done. Tasks complete in order. Until then, reads find the new entries
+//! in a cache.
+//!
+//! # Example
+//!
+//! A follower gets four entries from the leader of term 1. While the last two are being written, the leader of term 2
+//! overwrites entry 4. A test replays this table.
+//!
+//! | call                    | the log             | on disk             | durable up to | may notify raft |
+//! | ----------------------- | ------------------- | ------------------- | ------------- | --------------- |
+//! | `append(1, [1@1, 2@1])` | 1@1 2@1             |                     | 0             | yes             |
+//! | `persisted(1)`          | 1@1 2@1             | 1@1 2@1             | 2             | yes             |
+//! | `append(2, [3@1, 4@1])` | 1@1 2@1 3@1 4@1     | 1@1 2@1             | 2             | yes             |
+//! | `append(3, [4@2, 5@2])` | 1@1 2@1 3@1 4@2 5@2 | 1@1 2@1             | 2             | no              |
+//! | `persisted(2)`          | 1@1 2@1 3@1 4@2 5@2 | 1@1 2@1 3@1 4@1     | 3             | no              |
+//! | `persisted(3)`          | 1@1 2@1 3@1 4@2 5@2 | 1@1 2@1 3@1 4@2 5@2 | 5             | yes             |
+//! | `truncate(3@1)`         | 4@2 5@2             | 1@1 2@1 3@1 4@2 5@2 | 5             | yes             |
+//!
+//! Task 2 makes the log durable only up to 3, because the entry 4 that it wrote is no longer the log's entry 4. Raft
+//! hears of neither task until both are done ([`may_notify_raft`]). Truncated entries are deleted from the disk later,
+//! in the background.
+//!
+//! # Invariants
+//!
+//! Each is asserted in this file, by its number. A violation is a bug, and stops the store before it reaches the disk.
+//!
+//! 1. The log holds every index from `truncated.index + 1` to `last_index`.
+//! 2. The terms of entries never decrease, and never exceed the current term.
+//! 3. A committed entry is never overwritten, and the commit index never decreases.
+//! 4. The current term never decreases, and a vote never changes within a term.
+//! 5. Up to `durable`, the disk holds the same entries as the log. The cache holds all later ones.
+//!
+//! What it does not do: it does not decide what to append, commit or truncate. Raft does, and reads the log through
+//! [`super::storage`].
+//!
+//! [`append`]: ReplicaLog::append
+//! [`persisted`]: ReplicaLog::persisted
+//! [`truncate`]: ReplicaLog::truncate
+//! [`restore`]: ReplicaLog::restore
+//! [`may_notify_raft`]: ReplicaLog::may_notify_raft
+
+mod damage;
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+use protobuf::Message as _;
+use raft::eraftpb::{Entry, HardState};
+use skerry_proto::raft_serverpb::{RaftApplyState, RaftTruncatedState};
+use skerry_proto::types::RegionId;
+
+use super::cache::EntryCache;
+use crate::Result;
+use crate::engine::log::{LogEngine, LogOperation};
+use crate::state::{damaged, hard_state, local_state};
+use crate::time::fatal;
+
+/// The raft log and hard state of one replica.
+pub(super) struct ReplicaLog {
+    region_id: RegionId,
+    /// Holds the logs of all regions. This file only reads from it.
+    engine: Arc<dyn LogEngine>,
+    hard_state: HardState,
+    /// The index and term of the entry before the first. Raft needs them to match the next append.
+    truncated: RaftTruncatedState,
+    /// Those of `truncated` if the log is empty.
+    last_index: u64,
+    last_term: u64,
+    /// The index up to which the disk agrees with the log.
+    durable: u64,
+    /// The appends that are being written, oldest first.
+    appending: VecDeque<Appending>,
+    /// The newest entries, without gaps up to `last_index`.
+    cache: EntryCache,
+}
+
+/// An append that is not durable yet.
+struct Appending {
+    task: u64,
+    /// The index of its last entry that has not been overwritten since.
+    last: u64,
+    /// Whether it overwrites entries of an earlier append that was still being written.
+    overwrites: bool,
+}
+
+impl ReplicaLog {
+    /// Opens the stored log of a region, which is empty for a new one. `applied` was stored with the region's data, and
+    /// says how far the log was truncated, committed and applied. Fails if the log has lost any of those entries.
+    pub(super) fn open(
+        region_id: RegionId,
+        engine: Arc<dyn LogEngine>,
+        applied: &RaftApplyState,
+        cache: EntryCache,
+    ) -> Result<ReplicaLog> {
+        let stored = engine.state(region_id.get())?;
+        let truncated = applied.truncated_state.unwrap_or_default();
+        let (mut hard_state, last_index) = match &stored {
+            Some(state) => (hard_state(region_id, state)?, state.last_index.max(truncated.index)),
+            None => (HardState::default(), truncated.index),
+        };
+        damage::check(region_id, engine.as_ref(), applied, stored.is_some(), last_index)?;
+        // The stored commit index may be stale, since it is never written on its own. Applied implies committed.
+        hard_state.commit = hard_state.commit.max(applied.commit_index).max(applied.applied_index);
+        if applied.applied_index > 0 {
+            hard_state.term = hard_state.term.max(applied.commit_term);
+        }
+        let mut log = ReplicaLog {
+            region_id,
+            engine,
+            hard_state,
+            truncated,
+            last_index,
+            last_term: truncated.term,
+            durable: last_index,
+            appending: VecDeque::new(),
+            cache,
+        };
+        log.last_term = log.look_up_term(last_index)?;
+        Ok(log)
+    }
+
+    /// Sets the first hard state of a replica that a split has created. The caller is still writing that state.
+    pub(super) fn begin_with(&mut self, state: HardState) {
+        self.hard_state = state;
+    }
+
+    /// Appends `entries`, which may be empty, and adopts the hard state that came with them. Any entries from their
+    /// first index on are overwritten. Returns the operations that `task` must write.
+    pub(super) fn append(
+        &mut self,
+        task: u64,
+        entries: Vec<Entry>,
+        state: Option<&HardState>,
+    ) -> Vec<LogOperation> {
+        let state = state.unwrap_or(&self.hard_state).clone();
+        let (Some(first), Some(last)) = (entries.first(), entries.last()) else {
+            // A new commit index alone is not worth a write: after a crash, the leader repeats it.
+            let must_write = self.is_vote_new(&state);
+            self.set_hard_state(state);
+            return if must_write { vec![self.state_operation()] } else { Vec::new() };
+        };
+        self.assert_may_append(&entries, state.term);
+
+        // Entries after `kept` are overwritten, so no earlier write of them counts any more.
+        let kept = first.index - 1;
+        let overwrites = self.appending.iter().any(|earlier| earlier.last > kept);
+        self.appending.iter_mut().for_each(|earlier| earlier.last = earlier.last.min(kept));
+        self.durable = self.durable.min(kept);
+
+        self.appending.push_back(Appending { task, last: last.index, overwrites });
+        self.cache.append(&entries);
+        (self.last_index, self.last_term) = (last.index, last.term);
+        self.set_hard_state(state);
+        vec![LogOperation::Append(self.region_id.get(), entries), self.state_operation()]
+    }
+
+    fn assert_may_append(&self, entries: &[Entry], current_term: u64) {
+        let kept = entries[0].index - 1;
+        assert!(kept <= self.last_index, "a gap after entry {} (invariant 1)", self.last_index);
+        // Only after a snapshot can the commit index be ahead of the log: the entries up to it arrive now.
+        let committed = self.hard_state.commit.min(self.last_index).max(self.truncated.index);
+        assert!(kept >= committed, "committed entry {committed} is overwritten (invariant 3)");
+        let (mut index, mut term) = (kept, self.term(kept));
+        for entry in entries {
+            assert_eq!(entry.index, index + 1, "a gap after entry {index} (invariant 1)");
+            assert!(entry.term >= term, "the term decreases after entry {index} (invariant 2)");
+            (index, term) = (entry.index, entry.term);
+        }
+        assert!(term <= current_term, "entry {index} is of a future term (invariant 2)");
+    }
+
+    /// Adopts the term and vote of `state` ahead of any entries that came with it, so that a backlog of entries does
+    /// not delay an election. Returns the operation to write, if they are new.
+    ///
+    /// The commit index must wait for those entries. It may cover an index at which this log still holds an entry that
+    /// they overwrite, and a restart would apply that entry.
+    pub(super) fn vote(&mut self, state: &HardState) -> Option<LogOperation> {
+        if !self.is_vote_new(state) {
+            return None;
+        }
+        self.set_hard_state(HardState { commit: self.hard_state.commit, ..state.clone() });
+        Some(self.state_operation())
+    }
+
+    /// Whether `state` has another term or vote than the log.
+    pub(super) fn is_vote_new(&self, state: &HardState) -> bool {
+        (state.term, state.vote) != (self.hard_state.term, self.hard_state.vote)
+    }
+
+    fn set_hard_state(&mut self, state: HardState) {
+        let old = &self.hard_state;
+        assert!(state.commit >= old.commit, "the commit index decreases (invariant 3)");
+        assert!(state.term >= old.term, "the term decreases (invariant 4)");
+        let may_vote = state.term > old.term || old.vote == raft::INVALID_ID;
+        assert!(may_vote || state.vote == old.vote, "two votes in one term (invariant 4)");
+        self.hard_state = state;
+    }
+
+    /// Returns the operation that stores the hard state and the last index.
+    fn state_operation(&self) -> LogOperation {
+        LogOperation::State(self.region_id.get(), local_state(&self.hard_state, self.last_index))
+    }
+
+    /// Records that all tasks up to `task` are written.
+    pub(super) fn persisted(&mut self, task: u64) {
+        while let Some(done) = self.appending.front().filter(|oldest| oldest.task <= task) {
+            self.durable = self.durable.max(done.last);
+            self.appending.pop_front();
+        }
+        assert!(self.durable <= self.last_index, "an overwritten entry is durable (invariant 5)");
+    }
+
+    /// Whether raft may be notified of completed tasks: not while an overwrite is being written. Raft identifies
+    /// entries by index and term, and an overwritten entry can come back (4@1, then 4@2, then 4@1 again). Raft would
+    /// count it as durable after the first write, although the second is about to remove it from the disk.
+    pub(super) fn may_notify_raft(&self) -> bool {
+        !self.appending.iter().any(|append| append.overwrites)
+    }
+
+    /// Drops the entries up to and including `last`, which must have been applied.
+    pub(super) fn truncate(&mut self, last: RaftTruncatedState) {
+        assert!(last.index <= self.last_index, "truncated past the end (invariant 1)");
+        self.truncated = last;
+        self.cache.shrink(last.index, 0);
+    }
+
+    /// Empties the log, which then continues after the `last` entry that a snapshot includes. Returns the operations
+    /// to write. The caller stores the snapshot before them, so that a restart can repeat this.
+    pub(super) fn restore(
+        &mut self,
+        last: RaftTruncatedState,
+        state: Option<&HardState>,
+    ) -> Vec<LogOperation> {
+        let state = state.unwrap_or(&self.hard_state).clone();
+        self.set_hard_state(HardState { commit: state.commit.max(last.index), ..state });
+        self.truncated = last;
+        (self.last_index, self.last_term, self.durable) = (last.index, last.term, last.index);
+        self.appending.clear();
+        self.cache.clear();
+        vec![LogOperation::Clean(self.region_id.get()), self.state_operation()]
+    }
+
+    /// Evicts the oldest cached entries until the rest fit in `bytes_max`. Keeps those that are after index `last` or
+    /// not durable.
+    pub(super) fn evict(&mut self, last: u64, bytes_max: usize) {
+        self.cache.shrink(last.min(self.durable), bytes_max);
+        assert!(
+            self.first_cached() <= self.durable.max(self.truncated.index) + 1,
+            "an entry is neither durable nor cached (invariant 5)"
+        );
+    }
+
+    /// Returns the entries in `low..high` that fit in `bytes_max`, but at least one. Stops the store if the disk fails.
+    pub(super) fn entries(&self, low: u64, high: u64, bytes_max: usize) -> Vec<Entry> {
+        let is_inside = self.truncated.index < low && high <= self.last_index + 1;
+        assert!(is_inside, "entries {low}..{high} are not in the log (invariant 1)");
+        // The older part comes from the disk, and the rest from the cache.
+        let cached = self.first_cached();
+        let mut entries = Vec::new();
+        if low < cached {
+            let read = self.engine.entries(self.region_id.get(), low, high.min(cached), bytes_max);
+            entries = read.unwrap_or_else(|error| fatal(&error.to_string()));
+        }
+        let mut bytes: usize = entries.iter().map(entry_bytes).sum();
+        for index in low.max(cached)..high {
+            let entry = self.cache.get(index).expect("the cache reaches the end (invariant 5)");
+            bytes += entry_bytes(entry);
+            // If `bytes_max` already ended the part from the disk, this entry would follow a gap.
+            if entries.last().is_some_and(|last| bytes > bytes_max || last.index + 1 != index) {
+                break;
+            }
+            entries.push(entry.clone());
+        }
+        entries
+    }
+
+    /// Returns the term of an entry, or of the last truncated one. Stops the store if the disk fails.
+    pub(super) fn term(&self, index: u64) -> u64 {
+        if index == self.last_index {
+            return self.last_term;
+        }
+        self.look_up_term(index).unwrap_or_else(|error| fatal(&error.to_string()))
+    }
+
+    fn look_up_term(&self, index: u64) -> Result<u64> {
+        if index == self.truncated.index {
+            return Ok(self.truncated.term);
+        }
+        if let Some(entry) = self.cache.get(index) {
+            return Ok(entry.term);
+        }
+        match self.engine.entry(self.region_id.get(), index)? {
+            Some(entry) => Ok(entry.term),
+            None => Err(damaged(self.region_id, format!("entry {index} is missing"))),
+        }
+    }
+
+    /// Returns the index from which reads need no disk.
+    pub(super) fn first_cached(&self) -> u64 {
+        self.cache.first().unwrap_or(self.last_index + 1)
+    }
+
+    /// Returns the latest hard state, which may not be durable yet.
+    pub(super) fn hard_state(&self) -> &HardState {
+        &self.hard_state
+    }
+
+    pub(super) fn truncated(&self) -> RaftTruncatedState {
+        self.truncated
+    }
+
+    pub(super) fn last_index(&self) -> u64 {
+        self.last_index
+    }
+
+    pub(super) fn durable_up_to(&self) -> u64 {
+        self.durable
+    }
+}
+
+fn entry_bytes(entry: &Entry) -> usize {
+    usize::try_from(entry.compute_size()).expect("the entry is in memory")
+}
+
+#[cfg(test)]
+mod tests;
