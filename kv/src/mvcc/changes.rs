@@ -5,6 +5,7 @@ use skerry_proto::types::Ts;
 use skerry_raftstore::engine::{ColumnFamily, KeyRange, WriteBatch};
 
 use super::{Key, Lock, LockKind, SHORT_VALUE_BYTES_MAX, Write};
+use crate::txn::planted::planted;
 
 /// Collects changes, which are applied atomically and in order.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -36,6 +37,16 @@ impl Changes {
         self.batch.put(ColumnFamily::Lock, key.to_bytes(), lock.encode());
     }
 
+    /// Removes one transaction's `lock`. The other holders of a shared lock keep theirs.
+    pub fn release_lock(&mut self, key: &Key, lock: &Lock) {
+        let rest = Lock::shared_by(lock.other_holders().to_vec());
+        planted!(SharersForgotten, let rest = None);
+        match rest {
+            Some(rest) => self.put_lock(key, &rest),
+            None => self.delete_lock(key),
+        }
+    }
+
     pub fn delete_lock(&mut self, key: &Key) {
         self.batch.delete(ColumnFamily::Lock, key.to_bytes());
     }
@@ -43,6 +54,13 @@ impl Changes {
     /// Sets the record of `key` at `ts`.
     pub fn put_write(&mut self, key: &Key, ts: Ts, write: &Write) {
         self.batch.put(ColumnFamily::Write, key.at(ts), write.encode());
+    }
+
+    /// Sets the record of `key` at `start_ts` to that transaction's rollback.
+    pub fn put_rollback(&mut self, key: &Key, start_ts: Ts, protected: bool) {
+        planted!(RollbackForgotten, return);
+        planted!(RollbackUnprotected, let protected = false);
+        self.put_write(key, start_ts, &Write::rollback(start_ts, protected));
     }
 
     /// Deletes the record of `key` at `ts`.

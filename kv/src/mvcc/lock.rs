@@ -16,6 +16,7 @@
 use bytes::Bytes;
 use skerry_proto::types::Ts;
 
+use super::WriteKind;
 use super::record::{self, Fields};
 use crate::error::Result;
 
@@ -33,6 +34,16 @@ pub enum LockKind {
 }
 
 impl LockKind {
+    /// Returns the kind of record that a commit leaves, if any.
+    pub fn committed(self) -> Option<WriteKind> {
+        match self {
+            LockKind::Put => Some(WriteKind::Put),
+            LockKind::Delete => Some(WriteKind::Delete),
+            LockKind::Lock => Some(WriteKind::Lock),
+            LockKind::Pessimistic => None,
+        }
+    }
+
     const fn letter(self) -> u8 {
         match self {
             LockKind::Put => b'P',

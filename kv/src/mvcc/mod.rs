@@ -1,102 +1,88 @@
-//! Multi-version concurrency control (MVCC): how locks and versions are stored, and which version a read sees.
+//! Multi-version concurrency control (MVCC): how a transaction reads, locks, commits and rolls back one key.
 //!
-//! Transactions follow Percolator. The scheduler issues unique, increasing timestamps. A transaction is identified by
-//! its *start timestamp*, reads the data as of that timestamp, and writes in two phases:
+//! Transactions follow Percolator and get snapshot isolation. The scheduler issues unique, increasing timestamps. A
+//! transaction is identified by its *start timestamp*, reads the data as of that timestamp, and writes in two phases:
 //!
-//! 1. *Prewrite* puts a *lock* on every key and stores the new values. Each lock names the same *primary key*.
+//! 1. *Prewrite* puts a *lock* with the new value on every key. Each lock names the same *primary key*.
 //! 2. *Commit* replaces each lock with a *record* at the *commit timestamp*, which makes the value visible. The primary
 //!    key goes first, and its record decides for the whole transaction.
 //!
-//! A rollback instead replaces each lock with a rollback record at the start timestamp, so that a delayed prewrite
-//! fails. Async commit and one-phase commit are faster variants in which stores choose the commit timestamp.
+//! So a key has a history of records, and at most one lock. They are stored in three column families:
 //!
-//! # Layout
-//!
-//! | column family | key | value |
-//! | --- | --- | --- |
-//! | `lock` | user key | [`Lock`]: kind, start timestamp, primary key, and the value if it is short |
-//! | `write` | user key, commit timestamp | a record ([`Write`]): kind, start timestamp, and the value if short |
-//! | `default` | user key, start timestamp | a value longer than [`SHORT_VALUE_BYTES_MAX`] |
-//!
-//! Timestamps are inverted in keys ([`key`]), so the newest version of a key sorts first.
+//! | family    | indexed by            | holds                                                                       |
+//! | --------- | --------------------- | --------------------------------------------------------------------------- |
+//! | `lock`    | key                   | a [`Lock`]: start timestamp, primary key, put or delete, a short value      |
+//! | `write`   | key, commit timestamp | a record ([`Write`]): start timestamp, put, delete or rollback, short value |
+//! | `default` | key, start timestamp  | a value that is too long for its lock and record                            |
 //!
 //! # Example
 //!
 //! T8 is the transaction that started at 8. Three transactions have committed, T35 was rolled back, and T40 has only
-//! prewritten:
+//! prewritten. A test builds this history, and replays the three tables that follow it.
 //!
-//! | key | record at 10 | record at 20 | record at 30 | record at 35  | lock        |
-//! | --- | ------------ | ------------ | ------------ | ------------- | ----------- |
-//! | a   | T8: put a1   |              | T25: put a2  |               |             |
-//! | b   | T8: put b1   | T15: delete  |              |               |             |
-//! | c   |              | T15: put c1  |              | T35: rollback | T40: put c2 |
+//! | key | record at 10 | record at 20 | record at 30 | record at 35 | lock       |
+//! | --- | ------------ | ------------ | ------------ | ------------ | ---------- |
+//! | a   | T8 put a1    |              | T25 put a2   |              |            |
+//! | b   | T8 put b1    | T15 delete   |              |              |            |
+//! | c   |              | T15 put c1   |              |              | T40 put c2 |
+//! | d   |              | T15 put d1   |              | T35 rollback |            |
 //!
-//! A read sees the newest put or delete at or below its timestamp:
+//! **Reading** ([`Reader::read`]) returns the newest put or delete at or below the read's timestamp, unless a lock
+//! could still commit there:
 //!
-//! | read at | a  | b  | c      | why                                                           |
-//! | ------- | -- | -- | ------ | ------------------------------------------------------------- |
-//! | 9       | -  | -  | -      | T8 had started, but only the commit timestamp counts          |
-//! | 10      | a1 | b1 | -      | both writes of T8 appear at once                              |
-//! | 27      | a1 | -  | c1     | the delete hides b1; a2 was committed later                   |
-//! | 36      | a2 | -  | c1     | the rollback is skipped; T40 cannot commit below its start    |
-//! | 45      | a2 | -  | locked | T40 may commit at or below 45, so the value could be c1 or c2 |
+//! | read at | a  | b  | c      | d  | why                                                         |
+//! | ------- | -- | -- | ------ | -- | ----------------------------------------------------------- |
+//! | 9       | -  | -  | -      | -  | T8 had started, but only the commit timestamp counts        |
+//! | 10      | a1 | b1 | -      | -  | both writes of T8 appear at once                            |
+//! | 27      | a1 | -  | c1     | d1 | the delete hides b1; a2 was committed later                 |
+//! | 36      | a2 | -  | c1     | d1 | the rollback is skipped; T40 cannot commit before its start |
+//! | 45      | a2 | -  | locked | d1 | T40 may commit at 42 or at 50, so c could be c2 or c1       |
 //!
-//! The client that reads at 45 looks up T40 at its primary key, then retries. It sees c2 if T40 committed at 42, and c1
-//! if T40 committed at 50 or was rolled back.
+//! A client that meets a lock looks up the outcome at the lock's primary key, and then retries.
 //!
-//! # Reading at timestamp `ts`
+//! **Prewriting** a key takes three steps: [`Reader::holder`], [`Reader::conflict`] and [`Writer::lock`]. Of two
+//! transactions that overlap in time, at most one gets through:
 //!
-//! 1. [`rules`] checks the key's lock. It blocks the read if it could still commit a change at or below `ts`.
-//! 2. [`Reader`] seeks the newest record at or below `ts`. A put yields a value, a delete none. Records that changed
-//!    nothing (rollbacks, and commits that only locked the key) are skipped.
-//! 3. [`ForwardScan`] and [`ReverseScan`] do this key by key, with one cursor over locks and one over records. They
-//!    step over a few versions and seek past many. Only records that changed nothing are skipped one by one.
+//! | prewrite | result      | why                                                       |
+//! | -------- | ----------- | --------------------------------------------------------- |
+//! | T27 on b | succeeds    | the newest record, at 20, is one that T27 has seen        |
+//! | T27 on a | conflict    | T27 saw a1, and would overwrite a2 without having seen it |
+//! | T45 on c | locked      | T40 must end first                                        |
+//! | T35 on d | rolled back | the request was delayed, and must not revive T35          |
 //!
-//! # Writing
+//! **Ending** is [`Writer::commit`] or [`Writer::roll_back`]. Requests arrive late or twice, and any client may roll
+//! back a transaction that seems dead. So both are defined for everything that a transaction can have at a key:
 //!
-//! Of two transactions that overlap in time, at most one may write a key. With the data above:
+//! | ending   | it has       | commit at 50 | roll back    |
+//! | -------- | ------------ | ------------ | ------------ |
+//! | T40 on c | its lock     | done         | done         |
+//! | T25 on a | its commit   | already done | rejected     |
+//! | T35 on d | its rollback | rejected     | already done |
+//! | T45 on a | nothing      | rejected     | done         |
 //!
-//! | prewrite  | result   | why                                                         |
-//! | --------- | -------- | ----------------------------------------------------------- |
-//! | T27 on a  | conflict | T27 saw a1, and would overwrite a2 without having seen it   |
-//! | T27 on b  | succeeds | the newest record, at 20, is one that T27 has seen          |
-//! | T45 on c  | locked   | T40 must end first; if it commits above 45, T45 conflicts   |
+//! # Variants
 //!
-//! To avoid such late conflicts, a transaction may take a *pessimistic lock* before it prewrites. That lock has no
-//! value and blocks only writers. A lock may also have a `min_commit_ts`. Unless T40 uses async commit, the reader at
-//! 45 then need not wait: it raises that timestamp above 45 at the primary key, and reads c1.
+//! The code below mentions three refinements. The example needs none of them.
 //!
-//! [`Changes`] collects a command's changes to the three families in one atomic batch. It is the only place where
-//! records, locks and values become engine operations.
+//! * A *pessimistic* lock reserves a key before the prewrite, to avoid a late conflict. It has no value.
+//! * A lock's `min_commit_ts` promises not to commit earlier. A reader raises it, and so need not wait.
+//! * In *async* and *one-phase* commit, a store chooses the commit timestamp. That one is not unique: it can equal
+//!   another transaction's start timestamp.
 //!
 //! # Invariants
 //!
-//! Reads rely on these. Most are enforced by the commands that write, in [`crate::txn`].
+//! The code refers to them by number. A request that would break one is rejected; a bug that would is a panic.
 //!
-//! 1. A key has at most one lock, although transactions that do not write the key may hold it together ([`shared`]).
-//!    `Prewrite::check` and `PessimisticLock::decide` never overwrite another transaction's lock, and
-//!    `TxnStore::decide` runs only one command per key at a time.
-//! 2. A commit timestamp is above the start timestamp, and not below the lock's `min_commit_ts`. This is why a read may
-//!    ignore a later lock. `Finalizer::commit_lock` checks it; for a one-phase commit, `Prewrite::publish` chooses such
-//!    a timestamp.
-//! 3. A transaction either commits a key or rolls it back, never both. `Finalizer::commit` fails if it finds neither
-//!    the lock nor a commit record, `Finalizer::roll_back_missing` leaves a commit alone, and `Prewrite::check_newest`
-//!    rejects a prewrite that finds its own rollback.
-//! 4. No update is lost: a transaction cannot write over a version newer than the one it has seen.
-//!    `Prewrite::check_newest` and `PessimisticLock::lock_first_time` report the conflict.
-//! 5. A snapshot read is repeatable: after a key was read at `ts`, no unseen change commits at or below `ts`. For
-//!    existing locks, [`ReadRules::check_lock`] blocks the read. A transaction that locks later gets a higher commit
-//!    timestamp, from the scheduler or from `Concurrency::publish`.
-//! 6. A commit and a rollback never overwrite each other. A commit timestamp chosen by a store can equal another
-//!    transaction's start timestamp, so both can need the same slot. `Finalizer::put_commit` and
-//!    `Finalizer::put_rollback` then keep the commit, flagged with [`Write::overlapped_rollback`].
-//! 7. A long value is in `default` exactly as long as a lock or record refers to it. [`Changes::place_value`] adds it,
-//!    and [`Changes::delete_value_of`] or `CollectGarbage::collect` removes it, in the same batch as the reference.
-//! 8. Garbage collection never changes the result of a read. `CollectGarbage::collect` keeps every value that is
-//!    visible at or above the *safe point*, and `SafePoints::admits_read` rejects reads below it.
+//! 1. A transaction never replaces the lock of another.
+//! 2. A commit timestamp is above the start timestamp, and not below the lock's `min_commit_ts`.
+//! 3. No update is lost: a transaction cannot lock a key that has a newer record than it has seen.
+//! 4. A transaction commits a key or rolls it back, never both.
+//! 5. Records of different transactions never overwrite each other.
+//! 6. A long value is stored and removed in the same batch as the lock or record that refers to it.
 //!
-//! What it does not do: it makes no decisions about transactions, takes no latches, and knows a region only as the key
-//! range it is given.
+//! What it does not do: it reads from a fixed view and collects its writes in a batch. The caller ([`crate::txn`]) runs
+//! one command per key at a time, has the batch replicated, and collects old versions. It also keeps reads repeatable:
+//! a transaction that locks a key after a read gets a commit timestamp above that read. Ranges are in [`scan`].
 
 pub mod changes;
 pub mod cursor;
@@ -104,23 +90,411 @@ pub mod key;
 pub mod lock;
 pub mod reader;
 pub mod record;
-pub mod rules;
 pub mod scan;
 pub mod shared;
 pub mod write;
 
-pub use changes::Changes;
-pub use cursor::Statistics;
-pub use key::Key;
-pub use lock::{Lock, LockKind};
-pub use reader::{Reader, TxnRecord, Version};
-pub use rules::{Isolation, LockCheck, ReadRules};
-pub use scan::{ForwardScan, Found, ReverseScan};
-pub use write::{Write, WriteKind, WriteRef};
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+use skerry_proto::types::Ts;
+
+pub use self::changes::Changes;
+pub use self::cursor::Statistics;
+pub use self::key::Key;
+pub use self::lock::{Lock, LockKind};
+pub use self::reader::Reader;
+pub use self::scan::{ForwardScan, Found, ReverseScan};
+pub use self::write::{Write, WriteKind, WriteRef};
+use crate::error::Result;
 
 /// The longest value that is stored inline in its lock and record. Longer ones would slow down scans over records, and
 /// this length fits in a byte.
 pub const SHORT_VALUE_BYTES_MAX: usize = 255;
+
+/// A read's timestamp, and what its client has learned about the locks that blocked an earlier attempt.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ReadRules {
+    /// The read timestamp. [`Ts::MAX`] reads the newest version.
+    pub ts: Ts,
+    pub isolation: Isolation,
+    /// Start timestamps of transactions that are known to be rolled back or to commit above `ts`.
+    pub resolved: BTreeSet<Ts>,
+    /// Start timestamps of transactions that are known to have committed at or below `ts`.
+    pub committed: BTreeSet<Ts>,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Isolation {
+    /// Sees every transaction that commits at or below the read timestamp.
+    #[default]
+    Snapshot,
+    /// Sees only the records that exist already, and ignores locks.
+    ReadCommitted,
+}
+
+/// The effect of a lock on a read.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum LockCheck {
+    /// Ignore the lock and read the records.
+    Pass,
+    /// The key cannot be read until the outcome of the lock's transaction is known.
+    Blocked,
+    /// The transaction has committed, so the lock holds the newest version.
+    SeeThrough,
+}
+
+impl ReadRules {
+    /// Returns the rules of a first attempt to read at `ts`.
+    pub fn at(ts: Ts) -> ReadRules {
+        ReadRules { ts, ..ReadRules::default() }
+    }
+
+    /// Decides whether `lock` blocks the read: it does if it could still commit a change at or below `ts`.
+    pub fn check_lock(&self, key: &Key, lock: &Lock) -> Result<LockCheck> {
+        if self.isolation == Isolation::ReadCommitted || !lock.changes_data() {
+            return Ok(LockCheck::Pass);
+        }
+        // Invariant 2 lets the read ignore a later lock.
+        let is_later = lock.start_ts > self.ts || lock.min_commit_ts > self.ts;
+        if is_later || self.resolved.contains(&lock.start_ts) {
+            return Ok(LockCheck::Pass);
+        }
+        if self.committed.contains(&lock.start_ts) {
+            return Ok(LockCheck::SeeThrough);
+        }
+        // While its primary key is locked, a two-phase commit has not happened. So a read of the newest version, which
+        // has no snapshot to keep, can be ordered before it.
+        let in_two_phases = !lock.use_async_commit && !lock.one_phase;
+        if self.ts == Ts::MAX && in_two_phases && lock.primary == key.user_key()? {
+            return Ok(LockCheck::Pass);
+        }
+        Ok(LockCheck::Blocked)
+    }
+}
+
+/// A value as a reader sees it.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Version {
+    /// Empty if only keys were asked for.
+    pub value: Bytes,
+    /// 0 if the value was read from the lock of a committed transaction.
+    pub commit_ts: Ts,
+}
+
+/// The lock on a key, as one transaction sees it.
+#[derive(Debug)]
+pub enum Holder {
+    None,
+    Own(Lock),
+    Other(Lock),
+}
+
+/// Why a transaction may not lock a key that is free.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Conflict {
+    /// The key has a record that the transaction has not seen.
+    NewerRecord,
+    /// The transaction itself was rolled back there.
+    RolledBack,
+}
+
+/// The record that a transaction has left on a key.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum TxnRecord {
+    Committed {
+        commit_ts: Ts,
+        kind: WriteKind,
+    },
+    RolledBack,
+    None {
+        /// Another transaction's commit at exactly this one's start timestamp, where its rollback would belong.
+        overlapped: Option<Write>,
+    },
+}
+
+impl Reader<'_> {
+    /// Returns the value of `key` under `rules`, or the lock that blocks the read.
+    pub fn read(
+        &mut self,
+        key: &Key,
+        rules: &ReadRules,
+    ) -> Result<std::result::Result<Option<Version>, Lock>> {
+        if let Some(lock) = self.load_lock(key)? {
+            match rules.check_lock(key, &lock)? {
+                LockCheck::Pass => {}
+                LockCheck::Blocked => return Ok(Err(lock)),
+                LockCheck::SeeThrough => {
+                    let value = self.value_under(key, lock)?;
+                    return Ok(Ok(value.map(|value| Version { value, commit_ts: Ts::ZERO })));
+                }
+            }
+        }
+        self.get(key, rules.ts).map(Ok)
+    }
+
+    /// Returns the value of `key` at `ts`, ignoring locks.
+    pub fn get(&mut self, key: &Key, ts: Ts) -> Result<Option<Version>> {
+        match self.find_record(key, ts, |_, record| record.kind.is_data())? {
+            Some((commit_ts, record)) if record.kind == WriteKind::Put => {
+                Ok(Some(Version { value: self.load_value(key, record)?, commit_ts }))
+            }
+            _ => Ok(None),
+        }
+    }
+
+    /// Returns the lock on `key`, as transaction `start_ts` sees it.
+    pub fn holder(&self, key: &Key, start_ts: Ts) -> Result<Holder> {
+        Ok(match self.load_lock(key)?.map(|lock| lock.with_holder_first(start_ts)) {
+            None => Holder::None,
+            Some(lock) if lock.start_ts == start_ts => Holder::Own(lock),
+            Some(lock) => Holder::Other(lock),
+        })
+    }
+
+    /// Checks whether transaction `start_ts` may lock `key`, whose newest record is at `newest_ts`. The transaction has
+    /// seen the key as of `seen_ts`, which is its start unless it is pessimistic.
+    pub fn conflict(
+        &self,
+        key: &Key,
+        start_ts: Ts,
+        seen_ts: Ts,
+        newest_ts: Ts,
+    ) -> Result<Option<Conflict>> {
+        // Invariant 4: with a new lock, a transaction that was rolled back could commit.
+        if newest_ts >= start_ts
+            && let Some(record) = self.record_at(key, start_ts)?
+            && (record.kind == WriteKind::Rollback || record.overlapped_rollback)
+        {
+            return Ok(Some(Conflict::RolledBack));
+        }
+        // Invariant 3. A newer rollback counts too, because it may have replaced this transaction's own.
+        Ok((newest_ts > seen_ts).then_some(Conflict::NewerRecord))
+    }
+
+    /// Finds the record of transaction `start_ts` on `key`.
+    pub fn txn_record(&mut self, key: &Key, start_ts: Ts) -> Result<TxnRecord> {
+        // A commit is above the start timestamp and a rollback is at it, so the search ends there.
+        let ends_search =
+            |ts: Ts, record: &WriteRef<'_>| record.start_ts == start_ts || ts <= start_ts;
+        let found = self.find_record(key, Ts::MAX, ends_search)?.filter(|(ts, _)| *ts >= start_ts);
+        Ok(match found {
+            None => TxnRecord::None { overlapped: None },
+            Some((commit_ts, own)) if own.start_ts == start_ts => match own.kind {
+                WriteKind::Rollback => TxnRecord::RolledBack,
+                kind => TxnRecord::Committed { commit_ts, kind },
+            },
+            Some((_, other)) if other.overlapped_rollback => TxnRecord::RolledBack,
+            Some((_, other)) => TxnRecord::None { overlapped: Some(other) },
+        })
+    }
+}
+
+/// The writes of one command. They do not see each other: `reader` shows the data as it was before the command.
+pub struct Writer<'view> {
+    pub reader: Reader<'view>,
+    pub changes: Changes,
+    /// The locks that `changes` removes. Other transactions may be waiting for them.
+    pub released: Vec<Released>,
+}
+
+/// A lock that a command removes.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Released {
+    pub key: Key,
+    /// The transaction that held the lock.
+    pub start_ts: Ts,
+    /// When that transaction committed; 0 if it did not.
+    pub commit_ts: Ts,
+}
+
+/// The result of committing a key. All but the first two are rejections, and write nothing.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[must_use]
+pub enum CommitOutcome {
+    Done,
+    AlreadyDone,
+    /// The transaction was rolled back, or never prewrote the key.
+    NotLocked,
+    /// The commit timestamp is not above the start timestamp.
+    NotAfterStart,
+    /// The commit timestamp is below this `min_commit_ts` of the lock.
+    TooEarly(Ts),
+    /// The transaction with this start timestamp has committed the key at the same timestamp.
+    TimestampTaken(Ts),
+}
+
+/// The result of rolling back a key.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum RollbackOutcome {
+    Done,
+    AlreadyDone,
+    /// Rejected: the transaction committed at this timestamp.
+    Committed(Ts),
+}
+
+impl<'view> Writer<'view> {
+    pub fn new(reader: Reader<'view>) -> Writer<'view> {
+        Writer { reader, changes: Changes::new(), released: Vec::new() }
+    }
+
+    /// Prewrites `key`: stores `lock`, with `value` if it is a put. `held` is the lock that the key has so far. The
+    /// caller has ruled out a [`Conflict`].
+    pub fn lock(&mut self, key: &Key, lock: Lock, value: Option<Bytes>, held: Option<&Lock>) {
+        assert_eq!(
+            value.is_some(),
+            lock.kind == LockKind::Put,
+            "only a put has a value (invariant 6)"
+        );
+        if let Some(held) = held {
+            assert_eq!(held.start_ts, lock.start_ts, "{key:?} has another owner (invariant 1)");
+            self.changes.delete_value_of(key, held);
+        }
+        let short_value =
+            value.and_then(|value| self.changes.place_value(key, lock.start_ts, value));
+        self.changes.put_lock(key, &Lock { short_value, ..lock });
+    }
+
+    /// Commits transaction `start_ts` at `key`.
+    pub fn commit(&mut self, key: &Key, start_ts: Ts, commit_ts: Ts) -> Result<CommitOutcome> {
+        if let Holder::Own(lock) = self.reader.holder(key, start_ts)? {
+            return self.commit_lock(key, &lock, commit_ts);
+        }
+        // Invariant 4: a rollback has removed the lock, and without one there is no new commit.
+        Ok(match self.reader.txn_record(key, start_ts)? {
+            _ if commit_ts <= start_ts => CommitOutcome::NotAfterStart,
+            TxnRecord::Committed { .. } => CommitOutcome::AlreadyDone,
+            TxnRecord::RolledBack | TxnRecord::None { .. } => CommitOutcome::NotLocked,
+        })
+    }
+
+    /// Replaces `lock` with a record at `commit_ts`.
+    pub fn commit_lock(&mut self, key: &Key, lock: &Lock, commit_ts: Ts) -> Result<CommitOutcome> {
+        // Invariant 2: reads have passed this lock, trusting that it commits above them.
+        if commit_ts <= lock.start_ts {
+            return Ok(CommitOutcome::NotAfterStart);
+        }
+        let Some(kind) = lock.kind.committed() else {
+            // A pessimistic lock, left by a delayed request. The transaction did not write here, so it gets no record.
+            self.unlock(key, lock, Ts::ZERO);
+            return Ok(CommitOutcome::Done);
+        };
+        if commit_ts < lock.min_commit_ts {
+            return Ok(CommitOutcome::TooEarly(lock.min_commit_ts));
+        }
+        let record = Write::new(kind, lock.start_ts, lock.short_value.clone());
+        // A timestamp from the scheduler is unique, so only one that a store chose can have a record already.
+        let outcome = self.put_commit(key, commit_ts, record, lock.use_async_commit)?;
+        if outcome == CommitOutcome::Done {
+            self.unlock(key, lock, commit_ts);
+        }
+        Ok(outcome)
+    }
+
+    /// Writes a commit record. `may_be_taken` is false if the caller knows that `key` has no record at `commit_ts`.
+    pub fn put_commit(
+        &mut self,
+        key: &Key,
+        commit_ts: Ts,
+        mut record: Write,
+        may_be_taken: bool,
+    ) -> Result<CommitOutcome> {
+        assert!(commit_ts > record.start_ts, "a commit is not after its start (invariant 2)");
+        // Invariant 5: a rollback at this timestamp lives on as a flag in the commit.
+        if may_be_taken && let Some(other) = self.reader.record_at(key, commit_ts)? {
+            if other.kind != WriteKind::Rollback {
+                return Ok(CommitOutcome::TimestampTaken(other.start_ts));
+            }
+            record.overlapped_rollback = true;
+        }
+        self.changes.put_write(key, commit_ts, &record);
+        Ok(CommitOutcome::Done)
+    }
+
+    /// Rolls back transaction `start_ts` at `key`. Leaves a record even if there is no lock, so that a delayed prewrite
+    /// fails.
+    ///
+    /// Such records would pile up on a contended key, so the next rollback there replaces this one. A caller that tells
+    /// another transaction of the rollback must `protect` it from that.
+    pub fn roll_back(&mut self, key: &Key, start_ts: Ts, protect: bool) -> Result<RollbackOutcome> {
+        if let Holder::Own(lock) = self.reader.holder(key, start_ts)? {
+            self.roll_back_lock(key, &lock, protect)?;
+            return Ok(RollbackOutcome::Done);
+        }
+        self.roll_back_missing(key, start_ts, protect)
+    }
+
+    /// Replaces `lock` with a rollback record.
+    pub fn roll_back_lock(&mut self, key: &Key, lock: &Lock, protect: bool) -> Result<()> {
+        match self.reader.txn_record(key, lock.start_ts)? {
+            TxnRecord::None { overlapped } => {
+                // The primary key decides for the whole transaction, so its record must stay.
+                let is_primary = key.user_key()? == lock.primary;
+                self.put_rollback(key, lock.start_ts, protect || is_primary, overlapped)?;
+                self.changes.delete_value_of(key, lock);
+            }
+            TxnRecord::RolledBack => self.changes.delete_value_of(key, lock),
+            // Invariant 4: a delayed request left this lock after the commit, which keeps its record and value.
+            TxnRecord::Committed { .. } => {}
+        }
+        self.unlock(key, lock, Ts::ZERO);
+        Ok(())
+    }
+
+    /// Rolls back a transaction that has no lock on `key`.
+    pub fn roll_back_missing(
+        &mut self,
+        key: &Key,
+        start_ts: Ts,
+        protect: bool,
+    ) -> Result<RollbackOutcome> {
+        match self.reader.txn_record(key, start_ts)? {
+            // Invariant 4.
+            TxnRecord::Committed { commit_ts, .. } => Ok(RollbackOutcome::Committed(commit_ts)),
+            TxnRecord::RolledBack => {
+                let unprotected = Some(Write::rollback(start_ts, false));
+                if protect && self.reader.record_at(key, start_ts)? == unprotected {
+                    self.changes.put_rollback(key, start_ts, true);
+                }
+                Ok(RollbackOutcome::AlreadyDone)
+            }
+            TxnRecord::None { overlapped } => {
+                self.put_rollback(key, start_ts, protect, overlapped)?;
+                Ok(RollbackOutcome::Done)
+            }
+        }
+    }
+
+    /// Writes a rollback record at `start_ts`. `overlapped` is the record that is there so far.
+    fn put_rollback(
+        &mut self,
+        key: &Key,
+        start_ts: Ts,
+        protect: bool,
+        overlapped: Option<Write>,
+    ) -> Result<()> {
+        // Invariant 5: the other transaction's commit stays, and carries the rollback as a flag.
+        if let Some(commit) = overlapped {
+            self.changes.put_write(key, start_ts, &Write { overlapped_rollback: true, ..commit });
+            return Ok(());
+        }
+        // Replace the previous rollback. A delayed prewrite of that older transaction conflicts with this one instead.
+        if let Some((ts, previous)) = self.reader.seek_write(key, start_ts)?
+            && previous.kind == WriteKind::Rollback
+            && !previous.protected
+        {
+            self.changes.delete_write(key, ts);
+        }
+        self.changes.put_rollback(key, start_ts, protect);
+        Ok(())
+    }
+
+    /// Removes `lock`. `commit_ts` is 0 unless its transaction has committed the key.
+    pub fn unlock(&mut self, key: &Key, lock: &Lock, commit_ts: Ts) {
+        self.changes.release_lock(key, lock);
+        self.released.push(Released { key: key.clone(), start_ts: lock.start_ts, commit_ts });
+    }
+}
 
 #[cfg(test)]
 pub(crate) mod tests;

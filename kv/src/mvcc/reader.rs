@@ -1,4 +1,4 @@
-//! Reads locks, records and values of single keys.
+//! Fetches locks, records and values of single keys. [The parent module](super) decides what they mean.
 //!
 //! A reader serves one request on one view. It moves a single cursor over the records of its keys, and fetches locks
 //! and long values by point lookup. It tracks its cost ([`Reader::statistics`]).
@@ -8,32 +8,8 @@ use skerry_proto::types::Ts;
 use skerry_raftstore::engine::{ColumnFamily, KeyRange, View};
 
 use super::cursor::{Statistics, SteppingCursor};
-use super::{Key, Lock, LockCheck, LockKind, ReadRules, Write, WriteKind, WriteRef};
+use super::{Key, Lock, LockKind, Write, WriteKind, WriteRef};
 use crate::error::Result;
-
-/// A value as a reader sees it.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Version {
-    /// The value; empty if only keys were asked for.
-    pub value: Bytes,
-    /// 0 if the value was read from the lock of a committed transaction, whose commit timestamp is not known here.
-    pub commit_ts: Ts,
-}
-
-/// A transaction's outcome according to the records of one key.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum TxnRecord {
-    Committed {
-        commit_ts: Ts,
-        kind: WriteKind,
-    },
-    RolledBack,
-    /// The transaction has left no record.
-    None {
-        /// Another transaction's commit at exactly this start timestamp. A rollback would have to be flagged in it.
-        overlapped: Option<Write>,
-    },
-}
 
 /// Point reads on one view.
 pub struct Reader<'view> {
@@ -91,11 +67,21 @@ impl<'view> Reader<'view> {
         Ok(self.load_lock(key)?.and_then(|lock| lock.held_by(start_ts)))
     }
 
-    /// Returns the newest record of `key` at or below `ts`, with its timestamp.
-    pub fn seek_write(&mut self, key: &Key, ts: Ts) -> Result<Option<(Ts, Write)>> {
+    /// Returns the newest record of `key` at or below `ts` that `is_wanted`, with its timestamp.
+    pub(super) fn find_record(
+        &mut self,
+        key: &Key,
+        ts: Ts,
+        is_wanted: impl Fn(Ts, &WriteRef<'_>) -> bool,
+    ) -> Result<Option<(Ts, Write)>> {
         let writes = self.writes()?;
         writes.seek(&key.at(ts))?;
-        Ok(record_of(writes, key)?.map(|(commit_ts, write)| (commit_ts, write.to_owned())))
+        find_from(writes, key, is_wanted)
+    }
+
+    /// Returns the newest record of `key` at or below `ts`, with its timestamp.
+    pub fn seek_write(&mut self, key: &Key, ts: Ts) -> Result<Option<(Ts, Write)>> {
+        self.find_record(key, ts, |_, _| true)
     }
 
     /// Returns the record of `key` at exactly `ts`.
@@ -106,9 +92,7 @@ impl<'view> Reader<'view> {
 
     /// Returns the newest put or delete of `key` at or below `ts`.
     pub fn seek_data(&mut self, key: &Key, ts: Ts) -> Result<Option<(Ts, Write)>> {
-        let writes = self.writes()?;
-        writes.seek(&key.at(ts))?;
-        seek_data_from(writes, key)
+        self.find_record(key, ts, |_, record| record.kind.is_data())
     }
 
     /// Returns the put that a read at `ts` sees, or `None` if the key has no value then.
@@ -128,62 +112,10 @@ impl<'view> Reader<'view> {
         Ok(value)
     }
 
-    /// Returns the value of `key` at `ts`, ignoring locks.
-    pub fn get(&mut self, key: &Key, ts: Ts) -> Result<Option<Version>> {
-        let Some((commit_ts, write)) = self.get_write(key, ts)? else { return Ok(None) };
-        let value = self.load_value(key, write)?;
-        Ok(Some(Version { value, commit_ts }))
-    }
-
-    /// Returns the value of `key` under `rules`, or the lock that blocks the read.
-    pub fn read(
-        &mut self,
-        key: &Key,
-        rules: &ReadRules,
-    ) -> Result<std::result::Result<Option<Version>, Lock>> {
-        if let Some(lock) = self.load_lock(key)? {
-            match rules.check_lock(key, &lock)? {
-                LockCheck::Pass => {}
-                LockCheck::Blocked => return Ok(Err(lock)),
-                LockCheck::SeeThrough => {
-                    let value = self.value_under(key, lock)?;
-                    return Ok(Ok(value.map(|value| Version { value, commit_ts: Ts::ZERO })));
-                }
-            }
-        }
-        self.get(key, rules.ts).map(Ok)
-    }
-
     /// Returns the value that the owner of `lock` has prewritten, if any.
     pub fn value_under(&mut self, key: &Key, lock: Lock) -> Result<Option<Bytes>> {
         self.processed.processed_versions += 1;
         value_of_lock(self.view, key, lock)
-    }
-
-    /// Finds the record of transaction `start_ts` on `key`. Searches from the newest record down to `start_ts`, below
-    /// which the transaction cannot have left one.
-    pub fn txn_record(&mut self, key: &Key, start_ts: Ts) -> Result<TxnRecord> {
-        let writes = self.writes()?;
-        writes.seek(&key.at(Ts::MAX))?;
-        while let Some((ts, write)) = record_of(writes, key)? {
-            if ts < start_ts {
-                break;
-            }
-            if write.start_ts == start_ts {
-                return Ok(match write.kind {
-                    WriteKind::Rollback => TxnRecord::RolledBack,
-                    kind => TxnRecord::Committed { commit_ts: ts, kind },
-                });
-            }
-            if ts == start_ts {
-                return Ok(match write.overlapped_rollback {
-                    true => TxnRecord::RolledBack,
-                    false => TxnRecord::None { overlapped: Some(write.to_owned()) },
-                });
-            }
-            writes.forward()?;
-        }
-        Ok(TxnRecord::None { overlapped: None })
     }
 
     fn writes(&mut self) -> Result<&mut SteppingCursor<'view>> {
@@ -213,8 +145,16 @@ pub(super) fn seek_data_from(
     writes: &mut SteppingCursor<'_>,
     key: &Key,
 ) -> Result<Option<(Ts, Write)>> {
+    find_from(writes, key, |_, record| record.kind.is_data())
+}
+
+fn find_from(
+    writes: &mut SteppingCursor<'_>,
+    key: &Key,
+    is_wanted: impl Fn(Ts, &WriteRef<'_>) -> bool,
+) -> Result<Option<(Ts, Write)>> {
     while let Some((ts, write)) = record_of(writes, key)? {
-        if write.kind.is_data() {
+        if is_wanted(ts, &write) {
             return Ok(Some((ts, write.to_owned())));
         }
         writes.forward()?;

@@ -6,17 +6,16 @@ use std::error::Error as StdError;
 use std::fmt::Write as _;
 use std::sync::Arc;
 
-use bytes::Bytes;
-use skerry_proto::types::Ts;
 use skerry_raftstore::engine::memory::MemoryEngine;
 use skerry_raftstore::engine::{ColumnFamily, Cursor, Durability, Engine, KeyRange, View};
 use skerry_raftstore::keys::data_range;
 
 use super::*;
-use crate::error::Result;
 
 pub(crate) mod drawing;
+mod example;
 mod model;
+mod rules;
 
 use drawing::{cell, draw, show_lock, text};
 

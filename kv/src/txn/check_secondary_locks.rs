@@ -9,11 +9,10 @@ use std::sync::Arc;
 use skerry_proto::kvrpcpb::CheckSecondaryLocksResponse;
 use skerry_proto::types::Ts;
 
-use super::endings::{End, Finalizer};
 use super::error::{Result, lock_infos};
 use super::timestamps::concurrency::Concurrency;
 use super::{Effect, WriteCommand};
-use crate::mvcc::{Changes, Key, Lock, Reader};
+use crate::mvcc::{Key, Lock, Reader, RollbackOutcome, Writer};
 use crate::storage::RegionView;
 
 #[derive(Clone, Debug)]
@@ -62,14 +61,11 @@ impl WriteCommand for CheckSecondaryLocks {
     }
 
     fn decide(&self, view: &RegionView, _: &Arc<Concurrency>) -> Result<Effect<SecondaryLocks>> {
-        let mut reader = Reader::of_keys(&*view.view, &self.keys);
-        let (mut changes, mut released) = (Changes::new(), Vec::new());
-        let mut finalizer =
-            Finalizer { reader: &mut reader, changes: &mut changes, released: &mut released };
+        let mut writer = Writer::new(Reader::of_keys(&*view.view, &self.keys));
         let mut locks = Vec::with_capacity(self.keys.len());
         let mut ended = None;
         for key in &self.keys {
-            let lock = finalizer.reader.lock_of(key, self.start_ts)?;
+            let lock = writer.reader.lock_of(key, self.start_ts)?;
             let end = match lock {
                 Some(lock) if !lock.is_pessimistic() => {
                     locks.push((key.clone(), lock));
@@ -77,18 +73,18 @@ impl WriteCommand for CheckSecondaryLocks {
                 }
                 // A pessimistic lock: the key was never prewritten, or a delayed request locked it after the commit.
                 Some(lock) => {
-                    finalizer.unlock(key, &lock, Ts::ZERO);
-                    finalizer.roll_back_missing(key, self.start_ts, true)?
+                    writer.unlock(key, &lock, Ts::ZERO);
+                    writer.roll_back_missing(key, self.start_ts, true)?
                 }
-                None => finalizer.roll_back_missing(key, self.start_ts, true)?,
+                None => writer.roll_back_missing(key, self.start_ts, true)?,
             };
             ended = Some(match end {
-                End::Committed(commit_ts) => SecondaryLocks::Committed(commit_ts),
-                End::RolledBack | End::WasRolledBack => SecondaryLocks::RolledBack,
+                RollbackOutcome::Committed(commit_ts) => SecondaryLocks::Committed(commit_ts),
+                RollbackOutcome::Done | RollbackOutcome::AlreadyDone => SecondaryLocks::RolledBack,
             });
             break;
         }
         let answer = ended.unwrap_or(SecondaryLocks::Locked(locks));
-        Ok(Effect { batch: changes.into_batch(), answer, published: None, released })
+        Ok(Effect::of(writer, answer))
     }
 }

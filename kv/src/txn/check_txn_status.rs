@@ -24,11 +24,10 @@ use bytes::Bytes;
 use skerry_proto::kvrpcpb::{Action, CheckTxnStatusRequest, CheckTxnStatusResponse};
 use skerry_proto::types::Ts;
 
-use super::endings::{End, Finalizer};
 use super::error::{Error, Result, lock_info};
 use super::timestamps::concurrency::Concurrency;
 use super::{Effect, WriteCommand};
-use crate::mvcc::{Changes, Key, Lock, Reader, TxnRecord};
+use crate::mvcc::{Key, Lock, Reader, RollbackOutcome, TxnRecord, Writer};
 use crate::storage::RegionView;
 
 /// Timestamps from here on are sentinels for "read the newest version" or "treat the lock as expired". The Go client
@@ -87,16 +86,13 @@ impl WriteCommand for CheckTxnStatus {
     }
 
     fn decide(&self, view: &RegionView, _: &Arc<Concurrency>) -> Result<Effect<TxnStatus>> {
-        let mut reader = Reader::of_key(&*view.view, &self.primary);
-        let (mut changes, mut released) = (Changes::new(), Vec::new());
-        let mut finalizer =
-            Finalizer { reader: &mut reader, changes: &mut changes, released: &mut released };
-        let lock = finalizer.reader.lock_of(&self.primary, self.start_ts)?;
+        let mut writer = Writer::new(Reader::of_key(&*view.view, &self.primary));
+        let lock = writer.reader.lock_of(&self.primary, self.start_ts)?;
         let answer = match lock {
-            Some(lock) => self.decide_locked(&mut finalizer, lock)?,
-            None => self.decide_missing(&mut finalizer)?,
+            Some(lock) => self.decide_locked(&mut writer, lock)?,
+            None => self.decide_missing(&mut writer)?,
         };
-        Ok(Effect { batch: changes.into_batch(), answer, published: None, released })
+        Ok(Effect::of(writer, answer))
     }
 }
 
@@ -138,16 +134,12 @@ impl CheckTxnStatus {
         }
     }
 
-    fn decide_locked(
-        &self,
-        finalizer: &mut Finalizer<'_, '_>,
-        mut lock: Lock,
-    ) -> Result<TxnStatus> {
+    fn decide_locked(&self, writer: &mut Writer<'_>, mut lock: Lock) -> Result<TxnStatus> {
         let user = self.primary.user_key()?;
         if self.verify_is_primary && lock.primary != user {
             if lock.is_pessimistic() && !self.resolving_pessimistic_lock {
-                finalizer.unlock(&self.primary, &lock, Ts::ZERO);
-                return self.decide_missing(finalizer);
+                writer.unlock(&self.primary, &lock, Ts::ZERO);
+                return self.decide_missing(writer);
             }
             return Err(Error::PrimaryMismatch { key: user, lock: Box::new(lock) });
         }
@@ -156,16 +148,16 @@ impl CheckTxnStatus {
         }
         if lock.is_expired(self.current_ts) {
             if self.resolving_pessimistic_lock && lock.is_pessimistic() {
-                finalizer.unlock(&self.primary, &lock, Ts::ZERO);
+                writer.unlock(&self.primary, &lock, Ts::ZERO);
                 return Ok(TxnStatus::RolledBack(Action::TtlExpirePessimisticRollback));
             }
             if let TxnRecord::Committed { commit_ts, .. } =
-                finalizer.reader.txn_record(&self.primary, self.start_ts)?
+                writer.reader.txn_record(&self.primary, self.start_ts)?
             {
-                finalizer.unlock(&self.primary, &lock, commit_ts);
+                writer.unlock(&self.primary, &lock, commit_ts);
                 return Ok(TxnStatus::Committed(commit_ts));
             }
-            finalizer.roll_back_lock(&self.primary, &lock, true)?;
+            writer.roll_back_lock(&self.primary, &lock, true)?;
             return Ok(TxnStatus::RolledBack(Action::TtlExpireRollback));
         }
         // Push the commit above the caller, which can then read past the lock. A lock without `min_commit_ts` belongs
@@ -174,14 +166,14 @@ impl CheckTxnStatus {
         let is_newest = caller >= END_OF_TIME;
         if lock.min_commit_ts != Ts::ZERO && !is_newest && caller >= lock.min_commit_ts {
             lock.min_commit_ts = caller.next().max(self.current_ts);
-            finalizer.changes.put_lock(&self.primary, &lock);
+            writer.changes.put_lock(&self.primary, &lock);
         }
         let is_above = caller != Ts::ZERO && lock.min_commit_ts > caller;
         Ok(TxnStatus::Alive { lock: Box::new(lock), is_pushed: is_above || is_newest })
     }
 
-    fn decide_missing(&self, finalizer: &mut Finalizer<'_, '_>) -> Result<TxnStatus> {
-        match finalizer.reader.txn_record(&self.primary, self.start_ts)? {
+    fn decide_missing(&self, writer: &mut Writer<'_>) -> Result<TxnStatus> {
+        match writer.reader.txn_record(&self.primary, self.start_ts)? {
             TxnRecord::Committed { commit_ts, .. } => return Ok(TxnStatus::Committed(commit_ts)),
             TxnRecord::RolledBack => return Ok(TxnStatus::RolledBack(Action::NoAction)),
             TxnRecord::None { .. } => {}
@@ -193,8 +185,8 @@ impl CheckTxnStatus {
         if self.resolving_pessimistic_lock {
             return Ok(TxnStatus::RolledBack(Action::LockNotExistDoNothing));
         }
-        let end = finalizer.roll_back_missing(&self.primary, self.start_ts, true)?;
-        assert_eq!(end, End::RolledBack, "there is neither lock nor record");
+        let end = writer.roll_back_missing(&self.primary, self.start_ts, true)?;
+        assert_eq!(end, RollbackOutcome::Done, "there is neither lock nor record");
         Ok(TxnStatus::RolledBack(Action::LockNotExistRollback))
     }
 }

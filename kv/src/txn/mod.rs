@@ -2,8 +2,8 @@
 //!
 //! A transaction is identified by its start timestamp. It reads at that timestamp, then writes in two phases:
 //! *prewrite* locks all keys and stores the values, and *commit* turns the locks into records, primary key first. A
-//! client that hits a lock looks up the owner's status at the primary key. See [`crate::mvcc`] for an example, and
-//! `docs/transactions.md` for the whole protocol.
+//! client that hits a lock looks up the owner's status at the primary key. [`crate::mvcc`] has the rules for one key,
+//! with an example, and `docs/transactions.md` the whole protocol.
 //!
 //! # The commands
 //!
@@ -52,7 +52,8 @@ use skerry_proto::types::Ts;
 use skerry_raftstore::engine::{KeyRange, WriteBatch};
 use skerry_raftstore::keys::{DataSpace, data_range};
 
-use crate::mvcc::{Key, ReadRules};
+pub use crate::mvcc::Released;
+use crate::mvcc::{Key, ReadRules, Writer};
 use crate::storage::{RegionView, check_key, clamp};
 
 pub mod check_secondary_locks;
@@ -61,7 +62,6 @@ pub mod commit;
 pub mod deadlock;
 pub mod deadlock_reporter;
 pub mod delete_range;
-mod endings;
 pub mod error;
 pub mod executor;
 pub mod form;
@@ -211,16 +211,12 @@ impl<A> Effect<A> {
     pub fn answer(answer: A) -> Effect<A> {
         Effect { batch: WriteBatch::new(), answer, published: None, released: Vec::new() }
     }
-}
 
-/// A lock that a command removes.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Released {
-    pub key: Key,
-    /// The transaction that held the lock.
-    pub start_ts: Ts,
-    /// When that transaction committed; 0 if it did not.
-    pub commit_ts: Ts,
+    /// An effect that writes the changes of `writer`.
+    pub fn of(writer: Writer<'_>, answer: A) -> Effect<A> {
+        let (batch, released) = (writer.changes.into_batch(), writer.released);
+        Effect { batch, answer, published: None, released }
+    }
 }
 
 /// Converts a range of user keys to data keys. An empty `end` is unbounded.

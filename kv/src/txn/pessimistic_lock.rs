@@ -29,7 +29,7 @@ use super::lock_waits::LockWaits;
 use super::timestamps::concurrency::Concurrency;
 use super::{Effect, WriteCommand};
 use crate::mvcc::shared::HOLDERS_MAX;
-use crate::mvcc::{Changes, Key, Lock, LockKind, Reader, TxnRecord, Write, WriteKind};
+use crate::mvcc::{Changes, Holder, Key, Lock, LockKind, Reader, TxnRecord, Write, WriteKind};
 use crate::storage::RegionView;
 
 #[derive(Clone, Debug)]
@@ -132,16 +132,16 @@ impl WriteCommand for PessimisticLock {
         let (mut changes, mut results) = (Changes::new(), Vec::with_capacity(self.keys.len()));
         let mut seen = BTreeSet::new();
         for (key, must_not_exist) in &self.keys {
-            let present = reader.load_lock(key)?.map(|lock| lock.with_holder_first(self.start_ts));
-            let (result, lock) = match present {
-                Some(own) if own.start_ts == self.start_ts => {
-                    self.lock_again(&mut reader, key, *must_not_exist, own)?
+            let (result, lock) = match reader.holder(key, self.start_ts)? {
+                Holder::Own(own) => self.lock_again(&mut reader, key, *must_not_exist, own)?,
+                Holder::None => self.lock_first_time(&mut reader, key, *must_not_exist, None)?,
+                Holder::Other(shared) if self.mode.joins(key, &shared) => {
+                    self.lock_first_time(&mut reader, key, *must_not_exist, Some(shared))?
                 }
-                Some(lock) if !self.mode.joins(key, &lock) => {
+                Holder::Other(lock) => {
                     let (key, lock) = (key.clone(), Box::new(lock));
                     return Ok(Effect::answer(PessimisticLocked::Wait { key, lock }));
                 }
-                joined => self.lock_first_time(&mut reader, key, *must_not_exist, joined)?,
             };
             if let Some(lock) = lock.filter(|_| seen.insert(key)) {
                 changes.put_lock(key, &lock);

@@ -8,12 +8,11 @@ use std::sync::Arc;
 
 use skerry_proto::types::Ts;
 
-use super::endings::Finalizer;
 use super::error::Result;
 use super::resolve_lock::LockSearch;
 use super::timestamps::concurrency::Concurrency;
 use super::{Effect, Steps, WriteCommand};
-use crate::mvcc::{Changes, Key, Lock, Reader};
+use crate::mvcc::{Key, Lock, Reader, Writer};
 use crate::storage::RegionView;
 
 /// Releases the locks of some keys.
@@ -45,17 +44,14 @@ impl WriteCommand for PessimisticRollback {
     }
 
     fn decide(&self, view: &RegionView, _: &Arc<Concurrency>) -> Result<Effect<()>> {
-        let mut reader = Reader::of_keys(&*view.view, &self.keys);
-        let (mut changes, mut released) = (Changes::new(), Vec::new());
-        let mut finalizer =
-            Finalizer { reader: &mut reader, changes: &mut changes, released: &mut released };
+        let mut writer = Writer::new(Reader::of_keys(&*view.view, &self.keys));
         for key in &self.keys {
-            let lock = finalizer.reader.lock_of(key, self.start_ts)?;
+            let lock = writer.reader.lock_of(key, self.start_ts)?;
             if let Some(lock) = lock.filter(|lock| self.releases(lock)) {
-                finalizer.unlock(key, &lock, Ts::ZERO);
+                writer.unlock(key, &lock, Ts::ZERO);
             }
         }
-        Ok(Effect { batch: changes.into_batch(), answer: (), published: None, released })
+        Ok(Effect::of(writer, ()))
     }
 }
 

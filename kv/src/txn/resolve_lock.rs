@@ -10,11 +10,11 @@ use std::sync::Arc;
 use skerry_proto::types::Ts;
 use skerry_raftstore::engine::{ColumnFamily, KeyRange};
 
-use super::endings::{End, Finalizer};
+use super::commit::check_commit;
 use super::error::{Error, Result};
 use super::timestamps::concurrency::Concurrency;
 use super::{Effect, Steps, WriteCommand, range_in};
-use crate::mvcc::{Changes, Key, Lock, Reader};
+use crate::mvcc::{Key, Lock, Reader, RollbackOutcome, Writer};
 use crate::storage::RegionView;
 
 /// The most locks that one command resolves, to keep its latches few and its write small.
@@ -44,35 +44,35 @@ impl WriteCommand for ResolveLocks {
     }
 
     fn decide(&self, view: &RegionView, _: &Arc<Concurrency>) -> Result<Effect<()>> {
-        let mut reader = Reader::of_keys(&*view.view, &self.keys);
-        let (mut changes, mut released) = (Changes::new(), Vec::new());
-        let mut finalizer =
-            Finalizer { reader: &mut reader, changes: &mut changes, released: &mut released };
+        let mut writer = Writer::new(Reader::of_keys(&*view.view, &self.keys));
         for key in BTreeSet::from_iter(&self.keys) {
-            if let Some(lock) = finalizer.reader.load_lock(key)? {
-                self.resolve(&mut finalizer, key, lock)?;
+            if let Some(lock) = writer.reader.load_lock(key)? {
+                self.resolve(&mut writer, key, lock)?;
             }
         }
-        Ok(Effect { batch: changes.into_batch(), answer: (), published: None, released })
+        Ok(Effect::of(writer, ()))
     }
 }
 
 impl ResolveLocks {
-    fn resolve(&self, finalizer: &mut Finalizer<'_, '_>, key: &Key, lock: Lock) -> Result<()> {
+    fn resolve(&self, writer: &mut Writer<'_>, key: &Key, lock: Lock) -> Result<()> {
         let has_ended = |holder: &Lock| self.ends.contains_key(&holder.start_ts);
         let (ended, left): (Vec<Lock>, Vec<Lock>) =
             lock.into_holders().into_iter().partition(has_ended);
         for holder in &ended {
             match self.ends[&holder.start_ts] {
-                Ts::ZERO => finalizer.roll_back_lock(key, holder, false)?,
-                commit_ts => finalizer.commit_lock(key, holder, commit_ts)?,
+                Ts::ZERO => writer.roll_back_lock(key, holder, false)?,
+                commit_ts => {
+                    let outcome = writer.commit_lock(key, holder, commit_ts)?;
+                    check_commit(outcome, key, holder.start_ts, commit_ts)?;
+                }
             }
         }
         // Each holder was resolved as if it were alone, which deleted the lock. Write the remaining holders back once.
         if !ended.is_empty()
             && let Some(rest) = Lock::shared_by(left)
         {
-            finalizer.changes.put_lock(key, &rest);
+            writer.changes.put_lock(key, &rest);
         }
         Ok(())
     }
@@ -105,19 +105,19 @@ impl WriteCommand for ResolveLite {
     }
 
     fn decide(&self, view: &RegionView, _: &Arc<Concurrency>) -> Result<Effect<()>> {
-        let mut reader = Reader::of_keys(&*view.view, &self.keys);
-        let (mut changes, mut released) = (Changes::new(), Vec::new());
-        let mut finalizer =
-            Finalizer { reader: &mut reader, changes: &mut changes, released: &mut released };
+        let mut writer = Writer::new(Reader::of_keys(&*view.view, &self.keys));
         let start_ts = self.start_ts;
         for key in &self.keys {
             if self.commit_ts != Ts::ZERO {
-                finalizer.commit(key, start_ts, self.commit_ts)?;
-            } else if let End::Committed(commit_ts) = finalizer.roll_back(key, start_ts, false)? {
+                let outcome = writer.commit(key, start_ts, self.commit_ts)?;
+                check_commit(outcome, key, start_ts, self.commit_ts)?;
+            } else if let RollbackOutcome::Committed(commit_ts) =
+                writer.roll_back(key, start_ts, false)?
+            {
                 return Err(Error::Committed { key: key.user_key()?, start_ts, commit_ts });
             }
         }
-        Ok(Effect { batch: changes.into_batch(), answer: (), published: None, released })
+        Ok(Effect::of(writer, ()))
     }
 }
 

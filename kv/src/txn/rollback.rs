@@ -7,11 +7,10 @@ use std::sync::Arc;
 
 use skerry_proto::types::Ts;
 
-use super::endings::{End, Finalizer};
 use super::error::{Error, Result};
 use super::timestamps::concurrency::Concurrency;
-use super::{Effect, Released, WriteCommand};
-use crate::mvcc::{Changes, Key, Reader};
+use super::{Effect, WriteCommand};
+use crate::mvcc::{Key, Reader, RollbackOutcome, Writer};
 use crate::storage::RegionView;
 
 /// Rolls back some keys, on behalf of the transaction's own client.
@@ -78,15 +77,11 @@ impl WriteCommand for Cleanup {
 }
 
 fn roll_back(view: &RegionView, keys: &[Key], start_ts: Ts, protect: bool) -> Result<Effect<()>> {
-    let mut reader = Reader::of_keys(&*view.view, keys);
-    let mut changes = Changes::new();
-    let mut released: Vec<Released> = Vec::new();
-    let mut finalizer =
-        Finalizer { reader: &mut reader, changes: &mut changes, released: &mut released };
+    let mut writer = Writer::new(Reader::of_keys(&*view.view, keys));
     for key in keys {
-        if let End::Committed(commit_ts) = finalizer.roll_back(key, start_ts, protect)? {
+        if let RollbackOutcome::Committed(commit_ts) = writer.roll_back(key, start_ts, protect)? {
             return Err(Error::Committed { key: key.user_key()?, start_ts, commit_ts });
         }
     }
-    Ok(Effect { batch: changes.into_batch(), answer: (), published: None, released })
+    Ok(Effect::of(writer, ()))
 }

@@ -23,7 +23,7 @@ use skerry_proto::types::Ts;
 use super::super::error::{AssertionFailed, Error, Reason, Result, WriteConflict};
 use super::super::planted::planted;
 use super::{Change, CommitMode, Mutation, Prewrite};
-use crate::mvcc::{Key, Lock, LockKind, Reader, Write, WriteKind};
+use crate::mvcc::{Conflict, Holder, Key, Lock, LockKind, Reader, Write, WriteKind};
 
 /// The result for a key that passed the checks.
 pub(super) enum Checked {
@@ -43,22 +43,19 @@ pub(super) enum Checked {
 impl Prewrite {
     /// Checks one key by the table above.
     pub(super) fn check(&self, reader: &mut Reader<'_>, mutation: &Mutation) -> Result<Checked> {
-        let present =
-            reader.load_lock(&mutation.key)?.map(|lock| lock.with_holder_first(self.start_ts));
-        let is_own = present.as_ref().is_some_and(|lock| lock.start_ts == self.start_ts);
+        let holder = reader.holder(&mutation.key, self.start_ts)?;
+        let is_own = matches!(holder, Holder::Own(_));
         if mutation.change == Change::SharedLock && !is_own {
             return Err(self.lost(&mutation.key, "the transaction does not share the key")?);
         }
-        planted!(OnePhaseIgnoresLock if !is_own && self.way == CommitMode::OnePhase, let present = None);
-        let reserved = match present {
-            Some(lock) if !is_own => {
-                return Err(self.in_the_way(mutation, lock)?);
-            }
-            Some(lock) if !lock.is_pessimistic() => {
+        planted!(OnePhaseIgnoresLock if !is_own && self.way == CommitMode::OnePhase, let holder = Holder::None);
+        let reserved = match holder {
+            Holder::Other(lock) => return Err(self.in_the_way(mutation, lock)?),
+            Holder::Own(lock) if !lock.is_pessimistic() => {
                 return self.check_own(reader, mutation, lock);
             }
-            Some(lock) => Some(self.check_reserved(mutation, lock)?),
-            None => None,
+            Holder::Own(lock) => Some(self.check_reserved(mutation, lock)?),
+            Holder::None => None,
         };
         let must_be_reserved =
             self.is_pessimistic() && mutation.pessimistic == PessimisticAction::DoPessimisticCheck;
@@ -182,27 +179,19 @@ impl Prewrite {
             }
         }
         let Some((commit_ts, write)) = &newest else { return Ok((None, is_newest_seen)) };
-        let mut conflict = WriteConflict {
+        let reason = match reader.conflict(&mutation.key, self.start_ts, seen, *commit_ts)? {
+            None => return Ok((newest, is_newest_seen)),
+            Some(Conflict::NewerRecord) => reason,
+            Some(Conflict::RolledBack) => Reason::SelfRolledBack,
+        };
+        Err(Error::WriteConflict(Box::new(WriteConflict {
             key: mutation.key.user_key()?,
             start_ts: self.start_ts,
             primary: self.primary.clone(),
             conflict_start_ts: write.start_ts,
             conflict_commit_ts: *commit_ts,
             reason,
-        };
-        if *commit_ts >= self.start_ts {
-            let own = reader.record_at(&mutation.key, self.start_ts)?;
-            let is_rollback =
-                |own: Write| own.kind == WriteKind::Rollback || own.overlapped_rollback;
-            if own.is_some_and(is_rollback) {
-                conflict.reason = Reason::SelfRolledBack;
-                return Err(Error::WriteConflict(Box::new(conflict)));
-            }
-        }
-        if *commit_ts > seen {
-            return Err(Error::WriteConflict(Box::new(conflict)));
-        }
-        Ok((newest, is_newest_seen))
+        })))
     }
 
     /// Checks the client's assertion that the key does or does not exist. Level *fast* uses only records already read.

@@ -30,11 +30,11 @@ use skerry_proto::kvrpcpb::{Assertion, AssertionLevel};
 use skerry_proto::types::Ts;
 
 use self::checks::Checked;
-use super::endings::Finalizer;
+use super::commit::check_commit;
 use super::error::{Error, Result};
 use super::timestamps::concurrency::{Concurrency, Published};
-use super::{Effect, Released, WriteCommand};
-use crate::mvcc::{Changes, Key, Lock, LockKind, Reader, TxnRecord, Write, WriteKind};
+use super::{Effect, WriteCommand};
+use crate::mvcc::{Key, Lock, LockKind, Reader, TxnRecord, Write, Writer};
 use crate::storage::RegionView;
 
 mod checks;
@@ -228,7 +228,7 @@ impl WriteCommand for Prewrite {
         if let Some(failed) = failed {
             return Err(failed);
         }
-        self.finish(&mut reader, checked, concurrency)
+        self.finish(Writer::new(reader), checked, concurrency)
     }
 }
 
@@ -258,7 +258,7 @@ impl Prewrite {
     /// Creates the locks, once all keys have passed the checks.
     fn finish(
         &self,
-        reader: &mut Reader<'_>,
+        mut writer: Writer<'_>,
         checked: Vec<(&Mutation, Checked)>,
         concurrency: &Arc<Concurrency>,
     ) -> Result<Effect<Prewritten>> {
@@ -289,20 +289,18 @@ impl Prewrite {
             return Ok(Effect::answer(self.done_before(min_commit_ts)));
         }
         let published = shortcut.then(|| self.publish(&locks, concurrency)).flatten();
-        let Some(published) = published else { return Ok(self.in_two_phases(locks)) };
+        let Some(published) = published else { return Ok(Self::in_two_phases(writer, locks)) };
         let min_commit_ts = published.min_commit_ts();
         if self.way == CommitMode::OnePhase {
-            return self.in_one_phase(reader, locks, published);
+            return self.in_one_phase(writer, locks, published);
         }
-        let mut changes = Changes::new();
-        for ToLock { key, lock, value, .. } in locks {
+        for ToLock { key, lock, value, before, .. } in locks {
             let lock = Lock { min_commit_ts, ..self.with_async_commit(&key, lock)? };
-            put_lock(&mut changes, &key, lock, value);
+            writer.lock(&key, lock, value, before.as_ref());
         }
         let min_commit_ts = min_commit_ts.max(own_min_commit_ts);
         let answer = Prewritten::Done { min_commit_ts, one_phase_commit_ts: Ts::ZERO };
-        let published = Some(published);
-        Ok(Effect { batch: changes.into_batch(), answer, published, released: Vec::new() })
+        Ok(Effect { published: Some(published), ..Effect::of(writer, answer) })
     }
 
     /// Builds the lock for a free key. `before` is the transaction's own lock that it replaces.
@@ -346,49 +344,34 @@ impl Prewrite {
         concurrency.publish(in_memory.collect(), at_least, self.max_commit_ts)
     }
 
-    fn in_two_phases(&self, locks: Vec<ToLock>) -> Effect<Prewritten> {
-        let mut changes = Changes::new();
+    fn in_two_phases(mut writer: Writer<'_>, locks: Vec<ToLock>) -> Effect<Prewritten> {
         for ToLock { key, lock, value, before, .. } in locks {
-            if let Some(before) = &before {
-                changes.delete_value_of(&key, before);
-            }
-            put_lock(&mut changes, &key, lock, value);
+            writer.lock(&key, lock, value, before.as_ref());
         }
         let (min_commit_ts, one_phase_commit_ts) = (Ts::ZERO, Ts::ZERO);
-        let answer = Prewritten::Done { min_commit_ts, one_phase_commit_ts };
-        Effect { batch: changes.into_batch(), ..Effect::answer(answer) }
+        Effect::of(writer, Prewritten::Done { min_commit_ts, one_phase_commit_ts })
     }
 
     fn in_one_phase(
         &self,
-        reader: &mut Reader<'_>,
+        mut writer: Writer<'_>,
         locks: Vec<ToLock>,
         published: Published,
     ) -> Result<Effect<Prewritten>> {
-        let commit_ts = published.min_commit_ts();
-        let (mut changes, mut released) = (Changes::new(), Vec::<Released>::new());
+        let (start_ts, commit_ts) = (self.start_ts, published.min_commit_ts());
         for ToLock { key, lock, value, before, is_newest_seen } in locks {
-            let kind = match lock.kind {
-                LockKind::Put => WriteKind::Put,
-                LockKind::Delete => WriteKind::Delete,
-                LockKind::Lock | LockKind::Pessimistic => WriteKind::Lock,
-            };
-            let short = value.and_then(|value| changes.place_value(&key, self.start_ts, value));
-            let write = Write::new(kind, self.start_ts, short);
-            let (changes, released) = (&mut changes, &mut released);
-            let mut finalizer = Finalizer { reader: &mut *reader, changes, released };
-            match is_newest_seen {
-                // `commit_ts` is above every existing record, so there is no rollback to preserve.
-                true => finalizer.changes.put_write(&key, commit_ts, &write),
-                false => finalizer.put_commit(&key, commit_ts, write)?,
-            }
+            let kind = lock.kind.committed().expect("a prewrite creates no pessimistic lock");
+            let short = value.and_then(|value| writer.changes.place_value(&key, start_ts, value));
+            let record = Write::new(kind, start_ts, short);
+            // If the transaction has seen the newest record, `commit_ts` is above all of them.
+            let outcome = writer.put_commit(&key, commit_ts, record, !is_newest_seen)?;
+            check_commit(outcome, &key, start_ts, commit_ts)?;
             if before.is_some() {
-                finalizer.unlock(&key, &lock, commit_ts);
+                writer.unlock(&key, &lock, commit_ts);
             }
         }
         let answer = Prewritten::Done { min_commit_ts: Ts::ZERO, one_phase_commit_ts: commit_ts };
-        let published = Some(published);
-        Ok(Effect { batch: changes.into_batch(), answer, published, released })
+        Ok(Effect { published: Some(published), ..Effect::of(writer, answer) })
     }
 }
 
@@ -401,10 +384,4 @@ struct ToLock {
     before: Option<Lock>,
     /// See [`Checked::Free`].
     is_newest_seen: bool,
-}
-
-fn put_lock(changes: &mut Changes, key: &Key, lock: Lock, value: Option<Bytes>) {
-    let start_ts = lock.start_ts;
-    let short_value = value.and_then(|value| changes.place_value(key, start_ts, value));
-    changes.put_lock(key, &Lock { short_value, ..lock });
 }
