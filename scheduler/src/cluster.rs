@@ -76,6 +76,7 @@ pub mod steps;
 pub mod store_life;
 pub mod summaries;
 
+pub use self::patrol::StuckRepairs;
 pub use self::steps::Instruction;
 
 /// The most ids one request may take: plenty for a split or bootstrap, far too few to exhaust the sequence.

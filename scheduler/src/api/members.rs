@@ -25,12 +25,8 @@ pub(super) fn router() -> Router<Api> {
 
 /// PD's fields, and each member's role and priority.
 pub(super) async fn health(State(api): State<Api>) -> Json<Value> {
-    let shape = |Listed { member, leads, votes, is_healthy }| {
-        let role = match (leads, votes) {
-            (true, _) => "leader",
-            (false, true) => "voter",
-            (false, false) => "learner",
-        };
+    let shape = |listed: Listed| {
+        let (role, Listed { member, is_healthy, .. }) = (listed.role(), listed);
         json!({
             "name": member.name, "member_id": member.member_id, "client_urls": member.client_urls,
             "health": is_healthy, "role": role, "leader_priority": member.leader_priority,

@@ -10,6 +10,7 @@
 //!    changed.
 //!
 //! * `/metrics` is for Prometheus (`metrics`), and has no prefix.
+//! * `/` and `/page` are the page for browsers (`page`).
 //! * Paths and shapes are those that existing tools expect; hexadecimal keys are upper case.
 //! * HEAD on a path that has GET is 405: clients' readiness probes rely on it.
 //! * An unknown path gets 404 in JSON, or UNIMPLEMENTED for a gRPC request.
@@ -26,6 +27,7 @@ mod keyspaces;
 mod members;
 mod metrics;
 mod operators;
+pub(crate) mod page;
 mod regions;
 mod resolved;
 mod rules;
@@ -92,6 +94,7 @@ pub(crate) fn router(tenure: Arc<Tenure>, address: &str) -> Router {
         .nest(PREFIX, paths)
         .nest(PREFIX_OF_KEYSPACES, keyspaces::router())
         .merge(absent::root_router())
+        .merge(page::router())
         // Always ready: requests are served only after all rows are loaded.
         .route("/pd/api/v2/ready", get(async || ()))
         .route("/pd/health", get(members::health))

@@ -30,7 +30,7 @@ pub(super) fn router() -> Router<Api> {
 
 /// An operator in structured form. PD returns only a string.
 #[derive(Serialize)]
-struct OperatorShape {
+pub(super) struct OperatorShape {
     region_id: u64,
     desc: &'static str,
     /// Skerry extension: why operators of this name are started.
@@ -43,7 +43,7 @@ struct OperatorShape {
 
 /// A finished operator.
 #[derive(Serialize)]
-struct EndedShape {
+pub(super) struct EndedShape {
     #[serde(flatten)]
     operator: OperatorShape,
     ending: String,
@@ -52,7 +52,7 @@ struct EndedShape {
 }
 
 impl EndedShape {
-    fn new(ended: &Ended) -> EndedShape {
+    pub(super) fn new(ended: &Ended) -> EndedShape {
         let Ended { operator, ending, at } = ended;
         let operator = OperatorShape::new(operator, *at);
         EndedShape { operator, ending: ending.to_string(), ended_ms: at.wall_ms }
@@ -60,7 +60,7 @@ impl EndedShape {
 }
 
 impl OperatorShape {
-    fn new(operator: &Operator, now: Moment) -> OperatorShape {
+    pub(super) fn new(operator: &Operator, now: Moment) -> OperatorShape {
         OperatorShape {
             region_id: operator.region.get(),
             desc: operator.name,

@@ -209,7 +209,7 @@ fn overdue_learners(record: &RegionRecord, now: Moment) -> Vec<String> {
 }
 
 /// Formats a duration in its largest whole unit.
-fn short(length: Duration) -> String {
+pub(crate) fn short(length: Duration) -> String {
     match length.as_secs() {
         seconds if seconds > 0 && seconds % 3_600 == 0 => format!("{}h", seconds / 3_600),
         seconds if seconds > 0 && seconds % 60 == 0 => format!("{}m", seconds / 60),

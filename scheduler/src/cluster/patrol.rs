@@ -9,8 +9,11 @@
 //!    every region since. Restarting the pass would starve the last regions while a store flaps.
 //!
 //! Repairs start in order of urgency as far as the limits allow; the rest are queued ([`crate::waiting`]).
+//! Repairs that no store qualifies for are remembered, for display ([`Cluster::stuck_repairs`]).
 //!
 //! Changes to a region itself are checked when its leader reports them, not here.
+
+use std::collections::BTreeSet;
 
 use skerry_proto::metapb::Peer;
 use skerry_proto::types::{RegionId, StoreId};
@@ -18,7 +21,7 @@ use skerry_proto::types::{RegionId, StoreId};
 use super::Cluster;
 use super::steps::STARTS_MAX;
 use crate::Result;
-use crate::checkers::Verdict;
+use crate::checkers::{Blocked, Verdict};
 use crate::moment::Moment;
 use crate::persist::Change;
 use crate::region_tree::RegionRecord;
@@ -31,6 +34,18 @@ const LOOKS_MAX: usize = 1_024;
 /// Ticks that a pass takes while it is calm.
 const CALM_TICKS: usize = 100;
 
+/// The most stuck repairs that are checked again for one query.
+const STUCK_EXAMPLES_MAX: usize = 16;
+
+/// Repairs that cannot start because no store qualifies.
+#[derive(Debug)]
+pub struct StuckRepairs {
+    /// May include some that have become possible since the patrol passed.
+    pub count: usize,
+    /// The first few, with their current obstacles.
+    pub examples: Vec<(RegionId, Blocked)>,
+}
+
 /// The patrol's position and speed.
 #[derive(Debug, Default)]
 pub(super) struct Patrol {
@@ -41,6 +56,8 @@ pub(super) struct Patrol {
     /// Whether the pass before found nothing.
     is_calm: bool,
     inputs: Option<CheckInputs>,
+    /// The regions whose repair was stuck at their last check.
+    stuck: BTreeSet<RegionId>,
 }
 
 /// The inputs that affect every region's check, apart from durable store metadata.
@@ -89,6 +106,20 @@ impl Cluster {
         Ok(changes)
     }
 
+    pub fn stuck_repairs(&self, now: Moment) -> StuckRepairs {
+        let check = |id: &RegionId| {
+            let record = self.regions.get(*id).filter(|it| self.may_be_told(it, now))?;
+            match self.verdict(record, now) {
+                Verdict::Stuck(blocked) if blocked.slots(record).is_empty() => Some((*id, blocked)),
+                _ => None,
+            }
+        };
+        let stuck = &self.patrol.stuck;
+        let examples: Vec<_> = stuck.iter().take(STUCK_EXAMPLES_MAX).filter_map(check).collect();
+        let unchecked = stuck.len().saturating_sub(STUCK_EXAMPLES_MAX);
+        StuckRepairs { count: examples.len() + unchecked, examples }
+    }
+
     /// Starts the repairs that the limits allow. Queues the throttled ones and reserves slots for them.
     fn take_turns(&mut self, regions: Vec<RegionId>, now: Moment) -> Result<Vec<Change>> {
         let (mut changes, mut begun) = (Vec::new(), 0);
@@ -128,27 +159,34 @@ impl Cluster {
     /// Checks the next batch of regions. Returns those whose repair can start or is only throttled, most urgent first.
     fn walk(&mut self, now: Moment) -> Vec<RegionId> {
         let (mut found, mut has_found, mut last) = (Vec::new(), false, None);
+        let mut stuck = std::mem::take(&mut self.patrol.stuck);
         let picture = self.picture(now);
         let looks = self.patrol.looks(self.regions.len());
         for record in self.regions.after(self.patrol.last, looks) {
             last = Some(record.id());
+            stuck.remove(&record.id());
             has_found |= self.operators.get(record.id()).is_some();
             if !self.may_be_told(record, now) {
                 continue;
             }
             let verdict = self.verdict(record, now);
             has_found |= verdict != Verdict::Well;
-            let can_begin = match verdict {
-                Verdict::Do(_) => true,
-                Verdict::Stuck(blocked) => !blocked.slots(record).is_empty(),
-                Verdict::Well => false,
-            };
-            if can_begin {
-                found.push((picture.need(record), record.id()));
+            match verdict {
+                Verdict::Well => {}
+                Verdict::Stuck(blocked) if blocked.slots(record).is_empty() => {
+                    stuck.insert(record.id());
+                }
+                Verdict::Do(_) | Verdict::Stuck(_) => {
+                    found.push((picture.need(record), record.id()))
+                }
             }
         }
         found.sort_unstable();
         let is_at_end = last.is_none_or(|last| self.regions.after(last, 1).next().is_none());
+        if is_at_end {
+            stuck.retain(|id| self.regions.get(*id).is_some());
+        }
+        self.patrol.stuck = stuck;
         self.patrol.has_found |= has_found;
         match last.filter(|_| !is_at_end) {
             Some(last) => self.patrol.last = last,

@@ -42,7 +42,7 @@ use super::health::Probe;
 use super::relay::Relay;
 use super::{Tenure, log_overridden, routes};
 use crate::config::SchedulerConfig;
-use crate::{Error, Result};
+use crate::{Error, Result, api};
 
 /// Marks a request that a member has passed on.
 pub(super) const PASSED_ON: &str = "skerry-passed-on";
@@ -201,6 +201,7 @@ impl Gateway {
             .route_service("/pdpb.PD/Tso", relay.clone())
             .route_service("/pdpb.PD/QueryRegion", relay)
             .route("/pd/ping", get(async || ()))
+            .merge(api::page::files::router())
             .fallback_service(tower::service_fn(handle))
             .layer(from_fn_with_state(guard, guard::admit))
     }

@@ -31,6 +31,16 @@ pub(crate) struct Listed {
     pub(crate) is_healthy: bool,
 }
 
+impl Listed {
+    pub(crate) fn role(&self) -> &'static str {
+        match (self.leads, self.votes) {
+            (true, _) => "leader",
+            (false, true) => "voter",
+            (false, false) => "learner",
+        }
+    }
+}
+
 impl Tenure {
     /// Lists the members by id. A single scheduler lists itself, at `address`.
     pub(crate) fn members(&self, address: &str) -> Vec<Listed> {

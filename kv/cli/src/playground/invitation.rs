@@ -1,4 +1,4 @@
-//! The playground's startup banner: the `Ready:` line that programs wait for, and three example commands.
+//! The playground's startup banner: the `Ready:` line that programs wait for, three example commands, and the page.
 
 use std::path::{Path, PathBuf};
 
@@ -30,7 +30,7 @@ pub(super) fn invitation(stores: &[Config], data: &Path, is_ephemeral: bool) -> 
     format!(
         "Ready: scheduler {scheduler}, {stores}, status http://{status}, data in {data}\n  \
          {ctl} raw put hello world\n  {ctl} raw get hello\n  \
-         curl http://{scheduler}/pd/api/v1/stores\n{fate}\n",
+         curl http://{scheduler}/pd/api/v1/stores\nwatch it in a browser: http://{scheduler}/\n{fate}\n",
         status = stores[0].server.advertised_status(),
         stores = of_stores(stores),
     )

@@ -122,7 +122,7 @@ async fn what_is_not_there_is_404_in_json() {
     let served = Served::start().await;
     served.bootstrap().await;
     for path in
-        ["/", "/nothing", "/pd/api/v1/nothing", "/pd/api/v1/store/7", "/pd/api/v1/region/id/7"]
+        ["/page", "/none", "/pd/api/v1/nothing", "/pd/api/v1/store/7", "/pd/api/v1/region/id/7"]
     {
         let (status, body) = ask(&served, "GET", path).await;
         let body: Value = serde_json::from_str(&body).expect("JSON");

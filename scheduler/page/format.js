@@ -1,0 +1,33 @@
+// Numbers as short text.
+
+const NUMBER = new Intl.NumberFormat("en", { maximumFractionDigits: 0 });
+const ROUNDED = new Intl.NumberFormat("en", { maximumSignificantDigits: 3 });
+
+export const count = (number) => NUMBER.format(number);
+
+export const plural = (number, noun) => `${count(number)} ${noun}${number === 1 ? "" : "s"}`;
+
+export const rate = (number) => `${number < 10 ? Number(number.toFixed(1)) : count(number)}/s`;
+
+export const bytes = (number) => scaled(Math.round(number), 1024, ["B", "KiB", "MiB", "GiB", "TiB", "PiB"]);
+
+export const byteRate = (number) => `${bytes(number)}/s`;
+
+export const mebibytes = (number) => bytes(number * 2 ** 20);
+
+export const micros = (number) => scaled(number, 1000, ["µs", "ms", "s"]);
+
+export function seconds(number) {
+  const [length, unit] = [[86400, "d"], [3600, "h"], [60, "min"]].find(([it]) => number >= 2 * it) ?? [1, "s"];
+  return `${Math.max(0, Math.round(number / length))} ${unit}`;
+}
+
+/** `nowMs` is the scheduler's time: the browser's clock may differ. */
+export const ago = (thenMs, nowMs) => `${seconds((nowMs - thenMs) / 1000)} ago`;
+
+export const capitalised = (text) => text.charAt(0).toUpperCase() + text.slice(1);
+
+function scaled(number, step, units) {
+  const power = Math.min(units.length - 1, Math.floor(Math.log(Math.max(1, number)) / Math.log(step)));
+  return `${ROUNDED.format(number / step ** power)} ${units[power]}`;
+}

@@ -1,0 +1,94 @@
+// Polls the scheduler and draws every part of the page from its answers. See docs/page.md.
+
+import { byId, h, patch } from "./dom.js";
+import { copy } from "./parts.js";
+import { activity } from "./sections/activity.js";
+import { balancers } from "./sections/balancers.js";
+import { collection } from "./sections/collection.js";
+import { findings, totals, verdict } from "./sections/findings.js";
+import { hotKeys, slowRequests } from "./sections/keys.js";
+import { members } from "./sections/members.js";
+import { operators } from "./sections/operators.js";
+import { region } from "./sections/region.js";
+import { stores } from "./sections/stores.js";
+import { Strip } from "./strip/strip.js";
+
+/** The sections below the strip, in order. Each is `{ id, title, isWide, render(data) }`. */
+const SECTIONS = [stores, activity, operators, balancers, hotKeys, slowRequests, collection, members];
+
+const POLL_MS = 1000;
+/** Large clusters are polled less often, so that the scheduler lists at most this many regions a second. */
+const REGIONS_PER_SECOND = 20_000;
+const TIMEOUT_MS = 10_000;
+
+/** The latest answers: `{ overview, regions, activity }`. They are kept while the scheduler does not answer. */
+let data = null;
+let failure = null;
+const strip = new Strip(showRegion);
+
+async function get(path) {
+  const query = byId("show-keys").checked ? "?keys=show" : "";
+  const response = await fetch(`page/${path}${query}`, { signal: AbortSignal.timeout(TIMEOUT_MS) }).catch(() => {
+    throw new Error("the scheduler does not answer");
+  });
+  const body = await response.json();
+  if (!response.ok) throw new Error(body.error);
+  return body;
+}
+
+async function refresh() {
+  try {
+    const [overview, regions, activity] = await Promise.all(["overview", "regions", "activity"].map(get));
+    [data, failure] = [{ overview, regions, activity }, null];
+  } catch (error) {
+    failure = error.message;
+  }
+  render();
+  if (!failure) await showRegion();
+}
+
+function render() {
+  const isPaused = byId("pause").checked;
+  const { tone, text } = verdict(data, failure, isPaused);
+  byId("verdict").className = tone;
+  patch(byId("verdict"), text);
+  document.title = `${text} · Skerry`;
+  document.body.classList.toggle("is-stale", failure !== null);
+  patch(byId("totals"), totals(data, failure));
+  if (!data) return;
+
+  patch(byId("identity"), `${data.overview.version} · cluster ${data.overview.cluster_id}`);
+  patch(byId("findings"), findings(data));
+  byId("key-space").hidden = data.regions.id.length === 0;
+  strip.update(data.regions, data.overview.stores);
+  patch(byId("sections"), SECTIONS.map(({ id, title, isWide, render }) =>
+    h(`section.${isWide ? "wide" : "card"}`, { id, "aria-labelledby": `${id}-title` },
+      h("h2", { id: `${id}-title` }, title),
+      render(data))));
+}
+
+async function showRegion() {
+  const id = strip.selected;
+  const content = id !== null && await get(`region/${id}`).then(
+    (found) => region(found, data),
+    (error) => h("p.quiet", `Region ${id}: ${error.message}`));
+  // Another region may have been selected meanwhile.
+  if (id === strip.selected) patch(byId("region"), content);
+}
+
+async function poll() {
+  try {
+    if (!data || !(document.hidden || byId("pause").checked)) await refresh();
+  } finally {
+    setTimeout(poll, Math.max(POLL_MS, 1000 * (data?.overview.region_count ?? 0) / REGIONS_PER_SECOND));
+  }
+}
+
+// `patch` keeps or replaces elements as it likes, so only the document listens.
+document.addEventListener("click", ({ target }) => {
+  if (target.matches("[data-copy]")) copy(target);
+  if (target.matches("[data-region]")) strip.visit(Number(target.dataset.region) || null);
+});
+byId("show-keys").addEventListener("change", refresh);
+byId("pause").addEventListener("change", render);
+poll();

@@ -1,0 +1,39 @@
+// A card for each store.
+
+import { h } from "../dom.js";
+import { byteRate, bytes, count, seconds } from "../format.js";
+import { command, details, dot, facts, hueOf, meter, note, pill } from "../parts.js";
+
+export const stores = {
+  id: "stores",
+  title: "Stores",
+  isWide: true,
+  render: ({ overview: { stores } }) => stores.length === 0
+    ? note("There are no stores yet.")
+    : h("ul.cards", stores.map((store) => card(store, hueOf(stores, store.id)))),
+};
+
+const card = (store, hue) =>
+  h("li.card.store.stack", { "data-key": store.id },
+    h("div",
+      h("div.bar", h("h3", dot(hue), `Store ${store.id}`), state(store)),
+      h("p.quiet.small", [store.address, ...store.labels].join(" · "))),
+    store.leaving && h("p", `Being emptied: ${store.leaving}`),
+    facts({
+      Replicas: count(store.replicas),
+      Leaders: count(store.leaders),
+      Read: byteRate(store.read_bytes),
+      Written: byteRate(store.written_bytes),
+    }),
+    store.capacity > 0 && disk(store, hue),
+    details("Commands", store.commands.map(command)));
+
+function state({ state, silent_seconds }) {
+  if (silent_seconds === null) return pill(state === "Up" ? "well" : "warning", state);
+  return pill("fault", `${state === "Up" ? "Silent" : state} for ${seconds(silent_seconds)}`);
+}
+
+const disk = ({ capacity, available, used, is_short }, hue) =>
+  h("div",
+    h("div.bar.quiet.small", h("span", `${bytes(used)} stored`), h("span", `${bytes(available)} free of ${bytes(capacity)}`)),
+    meter(is_short ? "fault" : hue, 1 - available / capacity));

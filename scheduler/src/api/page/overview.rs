@@ -1,0 +1,180 @@
+//! `/page/overview`: one field for each section of the page. Its size does not grow with the number of regions.
+
+use std::sync::Arc;
+
+use axum::extract::State;
+use axum::response::Response;
+use serde_json::{Value, json};
+use skerry_proto::metapb::DiskRoom;
+use skerry_proto::pdpb::StoreStats;
+use skerry_proto::types::Ts;
+
+use super::findings::findings;
+use super::survey::{Condition, Survey};
+use super::{commands, compact};
+use crate::Result;
+use crate::api::operators::{EndedShape, OperatorShape};
+use crate::api::{Api, Refusal};
+use crate::balance::BalancerStatus;
+use crate::cluster::StuckRepairs;
+use crate::cluster::collection::GcStatus;
+use crate::cluster::summaries::StoreSummary;
+use crate::moment::Moment;
+use crate::operator::{Ended, Operator};
+use crate::region_tree::RegionRecord;
+use crate::server::members::Listed;
+use crate::stores::{Liveness, StoreTimeouts, is_reserved_label};
+
+/// The most running operators that are listed.
+const RUNNING_MAX: usize = 20;
+/// The most finished operators that are listed.
+const ENDED_MAX: usize = 5;
+
+/// The state of the cluster, copied so that it can be formatted without the mutex.
+pub(super) struct Facts {
+    now: Moment,
+    pub(super) patience: StoreTimeouts,
+    pub(super) replicas_wanted: usize,
+    pub(super) is_halted: bool,
+    /// Without tombstones.
+    pub(super) stores: Vec<StoreSummary>,
+    pub(super) members: Vec<Listed>,
+    pub(super) stuck: StuckRepairs,
+    regions: Vec<(Arc<RegionRecord>, Condition)>,
+    running_count: usize,
+    running: Vec<Operator>,
+    ended: Vec<Ended>,
+    balancers: Vec<BalancerStatus>,
+    collection: Option<GcStatus>,
+}
+
+impl Facts {
+    fn gather(api: &Api) -> Result<Facts> {
+        let (regions, members) = (Survey::regions(&api.tenure)?, api.tenure.members(&api.address));
+        let (cluster, now) = (api.tenure.cluster(), api.tenure.now());
+        // These queries fail only before bootstrap, when there is nothing to list.
+        let running = || cluster.operators().into_iter().flatten();
+        let mut stores = cluster.summaries(now).unwrap_or_default();
+        stores.retain(|summary| summary.liveness != Liveness::Tombstone);
+        Ok(Facts {
+            now,
+            patience: cluster.patience(),
+            replicas_wanted: cluster.settings().map_or(0, |it| it.max_peer_count as usize),
+            is_halted: cluster.schedule().current().halt_scheduling,
+            stores,
+            members,
+            stuck: cluster.stuck_repairs(now),
+            regions,
+            running_count: running().count(),
+            running: running().take(RUNNING_MAX).cloned().collect(),
+            ended: cluster
+                .ended_operators()
+                .into_iter()
+                .flatten()
+                .take(ENDED_MAX)
+                .cloned()
+                .collect(),
+            balancers: cluster.balancers(now).unwrap_or_default(),
+            collection: cluster.gc_status(now).ok(),
+        })
+    }
+
+    /// Returns the ids of the regions in this condition.
+    pub(super) fn ids(&self, wanted: Condition) -> impl Iterator<Item = u64> {
+        let found = self.regions.iter().filter(move |(_, condition)| *condition == wanted);
+        found.map(|(record, _)| record.region.id)
+    }
+
+    pub(super) fn is_silent(&self, summary: &StoreSummary) -> bool {
+        summary.record.is_silent(self.now, self.patience)
+    }
+}
+
+pub(super) async fn overview(State(api): State<Api>) -> std::result::Result<Response, Refusal> {
+    compact(move || {
+        let facts = Facts::gather(&api)?;
+        let running = facts.running.iter().map(|it| OperatorShape::new(it, facts.now));
+        Ok(json!({
+            // A string, because JavaScript would round the number.
+            "cluster_id": api.tenure.id.get().to_string(),
+            "version": env!("CARGO_PKG_VERSION"),
+            "now_ms": facts.now.wall_ms,
+            "findings": findings(&facts),
+            "region_count": facts.regions.len(),
+            "stores": facts.stores.iter().map(|it| store(&facts, it)).collect::<Value>(),
+            "operators": {
+                "count": facts.running_count,
+                "running": running.collect::<Vec<_>>(),
+                "ended": facts.ended.iter().map(EndedShape::new).collect::<Vec<_>>(),
+            },
+            "balancers": facts.balancers.iter().map(balancer).collect::<Value>(),
+            "members": facts.members.iter().map(member).collect::<Value>(),
+            "collection": facts.collection.as_ref().map(|it| collection(it, facts.now)),
+        }))
+    })
+    .await
+}
+
+fn store(facts: &Facts, summary: &StoreSummary) -> Value {
+    let (record, is_silent, none) =
+        (&summary.record, facts.is_silent(summary), StoreStats::default());
+    let stats = record.heartbeat.as_ref().map_or(&none, |heartbeat| &heartbeat.stats);
+    let interval = stats.interval.unwrap_or_default();
+    let seconds = interval.end_timestamp.saturating_sub(interval.start_timestamp).max(1);
+    let per_second = |count: u64| if is_silent { 0 } else { count / seconds };
+    let labels = record.store.labels.iter().filter(|label| !is_reserved_label(&label.key));
+    json!({
+        "id": record.store.id,
+        "address": record.store.address,
+        "labels": labels.map(|label| format!("{}={}", label.key, label.value)).collect::<Value>(),
+        "state": summary.liveness.to_string(),
+        "silent_seconds": is_silent.then(|| record.silence(facts.now).as_secs()),
+        "leaving": summary.leaving.as_ref().map(ToString::to_string),
+        "replicas": summary.replicas,
+        "leaders": summary.leaders,
+        "capacity": stats.capacity,
+        "available": stats.available,
+        "used": stats.used_size,
+        "is_short": stats.disk_room() > DiskRoom::Enough,
+        "read_bytes": per_second(stats.bytes_read),
+        "written_bytes": per_second(stats.bytes_written),
+        "commands": commands::of_store(summary, &facts.balancers),
+    })
+}
+
+fn balancer(status: &BalancerStatus) -> Value {
+    json!({
+        "name": status.spec.name.text(),
+        "paused_seconds": status.pauses_for.map(|pause| pause.as_secs()),
+        "summary": status.report.summary,
+        "reasons": status.report.reasons,
+        "command": commands::of_balancer(status),
+    })
+}
+
+fn member(listed: &Listed) -> Value {
+    json!({
+        "name": listed.member.name,
+        "url": listed.member.client_urls.first(),
+        "role": listed.role(),
+        "is_healthy": listed.is_healthy,
+        "command": commands::of_member(listed),
+    })
+}
+
+fn collection(status: &GcStatus, now: Moment) -> Value {
+    let physical_ms = |ts: u64| (ts > 0).then(|| Ts::from(ts).physical_ms());
+    let barriers = status.marks.barriers(now.wall_ms);
+    let barriers = barriers.map(
+        |(name, barrier)| json!({ "name": name.to_string(), "at_ms": physical_ms(barrier.ts) }),
+    );
+    json!({
+        "phase": status.phase.name(),
+        "safe_point_ms": physical_ms(status.marks.gc()),
+        "last_round_ms": status.last.as_ref().map(|last| last.wall_ms),
+        "life_time_seconds": status.gc_schedule.life_time.as_secs(),
+        "held_back_by": status.obstacle,
+        "barriers": barriers.collect::<Value>(),
+        "command": commands::command("Start a round now", "gc run"),
+    })
+}

@@ -1,0 +1,105 @@
+//! `/page/regions` and `/page/region/ID`: the whole key space in columns, and one region in detail.
+
+use std::collections::BTreeMap;
+
+use axum::extract::{Path, State};
+use axum::http::Uri;
+use axum::response::Response;
+use serde::Serialize;
+use serde_json::json;
+use skerry_proto::metapb::Peer;
+
+use super::survey::{Condition, Survey};
+use super::{commands, compact};
+use crate::Error;
+use crate::api::input::{Parameters, region_id};
+use crate::api::{Api, Refusal};
+use crate::region_tree::HOT_RATE;
+
+/// One entry per region in each column, in the order of keys: about 20 bytes for a region.
+#[derive(Default, Serialize)]
+struct Columns {
+    id: Vec<u64>,
+    size_mib: Vec<u64>,
+    /// Load per second, as the balancers weigh it.
+    rate: Vec<u64>,
+    /// The leader's store, or 0.
+    leader: Vec<u64>,
+    /// An index into `conditions`.
+    condition: Vec<u8>,
+    /// An index into `placements`.
+    placement: Vec<usize>,
+    conditions: Vec<Condition>,
+    /// Each distinct set of stores that holds a region.
+    placements: Vec<Vec<u64>>,
+    /// The rate from which a region counts as hot.
+    hot_rate: u64,
+}
+
+pub(super) async fn all(State(api): State<Api>) -> Result<Response, Refusal> {
+    compact(move || {
+        let mut columns =
+            Columns { conditions: Condition::ALL.into(), hot_rate: HOT_RATE, ..Columns::default() };
+        let mut indexes = BTreeMap::new();
+        for (record, condition) in Survey::regions(&api.tenure)? {
+            let leader = record.likely_leader().filter(|_| condition != Condition::Leaderless);
+            let mut stores: Vec<u64> = record.region.peers.iter().map(|it| it.store_id).collect();
+            stores.sort_unstable();
+            let placement = indexes.entry(stores).or_insert_with_key(|stores| {
+                columns.placements.push(stores.clone());
+                columns.placements.len() - 1
+            });
+            columns.placement.push(*placement);
+            columns.id.push(record.region.id);
+            columns.size_mib.push(record.size_mib);
+            columns.rate.push(record.rate());
+            columns.leader.push(leader.map_or(0, |leader| leader.store_id));
+            columns.condition.push(condition as u8);
+        }
+        Ok(columns)
+    })
+    .await
+}
+
+pub(super) async fn one(
+    State(api): State<Api>,
+    Path(id): Path<String>,
+    uri: Uri,
+) -> Result<Response, Refusal> {
+    let id = region_id(&id)?;
+    let shows_keys = Parameters::of(&uri).key("keys") == b"show";
+    compact(move || {
+        let (cluster, now) = (api.tenure.cluster(), api.tenure.now());
+        let record = cluster.region_by_id(id)?.ok_or(Error::UnknownRegion(id.get()))?;
+        let (survey, explanation) = (Survey::new(&cluster, now)?, cluster.explain(id, now)?);
+        drop(cluster);
+        let replica = |peer: &Peer| {
+            let role = match (record.is_led_from(peer.store()), peer.is_learner()) {
+                (true, _) => "leader",
+                (false, false) => "follower",
+                (false, true) => "learner",
+            };
+            let trouble = match survey.is_silent(&record, peer) {
+                true => Some("silent"),
+                false => record.pending_since(peer).map(|_| "behind"),
+            };
+            json!({ "id": peer.id, "store": peer.store_id, "role": role, "trouble": trouble })
+        };
+        let key = |key: &[u8]| shows_keys.then(|| key.escape_ascii().to_string());
+        let (region, rates) = (&record.region, record.rates());
+        Ok(json!({
+            "id": region.id,
+            "condition": survey.condition(&record),
+            "start_key": key(&region.start_key),
+            "end_key": key(&region.end_key),
+            "size_mib": record.size_mib,
+            "keys": record.keys,
+            "read_bytes": rates.bytes_read,
+            "written_bytes": rates.bytes_written,
+            "replicas": region.peers.iter().map(replica).collect::<Vec<_>>(),
+            "explanation": explanation,
+            "commands": commands::of_region(&record),
+        }))
+    })
+    .await
+}

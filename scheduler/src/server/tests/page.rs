@@ -1,0 +1,87 @@
+//! The page's files and its JSON, without a browser. `tests/tests/processes/page/` has the tests with one.
+
+use serde_json::{Value, json};
+
+use super::harness::{Served, region, within_patience};
+use super::http::{ask, send, tell};
+
+async fn get(served: &Served, path: &str) -> Value {
+    let (status, body) = ask(served, "GET", path).await;
+    assert_eq!(status, 200, "{body}");
+    serde_json::from_str(&body).expect("JSON")
+}
+
+/// Waits until the findings have exactly these titles, and returns them.
+async fn until_findings(served: &Served, titles: &[&str]) -> Value {
+    within_patience(async {
+        loop {
+            let findings = get(served, "/page/overview").await["findings"].take();
+            let found = findings.as_array().expect("a list").iter().map(|it| &it["title"]);
+            if found.eq(titles) {
+                return findings;
+            }
+        }
+    })
+    .await
+}
+
+/// A cluster of one store, whose regions 2 and 4 meet at a secret key.
+async fn with_two_regions() -> Served {
+    let served = Served::start().await;
+    served.bootstrap().await;
+    served.store_beat(1).await;
+    for region in [region(2, 2, "", "secret\n"), region(4, 2, "secret\n", "")] {
+        let (report, now) = (served.report(region), served.tenure.now());
+        served.tenure.cluster().region_heartbeat(report, now).expect("it is newer");
+    }
+    served
+}
+
+#[tokio::test]
+async fn the_page_is_served_under_a_strict_policy_even_before_there_is_a_cluster() {
+    let served = Served::start().await;
+    let answer = send(served.address, b"GET / HTTP/1.0\r\n\r\n".to_vec(), false).await;
+    let answer = String::from_utf8(answer).expect("text");
+    assert!(answer.contains("content-security-policy: default-src 'none'; script-src 'self';"));
+    assert!(answer.contains("<title>Skerry</title>") && !answer.contains("unsafe-"), "{answer}");
+    until_findings(&served, &["No store has joined yet"]).await;
+    assert_eq!(get(&served, "/page/regions").await["id"], json!([]));
+}
+
+#[tokio::test]
+async fn findings_follow_the_cluster_and_the_worst_comes_first() {
+    let served = with_two_regions().await;
+    let lacking = ["2 regions lack a replica", "The repairs of 2 regions are stuck"];
+    let findings = until_findings(&served, &lacking).await;
+    assert_eq!(findings[0]["advice"], "3 replicas are wanted, each on its own store. Add a store.");
+    assert_eq!(findings[1]["regions"], json!([2, 4]));
+
+    tell(&served, "POST", "/config", r#"{"max-replicas":1}"#).await;
+    until_findings(&served, &[]).await;
+    tell(&served, "POST", "/config", r#"{"halt-scheduling":true}"#).await;
+    until_findings(&served, &["Scheduling is halted"]).await;
+
+    // In small steps, with a tick after each: the scheduler takes a long one for a pause of its own.
+    for _ in 0..11 {
+        served.clock.advance_ms(1_000);
+        served.tenure.cluster().wake(served.tenure.now());
+    }
+    let silent = ["2 regions have no leader", "Store 1 is silent", "Scheduling is halted"];
+    until_findings(&served, &silent).await;
+    let regions = get(&served, "/page/regions").await;
+    assert_eq!((&regions["id"], &regions["leader"]), (&json!([2, 4]), &json!([0, 0])));
+    assert_eq!(
+        (&regions["condition"][0], &regions["conditions"][4]),
+        (&json!(4), &json!("leaderless"))
+    );
+}
+
+#[tokio::test]
+async fn keys_are_sent_only_on_request() {
+    let served = with_two_regions().await;
+    for path in ["/page/overview", "/page/regions", "/page/region/2", "/page/region/4?keys=no"] {
+        let text = get(&served, path).await.to_string();
+        assert!(!text.contains("secret") && !text.contains("736563726574"), "{path}: {text}");
+    }
+    assert_eq!(get(&served, "/page/region/4?keys=show").await["start_key"], r"secret\n");
+}
