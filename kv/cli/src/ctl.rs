@@ -31,6 +31,7 @@ mod pairs;
 mod raw;
 mod ready;
 mod store;
+mod top;
 mod txn;
 
 pub(super) const DEFAULT_SCHEDULER: &str = "127.0.0.1:2379";
@@ -82,6 +83,8 @@ enum Command {
     Health,
     /// Report whether the cluster serves clients, or wait until it does
     Ready(ready::Arguments),
+    /// Watch the cluster: problems, stores, load and operators, as on the scheduler's page
+    Top(top::Arguments),
     /// Print a timestamp of the cluster
     Tso,
 }
@@ -130,6 +133,7 @@ pub(super) fn run(arguments: Arguments) -> Result<()> {
             Command::Config(command) => balancer::settings(command, &http).await,
             Command::Gc(command) => gc::run(command, &http).await,
             Command::Ready(arguments) => ready::run(arguments, &addresses).await,
+            Command::Top(arguments) => top::run(arguments, &http, is_json).await,
             Command::Health => {
                 let answer;
                 (answer, verdict) = health::health(&http, &scheduler.await?).await?;

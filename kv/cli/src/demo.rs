@@ -22,7 +22,7 @@ mod failover;
 mod frame;
 mod picture;
 mod scheduler_failover;
-mod screen;
+pub(crate) mod screen;
 mod split;
 mod stage;
 

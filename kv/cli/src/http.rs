@@ -11,6 +11,7 @@ use tokio::net::TcpStream;
 
 use crate::error::{Error, Result};
 
+const API: &str = "/pd/api/v1";
 const QUERY_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The body of a store's status page.
@@ -35,15 +36,20 @@ impl Http {
     }
 
     pub(crate) async fn get(&self, path: &str) -> Result<Value> {
-        self.send("GET", path, None).await
+        self.send("GET", &format!("{API}{path}"), None).await
     }
 
     pub(crate) async fn post(&self, path: &str, body: &Value) -> Result<Value> {
-        self.send("POST", path, Some(body)).await
+        self.send("POST", &format!("{API}{path}"), Some(body)).await
     }
 
     pub(crate) async fn delete(&self, path: &str) -> Result<Value> {
-        self.send("DELETE", path, None).await
+        self.send("DELETE", &format!("{API}{path}"), None).await
+    }
+
+    /// Returns a part of the data behind the scheduler's page.
+    pub(crate) async fn of_page(&self, part: &str) -> Result<Value> {
+        self.send("GET", &format!("/page/{part}"), None).await
     }
 
     async fn send(&self, method: &str, path: &str, body: Option<&Value>) -> Result<Value> {
@@ -51,7 +57,7 @@ impl Http {
         let body = body.map(Value::to_string).unwrap_or_default();
         let length = body.len();
         let request = format!(
-            "{method} /pd/api/v1{path} HTTP/1.0\r\nContent-Type: application/json\r\n\
+            "{method} {path} HTTP/1.0\r\nContent-Type: application/json\r\n\
              Content-Length: {length}\r\n\r\n{body}"
         );
         let exchange = async {

@@ -99,14 +99,14 @@ impl Lines {
 }
 
 /// In raw mode, Ctrl-C arrives as a key rather than a signal.
-fn ends(key: KeyEvent) -> bool {
+pub(crate) fn ends(key: KeyEvent) -> bool {
     let is_interrupt = key.modifiers.contains(KeyModifiers::CONTROL)
         && matches!(key.code, KeyCode::Char('c') | KeyCode::Char('d'));
     let is_word = matches!(key.code, KeyCode::Char('q') | KeyCode::Char('Q') | KeyCode::Esc);
     key.kind != KeyEventKind::Release && (is_interrupt || is_word)
 }
 
-fn failed(error: std::io::Error) -> Error {
+pub(crate) fn failed(error: std::io::Error) -> Error {
     Error(format!("the terminal cannot be used: {error}"))
 }
 

@@ -1,0 +1,121 @@
+//! `skerry ctl top`: the scheduler's page for a terminal, drawn from the same JSON. Without a terminal it prints once.
+//!
+//! **Invariant.** The terminal is restored however the command ends, and keys work while the scheduler hangs.
+
+use std::io::{IsTerminal, stdout};
+use std::time::Duration;
+
+use clap::Args;
+use ratatui::DefaultTerminal;
+use ratatui::crossterm::event::{self, Event, KeyCode};
+use ratatui::layout::{Constraint, Layout};
+use ratatui::style::Stylize;
+use ratatui::text::{Line, Text};
+use ratatui::widgets::{Paragraph, Wrap};
+use serde_json::{Value, json};
+use tokio::time::{sleep, timeout};
+
+use super::Answer;
+use crate::StopSignals;
+use crate::demo::screen::{ends, failed};
+use crate::error::{Error, Result};
+use crate::http::Http;
+
+mod report;
+
+const REFRESH: Duration = Duration::from_secs(1);
+/// How long the last state stays on the screen while the scheduler does not answer.
+const PATIENCE: Duration = Duration::from_secs(5);
+/// How often the keyboard and the size of the terminal are checked.
+const KEY_POLL: Duration = Duration::from_millis(50);
+
+#[derive(Debug, Args)]
+pub(super) struct Arguments {
+    /// Print once, as without a terminal
+    #[arg(long)]
+    plain: bool,
+    /// Show hot and slow keys, which may be sensitive
+    #[arg(long)]
+    show_keys: bool,
+}
+
+pub(super) async fn run(arguments: Arguments, http: &Http, is_json: bool) -> Result<Answer> {
+    let json = fetch(http, &arguments).await?;
+    let report = report::report(&json);
+    if arguments.plain || is_json || !stdout().is_terminal() {
+        return Ok(Answer { text: format!("{report}\n"), json });
+    }
+    let mut signals = StopSignals::catch()?;
+    let mut screen = Screen { terminal: ratatui::try_init().map_err(failed)?, report, scroll: 0 };
+    screen.draw()?;
+    loop {
+        let next = async {
+            sleep(REFRESH).await;
+            let late = || Err(Error("the scheduler does not answer".to_string()));
+            timeout(PATIENCE, fetch(http, &arguments)).await.unwrap_or_else(|_| late())
+        };
+        screen.report = tokio::select! {
+            fetched = next => match fetched {
+                Ok(json) => report::report(&json),
+                Err(error) => format!("No contact with the cluster: {error}").red().bold().into(),
+            },
+            quit = screen.until_quit() => break quit?,
+            () = signals.next() => break,
+        };
+        screen.draw()?;
+    }
+    Ok(Answer { text: String::new(), json })
+}
+
+async fn fetch(http: &Http, arguments: &Arguments) -> Result<Value> {
+    let activity = if arguments.show_keys { "activity?keys=show" } else { "activity" };
+    let (overview, activity) = tokio::try_join!(http.of_page("overview"), http.of_page(activity))?;
+    Ok(json!({ "overview": overview, "activity": activity }))
+}
+
+struct Screen {
+    terminal: DefaultTerminal,
+    report: Text<'static>,
+    /// Lines above the top of the screen.
+    scroll: u16,
+}
+
+impl Screen {
+    fn draw(&mut self) -> Result<()> {
+        self.scroll = self.scroll.min(u16::try_from(self.report.height() - 1).unwrap_or(u16::MAX));
+        let report = Paragraph::new(self.report.clone()).wrap(Wrap { trim: false });
+        let drawn = self.terminal.draw(|frame| {
+            let rows = Layout::vertical([Constraint::Fill(1), Constraint::Length(1)]);
+            let [body, foot] = rows.areas(frame.area());
+            frame.render_widget(report.scroll((self.scroll, 0)), body);
+            frame.render_widget(Line::from("q quits, up and down scroll").dim(), foot);
+        });
+        drawn.map(drop).map_err(failed)
+    }
+
+    /// Handles keys and changes of size until a quit key is pressed.
+    async fn until_quit(&mut self) -> Result<()> {
+        loop {
+            while event::poll(Duration::ZERO).map_err(failed)? {
+                match event::read().map_err(failed)? {
+                    Event::Key(key) if ends(key) => return Ok(()),
+                    Event::Key(key) if key.code == KeyCode::Down => {
+                        self.scroll = self.scroll.saturating_add(1);
+                    }
+                    Event::Key(key) if key.code == KeyCode::Up => {
+                        self.scroll = self.scroll.saturating_sub(1);
+                    }
+                    _ => {}
+                }
+                self.draw()?;
+            }
+            sleep(KEY_POLL).await;
+        }
+    }
+}
+
+impl Drop for Screen {
+    fn drop(&mut self) {
+        ratatui::restore();
+    }
+}
