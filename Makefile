@@ -48,6 +48,7 @@ run: program ## Run a whole cluster on this machine; data in ./data, or ARGS="--
 	@exec "$(SKERRY)" playground $(if $(DATA),--data-dir "$(DATA)") $(ARGS)
 
 test: programs ## Run every test, or with FILTER=name those that match
+	@.ci/setup --browser
 	@cargo test --locked --workspace $(JOBS) $(if $(FILTER),-- $(FILTER))
 
 labs: programs ## Run the TinyKV labs by their names
@@ -111,6 +112,15 @@ bench-regions: programs ## What thousands of idle regions cost: start, CPU, memo
 bench-scheduler: programs ## Heartbeats of 100,000 regions, and timestamps, in one scheduler
 	@cargo bench --locked --workspace --profile dev $(JOBS) --bench scheduler -- $(ARGS)
 
+bench-browser: programs ## What an update of the scheduler's page costs a browser, with 10,000 and 100,000 regions
+	@.ci/setup --browser
+	@for count in 10000 100000; do \
+	  REGIONS=$$count cargo test --locked --workspace $(JOBS) --test processes -- --nocapture page::scale || exit; done
+
+pictures: programs ## Take the pictures of docs/tour.md anew, from the real page
+	@.ci/setup --browser
+	@PICTURES=1 cargo test --locked --workspace $(JOBS) --test processes -- page::tour
+
 memory: program ## Print the resident memory of an idle playground
 	@SKERRY=$(SKERRY) benches/idle_memory.sh
 
@@ -120,4 +130,4 @@ verify: ## What CI runs: lint, tests, benchmarks once, and the check that no dep
 	@$(MAKE) --no-print-directory bench-smoke
 	@.ci/setup --compiled-once
 
-.PHONY: help setup program programs build run test labs sim chaos placement drills soak planted lint dist fmt golden bench bench-smoke bench-compare bench-page bench-store bench-txn bench-rounds bench-regions bench-scheduler memory verify
+.PHONY: help setup program programs build run test labs sim chaos placement drills soak planted lint dist fmt golden bench bench-smoke bench-compare bench-page bench-store bench-txn bench-rounds bench-regions bench-scheduler bench-browser pictures memory verify

@@ -18,6 +18,7 @@
 //! | many commands go through one stream | a process test | `tests/processes/wire.rs` |
 //! | malformed requests do no harm | a process test | `tests/processes/bad_input.rs` |
 //! | the demo draws and cleans up after itself | a process test in a terminal | `tests/processes/demo.rs` |
+//! | the page shows what `ctl` says | a process test in a [`browser`] | `tests/processes/page.rs` |
 //! | a cluster survives parts that stay down, hang or fill up | a drill | `tests/drills.rs` |
 //! | an alert fires, and the board's queries find data | a drill under [`prometheus`] | `tests/drills/alerts.rs` |
 //! | the scheduler places replicas of real stores | a process test | `tests/placement.rs` |
@@ -37,6 +38,7 @@
 //! the only clock. A process test costs a second and is sensitive to machine load, so write one only where nothing
 //! cheaper will do.
 
+pub mod browser;
 pub mod chaos;
 pub mod checker;
 pub mod client;

@@ -22,6 +22,7 @@ mod keyspaces;
 mod members;
 mod operators;
 mod packaging;
+mod page;
 mod placement_rules;
 mod power_loss;
 mod program;

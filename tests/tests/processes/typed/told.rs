@@ -117,7 +117,8 @@ pub(super) fn root() -> PathBuf {
 pub(super) fn everywhere(grammar: &Grammar) -> Vec<Told> {
     let mut told = Vec::new();
     for (path, text) in files(&["README.md", "CONTRIBUTING.md", "docs/*.md"]) {
-        if !path.starts_with("docs/results/") {
+        // The steps of the tour depend on each other, so `page/tour.rs` types them.
+        if !path.starts_with("docs/results/") && path != "docs/tour.md" {
             told.extend(by_document(&path, &text, grammar));
         }
     }

@@ -1,0 +1,130 @@
+//! The scheduler's page in a real browser, against real clusters, compared with what `skerry ctl` says.
+//!
+//! * `page/tour.rs` follows `docs/tour.md`: regions split, leaders move, a store joins and dies.
+//! * `page/group.rs` watches through a follower while schedulers die, and attacks it from another site.
+//! * `page/scale.rs` measures updates with very many regions.
+//!
+//! `page/reader.js` reads the page as a person would: from its text and its pixels, never from its JSON.
+
+mod group;
+mod scale;
+mod tour;
+
+use std::net::SocketAddr;
+
+use serde_json::{Value, json};
+use skerry_tests::browser::Browser;
+use skerry_tests::not_tested;
+use skerry_tests::process::{Ground, ctl};
+use skerry_tests::wait::{PATIENCE, poll};
+
+/// The page of one scheduler, open in a browser.
+struct Page {
+    browser: Browser,
+    scheduler: SocketAddr,
+}
+
+fn browser(ground: &Ground) -> Option<Browser> {
+    Browser::start(ground).inspect_err(|reason| not_tested("the page", reason)).ok()
+}
+
+impl Page {
+    fn open(mut browser: Browser, scheduler: SocketAddr) -> Page {
+        browser.open(&format!("http://{scheduler}/"));
+        let reader = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/processes/page/reader.js");
+        browser.run(&std::fs::read_to_string(reader).expect("it is in the repository"));
+        browser.until("document.querySelector('#members')");
+        Page { browser, scheduler }
+    }
+
+    /// Returns the JSON that a `ctl` command prints, or null if there is none.
+    fn ctl(&self, words: &str) -> Value {
+        let printed = ctl(self.scheduler, &format!("--json {words}")).stdout;
+        serde_json::from_str(&printed).unwrap_or_default()
+    }
+
+    /// Waits until an element's text contains `words`.
+    #[track_caller]
+    fn until_says(&mut self, selector: &str, words: &str) {
+        self.browser.until(&format!("read.text({selector:?}).includes({words:?})"));
+    }
+
+    /// Waits until `script` reads from the page what `expected` makes of the output of a `ctl` command.
+    #[track_caller]
+    fn agrees(&mut self, script: &str, words: &str, expected: impl Fn(&Value) -> Value) {
+        let mut last = (Value::Null, Value::Null);
+        let agreed = poll(PATIENCE, || {
+            last = (self.browser.run(script), expected(&self.ctl(words)));
+            (last.0 == last.1).then_some(())
+        });
+        assert!(agreed.is_some(), "{script} is\n{}\nbut `ctl {words}` says\n{}", last.0, last.1);
+    }
+
+    /// Compares every part that needs no selection.
+    #[track_caller]
+    fn agrees_with_ctl(&mut self) {
+        self.agrees("read.isHealthy()", "health", |health| health["healthy"].clone());
+        self.agrees("read.stores()", "store list", |stores| {
+            let row = |it: &Value| {
+                json!([it["id"], it["address"], it["answers"], it["regions"], it["leaders"]])
+            };
+            each(stores).filter(|store| store["state"] != "Tombstone").map(row).collect()
+        });
+        self.agrees("read.regions()", "region list", |regions| {
+            let row = |it: &Value| {
+                let mut stores: Vec<_> = each(&it["stores"]).map(Value::as_u64).collect();
+                stores.sort_unstable();
+                json!([it["id"], it["leader_store"], stores])
+            };
+            each(regions).map(row).collect()
+        });
+        self.agrees("read.operators()", "operator list", |operators| {
+            let row = |it: &Value| json!([it["desc"], it["region_id"], it["why"]]);
+            each(operators).map(row).collect()
+        });
+        self.agrees("read.balancers()", "scheduler list", |balancers| {
+            each(balancers).map(|it| json!([it["name"], it["status"]])).collect()
+        });
+        self.agrees("read.members()", "scheduler members", |members| {
+            each(members).map(|it| json!([it["name"], it["role"], it["health"]])).collect()
+        });
+        self.agrees("read.collection()", "gc status", |status| {
+            let barriers: Value = each(&status["barriers"]).map(|it| it["name"].clone()).collect();
+            json!([status["phase"], !status["last_round"].is_null(), barriers])
+        });
+        self.agrees("read.findings()", "top", |top| {
+            each(&top["overview"]["findings"]).map(|it| it["title"].clone()).collect()
+        });
+        self.offers_valid_commands();
+        assert_eq!(self.browser.errors, [""; 0]);
+    }
+
+    #[track_caller]
+    fn offers_valid_commands(&mut self) {
+        let lines = self.browser.run("read.texts('.command code')");
+        assert!(each(&lines).count() > 0);
+        for line in each(&lines).filter_map(Value::as_str) {
+            let parsed = skerry_cli::grammar().try_get_matches_from(line.split(' '));
+            parsed.unwrap_or_else(|error| panic!("{line}: {error}"));
+        }
+    }
+
+    /// Checks the accessibility rules, and that nothing is wider than the window.
+    #[track_caller]
+    fn is_accessible(&mut self, width: u32, scheme: &str) {
+        // The audit takes many turns of the event loop, and must not see elements come and go.
+        self.browser.run("document.querySelector('#pause').checked = true");
+        self.browser.resize(width, 1.0, scheme);
+        assert_eq!(self.browser.run("document.documentElement.scrollWidth"), width);
+        match self.browser.audit() {
+            Ok(violations) => assert_eq!(violations, [""; 0], "{width} pixels, {scheme}"),
+            Err(reason) => not_tested("the page's accessibility", &reason),
+        }
+        self.browser.resize(1_280, 1.0, "light");
+        self.browser.run("document.querySelector('#pause').checked = false");
+    }
+}
+
+fn each(list: &Value) -> impl Iterator<Item = &Value> {
+    list.as_array().into_iter().flatten()
+}

@@ -1,0 +1,125 @@
+//! The page of a follower in a group of schedulers, its keyboard and clipboard, and other sites in the same browser.
+
+use rustix::process::Signal;
+use serde_json::json;
+use skerry_tests::members::Members;
+use skerry_tests::process::{Ground, ctl};
+use skerry_tests::terminal::{ENTERS, LEAVES, Terminal};
+use skerry_tests::wait::until;
+
+use super::{Page, browser, each};
+
+/// One replica, and nothing moves unless the test says so.
+const STILL: &str = "[scheduler]\nreplicas-max = 1\nregion-schedule-limit = 0\nleader-schedule-limit = 0\n\
+    [server]\nstore-heartbeat-interval-ms = 500\n[storage]\ndisk-reserve-size = \"0B\"\ndisk-free-min = \"512MiB\"\n";
+
+#[test]
+fn a_follower_shows_the_cluster_while_schedulers_die() {
+    let ground = Ground::new();
+    let Some(browser) = browser(&ground) else { return };
+    let config = ground.file("still.toml", STILL);
+    let launches =
+        Members::schedulers(&ground, 3).into_iter().map(|it| it.with("--config", &config));
+    let mut members = Members::default();
+    members.add(&launches.collect::<Vec<_>>());
+    let leader = members.leader();
+    let (follower, third) = ((leader + 1) % 3, (leader + 2) % 3);
+    let mut page = Page::open(browser, members.address(follower));
+    page.until_says("#verdict", "No store has joined yet");
+
+    let [_first, second] = ["first", "second"]
+        .map(|name| ground.member(page.scheduler, name).with("--config", &config).start());
+    page.until_says("#verdict", "All is well");
+    page.agrees_with_ctl();
+    copies_a_line_by_keyboard_that_works(&mut page);
+
+    // A frozen store never takes its replica, so the operator stays.
+    let store = until("the second store is up", || {
+        let stores = page.ctl("store list");
+        (stores[1]["state"] == "Up").then(|| stores[1]["id"].clone())
+    });
+    let region = page.ctl("region list")[0]["id"].clone();
+    second.signal(Signal::STOP);
+    ctl(page.scheduler, &format!("operator add add-peer {region} {store}")).assert_clean();
+    page.until_says("#operators .running", &format!("region {region}"));
+    page.agrees("read.operators()", "operator list", |running| {
+        each(running).map(|it| json!([it["desc"], region, "it was requested manually"])).collect()
+    });
+    ctl(page.scheduler, &format!("operator cancel {region}")).assert_clean();
+    second.signal(Signal::CONT);
+
+    members.take(leader).kill();
+    page.until_says("#findings", "is silent or behind");
+    page.agrees_with_ctl();
+
+    members.take(third).kill();
+    page.until_says("#verdict", "No contact with the cluster");
+    page.until_says("#totals", "is a majority of the schedulers running? Below is the state at");
+    page.browser.open(&format!("http://{}/", page.scheduler));
+    page.browser.until("document.title.startsWith('No contact')");
+    members.revive(third);
+    page.browser.until("document.querySelectorAll('.store').length === 2");
+}
+
+fn copies_a_line_by_keyboard_that_works(page: &mut Page) {
+    let allow = json!({ "permissions": ["clipboardReadWrite", "clipboardSanitizedWrite"] });
+    page.browser.call("Browser.grantPermissions", allow);
+    page.browser.run("document.querySelector('#balancers summary').focus()");
+    for key in ["Enter", "Tab", "Enter"] {
+        page.browser.press(key);
+    }
+    page.until_says("#announcer", "Copied");
+    let line = page.browser.run("navigator.clipboard.readText()");
+    let start = format!("skerry ctl --scheduler-addr {} ", page.scheduler);
+    let words = line.as_str().and_then(|line| line.strip_prefix(&start)).expect("a ctl line");
+    ctl(page.scheduler, words).assert_clean();
+    page.until_says("#balancers", "paused for");
+    let kept = "document.activeElement.matches('#balancers details[open] button')";
+    assert_eq!(page.browser.run(kept), true, "an update keeps the focus and the open details");
+}
+
+#[test]
+fn another_site_in_the_browser_gets_nothing() {
+    let ground = Ground::new();
+    let Some(mut browser) = browser(&ground) else { return };
+    let config = ground.file("hosts.toml", "[scheduler]\nallowed-hosts = [\"skerry.test\"]\n");
+    let playground = ground.playground().with("--config", config).start();
+    let scheduler = playground.addresses().scheduler;
+    let port = scheduler.port();
+
+    // A site whose name now points at the scheduler, and whose script poses as another client.
+    browser.open(&format!("http://evil.test:{port}/"));
+    let posing = "{ headers: { 'User-Agent': 'curl/8', 'Accept-Language': '' }, referrerPolicy: 'no-referrer' }";
+    let read = format!("fetch('/pd/api/v1/stores', {posing}).then((it) => it.status)");
+    assert_eq!(browser.run(&read), 403);
+    let halt = r#"{ method: 'POST', mode: 'no-cors', body: '{"halt-scheduling":true}' }"#;
+    for host in ["evil.test", "skerry.test", "127.0.0.1"] {
+        browser.run(&format!(
+            "fetch('http://{host}:{port}/pd/api/v1/config', {halt}).catch(() => {{}})"
+        ));
+    }
+    let is_halted = || ctl(scheduler, "config get halt-scheduling").stdout.contains("true");
+    assert!(!is_halted());
+
+    browser.open(&format!("http://skerry.test:{port}/"));
+    browser.until("document.querySelector('.store')");
+    browser.run(&format!("fetch('/pd/api/v1/config', {halt})"));
+    assert!(is_halted(), "the same request works from the scheduler's own origin");
+}
+
+#[test]
+fn top_follows_the_cluster_in_a_terminal_and_restores_it() {
+    let ground = Ground::new();
+    let playground = ground.playground().start();
+    let scheduler = playground.addresses().scheduler;
+    let words = ["ctl", "--scheduler-addr", &scheduler.to_string(), "top"];
+    let mut terminal = Terminal::run(&words, 100, 30, &ground.path(""));
+    terminal.until(&playground.addresses().store.to_string());
+    ctl(scheduler, "config set halt-scheduling true").assert_clean();
+    terminal.until("Scheduling is halted");
+    playground.kill();
+    terminal.until("No contact with the cluster");
+    terminal.press(b"q");
+    let (status, shown) = terminal.end();
+    assert!(status.success() && shown.contains(ENTERS) && shown.contains(LEAVES), "{shown}");
+}

@@ -1,0 +1,56 @@
+// Reads the page for the tests in tests/tests/processes/page.rs.
+
+window.read = (() => {
+  const all = (selector, within = document) => [...within.querySelectorAll(selector)];
+  const texts = (selector, within) => all(selector, within).map((it) => it.textContent);
+  const text = (selector, within) => texts(selector, within).join("\n");
+  const number = (words) => Number(words.replace(/\D/g, ""));
+  const fact = (within, name) => all("dt", within).find((it) => it.textContent === name).nextSibling.textContent;
+  const strip = document.querySelector("#strip");
+  const press = (key) => strip.dispatchEvent(new KeyboardEvent("keydown", { key }));
+
+  /** Returns the id, the leader and the stores of each region: the id as it is announced, the others as painted. */
+  function regions() {
+    const count = Number(strip.ariaValueMax);
+    const ids = Array.from({ length: count }, (_, index) => {
+      press(index === 0 ? "Home" : "ArrowRight");
+      return number(strip.ariaValueText.split(",")[0]);
+    });
+    press("Escape");
+    const { data, width } = strip.getContext("2d").getImageData(0, 0, strip.width, strip.height);
+    const legend = all("#legend li:not(:has(.mark))").map((it) => [number(it.textContent), getComputedStyle(it.firstChild).backgroundColor]);
+    return ids.map((id, index) => {
+      // The lengths are those of scheduler/page/strip/paint.js.
+      const x = Math.floor(62 + (index + 0.5) * (width - 64) / count);
+      const pixel = (y) => data.slice(4 * (y * width + x), 4 * (y * width + x + 1));
+      const leader = legend.find(([, colour]) => colour === `rgb(${pixel(16).slice(0, 3).join(", ")})`);
+      const holders = legend.filter((_, lane) => pixel(77 + 17 * lane)[3] > 0);
+      return [id, leader?.[0] ?? 0, holders.map(([store]) => store)];
+    });
+  }
+
+  return {
+    text,
+    texts,
+    regions,
+    isHealthy: () => !document.querySelector("#verdict.fault"),
+    findings: () => texts(".finding h2"),
+    stores: () => all(".store").map((it) => [
+      number(text("h3", it)),
+      texts("p", it)[0],
+      !it.querySelector(".pill.fault"),
+      number(fact(it, "Replicas")),
+      number(fact(it, "Leaders")),
+    ]),
+    operators: () => all("#operators .running").map((it) =>
+      [text("b", it), number(text(".link", it)), text("p", it).match(/Because (.*?)\./)[1]]),
+    balancers: () => all("#balancers .rows > li").map((it) =>
+      [`${text("h3", it)}-scheduler`, text(".pill", it).startsWith("paused") ? "paused" : "running"]),
+    members: () => all("#members li").map((it) =>
+      [text("h3", it), texts(".pill", it).at(-1).toLowerCase(), !it.querySelector(".fault")]),
+    collection() {
+      const it = document.querySelector("#collection");
+      return [fact(it, "Phase").toLowerCase(), fact(it, "Last round") !== "none yet", texts("p b", it)];
+    },
+  };
+})();

@@ -1,0 +1,162 @@
+//! The page with very many regions. A real scheduler gets the heartbeats of ten imaginary stores.
+//!
+//! The test checks that the page can be used. `make bench-browser` also prints the browser's processor time for an
+//! update and for a step of zoom, which includes parsing, layout and painting.
+
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use serde_json::json;
+use skerry_proto::metapb::{Peer, Region, RegionEpoch, Store};
+use skerry_proto::pdpb::{
+    BootstrapRequest, PutStoreRequest, RegionHeartbeatRequest, RequestHeader,
+    StoreHeartbeatRequest, StoreStats, TimeInterval,
+};
+use skerry_raftstore::time::splitmix64;
+use skerry_tests::browser::Browser;
+use skerry_tests::client::{cluster_id, http, scheduler};
+use skerry_tests::number_from_environment;
+use skerry_tests::process::{Ground, target_directory};
+use skerry_tests::wait::{Stopwatch, let_pass};
+use tokio_stream::StreamExt;
+
+use super::{Page, browser, each};
+
+const STORES: u64 = 10;
+/// Far above the ids that the scheduler allocates.
+const FIRST_ID: u64 = 1_000_000;
+/// The imaginary stores obey no instruction, and send only one heartbeat.
+const STILL: &str = "[scheduler]\nleader-schedule-limit = 0\nregion-schedule-limit = 0\nhot-region-schedule-limit = 0\n\
+    store-disconnected-ms = 600000\n";
+
+fn report(number: u64, count: u64) -> RegionHeartbeatRequest {
+    let key = |number: u64| {
+        if number.is_multiple_of(count) { String::new() } else { format!("{number:09}") }
+    };
+    let chance = splitmix64(number);
+    let peer = |step: u64| Peer {
+        id: (FIRST_ID + number) * 10 + step,
+        store_id: 1 + (chance % STORES + step) % STORES,
+        ..Peer::default()
+    };
+    let region = Region {
+        id: FIRST_ID + number,
+        start_key: key(number).into(),
+        end_key: key(number + 1).into(),
+        region_epoch: Some(RegionEpoch { conf_ver: 3, version: 2 }),
+        peers: [0, 1, 4].map(peer).into(),
+    };
+    RegionHeartbeatRequest {
+        region: Some(region),
+        leader: Some(peer(0)),
+        term: 6,
+        approximate_size: (40 + chance % 100) << 20,
+        bytes_written: chance % 1_000_000,
+        interval: Some(TimeInterval { start_timestamp: 1, end_timestamp: 11 }),
+        ..RegionHeartbeatRequest::default()
+    }
+}
+
+/// Registers the stores and reports `count` regions.
+async fn populate(address: SocketAddr, count: u64) {
+    let mut client = scheduler(address);
+    let cluster_id = cluster_id(&mut client).await.expect("it runs");
+    let header = || Some(RequestHeader { cluster_id, ..RequestHeader::default() });
+    let store = |id| {
+        let (address, version) = (format!("10.0.0.{id}:20160"), "8.5.5".to_string());
+        Some(Store { id, address, version, ..Store::default() })
+    };
+    let region = Region {
+        id: FIRST_ID,
+        region_epoch: Some(RegionEpoch { conf_ver: 1, version: 1 }),
+        peers: vec![Peer { id: 100, store_id: 1, ..Peer::default() }],
+        ..Region::default()
+    };
+    let first = BootstrapRequest { header: header(), store: store(1), region: Some(region) };
+    client.bootstrap(first).await.expect("bootstrap");
+    for id in 1..=STORES {
+        client
+            .put_store(PutStoreRequest { header: header(), store: store(id) })
+            .await
+            .expect("put");
+        let stats = Some(StoreStats { store_id: id, ..StoreStats::default() });
+        client
+            .store_heartbeat(StoreHeartbeatRequest { header: header(), stats })
+            .await
+            .expect("beat");
+    }
+    // A stream belongs to one store.
+    for id in 1..=STORES {
+        let all = (0..count)
+            .map(|number| RegionHeartbeatRequest { header: header(), ..report(number, count) });
+        let led: Vec<_> =
+            all.filter(|it| it.leader.is_some_and(|leader| leader.store_id == id)).collect();
+        let answers = client.region_heartbeat(tokio_stream::iter(led)).await.expect("a stream");
+        answers.into_inner().all(|_| true).await;
+    }
+}
+
+/// Returns the processor time of the page's main thread so far, in milliseconds.
+fn busy_ms(browser: &mut Browser) -> f64 {
+    let metrics = browser.call("Performance.getMetrics", json!({}));
+    let found = each(&metrics["metrics"]).find(|metric| metric["name"] == "ThreadTime");
+    1_000.0 * found.and_then(|metric| metric["value"].as_f64()).expect("Chromium has this metric")
+}
+
+fn measure(page: &mut Page, count: u64) {
+    let browser = &mut page.browser;
+    browser.call("Performance.enable", json!({}));
+    let updates = "performance.getEntriesByName(new URL('page/regions', location).href).length";
+    browser.run("performance.clearResourceTimings()");
+    let before = busy_ms(browser);
+    let_pass(Duration::from_secs(30));
+    let update = (busy_ms(browser) - before) / browser.run(updates).as_f64().expect("a number");
+
+    let before = busy_ms(browser);
+    for key in ["+", "-"].repeat(10) {
+        browser.press(key);
+        browser.run("new Promise(requestAnimationFrame)");
+    }
+    let zoom = (busy_ms(browser) - before) / 20.0;
+    println!("{count} regions: an update takes {update:.1} ms, a step of zoom {zoom:.1} ms");
+    for path in ["/page/regions", "/page/overview"] {
+        let (watch, (_, body)) = (Stopwatch::start(), http(page.scheduler, "GET", path));
+        println!("  {path}: {} bytes in {:.1?}", body.len(), watch.elapsed());
+    }
+    browser.photograph(
+        "body",
+        "#key-space",
+        &target_directory().join(format!("pictures/{count}.png")),
+    );
+}
+
+#[test]
+fn one_of_very_many_regions_can_be_reached() {
+    let wanted = number_from_environment("REGIONS");
+    let count = wanted.unwrap_or(10_000);
+    let ground = Ground::new();
+    let Some(browser) = browser(&ground) else { return };
+    let process = ground.scheduler().with("--config", ground.file("still.toml", STILL)).start();
+    let address = process.addresses().scheduler;
+    tokio::runtime::Runtime::new().expect("a runtime").block_on(populate(address, count));
+    let mut page = Page::open(browser, address);
+    page.browser.until(&format!("document.querySelector('#strip').ariaValueMax == {count}"));
+    page.until_says("#verdict", "All is well");
+    page.browser.run("document.querySelector('#strip').focus()");
+    if wanted.is_some() {
+        measure(&mut page, count);
+    }
+
+    for key in ["End", "ArrowLeft"].into_iter().chain(["+"; 20]) {
+        page.browser.press(key);
+    }
+    page.until_says("#region h3", &format!("Region {}", FIRST_ID + count - 2));
+    let position = page.browser.run(&format!("({count} - 1).toLocaleString('en')"));
+    page.until_says("#strip-caption", &format!("{0} to {0} of", position.as_str().expect("text")));
+    page.browser.click("#zoom-all");
+    page.browser.click("#strip");
+    let middle =
+        format!("Math.abs(document.querySelector('#strip').ariaValueNow / {count} - 0.5) < 0.05");
+    page.browser.until(&middle);
+    assert_eq!(page.browser.errors, [""; 0]);
+}

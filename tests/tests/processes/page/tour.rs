@@ -1,0 +1,225 @@
+//! Types `docs/tour.md` into a shell, block by block, and checks that the page shows what the text promises.
+//!
+//! The test differs from a reader in its ports and its [`QUICK`] timeouts. With `PICTURES=1` (`make pictures`) it takes
+//! the tour's pictures, and the whole page at three widths in light and dark, below the target directory.
+
+use std::collections::VecDeque;
+use std::io::Write;
+use std::net::SocketAddr;
+use std::os::unix::fs::PermissionsExt;
+use std::os::unix::process::CommandExt;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Stdio};
+use std::time::Duration;
+
+use rustix::process::{Pid, Signal, kill_process_group};
+use serde_json::Value;
+use skerry_tests::process::{Ground, binary, free_port, free_ports, target_directory};
+use skerry_tests::text_from_environment;
+use skerry_tests::wait::{let_pass, until};
+
+use super::{Page, browser, each};
+
+const QUICK: &str = "[scheduler]\nstore-disconnected-ms = 10000\n\
+    [server]\nstore-heartbeat-interval-ms = 2000\nregion-heartbeat-interval-ms = 2000\nslow-request-ms = 1\n\
+    [storage]\ndisk-reserve-size = \"0B\"\ndisk-free-min = \"512MiB\"\n";
+
+/// One shell, in which the tour's background jobs live. Dropping it kills them.
+struct Reader<'a> {
+    ground: &'a Ground,
+    shell: Child,
+    scheduler: SocketAddr,
+    /// The blocks of commands that are still to be typed.
+    blocks: VecDeque<String>,
+}
+
+impl<'a> Reader<'a> {
+    fn new(ground: &'a Ground) -> Reader<'a> {
+        let scheduler = SocketAddr::from(([127, 0, 0, 1], free_port()));
+        let config = format!("--config '{}'", ground.file("quick.toml", QUICK).display());
+        let (store, status, program) = (free_ports(3), free_ports(3), binary());
+        let stand_in = format!(
+            "#!/bin/sh\ncase $1 in\n\
+             playground) set -- \"$@\" {config} --scheduler-addr {scheduler} \
+               --store-addr 127.0.0.1:{store} --status-addr 127.0.0.1:{status} ;;\n\
+             server) set -- \"$@\" {config} --status-addr 127.0.0.1:0 ;;\n\
+             esac\nexec '{}' \"$@\"\n",
+            program.display()
+        );
+        std::fs::create_dir_all(ground.path("target/debug")).expect("a directory can be made");
+        let stand_in = ground.file("target/debug/skerry", &stand_in);
+        std::fs::set_permissions(stand_in, PermissionsExt::from_mode(0o755)).expect("it is ours");
+        let shell = Command::new("bash")
+            .current_dir(ground.path(""))
+            .env("SKERRY_SCHEDULER_ADDR", scheduler.to_string())
+            .env("TMPDIR", ground.path(""))
+            .stdin(Stdio::piped())
+            .process_group(0)
+            .spawn()
+            .expect("bash is installed");
+        let text = std::fs::read_to_string(docs().join("tour.md")).expect("the tour exists");
+        let text = text
+            .replace("127.0.0.1:2379", &scheduler.to_string())
+            .replace("127.0.0.1:20163", &format!("127.0.0.1:{}", free_port()))
+            .replace("max-store-down-time 30s", "max-store-down-time 10s");
+        let blocks = text.split("\n\n").filter(|block| block.starts_with("    "));
+        Reader { ground, shell, scheduler, blocks: blocks.map(String::from).collect() }
+    }
+
+    /// Types the next block, which must contain `words`, and returns its output. Every line must succeed.
+    #[track_caller]
+    fn types(&mut self, words: &str) -> String {
+        let block = self.blocks.pop_front().expect("the tour has another block");
+        assert!(block.contains(words), "the next block is not about {words}:\n{block}");
+        let [output, status] = ["output", "status"].map(|name| self.ground.path(name));
+        let (input, mut printed) = (self.shell.stdin.as_mut().expect("it is piped"), String::new());
+        for line in block.lines() {
+            let _ = std::fs::remove_file(&status);
+            writeln!(input, "{{ {line}\n}} > {output:?} 2>&1 < /dev/null; echo $? > {status:?}")
+                .expect("the shell runs");
+            let read = |file| std::fs::read_to_string(file).unwrap_or_default();
+            let code = until(line, || Some(read(&status)).filter(|code| code.ends_with('\n')));
+            printed += &read(&output);
+            assert_eq!(code, "0\n", "{line}: {printed}");
+        }
+        printed
+    }
+}
+
+impl Drop for Reader<'_> {
+    fn drop(&mut self) {
+        let _ = kill_process_group(Pid::from_child(&self.shell), Signal::KILL);
+        let _ = self.shell.wait();
+    }
+}
+
+fn docs() -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs")
+}
+
+fn takes_pictures() -> bool {
+    text_from_environment("PICTURES").is_some()
+}
+
+impl Page {
+    /// Takes a picture for the tour, from the top of element `from` to the bottom of element `to`.
+    fn picture(&mut self, name: &str, from: &str, to: &str) {
+        if !takes_pictures() {
+            return;
+        }
+        self.browser.run("document.activeElement.blur()");
+        for (width, scheme) in
+            [390, 800, 1_280].into_iter().flat_map(|it| [(it, "light"), (it, "dark")])
+        {
+            self.browser.resize(width, 1.0, scheme);
+            let file = target_directory().join(format!("pictures/{name}-{width}-{scheme}.png"));
+            self.browser.photograph("body", "body", &file);
+        }
+        self.browser.resize(1_200, 1.5, "light");
+        self.browser.photograph(from, to, &docs().join(format!("pictures/{name}.webp")));
+        self.browser.resize(1_280, 1.0, "light");
+    }
+}
+
+#[test]
+fn each_step_of_the_tour_shows_on_the_page() {
+    let ground = Ground::new();
+    let Some(browser) = browser(&ground) else { return };
+    let mut reader = Reader::new(&ground);
+    reader.types("playground");
+    let mut page = Page::open(browser, reader.scheduler);
+    page.until_says("#verdict", "All is well");
+    page.until_says("#totals", "3 stores · 2 regions · 1 scheduler");
+    page.agrees_with_ctl();
+
+    split(&mut reader, &mut page);
+    load(&mut reader, &mut page);
+    balance(&mut reader, &mut page);
+    kill(&mut reader, &mut page);
+    transactions(&mut reader, &mut page);
+
+    assert!(reader.types("ctl top").contains("store  address"));
+    reader.types("kill");
+    page.until_says("#verdict", "No contact with the cluster");
+    assert_eq!(reader.blocks, [""; 0], "the tour has steps that this test does not take");
+}
+
+fn split(reader: &mut Reader<'_>, page: &mut Page) {
+    reader.types("split-region");
+    page.until_says("#totals", "3 regions");
+    page.browser.run("document.querySelector('#strip').focus()");
+    page.browser.press("Home");
+    page.until_says("#region", "Rangehidden");
+    page.browser.click("#show-keys");
+    page.until_says("#region", "Rangefirst key to m");
+    page.picture("split", "#key-space", "#key-space");
+    page.browser.click("#show-keys");
+    page.until_says("#region", "Rangehidden");
+}
+
+fn load(reader: &mut Reader<'_>, page: &mut Page) {
+    reader.types("bench mixed");
+    page.until_says("#totals", "34 regions");
+}
+
+fn balance(reader: &mut Reader<'_>, page: &mut Page) {
+    reader.types("skerry server");
+    page.browser.until("read.stores()[3]?.[4] > 0");
+    page.until_says("#operators", "unevenly spread");
+    page.until_says("#hot-keys td", "hidden");
+    page.until_says("#slow-requests td", "hidden");
+    page.browser.until("/^[1-9]/.test(read.text('#activity b'))");
+    if takes_pictures() {
+        // Some history for the charts.
+        let_pass(Duration::from_secs(150));
+    }
+    page.picture("cluster", "body", "#activity");
+    page.picture("why", "#operators", "#operators");
+    page.browser.click("#show-keys");
+    page.agrees("read.texts('#hot-keys code')[0]", "top --show-keys", |top| {
+        Value::from(top["activity"]["hot_keys"][0]["key"].as_str().unwrap_or("none"))
+    });
+    page.browser.click("#show-keys");
+    page.agrees_with_ctl();
+    page.is_accessible(1_280, "light");
+}
+
+fn kill(reader: &mut Reader<'_>, page: &mut Page) {
+    let store = page.ctl("store list")[3]["id"].clone();
+    reader.types("kill -9");
+    page.until_says("#findings", &format!("Store {store} is silent"));
+    page.browser.until("/lacks? a replica/.test(read.text('#findings')) && !/no leader/.test(read.text('#findings'))");
+    page.agrees_with_ctl();
+
+    // The link leads to the region, whose explanation is that of `ctl`, apart from the seconds that pass.
+    page.browser.run("document.querySelector('.finding [data-region]').click()");
+    page.until_says("#region", "replaced after 10m");
+    let region = page.browser.run("Number(read.text('#region h3').split(' ')[1])");
+    let script = r"read.texts('#region .explanation li').map((it) => it.replace(/\d/g, ''))";
+    page.agrees(script, &format!("operator explain {region}"), |explained| {
+        let lines = each(&explained["lines"]).filter_map(Value::as_str);
+        lines.map(|line| line.replace(|it: char| it.is_ascii_digit(), "")).collect()
+    });
+    page.offers_valid_commands();
+    page.picture("failure", "body", "#key-space");
+    page.browser.run("document.querySelectorAll('details').forEach((it) => (it.open = true))");
+    page.is_accessible(320, "dark");
+    page.is_accessible(800, "light");
+    page.browser.run("document.querySelectorAll('details').forEach((it) => (it.open = false))");
+
+    reader.types("max-store-down-time");
+    page.until_says("#findings", "Its replicas were rebuilt on other stores");
+    page.until_says(".finding code", &format!("store offline {store}"));
+    reader.types("store offline");
+    page.until_says("#verdict", "All is well");
+    page.agrees_with_ctl();
+}
+
+fn transactions(reader: &mut Reader<'_>, page: &mut Page) {
+    let printed = reader.types("txn put");
+    assert!(printed.contains("alice") && printed.contains("70"), "{printed}");
+    reader.types("bench bank");
+    reader.types("gc run");
+    page.until_says("#collection", "Barrier tour keeps versions");
+    page.agrees_with_ctl();
+}
