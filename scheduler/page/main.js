@@ -31,6 +31,12 @@ async function get(path) {
   const response = await fetch(`page/${path}${query}`, { signal: AbortSignal.timeout(TIMEOUT_MS) }).catch(() => {
     throw new Error("the scheduler does not answer");
   });
+  if (query && response.status === 403) {
+    // The reader's role may not see keys, but it may still see the rest.
+    Object.assign(byId("show-keys"), { checked: false, disabled: true });
+    byId("show-keys").nextSibling.data = "Keys are for admins";
+    return get(path);
+  }
   const body = await response.json();
   if (!response.ok) throw new Error(body.error);
   return body;
