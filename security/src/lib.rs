@@ -1,1 +1,125 @@
 //! Both ends of every connection: TLS, certificates, roles and limits.
+//!
+//! A server process has one [`Security`]. A client needs only a [`Dialer`].
+//!
+//! 1. `credentials` reads the authorities, the own certificate and the revocation lists, and reads them again when they
+//!    change. `trust` turns them into the checks of both ends.
+//! 2. [`Security::accept`] (`door`) tells TLS from plain by the first byte, shakes hands beside the accepting loop, and
+//!    limits the number of connections. Each `connection` carries its [`Peer`], whose names decide its `roles`.
+//! 3. [`Security::guard`] (`guard`) looks every request up in the [`table`], and logs the changes that admins make.
+//! 4. [`Dialer`] (`dial`) makes the other end.
+//!
+//! [`authority`] issues and revokes certificates.
+//!
+//! **Invariant.** In the mode `require`, no request reaches a handler unless the table has its path and the peer has a
+//! role that the table names. *Checked by* `tests/tests/processes/security/refusals.rs`.
+//!
+//! **Invariant.** A connection stays open only while the current authorities and revocation lists accept its peer.
+//!
+//! What it does not do: passwords or tokens, which TiKV's clients cannot send; limits on rates; closing a connection
+//! because its certificate has expired since the handshake.
+
+pub mod authority;
+mod config;
+mod connection;
+mod counters;
+mod credentials;
+mod dial;
+mod door;
+mod guard;
+mod roles;
+pub mod table;
+#[cfg(test)]
+mod tests;
+mod trust;
+
+use std::sync::Arc;
+
+use slog::{Discard, Logger, o};
+
+pub use self::config::{LimitedClient, Mode, SecurityConfig};
+pub use self::connection::Connection;
+use self::counters::{Counters, Reading, Reason};
+use self::credentials::Credentials;
+pub use self::dial::Dialer;
+use self::door::Places;
+pub use self::guard::Guard;
+pub use self::roles::{Peer, Scope};
+
+/// A file that cannot be used. The sentence names the file and says what to do.
+#[derive(Clone, Debug, thiserror::Error)]
+#[error("{0}")]
+pub struct Error(String);
+
+pub type Result<T, E = Error> = std::result::Result<T, E>;
+
+/// The security of all ports of a process. Clones share it. The default has no TLS.
+#[derive(Clone)]
+pub struct Security(Arc<Shared>);
+
+struct Shared {
+    config: SecurityConfig,
+    /// `None` without TLS.
+    credentials: Option<Arc<Credentials>>,
+    places: Arc<Places>,
+    counters: Arc<Counters>,
+}
+
+impl Default for Security {
+    fn default() -> Security {
+        Security::open(&SecurityConfig::default(), Logger::root(Discard, o!()))
+            .expect("the default names no file")
+    }
+}
+
+impl Security {
+    /// Reads the files of `config`, and checks that other nodes would accept this one.
+    pub fn open(config: &SecurityConfig, logger: Logger) -> Result<Security> {
+        let counters = Arc::new(Counters::new(logger));
+        let credentials = config.tls().map(|_| Credentials::of_node(config, counters.clone()));
+        Ok(Security(Arc::new(Shared {
+            config: config.clone(),
+            credentials: credentials.transpose()?,
+            places: Places::new(config),
+            counters,
+        })))
+    }
+
+    /// Returns the mode, or `None` without TLS.
+    pub fn tls(&self) -> Option<Mode> {
+        self.0.config.tls()
+    }
+
+    /// Returns the schemes of this process's URLs. Clients that ignore schemes take the first.
+    pub fn schemes(&self) -> &'static [&'static str] {
+        match self.tls() {
+            None => &["http"],
+            Some(Mode::Accept | Mode::Prefer) => &["http", "https"],
+            Some(Mode::Require) => &["https"],
+        }
+    }
+
+    /// Returns the dialer for connections to other nodes.
+    pub fn dialer(&self) -> Dialer {
+        Dialer(self.0.credentials.clone().filter(|_| self.tls() != Some(Mode::Accept)))
+    }
+
+    fn readings(&self) -> Vec<Reading> {
+        let trust = self.0.credentials.as_ref().map(|credentials| credentials.current());
+        self.0.counters.readings(self.0.places.open(), trust.as_deref())
+    }
+
+    /// Returns the connections, refusals and certificates of the process, as text for `/metrics`.
+    pub fn metrics(&self) -> String {
+        counters::text(&self.readings())
+    }
+}
+
+/// The wall clock in seconds, as rustls reads it to check certificates.
+fn now_s() -> u64 {
+    rustls::pki_types::UnixTime::now().as_secs()
+}
+
+fn locked<T>(mutex: &std::sync::Mutex<T>) -> std::sync::MutexGuard<'_, T> {
+    mutex.lock().expect("no holder panics")
+}

@@ -1,0 +1,248 @@
+//! A small certificate authority, for `skerry cert`, playgrounds and tests.
+//!
+//! A [`Folder`] has what servers and clients need. The authority's key lies in another folder beside it, so that
+//! copying the first to a machine does not hand out the power to issue. Keys are ECDSA P-256, which all clients take.
+
+use std::fs::{self, DirBuilder, OpenOptions};
+use std::io::Write;
+use std::ops::Range;
+use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use rcgen::{
+    BasicConstraints, CertificateParams, CertificateRevocationListParams, DistinguishedName,
+    DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyIdMethod, KeyPair, KeyUsagePurpose,
+    RevokedCertParams, SerialNumber, date_time_ymd,
+};
+use rustls::pki_types::{CertificateDer, CertificateRevocationListDer};
+
+use crate::trust::{all_in, parsed};
+use crate::{Error, Result, now_s};
+
+pub const DAY_S: u64 = 24 * 60 * 60;
+const AUTHORITY_DAYS: u64 = 3_650;
+/// Certificates begin this long ago, for machines whose clocks are behind.
+const SKEW_S: u64 = 60 * 60;
+/// A node reaches its own ports under these names.
+const LOOPBACK: [&str; 3] = ["localhost", "127.0.0.1", "::1"];
+
+/// The holder of a role: the name of its files, and the name in its certificate.
+#[derive(Clone, Copy, Debug)]
+pub struct Holder {
+    pub file: &'static str,
+    pub name: &'static str,
+}
+
+pub const NODE: Holder = Holder { file: "node", name: "skerry-node" };
+pub const ADMIN: Holder = Holder { file: "admin", name: "skerry-admin" };
+pub const CLIENT: Holder = Holder { file: "client", name: "skerry-client" };
+pub const METRICS: Holder = Holder { file: "metrics", name: "skerry-metrics" };
+
+/// The layout of a folder of certificates.
+#[derive(Clone, Debug)]
+pub struct Folder(PathBuf);
+
+impl Folder {
+    pub fn at(path: &Path) -> Folder {
+        // Absolute and without a final slash, so that the authority's folder can be named after it.
+        let path = std::path::absolute(path).unwrap_or_else(|_| path.to_path_buf());
+        Folder(path.components().collect())
+    }
+
+    pub fn path(&self) -> &Path {
+        &self.0
+    }
+
+    pub fn ca(&self) -> PathBuf {
+        self.cert("ca")
+    }
+
+    pub fn crl(&self) -> PathBuf {
+        self.0.join("revoked.crl")
+    }
+
+    pub fn cert(&self, holder: &str) -> PathBuf {
+        self.0.join(format!("{holder}.crt"))
+    }
+
+    pub fn key(&self, holder: &str) -> PathBuf {
+        self.0.join(format!("{holder}.key"))
+    }
+
+    /// The folder with the authority's key.
+    pub fn authority(&self) -> Folder {
+        let mut path = self.0.clone().into_os_string();
+        path.push("-authority");
+        Folder(path.into())
+    }
+}
+
+/// What a certificate says.
+#[derive(Clone, Debug)]
+pub struct Subject {
+    pub name: String,
+    /// The names and addresses of a server. Without any, the certificate is not for servers.
+    pub hosts: Vec<String>,
+    pub is_client: bool,
+    /// In seconds since 1970.
+    pub valid_s: Range<u64>,
+}
+
+impl Subject {
+    pub fn client(name: &str, days: u64) -> Subject {
+        let valid_s = now_s() - SKEW_S..now_s() + days * DAY_S;
+        Subject { name: name.to_string(), hosts: Vec::new(), is_client: true, valid_s }
+    }
+
+    fn params(&self) -> Result<CertificateParams> {
+        let mut params = CertificateParams::new(self.hosts.clone())?;
+        params.distinguished_name = DistinguishedName::new();
+        params.distinguished_name.push(DnType::CommonName, &self.name);
+        let at = |seconds| date_time_ymd(1970, 1, 1) + Duration::from_secs(seconds);
+        (params.not_before, params.not_after) = (at(self.valid_s.start), at(self.valid_s.end));
+        Ok(params)
+    }
+}
+
+/// An authority, and the folder that it issues to.
+pub struct Authority {
+    folder: Folder,
+    issuer: Issuer<'static, KeyPair>,
+}
+
+impl From<rcgen::Error> for Error {
+    fn from(error: rcgen::Error) -> Error {
+        Error(format!("the certificate cannot be made: {error}"))
+    }
+}
+
+impl Authority {
+    /// Opens the authority of `folder`.
+    pub fn open(folder: &Folder) -> Result<Authority> {
+        let home = folder.authority();
+        let key = KeyPair::from_pem(&read(&home.key("ca"))?)?;
+        let issuer = Issuer::from_ca_cert_pem(&read(&home.ca())?, key)?;
+        Ok(Authority { folder: folder.clone(), issuer })
+    }
+
+    /// Opens the authority of `folder`, or makes one if the folder trusts none yet.
+    pub fn open_or_create(folder: &Folder) -> Result<Authority> {
+        let home = folder.authority();
+        if !home.ca().exists() && !folder.ca().exists() {
+            let key = KeyPair::generate()?;
+            // Two authorities need different names while one replaces the other.
+            let tail = key.public_key_raw().iter().rev().take(4);
+            let tail: String = tail.map(|byte| format!("{byte:02x}")).collect();
+            let name = format!("Skerry authority {tail}");
+            let mut params = Subject::client(&name, AUTHORITY_DAYS).params()?;
+            params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
+            params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
+            write(&home.key("ca"), &key.serialize_pem())?;
+            write(&home.ca(), &params.self_signed(&key)?.pem())?;
+        }
+        let authority = Authority::open(folder)?;
+        if !folder.ca().exists() {
+            authority.publish_revoked(authority.revoked()?)?;
+            write(&folder.ca(), &read(&home.ca())?)?;
+        }
+        Ok(authority)
+    }
+
+    /// Issues the certificates of all four roles, in place of any earlier ones. `hosts` are those of all nodes.
+    pub fn issue_roles(&self, hosts: &[String], days: u64) -> Result<()> {
+        let others = LOOPBACK.map(String::from).into_iter().filter(|host| !hosts.contains(host));
+        let hosts = hosts.iter().cloned().chain(others).collect();
+        self.issue(NODE.file, &Subject { hosts, ..Subject::client(NODE.name, days) })?;
+        let issue = |holder: Holder| self.issue(holder.file, &Subject::client(holder.name, days));
+        [ADMIN, CLIENT, METRICS].into_iter().try_for_each(issue)
+    }
+
+    /// Writes a new key and its certificate under the name `file`.
+    pub fn issue(&self, file: &str, subject: &Subject) -> Result<()> {
+        let (key, mut params) = (KeyPair::generate()?, subject.params()?);
+        params.use_authority_key_identifier_extension = true;
+        params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
+        let server = (!subject.hosts.is_empty()).then_some(ExtendedKeyUsagePurpose::ServerAuth);
+        let client = subject.is_client.then_some(ExtendedKeyUsagePurpose::ClientAuth);
+        params.extended_key_usages = server.into_iter().chain(client).collect();
+        let certificate = params.signed_by(&key, &self.issuer)?;
+        write(&self.folder.key(file), &key.serialize_pem())?;
+        write(&self.folder.cert(file), &certificate.pem())
+    }
+
+    /// Adds the certificate in `file` to the revocation list.
+    pub fn revoke(&self, file: &Path) -> Result<()> {
+        let (revoked, own) = (certificate(file)?, certificate(&self.folder.authority().ca())?);
+        let both = parsed(&revoked).zip(parsed(&own));
+        let foreign = || Error(format!("{} is not from this authority", file.display()));
+        let (revoked, _) =
+            both.filter(|(it, own)| it.issuer() == own.subject()).ok_or_else(foreign)?;
+        let mut serials = self.revoked()?;
+        if !serials.iter().any(|serial| serial == revoked.raw_serial()) {
+            serials.push(revoked.raw_serial().to_vec());
+        }
+        self.publish_revoked(serials)
+    }
+
+    /// Returns the serial numbers in the authority's own copy of the list.
+    fn revoked(&self) -> Result<Vec<Vec<u8>>> {
+        let path = self.folder.authority().crl();
+        if !path.exists() {
+            return Ok(Vec::new());
+        }
+        let name = path.display().to_string();
+        let lists: Vec<CertificateRevocationListDer> =
+            all_in(read(&path)?.as_bytes(), &name, "revocation list")?;
+        let (_, list) = x509_parser::parse_x509_crl(&lists[0])
+            .map_err(|error| Error(format!("{name}: {error}")))?;
+        Ok(list.iter_revoked_certificates().map(|it| it.raw_serial().to_vec()).collect())
+    }
+
+    fn publish_revoked(&self, serials: Vec<Vec<u8>>) -> Result<()> {
+        let span = Subject::client("", AUTHORITY_DAYS).params()?;
+        let entry = |serial: &Vec<u8>| RevokedCertParams {
+            serial_number: SerialNumber::from_slice(serial),
+            revocation_time: span.not_before,
+            reason_code: None,
+            invalidity_date: None,
+        };
+        let list = CertificateRevocationListParams {
+            this_update: span.not_before,
+            next_update: span.not_after,
+            crl_number: (1 + serials.len() as u64).into(),
+            issuing_distribution_point: None,
+            revoked_certs: serials.iter().map(entry).collect(),
+            key_identifier_method: KeyIdMethod::Sha256,
+        };
+        let pem = list.signed_by(&self.issuer)?.pem()?;
+        write(&self.folder.authority().crl(), &pem)?;
+        write(&self.folder.crl(), &pem)
+    }
+}
+
+fn certificate(path: &Path) -> Result<CertificateDer<'static>> {
+    Ok(all_in(read(path)?.as_bytes(), &path.display().to_string(), "certificate")?.remove(0))
+}
+
+fn read(path: &Path) -> Result<String> {
+    fs::read_to_string(path)
+        .map_err(|error| Error(format!("cannot read {}: {error}", path.display())))
+}
+
+/// Replaces a file at once, so that a server never reads half of it. Only the owner may read it.
+fn write(path: &Path, text: &str) -> Result<()> {
+    let (folder, unfinished) =
+        (path.parent().expect("a file has a folder"), path.with_extension("tmp"));
+    let write = || {
+        DirBuilder::new().recursive(true).mode(0o700).create(folder)?;
+        // A leftover may have other permissions.
+        let _ = fs::remove_file(&unfinished);
+        let mut file =
+            OpenOptions::new().write(true).create_new(true).mode(0o600).open(&unfinished)?;
+        file.write_all(text.as_bytes())?;
+        file.sync_all()?;
+        fs::rename(&unfinished, path)
+    };
+    write().map_err(|error| Error(format!("cannot write {}: {error}", path.display())))
+}

@@ -1,0 +1,172 @@
+//! A connection, plain or with TLS, as `door` and `dial` hand it out.
+//!
+//! It fails when its peer is no longer trusted. An accepted one also fails if the peer does not begin to speak or stops
+//! reading; the HTTP server has time limits for all other kinds of silence.
+
+use std::io::{self, ErrorKind, IoSlice};
+use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::time::{Sleep, sleep};
+use tonic::transport::server::Connected;
+
+use crate::config::SecurityConfig;
+use crate::counters::Reason;
+use crate::credentials::Standing;
+use crate::door::Place;
+use crate::roles::Peer;
+
+/// The length of HTTP/2's preface. The server waits for it without a time limit.
+const PREFACE_BYTES: usize = 24;
+
+pub(crate) trait Io: AsyncRead + AsyncWrite + Send + Unpin {}
+
+impl<T: AsyncRead + AsyncWrite + Send + Unpin> Io for T {}
+
+/// See the module docs.
+pub struct Connection {
+    io: Box<dyn Io>,
+    standing: Option<Arc<Standing>>,
+    accepted: Option<Accepted>,
+}
+
+/// The part that only the server's end has.
+pub(crate) struct Accepted {
+    peer: Peer,
+    /// The bytes of the preface that are missing, and their deadline.
+    opening: Option<(usize, Pin<Box<Sleep>>)>,
+    /// Runs while a write makes no progress.
+    stall: Option<Pin<Box<Sleep>>>,
+    write_timeout: Duration,
+    _place: Place,
+}
+
+impl Accepted {
+    pub(crate) fn new(peer: Peer, place: Place, config: &SecurityConfig) -> Accepted {
+        let deadline = sleep(Duration::from_millis(config.handshake_timeout_ms.into()));
+        Accepted {
+            peer,
+            opening: Some((PREFACE_BYTES, Box::pin(deadline))),
+            stall: None,
+            write_timeout: Duration::from_millis(config.write_timeout_ms.into()),
+            _place: place,
+        }
+    }
+
+    fn cut(&self, reason: Reason, sentence: &str) -> io::Error {
+        self.peer.0.counters.refuse(reason, self.peer.0.address, &sentence);
+        io::Error::new(ErrorKind::TimedOut, sentence)
+    }
+}
+
+impl Connection {
+    pub(crate) fn new(
+        io: Box<dyn Io>,
+        standing: Option<Arc<Standing>>,
+        accepted: Option<Accepted>,
+    ) -> Connection {
+        Connection { io, standing, accepted }
+    }
+
+    fn check_standing(&self) -> io::Result<()> {
+        match self.standing.as_ref().is_some_and(|it| it.is_lost.load(Ordering::SeqCst)) {
+            true => Err(io::Error::other("the peer's certificate is no longer trusted")),
+            false => Ok(()),
+        }
+    }
+
+    fn write_with<T>(
+        &mut self,
+        context: &mut Context<'_>,
+        write: impl FnOnce(Pin<&mut dyn Io>, &mut Context<'_>) -> Poll<io::Result<T>>,
+    ) -> Poll<io::Result<T>> {
+        self.check_standing()?;
+        let written = write(Pin::new(&mut *self.io), context);
+        let Some(accepted) = &mut self.accepted else { return written };
+        if written.is_ready() {
+            return written;
+        }
+        let stall = accepted.stall.get_or_insert_with(|| Box::pin(sleep(accepted.write_timeout)));
+        ready!(stall.as_mut().poll(context));
+        Poll::Ready(Err(accepted.cut(Reason::SlowReader, "the peer has stopped reading")))
+    }
+
+    /// Only written bytes are progress: flushing a plain socket succeeds even if the peer reads nothing.
+    fn note_progress(&mut self, written: Poll<io::Result<usize>>) -> Poll<io::Result<usize>> {
+        if let (Poll::Ready(Ok(_)), Some(accepted)) = (&written, &mut self.accepted) {
+            accepted.stall = None;
+        }
+        written
+    }
+}
+
+impl Connected for Connection {
+    type ConnectInfo = Peer;
+
+    fn connect_info(&self) -> Peer {
+        self.accepted.as_ref().expect("a server has only accepted connections").peer.clone()
+    }
+}
+
+impl AsyncRead for Connection {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        if let Some(standing) = &self.standing {
+            standing.reader.register(context.waker());
+        }
+        self.check_standing()?;
+        let before = buffer.filled().len();
+        let read = Pin::new(&mut self.io).poll_read(context, buffer);
+        let Some(accepted) = &mut self.accepted else { return read };
+        let Some((missing, deadline)) = &mut accepted.opening else { return read };
+        if read.is_pending() {
+            ready!(deadline.as_mut().poll(context));
+            return Poll::Ready(Err(accepted.cut(Reason::Silent, "no request has begun")));
+        }
+        *missing = missing.saturating_sub(buffer.filled().len() - before);
+        if *missing == 0 {
+            accepted.opening = None;
+        }
+        read
+    }
+}
+
+impl AsyncWrite for Connection {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        let written = self.write_with(context, |io, context| io.poll_write(context, bytes));
+        self.note_progress(written)
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        parts: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        let written =
+            self.write_with(context, |io, context| io.poll_write_vectored(context, parts));
+        self.note_progress(written)
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        self.io.is_write_vectored()
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.write_with(context, |io, context| io.poll_flush(context))
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.write_with(context, |io, context| io.poll_shutdown(context))
+    }
+}

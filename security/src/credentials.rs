@@ -1,0 +1,153 @@
+//! Keeps the [`Trust`] current, for `door` and `dial`.
+//!
+//! 1. A task reads all files at an interval and compares their contents: file times mislead when links are swapped.
+//! 2. If they differ and can be used together, new handshakes use them. Otherwise the old ones stay in use.
+//! 3. If the authorities or revocation lists have changed, every open connection is checked again, and cut if it fails.
+
+use std::net::SocketAddr;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, Weak};
+use std::time::Duration;
+
+use futures_util::task::AtomicWaker;
+use slog::{error, info};
+use tokio::task::{JoinHandle, spawn_blocking};
+
+use crate::config::SecurityConfig;
+use crate::counters::Counters;
+use crate::trust::{Files, Shown, Trust, explained};
+use crate::{Result, locked};
+
+pub(crate) struct Credentials {
+    config: SecurityConfig,
+    pub(crate) is_node: bool,
+    current: Mutex<Arc<Trust>>,
+    /// The last failure to reload, and how often in a row it was seen.
+    failure: Mutex<(String, u32)>,
+    standings: Mutex<Vec<Weak<Standing>>>,
+    watcher: Mutex<Option<JoinHandle<()>>>,
+    pub(crate) counters: Arc<Counters>,
+}
+
+/// Whether the peer of an open connection is still trusted.
+pub(crate) struct Standing {
+    shown: Shown,
+    address: SocketAddr,
+    pub(crate) is_lost: AtomicBool,
+    /// Wakes the connection's reader when the standing is lost.
+    pub(crate) reader: AtomicWaker,
+}
+
+impl Credentials {
+    pub(crate) fn of_node(config: &SecurityConfig, counters: Arc<Counters>) -> Result<Arc<Self>> {
+        Credentials::open(config, true, counters)
+    }
+
+    pub(crate) fn open(
+        config: &SecurityConfig,
+        is_node: bool,
+        counters: Arc<Counters>,
+    ) -> Result<Arc<Credentials>> {
+        let trust = load(Files::read(config)?, config, is_node)?;
+        Ok(Arc::new(Credentials {
+            config: config.clone(),
+            is_node,
+            current: Mutex::new(trust),
+            failure: Mutex::default(),
+            standings: Mutex::default(),
+            watcher: Mutex::default(),
+            counters,
+        }))
+    }
+
+    pub(crate) fn current(&self) -> Arc<Trust> {
+        locked(&self.current).clone()
+    }
+
+    /// Starts the task that reloads, unless it runs. A client's may have ended with the runtime of its first call.
+    pub(crate) fn watch(self: &Arc<Self>) {
+        let mut watcher = locked(&self.watcher);
+        if watcher.as_ref().is_some_and(|task| !task.is_finished()) {
+            return;
+        }
+        let interval = Duration::from_millis(self.config.reload_interval_ms.into());
+        let credentials = Arc::downgrade(self);
+        *watcher = Some(tokio::spawn(async move {
+            loop {
+                tokio::time::sleep(interval).await;
+                let Some(credentials) = credentials.upgrade() else { return };
+                // An error means that the runtime is stopping.
+                let _ = spawn_blocking(move || credentials.reload()).await;
+            }
+        }));
+    }
+
+    /// Blocks on the disk.
+    pub(crate) fn reload(&self) {
+        let Counters { failed_reloads, logger, .. } = &*self.counters;
+        let reason = self.take_changes().err().map(|error| error.to_string()).unwrap_or_default();
+        let mut failure = locked(&self.failure);
+        let times = if failure.0 == reason { failure.1.saturating_add(1) } else { 1 };
+        // A certificate and its key are not replaced at the same moment, so the first failure means nothing.
+        if times == 2 && !reason.is_empty() {
+            failed_reloads.fetch_add(1, Ordering::Relaxed);
+            error!(logger, "the changed TLS files cannot be used; keeping the old ones"; "reason" => &reason);
+        }
+        *failure = (reason, times);
+    }
+
+    fn take_changes(&self) -> Result<()> {
+        let (old, files) = (self.current(), Files::read(&self.config)?);
+        if files == old.files {
+            return Ok(());
+        }
+        let new = load(files, &self.config, self.is_node)?;
+        *locked(&self.current) = new.clone();
+        if !new.files.trust_the_same(&old.files) {
+            let open: Vec<_> = locked(&self.standings).iter().filter_map(Weak::upgrade).collect();
+            open.iter().for_each(|standing| self.review(standing, &new));
+        }
+        self.counters.reloads.fetch_add(1, Ordering::Relaxed);
+        info!(self.counters.logger, "the changed TLS files are in use");
+        Ok(())
+    }
+
+    /// Registers a connection whose handshake used `used`.
+    pub(crate) fn enrol(&self, shown: Shown, address: SocketAddr, used: &Trust) -> Arc<Standing> {
+        let standing = Arc::new(Standing {
+            shown,
+            address,
+            is_lost: false.into(),
+            reader: AtomicWaker::new(),
+        });
+        let mut standings = locked(&self.standings);
+        if standings.len() == standings.capacity() {
+            standings.retain(|standing| standing.strong_count() > 0);
+        }
+        standings.push(Arc::downgrade(&standing));
+        drop(standings);
+        // A reload during the handshake has not seen this connection.
+        let current = self.current();
+        if !current.files.trust_the_same(&used.files) {
+            self.review(&standing, &current);
+        }
+        standing
+    }
+
+    fn review(&self, standing: &Standing, trust: &Trust) {
+        if let Err(error) = trust.check(&standing.shown) {
+            let (reason, sentence) = explained(&error);
+            self.counters.refuse(reason, standing.address, &sentence);
+            standing.is_lost.store(true, Ordering::SeqCst);
+            standing.reader.wake();
+        }
+    }
+}
+
+fn load(files: Files, config: &SecurityConfig, is_node: bool) -> Result<Arc<Trust>> {
+    let trust = Trust::new(files, config)?;
+    if is_node {
+        trust.check_as_node(&config.cert_path)?;
+    }
+    Ok(Arc::new(trust))
+}

@@ -1,0 +1,152 @@
+//! The dialling end of every connection, for nodes, the command line and the client library.
+//!
+//! With TLS, the server's certificate must name the host that was dialled. A node also demands the role `node` of it.
+
+use std::io;
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use hyper_util::rt::TokioIo;
+use rustls::pki_types::{ServerName, UnixTime};
+use slog::{Discard, Logger, o};
+use tokio::net::TcpStream;
+use tokio_rustls::TlsConnector;
+use tokio_rustls::client::TlsStream;
+use tonic::transport::{Channel, Endpoint, Uri};
+use tower::Service;
+
+use crate::authority::{ADMIN, CLIENT, Folder, METRICS};
+use crate::config::SecurityConfig;
+use crate::connection::Connection;
+use crate::counters::Counters;
+use crate::credentials::Credentials;
+use crate::trust::{Shown, earliest_expiry_s, explained};
+use crate::{Error, Result};
+
+/// Opens connections. The default opens plain ones. One with TLS notices when its files change. Cheap to clone.
+#[derive(Clone, Default)]
+pub struct Dialer(pub(crate) Option<Arc<Credentials>>);
+
+impl Dialer {
+    /// Dials TLS with these PEM files: the authorities, the client's certificate, and its key.
+    pub fn with_files(
+        ca: impl AsRef<Path>,
+        cert: impl AsRef<Path>,
+        key: impl AsRef<Path>,
+    ) -> Result<Dialer> {
+        let [ca_path, cert_path, key_path] =
+            [ca.as_ref(), cert.as_ref(), key.as_ref()].map(|path| path.display().to_string());
+        Dialer::of(&SecurityConfig { ca_path, cert_path, key_path, ..SecurityConfig::default() })
+    }
+
+    /// Dials TLS with a folder of `skerry cert create`, as the first of admin, client and metrics whose key is there.
+    pub fn with_folder(path: impl AsRef<Path>) -> Result<Dialer> {
+        let (folder, mut config) = (Folder::at(path.as_ref()), SecurityConfig::default());
+        let holder = [ADMIN, CLIENT, METRICS].into_iter().find(|it| folder.key(it.file).exists());
+        let path = path.as_ref().display();
+        let missing = || Error(format!("{path} has no admin.key, client.key or metrics.key"));
+        config.use_folder(&folder, holder.ok_or_else(missing)?.file);
+        Dialer::of(&config)
+    }
+
+    pub(crate) fn of(config: &SecurityConfig) -> Result<Dialer> {
+        let counters = Arc::new(Counters::new(Logger::root(Discard, o!())));
+        Ok(Dialer(Some(Credentials::open(config, false, counters)?)))
+    }
+
+    pub fn is_tls(&self) -> bool {
+        self.0.is_some()
+    }
+
+    /// Returns how often the files have changed. A client that then reconnects at its leisure is not cut off when the
+    /// servers stop trusting its old certificate.
+    pub fn generation(&self) -> u64 {
+        self.0.as_ref().map_or(0, |it| it.counters.reloads.load(Ordering::Relaxed))
+    }
+
+    /// Returns a channel that connects on first use. The scheme of `endpoint` is `http` in either case.
+    pub fn lazy(&self, endpoint: &Endpoint) -> Channel {
+        match self.is_tls() {
+            false => endpoint.connect_lazy(),
+            true => endpoint.connect_with_connector_lazy(self.connector()),
+        }
+    }
+
+    /// Like [`Dialer::lazy`], but connects now.
+    pub async fn channel(&self, endpoint: &Endpoint) -> Result<Channel, tonic::transport::Error> {
+        match self.is_tls() {
+            false => endpoint.connect().await,
+            true => endpoint.connect_with_connector(self.connector()).await,
+        }
+    }
+
+    fn connector(
+        &self,
+    ) -> impl Service<Uri, Response = TokioIo<Connection>, Error = io::Error, Future: Send> + use<>
+    {
+        let dialer = self.clone();
+        tower::service_fn(move |uri: Uri| {
+            let (dialer, address) = (dialer.clone(), uri.authority().map(ToString::to_string));
+            async move { dialer.open(&address.unwrap_or_default(), true).await.map(TokioIo::new) }
+        })
+    }
+
+    /// Connects to `HOST:PORT` for HTTP/1.
+    pub async fn http(&self, address: &str) -> io::Result<Connection> {
+        self.open(address, false).await
+    }
+
+    /// Returns when the own certificate expires, and the first of the authorities, in seconds since 1970.
+    pub fn expiries_s(&self) -> Option<(u64, u64)> {
+        self.0.as_ref().map(|it| it.current()).map(|it| (it.own_expiry_s, it.authority_expiry_s))
+    }
+
+    /// Returns when the certificate of the server at `address` expires.
+    pub async fn server_expiry_s(&self, address: &str) -> Option<u64> {
+        let config = self.0.as_ref()?.current().dialing_http.clone();
+        let stream = shake_hands(config, address).await.ok()?.0;
+        stream.get_ref().1.peer_certificates().map(earliest_expiry_s)
+    }
+
+    async fn open(&self, address: &str, is_grpc: bool) -> io::Result<Connection> {
+        let Some(credentials) = &self.0 else {
+            return Ok(Connection::new(Box::new(TcpStream::connect(address).await?), None, None));
+        };
+        credentials.watch();
+        let trust = credentials.current();
+        let config = if is_grpc { &trust.dialing_grpc } else { &trust.dialing_http };
+        let (stream, name) = shake_hands(config.clone(), address).await?;
+        if !credentials.is_node {
+            return Ok(Connection::new(Box::new(stream), None, None));
+        }
+        let (socket, session) = stream.get_ref();
+        let chain = session.peer_certificates().unwrap_or_default().to_vec();
+        if !chain.first().is_some_and(|leaf| trust.roles(leaf).is_ok_and(|(_, roles)| roles.node)) {
+            return Err(io::Error::other("the server's certificate lacks the role node"));
+        }
+        let shown = Shown { chain, server: Some(name), at: UnixTime::now() };
+        let standing = credentials.enrol(shown, socket.peer_addr()?, &trust);
+        Ok(Connection::new(Box::new(stream), Some(standing), None))
+    }
+}
+
+async fn shake_hands(
+    config: Arc<rustls::ClientConfig>,
+    address: &str,
+) -> io::Result<(TlsStream<TcpStream>, ServerName<'static>)> {
+    let host = address.rsplit_once(':').map_or(address, |(host, _)| host).trim_matches(['[', ']']);
+    let name = ServerName::try_from(host.to_string()).map_err(io::Error::other)?;
+    let socket = TcpStream::connect(address).await?;
+    socket.set_nodelay(true)?;
+    let stream =
+        TlsConnector::from(config).connect(name.clone(), socket).await.map_err(|error| {
+            io::Error::other(match error.get_ref().and_then(|cause| cause.downcast_ref()) {
+                Some(invalid @ rustls::Error::InvalidCertificate(_)) => {
+                    format!("the server is not trusted: {}", explained(invalid).1)
+                }
+                _ => format!("no TLS handshake ({error}); does the server have certificates?"),
+            })
+        })?;
+    Ok((stream, name))
+}

@@ -1,0 +1,269 @@
+//! The accepting end of every port.
+//!
+//! 1. Each new socket gets a task with a time limit, so that a silent one holds up no other. If there are too many, the
+//!    oldest of the address that has the most is dropped: a flood displaces itself.
+//! 2. The first byte tells TLS from plain HTTP. The mode decides whether plain is allowed.
+//! 3. The connection takes a [`Place`]. Certified nodes always get one, so that clients cannot lock replication out.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::io;
+use std::net::{IpAddr, SocketAddr};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use futures_util::Stream;
+use rustls::pki_types::UnixTime;
+use tokio::io::AsyncWriteExt;
+use tokio::net::{TcpListener, TcpStream};
+use tokio::task::{AbortHandle, JoinSet};
+use tokio::time::{sleep, timeout};
+use tokio_rustls::TlsAcceptor;
+
+use crate::config::{Mode, SecurityConfig};
+use crate::connection::{Accepted, Connection, Io};
+use crate::credentials::{Credentials, Standing};
+use crate::roles::{Peer, PeerFacts, Roles};
+use crate::trust::{Shown, explained};
+use crate::{Reason, Security, locked};
+
+/// Handshakes that one port has under way.
+const HANDSHAKES_MAX: usize = 1_024;
+/// The first byte of a TLS handshake. No HTTP request begins with it.
+const TLS_HANDSHAKE: u8 = 0x16;
+/// How long a refused peer has to read the reason. Closing with unread input would reset the connection instead.
+const LINGER: Duration = Duration::from_secs(1);
+/// The pause after a failure to accept, which means that the process is out of files or memory.
+const ACCEPT_PAUSE: Duration = Duration::from_millis(20);
+
+const NEEDS_TLS: &str = "this port needs TLS with a client certificate (skerry ctl: --certs)";
+
+impl Security {
+    /// Returns the connections of `listener` that are let in. Dropping the stream closes the port.
+    pub fn accept(
+        &self,
+        listener: TcpListener,
+    ) -> impl Stream<Item = io::Result<Connection>> + Send + use<> {
+        self.0.credentials.iter().for_each(Credentials::watch);
+        let (tasks, waiting) = (JoinSet::new(), BTreeMap::new());
+        let door = Door { security: self.clone(), listener, tasks, waiting, count: 0 };
+        futures_util::stream::unfold(door, |mut door| async { Some((Ok(door.next().await), door)) })
+    }
+}
+
+struct Door {
+    security: Security,
+    listener: TcpListener,
+    tasks: JoinSet<(IpAddr, Option<Connection>)>,
+    /// The tasks of each address, the oldest first.
+    waiting: BTreeMap<IpAddr, VecDeque<AbortHandle>>,
+    /// The number of tasks in `waiting`.
+    count: usize,
+}
+
+impl Door {
+    async fn next(&mut self) -> Connection {
+        loop {
+            tokio::select! {
+                biased;
+                Some(ended) = self.tasks.join_next_with_id() => {
+                    // An error means that the task was displaced.
+                    let Ok((id, (address, connection))) = ended else { continue };
+                    self.forget(address, id);
+                    if let Some(connection) = connection {
+                        return connection;
+                    }
+                }
+                accepted = self.listener.accept() => match accepted {
+                    Ok((socket, address)) => self.begin(socket, address),
+                    Err(_) => sleep(ACCEPT_PAUSE).await,
+                },
+            }
+        }
+    }
+
+    fn begin(&mut self, socket: TcpStream, address: SocketAddr) {
+        if self.count >= HANDSHAKES_MAX {
+            self.displace();
+        }
+        let security = self.security.clone();
+        let task = self.tasks.spawn(async move {
+            let limit = Duration::from_millis(security.0.config.handshake_timeout_ms.into());
+            let admitted = timeout(limit, admit(&security, socket, address)).await;
+            let silent = |_| {
+                security.0.counters.refuse(Reason::Silent, address, &"the handshake took too long");
+                None
+            };
+            (address.ip(), admitted.unwrap_or_else(silent))
+        });
+        self.waiting.entry(address.ip()).or_default().push_back(task);
+        self.count += 1;
+    }
+
+    fn displace(&mut self) {
+        let most = self.waiting.iter().max_by_key(|(_, tasks)| tasks.len());
+        let Some((&address, tasks)) = most else { return };
+        tasks[0].abort();
+        self.forget(address, tasks[0].id());
+        let counters = &self.security.0.counters;
+        counters.refuse(Reason::TooMany, (address, 0).into(), &"too many handshakes at once");
+    }
+
+    fn forget(&mut self, address: IpAddr, id: tokio::task::Id) {
+        let Some(tasks) = self.waiting.get_mut(&address) else { return };
+        if let Some(index) = tasks.iter().position(|task| task.id() == id) {
+            tasks.remove(index);
+            self.count -= 1;
+        }
+        if tasks.is_empty() {
+            self.waiting.remove(&address);
+        }
+    }
+}
+
+/// A peer that has passed the handshake, if any.
+struct Met {
+    io: Box<dyn Io>,
+    name: Option<String>,
+    roles: Roles,
+    standing: Option<Arc<Standing>>,
+}
+
+async fn admit(security: &Security, socket: TcpStream, address: SocketAddr) -> Option<Connection> {
+    let crate::Shared { config, credentials, places, counters } = &*security.0;
+    socket.set_nodelay(true).ok()?;
+    let mut first = [0; 2];
+    // A peer that closes without a word only probes the port.
+    socket.peek(&mut first).await.ok().filter(|count| *count > 0)?;
+    let Met { io, name, roles, standing } = match credentials {
+        // Boxed, so that plain connections do not pay for the room of a handshake.
+        Some(credentials) if first[0] == TLS_HANDSHAKE => {
+            Box::pin(shake_hands(credentials, socket, address)).await?
+        }
+        Some(_) if config.mode == Mode::Require => {
+            counters.refuse(Reason::Plain, address, &"the peer does not use TLS");
+            dismiss(socket, &needs_tls(&first == b"PR")).await;
+            return None;
+        }
+        _ => Met { io: Box::new(socket), name: None, roles: Roles::ALL, standing: None },
+    };
+    let is_tls = name.is_some();
+    let place = places.take(address.ip(), is_tls, is_tls && roles.node);
+    let place = place.map_err(|limit| counters.refuse(Reason::TooMany, address, &limit)).ok()?;
+    let peer = Peer(Arc::new(PeerFacts { address, name, roles, counters: counters.clone() }));
+    Some(Connection::new(io, standing, Some(Accepted::new(peer, place, config))))
+}
+
+async fn shake_hands(
+    credentials: &Credentials,
+    socket: TcpStream,
+    address: SocketAddr,
+) -> Option<Met> {
+    let trust = credentials.current();
+    match TlsAcceptor::from(trust.accepting.clone()).accept(socket).into_fallible().await {
+        Ok(stream) => {
+            let chain = stream.get_ref().1.peer_certificates()?.to_vec();
+            let (name, roles) = trust.roles(chain.first()?).ok()?;
+            let shown = Shown { chain, server: None, at: UnixTime::now() };
+            let standing = Some(credentials.enrol(shown, address, &trust));
+            Some(Met { io: Box::new(stream), name: Some(name), roles, standing })
+        }
+        Err((error, socket)) => {
+            let cause = error.get_ref().and_then(|cause| cause.downcast_ref());
+            let (reason, sentence) = cause.map_or((Reason::Protocol, error.to_string()), explained);
+            credentials.counters.refuse(reason, address, &sentence);
+            dismiss(socket, &[]).await;
+            None
+        }
+    }
+}
+
+/// Sends `farewell`, and waits for the peer to close.
+async fn dismiss(mut socket: TcpStream, farewell: &[u8]) {
+    let closing = async {
+        socket.write_all(farewell).await?;
+        socket.shutdown().await?;
+        tokio::io::copy(&mut socket, &mut tokio::io::sink()).await
+    };
+    // The peer is refused in any case.
+    let _ = timeout(LINGER, closing).await;
+}
+
+/// Returns [`NEEDS_TLS`] in the peer's protocol.
+fn needs_tls(is_http2: bool) -> Vec<u8> {
+    if !is_http2 {
+        let head = "HTTP/1.0 403 Forbidden\r\nContent-Type: application/json";
+        return format!("{head}\r\n\r\n{{\"error\": \"{NEEDS_TLS}\"}}\n").into_bytes();
+    }
+    let settings = [0, 0, 0, 4, 0, 0, 0, 0, 0];
+    let go_away = [0, 0, 8 + NEEDS_TLS.len() as u8, 7, 0, 0, 0, 0, 0];
+    // No stream was served, and the code is INADEQUATE_SECURITY.
+    let why = [0, 0, 0, 0, 0, 0, 0, 12];
+    [&settings[..], &go_away, &why, NEEDS_TLS.as_bytes()].concat()
+}
+
+/// The open connections of all ports of a process.
+pub(crate) struct Places {
+    in_all_max: u32,
+    per_address_max: u32,
+    taken: Mutex<Taken>,
+}
+
+#[derive(Default)]
+struct Taken {
+    /// Plain connections, and those with TLS.
+    by_kind: [u64; 2],
+    by_address: BTreeMap<IpAddr, u32>,
+}
+
+/// Counts one connection until it is dropped.
+pub(crate) struct Place {
+    places: Arc<Places>,
+    address: IpAddr,
+    is_tls: bool,
+}
+
+impl Places {
+    pub(crate) fn new(config: &SecurityConfig) -> Arc<Places> {
+        Arc::new(Places {
+            in_all_max: config.connections_max,
+            per_address_max: config.connections_per_address_max,
+            taken: Mutex::default(),
+        })
+    }
+
+    pub(crate) fn open(&self) -> [u64; 2] {
+        locked(&self.taken).by_kind
+    }
+
+    /// Fails with the limit that is reached.
+    fn take(
+        self: &Arc<Self>,
+        address: IpAddr,
+        is_tls: bool,
+        is_exempt: bool,
+    ) -> Result<Place, &'static str> {
+        let mut taken = locked(&self.taken);
+        if !is_exempt && taken.by_kind.iter().sum::<u64>() >= self.in_all_max.into() {
+            return Err("security.connections-max is reached");
+        }
+        let of_address = taken.by_address.entry(address).or_default();
+        if !is_exempt && *of_address >= self.per_address_max {
+            return Err("security.connections-per-address-max is reached");
+        }
+        *of_address += 1;
+        taken.by_kind[usize::from(is_tls)] += 1;
+        Ok(Place { places: self.clone(), address, is_tls })
+    }
+}
+
+impl Drop for Place {
+    fn drop(&mut self) {
+        let mut taken = locked(&self.places.taken);
+        taken.by_kind[usize::from(self.is_tls)] -= 1;
+        let of_address = taken.by_address.get_mut(&self.address).expect("this place is counted");
+        *of_address -= 1;
+        if *of_address == 0 {
+            taken.by_address.remove(&self.address);
+        }
+    }
+}

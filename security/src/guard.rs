@@ -1,0 +1,141 @@
+//! The layer in front of all handlers of a port: it checks each request against the [`table`] and keeps the audit log.
+//!
+//! Without TLS it passes everything on. With TLS, each request that needs an admin is logged when it begins and when
+//! it is answered, so that a caller cannot avoid the log by hanging up.
+
+use std::sync::{Arc, Mutex};
+use std::task::{Context, Poll};
+
+use axum::http::{Request, Response, StatusCode, header};
+use futures_util::future::{BoxFuture, Either};
+use futures_util::{FutureExt, TryStreamExt};
+use slog::{info, o};
+use tonic::body::Body;
+use tonic::{Code, Status};
+use tower::{Layer, Service};
+
+use crate::roles::Peer;
+use crate::table::{self, Access};
+use crate::{Security, locked};
+
+/// How much of a request's body is logged.
+const AUDITED_BYTES_MAX: usize = 512;
+/// The paths whose bodies cannot hold keys of users, and so are logged. A final slash stands for all paths below.
+const KEYLESS: [&str; 6] = [
+    "/pd/api/v1/config",
+    "/pd/api/v1/config/schedule",
+    "/pd/api/v1/config/replicate",
+    "/pd/api/v1/store/",
+    "/pd/api/v1/stores/",
+    "/pd/api/v1/members/",
+];
+
+/// See the module docs.
+#[derive(Clone)]
+pub struct Guard<S> {
+    has_tls: bool,
+    inner: S,
+}
+
+impl Security {
+    /// Returns the layer for a server whose connections come from [`Security::accept`].
+    pub fn guard(&self) -> Guard<()> {
+        Guard { has_tls: self.tls().is_some(), inner: () }
+    }
+}
+
+impl<S> Layer<S> for Guard<()> {
+    type Service = Guard<S>;
+
+    fn layer(&self, inner: S) -> Guard<S> {
+        Guard { has_tls: self.has_tls, inner }
+    }
+}
+
+impl<S> Service<Request<Body>> for Guard<S>
+where
+    S: Service<Request<Body>, Response = Response<Body>, Error: Send + 'static>,
+    S::Future: Send + 'static,
+{
+    type Response = Response<Body>;
+    type Error = S::Error;
+    type Future = Either<S::Future, BoxFuture<'static, Result<Response<Body>, S::Error>>>;
+
+    fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), S::Error>> {
+        self.inner.poll_ready(context)
+    }
+
+    fn call(&mut self, request: Request<Body>) -> Self::Future {
+        if !self.has_tls {
+            return Either::Left(self.inner.call(request));
+        }
+        let peer = request.extensions().get::<Peer>().expect("the door names every peer");
+        let path = request.uri().path();
+        let target = request.uri().path_and_query().map_or(path, |target| target.as_str());
+        let access = table::of_request(request.method().as_str(), target);
+        let checked = if peer.is_certified() { peer.check(access, path) } else { Ok(()) };
+        match checked {
+            Err(status) => {
+                let response = refusal(status, &request);
+                Either::Right(async { Ok(response) }.boxed())
+            }
+            Ok(()) if access == Some(Access::Admin) => {
+                Either::Right(audited(peer.clone(), request, &mut self.inner))
+            }
+            Ok(()) => Either::Left(self.inner.call(request)),
+        }
+    }
+}
+
+fn audited<S>(
+    peer: Peer,
+    mut request: Request<Body>,
+    inner: &mut S,
+) -> BoxFuture<'static, Result<Response<Body>, S::Error>>
+where
+    S: Service<Request<Body>, Response = Response<Body>, Future: Send + 'static>,
+{
+    let path = request.uri().path();
+    let logger =
+        peer.0.counters.logger.new(o!("request" => format!("{} {path}", request.method()),
+        "certificate" => peer.name().to_string(), "peer" => peer.0.address.to_string()));
+    info!(logger, "audit: asked");
+    let seen = Arc::new(Mutex::new(Vec::new()));
+    if KEYLESS.iter().any(|it| *it == path || it.ends_with('/') && path.starts_with(it)) {
+        request = request.map(|body| copying(body, seen.clone()));
+    }
+    let answer = inner.call(request);
+    Box::pin(async move {
+        let response = answer.await?;
+        let outcome = match Status::from_header_map(response.headers()) {
+            Some(status) => format!("{:?}", status.code()),
+            None => response.status().to_string(),
+        };
+        let body = locked(&seen).escape_ascii().to_string();
+        info!(logger, "audit: answered"; "outcome" => outcome, "body" => body);
+        Ok(response)
+    })
+}
+
+/// Returns a body that copies its beginning to `seen` as it is read.
+fn copying(body: Body, seen: Arc<Mutex<Vec<u8>>>) -> Body {
+    let chunks = axum::body::Body::new(body).into_data_stream().inspect_ok(move |chunk| {
+        let mut seen = locked(&seen);
+        let room = AUDITED_BYTES_MAX - seen.len();
+        seen.extend(chunk.iter().take(room));
+    });
+    Body::new(axum::body::Body::from_stream(chunks))
+}
+
+fn refusal(status: Status, request: &Request<Body>) -> Response<Body> {
+    let kind = request.headers().get(header::CONTENT_TYPE);
+    if kind.is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc")) {
+        return status.into_http();
+    }
+    let code = match status.code() {
+        Code::Unimplemented => StatusCode::NOT_FOUND,
+        _ => StatusCode::FORBIDDEN,
+    };
+    let error = std::collections::BTreeMap::from([("error", status.message())]);
+    axum::response::IntoResponse::into_response((code, axum::Json(error))).map(Body::new)
+}

@@ -1,0 +1,183 @@
+//! What the peer of a connection may do, by the names in its certificate. `trust` finds the roles; `guard` and the
+//! stores' handlers ask for them.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use skerry_proto::codec::{KeyMode, keyspace_prefix, next_prefix};
+use skerry_proto::types::KeyspaceId;
+use tonic::Status;
+use x509_parser::certificate::X509Certificate;
+use x509_parser::extensions::GeneralName;
+
+use crate::config::{LimitedClient, SecurityConfig};
+use crate::counters::{Counters, Reason};
+use crate::table::{self, Access};
+
+/// The names in a certificate.
+#[derive(Debug, Default)]
+pub(crate) struct Names {
+    pub(crate) common: Vec<String>,
+    /// Host names, URIs and mail addresses.
+    pub(crate) alternative: Vec<String>,
+}
+
+impl Names {
+    pub(crate) fn of(certificate: &X509Certificate<'_>) -> Names {
+        let common = certificate.subject().iter_common_name().filter_map(|name| name.as_str().ok());
+        let extension = certificate.subject_alternative_name().ok().flatten();
+        let alternative = extension.iter().flat_map(|it| &it.value.general_names);
+        let alternative = alternative.filter_map(|name| match name {
+            GeneralName::DNSName(name) | GeneralName::URI(name) | GeneralName::RFC822Name(name) => {
+                Some(name.to_string())
+            }
+            _ => None,
+        });
+        Names { common: common.map(String::from).collect(), alternative: alternative.collect() }
+    }
+
+    fn all(&self) -> impl Iterator<Item = &String> {
+        self.common.iter().chain(&self.alternative)
+    }
+
+    /// The name for logs and errors. Escaped, because the peer chose it.
+    pub(crate) fn shown(&self) -> String {
+        format!("{:?}", self.all().next().map_or("", String::as_str))
+    }
+}
+
+/// The roles of a certificate. A node may do all that an admin may, and an admin all that the others may.
+#[derive(Debug, Default)]
+pub(crate) struct Roles {
+    pub(crate) node: bool,
+    admin: bool,
+    client: bool,
+    metrics: bool,
+    /// The keys of a limited client. `None` for all others.
+    scope: Option<Scope>,
+}
+
+impl Roles {
+    /// A plain connection, where the mode allows one, has no name and so no limits.
+    pub(crate) const ALL: Roles =
+        Roles { node: true, admin: true, client: true, metrics: true, scope: None };
+
+    /// Returns `None` for a certificate without any role. Names are compared whole.
+    pub(crate) fn of(names: &Names, config: &SecurityConfig) -> Option<Roles> {
+        let SecurityConfig { cert_allowed_cn, cert_allowed_san, .. } = config;
+        let is_allowed = cert_allowed_cn.is_empty() && cert_allowed_san.is_empty()
+            || names.common.iter().any(|name| cert_allowed_cn.contains(name))
+            || names.alternative.iter().any(|name| cert_allowed_san.contains(name));
+        let is_in = |list: &[String]| names.all().any(|name| list.contains(name));
+        let node = is_in(&config.node_names);
+        let admin = node || is_in(&config.admin_names);
+        let client = admin || is_in(&config.client_names);
+        let metrics = admin || is_in(&config.metrics_names);
+        let limits = config.limited_clients.iter();
+        let limits = limits.filter(|limit| names.all().any(|name| *name == limit.name));
+        let ranges: Vec<_> = limits.flat_map(ranges).collect();
+        let scope = (!client && !ranges.is_empty()).then_some(Scope(ranges));
+        let has_any = client || metrics || scope.is_some();
+        (is_allowed && has_any).then_some(Roles { node, admin, client, metrics, scope })
+    }
+
+    pub(crate) fn allow(&self, access: Access) -> bool {
+        match access {
+            Access::Any => true,
+            Access::Client => self.client || self.scope.is_some(),
+            Access::UnlimitedClient => self.client,
+            Access::Metrics => self.metrics,
+            Access::Admin => self.admin,
+            Access::Node => self.node,
+        }
+    }
+}
+
+/// The keys that a limited client may use, as they are in requests: ranges, where an empty end means none.
+#[derive(Debug)]
+pub struct Scope(Vec<(Vec<u8>, Vec<u8>)>);
+
+impl Scope {
+    pub fn has_key(&self, key: &[u8]) -> bool {
+        self.0.iter().any(|(start, end)| **start <= *key && (end.is_empty() || *key < **end))
+    }
+
+    /// Whether one of the ranges has all keys from `from` up to `to`. An empty `to` means no end.
+    pub fn has_range(&self, from: &[u8], to: &[u8]) -> bool {
+        let reaches = |end: &[u8]| end.is_empty() || !to.is_empty() && to <= end;
+        self.0.iter().any(|(start, end)| **start <= *from && reaches(end))
+    }
+}
+
+/// A keyspace is two ranges: one of raw pairs, and one of transactions.
+fn ranges(limit: &LimitedClient) -> Vec<(Vec<u8>, Vec<u8>)> {
+    let (start, end) = (limit.start.as_bytes(), limit.end.as_bytes());
+    let Some(id) = limit.keyspace else { return vec![(start.to_vec(), end.to_vec())] };
+    let inside = |mode, id| {
+        let prefix = keyspace_prefix(mode, id);
+        let end = if end.is_empty() { next_prefix(&prefix) } else { [&prefix[..], end].concat() };
+        ([&prefix[..], start].concat(), end)
+    };
+    let both = |id| [inside(KeyMode::Raw, id), inside(KeyMode::Transactional, id)];
+    KeyspaceId::try_from(id).into_iter().flat_map(both).collect()
+}
+
+/// The other end of an accepted connection. Every request has it among its extensions. Cheap to clone.
+#[derive(Clone)]
+pub struct Peer(pub(crate) Arc<PeerFacts>);
+
+pub(crate) struct PeerFacts {
+    pub(crate) address: SocketAddr,
+    /// `None` on a plain connection.
+    pub(crate) name: Option<String>,
+    pub(crate) roles: Roles,
+    pub(crate) counters: Arc<Counters>,
+}
+
+impl Peer {
+    /// Whether the peer has shown a certificate.
+    pub fn is_certified(&self) -> bool {
+        self.0.name.is_some()
+    }
+
+    /// Returns the keys of a limited client, or `None` for any other peer.
+    pub fn scope(&self) -> Option<&Scope> {
+        self.0.roles.scope.as_ref()
+    }
+
+    /// Checks a command inside a stream as if it were the call at `path`.
+    pub fn check_command(&self, path: &str) -> Result<(), Status> {
+        match self.0.roles.node {
+            true => Ok(()),
+            false => self.check(table::of_call(path), path),
+        }
+    }
+
+    /// Counts a request for keys outside the scope, and returns its refusal.
+    pub fn refuse_keys(&self) -> Status {
+        let text = format!("the certificate {} is limited to other keys", self.name());
+        self.0.counters.refuse(Reason::Keys, self.0.address, &text);
+        Status::permission_denied(text)
+    }
+
+    pub(crate) fn check(&self, access: Option<Access>, path: &str) -> Result<(), Status> {
+        match access {
+            Some(access) if self.0.roles.allow(access) => Ok(()),
+            Some(access) => {
+                let (name, role) = (self.name(), access.role());
+                let text = format!("the certificate {name} lacks the role {role}");
+                self.0.counters.refuse(Reason::Role, self.0.address, &text);
+                Err(Status::permission_denied(text))
+            }
+            None => {
+                // Not a warning: clients try calls of newer servers, and do without them on this very code.
+                self.0.counters.count(Reason::Path);
+                Err(Status::unimplemented(format!("{path} does not exist here")))
+            }
+        }
+    }
+
+    pub(crate) fn name(&self) -> &str {
+        self.0.name.as_deref().unwrap_or("none")
+    }
+}

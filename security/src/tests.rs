@@ -1,0 +1,255 @@
+//! Both ends over real sockets, without HTTP. `tests/tests/processes/security.rs` has whole clusters.
+
+use std::io;
+use std::pin::Pin;
+
+use futures_util::{Stream, StreamExt};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpListener;
+
+use super::*;
+use crate::authority::{Authority, Folder, NODE, Subject};
+use crate::roles::{Names, Roles};
+use crate::table::Access;
+
+struct Site {
+    folder: Folder,
+    authority: Authority,
+    config: SecurityConfig,
+    _directory: tempfile::TempDir,
+}
+
+impl Site {
+    fn new() -> Site {
+        let directory = tempfile::tempdir().unwrap();
+        let folder = Folder::at(&directory.path().join("certs"));
+        let authority = Authority::open_or_create(&folder).unwrap();
+        authority.issue_roles(&[], 10).unwrap();
+        // Tests reload by hand.
+        let mut config = SecurityConfig { reload_interval_ms: u32::MAX, ..Default::default() };
+        config.use_folder(&folder, NODE.file);
+        Site { folder, authority, config, _directory: directory }
+    }
+
+    fn open(&self) -> Result<Security> {
+        Security::open(&self.config, Logger::root(Discard, o!()))
+    }
+
+    fn dialer(&self, holder: &str) -> Dialer {
+        let Site { folder, .. } = self;
+        Dialer::with_files(folder.ca(), folder.cert(holder), folder.key(holder)).unwrap()
+    }
+
+    async fn port(&self) -> Port {
+        let (security, listener) = (self.open().unwrap(), TcpListener::bind("127.0.0.1:0").await);
+        let listener = listener.unwrap();
+        let address = listener.local_addr().unwrap().to_string();
+        Port { incoming: Box::pin(security.accept(listener)), security, address }
+    }
+}
+
+struct Port {
+    security: Security,
+    address: String,
+    incoming: Pin<Box<dyn Stream<Item = io::Result<Connection>>>>,
+}
+
+impl Port {
+    /// Returns the client's end and the server's.
+    async fn pair(&mut self, dialer: &Dialer) -> (Connection, Connection) {
+        let dial = async {
+            let mut client = dialer.http(&self.address).await.unwrap();
+            client.write_all(b"G").await.unwrap();
+            client
+        };
+        let (client, server) = tokio::join!(dial, self.incoming.next());
+        let mut server = server.unwrap().unwrap();
+        assert_eq!(server.read_u8().await.unwrap(), b'G');
+        (client, server)
+    }
+
+    /// Runs the door, which must let nothing in, until `work` is done.
+    async fn refusing<T>(&mut self, work: impl Future<Output = T>) -> T {
+        tokio::select! {
+            done = work => done,
+            _ = self.incoming.next() => panic!("it was let in"),
+        }
+    }
+
+    async fn assert_refuses(&mut self, dialer: &Dialer) {
+        let address = self.address.clone();
+        let heard = self.refusing(async {
+            let mut client = dialer.http(&address).await?;
+            client.write_all(b"G").await?;
+            client.read_u8().await
+        });
+        assert!(heard.await.is_err());
+    }
+}
+
+fn reading(security: &Security, label: &str) -> u64 {
+    security.readings().iter().find(|reading| reading.label.1 == label).unwrap().value
+}
+
+fn reload(security: &Security) {
+    security.0.credentials.as_ref().unwrap().reload();
+}
+
+#[test]
+fn names_are_compared_whole_and_the_lists_of_tikv_only_narrow() {
+    let may = |config: &SecurityConfig, common: &str, alternative: &str, access| {
+        let names = Names { common: vec![common.into()], alternative: vec![alternative.into()] };
+        Roles::of(&names, config).is_some_and(|roles| roles.allow(access))
+    };
+    let mut config = SecurityConfig::default();
+    assert!(may(&config, "skerry-admin", "x", Access::Admin));
+    assert!(may(&config, "x", "skerry-admin", Access::Client));
+    assert!(!may(&config, "skerry-admin", "x", Access::Node));
+    assert!(!may(&config, "skerry-metrics", "x", Access::Client));
+    assert!(!may(&config, "skerry-client", "x", Access::Metrics));
+    for near in ["not-skerry-admin", "skerry-admin2", "skerry", "Skerry-Admin", ""] {
+        assert!(!may(&config, near, near, Access::Any), "{near}");
+    }
+    config.cert_allowed_cn = vec!["skerry-client".into(), "roleless".into()];
+    assert!(may(&config, "skerry-client", "x", Access::Client));
+    assert!(!may(&config, "skerry-admin", "skerry-client", Access::Any));
+    assert!(!may(&config, "roleless", "x", Access::Any));
+}
+
+#[test]
+fn half_a_configuration_is_refused() {
+    assert_eq!(SecurityConfig::default().problems(), [""; 0]);
+    let halves = [
+        SecurityConfig { ca_path: "ca".into(), ..Default::default() },
+        SecurityConfig { mode: Mode::Prefer, ..Default::default() },
+        SecurityConfig { cert_allowed_cn: vec!["a".into()], ..Default::default() },
+    ];
+    for half in halves {
+        assert!(half.problems().concat().contains("security.cert-path is empty"), "{half:?}");
+    }
+}
+
+#[test]
+fn a_node_does_not_start_with_a_certificate_that_other_nodes_would_refuse() {
+    let site = Site::new();
+    let good = Subject { hosts: vec!["localhost".into()], ..Subject::client(NODE.name, 1) };
+    let cases = [
+        (Subject { is_client: false, ..good.clone() }, "clientAuth"),
+        (Subject { valid_s: 1..2, ..good.clone() }, "has expired"),
+        (Subject { name: "tikv".into(), ..good.clone() }, "\"tikv\" to security.node-names"),
+    ];
+    for (subject, words) in cases {
+        site.authority.issue(NODE.file, &subject).unwrap();
+        let refusal = site.open().err().unwrap().to_string();
+        assert!(refusal.contains(words) && refusal.contains("node.crt"), "{refusal}");
+    }
+    site.authority.issue(NODE.file, &good).unwrap();
+    assert!(site.open().is_ok());
+}
+
+#[tokio::test]
+async fn files_that_cannot_be_used_leave_the_old_ones_in_use() {
+    let site = Site::new();
+    let mut port = site.port().await;
+    let before = reading(&port.security, "own");
+    std::fs::copy(site.folder.key("client"), site.folder.key("node")).unwrap();
+    reload(&port.security);
+    assert_eq!(reading(&port.security, "failed"), 0, "the certificate may be about to follow");
+    (0..3).for_each(|_| reload(&port.security));
+    assert_eq!(reading(&port.security, "failed"), 1);
+    port.pair(&site.dialer("client")).await;
+
+    site.authority.issue_roles(&[], 20).unwrap();
+    reload(&port.security);
+    let after = reading(&port.security, "own");
+    assert!(after > before);
+    let (dialer, address) = (site.dialer("client"), port.address.clone());
+    let (shown, _) = tokio::join!(dialer.server_expiry_s(&address), port.incoming.next());
+    assert_eq!(shown, Some(after));
+}
+
+#[tokio::test]
+async fn revoking_cuts_open_connections_in_both_directions_and_no_others() {
+    let site = Site::new();
+    let mut port = site.port().await;
+    let (_revoked, mut of_revoked) = port.pair(&site.dialer("client")).await;
+    let (mut admin, mut of_admin) = port.pair(&site.dialer("admin")).await;
+    site.authority.revoke(&site.folder.cert("client")).unwrap();
+    // The reader waits already, and must be woken.
+    let (read, ()) = tokio::join!(biased; of_revoked.read_u8(), async { reload(&port.security) });
+    assert!(read.is_err() && of_revoked.write_all(b"secret").await.is_err());
+    port.assert_refuses(&site.dialer("client")).await;
+    admin.write_all(b"A").await.unwrap();
+    assert_eq!(of_admin.read_u8().await.unwrap(), b'A');
+
+    // Another node has dialled this one, whose key is then stolen.
+    let stolen = site.folder.cert("stolen");
+    std::fs::copy(site.folder.cert("node"), &stolen).unwrap();
+    site.authority.issue_roles(&[], 10).unwrap();
+    let other = site.open().unwrap();
+    let (mut outbound, _inbound) = port.pair(&other.dialer()).await;
+    site.authority.revoke(&stolen).unwrap();
+    reload(&other);
+    assert!(outbound.write_all(b"entries").await.is_err());
+    port.assert_refuses(&other.dialer()).await;
+}
+
+#[tokio::test]
+async fn a_dialer_wants_the_host_that_it_dialled_and_a_node_wants_a_node() {
+    let (mut site, other) = (Site::new(), Site::new());
+    let node = site.open().unwrap();
+    site.config.node_names = vec!["web".into()];
+    site.config.client_names.push(NODE.name.into());
+    let web = |host: &str| Subject { hosts: vec![host.into()], ..Subject::client("web", 1) };
+    let cases = [
+        ("127.0.0.1", node.dialer(), "lacks the role node"),
+        ("elsewhere", site.dialer("client"), "not valid for name"),
+        ("127.0.0.1", other.dialer("client"), "no trusted authority"),
+    ];
+    for (host, dialer, words) in cases {
+        site.authority.issue(NODE.file, &web(host)).unwrap();
+        let Port { incoming, address, .. } = site.port().await;
+        let refusal = tokio::select! {
+            dialled = dialer.http(&address) => dialled.err().unwrap().to_string(),
+            _ = incoming.count() => unreachable!(),
+        };
+        assert!(refusal.contains(words), "{refusal}");
+    }
+}
+
+#[tokio::test]
+async fn a_full_port_still_takes_nodes_and_a_closed_connection_makes_room() {
+    for (in_all, per_address) in [(2, 100), (100, 2)] {
+        let mut site = Site::new();
+        site.config.mode = Mode::Prefer;
+        site.config.connections_max = in_all;
+        site.config.connections_per_address_max = per_address;
+        let (mut port, plain) = (site.port().await, Dialer::default());
+        let held = (port.pair(&plain).await, port.pair(&site.dialer("client")).await);
+        port.assert_refuses(&plain).await;
+        port.assert_refuses(&site.dialer("admin")).await;
+        assert_eq!(reading(&port.security, "too-many"), 2);
+        port.pair(&site.dialer("node")).await;
+        drop(held);
+        port.pair(&plain).await;
+    }
+}
+
+#[tokio::test]
+async fn a_peer_that_does_not_speak_or_does_not_read_is_cut_off() {
+    let mut site = Site::new();
+    site.config.mode = Mode::Accept;
+    (site.config.handshake_timeout_ms, site.config.write_timeout_ms) = (2_000, 50);
+    let mut port = site.port().await;
+    let mut mute = Vec::new();
+    for dialer in [Dialer::default(), site.dialer("client")] {
+        let (_client, mut server) = port.pair(&dialer).await;
+        let endless = tokio::io::copy(&mut tokio::io::repeat(0), &mut server).await;
+        assert_eq!(endless.unwrap_err().kind(), io::ErrorKind::TimedOut);
+        mute.push(port.pair(&dialer).await);
+    }
+    for (_, server) in &mut mute {
+        assert_eq!(server.read_u8().await.unwrap_err().kind(), io::ErrorKind::TimedOut);
+    }
+    assert_eq!(["slow-reader", "silent"].map(|it| reading(&port.security, it)), [2, 2]);
+}
