@@ -61,7 +61,7 @@ mod tests;
 pub use barrier::Barrier;
 pub use settings::Settings;
 pub use skerry_client::blocking::Transaction;
-pub use skerry_client::{CommitMode, Error, Options, Pair, Result, Scan, Swapped};
+pub use skerry_client::{CommitMode, Dialer, Error, Options, Pair, Result, Scan, Swapped};
 
 /// An open database. `&Db` can be shared between threads.
 pub struct Db {
@@ -104,8 +104,13 @@ impl Db {
 
     /// Connects to a running cluster: `HOST:PORT` of its scheduler, or several separated by commas.
     pub fn connect(schedulers: &str) -> Result<Db> {
-        let scheduler =
-            Arc::new(block_on(SchedulerClient::connect(&scheduler::addresses(schedulers)))?);
+        Db::connect_with(schedulers, Dialer::default())
+    }
+
+    /// Like [`Db::connect`], with TLS if `dialer` has certificates.
+    pub fn connect_with(schedulers: &str, dialer: Dialer) -> Result<Db> {
+        let addresses = scheduler::addresses(schedulers);
+        let scheduler = Arc::new(block_on(SchedulerClient::connect_with(&addresses, dialer))?);
         let client =
             block_on(skerry_client::Client::over_grpc(Arc::clone(&scheduler), Transport::STREAM))?;
         Ok(Db { client: client.into(), scheduler, fleet: None, _logging: None })

@@ -29,6 +29,7 @@ use skerry_raftstore::engine::Engine;
 use skerry_raftstore::engine::directory::DataDirectory;
 use skerry_raftstore::engine::rocks::RocksEngine;
 use skerry_raftstore::time::{self, SystemClock};
+use skerry_security::Security;
 use slog::{Logger, info};
 use tokio::net::TcpListener;
 use tokio::sync::{mpsc, watch};
@@ -94,6 +95,8 @@ pub struct Listeners {
     pub store: TcpListener,
     /// For the status pages.
     pub status: TcpListener,
+    /// For both ports, and for connections to other nodes.
+    pub security: Security,
 }
 
 /// The names of the port flags, for error messages. They differ between commands.
@@ -105,12 +108,16 @@ pub struct PortFlags {
 
 impl Listeners {
     /// Binds the configured addresses, and replaces port 0 in `config` with the assigned port.
-    pub async fn bind(config: &mut Config, flags: PortFlags) -> Result<Listeners> {
+    pub async fn bind(
+        config: &mut Config,
+        flags: PortFlags,
+        security: &Security,
+    ) -> Result<Listeners> {
         let ServerConfig { addr, advertise_addr, status_addr, .. } = &mut config.server;
         let store = server::listen(addr, flags.store).await?;
         server::settle_port(advertise_addr, &store)?;
         let status = server::listen(status_addr, flags.status).await?;
-        Ok(Listeners { store, status })
+        Ok(Listeners { store, status, security: security.clone() })
     }
 }
 
@@ -140,7 +147,9 @@ impl Link {
 
     fn scheduler(&self, config: &Config) -> Result<SchedulerClient> {
         Ok(match self {
-            Link::Ports(_) => SchedulerClient::new(&config.server.schedulers())?,
+            Link::Ports(ports) => {
+                SchedulerClient::with(&config.server.schedulers(), ports.security.dialer())?
+            }
             Link::InProcess(channel) => {
                 SchedulerClient::over(vec![("this process".to_string(), channel.clone())])
             }
@@ -287,12 +296,14 @@ impl Node {
             DeadlockService::new(is_detector(&self.replicas), self.stopping.subscribe());
         let (service, server) = (self.service(), config.server.clone());
         let (metrics, stop) = (Arc::clone(&self.metrics), shutdown_signal(&self.stopping));
-        let pages = pages(config, vitals, &metrics);
+        let pages = pages(config, vitals, &metrics, &listeners.security);
+        let Listeners { store, status, security } = listeners;
+        let pages = status::serve(status, pages, shutdown_signal(&self.stopping));
         self.servers = vec![
             spawn_server(async move {
-                server::serve(listeners.store, service, deadlocks, &server, metrics, stop).await
+                server::serve(store, &security, service, deadlocks, &server, metrics, stop).await
             }),
-            spawn_server(status::serve(listeners.status, pages, shutdown_signal(&self.stopping))),
+            spawn_server(pages),
         ];
     }
 
@@ -559,12 +570,20 @@ fn spawn_server(serving: impl Future<Output = Result<()>> + Send + 'static) -> J
     })
 }
 
-fn pages(config: &Config, vitals: &Arc<StoreVitals>, metrics: &Arc<Metrics>) -> status::Pages {
+fn pages(
+    config: &Config,
+    vitals: &Arc<StoreVitals>,
+    metrics: &Arc<Metrics>,
+    security: &Security,
+) -> status::Pages {
     let vitals = Arc::clone(vitals);
     status::Pages {
         metrics: Arc::clone(metrics),
+        security: security.clone(),
         status: Arc::new(move || vitals.status()),
         config: Arc::new(status::config_page(config)),
+        address: config.server.advertised_status(),
+        allowed_hosts: config.scheduler.allowed_hosts.clone(),
     }
 }
 

@@ -88,6 +88,9 @@ pub struct SchedulerConfig {
     /// them.
     #[serde(skip)]
     pub given: BTreeSet<String>,
+    /// The schemes of the members' URLs. Set by the binary, from `[security]`.
+    #[serde(skip)]
+    pub schemes: Option<&'static [&'static str]>,
 }
 
 impl Default for SchedulerConfig {
@@ -127,6 +130,7 @@ impl Default for SchedulerConfig {
             request_size_max: ByteSize::mib(64),
             requests_per_connection_max: 256,
             given: BTreeSet::new(),
+            schemes: None,
         }
     }
 }
@@ -299,8 +303,8 @@ impl SchedulerConfig {
 const ADDR: &str = "Host and port to listen on, for gRPC and HTTP alike. Port 0 is any free one.";
 const ADVERTISE: &str = "Host and port advertised to clients and stores, if they cannot use `addr` as it stands. \
     Required when `addr` means every interface.";
-const ALLOWED_HOSTS: &str = "Host names, without a port, under which browsers may use this scheduler, besides IP \
-    addresses, `localhost` and the advertised name. Other clients may use any name.";
+const ALLOWED_HOSTS: &str = "Host names, without a port, under which browsers may use this scheduler and the \
+    status pages of stores, besides IP addresses, `localhost` and the advertised name. Other clients may use any name.";
 const NAME: &str = "Name of this scheduler in lists of members.";
 const JOIN: &str = "Addresses of schedulers. Without data, this one joins their cluster, or founds one with them \
     if none of them has data. Empty: it founds a cluster by itself.";

@@ -372,6 +372,7 @@ impl Process {
             .args(&launch.arguments)
             // The developer's own setting would point the test at another cluster.
             .env_remove("SKERRY_SCHEDULER_ADDR")
+            .env_remove("SKERRY_CERTS")
             .envs(launch.environment.iter().map(|(name, value)| (name, value)))
             .stdin(Stdio::null())
             .stdout(Stdio::piped())

@@ -38,6 +38,7 @@ use super::text::table;
 use super::{SCHEDULER_VARIABLE, StopSignals, say, schedulers};
 use crate::cluster::Api;
 use crate::error::{Error, Result};
+use crate::security;
 
 mod bank;
 mod etcd;
@@ -96,6 +97,12 @@ struct LoadArguments {
     /// Configuration file for the servers that are started
     #[arg(long, value_name = "FILE", conflicts_with = "scheduler_addr")]
     config: Option<PathBuf>,
+    /// Use TLS with this folder of `skerry cert create`, for a running cluster; default: SKERRY_CERTS
+    #[arg(long, value_name = "DIR", conflicts_with = "tls")]
+    certs: Option<PathBuf>,
+    /// Start the servers with mutual TLS
+    #[arg(long, conflicts_with = "scheduler_addr")]
+    tls: bool,
     /// Run each store and the scheduler in its own process
     #[arg(long)]
     separate: bool,
@@ -220,7 +227,7 @@ impl LoadArguments {
 
     /// Takes the scheduler addresses from the environment, unless the flags name a cluster or ask to start one.
     fn in_environment(mut self) -> LoadArguments {
-        let is_own = self.separate || self.stores.is_some();
+        let is_own = self.separate || self.stores.is_some() || self.tls;
         let has_place = self.scratch.is_some() || self.config.is_some();
         let is_given = self.scheduler_addr.is_some() || self.target != System::Skerry;
         if is_given || is_own || has_place {
@@ -239,6 +246,7 @@ impl LoadArguments {
             system: self.target,
             stores: if self.target == System::Redis { 1 } else { self.stores() },
             is_separate: self.separate,
+            has_tls: self.tls,
             settings,
             scratch: self.scratch.clone().unwrap_or_else(std::env::temp_dir),
         })
@@ -289,6 +297,9 @@ impl LoadArguments {
             if self.scheduler_addr.is_some() || is_own {
                 let flags = "--scheduler-addr, --regions, --separate and --replica-read";
                 return refused(format!("{flags} apply to Skerry, not to {name}"));
+            }
+            if self.tls {
+                return refused(format!("--tls applies to Skerry, not to {name}"));
             }
             if let Some(workload) = self.workloads.iter().find(|it| it.is_transactional()) {
                 return refused(format!("{} is not measured on {name}", workload.name()));
@@ -360,7 +371,15 @@ async fn run_load(arguments: &LoadArguments) -> Result<()> {
     arguments.check()?;
     let mut signals = StopSignals::catch()?;
     let mut servers = match &arguments.scheduler_addr {
-        Some(_) => None,
+        Some(_) => {
+            let certs = arguments.certs.clone().or_else(security::certs_in_environment);
+            security::dial_with_folder(certs.as_deref()).map(|()| None)?
+        }
+        None if arguments.certs.is_some() => {
+            return Err(Error(
+                "--certs is for a running cluster; --tls starts one with TLS".to_string(),
+            ));
+        }
         None => Some(start(&arguments.spec()?, &mut signals).await?),
     };
     let (outcomes, ended) = measure(arguments, servers.as_mut(), signals).await?;

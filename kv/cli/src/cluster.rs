@@ -10,6 +10,7 @@ use skerry_client::regions::Route;
 use skerry_client::{Client, Options, Pair};
 
 use crate::error::Result;
+use crate::security::dialer;
 
 /// High enough to list all regions.
 const REGIONS_MAX: i32 = 1 << 20;
@@ -40,7 +41,7 @@ impl Cluster {
         connections: usize,
         timeout: Duration,
     ) -> Result<Cluster> {
-        let scheduler = Arc::new(SchedulerClient::connect(schedulers).await?);
+        let scheduler = Arc::new(SchedulerClient::connect_with(schedulers, dialer()).await?);
         let transport = Transport { is_streamed: api == Api::Batch, connections };
         let client = Client::over_grpc(Arc::clone(&scheduler), transport).await?;
         for found in scheduler.regions(b"", REGIONS_MAX).await? {

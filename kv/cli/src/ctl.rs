@@ -7,6 +7,8 @@
 //! Pairs, regions and timestamps are requested over gRPC, as client libraries do. Admin commands ([`store`],
 //! [`operator`], [`balancer`], [`gc`]) use the JSON API on the same port ([`super::http`]).
 
+use std::path::PathBuf;
+
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 use skerry_kv::net::SchedulerClient;
@@ -17,10 +19,12 @@ use super::http::{self, Http};
 use super::text::{escape, escape_briefly, in_json, table, unescape};
 use super::{SCHEDULER_VARIABLE, say, schedulers};
 use crate::error::{Error, Result};
+use crate::security::{self, CERTS_VARIABLE, dialer};
 
 mod answering;
 mod balancer;
 mod behind;
+mod expiry;
 mod gc;
 mod health;
 mod load;
@@ -47,6 +51,9 @@ pub(super) struct Arguments {
     /// The schedulers, separated by commas
     #[arg(long, alias = "endpoints", global = true, env = SCHEDULER_VARIABLE, default_value = DEFAULT_SCHEDULER, value_name = "HOST:PORT,...")]
     scheduler_addr: String,
+    /// Use TLS with this folder of `skerry cert create`: as admin, or as client or metrics if only their key is there
+    #[arg(long, global = true, env = CERTS_VARIABLE, value_name = "DIR")]
+    certs: Option<PathBuf>,
     /// Print JSON instead of text
     #[arg(long, global = true)]
     json: bool,
@@ -118,12 +125,13 @@ struct Answer {
 
 pub(super) fn run(arguments: Arguments) -> Result<()> {
     let addresses = schedulers(&arguments.scheduler_addr)?;
+    security::dial_with_folder(arguments.certs.as_deref())?;
     let runtime = super::runtime(1)?;
     let is_json = arguments.json;
     let mut verdict = Ok(());
     let answer = runtime.block_on(async {
         let http = Http::new(addresses.clone());
-        let scheduler = SchedulerClient::connect(&addresses);
+        let scheduler = SchedulerClient::connect_with(&addresses, dialer());
         match arguments.command {
             Command::Store(Stores { command }) => {
                 store::run(command.unwrap_or(store::Command::List), &http, is_json).await

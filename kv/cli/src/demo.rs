@@ -47,6 +47,9 @@ pub(super) struct Arguments {
     /// Random seed; decides what clients write and, where any would do, which store dies
     #[arg(long, default_value_t = 1)]
     seed: u64,
+    /// Run the cluster with mutual TLS
+    #[arg(long)]
+    tls: bool,
     /// Print plain text, even on a terminal
     #[arg(long)]
     plain: bool,
@@ -100,14 +103,15 @@ pub(super) fn run(arguments: Arguments) -> Result<()> {
 
 /// Runs the demo. Returns the text to print at the end.
 async fn show(arguments: &Arguments) -> std::result::Result<String, Stop> {
-    let Arguments { demo, stores, seed, scheduler, .. } = *arguments;
+    let Arguments { demo, stores, seed, scheduler, tls, .. } = *arguments;
     if scheduler && !matches!(demo, Story::Failover) {
         return Err(Error("--scheduler applies only to the failover demo".to_string()).into());
     }
     let schedulers = if scheduler { scheduler_failover::SCHEDULERS } else { 1 };
     let config = [COMMON, demo.config()].concat();
     let screen = Screen::open(arguments.plain, arguments.json)?;
-    let mut director = Director::begin(demo.title(), seed, schedulers, stores, &config, screen)?;
+    let mut director =
+        Director::begin(demo.title(), seed, schedulers, stores, &config, tls, screen)?;
     let summary = match demo {
         Story::Split => split::play(&mut director, stores).await?,
         Story::Balance => balance::play(&mut director, stores).await?,

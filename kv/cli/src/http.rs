@@ -6,17 +6,18 @@ use std::io::ErrorKind;
 use std::time::Duration;
 
 use serde_json::Value;
+use skerry_security::Connection;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::TcpStream;
 
 use crate::error::{Error, Result};
+use crate::security::dialer;
 
 const API: &str = "/pd/api/v1";
 const QUERY_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The body of a store's status page.
 pub(crate) async fn page(address: &str, path: &str) -> std::io::Result<String> {
-    let mut connection = TcpStream::connect(address).await?;
+    let mut connection = dialer().http(address).await?;
     connection.write_all(format!("GET {path} HTTP/1.0\r\n\r\n").as_bytes()).await?;
     let mut answer = String::new();
     connection.read_to_string(&mut answer).await?;
@@ -78,11 +79,11 @@ impl Http {
         parsed(&answer)
     }
 
-    async fn connect(&self) -> Result<TcpStream> {
+    async fn connect(&self) -> Result<Connection> {
         let mut failures = Vec::new();
         for address in &self.addresses {
             let host = address.trim_start_matches("http://");
-            match TcpStream::connect(host).await {
+            match dialer().http(host).await {
                 Ok(connection) => return Ok(connection),
                 Err(error) => failures.push(format!("{address}: {error}")),
             }

@@ -28,6 +28,7 @@ use tokio::sync::watch;
 use crate::error::{Error, Result};
 
 mod bench;
+mod cert;
 mod cluster;
 mod config;
 mod ctl;
@@ -43,6 +44,7 @@ mod progress;
 mod ready_file;
 mod recover;
 mod scheduler;
+mod security;
 mod server;
 mod text;
 
@@ -88,6 +90,8 @@ enum Command {
     /// Check or explain configuration files
     #[command(subcommand)]
     Config(config::Command),
+    /// Create and revoke certificates for TLS
+    Cert(cert::Arguments),
     /// Inspect and change a running cluster
     Ctl(ctl::Arguments),
     /// Print a Grafana board and alert rules for Prometheus, or explain an alert
@@ -115,6 +119,8 @@ struct Common {
     /// The lowest level that is logged
     #[arg(long, value_enum, value_name = "LEVEL")]
     log_level: Option<LevelFlag>,
+    #[command(flatten)]
+    security: security::ServerFlags,
 }
 
 /// The values of `--log-level`. Separate from [`LogLevel`], so that the library does not depend on clap.
@@ -181,6 +187,7 @@ fn run(command: Command) -> Result<()> {
         Command::Server(arguments) => server::run(arguments),
         Command::Scheduler(arguments) => scheduler::run(arguments),
         Command::Config(command) => config::run(command),
+        Command::Cert(arguments) => cert::run(arguments),
         Command::Ctl(arguments) => ctl::run(arguments),
         Command::Monitoring(command) => monitoring::run(command),
         Command::Bench(arguments) => bench::run(arguments),
@@ -199,6 +206,7 @@ impl Common {
             loaded.config.log.level = level.into();
             loaded.given.insert("log.level".to_string());
         }
+        self.security.apply(&mut loaded.config.security);
         Ok(loaded)
     }
 }

@@ -16,6 +16,7 @@ use skerry_kv::config::load::Loaded;
 use skerry_kv::node::opened::Opened;
 use skerry_kv::node::{Link, Listeners, Node, PortFlags, member, scheduler};
 use skerry_kv::storage::ApiVersion;
+use skerry_security::Security;
 use slog::{Logger, warn};
 use tokio::net::TcpListener;
 use tokio::sync::watch;
@@ -28,9 +29,12 @@ use super::{
     Common, StopSignals, checked, data_directory, say, schedulers, serve, set, wanted_version,
 };
 use crate::error::{Error, Result};
+use crate::security::{self, check_doors, scheme};
 
 /// The pause before a store with a new disk asks again for the place of the old one.
 const TAKEOVER_PAUSE: Duration = Duration::from_secs(2);
+
+const PORT_FLAGS: PortFlags = PortFlags { store: "--store-addr", status: "--status-addr" };
 
 #[derive(Debug, Args)]
 pub(super) struct Arguments {
@@ -75,19 +79,31 @@ pub(super) fn run(arguments: Arguments) -> Result<()> {
         let (mut config, listener) = bind(&arguments, loaded).await?;
         let name = format!("node-{}", port_of(&config.scheduler.addr));
         let data = arguments.data_dir.unwrap_or_else(|| data_directory(&config.storage, &name));
+        let security = security::open(&config, &logger)?;
+        // Bound for the check, which must precede the directory; each attempt to start the store binds them again.
+        let Listeners { store, status, .. } =
+            Listeners::bind(&mut config.clone(), PORT_FLAGS, &security).await?;
+        check_doors([&listener, &store, &status], &data.join("scheduler"), &config, &logger)?;
+        drop((store, status));
         let opened = block_in_place(|| {
-            member::Opened::open(&config.scheduler, &data.join("scheduler"), logger.clone())
+            member::Opened::open(
+                &config.scheduler,
+                &data.join("scheduler"),
+                &security,
+                logger.clone(),
+            )
         })?;
         let beside = Beside::start([(opened, listener)]);
         let served = async {
             let (halt, halted) = watch::channel(false);
-            let starting = start_store(&mut config, wanted, &data, halted, &logger);
+            let starting = start_store(&mut config, wanted, &data, &security, halted, &logger);
             let Some(node) = signals.halting(&halt, starting).await? else { return Ok(()) };
             let (scheduler, store) =
                 (config.scheduler.advertised().to_string(), config.server.advertised().to_string());
             let (id, status) = (node.store_id(), config.server.advertised_status());
             let line = format!(
-                "Ready: scheduler {scheduler}, store {id} at {store}, status http://{status}\n"
+                "Ready: scheduler {scheduler}, store {id} at {store}, status {}://{status}\n",
+                scheme(&config)
             );
             ready_file.write(&ReadyInfo {
                 scheduler,
@@ -110,7 +126,7 @@ async fn bind(
     arguments: &Arguments,
     Loaded { mut config, given, .. }: Loaded,
 ) -> Result<(Config, TcpListener)> {
-    let Config { scheduler, server, .. } = &mut config;
+    let Config { scheduler, server, security, .. } = &mut config;
     scheduler.join = schedulers(&arguments.join)?;
     set(&mut scheduler.name, arguments.name.clone());
     set(&mut scheduler.addr, arguments.addr.clone());
@@ -146,7 +162,11 @@ async fn bind(
         set(&mut server.status_addr, status_beside(&server.addr));
     }
     set(&mut server.status_addr, arguments.status_addr.clone());
-    server.scheduler_addr = from_here(&scheduler.addr);
+    server.scheduler_addr = match security.tls() {
+        None => from_here(&scheduler.addr),
+        // A certificate of another authority than ours may not name the loopback.
+        Some(_) => own.to_string(),
+    };
     Ok((checked(config)?, listener))
 }
 
@@ -187,14 +207,12 @@ async fn start_store(
     config: &mut Config,
     wanted: Option<ApiVersion>,
     data: &Path,
+    security: &Security,
     halted: watch::Receiver<bool>,
     logger: &Logger,
 ) -> Result<Option<Node>> {
     loop {
-        let link = Link::Ports(
-            Listeners::bind(config, PortFlags { store: "--store-addr", status: "--status-addr" })
-                .await?,
-        );
+        let link = Link::Ports(Listeners::bind(config, PORT_FLAGS, security).await?);
         let opened = block_in_place(|| Opened::open(config, &link, &data.join("store"), logger))?;
         match Node::start(config.clone(), wanted, opened, link, halted.clone(), logger.clone())
             .await

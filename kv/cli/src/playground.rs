@@ -15,6 +15,8 @@ use skerry_kv::node::opened::Opened;
 use skerry_kv::node::together::{self, Member, StartOptions};
 use skerry_kv::node::{Link, Listeners, Node, PortFlags};
 use skerry_kv::node::{member, scheduler};
+use skerry_security::Security;
+use skerry_security::authority::Folder;
 use slog::Logger;
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
@@ -23,6 +25,7 @@ use super::ready_file::{ReadyFile, ReadyInfo};
 use super::scheduler::Beside;
 use super::{Common, StopSignals, say, serve};
 use crate::error::{Error, Result};
+use crate::security::{self, check_doors};
 
 mod invitation;
 mod plan;
@@ -80,6 +83,9 @@ pub(super) struct Arguments {
     /// Keep data in a temporary directory that is removed at the end
     #[arg(long)]
     ephemeral: bool,
+    /// Require TLS, with certificates that are made in `certs` below the data directory
+    #[arg(long, conflicts_with = "certs")]
+    tls: bool,
     /// 1 or 2; fixed when the data directory is made
     #[arg(long, value_name = "VERSION")]
     api_version: Option<u32>,
@@ -98,19 +104,24 @@ pub(super) fn run(arguments: Arguments) -> Result<()> {
         ),
         false => None,
     };
-    let plan = Plan::of(&arguments, temporary.as_ref().map(|directory| directory.path()))?;
+    let mut plan = Plan::of(&arguments, temporary.as_ref().map(|directory| directory.path()))?;
     let data = match &temporary {
         Some(directory) => directory.path().to_path_buf(),
         None => PathBuf::from(&plan.first().storage.data_dir),
     };
+    let certs = match arguments.tls {
+        true => Some(plan.use_own_certificates(&data)?),
+        false => arguments.common.security.folder(),
+    };
     let ready_file = ReadyFile::at(arguments.ready_file)?;
-    let place = Place { data, is_ephemeral: arguments.ephemeral, ready_file };
+    let place = Place { data, certs, is_ephemeral: arguments.ephemeral, ready_file };
     serve(&plan.first().clone(), async |logger| play(plan, &place, logger).await)
 }
 
 /// The playground's files on disk.
 struct Place {
     data: PathBuf,
+    certs: Option<Folder>,
     /// Whether the data is removed at the end.
     is_ephemeral: bool,
     ready_file: ReadyFile,
@@ -119,13 +130,15 @@ struct Place {
 async fn play(mut plan: Plan, place: &Place, logger: Logger) -> Result<()> {
     let mut signals = StopSignals::catch()?;
     signals.temporary = place.is_ephemeral.then(|| place.data.clone());
-    let (ports, members) = bind(&mut plan, &place.data, &logger).await?;
+    let security = security::open(plan.first(), &logger)?;
+    let (ports, members) = bind(&mut plan, &place.data, &security, &logger).await?;
     let opening = spawn_blocking({
         let (configs, data, logger) = (plan.schedulers.clone(), place.data.clone(), logger.clone());
         let open = move |(config, number)| {
             member::Opened::open(
                 &config,
                 &data.join(plan::scheduler_directory(number)),
+                &security,
                 logger.clone(),
             )
         };
@@ -157,6 +170,7 @@ async fn play(mut plan: Plan, place: &Place, logger: Logger) -> Result<()> {
 async fn bind(
     plan: &mut Plan,
     data: &Path,
+    security: &Security,
     logger: &Logger,
 ) -> Result<(Vec<tokio::net::TcpListener>, Vec<Member>)> {
     let mut ports = Vec::new();
@@ -174,7 +188,7 @@ async fn bind(
         store.scheduler = config.clone();
         store.server.scheduler_addr = from_here(&config.addr);
         let flags = PortFlags { store: STORE_PORT, status: STATUS_PORT };
-        let listeners = Listeners::bind(store, flags).await?;
+        let listeners = Listeners::bind(store, flags, security).await?;
         members.push(Member {
             directory: data.join(plan::directory_name(number)),
             link: Link::Ports(listeners),
@@ -182,6 +196,12 @@ async fn bind(
             config: store.clone(),
         });
     }
+    let of_stores = members.iter().flat_map(|member| match &member.link {
+        Link::Ports(ports) => vec![&ports.store, &ports.status],
+        Link::InProcess(_) => Vec::new(),
+    });
+    let directory = data.join(plan::scheduler_directory(1));
+    check_doors(ports.iter().chain(of_stores), &directory, plan.first(), logger)?;
     Ok((ports, members))
 }
 
@@ -211,7 +231,12 @@ async fn until_asked_to_stop(
         status: servers().map(|server| server.advertised_status()).collect(),
         data: place.data.clone(),
     })?;
-    say(&invitation::invitation(&plan.stores, &place.data, place.is_ephemeral));
+    say(&invitation::invitation(
+        &plan.stores,
+        &place.data,
+        place.is_ephemeral,
+        place.certs.as_ref(),
+    ));
     signals.next().await;
     Ok(())
 }

@@ -14,6 +14,7 @@ use tokio::task::JoinSet;
 use super::ready_file::{ReadyFile, ReadyInfo};
 use super::{Common, StopSignals, checked, data_directory, recover, say, serve, set};
 use crate::error::Result;
+use crate::security::{self, check_doors};
 
 #[derive(Debug, Args)]
 pub(super) struct Arguments {
@@ -67,12 +68,14 @@ pub(super) fn run(arguments: Arguments) -> Result<()> {
     serve(&config.clone(), async |logger| {
         let mut signals = StopSignals::catch()?;
         let listener = bind(&mut config.scheduler, "--addr").await?;
+        let security = security::open(&config, &logger)?;
+        check_doors([&listener], &directory, &config, &logger)?;
         if !arguments.recover.is_empty() {
             let lost = arguments.lost.iter().copied().collect();
             let witnesses = recover::ask(&arguments.recover).await?;
             member::recover::from_stores(&witnesses, &lost, &config.scheduler, &directory)?;
         }
-        let opened = Opened::open(&config.scheduler, &directory, logger)?;
+        let opened = Opened::open(&config.scheduler, &directory, &security, logger)?;
         let reserve = opened.keep_reserve(&config.storage);
         let scheduler = config.scheduler.advertised().to_string();
         let ready = format!("Ready: scheduler {scheduler}\n");

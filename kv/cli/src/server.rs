@@ -15,6 +15,7 @@ use super::{
     wanted_version,
 };
 use crate::error::Result;
+use crate::security::{self, check_doors, scheme};
 
 /// The default offset from a store's port to its status port.
 const STATUS_PORT_ABOVE: u16 = 20;
@@ -65,7 +66,10 @@ pub(super) fn run(arguments: Arguments) -> Result<()> {
     serve(&config.clone(), async |logger| {
         let mut signals = StopSignals::catch()?;
         let flags = PortFlags { store: "--addr", status: "--status-addr" };
-        let link = Link::Ports(Listeners::bind(&mut config, flags).await?);
+        let security = security::open(&config, &logger)?;
+        let ports = Listeners::bind(&mut config, flags, &security).await?;
+        check_doors([&ports.store, &ports.status], &directory, &config, &logger)?;
+        let link = Link::Ports(ports);
         let (halt, halted) = watch::channel(false);
         let start = async {
             let opened = block_in_place(|| Opened::open(&config, &link, &directory, &logger))?;
@@ -79,7 +83,8 @@ pub(super) fn run(arguments: Arguments) -> Result<()> {
             status: vec![status.clone()],
             data: directory,
         })?;
-        say(&format!("Ready: store {} at {address}, status http://{status}\n", node.store_id()));
+        let (id, scheme) = (node.store_id(), scheme(&config));
+        say(&format!("Ready: store {id} at {address}, status {scheme}://{status}\n"));
         signals.next().await;
         Ok(signals.or_force_exit(node.stop()).await?)
     })

@@ -69,6 +69,11 @@ impl Client {
         block_on(crate::Client::connect(schedulers)).map(Client)
     }
 
+    /// See [`crate::Client::connect_with`].
+    pub fn connect_with(schedulers: &str, dialer: crate::Dialer) -> Result<Client> {
+        block_on(crate::Client::connect_with(schedulers, dialer)).map(Client)
+    }
+
     /// Returns the async client that this one wraps.
     pub fn as_async(&self) -> &crate::Client {
         &self.0

@@ -37,6 +37,12 @@ pub enum Error {
     Damaged(String),
 }
 
+impl From<skerry_security::Error> for Error {
+    fn from(error: skerry_security::Error) -> Error {
+        Error::Open(error.to_string())
+    }
+}
+
 impl Error {
     /// Returns whether it is both safe and promising to run the transaction again.
     pub fn is_retryable(&self) -> bool {

@@ -59,6 +59,7 @@ pub use client::{Client, CommitMode, Options};
 pub use error::{Error, Result};
 pub use raw::Swapped;
 pub use scan::{Pair, Scan};
+pub use skerry_security::Dialer;
 pub use transaction::Transaction;
 
 /// Tells stores that a scan comes from this client, which needs none of their workarounds for other clients.

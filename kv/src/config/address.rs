@@ -1,17 +1,15 @@
-//! Parses `HOST:PORT` addresses, with an optional `http://` prefix and trailing slash, and comma-separated lists of
-//! them. PD and etcd clients accept all these forms, so Skerry does too.
+//! Parses `HOST:PORT` addresses, with an optional scheme and trailing slash, and comma-separated lists of them. PD and
+//! etcd clients accept all these forms, so Skerry does too. Certificates turn TLS on; the scheme does not.
 //!
 //! A malformed address has no port and fails configuration validation.
 
 use std::net::{IpAddr, Ipv4Addr};
 
-const HTTP: &str = "http://";
-
-/// Normalizes an address by stripping `http://` and trailing slashes.
+/// Normalizes an address by stripping `http://`, `https://` and trailing slashes.
 pub fn plain(address: &str) -> String {
     let address = address.trim();
-    let bare = match address.get(..HTTP.len()) {
-        Some(scheme) if scheme.eq_ignore_ascii_case(HTTP) => &address[HTTP.len()..],
+    let bare = match address.split_once("://") {
+        Some((scheme, rest)) if matches!(&*scheme.to_ascii_lowercase(), "http" | "https") => rest,
         _ => address,
     };
     bare.trim_end_matches('/').to_string()
@@ -77,7 +75,8 @@ mod tests {
 
     #[test]
     fn every_form_means_the_same_address() {
-        let forms = ["pd:2379", " pd:2379 ", "http://pd:2379", "http://pd:2379/", "HTTP://pd:2379"];
+        let forms =
+            ["pd:2379", " pd:2379 ", "http://pd:2379", "https://pd:2379/", "HTTP://pd:2379"];
         assert_eq!(forms.map(plain), ["pd:2379"; 5]);
         assert_eq!(listed("http://a:1/, b:2,[::1]:3"), ["a:1", "b:2", "[::1]:3"]);
     }
@@ -86,8 +85,7 @@ mod tests {
     fn what_is_no_address_is_not_taken_for_one() {
         assert!(is_address("[::1]:3"));
         assert!(!is_address("zürich:1"), "no header can carry it");
-        for text in ["", "pd", ":1", "pd:", "pd:x", "pd:70000", "https://pd:1", "a:1,b:2", "a b:1"]
-        {
+        for text in ["", "pd", ":1", "pd:", "pd:x", "pd:70000", "ftp://pd:1", "a:1,b:2", "a b:1"] {
             assert!(!is_address(&plain(text)), "{text}");
         }
     }

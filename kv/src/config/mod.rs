@@ -16,6 +16,7 @@
 
 use skerry_raftstore::config::{Knob, RaftConfig, RaftEngineConfig, RocksConfig};
 use skerry_scheduler::config::SchedulerConfig;
+use skerry_security::SecurityConfig;
 
 use serde::{Deserialize, Serialize};
 
@@ -26,6 +27,7 @@ pub mod address;
 pub mod load;
 pub mod reference;
 pub mod sections;
+mod security;
 mod suggest;
 #[cfg(test)]
 mod tests;
@@ -40,6 +42,8 @@ pub struct Config {
     pub log: LogConfig,
     /// A store's gRPC and status servers, and its connection to the scheduler.
     pub server: ServerConfig,
+    /// TLS, roles and limits on connections, for all ports.
+    pub security: SecurityConfig,
     /// The data directory, and limits on client requests.
     pub storage: StorageConfig,
     /// The data engine of a store.
@@ -69,6 +73,7 @@ impl Config {
     pub fn problems(&self) -> Vec<String> {
         let mut problems = Vec::new();
         problems.extend(self.server.problems());
+        problems.extend(self.security.problems());
         problems.extend(self.storage.problems());
         problems.extend(self.gc.problems());
         problems.extend(self.relations());
@@ -123,6 +128,7 @@ impl Config {
         vec![
             Section { name: "log", about: LOG, knobs: sections::log_reference() },
             Section { name: "server", about: SERVER, knobs: ServerConfig::reference() },
+            Section { name: "security", about: security::ABOUT, knobs: security::reference() },
             Section { name: "storage", about: STORAGE, knobs: StorageConfig::reference() },
             Section { name: RocksConfig::SECTION, about: ROCKS, knobs: RocksConfig::reference() },
             Section {

@@ -24,6 +24,7 @@ use skerry_raftstore::config::ByteSize;
 use skerry_raftstore::time::{self, Clock, SystemClock};
 use skerry_scheduler::config::SchedulerConfig;
 use skerry_scheduler::server::Scheduler;
+use skerry_security::Security;
 use slog::Logger;
 use tokio::runtime::Builder;
 use tokio::sync::{oneshot, watch};
@@ -229,11 +230,12 @@ async fn connect(
         return Ok((port, vec![member(1, only.clone(), Link::InProcess(channel))]));
     }
     let port = Port::Tcp(scheduler::bind(scheduler, PORT).await?);
-    let mut members = Vec::new();
+    let (mut members, security) = (Vec::new(), Security::default());
     for (mut config, number) in plan.stores.iter().cloned().zip(1..) {
         config.server.scheduler_addr = from_here(&scheduler.addr);
         let listeners =
-            Listeners::bind(&mut config, PortFlags { store: PORT, status: PORT }).await?;
+            Listeners::bind(&mut config, PortFlags { store: PORT, status: PORT }, &security)
+                .await?;
         members.push(member(number, config, Link::Ports(listeners)));
     }
     Ok((port, members))

@@ -20,6 +20,7 @@ use skerry_proto::raft_serverpb::RaftMessage;
 use skerry_proto::tikvpb::BatchRaftMessage;
 use skerry_proto::tikvpb::tikv_client::TikvClient;
 use skerry_proto::types::StoreId;
+use skerry_security::Dialer;
 use tonic::Request;
 use tonic::transport::Endpoint;
 
@@ -41,7 +42,7 @@ pub async fn claim(
     let known = scheduler.store(StoreId::new(id)).await.map(|known| known.address);
     let before = known.ok().filter(|before| !before.is_empty() && *before != address);
     if let Some(before) = &before
-        && is_running(cluster_id, id, before).await
+        && is_running(scheduler.dialer(), cluster_id, id, before).await
     {
         return Err(Error::Startup(format!(
             "store {id} of this cluster is running at {before}: this data directory is a copy of that store's, \
@@ -79,9 +80,9 @@ fn advice(failure: &Failure, has_moved: bool) -> &'static str {
 }
 
 /// Whether store `id` accepts raft messages at `address`. Probes with an empty message without a sender.
-async fn is_running(cluster_id: u64, id: u64, address: &str) -> bool {
+async fn is_running(dialer: &Dialer, cluster_id: u64, id: u64, address: &str) -> bool {
     let Ok(endpoint) = Endpoint::from_shared(format!("http://{address}")) else { return false };
-    let Ok(channel) = endpoint.connect_timeout(ANSWER_TIMEOUT).connect().await else {
+    let Ok(channel) = dialer.channel(&endpoint.connect_timeout(ANSWER_TIMEOUT)).await else {
         return false;
     };
     let to_peer = Some(metapb::Peer { store_id: id, ..metapb::Peer::default() });

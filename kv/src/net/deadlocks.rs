@@ -119,8 +119,8 @@ impl StreamTask {
             .http2_keep_alive_interval(KEEP_ALIVE)
             .keep_alive_timeout(KEEP_ALIVE)
             .tcp_nodelay(true);
-        let channel = endpoint.connect().await.map_err(|error| error.to_string())?;
-        Ok(DeadlockClient::new(channel))
+        let channel = self.scheduler.dialer().channel(&endpoint).await;
+        Ok(DeadlockClient::new(channel.map_err(|error| error.to_string())?))
     }
 }
 

@@ -176,9 +176,12 @@ impl Heartbeats {
         let standing = match &result {
             Ok(()) => BeatResult::Accepted,
             Err(Failure::Unreachable(_)) => BeatResult::Unreachable,
-            Err(Failure::Refused(_) | Failure::Gone(_) | Failure::WrongCluster(_)) => {
-                BeatResult::Refused
-            }
+            Err(
+                Failure::Refused(_)
+                | Failure::Gone(_)
+                | Failure::WrongCluster(_)
+                | Failure::Denied(_),
+            ) => BeatResult::Refused,
         };
         if standing != BeatResult::Accepted {
             self.stream = None;

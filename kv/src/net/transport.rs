@@ -31,13 +31,14 @@ use skerry_proto::types::{PeerId, RegionId, StoreId};
 use skerry_raftstore::outside::Transport;
 use skerry_raftstore::snapshot::is_snapshot;
 use skerry_raftstore::store::threads::{StoreHandle, WeakStoreHandle};
+use skerry_security::Dialer;
 use slog::{Logger, info, warn};
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::Request;
 use tonic::metadata::{Ascii, MetadataValue};
 use tonic::transport::{Channel, Endpoint};
+use tonic::{Request, Status};
 
 use super::resolver::Resolver;
 use super::snapshots;
@@ -82,6 +83,7 @@ pub(super) struct Shared {
     /// This store's value for [`SENDER_HEADER`].
     sender: MetadataValue<Ascii>,
     pub(super) resolver: Arc<Resolver>,
+    dialer: Dialer,
     /// This store's disk space.
     room: Arc<Room>,
     /// Set when the store runs. Weak, because the store holds its transport.
@@ -118,6 +120,7 @@ impl RaftTransport {
         cluster_id: u64,
         (store_id, address): (StoreId, &str),
         resolver: Arc<Resolver>,
+        dialer: Dialer,
         room: Arc<Room>,
         logger: Logger,
     ) -> Arc<RaftTransport> {
@@ -126,6 +129,7 @@ impl RaftTransport {
             cluster_id,
             sender: sender.parse().expect("the configuration's check lets only addresses pass"),
             resolver,
+            dialer,
             room,
             store: OnceLock::new(),
             unreachable: OnceLock::new(),
@@ -281,11 +285,11 @@ impl Shared {
             .http2_keep_alive_interval(KEEP_ALIVE)
             .keep_alive_timeout(KEEP_ALIVE)
             .keep_alive_while_idle(true);
-        match endpoint.connect().await {
+        match self.dialer.channel(&endpoint).await {
             Ok(channel) => Ok(TikvClient::new(channel)),
             Err(error) => {
                 self.resolver.doubt(store_id);
-                Err(format!("{address}: {error}"))
+                Err(format!("{address}: {}", describe(&Status::from_error(error.into()))))
             }
         }
     }

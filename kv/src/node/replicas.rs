@@ -76,8 +76,15 @@ impl Replicas {
         })?;
         let own = (store_id, config.server.advertised());
         let room = Room::new(store_id);
-        let transport =
-            RaftTransport::new(cluster_id, own, resolver.clone(), room.clone(), logger.clone());
+        let dialer = scheduler.dialer().clone();
+        let transport = RaftTransport::new(
+            cluster_id,
+            own,
+            resolver.clone(),
+            dialer,
+            room.clone(),
+            logger.clone(),
+        );
         let (reporter, heartbeats) = Reporter::new(scheduler.clone(), settings, logger.clone());
         let running = store.run(transport.clone(), Arc::new(ReportTo(reporter.clone())));
         let handle = running.handle();

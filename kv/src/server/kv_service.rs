@@ -21,6 +21,7 @@ use skerry_proto::metapb::Region;
 use skerry_proto::raft_serverpb::{Done, SnapshotChunk};
 use skerry_proto::tikvpb::tikv_server::Tikv;
 use skerry_proto::tikvpb::{BatchCommandsRequest, BatchCommandsResponse, BatchRaftMessage};
+use skerry_security::Peer;
 use tonic::codegen::BoxStream;
 use tonic::{Request, Response, Status, Streaming};
 
@@ -35,6 +36,7 @@ mod batch;
 mod call;
 mod commands;
 mod past_waits;
+mod scope;
 mod store;
 mod subjects;
 mod txn;
@@ -54,6 +56,8 @@ pub struct KvService {
     /// Calls about the store itself.
     home: Arc<StoreCalls>,
     setup: CallSetup,
+    /// In the copy that serves one `BatchCommands` stream: its client, if that has a certificate.
+    caller: Option<Peer>,
 }
 
 impl KvService {
@@ -61,7 +65,7 @@ impl KvService {
     pub fn new(raw: Arc<RawStore>, txn: Arc<TxnStore>, store: StoreContext) -> KvService {
         let home = Arc::new(StoreCalls::new(store, Arc::clone(&txn)));
         let setup = home.setup.clone();
-        KvService { raw, txn: TxnCalls::new(txn, setup.clone()), home, setup }
+        KvService { raw, txn: TxnCalls::new(txn, setup.clone()), home, setup, caller: None }
     }
 
     /// Returns the regions that have a replica on this store.
@@ -98,7 +102,9 @@ impl Tikv for KvService {
     ) -> Reply<BoxStream<BatchCommandsResponse>> {
         // Set by the admission layer, if there is one.
         let room = request.extensions().get::<Reservation>().cloned().unwrap_or_default();
-        let answers = batch::serve(self.clone(), request.into_inner(), room);
+        let caller = request.extensions().get::<Peer>().filter(|peer| peer.is_certified()).cloned();
+        let answers =
+            batch::serve(KvService { caller, ..self.clone() }, request.into_inner(), room);
         Ok(Response::new(Box::pin(answers)))
     }
 

@@ -1,15 +1,14 @@
 //! A store's servers: the gRPC service with its limits, and the status pages.
 //!
 //! 1. [`listen`] binds a port before any data is touched, so a port conflict only costs an error message.
-//! 2. [`serve`] runs the gRPC service. A request passes through [`observe`] (metrics), [`admission`] (memory budget)
-//!    and [`kv_service`] (handlers). `by_sender` gives other stores a larger message limit than clients. [`Probe`]
-//!    reports liveness and shutdown, and [`deadlocks`] receives the lock waits of all stores.
-//! 3. [`status`] serves `/metrics`, `/status` and `/config` over plain HTTP on its own port.
+//! 2. [`serve`] runs the gRPC service. A request passes through [`Security::guard`] (roles), [`observe`] (metrics),
+//!    [`admission`] (memory budget) and [`kv_service`] (handlers). `by_sender` gives other stores a larger message
+//!    limit than clients. [`Probe`] reports liveness and shutdown, and [`deadlocks`] receives the lock waits of all
+//!    stores.
+//! 3. [`status`] serves `/metrics`, `/status` and `/config` over HTTP on its own port.
 //!
 //! **Invariant.** Bad input can only harm its sender: invalid HTTP/2 closes its connection, an undecodable message
 //! fails its call, and memory is reserved within a budget.
-//!
-//! What it does not do: no TLS and no authentication.
 
 use std::future::Future;
 use std::sync::Arc;
@@ -19,10 +18,10 @@ use skerry_proto::deadlock::deadlock_server::DeadlockServer;
 use skerry_proto::health::health_server::HealthServer;
 use skerry_proto::tikvpb::tikv_server::TikvServer;
 use skerry_scheduler::server::health::Probe;
+use skerry_security::Security;
 use tokio::net::TcpListener;
 use tonic::codec::CompressionEncoding;
 use tonic::transport::Server;
-use tonic::transport::server::TcpIncoming;
 
 use crate::config::{AnswerCompression, ServerConfig};
 use crate::error::{Error, Result};
@@ -78,6 +77,7 @@ pub fn settle_port(address: &mut String, bound: &TcpListener) -> Result<()> {
 /// Serves clients on `listener` until `stop` resolves, then drains pending requests within the configured timeout.
 pub async fn serve(
     listener: TcpListener,
+    security: &Security,
     service: KvService,
     deadlocks: DeadlockService,
     config: &ServerConfig,
@@ -99,6 +99,7 @@ pub async fn serve(
     let (stopping, mut stopped) = tokio::sync::watch::channel(false);
     let probe = Probe::new(&["tikvpb.Tikv"], stopped.clone());
     let server = Server::builder()
+        .layer(security.guard())
         .layer(ObserveLayer::new(metrics))
         .layer(AdmissionLayer::new(config.requests_in_flight_size_max.length()))
         .max_concurrent_streams(config.streams_per_connection_max)
@@ -107,13 +108,10 @@ pub async fn serve(
         .add_service(service)
         .add_service(HealthServer::new(probe))
         .add_service(DeadlockServer::new(deadlocks).max_decoding_message_size(WAIT_BYTES_MAX))
-        .serve_with_incoming_shutdown(
-            TcpIncoming::from(listener).with_nodelay(Some(true)),
-            async move {
-                stop.await;
-                stopping.send_replace(true);
-            },
-        );
+        .serve_with_incoming_shutdown(security.accept(listener), async move {
+            stop.await;
+            stopping.send_replace(true);
+        });
     let overdue = async {
         // An error means the server has exited, and this future is no longer needed.
         let _ = stopped.wait_for(|stopping| *stopping).await;

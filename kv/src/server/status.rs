@@ -5,28 +5,45 @@
 
 use std::future::Future;
 use std::sync::Arc;
+use std::time::Duration;
 
 use axum::extract::State;
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use axum::{Json, Router};
+use futures_util::FutureExt;
 use serde_json::{Value, json};
+use skerry_scheduler::server::refusing_foreign_sites;
+use skerry_security::Security;
 use tokio::net::TcpListener;
+use tonic::service::Routes;
+use tonic::transport::Server;
 
 use crate::config::Config;
 use crate::error::{Error, Result};
 use crate::metrics::Metrics;
+
+/// How long an HTTP/2 client may be silent before it is pinged.
+const PING_INTERVAL: Duration = Duration::from_secs(30);
+/// How long shutdown waits for pages that are being sent.
+const STOP_GRACE: Duration = Duration::from_secs(1);
 
 /// The contents of the pages.
 #[derive(Clone)]
 pub struct Pages {
     /// For `/metrics`.
     pub metrics: Arc<Metrics>,
+    /// Guards the port, and adds to `/metrics`.
+    pub security: Security,
     /// Builds `/status` on demand.
     pub status: Arc<dyn Fn() -> Value + Send + Sync>,
     /// `/config`: the effective configuration ([`config_page`]), which never changes.
     pub config: Arc<Value>,
+    /// The advertised address of the pages.
+    pub address: String,
+    /// Further host names under which browsers may read them.
+    pub allowed_hosts: Vec<String>,
 }
 
 /// Returns the effective configuration, plus the TiKV keys that clients and a real PD read: the split settings, the
@@ -41,6 +58,8 @@ pub fn config_page(config: &Config) -> Value {
         "region-split-keys": raftstore.split_keys,
         "enable-region-bucket": false,
     });
+    // Their bounds are keys of users.
+    page["security"]["limited-clients"] = json!(config.security.limited_clients.len());
     page["storage"]["engine"] = json!("raft-kv");
     page["storage"]["enable-ttl"] = json!(true);
     page
@@ -52,22 +71,36 @@ pub async fn serve(
     pages: Pages,
     stop: impl Future<Output = ()> + Send + 'static,
 ) -> Result<()> {
-    let served = axum::serve(listener, router(pages)).with_graceful_shutdown(stop).await;
+    let (security, stop) = (pages.security.clone(), stop.shared());
+    let server = Server::builder()
+        .layer(security.guard())
+        .accept_http1(true)
+        .http2_keepalive_interval(Some(PING_INTERVAL))
+        .serve_with_incoming_shutdown(
+            Routes::from(router(pages)),
+            security.accept(listener),
+            stop.clone(),
+        );
+    let served = tokio::select! {
+        served = server => served,
+        () = stop.then(|()| tokio::time::sleep(STOP_GRACE)) => Ok(()),
+    };
     served.map_err(|error| Error::Startup(format!("cannot serve the status port: {error}")))
 }
 
 fn router(pages: Pages) -> Router {
-    Router::new()
+    let router = Router::new()
         .route("/metrics", get(metrics))
         .route("/status", get(status))
         .route("/config", get(config))
         .fallback(nothing)
-        .with_state(pages)
+        .with_state(pages.clone());
+    refusing_foreign_sites(router, &pages.address, &pages.allowed_hosts)
 }
 
 async fn metrics(State(pages): State<Pages>) -> Response {
     let kind = (header::CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8");
-    ([kind], pages.metrics.render()).into_response()
+    ([kind], pages.metrics.render() + &pages.security.metrics()).into_response()
 }
 
 async fn status(State(pages): State<Pages>) -> Json<Value> {

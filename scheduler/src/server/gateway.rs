@@ -19,13 +19,13 @@ use std::time::Duration;
 use axum::body::{Body, to_bytes};
 use axum::extract::Request;
 use axum::http::{HeaderMap, HeaderValue, Method, StatusCode, Version, header};
-use axum::middleware::from_fn_with_state;
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use axum::{Json, Router};
 use serde_json::json;
 use skerry_proto::health::health_server::HealthServer;
 use skerry_proto::pdpb::pd_server::PdServer;
+use skerry_security::Security;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::{Notify, watch};
 use tokio::time::{sleep, timeout};
@@ -37,7 +37,7 @@ use tonic::transport::{Channel, Server};
 use tonic::{Code, Status};
 use tower::ServiceExt;
 
-use super::guard::{self, Guard};
+use super::guard::refusing_foreign_sites;
 use super::health::Probe;
 use super::relay::Relay;
 use super::{Tenure, log_overridden, routes};
@@ -82,15 +82,16 @@ pub struct Gateway {
     config: SchedulerConfig,
     /// The advertised address.
     address: String,
+    security: Security,
     leader: watch::Sender<Option<Leader>>,
     doubted: Notify,
     pub(super) stop: watch::Sender<bool>,
 }
 
 impl Gateway {
-    pub fn new(config: SchedulerConfig, address: String) -> Arc<Gateway> {
+    pub fn new(config: SchedulerConfig, address: String, security: Security) -> Arc<Gateway> {
         let (leader, stop) = (watch::Sender::new(None), watch::Sender::new(false));
-        Arc::new(Gateway { config, address, leader, doubted: Notify::new(), stop })
+        Arc::new(Gateway { config, address, security, leader, doubted: Notify::new(), stop })
     }
 
     /// Serves requests from `tenure` until it ends or `until` resolves, and then closes it.
@@ -160,6 +161,7 @@ impl Gateway {
         C: AsyncRead + AsyncWrite + Connected + Unpin + Send + 'static,
     {
         let server = Server::builder()
+            .layer(self.security.guard())
             .accept_http1(true)
             .max_concurrent_streams(self.config.requests_per_connection_max)
             .http2_keepalive_interval(Some(PING_INTERVAL))
@@ -191,19 +193,34 @@ impl Gateway {
             .max_decoding_message_size(self.config.request_size_max.length())
             .accept_compressed(CompressionEncoding::Gzip);
         let gateway = Arc::clone(self);
-        let handle = move |request| {
+        let handle = move |request: Request| {
             let gateway = Arc::clone(&gateway);
-            async move { Ok::<_, Infallible>(gateway.handle(request).await) }
+            async move {
+                let is_metrics = request.uri().path() == "/metrics";
+                let response = gateway.handle(request).await;
+                Ok::<_, Infallible>(match is_metrics && response.status().is_success() {
+                    true => gateway.with_own_metrics(response).await,
+                    false => response,
+                })
+            }
         };
-        let guard = Guard::new(&self.address, &self.config.allowed_hosts);
-        more.add_service(HealthServer::new(probe))
+        let router = more
+            .add_service(HealthServer::new(probe))
             .into_axum_router()
             .route_service("/pdpb.PD/Tso", relay.clone())
             .route_service("/pdpb.PD/QueryRegion", relay)
             .route("/pd/ping", get(async || ()))
             .merge(api::page::files::router())
-            .fallback_service(tower::service_fn(handle))
-            .layer(from_fn_with_state(guard, guard::admit))
+            .fallback_service(tower::service_fn(handle));
+        refusing_foreign_sites(router, &self.address, &self.config.allowed_hosts)
+    }
+
+    /// Appends the metrics of the port, which every member has.
+    async fn with_own_metrics(&self, page: Response) -> Response {
+        let (mut head, body) = page.into_parts();
+        head.headers.remove(header::CONTENT_LENGTH);
+        let body = to_bytes(body, usize::MAX).await.unwrap_or_default();
+        Response::from_parts(head, [&body, self.security.metrics().as_bytes()].concat().into())
     }
 
     async fn handle(&self, request: Request) -> Response {

@@ -1,5 +1,5 @@
-//! Keeps other web sites away from the scheduler's port. A browser sends requests for any site that its user visits,
-//! from inside the network and also to loopback.
+//! Keeps other web sites away from the scheduler's port and the stores' status ports. A browser sends requests for any
+//! site that its user visits, from inside the network and also to loopback, and with its user's TLS certificate.
 //!
 //! | a foreign site | is betrayed by |
 //! | --- | --- |
@@ -11,17 +11,17 @@
 //! such as a container's or a Kubernetes service's. A browser is recognised by headers that a script cannot remove
 //! ([`is_from_browser`]). An IP address and `localhost` cannot be rebound, so they are allowed with any port.
 //!
-//! What it does not do: authentication. Any program that reaches the port is served.
+//! What it does not do: authentication, which `skerry_security` does.
 
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use axum::Json;
 use axum::extract::{Request, State};
 use axum::http::uri::Authority;
 use axum::http::{HeaderMap, StatusCode, Uri, header};
-use axum::middleware::Next;
+use axum::middleware::{Next, from_fn_with_state};
 use axum::response::{IntoResponse, Response};
+use axum::{Json, Router};
 use serde_json::json;
 
 const FETCH_SITE: &str = "sec-fetch-site";
@@ -30,20 +30,22 @@ const FETCH_DESTINATION: &str = "sec-fetch-dest";
 /// Headers that browsers send and other clients hardly ever do. A script can change the language, but not remove it.
 const BROWSER_HEADERS: [&str; 3] = ["origin", "accept-language", FETCH_SITE];
 
-/// The host names under which a browser may use this scheduler.
-pub(super) struct Guard {
+/// The host names under which a browser may use this server.
+struct Guard {
     /// The advertised address.
     address: String,
     /// `scheduler.allowed-hosts`.
     allowed: Vec<String>,
 }
 
-/// The middleware. It must run before a request is passed on to the leader, which sees another `Host`.
-pub(super) async fn admit(
-    State(guard): State<Arc<Guard>>,
-    mut request: Request,
-    next: Next,
-) -> Response {
+/// Puts the check in front of `router`, for a server that advertises `address`. It must run before a request is passed
+/// on to the leader, which sees another `Host`.
+pub fn refusing_foreign_sites(router: Router, address: &str, allowed: &[String]) -> Router {
+    let guard = Guard { address: address.to_string(), allowed: allowed.to_vec() };
+    router.layer(from_fn_with_state(Arc::new(guard), admit))
+}
+
+async fn admit(State(guard): State<Arc<Guard>>, mut request: Request, next: Next) -> Response {
     if is_from_browser(request.headers()) {
         if let Err(reason) = guard.check(request.uri(), request.headers()) {
             return (StatusCode::FORBIDDEN, Json(json!({ "error": reason }))).into_response();
@@ -62,10 +64,6 @@ fn is_from_browser(headers: &HeaderMap) -> bool {
 }
 
 impl Guard {
-    pub(super) fn new(address: &str, allowed: &[String]) -> Arc<Guard> {
-        Arc::new(Guard { address: address.to_string(), allowed: allowed.to_vec() })
-    }
-
     /// Returns the reason to refuse a browser's request, if there is one.
     fn check(&self, uri: &Uri, headers: &HeaderMap) -> Result<(), String> {
         let text = |name| headers.get(name).map(|value| value.to_str().unwrap_or_default());
@@ -74,7 +72,7 @@ impl Guard {
         let target = target.ok_or("the request names no host")?;
         if !self.is_own(target.host()) {
             return Err(format!(
-                "browsers may not use this scheduler under the name {}; use its IP address, or add the name to \
+                "browsers may not use this server under the name {}; use its IP address, or add the name to \
                  scheduler.allowed-hosts",
                 target.host()
             ));
@@ -84,7 +82,7 @@ impl Guard {
             (None, Some("cross-site" | "same-site")) => text(FETCH_DESTINATION) != Some("document"),
             (None, _) => false,
         };
-        if is_foreign { Err("other web sites may not use this scheduler".into()) } else { Ok(()) }
+        if is_foreign { Err("other web sites may not use this server".into()) } else { Ok(()) }
     }
 
     fn is_own(&self, host: &str) -> bool {

@@ -45,12 +45,12 @@ impl Tenure {
     /// Lists the members by id. A single scheduler lists itself, at `address`.
     pub(crate) fn members(&self, address: &str) -> Vec<Listed> {
         let Ok((group, report)) = self.report() else {
-            let member = to_wire(1, &self.config.name, address, 0);
+            let member = self.to_wire(1, &self.config.name, address, 0);
             return vec![Listed { member, leads: true, votes: true, is_healthy: true }];
         };
         let members = self.cluster().roster().members.clone().into_iter();
         let listed = members.map(|(id, it)| Listed {
-            member: to_wire(id, &it.name, &it.address, it.priority),
+            member: self.to_wire(id, &it.name, &it.address, it.priority),
             leads: id == group.member_id,
             votes: report.region.peer_by_id(PeerId::new(id)).is_some_and(|peer| !peer.is_learner()),
             is_healthy: is_healthy(&report, id),
@@ -62,7 +62,8 @@ impl Tenure {
     pub(crate) fn leader(&self, address: &str) -> Member {
         let listed = self.members(address).into_iter().find(|listed| listed.leads);
         let id = self.group().map_or(1, |(group, _)| group.member_id);
-        listed.map_or_else(|| to_wire(id, &self.config.name, address, 0), |listed| listed.member)
+        listed
+            .map_or_else(|| self.to_wire(id, &self.config.name, address, 0), |listed| listed.member)
     }
 
     /// Changes the roster durably.
@@ -140,17 +141,18 @@ impl Tenure {
         let (group, _) = self.group().ok_or_else(single)?;
         Ok((group, group.report().expect("a tenure opens after a report")))
     }
-}
 
-fn to_wire(member_id: u64, name: &str, address: &str, leader_priority: i32) -> Member {
-    let urls = vec![format!("http://{address}")];
-    Member {
-        name: name.to_string(),
-        member_id,
-        peer_urls: urls.clone(),
-        client_urls: urls,
-        leader_priority,
-        binary_version: format!("v{COMPATIBLE_VERSION}"),
-        ..Member::default()
+    fn to_wire(&self, member_id: u64, name: &str, address: &str, leader_priority: i32) -> Member {
+        let schemes = self.config.schemes.unwrap_or(&["http"]).iter();
+        let urls: Vec<_> = schemes.map(|scheme| format!("{scheme}://{address}")).collect();
+        Member {
+            name: name.to_string(),
+            member_id,
+            peer_urls: urls.clone(),
+            client_urls: urls,
+            leader_priority,
+            binary_version: format!("v{COMPATIBLE_VERSION}"),
+            ..Member::default()
+        }
     }
 }

@@ -24,7 +24,7 @@
 //! * A failed write ends the process, or in a group the [`Tenure`], before any client sees its result.
 //! * Every `pdpb` response has a header with the cluster id, including errors and stream messages.
 //!
-//! What it does not do: TLS, and the methods that `proto/proto/pdpb/service.proto` lists
+//! What it does not do: the methods that `proto/proto/pdpb/service.proto` lists
 //! beyond those in `placement.rs`.
 
 mod etcd_compat;
@@ -45,6 +45,7 @@ mod tenure;
 mod tests;
 mod timestamps;
 
+use skerry_security::Security;
 use std::future::{Future, pending};
 use std::sync::Arc;
 use tokio::sync::oneshot;
@@ -64,9 +65,10 @@ use tokio::net::TcpListener;
 use tokio_stream::Stream;
 use tonic::codec::CompressionEncoding;
 use tonic::service::Routes;
-use tonic::transport::server::{Connected, TcpIncoming};
+use tonic::transport::server::Connected;
 
 pub use self::gateway::Gateway;
+pub use self::guard::refusing_foreign_sites;
 pub(crate) use self::reply::COMPATIBLE_VERSION;
 use self::tenure::Home;
 pub use self::tenure::Tenure;
@@ -130,7 +132,7 @@ impl Scheduler {
         Ok(())
     }
 
-    /// Serves `listener` until `shutdown` is ready. Returns when the last client is answered, or a grace
+    /// Serves `listener`, without TLS, until `shutdown` is ready. Returns when the last client is answered, or a grace
     /// period later.
     pub async fn serve(
         self,
@@ -138,7 +140,7 @@ impl Scheduler {
         shutdown: impl Future<Output = ()> + Send,
     ) -> Result<()> {
         let address = advertised(&self.tenure.config, &listener)?;
-        let incoming = TcpIncoming::from(listener).with_nodelay(Some(true));
+        let incoming = Security::default().accept(listener);
         self.serve_connections(incoming, address, shutdown).await
     }
 
@@ -152,7 +154,7 @@ impl Scheduler {
     where
         C: AsyncRead + AsyncWrite + Connected + Unpin + Send + 'static,
     {
-        let gateway = Gateway::new(self.tenure.config.clone(), address);
+        let gateway = Gateway::new(self.tenure.config.clone(), address, Security::default());
         self.serve_through(gateway, incoming, shutdown).await
     }
 

@@ -51,6 +51,7 @@ fn in_network(launch: Launch, network: &Network) -> (Launch, SocketAddr) {
     let (store, status) = (at(addresses.store), at(addresses.status));
     let launch = launch
         .inside(namespace)
+        .argument("--insecure")
         .with("--addr", store.to_string())
         .with("--status-addr", status.to_string())
         .at(Addresses { store, status, ..addresses });
@@ -141,7 +142,7 @@ impl Cluster {
         if let Between::Network(network) = &between {
             let port = launch.addresses().scheduler.port();
             let scheduler = SocketAddr::new(network.host(), port);
-            launch = launch.with("--addr", scheduler.to_string());
+            launch = launch.with("--addr", scheduler.to_string()).argument("--insecure");
             launch = launch.at(Addresses { scheduler, ..Addresses::free() });
         }
         let flags = flags.iter().map(|(flag, value)| (flag.to_string(), value.to_string()));

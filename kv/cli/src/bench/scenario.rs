@@ -75,6 +75,9 @@ pub(super) struct Arguments {
     /// The configuration of the servers
     #[arg(long, value_name = "FILE")]
     config: Option<PathBuf>,
+    /// Start the servers with mutual TLS
+    #[arg(long)]
+    tls: bool,
     /// Where the servers keep their data
     #[arg(long, value_name = "DIR")]
     scratch: Option<PathBuf>,
@@ -200,6 +203,9 @@ pub(super) async fn run(arguments: Arguments) -> Result<()> {
         let (name, target) = (arguments.name.name(), arguments.target.name());
         return Err(Error(format!("{name} is not measured on {target}")));
     }
+    if arguments.tls && arguments.target != System::Skerry {
+        return Err(Error("--tls applies only to Skerry".to_string()));
+    }
     if arguments.name == Name::Cut && arguments.regions < 2 {
         let reason = "cut: --regions says into how many, 2 or more";
         return Err(Error(reason.to_string()));
@@ -207,6 +213,7 @@ pub(super) async fn run(arguments: Arguments) -> Result<()> {
     let mut signals = StopSignals::catch()?;
     let stores = arguments.stores.unwrap_or(arguments.name.stores());
     let spec = ServerSpec {
+        has_tls: arguments.tls,
         system: arguments.target,
         stores,
         is_separate: true,

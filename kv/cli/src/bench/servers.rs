@@ -26,6 +26,7 @@ use super::vitals::ResourceUsage;
 use super::{System, etcd};
 use crate::error::{Error, Result};
 use crate::guarded;
+use crate::security::{self, dialer};
 
 mod commands;
 
@@ -47,6 +48,7 @@ pub(super) struct ServerSpec {
     pub(super) stores: u16,
     /// One process per server, as in production; otherwise a playground.
     pub(super) is_separate: bool,
+    pub(super) has_tls: bool,
     /// Skerry's configuration, as TOML.
     pub(super) settings: String,
     /// Where the scratch directory is made.
@@ -88,6 +90,9 @@ impl Servers {
             let place = spec.scratch.display();
             Error(format!("cannot create a scratch directory in {place}: {error}"))
         })?;
+        if spec.has_tls {
+            security::secure_scratch(directory.path())?;
+        }
         let calls = commands::calls(spec, directory.path())?;
         let mut servers = Servers { spec: spec.clone(), servers: Vec::new(), directory };
         for call in calls {
@@ -259,7 +264,7 @@ impl Drop for Servers {
 
 /// Checks that every region has a leader and `replicas` caught-up replicas.
 pub(super) async fn check_replicated(scheduler: &[String], replicas: usize) -> Result<()> {
-    let scheduler = SchedulerClient::connect(scheduler).await?;
+    let scheduler = SchedulerClient::connect_with(scheduler, dialer()).await?;
     let regions = scheduler.regions(b"", REGIONS_MAX).await?;
     let is_led = |it: &&skerry_proto::pdpb::Region| it.leader.is_some_and(|peer| peer.id != 0);
     let has_all = |it: &&skerry_proto::pdpb::Region| {

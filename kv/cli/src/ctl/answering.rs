@@ -13,6 +13,8 @@ use skerry_proto::metapb::{PeerRole, Region, Store};
 use tonic::Code;
 use tonic::transport::Endpoint;
 
+use crate::security::dialer;
+
 /// Health check timeout. A dead process is detected at once.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -26,7 +28,7 @@ pub(super) async fn silent(stores: &[Store]) -> BTreeSet<u64> {
 async fn answers(address: &str) -> bool {
     let asked = async {
         let endpoint = Endpoint::from_shared(format!("http://{address}")).ok()?;
-        let channel = endpoint.connect().await.ok()?;
+        let channel = dialer().channel(&endpoint).await.ok()?;
         match HealthClient::new(channel).check(HealthCheckRequest::default()).await {
             Ok(answer) => Some(answer.into_inner().status() == ServingStatus::Serving),
             Err(status) => Some(status.code() == Code::Unimplemented),

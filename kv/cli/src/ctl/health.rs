@@ -14,6 +14,7 @@ use skerry_proto::types::StoreId;
 
 use super::answering::{do_not_answer, missing_for_a_leader, silent};
 use super::behind::behind;
+use super::expiry::Expiries;
 use super::http::Http;
 use super::{Answer, REGIONS_MAX, shown, table, titled};
 use crate::error::{Error, Result};
@@ -41,8 +42,10 @@ pub(super) async fn health(
     let mut problems = problems(&counts, &stores, &silent, wanted);
     problems.extend(full(&disks));
     problems.extend(super::members::problems(&members));
-    let warnings: Vec<String> =
-        short(&disks).into_iter().chain(too_few_stores(&counts, &stores, wanted)).collect();
+    let expiries = Expiries::ask(&members, &known).await;
+    let mut warnings = short(&disks);
+    warnings
+        .extend(too_few_stores(&counts, &stores, wanted).into_iter().chain(expiries.warnings()));
     let first = match &problems[..] {
         [] => "healthy".to_string(),
         problems => format!("NOT healthy: {}", problems.join("; ")),
@@ -54,6 +57,7 @@ pub(super) async fn health(
     rows.extend(catching_up.map(|(store, behind)| {
         vec!["behind".to_string(), format!("store {store}"), behind.sentence()]
     }));
+    rows.extend(expiries.rows());
     let behind = behind.iter().map(|(store, behind)| (store.to_string(), behind.in_json()));
     let json = json!({
         "healthy": problems.is_empty(),
@@ -64,6 +68,7 @@ pub(super) async fn health(
         "silent_stores": silent,
         "behind": behind.collect::<Map<String, Value>>(),
         "regions": counts,
+        "certificate_days_left": expiries.in_json(),
     });
     let verdict = match problems.is_empty() {
         true => Ok(()),

@@ -83,7 +83,7 @@ pub(crate) async fn missing_members(http: &Http, count: usize) -> Option<String>
 }
 
 pub(crate) fn address(member: &Value) -> String {
-    shown(&member["client_urls"][0]).trim_start_matches("http://").to_string()
+    skerry_kv::config::address::plain(&shown(&member["client_urls"][0]))
 }
 
 fn each(members: &Value) -> impl Iterator<Item = &Value> {

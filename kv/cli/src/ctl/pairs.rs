@@ -13,6 +13,7 @@ use skerry_client::{Client, Options, Pair, Scan};
 use super::answering::{do_not_answer, missing_for_a_leader, silent};
 use super::{Answer, REGIONS_MAX, escape, in_json, unescape};
 use crate::error::{Error, Result};
+use crate::security::dialer;
 
 /// Pairs that a scan prints by default.
 const PAIRS: usize = 20;
@@ -26,7 +27,7 @@ pub(super) async fn with_client(
     schedulers: &[String],
     command: impl AsyncFnOnce(&Client) -> Result<Answer>,
 ) -> Result<Answer> {
-    let scheduler = Arc::new(SchedulerClient::connect(schedulers).await?);
+    let scheduler = Arc::new(SchedulerClient::connect_with(schedulers, dialer()).await?);
     let options = Options {
         timeout: TIMEOUT,
         attempt_timeout: ATTEMPT_TIMEOUT,

@@ -19,6 +19,7 @@ use skerry_raftstore::time::{Clock, SystemClock};
 
 use super::{Answer, REGIONS_MAX};
 use crate::error::{Error, Result};
+use crate::security::dialer;
 
 /// Delay between attempts.
 const PAUSE: Duration = Duration::from_millis(50);
@@ -62,7 +63,7 @@ pub(super) async fn run(arguments: Arguments, addresses: &[String]) -> Result<An
 
 /// Returns the region count and the lowest replica count, if the cluster is ready.
 async fn attempt(addresses: &[String], replicas_wanted: usize) -> Result<(usize, usize)> {
-    let scheduler = SchedulerClient::connect(addresses).await?;
+    let scheduler = SchedulerClient::connect_with(addresses, dialer()).await?;
     let regions = scheduler.regions(b"", REGIONS_MAX).await?;
     // A new cluster splits into its initial regions just after bootstrap.
     let (count, fewest) = (regions.len(), ApiVersion::V1.region_count());

@@ -79,12 +79,13 @@ impl Director {
         schedulers: usize,
         stores: u16,
         config: &str,
+        has_tls: bool,
         screen: Screen,
     ) -> Result<Director> {
         let hangup = signal(SignalKind::hangup())
             .map_err(|error| Error(format!("signals cannot be caught: {error}")))?;
         let signals = Signals { stop: StopSignals::catch()?, hangup };
-        let stage = DemoCluster::start(schedulers, stores, config)?;
+        let stage = DemoCluster::start(schedulers, stores, config, has_tls)?;
         let http = Http::new(stage.schedulers());
         Ok(Director {
             crowd: None,

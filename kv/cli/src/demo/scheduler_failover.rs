@@ -14,6 +14,7 @@ use super::failover::{LOAD, REGIONS_PER_STORE, WRITING, milliseconds};
 use crate::ctl::members::{address, missing_members};
 use crate::error::Error;
 use crate::http::Http;
+use crate::security::dialer;
 
 pub(super) const SCHEDULERS: usize = 3;
 
@@ -25,7 +26,8 @@ pub(super) async fn play(director: &mut Director, stores: u16) -> Result<String,
     let (stores, http) = (usize::from(stores), Http::new(director.stage().schedulers()));
     begin(director, stores, REGIONS_PER_STORE * stores).await?;
     until_complete(director, &http).await?;
-    let client = Client::connect(director.stage().scheduler()).await.map_err(Error::from)?;
+    let client =
+        Client::connect_with(director.stage().scheduler(), dialer()).await.map_err(Error::from)?;
     let victim = address(&http.get("/leader").await?);
     director.act(format!("clients write; of three schedulers, the one at {victim} leads"));
     director.start_clients(LOAD).await?;

@@ -15,6 +15,7 @@ use std::process::{Child, Command, Stdio};
 use tempfile::TempDir;
 
 use crate::error::{Error, Result};
+use crate::security;
 
 /// The range searched for free ports: below the ephemeral ports, so a killed store can bind its port again.
 const FIRST_PORT: u16 = 10_000;
@@ -38,9 +39,17 @@ struct Process {
 
 impl DemoCluster {
     /// Starts the processes, without waiting for them to be ready.
-    pub(super) fn start(schedulers: usize, stores: u16, config: &str) -> Result<DemoCluster> {
+    pub(super) fn start(
+        schedulers: usize,
+        stores: u16,
+        config: &str,
+        has_tls: bool,
+    ) -> Result<DemoCluster> {
         let scratch = tempfile::Builder::new().prefix("skerry-demo-").tempdir().map_err(failed)?;
         std::fs::write(scratch.path().join("skerry.toml"), config).map_err(failed)?;
+        if has_tls {
+            security::secure_scratch(scratch.path())?;
+        }
         // Concurrent demos start searching at different ports.
         let spread = (std::process::id() % 500) as u16 * 16;
         let mut stage = DemoCluster {
@@ -153,6 +162,7 @@ impl Process {
         command.args(&self.arguments).args(["--log-level", "warn"]);
         command.arg("--config").arg(scratch.join("skerry.toml"));
         command.arg("--data-dir").arg(scratch.join(&self.name));
+        command.args(security::scratch_flags(scratch));
         command.process_group(0).stdin(Stdio::null()).stdout(Stdio::null()).stderr(log);
         self.child = Some(command.spawn().map_err(failed)?);
         Ok(())

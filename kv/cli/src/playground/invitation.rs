@@ -4,20 +4,34 @@ use std::path::{Path, PathBuf};
 
 use skerry_kv::config::Config;
 use skerry_kv::config::address::port_of;
+use skerry_security::authority::Folder;
 
+use crate::cert::client_lines;
 use crate::ctl::DEFAULT_SCHEDULER;
 use crate::ready_file::quoted;
+use crate::security::scheme;
 
 /// Returns the banner. `is_ephemeral` means that `data` is removed on exit.
-pub(super) fn invitation(stores: &[Config], data: &Path, is_ephemeral: bool) -> String {
+pub(super) fn invitation(
+    stores: &[Config],
+    data: &Path,
+    is_ephemeral: bool,
+    certs: Option<&Folder>,
+) -> String {
     let binary = std::env::current_exe().unwrap_or_else(|_| PathBuf::from("skerry"));
     // Use absolute paths: the commands may be pasted in another working directory.
     let binary = quoted(&binary.display().to_string());
     let scheduler = stores[0].scheduler.advertised();
-    let ctl = match scheduler == DEFAULT_SCHEDULER {
+    let mut ctl = match scheduler == DEFAULT_SCHEDULER {
         true => format!("{binary} ctl"),
         false => format!("{binary} ctl --scheduler-addr {scheduler}"),
     };
+    let url = format!("{}://{scheduler}", scheme(&stores[0]));
+    let mut more = format!("  curl {url}/pd/api/v1/stores\nwatch it in a browser: {url}/\n");
+    if let Some(folder) = certs {
+        ctl.push_str(&format!(" --certs {}", quoted(&folder.path().display().to_string())));
+        more = client_lines(folder, scheduler);
+    }
     let data = std::path::absolute(data).unwrap_or_else(|_| data.to_path_buf());
     let data = data.display();
     let fate = match (is_ephemeral, stores.len()) {
@@ -28,9 +42,9 @@ pub(super) fn invitation(stores: &[Config], data: &Path, is_ephemeral: bool) -> 
         }
     };
     format!(
-        "Ready: scheduler {scheduler}, {stores}, status http://{status}, data in {data}\n  \
-         {ctl} raw put hello world\n  {ctl} raw get hello\n  \
-         curl http://{scheduler}/pd/api/v1/stores\nwatch it in a browser: http://{scheduler}/\n{fate}\n",
+        "Ready: scheduler {scheduler}, {stores}, status {scheme}://{status}, data in {data}\n  \
+         {ctl} raw put hello world\n  {ctl} raw get hello\n{more}{fate}\n",
+        scheme = scheme(&stores[0]),
         status = stores[0].server.advertised_status(),
         stores = of_stores(stores),
     )
@@ -62,13 +76,13 @@ mod tests {
 
     #[test]
     fn the_scheduler_is_named_in_commands_only_when_it_must() {
-        let usual = invitation(&[Config::default()], Path::new("/data"), false);
+        let usual = invitation(&[Config::default()], Path::new("/data"), false, None);
         assert!(usual.starts_with("Ready: scheduler 127.0.0.1:2379, store 127.0.0.1:20160"));
         assert!(usual.contains(" ctl raw put hello world\n"), "{usual}");
         assert!(usual.ends_with("data is kept in /data; remove that folder to start over\n"));
         let mut moved = Config::default();
         moved.scheduler.addr = "127.0.0.1:2380".to_string();
-        let moved = invitation(&[moved], Path::new("data"), true);
+        let moved = invitation(&[moved], Path::new("data"), true, None);
         assert!(moved.contains(" ctl --scheduler-addr 127.0.0.1:2380 raw get hello\n"), "{moved}");
         assert!(moved.ends_with("all data is removed at the end\n"), "{moved}");
     }

@@ -13,10 +13,11 @@ use skerry_kv::logging::LogLevel;
 use skerry_kv::storage::ApiVersion;
 use skerry_raftstore::config::ByteSize;
 use skerry_scheduler::config::SchedulerConfig;
+use skerry_security::authority::{Folder, NODE};
 
 use super::{Arguments, reach};
 use crate::error::{Error, Result};
-use crate::{checked, set, wanted_version};
+use crate::{cert, checked, set, wanted_version};
 
 /// Default number of stores in a new playground.
 const STORES: u16 = 3;
@@ -45,6 +46,15 @@ impl Plan {
             stores: stores.collect::<Result<Vec<Config>>>()?,
             wanted,
         })
+    }
+
+    /// Issues certificates for the advertised hosts, under an authority that stays with the data, and uses them.
+    pub(super) fn use_own_certificates(&mut self, data: &Path) -> Result<Folder> {
+        let Config { server, scheduler, .. } = self.first();
+        let hosts = [server.advertised(), scheduler.advertised(), &server.advertised_status()];
+        let folder = cert::create(&data.join("certs"), &hosts, cert::DAYS)?;
+        self.stores.iter_mut().for_each(|store| store.security.use_folder(&folder, NODE.file));
+        Ok(folder)
     }
 
     /// The configuration of the first store and the scheduler.

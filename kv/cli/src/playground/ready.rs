@@ -19,6 +19,7 @@ use super::plan::Plan;
 use crate::ctl::members::missing_members;
 use crate::error::Result;
 use crate::http::Http;
+use crate::security::dialer;
 
 /// Polling interval.
 const PAUSE: Duration = Duration::from_millis(5);
@@ -34,7 +35,7 @@ pub(super) async fn until_ready(
 ) -> Result<()> {
     let config = plan.first();
     let replicas = plan.stores.len().min(config.scheduler.replicas_max as usize);
-    let scheduler = SchedulerClient::new(&config.server.schedulers())?;
+    let scheduler = SchedulerClient::with(&config.server.schedulers(), dialer())?;
     let cluster_id = patiently(logger, || scheduler.cluster_id()).await?;
     scheduler.expect_cluster(cluster_id);
     let version = ApiVersion::from_number(config.storage.api_version).unwrap_or_default();

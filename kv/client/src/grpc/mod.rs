@@ -12,6 +12,7 @@ use skerry_proto::codec::{KeyMode, keyspace_bounds};
 use skerry_proto::metapb::{Peer, Region, Store};
 use skerry_proto::tikvpb::tikv_client::TikvClient;
 use skerry_proto::types::{KeyspaceId, StoreId, Ts};
+use skerry_security::Dialer;
 use tokio::runtime::Handle;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Status};
@@ -57,7 +58,13 @@ impl Transport {
 impl Client {
     /// Connects to the cluster of these schedulers: `HOST:PORT`, or several separated by commas.
     pub async fn connect(schedulers: &str) -> Result<Client> {
-        let scheduler = SchedulerClient::connect(&scheduler::addresses(schedulers)).await?;
+        Client::connect_with(schedulers, Dialer::default()).await
+    }
+
+    /// Like [`Client::connect`], with TLS if `dialer` has certificates.
+    pub async fn connect_with(schedulers: &str, dialer: Dialer) -> Result<Client> {
+        let addresses = scheduler::addresses(schedulers);
+        let scheduler = SchedulerClient::connect_with(&addresses, dialer).await?;
         Client::over_grpc(Arc::new(scheduler), Transport::STREAM).await
     }
 
@@ -94,6 +101,8 @@ pub struct Grpc {
 /// The connections to one store.
 struct Pool {
     address: String,
+    /// The [`Dialer::generation`] of the certificates in use.
+    generation: u64,
     connections: Vec<(TikvClient<Channel>, Option<SharedStream<Commands>>)>,
     next: AtomicUsize,
     has_failed: AtomicBool,
@@ -122,6 +131,9 @@ impl Grpc {
     async fn pool(&self, store: StoreId) -> Result<Arc<Pool>> {
         let known = self.stores.read().expect("no holder panics").get(&store).cloned();
         match known {
+            // Requests under way finish on the old connections.
+            Some(pool) if pool.generation != self.scheduler.dialer().generation() => self
+                .add(Store { id: store.get(), address: pool.address.clone(), ..Store::default() }),
             Some(pool) if !pool.has_failed.swap(false, Ordering::Relaxed) => Ok(pool),
             Some(pool) => {
                 match tokio::time::timeout(ADDRESS_TIMEOUT, Box::pin(self.scheduler.store(store)))
@@ -135,10 +147,14 @@ impl Grpc {
         }
     }
 
-    /// Returns the pool for a store, replacing it if the address has changed.
+    /// Returns the pool for a store, replacing it if the address or the certificates have changed.
     fn add(&self, Store { id, address, .. }: Store) -> Result<Arc<Pool>> {
         let mut stores = self.stores.write().expect("no holder panics");
-        if let Some(pool) = stores.get(&StoreId::new(id)).filter(|pool| pool.address == address) {
+        let dialer = self.scheduler.dialer();
+        let generation = dialer.generation();
+        let is_current =
+            |pool: &&Arc<Pool>| pool.address == address && pool.generation == generation;
+        if let Some(pool) = stores.get(&StoreId::new(id)).filter(is_current) {
             return Ok(Arc::clone(pool));
         }
         let endpoint =
@@ -147,14 +163,14 @@ impl Grpc {
         let _entered = self.runtime.enter();
         let connect = |_| {
             let calls =
-                TikvClient::new(endpoint.connect_lazy()).max_decoding_message_size(usize::MAX);
+                TikvClient::new(dialer.lazy(&endpoint)).max_decoding_message_size(usize::MAX);
             let stream =
                 self.transport.is_streamed.then(|| SharedStream::new(Commands(calls.clone())));
             (calls, stream)
         };
         let connections = (0..self.transport.connections.max(1)).map(connect).collect();
-        let pool =
-            Arc::new(Pool { address, connections, next: 0.into(), has_failed: false.into() });
+        let (next, has_failed) = (0.into(), false.into());
+        let pool = Arc::new(Pool { address, generation, connections, next, has_failed });
         stores.insert(StoreId::new(id), Arc::clone(&pool));
         Ok(pool)
     }
@@ -248,7 +264,9 @@ pub(crate) fn status_error(status: &Status) -> Error {
     let reason = describe(status);
     match status.code() {
         _ if causes(status).any(|cause| cause.is::<tonic::ConnectError>()) => Error::Busy(reason),
-        Code::InvalidArgument | Code::OutOfRange | Code::Unimplemented => Error::Invalid(reason),
+        Code::InvalidArgument | Code::OutOfRange | Code::Unimplemented | Code::PermissionDenied => {
+            Error::Invalid(reason)
+        }
         Code::DataLoss => Error::Damaged(reason),
         _ => Error::Unknown(reason),
     }

@@ -17,6 +17,7 @@ use skerry_proto::health::health_client::HealthClient;
 use skerry_proto::pdpb::pd_client::PdClient;
 use skerry_proto::types::{StoreId, Ts};
 use skerry_proto::{gcpb, metapb, pdpb};
+use skerry_security::Dialer;
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
@@ -43,12 +44,16 @@ pub enum Failure {
     /// The scheduler belongs to another cluster.
     #[error("{0}")]
     WrongCluster(String),
+    /// The caller's certificate lacks a role.
+    #[error("{0}")]
+    Denied(String),
 }
 
 impl From<Failure> for Error {
     fn from(failure: Failure) -> Error {
         match failure {
             Failure::WrongCluster(reason) => Error::Open(reason),
+            Failure::Denied(reason) => Error::Invalid(reason),
             other => Error::Busy(other.to_string()),
         }
     }
@@ -65,6 +70,7 @@ pub struct SchedulerClient {
     current: AtomicUsize,
     /// 0 until [`SchedulerClient::expect_cluster`].
     cluster_id: AtomicU64,
+    dialer: Dialer,
     observer: Box<dyn Fn(&'static str, &'static str) + Send + Sync>,
 }
 
@@ -81,10 +87,11 @@ macro_rules! call {
     }};
 }
 
-/// Splits a list of addresses at its commas, and drops `http://`.
+/// Splits a list of addresses at its commas, and drops `http://` and `https://`.
 pub fn addresses(list: &str) -> Vec<String> {
     let plain = |address: &str| {
-        address.trim().trim_start_matches("http://").trim_end_matches('/').to_string()
+        let address = address.trim().trim_start_matches("http://").trim_start_matches("https://");
+        address.trim_end_matches('/').to_string()
     };
     list.split(',').map(plain).collect()
 }
@@ -92,8 +99,19 @@ pub fn addresses(list: &str) -> Vec<String> {
 impl SchedulerClient {
     /// Creates a client of the schedulers at `addresses` (`HOST:PORT`), without connecting.
     pub fn new(addresses: &[String]) -> Result<SchedulerClient> {
-        let connect = |address: &String| Ok((address.clone(), endpoint(address)?.connect_lazy()));
-        Ok(SchedulerClient::over(addresses.iter().map(connect).collect::<Result<_>>()?))
+        SchedulerClient::with(addresses, Dialer::default())
+    }
+
+    /// Like [`SchedulerClient::new`], with TLS if `dialer` has certificates.
+    pub fn with(addresses: &[String], dialer: Dialer) -> Result<SchedulerClient> {
+        let connect = |address: &String| Ok((address.clone(), dialer.lazy(&endpoint(address)?)));
+        let endpoints = addresses.iter().map(connect).collect::<Result<_>>()?;
+        Ok(SchedulerClient { dialer, ..SchedulerClient::over(endpoints) })
+    }
+
+    /// Returns the dialer for all servers of this cluster.
+    pub fn dialer(&self) -> &Dialer {
+        &self.dialer
     }
 
     /// Creates a client over existing channels, each with a name for error messages.
@@ -103,13 +121,19 @@ impl SchedulerClient {
             endpoints: RwLock::new(endpoints),
             current: 0.into(),
             cluster_id: 0.into(),
+            dialer: Dialer::default(),
             observer: Box::new(|_, _| {}),
         }
     }
 
     /// Connects, and ties the client to the cluster that it finds.
     pub async fn connect(addresses: &[String]) -> Result<SchedulerClient> {
-        let scheduler = SchedulerClient::new(addresses)?;
+        SchedulerClient::connect_with(addresses, Dialer::default()).await
+    }
+
+    /// Like [`SchedulerClient::connect`], with TLS if `dialer` has certificates.
+    pub async fn connect_with(addresses: &[String], dialer: Dialer) -> Result<SchedulerClient> {
+        let scheduler = SchedulerClient::with(addresses, dialer)?;
         match scheduler.cluster_id().await {
             Err(Failure::Unreachable(reason)) => {
                 return Err(Error::Open(format!(
@@ -264,6 +288,9 @@ impl SchedulerClient {
                 Ok(Err(status)) if status.code() == Code::FailedPrecondition => stranger
                     .insert(format!("the scheduler at {address} refuses: {}", status.message()))
                     .clone(),
+                Ok(Err(status)) if status.code() == Code::PermissionDenied => {
+                    return Err(Failure::Denied(status.message().to_string()));
+                }
                 Ok(Err(status)) => explain(status, channel.clone()).await,
                 Err(_) => format!("no answer within {} s", RESPONSE_TIMEOUT.as_secs()),
             };

@@ -31,6 +31,7 @@ fn transport_by(scheduler: Arc<SchedulerClient>) -> (Arc<RaftTransport>, Told) {
         CLUSTER,
         (StoreId::new(1), "a:1"),
         Arc::new(Resolver::new(scheduler)),
+        Dialer::default(),
         Room::new(StoreId::new(1)),
         silence(),
     );

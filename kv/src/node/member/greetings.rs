@@ -19,6 +19,7 @@ use skerry_raftstore::time::{Clock, SystemClock};
 use skerry_scheduler::members::founding::{Known, Verdict};
 use skerry_scheduler::persist::Layout;
 use skerry_scheduler::server::Tenure;
+use skerry_security::Dialer;
 use slog::warn;
 use tokio::time::{sleep, timeout};
 use tonic::transport::Channel;
@@ -44,11 +45,12 @@ pub(super) struct Peers {
     /// The last greeting of each other member.
     greetings: BTreeMap<u64, Greeting>,
     channels: BTreeMap<String, Channel>,
+    dialer: Dialer,
 }
 
 impl Peers {
-    pub(super) fn new(join: &[String]) -> Peers {
-        Peers { known: Known::new(join.iter().cloned()), ..Peers::default() }
+    pub(super) fn new(join: &[String], dialer: Dialer) -> Peers {
+        Peers { known: Known::new(join.iter().cloned()), dialer, ..Peers::default() }
     }
 
     /// The members that should not lead.
@@ -58,7 +60,7 @@ impl Peers {
 
     fn channel(&mut self, address: &str) -> Option<Channel> {
         if !self.channels.contains_key(address) {
-            self.channels.insert(address.to_string(), endpoint(address).ok()?.connect_lazy());
+            self.channels.insert(address.to_string(), self.dialer.lazy(&endpoint(address).ok()?));
         }
         self.channels.get(address).cloned()
     }

@@ -32,13 +32,13 @@ use skerry_scheduler::members::founding::Verdict;
 use skerry_scheduler::members::{Group, seat};
 use skerry_scheduler::persist::Storage;
 use skerry_scheduler::server::{Gateway, Scheduler, Tenure};
+use skerry_security::Security;
 use slog::{Logger, debug, info, warn};
 use tokio::net::TcpListener;
 use tokio::sync::{Notify, watch};
 use tokio::task::{JoinHandle, block_in_place};
 use tokio::time::{sleep, timeout};
 use tonic::service::Routes;
-use tonic::transport::server::TcpIncoming;
 
 use self::greetings::Peers;
 use self::replica::{Replica, open_log};
@@ -60,6 +60,7 @@ const RAFT_BYTES_MAX: usize = 64 << 20;
 /// A scheduler with its data. See the module docs.
 pub struct Member {
     config: SchedulerConfig,
+    security: Security,
     gateway: Arc<Gateway>,
     clock: Arc<MedianClock>,
     /// Distinguishes this process from earlier ones at its address.
@@ -90,14 +91,25 @@ pub struct Opened(Arc<Member>, Stage);
 
 impl Opened {
     /// Opens or creates the data in `path`. Blocks on the disk.
-    pub fn open(config: &SchedulerConfig, path: &Path, logger: Logger) -> Result<Opened> {
+    pub fn open(
+        config: &SchedulerConfig,
+        path: &Path,
+        security: &Security,
+        logger: Logger,
+    ) -> Result<Opened> {
+        let config = &SchedulerConfig { schemes: Some(security.schemes()), ..config.clone() };
         let (directory, engine) = open_data(path)?;
         let member = Arc::new(Member {
             config: config.clone(),
-            gateway: Gateway::new(config.clone(), config.advertised().to_string()),
+            security: security.clone(),
+            gateway: Gateway::new(
+                config.clone(),
+                config.advertised().to_string(),
+                security.clone(),
+            ),
             clock: MedianClock::new(Arc::new(SystemClock)),
             process: entropy(),
-            peers: Mutex::new(Peers::new(&config.join)),
+            peers: Mutex::new(Peers::new(&config.join, security.dialer())),
             grow: Notify::new(),
             news: Arc::default(),
             replica: OnceLock::new(),
@@ -144,7 +156,7 @@ impl Opened {
             member.replica.get().into_iter().for_each(Replica::expect_shutdown);
         };
         let serving = async {
-            let incoming = TcpIncoming::from(listener).with_nodelay(Some(true));
+            let incoming = member.security.accept(listener);
             let served = member.gateway.serve(incoming, routes, shutdown).await;
             member.has_served.send_replace(true);
             Ok(served?)

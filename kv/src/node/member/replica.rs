@@ -91,6 +91,7 @@ impl Replica {
             group_id,
             (id, config.advertised()),
             resolver.clone(),
+            member.security.dialer(),
             room.clone(),
             logger.clone(),
         );

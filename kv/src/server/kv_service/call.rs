@@ -18,6 +18,7 @@ use skerry_raftstore::time::{Clock as _, SystemClock};
 use tonic::metadata::MetadataMap;
 use tonic::{Request, Response, Status};
 
+use super::scope::{self, Keyed};
 use super::subjects::ClientRequest;
 use crate::error::{Error, WireError};
 use crate::metrics::Metrics;
@@ -73,13 +74,15 @@ impl<E> From<E> for Refused<E> {
 }
 
 impl<'a> Call<'a> {
-    /// Extracts the context and deadline from a request. Rejects a request for another cluster (id 0 matches any). A
-    /// request without a context names no store, so the storage rejects it later.
-    pub(super) fn open<T: ClientRequest>(
+    /// Extracts the context and deadline from a request. Rejects a request for another cluster (id 0 matches any), or
+    /// for keys that its sender may not use. A request without a context names no store, so the storage rejects it
+    /// later.
+    pub(super) fn open<T: ClientRequest + Keyed>(
         setup: &'a CallSetup,
         request: Request<T>,
     ) -> std::result::Result<(Call<'a>, T), Status> {
         let from_client = grpc_timeout(request.metadata());
+        scope::check(&request)?;
         let request = request.into_inner();
         let none = kvrpcpb::Context::default();
         let wire = request.context().unwrap_or(&none);

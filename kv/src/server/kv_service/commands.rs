@@ -8,6 +8,7 @@
 //! | UNKNOWN, DEADLINE_EXCEEDED | a write | none: the stream ends | retries, knowing that the write may be done |
 //! | DEADLINE_EXCEEDED | a read | `server_is_busy` | retries, perhaps elsewhere |
 //! | UNIMPLEMENTED | any | none: an empty response | knows that the command is unsupported |
+//! | PERMISSION_DENIED | any | `raft_entry_too_large` | gives up, and shows the message |
 //! | any other | any | message only | looks the region up and retries |
 //!
 //! The region error for an unknown outcome, `undetermined_result`, is not used. The Go client gives up on it, although
@@ -54,7 +55,10 @@ macro_rules! table {
             let begun = SystemClock.monotonic();
             let (name, code, cmd) = match command {
                 $(Command::$command(request) => {
-                    let answered = service.$method(Request::new(*request)).await;
+                    let answered = match as_call(service, concat!("/tikvpb.Tikv/", $name), *request) {
+                        Ok(request) => service.$method(request).await,
+                        Err(refusal) => Err(refusal),
+                    };
                     let refused = |error| {
                         $answer { region_error: Some(error), ..Default::default() }
                     };
@@ -114,6 +118,19 @@ table! {
     GetHealthFeedback Read "GetHealthFeedback" get_health_feedback GetHealthFeedbackResponse;
 }
 
+/// Checks the role of the stream's client for one command, and returns the request of the unary call.
+fn as_call<T>(service: &KvService, path: &str, command: T) -> Result<Request<T>, Status> {
+    let mut request = Request::new(command);
+    if let Some(caller) = &service.caller {
+        caller.check_command(path)?;
+        // Only then does the handler need it, and an extension costs an allocation.
+        if caller.scope().is_some() {
+            request.extensions_mut().insert(caller.clone());
+        }
+    }
+    Ok(request)
+}
+
 /// Converts a handler's result to its status code and its response on a stream.
 fn to_stream<R>(
     answered: Reply<R>,
@@ -139,6 +156,10 @@ fn region_error(kind: Kind, status: &Status) -> errorpb::Error {
         let reason = "deadline is exceeded".to_string();
         error.server_is_busy = Some(errorpb::ServerIsBusy { reason, ..Default::default() });
     }
+    if status.code() == Code::PermissionDenied {
+        // The only kind that clients pass on to the application without retrying.
+        error.raft_entry_too_large = Some(errorpb::RaftEntryTooLarge::default());
+    }
     error
 }
 
@@ -149,6 +170,7 @@ fn code_text(code: Code) -> &'static str {
         Code::Unknown => "2",
         Code::InvalidArgument => "3",
         Code::DeadlineExceeded => "4",
+        Code::PermissionDenied => "7",
         Code::Unimplemented => "12",
         Code::Unavailable => "14",
         Code::DataLoss => "15",

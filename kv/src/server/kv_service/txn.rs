@@ -20,6 +20,7 @@ use tonic::{Request, Response};
 use super::Reply;
 use super::call::{Call, CallSetup, Refused, finish, finish_txn};
 use super::past_waits::PastWaits;
+use super::scope::InScope;
 use super::txn_wire as wire;
 use crate::error::Refusal;
 use crate::mvcc::{Key, Version};
@@ -242,11 +243,13 @@ impl TxnCalls {
         &self,
         request: Request<PessimisticRollbackRequest>,
     ) -> Reply<PessimisticRollbackResponse> {
+        let caller = request.extensions().get().cloned();
         let (call, request) = Call::open(&self.setup, request)?;
         let (start_ts, for_update_ts) =
             (Ts::from(request.start_version), Ts::from(request.for_update_ts));
         let done = if request.keys.is_empty() {
-            let steps = PessimisticRollbackRegion::new(start_ts, for_update_ts);
+            let search = PessimisticRollbackRegion::new(start_ts, for_update_ts);
+            let steps = InScope { search, caller, keys_of: |it| &mut it.keys };
             call.read(self.store.walk(&call.context, steps)).await
         } else {
             let keys = self.store.keys().keys(&request.keys);
@@ -380,6 +383,7 @@ impl TxnCalls {
         &self,
         request: Request<ResolveLockRequest>,
     ) -> Reply<ResolveLockResponse> {
+        let caller = request.extensions().get().cloned();
         let (call, request) = Call::open(&self.setup, request)?;
         let (start_ts, commit_ts) =
             (Ts::from(request.start_version), Ts::from(request.commit_version));
@@ -390,7 +394,9 @@ impl TxnCalls {
             if ends.is_empty() {
                 ends.insert(start_ts, commit_ts);
             }
-            call.read(self.store.walk(&call.context, ResolveRegion::new(ends))).await
+            let search =
+                InScope { search: ResolveRegion::new(ends), caller, keys_of: |it| &mut it.keys };
+            call.read(self.store.walk(&call.context, search)).await
         } else {
             let keys = self.store.keys().keys(&request.keys);
             let command = keys.map(|keys| ResolveLite { keys, start_ts, commit_ts });

@@ -9,7 +9,7 @@ use tonic::transport::Channel;
 use super::harness::Served;
 use super::http::{send, tell};
 use crate::config::SchedulerConfig;
-use crate::server::{Gateway, Routes, TcpIncoming};
+use crate::server::{Gateway, Routes, Security};
 
 const HALT: &str = r#"{"halt-scheduling":true}"#;
 
@@ -85,10 +85,16 @@ async fn a_follower_checks_a_browser_and_the_leader_does_not_check_it_again() {
     let served = start().await;
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("bind");
     let address = listener.local_addr().expect("bound");
-    let follower = Gateway::new(SchedulerConfig::default(), "scheduler-2.internal:2379".into());
+    let follower = Gateway::new(
+        SchedulerConfig::default(),
+        "scheduler-2.internal:2379".into(),
+        Security::default(),
+    );
     follower.follow(1, Channel::from_shared(served.url()).expect("a URL").connect_lazy());
     tokio::spawn(async move {
-        follower.serve(TcpIncoming::from(listener), Routes::default(), std::future::pending()).await
+        follower
+            .serve(Security::default().accept(listener), Routes::default(), std::future::pending())
+            .await
     });
     let own = "Host: scheduler-2.internal:2379; Origin: http://scheduler-2.internal:2379; User-Agent: Mozilla/5.0";
     assert_eq!(status(address, own, "").await, 200);

@@ -17,10 +17,11 @@ use tokio::task::JoinHandle;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
 use tonic::transport::Channel;
+use tonic::transport::server::TcpIncoming;
 
 use crate::Result;
 use crate::config::SchedulerConfig;
-use crate::server::{Gateway, Scheduler, TcpIncoming, Tenure, advertised};
+use crate::server::{Gateway, Scheduler, Tenure, advertised};
 
 /// The timeout that keeps tests from hanging.
 const PATIENCE: Duration = Duration::from_secs(20);
@@ -67,6 +68,7 @@ impl Served {
         let gateway = Gateway::new(
             tenure.config.clone(),
             advertised(&tenure.config, &listener).expect("bound"),
+            Default::default(),
         );
         let incoming = TcpIncoming::from(listener).with_nodelay(Some(true));
         let served = tokio::spawn(scheduler.serve_through(gateway.clone(), incoming, async {

@@ -15,6 +15,7 @@ use crate::bench::keys::key_at;
 use crate::bench::target::System;
 use crate::cluster::Cluster;
 use crate::error::{Error, Result};
+use crate::security::dialer;
 
 /// High enough to list all regions.
 const REGIONS_MAX: i32 = 1 << 20;
@@ -72,7 +73,7 @@ pub(super) async fn leading_store(
     let is_written = |region: &skerry_proto::metapb::Region| {
         region.start_key <= last && (region.end_key.is_empty() || region.end_key > first)
     };
-    let scheduler = SchedulerClient::connect(schedulers).await?;
+    let scheduler = SchedulerClient::connect_with(schedulers, dialer()).await?;
     let mut led: BTreeMap<u64, u64> = BTreeMap::new();
     for region in scheduler.regions(b"", REGIONS_MAX).await? {
         if !region.region.as_ref().is_some_and(is_written) {

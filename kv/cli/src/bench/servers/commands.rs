@@ -14,6 +14,7 @@ use std::process::{Command, Stdio};
 use super::{ServerCommand, ServerSpec, free_ports};
 use crate::bench::{BATCH_SIZE_MAX, System};
 use crate::error::{Error, Result};
+use crate::security;
 
 /// The scheduler's name in the list of servers.
 pub(super) const SCHEDULER: &str = "scheduler";
@@ -56,6 +57,7 @@ fn this_program() -> Result<OsString> {
 fn with_paths(mut words: Vec<OsString>, directory: &Path, data: &str) -> Vec<OsString> {
     words.extend(["--config".into(), directory.join(SETTINGS).into_os_string()]);
     words.extend(["--data-dir".into(), directory.join(data).into_os_string()]);
+    words.extend(security::scratch_flags(directory));
     words
 }
 

@@ -19,7 +19,7 @@ impl SchedulerClient {
     pub fn learn(&self, address: &str) -> Option<usize> {
         let mut endpoints = self.endpoints.write().expect("no holder panics");
         endpoints.iter().position(|(known, _)| known == address).or_else(|| {
-            endpoints.push((address.to_string(), endpoint(address).ok()?.connect_lazy()));
+            endpoints.push((address.to_string(), self.dialer.lazy(&endpoint(address).ok()?)));
             Some(endpoints.len() - 1)
         })
     }

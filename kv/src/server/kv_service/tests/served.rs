@@ -35,8 +35,16 @@ async fn serve(service: KvService, config: ServerConfig) -> Served {
     let deadlocks = DeadlockService::new(Arc::new(|| false), stop.subscribe());
     let serving = tokio::spawn(async move {
         let stopped = async move { drop(stopped.wait_for(|stop| *stop).await) };
-        crate::server::serve(listener, service, deadlocks, &config, Metrics::new(None), stopped)
-            .await
+        crate::server::serve(
+            listener,
+            &Default::default(),
+            service,
+            deadlocks,
+            &config,
+            Metrics::new(None),
+            stopped,
+        )
+        .await
     });
     let client = TikvClient::connect(format!("http://{address}")).await.expect("it serves");
     Served { address, client, stop, serving }

@@ -1,0 +1,140 @@
+//! The flags for TLS, the refusal of open doors, and the dialer of this process.
+
+use std::ffi::OsString;
+use std::path::{Path, PathBuf};
+use std::sync::{Mutex, PoisonError};
+
+use clap::builder::BoolishValueParser;
+use clap::{Args, ValueEnum};
+use skerry_kv::config::Config;
+use skerry_kv::node::limits::raise_open_files;
+use skerry_raftstore::engine::directory::MANIFEST;
+use skerry_security::authority::{Folder, NODE};
+use skerry_security::{Dialer, Mode, Security, SecurityConfig};
+use slog::{Logger, warn};
+use tokio::net::TcpListener;
+
+use crate::error::{Error, Result};
+use crate::{cert, set};
+
+/// The environment variable that supplies the default for a client's `--certs`.
+pub(crate) const CERTS_VARIABLE: &str = "SKERRY_CERTS";
+
+/// The folder of certificates in the scratch directory of a benchmark or a demo.
+const SCRATCH_CERTS: &str = "certs";
+
+/// A command talks to one cluster at a time, and sets this before it does.
+static DIALER: Mutex<Option<Dialer>> = Mutex::new(None);
+
+#[derive(Debug, Args)]
+pub(crate) struct ServerFlags {
+    /// Use TLS, with this folder of `skerry cert create`
+    #[arg(long, value_name = "DIR")]
+    certs: Option<PathBuf>,
+    /// With --certs: whether plain connections still work; default `require`
+    #[arg(long, value_enum, value_name = "MODE", requires = "certs")]
+    tls_mode: Option<ModeFlag>,
+    /// Serve a new data directory beyond loopback without requiring TLS
+    #[arg(long, env = "SKERRY_INSECURE", value_parser = BoolishValueParser::new())]
+    insecure: bool,
+}
+
+/// The values of `--tls-mode`.
+#[derive(Clone, Copy, Debug, ValueEnum)]
+enum ModeFlag {
+    /// Take plain connections and TLS; dial plain.
+    Accept,
+    /// Take both; dial TLS.
+    Prefer,
+    /// Take and dial only TLS.
+    Require,
+}
+
+impl ServerFlags {
+    pub(crate) fn folder(&self) -> Option<Folder> {
+        self.certs.as_deref().map(Folder::at)
+    }
+
+    pub(crate) fn apply(&self, config: &mut SecurityConfig) {
+        if let Some(folder) = self.folder() {
+            config.use_folder(&folder, NODE.file);
+        }
+        let mode = self.tls_mode.map(|flag| match flag {
+            ModeFlag::Accept => Mode::Accept,
+            ModeFlag::Prefer => Mode::Prefer,
+            ModeFlag::Require => Mode::Require,
+        });
+        set(&mut config.mode, mode);
+        config.insecure |= self.insecure;
+    }
+}
+
+/// Opens the security of a server process, which from now on dials as a node.
+pub(crate) fn open(config: &Config, logger: &Logger) -> Result<Security> {
+    // An engine that finds no free file stops all writes.
+    let room = u32::try_from(raise_open_files() / 2).unwrap_or(u32::MAX);
+    let connections_max = config.security.connections_max.min(room);
+    let config = SecurityConfig { connections_max, ..config.security.clone() };
+    let security = Security::open(&config, logger.clone())?;
+    dial_with(security.dialer());
+    Ok(security)
+}
+
+/// Refuses to serve a new `directory` to a network without TLS. An existing one gets a warning, so that an upgrade
+/// stops no cluster.
+pub(crate) fn check_doors<'a>(
+    listeners: impl IntoIterator<Item = &'a TcpListener>,
+    directory: &Path,
+    config: &Config,
+    logger: &Logger,
+) -> Result<()> {
+    let mut addresses = listeners.into_iter().filter_map(|listener| listener.local_addr().ok());
+    let open = addresses.find(|address| !address.ip().to_canonical().is_loopback());
+    let SecurityConfig { insecure, .. } = config.security;
+    let is_settled = insecure || config.security.tls() == Some(Mode::Require);
+    let Some(address) = open.filter(|_| !is_settled) else { return Ok(()) };
+    let danger = format!(
+        "{address} is open to the network without TLS, so any machine there can read and destroy all data; require \
+         TLS (`skerry cert create HOST`, then --certs), or add --insecure"
+    );
+    if !directory.join(MANIFEST).exists() {
+        return Err(Error(danger));
+    }
+    warn!(logger, "{danger}");
+    Ok(())
+}
+
+/// Returns the scheme of the URLs to show to the user.
+pub(crate) fn scheme(config: &Config) -> &'static str {
+    if config.security.tls().is_some() { "https" } else { "http" }
+}
+
+pub(crate) fn dialer() -> Dialer {
+    DIALER.lock().unwrap_or_else(PoisonError::into_inner).clone().unwrap_or_default()
+}
+
+fn dial_with(dialer: Dialer) {
+    *DIALER.lock().unwrap_or_else(PoisonError::into_inner) = Some(dialer);
+}
+
+/// Dials TLS from now on, if there is a folder.
+pub(crate) fn dial_with_folder(certs: Option<&Path>) -> Result<()> {
+    dial_with(certs.map(Dialer::with_folder).transpose()?.unwrap_or_default());
+    Ok(())
+}
+
+/// Reads [`CERTS_VARIABLE`], for a command whose other flags decide whether it applies.
+pub(crate) fn certs_in_environment() -> Option<PathBuf> {
+    std::env::var_os(CERTS_VARIABLE).filter(|path| !path.is_empty()).map(PathBuf::from)
+}
+
+/// Makes certificates for the servers that this process starts in `scratch`, and dials with them.
+pub(crate) fn secure_scratch(scratch: &Path) -> Result<()> {
+    dial_with_folder(Some(cert::create(&scratch.join(SCRATCH_CERTS), &[], cert::DAYS)?.path()))
+}
+
+/// Returns the flags with which a server uses those certificates, if there are any.
+pub(crate) fn scratch_flags(scratch: &Path) -> Vec<OsString> {
+    let certs = scratch.join(SCRATCH_CERTS);
+    if certs.exists() { vec!["--certs".into(), certs.into()] } else { Vec::new() }
+}
