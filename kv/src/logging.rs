@@ -1,21 +1,18 @@
 //! Structured logs on stderr: one line per event, as text or JSON.
 //!
-//! User keys and values are logged only if the operator sets `log.redact = false`: call sites wrap them in
+//! User keys and values are logged only if the operator changes `log.redact`: call sites wrap them in
 //! [`Redacted`], which prints a question mark. Lines go through a bounded queue to one writer thread. If the terminal
 //! is too slow, lines are dropped and counted, so a request never waits for logging.
 
 use std::io::Write;
-use std::sync::atomic::{AtomicBool, Ordering};
 
 use serde::{Deserialize, Serialize};
+pub use skerry_proto::redaction::Redacted;
+use skerry_proto::redaction::Redaction;
 use slog::{Drain, KV, Key, Level, Logger, Never, OwnedKVList, Record};
 
 /// How many lines may wait for the writer thread; above that they are dropped and counted.
 const LINES_WAITING_MAX: usize = 4_096;
-
-/// Whether [`Redacted`] hides its bytes. Process-wide and set once before anything is logged, so it applies to all keys
-/// alike.
-static HIDE: AtomicBool = AtomicBool::new(true);
 
 /// The lowest severity that is logged.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -53,6 +50,20 @@ pub enum LogFormat {
     Json,
 }
 
+/// The values of `log.redact`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(untagged, expecting = "expected true, false or \"marker\"")]
+pub enum Redact {
+    Hide(bool),
+    Marker(Marker),
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Marker {
+    Marker,
+}
+
 /// The `[log]` section of the configuration.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case", deny_unknown_fields, default)]
@@ -62,12 +73,16 @@ pub struct LogConfig {
     /// Text or JSON.
     pub format: LogFormat,
     /// Whether keys and values of users are hidden.
-    pub redact: bool,
+    pub redact: Redact,
 }
 
 impl Default for LogConfig {
     fn default() -> LogConfig {
-        LogConfig { level: LogLevel::default(), format: LogFormat::default(), redact: true }
+        LogConfig {
+            level: LogLevel::default(),
+            format: LogFormat::default(),
+            redact: Redact::Hide(true),
+        }
     }
 }
 
@@ -80,7 +95,11 @@ pub struct Logging {
 
 /// Starts logging to stderr. Call once per process, before starting anything else.
 pub fn start(config: &LogConfig) -> Logging {
-    HIDE.store(config.redact, Ordering::SeqCst);
+    match config.redact {
+        Redact::Hide(true) => Redaction::Hidden.apply(),
+        Redact::Hide(false) => Redaction::Shown.apply(),
+        Redact::Marker(_) => Redaction::Marked.apply(),
+    }
     match config.format {
         LogFormat::Text => {
             let decorator = slog_term::TermDecorator::new().stderr().build();
@@ -103,18 +122,6 @@ where
         .build_with_guard();
     let filtered = slog::LevelFilter::new(queue, level.level()).ignore_res();
     Logging { logger: Logger::root(filtered, slog::o!()), _writer: writer }
-}
-
-/// A user key or value in a log line. Displays as `?` unless redaction is off.
-pub struct Redacted<'a>(pub &'a [u8]);
-
-impl std::fmt::Display for Redacted<'_> {
-    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        if HIDE.load(Ordering::Relaxed) {
-            return formatter.write_str("?");
-        }
-        write!(formatter, "{}", Escaped(self.0))
-    }
 }
 
 /// Displays bytes safely on a terminal: printable ASCII unchanged, backslashes doubled, everything else
@@ -210,17 +217,6 @@ impl slog::Serializer for JsonFields {
 mod tests {
     use super::*;
 
-    /// The only test that changes `HIDE`, so that tests do not race on it.
-    #[test]
-    fn keys_are_hidden_until_the_operator_asks() {
-        assert_eq!(Redacted(b"password").to_string(), "?");
-        HIDE.store(false, Ordering::SeqCst);
-        let shown = Redacted(b"pass\x00word").to_string();
-        HIDE.store(true, Ordering::SeqCst);
-        assert_eq!(shown, "pass\\x00word");
-        assert!(LogConfig::default().redact, "hiding is the default");
-    }
-
     #[test]
     fn escaping_leaves_nothing_that_a_terminal_would_obey() {
         let every_byte: Vec<u8> = (0..=255).collect();
@@ -233,7 +229,7 @@ mod tests {
     fn a_json_line_carries_level_message_and_typed_pairs() {
         let drain = std::sync::Arc::new(JsonLines::new(Vec::new()));
         let logger = Logger::root(std::sync::Arc::clone(&drain).fuse(), slog::o!("store" => 7u64));
-        slog::warn!(logger, "two\nlines"; "key" => %Redacted(b"secret"), "store" => 8u64);
+        slog::warn!(logger, "two\nlines"; "key" => %Escaped(b"a\0"), "store" => 8u64);
         drop(logger);
         let text = String::from_utf8(drain.output.lock().unwrap().clone()).unwrap();
         assert_eq!(
@@ -244,7 +240,7 @@ mod tests {
         let line: serde_json::Value = serde_json::from_str(&text).unwrap();
         assert_eq!(line["level"], "WARNING");
         assert_eq!(line["message"], "two\nlines");
-        assert_eq!(line["key"], "?");
+        assert_eq!(line["key"], r"a\x00");
         assert_eq!(line["store"], 8, "the pair of the record wins over the logger's");
     }
 }

@@ -18,6 +18,7 @@
 
 pub mod codec;
 pub mod error;
+pub mod redaction;
 pub mod region;
 pub mod types;
 

@@ -12,12 +12,12 @@ use std::fmt;
 use prost::bytes::Bytes;
 
 use crate::metapb::{Peer, PeerRole, Region, RegionEpoch};
+use crate::redaction::Redacted;
 use crate::types::{PeerId, RegionId, StoreId};
 
 /// A borrowed key range.
 ///
-/// Prints as `[a, b)`, with ∞ for an open end and everything but printable ASCII escaped. Keys are user data, so log a
-/// range only from code that applies redaction.
+/// Prints as `[a, b)`, with ∞ for an open end and the keys [`Redacted`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct KeyBounds<'a> {
     /// The first key of the range.
@@ -68,10 +68,10 @@ impl<'a> KeyBounds<'a> {
 
 impl fmt::Display for KeyBounds<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "[{}, ", self.start.escape_ascii())?;
+        write!(f, "[{}, ", Redacted(self.start))?;
         match self.end {
             [] => f.write_str("∞)"),
-            end => write!(f, "{})", end.escape_ascii()),
+            end => write!(f, "{})", Redacted(end)),
         }
     }
 }

@@ -10,7 +10,6 @@ use serde::{Deserialize, Serialize};
 use skerry_raftstore::config::{ByteSize, Check, Knob};
 
 use super::address::{host_of, is_address, is_every_interface, listed, port_of};
-use crate::logging::LogConfig;
 use crate::raw::RawLimits;
 use crate::storage::Permits;
 use crate::txn::TxnLimits;
@@ -382,19 +381,19 @@ const DISK_RESERVE: &str = "Size of the file `reserve` in a data directory, capp
 
 /// Returns one reference entry per field of `[log]`, in order.
 pub fn log_reference() -> Vec<Knob> {
-    let default = LogConfig::default();
     let knob = |name, default, description| Knob { section: "log", name, default, description };
     vec![
         knob("level", quoted("info"), LEVEL),
         knob("format", quoted("text"), FORMAT),
-        knob("redact", default.redact.to_string(), REDACT),
+        knob("redact", true.to_string(), REDACT),
     ]
 }
 
 const LEVEL: &str = "The minimum log level: `error`, `warn`, `info` or `debug`. A playground uses `warn` unless \
     this or `--log-level` is given.";
 const FORMAT: &str = "`text` for people or `json` for machines, one object per line.";
-const REDACT: &str = "Redacts user keys and values in the log. Turn it off only for debugging.";
+const REDACT: &str = "Hides keys and values of users in the log, in error texts and in `/status`. `false` shows them, \
+    and `\"marker\"` shows them between ‹ and ›, so that they can be removed before a log is passed on.";
 
 /// Requires `HOST:PORT`. Does not resolve the host, whose name may only exist later.
 fn address(check: &mut Check, name: &str, address: &str) {

@@ -11,6 +11,7 @@
 
 use bytes::Bytes;
 use skerry_proto::codec;
+use skerry_proto::redaction::Redacted;
 use skerry_proto::types::Ts;
 use skerry_raftstore::engine::KeyRange;
 use skerry_raftstore::keys;
@@ -97,8 +98,8 @@ pub fn split_version(version: &[u8]) -> Result<(&[u8], Ts)> {
 impl std::fmt::Debug for Key {
     fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self.user_key() {
-            Ok(user) => write!(formatter, "\"{}\"", user.escape_ascii()),
-            Err(_) => write!(formatter, "damaged key \"{}\"", self.0.escape_ascii()),
+            Ok(user) => write!(formatter, "\"{}\"", Redacted(&user)),
+            Err(_) => write!(formatter, "damaged key \"{}\"", Redacted(&self.0)),
         }
     }
 }

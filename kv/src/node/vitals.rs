@@ -4,7 +4,8 @@ use std::path::{Path, PathBuf, absolute};
 use std::sync::Arc;
 
 use serde_json::{Value, json};
-use skerry_proto::types::Ts;
+use skerry_proto::codec::{KeyMode, decode_bytes, keyspace_prefix};
+use skerry_proto::types::{KeyspaceId, Ts};
 use skerry_proto::{metapb, pdpb};
 use skerry_raftstore::engine::disk::{Disk, Reserve};
 use skerry_raftstore::engine::rocks::{FamilyStatistics, RocksEngine, Statistics};
@@ -16,12 +17,12 @@ use super::PROTOCOL_VERSION;
 use super::identity::StoreIdentity;
 use super::replicas::Replicas;
 use crate::config::{Config, ServerConfig};
-use crate::logging::Escaped;
+use crate::logging::{Escaped, Redacted};
 use crate::metrics::{self, Metrics, Reading};
 use crate::net::heartbeats::Vitals;
 use crate::net::reporter::Reporter;
 use crate::slow_score::slow_score;
-use crate::storage::{Room, Storage};
+use crate::storage::{ApiVersion, Room, Storage};
 use crate::txn::TxnStore;
 
 /// Lists the schedulers that a store has learned of, so that it can start while the configured ones are down.
@@ -122,8 +123,8 @@ impl StoreVitals {
         let peer_of = |peer: &metapb::Peer| json!({ "id": peer.id, "store_id": peer.store_id, "role": peer.role().as_str_name() });
         json!({
             "id": region.id,
-            "start_key": Escaped(&region.start_key).to_string(),
-            "end_key": Escaped(&region.end_key).to_string(),
+            "start_key": self.boundary(&region.start_key),
+            "end_key": self.boundary(&region.end_key),
             "version": region.epoch().version,
             "conf_version": region.epoch().conf_ver,
             "peer": peer,
@@ -131,6 +132,18 @@ impl StoreVitals {
             "leads": led.is_some(),
             "term": led.map(|(_, term)| term.get()),
         })
+    }
+
+    /// The bounds of keyspaces hold nothing of users, and `skerry scheduler --recover` needs them.
+    fn boundary(&self, key: &[u8]) -> String {
+        let prefix_bytes = keyspace_prefix(KeyMode::Raw, KeyspaceId::DEFAULT).len();
+        let is_of_keyspace = self.identity.api_version == ApiVersion::V2
+            && decode_bytes(key)
+                .is_ok_and(|(key, rest)| key.len() <= prefix_bytes && rest.is_empty());
+        match key.is_empty() || is_of_keyspace {
+            true => Escaped(key).to_string(),
+            false => Redacted(key).to_string(),
+        }
     }
 
     /// `/status`.
@@ -362,7 +375,6 @@ mod tests {
     use crate::node::VIEWS_TIMEOUT;
     use crate::node::{Link, Opened};
     use crate::raw::RawStore;
-    use crate::storage::ApiVersion;
     use crate::storage::tests::two_regions;
 
     /// The scheduler uses these values to decide whether to send replicas and clients here.

@@ -11,6 +11,7 @@
 
 use bytes::Bytes;
 use skerry_proto::kvrpcpb;
+use skerry_proto::redaction::Redacted;
 use skerry_proto::types::Ts;
 
 pub use kvrpcpb::write_conflict::Reason;
@@ -25,53 +26,53 @@ pub type Result<T> = std::result::Result<T, Error>;
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// Blocked by another transaction's lock.
-    #[error("key \"{}\" is locked by the transaction that began at {}", .key.escape_ascii(), .lock.start_ts)]
+    #[error("key \"{}\" is locked by the transaction that began at {}", Redacted(.key), .lock.start_ts)]
     Locked { key: Bytes, lock: Box<Lock> },
 
     /// Another transaction wrote the key first.
     #[error(
         "write conflict ({:?}) on key \"{}\": the transaction that began at {} met a record of {}, committed at {}",
-        .0.reason, .0.key.escape_ascii(), .0.start_ts, .0.conflict_start_ts, .0.conflict_commit_ts
+        .0.reason, Redacted(&.0.key), .0.start_ts, .0.conflict_start_ts, .0.conflict_commit_ts
     )]
     WriteConflict(Box<WriteConflict>),
 
     /// A key that must be absent exists.
-    #[error("key \"{}\" exists", .key.escape_ascii())]
+    #[error("key \"{}\" exists", Redacted(.key))]
     AlreadyExists { key: Bytes },
 
     /// The commit timestamp is below the lock's `min_commit_ts`, which readers may have relied on.
     #[error(
         "commit at {commit_ts} on key \"{}\" is refused: the lock promises not to commit before {min_commit_ts}",
-        .key.escape_ascii()
+        Redacted(.key)
     )]
     CommitTsExpired { key: Bytes, start_ts: Ts, commit_ts: Ts, min_commit_ts: Ts },
 
     /// The primary key has neither a lock nor a record of the transaction.
-    #[error("nothing is known of the transaction that began at {start_ts} at \"{}\"", .primary.escape_ascii())]
+    #[error("nothing is known of the transaction that began at {start_ts} at \"{}\"", Redacted(.primary))]
     TxnNotFound { start_ts: Ts, primary: Bytes },
 
     /// A commit found neither its lock nor its record.
-    #[error("key \"{}\" has no lock of the transaction that began at {start_ts}", .key.escape_ascii())]
+    #[error("key \"{}\" has no lock of the transaction that began at {start_ts}", Redacted(.key))]
     TxnLockNotFound { key: Bytes, start_ts: Ts },
 
     /// A rollback came after the commit.
-    #[error("the transaction that began at {start_ts} has committed key \"{}\" at {commit_ts}", .key.escape_ascii())]
+    #[error("the transaction that began at {start_ts} has committed key \"{}\" at {commit_ts}", Redacted(.key))]
     Committed { key: Bytes, start_ts: Ts, commit_ts: Ts },
 
     /// A prewrite did not find the pessimistic lock that it relies on.
-    #[error("the pessimistic lock on key \"{}\" of {start_ts} is gone: {reason}", .key.escape_ascii())]
+    #[error("the pessimistic lock on key \"{}\" of {start_ts} is gone: {reason}", Redacted(.key))]
     PessimisticLockNotFound { key: Bytes, start_ts: Ts, reason: &'static str },
 
     /// A transaction requested a pessimistic lock after it was committed or rolled back.
-    #[error("the transaction that began at {start_ts} is over at key \"{}\"", .key.escape_ascii())]
+    #[error("the transaction that began at {start_ts} is over at key \"{}\"", Redacted(.key))]
     TxnIsOver { key: Bytes, start_ts: Ts },
 
     /// The transaction's lock is not of the kind that the command expects.
-    #[error("the lock on key \"{}\" of {start_ts} is of another kind: {found:?}", .key.escape_ascii())]
+    #[error("the lock on key \"{}\" of {start_ts} is of another kind: {found:?}", Redacted(.key))]
     LockKindMismatch { key: Bytes, start_ts: Ts, found: LockKind },
 
     /// A shared lock cannot become exclusive while it has other holders.
-    #[error("key \"{}\" is shared with other transactions: its lock cannot become exclusive", .key.escape_ascii())]
+    #[error("key \"{}\" is shared with other transactions: its lock cannot become exclusive", Redacted(.key))]
     StillShared { key: Bytes },
 
     /// The transaction is older than the safe point, so versions that it needs may be gone.
@@ -105,11 +106,11 @@ pub enum Error {
     Deadlock(Vec<WaitsFor>),
 
     /// The client's assertion that a key does or does not exist is wrong.
-    #[error("assertion {:?} on key \"{}\" failed", .0.assertion, .0.key.escape_ascii())]
+    #[error("assertion {:?} on key \"{}\" failed", .0.assertion, Redacted(&.0.key))]
     AssertionFailed(Box<AssertionFailed>),
 
     /// The key asked about is not the primary key of the transaction that locks it.
-    #[error("key \"{}\" is not the primary key of its lock, \"{}\" is", .key.escape_ascii(), .lock.primary.escape_ascii())]
+    #[error("key \"{}\" is not the primary key of its lock, \"{}\" is", Redacted(.key), Redacted(&.lock.primary))]
     PrimaryMismatch { key: Bytes, lock: Box<Lock> },
 
     /// A request that can never be valid.

@@ -9,6 +9,7 @@ use bytes::Bytes;
 use serde_json::{Map, Value};
 use skerry_proto::metapb::Peer;
 use skerry_proto::pdpb::CheckPolicy;
+use skerry_proto::redaction::Redacted;
 use skerry_proto::types::{RegionId, StoreId};
 
 use super::{Cluster, Decision, invalid};
@@ -328,7 +329,7 @@ fn split(record: &RegionRecord, policy: CheckPolicy, keys: &[Bytes]) -> Result<T
             return Err(invalid("no keys to split at"));
         }
         if let Some(key) = keys.iter().find(outside) {
-            let (key, bounds) = (key.escape_ascii(), record.region.bounds());
+            let (key, bounds) = (Redacted(key), record.region.bounds());
             return Err(invalid(format!("key {key} does not split {} with {bounds}", record.id())));
         }
     }

@@ -9,6 +9,7 @@ use bytes::Bytes;
 use skerry_proto::eraftpb::ConfChangeType;
 use skerry_proto::metapb::{Peer, PeerRole};
 use skerry_proto::pdpb::{ChangePeer, CheckPolicy};
+use skerry_proto::redaction::Redacted;
 
 use crate::region_tree::RegionRecord;
 
@@ -189,8 +190,7 @@ impl fmt::Display for Order {
             }
             Order::Transfer(heir) => write!(formatter, "transfer leader to {}", name(heir)),
             Order::Split { policy: CheckPolicy::Usekey, keys } => {
-                let keys: Vec<String> =
-                    keys.iter().map(|it| it.escape_ascii().to_string()).collect();
+                let keys: Vec<String> = keys.iter().map(|it| Redacted(it).to_string()).collect();
                 write!(formatter, "split at {}", keys.join(" "))
             }
             Order::Split { .. } => formatter.write_str("split"),

@@ -1,0 +1,60 @@
+//! Keys and values of users in logs, error texts and status pages. Every crate shows them only through [`Redacted`].
+//!
+//! The setting is process-wide, because a text is often formatted long before it is logged. A process that logs sets it
+//! first (`kv/src/logging.rs`). One that does not, such as an application with the library, sees its own keys.
+
+use std::fmt;
+use std::sync::atomic::{AtomicU8, Ordering};
+
+static CURRENT: AtomicU8 = AtomicU8::new(Redaction::Shown as u8);
+
+/// How [`Redacted`] displays its bytes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Redaction {
+    /// As ASCII with escapes, so that nothing in a key can move the cursor or break a line.
+    Shown,
+    /// The same between `‹` and `›`, which cannot occur inside, so that a tool can remove it later.
+    Marked,
+    /// As a question mark.
+    Hidden,
+}
+
+impl Redaction {
+    /// Makes this the setting of the process.
+    pub fn apply(self) {
+        CURRENT.store(self as u8, Ordering::SeqCst);
+    }
+
+    fn write(self, bytes: &[u8], output: &mut impl fmt::Write) -> fmt::Result {
+        match self {
+            Redaction::Shown => write!(output, "{}", bytes.escape_ascii()),
+            Redaction::Marked => write!(output, "‹{}›", bytes.escape_ascii()),
+            Redaction::Hidden => output.write_str("?"),
+        }
+    }
+}
+
+/// A user's key or value in a text.
+pub struct Redacted<'a>(pub &'a [u8]);
+
+impl fmt::Display for Redacted<'_> {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let all = [Redaction::Shown, Redaction::Marked, Redaction::Hidden];
+        all[usize::from(CURRENT.load(Ordering::Relaxed))].write(self.0, formatter)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_key_cannot_break_a_line_or_end_its_marker() {
+        let texts = [Redaction::Shown, Redaction::Marked, Redaction::Hidden].map(|redaction| {
+            let mut text = String::new();
+            redaction.write("a›\n".as_bytes(), &mut text).unwrap();
+            text
+        });
+        assert_eq!(texts, [r"a\xe2\x80\xba\n", r"‹a\xe2\x80\xba\n›", "?"]);
+    }
+}
