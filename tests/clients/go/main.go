@@ -36,7 +36,10 @@ func main() {
 	defer cancel()
 	addresses := []string{os.Args[1]}
 	began := time.Now()
-	raw, err := rawkv.NewClient(ctx, addresses, config.Security{})
+	// Without these variables the paths are empty, which means no TLS.
+	security := config.NewSecurity(os.Getenv("CA_PATH"), os.Getenv("CERT_PATH"), os.Getenv("KEY_PATH"), nil)
+	config.UpdateGlobal(func(all *config.Config) { all.Security = security })
+	raw, err := rawkv.NewClient(ctx, addresses, security)
 	must(err)
 	txn, err := txnkv.NewClient(addresses)
 	must(err)

@@ -28,6 +28,7 @@ mod power_loss;
 mod program;
 mod protocol;
 mod replication;
+mod security;
 mod settings;
 mod slow_log;
 mod stale_reads;

@@ -41,6 +41,13 @@ pub(super) const LISTED: &[(&str, Care)] = &[
     ("skerry ctl scheduler members transfer ...", Understood(GROUP)),
     ("skerry ctl scheduler members priority ...", Understood(GROUP)),
     ("skerry ctl scheduler members remove ...", Understood(GROUP)),
+    (
+        "skerry ctl --certs certs health",
+        Understood("tests/tests/processes/security/clients.rs runs it"),
+    ),
+    ("skerry cert create HOST", After("HOST=localhost")),
+    ("skerry cert issue shop", After("skerry cert create")),
+    ("skerry cert revoke certs/shop.crt", After("skerry cert create; skerry cert issue shop")),
     ("skerry ctl store offline ID", After("ID=$SPARE")),
     ("skerry ctl store cancel-offline ID", After("skerry ctl store offline $ID --no-wait")),
     ("skerry ctl store offline ID --destroyed", Understood(SILENT)),

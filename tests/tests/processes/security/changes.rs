@@ -1,0 +1,165 @@
+//! Certificates, the authority and the mode change under load, and no call fails.
+
+use skerry_security::authority::Subject;
+use skerry_tests::process::{Addresses, Process};
+
+use super::*;
+
+/// Returns three nodes, each a store and a member of the schedulers.
+fn nodes(ground: &Ground) -> Vec<Launch> {
+    let all = [(); 3].map(|()| Addresses::free());
+    let join = all.map(|it| it.scheduler.to_string()).join(",");
+    let node = |ports: Addresses| {
+        Launch::of("node")
+            .with("--join", &join)
+            .with("--addr", ports.scheduler.to_string())
+            .with("--store-addr", ports.store.to_string())
+            .with("--status-addr", ports.status.to_string())
+            .with("--data-dir", ground.path(&ports.store.port().to_string()))
+            .at(ports)
+    };
+    all.map(node).into()
+}
+
+fn start_all(launches: &[Launch]) -> Vec<Process> {
+    let mut processes: Vec<_> = launches.iter().map(|launch| launch.start_until("")).collect();
+    processes.iter_mut().for_each(|process| drop(process.next_line()));
+    processes
+}
+
+/// Waits until any one node may stop.
+async fn until_whole(dialer: &Dialer, scheduler: SocketAddr) {
+    until_async("all have three voters", async || {
+        let page = async |path: &str| {
+            let (_, text) = ask(dialer, scheduler, &format!("GET /pd/api/v1/{path}")).await.ok()?;
+            serde_json::from_str::<serde_json::Value>(text.split_once("\r\n\r\n")?.1).ok()
+        };
+        let (members, regions) = (page("health").await?, page("regions").await?);
+        let is_voter = |it: &&serde_json::Value| it["health"] == true && it["role"] != "learner";
+        let is_whole = |it: &serde_json::Value| {
+            let peers = it["peers"].as_array().into_iter().flatten();
+            peers.filter(|peer| peer["role_name"] == "Voter").count() == 3
+        };
+        let has_members = members.as_array()?.iter().filter(is_voter).count() == 3;
+        (has_members && regions["regions"].as_array()?.iter().all(is_whole)).then_some(())
+    })
+    .await;
+}
+
+const QUICK: &str = "[server]\nstore-heartbeat-interval-ms = 200\nregion-heartbeat-interval-ms = 500\n\
+                     [security]\nreload-interval-ms = 20\n";
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn tls_is_turned_on_and_off_again_by_rolling_restarts() {
+    let ground = Ground::new();
+    let (certs, plain) = (Certs::create(&ground, "certs"), nodes(&ground));
+    let scheduler = plain[0].addresses().scheduler;
+    let mut processes = start_all(&plain);
+    until_whole(&Dialer::default(), scheduler).await;
+    let mut load = Load::start(scheduler, Dialer::default()).await;
+    // Each mode, and whether the clients use TLS while the nodes change to it.
+    let up = [("accept", false), ("prefer", false), ("require", true)];
+    let down = [("prefer", true), ("accept", false), ("", false)];
+    let (mut had_tls, mut rounds) = (false, 0);
+    for (mode, has_tls) in up.into_iter().chain(down) {
+        let dialer = if has_tls { certs.dialer("client") } else { Dialer::default() };
+        if std::mem::replace(&mut had_tls, has_tls) != has_tls {
+            rounds +=
+                std::mem::replace(&mut load, Load::start(scheduler, dialer).await).finish().await;
+        }
+        for launch in &plain {
+            processes.remove(0).stop().assert_clean();
+            let secured = certs.secure(launch.clone(), QUICK).with("--tls-mode", mode);
+            processes.push(if mode.is_empty() { launch.start() } else { secured.start() });
+            let admin = if has_tls { certs.dialer("admin") } else { Dialer::default() };
+            until_whole(&admin, launch.addresses().scheduler).await;
+            load.advance().await;
+        }
+        let works = async |dialer| call(&dialer, scheduler, "/pdpb.PD/GetMembers").await.is_some();
+        assert_eq!(works(Dialer::default()).await, mode != "require", "plain in {mode:?}");
+        assert_eq!(works(certs.dialer("client")).await, !mode.is_empty(), "TLS in {mode:?}");
+    }
+    println!("{} rounds without a failed call", rounds + load.finish().await);
+}
+
+/// Replaces a file at once.
+fn install(path: std::path::PathBuf, sources: &[std::path::PathBuf]) {
+    let text: String =
+        sources.iter().map(|it| std::fs::read_to_string(it).expect("it is there")).collect();
+    let unfinished = path.with_extension("new");
+    std::fs::write(&unfinished, text)
+        .and_then(|()| std::fs::rename(unfinished, path))
+        .expect("it is ours");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn fifty_rotations_and_a_new_authority_fail_no_call() {
+    let ground = Ground::new();
+    let (certs, next) = (Certs::create(&ground, "certs"), Certs::create(&ground, "next"));
+    let launches: Vec<_> = nodes(&ground).into_iter().map(|it| certs.secure(it, QUICK)).collect();
+    let (scheduler, _processes) = (launches[0].addresses().scheduler, start_all(&launches));
+    until_whole(&certs.dialer("admin"), scheduler).await;
+    let client = certs.dialer("client");
+    let mut load = Load::start(scheduler, client.clone()).await;
+    let until_shown = async |days_min: u64| {
+        let ports = launches
+            .iter()
+            .map(Launch::addresses)
+            .flat_map(|it| [it.scheduler, it.store, it.status]);
+        let (watcher, least) =
+            (certs.dialer("metrics"), Subject::client("", days_min - 1).valid_s.end);
+        for port in ports {
+            let is_new = async || {
+                watcher.server_expiry_s(&port.to_string()).await.filter(|end| *end > least)
+            };
+            until_async("the port shows the new certificate", is_new).await;
+        }
+    };
+    for days in 400..450 {
+        certs.authority.issue_roles(&[], days).expect("they are issued");
+        until_shown(days).await;
+        load.advance().await;
+    }
+
+    // 1. All trust both authorities. 2. All get certificates of the new one. 3. All forget the old one.
+    let (here, there, old) = (&certs.folder, &next.folder, certs.folder.authority());
+    let reloads = async || {
+        let (mut all, watcher) = (Vec::new(), certs.dialer("metrics"));
+        for launch in &launches {
+            all.push(metric(&watcher, launch.addresses().status, RELOADS).await);
+        }
+        all
+    };
+    let before = reloads().await;
+    install(here.ca(), &[old.ca(), there.ca()]);
+    let all_reloaded =
+        async || reloads().await.iter().zip(&before).all(|(now, then)| now > then).then_some(());
+    until_async("all nodes trust both", all_reloaded).await;
+    next.authority.issue_roles(&[], 500).expect("they are issued");
+    for holder in ["node", "client", "metrics"] {
+        install(here.key(holder), &[there.key(holder)]);
+        install(here.cert(holder), &[there.cert(holder)]);
+    }
+    until_shown(500).await;
+    let renewed = next.dialer("client").expiries_s().map(|(own, _)| own);
+    let has_renewed = async || (client.expiries_s().map(|(own, _)| own) == renewed).then_some(());
+    until_async("the client has its new certificate", has_renewed).await;
+    load.advance().await;
+    let outdated = certs.dialer("admin");
+    assert!(ask(&outdated, scheduler, "GET /health").await.is_ok());
+    install(here.ca(), &[there.ca()]);
+    install(here.crl(), &[there.crl()]);
+    for launch in &launches {
+        let status = launch.addresses().status;
+        // The connections between the nodes were made with the first certificates.
+        let has_cut = async || {
+            (refusals(&next.dialer("metrics"), status, "authority").await > 0).then_some(())
+        };
+        until_async("connections of the old authority are cut", has_cut).await;
+        assert!(ask(&outdated, status, "GET /status").await.is_err());
+    }
+    until_whole(&next.dialer("admin"), scheduler).await;
+    println!("{} rounds without a failed call", load.finish().await);
+}
+
+const RELOADS: &str = "skerry_certificate_reloads_total{result=\"ok\"}";

@@ -1,0 +1,137 @@
+//! Twelve bad peers at six doors: each is refused and counted, while good clients work.
+
+use std::process::Command;
+
+use skerry_security::authority::{DAY_S, Subject};
+use tokio::net::TcpStream;
+
+use super::*;
+
+/// A port, a request there that needs more than a client's role, and the page of the process that counts.
+#[derive(Clone, Copy, Debug)]
+struct Door {
+    address: SocketAddr,
+    /// A gRPC path, or an HTTP method and path.
+    request: &'static str,
+    page: SocketAddr,
+}
+
+enum Peer {
+    Dialing(Dialer),
+    WithoutCertificate,
+    Sending(Vec<u8>),
+}
+
+impl Door {
+    /// Whether a handler has answered.
+    async fn lets_in(&self, peer: &Peer, certs: &Certs) -> bool {
+        match peer {
+            Peer::Dialing(dialer) if self.request.starts_with('/') => {
+                call(dialer, self.address, self.request)
+                    .await
+                    .is_some_and(|code| code != Code::PermissionDenied)
+            }
+            Peer::Dialing(dialer) => {
+                ask(dialer, self.address, self.request).await.is_ok_and(|(status, _)| status != 403)
+            }
+            Peer::WithoutCertificate => {
+                let path = self.request.rsplit(' ').next().expect("a path");
+                let mut curl = Command::new("curl");
+                curl.args(["--noproxy", "*", "--cacert"]).arg(certs.folder.ca());
+                curl.arg(format!("https://{}{path}", self.address));
+                curl.output().expect("curl is installed").status.success()
+            }
+            Peer::Sending(bytes) => {
+                let mut socket = TcpStream::connect(self.address).await.expect("it listens");
+                socket.write_all(bytes).await.expect("it reads");
+                const ALERT: u8 = 0x15;
+                socket.read_u8().await.is_ok_and(|first| first != ALERT)
+            }
+        }
+    }
+}
+
+/// A ClientHello of TLS 1.1, with one cipher suite of that version.
+fn hello_of_tls_1_1() -> Vec<u8> {
+    let hello = [&[3, 2][..], &[7; 32], &[0, 0, 2, 0xc0, 0x09, 1, 0]].concat();
+    let length = hello.len() as u8;
+    [&[0x16, 3, 1, 0, length + 4, 1, 0, 0, length][..], &hello].concat()
+}
+
+/// Returns each peer with the reason under which it must be counted.
+fn bad_peers(ground: &Ground, certs: &Certs) -> Vec<(&'static str, Peer)> {
+    let node = Subject::client("skerry-node", 1);
+    let with = |file, subject: Subject| {
+        certs.authority.issue(file, &subject).expect("it is issued");
+        Peer::Dialing(certs.dialer(file))
+    };
+    let revoked = with("revoked", node.clone());
+    let revoke = Launch::of("cert").argument("revoke").argument(certs.folder.cert("revoked"));
+    revoke.with("--dir", certs.folder.path()).run_to_end().assert_clean();
+    let other = Certs::create(ground, "other").folder;
+    let foreign = Dialer::with_files(certs.folder.ca(), other.cert("node"), other.key("node"));
+    let (start, end) = (node.valid_s.start, node.valid_s.end);
+    let server = Subject { is_client: false, hosts: vec!["localhost".into()], ..node.clone() };
+    vec![
+        ("plain", Peer::Dialing(Dialer::default())),
+        ("no-certificate", Peer::WithoutCertificate),
+        ("authority", Peer::Dialing(foreign.expect("its files"))),
+        ("expired", with("old", Subject { valid_s: start - DAY_S..start, ..node.clone() })),
+        ("not-yet-valid", with("early", Subject { valid_s: end..end + DAY_S, ..node.clone() })),
+        ("usage", with("server", server)),
+        ("name", with("stranger", Subject::client("stranger", 1))),
+        ("name", with("similar", Subject::client("not-skerry-node", 1))),
+        ("revoked", revoked),
+        ("protocol", Peer::Sending(hello_of_tls_1_1())),
+        ("role", Peer::Dialing(certs.dialer("client"))),
+        ("silent", Peer::Sending(hello_of_tls_1_1()[..20].to_vec())),
+    ]
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn twelve_bad_peers_are_refused_and_counted_at_six_doors() {
+    let ground = Ground::new();
+    let certs = Certs::create(&ground, "certs");
+    let peers = bad_peers(&ground, &certs);
+    let config = "[security]\nhandshake-timeout-ms = 3000\n";
+    let processes = certs.secure(ground.scheduler(), config).start();
+    let processes =
+        [certs.secure(ground.server(processes.addresses().scheduler), config).start(), processes];
+    let skerry_tests::process::Addresses { scheduler, store, status } = processes[0].addresses();
+    let doors = [
+        (store, "/tikvpb.Tikv/UnsafeDestroyRange", status),
+        (store, "/tikvpb.Tikv/BatchRaft", status),
+        (store, "/tikvpb.Tikv/Snapshot", status),
+        (scheduler, "/pdpb.PD/PutStore", scheduler),
+        (scheduler, "POST /pd/api/v1/config", scheduler),
+        (status, "GET /status", status),
+    ];
+    let doors = doors.map(|(address, request, page)| Door { address, request, page });
+    let (mut load, watcher) =
+        (Load::start(scheduler, certs.dialer("client")).await, certs.dialer("metrics"));
+    for door in doors {
+        assert!(door.lets_in(&Peer::Dialing(certs.dialer("node")), &certs).await, "{door:?}");
+    }
+    let mut cases = 0;
+    for (reason, peer) in &peers {
+        let count = async |page| refusals(&watcher, page, reason).await;
+        let before = [count(status).await, count(scheduler).await];
+        let tried = doors.iter().map(async |door| {
+            assert!(!door.lets_in(peer, &certs).await, "{reason} at {door:?}");
+        });
+        cases += futures_util::future::join_all(tried).await.len();
+        for (page, before) in [status, scheduler].into_iter().zip(before) {
+            let expected = doors.iter().filter(|door| door.page == page).count() as u64;
+            let counted = async || (count(page).await >= before + expected).then_some(());
+            until_async(&format!("{reason} is counted at {page}"), counted).await;
+        }
+        load.advance().await;
+    }
+    println!("{cases} cases were refused, beside {} good rounds", load.finish().await);
+    assert_eq!(cases, 72);
+    for process in processes {
+        let ended = process.stop();
+        ended.assert_clean();
+        assert!(ended.stderr.contains("the certificate \"stranger\" has no role"), "{ended:#?}");
+    }
+}

@@ -1,0 +1,183 @@
+//! What each role may do, also inside a stream and through a follower; limited clients; the audit log.
+
+use skerry_client::grpc::{SchedulerClient, Transport};
+use skerry_client::{Error, Scan};
+use skerry_proto::kvrpcpb::*;
+use skerry_proto::tikvpb::batch_commands_request::request::Cmd;
+use skerry_proto::tikvpb::tikv_client::TikvClient;
+use skerry_proto::tikvpb::{BatchCommandsRequest, batch_commands_request};
+
+use super::*;
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn each_role_gets_its_own_at_every_member_and_admins_are_logged() {
+    let ground = Ground::new();
+    let certs = Certs::create(&ground, "certs");
+    let first = format!("127.0.0.1:{}", skerry_tests::process::free_ports(3));
+    let launch = ground.playground().with("--schedulers", "3").with("--scheduler-addr", &first);
+    let process = certs.secure(launch, "[log]\nlevel = 'info'\n").start();
+    let first: SocketAddr = first.parse().expect("an address");
+    let members = [0, 1, 2].map(|number| SocketAddr::new(first.ip(), first.port() + number));
+    let table = [
+        ("GET /pd/api/v1/members", "node admin client metrics"),
+        ("GET /pd/api/v1/stores", "node admin metrics"),
+        ("DELETE /pd/api/v1/operators", "node admin"),
+        ("/pdpb.PD/Tso", "node admin client"),
+        ("/pdpb.PD/UpdateGCSafePoint", "node admin"),
+        ("/memberpb.Members/Join", "node"),
+        ("GET /pdpb.PD/AllocID", "node"),
+    ];
+    for member in members {
+        for (request, allowed) in table {
+            for holder in ["node", "admin", "client", "metrics"] {
+                let dialer = certs.dialer(holder);
+                let is_denied = match request.starts_with('/') {
+                    true => call(&dialer, member, request).await == Some(Code::PermissionDenied),
+                    false => ask(&dialer, member, request).await.expect("a response").0 == 403,
+                };
+                assert_eq!(is_denied, !allowed.contains(holder), "{holder}: {request} at {member}");
+            }
+        }
+        let node = certs.dialer("node");
+        assert_eq!(call(&node, member, "/pdpb.PD/New").await, Some(Code::Unimplemented));
+        assert!(refusals(&node, member, "path").await > 0);
+        certs.ctl(member, "config set max-replicas 5").assert_clean();
+    }
+    let log = process.stop().stderr;
+    let audit = log
+        .lines()
+        .filter(|line| line.contains("audit: answered") && line.contains("skerry-admin"));
+    let changes = audit.filter(|line| line.contains("max-replicas") && line.contains("200 OK"));
+    assert_eq!(changes.count(), 3, "{log}");
+}
+
+/// Sends commands in one frame. Returns the text of each response, in their order.
+async fn streamed(dialer: &Dialer, store: SocketAddr, commands: Vec<Cmd>) -> Vec<String> {
+    let request_ids: Vec<u64> = (0..commands.len() as u64).collect();
+    let mut texts = vec![String::new(); commands.len()];
+    let requests =
+        commands.into_iter().map(|cmd| batch_commands_request::Request { cmd: Some(cmd) });
+    let frame =
+        BatchCommandsRequest { requests: requests.collect(), request_ids, ..Default::default() };
+    let stream =
+        TikvClient::new(channel(dialer, store)).batch_commands(tokio_stream::once(frame)).await;
+    let mut stream = stream.expect("a client may open it").into_inner();
+    while let Some(frame) = stream.message().await.expect("the stream ends well") {
+        for (id, response) in frame.request_ids.iter().zip(frame.responses) {
+            texts[*id as usize] = format!("{response:?}");
+        }
+    }
+    texts
+}
+
+const LIMITS: &str = "[security]\nlimited-clients = [\
+    { name = 'shop', start = 'shop/', end = 'shop0' }, { name = 'tenant', keyspace = 0 }, \
+    { name = 'neighbour', keyspace = 1 }]\n";
+
+fn issue(certs: &Certs, name: &str) -> Dialer {
+    let issue =
+        Launch::of("cert").argument("issue").argument(name).with("--dir", certs.folder.path());
+    issue.run_to_end().assert_clean();
+    certs.dialer(name)
+}
+
+#[track_caller]
+fn assert_outside<T: std::fmt::Debug>(result: Result<T, Error>) {
+    assert!(
+        matches!(&result, Err(Error::Invalid(text)) if text.contains("limited to other keys")),
+        "{result:?}"
+    );
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_limited_client_stays_in_its_range_in_calls_and_in_streams() {
+    let ground = Ground::new();
+    let certs = Certs::create(&ground, "certs");
+    let (shop, process) =
+        (issue(&certs, "shop"), certs.secure(ground.playground(), LIMITS).start());
+    let scheduler = [process.addresses().scheduler.to_string()];
+    let scheduler =
+        Arc::new(SchedulerClient::connect_with(&scheduler, shop.clone()).await.expect("a cluster"));
+    let reversed = |prefix| Scan { reverse: true, ..Scan::prefix(prefix) };
+    for transport in [Transport::CALLS, Transport::STREAM] {
+        let client = Client::over_grpc(scheduler.clone(), transport).await.expect("a cluster");
+        client.put("shop/a", "1").await.expect("its own key");
+        for key in ["shop", "shop0", "bank/a"] {
+            assert_outside(client.put(key, "1").await);
+            assert_outside(client.get(key).await);
+        }
+        for own in [Scan::prefix("shop/"), reversed("shop/")] {
+            assert_eq!(client.scan(&own).await.expect("its own range").len(), 1);
+        }
+        for wider in [Scan::default(), Scan::prefix("shop"), reversed("shop")] {
+            assert_outside(client.scan(&wider).await);
+        }
+        let mut txn = client.begin().await.expect("a timestamp");
+        txn.put("shop/a", "1").expect("it is buffered");
+        txn.commit().await.expect("its own key");
+    }
+    let mutations = vec![Mutation { key: "shop/a".into(), ..Default::default() }];
+    let commands = vec![
+        Cmd::RawGet(Box::new(RawGetRequest { key: "shop/a".into(), ..Default::default() })),
+        Cmd::Gc(Box::default()),
+        Cmd::Prewrite(Box::new(PrewriteRequest {
+            mutations,
+            primary_lock: "bank/a".into(),
+            ..Default::default()
+        })),
+    ];
+    let texts = streamed(&shop, process.addresses().store, commands).await;
+    assert!(!texts[0].contains("certificate"), "{texts:?}");
+    assert!(
+        texts[1].contains("lacks the role admin") && texts[2].contains("limited to other keys"),
+        "{texts:?}"
+    );
+    certs.ctl(process.addresses().scheduler, "raw get bank/a").assert_failed(&[]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_limited_client_resolves_only_its_own_locks_of_a_region() {
+    let ground = Ground::new();
+    let certs = Certs::create(&ground, "certs");
+    let shop = issue(&certs, "shop");
+    let process = certs.secure(ground.playground(), &format!("{LIMITS}mode = 'accept'\n")).start();
+    let leader =
+        skerry_tests::client::Leader::of(process.addresses().scheduler, b"a", ApiVersion::V1).await;
+    let skerry_tests::client::Leader { mut store, context, .. } = leader.expect("a leader");
+    let (context, start_version) = (Some(context), 5);
+    let mutations = ["bank/a", "shop/a"].map(|key| Mutation {
+        key: key.into(),
+        value: "v".into(),
+        ..Default::default()
+    });
+    let prewrite = PrewriteRequest {
+        context: context.clone(),
+        mutations: mutations.into(),
+        primary_lock: "bank/a".into(),
+        start_version,
+        ..Default::default()
+    };
+    store.kv_prewrite(prewrite).await.expect("two locks");
+    let resolve =
+        ResolveLockRequest { context: context.clone(), start_version, ..Default::default() };
+    let mut limited = TikvClient::new(channel(&shop, process.addresses().store));
+    limited.kv_resolve_lock(resolve).await.expect("it names no key");
+    let scan = ScanLockRequest { context, max_version: 9, ..Default::default() };
+    let locks = store.kv_scan_lock(scan).await.expect("a scan").into_inner().locks;
+    assert_eq!(Vec::from_iter(locks.into_iter().map(|lock| lock.key)), ["bank/a"]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_client_of_one_keyspace_has_all_of_it_and_nothing_of_the_next() {
+    let ground = Ground::new();
+    let certs = Certs::create(&ground, "certs");
+    let (tenant, neighbour) = (issue(&certs, "tenant"), issue(&certs, "neighbour"));
+    let process = certs.secure(ground.playground().with("--api-version", "2"), LIMITS).start();
+    let scheduler = process.addresses().scheduler;
+    Load::start(scheduler, tenant.clone()).await.finish().await;
+    assert_eq!(
+        connect(scheduler, tenant).await.scan(&Scan::default()).await.expect("its keyspace").len(),
+        2
+    );
+    assert_outside(connect(scheduler, neighbour).await.scan(&Scan::default()).await);
+}
