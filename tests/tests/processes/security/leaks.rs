@@ -96,7 +96,7 @@ async fn everything_said(ground: &Ground, redact: &str) -> String {
     first.kill();
 
     // Two more stores get their replicas by snapshots.
-    let second = launch.start();
+    let second = launch.with("--stores", "3").start();
     ctl(scheduler, "raw put canary-key canary-again").assert_clean();
     said.extend(["/status", "/config", "/metrics"].map(|path| client::http(status, "GET", path).1));
     said.push(second.stop().stderr);
