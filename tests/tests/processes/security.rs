@@ -115,7 +115,16 @@ struct Load {
 
 impl Load {
     async fn start(scheduler: SocketAddr, dialer: Dialer) -> Load {
-        let client = connect(scheduler, dialer).await;
+        Load::of(connect(scheduler, dialer).await)
+    }
+
+    /// Repeats a raw write whose response was lost, as other clients do: a store that stops leaves some unread.
+    async fn start_repeating(scheduler: SocketAddr, dialer: Dialer) -> Load {
+        let options = Options { timeout: PATIENCE, repeat_raw_writes: true, ..Options::default() };
+        Load::of(connect(scheduler, dialer).await.with_options(options))
+    }
+
+    fn of(client: Client) -> Load {
         let mut load =
             Load { rounds: Arc::default(), is_over: Arc::default(), tasks: JoinSet::new() };
         for _ in 0..2 {

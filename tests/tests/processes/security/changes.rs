@@ -56,7 +56,7 @@ async fn tls_is_turned_on_and_off_again_by_rolling_restarts() {
     let scheduler = plain[0].addresses().scheduler;
     let mut processes = start_all(&plain);
     until_whole(&Dialer::default(), scheduler).await;
-    let mut load = Load::start(scheduler, Dialer::default()).await;
+    let mut load = Load::start_repeating(scheduler, Dialer::default()).await;
     // Each mode, and whether the clients use TLS while the nodes change to it.
     let up = [("accept", false), ("prefer", false), ("require", true)];
     let down = [("prefer", true), ("accept", false), ("", false)];
@@ -64,8 +64,9 @@ async fn tls_is_turned_on_and_off_again_by_rolling_restarts() {
     for (mode, has_tls) in up.into_iter().chain(down) {
         let dialer = if has_tls { certs.dialer("client") } else { Dialer::default() };
         if std::mem::replace(&mut had_tls, has_tls) != has_tls {
-            rounds +=
-                std::mem::replace(&mut load, Load::start(scheduler, dialer).await).finish().await;
+            rounds += std::mem::replace(&mut load, Load::start_repeating(scheduler, dialer).await)
+                .finish()
+                .await;
         }
         for launch in &plain {
             processes.remove(0).stop().assert_clean();
