@@ -15,8 +15,9 @@ const SYNC: Duration = Duration::from_millis(700);
 
 /// Starts a playground that logs JSON, with more settings.
 fn start(ground: &Ground, disk: &SlowDisk, more: &str) -> Process {
-    let settings =
-        format!("[server]\nstore-heartbeat-interval-ms = 500\n[log]\nformat = \"json\"\n{more}");
+    let settings = format!(
+        "[server]\nstore-heartbeat-interval-ms = 500\n[log]\nlevel = \"info\"\nformat = \"json\"\n{more}"
+    );
     let launch = ground.playground().with("--config", ground.file("skerry.toml", &settings));
     launch.environment(disk.environment()).start()
 }
