@@ -1,5 +1,6 @@
 //! `/page/overview`: one field for each section of the page. Its size does not grow with the number of regions.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use axum::extract::State;
@@ -21,7 +22,7 @@ use crate::cluster::collection::GcStatus;
 use crate::cluster::summaries::StoreSummary;
 use crate::moment::Moment;
 use crate::operator::{Ended, Operator};
-use crate::region_tree::RegionRecord;
+use crate::region_tree::{Flow, RegionRecord};
 use crate::server::members::Listed;
 use crate::stores::{Liveness, StoreTimeouts, is_reserved_label};
 
@@ -41,6 +42,8 @@ pub(super) struct Facts {
     pub(super) members: Vec<Listed>,
     pub(super) stuck: StuckRepairs,
     regions: Vec<(Arc<RegionRecord>, Condition)>,
+    /// Bytes per second, by store.
+    loads: BTreeMap<u64, Flow>,
     running_count: usize,
     running: Vec<Operator>,
     ended: Vec<Ended>,
@@ -51,6 +54,7 @@ pub(super) struct Facts {
 impl Facts {
     fn gather(api: &Api) -> Result<Facts> {
         let (regions, members) = (Survey::regions(&api.tenure)?, api.tenure.members(&api.address));
+        let loads = loads(&regions);
         let (cluster, now) = (api.tenure.cluster(), api.tenure.now());
         // These queries fail only before bootstrap, when there is nothing to list.
         let running = || cluster.operators().into_iter().flatten();
@@ -65,6 +69,7 @@ impl Facts {
             members,
             stuck: cluster.stuck_repairs(now),
             regions,
+            loads,
             running_count: running().count(),
             running: running().take(RUNNING_MAX).cloned().collect(),
             ended: cluster
@@ -88,6 +93,23 @@ impl Facts {
     pub(super) fn is_silent(&self, summary: &StoreSummary) -> bool {
         summary.record.is_silent(self.now, self.patience)
     }
+}
+
+/// Adds up the rates of regions: reads load the leader, and writes every replica. A store's own heartbeats would not
+/// do, because most of them fall between two reports of its regions and count nothing.
+fn loads(regions: &[(Arc<RegionRecord>, Condition)]) -> BTreeMap<u64, Flow> {
+    let mut loads = BTreeMap::<u64, Flow>::new();
+    for (record, _) in regions {
+        let rates = record.rates();
+        for peer in &record.region.peers {
+            let load = loads.entry(peer.store_id).or_default();
+            load.bytes_written = load.bytes_written.saturating_add(rates.bytes_written);
+            if record.is_led_from(peer.store()) {
+                load.bytes_read = load.bytes_read.saturating_add(rates.bytes_read);
+            }
+        }
+    }
+    loads
 }
 
 pub(super) async fn overview(State(api): State<Api>) -> std::result::Result<Response, Refusal> {
@@ -119,9 +141,8 @@ fn store(facts: &Facts, summary: &StoreSummary) -> Value {
     let (record, is_silent, none) =
         (&summary.record, facts.is_silent(summary), StoreStats::default());
     let stats = record.heartbeat.as_ref().map_or(&none, |heartbeat| &heartbeat.stats);
-    let interval = stats.interval.unwrap_or_default();
-    let seconds = interval.end_timestamp.saturating_sub(interval.start_timestamp).max(1);
-    let per_second = |count: u64| if is_silent { 0 } else { count / seconds };
+    let load = facts.loads.get(&record.store.id).filter(|_| !is_silent).copied();
+    let load = load.unwrap_or_default();
     let labels = record.store.labels.iter().filter(|label| !is_reserved_label(&label.key));
     json!({
         "id": record.store.id,
@@ -136,8 +157,8 @@ fn store(facts: &Facts, summary: &StoreSummary) -> Value {
         "available": stats.available,
         "used": stats.used_size,
         "is_short": stats.disk_room() > DiskRoom::Enough,
-        "read_bytes": per_second(stats.bytes_read),
-        "written_bytes": per_second(stats.bytes_written),
+        "read_bytes": load.bytes_read,
+        "written_bytes": load.bytes_written,
         "commands": commands::of_store(summary, &facts.balancers),
     })
 }
