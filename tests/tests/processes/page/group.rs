@@ -114,7 +114,9 @@ fn top_follows_the_cluster_in_a_terminal_and_restores_it() {
     let scheduler = playground.addresses().scheduler;
     let words = ["ctl", "--scheduler-addr", &scheduler.to_string(), "top"];
     let mut terminal = Terminal::run(&words, 100, 30, &ground.path(""));
-    terminal.until(&playground.addresses().store.to_string());
+    // Only changed cells are drawn, so each awaited line differs in colour from the one before.
+    ctl(scheduler, "config set max-replicas 1").assert_clean();
+    terminal.until("All is well");
     ctl(scheduler, "config set halt-scheduling true").assert_clean();
     terminal.until("Scheduling is halted");
     playground.kill();
