@@ -115,7 +115,7 @@ impl Page {
             let file = target_directory().join(format!("pictures/{name}-{width}-{scheme}.png"));
             self.browser.photograph("body", "body", &file);
         }
-        self.browser.resize(1_200, 1.5, "light");
+        self.browser.resize(1_280, 1.5, "light");
         self.browser.photograph(from, to, &docs().join(format!("pictures/{name}.webp")));
         self.browser.resize(1_280, 1.0, "light");
     }
@@ -155,6 +155,7 @@ fn split(reader: &mut Reader<'_>, page: &mut Page) {
     page.picture("split", "#key-space", "#key-space");
     page.browser.click("#show-keys");
     page.until_says("#region", "Rangehidden");
+    page.browser.click("#region [data-region]");
 }
 
 fn load(reader: &mut Reader<'_>, page: &mut Page) {
