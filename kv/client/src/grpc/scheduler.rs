@@ -44,7 +44,7 @@ pub enum Failure {
     /// The scheduler belongs to another cluster.
     #[error("{0}")]
     WrongCluster(String),
-    /// The caller's certificate lacks a role.
+    /// The caller's certificate lacks a role, or the port needs TLS.
     #[error("{0}")]
     Denied(String),
 }
@@ -289,7 +289,7 @@ impl SchedulerClient {
                     .insert(format!("the scheduler at {address} refuses: {}", status.message()))
                     .clone(),
                 Ok(Err(status)) if status.code() == Code::PermissionDenied => {
-                    return Err(Failure::Denied(status.message().to_string()));
+                    return Err(Failure::Denied(describe(&status)));
                 }
                 Ok(Err(status)) => explain(status, channel.clone()).await,
                 Err(_) => format!("no answer within {} s", RESPONSE_TIMEOUT.as_secs()),
