@@ -10,8 +10,9 @@ use std::sync::OnceLock;
 use std::time::Duration;
 
 use serde_json::Value;
+use tempfile::TempDir;
 
-use crate::process::{Ground, Launch, free_port, target_directory};
+use crate::process::{Launch, free_port, target_directory};
 use crate::wait::{self, PATIENCE, Stopwatch};
 
 /// Fetches the package into the current directory. A new machine has no package lists yet.
@@ -35,7 +36,7 @@ pub struct Prometheus {
     process: Child,
     port: u16,
     pace: Pace,
-    _ground: Ground,
+    _home: TempDir,
 }
 
 impl Prometheus {
@@ -44,20 +45,20 @@ impl Prometheus {
         static PROGRAM: OnceLock<Result<PathBuf, String>> = OnceLock::new();
         let program = PROGRAM.get_or_init(program).as_ref();
         let program = program.map_err(|why| crate::not_tested("board and alerts", why)).ok()?;
-        let (ground, port) = (Ground::new(), free_port());
+        // Not a `Ground`: only a few exist at a time, and the caller holds one.
+        let (home, port) = (tempfile::tempdir().expect("a folder can be made"), free_port());
+        let file = |name, text| std::fs::write(home.path().join(name), text).expect("it is ours");
         let adapt = |text: String| text.lines().map(|line| adapted(line, targets, pace)).collect();
         let [configuration, rules]: [String; 2] = ["prometheus", "alerts"].map(printed).map(adapt);
-        ground.file("skerry-alerts.yml", &rules);
+        file("prometheus.yml", configuration);
+        file("skerry-alerts.yml", rules);
         let process = Command::new(program)
-            .arg("--config.file")
-            .arg(ground.file("prometheus.yml", &configuration))
-            .arg("--storage.tsdb.path")
-            .arg(ground.path("data"))
+            .current_dir(&home)
             .args([&format!("--web.listen-address=127.0.0.1:{port}"), "--log.level=error"])
             .stdout(Stdio::null())
             .spawn()
             .expect("Prometheus starts");
-        let prometheus = Prometheus { process, port, pace, _ground: ground };
+        let prometheus = Prometheus { process, port, pace, _home: home };
         prometheus.until(&format!("count(up == 1) == {}", targets.len()), true);
         Some(prometheus)
     }
