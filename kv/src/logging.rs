@@ -208,6 +208,10 @@ impl slog::Serializer for JsonFields {
         self.set(key, value.into())
     }
 
+    fn emit_f64(&mut self, key: Key, value: f64) -> slog::Result {
+        self.set(key, value.into())
+    }
+
     fn emit_bool(&mut self, key: Key, value: bool) -> slog::Result {
         self.set(key, value.into())
     }
