@@ -54,6 +54,7 @@ impl Prometheus {
         file("skerry-alerts.yml", rules);
         let process = Command::new(program)
             .current_dir(&home)
+            .args(["--config.file=prometheus.yml", "--storage.tsdb.path=data"])
             .args([&format!("--web.listen-address=127.0.0.1:{port}"), "--log.level=error"])
             .stdout(Stdio::null())
             .spawn()
