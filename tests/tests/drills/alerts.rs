@@ -133,6 +133,8 @@ fn a_neglected_store_raises_its_alerts() {
     prometheus.fires_after("SkerryRestartsOften", || {
         for restarts in 1..=3 {
             store.take().expect("it runs").kill();
+            // Start times are whole seconds, so two starts within one would look like a single one.
+            let_pass(Duration::from_secs(1));
             store = Some(launch.start());
             let seen = format!("changes(process_start_time_seconds[1h]) == {restarts}");
             prometheus.until(&seen, true);
