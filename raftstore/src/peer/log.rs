@@ -34,11 +34,25 @@
 //! hears of neither task until both are done ([`may_notify_raft`]). Truncated entries are deleted from the disk later,
 //! in the background.
 //!
+//! # Where a log begins
+//!
+//! The region's data is in another engine than the log. With the data, every write stores the *apply state*: the last
+//! entry that was truncated, and the last that is known to be committed and applied. [`open`] combines the two:
+//!
+//! | the replica is          | the log engine has       | so the log holds                              |
+//! | ----------------------- | ------------------------ | --------------------------------------------- |
+//! | restarted               | entries and a hard state | the entries after the last truncated one      |
+//! | new, for a new region   | nothing yet              | nothing; it continues after 5@5 on all stores |
+//! | new, for an old region  | nothing                  | nothing, at index 0, until a snapshot arrives |
+//!
+//! A new region begins at index 5 so that a replica added later, at index 0, always needs a snapshot. A region made by a
+//! split has data that is in no entry.
+//!
 //! # Invariants
 //!
 //! Each is asserted in this file, by its number. A violation is a bug, and stops the store before it reaches the disk.
 //!
-//! 1. The log holds every index from `truncated.index + 1` to `last_index`.
+//! 1. The log holds every index from `truncated.index + 1` to `last_index`, and its beginning never moves back.
 //! 2. The terms of entries never decrease, and never exceed the current term.
 //! 3. A committed entry is never overwritten, and the commit index never decreases.
 //! 4. The current term never decreases, and a vote never changes within a term.
@@ -47,6 +61,7 @@
 //! What it does not do: it does not decide what to append, commit or truncate. Raft does, and reads the log through
 //! [`super::storage`].
 //!
+//! [`open`]: ReplicaLog::open
 //! [`append`]: ReplicaLog::append
 //! [`persisted`]: ReplicaLog::persisted
 //! [`truncate`]: ReplicaLog::truncate
@@ -75,9 +90,10 @@ pub(super) struct ReplicaLog {
     /// Holds the logs of all regions. This file only reads from it.
     engine: Arc<dyn LogEngine>,
     hard_state: HardState,
-    /// The index and term of the entry before the first. Raft needs them to match the next append.
+    /// The index and term of the entry before the first. A leader names the entry before those that it sends, and
+    /// raft compares its term.
     truncated: RaftTruncatedState,
-    /// Those of `truncated` if the log is empty.
+    /// The index and term of the last entry, or of `truncated` if the log is empty.
     last_index: u64,
     last_term: u64,
     /// The index up to which the disk agrees with the log.
@@ -98,23 +114,27 @@ struct Appending {
 }
 
 impl ReplicaLog {
-    /// Opens the stored log of a region, which is empty for a new one. `applied` was stored with the region's data, and
-    /// says how far the log was truncated, committed and applied. Fails if the log has lost any of those entries.
+    /// Opens the log of a region. Fails if it has lost entries that the apply state relies on.
+    ///
+    /// A split does not wait for the disk either: it passes the hard state that it is still writing as `unwritten`.
     pub(super) fn open(
         region_id: RegionId,
         engine: Arc<dyn LogEngine>,
         applied: &RaftApplyState,
+        unwritten: Option<HardState>,
         cache: EntryCache,
     ) -> Result<ReplicaLog> {
         let stored = engine.state(region_id.get())?;
         let truncated = applied.truncated_state.unwrap_or_default();
-        let (mut hard_state, last_index) = match &stored {
+        let (hard_state, last_index) = match &stored {
             Some(state) => (hard_state(region_id, state)?, state.last_index.max(truncated.index)),
             None => (HardState::default(), truncated.index),
         };
         damage::check(region_id, engine.as_ref(), applied, stored.is_some(), last_index)?;
-        // The stored commit index may be stale, since it is never written on its own. Applied implies committed.
+        let mut hard_state = unwritten.unwrap_or(hard_state);
+        // A new commit index is only written along with entries, so the apply state may know a higher one.
         hard_state.commit = hard_state.commit.max(applied.commit_index).max(applied.applied_index);
+        // A new region has no stored term yet, and none may be below that of an applied entry (invariant 2).
         if applied.applied_index > 0 {
             hard_state.term = hard_state.term.max(applied.commit_term);
         }
@@ -131,11 +151,6 @@ impl ReplicaLog {
         };
         log.last_term = log.look_up_term(last_index)?;
         Ok(log)
-    }
-
-    /// Sets the first hard state of a replica that a split has created. The caller is still writing that state.
-    pub(super) fn begin_with(&mut self, state: HardState) {
-        self.hard_state = state;
     }
 
     /// Appends `entries`, which may be empty, and adopts the hard state that came with them. Any entries from their
@@ -171,7 +186,7 @@ impl ReplicaLog {
     fn assert_may_append(&self, entries: &[Entry], current_term: u64) {
         let kept = entries[0].index - 1;
         assert!(kept <= self.last_index, "a gap after entry {} (invariant 1)", self.last_index);
-        // Only after a snapshot can the commit index be ahead of the log: the entries up to it arrive now.
+        // `restore` may have adopted a commit index beyond the log's end. Entries that we never had are not overwritten.
         let committed = self.hard_state.commit.min(self.last_index).max(self.truncated.index);
         assert!(kept >= committed, "committed entry {committed} is overwritten (invariant 3)");
         let (mut index, mut term) = (kept, self.term(kept));
@@ -183,11 +198,11 @@ impl ReplicaLog {
         assert!(term <= current_term, "entry {index} is of a future term (invariant 2)");
     }
 
-    /// Adopts the term and vote of `state` ahead of any entries that came with it, so that a backlog of entries does
-    /// not delay an election. Returns the operation to write, if they are new.
+    /// Adopts only the term and vote of `state`. Returns the operation to write, if they are new. A replica whose disk
+    /// is behind takes no entries from raft for a while, but must still vote.
     ///
-    /// The commit index must wait for those entries. It may cover an index at which this log still holds an entry that
-    /// they overwrite, and a restart would apply that entry.
+    /// The commit index must wait for those entries. Suppose that the log ends with 4@1, raft holds 4@2 back, and 4 is
+    /// committed. If the commit index were stored now, a restart would apply 4@1.
     pub(super) fn vote(&mut self, state: &HardState) -> Option<LogOperation> {
         if !self.is_vote_new(state) {
             return None;
@@ -224,27 +239,33 @@ impl ReplicaLog {
         assert!(self.durable <= self.last_index, "an overwritten entry is durable (invariant 5)");
     }
 
-    /// Whether raft may be notified of completed tasks: not while an overwrite is being written. Raft identifies
-    /// entries by index and term, and an overwritten entry can come back (4@1, then 4@2, then 4@1 again). Raft would
-    /// count it as durable after the first write, although the second is about to remove it from the disk.
+    /// Whether raft may be notified of completed tasks: not while an overwrite is being written.
+    ///
+    /// Suppose that task 1 writes 4@1, task 2 overwrites it with 4@2, and a third leader brings 4@1 back in task 3.
+    /// Told of task 1, raft would find 4@1 in its log and count it as durable. But a crash after task 2 leaves 4@2.
     pub(super) fn may_notify_raft(&self) -> bool {
         !self.appending.iter().any(|append| append.overwrites)
     }
 
-    /// Drops the entries up to and including `last`, which must have been applied.
+    /// Drops the entries up to and including `last`. Writes nothing: `last` comes from the stored apply state.
     pub(super) fn truncate(&mut self, last: RaftTruncatedState) {
+        assert!(last.index >= self.truncated.index, "truncated entries return (invariant 1)");
         assert!(last.index <= self.last_index, "truncated past the end (invariant 1)");
         self.truncated = last;
         self.cache.shrink(last.index, 0);
     }
 
     /// Empties the log, which then continues after the `last` entry that a snapshot includes. Returns the operations
-    /// to write. The caller stores the snapshot before them, so that a restart can repeat this.
+    /// to write.
+    ///
+    /// They delete entries that this replica may have acknowledged. So the caller first records the snapshot durably in
+    /// the data engine, and a restart finishes its installation before it opens the log.
     pub(super) fn restore(
         &mut self,
         last: RaftTruncatedState,
         state: Option<&HardState>,
     ) -> Vec<LogOperation> {
+        assert!(last.index >= self.truncated.index, "truncated entries return (invariant 1)");
         let state = state.unwrap_or(&self.hard_state).clone();
         self.set_hard_state(HardState { commit: state.commit.max(last.index), ..state });
         self.truncated = last;

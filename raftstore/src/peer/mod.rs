@@ -189,8 +189,7 @@ impl Peer {
         effects: &mut Effects,
     ) -> Result<Peer> {
         let (engine, cache) = (environment.log.clone(), EntryCache::new(&environment.counters));
-        let mut log = ReplicaLog::open(new.region.region_id(), engine, &applied, cache)?;
-        born.into_iter().for_each(|state| log.begin_with(state));
+        let log = ReplicaLog::open(new.region.region_id(), engine, &applied, born, cache)?;
         let storage = PeerStorage::new(new.region.clone(), log, environment.credits.clone());
         let raft_config = raft_config(environment, new.peer.id, applied.applied_index);
         let logger = raft_logger(environment, new);

@@ -10,7 +10,7 @@ use crate::engine::log::memory::MemoryLog;
 use crate::state::initial_apply_state;
 
 fn open(engine: Arc<MemoryLog>, applied: &RaftApplyState) -> Result<ReplicaLog> {
-    ReplicaLog::open(RegionId::new(1), engine, applied, EntryCache::default())
+    ReplicaLog::open(RegionId::new(1), engine, applied, None, EntryCache::default())
 }
 
 /// A replica's log that caches only entries which are not durable.
@@ -97,10 +97,12 @@ fn a_change_that_would_break_an_invariant_panics() {
         log.append(3, Vec::new(), Some(&HardState { term, vote, commit, ..HardState::default() }));
     }
     type Change = fn(&mut ReplicaLog);
-    let changes: [(Change, u8); 11] = [
+    let changes: [(Change, u8); 13] = [
         (|log| append(log, &[(10, 7)]), 1),
         (|log| append(log, &[(9, 7), (11, 7)]), 1),
         (|log| log.truncate(RaftTruncatedState { index: 9, term: 7 }), 1),
+        (|log| log.truncate(RaftTruncatedState { index: 4, term: 5 }), 1),
+        (|log| drop(log.restore(RaftTruncatedState { index: 4, term: 5 }, None)), 1),
         (|log| drop(log.entries(5, 7, 0)), 1),
         (|log| append(log, &[(8, 5)]), 2),
         (|log| append(log, &[(9, 7), (10, 6)]), 2),
