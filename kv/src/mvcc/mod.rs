@@ -38,10 +38,11 @@
 //! | 36      | a2 | -  | c1     | d1 | the rollback is skipped; T40 cannot commit before its start |
 //! | 45      | a2 | -  | locked | d1 | T40 may commit at 42 or at 50, so c could be c2 or c1       |
 //!
-//! A client that meets a lock looks up the outcome at the lock's primary key, and then retries.
+//! The reader of c asks what became of T40, at the primary key that the lock names. It then commits or rolls back c the
+//! same way, and reads again. If T40 is undecided the reader waits, or rolls it back once its lock has expired.
 //!
-//! **Prewriting** a key takes three steps: [`Reader::holder`], [`Reader::conflict`] and [`Writer::lock`]. Of two
-//! transactions that overlap in time, at most one gets through:
+//! **Prewriting** checks every key ([`Reader::check_prewrite`]), and locks them if all are free ([`Writer::lock`]). Of
+//! two transactions that overlap in time and write the same key, at most one gets through:
 //!
 //! | prewrite | result      | why                                                       |
 //! | -------- | ----------- | --------------------------------------------------------- |
@@ -51,7 +52,7 @@
 //! | T35 on d | rolled back | the request was delayed, and must not revive T35          |
 //!
 //! **Ending** is [`Writer::commit`] or [`Writer::roll_back`]. Requests arrive late or twice, and any client may roll
-//! back a transaction that seems dead. So both are defined for everything that a transaction can have at a key:
+//! back a transaction that seems dead. So both are defined for each state that a transaction can be in at a key:
 //!
 //! | ending   | it has       | commit at 50 | roll back    |
 //! | -------- | ------------ | ------------ | ------------ |
@@ -60,14 +61,19 @@
 //! | T35 on d | its rollback | rejected     | already done |
 //! | T45 on a | nothing      | rejected     | done         |
 //!
-//! # Variants
+//! # Refinements
 //!
-//! The code below mentions three refinements. The example needs none of them.
+//! The example needs none of these. They account for the remaining branches in this file.
 //!
-//! * A *pessimistic* lock reserves a key before the prewrite, to avoid a late conflict. It has no value.
-//! * A lock's `min_commit_ts` promises not to commit earlier. A reader raises it, and so need not wait.
-//! * In *async* and *one-phase* commit, a store chooses the commit timestamp. That one is not unique: it can equal
-//!   another transaction's start timestamp.
+//! * **Pessimistic locks** reserve a key before the prewrite, to avoid a late conflict. They have no value and block no
+//!   read. A delayed request can leave one behind after its transaction has committed; either ending just removes it.
+//! * **Pushing.** Instead of waiting for T40, the read at 45 may set `min_commit_ts` to 46 in T40's primary lock. T40
+//!   then cannot commit at 42, so the read ignores its locks.
+//! * **Async and one-phase commit** save a round trip: the store chooses the commit timestamp. It is then not unique.
+//!   If T25 commits key a at 30 and a T30 is rolled back there, both records belong at (a, 30). The commit takes the
+//!   place, and a flag in it (`overlapped_rollback`) stands for the rollback.
+//! * **Rollback records would pile up** on a contended key. So a rollback of T50 on d deletes that of T35: a delayed
+//!   prewrite of T35 still fails, now as a conflict with T50. A *protected* rollback, such as a primary key's, stays.
 //!
 //! # Invariants
 //!
@@ -77,12 +83,12 @@
 //! 2. A commit timestamp is above the start timestamp, and not below the lock's `min_commit_ts`.
 //! 3. No update is lost: a transaction cannot lock a key that has a newer record than it has seen.
 //! 4. A transaction commits a key or rolls it back, never both.
-//! 5. Records of different transactions never overwrite each other.
+//! 5. A commit record is never replaced by the record of another transaction.
 //! 6. A long value is stored and removed in the same batch as the lock or record that refers to it.
 //!
-//! What it does not do: it reads from a fixed view and collects its writes in a batch. The caller ([`crate::txn`]) runs
-//! one command per key at a time, has the batch replicated, and collects old versions. It also keeps reads repeatable:
-//! a transaction that locks a key after a read gets a commit timestamp above that read. Ranges are in [`scan`].
+//! What it does not do: it reads from a fixed view and collects its writes in a batch. [`crate::txn::executor`] runs
+//! one command per key at a time, and has the batch replicated. Ranges are in [`scan`], and old versions are removed
+//! by [`crate::gc`].
 
 pub mod changes;
 pub mod cursor;
@@ -163,8 +169,8 @@ impl ReadRules {
         if self.committed.contains(&lock.start_ts) {
             return Ok(LockCheck::SeeThrough);
         }
-        // While its primary key is locked, a two-phase commit has not happened. So a read of the newest version, which
-        // has no snapshot to keep, can be ordered before it.
+        // A single read of the newest version needs no snapshot, only the present state. And while the primary key of a
+        // two-phase commit is locked, that transaction has not committed.
         let in_two_phases = !lock.use_async_commit && !lock.one_phase;
         if self.ts == Ts::MAX && in_two_phases && lock.primary == key.user_key()? {
             return Ok(LockCheck::Pass);
@@ -190,7 +196,20 @@ pub enum Holder {
     Other(Lock),
 }
 
-/// Why a transaction may not lock a key that is free.
+/// What a transaction finds at a key that it wants to prewrite.
+#[derive(Debug)]
+pub enum KeyState {
+    /// It may lock the key. Holds the key's newest record, if there is one.
+    Free(Option<(Ts, Write)>),
+    /// It has locked the key already: this request is a duplicate.
+    Own(Lock),
+    /// Another transaction must end first.
+    Locked(Lock),
+    /// It must give up. Holds the key's newest record.
+    Conflict(Conflict, Ts, Write),
+}
+
+/// Why a transaction may not lock a key that has no lock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Conflict {
     /// The key has a record that the transaction has not seen.
@@ -243,6 +262,27 @@ impl Reader<'_> {
         }
     }
 
+    /// Decides whether transaction `start_ts` may prewrite `key`.
+    pub fn check_prewrite(&mut self, key: &Key, start_ts: Ts) -> Result<KeyState> {
+        match self.holder(key, start_ts)? {
+            Holder::None => self.check_records(key, start_ts),
+            Holder::Own(lock) => Ok(KeyState::Own(lock)),
+            // Invariant 1.
+            Holder::Other(lock) => Ok(KeyState::Locked(lock)),
+        }
+    }
+
+    /// The part of [`Reader::check_prewrite`] for a key without a lock.
+    pub fn check_records(&mut self, key: &Key, start_ts: Ts) -> Result<KeyState> {
+        let Some((ts, newest)) = self.seek_write(key, Ts::MAX)? else {
+            return Ok(KeyState::Free(None));
+        };
+        Ok(match self.conflict(key, start_ts, start_ts, ts)? {
+            None => KeyState::Free(Some((ts, newest))),
+            Some(conflict) => KeyState::Conflict(conflict, ts, newest),
+        })
+    }
+
     /// Returns the lock on `key`, as transaction `start_ts` sees it.
     pub fn holder(&self, key: &Key, start_ts: Ts) -> Result<Holder> {
         Ok(match self.load_lock(key)?.map(|lock| lock.with_holder_first(start_ts)) {
@@ -252,8 +292,8 @@ impl Reader<'_> {
         })
     }
 
-    /// Checks whether transaction `start_ts` may lock `key`, whose newest record is at `newest_ts`. The transaction has
-    /// seen the key as of `seen_ts`, which is its start unless it is pessimistic.
+    /// Compares the newest record of `key`, at `newest_ts`, with what transaction `start_ts` has seen. An optimistic
+    /// transaction has seen the key as of its start; a pessimistic one passes the time of its latest read as `seen_ts`.
     pub fn conflict(
         &self,
         key: &Key,
@@ -338,8 +378,8 @@ impl<'view> Writer<'view> {
         Writer { reader, changes: Changes::new(), released: Vec::new() }
     }
 
-    /// Prewrites `key`: stores `lock`, with `value` if it is a put. `held` is the lock that the key has so far. The
-    /// caller has ruled out a [`Conflict`].
+    /// Prewrites a key that has passed its check: stores `lock`, with `value` if it is a put. `held` is a lock that the
+    /// transaction took earlier, such as a pessimistic one, and that this one replaces.
     pub fn lock(&mut self, key: &Key, lock: Lock, value: Option<Bytes>, held: Option<&Lock>) {
         assert_eq!(
             value.is_some(),
@@ -414,8 +454,8 @@ impl<'view> Writer<'view> {
     /// Rolls back transaction `start_ts` at `key`. Leaves a record even if there is no lock, so that a delayed prewrite
     /// fails.
     ///
-    /// Such records would pile up on a contended key, so the next rollback there replaces this one. A caller that tells
-    /// another transaction of the rollback must `protect` it from that.
+    /// With `protect`, later rollbacks do not delete that record. It is needed when another client will act on the
+    /// outcome, and must find the same if it asks again.
     pub fn roll_back(&mut self, key: &Key, start_ts: Ts, protect: bool) -> Result<RollbackOutcome> {
         if let Holder::Own(lock) = self.reader.holder(key, start_ts)? {
             self.roll_back_lock(key, &lock, protect)?;
@@ -434,7 +474,7 @@ impl<'view> Writer<'view> {
                 self.changes.delete_value_of(key, lock);
             }
             TxnRecord::RolledBack => self.changes.delete_value_of(key, lock),
-            // Invariant 4: a delayed request left this lock after the commit, which keeps its record and value.
+            // A pessimistic lock, left by a delayed request. The commit stands (invariant 4), and only the lock goes.
             TxnRecord::Committed { .. } => {}
         }
         self.unlock(key, lock, Ts::ZERO);

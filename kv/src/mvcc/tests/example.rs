@@ -46,14 +46,12 @@ fn prewrite(
     value: Option<&'static str>,
 ) -> &'static str {
     run(engine, key, |writer| {
-        if let Holder::Other(_) = writer.reader.holder(key, start_ts)? {
-            return Ok("locked");
-        }
-        let newest_ts = writer.reader.seek_write(key, Ts::MAX)?.map_or(Ts::ZERO, |(ts, _)| ts);
-        Ok(match writer.reader.conflict(key, start_ts, start_ts, newest_ts)? {
-            Some(Conflict::NewerRecord) => "conflict",
-            Some(Conflict::RolledBack) => "rolled back",
-            None => {
+        Ok(match writer.reader.check_prewrite(key, start_ts)? {
+            KeyState::Own(_) => "already done",
+            KeyState::Locked(_) => "locked",
+            KeyState::Conflict(Conflict::NewerRecord, ..) => "conflict",
+            KeyState::Conflict(Conflict::RolledBack, ..) => "rolled back",
+            KeyState::Free(_) => {
                 let kind = if value.is_some() { LockKind::Put } else { LockKind::Delete };
                 let lock = Lock::new(kind, key.user_key()?, start_ts, 0);
                 writer.lock(key, lock, value.map(Bytes::from), None);

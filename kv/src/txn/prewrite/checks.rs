@@ -23,7 +23,7 @@ use skerry_proto::types::Ts;
 use super::super::error::{AssertionFailed, Error, Reason, Result, WriteConflict};
 use super::super::planted::planted;
 use super::{Change, CommitMode, Mutation, Prewrite};
-use crate::mvcc::{Conflict, Holder, Key, Lock, LockKind, Reader, Write, WriteKind};
+use crate::mvcc::{Conflict, Holder, Key, KeyState, Lock, LockKind, Reader, Write, WriteKind};
 
 /// The result for a key that passed the checks.
 pub(super) enum Checked {
@@ -43,12 +43,42 @@ pub(super) enum Checked {
 impl Prewrite {
     /// Checks one key by the table above.
     pub(super) fn check(&self, reader: &mut Reader<'_>, mutation: &Mutation) -> Result<Checked> {
-        let holder = reader.holder(&mutation.key, self.start_ts)?;
-        let is_own = matches!(holder, Holder::Own(_));
-        if mutation.change == Change::SharedLock && !is_own {
-            return Err(self.lost(&mutation.key, "the transaction does not share the key")?);
+        let key = &mutation.key;
+        if mutation.change == Change::SharedLock
+            && !matches!(reader.holder(key, self.start_ts)?, Holder::Own(_))
+        {
+            return Err(self.lost(key, "the transaction does not share the key")?);
         }
-        planted!(OnePhaseIgnoresLock if !is_own && self.way == CommitMode::OnePhase, let holder = Holder::None);
+        match self.is_pessimistic() {
+            false => self.check_optimistic(reader, mutation),
+            true => self.check_pessimistic(reader, mutation),
+        }
+    }
+
+    fn check_optimistic(&self, reader: &mut Reader<'_>, mutation: &Mutation) -> Result<Checked> {
+        let (key, start_ts) = (&mutation.key, self.start_ts);
+        let state = reader.check_prewrite(key, start_ts)?;
+        planted!(OnePhaseIgnoresLock if matches!(state, KeyState::Locked(_)) && self.way == CommitMode::OnePhase,
+            let state = reader.check_records(key, start_ts)?);
+        match state {
+            KeyState::Free(newest) => {
+                self.check_demands(reader, mutation, None, Some(newest), true)
+            }
+            KeyState::Own(lock) if lock.is_pessimistic() => {
+                Err(Error::LockKindMismatch { key: key.user_key()?, start_ts, found: lock.kind })
+            }
+            KeyState::Own(lock) => self.check_own(reader, mutation, lock),
+            KeyState::Locked(lock) => Err(Error::locked(key, &lock)),
+            KeyState::Conflict(conflict, ts, newest) => {
+                Err(self.write_conflict(key, conflict, Reason::Optimistic, ts, &newest)?)
+            }
+        }
+    }
+
+    fn check_pessimistic(&self, reader: &mut Reader<'_>, mutation: &Mutation) -> Result<Checked> {
+        let holder = reader.holder(&mutation.key, self.start_ts)?;
+        planted!(OnePhaseIgnoresLock if matches!(holder, Holder::Other(_)) && self.way == CommitMode::OnePhase,
+            let holder = Holder::None);
         let reserved = match holder {
             Holder::Other(lock) => return Err(self.in_the_way(mutation, lock)?),
             Holder::Own(lock) if !lock.is_pessimistic() => {
@@ -57,8 +87,7 @@ impl Prewrite {
             Holder::Own(lock) => Some(self.check_reserved(mutation, lock)?),
             Holder::None => None,
         };
-        let must_be_reserved =
-            self.is_pessimistic() && mutation.pessimistic == PessimisticAction::DoPessimisticCheck;
+        let must_be_reserved = mutation.pessimistic == PessimisticAction::DoPessimisticCheck;
         // A pessimistic lock has kept other writers out. Otherwise, look for a conflict in the newest record.
         let (newest, is_newest_seen) = match (&reserved, must_be_reserved) {
             (Some(_), true) => (None, false),
@@ -68,6 +97,18 @@ impl Prewrite {
                 (Some(newest), is_newest_seen)
             }
         };
+        self.check_demands(reader, mutation, reserved, newest, is_newest_seen)
+    }
+
+    /// Checks what the mutation itself demands of a key without conflicts. `newest` is `None` if it was not read.
+    fn check_demands(
+        &self,
+        reader: &mut Reader<'_>,
+        mutation: &Mutation,
+        reserved: Option<Lock>,
+        newest: Option<Newest>,
+        is_newest_seen: bool,
+    ) -> Result<Checked> {
         if mutation.change.must_not_exist()
             && let Some(newest) = &newest
             && data_below(reader, &mutation.key, newest)?.is_some_and(is_put)
@@ -113,27 +154,21 @@ impl Prewrite {
         })
     }
 
-    /// Returns the error for another transaction's lock.
+    /// Returns the error for another transaction's lock, which a pessimistic transaction has met.
     fn in_the_way(&self, mutation: &Mutation, mut lock: Lock) -> Result<Error> {
-        if self.is_pessimistic() {
-            if mutation.pessimistic == PessimisticAction::DoPessimisticCheck {
-                return self.lost(&mutation.key, "another transaction has locked the key");
-            }
-            // The lock's owner cannot commit, because this transaction has locked the rows. A TTL of 0 makes the client
-            // resolve it without waiting. Holders of a shared lock write nothing here, and may still commit.
-            if !lock.is_shared() {
-                lock.ttl_ms = 0;
-            }
+        if mutation.pessimistic == PessimisticAction::DoPessimisticCheck {
+            return self.lost(&mutation.key, "another transaction has locked the key");
+        }
+        // The lock's owner cannot commit, because this transaction has locked the rows. A TTL of 0 makes the client
+        // resolve it without waiting. Holders of a shared lock write nothing here, and may still commit.
+        if !lock.is_shared() {
+            lock.ttl_ms = 0;
         }
         Ok(Error::locked(&mutation.key, &lock))
     }
 
     /// Checks the pessimistic lock of this transaction.
     fn check_reserved(&self, mutation: &Mutation, lock: Lock) -> Result<Lock> {
-        if !self.is_pessimistic() {
-            let (key, start_ts) = (mutation.key.user_key()?, self.start_ts);
-            return Err(Error::LockKindMismatch { key, start_ts, found: lock.kind });
-        }
         if mutation.change != Change::SharedLock && !lock.other_holders().is_empty() {
             return Err(Error::StillShared { key: mutation.key.user_key()? });
         }
@@ -156,10 +191,10 @@ impl Prewrite {
         Ok(newest)
     }
 
-    /// Checks for a write conflict. Returns the newest record that counts, and `true` if no newer one was skipped.
+    /// Checks a key that was not locked in advance. Returns the newest record that counts, and `true` if no newer one
+    /// was skipped.
     fn check_newest(&self, reader: &mut Reader<'_>, mutation: &Mutation) -> Result<(Newest, bool)> {
         let (seen, reason) = match mutation.pessimistic {
-            _ if !self.is_pessimistic() => (self.start_ts, Reason::Optimistic),
             PessimisticAction::DoConstraintCheck => (self.start_ts, Reason::LazyUniquenessCheck),
             _ => (self.for_update_ts, Reason::NotLockedKeyConflict),
         };
@@ -179,18 +214,30 @@ impl Prewrite {
             }
         }
         let Some((commit_ts, write)) = &newest else { return Ok((None, is_newest_seen)) };
-        let reason = match reader.conflict(&mutation.key, self.start_ts, seen, *commit_ts)? {
-            None => return Ok((newest, is_newest_seen)),
-            Some(Conflict::NewerRecord) => reason,
-            Some(Conflict::RolledBack) => Reason::SelfRolledBack,
-        };
-        Err(Error::WriteConflict(Box::new(WriteConflict {
-            key: mutation.key.user_key()?,
+        match reader.conflict(&mutation.key, self.start_ts, seen, *commit_ts)? {
+            None => Ok((newest, is_newest_seen)),
+            Some(conflict) => {
+                Err(self.write_conflict(&mutation.key, conflict, reason, *commit_ts, write)?)
+            }
+        }
+    }
+
+    /// `reason` names the check that has found the newer record.
+    fn write_conflict(
+        &self,
+        key: &Key,
+        conflict: Conflict,
+        reason: Reason,
+        newest_ts: Ts,
+        newest: &Write,
+    ) -> Result<Error> {
+        Ok(Error::WriteConflict(Box::new(WriteConflict {
+            key: key.user_key()?,
             start_ts: self.start_ts,
             primary: self.primary.clone(),
-            conflict_start_ts: write.start_ts,
-            conflict_commit_ts: *commit_ts,
-            reason,
+            conflict_start_ts: newest.start_ts,
+            conflict_commit_ts: newest_ts,
+            reason: if conflict == Conflict::RolledBack { Reason::SelfRolledBack } else { reason },
         })))
     }
 
