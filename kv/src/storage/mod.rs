@@ -60,7 +60,7 @@ pub use latches::{Latch, Latches};
 pub use permits::{Permit, Permits};
 pub use read_pool::ReadPool;
 pub use replicated::ReplicatedStorage;
-pub use room::{Room, Weight};
+pub use room::Room;
 pub use skerry_raftstore::message::{RegionView, RequestContext};
 pub use stages::Submitted;
 

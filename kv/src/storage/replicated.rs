@@ -22,7 +22,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use skerry_proto::metapb;
+use skerry_proto::metapb::{self, DiskRoom};
 use skerry_proto::types::{StoreId, Ts};
 use skerry_raftstore::engine::{ColumnFamily, WriteBatch};
 use skerry_raftstore::message::{Command, CommandKind, Consistency};
@@ -31,7 +31,7 @@ use skerry_raftstore::reply::{Outcome, Replies};
 use skerry_raftstore::store::threads::StoreHandle;
 
 use super::permits::{Permit, Permits};
-use super::room::{Room, Weight};
+use super::room::Room;
 use super::{Answer, RegionView, RequestContext, Storage, check_key, check_store};
 use crate::error::{Error, Result};
 
@@ -125,7 +125,7 @@ impl Storage for ReplicatedStorage {
 
     fn admit_data(&self, context: &RequestContext) -> Result<()> {
         check_store(context, self.store_id)?;
-        self.room.admit(Weight::Adds, || self.reader.region(context.region_id))
+        self.room.admit(DiskRoom::Full, || self.reader.region(context.region_id))
     }
 
     fn async_get(
@@ -188,7 +188,7 @@ impl Storage for ReplicatedStorage {
         permit.mark_submitted();
         let region = || self.reader.region(context.region_id);
         let admitted = check_store(context, self.store_id)
-            .and_then(|()| self.room.admit(Weight::Frees, region));
+            .and_then(|()| self.room.admit(DiskRoom::Exhausted, region));
         if let Err(error) = admitted {
             return Answer::ready(Err(error));
         }

@@ -31,25 +31,6 @@ use crate::error::{Error, Result};
 /// How long another store's report is valid.
 const REPORT_TTL: Duration = Duration::from_secs(10);
 
-/// A write's eventual effect on disk usage.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Weight {
-    /// Adds data.
-    Adds,
-    /// Adds little or nothing, or allows other data to be removed.
-    Frees,
-}
-
-impl Weight {
-    /// The first disk state in which such writes are rejected.
-    fn refused_from(self) -> DiskRoom {
-        match self {
-            Weight::Adds => DiskRoom::Full,
-            Weight::Frees => DiskRoom::Exhausted,
-        }
-    }
-}
-
 /// The disk states of this store and its peers.
 pub struct Room {
     store_id: StoreId,
@@ -109,13 +90,13 @@ impl Room {
         self.refused.load(Ordering::Relaxed)
     }
 
-    /// Rejects a write if a replica's disk lacks space. `region` returns the write's region if this store leads it.
+    /// Rejects a write if a replica's disk is `refused_from` or worse. `region` returns the write's region if this
+    /// store leads it.
     pub fn admit(
         &self,
-        weight: Weight,
+        refused_from: DiskRoom,
         region: impl FnOnce() -> Option<Arc<Region>>,
     ) -> Result<()> {
-        let refused_from = weight.refused_from();
         let (own_lacks, others_lack) =
             (self.own() >= refused_from, self.others_lack.load(Ordering::Relaxed));
         if !own_lacks && !others_lack {
@@ -163,8 +144,8 @@ mod tests {
     }
 
     /// Returns the stores that block a write; empty if it is allowed.
-    fn refusing(room: &Room, weight: Weight, stores: &[u64]) -> Vec<u64> {
-        match room.admit(weight, || Some(region(stores))) {
+    fn refusing(room: &Room, from: DiskRoom, stores: &[u64]) -> Vec<u64> {
+        match room.admit(from, || Some(region(stores))) {
             Ok(()) => Vec::new(),
             Err(Error::DiskFull { stores }) => stores,
             Err(other) => panic!("{other}"),
@@ -175,7 +156,7 @@ mod tests {
     fn what_adds_data_is_refused_first_and_the_rest_only_when_nothing_is_left() {
         let room = Room::new(StoreId::new(4));
         let all = [4, 5, 6];
-        let weights = [Weight::Adds, Weight::Frees];
+        let limits = [DiskRoom::Full, DiskRoom::Exhausted];
         let told = [
             (DiskRoom::Enough, [vec![], vec![]]),
             (DiskRoom::Short, [vec![], vec![]]),
@@ -185,11 +166,11 @@ mod tests {
         ];
         for (own, expected) in told {
             room.set_own(own);
-            assert_eq!(weights.map(|weight| refusing(&room, weight, &all)), expected, "{own:?}");
+            assert_eq!(limits.map(|from| refusing(&room, from, &all)), expected, "{own:?}");
         }
         assert_eq!(room.refused(), 3);
         room.set_own(DiskRoom::Full);
-        room.admit(Weight::Adds, || None).expect("another store leads, and says so");
+        room.admit(DiskRoom::Full, || None).expect("another store leads, and says so");
     }
 
     #[test]
@@ -199,12 +180,16 @@ mod tests {
         let (own, other) = (StoreId::new(5), StoreId::new(7));
         room.heard(own, DiskRoom::Full);
         room.heard(other, DiskRoom::Exhausted);
-        assert_eq!(refusing(&room, Weight::Adds, &[4, 5, 6]), [5]);
-        assert_eq!(refusing(&room, Weight::Frees, &[4, 5, 7]), [7]);
-        assert_eq!(refusing(&room, Weight::Adds, &[4, 6, 8]), Vec::<u64>::new());
+        assert_eq!(refusing(&room, DiskRoom::Full, &[4, 5, 6]), [5]);
+        assert_eq!(refusing(&room, DiskRoom::Exhausted, &[4, 5, 7]), [7]);
+        assert_eq!(refusing(&room, DiskRoom::Full, &[4, 6, 8]), Vec::<u64>::new());
         room.heard(own, DiskRoom::Short);
-        assert_eq!(refusing(&room, Weight::Adds, &[4, 5, 6]), Vec::<u64>::new());
+        assert_eq!(refusing(&room, DiskRoom::Full, &[4, 5, 6]), Vec::<u64>::new());
         clock.advance_ms(10_000);
-        assert_eq!(refusing(&room, Weight::Adds, &[4, 5, 7]), Vec::<u64>::new(), "it may be dead");
+        assert_eq!(
+            refusing(&room, DiskRoom::Full, &[4, 5, 7]),
+            Vec::<u64>::new(),
+            "it may be dead"
+        );
     }
 }

@@ -3,6 +3,7 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use crossbeam_channel::{Receiver, Sender};
+use skerry_proto::metapb::DiskRoom;
 use skerry_proto::types::{StoreId, Term};
 use skerry_raftstore::engine::{Durability, Engine, Operation};
 use skerry_raftstore::extent::FlowTally;
@@ -113,7 +114,7 @@ impl LocalStorage {
 
     fn check_write(&self, context: &RequestContext, batch: &WriteBatch) -> Result<()> {
         let region = self.region(context)?;
-        self.room.admit(Weight::Frees, || Some(region.clone()))?;
+        self.room.admit(DiskRoom::Exhausted, || Some(region.clone()))?;
         for operation in batch.operations() {
             match operation {
                 Operation::Put(_, key, _) | Operation::Delete(_, key) => check_key(region, key)?,
@@ -140,7 +141,7 @@ impl Storage for LocalStorage {
     }
 
     fn admit_data(&self, context: &RequestContext) -> Result<()> {
-        self.room.admit(Weight::Adds, || self.region(context).ok().cloned())
+        self.room.admit(DiskRoom::Full, || self.region(context).ok().cloned())
     }
 
     fn async_get(

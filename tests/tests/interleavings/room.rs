@@ -7,7 +7,7 @@ use skerry_proto::metapb::{DiskRoom, Peer, Region};
 use skerry_proto::types::StoreId;
 
 use crate::in_any_order;
-use crate::kv::storage::room::{Room, Weight};
+use crate::kv::storage::room::Room;
 
 #[test]
 fn a_full_disk_elsewhere_is_not_forgotten_because_another_has_room_again() {
@@ -16,7 +16,7 @@ fn a_full_disk_elsewhere_is_not_forgotten_because_another_has_room_again() {
         let peer = |store_id| Peer { store_id, ..Peer::default() };
         let region = Arc::new(Region { peers: vec![peer(1), peer(2)], ..Region::default() });
         room.heard(StoreId::new(3), DiskRoom::Full);
-        let admit = || room.admit(Weight::Adds, || Some(region.clone()));
+        let admit = || room.admit(DiskRoom::Full, || Some(region.clone()));
         thread::scope(|scope| {
             scope.spawn(|| room.heard(StoreId::new(2), DiskRoom::Full));
             scope.spawn(|| room.heard(StoreId::new(3), DiskRoom::Enough));

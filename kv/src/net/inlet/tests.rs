@@ -15,7 +15,6 @@ use tonic::transport::{Channel, Server};
 use super::super::stage::{CLUSTER, empty_store, nobody, port, silence};
 use super::*;
 use crate::error::Error;
-use crate::storage::room::Weight;
 
 const OWN: StoreId = StoreId::new(1);
 const OTHER: StoreId = StoreId::new(8);
@@ -68,7 +67,7 @@ impl World {
     fn has_room(&self) -> bool {
         let on = |store: StoreId| Peer { store_id: store.get(), ..Peer::default() };
         let region = Region { peers: vec![on(OWN), on(OTHER)], ..Region::default() };
-        match self.room.admit(Weight::Adds, || Some(Arc::new(region))) {
+        match self.room.admit(DiskRoom::Full, || Some(Arc::new(region))) {
             Ok(()) => true,
             Err(Error::DiskFull { stores }) => {
                 assert_eq!(stores, [OTHER.get()]);
