@@ -3,7 +3,7 @@
 //! The log is the sequence of commands that every replica of a region applies. An entry is identified by its index and
 //! by the term of the leader that created it; `4@2` below is index 4 of term 2. Four things happen to a log:
 //!
-//! * It grows at the end ([`append`]). Once a majority has an entry on disk, the entry is *committed* and final.
+//! * It grows at the end ([`append`]). Once a majority has an entry of the leader's term, all up to it are *committed*.
 //! * Its uncommitted end is overwritten, when a new leader has other entries there (also [`append`]).
 //! * It loses its beginning, after those entries were applied ([`truncate`]).
 //! * A snapshot replaces all of it, when the leader no longer has the entries that this replica lacks ([`restore`]).
@@ -31,13 +31,13 @@
 //! | `truncate(3@1)`         | 4@2 5@2             | 1@1 2@1 3@1 4@2 5@2 | 5             | yes             |
 //!
 //! Task 2 makes the log durable only up to 3, because the entry 4 that it wrote is no longer the log's entry 4. Raft
-//! hears of neither task until both are done ([`may_notify_raft`]). Truncated entries are deleted from the disk later,
-//! in the background.
+//! hears of task 2 only when task 3 is done too ([`may_notify_raft`]). Truncated entries are deleted from the disk
+//! later, in the background.
 //!
 //! # Where a log begins
 //!
-//! The region's data is in another engine than the log. With the data, every write stores the *apply state*: the last
-//! entry that was truncated, and the last that is known to be committed and applied. [`open`] combines the two:
+//! The region's data is in another engine than the log. With the data, every write stores the *apply state*: the
+//! truncated, commit and applied indexes. [`open`] combines it with what the log engine has:
 //!
 //! | the replica is          | the log engine has       | so the log holds                              |
 //! | ----------------------- | ------------------------ | --------------------------------------------- |
@@ -45,12 +45,12 @@
 //! | new, for a new region   | nothing yet              | nothing; it continues after 5@5 on all stores |
 //! | new, for an old region  | nothing                  | nothing, at index 0, until a snapshot arrives |
 //!
-//! A new region begins at index 5 so that a replica added later, at index 0, always needs a snapshot. A region made by a
-//! split has data that is in no entry.
+//! A region made by a split starts with data that no entry contains, so a replica added later needs a snapshot. Any
+//! truncated index above 0 forces that; 5 is TiKV's choice.
 //!
 //! # Invariants
 //!
-//! Each is asserted in this file, by its number. A violation is a bug, and stops the store before it reaches the disk.
+//! They are asserted by number, 5 as far as indexes show it. A violation stops the store before it reaches the disk.
 //!
 //! 1. The log holds every index from `truncated.index + 1` to `last_index`, and its beginning never moves back.
 //! 2. The terms of entries never decrease, and never exceed the current term.
@@ -58,8 +58,7 @@
 //! 4. The current term never decreases, and a vote never changes within a term.
 //! 5. Up to `durable`, the disk holds the same entries as the log. The cache holds all later ones.
 //!
-//! What it does not do: it does not decide what to append, commit or truncate. Raft does, and reads the log through
-//! [`super::storage`].
+//! Raft decides what to append and commit, and reads the log through [`super::storage`].
 //!
 //! [`open`]: ReplicaLog::open
 //! [`append`]: ReplicaLog::append
@@ -116,27 +115,28 @@ struct Appending {
 impl ReplicaLog {
     /// Opens the log of a region. Fails if it has lost entries that the apply state relies on.
     ///
-    /// A split does not wait for the disk either: it passes the hard state that it is still writing as `unwritten`.
+    /// `unwritten` is the hard state of a region that a split has just made. It is still being written.
     pub(super) fn open(
         region_id: RegionId,
         engine: Arc<dyn LogEngine>,
-        applied: &RaftApplyState,
+        apply_state: &RaftApplyState,
         unwritten: Option<HardState>,
         cache: EntryCache,
     ) -> Result<ReplicaLog> {
         let stored = engine.state(region_id.get())?;
-        let truncated = applied.truncated_state.unwrap_or_default();
+        let truncated = apply_state.truncated_state.unwrap_or_default();
         let (hard_state, last_index) = match &stored {
             Some(state) => (hard_state(region_id, state)?, state.last_index.max(truncated.index)),
             None => (HardState::default(), truncated.index),
         };
-        damage::check(region_id, engine.as_ref(), applied, stored.is_some(), last_index)?;
+        damage::check(region_id, engine.as_ref(), apply_state, stored.is_some(), last_index)?;
         let mut hard_state = unwritten.unwrap_or(hard_state);
-        // A new commit index is only written along with entries, so the apply state may know a higher one.
-        hard_state.commit = hard_state.commit.max(applied.commit_index).max(applied.applied_index);
-        // A new region has no stored term yet, and none may be below that of an applied entry (invariant 2).
-        if applied.applied_index > 0 {
-            hard_state.term = hard_state.term.max(applied.commit_term);
+        // A new commit index alone triggers no write, so the apply state may know a higher one.
+        hard_state.commit =
+            hard_state.commit.max(apply_state.commit_index).max(apply_state.applied_index);
+        // The term is at least that of the last committed entry (invariant 2), if the replica has any data yet.
+        if apply_state.applied_index > 0 {
+            hard_state.term = hard_state.term.max(apply_state.commit_term);
         }
         let mut log = ReplicaLog {
             region_id,
@@ -164,7 +164,7 @@ impl ReplicaLog {
         let state = state.unwrap_or(&self.hard_state).clone();
         let (Some(first), Some(last)) = (entries.first(), entries.last()) else {
             // A new commit index alone is not worth a write: after a crash, the leader repeats it.
-            let must_write = self.is_vote_new(&state);
+            let must_write = self.changes_term_or_vote(&state);
             self.set_hard_state(state);
             return if must_write { vec![self.state_operation()] } else { Vec::new() };
         };
@@ -186,7 +186,7 @@ impl ReplicaLog {
     fn assert_may_append(&self, entries: &[Entry], current_term: u64) {
         let kept = entries[0].index - 1;
         assert!(kept <= self.last_index, "a gap after entry {} (invariant 1)", self.last_index);
-        // `restore` may have adopted a commit index beyond the log's end. Entries that we never had are not overwritten.
+        // After `restore`, the commit index can be beyond the end. That is safe: no stale entry is left for it to cover.
         let committed = self.hard_state.commit.min(self.last_index).max(self.truncated.index);
         assert!(kept >= committed, "committed entry {committed} is overwritten (invariant 3)");
         let (mut index, mut term) = (kept, self.term(kept));
@@ -201,10 +201,10 @@ impl ReplicaLog {
     /// Adopts only the term and vote of `state`. Returns the operation to write, if they are new. A replica whose disk
     /// is behind takes no entries from raft for a while, but must still vote.
     ///
-    /// The commit index must wait for those entries. Suppose that the log ends with 4@1, raft holds 4@2 back, and 4 is
+    /// The commit index must wait for those entries. Suppose that the log ends with 4@1, raft still has 4@2, and 4 is
     /// committed. If the commit index were stored now, a restart would apply 4@1.
     pub(super) fn vote(&mut self, state: &HardState) -> Option<LogOperation> {
-        if !self.is_vote_new(state) {
+        if !self.changes_term_or_vote(state) {
             return None;
         }
         self.set_hard_state(HardState { commit: self.hard_state.commit, ..state.clone() });
@@ -212,7 +212,7 @@ impl ReplicaLog {
     }
 
     /// Whether `state` has another term or vote than the log.
-    pub(super) fn is_vote_new(&self, state: &HardState) -> bool {
+    pub(super) fn changes_term_or_vote(&self, state: &HardState) -> bool {
         (state.term, state.vote) != (self.hard_state.term, self.hard_state.vote)
     }
 
@@ -247,9 +247,10 @@ impl ReplicaLog {
         !self.appending.iter().any(|append| append.overwrites)
     }
 
-    /// Drops the entries up to and including `last`. Writes nothing: `last` comes from the stored apply state.
+    /// Drops the entries up to and including `last`. Writes nothing: `last` comes from the stored apply state. Only
+    /// durable, committed entries are applied, and the apply worker asserts that it truncates no others.
     pub(super) fn truncate(&mut self, last: RaftTruncatedState) {
-        assert!(last.index >= self.truncated.index, "truncated entries return (invariant 1)");
+        assert!(last.index >= self.truncated.index, "the beginning moves back (invariant 1)");
         assert!(last.index <= self.last_index, "truncated past the end (invariant 1)");
         self.truncated = last;
         self.cache.shrink(last.index, 0);
@@ -259,13 +260,14 @@ impl ReplicaLog {
     /// to write.
     ///
     /// They delete entries that this replica may have acknowledged. So the caller first records the snapshot durably in
-    /// the data engine, and a restart finishes its installation before it opens the log.
+    /// the data engine, and a restart finishes its installation before it opens the log. The caller also waits until no
+    /// append is being written.
     pub(super) fn restore(
         &mut self,
         last: RaftTruncatedState,
         state: Option<&HardState>,
     ) -> Vec<LogOperation> {
-        assert!(last.index >= self.truncated.index, "truncated entries return (invariant 1)");
+        assert!(last.index >= self.truncated.index, "the beginning moves back (invariant 1)");
         let state = state.unwrap_or(&self.hard_state).clone();
         self.set_hard_state(HardState { commit: state.commit.max(last.index), ..state });
         self.truncated = last;
@@ -275,10 +277,10 @@ impl ReplicaLog {
         vec![LogOperation::Clean(self.region_id.get()), self.state_operation()]
     }
 
-    /// Evicts the oldest cached entries until the rest fit in `bytes_max`. Keeps those that are after index `last` or
-    /// not durable.
-    pub(super) fn evict(&mut self, last: u64, bytes_max: usize) {
-        self.cache.shrink(last.min(self.durable), bytes_max);
+    /// Evicts the oldest cached entries until the rest fit in `bytes_max`. Keeps those that are after
+    /// `evictable_up_to` or not durable.
+    pub(super) fn evict(&mut self, evictable_up_to: u64, bytes_max: usize) {
+        self.cache.shrink(evictable_up_to.min(self.durable), bytes_max);
         assert!(
             self.first_cached() <= self.durable.max(self.truncated.index) + 1,
             "an entry is neither durable nor cached (invariant 5)"
@@ -300,8 +302,10 @@ impl ReplicaLog {
         for index in low.max(cached)..high {
             let entry = self.cache.get(index).expect("the cache reaches the end (invariant 5)");
             bytes += entry_bytes(entry);
-            // If `bytes_max` already ended the part from the disk, this entry would follow a gap.
-            if entries.last().is_some_and(|last| bytes > bytes_max || last.index + 1 != index) {
+            let is_over_budget = bytes > bytes_max && !entries.is_empty();
+            // There is a gap if `bytes_max` has already ended the part from the disk.
+            let is_after_gap = entries.last().is_some_and(|last| last.index + 1 != index);
+            if is_over_budget || is_after_gap {
                 break;
             }
             entries.push(entry.clone());

@@ -123,7 +123,7 @@ impl Peer {
         let (number, task) = (ready.number(), self.next_task());
         // Check this before `append` below replaces the storage's hard state.
         let has_vote =
-            ready.hs().is_some_and(|state| self.raft_group.store().log.is_vote_new(state));
+            ready.hs().is_some_and(|state| self.raft_group.store().log.changes_term_or_vote(state));
         // These messages promise that something is durable, so they must wait for the write.
         let (must_sync, mut messages) = (ready.must_sync(), ready.take_persisted_messages());
         planted!(AcknowledgeBeforePersist, self.send_all(std::mem::take(&mut messages), effects));
