@@ -65,19 +65,22 @@
 //!
 //! The example needs none of these. They account for the remaining branches in this file.
 //!
-//! * **Pessimistic locks** reserve a key before the prewrite, to avoid a late conflict. They have no value and block no
-//!   read. A delayed request can leave one behind after its transaction has committed; either ending just removes it.
+//! * **Pessimistic locks** reserve a key before the prewrite, which then replaces them. They have no value and block no
+//!   read. One that is still there when its transaction ends was never prewritten, so a commit only removes it.
+//!   Several transactions can hold one together ([`shared`]); each of them sees it as its own lock.
 //! * **Pushing.** Instead of waiting for T40, the read at 45 may set `min_commit_ts` to 46 in T40's primary lock. T40
 //!   then cannot commit at 42, so the read ignores its locks.
-//! * **Async and one-phase commit** save a round trip: the store chooses the commit timestamp. It is then not unique.
-//!   If T25 commits key a at 30 and a T30 is rolled back there, both records belong at (a, 30). The commit takes the
-//!   place, and a flag in it (`overlapped_rollback`) stands for the rollback.
+//! * **Reads without a snapshot** wait less. A read at [`Ts::MAX`] skips the primary lock of a two-phase commit, and
+//!   [`Isolation::ReadCommitted`] skips all locks.
+//! * **Async and one-phase commit** save a round trip, because a store chooses the commit timestamp. That timestamp may
+//!   equal the start of another transaction. If T25 commits key a at 30 and T30 is rolled back there, both records
+//!   belong at (a, 30). The commit keeps the slot, and its flag `overlapped_rollback` stands for the rollback.
 //! * **Rollback records would pile up** on a contended key. So a rollback of T50 on d deletes that of T35: a delayed
-//!   prewrite of T35 still fails, now as a conflict with T50. A *protected* rollback, such as a primary key's, stays.
+//!   prewrite of T35 still fails, now as a conflict with T50. Only a rollback that is marked *protected* stays.
 //!
 //! # Invariants
 //!
-//! The code refers to them by number. A request that would break one is rejected; a bug that would is a panic.
+//! The code refers to them by number. A request that would break one is rejected, and 1 and 2 are also asserted.
 //!
 //! 1. A transaction never replaces the lock of another.
 //! 2. A commit timestamp is above the start timestamp, and not below the lock's `min_commit_ts`.
@@ -86,9 +89,8 @@
 //! 5. A commit record is never replaced by the record of another transaction.
 //! 6. A long value is stored and removed in the same batch as the lock or record that refers to it.
 //!
-//! What it does not do: it reads from a fixed view and collects its writes in a batch. [`crate::txn::executor`] runs
-//! one command per key at a time, and has the batch replicated. Ranges are in [`scan`], and old versions are removed
-//! by [`crate::gc`].
+//! This code reads from a fixed view and collects its writes in a batch. [`crate::txn::executor`] runs one command per
+//! key at a time and has the batch replicated, [`scan`] reads ranges, and [`crate::gc`] removes old versions.
 
 pub mod changes;
 pub mod cursor;
@@ -124,7 +126,7 @@ pub struct ReadRules {
     /// The read timestamp. [`Ts::MAX`] reads the newest version.
     pub ts: Ts,
     pub isolation: Isolation,
-    /// Start timestamps of transactions that are known to be rolled back or to commit above `ts`.
+    /// Start timestamps of transactions whose locks can be ignored: they are rolled back, or commit above `ts`.
     pub resolved: BTreeSet<Ts>,
     /// Start timestamps of transactions that are known to have committed at or below `ts`.
     pub committed: BTreeSet<Ts>,
@@ -169,8 +171,7 @@ impl ReadRules {
         if self.committed.contains(&lock.start_ts) {
             return Ok(LockCheck::SeeThrough);
         }
-        // A single read of the newest version needs no snapshot, only the present state. And while the primary key of a
-        // two-phase commit is locked, that transaction has not committed.
+        // While its primary key is locked, a two-phase transaction has not committed. (One-phase locks are in memory.)
         let in_two_phases = !lock.use_async_commit && !lock.one_phase;
         if self.ts == Ts::MAX && in_two_phases && lock.primary == key.user_key()? {
             return Ok(LockCheck::Pass);
@@ -324,6 +325,7 @@ impl Reader<'_> {
                 WriteKind::Rollback => TxnRecord::RolledBack,
                 kind => TxnRecord::Committed { commit_ts, kind },
             },
+            // The search ended at another transaction's commit, at exactly `start_ts`.
             Some((_, other)) if other.overlapped_rollback => TxnRecord::RolledBack,
             Some((_, other)) => TxnRecord::None { overlapped: Some(other) },
         })
@@ -352,9 +354,10 @@ pub struct Released {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[must_use]
 pub enum CommitOutcome {
+    /// The lock is gone. Unless it was a pessimistic one, a record has replaced it.
     Done,
     AlreadyDone,
-    /// The transaction was rolled back, or never prewrote the key.
+    /// The transaction was rolled back, or never locked the key.
     NotLocked,
     /// The commit timestamp is not above the start timestamp.
     NotAfterStart,
@@ -367,9 +370,10 @@ pub enum CommitOutcome {
 /// The result of rolling back a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RollbackOutcome {
+    /// The transaction has no lock on the key any more. If that was a stray pessimistic lock, a commit stands.
     Done,
     AlreadyDone,
-    /// Rejected: the transaction committed at this timestamp.
+    /// Rejected: the transaction has no lock, because it committed at this timestamp.
     Committed(Ts),
 }
 
@@ -378,31 +382,31 @@ impl<'view> Writer<'view> {
         Writer { reader, changes: Changes::new(), released: Vec::new() }
     }
 
-    /// Prewrites a key that has passed its check: stores `lock`, with `value` if it is a put. `held` is a lock that the
-    /// transaction took earlier, such as a pessimistic one, and that this one replaces.
-    pub fn lock(&mut self, key: &Key, lock: Lock, value: Option<Bytes>, held: Option<&Lock>) {
-        assert_eq!(
-            value.is_some(),
-            lock.kind == LockKind::Put,
-            "only a put has a value (invariant 6)"
-        );
-        if let Some(held) = held {
-            assert_eq!(held.start_ts, lock.start_ts, "{key:?} has another owner (invariant 1)");
-            self.changes.delete_value_of(key, held);
+    /// Prewrites a key that has passed its check: stores `lock`, with `value` if it is a put.
+    pub fn lock(&mut self, key: &Key, lock: Lock, value: Option<Bytes>) -> Result<()> {
+        assert_eq!(value.is_some(), lock.kind == LockKind::Put, "only a put has a value");
+        match self.reader.holder(key, lock.start_ts)? {
+            Holder::None => {}
+            // Invariant 6: the transaction's earlier lock goes, and its long value with it.
+            Holder::Own(earlier) => self.changes.delete_value_of(key, &earlier),
+            Holder::Other(_) => panic!("{key:?} is locked by another transaction (invariant 1)"),
         }
         let short_value =
             value.and_then(|value| self.changes.place_value(key, lock.start_ts, value));
         self.changes.put_lock(key, &Lock { short_value, ..lock });
+        Ok(())
     }
 
     /// Commits transaction `start_ts` at `key`.
     pub fn commit(&mut self, key: &Key, start_ts: Ts, commit_ts: Ts) -> Result<CommitOutcome> {
+        if commit_ts <= start_ts {
+            return Ok(CommitOutcome::NotAfterStart);
+        }
         if let Holder::Own(lock) = self.reader.holder(key, start_ts)? {
             return self.commit_lock(key, &lock, commit_ts);
         }
         // Invariant 4: a rollback has removed the lock, and without one there is no new commit.
         Ok(match self.reader.txn_record(key, start_ts)? {
-            _ if commit_ts <= start_ts => CommitOutcome::NotAfterStart,
             TxnRecord::Committed { .. } => CommitOutcome::AlreadyDone,
             TxnRecord::RolledBack | TxnRecord::None { .. } => CommitOutcome::NotLocked,
         })
@@ -415,7 +419,7 @@ impl<'view> Writer<'view> {
             return Ok(CommitOutcome::NotAfterStart);
         }
         let Some(kind) = lock.kind.committed() else {
-            // A pessimistic lock, left by a delayed request. The transaction did not write here, so it gets no record.
+            // A pessimistic lock. A transaction prewrites all its writes before it commits, so this is not one of them.
             self.unlock(key, lock, Ts::ZERO);
             return Ok(CommitOutcome::Done);
         };
@@ -423,7 +427,7 @@ impl<'view> Writer<'view> {
             return Ok(CommitOutcome::TooEarly(lock.min_commit_ts));
         }
         let record = Write::new(kind, lock.start_ts, lock.short_value.clone());
-        // A timestamp from the scheduler is unique, so only one that a store chose can have a record already.
+        // Only a timestamp that a store chose can collide with a record. One-phase commit calls `put_commit` itself.
         let outcome = self.put_commit(key, commit_ts, record, lock.use_async_commit)?;
         if outcome == CommitOutcome::Done {
             self.unlock(key, lock, commit_ts);
@@ -431,20 +435,21 @@ impl<'view> Writer<'view> {
         Ok(outcome)
     }
 
-    /// Writes a commit record. `may_be_taken` is false if the caller knows that `key` has no record at `commit_ts`.
+    /// Writes a commit record. `may_collide` is false if the caller knows that `key` has no record at `commit_ts`.
     pub fn put_commit(
         &mut self,
         key: &Key,
         commit_ts: Ts,
         mut record: Write,
-        may_be_taken: bool,
+        may_collide: bool,
     ) -> Result<CommitOutcome> {
         assert!(commit_ts > record.start_ts, "a commit is not after its start (invariant 2)");
-        // Invariant 5: a rollback at this timestamp lives on as a flag in the commit.
-        if may_be_taken && let Some(other) = self.reader.record_at(key, commit_ts)? {
+        if may_collide && let Some(other) = self.reader.record_at(key, commit_ts)? {
+            // Invariant 5.
             if other.kind != WriteKind::Rollback {
                 return Ok(CommitOutcome::TimestampTaken(other.start_ts));
             }
+            // Invariant 4: the other transaction must stay rolled back.
             record.overlapped_rollback = true;
         }
         self.changes.put_write(key, commit_ts, &record);
@@ -455,34 +460,30 @@ impl<'view> Writer<'view> {
     /// fails.
     ///
     /// With `protect`, later rollbacks do not delete that record. It is needed when another client will act on the
-    /// outcome, and must find the same if it asks again.
+    /// outcome, and must find the same if it asks again. Only a locked primary key is protected without it.
     pub fn roll_back(&mut self, key: &Key, start_ts: Ts, protect: bool) -> Result<RollbackOutcome> {
         if let Holder::Own(lock) = self.reader.holder(key, start_ts)? {
             self.roll_back_lock(key, &lock, protect)?;
             return Ok(RollbackOutcome::Done);
         }
-        self.roll_back_missing(key, start_ts, protect)
+        self.record_rollback(key, start_ts, protect)
     }
 
-    /// Replaces `lock` with a rollback record.
+    /// Removes `lock`, and records the rollback of its transaction.
     pub fn roll_back_lock(&mut self, key: &Key, lock: &Lock, protect: bool) -> Result<()> {
-        match self.reader.txn_record(key, lock.start_ts)? {
-            TxnRecord::None { overlapped } => {
-                // The primary key decides for the whole transaction, so its record must stay.
-                let is_primary = key.user_key()? == lock.primary;
-                self.put_rollback(key, lock.start_ts, protect || is_primary, overlapped)?;
-                self.changes.delete_value_of(key, lock);
-            }
-            TxnRecord::RolledBack => self.changes.delete_value_of(key, lock),
-            // A pessimistic lock, left by a delayed request. The commit stands (invariant 4), and only the lock goes.
-            TxnRecord::Committed { .. } => {}
+        // The primary key decides for the whole transaction, so its record must stay.
+        let protect = protect || key.user_key()? == lock.primary;
+        match self.record_rollback(key, lock.start_ts, protect)? {
+            // A delayed request has left a pessimistic lock after the commit. The commit keeps its value.
+            RollbackOutcome::Committed(_) => {}
+            _ => self.changes.delete_value_of(key, lock),
         }
         self.unlock(key, lock, Ts::ZERO);
         Ok(())
     }
 
-    /// Rolls back a transaction that has no lock on `key`.
-    pub fn roll_back_missing(
+    /// Records that transaction `start_ts` is rolled back at `key`, unless it has committed. Leaves locks alone.
+    pub fn record_rollback(
         &mut self,
         key: &Key,
         start_ts: Ts,
@@ -492,8 +493,9 @@ impl<'view> Writer<'view> {
             // Invariant 4.
             TxnRecord::Committed { commit_ts, .. } => Ok(RollbackOutcome::Committed(commit_ts)),
             TxnRecord::RolledBack => {
-                let unprotected = Some(Write::rollback(start_ts, false));
-                if protect && self.reader.record_at(key, start_ts)? == unprotected {
+                // An earlier rollback may not have asked for protection.
+                let unprotected_record = Some(Write::rollback(start_ts, false));
+                if protect && self.reader.record_at(key, start_ts)? == unprotected_record {
                     self.changes.put_rollback(key, start_ts, true);
                 }
                 Ok(RollbackOutcome::AlreadyDone)

@@ -74,9 +74,9 @@ impl WriteCommand for CheckSecondaryLocks {
                 // A pessimistic lock: the key was never prewritten, or a delayed request locked it after the commit.
                 Some(lock) => {
                     writer.unlock(key, &lock, Ts::ZERO);
-                    writer.roll_back_missing(key, self.start_ts, true)?
+                    writer.record_rollback(key, self.start_ts, true)?
                 }
-                None => writer.roll_back_missing(key, self.start_ts, true)?,
+                None => writer.record_rollback(key, self.start_ts, true)?,
             };
             ended = Some(match end {
                 RollbackOutcome::Committed(commit_ts) => SecondaryLocks::Committed(commit_ts),

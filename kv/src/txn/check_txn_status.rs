@@ -185,7 +185,7 @@ impl CheckTxnStatus {
         if self.resolving_pessimistic_lock {
             return Ok(TxnStatus::RolledBack(Action::LockNotExistDoNothing));
         }
-        let end = writer.roll_back_missing(&self.primary, self.start_ts, true)?;
+        let end = writer.record_rollback(&self.primary, self.start_ts, true)?;
         assert_eq!(end, RollbackOutcome::Done, "there is neither lock nor record");
         Ok(TxnStatus::RolledBack(Action::LockNotExistRollback))
     }

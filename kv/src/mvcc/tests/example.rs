@@ -54,7 +54,7 @@ fn prewrite(
             KeyState::Free(_) => {
                 let kind = if value.is_some() { LockKind::Put } else { LockKind::Delete };
                 let lock = Lock::new(kind, key.user_key()?, start_ts, 0);
-                writer.lock(key, lock, value.map(Bytes::from), None);
+                writer.lock(key, lock, value.map(Bytes::from))?;
                 "succeeds"
             }
         })
@@ -129,4 +129,23 @@ fn commits_and_rollbacks_end_as_the_header_says() {
         assert_eq!(commit(&history(), &key, start_ts, ts(rows[0][2])), row[2], "{}", row[0]);
         assert_eq!(roll_back(&history(), &key, start_ts), row[3], "{}", row[0]);
     }
+}
+
+#[test]
+fn a_rollback_is_protected_on_request_even_if_a_stray_lock_is_in_the_way() {
+    let (engine, key, start_ts) = (history(), Key::of(b"d"), Ts::from(35));
+    run(&engine, &key, |writer| {
+        writer.changes.put_rollback(&key, start_ts, false);
+        writer.lock(&key, Lock::new(LockKind::Delete, "other".into(), start_ts, 0), None)
+    });
+    run(&engine, &key, |writer| writer.roll_back(&key, start_ts, true));
+    let record = run(&engine, &key, |writer| writer.reader.record_at(&key, start_ts));
+    assert_eq!(record, Some(Write::rollback(start_ts, true)));
+}
+
+#[test]
+#[should_panic = "invariant 1"]
+fn the_lock_of_another_transaction_cannot_be_replaced() {
+    let (key, lock) = (Key::of(b"c"), Lock::new(LockKind::Delete, "c".into(), Ts::from(45), 0));
+    run(&history(), &key, |writer| writer.lock(&key, lock, None));
 }

@@ -289,14 +289,14 @@ impl Prewrite {
             return Ok(Effect::answer(self.done_before(min_commit_ts)));
         }
         let published = shortcut.then(|| self.publish(&locks, concurrency)).flatten();
-        let Some(published) = published else { return Ok(Self::in_two_phases(writer, locks)) };
+        let Some(published) = published else { return Self::in_two_phases(writer, locks) };
         let min_commit_ts = published.min_commit_ts();
         if self.way == CommitMode::OnePhase {
             return self.in_one_phase(writer, locks, published);
         }
-        for ToLock { key, lock, value, before, .. } in locks {
+        for ToLock { key, lock, value, .. } in locks {
             let lock = Lock { min_commit_ts, ..self.with_async_commit(&key, lock)? };
-            writer.lock(&key, lock, value, before.as_ref());
+            writer.lock(&key, lock, value)?;
         }
         let min_commit_ts = min_commit_ts.max(own_min_commit_ts);
         let answer = Prewritten::Done { min_commit_ts, one_phase_commit_ts: Ts::ZERO };
@@ -344,12 +344,12 @@ impl Prewrite {
         concurrency.publish(in_memory.collect(), at_least, self.max_commit_ts)
     }
 
-    fn in_two_phases(mut writer: Writer<'_>, locks: Vec<ToLock>) -> Effect<Prewritten> {
-        for ToLock { key, lock, value, before, .. } in locks {
-            writer.lock(&key, lock, value, before.as_ref());
+    fn in_two_phases(mut writer: Writer<'_>, locks: Vec<ToLock>) -> Result<Effect<Prewritten>> {
+        for ToLock { key, lock, value, .. } in locks {
+            writer.lock(&key, lock, value)?;
         }
         let (min_commit_ts, one_phase_commit_ts) = (Ts::ZERO, Ts::ZERO);
-        Effect::of(writer, Prewritten::Done { min_commit_ts, one_phase_commit_ts })
+        Ok(Effect::of(writer, Prewritten::Done { min_commit_ts, one_phase_commit_ts }))
     }
 
     fn in_one_phase(
