@@ -10,7 +10,7 @@ use rustix::process::{Pid, Resource, Rlimit, prlimit};
 use serde_json::Value;
 use skerry_proto::types::Ts;
 use skerry_raftstore::engine::disk::Disk;
-use skerry_raftstore::time::{Clock, SystemClock};
+use skerry_raftstore::time::{Clock, SystemClock, spawn};
 use skerry_tests::chaos::{Cluster, WriteLoad, Writers};
 use skerry_tests::members::Members;
 use skerry_tests::process::{Ground, Launch, ctl};
@@ -143,17 +143,20 @@ fn a_neglected_store_raises_its_alerts() {
     let limit = Rlimit { current: Some(FILES_MAX), maximum: Some(FILES_MAX) };
     prlimit(Pid::from_raw(scheduler.id() as i32), Resource::Nofile, limit).expect("it is a child");
     let open = std::fs::read_dir(format!("/proc/{}/fd", scheduler.id())).expect("it runs").count();
-    let mut leaked = Vec::new();
-    prometheus.fires_after("SkerryFilesRunOut", || {
-        leaked.extend((open as u64..FILES_MAX * 9 / 10).map(|_| kept_alive(address)));
-    });
+    prometheus.fires_after("SkerryFilesRunOut", || leak(address, FILES_MAX * 9 / 10 - open as u64));
 }
 
-/// Returns a connection that has made one request, like those that a careless client leaks.
-fn kept_alive(address: SocketAddr) -> TcpStream {
-    let mut stream = TcpStream::connect(address).expect("the scheduler listens");
-    write!(stream, "GET /pd/ping HTTP/1.1\r\nHost: {address}\r\n\r\n").expect("it reads");
-    stream
+/// Opens connections like a careless client, and uses them now and then so that the scheduler does not close them.
+fn leak(address: SocketAddr, count: u64) {
+    let connect = |_| TcpStream::connect(address).expect("the scheduler listens");
+    let mut leaked: Vec<TcpStream> = (0..count).map(connect).collect();
+    let request = format!("GET /pd/ping HTTP/1.1\r\nHost: {address}\r\n\r\n");
+    // The thread ends with the scheduler.
+    spawn("leak", move || {
+        while leaked.iter_mut().all(|stream| stream.write_all(request.as_bytes()).is_ok()) {
+            let_pass(Duration::from_secs(5));
+        }
+    });
 }
 
 #[test]
