@@ -42,6 +42,7 @@ use std::time::Duration;
 
 use skerry_proto::metapb::{self, NodeState, Peer, Region};
 use skerry_proto::pdpb::{RegionHeartbeatRequest, SplitId, StoreStats};
+use skerry_proto::redaction::Redacted;
 use skerry_proto::region::KeyBounds;
 use skerry_proto::types::{ClusterId, PeerId, RegionId, StoreId};
 
@@ -49,6 +50,7 @@ use crate::balance::Balancers;
 use crate::config::{REPLICAS_LIMIT, SchedulerConfig};
 use crate::etcd_keys::EtcdKeys;
 use crate::gc::{Collection, GcSchedule};
+use crate::hex::hexadecimal;
 use crate::ids::IdAllocator;
 use crate::keyspace::{Keyspaces, default_keyspace};
 use crate::moment::Moment;
@@ -647,10 +649,8 @@ fn check_ranges(ranges: &[KeyBounds<'_>]) -> Result<()> {
 
 /// Checks that `records` cover `range` without holes from its start, and up to its end unless the scan hit its limit.
 fn check_no_hole(range: KeyBounds<'_>, records: &[Arc<RegionRecord>], cut: bool) -> Result<()> {
-    let not_covered = |key: &[u8]| {
-        let digits = key.iter().map(|byte| format!("{byte:02X}"));
-        Err(Error::RangeNotCovered(digits.collect()))
-    };
+    let not_covered =
+        |key: &[u8]| Err(Error::RangeNotCovered(Redacted(hexadecimal(key).as_bytes()).to_string()));
     let mut covered = range.start;
     for record in records {
         if &record.region.start_key[..] > covered {

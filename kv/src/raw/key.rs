@@ -15,6 +15,7 @@
 
 use bytes::Bytes;
 use skerry_proto::codec::{self, KeyMode};
+use skerry_proto::redaction::Redacted;
 use skerry_proto::region::KeyBounds;
 use skerry_raftstore::keys::{self, DataSpace};
 
@@ -128,11 +129,11 @@ fn upper_bound(keyspace: [u8; PREFIX_BYTES]) -> [u8; PREFIX_BYTES] {
     (u32::from_be_bytes(keyspace) + 1).to_be_bytes()
 }
 
-/// Formats a key's prefix for an error message. The rest of the key is user data and is left out.
+/// Formats a key's first bytes for an error message. In a key that lacks its prefix, they are user data.
 fn prefix_text(key: &[u8]) -> String {
     match &key[..key.len().min(PREFIX_BYTES)] {
         [] => "nothing".to_string(),
-        prefix => format!("\"{}\"", prefix.escape_ascii()),
+        prefix => format!("\"{}\"", Redacted(prefix)),
     }
 }
 

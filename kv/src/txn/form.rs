@@ -4,6 +4,7 @@
 //! not checked: they are clamped to the region, and the transactional column families hold no other keys.
 
 use skerry_proto::codec::KeyMode;
+use skerry_proto::redaction::Redacted;
 
 use super::error::{Error, Result};
 use crate::mvcc::Key;
@@ -50,7 +51,7 @@ impl TxnKeys {
         if user.is_empty() || user.first() == Some(&KeyMode::Transactional.byte()) {
             return Ok(());
         }
-        let start = user[..user.len().min(PREFIX_BYTES)].escape_ascii();
+        let start = Redacted(&user[..user.len().min(PREFIX_BYTES)]);
         let text = format!(
             "a transactional key of API V2 starts with 'x' and three bytes of keyspace id; this one starts with \
              \"{start}\""
