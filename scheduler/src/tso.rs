@@ -23,8 +23,8 @@
 //! **Invariant.** Every timestamp is above all that were handed out before it, by this oracle or by one
 //! that was restored from the same limit.
 //!
-//! **Invariant.** A physical part leads the wall clock by more than a window only if a restart or a clock
-//! set back has put it there.
+//! **Invariant.** A physical part leads the wall clock by more than a window only if a restart, a clock
+//! set back or a restore ([`Oracle::raise_above`]) has put it there.
 //!
 //! What it does not do: it reads no clock, writes nothing and knows no clients.
 
@@ -118,6 +118,13 @@ impl Oracle {
         let ahead = now.wall_ms.saturating_add(self.window_ms);
         let wanted = ahead.max(self.physical_ms.saturating_add(self.window_ms / 4));
         (starved || self.limit_ms < wanted - (wanted - time) / 3).then_some(wanted)
+    }
+
+    /// Makes all further timestamps higher than `ts`.
+    pub fn raise_above(&mut self, ts: Ts, now: Moment) {
+        if ts.physical_ms() >= self.physical_ms {
+            self.move_to(ts.physical_ms() + 1, now);
+        }
     }
 
     /// Reports that `limit_ms` is durable.

@@ -28,8 +28,8 @@ const PATHS: Reasons = &[
     (&["/admin/unsafe/remove-failed-stores"], "regions without a majority cannot be recovered yet"),
     (&["/admin/unsafe/remove-failed-stores/abort"], "nothing is under way"),
     (
-        &["/admin/reset-ts", "/admin/base-alloc-id"],
-        "timestamps and ids advance automatically; after data loss: skerry scheduler --recover",
+        &["/admin/base-alloc-id"],
+        "ids advance automatically; after data loss: skerry scheduler --recover",
     ),
     (
         &["/admin/cache/{*rest}", "/admin/storage/{*rest}"],

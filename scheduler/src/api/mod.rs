@@ -37,6 +37,7 @@ mod shapes;
 mod statistics;
 mod stores;
 mod text;
+mod timestamps;
 
 use crate::server::gateway::is_grpc;
 use std::sync::Arc;
@@ -88,6 +89,7 @@ pub(crate) fn router(tenure: Arc<Tenure>, address: &str) -> Router {
         .merge(settings::router())
         .merge(statistics::router())
         .merge(hot::router())
+        .merge(timestamps::router())
         .merge(absent::router())
         .route_layer(from_fn(refuse_head));
     Router::new()

@@ -39,6 +39,13 @@ impl Tenure {
         Ok(granted)
     }
 
+    /// Makes all further timestamps higher than `ts`, under any leader.
+    pub(crate) async fn raise_timestamps_above(self: &Arc<Self>, ts: Ts) -> Result<()> {
+        self.oracle().raise_above(ts, self.now());
+        // A timestamp is only issued below a saved limit, so taking one makes the jump durable.
+        self.timestamps(&[1]).await.map(drop)
+    }
+
     pub(crate) fn timestamps_allocated(&self) -> u64 {
         self.timestamps_allocated.load(Ordering::Relaxed)
     }
