@@ -107,6 +107,10 @@ pub enum Error {
     #[error("checksum algorithm {0} is not known: the only one is 0 (Crc64_Xor)")]
     UnknownAlgorithm(i32),
 
+    /// Begin the backup's cut again.
+    #[error("the store has no such cut: it has restarted, or a write or the backup took too long")]
+    NoCut,
+
     /// The request was accepted, but its outcome was not observed.
     #[error("the outcome is unknown: {0}")]
     Unknown(String),

@@ -171,7 +171,7 @@ pub struct Node {
     servers: Vec<JoinHandle<()>>,
     /// Set once the store is registered.
     heartbeat: Option<HeartbeatTask>,
-    /// Background tasks for transactions. They run until aborted.
+    /// Background tasks. They run until aborted.
     tasks: Vec<JoinHandle<()>>,
     /// Monitors the disk. Exits on its own at shutdown.
     disk_monitor: JoinHandle<()>,
@@ -307,7 +307,8 @@ impl Node {
         ];
     }
 
-    /// Starts the tasks that collect garbage, advance resolved timestamps, and poll the scheduler's time.
+    /// Starts the tasks that collect garbage, advance resolved timestamps, poll the scheduler's time, and clean up
+    /// after backups.
     fn start_tasks(&mut self, config: &Config, link: &Link, txn: &Arc<TxnStore>) {
         let StoreIdentity { cluster_id, store_id, api_version } = self.identity;
         let scheduler = self.scheduler();
@@ -349,6 +350,7 @@ impl Node {
             tokio::spawn(collector.run()),
             tokio::spawn(advancer.run()),
             tokio::spawn(keep_time(Arc::clone(txn))),
+            tokio::spawn(release_idle_cuts(Arc::clone(&self.raw))),
         ];
     }
 
@@ -430,6 +432,14 @@ impl Node {
         })?;
         info!(self.logger, "store has stopped"; "store_id" => self.identity.store_id.get());
         Ok(())
+    }
+}
+
+/// Drops the views that a dead backup has left. Runs until the future is dropped.
+async fn release_idle_cuts(raw: Arc<RawStore>) {
+    loop {
+        tokio::time::sleep(crate::raw::cut::IDLE_MAX / 2).await;
+        raw.release_idle_cuts();
     }
 }
 

@@ -20,6 +20,7 @@ pub mod codec;
 pub mod error;
 pub mod redaction;
 pub mod region;
+mod sum;
 pub mod types;
 
 /// Stores, regions, peers and epochs: part of nearly every other message, and of what a store
@@ -66,6 +67,12 @@ pub mod pdpb {
 #[allow(missing_docs, clippy::all, reason = "generated; see proto/activitypb.proto")]
 pub mod activitypb {
     include!(concat!(env!("OUT_DIR"), "/activitypb.rs"));
+}
+
+/// What a backup reads from stores, and what its files hold. Specific to Skerry.
+#[allow(missing_docs, clippy::all, reason = "generated; see proto/backuppb.proto")]
+pub mod backuppb {
+    include!(concat!(env!("OUT_DIR"), "/backuppb.rs"));
 }
 
 /// Coordinates garbage collection of old versions between stores. Specific to Skerry.

@@ -19,8 +19,8 @@ use prost_types::{DescriptorProto, EnumDescriptorProto, FieldDescriptorProto, Fi
 
 /// Deliberate differences from the public definition. Most are in our raft log format, which no other program reads:
 /// column families are an enum instead of a string, and a command is a `oneof` instead of a type plus optional fields.
-/// `proto/raft_cmdpb.proto` explains why. The rest carry hibernation state, disk health, request statistics, and the
-/// store that a check is for.
+/// `proto/raft_cmdpb.proto` explains why. The rest carry hibernation state, disk health, request statistics, the
+/// store that a check is for, and backups.
 const ONLY_OURS: &str = "
 enum raft_cmdpb.ColumnFamily 0 DEFAULT -
 enum raft_cmdpb.ColumnFamily 1 LOCK -
@@ -54,10 +54,12 @@ field pdpb.StoreStats 101 activity activitypb.Activity
 field tikvpb.BatchRaftMessage 100 disk_room metapb.DiskRoom
 field kvrpcpb.CheckLeaderRequest 100 store_id uint64
 field kvrpcpb.CheckLeaderRequest 101 cluster_id uint64
+rpc tikvpb.Tikv - Export backuppb.ExportRequest -> backuppb.ExportResponse
+rpc tikvpb.Tikv - Cut backuppb.CutRequest -> backuppb.CutResponse
 ";
 
 /// Packages absent from the public definition. Servers that lack them return UNIMPLEMENTED.
-const OWN_PACKAGES: [&str; 3] = ["activitypb", "gcpb", "memberpb"];
+const OWN_PACKAGES: [&str; 4] = ["activitypb", "backuppb", "gcpb", "memberpb"];
 
 /// One line of the table, or its equivalent from our descriptors.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]

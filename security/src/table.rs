@@ -42,8 +42,8 @@ pub(crate) const CALLS: &[(&str, Access, &[&str])] = &[
         "KvResolveLock", "KvDeleteRange", "BroadcastTxnStatus", "BatchCommands", "SplitRegion", "ReadIndex",
         "GetStoreSafeTS", "GetHealthFeedback", "MvccGetByKey",
     ]),
-    ("tikvpb.Tikv", UnlimitedClient, &["MvccGetByStartTs", "GetLockWaitInfo", "GetLockWaitHistory"]),
-    ("tikvpb.Tikv", Admin, &["UnsafeDestroyRange", "KvGC"]),
+    ("tikvpb.Tikv", UnlimitedClient, &["MvccGetByStartTs", "GetLockWaitInfo", "GetLockWaitHistory", "Export"]),
+    ("tikvpb.Tikv", Admin, &["UnsafeDestroyRange", "KvGC", "Cut"]),
     ("tikvpb.Tikv", Node, &["BatchRaft", "Snapshot", "CheckLeader"]),
     ("pdpb.PD", Any, &[
         "GetRegion", "GetPrevRegion", "GetRegionByID", "ScanRegions", "BatchScanRegions", "QueryRegion", "GetStore",

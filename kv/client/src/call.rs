@@ -253,7 +253,11 @@ impl Client {
     }
 
     /// Gives up on `work` after `time`. With no time at all, does not start it.
-    async fn within<T>(&self, time: Duration, work: impl Future<Output = Result<T>>) -> Result<T> {
+    pub(crate) async fn within<T>(
+        &self,
+        time: Duration,
+        work: impl Future<Output = Result<T>>,
+    ) -> Result<T> {
         if time.is_zero() {
             return Err(Error::Busy("the deadline has passed".to_string()));
         }

@@ -18,6 +18,7 @@ pub struct Client {
     pub(crate) options: Options,
     /// On the carrier's clock.
     pub(crate) deadline: Duration,
+    keyspace: Option<KeyspaceId>,
 }
 
 pub(crate) struct Shared {
@@ -25,7 +26,6 @@ pub(crate) struct Shared {
     pub(crate) retries: AtomicU64,
     /// Counts replica reads, so that replicas take turns.
     pub(crate) replica_reads: AtomicUsize,
-    keyspace: Option<KeyspaceId>,
     regions: RegionCache,
 }
 
@@ -80,8 +80,8 @@ impl Client {
     /// Creates a client over any carrier. A cluster of API V2 needs a keyspace; one of API V1 has none.
     pub fn new(carrier: Arc<dyn Carrier>, keyspace: Option<KeyspaceId>) -> Client {
         let (regions, retries, replica_reads) = Default::default();
-        let shared = Arc::new(Shared { carrier, keyspace, regions, retries, replica_reads });
-        Client { shared, options: Options::default(), deadline: Duration::MAX }
+        let shared = Arc::new(Shared { carrier, regions, retries, replica_reads });
+        Client { shared, options: Options::default(), deadline: Duration::MAX, keyspace }
     }
 
     /// Returns a clone with other options.
@@ -94,6 +94,11 @@ impl Client {
         Client { deadline: self.carrier().now().saturating_add(time), ..self.clone() }
     }
 
+    /// Returns a clone that works in another keyspace, or with `None` in a cluster of API V1.
+    pub fn in_keyspace(&self, keyspace: Option<KeyspaceId>) -> Client {
+        Client { keyspace, ..self.clone() }
+    }
+
     /// Returns the options in force.
     pub fn options(&self) -> Options {
         self.options
@@ -101,7 +106,7 @@ impl Client {
 
     /// Returns the keyspace, if the cluster has API V2.
     pub fn keyspace(&self) -> Option<KeyspaceId> {
-        self.shared.keyspace
+        self.keyspace
     }
 
     /// Returns the form of raw keys.
@@ -129,7 +134,8 @@ impl Client {
         if self.deadline == Duration::MAX { task.await } else { self.carrier().spawn(task) }
     }
 
-    pub(crate) fn carrier(&self) -> &dyn Carrier {
+    /// Returns the carrier, for its clock.
+    pub fn carrier(&self) -> &dyn Carrier {
         &*self.shared.carrier
     }
 }

@@ -27,7 +27,8 @@ pub struct KeyForm {
 }
 
 impl KeyForm {
-    pub(crate) fn new(mode: KeyMode, keyspace: Option<KeyspaceId>) -> KeyForm {
+    /// Returns the form of keys in a keyspace, or with `None` in a cluster of API V1.
+    pub fn new(mode: KeyMode, keyspace: Option<KeyspaceId>) -> KeyForm {
         let prefix = keyspace.map(|keyspace| keyspace_prefix(mode, keyspace));
         KeyForm { prefix, is_encoded: prefix.is_some() || mode == KeyMode::Transactional }
     }
@@ -42,7 +43,7 @@ impl KeyForm {
     }
 
     /// Converts the end of a range. A range without an end stops at the end of the keyspace.
-    pub(crate) fn wire_end(&self, user: &[u8]) -> Bytes {
+    pub fn wire_end(&self, user: &[u8]) -> Bytes {
         match self.prefix {
             Some(prefix) if user.is_empty() => {
                 (u32::from_be_bytes(prefix) + 1).to_be_bytes().to_vec().into()

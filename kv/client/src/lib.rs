@@ -23,6 +23,7 @@
 //! | file | what it does |
 //! | --- | --- |
 //! | `raw`, `transaction`, `scan` | the operations that applications call |
+//! | `bulk` | the calls of backups and restores |
 //! | `commit` | Percolator's two phases, one-phase commit and async commit |
 //! | [`locks`] | resolves the locks of other transactions |
 //! | `call`, `batch`, `backoff` | send requests to the leaders of regions, and retry |
@@ -38,6 +39,7 @@
 mod backoff;
 mod batch;
 pub mod blocking;
+mod bulk;
 mod call;
 pub mod carrier;
 mod client;

@@ -219,6 +219,6 @@ impl Pages for Client {
 }
 
 /// Raw responses carry their error as text, which is empty on success.
-fn check(error: String) -> Result<()> {
+pub(crate) fn check(error: String) -> Result<()> {
     if error.is_empty() { Ok(()) } else { Err(Error::Invalid(error)) }
 }

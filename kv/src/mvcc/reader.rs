@@ -141,7 +141,7 @@ pub(super) fn record_of<'a>(
 }
 
 /// Returns the first put or delete of `key` at or after the cursor.
-pub(super) fn seek_data_from(
+pub(crate) fn seek_data_from(
     writes: &mut SteppingCursor<'_>,
     key: &Key,
 ) -> Result<Option<(Ts, Write)>> {
@@ -163,7 +163,7 @@ fn find_from(
 }
 
 /// Loads a value that is too long to be inlined.
-pub(super) fn long_value(view: &dyn View, key: &Key, start_ts: Ts) -> Result<Bytes> {
+pub(crate) fn long_value(view: &dyn View, key: &Key, start_ts: Ts) -> Result<Bytes> {
     view.get(ColumnFamily::Default, &key.at(start_ts))?.ok_or_else(|| {
         let what = format!("the value of {key:?} written at {start_ts}");
         skerry_raftstore::Error::Damaged { what, reason: "it is not there".to_string() }.into()

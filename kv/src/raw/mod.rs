@@ -11,6 +11,7 @@
 //!    read pool, in slices.
 //! 4. **Writes** ([`put`], [`delete_range`], [`compare_and_swap`]) become one batch, atomic within the region, and
 //!    return once it is durable. Each needs a permit from [`RawStore::permits`].
+//! 5. **Backups** hold writes for a moment to take a [`cut`], and then [`export`] it.
 //!
 //! # Ordering of writes
 //!
@@ -46,7 +47,9 @@ use crate::storage::{ApiVersion, Latches, Permits, ReadPool, RequestContext, Sto
 
 pub mod checksum;
 pub mod compare_and_swap;
+pub mod cut;
 pub mod delete_range;
+pub mod export;
 pub mod get;
 pub mod key;
 pub mod put;
@@ -60,6 +63,7 @@ pub use compare_and_swap::{CompareAndSwap, Swap, Swapped};
 pub use put::{Ordering, Put};
 pub use scan::Scan;
 
+use cut::Cuts;
 use key::KeyForm;
 
 /// The most keys to read on the caller's thread. More would delay that thread's other requests.
@@ -97,6 +101,7 @@ pub struct RawStore {
     limits: RawLimits,
     latches: Arc<Latches>,
     reads: Arc<ReadPool>,
+    cuts: Cuts,
 }
 
 impl RawStore {
@@ -118,6 +123,7 @@ impl RawStore {
             limits,
             latches: Latches::new(),
             reads: ReadPool::start(limits.read_threads, limits.pending_reads_max),
+            cuts: Cuts::default(),
         }
     }
 
@@ -139,6 +145,7 @@ impl RawStore {
     /// Finishes the accepted large reads and stops the read pool. The storage's owner stops the storage afterwards.
     pub fn stop(&self) {
         self.reads.stop();
+        self.cuts.release_all();
     }
 
     /// Checks the API version and column family, and returns the encoder for the request's keys.

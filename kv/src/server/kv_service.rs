@@ -6,7 +6,8 @@
 //!    outcome is unknown. A reply without an `error` field carries the text in its first pair, where clients look for
 //!    it.
 //!
-//! Transactional calls do the same on [`TxnStore`], in `txn`. Region and store calls are in `store`.
+//! Transactional calls do the same on [`TxnStore`], in `txn`. Region and store calls are in `store`, and
+//! those of backups in `backup`.
 //! `BatchCommands` streams are handled by `batch`, which calls the methods here.
 //!
 //! Unsupported calls return UNIMPLEMENTED, the default of the generated trait. This module only translates: the
@@ -15,6 +16,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use skerry_proto::backuppb::{CutRequest, CutResponse, ExportRequest, ExportResponse};
 use skerry_proto::errorpb;
 use skerry_proto::kvrpcpb::*;
 use skerry_proto::metapb::Region;
@@ -32,6 +34,7 @@ use crate::raw::{CompareAndSwap, Ordering, Put, RawStore, Scan, Swap};
 use crate::server::admission::Reservation;
 use crate::txn::TxnStore;
 
+mod backup;
 mod batch;
 mod call;
 mod commands;
@@ -142,7 +145,7 @@ impl Tikv for KvService {
         let ordering = Ordering::from_wire(for_cas);
         let write = |permit| self.raw.put(&call.context, &cf, puts, ordering, permit);
         finish(
-            call.write(self.raw.permits(), bytes, write).await,
+            call.write_raw(&self.raw, bytes, write).await,
             |()| RawPutResponse::default(),
             |region_error, error| RawPutResponse { region_error, error },
         )
@@ -166,7 +169,7 @@ impl Tikv for KvService {
             self.raw.put(&call.context, &cf, puts.collect(), ordering, permit).await
         };
         finish(
-            call.write(self.raw.permits(), bytes, write).await,
+            call.write_raw(&self.raw, bytes, write).await,
             |()| RawBatchPutResponse::default(),
             |region_error, error| RawBatchPutResponse { region_error, error },
         )
@@ -178,7 +181,7 @@ impl Tikv for KvService {
         let (bytes, ordering) = (key.len(), Ordering::from_wire(for_cas));
         let write = |permit| self.raw.delete(&call.context, &cf, vec![key], ordering, permit);
         finish(
-            call.write(self.raw.permits(), bytes, write).await,
+            call.write_raw(&self.raw, bytes, write).await,
             |()| RawDeleteResponse::default(),
             |region_error, error| RawDeleteResponse { region_error, error },
         )
@@ -193,7 +196,7 @@ impl Tikv for KvService {
         let (bytes, ordering) = (keys.iter().map(Bytes::len).sum(), Ordering::from_wire(for_cas));
         let write = |permit| self.raw.delete(&call.context, &cf, keys, ordering, permit);
         finish(
-            call.write(self.raw.permits(), bytes, write).await,
+            call.write_raw(&self.raw, bytes, write).await,
             |()| RawBatchDeleteResponse::default(),
             |region_error, error| RawBatchDeleteResponse { region_error, error },
         )
@@ -235,7 +238,7 @@ impl Tikv for KvService {
         let (bytes, range) = (start_key.len() + end_key.len(), (&start_key[..], &end_key[..]));
         let write = |permit| self.raw.delete_range(&call.context, &cf, range, permit);
         finish(
-            call.write(self.raw.permits(), bytes, write).await,
+            call.write_raw(&self.raw, bytes, write).await,
             |()| RawDeleteRangeResponse::default(),
             |region_error, error| RawDeleteRangeResponse { region_error, error },
         )
@@ -272,7 +275,7 @@ impl Tikv for KvService {
         let swap = CompareAndSwap { key, expected, swap };
         let write = |permit| self.raw.compare_and_swap(&call.context, &cf, swap, permit);
         finish(
-            call.write(self.raw.permits(), bytes, write).await,
+            call.write_raw(&self.raw, bytes, write).await,
             |swapped| RawCasResponse {
                 succeed: swapped.succeeded,
                 previous_not_exist: swapped.previous.is_none(),
@@ -423,7 +426,19 @@ impl Tikv for KvService {
         &self,
         request: Request<UnsafeDestroyRangeRequest>,
     ) -> Reply<UnsafeDestroyRangeResponse> {
-        self.home.unsafe_destroy_range(request).await
+        // Dropping whole files also takes them from older views, so a backup must take its cut again.
+        self.raw.cuts().release_all();
+        let reply = self.home.unsafe_destroy_range(request).await;
+        self.raw.cuts().release_all();
+        reply
+    }
+
+    async fn export(&self, request: Request<ExportRequest>) -> Reply<ExportResponse> {
+        self.export_page(request).await
+    }
+
+    async fn cut(&self, request: Request<CutRequest>) -> Reply<CutResponse> {
+        self.step_cut(request).await
     }
 
     async fn split_region(

@@ -46,6 +46,7 @@ use crate::error::{Error, Result};
 pub mod answer;
 mod api_version;
 pub mod latches;
+pub(crate) mod page;
 pub mod permits;
 pub mod read_pool;
 pub mod replicated;

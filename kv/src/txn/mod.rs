@@ -19,6 +19,7 @@
 //! | [`pessimistic_lock`], [`pessimistic_rollback`] | PessimisticLock, PessimisticRollback | reserve and release keys |
 //! | [`scan_lock`], [`history`] | ScanLock, MvccGetByKey, MvccGetByStartTs | inspect locks and versions |
 //! | [`read_index`] | ReadIndex | find the index that a replica must apply before reading |
+//! | [`export`] | Export | read values or versions for a backup |
 //! | [`delete_range`], [`garbage`] | DeleteRange, UnsafeDestroyRange, GC | remove data |
 //!
 //! # How a command runs
@@ -64,6 +65,7 @@ pub mod deadlock_reporter;
 pub mod delete_range;
 pub mod error;
 pub mod executor;
+pub mod export;
 pub mod form;
 pub mod garbage;
 pub mod get;

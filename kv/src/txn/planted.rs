@@ -57,10 +57,12 @@ pub enum Planted {
     ResolvedUnconfirmed,
     /// A follower adopts a resolved timestamp before it has applied the matching index.
     ResolvedUnapplied,
+    /// A backup reads past the locks of transactions that may commit before it.
+    ExportIgnoresLocks,
 }
 
 impl Planted {
-    pub const ALL: [Planted; 18] = [
+    pub const ALL: [Planted; 19] = [
         Planted::RollbackForgotten,
         Planted::RollbackUnprotected,
         Planted::MaxTsNotRaised,
@@ -79,5 +81,6 @@ impl Planted {
         Planted::ResolvedPastLocks,
         Planted::ResolvedUnconfirmed,
         Planted::ResolvedUnapplied,
+        Planted::ExportIgnoresLocks,
     ];
 }

@@ -24,6 +24,12 @@ impl Cluster {
         self.etcd_view().range(request)
     }
 
+    /// Returns the value of one key.
+    pub fn etcd_value(&self, key: &'static str) -> Option<Bytes> {
+        let request = RangeRequest { key: key.into(), ..RangeRequest::default() };
+        Some(self.etcd_keys.range(&request).ok()?.kvs.pop()?.value)
+    }
+
     /// Compares and writes.
     pub fn etcd_txn(&self, request: &TxnRequest, now: Moment) -> Result<Decision<TxnResponse>> {
         let (answer, written) = self.etcd_view().txn(request)?;

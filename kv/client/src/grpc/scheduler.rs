@@ -24,6 +24,7 @@ use tonic::{Code, Status};
 use super::{describe, endpoint};
 use crate::error::{Error, Result};
 
+mod etcd;
 mod leader;
 
 /// How long one address may take to respond. Allocating ids may need a sync on a slow disk.

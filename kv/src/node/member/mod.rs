@@ -130,6 +130,23 @@ impl Opened {
         Ok(Opened(member, stage))
     }
 
+    /// Returns a function that reads one of the scheduler's etcd keys, and finds nothing unless this member leads.
+    pub fn leader_keys(
+        &self,
+    ) -> impl Fn(&'static str) -> Option<bytes::Bytes> + Send + Sync + use<> {
+        let gateway = Arc::downgrade(&self.0.gateway);
+        move |key| gateway.upgrade()?.tenure()?.cluster().etcd_value(key)
+    }
+
+    /// Returns the address at which others reach this member.
+    pub fn address(&self) -> String {
+        self.0.config.advertised().to_string()
+    }
+
+    pub fn logger(&self) -> Logger {
+        self.0.logger.clone()
+    }
+
     /// Keeps the configured disk reserve until the returned task is aborted, for a scheduler in its own process.
     pub fn keep_reserve(&self, config: &StorageConfig) -> JoinHandle<()> {
         let Member { directory, logger, .. } = &*self.0;

@@ -23,6 +23,8 @@ use super::subjects::ClientRequest;
 use crate::error::{Error, WireError};
 use crate::metrics::Metrics;
 use crate::metrics::requests::Subject;
+use crate::raw::RawStore;
+use crate::raw::cut::HOLD_MAX;
 use crate::storage::stages::Timeline;
 use crate::storage::{Permit, Permits, RequestContext, Submitted};
 use crate::txn;
@@ -118,6 +120,33 @@ impl<'a> Call<'a> {
             biased;
             result = self.timeline.measure(read) => result.map_err(Refused::Error),
             () = self.sleep(BUDGET_MAX) => Err(Refused::Late("the deadline passed before the read was done")),
+        }
+    }
+
+    /// Like [`Call::write`], for a raw write. It first waits if a backup is taking its [cut](crate::raw::cut).
+    pub(super) async fn write_raw<T, F>(
+        &self,
+        raw: &RawStore,
+        bytes: usize,
+        write: impl FnOnce(Permit) -> F,
+    ) -> std::result::Result<T, Refused>
+    where
+        F: Future<Output = crate::Result<T>>,
+    {
+        if let Some(released) = raw.cuts().held() {
+            // Boxed, so that the futures of all writes need no room for this rare step.
+            Box::pin(self.wait_for_cut(raw, released)).await;
+        }
+        self.write(raw.permits(), bytes, write).await
+    }
+
+    async fn wait_for_cut(&self, raw: &RawStore, released: impl Future<Output = ()>) {
+        // Leave half of a short deadline to the write itself.
+        let patience = HOLD_MAX.min(self.end.saturating_sub(SystemClock.monotonic()) / 2);
+        tokio::select! {
+            biased;
+            () = released => {}
+            () = self.sleep(patience) => raw.cuts().abandon_holds(),
         }
     }
 

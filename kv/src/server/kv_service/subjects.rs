@@ -1,6 +1,7 @@
 //! Describes each kind of client request for [`super::call`]: its context, its name, and its first key.
 
 use bytes::Bytes;
+use skerry_proto::backuppb::{CutRequest, ExportRequest};
 use skerry_proto::kvrpcpb::*;
 
 use crate::metrics::requests::Access;
@@ -89,6 +90,8 @@ table! {
     MvccGetByKeyRequest "MvccGetByKey" Read key;
     MvccGetByStartTsRequest "MvccGetByStartTs" Read;
     ReadIndexRequest "ReadIndex" Read ranges;
+    ExportRequest "Export" Read;
+    CutRequest "Cut" Read;
     PrewriteRequest "KvPrewrite" Write mutations;
     FlushRequest "KvFlush" Write mutations;
     PessimisticLockRequest "KvPessimisticLock" Write mutations;

@@ -19,6 +19,7 @@ use crate::storage::tests::Writer;
 use crate::storage::tests::two_regions;
 use crate::txn::{Timestamps, TxnLimits};
 
+mod backups;
 mod batch;
 mod outcomes;
 mod served;

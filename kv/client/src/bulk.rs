@@ -1,0 +1,111 @@
+//! The calls behind backups and restores (`skerry-backup`). Only Skerry serves Export and Cut.
+
+use skerry_proto::backuppb::cut_request::Step;
+use skerry_proto::backuppb::{CutRequest, ExportRequest, ExportResponse};
+use skerry_proto::kvrpcpb::{KvPair, RawBatchPutRequest};
+use skerry_proto::metapb::{Peer, Region};
+use skerry_proto::types::StoreId;
+
+use crate::backoff::Backoff;
+use crate::batch::Keyed;
+use crate::call::Target;
+use crate::client::Client;
+use crate::error::{Error, Result};
+use crate::message::{Call, Request};
+use crate::raw::check;
+
+/// A raw pair with the seconds until it expires.
+struct Expiring(KvPair, u64);
+
+impl Keyed for Expiring {
+    fn key(&self) -> &bytes::Bytes {
+        &self.0.key
+    }
+
+    fn value_bytes(&self) -> usize {
+        self.0.value.len()
+    }
+}
+
+impl Client {
+    /// Reads a page of transactional keys, from the leader of the region at its start. Resolves the locks in its way.
+    pub async fn export_versions(&self, mut request: ExportRequest) -> Result<ExportResponse> {
+        let mut backoff = Backoff::new(self);
+        loop {
+            let page = self.call(Target::At(&request.start), |_| request.clone()).await?.response;
+            if let Some(error) = page.error {
+                return Err(error.into());
+            }
+            if page.locks.is_empty() {
+                return Ok(page);
+            }
+            let pushed = self.wait_for(&page.locks, request.ts.into(), &mut backoff).await?;
+            request.context.get_or_insert_default().resolved_locks.extend(pushed);
+        }
+    }
+
+    /// Reads a page of raw pairs from the views that a store has pinned. Does not retry.
+    pub async fn export_cut(
+        &self,
+        store: StoreId,
+        request: ExportRequest,
+    ) -> Result<ExportResponse> {
+        let mut page = self.call_store(store, request).await?;
+        page.error.take().map_or(Ok(page), |error| Err(Error::Busy(error.abort)))
+    }
+
+    /// Takes a store through one step of a cut. Returns the regions that it contributes. Does not retry.
+    pub async fn step_cut(&self, store: StoreId, cut: u64, step: Step) -> Result<Vec<Region>> {
+        let request = CutRequest { context: None, cut, step: step.into() };
+        let response = self.call_store(store, request).await?;
+        if response.error.is_empty() {
+            Ok(response.regions)
+        } else {
+            Err(Error::Busy(response.error))
+        }
+    }
+
+    /// Asks the scheduler, and not the cache, for the region that contains a boundary.
+    pub async fn look_up_region(&self, boundary: &[u8]) -> Result<Region> {
+        let found = self.within(self.options.attempt_timeout, self.carrier().region(boundary));
+        Ok(found.await.map_err(Error::without_effect)?.0)
+    }
+
+    /// Sets raw keys in a column family, each with its value and its TTL in seconds. Not atomic.
+    pub async fn put_many_with_ttls(
+        &self,
+        family: &str,
+        pairs: impl IntoIterator<Item = (Vec<u8>, Vec<u8>, u64)>,
+    ) -> Result<()> {
+        let (form, for_cas) = (self.raw_keys(), self.options.atomic_raw_writes);
+        let expiring = |(key, value, ttl): (Vec<u8>, Vec<u8>, u64)| {
+            Expiring(
+                KvPair { key: form.wire(&key), value: value.into(), ..Default::default() },
+                ttl,
+            )
+        };
+        let mut pairs: Vec<Expiring> = pairs.into_iter().map(expiring).collect();
+        pairs.sort_by(|one, other| one.0.key.cmp(&other.0.key));
+        let build = |pairs: &[Expiring]| RawBatchPutRequest {
+            pairs: pairs.iter().map(|pair| pair.0.clone()).collect(),
+            ttls: pairs.iter().map(|pair| pair.1).collect(),
+            cf: family.to_string(),
+            for_cas,
+            ..Default::default()
+        };
+        let replies = self.call_all(form, &pairs, build).await?;
+        replies.into_iter().try_for_each(|(_, reply)| check(reply.response.error))
+    }
+
+    /// Sends a request that names no region, and changes no data.
+    async fn call_store<R: Call>(&self, store: StoreId, request: R) -> Result<R::Response> {
+        let mut request: Request = request.into();
+        request.context().peer = Some(Peer { store_id: store.get(), ..Peer::default() });
+        let sent = self.within(self.options.attempt_timeout, self.carrier().send(store, request));
+        let mut response = sent.await.map_err(Error::without_effect)?;
+        match response.region_error().take() {
+            Some(error) => Err(Error::Busy(error.message)),
+            None => response.try_into(),
+        }
+    }
+}

@@ -1,0 +1,77 @@
+//! The two calls of a backup: Export reads a page of a range, and Cut is a step towards consistent raw views.
+
+use std::time::Duration;
+
+use skerry_proto::backuppb::cut_request::Step;
+use skerry_proto::backuppb::{CutRequest, CutResponse, ExportRequest, ExportResponse, Space};
+use skerry_proto::metapb::Region;
+use skerry_proto::types::Ts;
+use tonic::Request;
+
+use super::call::{Call, finish, finish_txn};
+use super::{KvService, Reply, txn_wire};
+use crate::raw::cut::HOLD_MAX;
+use crate::txn;
+use crate::txn::export::Export;
+
+/// How long a store waits for its regions to confirm their leadership, while no write is held.
+const PREPARE_PATIENCE: Duration = Duration::from_secs(1);
+
+impl KvService {
+    pub(super) async fn export_page(
+        &self,
+        request: Request<ExportRequest>,
+    ) -> Reply<ExportResponse> {
+        let (call, request) = Call::open(&self.setup, request)?;
+        let read = async {
+            match request.space() {
+                Space::Transactional => {
+                    self.home.txn.read_long(&call.context, command(request)?).await
+                }
+                _ => Ok(self.raw.export(request).await?),
+            }
+        };
+        finish_txn(
+            call.read(read).await,
+            |page| page,
+            |region_error, error| ExportResponse { region_error, error, ..Default::default() },
+        )
+    }
+
+    pub(super) async fn step_cut(&self, request: Request<CutRequest>) -> Reply<CutResponse> {
+        let (call, request) = Call::open(&self.setup, request)?;
+        let (raw, id, store_id) = (&self.raw, request.cut, call.context.store_id);
+        let step = async {
+            match request.step() {
+                Step::Prepare => {
+                    return Ok(raw.prepare_cut(id, store_id, call.sleep(PREPARE_PATIENCE)).await);
+                }
+                Step::Pin => return raw.pin_cut(id, store_id, call.sleep(HOLD_MAX)).await,
+                Step::Hold => raw.hold_for_cut(id)?,
+                Step::Keep => raw.keep_cut(id)?,
+                Step::Release => raw.cuts().release(id),
+            }
+            Ok(Vec::new())
+        };
+        finish(
+            call.read(step).await,
+            |regions| CutResponse {
+                regions: regions.iter().map(|region| Region::clone(region)).collect(),
+                ..Default::default()
+            },
+            |region_error, error| CutResponse { region_error, error, ..Default::default() },
+        )
+    }
+}
+
+fn command(request: ExportRequest) -> txn::Result<Export> {
+    let given = |ts: u64| (ts != 0).then(|| Ts::from(ts));
+    Ok(Export {
+        rules: txn_wire::rules(&request.context, request.ts)?,
+        since: given(request.since_ts),
+        resume: given(request.resume_ts),
+        start: request.start,
+        end: request.end,
+        in_memory: Vec::new(),
+    })
+}
