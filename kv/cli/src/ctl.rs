@@ -22,9 +22,11 @@ use crate::error::{Error, Result};
 use crate::security::{self, CERTS_VARIABLE, dialer};
 
 mod answering;
+mod backup;
 mod balancer;
 mod behind;
 mod expiry;
+mod gauge;
 mod gc;
 mod health;
 mod load;
@@ -34,8 +36,10 @@ mod operator;
 mod pairs;
 mod raw;
 mod ready;
+mod selection;
 mod store;
 mod top;
+mod transfer;
 mod txn;
 
 pub(super) const DEFAULT_SCHEDULER: &str = "127.0.0.1:2379";
@@ -85,6 +89,13 @@ enum Command {
     /// Inspect and control garbage collection of old transaction versions
     #[command(subcommand)]
     Gc(gc::Command),
+    /// Back up and restore the cluster's pairs
+    #[command(subcommand)]
+    Backup(backup::Command),
+    /// Copy pairs into this cluster, from a running TiKV or Skerry, or from a file
+    Import(Box<transfer::Import>),
+    /// Write this cluster's pairs to a file that other programs can read; both kinds unless one is chosen
+    Export(Box<transfer::Export>),
     /// Report whether the cluster is healthy, also in the exit code
     #[command(visible_alias = "status")]
     Health,
@@ -140,6 +151,9 @@ pub(super) fn run(arguments: Arguments) -> Result<()> {
             Command::Scheduler(command) => balancer::run(command, &http).await,
             Command::Config(command) => balancer::settings(command, &http).await,
             Command::Gc(command) => gc::run(command, &http).await,
+            Command::Backup(command) => backup::run(command, &addresses, is_json).await,
+            Command::Import(arguments) => transfer::import(*arguments, &addresses, is_json).await,
+            Command::Export(arguments) => transfer::export(*arguments, &addresses, is_json).await,
             Command::Ready(arguments) => ready::run(arguments, &addresses).await,
             Command::Top(arguments) => top::run(arguments, &http, is_json).await,
             Command::Health => {

@@ -6,7 +6,7 @@ use std::io::ErrorKind;
 use std::time::Duration;
 
 use serde_json::Value;
-use skerry_security::Connection;
+use skerry_security::{Connection, Dialer};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use crate::error::{Error, Result};
@@ -28,12 +28,18 @@ pub(crate) async fn page(address: &str, path: &str) -> std::io::Result<String> {
 /// The JSON interface of the schedulers at these addresses.
 pub(crate) struct Http {
     addresses: Vec<String>,
+    dialer: Dialer,
 }
 
 impl Http {
     /// Requests go to the first address that accepts a connection.
     pub(crate) fn new(addresses: Vec<String>) -> Http {
-        Http { addresses }
+        Http { addresses, dialer: dialer() }
+    }
+
+    /// For a cluster with other certificates than this process uses.
+    pub(crate) fn dialing(self, dialer: Dialer) -> Http {
+        Http { dialer, ..self }
     }
 
     pub(crate) async fn get(&self, path: &str) -> Result<Value> {
@@ -46,6 +52,16 @@ impl Http {
 
     pub(crate) async fn delete(&self, path: &str) -> Result<Value> {
         self.send("DELETE", &format!("{API}{path}"), None).await
+    }
+
+    /// Sends a request about keyspaces, which are in version 2 of the API.
+    pub(crate) async fn keyspaces(
+        &self,
+        method: &str,
+        path: &str,
+        body: Option<&Value>,
+    ) -> Result<Value> {
+        self.send(method, &format!("/pd/api/v2/keyspaces{path}"), body).await
     }
 
     /// Returns a part of the data behind the scheduler's page.
@@ -83,7 +99,7 @@ impl Http {
         let mut failures = Vec::new();
         for address in &self.addresses {
             let host = address.trim_start_matches("http://");
-            match dialer().http(host).await {
+            match self.dialer.http(host).await {
                 Ok(connection) => return Ok(connection),
                 Err(error) => failures.push(format!("{address}: {error}")),
             }

@@ -27,6 +27,7 @@ use tokio::sync::watch;
 
 use crate::error::{Error, Result};
 
+mod backup;
 mod bench;
 mod cert;
 mod cluster;

@@ -45,13 +45,17 @@ impl Progress {
     pub(super) fn show(&mut self, part: Part, sentence: &str) {
         let now = SystemClock.monotonic();
         let (began, first) = *self.first.get_or_insert((now, part));
-        let line = match self.is_terminal {
+        match self.is_terminal {
             true => {
                 let width = terminal::size().map_or(USUAL_WIDTH, |(columns, _)| columns.into());
-                drawn(part, time_left(first, part, now - began), sentence, width)
+                self.tell(&drawn(part, time_left(first, part, now - began), sentence, width))
             }
-            false => sentence.to_string(),
-        };
+            false => self.tell(sentence),
+        }
+    }
+
+    /// Updates the display without a bar, for work of unknown size.
+    pub(super) fn tell(&mut self, line: &str) {
         if self.is_silent || line == self.last {
             return;
         }
@@ -62,7 +66,7 @@ impl Progress {
             false => writeln!(output, "{line}"),
         };
         let _ = output.flush();
-        self.last = line;
+        self.last = line.to_string();
     }
 
     /// Returns the newline, if any, that must end the progress line before other output.

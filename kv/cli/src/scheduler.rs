@@ -13,6 +13,7 @@ use tokio::task::JoinSet;
 
 use super::ready_file::{ReadyFile, ReadyInfo};
 use super::{Common, StopSignals, checked, data_directory, recover, say, serve, set};
+use crate::backup::schedule;
 use crate::error::Result;
 use crate::security::{self, check_doors};
 
@@ -81,10 +82,23 @@ pub(super) fn run(arguments: Arguments) -> Result<()> {
         let ready = format!("Ready: scheduler {scheduler}\n");
         ready_file.write(&ReadyInfo { scheduler, data: directory, ..ReadyInfo::default() })?;
         say(&ready);
-        let served = opened.serve(listener, signals.next().map(|()| true)).await;
+        let served = serve_with_backups(opened, listener, signals.next().map(|()| true)).await;
         reserve.abort();
         Ok(served?)
     })
+}
+
+/// Serves until `stop` resolves, and makes the cluster's scheduled backups while this scheduler leads.
+async fn serve_with_backups(
+    opened: Opened,
+    listener: TcpListener,
+    stop: impl Future<Output = bool>,
+) -> skerry_kv::Result<()> {
+    let backups = schedule::keep(opened.leader_keys(), opened.address(), opened.logger());
+    tokio::select! {
+        served = opened.serve(listener, stop) => served,
+        never = backups => match never {},
+    }
 }
 
 fn go_on_alone(directory: &Path, is_confirmed: bool) -> Result<()> {
@@ -126,8 +140,7 @@ impl Beside {
                 stop.wait_for(Option::is_some).await.is_ok_and(|it| *it == Some(true))
             };
             tasks.spawn(
-                opened
-                    .serve(listener, stop)
+                serve_with_backups(opened, listener, stop)
                     .map(|served| served.unwrap_or_else(|error| fatal(&error.to_string()))),
             );
         }

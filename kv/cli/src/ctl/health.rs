@@ -11,12 +11,14 @@ use skerry_kv::net::SchedulerClient;
 use skerry_proto::metapb::{self, DiskRoom};
 use skerry_proto::pdpb;
 use skerry_proto::types::StoreId;
+use skerry_raftstore::time::{Clock, SystemClock};
 
 use super::answering::{do_not_answer, missing_for_a_leader, silent};
 use super::behind::behind;
 use super::expiry::Expiries;
 use super::http::Http;
 use super::{Answer, REGIONS_MAX, shown, table, titled};
+use crate::backup::schedule::Schedule;
 use crate::error::{Error, Result};
 
 /// The names of the scheduler's region checks.
@@ -46,6 +48,11 @@ pub(super) async fn health(
     let mut warnings = short(&disks);
     warnings
         .extend(too_few_stores(&counts, &stores, wanted).into_iter().chain(expiries.warnings()));
+    // The role for metrics may ask for the health, but not read the schedule.
+    let schedule = Schedule::of(scheduler).await.unwrap_or_default();
+    warnings.extend(
+        schedule.and_then(|(it, status)| it.trouble(status.as_ref(), SystemClock.wall_ms())),
+    );
     let first = match &problems[..] {
         [] => "healthy".to_string(),
         problems => format!("NOT healthy: {}", problems.join("; ")),

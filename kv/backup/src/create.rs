@@ -1,0 +1,256 @@
+//! Makes a backup while clients work.
+//!
+//! 1. Begin with an interrupted backup, with the previous one, or with nothing (`draft`).
+//! 2. Set a barrier, so that garbage collection keeps the versions that are still to be read. It expires soon unless it
+//!    is renewed, so a backup that dies leaves nothing behind for long.
+//! 3. Take a cut of the raw pairs, and with it the backup's timestamp (`cut`).
+//! 4. Bring every piece up to that timestamp (`export`). Raw pieces go first, because stores must keep their views.
+//! 5. Write the manifest.
+//!
+//! If the cluster fails in step 4, the backup goes back to step 3 and keeps the pieces that it has.
+
+use std::cell::Cell;
+use std::pin::pin;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::future::{Either, LocalBoxFuture, select};
+use futures_util::stream::{self, StreamExt as _};
+use skerry_client::Client;
+use skerry_proto::backuppb::Space;
+use skerry_proto::backuppb::cut_request::Step;
+use skerry_proto::types::Ts;
+
+use crate::cut::Cut;
+use crate::draft::Draft;
+use crate::error::{Error, Result};
+use crate::export::{Exporter, Task};
+use crate::manifest::{About, File, Manifest, is_raw, spaces};
+use crate::meter::Meter;
+use crate::moment::Moment;
+use crate::repository::{Repository, sha256};
+
+/// Pieces that are read at once. Each holds a file in memory.
+const PARALLEL: usize = 4;
+/// How often a backup takes a new cut before it gives up.
+const ATTEMPTS_MAX: usize = 5;
+/// How long the barrier of a running backup lasts, and how often it and the cut are renewed.
+const BARRIER_LIFE: Duration = Duration::from_secs(600);
+const RENEW_INTERVAL: Duration = Duration::from_secs(10);
+/// A schedule that keeps failing gives up versions of this age, or their garbage would fill the stores.
+const SCHEDULED_HISTORY_MAX: Duration = Duration::from_secs(24 * 3_600);
+/// How often the progress is saved for a later run to resume.
+const SAVE_INTERVAL: Duration = Duration::from_secs(2);
+
+/// What a backup needs from its cluster.
+pub trait Cluster {
+    fn client(&self) -> &Client;
+
+    fn id(&self) -> u64;
+
+    /// Keeps all versions from `ts` on for `time`, or removes the barrier if that is zero. Returns `false` if some of
+    /// them may have been collected already.
+    fn set_barrier(
+        &self,
+        name: String,
+        ts: u64,
+        time: Duration,
+    ) -> LocalBoxFuture<'_, Result<bool>>;
+
+    fn about(&self) -> LocalBoxFuture<'_, Result<About>>;
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Options {
+    /// Read everything anew, and share no file with earlier backups.
+    pub is_full: bool,
+    /// How long the cluster keeps old versions afterwards, so that the next backup can be incremental.
+    pub next_within: Duration,
+    /// Whether the cluster makes it by itself, and will try again and again.
+    pub is_scheduled: bool,
+}
+
+#[derive(Debug)]
+pub struct Created {
+    pub manifest: Manifest,
+    /// Whether an interrupted backup was continued.
+    pub is_resumed: bool,
+    /// The size of the files that the previous backup does not have.
+    pub new_bytes: u64,
+    /// An upper bound on how long raw writes had to wait.
+    pub raw_pause: Duration,
+}
+
+/// Adds a backup of `cluster` to `repository`.
+pub async fn create(
+    cluster: &dyn Cluster,
+    repository: &Repository,
+    options: Options,
+    meter: &Meter<'_>,
+) -> Result<Created> {
+    let (number, previous) = follow(repository, cluster.id(), options.is_full).await?;
+    let previous_ts = previous.as_ref().map(|previous| previous.ts);
+    let (draft_of, unfinished) =
+        ((number, cluster.id(), options.is_full), repository.unfinished().await?);
+    let unfinished = unfinished.filter(|it| (it.number, it.cluster_id, it.is_full) == draft_of);
+    let is_resumed = unfinished.is_some();
+    let mut draft = match (unfinished, previous) {
+        (Some(unfinished), _) => Draft::resumed(unfinished),
+        (None, Some(previous)) if !options.is_full => Draft::after(previous),
+        _ => Draft::empty(number, cluster.id(), options.is_full),
+    };
+    // A backup by hand must not remove the barrier of the schedule.
+    let kind = if options.is_scheduled { "scheduled-backup" } else { "backup" };
+    let barrier = format!("{kind}-{}", &sha256(repository.location().as_bytes())[..8]);
+    // If this backup fails, its barrier must still last until the next.
+    let barrier_life = BARRIER_LIFE.max(options.next_within);
+    let mut run = Run { cluster, repository, meter, barrier, barrier_life, kept_from: 0 };
+    run.hold_versions(&mut draft, options.is_scheduled).await?;
+    let cut = run.read_all(&mut draft).await?;
+
+    // Asked last, so that it lists every keyspace that has data in the backup.
+    let manifest = draft.finish(cut.ts, cluster.about().await?);
+    for moment in [manifest.earliest(), manifest.ts] {
+        Moment::new(repository, &manifest, moment)?;
+    }
+    repository.publish(&manifest).await?;
+    // The backup is complete even if this fails. The old barrier then expires by itself.
+    let _ = cluster.set_barrier(run.barrier, cut.ts, options.next_within).await;
+    let new = manifest.files().filter(|file| File::written_at(&file.name) > previous_ts);
+    let new_bytes = new.map(|file| file.stored_bytes).sum();
+    Ok(Created { manifest, is_resumed, new_bytes, raw_pause: cut.pause })
+}
+
+/// Returns the number of the next backup, and the manifest before it. A full backup can do without that manifest.
+async fn follow(
+    repository: &Repository,
+    cluster_id: u64,
+    is_full: bool,
+) -> Result<(u64, Option<Manifest>)> {
+    let Some(&last) = repository.numbers().await?.last() else { return Ok((1, None)) };
+    let previous = match repository.manifest(last).await {
+        Err(Error::Damaged { .. }) if is_full => None,
+        Err(error @ Error::Damaged { .. }) => {
+            return Err(Error::Refused(format!("{error}; a backup with --full does not need it")));
+        }
+        other => other?,
+    };
+    match previous.as_ref().map(|previous| previous.cluster_id) {
+        Some(other) if other != cluster_id => Err(Error::Refused(format!(
+            "{} holds backups of cluster {other}, and this is cluster {cluster_id}; choose another place",
+            repository.location()
+        ))),
+        _ => Ok((last + 1, previous)),
+    }
+}
+
+/// Steps 2 to 4.
+struct Run<'a> {
+    cluster: &'a dyn Cluster,
+    repository: &'a Repository,
+    meter: &'a Meter<'a>,
+    /// The barrier's name, how long it lasts without renewal, and its timestamp.
+    barrier: String,
+    barrier_life: Duration,
+    kept_from: u64,
+}
+
+impl Run<'_> {
+    async fn hold_versions(&mut self, draft: &mut Draft, is_scheduled: bool) -> Result<()> {
+        let now = self.cluster.client().timestamp().await?;
+        if let Some(since) = draft.needs_versions_since() {
+            let age = Duration::from_millis(
+                now.physical_ms().saturating_sub(Ts::from(since).physical_ms()),
+            );
+            let is_too_old = is_scheduled && age > SCHEDULED_HISTORY_MAX.max(self.barrier_life);
+            self.kept_from = since;
+            if !is_too_old && self.set_barrier().await? {
+                return Ok(());
+            }
+            draft.forget_versions();
+        }
+        // If collection overtakes even this timestamp, the stores refuse to be read.
+        self.kept_from = now.get();
+        self.set_barrier().await.map(drop)
+    }
+
+    async fn set_barrier(&self) -> Result<bool> {
+        self.cluster.set_barrier(self.barrier.clone(), self.kept_from, self.barrier_life).await
+    }
+
+    /// Returns the cut that all pieces have reached.
+    async fn read_all(&self, draft: &mut Draft) -> Result<Cut> {
+        let mut attempts = 0;
+        loop {
+            let cut = Cut::take(self.cluster.client()).await?;
+            let is_pinned = Cell::new(true);
+            let result = {
+                let (read, renew) =
+                    (self.read_at(&cut, draft, &is_pinned), self.renew(&cut, &is_pinned));
+                match select(pin!(read), pin!(renew)).await {
+                    Either::Left((result, _)) => result,
+                    Either::Right((never, _)) => match never {},
+                }
+            };
+            let Err(error) = result else { return Ok(cut) };
+            cut.tell(self.cluster.client(), Step::Release).await;
+            // If the repository itself has failed, its first error is the one to report.
+            let _ = self.repository.save_unfinished(&draft.unfinished()).await;
+            attempts += 1;
+            if !error.is_temporary() || attempts == ATTEMPTS_MAX {
+                return Err(error);
+            }
+        }
+    }
+
+    async fn read_at(&self, cut: &Cut, draft: &mut Draft, is_pinned: &Cell<bool>) -> Result<()> {
+        let boundaries: Vec<Bytes> =
+            cut.regions.iter().map(|(it, _)| it.start_key.clone()).collect();
+        let raw =
+            spaces(self.cluster.client().keyspace().is_some()).iter().filter(|it| is_raw(**it));
+        // The two rare spaces are almost always empty, and not worth a piece for each region.
+        let boundaries_in = |space| if space == Space::Raw { &boundaries[..] } else { &[] };
+        let tasks = raw.flat_map(|space| draft.tasks(*space, boundaries_in(*space))).collect();
+        self.run_tasks("reading raw pairs", tasks, cut, draft).await?;
+        is_pinned.set(false);
+        cut.tell(self.cluster.client(), Step::Release).await;
+        let tasks = draft.tasks(Space::Transactional, &boundaries);
+        self.run_tasks("reading transactional pairs", tasks, cut, draft).await
+    }
+
+    async fn run_tasks(
+        &self,
+        stage: &'static str,
+        tasks: Vec<Task>,
+        cut: &Cut,
+        draft: &mut Draft,
+    ) -> Result<()> {
+        let (client, repository, meter) = (self.cluster.client(), self.repository, self.meter);
+        let exporter = Exporter { client, repository, meter, cut };
+        meter.begin(stage, tasks.len());
+        let mut results =
+            stream::iter(tasks).map(|task| exporter.run(task)).buffer_unordered(PARALLEL);
+        let mut saved_at = client.carrier().now();
+        while let Some(exported) = results.next().await {
+            draft.record(exported?);
+            meter.step();
+            if client.carrier().now() >= saved_at + SAVE_INTERVAL {
+                repository.save_unfinished(&draft.unfinished()).await?;
+                saved_at = client.carrier().now();
+            }
+        }
+        Ok(())
+    }
+
+    /// Keeps the barrier and the cut alive. Failures are ignored: if either lapses, a store refuses the next read.
+    async fn renew(&self, cut: &Cut, is_pinned: &Cell<bool>) -> std::convert::Infallible {
+        let client = self.cluster.client();
+        loop {
+            client.carrier().sleep(RENEW_INTERVAL).await;
+            if is_pinned.get() {
+                cut.tell(client, Step::Keep).await;
+            }
+            let _ = self.set_barrier().await;
+        }
+    }
+}

@@ -1,0 +1,129 @@
+//! The manifest of a backup in the making.
+//!
+//! A draft begins as the previous backup, and each of its pieces is then brought up to the new timestamp. Every piece
+//! knows how far it has come. So an interrupted backup resumes exactly as an incremental one begins, and a first backup
+//! is a draft without pieces.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use skerry_proto::backuppb::Space;
+use skerry_proto::region::is_before_end;
+
+use crate::export::{Exported, Past, Task};
+use crate::manifest::{About, FORMAT, Manifest, Piece, is_raw};
+
+pub(crate) struct Draft {
+    number: u64,
+    cluster_id: u64,
+    since: Option<u64>,
+    is_full: bool,
+    /// By space and start.
+    pieces: BTreeMap<(Space, Bytes), Piece>,
+    retired: Vec<Piece>,
+}
+
+impl Draft {
+    /// Returns the draft of backup `number`, with nothing to build on.
+    pub(crate) fn empty(number: u64, cluster_id: u64, is_full: bool) -> Draft {
+        Draft::resumed(Manifest { number, cluster_id, is_full, ..Manifest::default() })
+    }
+
+    /// Returns the draft of the backup after `previous`.
+    pub(crate) fn after(previous: Manifest) -> Draft {
+        let (number, since) = (previous.number + 1, Some(previous.ts));
+        Draft::resumed(Manifest { number, since, is_full: false, retired: Vec::new(), ..previous })
+    }
+
+    pub(crate) fn resumed(unfinished: Manifest) -> Draft {
+        let Manifest { number, cluster_id, since, is_full, pieces, retired, .. } = unfinished;
+        let mut draft =
+            Draft { number, cluster_id, since, is_full, pieces: BTreeMap::new(), retired };
+        draft.insert(pieces);
+        draft
+    }
+
+    /// Returns the oldest timestamp after which versions are still to be read.
+    pub(crate) fn needs_versions_since(&self) -> Option<u64> {
+        self.pieces.values().filter(|it| !is_raw(it.space)).map(|piece| piece.until).min()
+    }
+
+    /// Gives up the transactional pieces, because those versions were collected.
+    pub(crate) fn forget_versions(&mut self) {
+        self.pieces.retain(|(space, _), _| is_raw(*space));
+        self.since = None;
+    }
+
+    /// Returns the work for one space. New ranges are divided at `boundaries`, so that they can be read in parallel.
+    pub(crate) fn tasks(&self, space: Space, boundaries: &[Bytes]) -> Vec<Task> {
+        let (mut tasks, mut next) = (Vec::new(), Some(Bytes::new()));
+        let read = |start: Bytes, end: Bytes| {
+            let after_start = &boundaries[boundaries.partition_point(|it| *it <= start)..];
+            let inside = after_start.iter().take_while(|it| is_before_end(it, &end)).cloned();
+            let edges: Vec<Bytes> =
+                [start].into_iter().chain(inside).chain([end.clone()]).collect();
+            Vec::from_iter(
+                edges.windows(2).map(|it| Task::Read(space, it[0].clone(), it[1].clone())),
+            )
+        };
+        for piece in self.pieces.values().filter(|piece| piece.space == space) {
+            if let Some(gap) = next.filter(|next| *next < piece.start) {
+                tasks.extend(read(gap, piece.start.clone()));
+            }
+            tasks.push(Task::Update(piece.clone()));
+            next = Some(piece.end.clone()).filter(|end| !end.is_empty());
+        }
+        tasks.extend(next.into_iter().flat_map(|rest| read(rest, Bytes::new())));
+        tasks
+    }
+
+    pub(crate) fn record(&mut self, Exported { pieces, past }: Exported) {
+        // The first new piece has the start of the old one, and so replaces it.
+        self.insert(pieces);
+        match past {
+            Past::Kept => {}
+            Past::Retired(piece) => self.retired.push(piece),
+            Past::Lost => self.since = None,
+        }
+    }
+
+    /// Returns the draft as it is, to be [resumed](Draft::resumed).
+    pub(crate) fn unfinished(&self) -> Manifest {
+        Manifest {
+            format: FORMAT,
+            number: self.number,
+            cluster_id: self.cluster_id,
+            since: self.since,
+            is_full: self.is_full,
+            pieces: self.pieces.values().cloned().collect(),
+            retired: self.retired.clone(),
+            ..Manifest::default()
+        }
+    }
+
+    /// Returns the manifest, once every piece has reached `ts`.
+    pub(crate) fn finish(&self, ts: u64, cluster: About) -> Manifest {
+        let mut manifest = Manifest { ts, cluster, ..self.unfinished() };
+        assert!(manifest.pieces.iter().all(|piece| piece.until == ts), "a piece is behind");
+        // Of earlier raw pieces, only those of the previous backup form a moment.
+        let (since, earliest) = (self.since, manifest.earliest());
+        manifest
+            .retired
+            .retain(|it| since.is_some_and(|since| !is_raw(it.space) || it.from <= since));
+        // Join empty neighbours, or the pieces of deleted data would stay for ever.
+        manifest.pieces.iter_mut().for_each(|piece| piece.from = piece.from.max(earliest));
+        manifest.pieces.dedup_by(|next, kept| {
+            let are_empty = kept.files().chain(next.files()).next().is_none();
+            let joins = are_empty && (kept.space, kept.from) == (next.space, next.from);
+            if joins {
+                kept.end = next.end.clone();
+            }
+            joins
+        });
+        manifest
+    }
+
+    fn insert(&mut self, pieces: Vec<Piece>) {
+        self.pieces.extend(pieces.into_iter().map(|it| ((it.space, it.start.clone()), it)));
+    }
+}

@@ -1,0 +1,30 @@
+//! The errors of backups, grouped by where the trouble is.
+
+pub type Result<T, E = Error> = std::result::Result<T, E>;
+
+#[derive(Debug, thiserror::Error)]
+pub enum Error {
+    /// The cluster did not serve a request.
+    #[error(transparent)]
+    Cluster(#[from] skerry_client::Error),
+
+    /// The folder, bucket or file did not.
+    #[error("{0}")]
+    Storage(String),
+
+    /// A file of a backup is not what was written.
+    #[error("{file} is damaged: {reason}")]
+    Damaged { file: String, reason: String },
+
+    /// The command cannot be carried out as given.
+    #[error("{0}")]
+    Refused(String),
+}
+
+impl Error {
+    /// Whether the cluster may serve the same request a little later.
+    pub fn is_temporary(&self) -> bool {
+        use skerry_client::Error::{Busy, Conflict, Unknown};
+        matches!(self, Error::Cluster(Busy(_) | Conflict(_) | Unknown(_)))
+    }
+}

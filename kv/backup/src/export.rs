@@ -1,0 +1,164 @@
+//! Brings one piece of a backup up to the backup's timestamp: reads its range from the stores, and writes its files.
+
+use bytes::Bytes;
+use skerry_client::Client;
+use skerry_proto::backuppb::{ExportRequest, ExportResponse, Record, Space, Sum};
+
+use crate::cut::Cut;
+use crate::error::{Error, Result};
+use crate::manifest::{File, Piece, is_raw};
+use crate::meter::Meter;
+use crate::repository::{Repository, size_of_record};
+
+/// A file ends at the first page that reaches this size. Small enough to hold several in memory, and to lose little
+/// when a raw piece changes; large enough for an object store.
+const FILE_BYTES: u64 = 8 << 20;
+/// A piece with more layers is read anew, so that manifests and restores do not grow with the number of backups.
+const LAYERS_MAX: usize = 64;
+
+/// A range that no backup has read yet, or a piece of an earlier one.
+pub(crate) enum Task {
+    Read(Space, Bytes, Bytes),
+    Update(Piece),
+}
+
+/// The result of a [`Task`].
+pub(crate) struct Exported {
+    /// They cover the task's range.
+    pub(crate) pieces: Vec<Piece>,
+    pub(crate) past: Past,
+}
+
+/// How the moments before the backup's timestamp can be restored in a task's range.
+pub(crate) enum Past {
+    /// From the new pieces, as far back as before.
+    Kept,
+    Retired(Piece),
+    /// Not at all: their versions were collected.
+    Lost,
+}
+
+pub(crate) struct Exporter<'a> {
+    pub(crate) client: &'a Client,
+    pub(crate) repository: &'a Repository,
+    pub(crate) meter: &'a Meter<'a>,
+    pub(crate) cut: &'a Cut,
+}
+
+/// The pages of one range, in order.
+struct Pages {
+    request: ExportRequest,
+    is_done: bool,
+    /// What the pages so far add up to.
+    sum: Sum,
+    sum_since: Sum,
+}
+
+impl Exporter<'_> {
+    pub(crate) async fn run(&self, task: Task) -> Result<Exported> {
+        let (space, start, end, past) = match task {
+            Task::Read(space, start, end) => (space, start, end, Past::Kept),
+            Task::Update(piece) => {
+                let (space, start, end) = (piece.space, piece.start.clone(), piece.end.clone());
+                let updated = match is_raw(space) {
+                    true => self.compare(piece).await,
+                    false => self.add_layer(piece).await,
+                };
+                match updated {
+                    Ok((piece, true)) => {
+                        return Ok(Exported { pieces: vec![piece], past: Past::Kept });
+                    }
+                    Ok((piece, false)) => (space, start, end, Past::Retired(piece)),
+                    Err(Error::Cluster(skerry_client::Error::TooOld(_))) => {
+                        (space, start, end, Past::Lost)
+                    }
+                    Err(error) => return Err(error),
+                }
+            }
+        };
+        Ok(Exported { pieces: self.read(space, start, end).await?, past })
+    }
+
+    /// Reads a range in full, into pieces of one file each.
+    async fn read(&self, space: Space, start: Bytes, end: Bytes) -> Result<Vec<Piece>> {
+        let (mut pages, mut pieces) = (self.pages(space, start, end), Vec::new());
+        while !pages.is_done {
+            let start = pages.request.start.clone();
+            let file = self.next_file(&mut pages).await?;
+            let Sum { pairs, hash } = std::mem::take(&mut pages.sum);
+            let (end, from, until) = (pages.request.start.clone(), self.cut.ts, self.cut.ts);
+            let layers = vec![Vec::from_iter(file)];
+            pieces.push(Piece { space, start, end, from, until, pairs, hash, layers });
+        }
+        Ok(pieces)
+    }
+
+    /// Returns a raw piece, and whether it is unchanged. Only its sum crosses the network.
+    async fn compare(&self, piece: Piece) -> Result<(Piece, bool)> {
+        let mut pages = self.pages(piece.space, piece.start.clone(), piece.end.clone());
+        pages.request.sum_only = true;
+        while !pages.is_done {
+            self.next_page(&mut pages).await?;
+        }
+        let is_unchanged = pages.sum == piece.sum();
+        Ok((Piece { until: self.cut.ts, ..piece }, is_unchanged))
+    }
+
+    /// Adds the new versions to a transactional piece. Also returns whether later backups can build on it.
+    async fn add_layer(&self, mut piece: Piece) -> Result<(Piece, bool)> {
+        let mut pages = self.pages(piece.space, piece.start.clone(), piece.end.clone());
+        pages.request.since_ts = piece.until;
+        let mut layer = Vec::new();
+        while !pages.is_done {
+            layer.extend(self.next_file(&mut pages).await?);
+        }
+        // The past of a range changes only if keys were deleted together with their versions.
+        let is_intact = pages.sum_since == piece.sum();
+        piece.layers.extend(Some(layer).filter(|layer| !layer.is_empty()));
+        (piece.until, piece.pairs, piece.hash) = (self.cut.ts, pages.sum.pairs, pages.sum.hash);
+        let is_usable = is_intact && !is_worn(&piece);
+        Ok((piece, is_usable))
+    }
+
+    fn pages(&self, space: Space, start: Bytes, end: Bytes) -> Pages {
+        let (space, ts, cut) = (space.into(), self.cut.ts, self.cut.id);
+        let request = ExportRequest { space, start, end, ts, cut, ..ExportRequest::default() };
+        Pages { request, is_done: false, sum: Sum::default(), sum_since: Sum::default() }
+    }
+
+    /// Reads pages until they fill a file or the range ends. Returns the file, unless they were empty.
+    async fn next_file(&self, pages: &mut Pages) -> Result<Option<File>> {
+        let (mut records, mut bytes) = (Vec::new(), 0);
+        while !pages.is_done && bytes < FILE_BYTES {
+            let page = self.next_page(pages).await?;
+            bytes += page.iter().map(size_of_record).sum::<u64>();
+            records.extend(page);
+        }
+        match records.is_empty() {
+            true => Ok(None),
+            false => self.repository.write(self.cut.ts, records).await.map(Some),
+        }
+    }
+
+    async fn next_page(&self, pages: &mut Pages) -> Result<Vec<Record>> {
+        let request = pages.request.clone();
+        let page = match is_raw(request.space()) {
+            true => self.client.export_cut(self.cut.store_at(&request.start), request).await?,
+            false => self.client.export_versions(request).await?,
+        };
+        let ExportResponse { records, next, resume_ts, sum, sum_since, read_bytes, .. } = page;
+        pages.sum += sum.unwrap_or_default();
+        pages.sum_since += sum_since.unwrap_or_default();
+        pages.is_done = next == pages.request.end;
+        (pages.request.start, pages.request.resume_ts) = (next, resume_ts);
+        self.meter.spend(read_bytes).await;
+        Ok(records)
+    }
+}
+
+/// Whether reading the piece anew is cheaper than carrying its layers on.
+fn is_worn(piece: &Piece) -> bool {
+    let first: u64 = piece.layers[0].iter().map(|file| file.bytes).sum();
+    let all: u64 = piece.files().map(|file| file.bytes).sum();
+    all > 2 * first || piece.layers.len() > LAYERS_MAX
+}

@@ -1,0 +1,68 @@
+//! Backups of a running cluster, restores, and moving data in and out. `docs/backup.md` is the guide.
+//!
+//! # What a backup is
+//!
+//! A [`Repository`] is a folder or a bucket. It holds numbered backups of one cluster, which share their data files:
+//!
+//! ```text
+//! backups/000007        the manifest of backup 7: JSON, then its SHA-256
+//! data/TS-SHA256        records, compressed; TS is the timestamp of the backup that wrote the file
+//! unfinished            the manifest of an interrupted backup, as far as it got
+//! ```
+//!
+//! A [`Manifest`] divides all keys into *pieces* of a few megabytes. A piece is a stack of *layers*: the first has the
+//! pairs at some timestamp, and each further one has the versions committed after the layer below.
+//!
+//! | backup | at | piece `a..m`                | piece `m..`                | what had happened                  |
+//! | ------ | -- | --------------------------- | -------------------------- | ---------------------------------- |
+//! | 1      | 10 | A(10)                       | M(10)                      |                                    |
+//! | 2      | 20 | A(10) A(10..20)             | M(10)                      | a few keys below `m` were written  |
+//! | 3      | 30 | A(30)                       | M(10) M(20..30)            | most keys below `m` were rewritten |
+//! |        |    | *A(10) A(10..20) A(20..30)* |                            | *retired by backup 3*              |
+//!
+//! When a stack has grown too high, it is read anew. The old stack stays in that one manifest as a *retired* piece, so
+//! that backup 3 can still restore the moment 25. Raw pairs have no versions: a changed raw piece is always read anew.
+//!
+//! # The files of this crate
+//!
+//! | file | what it does |
+//! | --- | --- |
+//! | [`create`], `draft`, `export`, `cut` | make a backup: in general, its manifest, one piece, the raw pairs' moment |
+//! | [`moment`], [`restore`] | read the pairs of one moment; write them to a cluster |
+//! | [`verify`], [`expire`] | check and delete backups, without a cluster |
+//! | [`import`], [`plain`] | copy from another cluster; from and to lines of JSON |
+//! | [`manifest`], [`repository`], [`target`], [`meter`] | what these share |
+//!
+//! # Invariants
+//!
+//! 1. A manifest is written last, and never changed. All files that it names are complete before.
+//! 2. A manifest names every file that it needs, so no backup depends on another one's manifest.
+//! 3. A backup takes over files only from the backup before it. [`expire`] relies on that.
+//! 4. Nothing is read from a file before its checksum has been compared.
+//!
+//! What it does not do: it has no clock, thread or socket of its own, so it also runs in the simulator. It does not
+//! encrypt, and does not read the formats of TiKV's `br`.
+
+pub mod create;
+mod cut;
+mod draft;
+mod error;
+pub mod expire;
+mod export;
+pub mod import;
+pub mod manifest;
+pub mod meter;
+pub mod moment;
+pub mod plain;
+pub mod repository;
+pub mod restore;
+pub mod target;
+#[cfg(test)]
+mod tests;
+pub mod verify;
+
+pub use error::{Error, Result};
+pub use manifest::Manifest;
+pub use meter::Meter;
+pub use moment::Moment;
+pub use repository::Repository;

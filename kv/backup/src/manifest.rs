@@ -1,0 +1,170 @@
+//! The manifest of a backup: which files hold which keys, and for which moments. [The crate's header](crate) has an
+//! example.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+use skerry_proto::backuppb::{Space, Sum};
+use skerry_proto::region::KeyBounds;
+
+/// The number of this format. A manifest with another one is refused.
+pub const FORMAT: u32 = 1;
+
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub struct Manifest {
+    pub format: u32,
+    /// Backups are numbered from 1, without gaps.
+    pub number: u64,
+    pub cluster_id: u64,
+    /// The timestamp of the backup.
+    pub ts: u64,
+    /// The timestamp of the backup before, if every moment since then can be restored.
+    pub since: Option<u64>,
+    /// Whether it was told to share no file with earlier backups.
+    pub is_full: bool,
+    pub cluster: About,
+    /// They cover all keys of each space, in order.
+    pub pieces: Vec<Piece>,
+    /// Pieces that were replaced after `since`. Only earlier moments than `ts` need them.
+    pub retired: Vec<Piece>,
+}
+
+/// What a backup records about its cluster besides the data.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub struct About {
+    /// The ids of its keyspaces by name. A cluster of API V1 has none.
+    pub keyspaces: BTreeMap<String, u32>,
+    /// How far its timestamps were ahead of the clock of the machine that made the backup.
+    pub clock_lead_ms: u64,
+    /// The scheduler's settings and placement rules, for people to read.
+    pub settings: serde_json::Value,
+}
+
+/// A range of keys in one space, with all that is needed to restore it at any moment from `from` to `until`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Piece {
+    #[serde(with = "space_by_name")]
+    pub space: Space,
+    /// A region boundary.
+    #[serde(with = "in_base64")]
+    pub start: Bytes,
+    /// Likewise, and empty for no end.
+    #[serde(with = "in_base64")]
+    pub end: Bytes,
+    pub from: u64,
+    pub until: u64,
+    /// The number of pairs at `until`, and the hash of their [`Sum`].
+    pub pairs: u64,
+    pub hash: u64,
+    /// The oldest first. The files of one layer are in key order.
+    pub layers: Vec<Vec<File>>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct File {
+    /// The timestamp of the backup that wrote it, a dash, and its SHA-256.
+    pub name: String,
+    /// The size of its keys and values.
+    pub bytes: u64,
+    /// Its size in the repository.
+    pub stored_bytes: u64,
+}
+
+impl Manifest {
+    pub fn has_keyspaces(&self) -> bool {
+        !self.cluster.keyspaces.is_empty()
+    }
+
+    /// Returns the earliest moment that this backup can restore.
+    pub fn earliest(&self) -> u64 {
+        self.since.unwrap_or(self.ts)
+    }
+
+    pub fn files(&self) -> impl Iterator<Item = &File> {
+        self.pieces.iter().chain(&self.retired).flat_map(Piece::files)
+    }
+
+    /// Returns the number of transactional or raw pairs at the backup's timestamp.
+    pub fn pairs(&self, are_raw: bool) -> u64 {
+        let counted = self.pieces.iter().filter(|piece| is_raw(piece.space) == are_raw);
+        counted.map(|piece| piece.pairs).sum()
+    }
+}
+
+impl Piece {
+    pub fn bounds(&self) -> KeyBounds<'_> {
+        KeyBounds::new(&self.start, &self.end)
+    }
+
+    pub fn files(&self) -> impl Iterator<Item = &File> {
+        self.layers.iter().flatten()
+    }
+
+    pub(crate) fn sum(&self) -> Sum {
+        Sum { pairs: self.pairs, hash: self.hash }
+    }
+}
+
+impl File {
+    /// Returns the timestamp of the backup that wrote the file of this name.
+    pub fn written_at(name: &str) -> Option<u64> {
+        name.split_once('-')?.0.parse().ok()
+    }
+}
+
+pub fn is_raw(space: Space) -> bool {
+    space != Space::Transactional
+}
+
+/// Returns the spaces of a cluster, the raw ones first.
+pub(crate) fn spaces(has_keyspaces: bool) -> &'static [Space] {
+    match has_keyspaces {
+        true => &[Space::Raw, Space::Transactional],
+        false => &[Space::Raw, Space::RawLock, Space::RawWrite, Space::Transactional],
+    }
+}
+
+/// Returns the first boundary at which sorted ranges leave a gap or overlap, or `None` if they cover all keys exactly.
+pub(crate) fn first_flaw<'a>(ranges: impl IntoIterator<Item = KeyBounds<'a>>) -> Option<&'a [u8]> {
+    // `None` once a range has had no end.
+    let mut next: Option<&[u8]> = Some(&[]);
+    for range in ranges {
+        if next != Some(range.start) {
+            return Some(next.map_or(range.start, |next| next.min(range.start)));
+        }
+        next = Some(range.end).filter(|end| !end.is_empty());
+    }
+    next
+}
+
+mod space_by_name {
+    use serde::de::Error as _;
+    use serde::{Deserialize, Deserializer, Serializer};
+    use skerry_proto::backuppb::Space;
+
+    pub(super) fn serialize<S: Serializer>(space: &Space, to: S) -> Result<S::Ok, S::Error> {
+        to.serialize_str(space.as_str_name())
+    }
+
+    pub(super) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Space, D::Error> {
+        let name = String::deserialize(from)?;
+        Space::from_str_name(&name).ok_or_else(|| D::Error::custom(format!("no space is {name}")))
+    }
+}
+
+mod in_base64 {
+    use base64::prelude::{BASE64_STANDARD, Engine as _};
+    use bytes::Bytes;
+    use serde::de::Error as _;
+    use serde::{Deserialize, Deserializer, Serializer};
+
+    pub(super) fn serialize<S: Serializer>(key: &Bytes, to: S) -> Result<S::Ok, S::Error> {
+        to.serialize_str(&BASE64_STANDARD.encode(key))
+    }
+
+    pub(super) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Bytes, D::Error> {
+        let key = BASE64_STANDARD.decode(String::deserialize(from)?);
+        key.map(Bytes::from).map_err(D::Error::custom)
+    }
+}

@@ -1,0 +1,78 @@
+//! Counts the work of a long command, reports it, and limits its rate.
+
+use std::cell::Cell;
+use std::time::Duration;
+
+use skerry_client::Carrier;
+
+/// How far a command has come in its current stage.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Progress {
+    /// Such as "reading raw pairs".
+    pub stage: &'static str,
+    /// The stage's steps that are done, and all of them. `all` is 0 if it is not known.
+    pub done: u64,
+    pub all: u64,
+    /// The bytes of this stage.
+    pub bytes: u64,
+}
+
+pub struct Meter<'a> {
+    report: &'a dyn Fn(Progress),
+    progress: Cell<Progress>,
+    /// The clock, and the bytes per second.
+    limit: Option<(&'a dyn Carrier, u64)>,
+    /// When the bytes so far will have been paid for.
+    paid_at: Cell<Duration>,
+}
+
+impl<'a> Meter<'a> {
+    /// Calls `report` at every change.
+    pub fn new(report: &'a dyn Fn(Progress)) -> Meter<'a> {
+        Meter { report, progress: Cell::default(), limit: None, paid_at: Cell::default() }
+    }
+
+    pub fn silent() -> Meter<'static> {
+        Meter::new(&|_| {})
+    }
+
+    /// 0 bytes per second is no limit.
+    pub fn limited(self, clock: &'a dyn Carrier, bytes_per_second: u64) -> Meter<'a> {
+        Meter { limit: (bytes_per_second > 0).then_some((clock, bytes_per_second)), ..self }
+    }
+
+    pub(crate) fn begin(&self, stage: &'static str, steps: usize) {
+        self.change(|progress| {
+            *progress = Progress { stage, all: steps as u64, done: 0, bytes: 0 }
+        });
+    }
+
+    pub(crate) fn step(&self) {
+        self.change(|progress| progress.done += 1);
+    }
+
+    /// Counts bytes that are no load on a cluster.
+    pub(crate) fn count(&self, bytes: u64) {
+        self.change(|progress| progress.bytes += bytes);
+    }
+
+    /// Counts bytes, and waits for as long as the limit demands.
+    pub(crate) async fn spend(&self, bytes: u64) {
+        self.count(bytes);
+        let Some((clock, bytes_per_second)) = self.limit else { return };
+        // Only waiting for earlier bytes, and not for these, lets the work itself count as paying.
+        let (now, cost) = (clock.now(), bytes as f64 / bytes_per_second as f64);
+        let turn = self.paid_at.get().max(now);
+        self.paid_at.set(turn + Duration::from_secs_f64(cost));
+        if turn > now {
+            clock.sleep(turn - now).await;
+        }
+    }
+
+    fn change(&self, change: impl FnOnce(&mut Progress)) {
+        let mut progress = self.progress.get();
+        change(&mut progress);
+        self.progress.set(progress);
+        (self.report)(progress);
+    }
+}

@@ -1,0 +1,335 @@
+//! A folder or bucket of backups: writes its files with checksums, and compares them on every read.
+//!
+//! Object stores may list a new object late, but return it at once when asked by name. So a listing is only a hint here.
+
+use std::os::unix::fs::DirBuilderExt as _;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use futures_util::TryStreamExt as _;
+use object_store::local::LocalFileSystem;
+use object_store::memory::InMemory;
+use object_store::path::Path;
+use object_store::prefix::PrefixStore;
+use object_store::{ObjectStore, ObjectStoreExt as _, PutMode};
+use prost::Message as _;
+use skerry_proto::backuppb::{Record, Records};
+use url::Url;
+
+use crate::error::{Error, Result};
+use crate::manifest::{FORMAT, File, Manifest};
+
+const MANIFESTS: &str = "backups";
+const DATA: &str = "data";
+const UNFINISHED: &str = "unfinished";
+
+/// Variables of the environment that configure an object store begin with one of these.
+const VARIABLE_PREFIXES: [&str; 3] = ["AWS_", "AZURE_", "GOOGLE_"];
+
+/// The length of a manifest's last line: 64 hexadecimal digits and a newline.
+const CHECKSUM_LINE_BYTES: usize = 65;
+
+#[derive(Clone)]
+pub struct Repository {
+    pub(crate) store: Arc<dyn ObjectStore>,
+    location: String,
+}
+
+impl Repository {
+    /// Opens a folder, or a URL such as `s3://bucket/path`. Credentials come from the environment.
+    pub fn open(location: &str) -> Result<Repository> {
+        let refused = |reason: &dyn std::fmt::Display| {
+            Error::Refused(format!("{location} cannot hold backups: {reason}"))
+        };
+        let store: Arc<dyn ObjectStore> = match folder_of(location) {
+            Some(folder) if !std::path::Path::new(folder).is_dir() => {
+                return Err(Error::Refused(format!("there is no folder {folder}")));
+            }
+            Some(folder) => {
+                let store = LocalFileSystem::new_with_prefix(folder).map_err(|it| refused(&it))?;
+                Arc::new(store.with_fsync(true))
+            }
+            None => {
+                let url = url_of(location)?;
+                variables().try_for_each(check_variable).map_err(|it| refused(&it))?;
+                // An error only says that it is installed already.
+                #[allow(
+                    deprecated,
+                    reason = "ring has no post-quantum key exchange; see docs/decisions/dependencies.md"
+                )]
+                let _ = rustls::crypto::ring::default_provider().install_default();
+                let opened = object_store::parse_url_opts(&url, variables());
+                let (store, prefix) = opened.map_err(|it| refused(&it))?;
+                Arc::new(PrefixStore::new(store, prefix))
+            }
+        };
+        Ok(Repository { store, location: location.trim_end_matches('/').to_string() })
+    }
+
+    /// Like [`Repository::open`], but creates a missing folder. Only its owner may read it.
+    pub fn open_or_create(location: &str) -> Result<Repository> {
+        if let Some(folder) = folder_of(location) {
+            let created = std::fs::DirBuilder::new().recursive(true).mode(0o700).create(folder);
+            created.map_err(|error| Error::Storage(format!("cannot create {folder}: {error}")))?;
+        }
+        Repository::open(location)
+    }
+
+    /// Returns an empty repository for tests and the simulator.
+    pub fn in_memory() -> Repository {
+        Repository { store: Arc::new(InMemory::new()), location: "memory".to_string() }
+    }
+
+    pub fn location(&self) -> &str {
+        &self.location
+    }
+
+    /// Returns the numbers of the backups, in order. Some may have been deleted a moment ago.
+    pub async fn numbers(&self) -> Result<Vec<u64>> {
+        let names = self.list(MANIFESTS).await?;
+        let listed = || names.iter().filter_map(|name| name.parse::<u64>().ok());
+        let (mut first, mut last) = (listed().min().unwrap_or(1), listed().max().unwrap_or(0));
+        while first > 1 && self.get(&manifest_path(first - 1)).await?.is_some() {
+            first -= 1;
+        }
+        while self.get(&manifest_path(last + 1)).await?.is_some() {
+            last += 1;
+        }
+        Ok((first..=last).collect())
+    }
+
+    /// Returns the manifest of a backup, or `None` if there is no such backup.
+    pub async fn manifest(&self, number: u64) -> Result<Option<Manifest>> {
+        let path = manifest_path(number);
+        match self.read_manifest(&path).await? {
+            Some(found) if found.number != number => {
+                Err(self.damaged(&path, &format!("it belongs to backup {}", found.number)))
+            }
+            found => Ok(found),
+        }
+    }
+
+    /// Like [`Repository::manifest`], but takes a damaged manifest for a missing one.
+    pub(crate) async fn whole_manifest(&self, number: u64) -> Result<Option<Manifest>> {
+        match self.manifest(number).await {
+            Err(Error::Damaged { .. }) => Ok(None),
+            other => other,
+        }
+    }
+
+    /// Returns the manifest of the newest backup, if there is any.
+    pub async fn newest(&self) -> Result<Option<Manifest>> {
+        match self.numbers().await?.last() {
+            Some(number) => self.manifest(*number).await,
+            None => Ok(None),
+        }
+    }
+
+    /// Returns the manifest of backup `number`, or of the newest one.
+    pub async fn find(&self, number: Option<u64>) -> Result<Manifest> {
+        let (found, missing) = match number {
+            Some(number) => (self.manifest(number).await?, format!("no backup {number}")),
+            None => (self.newest().await?, "no backup".to_string()),
+        };
+        found.ok_or_else(|| Error::Refused(format!("{} has {missing}", self.location)))
+    }
+
+    /// Completes a backup. Fails if another one has taken its number.
+    pub(crate) async fn publish(&self, manifest: &Manifest) -> Result<()> {
+        let (path, content) = (manifest_path(manifest.number), sealed(manifest));
+        let overtaken =
+            || Error::Refused(format!("another backup to {} was faster", self.location));
+        // The number may have been taken and have expired since, and with it this backup's files.
+        if self.numbers().await?.last() > Some(&manifest.number) {
+            return Err(overtaken());
+        }
+        match self.store.put_opts(&path, content.clone().into(), PutMode::Create.into()).await {
+            // The store's client repeats a write whose response was lost.
+            Err(object_store::Error::AlreadyExists { .. }) => {
+                if self.get(&path).await? != Some(content) {
+                    return Err(overtaken());
+                }
+            }
+            written => drop(written.map_err(|error| self.failed("write", &path, &error))?),
+        }
+        // A leftover does no harm: the next backup ignores it, because of its number.
+        let _ = self.delete(&UNFINISHED.into()).await;
+        Ok(())
+    }
+
+    /// Returns the progress of an interrupted backup. A damaged record of it only costs that progress.
+    pub(crate) async fn unfinished(&self) -> Result<Option<Manifest>> {
+        match self.read_manifest(&UNFINISHED.into()).await {
+            Err(Error::Damaged { .. }) => Ok(None),
+            other => other,
+        }
+    }
+
+    pub(crate) async fn save_unfinished(&self, manifest: &Manifest) -> Result<()> {
+        self.put(&UNFINISHED.into(), sealed(manifest)).await
+    }
+
+    /// Writes a data file for the backup at `ts`.
+    pub(crate) async fn write(&self, ts: u64, records: Vec<Record>) -> Result<File> {
+        let bytes = records.iter().map(size_of_record).sum();
+        let content = lz4_flex::block::compress_prepend_size(&Records { records }.encode_to_vec());
+        let (name, stored_bytes) = (format!("{ts}-{}", sha256(&content)), content.len() as u64);
+        self.put(&data_path(&name), content.into()).await?;
+        Ok(File { name, bytes, stored_bytes })
+    }
+
+    /// Returns the records of a data file.
+    pub async fn read(&self, file: &File) -> Result<Vec<Record>> {
+        let (path, content) = (data_path(&file.name), self.checked(file).await?);
+        let plain = lz4_flex::block::decompress_size_prepended(&content);
+        let plain = plain.map_err(|error| self.damaged(&path, &error.to_string()))?;
+        let records = Records::decode(Bytes::from(plain));
+        Ok(records.map_err(|error| self.damaged(&path, &error.to_string()))?.records)
+    }
+
+    /// Returns the content of a data file, once it has been compared with the checksum in its name.
+    pub(crate) async fn checked(&self, file: &File) -> Result<Bytes> {
+        let path = data_path(&file.name);
+        let content = self.get(&path).await?.ok_or_else(|| self.damaged(&path, "it is missing"))?;
+        match file.name.ends_with(&sha256(&content)) {
+            true => Ok(content),
+            false => Err(self.damaged(&path, "its checksum is wrong")),
+        }
+    }
+
+    pub(crate) async fn data_files(&self) -> Result<Vec<String>> {
+        self.list(DATA).await
+    }
+
+    pub(crate) async fn delete_data_file(&self, name: &str) -> Result<()> {
+        self.delete(&data_path(name)).await
+    }
+
+    pub(crate) async fn delete_manifest(&self, number: u64) -> Result<()> {
+        self.delete(&manifest_path(number)).await
+    }
+
+    /// Returns the error for a manifest that contradicts itself or its files.
+    pub(crate) fn inconsistent(&self, manifest: &Manifest, reason: &str) -> Error {
+        self.damaged(&manifest_path(manifest.number), reason)
+    }
+
+    async fn read_manifest(&self, path: &Path) -> Result<Option<Manifest>> {
+        let Some(content) = self.get(path).await? else { return Ok(None) };
+        let (json, checksum) = content.split_at(content.len().saturating_sub(CHECKSUM_LINE_BYTES));
+        if checksum != format!("{}\n", sha256(json)).as_bytes() {
+            return Err(self.damaged(path, "its checksum is wrong"));
+        }
+        // The format first: the other fields of a later one may not parse.
+        #[derive(serde::Deserialize)]
+        struct Head {
+            format: u32,
+        }
+        let damaged = |error: serde_json::Error| self.damaged(path, &error.to_string());
+        let Head { format } = serde_json::from_slice(json).map_err(damaged)?;
+        if format != FORMAT {
+            return Err(Error::Refused(format!(
+                "{}/{path} has format {format}, and this skerry knows only {FORMAT}; use the version that wrote it",
+                self.location
+            )));
+        }
+        serde_json::from_slice(json).map(Some).map_err(damaged)
+    }
+
+    async fn list(&self, folder: &str) -> Result<Vec<String>> {
+        let folder = Path::from(folder);
+        let listed: Result<Vec<_>, _> = self.store.list(Some(&folder)).try_collect().await;
+        let listed = listed.map_err(|error| self.failed("list", &folder, &error))?;
+        Ok(listed.iter().filter_map(|it| it.location.filename()).map(String::from).collect())
+    }
+
+    async fn get(&self, path: &Path) -> Result<Option<Bytes>> {
+        match async { self.store.get(path).await?.bytes().await }.await {
+            Ok(content) => Ok(Some(content)),
+            Err(object_store::Error::NotFound { .. }) => Ok(None),
+            Err(error) => Err(self.failed("read", path, &error)),
+        }
+    }
+
+    async fn put(&self, path: &Path, content: Bytes) -> Result<()> {
+        let written = self.store.put(path, content.into()).await;
+        written.map(drop).map_err(|error| self.failed("write", path, &error))
+    }
+
+    async fn delete(&self, path: &Path) -> Result<()> {
+        match self.store.delete(path).await {
+            Ok(()) | Err(object_store::Error::NotFound { .. }) => Ok(()),
+            Err(error) => Err(self.failed("delete", path, &error)),
+        }
+    }
+
+    fn failed(&self, verb: &str, path: &Path, error: &object_store::Error) -> Error {
+        // A response's body may have several lines, and an error is one.
+        let reason = error.to_string().split_whitespace().collect::<Vec<_>>().join(" ");
+        Error::Storage(format!("cannot {verb} {}/{path}: {reason}", self.location))
+    }
+
+    fn damaged(&self, path: &Path, reason: &str) -> Error {
+        Error::Damaged { file: format!("{}/{path}", self.location), reason: reason.to_string() }
+    }
+}
+
+/// Returns the folder that a location names, or `None` for the URL of an object store.
+pub fn folder_of(location: &str) -> Option<&str> {
+    location.strip_prefix("file://").or(Some(location).filter(|it| !it.contains("://")))
+}
+
+/// Parses the URL of an object store. It may not hold secrets, because it is shown and stored.
+pub fn url_of(location: &str) -> Result<Url> {
+    let refused = |reason: &str| Err(Error::Refused(reason.to_string()));
+    match Url::parse(location) {
+        Err(error) => refused(&format!("{location} is not a URL: {error}")),
+        Ok(url) if url.password().is_some() || url.query().is_some() => refused(
+            "a URL of backups has no password or query; set AWS_ACCESS_KEY_ID, AWS_ENDPOINT and the like instead",
+        ),
+        Ok(url) if url.scheme() == "memory" => refused("a backup in memory would be lost at once"),
+        Ok(url) => Ok(url),
+    }
+}
+
+/// Other variables must not count: the store would take `TOKEN` or `REGION` for its own.
+fn variables() -> impl Iterator<Item = (String, String)> {
+    let all = std::env::vars_os()
+        .filter_map(|(name, value)| name.into_string().ok().zip(value.into_string().ok()));
+    all.filter(|(name, _)| VARIABLE_PREFIXES.iter().any(|prefix| name.starts_with(prefix)))
+}
+
+/// The store's client panics on these two common mistakes.
+pub(crate) fn check_variable((name, value): (String, String)) -> Result<(), String> {
+    let is_url = value.starts_with("http://") || value.starts_with("https://");
+    if (name.ends_with("_ENDPOINT") || name.contains("_ENDPOINT_URL")) && !is_url {
+        return Err(format!("{name} must begin with https:// or http://"));
+    }
+    match name.starts_with("AWS_") && value.contains(char::is_control) {
+        true => Err(format!("{name} contains a line break or another control character")),
+        false => Ok(()),
+    }
+}
+
+pub(crate) fn size_of_record(record: &Record) -> u64 {
+    (record.key.len() + record.value.len()) as u64
+}
+
+fn manifest_path(number: u64) -> Path {
+    format!("{MANIFESTS}/{number:06}").into()
+}
+
+fn data_path(name: &str) -> Path {
+    format!("{DATA}/{name}").into()
+}
+
+/// Returns the manifest as a line of JSON, followed by a line with its checksum.
+fn sealed(manifest: &Manifest) -> Bytes {
+    let json = serde_json::to_string(manifest).expect("its maps have text as keys") + "\n";
+    format!("{json}{}\n", sha256(json.as_bytes())).into()
+}
+
+pub(crate) fn sha256(content: &[u8]) -> String {
+    let digest = ring::digest::digest(&ring::digest::SHA256, content);
+    digest.as_ref().iter().map(|byte| format!("{byte:02x}")).collect()
+}

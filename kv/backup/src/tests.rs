@@ -1,0 +1,253 @@
+//! Backups without a cluster: the example of the crate's header, damage, expiry and plain files. The simulator and
+//! `tests/tests/processes/backup.rs` make real ones.
+
+use bytes::Bytes;
+use object_store::ObjectStoreExt as _;
+use pollster::block_on;
+use skerry_proto::backuppb::{Record, Space};
+use skerry_proto::region::KeyBounds;
+
+use crate::draft::Draft;
+use crate::expire::{Expired, expire};
+use crate::export::{Exported, Past, Task};
+use crate::manifest::{About, File, Piece, first_flaw};
+use crate::moment::backup_for;
+use crate::target::Pair;
+use crate::verify::verify;
+use crate::{Manifest, Meter, Moment, Repository, plain};
+
+/// Writes a file of versions such as `a@15=2`. Without a value, it is a delete.
+fn file(repository: &Repository, ts: u64, versions: &'static str) -> File {
+    let record = |version: &'static str| {
+        let (key, rest) = version.split_once('@').expect("it has a timestamp");
+        let (commit_ts, value) = rest.split_once('=').expect("it has a value, or none");
+        let (commit_ts, is_delete) = (commit_ts.parse().expect("a number"), value.is_empty());
+        Record { key: key.into(), value: value.into(), commit_ts, is_delete, expires_at: 0 }
+    };
+    block_on(repository.write(ts, versions.split(' ').map(record).collect()))
+        .expect("memory takes it")
+}
+
+fn piece(
+    space: Space,
+    range: (&'static str, &'static str),
+    ts: u64,
+    file: File,
+    pairs: u64,
+) -> Piece {
+    let (start, end, layers) = (range.0.into(), range.1.into(), vec![vec![file]]);
+    Piece { space, start, end, from: ts, until: ts, pairs, hash: 0, layers }
+}
+
+/// Returns `piece` at `until`, with one more layer if there are files.
+fn raised(piece: &Piece, until: u64, files: Vec<File>, pairs: u64) -> Piece {
+    let layers = piece.layers.iter().cloned().chain(Some(files).filter(|it| !it.is_empty()));
+    Piece { until, pairs, layers: layers.collect(), ..piece.clone() }
+}
+
+fn publish(
+    repository: &Repository,
+    mut draft: Draft,
+    ts: u64,
+    all: Vec<(Piece, Past)>,
+) -> Manifest {
+    all.into_iter().for_each(|(piece, past)| draft.record(Exported { pieces: vec![piece], past }));
+    let about = About { keyspaces: [("DEFAULT".to_string(), 0)].into(), ..About::default() };
+    let manifest = draft.finish(ts, about);
+    block_on(repository.publish(&manifest)).expect("the number is free");
+    manifest
+}
+
+/// The three backups of the header. The raw pair `r` changes before the last.
+fn example() -> Repository {
+    let at = &Repository::in_memory();
+    let (txn, raw) = (Space::Transactional, Space::Raw);
+    let a = piece(txn, ("", "m"), 10, file(at, 10, "a@5=1 b@5=1"), 2);
+    let m = piece(txn, ("m", ""), 10, file(at, 10, "m@7=1"), 1);
+    let r = piece(raw, ("", ""), 10, file(at, 10, "r@0=1"), 1);
+    let kept = |pieces: [&Piece; 3]| pieces.map(|piece| (piece.clone(), Past::Kept)).into();
+    let first = publish(at, Draft::empty(1, 7, false), 10, kept([&a, &m, &r]));
+
+    // The versions of a key may be spread over the files of a layer.
+    let a = raised(&a, 20, vec![file(at, 20, "a@18=3"), file(at, 20, "a@15=2 b@16=")], 1);
+    let (m, r) = (raised(&m, 20, Vec::new(), 1), raised(&r, 20, Vec::new(), 1));
+    let second = publish(at, Draft::after(first), 20, kept([&a, &m, &r]));
+
+    let old_a = raised(&a, 30, vec![file(at, 30, "a@27=4 b@24=5")], 2);
+    let all = vec![
+        (piece(txn, ("", "m"), 30, file(at, 30, "a@27=4 b@24=5 c@1=6"), 3), Past::Retired(old_a)),
+        (raised(&m, 30, vec![file(at, 30, "n@26=1")], 2), Past::Kept),
+        (
+            piece(raw, ("", ""), 30, file(at, 30, "r@0=2"), 1),
+            Past::Retired(raised(&r, 30, vec![], 1)),
+        ),
+    ];
+    publish(at, Draft::after(second), 30, all);
+    at.clone()
+}
+
+/// Returns the pairs at `ts` as `a=1 b=2`, or the error.
+fn pairs_at(repository: &Repository, ts: u64) -> String {
+    let read = async {
+        let Some(manifest) = backup_for(repository, ts).await? else {
+            return Ok("too late".into());
+        };
+        let (moment, mut pairs) = (Moment::new(repository, &manifest, ts)?, Vec::new());
+        for piece in &moment.pieces {
+            let text =
+                |it: Record| format!("{}={}", it.key.escape_ascii(), it.value.escape_ascii());
+            let take = async |records: Vec<Record>| {
+                pairs.extend(records.into_iter().map(text));
+                Ok(())
+            };
+            moment.read(piece, take).await?;
+        }
+        pairs.sort();
+        Ok::<_, crate::Error>(pairs.join(" "))
+    };
+    block_on(read).unwrap_or_else(|error| error.to_string())
+}
+
+#[test]
+fn every_moment_since_the_first_backup_can_be_read() {
+    let repository = example();
+    for (ts, pairs) in [
+        (9, "backup 1 does not hold timestamp 9"),
+        (10, "a=1 b=1 m=1 r=1"),
+        (15, "a=2 b=1 m=1 r=1"),
+        (17, "a=2 m=1 r=1"),
+        (20, "a=3 m=1 r=1"),
+        (25, "a=3 b=5 m=1 r=1"),
+        (29, "a=4 b=5 m=1 n=1 r=1"),
+        (30, "a=4 b=5 c=6 m=1 n=1 r=2"),
+        (31, "too late"),
+    ] {
+        assert_eq!(pairs_at(&repository, ts), pairs, "at {ts}");
+    }
+}
+
+#[test]
+fn any_flipped_byte_is_found_and_its_file_named() {
+    let repository = example();
+    let files =
+        block_on(repository.data_files()).unwrap().into_iter().map(|it| format!("data/{it}"));
+    for name in files.chain((1..=3).map(|number| format!("backups/00000{number}"))) {
+        let (store, path) = (&repository.store, name.as_str().into());
+        let whole = block_on(async { store.get(&path).await?.bytes().await }).unwrap();
+        for place in (0..whole.len()).step_by(whole.len().div_ceil(40)).chain([whole.len() - 1]) {
+            let mut flipped = whole.to_vec();
+            flipped[place] ^= 1;
+            block_on(store.put(&path, flipped.into())).unwrap();
+            let damaged = block_on(verify(&repository, None, &Meter::silent())).unwrap().damaged;
+            let expected = format!("memory/{name} is damaged: its checksum is wrong");
+            assert_eq!(Vec::from_iter(damaged.iter().map(ToString::to_string)), [expected]);
+        }
+        block_on(store.put(&path, whole.into())).unwrap();
+    }
+    let verified = block_on(verify(&repository, None, &Meter::silent())).unwrap();
+    assert_eq!((verified.backups, verified.files, verified.damaged.len()), (3, 9, 0));
+    assert!(block_on(verify(&Repository::in_memory(), None, &Meter::silent())).is_err());
+}
+
+#[test]
+fn expiry_deletes_only_what_no_later_backup_needs() {
+    let repository = example();
+    let (_interrupted, under_way) =
+        (file(&repository, 25, "x@1=1"), file(&repository, 35, "y@1=1"));
+    let expired = |ts| block_on(expire(&repository, ts)).unwrap();
+    assert_eq!(expired(15), Expired { backups: 1, files: 0, oldest: 2 });
+    assert_eq!(pairs_at(&repository, 15), "a=2 b=1 m=1 r=1");
+    assert_eq!(expired(99), Expired { backups: 1, files: 1, oldest: 3 }, "the newest stays");
+    assert_eq!(pairs_at(&repository, 25), "a=3 b=5 m=1 r=1");
+    assert!(block_on(repository.read(&under_way)).is_ok());
+}
+
+#[test]
+fn a_lost_manifest_takes_no_other_backup_with_it() {
+    let repository = example();
+    block_on(repository.delete_manifest(2)).unwrap();
+    assert_eq!(
+        block_on(expire(&repository, 5)).unwrap(),
+        Expired { backups: 0, files: 0, oldest: 1 }
+    );
+    assert_eq!(pairs_at(&repository, 10), "a=1 b=1 m=1 r=1");
+}
+
+#[test]
+fn a_slow_backup_cannot_take_a_number_that_has_expired() {
+    let repository = example();
+    let second = block_on(repository.find(Some(2))).unwrap();
+    block_on(expire(&repository, 30)).unwrap();
+    let refused = block_on(repository.publish(&second)).unwrap_err();
+    assert_eq!(refused.to_string(), "another backup to memory was faster");
+}
+
+#[test]
+fn only_one_of_two_concurrent_backups_is_completed() {
+    let repository = example();
+    let third = block_on(repository.find(None)).unwrap();
+    block_on(repository.publish(&third)).expect("the same write may arrive twice");
+    let refused = block_on(repository.publish(&Manifest { ts: 31, ..third })).unwrap_err();
+    assert_eq!(refused.to_string(), "another backup to memory was faster");
+}
+
+#[test]
+fn a_draft_updates_its_pieces_and_reads_the_gaps_between_them() {
+    let middle = Piece { start: "d".into(), end: "m".into(), ..Piece::default() };
+    let draft = Draft::resumed(Manifest { pieces: vec![middle], ..Manifest::default() });
+    let boundaries = ["", "b", "d", "f", "m", "t"].map(Bytes::from);
+    let tasks = draft.tasks(Space::Transactional, &boundaries).into_iter().map(|task| match task {
+        Task::Read(_, start, end) => format!("{}..{}", start.escape_ascii(), end.escape_ascii()),
+        Task::Update(_) => "update".to_string(),
+    });
+    assert_eq!(Vec::from_iter(tasks), ["..b", "b..d", "update", "m..t", "t.."]);
+}
+
+#[test]
+fn gaps_and_overlaps_are_flaws() {
+    let flaw = |ranges: &[(&'static str, &'static str)]| {
+        first_flaw(
+            ranges.iter().map(|(start, end)| KeyBounds::new(start.as_bytes(), end.as_bytes())),
+        )
+    };
+    assert_eq!(flaw(&[("", "c"), ("c", "")]), None);
+    assert_eq!(flaw(&[]), Some(&b""[..]));
+    assert_eq!(flaw(&[("", "c")]), Some(&b"c"[..]));
+    assert_eq!(flaw(&[("", "c"), ("d", "")]), Some(&b"c"[..]));
+    assert_eq!(flaw(&[("", "c"), ("b", "")]), Some(&b"b"[..]));
+    assert_eq!(flaw(&[("", ""), ("b", "")]), Some(&b"b"[..]));
+}
+
+#[test]
+fn plain_lines_are_as_their_header_shows_them() {
+    let shown = include_str!("plain.rs").lines().filter_map(|line| line.strip_prefix("//! {"));
+    let pairs = [
+        Pair {
+            space: Space::Transactional,
+            key: "alice".into(),
+            value: "70".into(),
+            expires_at: 0,
+        },
+        Pair {
+            space: Space::Raw,
+            key: "session".into(),
+            value: vec![0xff, 0],
+            expires_at: 1_798_761_600,
+        },
+    ];
+    assert_eq!(shown.clone().count(), 2);
+    for (line, pair) in shown.map(|rest| format!("{{{rest}")).zip(pairs) {
+        assert_eq!(plain::pair_of(&line).as_ref(), Ok(&pair));
+        assert_eq!(plain::line_of(pair), line);
+    }
+    let refused = plain::pair_of(r#"{"kind":"raw","key":"k"}"#).unwrap_err();
+    assert_eq!(refused, "it must have either value or value_base64");
+}
+
+#[test]
+fn a_location_with_a_secret_is_refused_without_showing_it() {
+    for location in ["s3://key:secret@bucket/path", "s3://bucket/path?secret-access-key=secret"] {
+        let refused = Repository::open(location).err().expect("it would be stored").to_string();
+        assert!(refused.contains("AWS_ACCESS_KEY_ID") && !refused.contains("secret"), "{refused}");
+    }
+}

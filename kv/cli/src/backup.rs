@@ -1,0 +1,137 @@
+//! A running cluster as `skerry-backup` needs it. `ctl backup` and the [`schedule`] of a scheduler both use it.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::{Duration, UNIX_EPOCH};
+
+use futures_util::future::LocalBoxFuture;
+use serde_json::json;
+use skerry_backup::create::Cluster;
+use skerry_backup::manifest::About;
+use skerry_client::grpc::{SchedulerClient, Transport};
+use skerry_client::{Client, Options};
+use skerry_proto::types::{KeyspaceId, Ts};
+use skerry_raftstore::time::{Clock, SystemClock};
+use skerry_security::Dialer;
+
+use crate::error::{Error, Result};
+use crate::http::Http;
+
+pub(crate) mod schedule;
+
+/// Long enough for a store to restart. A backup would rather wait than begin again.
+const TIMEOUT: Duration = Duration::from_secs(60);
+/// A restore keeps the disks busy, and sending its large writes again would not help them.
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(15);
+
+pub(crate) struct Connected {
+    pub(crate) client: Client,
+    pub(crate) scheduler: Arc<SchedulerClient>,
+    pub(crate) http: Http,
+    pub(crate) id: u64,
+}
+
+impl Connected {
+    pub(crate) async fn to(schedulers: &[String], dialer: Dialer) -> Result<Connected> {
+        let http = Http::new(schedulers.to_vec()).dialing(dialer.clone());
+        let scheduler = Arc::new(SchedulerClient::connect_with(schedulers, dialer).await?);
+        let options =
+            Options { timeout: TIMEOUT, attempt_timeout: ATTEMPT_TIMEOUT, ..Options::default() };
+        let client = Client::over_grpc(Arc::clone(&scheduler), Transport::CALLS).await?;
+        let id = scheduler.cluster_id().await?;
+        Ok(Connected { client: client.with_options(options), scheduler, http, id })
+    }
+
+    /// Returns the ids of the keyspaces by name. A cluster of API V1 has none.
+    pub(crate) async fn keyspaces(&self) -> Result<BTreeMap<String, u32>> {
+        if self.client.keyspace().is_none() {
+            return Ok(BTreeMap::new());
+        }
+        let listed = self.http.keyspaces("GET", "", None).await?;
+        let all = listed["keyspaces"].as_array().into_iter().flatten();
+        let named = all.map(|it| it["name"].as_str().map(String::from).zip(keyspace_id(it)));
+        Ok(named.flatten().map(|(name, id)| (name, id.get())).collect())
+    }
+
+    /// Returns a client of the keyspace with this name.
+    pub(crate) async fn in_keyspace(&self, name: &str) -> Result<Client> {
+        let found = self.http.keyspaces("GET", &format!("/{name}"), None).await?;
+        let id =
+            keyspace_id(&found).ok_or_else(|| Error(format!("there is no keyspace {name}")))?;
+        Ok(self.client.in_keyspace(Some(id)))
+    }
+
+    /// Returns a client that writes to the keyspace with this name, which is created if need be. Without a name, that
+    /// is DEFAULT, or no keyspace in a cluster of API V1.
+    pub(crate) async fn writing_to(&self, name: Option<&str>) -> Result<Client> {
+        let Some(name) = name else { return Ok(self.client.clone()) };
+        if self.client.keyspace().is_none() {
+            return Err(Error(format!("this cluster has API V1, and so no keyspace {name}")));
+        }
+        if !self.keyspaces().await?.contains_key(name) {
+            self.http.keyspaces("POST", "", Some(&json!({ "name": name }))).await?;
+        }
+        self.in_keyspace(name).await
+    }
+
+    async fn describe(&self) -> Result<About> {
+        let (config, rules) =
+            (self.http.get("/config").await?, self.http.get("/config/rules").await?);
+        let now = self.client.timestamp().await?;
+        Ok(About {
+            clock_lead_ms: now.physical_ms().saturating_sub(SystemClock.wall_ms()),
+            keyspaces: self.keyspaces().await?,
+            settings: json!({ "config": config, "rules": rules }),
+        })
+    }
+}
+
+impl Cluster for Connected {
+    fn client(&self) -> &Client {
+        &self.client
+    }
+
+    fn id(&self) -> u64 {
+        self.id
+    }
+
+    fn set_barrier(
+        &self,
+        name: String,
+        ts: u64,
+        time: Duration,
+    ) -> LocalBoxFuture<'_, skerry_backup::Result<bool>> {
+        Box::pin(async move {
+            let seconds = i64::try_from(time.as_secs()).unwrap_or(i64::MAX);
+            let lowest = self.scheduler.set_barrier(&name, ts, seconds).await;
+            Ok(lowest.map_err(skerry_client::Error::from)? <= ts)
+        })
+    }
+
+    fn about(&self) -> LocalBoxFuture<'_, skerry_backup::Result<About>> {
+        Box::pin(async { self.describe().await.map_err(|it| skerry_backup::Error::Refused(it.0)) })
+    }
+}
+
+fn keyspace_id(keyspace: &serde_json::Value) -> Option<KeyspaceId> {
+    u32::try_from(keyspace["id"].as_u64()?).ok()?.try_into().ok()
+}
+
+pub(crate) fn now_seconds() -> u64 {
+    SystemClock.wall_ms() / 1_000
+}
+
+/// Formats a time as `2026-12-25T22:30:00.123Z`.
+pub(crate) fn time_of_ms(wall_ms: u64) -> String {
+    humantime::format_rfc3339_millis(UNIX_EPOCH + Duration::from_millis(wall_ms)).to_string()
+}
+
+pub(crate) fn time_of(ts: u64) -> String {
+    time_of_ms(Ts::from(ts).physical_ms())
+}
+
+/// Returns the first timestamp of the moment that lies `time` before `wall_ms`.
+pub(crate) fn ts_before(wall_ms: u64, time: Duration) -> u64 {
+    let time_ms = u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
+    Ts::compose(wall_ms.saturating_sub(time_ms), 0).get()
+}

@@ -1,0 +1,306 @@
+//! `skerry ctl backup`: makes, lists, checks and deletes backups, and sets their schedule. Only some of these commands
+//! need a cluster.
+
+use std::time::Duration;
+
+use clap::{Args, Subcommand};
+use humantime::{format_duration, parse_duration};
+use serde_json::{Value, json};
+use skerry_backup::create::{Created, Options, create};
+use skerry_backup::expire::{Expired, expire};
+use skerry_backup::repository::folder_of;
+use skerry_backup::verify::verify;
+use skerry_backup::{Manifest, Repository};
+use skerry_client::grpc::SchedulerClient;
+use skerry_raftstore::time::{Clock, SystemClock};
+
+use super::gauge::{MIB, size, with_gauge};
+use super::{Answer, said, table, titled};
+use crate::backup::schedule::Schedule;
+use crate::backup::{Connected, time_of, time_of_ms, ts_before};
+use crate::error::{Error, Result};
+use crate::security::dialer;
+
+mod restore;
+
+#[derive(Debug, Subcommand)]
+pub(super) enum Command {
+    /// Back up all pairs as of now, while clients work; reads only what the previous backup lacks
+    Create {
+        #[command(flatten)]
+        place: Place,
+        #[command(flatten)]
+        rate: Rate,
+        /// Keep old versions for this long, such as 2h, so that the next backup can restore any moment since this one
+        #[arg(long, value_name = "TIME", value_parser = parse_duration)]
+        next_within: Option<Duration>,
+        /// Share no file with earlier backups
+        #[arg(long)]
+        full: bool,
+    },
+    /// Write the pairs of a backup, or of a moment between two, to this cluster
+    Restore(Box<restore::Arguments>),
+    /// List the backups, and the moments that each can restore
+    List(Place),
+    /// Show what one backup holds
+    Describe {
+        #[command(flatten)]
+        place: Place,
+        /// The backup's number; default: the newest
+        number: Option<u64>,
+    },
+    /// Read all files, and name those that are damaged
+    Verify {
+        #[command(flatten)]
+        place: Place,
+        /// The backup's number; default: all
+        number: Option<u64>,
+    },
+    /// Delete old backups, but never the newest
+    Expire {
+        #[command(flatten)]
+        place: Place,
+        /// Keep the backups of this last time, such as 7d
+        #[arg(long, value_name = "TIME", value_parser = parse_duration)]
+        keep: Duration,
+    },
+    /// Have the cluster back itself up regularly; its schedulers need the folder or the credentials
+    Every {
+        /// The time between backups, such as 5m
+        #[arg(value_parser = parse_duration)]
+        interval: Duration,
+        #[command(flatten)]
+        place: Place,
+        #[command(flatten)]
+        rate: Rate,
+        /// Delete backups that are older than this, such as 7d; default: none
+        #[arg(long, value_name = "TIME", value_parser = parse_duration)]
+        keep: Option<Duration>,
+    },
+    /// Show the cluster's schedule, and how its last backup went
+    Status,
+    /// End the cluster's schedule; the backups stay
+    Stop,
+}
+
+#[derive(Debug, Args)]
+pub(super) struct Place {
+    /// A folder, or s3://BUCKET/PATH, gs://BUCKET/PATH or az://CONTAINER/PATH
+    url: String,
+}
+
+#[derive(Debug, Args)]
+pub(super) struct Rate {
+    /// Read at most this many MiB a second; 0 is no limit
+    #[arg(long, value_name = "MIB", default_value_t = 32)]
+    rate: u32,
+}
+
+impl Rate {
+    fn bytes_per_second(&self) -> u64 {
+        u64::from(self.rate) * MIB
+    }
+}
+
+pub(super) async fn run(command: Command, schedulers: &[String], is_json: bool) -> Result<Answer> {
+    let scheduler = async || SchedulerClient::connect_with(schedulers, dialer()).await;
+    match command {
+        Command::Create { place, rate, next_within, full } => {
+            let next_within = next_within.unwrap_or_default();
+            let options = Options { is_full: full, next_within, is_scheduled: false };
+            make(&Connected::to(schedulers, dialer()).await?, place, rate, options, is_json).await
+        }
+        Command::Restore(arguments) => restore::run(*arguments, schedulers, is_json).await,
+        Command::List(place) => list(&Repository::open(&place.url)?).await,
+        Command::Describe { place, number } => {
+            Ok(described(&Repository::open(&place.url)?.find(number).await?))
+        }
+        Command::Verify { place, number } => {
+            check(&Repository::open(&place.url)?, number, is_json).await
+        }
+        Command::Expire { place, keep } => {
+            let (repository, now_ms) = (Repository::open(&place.url)?, SystemClock.wall_ms());
+            let Expired { backups, files, oldest } =
+                expire(&repository, ts_before(now_ms, keep)).await?;
+            Ok(Answer {
+                text: format!(
+                    "deleted {backups} backups and {files} files; the oldest is now backup {oldest}\n"
+                ),
+                json: json!({ "deleted_backups": backups, "deleted_files": files, "oldest": oldest }),
+            })
+        }
+        Command::Every { interval, place, rate, keep } => {
+            let (schedule, scheduler) =
+                (schedule_of(interval, place, &rate, keep)?, scheduler().await?);
+            Schedule::set(&scheduler, Some(&schedule)).await?;
+            status(&scheduler).await
+        }
+        Command::Status => status(&scheduler().await?).await,
+        Command::Stop => {
+            Schedule::set(&scheduler().await?, None).await?;
+            Ok(said("the cluster makes no more backups".into()))
+        }
+    }
+}
+
+async fn make(
+    cluster: &Connected,
+    place: Place,
+    rate: Rate,
+    options: Options,
+    is_json: bool,
+) -> Result<Answer> {
+    let (repository, began) = (Repository::open_or_create(&place.url)?, SystemClock.monotonic());
+    let created = with_gauge(is_json, async |meter| {
+        let meter = meter.limited(cluster.client.carrier(), rate.bytes_per_second());
+        create(cluster, &repository, options, &meter).await
+    });
+    let Created { manifest, is_resumed, new_bytes, raw_pause } = created.await?;
+    let (seconds, pause_ms) =
+        ((SystemClock.monotonic() - began).as_secs_f64(), raw_pause.as_secs_f64() * 1e3);
+    let Answer { mut text, mut json } = described(&manifest);
+    text += &format!(
+        "{} {} in {seconds:.1} s. Raw writes waited for at most {pause_ms:.1} ms.\n",
+        if is_resumed { "Resumed an interrupted backup, and added" } else { "Added" },
+        size(new_bytes),
+    );
+    if manifest.since.is_none() && manifest.number > 1 && !options.is_full {
+        text += "The versions since the previous backup had been collected, so transactional pairs were read in full. \
+                 --next-within prevents that.\n";
+    }
+    (json["new_bytes"], json["raw_pause_ms"]) = (new_bytes.into(), pause_ms.into());
+    (json["seconds"], json["resumed"]) = (seconds.into(), is_resumed.into());
+    Ok(Answer { text, json })
+}
+
+fn stored_bytes(manifest: &Manifest) -> u64 {
+    manifest.files().map(|file| file.stored_bytes).sum()
+}
+
+fn in_json(manifest: &Manifest) -> Value {
+    json!({
+        "number": manifest.number,
+        "cluster_id": manifest.cluster_id,
+        "ts": manifest.ts,
+        "time": time_of(manifest.ts),
+        "earliest_ts": manifest.earliest(),
+        "transactional_pairs": manifest.pairs(false),
+        "raw_pairs": manifest.pairs(true),
+        "files": manifest.files().count(),
+        "stored_bytes": stored_bytes(manifest),
+    })
+}
+
+fn restorable(manifest: &Manifest) -> String {
+    let since = manifest.since.map(time_of);
+    since.map_or("that moment only".to_string(), |since| format!("any moment since {since}"))
+}
+
+fn described(manifest: &Manifest) -> Answer {
+    let keyspaces = Vec::from_iter(manifest.cluster.keyspaces.keys().map(String::as_str));
+    let (transactional, raw) = (manifest.pairs(false), manifest.pairs(true));
+    let rows = [
+        ("backup", format!("{} of cluster {}", manifest.number, manifest.cluster_id)),
+        ("taken", format!("{}, timestamp {}", time_of(manifest.ts), manifest.ts)),
+        ("restores", restorable(manifest)),
+        ("pairs", format!("{transactional} transactional, {raw} raw")),
+        ("keyspaces", keyspaces.join(", ")),
+        ("files", format!("{}, {}", manifest.files().count(), size(stored_bytes(manifest)))),
+    ];
+    let rows = rows.into_iter().filter(|(_, is)| !is.is_empty());
+    let mut json = in_json(manifest);
+    (json["keyspaces"], json["settings"]) = (keyspaces.into(), manifest.cluster.settings.clone());
+    Answer { text: table(&Vec::from_iter(rows.map(|(what, is)| vec![what.to_string(), is]))), json }
+}
+
+async fn list(repository: &Repository) -> Result<Answer> {
+    let (mut rows, mut all) =
+        (vec![titled(&["backup", "taken", "pairs", "size", "restores"])], Vec::new());
+    for number in repository.numbers().await? {
+        let manifest = match repository.manifest(number).await {
+            Err(error @ skerry_backup::Error::Damaged { .. }) => {
+                rows.push(titled(&[&number.to_string(), "DAMAGED"]));
+                all.push(json!({ "number": number, "error": error.to_string() }));
+                continue;
+            }
+            other => other?,
+        };
+        let Some(manifest) = manifest else { continue };
+        rows.push(vec![
+            number.to_string(),
+            time_of(manifest.ts),
+            (manifest.pairs(false) + manifest.pairs(true)).to_string(),
+            size(stored_bytes(&manifest)),
+            restorable(&manifest),
+        ]);
+        all.push(in_json(&manifest));
+    }
+    Ok(Answer { text: table(&rows), json: all.into() })
+}
+
+async fn check(repository: &Repository, number: Option<u64>, is_json: bool) -> Result<Answer> {
+    let verified =
+        with_gauge(is_json, async |meter| verify(repository, number, &meter).await).await?;
+    if !verified.damaged.is_empty() {
+        let damaged = Vec::from_iter(verified.damaged.iter().map(ToString::to_string));
+        return Err(Error(damaged.join("; ")));
+    }
+    let (backups, files, bytes) = (verified.backups, verified.files, verified.stored_bytes);
+    Ok(Answer {
+        text: format!(
+            "nothing is damaged in {backups} backups with {files} files of {}\n",
+            size(bytes)
+        ),
+        json: json!({ "backups": backups, "files": files, "stored_bytes": bytes }),
+    })
+}
+
+fn schedule_of(
+    interval: Duration,
+    place: Place,
+    rate: &Rate,
+    keep: Option<Duration>,
+) -> Result<Schedule> {
+    if interval.as_secs() == 0 {
+        return Err(Error("the interval must be at least a second".to_string()));
+    }
+    let url = match folder_of(&place.url) {
+        // The scheduler runs in another directory.
+        Some(folder) => std::path::absolute(folder)?.display().to_string(),
+        None => skerry_backup::repository::url_of(&place.url).map(|_| place.url.clone())?,
+    };
+    let (interval_seconds, keep_seconds) = (interval.as_secs(), keep.map(|keep| keep.as_secs()));
+    Ok(Schedule {
+        url,
+        interval_seconds,
+        keep_seconds,
+        bytes_per_second: rate.bytes_per_second(),
+        set_ms: SystemClock.wall_ms(),
+    })
+}
+
+async fn status(scheduler: &SchedulerClient) -> Result<Answer> {
+    let Some((schedule, status)) = Schedule::of(scheduler).await? else {
+        let text = "the cluster makes no backups; `skerry ctl backup every` sets a schedule\n";
+        return Ok(Answer { text: text.to_string(), json: json!({ "schedule": null }) });
+    };
+    let length = |seconds| format_duration(Duration::from_secs(seconds)).to_string();
+    let last = status.as_ref().and_then(|status| status.last_backup);
+    let due_ms = schedule.due_ms(status.as_ref());
+    let rows = [
+        ("to", Some(schedule.url.clone())),
+        ("every", Some(length(schedule.interval_seconds))),
+        ("kept for", Some(schedule.keep_seconds.map_or("ever".to_string(), length))),
+        ("last", last.map(|(number, ts)| format!("backup {number}, taken {}", time_of(ts)))),
+        ("FAILED", schedule.trouble(status.as_ref(), SystemClock.wall_ms())),
+        (
+            "next",
+            Some(if due_ms <= SystemClock.wall_ms() { "now".into() } else { time_of_ms(due_ms) }),
+        ),
+    ];
+    let rows = rows.into_iter().filter_map(|(what, is)| Some(vec![what.to_string(), is?]));
+    Ok(Answer {
+        text: table(&Vec::from_iter(rows)),
+        json: json!({ "schedule": schedule, "status": status }),
+    })
+}

@@ -1,0 +1,69 @@
+//! Shows the progress of a backup, restore, import or export: its stage, its bytes, their rate and the time left.
+
+use std::cell::RefCell;
+use std::time::Duration;
+
+use skerry_backup::meter::{Meter, Progress as Reading};
+use skerry_raftstore::time::{Clock, SystemClock};
+
+use crate::progress::{Part, Progress};
+use crate::say;
+
+/// The time between two updates. A command that is quicker than this shows none.
+const INTERVAL: Duration = Duration::from_secs(1);
+
+pub(super) const MIB: u64 = 1 << 20;
+
+struct Gauge {
+    is_silent: bool,
+    display: Progress,
+    stage: &'static str,
+    stage_began: Duration,
+    shown_at: Duration,
+}
+
+/// Runs `work` with a meter whose progress is shown, unless the output is JSON.
+pub(super) async fn with_gauge<T>(is_json: bool, work: impl AsyncFnOnce(Meter<'_>) -> T) -> T {
+    let now = SystemClock.monotonic();
+    let display = Progress::new(is_json);
+    let gauge = RefCell::new(Gauge {
+        is_silent: is_json,
+        display,
+        stage: "",
+        stage_began: now,
+        shown_at: now,
+    });
+    let result = work(Meter::new(&|reading| gauge.borrow_mut().show(reading))).await;
+    say(gauge.borrow().display.ending());
+    result
+}
+
+impl Gauge {
+    fn show(&mut self, Reading { stage, done, all, bytes }: Reading) {
+        let now = SystemClock.monotonic();
+        if stage != self.stage {
+            // The time left is estimated for each stage on its own.
+            say(self.display.ending());
+            (self.display, self.stage, self.stage_began) =
+                (Progress::new(self.is_silent), stage, now);
+        }
+        if now < self.shown_at.max(self.stage_began) + INTERVAL {
+            return;
+        }
+        self.shown_at = now;
+        let rate = bytes as f64 / MIB as f64 / (now - self.stage_began).as_secs_f64();
+        let sentence = format!("{stage}: {} at {rate:.0} MiB/s", size(bytes));
+        match all {
+            0 => self.display.tell(&sentence),
+            _ => self.display.show(Part { done, all }, &sentence),
+        }
+    }
+}
+
+/// Formats a size as `12.3 MiB`, or a small one in KiB.
+pub(super) fn size(bytes: u64) -> String {
+    match bytes < MIB {
+        true => format!("{} KiB", bytes.div_ceil(1 << 10)),
+        false => format!("{:.1} MiB", bytes as f64 / MIB as f64),
+    }
+}

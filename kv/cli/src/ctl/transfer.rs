@@ -1,0 +1,204 @@
+//! `skerry ctl import` and `ctl export`: copy pairs from another cluster, and from or to a plain file.
+
+use std::io::BufWriter;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use clap::Args;
+use futures_util::TryStreamExt as _;
+use serde_json::json;
+use skerry_backup::Meter;
+use skerry_backup::import::{self, Running, Source};
+use skerry_backup::manifest::is_raw;
+use skerry_backup::plain::{self, PlainFile};
+use skerry_backup::target::{Keys, Target};
+use skerry_client::Client;
+use skerry_security::Dialer;
+
+use super::Answer;
+use super::gauge::with_gauge;
+use super::selection::{Destination, Selection};
+use crate::backup::{Connected, now_seconds};
+use crate::error::{Error, Result};
+use crate::security::dialer;
+
+/// How long the barrier for a snapshot lasts, and how often it is renewed.
+const BARRIER_SECONDS: i64 = 120;
+const RENEW_INTERVAL: Duration = Duration::from_secs(30);
+
+#[derive(Debug, Args)]
+pub(super) struct Import {
+    /// tikv://HOST:PORT,... for the schedulers of a TiKV or Skerry, or a file of `ctl export`
+    source: String,
+    #[command(flatten)]
+    kinds: Kinds,
+    /// Use TLS for the source, with a folder like that of --certs
+    #[arg(long, value_name = "DIR")]
+    source_certs: Option<PathBuf>,
+    #[command(flatten)]
+    selection: Selection,
+    #[command(flatten)]
+    destination: Destination,
+}
+
+#[derive(Debug, Args)]
+pub(super) struct Export {
+    /// The file to create, with one line of JSON for each pair
+    file: PathBuf,
+    #[command(flatten)]
+    kinds: Kinds,
+    #[command(flatten)]
+    selection: Selection,
+}
+
+#[derive(Debug, Args)]
+struct Kinds {
+    /// Read the cluster's raw pairs
+    #[arg(long)]
+    raw: bool,
+    /// Read the cluster's transactional pairs
+    #[arg(long)]
+    txn: bool,
+    /// Do not ask for the TTL of each raw pair: much faster, but no pair expires afterwards
+    #[arg(long)]
+    no_ttl: bool,
+}
+
+pub(super) async fn import(
+    arguments: Import,
+    schedulers: &[String],
+    is_json: bool,
+) -> Result<Answer> {
+    let Import { source, kinds, source_certs, selection, destination } = arguments;
+    let (cluster, keys) =
+        (Connected::to(schedulers, dialer()).await?, selection.keys_into(&destination));
+    let copy = async |source: &dyn Source, has_kind: [bool; 2]| {
+        let name = destination
+            .into_keyspace
+            .as_ref()
+            .or(selection.keyspace.as_ref().filter(|_| cluster.client.keyspace().is_some()));
+        let target =
+            Target::new(&cluster.writing_to(name.map(String::as_str)).await?, &keys, now_seconds);
+        for are_raw in [false, true]
+            .into_iter()
+            .filter(|it| has_kind[usize::from(*it)] && !destination.overwrite)
+        {
+            target.check_empty(are_raw).await?;
+        }
+        let copied = with_gauge(is_json, async |meter| {
+            import::import(source, &target, &limited(meter, &cluster, &selection)).await
+        });
+        Result::Ok(copied.await?)
+    };
+    let pairs = match source.strip_prefix("tikv://") {
+        None if kinds.raw || kinds.txn || selection.keyspace.is_some() => {
+            return Err(Error(
+                "--raw, --txn and --keyspace are for a cluster; a file is imported as it is"
+                    .to_string(),
+            ));
+        }
+        None => {
+            let file = PlainFile(source.into());
+            copy(&file, kinds_in(&file, &keys).await?).await?
+        }
+        // In a TiKV of API V1 both kinds share their storage, so reading one as the other would copy nonsense.
+        Some(_) if !kinds.raw && !kinds.txn => {
+            return Err(Error("say which pairs the source has: --raw, --txn or both".to_string()));
+        }
+        Some(addresses) => {
+            let dialer = source_certs.as_deref().map(Dialer::with_folder).transpose()?;
+            let addresses = crate::schedulers(addresses.trim_end_matches('/'))?;
+            let from = Connected::to(&addresses, dialer.unwrap_or_default()).await?;
+            // PD cuts regions for keyspaces whatever the API version, so only the flag can tell.
+            let client = match &selection.keyspace {
+                Some(name) => from.in_keyspace(name).await?,
+                None => from.client.in_keyspace(None),
+            };
+            reading(&from, client, &kinds, async |source| {
+                copy(source, [kinds.txn, kinds.raw]).await
+            })
+            .await?
+        }
+    };
+    let text = format!("imported {pairs} pairs, and found them equal to the source\n");
+    Ok(Answer { text, json: json!({ "pairs": pairs }) })
+}
+
+/// Returns whether a file has transactional pairs, and raw ones. A bad line is found before anything is written.
+async fn kinds_in(file: &PlainFile, keys: &Keys) -> Result<[bool; 2]> {
+    let (mut pairs, mut has_kind) = (file.pairs(keys), [false; 2]);
+    while let Some(pair) = pairs.try_next().await? {
+        has_kind[usize::from(is_raw(pair.space))] = true;
+    }
+    Ok(has_kind)
+}
+
+pub(super) async fn export(
+    arguments: Export,
+    schedulers: &[String],
+    is_json: bool,
+) -> Result<Answer> {
+    let Export { file, mut kinds, selection } = arguments;
+    if !kinds.raw && !kinds.txn {
+        (kinds.raw, kinds.txn) = (true, true);
+    }
+    let failed = |error: std::io::Error| Error(format!("cannot write {}: {error}", file.display()));
+    if file.exists() {
+        return Err(failed(std::io::ErrorKind::AlreadyExists.into()));
+    }
+    // Under another name until it is complete, and readable only by its owner.
+    let partial =
+        tempfile::NamedTempFile::new_in(file.parent().unwrap_or(Path::new(""))).map_err(failed)?;
+    let cluster = Connected::to(schedulers, dialer()).await?;
+    let client = match &selection.keyspace {
+        Some(name) => cluster.in_keyspace(name).await?,
+        None => cluster.client.clone(),
+    };
+    let write = async |source: &dyn Source| {
+        let written = with_gauge(is_json, async |meter| {
+            let (meter, mut output) =
+                (limited(meter, &cluster, &selection), BufWriter::new(partial.as_file()));
+            plain::export(source, &selection.keys(), &mut output, &meter).await
+        });
+        Ok(written.await?)
+    };
+    let pairs = reading(&cluster, client, &kinds, write).await?;
+    partial.as_file().sync_all().map_err(failed)?;
+    partial.persist_noclobber(&file).map_err(|error| failed(error.error))?;
+    let text = format!("wrote {pairs} pairs to {}\n", file.display());
+    Ok(Answer { text, json: json!({ "pairs": pairs }) })
+}
+
+fn limited<'a>(meter: Meter<'a>, cluster: &'a Connected, selection: &Selection) -> Meter<'a> {
+    meter.limited(cluster.client.carrier(), selection.bytes_per_second())
+}
+
+/// Runs `work` on the pairs that `client` sees, and keeps their snapshot from being collected meanwhile.
+async fn reading(
+    cluster: &Connected,
+    client: Client,
+    kinds: &Kinds,
+    work: impl AsyncFnOnce(&dyn Source) -> Result<u64>,
+) -> Result<u64> {
+    let snapshot = if kinds.txn { Some(client.begin().await?) } else { None };
+    let source =
+        Running { client, snapshot, with_raw: kinds.raw, with_ttls: !kinds.no_ttl, now_seconds };
+    let Some(ts) = source.snapshot.as_ref().map(|txn| txn.start_ts().get()) else {
+        return work(&source).await;
+    };
+    // A client may lack the role to set a barrier. The stores then say so if the snapshot gets too old.
+    let name = format!("copy-{ts}");
+    let set_barrier = async |seconds| drop(cluster.scheduler.set_barrier(&name, ts, seconds).await);
+    let renew = async {
+        loop {
+            set_barrier(BARRIER_SECONDS).await;
+            tokio::time::sleep(RENEW_INTERVAL).await;
+        }
+    };
+    let result = tokio::select! {
+        result = work(&source) => result,
+        never = renew => never,
+    };
+    set_barrier(0).await;
+    result
+}
