@@ -79,6 +79,7 @@ fn run(settings: Settings) -> Summary {
     let seed = settings.seed;
     let kind = match settings {
         Settings { governed: true, .. } => "GOVERNED=1 ",
+        Settings { backups: true, .. } => "BACKUPS=1 ",
         Settings { library: true, .. } => "LIBRARY=1 ",
         Settings { transactions: true, .. } => "TRANSACTIONS=1 ",
         Settings { members: true, .. } => "MEMBERS=1 ",
@@ -109,6 +110,7 @@ fn seeds_hold() {
         let transactions = number_from_environment("TRANSACTIONS").is_some();
         let settings = match number_from_environment("LASTING") {
             Some(_) => long(seed),
+            None if number_from_environment("BACKUPS").is_some() => with_backups(seed),
             None if number_from_environment("LIBRARY").is_some() => library(seed),
             None if number_from_environment("MEMBERS").is_some() => members(seed),
             None if transactions => transactional(seed),
@@ -308,6 +310,40 @@ fn library_seeds_hold() {
     assert_eq!(run(library(1)).trace, run(library(1)).trace);
 }
 
+/// The default number of seeds with backups, and the events that must occur across them.
+const BACKUP_SEEDS: u64 = 8;
+const BACKUP_EVENTS: [&str; 7] = [
+    "backup: incremental",
+    "backup: full again",
+    "backup: resumed",
+    "backup: piece retired",
+    "backup: layer added",
+    "backup: expired",
+    "backup: moment restored",
+];
+
+/// The run that `BACKUPS=1 make sim` makes of a seed.
+fn with_backups(seed: u64) -> Settings {
+    Settings { backups: true, ..library(seed) }
+}
+
+/// Backups under the same faults hold exactly what was committed, at every moment that they claim to hold.
+#[test]
+fn backup_seeds_hold() {
+    if number_from_environment("SEED").is_some() {
+        return;
+    }
+    let seeds = number_from_environment("SEEDS").unwrap_or(BACKUP_SEEDS);
+    let mut counts: BTreeMap<&str, u64> = BTreeMap::new();
+    for (name, count) in (first_seed()..=seeds).flat_map(|seed| run(with_backups(seed)).counts) {
+        *counts.entry(name).or_default() += count;
+    }
+    println!("{:?}", BACKUP_EVENTS.map(|name| (name, counts.get(name))));
+    check_events(&counts, &BACKUP_EVENTS, seeds, BACKUP_SEEDS);
+    assert!(seeds < BACKUP_SEEDS || counts["backup: moment restored"] >= 100);
+    assert_eq!(run(with_backups(1)).trace, run(with_backups(1)).trace);
+}
+
 /// The default number of seeds with a group of schedulers, and the events that must occur across them.
 const MEMBER_SEEDS: u64 = 200;
 const MEMBER_EVENTS: [&str; 10] = [
@@ -437,6 +473,9 @@ impl Bug {
             Bug::Store(bug) => Settings { planted: Some(bug), ..plain },
             Bug::Scheduler(bug) => Settings { governed: true, planted_above: Some(bug), ..plain },
             Bug::Members(bug) => Settings { planted_above: Some(bug), ..members(seed) },
+            Bug::Executor(bug @ TxnPlanted::ExportIgnoresLocks) => {
+                Settings { planted_txn: Some(bug), ..with_backups(seed) }
+            }
             Bug::Executor(bug) => Settings { planted_txn: Some(bug), ..transactional(seed) },
         }
     }

@@ -92,6 +92,8 @@ pub struct Settings {
     pub transactions: bool,
     /// Whether half of those clients are the shipped one.
     pub library: bool,
+    /// Whether one of those also makes backups, and reads them back.
+    pub backups: bool,
     /// Whether there is one long fault instead of many short ones.
     pub lasting: bool,
     /// Whether the nodes are the members of a scheduler group instead of stores.
@@ -127,6 +129,7 @@ impl Settings {
             governed: false,
             transactions: false,
             library: false,
+            backups: false,
             lasting: false,
             members: false,
             planted: None,

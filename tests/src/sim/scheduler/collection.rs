@@ -23,6 +23,16 @@ impl Scheduler {
         }
     }
 
+    /// Sets the barrier of backups, or removes it after 0 seconds. Returns whether all versions from `ts` on exist.
+    pub(in crate::sim) fn set_barrier(&mut self, ts: Ts, seconds: i64, now: Moment) -> bool {
+        let now = self.by_the_clock(now);
+        let decided =
+            self.cluster.update_service_safe_point(None, "backup", seconds, ts.get(), now);
+        let Decision { answer, changes } = decided.expect("the cluster is bootstrapped");
+        self.install(changes);
+        answer.ts <= ts.get()
+    }
+
     /// Handles a store's progress report and returns its next order.
     pub(in crate::sim) fn collection_report(
         &mut self,

@@ -6,10 +6,11 @@
 //! The transaction itself is in [`super::percolator`], lock resolution in [`super::resolve`], and the workloads in
 //! [`super::workloads`].
 
-use std::cell::{Cell, RefCell};
+use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
+use skerry_backup::Repository;
 use skerry_kv::mvcc::Key;
 use skerry_kv::txn::Error;
 use skerry_proto::types::Ts;
@@ -38,6 +39,8 @@ pub(super) struct Shared {
     pub(super) is_busy: Cell<bool>,
     /// Versions below it may be gone.
     pub(super) safe_point: Cell<Ts>,
+    /// The backups so far. They outlive the client that makes them.
+    pub(super) repository: OnceCell<Repository>,
     /// The first violation that a client has seen.
     pub(super) wrong: RefCell<Option<String>>,
 }

@@ -254,6 +254,9 @@ impl World {
         let end = self.now + super::trouble::END_MAX;
         while self.now < end {
             if wanted.is_none() {
+                if self.settings.backups && !self.scheduler.is_away(self.now) {
+                    self.scheduler.set_barrier(Ts::ZERO, 0, self.now);
+                }
                 wanted = self.raise_safe_point(0)?;
             }
             self.run_until(self.now + SECOND / 10)?;

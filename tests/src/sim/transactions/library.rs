@@ -20,14 +20,20 @@ use super::workloads::{Profile, amount};
 use crate::checker::isolation::{self, Read, Write};
 use crate::sim::trace::{MILLISECOND, SECOND};
 
+/// The percentage of its transactions before which the client that makes backups makes one.
+const BACKUPS: u64 = 30;
+
 /// Runs one life of a client.
-pub(super) async fn live(mut actor: Client, profile: Profile) {
+pub(super) async fn live(mut actor: Client, profile: Profile, backs_up: bool) {
     let (driver, outbox, shared) =
         (Arc::new(SimCarrier::default()), actor.outbox.clone(), actor.shared.clone());
     let (carrier, client) = (driver.clone(), skerry_client::Client::new(driver.clone(), None));
     let main = async move {
         loop {
             actor.outbox.pause(actor.chance.between(MILLISECOND, 100 * MILLISECOND)).await;
+            if backs_up && actor.shared.is_busy.get() && actor.chance.percent(BACKUPS) {
+                super::backups::back_up(&mut actor, &client, &profile).await;
+            }
             let (client, began) =
                 (client.with_options(options(&mut actor)), actor.shared.now.get());
             if actor.shared.is_busy.get()

@@ -81,6 +81,8 @@ pub(super) enum Effect {
     Stamp(Slot<Ts>),
     /// Look up the region and leader of a key, encoded like a region boundary.
     LookUp(Vec<u8>, Slot<Option<Route>>),
+    /// Keep versions from a timestamp on for some seconds. Yields whether they are kept, unless the scheduler is away.
+    Barrier(Ts, i64, Slot<Option<bool>>),
     /// Send a request.
     Send(Rpc),
     /// Add a line to the story.

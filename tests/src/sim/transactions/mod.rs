@@ -25,7 +25,8 @@
 //! Not in all: rounds of resolved timestamps raise `max_ts`, which would hide a command that fails to.
 //!
 //! These clients send executor commands. In a *library* run, every other one is the shipped client instead
-//! (`library`, `carrier`), and sends protocol messages.
+//! (`library`, `carrier`), and sends protocol messages. In a run with *backups*, the first of those also backs up the
+//! cluster (`backups`).
 
 use std::cell::Cell;
 use std::future::Future;
@@ -49,6 +50,7 @@ use super::trace::{MILLISECOND, Moment, SECOND};
 use super::world::World;
 use crate::checker::isolation::{Checked, check};
 
+mod backups;
 mod carrier;
 mod client;
 mod deadlocks;
@@ -327,6 +329,7 @@ impl World {
 
     fn client_begins(&mut self, number: usize) -> Result<(), Broken> {
         let (seed, is_library) = (self.settings.seed, self.is_library(number));
+        let backs_up = self.settings.backups && number == 0;
         let txns = self.txns();
         let closes = number + 1 == txns.lives.len();
         let (shared, profile) = (txns.shared.clone(), txns.profile.clone());
@@ -344,7 +347,7 @@ impl World {
         );
         life.going = Some(match closes {
             true => Box::pin(workloads::close(client, profile)),
-            false if is_library => Box::pin(library::live(client, profile)),
+            false if is_library => Box::pin(library::live(client, profile, backs_up)),
             false => Box::pin(workloads::live(client, profile)),
         });
         self.go_on(number)
@@ -410,6 +413,11 @@ impl World {
                 };
                 let route = found.map(|(region, leader)| Route { region, leader });
                 self.answer_client(client, life, Box::new(move || slot.fill(route)));
+            }
+            Effect::Barrier(ts, seconds, slot) => {
+                let is_there = !self.scheduler.is_away(self.now);
+                let stands = is_there.then(|| self.scheduler.set_barrier(ts, seconds, self.now));
+                self.answer_client(client, life, Box::new(move || slot.fill(stands)));
             }
             Effect::Send(rpc) => self.send_rpc(client, life, rpc),
             Effect::Tell(line) => {

@@ -47,6 +47,7 @@ use skerry_raftstore::engine::memory::MemoryEngine;
 use skerry_raftstore::engine::{ColumnFamily, WriteBatch};
 use skerry_raftstore::message::Command;
 use skerry_raftstore::store::Store;
+use skerry_raftstore::store::threads::WeakStoreHandle;
 use skerry_raftstore::time::Clock;
 use tokio::sync::oneshot;
 
@@ -149,12 +150,15 @@ pub(super) struct Polled {
 impl Server {
     /// The executor over a store that has just started.
     pub fn new(id: StoreId, store: &Store, clock: Arc<dyn Clock>) -> Server {
-        let queue = Arc::new(Queue::default());
+        let queue = Arc::new(Queue(Mutex::default(), store.handle().downgrade()));
         let permits = Permits::new(WRITES_MAX, 1 << 20);
         let storage = ReplicatedStorage::over(id, queue.clone(), store.handle().reader(), permits);
         let gate = Arc::new(Gate { inner: storage.clone(), held: Mutex::default() });
         let stamps = Arc::new(Stamps { clock: clock.clone(), asked: Mutex::default() });
-        let reads = ReadPool::start(0, WRITES_MAX);
+        let limits =
+            RawLimits { read_threads: 0, pending_reads_max: WRITES_MAX, ..RawLimits::default() };
+        let raw = RawStore::new(gate.clone(), ApiVersion::V1, clock.clone(), limits);
+        let reads = raw.read_pool().clone();
         let limits = TxnLimits {
             key_bytes_max: 100,
             reply_bytes_max: 1 << 20,
@@ -178,7 +182,7 @@ impl Server {
             // No notification is needed: the store reports often.
             on_progress: Box::new(|| {}),
         });
-        let (service, sleeps) = service(id, &store, gate.clone(), clock);
+        let (service, sleeps) = service(id, raw, &store, gate.clone());
         Server {
             service,
             sleeps,
@@ -372,9 +376,9 @@ impl Server {
 /// Creates the store's gRPC handlers, on simulated time. Only those of transactions are called.
 fn service(
     id: StoreId,
+    raw: RawStore,
     txn: &Arc<TxnStore>,
     storage: Arc<Gate>,
-    clock: Arc<dyn Clock>,
 ) -> (KvService, Sleeps) {
     let sleeps = Sleeps::default();
     let queue = sleeps.clone();
@@ -387,12 +391,6 @@ fn service(
         queue.lock().expect("no holder panics").push((span, sender));
         Box::pin(async { receiver.await.expect("timers die only with their store") })
     });
-    let raw = RawStore::new(
-        storage.clone(),
-        ApiVersion::V1,
-        clock,
-        RawLimits { read_threads: 0, ..RawLimits::default() },
-    );
     let context = StoreContext {
         timer: Some(timer),
         ..StoreContext::bare(id, Arc::new(MemoryEngine::new()), storage)
@@ -445,8 +443,7 @@ impl Wake for Woken {
 }
 
 /// Commands on their way to the store.
-#[derive(Default)]
-struct Queue(Mutex<Vec<Command>>);
+struct Queue(Mutex<Vec<Command>>, WeakStoreHandle);
 
 impl Queue {
     fn lock(&self) -> std::sync::MutexGuard<'_, Vec<Command>> {
@@ -459,9 +456,8 @@ impl Commands for Queue {
         self.lock().push(command);
     }
 
-    /// Not used by transactions.
     fn regions(&self) -> Vec<Arc<Region>> {
-        Vec::new()
+        self.1.upgrade().map(|store| store.regions()).unwrap_or_default()
     }
 }
 

@@ -32,7 +32,7 @@ use crate::sim::clients::KEYS;
 use crate::sim::trace::{MILLISECOND, Moment, SECOND};
 
 /// The initial balance of every account.
-const BALANCE: u64 = 100;
+pub(super) const BALANCE: u64 = 100;
 
 /// Entries of the index.
 const ENTRIES: u64 = 2;

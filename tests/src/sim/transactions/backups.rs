@@ -1,0 +1,162 @@
+//! Backups under all faults: the shipped code makes them through the simulated network, into a repository in memory.
+//!
+//! The client that makes them dies like any other, and its next life resumes. Its barrier is short, so garbage collection
+//! sometimes overtakes it. After each backup, the client reads moments of it back, as a restore does:
+//!
+//! * The accounts of the bank must add up.
+//! * Every key goes into the history as a read at that moment. So the isolation checker compares it with what was
+//!   committed, once the run is over and all outcomes are known.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::future::LocalBoxFuture;
+use skerry_backup::create::{Cluster, Created, Options, create};
+use skerry_backup::expire::expire;
+use skerry_backup::manifest::About;
+use skerry_backup::{Error, Manifest, Meter, Moment, Repository, Result};
+use skerry_proto::backuppb::Record;
+use skerry_proto::types::Ts;
+
+use super::client::Client;
+use super::mailbox::{Effect, Outbox, Slot};
+use super::percolator::user;
+use super::workloads::{BALANCE, Profile, amount};
+use crate::checker::isolation::{Read, Transaction};
+
+/// No barrier lasts longer, whatever the backup asks for.
+const BARRIER_SECONDS_MAX: u64 = 4;
+/// Short enough for the client to go on with its transactions after a while.
+const TIMEOUT: Duration = Duration::from_secs(3);
+
+struct Simulated {
+    client: skerry_client::Client,
+    outbox: Outbox,
+}
+
+impl Cluster for Simulated {
+    fn client(&self) -> &skerry_client::Client {
+        &self.client
+    }
+
+    fn id(&self) -> u64 {
+        1
+    }
+
+    fn set_barrier(&self, _: String, ts: u64, time: Duration) -> LocalBoxFuture<'_, Result<bool>> {
+        let (slot, seconds) = (Slot::new(), time.as_secs().min(BARRIER_SECONDS_MAX) as i64);
+        self.outbox.push(Effect::Barrier(ts.into(), seconds, slot.clone()));
+        let away = || skerry_client::Error::Busy("the scheduler is away".to_string()).into();
+        Box::pin(async move { slot.take().await.ok_or_else(away) })
+    }
+
+    fn about(&self) -> LocalBoxFuture<'_, Result<About>> {
+        Box::pin(async { Ok(About::default()) })
+    }
+}
+
+/// Tries to make one backup, and checks it.
+pub(super) async fn back_up(actor: &mut Client, client: &skerry_client::Client, profile: &Profile) {
+    let options = skerry_client::Options { timeout: TIMEOUT, ..client.options() };
+    let cluster = Simulated { client: client.with_options(options), outbox: actor.outbox.clone() };
+    let repository = actor.shared.repository.get_or_init(Repository::in_memory).clone();
+    let next_within = Duration::from_secs(actor.chance.below(BARRIER_SECONDS_MAX + 1));
+    let checked = async {
+        let options = Options { next_within, ..Options::default() };
+        let created = create(&cluster, &repository, options, &Meter::silent()).await?;
+        count(actor, &created);
+        let manifest = created.manifest;
+        if actor.chance.percent(20) && expire(&repository, manifest.earliest()).await?.files > 0 {
+            actor.count("backup: expired");
+        }
+        let mut reads = Vec::new();
+        for ts in moments(actor, &repository, &manifest).await? {
+            let pairs = pairs_at(&Moment::new(&repository, &manifest, ts)?).await?;
+            reads.extend(check(actor, profile, ts.into(), pairs));
+        }
+        // A timestamp of its own, which no transaction that writes can have.
+        let (start_ts, client, ended) = (actor.outbox.stamp().await, actor.number, u64::MAX);
+        let restore = Transaction {
+            client,
+            began: 0,
+            ended,
+            start_ts,
+            reads,
+            writes: vec![],
+            commit_ts: None,
+        };
+        actor.shared.history.borrow_mut().push(restore);
+        Ok::<_, Error>(manifest)
+    };
+    match checked.await {
+        Ok(manifest) => {
+            actor.tell(format!("backup {} at {}", manifest.number, Ts::from(manifest.ts)))
+        }
+        Err(error) if error.is_temporary() => actor.tell(format!("a backup fails: {error}")),
+        Err(Error::Cluster(skerry_client::Error::TooOld(_))) => actor.count("backup: overtaken"),
+        Err(error) => actor.is_wrong(format!("a backup fails: {error}")),
+    }
+}
+
+fn count(actor: &Client, Created { manifest, is_resumed, .. }: &Created) {
+    let events = [
+        ("backup: incremental", manifest.since.is_some()),
+        ("backup: full again", manifest.since.is_none() && manifest.number > 1),
+        ("backup: resumed", *is_resumed),
+        ("backup: piece retired", !manifest.retired.is_empty()),
+        ("backup: layer added", manifest.pieces.iter().any(|piece| piece.layers.len() > 1)),
+    ];
+    events
+        .into_iter()
+        .filter(|(_, has_happened)| *has_happened)
+        .for_each(|(it, _)| actor.count(it));
+}
+
+/// Chooses both ends of the backup's time, a random moment, and both sides of a few commits.
+async fn moments(
+    actor: &mut Client,
+    repository: &Repository,
+    manifest: &Manifest,
+) -> Result<Vec<u64>> {
+    let (first, last) = (manifest.earliest(), manifest.ts);
+    let mut commits = Vec::new();
+    for file in manifest.files() {
+        commits.extend(repository.read(file).await?.iter().map(|record| record.commit_ts));
+    }
+    commits.retain(|commit_ts| *commit_ts > first);
+    actor.chance.shuffle(&mut commits);
+    let beside = commits.into_iter().take(3).flat_map(|commit_ts| [commit_ts - 1, commit_ts]);
+    let random = first + actor.chance.below(last - first + 1);
+    let mut moments: Vec<u64> = beside.chain([first, random, last]).collect();
+    moments.sort_unstable();
+    moments.dedup();
+    Ok(moments)
+}
+
+async fn pairs_at(moment: &Moment<'_>) -> Result<BTreeMap<Bytes, Bytes>> {
+    let mut pairs = BTreeMap::new();
+    for piece in &moment.pieces {
+        let take = async |records: Vec<Record>| {
+            for Record { key, value, .. } in records {
+                assert!(pairs.insert(key, value).is_none(), "a key is restored twice");
+            }
+            Ok(())
+        };
+        moment.read(piece, take).await?;
+    }
+    Ok(pairs)
+}
+
+/// Checks the sum of the bank. Returns what was found of every key.
+fn check(actor: &Client, profile: &Profile, at: Ts, pairs: BTreeMap<Bytes, Bytes>) -> Vec<Read> {
+    let balances = profile.accounts.iter().filter_map(|key| pairs.get(&user(key)));
+    let balances: Vec<u64> = balances.map(|value| amount(value)).collect();
+    let is_open = !balances.is_empty();
+    if is_open && balances.iter().sum::<u64>() != BALANCE * profile.accounts.len() as u64 {
+        actor.is_wrong(format!("a backup has the balances {balances:?} at {at}"));
+    }
+    actor.count("backup: moment restored");
+    let read = |key: Bytes| Read { found: pairs.get(&key).cloned(), key, at };
+    profile.keys().iter().map(user).map(read).collect()
+}
