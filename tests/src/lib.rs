@@ -56,6 +56,7 @@ pub mod process;
 pub mod prometheus;
 pub mod proxy;
 pub mod python;
+pub mod s3;
 pub mod sim;
 pub mod slow_disk;
 pub mod small_disk;

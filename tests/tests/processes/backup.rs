@@ -1,0 +1,98 @@
+//! Backups, restores, imports and exports of real clusters, through `skerry ctl`. This file has what the stories share.
+
+mod load;
+mod mishaps;
+mod moments;
+mod moving;
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+
+use futures_util::TryStreamExt as _;
+use serde_json::Value;
+use skerry_client::{Client, Options, Scan};
+use skerry_tests::process::{Ended, Ground, Launch, Process, ctl};
+use skerry_tests::wait::PATIENCE;
+
+type Pairs = BTreeMap<Vec<u8>, Vec<u8>>;
+
+/// Starts a playground of one store, with its data in `name`.
+fn cluster(ground: &Ground, name: &str) -> (Process, SocketAddr) {
+    started(ground.playground().with("--data-dir", ground.path(name)))
+}
+
+fn started(launch: Launch) -> (Process, SocketAddr) {
+    (launch.start(), launch.addresses().scheduler)
+}
+
+fn command(address: SocketAddr, words: &str) -> Launch {
+    let launch = Launch::of("ctl").with("--scheduler-addr", address.to_string());
+    words.split(' ').fold(launch, |launch, word| launch.argument(word))
+}
+
+/// Runs a command that must succeed, and returns its output.
+#[track_caller]
+fn run(address: SocketAddr, words: &str) -> String {
+    let ended = ctl(address, words);
+    ended.assert_clean();
+    ended.stdout
+}
+
+#[track_caller]
+fn json(address: SocketAddr, words: &str) -> Value {
+    parsed(ctl(address, &format!("--json {words}")))
+}
+
+#[track_caller]
+fn parsed(ended: Ended) -> Value {
+    ended.assert_clean();
+    serde_json::from_str(&ended.stdout).expect("it prints JSON")
+}
+
+fn place(ground: &Ground, name: &str) -> String {
+    ground.path(name).display().to_string()
+}
+
+async fn connect(address: SocketAddr) -> Client {
+    let client = Client::connect(&address.to_string()).await.expect("a cluster");
+    client.with_options(Options {
+        timeout: PATIENCE,
+        repeat_raw_writes: true,
+        ..Options::default()
+    })
+}
+
+async fn raw_pairs(client: &Client) -> Pairs {
+    client.stream(&Scan::default()).try_collect().await.expect("a scan")
+}
+
+async fn txn_pairs(client: &Client) -> Pairs {
+    let txn = client.begin().await.expect("a timestamp");
+    txn.stream(&Scan::default()).try_collect().await.expect("a scan")
+}
+
+/// Returns a small cluster's pairs as `a=1 b=2 | r=3`: the transactional ones, then the raw ones.
+async fn contents(client: &Client) -> String {
+    let shown = |pairs: Pairs| {
+        let each =
+            pairs.iter().map(|(key, it)| format!("{}={}", key.escape_ascii(), it.escape_ascii()));
+        Vec::from_iter(each).join(" ")
+    };
+    format!("{} | {}", shown(txn_pairs(client).await), shown(raw_pairs(client).await))
+}
+
+/// Writes `count` transactional pairs of a kilobyte that does not compress, spread over the alphabet.
+async fn fill(client: &Client, count: u64) {
+    let pair = |number: u64| {
+        let words = (0..128).map(|word| skerry_raftstore::time::splitmix64(number << 8 | word));
+        let key = format!("{}-fill-{number}", char::from(b'a' + (number % 26) as u8));
+        (key, Vec::from_iter(words.flat_map(u64::to_le_bytes)))
+    };
+    for first in (0..count).step_by(1_000) {
+        let numbers = first..count.min(first + 1_000);
+        client
+            .transaction(async |txn| txn.put_many(numbers.clone().map(pair)))
+            .await
+            .expect("a commit");
+    }
+}

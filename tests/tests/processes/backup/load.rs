@@ -1,0 +1,178 @@
+//! Backups while clients work: to a folder and to S3, and restored into clusters of any size.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use skerry_backup::{Moment, Repository};
+use skerry_proto::backuppb::{Record, Space};
+use skerry_tests::client;
+use skerry_tests::s3::{BUCKET, S3};
+use skerry_tests::wait::until;
+use tikv_client::{Timestamp, TimestampExt as _, TransactionClient, TransactionOptions};
+use tokio::task::JoinHandle;
+
+use super::*;
+
+/// The first letters of keys in four regions.
+const LETTERS: [char; 4] = ['a', 'h', 'p', 'w'];
+
+/// Starts three stores with four regions, whose leaders are spread over all of them.
+async fn spread(ground: &Ground) -> (Process, SocketAddr) {
+    let (process, address) = started(ground.replicated_playground());
+    client::cut(address, &["g", "n", "t"]).await.expect("the splits");
+    for (number, index) in (0..4).zip([0, 1, 2, 0]) {
+        until("a leader has moved", || {
+            let region = &json(address, "region list")[number];
+            let mut stores =
+                Vec::from_iter(region["stores"].as_array()?.iter().filter_map(Value::as_u64));
+            stores.sort_unstable();
+            let (id, store) = (&region["id"], *stores.get(index)?);
+            ctl(address, &format!("operator add transfer-leader {id} {store}"));
+            (region["leader_store"] == store).then_some(())
+        });
+    }
+    (process, address)
+}
+
+/// Repeats `step`, with a rising number, until `stop` is set.
+fn repeat<F: Future<Output = ()> + Send>(
+    stop: &Arc<AtomicBool>,
+    step: impl Fn(usize) -> F + Send + 'static,
+) -> JoinHandle<()> {
+    let stop = Arc::clone(stop);
+    tokio::spawn(async move {
+        for number in (0..).take_while(|_| !stop.load(Ordering::SeqCst)) {
+            step(number).await;
+        }
+    })
+}
+
+/// Writes raw keys in turn to all regions, each after the last was acknowledged. Any moment has the first so many.
+fn chain(client: &Client, stop: &Arc<AtomicBool>) -> JoinHandle<()> {
+    let client = client.clone();
+    repeat(stop, move |number| {
+        let (client, key) = (client.clone(), format!("{}-chain-{number}", LETTERS[number % 4]));
+        async move { client.put(key, "link").await.expect("a put") }
+    })
+}
+
+/// Returns the length of the chain among `keys`.
+#[track_caller]
+fn whole_chain<'a>(keys: impl Iterator<Item = &'a [u8]>) -> usize {
+    let number = |key: &[u8]| std::str::from_utf8(key).ok()?.split_once("-chain-")?.1.parse().ok();
+    let mut numbers: Vec<usize> = keys.filter_map(number).collect();
+    numbers.sort_unstable();
+    let gap = (0..).zip(&numbers).find(|(place, number)| place != *number);
+    assert_eq!(gap, None, "a write is missing, although a later one is there");
+    numbers.len()
+}
+
+/// Reads the transactional pairs at `ts` with a client that is not ours.
+async fn snapshot(address: SocketAddr, ts: u64) -> Pairs {
+    let client = TransactionClient::new(vec![address.to_string()]).await.expect("a cluster");
+    let options = TransactionOptions::new_optimistic().read_only();
+    let mut snapshot = client.snapshot(Timestamp::from_version(ts), options);
+    let pairs = snapshot.scan("a".to_string().."zz".to_string(), 100_000).await.expect("a scan");
+    pairs.map(|pair| (Vec::from(pair.0), pair.1)).collect()
+}
+
+/// Starts a cluster of one, three or five stores. The processes must be kept.
+fn cluster_of(ground: &Ground, stores: usize) -> (Vec<Process>, SocketAddr) {
+    let directory = |name: &str| ground.path(&format!("{name}-of-{stores}"));
+    let (scheduler, address) =
+        started(ground.scheduler().with("--data-dir", directory("scheduler")));
+    let small = ground.file("small.toml", "[storage]\ndisk-reserve-size = \"0B\"\n");
+    let store = |number| {
+        let launch = ground.member(address, "").with("--config", &small);
+        launch.with("--data-dir", directory(&format!("store-{number}"))).start()
+    };
+    let processes = (0..stores).map(store).chain([scheduler]).collect();
+    run(address, &format!("ready --wait 60 --replicas {}", stores.min(3)));
+    (processes, address)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_backup_under_load_is_restored_into_one_three_and_five_stores() {
+    let (ground, s3, stop) = (Ground::new(), S3::start(), Arc::new(AtomicBool::new(false)));
+    let (_source, from) = spread(&ground).await;
+    let client = connect(from).await;
+    fill(&client, 2_000).await;
+    let ycsb = Launch::of("bench").argument("ycsb-a").with("--scheduler-addr", from.to_string());
+    let ycsb =
+        ycsb.with("--keys", "1000").with("--clients", "2").with("--seconds", "600").start_until("");
+    let writer = client.clone();
+    let transactions = repeat(&stop, move |number| {
+        let (client, value) = (writer.clone(), number.to_string());
+        async move {
+            let mut txn = client.begin().await.expect("a timestamp");
+            txn.put_many(LETTERS.map(|letter| (format!("{letter}-count"), value.clone())))
+                .expect("keys");
+            txn.commit().await.expect("a commit");
+        }
+    });
+    let tasks = [chain(&client, &stop), transactions];
+    until("the benchmark has loaded its keys", || {
+        let created = json(from, &format!("backup create {} --rate 0", place(&ground, "early")));
+        (created["raw_pairs"].as_u64() > Some(1_100)).then_some(())
+    });
+
+    let (folder, bucket) = (place(&ground, "backups"), format!("s3://{BUCKET}/some/path"));
+    let with_s3 = |address, words: &str| {
+        parsed(
+            command(address, &format!("--json {words}")).environment(s3.environment()).run_to_end(),
+        )
+    };
+    let create = |url: &str| with_s3(from, &format!("backup create {url}"));
+    let made = [create(&folder), create(&bucket), create(&bucket)];
+    println!("backups under load: {made:?}");
+    assert_eq!(made[2]["number"], 2, "the first is found, although it is not listed yet");
+    assert!(made[2]["new_bytes"].as_u64() < made[1]["new_bytes"].as_u64(), "it is incremental");
+    ycsb.kill();
+    stop.store(true, Ordering::SeqCst);
+    futures_util::future::try_join_all(tasks).await.expect("no client has failed");
+    let last = create(&bucket);
+
+    for (stores, url, backup) in
+        [(1, &folder, &made[0]), (3, &bucket, &made[2]), (5, &bucket, &last)]
+    {
+        let (_processes, to) = cluster_of(&ground, stores);
+        with_s3(to, &format!("backup restore {url} --backup {}", backup["number"]));
+        let (restored, ts) = (connect(to).await, backup["ts"].as_u64().expect("a timestamp"));
+        assert!(txn_pairs(&restored).await == snapshot(from, ts).await, "{stores} stores differ");
+        let raw = raw_pairs(&restored).await;
+        assert!(whole_chain(raw.keys().map(Vec::as_slice)) > 0);
+        assert_eq!(backup["raw_pairs"], raw.len());
+        assert!(*backup != last || raw == raw_pairs(&client).await, "the raw pairs differ");
+    }
+    assert_eq!(with_s3(from, &format!("backup expire {bucket} --keep 0s"))["deleted_backups"], 2);
+    assert_eq!(with_s3(from, &format!("backup verify {bucket}"))["backups"], 1);
+    assert!(s3.failures() > 10);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_raw_pairs_of_all_regions_are_of_one_moment() {
+    let (ground, stop) = (Ground::new(), Arc::new(AtomicBool::new(false)));
+    let (_source, address) = spread(&ground).await;
+    let (writing, folder) = (chain(&connect(address).await, &stop), place(&ground, "backups"));
+    let (mut pauses, mut lengths) = (Vec::new(), Vec::new());
+    for _ in 0..30 {
+        pauses.extend(json(address, &format!("backup create {folder}"))["raw_pause_ms"].as_f64());
+        let repository = Repository::open(&folder).expect("it is there");
+        let manifest = repository.find(None).await.expect("a backup");
+        let (moment, mut keys) =
+            (Moment::new(&repository, &manifest, manifest.ts).expect("whole"), Vec::new());
+        for piece in moment.pieces.iter().filter(|piece| piece.space == Space::Raw) {
+            let take = async |records: Vec<Record>| {
+                keys.extend(records.into_iter().map(|record| record.key));
+                Ok(())
+            };
+            moment.read(piece, take).await.expect("it is whole");
+        }
+        lengths.push(whole_chain(keys.iter().map(|key| &key[..])));
+    }
+    stop.store(true, Ordering::SeqCst);
+    writing.await.expect("no write has failed");
+    pauses.sort_by(f64::total_cmp);
+    println!("raw writes waited for at most {:.1} ms, {:.1} in the median", pauses[29], pauses[15]);
+    assert!(lengths.is_sorted() && lengths[0] < lengths[29], "{lengths:?}");
+}

@@ -1,0 +1,124 @@
+//! Backups when things go wrong: damaged files, a tool or a store that is killed, a scheduler that dies.
+
+use skerry_tests::chaos::Cluster;
+use skerry_tests::client;
+use skerry_tests::members::Members;
+use skerry_tests::wait::until;
+
+use super::*;
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_flipped_byte_in_any_file_is_named_and_nothing_is_restored() {
+    let ground = Ground::new();
+    let ((_source, from), (_target, to)) = (cluster(&ground, "source"), cluster(&ground, "target"));
+    let folder = place(&ground, "backups");
+    client::cut(from, &["m"]).await.expect("a split");
+    fill(&connect(from).await, 200).await;
+    run(from, "raw put key value");
+    run(from, &format!("backup create {folder}"));
+    run(from, "txn put a-new 1");
+    run(from, &format!("backup create {folder}"));
+    assert_eq!(json(from, &format!("backup expire {folder} --keep 0s"))["deleted_backups"], 1);
+
+    let files = ["backups", "data"]
+        .map(|it| std::fs::read_dir(format!("{folder}/{it}")).expect("it is there"));
+    let files: Vec<_> =
+        files.into_iter().flatten().map(|entry| entry.expect("a file").path()).collect();
+    assert_eq!(files.len(), 5, "a manifest, two pieces, a layer and the raw pair: {files:?}");
+    for file in files {
+        let whole = std::fs::read(&file).expect("it can be read");
+        let mut flipped = whole.clone();
+        flipped[whole.len() / 2] ^= 1;
+        std::fs::write(&file, flipped).expect("it is ours");
+        for verb in ["verify", "restore"] {
+            let named = format!("{} is damaged", file.display());
+            ctl(to, &format!("backup {verb} {folder}")).assert_failed(&[&named]);
+        }
+        std::fs::write(&file, whole).expect("it is ours");
+    }
+    assert_eq!(contents(&connect(to).await).await, " | ");
+    assert_eq!(json(to, &format!("backup restore {folder}"))["pairs"], 202);
+
+    std::fs::write(format!("{folder}/backups/000002"), "garbage").expect("it is ours");
+    ctl(from, &format!("backup create {folder}")).assert_failed(&["000002 is damaged", "--full"]);
+    run(from, &format!("backup create {folder} --full"));
+    assert!(run(from, &format!("backup list {folder}")).contains("DAMAGED"));
+    run(from, &format!("backup verify {folder} 3"));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_killed_backup_is_resumed_and_survives_a_killed_store() {
+    let mut source = Cluster::start(3, &[]).await;
+    let (from, folder) = (source.scheduler(), place(source.ground(), "backups"));
+    let letters = Vec::from_iter(('b'..='z').map(String::from));
+    client::cut(from, &Vec::from_iter(letters.iter().map(String::as_str)))
+        .await
+        .expect("the splits");
+    let client = connect(from).await;
+    fill(&client, 8_000).await;
+    let create = command(from, &format!("--json backup create {folder} --rate 1"));
+    let first = create.start_until("");
+    let unfinished = source.ground().path("backups/unfinished");
+    let has_files =
+        || std::fs::read_to_string(&unfinished).ok().filter(|it| it.contains("stored_bytes"));
+    until("it has saved its progress", has_files);
+    first.kill();
+    ctl(from, &format!("backup verify {folder}")).assert_failed(&["has no backup"]);
+
+    run(from, "txn put a-fill-0 changed z-new 1");
+    let second = create.start_until("");
+    let leader = source.leader().await.expect("a store leads");
+    source.kill(leader);
+    assert_eq!(parsed(second.end())["resumed"], true);
+    assert!(!unfinished.exists());
+    let (_target, to) = cluster(source.ground(), "target");
+    run(to, &format!("backup restore {folder}"));
+    assert!(txn_pairs(&connect(to).await).await == txn_pairs(&client).await, "the pairs differ");
+}
+
+#[test]
+fn a_mistyped_setting_of_an_object_store_does_not_end_the_scheduler() {
+    let ground = Ground::new();
+    let keys = [("AWS_ACCESS_KEY_ID", "a"), ("AWS_SECRET_ACCESS_KEY", "b")];
+    // The first is checked in advance; on the second, the store's client panics.
+    for (endpoint, reason) in [("minio:9000", "must begin with"), ("http://a b", "failed")] {
+        let launch = ground.playground().with("--data-dir", ground.path(reason)).environment(keys);
+        let (mut process, at) = started(launch.environment([("AWS_ENDPOINT", endpoint)]));
+        run(at, "backup every 1h s3://bucket");
+        until("the failure is shown", || run(at, "backup status").contains(reason).then_some(()));
+        assert!(process.is_running());
+    }
+}
+
+#[test]
+fn the_schedule_outlives_its_scheduler_expires_backups_and_reports_failures() {
+    let (ground, mut members) = (Ground::new(), Members::default());
+    members.add(&Members::schedulers(&ground, 3));
+    let all = Vec::from_iter((0..3).map(|number| members.address(number).to_string())).join(",");
+    let _store = ground.server(members.address(0)).with("--scheduler-addr", all).start();
+    members.ctl("ready --wait 60 --replicas 1").assert_clean();
+    members.ctl("txn put a 1").assert_clean();
+    let folder = place(&ground, "backups");
+    members.ctl(&format!("backup every 1s {folder} --keep 2s")).assert_clean();
+    let last = |members: &Members| {
+        let status: Value =
+            serde_json::from_str(&members.ctl("--json backup status").stdout).ok()?;
+        status["status"]["last_backup"][0].as_u64()
+    };
+    let before = until("two backups are made", || last(&members).filter(|number| *number >= 2));
+    members.take(members.leader()).kill();
+    until("the next leader goes on", || last(&members).filter(|number| *number >= before + 4));
+    members.ctl("backup stop").assert_clean();
+    let listed = parsed(members.ctl(&format!("--json backup list {folder}")));
+    assert!(listed[0]["number"].as_u64() > Some(1), "none has expired: {listed}");
+    assert!(listed[0]["earliest_ts"].as_u64() < listed[0]["ts"].as_u64(), "none is incremental");
+    assert!(members.ctl("backup status").stdout.contains("makes no backups"));
+
+    let blocked = ground.file("no-folder", "");
+    members.ctl(&format!("backup every 1h {}", blocked.display())).assert_clean();
+    until("the failure is shown", || {
+        members.ctl("backup status").stdout.contains("FAILED").then_some(())
+    });
+    let health = members.ctl("health").stdout;
+    assert!(health.contains("the backup to") && health.contains("cannot create"), "{health}");
+}

@@ -1,0 +1,141 @@
+//! What a restore brings back: a chosen moment, a range, a keyspace, expiry times and timestamps.
+
+use skerry_proto::kvrpcpb::{ApiVersion, DeleteRangeRequest};
+use skerry_proto::types::Ts;
+use skerry_tests::client::{self, Leader};
+use skerry_tests::wait::until;
+
+use super::*;
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_wrong_delete_is_undone_from_the_moment_before_it() {
+    let ground = Ground::new();
+    let ((_process, at), folder) = (cluster(&ground, "data"), place(&ground, "backups"));
+    let client = connect(at).await;
+    run(at, "txn put user/alice 70 user/bob 30 other 1");
+    run(at, "raw put user/session old");
+    let first = json(at, &format!("backup create {folder}"));
+    run(at, "txn put user/alice 60 user/bob 40");
+    run(at, "raw put user/session new");
+    let before = json(at, "tso")["ts"].clone();
+    run(at, "txn delete user/alice user/bob");
+    assert_eq!(json(at, &format!("backup create {folder}"))["earliest_ts"], first["ts"]);
+
+    let restore = |words: &str| ctl(at, &format!("backup restore {folder} --prefix user/ {words}"));
+    restore(&format!("--at {before}")).assert_failed(&["raw keys there already", "--overwrite"]);
+    let restored = restore(&format!("--at {before} --into-prefix then/"));
+    assert!(restored.stdout.contains("Raw pairs have no history"), "{restored:?}");
+    let shown = first["time"].as_str().expect("a time");
+    restore(&format!("--at {shown} --into-prefix first/")).assert_clean();
+    assert_eq!(
+        contents(&client).await,
+        "first/alice=70 first/bob=30 other=1 then/alice=60 then/bob=40 | first/session=old then/session=old \
+         user/session=new"
+    );
+    restore("--at 2020-01-01T00:00:00Z").assert_failed(&["no backup holds 2020-01-01", shown]);
+    restore("--at 2999-01-01T00:00:00Z").assert_failed(&["is after the newest backup"]);
+    restore("--backup 9").assert_failed(&["has no backup 9"]);
+    assert!(
+        run(at, &format!("backup list {folder}")).contains(&format!("any moment since {shown}"))
+    );
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_deleted_range_does_not_return_and_collected_versions_cost_only_their_moments() {
+    let ground = Ground::new();
+    let quick =
+        "[scheduler]\ngc-life-time-ms = 1000\ngc-interval-ms = 200\n[gc]\npoll-interval-ms = 100\n";
+    let (_process, at) =
+        started(ground.playground().with("--config", ground.file("quick.toml", quick)));
+    let folder = place(&ground, "backups");
+    let create = |words: &str| json(at, &format!("backup create {folder}{words}"));
+    run(at, "txn put a 1 b 2 c 3");
+    let first = create(" --next-within 1h");
+    let mut leader = Leader::of(at, b"b", ApiVersion::V1).await.expect("a leader");
+    let (context, start_key, end_key) = (Some(leader.context.clone()), "b".into(), "c".into());
+    let request = DeleteRangeRequest { context, start_key, end_key, ..Default::default() };
+    leader.store.kv_delete_range(request).await.expect("it is deleted");
+    let reached = |ts: &Value| {
+        (json(at, "gc status")["txn_safe_point"].as_u64() >= ts.as_u64()).then_some(())
+    };
+    until("collection stops at the barrier", || reached(&first["ts"]));
+    let second = create("");
+    assert_eq!((&second["earliest_ts"], &second["transactional_pairs"]), (&first["ts"], &2.into()));
+
+    run(at, "txn put a 4");
+    let later = json(at, "tso")["ts"].clone();
+    until("collection has passed the second backup", || reached(&later));
+    let third = run(at, &format!("backup create {folder}"));
+    assert!(third.contains("that moment only") && third.contains("--next-within"), "{third}");
+    let (_other, to) = cluster(&ground, "other");
+    for number in 1..=3 {
+        run(to, &format!("backup restore {folder} --backup {number} --into-prefix {number}/"));
+    }
+    assert_eq!(contents(&connect(to).await).await, "1/a=1 1/b=2 1/c=3 2/a=1 2/c=3 3/a=4 3/c=3 | ");
+    ctl(to, &format!("backup create {folder}")).assert_failed(&["holds backups of cluster"]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_successor_has_the_expiry_times_and_column_families_and_later_timestamps() {
+    let ground = Ground::new();
+    let ((_old, from), folder) = (cluster(&ground, "old"), place(&ground, "backups"));
+    let old = connect(from).await;
+    old.put_with_ttl("session", "s", 100_000).await.expect("a put");
+    old.put_many_with_ttls("lock", [("named".into(), "n".into(), 0)]).await.expect("a put");
+    let now_ms = old.timestamp().await.expect("a timestamp").physical_ms();
+    let raise = |hours: u64| {
+        let body = format!(r#"{{"tso": "{}"}}"#, Ts::compose(now_ms + hours * 3_600_000, 0).get());
+        client::http_with_body(from, "POST", "/pd/api/v1/admin/reset-ts", &body).0
+    };
+    assert_eq!([raise(25), raise(1), raise(0)], [400, 200, 200]);
+    run(from, &format!("backup create {folder}"));
+    let seen = old.timestamp().await.expect("a timestamp");
+    assert!(seen.physical_ms() > now_ms + 3_600_000, "its clock is an hour ahead");
+
+    let launch = ground.playground().with("--data-dir", ground.path("new"));
+    let (process, to) = started(launch.clone());
+    assert_eq!(json(to, &format!("backup restore {folder}"))["pairs"], 2);
+    process.kill();
+    let (_process, new) = (launch.start(), connect(to).await);
+    assert!(new.timestamp().await.expect("a timestamp") > seen);
+    let ttl = new.ttl("session").await.expect("a read").expect("it is there");
+    assert!((99_000..=100_001).contains(&ttl), "{ttl}");
+    assert_eq!(contents(&new).await, " | session=s");
+    assert_eq!(json(to, &format!("backup create {}", place(&ground, "again")))["raw_pairs"], 2);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn keyspaces_are_restored_by_name_or_one_under_another() {
+    let ground = Ground::new();
+    let v2 = |name: &str| {
+        started(
+            ground.playground().with("--api-version", "2").with("--data-dir", ground.path(name)),
+        )
+    };
+    let add = |address, name: &str| {
+        let body = format!(r#"{{"name": "{name}"}}"#);
+        assert_eq!(client::http_with_body(address, "POST", "/pd/api/v2/keyspaces", &body).0, 200);
+    };
+    let inside = async |address, id: u32| connect(address).await.in_keyspace(id.try_into().ok());
+    let ((_old, from), (_new, to), folder) = (v2("old"), v2("new"), place(&ground, "backups"));
+    add(from, "shop");
+    run(from, "txn put a default");
+    let shop = inside(from, 1).await;
+    shop.put("r", "shop").await.expect("a put");
+    shop.transaction(async |txn| txn.put("a", "shop")).await.expect("a commit");
+    assert_eq!(json(from, &format!("backup create {folder}"))["keyspaces"][1], "shop");
+
+    // The id of `shop` is taken here.
+    add(to, "another");
+    run(to, &format!("backup restore {folder}"));
+    run(to, &format!("backup restore {folder} --keyspace shop --into-keyspace copy"));
+    for (id, expected) in (0..).zip(["a=default | ", " | ", "a=shop | r=shop", "a=shop | r=shop"]) {
+        assert_eq!(contents(&inside(to, id).await).await, expected, "keyspace {id}");
+    }
+    let (_plain, v1) = cluster(&ground, "v1");
+    ctl(v1, &format!("backup restore {folder}"))
+        .assert_failed(&["several keyspaces", "--keyspace"]);
+    run(v1, &format!("backup restore {folder} --keyspace shop"));
+    run(v1, &format!("import tikv://{from} --txn --keyspace DEFAULT --into-prefix d/"));
+    assert_eq!(contents(&connect(v1).await).await, "a=shop d/a=default | r=shop");
+}

@@ -1,0 +1,46 @@
+//! Moving in from a running cluster, and out and in again through a plain file.
+
+use skerry_tests::wait::until;
+
+use super::*;
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn pairs_move_between_clusters_and_through_a_file() {
+    let ground = Ground::new();
+    let [(_one, from), (_two, to), (_three, last)] =
+        ["one", "two", "three"].map(|it| cluster(&ground, it));
+    let source = connect(from).await;
+    fill(&source, 2_500).await;
+    source.put_many([(&b"\xff\x00"[..], &b"\xfe"[..]), (b"empty", b"")]).await.expect("a put");
+    source.put_with_ttl("session", "s", 100_000).await.expect("a put");
+
+    ctl(to, &format!("import tikv://{from}")).assert_failed(&["--raw, --txn or both"]);
+    assert_eq!(json(to, &format!("import tikv://{from} --raw --txn"))["pairs"], 2_503);
+    ctl(to, &format!("import tikv://{from} --txn")).assert_failed(&["keys there already"]);
+    let file = place(&ground, "pairs.jsonl");
+    assert_eq!(json(to, &format!("export {file}"))["pairs"], 2_503);
+    ctl(to, &format!("export {file}")).assert_failed(&["already exists"]);
+    let lines = std::fs::read_to_string(&file).expect("it is text");
+    let broken = ground.file("broken.jsonl", &format!("{lines}{{}}\n"));
+    ctl(last, &format!("import {}", broken.display())).assert_failed(&["line 2504 of"]);
+    run(last, &format!("import {file}"));
+
+    let copy = connect(last).await;
+    assert!(txn_pairs(&copy).await == txn_pairs(&source).await, "the transactional pairs differ");
+    assert_eq!(raw_pairs(&copy).await, raw_pairs(&source).await);
+    let ttl = copy.ttl("session").await.expect("a read").expect("it is there");
+    assert!((99_000..=100_005).contains(&ttl), "{ttl}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_import_notices_that_its_source_was_written_meanwhile() {
+    let ground = Ground::new();
+    let [(_one, from), (_two, to)] = ["one", "two"].map(|name| cluster(&ground, name));
+    let pairs = (0..5_000).map(|number| (format!("key-{number:04}"), vec![7; 1_000]));
+    connect(from).await.put_many(pairs).await.expect("a put");
+    let import =
+        command(to, &format!("import tikv://{from} --raw --no-ttl --rate 1")).start_until("");
+    until("the first key is copied", || ctl(to, "raw get key-0000").status.success().then_some(()));
+    run(from, "raw put key-0000 changed");
+    import.end().assert_failed(&["not equal to its source", "key-0000"]);
+}
