@@ -311,7 +311,7 @@ fn library_seeds_hold() {
 }
 
 /// The default number of seeds with backups, and the events that must occur across them.
-const BACKUP_SEEDS: u64 = 8;
+const BACKUP_SEEDS: u64 = 20;
 const BACKUP_EVENTS: [&str; 7] = [
     "backup: incremental",
     "backup: full again",

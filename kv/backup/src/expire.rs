@@ -2,7 +2,7 @@
 //!
 //! A backup takes over files only from the one before it. So a file that is no newer than the oldest backup that stays,
 //! and that this backup does not name, is needed by no later backup either, finished or not. That also finds the files
-//! of backups that were interrupted. Manifests go first: an interruption here leaves only spare files, for the next run.
+//! of backups that were interrupted. Manifests go first: an interruption here leaves only spare files.
 
 use std::collections::BTreeSet;
 
@@ -31,7 +31,9 @@ pub async fn expire(repository: &Repository, keep_from: u64) -> Result<Expired> 
         None => repository.find(None).await?,
     };
     let mut expired = Expired { oldest: oldest.number, ..Expired::default() };
-    for number in repository.numbers().await?.into_iter().filter(|it| *it < oldest.number) {
+    let numbers = repository.numbers().await?;
+    repository.note_oldest(oldest.number).await?;
+    for number in numbers.into_iter().filter(|it| *it < oldest.number) {
         repository.delete_manifest(number).await?;
         expired.backups += 1;
     }

@@ -8,6 +8,7 @@
 //! backups/000007        the manifest of backup 7: JSON, then its SHA-256
 //! data/TS-SHA256        records, compressed; TS is the timestamp of the backup that wrote the file
 //! unfinished            the manifest of an interrupted backup, as far as it got
+//! oldest                a hint: the number of the oldest backup, once some have expired
 //! ```
 //!
 //! A [`Manifest`] divides all keys into *pieces* of a few megabytes. A piece is a stack of *layers*: the first has the

@@ -1,7 +1,9 @@
 //! A folder or bucket of backups: writes its files with checksums, and compares them on every read.
 //!
-//! Object stores may list a new object late, but return it at once when asked by name. So a listing is only a hint here.
+//! Object stores may list a new object late, but return it at once when asked by name. So backups are found by asking
+//! for the neighbours of known numbers: those that are listed, and the oldest that an expiry has left.
 
+use std::io::Read as _;
 use std::os::unix::fs::DirBuilderExt as _;
 use std::sync::Arc;
 
@@ -11,7 +13,7 @@ use object_store::local::LocalFileSystem;
 use object_store::memory::InMemory;
 use object_store::path::Path;
 use object_store::prefix::PrefixStore;
-use object_store::{ObjectStore, ObjectStoreExt as _, PutMode};
+use object_store::{GetResult, GetResultPayload, ObjectStore, ObjectStoreExt as _, PutMode};
 use prost::Message as _;
 use skerry_proto::backuppb::{Record, Records};
 use url::Url;
@@ -22,6 +24,7 @@ use crate::manifest::{FORMAT, File, Manifest};
 const MANIFESTS: &str = "backups";
 const DATA: &str = "data";
 const UNFINISHED: &str = "unfinished";
+const OLDEST: &str = "oldest";
 
 /// Variables of the environment that configure an object store begin with one of these.
 const VARIABLE_PREFIXES: [&str; 3] = ["AWS_", "AZURE_", "GOOGLE_"];
@@ -87,8 +90,16 @@ impl Repository {
     /// Returns the numbers of the backups, in order. Some may have been deleted a moment ago.
     pub async fn numbers(&self) -> Result<Vec<u64>> {
         let names = self.list(MANIFESTS).await?;
-        let listed = || names.iter().filter_map(|name| name.parse::<u64>().ok());
-        let (mut first, mut last) = (listed().min().unwrap_or(1), listed().max().unwrap_or(0));
+        let mut known: Vec<u64> = names.iter().filter_map(|name| name.parse().ok()).collect();
+        let noted = self.get(&OLDEST.into()).await?;
+        if let Some(oldest) = noted.and_then(|it| std::str::from_utf8(&it).ok()?.parse().ok())
+            && !known.contains(&oldest)
+            && self.get(&manifest_path(oldest)).await?.is_some()
+        {
+            known.push(oldest);
+        }
+        let mut first = known.iter().copied().min().unwrap_or(1);
+        let mut last = known.iter().copied().max().unwrap_or(0);
         while first > 1 && self.get(&manifest_path(first - 1)).await?.is_some() {
             first -= 1;
         }
@@ -205,6 +216,11 @@ impl Repository {
         self.delete(&data_path(name)).await
     }
 
+    /// Leaves a hint at where the numbers will begin.
+    pub(crate) async fn note_oldest(&self, number: u64) -> Result<()> {
+        self.put(&OLDEST.into(), number.to_string().into()).await
+    }
+
     pub(crate) async fn delete_manifest(&self, number: u64) -> Result<()> {
         self.delete(&manifest_path(number)).await
     }
@@ -244,7 +260,7 @@ impl Repository {
     }
 
     async fn get(&self, path: &Path) -> Result<Option<Bytes>> {
-        match async { self.store.get(path).await?.bytes().await }.await {
+        match async { content_of(self.store.get(path).await?).await }.await {
             Ok(content) => Ok(Some(content)),
             Err(object_store::Error::NotFound { .. }) => Ok(None),
             Err(error) => Err(self.failed("read", path, &error)),
@@ -271,6 +287,16 @@ impl Repository {
 
     fn damaged(&self, path: &Path, reason: &str) -> Error {
         Error::Damaged { file: format!("{}/{path}", self.location), reason: reason.to_string() }
+    }
+}
+
+async fn content_of(found: GetResult) -> object_store::Result<Bytes> {
+    let GetResultPayload::File(file, _) = &found.payload else { return found.bytes().await };
+    // `bytes` would first fill its buffer with zeros. Unoptimised, as that crate is here, it took 40% of a restore.
+    let (mut file, mut content) = (file, Vec::new());
+    match file.read_to_end(&mut content) {
+        Ok(_) => Ok(content.into()),
+        Err(error) => Err(object_store::Error::Generic { store: "folder", source: error.into() }),
     }
 }
 

@@ -1,7 +1,7 @@
 //! Where a restore or an import writes: one keyspace of a cluster, perhaps under another prefix.
 //!
-//! Pairs are written as any client writes them, and get new timestamps. So the cluster can be in use, and have any number
-//! of stores. Writing a pair twice does no harm, so a write with an unknown outcome is repeated.
+//! Pairs are written as any client writes them, and get new timestamps. So the cluster can be in use, and have any
+//! number of stores. Writing a pair twice does no harm, so a write with an unknown outcome is repeated.
 
 use futures_util::TryStreamExt as _;
 use skerry_client::{Client, Options, Scan};

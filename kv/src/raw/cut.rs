@@ -1,7 +1,7 @@
 //! A store's part in a *cut*: views of all regions that together show the raw pairs of one moment, for a backup.
 //!
 //! Raw pairs have no timestamps. If each region were read at its own time, a backup could hold a write and lack one
-//! that was acknowledged before it. So the backup takes all stores through three steps, each after all finished the last:
+//! that was acknowledged before it. So the backup takes all stores through three steps together:
 //!
 //! 1. *Prepare*: note which regions this store leads, and in which terms. This wakes sleeping leaders, so that step 3
 //!    is quick.

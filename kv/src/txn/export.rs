@@ -1,6 +1,6 @@
 //! Export: reads transactional keys for a backup, a page at a time.
 //!
-//! A full export returns what a scan at its timestamp would. An incremental one returns every version that was committed
+//! A full export returns what a scan at its timestamp would. An incremental one returns every version committed
 //! since an earlier timestamp, so that any moment in between can be restored.
 //!
 //! A range deletion leaves no versions to return. So an incremental export also sums up the keys as they now appear at

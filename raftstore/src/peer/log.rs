@@ -186,7 +186,7 @@ impl ReplicaLog {
     fn assert_may_append(&self, entries: &[Entry], current_term: u64) {
         let kept = entries[0].index - 1;
         assert!(kept <= self.last_index, "a gap after entry {} (invariant 1)", self.last_index);
-        // After `restore`, the commit index can be beyond the end. That is safe: no stale entry is left for it to cover.
+        // After `restore`, the commit index can be beyond the end. That is safe: it covers no stale entry.
         let committed = self.hard_state.commit.min(self.last_index).max(self.truncated.index);
         assert!(kept >= committed, "committed entry {committed} is overwritten (invariant 3)");
         let (mut index, mut term) = (kept, self.term(kept));

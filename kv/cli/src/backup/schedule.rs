@@ -5,8 +5,8 @@
 //!    would, on a thread of its own, and then deletes the expired ones.
 //! 3. It records the outcome as the [`Status`], in a second key. A new leader goes on from there.
 //!
-//! A backup is abandoned when the schedule changes or the leadership is lost, and the next one resumes it. If an old and
-//! a new leader overlap, the repository lets only one of them finish.
+//! A backup is abandoned when the schedule changes or the leadership is lost, and the next one resumes it. If an old
+//! and a new leader overlap, the repository lets only one of them finish.
 
 use std::convert::Infallible;
 use std::panic::AssertUnwindSafe;

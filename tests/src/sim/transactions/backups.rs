@@ -1,7 +1,7 @@
 //! Backups under all faults: the shipped code makes them through the simulated network, into a repository in memory.
 //!
-//! The client that makes them dies like any other, and its next life resumes. Its barrier is short, so garbage collection
-//! sometimes overtakes it. After each backup, the client reads moments of it back, as a restore does:
+//! The client that makes them dies like any other, and its next life resumes. Its barrier is short, so garbage
+//! collection sometimes overtakes it. After each backup, the client reads moments of it back, as a restore does:
 //!
 //! * The accounts of the bank must add up.
 //! * Every key goes into the history as a read at that moment. So the isolation checker compares it with what was

@@ -44,7 +44,10 @@ pub(super) struct Provoker {
 
 /// Sends a request. With `=> Name "words"`, its response must contain the words, and counts as that error.
 macro_rules! send {
-    ($self:ident.$method:ident($request:ident { $($field:ident: $value:expr),* }) $(=> $error:ident $words:literal)?) => {{
+    (
+        $self:ident.$method:ident($request:ident { $($field:ident: $value:expr),* })
+        $(=> $error:ident $words:literal)?
+    ) => {{
         #[allow(clippy::needless_update)]
         let request = $request { context: Some($self.context.clone()), $($field: $value,)* ..Default::default() };
         let _response = $self.note(format!("{:?}", $self.store.clone().$method(request).await));
