@@ -36,6 +36,7 @@ use futures_util::future::OptionFuture;
 use futures_util::stream::FuturesUnordered;
 use skerry_proto::tikvpb::batch_commands_request::Request as Command;
 use skerry_proto::tikvpb::batch_commands_response::Response as Answer;
+use skerry_proto::tikvpb::batch_commands_response::response::Cmd::GetHealthFeedback;
 use skerry_proto::tikvpb::{BatchCommandsRequest, BatchCommandsResponse};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::time::{Sleep, sleep};
@@ -201,17 +202,19 @@ where
     .await
 }
 
-/// Builds the next response frame. Includes health feedback if the slow score has changed.
+/// Builds the next response frame. Includes health feedback if the slow score has changed, or if a command asked for
+/// it: the Go client reads the frame's feedback and ignores the response's.
 fn frame(
     service: &KvService,
     done: &mut VecDeque<(u64, Answer)>,
     last_score: &mut i32,
 ) -> BatchCommandsResponse {
     let count = done.len().min(ANSWERS_MAX);
-    let (request_ids, responses) = done.drain(..count).unzip();
+    let (request_ids, responses): (_, Vec<_>) = done.drain(..count).unzip();
     let feedback = service.home.feedback();
     let is_news = feedback.slow_score != std::mem::replace(last_score, feedback.slow_score);
-    let health_feedback = is_news.then_some(feedback);
+    let is_asked = responses.iter().any(|answer| matches!(answer.cmd, Some(GetHealthFeedback(_))));
+    let health_feedback = (is_news || is_asked).then_some(feedback);
     BatchCommandsResponse { responses, request_ids, health_feedback, ..Default::default() }
 }
 

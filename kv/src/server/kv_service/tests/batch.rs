@@ -239,7 +239,7 @@ async fn a_stream_that_has_all_its_answers_holds_no_room() {
 }
 
 #[tokio::test]
-async fn the_health_of_the_store_is_told_when_it_changes() {
+async fn the_health_of_the_store_is_told_when_it_changes_or_is_asked_for() {
     let world = World::new();
     let mut line = Line::open(&world.service);
     let told = async |line: &mut Line, id| {
@@ -254,6 +254,9 @@ async fn the_health_of_the_store_is_told_when_it_changes() {
     settle().await;
     let slow = told(&mut line, 5).await.expect("it has become slow");
     assert!(slow.slow_score == 100 && slow.feedback_seq_no > first.feedback_seq_no, "{slow:?}");
+    line.send([(6, Some(Command::GetHealthFeedback(Box::default())))]).await;
+    let asked = line.answers.next().await.expect("a frame").expect("answers").health_feedback;
+    assert_eq!(asked.expect("it was asked for").slow_score, 100);
 }
 
 #[tokio::test]
