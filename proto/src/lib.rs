@@ -81,6 +81,18 @@ pub mod gcpb {
     include!(concat!(env!("OUT_DIR"), "/gcpb.rs"));
 }
 
+/// The steps of a region merge. Specific to Skerry.
+#[allow(missing_docs, clippy::all, reason = "generated; see proto/mergepb.proto")]
+pub mod mergepb {
+    include!(concat!(env!("OUT_DIR"), "/mergepb.rs"));
+}
+
+/// Compares replicas, and rebuilds regions that have lost their majority. Specific to Skerry.
+#[allow(missing_docs, clippy::all, reason = "generated; see proto/repairpb.proto")]
+pub mod repairpb {
+    include!(concat!(env!("OUT_DIR"), "/repairpb.rs"));
+}
+
 /// Calls between the members of a scheduler group. Specific to Skerry.
 #[allow(missing_docs, clippy::all, reason = "generated; see proto/memberpb.proto")]
 pub mod memberpb {

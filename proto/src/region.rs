@@ -146,6 +146,17 @@ impl Region {
     }
 }
 
+impl crate::mergepb::Step {
+    pub fn new(kind: crate::mergepb::step::Kind, other: Region) -> Self {
+        Self { kind: kind.into(), other: Some(other) }
+    }
+
+    /// Returns the region that a frozen source waits for, or `None` for any other step.
+    pub fn target(&self) -> Option<&Region> {
+        self.other.as_ref().filter(|_| self.kind() == crate::mergepb::step::Kind::Freeze)
+    }
+}
+
 /// `r4 c1v2 {p5@s1 p6@s2 p7@s3(learner)}`. Boundaries are left out, see [`KeyBounds`].
 impl fmt::Display for Region {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

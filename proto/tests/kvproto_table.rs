@@ -20,7 +20,7 @@ use prost_types::{DescriptorProto, EnumDescriptorProto, FieldDescriptorProto, Fi
 /// Deliberate differences from the public definition. Most are in our raft log format, which no other program reads:
 /// column families are an enum instead of a string, and a command is a `oneof` instead of a type plus optional fields.
 /// `proto/raft_cmdpb.proto` explains why. The rest carry hibernation state, disk health, request statistics, the
-/// store that a check is for, and backups.
+/// store that a check is for, backups, merges and data formats.
 const ONLY_OURS: &str = "
 enum raft_cmdpb.ColumnFamily 0 DEFAULT -
 enum raft_cmdpb.ColumnFamily 1 LOCK -
@@ -56,10 +56,25 @@ field kvrpcpb.CheckLeaderRequest 100 store_id uint64
 field kvrpcpb.CheckLeaderRequest 101 cluster_id uint64
 rpc tikvpb.Tikv - Export backuppb.ExportRequest -> backuppb.ExportResponse
 rpc tikvpb.Tikv - Cut backuppb.CutRequest -> backuppb.CutResponse
+field raft_cmdpb.AdminRequest 100 merge mergepb.Step (oneof command)
+enum raft_serverpb.ExtraMessageType 101 MsgMerge -
+field raft_serverpb.ExtraMessage 104 merge mergepb.Step
+field raft_serverpb.RaftMessage 100 merge_version uint64
+field raft_serverpb.RaftMessage 101 is_region_gone bool
+field raft_serverpb.RaftSnapshotData 100 merge mergepb.Step
+field raft_serverpb.RegionLocalState 100 merge mergepb.Step
+field raft_serverpb.RegionLocalState 101 is_region_gone bool
+field metapb.Store 100 newest_format uint32
+field pdpb.StoreHeartbeatResponse 100 format uint32
+field pdpb.StoreStats 102 format uint32
+field pdpb.StoreStats 103 split_size uint64
+field pdpb.StoreStats 104 split_keys uint64
+field pdpb.RegionHeartbeatRequest 100 is_size_bound bool
 ";
 
 /// Packages absent from the public definition. Servers that lack them return UNIMPLEMENTED.
-const OWN_PACKAGES: [&str; 4] = ["activitypb", "backuppb", "gcpb", "memberpb"];
+const OWN_PACKAGES: [&str; 6] =
+    ["activitypb", "backuppb", "gcpb", "memberpb", "mergepb", "repairpb"];
 
 /// One line of the table, or its equivalent from our descriptors.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]

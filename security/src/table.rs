@@ -69,6 +69,8 @@ pub(crate) const CALLS: &[(&str, Access, &[&str])] = &[
     ("etcdserverpb.KV", Client, &["Range"]),
     ("etcdserverpb.KV", Admin, &["Put", "DeleteRange", "Txn"]),
     ("deadlock.Deadlock", Node, &["Detect", "GetWaitForEntries"]),
+    ("repairpb.Repair", Node, &["Digest"]),
+    ("repairpb.Repair", Admin, &["ListReplicas", "Rebuild"]),
     ("gcpb.Gc", Node, &["Report"]),
     ("memberpb.Members", Node, &["Hello", "Join"]),
 ];
@@ -78,7 +80,7 @@ pub(crate) const CALLS: &[(&str, Access, &[&str])] = &[
 #[rustfmt::skip]
 const PAGES: &[(&str, Access, &[&str])] = &[
     // Probes and client libraries ask for these.
-    ("/", Any, &["health", "pd/health", "pd/ping", "pd/api/v2/ready"]),
+    ("/", Any, &["health", "pd/health", "pd/ping", "pd/format", "pd/api/v2/ready"]),
     ("/pd/api/v1/", Any, &["health", "ping", "version", "status", "cluster", "members", "leader", "min-resolved-ts"]),
     ("/", Metrics, &[
         "", "page", "metrics", "status", "config", "autoscaling", "dashboard", "swagger", "resource-manager",
@@ -86,7 +88,7 @@ const PAGES: &[(&str, Access, &[&str])] = &[
     ("/pd/api/v1/", Metrics, &[
         "admin", "checker", "config", "debug", "gc", "hotspot", "labels", "metric", "operators", "plugin", "region",
         "regions", "replication_mode", "scheduler-config", "schedulers", "service-middleware", "stats", "store",
-        "stores", "trend", "tso",
+        "stores", "trend", "tso", "upgrade",
     ]),
     ("/pd/api/v2/", Any, &["keyspaces"]),
     ("/pd/api/v2/", Metrics, &["affinity-groups", "ms", "tso"]),
