@@ -7,9 +7,10 @@ use std::time::Duration;
 
 use skerry_proto::metapb;
 use skerry_proto::raft_serverpb::RaftMessage;
+use skerry_proto::region::compare_ends;
 use skerry_proto::types::{PeerId, RegionId};
 
-use crate::extent::Extent;
+use crate::extent::{Estimate, Extent};
 use crate::message::{
     Applied, ApplyMessage, BackgroundTask, LogTask, Persisted, StoreMessage, WorkerMessage,
 };
@@ -54,15 +55,40 @@ impl OrphanedPeer {
     /// if that region is newer than its own.
     pub fn verdict(&self, region: &metapb::Region) -> Option<RaftMessage> {
         let is_member = region.peer_by_id(self.peer.peer_id()).is_some();
-        (region.region_id() == self.region_id && !is_member).then(|| RaftMessage {
-            region_id: region.id,
+        (region.region_id() == self.region_id && !is_member)
+            .then(|| RaftMessage { region_epoch: region.region_epoch, ..self.tombstone() })
+    }
+
+    /// Returns a tombstone message if newer regions have all keys of `own`, the region as the replica knows it. `known`
+    /// are the scheduler's regions from its start key on.
+    pub fn verdict_by_range(
+        &self,
+        own: &metapb::Region,
+        known: &[metapb::Region],
+    ) -> Option<RaftMessage> {
+        let mut covered = &own.start_key;
+        for region in known {
+            let is_newer = region.id != own.id && region.epoch().version > own.epoch().version;
+            if !is_newer || !region.contains_key(covered) {
+                return None;
+            }
+            if compare_ends(&region.end_key, &own.end_key).is_ge() {
+                return Some(RaftMessage { is_region_gone: true, ..self.tombstone() });
+            }
+            covered = &region.end_key;
+        }
+        None
+    }
+
+    fn tombstone(&self) -> RaftMessage {
+        RaftMessage {
+            region_id: self.region_id.get(),
             // The sender is not a replica.
             from_peer: Some(metapb::Peer::default()),
             to_peer: Some(self.peer),
-            region_epoch: region.region_epoch,
             is_tombstone: true,
             ..RaftMessage::default()
-        })
+        }
     }
 }
 
@@ -87,7 +113,7 @@ pub struct RegionReport {
     /// Replicas that have been silent, and for how many ticks.
     pub down: Vec<(PeerId, u64)>,
     /// The region's approximate size.
-    pub size: Extent,
+    pub size: Estimate,
     /// Data written since the last report.
     pub written: Extent,
     /// Data read at the leader since the last report.
@@ -115,5 +141,25 @@ mod tests {
         let told = verdict(1, 3).expect("it is none");
         assert!(told.is_tombstone && told.region_id == 1);
         assert_eq!((told.to_peer, told.region_epoch), (Some(peer(3)), region_epoch));
+    }
+
+    #[test]
+    fn a_region_is_gone_only_if_newer_ones_have_all_its_keys() {
+        let region = |id, start: &'static str, end: &'static str, version| metapb::Region {
+            id,
+            start_key: start.into(),
+            end_key: end.into(),
+            region_epoch: Some(metapb::RegionEpoch { conf_ver: 1, version }),
+            peers: Vec::new(),
+        };
+        let orphan = OrphanedPeer { region_id: RegionId::new(1), peer: metapb::Peer::default() };
+        let is_gone =
+            |known: &[_]| orphan.verdict_by_range(&region(1, "c", "m", 5), known).is_some();
+        assert!(is_gone(&[region(2, "", "", 6)]));
+        assert!(is_gone(&[region(2, "a", "f", 7), region(3, "f", "m", 7)]));
+        assert!(!is_gone(&[region(2, "a", "f", 7)]), "its other part may not have reported yet");
+        assert!(!is_gone(&[region(2, "a", "f", 7), region(3, "g", "z", 7)]), "there is a hole");
+        assert!(!is_gone(&[region(2, "a", "f", 7), region(1, "f", "m", 7)]), "it was split");
+        assert!(!is_gone(&[region(2, "", "", 4)]), "the scheduler is behind");
     }
 }

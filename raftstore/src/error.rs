@@ -68,9 +68,7 @@ pub enum Error {
     },
 
     /// Fatal: the log has an entry that this version does not understand, and must not skip.
-    #[error(
-        "{what} was written by a newer version of skerry; start the store with that version again"
-    )]
+    #[error("{what} was written by a newer version of skerry; start it with that version again")]
     NewerVersion {
         /// The entry.
         what: String,

@@ -10,6 +10,7 @@
 //! | incarnation of the store | `01 04` | how often it was started (8 bytes) | `raft` |
 //! | prepared first region | `01 05` | `metapb.Region`; kept until the cluster is bootstrapped | `raft` |
 //! | address of another store | `01 06`, store id | its last known `HOST:PORT` | `raft` |
+//! | latest destroyed range | `01 07` | when that was, in seconds since 1970 (8 bytes) | `raft` |
 //!
 //! The *key of the region* is the form that is compared with region boundaries: the user's key, encoded or not
 //! depending on the API version. Region ids are big-endian, so a scan returns regions in id order.
@@ -77,12 +78,16 @@ const SNAPSHOT_RAFT_STATE: u8 = 0x03;
 const INCARNATION: u8 = 0x04;
 const PREPARED_REGION: u8 = 0x05;
 const STORE_ADDRESS: u8 = 0x06;
+const DESTROYED: u8 = 0x07;
 
 /// How often the store was started.
 pub const STORE_INCARNATION: &[u8] = &[LOCAL_PREFIX, INCARNATION];
 
 /// The first region, with which this store has offered to bootstrap the cluster.
 pub const PREPARED_FIRST_REGION: &[u8] = &[LOCAL_PREFIX, PREPARED_REGION];
+
+/// When this store last destroyed a range without raft.
+pub const RANGE_DESTROYED_AT: &[u8] = &[LOCAL_PREFIX, DESTROYED];
 
 /// Returns the data key for `key` in the main space.
 pub fn data_key(key: &[u8]) -> Bytes {

@@ -7,6 +7,8 @@
 //! | --- | --- | --- |
 //! | [`error`] | the one error enum of the crate | nothing |
 //! | [`time`] | the only access to clocks, randomness and threads | `error` |
+//! | [`damage`] | how a store ends when it meets damaged data | `error`, `time` |
+//! | [`format`](mod@format) | the numbers of the data formats | nothing |
 //! | [`keys`] | the table of local keys and the prefix of user data | nothing |
 //! | [`config`] | engine and replication settings, with descriptions and limits | `error` |
 //! | [`engine`] | the ordered local store and the raft log, each behind a small trait | leaves above |
@@ -33,12 +35,14 @@ pub mod behind;
 pub mod config;
 mod context;
 pub mod credits;
+pub mod damage;
 pub mod disk;
 pub mod effects;
 pub mod engine;
 pub mod environment;
 pub mod error;
 pub mod extent;
+pub mod format;
 pub mod keys;
 pub mod message;
 pub mod meta;

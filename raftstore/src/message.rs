@@ -18,10 +18,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use raft::eraftpb;
-use skerry_proto::metapb;
 use skerry_proto::raft_cmdpb::admin_request;
 use skerry_proto::raft_serverpb::{ExtraMessage, RaftApplyState, RaftMessage};
 use skerry_proto::types::{PeerId, RegionId, StoreId, Term};
+use skerry_proto::{mergepb, metapb, repairpb};
 
 pub use crate::context::RequestContext;
 use crate::credits::Credit;
@@ -91,6 +91,12 @@ pub enum WorkerMessage {
         keys: Vec<bytes::Bytes>,
         size: Estimate,
     },
+    /// The result of a measurement.
+    Measured { region: Arc<metapb::Region>, size: Extent },
+    /// A frozen neighbour asks `target` to absorb or decline it.
+    Merge { target: Box<metapb::Region>, step: mergepb::Step },
+    /// Replaces a replica whose region has lost its majority.
+    Replace(Box<repairpb::Replacement>),
 }
 
 /// A request to a region from a client or the scheduler.
@@ -171,6 +177,8 @@ pub struct NewPeer {
     pub region: Arc<metapb::Region>,
     pub peer: metapb::Peer,
     pub origin: Origin,
+    /// The merge step that is stored with the region.
+    pub merge: Option<mergepb::Step>,
     /// Messages that arrived before the replica existed.
     pub messages: Vec<RaftMessage>,
 }
@@ -182,7 +190,7 @@ pub enum Origin {
     Disk,
     /// Created by a message from a leader or candidate.
     Message,
-    /// Split off another region.
+    /// Split off another region, or made of its data after the loss of its majority.
     Split {
         /// The parent's replica here led the region when it applied the split.
         campaign: bool,
@@ -254,6 +262,8 @@ pub struct Registration {
     pub peer: metapb::Peer,
     /// The region as of the applied index.
     pub region: Arc<metapb::Region>,
+    /// The merge step that is stored with the region.
+    pub merge: Option<mergepb::Step>,
     pub state: RaftApplyState,
     /// The term of the last applied entry.
     pub term: u64,
@@ -333,6 +343,8 @@ pub struct Applied {
     /// Changes of the region, in order.
     pub changes: Vec<Change>,
     pub written: Extent,
+    /// Whether anything but locks was deleted, so that the region may have shrunk.
+    pub has_deletes: bool,
     /// The worker has stopped for this replica and will not touch its data again.
     pub removed: bool,
 }
@@ -348,6 +360,7 @@ impl Applied {
             proposed_at: None,
             changes: Vec::new(),
             written: Extent::default(),
+            has_deletes: false,
             removed: false,
         }
     }
@@ -370,6 +383,12 @@ pub enum Change {
         children: Vec<Arc<metapb::Region>>,
         /// Children that must not be started here, because this store has already had a replica of them.
         gone: Vec<RegionId>,
+    },
+    /// A step of a merge.
+    Merge {
+        /// The region after the step.
+        region: Arc<metapb::Region>,
+        step: mergepb::Step,
     },
     /// The log may be truncated.
     Compacted {
@@ -417,6 +436,8 @@ pub enum BackgroundTask {
         /// The current size estimate.
         size: Estimate,
     },
+    /// Find out how large a region is, when there is time.
+    Measure(Arc<metapb::Region>),
     /// Truncate the log, once the entries' effects are durable in the data engine.
     CompactLog {
         region_id: RegionId,
@@ -431,8 +452,9 @@ pub struct SnapshotOrder {
     pub serial: PeerSerial,
     /// The applied index and term when the view was taken.
     pub id: SnapshotId,
-    /// The region at that moment.
+    /// The region at that moment, and its merge step.
     pub region: Arc<metapb::Region>,
+    pub merge: Option<mergepb::Step>,
     pub view: Arc<dyn View>,
 }
 

@@ -21,6 +21,7 @@ use skerry_proto::region::{EndKey, KeyBounds, is_before_end};
 use skerry_proto::types::{PeerId, RegionId};
 
 use crate::engine::KeyRange;
+use crate::planted::planted;
 
 /// The most messages to park for regions that do not exist yet. Beyond that, the oldest is dropped.
 const PARKED_MAX: usize = 100;
@@ -38,6 +39,8 @@ pub struct StoreMeta {
     accepted: BTreeMap<RegionId, Arc<metapb::Region>>,
     /// Children of applied splits whose replicas have not started yet.
     reserved: BTreeMap<RegionId, PeerId>,
+    /// The target of each frozen region.
+    frozen: BTreeMap<RegionId, RegionId>,
     parked: VecDeque<RaftMessage>,
 }
 
@@ -88,6 +91,46 @@ impl StoreMeta {
         }
     }
 
+    /// Records that a region is frozen for `target`, or that it is not frozen.
+    pub fn set_frozen(&mut self, region_id: RegionId, target: Option<RegionId>) {
+        match target {
+            Some(target) => self.frozen.insert(region_id, target),
+            None => self.frozen.remove(&region_id),
+        };
+    }
+
+    pub fn is_frozen(&self, region_id: RegionId) -> bool {
+        self.frozen.contains_key(&region_id)
+    }
+
+    /// Returns the neighbour that was frozen for `target` and that this newer form of it reaches into.
+    pub fn absorbed_by(&self, target: &metapb::Region) -> Option<Arc<metapb::Region>> {
+        let sources = self.frozen.iter().filter(|(_, id)| **id == target.region_id());
+        let mut sources = sources.filter_map(|(source, _)| self.regions.get(source));
+        sources.find(|source| source.bounds().overlaps(&target.bounds())).cloned()
+    }
+
+    /// Updates a region that may have absorbed a neighbour. Returns that neighbour, which loses its range.
+    pub fn grow(
+        &mut self,
+        region: Arc<metapb::Region>,
+        peer: PeerId,
+    ) -> Option<Arc<metapb::Region>> {
+        let source = self.absorbed_by(&region);
+        if let Some(source) = &source {
+            self.forget_range(source.region_id());
+            self.regions.remove(&source.region_id());
+        }
+        self.set_region(region, peer);
+        source
+    }
+
+    /// The replicas of which only the id is known.
+    pub fn uninitialised(&self) -> impl Iterator<Item = (RegionId, PeerId)> {
+        let peers = self.peers.iter().filter(|(id, _)| !self.regions.contains_key(id));
+        peers.map(|(region_id, peer)| (*region_id, *peer))
+    }
+
     /// Reserves a child of a split that is being applied.
     pub fn reserve_child(&mut self, region_id: RegionId, peer: PeerId) {
         self.reserved.insert(region_id, peer);
@@ -104,6 +147,7 @@ impl StoreMeta {
             self.regions.remove(&region_id);
             self.peers.remove(&region_id);
             self.accepted.remove(&region_id);
+            self.frozen.remove(&region_id);
         }
     }
 
@@ -124,12 +168,26 @@ impl StoreMeta {
 
     /// Returns a region or accepted snapshot, other than `but`, that overlaps `bounds`.
     pub fn conflict(&self, bounds: &KeyBounds<'_>, but: RegionId) -> Option<Arc<metapb::Region>> {
-        let accepted = self
-            .accepted
-            .values()
-            .find(|region| region.region_id() != but && region.bounds().overlaps(bounds));
-        let mut inside = self.in_range(bounds).filter(|region| region.region_id() != but);
-        accepted.or_else(|| inside.next()).cloned()
+        self.conflict_except(bounds, &[but])
+    }
+
+    /// Returns what keeps a snapshot of `region` from being accepted. A neighbour that it has absorbed does not.
+    pub fn snapshot_conflict(&self, region: &metapb::Region) -> Option<Arc<metapb::Region>> {
+        let own = region.region_id();
+        let absorbed = self.absorbed_by(region).filter(|_| self.regions.contains_key(&own));
+        planted!(MergedSnapshotRefused, let absorbed = None);
+        let absorbed = absorbed.map_or(own, |source| source.region_id());
+        self.conflict_except(&region.bounds(), &[own, absorbed])
+    }
+
+    fn conflict_except(
+        &self,
+        bounds: &KeyBounds<'_>,
+        but: &[RegionId],
+    ) -> Option<Arc<metapb::Region>> {
+        let accepted = self.accepted.values().filter(|region| region.bounds().overlaps(bounds));
+        let mut all = accepted.chain(self.in_range(bounds));
+        all.find(|region| !but.contains(&region.region_id())).cloned()
     }
 
     /// Returns the parts of `range` that no region or accepted snapshot covers.

@@ -116,9 +116,44 @@ pub enum Planted {
     LogKept,
     /// Entries stay in memory as long as they are in the log.
     CacheKept,
+    /// The target absorbs a source of which only a majority is frozen (tikv#12663, tikv#15649).
+    AbsorbBeforeAll,
+    /// The target absorbs a source although it has changed since the freeze.
+    AbsorbAtAnyEpoch,
+    /// The source thaws after a timeout, while the target may still absorb it (tikv#15682).
+    ThawUnasked,
+    /// A frozen replica is not frozen after a restart.
+    FreezeForgotten,
+    /// A frozen region accepts writes (tikv#6460).
+    FrozenTakesWrites,
+    /// A frozen region serves reads.
+    FrozenServesReads,
+    /// The merged region's version ignores that of the source.
+    MergedVersionTooLow,
+    /// A frozen replica deletes its data before the target on its store has absorbed it.
+    SourceDroppedEarly,
+    /// The snapshot of a merged region waits for the frozen source's range.
+    MergedSnapshotRefused,
+    /// The snapshot of a merged region is stored without the tombstone of the source.
+    SourceSurvivesSnapshot,
 }
 
 impl Planted {
+    /// The bugs that need merges.
+    pub const OF_MERGES: [Planted; 10] = [
+        Planted::AbsorbBeforeAll,
+        Planted::AbsorbAtAnyEpoch,
+        Planted::ThawUnasked,
+        Planted::FreezeForgotten,
+        Planted::FrozenTakesWrites,
+        Planted::FrozenServesReads,
+        Planted::MergedVersionTooLow,
+        Planted::SourceDroppedEarly,
+        Planted::MergedSnapshotRefused,
+        Planted::SourceSurvivesSnapshot,
+    ];
+
+    /// All others.
     pub const ALL: [Planted; 24] = [
         Planted::SkipFsync,
         Planted::AcknowledgeBeforePersist,

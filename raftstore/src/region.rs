@@ -1,5 +1,5 @@
-//! Splits and membership changes as pure functions on a region. The leader uses them to check a proposal, and every
-//! replica to apply it.
+//! Splits, merges and membership changes as pure functions on a region. The leader uses them to check a proposal, and
+//! every replica to apply it.
 //!
 //! **Invariant.** The same region and the same request give the same result on every replica and in every
 //! version of this program: this is a part of the replicated state machine.
@@ -9,6 +9,9 @@ use skerry_proto::eraftpb::ConfChangeType;
 use skerry_proto::metapb::{self, PeerRole};
 use skerry_proto::raft_cmdpb::{BatchSplitRequest, ChangePeerRequest, ChangePeerV2Request};
 use skerry_proto::region::is_before_end;
+use skerry_proto::types::StoreId;
+
+use crate::planted::planted;
 
 /// Whether a region is in a joint configuration.
 pub fn is_joint(region: &metapb::Region) -> bool {
@@ -16,6 +19,16 @@ pub fn is_joint(region: &metapb::Region) -> bool {
         matches!(peer.role(), PeerRole::IncomingVoter | PeerRole::DemotingVoter)
     };
     region.peers.iter().any(is_between)
+}
+
+/// Whether `region` has keys, and one replica: a voter on this store.
+pub fn is_founded_on(region: &metapb::Region, store_id: StoreId) -> bool {
+    let is_own = |peer: &metapb::Peer| {
+        peer.id > 0 && peer.store() == store_id && peer.role() == PeerRole::Voter
+    };
+    region.id > 0
+        && !region.bounds().is_empty()
+        && matches!(&region.peers[..], [peer] if is_own(peer))
 }
 
 /// Validates a split request.
@@ -66,6 +79,48 @@ pub fn split(region: &metapb::Region, request: &BatchSplitRequest) -> Vec<metapb
         part
     });
     parts.collect()
+}
+
+/// Whether `left` ends where `right` starts.
+pub fn precedes(left: &metapb::Region, right: &metapb::Region) -> bool {
+    !left.end_key.is_empty() && left.end_key == right.start_key
+}
+
+/// Checks that two regions are neighbours, with replicas in the same roles on the same stores.
+pub fn check_merge(source: &metapb::Region, target: &metapb::Region) -> Result<(), String> {
+    if source.id == target.id || !precedes(source, target) && !precedes(target, source) {
+        return Err("the regions are not neighbours".to_string());
+    }
+    if is_joint(source) || is_joint(target) {
+        return Err("a region is in a joint configuration".to_string());
+    }
+    let has_twin = |peer: &metapb::Peer| {
+        target.peer_on_store(peer.store()).is_some_and(|twin| twin.role == peer.role)
+    };
+    match source.peers.len() == target.peers.len() && source.peers.iter().all(has_twin) {
+        true => Ok(()),
+        false => Err("the regions are not on the same stores".to_string()),
+    }
+}
+
+/// Returns `target` with the range of its neighbour `source` added, at a version above both.
+pub fn merge(source: &metapb::Region, target: &metapb::Region) -> metapb::Region {
+    let mut merged = target.clone();
+    match precedes(source, target) {
+        true => merged.start_key = source.start_key.clone(),
+        false => merged.end_key = source.end_key.clone(),
+    }
+    let version = source.epoch().version.max(target.epoch().version);
+    planted!(MergedVersionTooLow, let version = target.epoch().version);
+    merged.region_epoch = Some(metapb::RegionEpoch { version, ..target.epoch() });
+    next_version(&merged)
+}
+
+/// Returns the region one version later, so that all requests made for the present one are refused.
+pub fn next_version(region: &metapb::Region) -> metapb::Region {
+    let mut epoch = region.epoch();
+    epoch.version += 1;
+    metapb::Region { region_epoch: Some(epoch), ..region.clone() }
 }
 
 /// Whether this version supports every change type in the request.
@@ -239,6 +294,32 @@ mod tests {
             let mut request = cut(&["f", "m"], true);
             harm(&mut request.requests[1]);
             assert!(check_split(&region(), &request).is_err(), "{request:?}");
+        }
+    }
+
+    #[test]
+    fn only_neighbours_on_the_same_stores_merge_and_either_may_keep_its_id() {
+        let parts = split(&region(), &cut(&["f", "m"], true));
+        let [left, middle, right] = &parts[..] else { panic!("three parts") };
+        let middle = &next_version(middle);
+        assert_eq!(
+            shapes(&[merge(middle, left), merge(middle, right)]),
+            [
+                "r100 c3v11 {p200@s1 p201@s2 p202@s3} [b, m)",
+                "r1 c3v11 {p11@s1 p12@s2 p13@s3} [f, y)"
+            ]
+        );
+        assert_eq!((check_merge(middle, left), check_merge(middle, right)), (Ok(()), Ok(())));
+        assert!(check_merge(left, right).is_err() && check_merge(left, left).is_err());
+        let harms: [fn(&mut metapb::Region); 3] = [
+            |region| region.peers.truncate(2),
+            |region| region.peers[0].store_id = 4,
+            |region| region.peers[0].set_role(PeerRole::Learner),
+        ];
+        for harm in harms {
+            let mut other = left.clone();
+            harm(&mut other);
+            assert!(check_merge(middle, &other).is_err() && check_merge(&other, middle).is_err());
         }
     }
 

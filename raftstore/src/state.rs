@@ -1,16 +1,21 @@
-//! A replica's stored raft and apply states: their initial values, and conversions to the raft crate's types.
+//! A replica's stored region, raft and apply states: their initial values, and conversions to the raft crate's types.
 //!
 //! **Invariant.** An uninitialised replica is at index 0 and term 0, while a bootstrapped or split-off region starts at
 //! ([`INITIAL_INDEX`], [`INITIAL_TERM`]). So a leader can never catch up an empty replica from the log, and sends a
 //! snapshot instead.
 
+use prost::Message as _;
 use protobuf::Message as _;
 use raft::eraftpb::{ConfState, HardState};
+use skerry_proto::mergepb;
 use skerry_proto::metapb::{self, PeerRole};
-use skerry_proto::raft_serverpb::{RaftApplyState, RaftLocalState, RaftTruncatedState};
+use skerry_proto::raft_serverpb::{
+    PeerState, RaftApplyState, RaftLocalState, RaftTruncatedState, RegionLocalState,
+};
 use skerry_proto::types::RegionId;
 
-use crate::{Error, Result};
+use crate::engine::{ColumnFamily, Engine, WriteBatch};
+use crate::{Error, Result, keys};
 
 /// A new region's log starts after this index.
 pub const INITIAL_INDEX: u64 = 5;
@@ -26,6 +31,51 @@ pub fn initial_apply_state() -> RaftApplyState {
         commit_index: INITIAL_INDEX,
         commit_term: INITIAL_TERM,
     }
+}
+
+/// The state of a replica that has its region's data.
+pub fn normal(region: &metapb::Region, merge: Option<mergepb::Step>) -> RegionLocalState {
+    RegionLocalState { region: Some(region.clone()), merge, ..RegionLocalState::default() }
+}
+
+/// The state of the destroyed replica `own`. It lists that replica even if the region no longer does, so that late
+/// messages for it can be recognised.
+pub fn tombstone(region: &metapb::Region, own: metapb::Peer) -> RegionLocalState {
+    let mut region = region.clone();
+    if region.peer_by_id(own.peer_id()).is_none() {
+        region.peers.push(own);
+    }
+    RegionLocalState { state: PeerState::Tombstone.into(), ..normal(&region, None) }
+}
+
+/// The state of a replica whose whole region no longer exists.
+pub fn gone(region: &metapb::Region) -> RegionLocalState {
+    let state = PeerState::Tombstone.into();
+    RegionLocalState { state, is_region_gone: true, ..normal(region, None) }
+}
+
+pub fn put_region_state(batch: &mut WriteBatch, state: &RegionLocalState) {
+    let region = state.region.as_ref().expect("every state has a region");
+    batch.put(ColumnFamily::Raft, keys::region_state(region.id), state.encode_to_vec());
+}
+
+/// Adds the states of a region that has just come into being.
+pub fn put_new_region(batch: &mut WriteBatch, region: &metapb::Region) {
+    put_region_state(batch, &normal(region, None));
+    batch.put(
+        ColumnFamily::Raft,
+        keys::apply_state(region.id),
+        initial_apply_state().encode_to_vec(),
+    );
+}
+
+/// Returns `None` if this store has never had the region's data or tombstone.
+pub fn region_state(engine: &dyn Engine, region_id: RegionId) -> Result<Option<RegionLocalState>> {
+    let stored = engine.get(ColumnFamily::Raft, &keys::region_state(region_id.get()))?;
+    stored.map(RegionLocalState::decode).transpose().map_err(|error| Error::Damaged {
+        what: format!("the state of {region_id}"),
+        reason: error.to_string(),
+    })
 }
 
 /// The hard state of a new region. Keeps any vote cast by an uninitialised predecessor on this store.

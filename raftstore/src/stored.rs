@@ -8,6 +8,7 @@
 use std::sync::Arc;
 
 use prost::Message;
+use skerry_proto::mergepb::Step;
 use skerry_proto::metapb;
 use skerry_proto::raft_serverpb::{PeerState, RaftApplyState, RegionLocalState};
 use skerry_proto::types::{RegionId, Term};
@@ -36,7 +37,7 @@ pub trait StoredReplicas: Send + Sync {
     /// Whether the replica of a region believes that it leads. Reads no engine.
     fn leads(&self, region_id: RegionId) -> bool;
 
-    /// Returns `None` if the region has no replica here, or a snapshot is replacing its data.
+    /// Returns `None` if the region has no replica here, is frozen, or a snapshot is replacing its data.
     fn replica(&self, region_id: RegionId) -> Result<Option<StoredReplica>>;
 }
 
@@ -57,7 +58,9 @@ impl StoredReplicas for Environment {
         let term = hard_state(region_id, &raft_state)?.term;
         let view = self.engine.view();
         let state: Option<RegionLocalState> = read(&*view, region_id, &keys::region_state(id))?;
-        let whole = state.filter(|state| state.state() == PeerState::Normal);
+        let is_frozen =
+            |state: &RegionLocalState| state.merge.as_ref().and_then(Step::target).is_some();
+        let whole = state.filter(|state| state.state() == PeerState::Normal && !is_frozen(state));
         let Some(region) = whole.and_then(|state| state.region) else { return Ok(None) };
         let applied: Option<RaftApplyState> = read(&*view, region_id, &keys::apply_state(id))?;
         let (region, reads) = (Arc::new(region), self.follower_reads.clone());

@@ -6,24 +6,22 @@
 
 use std::sync::Arc;
 
-use prost::Message as _;
 use raft::eraftpb::ConfChangeV2;
 use skerry_proto::metapb;
 use skerry_proto::raft_cmdpb::{
     BatchSplitRequest, CompactLogRequest, RaftCmdRequest, RaftRequestHeader, admin_request,
 };
-use skerry_proto::raft_serverpb::{PeerState, RaftTruncatedState, RegionLocalState};
+use skerry_proto::raft_serverpb::RaftTruncatedState;
 
 use super::Region;
 use super::applier::{Applier, Done};
-use crate::engine::{ColumnFamily, WriteBatch};
+use crate::engine::WriteBatch;
 use crate::environment::Environment;
-use crate::keys;
 use crate::message::Change;
 use crate::planted::planted;
 use crate::region;
 use crate::reply::Refusal;
-use crate::state::initial_apply_state;
+use crate::state::{normal, put_new_region, put_region_state, region_state, tombstone};
 
 pub(super) fn change_peers(
     applier: &mut Applier,
@@ -47,8 +45,9 @@ pub(super) fn change_peers(
             planted!(JointLeftEarly if region::is_joint(&region), let region = super::planted::leave_joint(&region));
             let region = applier.set_region(region);
             match region.peer_by_id(applier.peer.peer_id()) {
-                Some(_) => write_state(batch, &region),
-                None => write_tombstone(batch, &region, applier.peer),
+                Some(_) => put_region_state(batch, &normal(&region, None)),
+                // If the store restarts before the replica is destroyed, it must find the removal.
+                None => put_region_state(batch, &tombstone(&region, applier.peer)),
             }
             Done::changed(vec![region.clone()], Change::Peers { region, change }, true)
         }
@@ -82,17 +81,13 @@ pub(super) fn split(
         }
         children.push(part.clone());
         match try_reserve_child(&part, environment) {
-            true => {
-                write_state(batch, &part);
-                let state = initial_apply_state().encode_to_vec();
-                batch.put(ColumnFamily::Raft, keys::apply_state(part.id), state);
-            }
+            true => put_new_region(batch, &part),
             false => gone.push(part.region_id()),
         }
     }
     let derived = parts.iter().find(|part| part.region_id() == parent).expect("one keeps the id");
     let region = applier.set_region(metapb::Region::clone(derived));
-    write_state(batch, &region);
+    put_region_state(batch, &normal(&region, None));
     Done::changed(parts, Change::Split { region, children, gone }, true)
 }
 
@@ -107,15 +102,13 @@ fn try_reserve_child(child: &Region, environment: &Environment) -> bool {
     }
     meta.reserve_child(region_id, own);
     drop(meta);
-    let key = keys::region_state(child.id);
-    let stored = environment.engine.get(ColumnFamily::Raft, &key);
-    let stored = stored.unwrap_or_else(|error| crate::time::fatal(&error.to_string()));
+    let stored = region_state(&*environment.engine, region_id);
+    let stored = stored.unwrap_or_else(|error| crate::damage::fail(&error));
     // A tombstone with a smaller peer id is of a replica that a message created too early, and does not count.
-    let is_gone = stored.is_some_and(|bytes| {
-        let state = RegionLocalState::decode(bytes).expect("the store has written it");
+    let is_gone = stored.is_some_and(|state| {
         let region = state.region.unwrap_or_default();
         let former = region.peer_on_store(environment.store_id).map(metapb::Peer::peer_id);
-        former.is_none_or(|former| former >= own)
+        state.is_region_gone || former.is_none_or(|former| former >= own)
     });
     if is_gone {
         let mut meta = environment.meta.lock().expect("no holder panics");
@@ -135,22 +128,4 @@ pub(super) fn compact_log(applier: &mut Applier, request: &CompactLogRequest) ->
     applier.state.truncated_state = Some(RaftTruncatedState { index, term });
     let region = applier.region.clone();
     Done::changed(vec![region], Change::Compacted { first: index + 1 }, false)
-}
-
-/// Writes the tombstone of a replica that has applied its own removal. If the store restarts before the replica is
-/// destroyed, it must find both the removal and the replica's id.
-fn write_tombstone(batch: &mut WriteBatch, region: &Region, own: metapb::Peer) {
-    let mut region = metapb::Region::clone(region);
-    region.peers.push(own);
-    let key = keys::region_state(region.id);
-    let state = RegionLocalState { state: PeerState::Tombstone.into(), region: Some(region) };
-    batch.put(ColumnFamily::Raft, key, state.encode_to_vec());
-}
-
-fn write_state(batch: &mut WriteBatch, region: &Region) {
-    let state = RegionLocalState {
-        state: PeerState::Normal.into(),
-        region: Some(metapb::Region::clone(region)),
-    };
-    batch.put(ColumnFamily::Raft, keys::region_state(region.id), state.encode_to_vec());
 }

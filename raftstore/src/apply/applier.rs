@@ -4,14 +4,14 @@ use std::sync::Arc;
 
 use protobuf::Message as _;
 use raft::eraftpb::{ConfChangeV2, Entry, EntryType};
-use skerry_proto::metapb;
 use skerry_proto::raft_cmdpb::{self, RaftRequestHeader, Request, admin_request, request};
 use skerry_proto::raft_serverpb::RaftApplyState;
+use skerry_proto::{mergepb, metapb};
 
 use super::Region;
-use super::admin;
 use super::answers::EntryOutcome;
 use super::decode::decode;
+use super::{admin, merge};
 use crate::Result;
 use crate::engine::{ColumnFamily, KeyRange, WriteBatch};
 use crate::environment::Environment;
@@ -26,18 +26,21 @@ pub(super) struct Done {
     pub(super) change: Option<Change>,
     pub(super) must_sync: bool,
     pub(super) written: Extent,
+    /// See [`Applied::has_deletes`].
+    pub(super) has_deletes: bool,
 }
 
 impl Done {
     /// The entry wrote data, or was empty.
     fn written(written: Extent) -> Done {
-        Done { outcome: EntryOutcome::Written, change: None, must_sync: false, written }
+        let outcome = EntryOutcome::Written;
+        Done { outcome, change: None, must_sync: false, written, has_deletes: false }
     }
 
     /// The region changed.
     pub(super) fn changed(regions: Vec<Region>, change: Change, must_sync: bool) -> Done {
         let (outcome, change) = (EntryOutcome::Admin(regions), Some(change));
-        Done { outcome, change, must_sync, written: Extent::default() }
+        Done { outcome, change, must_sync, ..Done::written(Extent::default()) }
     }
 
     /// Nothing changed.
@@ -51,14 +54,16 @@ pub(super) struct Applier {
     pub(super) serial: PeerSerial,
     pub(super) peer: metapb::Peer,
     pub(super) region: Region,
+    /// The merge step that is stored with the region.
+    pub(super) merge: Option<mergepb::Step>,
     pub(super) state: RaftApplyState,
     term: u64,
 }
 
 impl Applier {
     pub(super) fn new(registration: Registration) -> Applier {
-        let Registration { serial, peer, region, state, term } = registration;
-        Applier { serial, peer, region, state, term }
+        let Registration { serial, peer, region, merge, state, term } = registration;
+        Applier { serial, peer, region, merge, state, term }
     }
 
     pub(super) fn serial(&self) -> PeerSerial {
@@ -81,16 +86,8 @@ impl Applier {
 
     /// Returns a result with the current state and no changes.
     pub(super) fn report(&self) -> Applied {
-        Applied {
-            region_id: self.region.region_id(),
-            serial: self.serial,
-            state: self.state,
-            term: self.term,
-            proposed_at: None,
-            changes: Vec::new(),
-            written: Extent::default(),
-            removed: false,
-        }
+        let nothing = Applied::nothing(self.region.region_id(), self.serial);
+        Applied { state: self.state, term: self.term, ..nothing }
     }
 
     /// Records the task's commit index.
@@ -141,6 +138,9 @@ impl Applier {
                 admin::split(self, header, &request, environment, batch)
             }
             Some(admin_request::Command::CompactLog(request)) => admin::compact_log(self, &request),
+            Some(admin_request::Command::Merge(step)) => {
+                merge::step(self, header, step, environment, batch)?
+            }
             Some(other) => panic!("{} has {other:?} in its log", self.region),
         })
     }
@@ -157,16 +157,20 @@ impl Applier {
         if epoch.version != self.region.epoch().version {
             return Done::refused(Refusal::EpochNotMatch(vec![self.region.clone()]));
         }
-        let mut written = Extent::default();
+        let (mut written, mut has_deletes) = (Extent::default(), false);
         for request in requests {
             let before = batch.byte_size();
+            let is_put = matches!(request.command, Some(request::Command::Put(_)));
             let family = put_request(batch, request);
+            has_deletes |= !is_put && family != ColumnFamily::Lock;
             written += Extent::of_pair(family, (batch.byte_size() - before) as u64);
         }
-        Done::written(written)
+        Done { has_deletes, ..Done::written(written) }
     }
 
+    /// Adopts a change of the region, which supersedes any merge step.
     pub(super) fn set_region(&mut self, region: metapb::Region) -> Region {
+        self.merge = None;
         self.region = Arc::new(region);
         if let Some(peer) = self.region.peer_by_id(self.peer.peer_id()) {
             self.peer = *peer;

@@ -6,6 +6,7 @@
 
 use bytes::Bytes;
 use prost::Message as _;
+use skerry_proto::mergepb::step::Kind;
 use skerry_proto::raft_cmdpb::{ColumnFamily, RaftCmdRequest, Request, admin_request, request};
 
 use super::Region;
@@ -37,6 +38,7 @@ fn has_known_family(request: &Request) -> bool {
 fn changes_are_known(command: &RaftCmdRequest) -> bool {
     match command.admin_request.as_ref().and_then(|request| request.command.as_ref()) {
         Some(admin_request::Command::ChangePeerV2(request)) => knows_changes(request),
+        Some(admin_request::Command::Merge(step)) => Kind::try_from(step.kind).is_ok(),
         _ => true,
     }
 }

@@ -4,8 +4,8 @@
 //!
 //! 1. turns the entries of all regions into **one** write batch, which includes each region's applied index, so that a
 //!    crash never separates the data from the index;
-//! 2. writes the batch, and syncs it only if the store will act on it (a split or a membership change), because lost
-//!    writes can be replayed from the log;
+//! 2. writes the batch, and syncs it only if the store will act on it (a split, a merge or a membership change),
+//!    because lost writes can be replayed from the log;
 //! 3. replies to the waiting clients, now that their writes are visible;
 //! 4. reports to the raft workers.
 //!
@@ -42,7 +42,11 @@ mod admin;
 mod answers;
 mod applier;
 mod decode;
+mod merge;
 mod planted;
+mod tail;
+
+pub(crate) use self::tail::uncommitted_writes;
 
 /// The size at which a batch is written without waiting for the end of the round.
 const BATCH_BYTES_MAX: usize = 16 << 20;
@@ -124,6 +128,7 @@ impl ApplyWorker {
             let done = applier.apply_entry(entry, &self.environment, changes)?;
             self.must_sync |= done.must_sync;
             report.written += done.written;
+            report.has_deletes |= done.has_deletes;
             report.changes.extend(done.change);
             let proposed_at =
                 self.answers.decide(region_id, entry, done.outcome, task.committed_at);
@@ -172,6 +177,7 @@ impl ApplyWorker {
             serial,
             id: SnapshotId { region_id: region_id.get(), term, index: state.applied_index },
             region: applier.region().clone(),
+            merge: applier.merge.clone(),
             view: self.environment.engine.view(),
         })));
     }

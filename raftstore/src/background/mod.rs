@@ -15,11 +15,12 @@ use std::time::Duration;
 
 use prost::Message as _;
 use skerry_proto::metapb;
-use skerry_proto::raft_serverpb::{PeerState, RaftSnapshotData, RegionLocalState};
+use skerry_proto::raft_serverpb::RaftSnapshotData;
 use skerry_proto::types::RegionId;
 use slog::{debug, info};
 
 use self::collection::{SnapshotSweeper, discard};
+use self::measurements::Measurements;
 use self::split_check::SplitCheck;
 use crate::Result;
 use crate::credits::Credit;
@@ -32,9 +33,10 @@ use crate::keys::{self, DataSpace};
 use crate::message::{BackgroundTask, LogTask, SnapshotOrder, WorkerMessage};
 use crate::planted::planted;
 use crate::snapshot::{self, Activity, Side, SnapshotId};
-use crate::state::conf_state;
+use crate::state::{conf_state, normal, put_region_state, region_state};
 
 mod collection;
+mod measurements;
 mod split_check;
 
 /// Store ticks per background tick. Nothing here is urgent.
@@ -48,6 +50,7 @@ pub struct Background {
     /// Snapshots to be built.
     orders: VecDeque<SnapshotOrder>,
     collection: SnapshotSweeper,
+    measurements: Measurements,
     /// Ticks since log files were last purged.
     unpurged_ticks: u64,
 }
@@ -59,6 +62,7 @@ impl Background {
             ordered: VecDeque::new(),
             orders: VecDeque::new(),
             collection: SnapshotSweeper::default(),
+            measurements: Measurements::default(),
             unpurged_ticks: 0,
         }
     }
@@ -77,6 +81,7 @@ impl Background {
                     self.advance(effects)?;
                     self.collection.pass(&self.environment, TICKS);
                     self.purge_log(effects)?;
+                    self.measurements.tick(&self.environment, effects)?;
                 }
                 BackgroundTask::BuildSnapshot(order) => self.orders.push_back(*order),
                 BackgroundTask::BuildNext => {}
@@ -86,6 +91,9 @@ impl Background {
                 }
                 BackgroundTask::CheckSplit { region, halve, size } => {
                     self.check_split(&region, halve, size, effects)?;
+                }
+                BackgroundTask::Measure(region) => {
+                    self.measurements.add(region, &self.environment, effects)?;
                 }
                 BackgroundTask::CompactLog { region_id, serial, first } => {
                     cuts.push((region_id, serial, first));
@@ -162,10 +170,10 @@ impl Background {
         pause: &mut dyn FnMut(Duration),
         effects: &mut Effects,
     ) {
-        let SnapshotOrder { serial, id, region, .. } = &order;
+        let SnapshotOrder { serial, id, region, merge, .. } = &order;
         self.collection.note_request(*id);
         let built = self.try_build(&order, pause).map(|data| {
-            let data = data.encode_to_vec().into();
+            let data = RaftSnapshotData { merge: merge.clone(), ..data }.encode_to_vec().into();
             let mut built = raft::eraftpb::Snapshot { data, ..Default::default() };
             let metadata = built.mut_metadata();
             (metadata.index, metadata.term) = (id.index, id.term);
@@ -256,9 +264,9 @@ pub fn install_snapshot(
     let engine = environment.engine.as_ref();
     let directory = environment.snapshots.directory();
     snapshot::install(directory, id, region, engine)?;
-    let state = RegionLocalState { state: PeerState::Normal.into(), region: Some(region.clone()) };
+    let merge = region_state(engine, region.region_id())?.and_then(|accepted| accepted.merge);
     let mut batch = WriteBatch::new();
-    batch.put(ColumnFamily::Raft, keys::region_state(region.id), state.encode_to_vec());
+    put_region_state(&mut batch, &normal(region, merge));
     batch.delete(ColumnFamily::Raft, keys::snapshot_raft_state(region.id));
     engine.write(batch, Durability::Synced)
 }

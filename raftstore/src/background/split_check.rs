@@ -89,10 +89,15 @@ impl SplitCheck<'_> {
         self.find_keys(true)
     }
 
+    /// Returns the size of the region's live data.
+    pub(super) fn size(&self) -> Result<Extent> {
+        Ok(total_of(&self.measure(self.engine.view().as_ref())?))
+    }
+
     fn find_keys(&self, halve: bool) -> Result<(Vec<Bytes>, Estimate)> {
         let view = self.engine.view();
         let outlines = self.measure(view.as_ref())?;
-        let total = outlines.iter().fold(Extent::default(), |sum, (_, it)| sum + it.total());
+        let total = total_of(&outlines);
         let size = Estimate { extent: total, is_bound: true };
         let config = self.config;
         if !config.is_large(total) && !halve {
@@ -173,6 +178,10 @@ impl SplitCheck<'_> {
         }
         Ok(keys)
     }
+}
+
+fn total_of(outlines: &[(Map, Outline)]) -> Extent {
+    outlines.iter().fold(Extent::default(), |sum, (_, outline)| sum + outline.total())
 }
 
 /// Returns an upper bound on the size of a region that takes `occupied` bytes in the engine.

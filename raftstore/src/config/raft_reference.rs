@@ -35,6 +35,7 @@ impl RaftConfig {
             knob("log-gc-count-max", &default.log_gc_count_max, LOG_GC_COUNT),
             size("log-gc-size-max", default.log_gc_size_max, LOG_GC_SIZE),
             size("split-check-size", default.split_check_size, SPLIT_CHECK),
+            size("measure-bytes-per-second", default.measure_bytes_per_second, MEASURE),
             size("split-size", default.split_size, SPLIT),
             size("region-size-max", default.region_size_max, REGION_SIZE),
             knob("split-keys", &default.split_keys, SPLIT_KEYS),
@@ -91,6 +92,8 @@ const LOG_GC_COUNT: &str = "Number of entries at which the log is truncated even
 const LOG_GC_SIZE: &str = "The same limit in bytes. Below the size of a region, the snapshot costs more than the \
     entries would have.";
 const SPLIT_CHECK: &str = "Bytes written to a region before its size is checked again.";
+const MEASURE: &str = "How fast regions are read to learn their size after a start, a split or deletes. Only measured \
+    regions are merged; 0 measures none.";
 const SPLIT: &str = "Target size of the parts when a region is split.";
 const REGION_SIZE: &str = "Size above which a region is split. The size of a large region is estimated from samples, \
     to within a few percent. At least `split-size`.";

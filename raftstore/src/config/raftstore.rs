@@ -56,6 +56,8 @@ pub struct RaftConfig {
     pub log_gc_size_max: ByteSize,
     /// Bytes written to a region between split checks.
     pub split_check_size: ByteSize,
+    /// Bytes of regions that are measured per second, to find small ones; 0 measures none.
+    pub measure_bytes_per_second: ByteSize,
     /// Target size of the parts of a split.
     pub split_size: ByteSize,
     /// Size above which a region is split.
@@ -123,6 +125,7 @@ impl Default for RaftConfig {
             log_gc_count_max: 72_000,
             log_gc_size_max: ByteSize::mib(72),
             split_check_size: ByteSize::mib(6),
+            measure_bytes_per_second: ByteSize::mib(16),
             split_size: ByteSize::mib(96),
             region_size_max: ByteSize::mib(144),
             split_keys: 960_000,

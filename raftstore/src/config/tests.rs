@@ -161,7 +161,8 @@ fn every_number_has_limits_and_is_0_only_where_that_means_something() {
     assert_eq!(zero, ["batch-compression-threshold"]);
     let [most, zero] = unlimited(RaftConfig::SECTION, RaftConfig::problems);
     // These only control how much existing data is batched, cached or waited for.
-    let free = ["apply-size-max", "entry-cache-size", "split-check-size"];
+    let free =
+        ["apply-size-max", "entry-cache-size", "measure-bytes-per-second", "split-check-size"];
     assert_eq!(most, free);
     let off = [
         "apply-workers",

@@ -33,9 +33,10 @@ use super::disk::{Disk, Reserve};
 use super::files;
 use super::log::LogEngine;
 use crate::config::{RaftEngineConfig, RocksConfig};
-use crate::{Error, Result};
+use crate::{Error, Result, format};
 
-pub use manifest::{FORMAT_VERSION, Manifest};
+pub use manifest::Manifest;
+pub use owner::owner_of;
 
 mod manifest;
 mod migrate;
@@ -195,6 +196,27 @@ impl DataDirectory {
         self.replace_manifest(manifest)
     }
 
+    /// Records that the directory may hold `format` from now on, so that older programs refuse it. Never lowers it.
+    pub fn raise_format(&self, format: u32) -> Result<()> {
+        let manifest = self.manifest();
+        match (manifest.format + 1..=format::NEWEST).contains(&format) {
+            true => self.replace_manifest(Manifest { format, ..manifest }),
+            false => Ok(()),
+        }
+    }
+
+    /// Deletes all data of a store whose replicas were removed from their regions. It joins as a new store at its next
+    /// start. Until the last step the directory is refused as damaged, and still names its owner.
+    pub fn wipe(path: &Path, purpose: Purpose) -> Result<()> {
+        let _lock = lock(path)?;
+        let removed = files::remove_file(&path.join("data/CURRENT"))
+            .and_then(|()| files::remove_directory(&path.join("raft")))
+            .and_then(|()| files::remove_directory(&path.join("snapshots")));
+        removed.map_err(|error| failed(path, error))?;
+        // The next `open` discards the rest of `data/`.
+        write_first_manifest(path, purpose).map(drop)
+    }
+
     /// Opens the raft log in the configured engine, first migrating it from the other one if needed. Only for
     /// replicated stores.
     pub fn open_log(
@@ -297,8 +319,13 @@ fn begin(path: &Path, purpose: Purpose) -> Result<Manifest> {
         );
         return Err(mismatch(path, reason));
     }
+    write_first_manifest(path, purpose)
+}
+
+fn write_first_manifest(path: &Path, purpose: Purpose) -> Result<Manifest> {
     let Purpose { kind, mode, log } = purpose;
-    let manifest = Manifest { kind, mode, log, identity: Identity::default() };
+    let manifest =
+        Manifest { format: format::FIRST, kind, mode, log, identity: Identity::default() };
     write_manifest(path, &manifest)?;
     Ok(manifest)
 }
@@ -327,7 +354,7 @@ fn check_purpose(path: &Path, manifest: &Manifest, purpose: Purpose) -> Result<(
 /// file. Without an identity nothing was ever acknowledged, so leftovers of an interrupted first start are discarded.
 fn prepare_data(path: &Path, manifest: &Manifest) -> Result<()> {
     let data = path.join("data");
-    if data.join("CURRENT").exists() {
+    if data.join("CURRENT").try_exists().map_err(|error| failed(&data, error))? {
         return Ok(());
     }
     if manifest.identity == Identity::default() {

@@ -11,9 +11,10 @@
 //! A replica may also have missed its own removal. If it has had no leader for long, it asks its peers whether it is
 //! still a member. Eventually it asks the scheduler, because all the stores it knows may be gone.
 
-use prost::Message as _;
+use std::sync::Arc;
+
 use skerry_proto::metapb;
-use skerry_proto::raft_serverpb::{ExtraMessageType, PeerState, RegionLocalState};
+use skerry_proto::raft_serverpb::ExtraMessageType;
 use skerry_proto::types::PeerId;
 use slog::info;
 
@@ -25,6 +26,7 @@ use crate::engine::{ColumnFamily, WriteBatch};
 use crate::keys;
 use crate::message::{ApplyMessage, BackgroundTask, LogTask};
 use crate::planted::planted;
+use crate::state::{gone, put_new_region, put_region_state, tombstone};
 
 /// How many times a replica asks its peers about its membership before it asks the scheduler.
 const PEER_CHECKS_MAX: u64 = 3;
@@ -39,6 +41,17 @@ pub(super) enum Lifecycle {
     Ending { applier_stopped: bool },
     Destroying,
     Destroyed,
+}
+
+/// What a replica leaves behind, apart from its tombstone.
+#[derive(Debug, Default)]
+pub(super) struct Legacy {
+    /// Whether the whole region no longer exists, so that its other replicas must end too.
+    pub(super) is_region_gone: bool,
+    /// New regions that keep parts of its data ([`super::replace`]).
+    pub(super) successors: Vec<Arc<metapb::Region>>,
+    /// Written together with them.
+    pub(super) writes: WriteBatch,
 }
 
 impl Peer {
@@ -113,14 +126,14 @@ impl Peer {
         }
         self.life = Lifecycle::Destroying;
         let region_id = self.region_id();
-        let mut region = metapb::Region::clone(self.region());
-        if region.peer_by_id(self.peer.peer_id()).is_none() {
-            region.peers.push(self.peer);
-        }
-        let state = RegionLocalState { state: PeerState::Tombstone.into(), region: Some(region) };
+        let state = match self.legacy.is_region_gone {
+            true => gone(self.region()),
+            false => tombstone(self.region(), self.peer),
+        };
         let (raft, id) = (ColumnFamily::Raft, region_id.get());
-        let mut batch = WriteBatch::new();
-        batch.put(raft, keys::region_state(id), state.encode_to_vec());
+        let mut batch = std::mem::take(&mut self.legacy.writes);
+        self.legacy.successors.iter().for_each(|region| put_new_region(&mut batch, region));
+        put_region_state(&mut batch, &state);
         planted!(TombstoneForgotten, batch = super::planted::delete_state(id));
         batch.delete(raft, keys::apply_state(id));
         batch.delete(raft, keys::snapshot_raft_state(id));
@@ -155,6 +168,11 @@ impl Peer {
         let mut meta = self.environment.meta.lock().expect("no holder panics");
         let held = meta.region(self.region_id()).cloned();
         meta.remove(self.region_id(), self.peer.peer_id());
+        // Under the same lock, so that no clean-up takes their data for a leftover.
+        for region in std::mem::take(&mut self.legacy.successors) {
+            meta.set_region(region.clone(), region.peers[0].peer_id());
+            effects.workers.push(super::replace::start(region));
+        }
         drop(meta);
         if let Some(region) = held {
             effects.background.push(BackgroundTask::CleanRange { range: region.bounds().into() });

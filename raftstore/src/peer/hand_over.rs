@@ -50,7 +50,7 @@ impl Peer {
         }
     }
 
-    fn hand_over(&mut self, candidates: &[metapb::Peer], reason: &'static str) -> bool {
+    pub(super) fn hand_over(&mut self, candidates: &[metapb::Peer], reason: &'static str) -> bool {
         let Some(transferee) = self.best_transferee(candidates) else { return false };
         info!(self.environment.logger, "transferring leadership"; "region" => %self.region(), "to" => %transferee,
             "reason" => reason);

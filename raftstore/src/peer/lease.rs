@@ -59,6 +59,7 @@ impl Peer {
         if !self.is_leader()
             || !self.environment.config.lease_reads
             || self.is_splitting()
+            || !self.may_serve_reads()
             || self.applied_term != self.raft_group.raft.term
         {
             return;
@@ -93,7 +94,7 @@ impl Peer {
     /// Publishes the leader's current region, term and applied index to reader threads.
     pub(super) fn update_delegate(&mut self) {
         let term = self.raft_group.raft.term;
-        if !self.is_leader() || self.applied_term != term {
+        if !self.is_leader() || self.applied_term != term || !self.may_serve_reads() {
             return;
         }
         let region = self.region().clone();

@@ -79,9 +79,9 @@ use skerry_proto::types::RegionId;
 
 use super::cache::EntryCache;
 use crate::Result;
+use crate::damage::fail;
 use crate::engine::log::{LogEngine, LogOperation};
 use crate::state::{damaged, hard_state, local_state};
-use crate::time::fatal;
 
 /// The raft log and hard state of one replica.
 pub(super) struct ReplicaLog {
@@ -296,7 +296,7 @@ impl ReplicaLog {
         let mut entries = Vec::new();
         if low < cached {
             let read = self.engine.entries(self.region_id.get(), low, high.min(cached), bytes_max);
-            entries = read.unwrap_or_else(|error| fatal(&error.to_string()));
+            entries = read.unwrap_or_else(|error| fail(&error));
         }
         let mut bytes: usize = entries.iter().map(entry_bytes).sum();
         for index in low.max(cached)..high {
@@ -318,7 +318,7 @@ impl ReplicaLog {
         if index == self.last_index {
             return self.last_term;
         }
-        self.look_up_term(index).unwrap_or_else(|error| fatal(&error.to_string()))
+        self.look_up_term(index).unwrap_or_else(|error| fail(&error))
     }
 
     fn look_up_term(&self, index: u64) -> Result<u64> {

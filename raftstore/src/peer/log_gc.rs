@@ -140,6 +140,10 @@ impl Peer {
 
     /// Proposes to truncate the log up to and including `index`.
     pub(super) fn propose_compaction(&mut self, index: u64, reply: Option<Reply<AdminDone>>) {
+        if self.is_frozen() {
+            // Frozen followers take no snapshots, so they need the log.
+            return Waiters::Admin(reply).refuse(Refusal::Busy("the region is being merged"));
+        }
         let store = self.raft_group.store();
         let allowed = store.log.truncated().index + 1..=self.applied.applied_index;
         if !allowed.contains(&index) {

@@ -13,6 +13,7 @@
 //! (`urgent`).
 //!
 //! Reads that the lease does not cover take a round of heartbeats (`read`). Idle replicas hibernate (`sleep`).
+//! Regions are divided (`split`), joined (`merge`) and moved (`membership`).
 //!
 //! **Invariants.**
 //!
@@ -29,9 +30,9 @@ use std::time::Duration;
 
 use raft::eraftpb::{HardState, Message};
 use raft::{RawNode, StateRole};
-use skerry_proto::metapb;
 use skerry_proto::raft_serverpb::{RaftApplyState, RaftMessage};
 use skerry_proto::types::{PeerId, RegionId, Term};
+use skerry_proto::{mergepb, metapb};
 use slog::{Drain as _, Level, LevelFilter, Logger, debug, info};
 
 use self::cache::EntryCache;
@@ -63,11 +64,14 @@ mod lease;
 mod log;
 mod log_gc;
 mod log_size;
+mod measure;
 mod membership;
+mod merge;
 mod planted;
 mod propose;
 mod read;
 mod ready;
+mod replace;
 mod report;
 mod sleep;
 mod snapshot;
@@ -115,6 +119,9 @@ pub struct Peer {
     /// An accepted snapshot that is not in the data engine yet.
     installing: Option<snapshot::Installing>,
     life: Lifecycle,
+    /// What the replica leaves behind when it is destroyed.
+    legacy: destroy::Legacy,
+    merge: merge::Merge,
     role: StateRole,
     term: u64,
     /// Remaining ticks in which vote requests are ignored, to honour a leader's lease from before a restart.
@@ -139,6 +146,7 @@ pub struct Peer {
     unchecked: Extent,
     /// The region's size.
     size: Estimate,
+    measuring: measure::Measuring,
     /// Data written since the last report.
     unreported: Extent,
     /// Data read since the last report. Shared with reader threads.
@@ -175,6 +183,8 @@ pub struct PeerStatus {
     /// End of its lease on the store's clock.
     pub lease: Option<Duration>,
     pub is_asleep: bool,
+    /// The merge step that is stored with the region.
+    pub merge: Option<mergepb::Step>,
 }
 
 impl Peer {
@@ -217,6 +227,8 @@ impl Peer {
             deferred_transfer: None,
             installing: None,
             life: Lifecycle::Alive,
+            legacy: destroy::Legacy::default(),
+            merge: merge::Merge::default(),
             role: StateRole::Follower,
             term: raft_group.raft.term,
             no_vote_ticks,
@@ -230,6 +242,7 @@ impl Peer {
             reported_unhealthy: Vec::new(),
             unchecked: Extent::default(),
             size: new.origin.estimate(),
+            measuring: measure::Measuring::default(),
             unreported: Extent::default(),
             read_tally: Arc::default(),
             reported_at: environment.clock.monotonic(),
@@ -237,6 +250,7 @@ impl Peer {
             raft_group,
         };
         peer.pin_election_timeout();
+        peer.set_merge(new.merge.clone());
         peer.register(effects);
         debug!(environment.logger, "replica started"; "region" => %new.region, "peer" => %new.peer,
             "applied" => applied.applied_index, "origin" => ?new.origin);
@@ -287,6 +301,7 @@ impl Peer {
             is_ending: self.is_ending(),
             lease: self.lease.until(),
             is_asleep: self.is_asleep(),
+            merge: self.merge.step.clone(),
         }
     }
 
@@ -328,7 +343,7 @@ impl Peer {
         if applied.removed {
             return self.applier_stopped(effects);
         }
-        let Applied { state, term, proposed_at, changes, written, .. } = applied;
+        let Applied { state, term, proposed_at, changes, written, has_deletes, .. } = applied;
         self.applied = state;
         self.applied_term = term;
         for change in changes {
@@ -343,20 +358,24 @@ impl Peer {
         self.update_delegate();
         self.step_held_back();
         self.serve_reads();
+        self.measuring.has_deletes |= has_deletes;
         self.check_size(written, effects);
         self.step_deferred_transfer(effects);
     }
 
-    /// Adopts an applied change. Even a dying replica handles splits, because the children already exist on disk.
+    /// Adopts an applied change. Even a dying replica handles splits and merges, because they are already on disk.
     fn follow(&mut self, change: Change, effects: &mut Effects) {
         match change {
             Change::Peers { region, change } if self.is_active() => {
+                self.set_merge(None);
                 self.peers_changed(region, &change, effects);
             }
             Change::Peers { .. } => {}
             Change::Split { region, children, gone } => {
+                self.set_merge(None);
                 self.was_split(region, &children, &gone, effects);
             }
+            Change::Merge { region, step } => self.merge_applied(region, step, effects),
             Change::Compacted { first } => {
                 let truncated = self.applied.truncated_state.unwrap_or_default();
                 self.raft_group.mut_store().truncate(truncated);
@@ -375,6 +394,7 @@ impl Peer {
             serial: self.serial,
             peer: self.peer,
             region: self.region().clone(),
+            merge: self.merge.step.clone(),
             state: self.applied,
             term: self.applied_term,
         })));

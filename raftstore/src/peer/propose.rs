@@ -25,6 +25,7 @@ use crate::effects::Effects;
 use crate::engine::{ColumnFamily, Operation, WriteBatch};
 use crate::keys;
 use crate::message::{AdminDone, Proposal, RequestContext, Waiters, Written};
+use crate::planted::planted;
 use crate::reply::{Refusal, Reply};
 
 /// The approximate overhead of an entry.
@@ -76,6 +77,11 @@ impl Peer {
         check_context(self, context)?;
         if !self.is_leader() {
             return Err(self.not_leader());
+        }
+        let is_frozen = self.is_frozen();
+        planted!(FrozenTakesWrites, let is_frozen = false);
+        if is_frozen {
+            return Err(self.refusal_of_frozen());
         }
         let region = self.region();
         if context.epoch.version != region.epoch().version {
@@ -202,6 +208,7 @@ impl Peer {
             admin_request::Command::ChangePeerV2(request) => {
                 self.propose_membership(&context.epoch, request, reply);
             }
+            admin_request::Command::Merge(step) => self.begin_merge(&context.epoch, step, reply),
         }
     }
 
@@ -211,8 +218,14 @@ impl Peer {
         RaftCmdRequest { header, requests: Vec::new(), admin_request }.encode_to_vec()
     }
 
-    /// Allows a region change only if the applied region is known to be the latest.
+    /// Allows a region change only if the applied region is known to be the latest, and no merge forbids it.
     pub(super) fn check_change(&self) -> std::result::Result<(), Refusal> {
+        self.check_up_to_date()?;
+        self.check_not_merging()
+    }
+
+    /// Checks that the log holds no region change that is not applied yet.
+    pub(super) fn check_up_to_date(&self) -> std::result::Result<(), Refusal> {
         if self.applied_term != self.raft_group.raft.term {
             return Err(Refusal::Busy("the leader has not applied an entry of its term yet"));
         }

@@ -127,6 +127,9 @@ impl Peer {
         if !self.is_initialised() || self.installing.is_some() {
             return Err(Refusal::RegionNotFound(self.region_id()));
         }
+        if !self.may_serve_reads() {
+            return Err(self.refusal_of_frozen());
+        }
         match context.epoch.version == self.region().epoch().version {
             true => Ok(()),
             false => Err(epoch_not_match(self.region())),

@@ -54,6 +54,8 @@ impl Unpersisted {
 impl Peer {
     /// Turns raft's pending work into effects. Called once per worker round, after the round's messages.
     pub fn ready(&mut self, effects: &mut Effects) {
+        // First, because an absorbed replica must acknowledge nothing more.
+        self.drive_merge(effects);
         // A dying replica must not use raft, and one that is installing a snapshot has no data to apply entries to.
         if !self.is_active() || self.installing.is_some() {
             return;
@@ -280,6 +282,7 @@ impl Peer {
             region_epoch: Some(self.epoch_for(to_peer.peer_id())),
             start_key,
             end_key,
+            merge_version: self.merge_version(),
             ..RaftMessage::default()
         });
     }
@@ -292,16 +295,26 @@ impl Peer {
         rest: Option<Rest>,
         effects: &mut Effects,
     ) {
+        let extra = ExtraMessage { r#type: kind.into(), rest, ..ExtraMessage::default() };
+        self.send_beside_raft(to, extra, effects);
+    }
+
+    pub(super) fn send_beside_raft(
+        &self,
+        to: metapb::Peer,
+        extra: ExtraMessage,
+        effects: &mut Effects,
+    ) {
         if to.id == INVALID_ID {
             return;
         }
-        let extra = ExtraMessage { r#type: kind.into(), rest, ..ExtraMessage::default() };
         effects.send.push(RaftMessage {
             region_id: self.region().id,
             from_peer: Some(self.peer),
             to_peer: Some(to),
             region_epoch: Some(self.epoch_for(to.peer_id())),
             extra_msg: Some(extra),
+            merge_version: self.merge_version(),
             ..RaftMessage::default()
         });
     }

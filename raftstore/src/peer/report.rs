@@ -31,6 +31,7 @@ impl Peer {
         if self.ticks.is_multiple_of(usual) {
             // The scheduler may have missed an earlier split request.
             self.check_split_if_large(effects);
+            self.measure_if_due(effects);
         }
     }
 
@@ -56,7 +57,7 @@ impl Peer {
             term: self.raft_group.raft.term,
             pending,
             down,
-            size: self.size.extent,
+            size: self.size,
             written: std::mem::take(&mut self.unreported),
             read: self.read_tally.take(),
             interval: std::mem::replace(&mut self.reported_at, now)..now,

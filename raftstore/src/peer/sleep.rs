@@ -114,6 +114,7 @@ impl Peer {
             self.report(effects);
             self.check_split_if_large(effects);
         }
+        self.measure_if_due(effects);
         self.sleep.sweeps >= SWEEPS_MAX
     }
 
@@ -227,6 +228,7 @@ impl Peer {
             && (log.committed, self.applied.applied_index) == (last, last)
             // Everything below times out by ticks, which stop during sleep.
             && self.no_vote_ticks == 0
+            && !self.is_frozen()
             && self.deferred_transfer.is_none()
             && self.proposals.is_empty()
             && self.writes.is_empty()

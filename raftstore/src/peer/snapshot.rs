@@ -18,11 +18,11 @@ use std::sync::Arc;
 use prost::Message as _;
 use raft::eraftpb::Message;
 use raft::{Ready, SnapshotStatus};
-use skerry_proto::metapb;
 use skerry_proto::raft_serverpb::{
     PeerState, RaftApplyState, RaftSnapshotData, RaftTruncatedState, RegionLocalState,
 };
 use skerry_proto::types::PeerId;
+use skerry_proto::{mergepb, metapb};
 use slog::{info, warn};
 
 use super::Peer;
@@ -34,7 +34,7 @@ use crate::keys;
 use crate::message::{ApplyMessage, BackgroundTask, StoreMessage, WorkerMessage};
 use crate::planted::planted;
 use crate::snapshot::{Side, SnapshotId};
-use crate::state::local_state;
+use crate::state::{gone, local_state, normal, put_region_state};
 
 /// An accepted snapshot on its way into the data engine.
 #[derive(Debug)]
@@ -43,6 +43,7 @@ pub(super) struct Installing {
     task: u64,
     id: SnapshotId,
     region: Arc<metapb::Region>,
+    merge: Option<mergepb::Step>,
     state: RaftApplyState,
 }
 
@@ -115,6 +116,10 @@ impl Peer {
         if !names_us || region.id != self.region().id || is_under_way {
             return false;
         }
+        if region.epoch().version <= self.region().epoch().version && self.may_be_absorbed_here() {
+            // The target could take over the range, and write to it, in the middle of the installation.
+            return false;
+        }
         let mut meta = self.environment.meta.lock().expect("no holder panics");
         let region_id = self.region_id();
         let is_born = meta.region(region_id).is_some() || meta.reserved_child(region_id).is_some();
@@ -122,7 +127,7 @@ impl Peer {
             // A split applied here has created the region, and its replica is about to replace this one.
             return false;
         }
-        let conflict = meta.conflict(&region.bounds(), region.region_id());
+        let conflict = meta.snapshot_conflict(&region);
         planted!(SnapshotOverRegion, let conflict = None);
         if let Some(other) = conflict {
             drop(meta);
@@ -178,18 +183,20 @@ impl Peer {
             storage.restore(region.clone(), RaftTruncatedState { index, term }, ready.hs());
         let raft_state = local_state(storage.log.hard_state(), index);
         let mut batch = WriteBatch::new();
-        let local = RegionLocalState {
-            state: PeerState::Applying.into(),
-            region: Some(metapb::Region::clone(&region)),
-        };
+        let applying = PeerState::Applying.into();
+        let local = RegionLocalState { state: applying, ..normal(&region, data.merge.clone()) };
+        put_region_state(&mut batch, &local);
+        // The snapshot overwrites a neighbour that was absorbed meanwhile, so that must never start again.
+        let absorbed = self.environment.meta.lock().expect("no holder panics").absorbed_by(&region);
+        planted!(SourceSurvivesSnapshot, let absorbed = None);
+        absorbed.iter().for_each(|source| put_region_state(&mut batch, &gone(source)));
         let raft = ColumnFamily::Raft;
-        batch.put(raft, keys::region_state(region.id), local.encode_to_vec());
         batch.put(raft, keys::apply_state(region.id), state.encode_to_vec());
         batch.put(raft, keys::snapshot_raft_state(region.id), raft_state.encode_to_vec());
         let id = SnapshotId { region_id: region.id, term, index };
         self.drop_delegate();
         self.leave_proposals_to_snapshot(index);
-        self.installing = Some(Installing { task, id, region, state });
+        self.installing = Some(Installing { task, id, region, merge: data.merge, state });
         (operations, Some(batch))
     }
 
@@ -218,17 +225,18 @@ impl Peer {
     /// Step 5. Resumes the replica from the snapshot's state.
     pub fn snapshot_installed(&mut self, effects: &mut Effects) {
         let installing = self.installing.take().expect("an installation was in progress");
-        let Installing { region, state, .. } = installing;
+        let Installing { region, merge, state, .. } = installing;
         info!(self.environment.logger, "snapshot installed"; "region" => %region, "index" => state.applied_index);
         let mut meta = self.environment.meta.lock().expect("no holder panics");
         let former = meta.region(region.region_id()).cloned();
         meta.release_snapshot(region.region_id());
-        meta.set_region(region.clone(), self.peer.peer_id());
+        let absorbed = meta.grow(region.clone(), self.peer.peer_id());
         drop(meta);
         // The region may have shrunk. Clear the parts of its old range that no region here owns.
-        if let Some(former) = former {
+        for former in former.iter().chain(&absorbed) {
             effects.background.push(BackgroundTask::CleanRange { range: former.bounds().into() });
         }
+        self.set_merge(merge);
         self.applied = state;
         self.applied_term = state.commit_term;
         self.size = Estimate::default();

@@ -81,6 +81,7 @@ impl Peer {
                 region: child.clone(),
                 peer,
                 origin: Origin::Split { campaign, extent },
+                merge: None,
                 messages: Vec::new(),
             })));
         }

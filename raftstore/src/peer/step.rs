@@ -37,8 +37,9 @@ impl Peer {
         }
         // Any message shows that the sender is alive, even one that is dropped below.
         self.note_sender(from);
+        self.note_merge_version(from, envelope.merge_version);
         if let Some(extra) = &envelope.extra_msg {
-            self.step_extra(from, extra);
+            self.step_extra(from, extra, epoch_of(&envelope));
             return Ok(());
         }
         let Ok(message) = Message::parse_from_bytes(&envelope.message) else {
@@ -67,7 +68,11 @@ impl Peer {
             self.refuse_message("it claims to come from this replica");
             return false;
         }
-        let epoch = envelope.region_epoch.unwrap_or_default();
+        if envelope.is_tombstone && envelope.is_region_gone {
+            self.region_is_gone(from, effects);
+            return false;
+        }
+        let epoch = epoch_of(envelope);
         if to.id > self.peer.id {
             // Peer ids only grow and a store has one replica per region, so this one must have been removed.
             self.end("a newer replica replaces it", effects);
@@ -124,11 +129,14 @@ impl Peer {
     }
 
     /// Handles a message that is not part of raft. Some only serve to wake the replica, which has already happened.
-    fn step_extra(&mut self, from: metapb::Peer, extra: &ExtraMessage) {
+    fn step_extra(&mut self, from: metapb::Peer, extra: &ExtraMessage, epoch: metapb::RegionEpoch) {
         let rest = extra.rest.unwrap_or_default();
         match extra.r#type() {
             ExtraMessageType::MsgHibernateRequest => self.note_sleep_request(from, rest),
             ExtraMessageType::MsgHibernateResponse => self.note_sleep_response(from, &rest),
+            ExtraMessageType::MsgMerge => {
+                self.decide_merge(epoch, extra.merge.clone().unwrap_or_default())
+            }
             // The sender asks whether it is still a member. It is, so there is no reply: its leader will reach it.
             ExtraMessageType::MsgCheckStalePeer => {
                 debug!(self.environment.logger, "received a stale-peer check"; "from" => %from);
@@ -247,6 +255,10 @@ impl Peer {
             self.raft_group.report_unreachable(to);
         }
     }
+}
+
+fn epoch_of(envelope: &RaftMessage) -> metapb::RegionEpoch {
+    envelope.region_epoch.unwrap_or_default()
 }
 
 /// Builds the reply that notifies a replica of its removal, with the newer `epoch` as evidence.

@@ -157,6 +157,7 @@ pub(super) fn list(region: &metapb::Region, tables: &[Table]) -> RaftSnapshotDat
         file_size: tables.iter().map(|table| table.size).sum(),
         version: VERSION,
         meta: Some(meta),
+        merge: None,
     }
 }
 

@@ -10,7 +10,6 @@
 
 use std::sync::Arc;
 
-use prost::Message as _;
 use protobuf::Message as _;
 use raft::eraftpb::{Message, MessageType};
 use skerry_proto::metapb;
@@ -21,11 +20,10 @@ use slog::debug;
 
 use crate::Result;
 use crate::effects::Effects;
-use crate::engine::ColumnFamily;
 use crate::environment::Environment;
-use crate::keys;
 use crate::message::{NewPeer, Origin, StoreMessage, WorkerMessage};
 use crate::peer::tombstone_for;
+use crate::state::region_state;
 
 pub(super) struct StoreActor {
     environment: Environment,
@@ -61,16 +59,12 @@ impl StoreActor {
 
     fn unknown(&mut self, message: RaftMessage, effects: &mut Effects) -> Result<()> {
         let (Some(from), Some(to)) = (message.from_peer, message.to_peer) else { return Ok(()) };
-        let stored = self
-            .environment
-            .engine
-            .get(ColumnFamily::Raft, &keys::region_state(message.region_id))?;
-        if let Some(stored) = stored {
-            let state =
-                RegionLocalState::decode(stored).map_err(|error| crate::Error::Damaged {
-                    what: format!("the state of region {}", message.region_id),
-                    reason: error.to_string(),
-                })?;
+        let region_id = RegionId::new(message.region_id);
+        if let Some(state) = region_state(&*self.environment.engine, region_id)? {
+            if state.is_region_gone {
+                say_gone(&message, from, to, effects);
+                return Ok(());
+            }
             if state.state() != PeerState::Tombstone {
                 self.park_for_child(message);
                 return Ok(());
@@ -152,8 +146,17 @@ impl StoreActor {
             region: Arc::new(region),
             peer: to,
             origin: Origin::Message,
+            merge: None,
             messages: vec![message],
         })));
+    }
+}
+
+/// Replies to a replica of a region that no longer exists.
+fn say_gone(heard: &RaftMessage, from: metapb::Peer, to: metapb::Peer, effects: &mut Effects) {
+    if !heard.is_tombstone {
+        let tombstone = tombstone_for(from, heard, to, metapb::RegionEpoch::default());
+        effects.send.push(RaftMessage { is_region_gone: true, ..tombstone });
     }
 }
 

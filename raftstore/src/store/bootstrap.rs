@@ -14,12 +14,12 @@
 use bytes::Bytes;
 use prost::Message as _;
 use skerry_proto::metapb;
-use skerry_proto::raft_serverpb::{PeerState, RegionLocalState};
+use skerry_proto::raft_serverpb::RegionLocalState;
 
 use crate::engine::log::{LogEngine, LogOperation};
 use crate::engine::{ColumnFamily, Durability, Engine, KeyRange, WriteBatch};
 use crate::keys;
-use crate::state::{INITIAL_INDEX, initial_apply_state, initial_hard_state, local_state};
+use crate::state::{INITIAL_INDEX, initial_hard_state, local_state, put_new_region};
 use crate::{Error, Result};
 
 const RAFT: ColumnFamily = ColumnFamily::Raft;
@@ -56,15 +56,14 @@ pub fn prepare(engine: &dyn Engine, log: &dyn LogEngine, region: &metapb::Region
     write(engine, log, region, batch)
 }
 
-fn write(
+/// Writes a new region together with `batch`.
+pub(super) fn write(
     engine: &dyn Engine,
     log: &dyn LogEngine,
     region: &metapb::Region,
     mut batch: WriteBatch,
 ) -> Result<()> {
-    let local = RegionLocalState { state: PeerState::Normal.into(), region: Some(region.clone()) };
-    batch.put(RAFT, keys::region_state(region.id), local.encode_to_vec());
-    batch.put(RAFT, keys::apply_state(region.id), initial_apply_state().encode_to_vec());
+    put_new_region(&mut batch, region);
     // Write the data engine first, since a restart looks there. A log on its own would never be found or removed.
     engine.write(batch, Durability::Synced)?;
     begin_log(log, region.id)

@@ -59,6 +59,7 @@ mod outbox;
 mod planted;
 mod queues;
 pub mod recover;
+pub mod repair;
 #[cfg(test)]
 mod tests;
 pub mod threads;
@@ -146,6 +147,12 @@ impl Store {
         let workers = found.into_iter().map(|new| WorkerMessage::Create(Box::new(new))).collect();
         store.handle.queues.dispatch(Effects { workers, ..Effects::default() });
         Ok(store)
+    }
+
+    /// Lets damage that the store's threads meet raise the alarm of this process ([`crate::damage`]).
+    pub fn with_alarm(self) -> Store {
+        self.handle.queues.raises_alarm.store(true, std::sync::atomic::Ordering::Relaxed);
+        self
     }
 
     /// The number of actors. They are indexed in the order of the table in the module documentation.

@@ -40,6 +40,8 @@ pub(super) struct Queues {
     pub(super) store: Inbox<StoreMessage>,
     pub(super) background: Inbox<BackgroundTask>,
     pub(super) background_tick_waiting: AtomicBool,
+    /// See [`super::Store::with_alarm`].
+    pub(super) raises_alarm: AtomicBool,
     /// Nothing is ever sent here; it closes when the store stops.
     pub(super) stopping: Receiver<()>,
     pub(super) transport: Arc<dyn Transport>,
@@ -66,6 +68,7 @@ impl Queues {
             store: Inbox::new(from_outside),
             background: Inbox::new(Capacity::INTERNAL),
             background_tick_waiting: AtomicBool::new(false),
+            raises_alarm: AtomicBool::new(false),
             stopping,
             transport: outside.clone(),
             scheduler: outside,

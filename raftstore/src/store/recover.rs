@@ -12,9 +12,9 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use prost::Message as _;
-use skerry_proto::metapb;
 use skerry_proto::raft_serverpb::{PeerState, RaftApplyState, RaftLocalState, RegionLocalState};
 use skerry_proto::types::RegionId;
+use skerry_proto::{mergepb, metapb};
 
 use crate::background::{clean_range, install_snapshot};
 use crate::engine::log::LogOperation;
@@ -22,6 +22,7 @@ use crate::engine::{ColumnFamily, Durability, Engine, KeyRange, WriteBatch};
 use crate::environment::Environment;
 use crate::keys;
 use crate::message::{NewPeer, Origin};
+use crate::planted::planted;
 use crate::snapshot::SnapshotId;
 use crate::state::hard_state;
 use crate::{Error, Result};
@@ -49,9 +50,9 @@ pub fn recover(environment: &Environment) -> Result<Vec<NewPeer>> {
             PeerState::Tombstone => forget(environment, &region)?,
             PeerState::Applying => {
                 install_again(environment, &region)?;
-                found.push(new_peer(environment, region)?);
+                found.push(new_peer(environment, region, state.merge)?);
             }
-            PeerState::Normal => found.push(new_peer(environment, region)?),
+            PeerState::Normal => found.push(new_peer(environment, region, state.merge)?),
         }
     }
     let mut meta = environment.meta.lock().expect("no holder panics");
@@ -64,7 +65,7 @@ pub fn recover(environment: &Environment) -> Result<Vec<NewPeer>> {
     Ok(found)
 }
 
-fn region_states(engine: &dyn Engine) -> Result<Vec<RegionLocalState>> {
+pub(super) fn region_states(engine: &dyn Engine) -> Result<Vec<RegionLocalState>> {
     let (start, end) = keys::region_states();
     let view = engine.view();
     let mut cursor = view.cursor(RAFT, &KeyRange { start, end })?;
@@ -81,13 +82,24 @@ fn region_states(engine: &dyn Engine) -> Result<Vec<RegionLocalState>> {
     Ok(states)
 }
 
-fn new_peer(environment: &Environment, region: metapb::Region) -> Result<NewPeer> {
+fn new_peer(
+    environment: &Environment,
+    region: metapb::Region,
+    merge: Option<mergepb::Step>,
+) -> Result<NewPeer> {
     let own = region.peer_on_store(environment.store_id).copied();
     let peer = own.ok_or_else(|| Error::Damaged {
         what: format!("the state of {}", region.region_id()),
         reason: format!("{region} has no replica on {}", environment.store_id),
     })?;
-    Ok(NewPeer { region: Arc::new(region), peer, origin: Origin::Disk, messages: Vec::new() })
+    planted!(FreezeForgotten, let merge = None);
+    Ok(NewPeer {
+        region: Arc::new(region),
+        peer,
+        origin: Origin::Disk,
+        merge,
+        messages: Vec::new(),
+    })
 }
 
 /// Deletes any apply state and log that a crash left behind after the tombstone was written.

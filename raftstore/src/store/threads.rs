@@ -21,11 +21,11 @@ use super::inbox::Inbox;
 use super::queues::Queues;
 use super::watchdog::Watchdog;
 use super::{Store, worker};
-use crate::apply;
 use crate::background::Background;
 use crate::effects::Effects;
 use crate::outside::{SchedulerClient, Transport};
 use crate::time::{fatal, spawn};
+use crate::{apply, damage};
 
 /// Owns a store's threads, and is used to stop them.
 pub struct RunningStore {
@@ -150,8 +150,9 @@ impl Queues {
     /// Runs one turn of an actor and dispatches its effects.
     fn perform(&self, turn: impl FnOnce(&mut Effects) -> crate::Result<()>) {
         let mut effects = Effects::default();
+        damage::watch_thread(self.raises_alarm.load(Ordering::Relaxed));
         if let Err(error) = turn(&mut effects) {
-            fatal(&error.to_string());
+            damage::fail(&error);
         }
         self.dispatch(effects);
     }

@@ -21,6 +21,7 @@ use std::time::Duration;
 
 use raft::eraftpb::HardState;
 use skerry_proto::raft_serverpb::{RaftApplyState, RaftMessage};
+use skerry_proto::repairpb::Replacement;
 use skerry_proto::types::{RegionId, StoreId};
 use slog::{info, warn};
 
@@ -141,6 +142,11 @@ impl RaftWorker {
                 all.into_iter().for_each(|applied| self.applied(applied, effects));
             }
             WorkerMessage::Create(new) => self.create(*new, effects)?,
+            WorkerMessage::Replace(order) => {
+                if let Some(peer) = self.peer(replaced_region(&order)) {
+                    peer.replace(*order, effects)?;
+                }
+            }
             WorkerMessage::Report { sleepers } => {
                 let reporting =
                     self.peers.values_mut().filter(|peer| sleepers || !peer.is_asleep());
@@ -188,6 +194,16 @@ impl RaftWorker {
             WorkerMessage::SplitKeys { region_id, epoch, keys, size } => {
                 if let Some(peer) = self.peer(region_id) {
                     peer.split_keys_found(epoch, keys, size, effects);
+                }
+            }
+            WorkerMessage::Measured { region, size } => {
+                // A sleeping leader can report without waking.
+                let peer = self.peers.get_mut(&region.region_id());
+                peer.into_iter().for_each(|peer| peer.measured(&region, size, effects));
+            }
+            WorkerMessage::Merge { target, step } => {
+                if let Some(peer) = self.peer(target.region_id()) {
+                    peer.asked_to_merge(target.epoch(), step, effects);
                 }
             }
             _ => unreachable!("handled by the caller"),
@@ -446,6 +462,11 @@ pub(super) fn refuse_command(message: WorkerMessage) {
     }
 }
 
+fn replaced_region(order: &Replacement) -> RegionId {
+    let region = order.replica.as_ref().and_then(|replica| replica.region.as_ref());
+    region.map(|region| region.region_id()).unwrap_or_default()
+}
+
 /// Returns the region a message is for, or `None` if it is not for a single region.
 pub(super) fn region_of(message: &WorkerMessage) -> Option<RegionId> {
     match message {
@@ -457,6 +478,9 @@ pub(super) fn region_of(message: &WorkerMessage) -> Option<RegionId> {
         WorkerMessage::Raft(message) => Some(RegionId::new(message.region_id)),
         WorkerMessage::Command(command) => Some(command.context.region_id),
         WorkerMessage::Create(new) => Some(new.region.region_id()),
+        WorkerMessage::Measured { region, .. } => Some(region.region_id()),
+        WorkerMessage::Merge { target, .. } => Some(target.region_id()),
+        WorkerMessage::Replace(order) => Some(replaced_region(order)),
         WorkerMessage::SnapshotBuilt { region_id, .. }
         | WorkerMessage::SnapshotInstalled { region_id, .. }
         | WorkerMessage::SnapshotSent { region_id, .. }

@@ -9,10 +9,7 @@ use std::path::Path;
 use serde::{Deserialize, Serialize};
 
 use super::{Identity, Kind, LogKind, Mode};
-use crate::{Error, Result};
-
-/// The layout of files below a data directory that this program reads and writes.
-pub const FORMAT_VERSION: i64 = 1;
+use crate::{Error, Result, format};
 
 const HEADER: &str =
     "# What this directory holds. Read at every start of skerry; not to be edited.\n";
@@ -20,6 +17,8 @@ const HEADER: &str =
 /// The content of the file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Manifest {
+    /// The newest format that the directory may hold ([`crate::format`]).
+    pub format: u32,
     /// What kind of process owns the directory.
     pub kind: Kind,
     pub mode: Mode,
@@ -31,7 +30,7 @@ pub struct Manifest {
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case", deny_unknown_fields)]
 struct Lines {
-    format_version: i64,
+    format_version: u32,
     kind: Kind,
     mode: Mode,
     data_engine: DataKind,
@@ -54,7 +53,7 @@ enum DataKind {
 impl Manifest {
     pub(super) fn encode(&self) -> Vec<u8> {
         let lines = Lines {
-            format_version: FORMAT_VERSION,
+            format_version: self.format,
             kind: self.kind,
             mode: self.mode,
             data_engine: DataKind::Rocksdb,
@@ -76,10 +75,13 @@ impl Manifest {
             reason: format!("{reason}; put the file back from a copy of this directory"),
         };
         let text = std::str::from_utf8(bytes).map_err(|_| damaged("it is not text"))?;
-        // Check the version first: later versions may use other checksums and fields.
-        check_version(text, path)?;
         let guarded = text.rfind("checksum = ").map_or(text, |start| &text[..start]);
-        if text.strip_prefix(guarded) != Some(&checksum_line(guarded.as_bytes())) {
+        let is_intact = text.strip_prefix(guarded) == Some(&checksum_line(guarded.as_bytes()));
+        // A later version may have other fields, or do without this checksum. A wrong one means damage.
+        if is_intact || guarded == text {
+            check_version(text, path)?;
+        }
+        if !is_intact {
             return Err(damaged("it was cut short or changed after it was written"));
         }
         let lines: Lines =
@@ -94,21 +96,23 @@ impl Manifest {
             store_id: id(lines.store_id)?,
             api_version: lines.api_version,
         };
-        Ok(Manifest { kind: lines.kind, mode: lines.mode, log: lines.log_engine, identity })
+        let Lines { format_version: format, kind, mode, log_engine: log, .. } = lines;
+        Ok(Manifest { format, kind, mode, log, identity })
     }
 }
 
-/// Refuses other format versions.
+/// Refuses formats that this program does not know.
 fn check_version(text: &str, path: &Path) -> Result<()> {
     let table: Option<toml::Table> = text.parse().ok();
     let version = table.as_ref().and_then(|table| table.get("format-version")?.as_integer());
     match version {
-        Some(FORMAT_VERSION) => Ok(()),
+        Some(known) if (format::FIRST.into()..=format::NEWEST.into()).contains(&known) => Ok(()),
         Some(other) => Err(Error::DirectoryMismatch {
             path: directory_of(path),
             reason: format!(
-                "its format version is {other} and this skerry knows only {FORMAT_VERSION}; start the \
-                 skerry that wrote it, or a newer one"
+                "its format version is {other} and this skerry knows only those up to {}; start the \
+                 skerry that wrote it, or a newer one",
+                format::NEWEST
             ),
         }),
         None => Err(Error::Damaged {
@@ -151,7 +155,8 @@ mod tests {
     fn full() -> Manifest {
         let identity =
             Identity { cluster_id: Some(u64::MAX), store_id: Some(4), api_version: Some(2) };
-        Manifest { kind: Kind::Store, mode: Mode::Replicated, log: LogKind::RaftEngine, identity }
+        let (kind, mode, log) = (Kind::Store, Mode::Replicated, LogKind::RaftEngine);
+        Manifest { format: format::FIRST, kind, mode, log, identity }
     }
 
     #[test]
@@ -184,8 +189,8 @@ mod tests {
         let refused = Manifest::decode(b"format-version = 7\nshape = \"new\"\n", path());
         assert_eq!(
             refused.expect_err("version 7").to_string(),
-            "data cannot be opened: its format version is 7 and this skerry knows only 1; start the \
-             skerry that wrote it, or a newer one"
+            "data cannot be opened: its format version is 7 and this skerry knows only those up to 2; start \
+             the skerry that wrote it, or a newer one"
         );
     }
 

@@ -93,7 +93,11 @@ fn remove(path: &Path) -> Result<()> {
 /// A store that has joined a cluster must have a log. Without it, the store could vote twice in one term.
 fn check_presence(directory: &DataDirectory, kind: LogKind) -> Result<()> {
     let path = directory.log_path(kind);
-    let is_empty = std::fs::read_dir(&path).map_or(true, |mut entries| entries.next().is_none());
+    let is_empty = match std::fs::read_dir(&path) {
+        Ok(mut entries) => entries.next().is_none(),
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => true,
+        Err(error) => return Err(failed(&path, error)),
+    };
     if directory.manifest().identity == Identity::default() || !is_empty {
         return Ok(());
     }

@@ -34,9 +34,11 @@ pub(super) fn check(directory: &Path, identity: &Identity) -> Result<()> {
     let mut is_missing = false;
     for part in PARTS.map(|part| directory.join(part)).iter().filter(|part| part.exists()) {
         let file = part.join(OWNER);
-        match fs::read_to_string(&file) {
-            Ok(found) if found == line => {}
+        match fs::read(&file) {
+            Ok(found) if found == line.as_bytes() => {}
+            Ok(found) if is_garbled(&found, &line) => is_missing = true,
             Ok(found) => {
+                let found = String::from_utf8_lossy(&found);
                 let (found, line) = (found.trim_end(), line.trim_end());
                 let reason = format!(
                     "{} says {found:?} and the manifest {line:?}: it was put here from another directory; put \
@@ -50,6 +52,27 @@ pub(super) fn check(directory: &Path, identity: &Identity) -> Result<()> {
         }
     }
     if is_missing { write(directory, identity) } else { Ok(()) }
+}
+
+/// Whether `found` is `line` with one damaged byte, and names no other store of the cluster.
+fn is_garbled(found: &[u8], line: &str) -> bool {
+    let differences = found.iter().zip(line.bytes()).filter(|(found, wanted)| **found != *wanted);
+    let store_in = |bytes: &[u8]| parse(bytes).map(|(_, store)| store);
+    let is_own = store_in(found).is_none_or(|store| Some(store) == store_in(line.as_bytes()));
+    found.len() == line.len() && differences.count() == 1 && is_own
+}
+
+/// Returns the cluster id and store id that the subdirectories agree on. Works even if the manifest is damaged.
+pub fn owner_of(directory: &Path) -> Option<(u64, u64)> {
+    let read = |part: &&str| parse(&fs::read(directory.join(part).join(OWNER)).ok()?);
+    let mut named = PARTS.iter().filter_map(read);
+    named.next().filter(|first| named.all(|other| other == *first))
+}
+
+fn parse(line: &[u8]) -> Option<(u64, u64)> {
+    let ids = std::str::from_utf8(line).ok()?.strip_prefix("store ")?.strip_suffix('\n')?;
+    let (store, cluster) = ids.split_once(" of cluster ")?;
+    cluster.parse().ok().zip(store.parse().ok())
 }
 
 /// The file's contents, or `None` until the store has an id.

@@ -321,6 +321,10 @@ fn a_part_of_another_stores_directory_is_refused() {
         fs::rename(own.join(part), other.join(part)).expect("moves back");
         fs::rename(root.path().join("aside"), own.join(part)).expect("moves back");
     }
+    // One damaged byte that names no other store is mended.
+    fs::write(own.join("data/skerry-owner"), "stoRe 4 of cluster 71\n").expect("write");
+    DataDirectory::open(&own, purpose).expect("its own");
+    assert_eq!(owner_of(&own), Some((71, 4)));
     // A directory that predates owner files gets them.
     fs::remove_file(own.join("data/skerry-owner")).expect("removes");
     DataDirectory::open(&own, purpose).expect("its own");

@@ -28,6 +28,7 @@ use rocksdb::{
     WriteOptions,
 };
 
+pub use self::damaged_table::DamagedTable;
 pub use self::expiry::RawExpiry;
 pub use self::statistics::{FamilyStatistics, Statistics};
 use self::view::{OpenViews, RocksView, WhenDamaged, get, handle};
@@ -39,6 +40,7 @@ use crate::config::RocksConfig;
 use crate::engine::disk::Disk;
 use crate::{Error, Result};
 
+mod damaged_table;
 mod expiry;
 mod options;
 mod reclaim;

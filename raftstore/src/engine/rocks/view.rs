@@ -13,6 +13,7 @@ use bytes::Bytes;
 use rocksdb::{ColumnFamily as Handle, DB, DBRawIterator, ReadOptions, Snapshot};
 use self_cell::self_cell;
 
+use crate::damage::raise_alarm;
 use crate::engine::{ColumnFamily, Cursor, KeyRange, View};
 use crate::time::fatal;
 use crate::{Error, Result};
@@ -34,6 +35,7 @@ impl WhenDamaged {
     fn judge(self, operation: &'static str, path: &Path, error: rocksdb::Error) -> Error {
         let error = Error::engine(operation, path, error);
         if self == WhenDamaged::Terminate && matches!(error, Error::Damaged { .. }) {
+            raise_alarm(&error);
             fatal(&format!("{error}; let the cluster replace this store by a new one"));
         }
         error

@@ -68,6 +68,7 @@ fn regions_that_wait_for_credit_get_it_in_turn_however_busy_each_is() {
 fn order(cluster: &mut Cluster, ago: u64) -> SnapshotOrder {
     let (_, leader) = cluster.leader(1);
     SnapshotOrder {
+        merge: None,
         serial: PeerSerial(0),
         id: SnapshotId { region_id: 1, term: leader.term, index: leader.applied - ago },
         region: leader.region,

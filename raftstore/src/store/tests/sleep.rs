@@ -229,6 +229,8 @@ fn a_new_scheduler_hears_of_sleepers_and_the_same_one_of_those_who_are_awake() {
 fn a_sleeping_leader_reports_every_five_minutes_and_wakes_nobody_for_it() {
     let mut cluster = Cluster::asleep();
     let leader = cluster.leader(1).0;
+    // The first report is followed by one with the measured size.
+    cluster.run(5 * 600);
     cluster.machine(leader).store.take_reports();
     cluster.run(5 * 600);
     assert_eq!(cluster.machine(leader).store.take_reports().len(), 1);

@@ -128,7 +128,7 @@ fn what_an_actor_wants_reaches_all_that_shall_do_it() {
         term: 6,
         pending: Vec::new(),
         down: Vec::new(),
-        size: Extent::default(),
+        size: Default::default(),
         written: Extent::default(),
         read: Extent::default(),
         interval: Duration::ZERO..Duration::ZERO,

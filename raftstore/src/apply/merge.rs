@@ -1,0 +1,61 @@
+//! Applies the steps of a merge. [`crate::peer`] decides when to propose them.
+//!
+//! **Invariants.** Every step raises the region's version, and is refused at any epoch but the one that it was proposed
+//! at. An absorb writes the target's new range and the source's tombstone in one batch. It moves no data: the frozen
+//! source on this store already has all of it.
+
+use skerry_proto::mergepb::Step;
+use skerry_proto::mergepb::step::Kind;
+use skerry_proto::metapb;
+use skerry_proto::raft_cmdpb::RaftRequestHeader;
+use skerry_proto::raft_serverpb::PeerState;
+
+use super::applier::{Applier, Done};
+use crate::Result;
+use crate::engine::WriteBatch;
+use crate::environment::Environment;
+use crate::message::Change;
+use crate::region;
+use crate::reply::Refusal;
+use crate::state::{gone, normal, put_region_state, region_state};
+
+pub(super) fn step(
+    applier: &mut Applier,
+    header: &RaftRequestHeader,
+    step: Step,
+    environment: &Environment,
+    batch: &mut WriteBatch,
+) -> Result<Done> {
+    if header.region_epoch.unwrap_or_default() != applier.region.epoch() {
+        return Ok(Done::refused(Refusal::EpochNotMatch(vec![applier.region.clone()])));
+    }
+    let is_frozen = applier.merge.as_ref().and_then(Step::target).is_some();
+    let kind = step.kind();
+    assert_eq!(is_frozen, kind == Kind::Thaw, "{} cannot take the step {kind:?}", applier.region);
+    let after = match (kind, &step.other) {
+        (Kind::Absorb, Some(source)) => {
+            assert_frozen_here(source, &applier.region, environment)?;
+            put_region_state(batch, &gone(source));
+            region::merge(source, &applier.region)
+        }
+        _ => region::next_version(&applier.region),
+    };
+    let region = applier.set_region(after);
+    applier.merge = matches!(kind, Kind::Freeze | Kind::Absorb).then(|| step.clone());
+    put_region_state(batch, &normal(&region, applier.merge.clone()));
+    Ok(Done::changed(vec![region.clone()], Change::Merge { region, step }, true))
+}
+
+/// Without the frozen source, this store would serve the merged region with a part of its data missing.
+fn assert_frozen_here(
+    source: &metapb::Region,
+    target: &metapb::Region,
+    environment: &Environment,
+) -> Result<()> {
+    let state = region_state(&*environment.engine, source.region_id())?.unwrap_or_default();
+    let is_frozen = state.state() == PeerState::Normal
+        && state.region.as_ref() == Some(source)
+        && state.merge.as_ref().and_then(Step::target) == Some(target);
+    assert!(is_frozen, "{target} absorbs {source}, which is not frozen for it on this store");
+    Ok(())
+}

@@ -1,0 +1,61 @@
+//! Measures regions for their leaders, at a limited rate. After a start every region of the store asks at once, and
+//! snapshots must not wait behind them all.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+use skerry_proto::metapb;
+
+use super::TICKS;
+use super::split_check::SplitCheck;
+use crate::Result;
+use crate::effects::Effects;
+use crate::environment::{Counters, Environment};
+use crate::message::WorkerMessage;
+
+/// The least that a region counts for: even an empty one costs a dozen seeks.
+const COST_MIN: u64 = 16 << 10;
+
+#[derive(Default)]
+pub(super) struct Measurements {
+    /// At most one per replica.
+    waiting: VecDeque<Arc<metapb::Region>>,
+    /// Bytes that were measured and not yet paid for by ticks.
+    spent: u64,
+}
+
+impl Measurements {
+    pub(super) fn add(
+        &mut self,
+        region: Arc<metapb::Region>,
+        environment: &Environment,
+        effects: &mut Effects,
+    ) -> Result<()> {
+        self.waiting.push_back(region);
+        self.run(environment, effects)
+    }
+
+    pub(super) fn tick(&mut self, environment: &Environment, effects: &mut Effects) -> Result<()> {
+        self.spent = self.spent.saturating_sub(bytes_per_tick(environment));
+        self.run(environment, effects)
+    }
+
+    fn run(&mut self, environment: &Environment, effects: &mut Effects) -> Result<()> {
+        while self.spent <= bytes_per_tick(environment)
+            && let Some(region) = self.waiting.pop_front()
+        {
+            let (engine, config) = (environment.engine.as_ref(), &environment.config);
+            // The store's counters are about split checks.
+            let counters = &Counters::default();
+            let size = SplitCheck { engine, config, counters, region: &region }.size()?;
+            self.spent += size.bytes.max(COST_MIN);
+            effects.workers.push(WorkerMessage::Measured { region, size });
+        }
+        Ok(())
+    }
+}
+
+fn bytes_per_tick(environment: &Environment) -> u64 {
+    let config = &environment.config;
+    config.measure_bytes_per_second.bytes().saturating_mul(TICKS * config.tick_ms) / 1_000
+}

@@ -1,0 +1,46 @@
+//! Ends the process when its store meets damaged data, and gives the program a chance to restart instead.
+//!
+//! Damage cannot be repaired in place: an engine that has met it may refuse all writes. So a program that can heal sets
+//! an *alarm*, which notes the error and starts the program anew (`kv/cli/src/heal.rs`).
+//!
+//! **Invariant.** Only the store's own engines and threads raise the alarm. A scheduler in the same process has engines
+//! too, and giving up the store's replicas would not mend those.
+
+use std::cell::Cell;
+use std::sync::OnceLock;
+
+use crate::Error;
+use crate::time::fatal;
+
+type Alarm = Box<dyn Fn(&Error) + Send + Sync>;
+
+static ALARM: OnceLock<Alarm> = OnceLock::new();
+
+thread_local! {
+    /// Whether this thread works for the store.
+    static IS_WATCHED: Cell<bool> = const { Cell::new(false) };
+}
+
+/// Sets the alarm of this process. It returns only if it has failed. Only the first call has effect.
+pub fn set_alarm(alarm: impl Fn(&Error) + Send + Sync + 'static) {
+    let _ = ALARM.set(Box::new(alarm));
+}
+
+/// Calls the alarm, if there is one and the store's `error` is damage.
+pub fn raise_alarm(error: &Error) {
+    if let (Error::Damaged { .. }, Some(alarm)) = (error, ALARM.get()) {
+        alarm(error);
+    }
+}
+
+pub(crate) fn watch_thread(is_watched: bool) {
+    IS_WATCHED.set(is_watched);
+}
+
+/// Ends the process because an actor cannot go on.
+pub(crate) fn fail(error: &Error) -> ! {
+    if IS_WATCHED.get() {
+        raise_alarm(error);
+    }
+    fatal(&error.to_string())
+}

@@ -1,0 +1,80 @@
+//! Drops a damaged table file without reading it, for a store that gives up the replicas with keys in it.
+//!
+//! RocksDB can drop only whole key ranges, and only below level 0. A file on level 0 usually has keys of all regions
+//! anyway.
+
+use skerry_proto::metapb::Region;
+
+use super::RocksEngine;
+use super::view::handle;
+use crate::engine::ColumnFamily;
+use crate::keys::DataSpace;
+use crate::{Error, Result};
+
+/// A table of user data that can be dropped.
+#[derive(Debug)]
+pub struct DamagedTable {
+    name: String,
+    family: ColumnFamily,
+    /// Its first and last key.
+    first: Vec<u8>,
+    last: Vec<u8>,
+}
+
+impl DamagedTable {
+    /// The name of its file.
+    pub fn name(&self) -> &str {
+        &self.name
+    }
+
+    /// Whether dropping the table may change the region's data.
+    pub fn touches(&self, region: &Region) -> bool {
+        DataSpace::ALL.into_iter().any(|space| {
+            let (start, end) = space.range(&region.start_key, &region.end_key);
+            start <= self.last && end > self.first
+        })
+    }
+}
+
+impl RocksEngine {
+    /// Returns the table whose path occurs in an error's `text`, if it can be dropped.
+    pub fn damaged_table(&self, text: &str) -> Result<Option<DamagedTable>> {
+        let files = self.database.live_files().map_err(|error| self.failed("list", error))?;
+        let directory = self.database.path().display().to_string();
+        let named =
+            files.into_iter().find(|file| text.contains(&format!("{directory}{}", file.name)));
+        Ok(named.filter(|file| file.level > 0).and_then(|file| {
+            let mut families = ColumnFamily::DATA.into_iter();
+            let family = families.find(|family| family.name() == file.column_family_name)?;
+            let name = file.name.trim_start_matches('/').to_string();
+            Some(DamagedTable { name, family, first: file.start_key?, last: file.end_key? })
+        }))
+    }
+
+    /// Whether an error's `text` names a table of this engine that it no longer has.
+    pub fn has_dropped(&self, text: &str) -> Result<bool> {
+        let files = self.database.live_files().map_err(|error| self.failed("list", error))?;
+        let directory = format!("{}/", self.database.path().display());
+        let is_table = |rest: &str| {
+            rest.trim_start_matches(|it: char| it.is_ascii_digit()).starts_with(".sst")
+        };
+        Ok(text.split(&directory).skip(1).any(is_table)
+            && !files.iter().any(|file| text.contains(&file.name)))
+    }
+
+    /// Older values of the table's keys may show again, so all regions that it touches must have been given up.
+    pub fn drop_table(&self, table: &DamagedTable) -> Result<()> {
+        let handle = handle(&self.database, table.family);
+        let dropped = self.database.delete_file_in_range_cf(handle, &table.first, &table.last);
+        dropped.map_err(|error| self.failed("dropping a table", error))?;
+        let files = self.database.live_files().map_err(|error| self.failed("list", error))?;
+        match files.iter().any(|file| file.name.ends_with(&table.name)) {
+            // A compaction is reading it, and is bound to fail.
+            true => Err(Error::Damaged {
+                what: table.name.clone(),
+                reason: "it cannot be dropped".to_string(),
+            }),
+            false => Ok(()),
+        }
+    }
+}

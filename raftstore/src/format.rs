@@ -1,0 +1,14 @@
+//! The numbers of the data formats. A format covers everything that stores write to disk or replicate.
+//!
+//! A program reads all formats up to [`NEWEST`], but writes only the one that its cluster uses. So programs of two
+//! releases can serve together, and the older one can come back, until an operator finishes the upgrade
+//! (`scheduler/src/cluster/upgrade.rs`). `docs/data_layout.md` says how to add a format.
+
+/// Everything up to backups. Programs of that time do not name their format.
+pub const FIRST: u32 = 1;
+
+/// Adds region merges: their log entries, and their steps in region states and snapshots.
+pub const MERGES: u32 = 2;
+
+/// The newest format that this program reads.
+pub const NEWEST: u32 = MERGES;

@@ -1,0 +1,81 @@
+//! Replaces a replica whose region has lost its majority by new regions, each with this store as its only voter.
+//!
+//! The successors have new ids and start with an empty log, like the children of a split. So no vote, term or entry of
+//! the old raft group can ever reach them. `scheduler/src/majority.rs` decides which replica provides which keys.
+//!
+//! **Invariant.** The tombstone, the writes that only the log had, and the successors are stored in one batch.
+
+use std::sync::Arc;
+
+use skerry_proto::metapb::Region;
+use skerry_proto::repairpb::{Replacement, Replica};
+use slog::warn;
+
+use super::Peer;
+use crate::Result;
+use crate::apply::uncommitted_writes;
+use crate::effects::Effects;
+use crate::message::{NewPeer, Origin, WorkerMessage};
+use crate::region::next_version;
+
+impl Peer {
+    /// Does nothing unless the replica is still as the order describes it.
+    pub fn replace(&mut self, order: Replacement, effects: &mut Effects) -> Result<()> {
+        let Replacement { replica, successors } = order;
+        if !self.is_as_listed(&replica.unwrap_or_default()) || !self.may_become(&successors) {
+            return Ok(());
+        }
+        if !successors.is_empty() {
+            let log = &self.raft_group.store().log;
+            let (first, end) = (self.applied.applied_index + 1, log.last_index() + 1);
+            let tail = if first < end { log.entries(first, end, usize::MAX) } else { Vec::new() };
+            self.legacy.writes = uncommitted_writes(self.region(), &tail)?;
+        }
+        for successor in &successors {
+            warn!(self.environment.logger, "rebuilding a region that has lost its majority";
+                "region" => %self.region(), "as" => %successor);
+        }
+        self.legacy.successors = successors.into_iter().map(Arc::new).collect();
+        self.end("its region has lost its majority", effects);
+        Ok(())
+    }
+
+    fn is_as_listed(&self, listed: &Replica) -> bool {
+        let log = &self.raft_group.raft.raft_log;
+        self.is_active()
+            && self.is_idle()
+            && self.raft_group.snap().is_none()
+            && log.committed == self.applied.applied_index
+            && listed.peer.is_some_and(|peer| peer.id == self.peer.id)
+            && (listed.applied_index, listed.last_index) == (log.committed, log.last_index())
+    }
+
+    /// Whether `successors` are newer regions of this store alone, in order and within the replica's range.
+    fn may_become(&self, successors: &[Region]) -> bool {
+        let (own, store_id) = (next_version(self.region()), self.environment.store_id);
+        let meta = self.environment.meta.lock().expect("no holder panics");
+        let fits = |region: &Region| {
+            self.is_initialised()
+                && crate::region::is_founded_on(region, store_id)
+                && own.bounds().encloses(&region.bounds())
+                && region.epoch().version >= own.epoch().version
+                && meta.peer(region.region_id()).is_none()
+        };
+        let ascend =
+            |pair: &[Region]| !pair[0].end_key.is_empty() && pair[0].end_key <= pair[1].start_key;
+        successors.iter().all(fits) && successors.windows(2).all(ascend)
+    }
+}
+
+/// The message that starts a new region whose states are on disk.
+pub(super) fn start(region: Arc<Region>) -> WorkerMessage {
+    let (peer, origin) =
+        (region.peers[0], Origin::Split { campaign: true, extent: Default::default() });
+    WorkerMessage::Create(Box::new(NewPeer {
+        region,
+        peer,
+        origin,
+        merge: None,
+        messages: Vec::new(),
+    }))
+}

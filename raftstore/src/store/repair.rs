@@ -1,0 +1,176 @@
+//! A store's side of two repairs that go beyond raft.
+//!
+//! * **A region has lost its majority.** A running store lists its replicas ([`StoreHandle::inventory`]) and carries
+//!   out the orders that `scheduler/src/majority.rs` derives from the lists of all stores ([`StoreHandle::rebuild`]).
+//! * **A replica is damaged.** Before its store starts, it is given up ([`give_up`]), once its region has removed it.
+//!
+//! **Invariant.** A replica that loses its data here leaves a tombstone, so it never votes under its old id again.
+
+use std::sync::Arc;
+
+use skerry_proto::mergepb::Step;
+use skerry_proto::metapb::{Peer, Region};
+use skerry_proto::raft_serverpb::{PeerState, RegionLocalState};
+use skerry_proto::repairpb::replica::State;
+use skerry_proto::repairpb::{Inventory, Order, Replica, order};
+use skerry_proto::types::{RegionId, StoreId};
+use slog::warn;
+
+use super::handle::StoreHandle;
+use super::recover::{region_states, stored_apply_state};
+use crate::Result;
+use crate::effects::Effects;
+use crate::engine::{ColumnFamily, Durability, Engine, KeyRange, WriteBatch};
+use crate::environment::Environment;
+use crate::keys::DataSpace;
+use crate::message::{NewPeer, Origin, WorkerMessage};
+use crate::region::is_founded_on;
+use crate::state::{gone, put_region_state, region_state, tombstone};
+
+impl StoreHandle {
+    /// Lists all replicas and tombstones, as the engines have them. Blocks on the disk.
+    pub fn inventory(&self) -> Result<Inventory> {
+        let environment = &self.queues.environment;
+        let states = region_states(&*environment.engine)?;
+        let listed = states.into_iter().map(|state| describe(environment, state));
+        let mut replicas = listed.collect::<Result<Vec<Replica>>>()?;
+        let store_id = environment.store_id.get();
+        let meta = environment.meta.lock().expect("no holder panics");
+        replicas.extend(meta.uninitialised().map(|(region_id, peer)| Replica {
+            state: State::Empty.into(),
+            region: Some(Region { id: region_id.get(), ..Region::default() }),
+            peer: Some(Peer { id: peer.get(), store_id, ..Peer::default() }),
+            ..Replica::default()
+        }));
+        Ok(Inventory { store_id, replicas })
+    }
+
+    /// Starts an order. One that no longer fits the store is ignored. Blocks on the disk.
+    pub fn rebuild(&self, order: Order) -> Result<()> {
+        let environment = &self.queues.environment;
+        let message = match order.kind {
+            Some(order::Kind::Replace(order)) => Some(WorkerMessage::Replace(Box::new(order))),
+            Some(order::Kind::Create(region)) => create_empty(environment, Arc::new(region))?,
+            Some(order::Kind::Bury(id)) => return bury(environment, RegionId::new(id)),
+            None => None,
+        };
+        self.queues.dispatch(Effects { workers: Vec::from_iter(message), ..Effects::default() });
+        Ok(())
+    }
+
+    /// Reads entries of a region's log from `first` on, so that the engine checks them. Returns the index to go on with
+    /// and the bytes read, or `None` at the end of the log.
+    pub fn read_log(
+        &self,
+        region_id: RegionId,
+        first: u64,
+        bytes_max: u64,
+    ) -> Result<Option<(u64, u64)>> {
+        let log = &self.queues.environment.log;
+        let Some(bounds) = log.bounds(region_id.get())?.filter(|it| it.last >= first) else {
+            return Ok(None);
+        };
+        let (mut index, mut bytes) = (first.max(bounds.first), 0);
+        while index <= bounds.last && bytes < bytes_max {
+            // The log may be truncated meanwhile.
+            bytes += log.entry(region_id.get(), index)?.map_or(0, |entry| entry.data.len() as u64);
+            index += 1;
+        }
+        Ok(Some((index, bytes)))
+    }
+}
+
+fn describe(environment: &Environment, stored: RegionLocalState) -> Result<Replica> {
+    let state = match stored.state() {
+        PeerState::Normal => State::Whole,
+        PeerState::Applying => State::Installing,
+        PeerState::Tombstone if stored.is_region_gone => State::Gone,
+        PeerState::Tombstone => State::Tombstone,
+    };
+    let region = stored.region.unwrap_or_default();
+    let (region_id, peer) =
+        (region.region_id(), region.peer_on_store(environment.store_id).copied());
+    let (region, merge) = (Some(region), stored.merge);
+    let replica = Replica { state: state.into(), region, peer, merge, ..Replica::default() };
+    if state != State::Whole {
+        return Ok(replica);
+    }
+    let (applied, applied_term) = match stored_apply_state(environment, region_id) {
+        Ok(found) => found,
+        // The replica was destroyed a moment ago.
+        Err(error) => match region_state(&*environment.engine, region_id)? {
+            Some(now) if now.state() == PeerState::Tombstone => return describe(environment, now),
+            _ => return Err(error),
+        },
+    };
+    let logged = environment.log.state(region_id.get())?.map_or(0, |state| state.last_index);
+    let last_index = logged.max(applied.applied_index);
+    let last = environment.log.entry(region_id.get(), last_index)?;
+    Ok(Replica {
+        applied_index: applied.applied_index,
+        last_index,
+        last_term: last.map_or(applied_term, |entry| entry.term),
+        leads: environment.registry.get(region_id).is_some(),
+        ..replica
+    })
+}
+
+/// Writes a region without data, and returns the message that starts it.
+fn create_empty(environment: &Environment, region: Arc<Region>) -> Result<Option<WorkerMessage>> {
+    let mut meta = environment.meta.lock().expect("no holder panics");
+    let is_taken = meta.peer(region.region_id()).is_some()
+        || meta.conflict(&region.bounds(), region.region_id()).is_some();
+    if is_taken || !is_founded_on(&region, environment.store_id) {
+        return Ok(None);
+    }
+    let peer = region.peers[0];
+    meta.set_region(region.clone(), peer.peer_id());
+    drop(meta);
+    warn!(environment.logger, "creating an empty region for keys that are lost"; "region" => %region);
+    // An earlier replica's data may not have been cleared yet.
+    let mut batch = WriteBatch::new();
+    for (family, space) in
+        ColumnFamily::DATA.into_iter().flat_map(|it| DataSpace::ALL.map(|space| (it, space)))
+    {
+        let (start, end) = space.range(&region.start_key, &region.end_key);
+        batch.delete_range(family, KeyRange { start, end });
+    }
+    super::bootstrap::write(&*environment.engine, &*environment.log, &region, batch)?;
+    let new = NewPeer { region, peer, origin: Origin::Disk, merge: None, messages: Vec::new() };
+    Ok(Some(WorkerMessage::Create(Box::new(new))))
+}
+
+/// Makes a tombstone end every replica of its region that it hears from, should a lost store come back.
+fn bury(environment: &Environment, region_id: RegionId) -> Result<()> {
+    let state = region_state(&*environment.engine, region_id)?;
+    let Some(region) =
+        state.filter(|it| it.state() == PeerState::Tombstone).and_then(|it| it.region)
+    else {
+        return Ok(());
+    };
+    let mut batch = WriteBatch::new();
+    put_region_state(&mut batch, &gone(&region));
+    environment.engine.write(batch, Durability::Synced)
+}
+
+/// Returns the regions of a stopped store that must be given up if those that `is_damaged` accepts are. The target of
+/// a frozen region is among them, because it may yet need that region's data.
+pub fn concerned(engine: &dyn Engine, is_damaged: impl Fn(&Region) -> bool) -> Result<Vec<Region>> {
+    let mut states = region_states(engine)?;
+    states.retain(|state| state.state() != PeerState::Tombstone);
+    let damaged = states.iter().filter(|state| state.region.as_ref().is_some_and(&is_damaged));
+    let targets = damaged.filter_map(|state| state.merge.as_ref().and_then(Step::target));
+    let targets: Vec<u64> = targets.map(|target| target.id).collect();
+    let regions = states.into_iter().filter_map(|state| state.region);
+    Ok(regions.filter(|region| is_damaged(region) || targets.contains(&region.id)).collect())
+}
+
+/// Turns the replicas of a stopped store into tombstones. Its next start deletes their logs and data.
+pub fn give_up(engine: &dyn Engine, store_id: StoreId, regions: &[Region]) -> Result<()> {
+    let mut batch = WriteBatch::new();
+    for region in regions {
+        let own = region.peer_on_store(store_id).copied().unwrap_or_default();
+        put_region_state(&mut batch, &tombstone(region, own));
+    }
+    engine.write(batch, Durability::Synced)
+}
