@@ -42,15 +42,14 @@ use std::time::Duration;
 
 use skerry_proto::metapb::{self, NodeState, Peer, Region};
 use skerry_proto::pdpb::{RegionHeartbeatRequest, SplitId, StoreStats};
-use skerry_proto::redaction::Redacted;
 use skerry_proto::region::KeyBounds;
 use skerry_proto::types::{ClusterId, PeerId, RegionId, StoreId};
+use skerry_raftstore::format;
 
 use crate::balance::Balancers;
 use crate::config::{REPLICAS_LIMIT, SchedulerConfig};
 use crate::etcd_keys::EtcdKeys;
 use crate::gc::{Collection, GcSchedule};
-use crate::hex::hexadecimal;
 use crate::ids::IdAllocator;
 use crate::keyspace::{Keyspaces, default_keyspace};
 use crate::moment::Moment;
@@ -64,8 +63,10 @@ use crate::stores::{Liveness, StoreRecord, StoreTimeouts, Stores};
 use crate::waiting::RepairQueue;
 use crate::{Error, Result};
 
+mod batch_scan;
 pub mod collection;
 pub mod control;
+pub mod damage;
 pub mod etcd;
 pub mod explain;
 pub mod failover;
@@ -77,6 +78,7 @@ pub mod scatter;
 pub mod steps;
 pub mod store_life;
 pub mod summaries;
+pub mod upgrade;
 
 pub use self::patrol::StuckRepairs;
 pub use self::steps::Instruction;
@@ -100,6 +102,8 @@ pub struct HeartbeatReply {
     pub cluster_version: String,
     /// Whether the store is serving or being removed.
     pub state: NodeState,
+    /// The data format that the cluster uses.
+    pub format: u32,
     /// Whether the store was not up before. Regions may have been waiting for it.
     pub has_come_up: bool,
 }
@@ -114,6 +118,8 @@ pub struct Cluster {
     disconnected: Duration,
     /// `None` until bootstrap.
     settings: Option<metapb::Cluster>,
+    /// The data format in use ([`upgrade`]).
+    format: u32,
     /// Settings that can be changed at runtime.
     schedule: Schedule,
     rules: Rules,
@@ -149,6 +155,8 @@ pub struct Cluster {
     etcd_keys: EtcdKeys,
     /// Empty for a scheduler that has always been the only one.
     roster: Roster,
+    /// Stores that have lately given up damaged replicas. Not persisted.
+    damages: BTreeMap<StoreId, damage::Damage>,
 }
 
 impl Cluster {
@@ -166,6 +174,7 @@ impl Cluster {
             replicas_max: config.replicas_max,
             disconnected: config.patience().disconnected,
             settings: None,
+            format: format::FIRST,
             schedule: Schedule::new(config.settings()),
             rules: Rules::default(),
             ids: IdAllocator::new(config.id_batch),
@@ -191,6 +200,7 @@ impl Cluster {
             keyspaces: Keyspaces::default(),
             etcd_keys: EtcdKeys::default(),
             roster: Roster::default(),
+            damages: BTreeMap::new(),
         };
         cluster.install(rows, now);
         cluster.ids.skip_to_bound();
@@ -204,6 +214,10 @@ impl Cluster {
                 Change::ClusterId(id) => assert_eq!(id, self.id, "rows of another cluster"),
                 Change::Cluster(settings) => {
                     self.settings = Some(settings);
+                    self.patrol.unsettle();
+                }
+                Change::Format(format) => {
+                    self.format = format;
                     self.patrol.unsettle();
                 }
                 Change::Store(store) => {
@@ -225,7 +239,7 @@ impl Cluster {
                 }
                 Change::Region(region) => {
                     // Fails only if a newer record exists, which should win.
-                    let _ = self.regions.accept(RegionRecord::silent(region));
+                    let _ = self.regions.accept(RegionRecord::loaded(region, now));
                 }
                 Change::RegionGone(id) => self.regions.remove(id),
                 Change::IdBound(bound) => self.ids.reserved(bound),
@@ -322,12 +336,14 @@ impl Cluster {
             )));
         }
         let settings = metapb::Cluster { id: self.id.get(), max_peer_count: self.replicas_max };
-        let changes = vec![
+        let first_format = upgrade::first_format(&store);
+        let mut changes = vec![
             Change::Cluster(settings),
             Change::Store(store),
             Change::Region(region),
             Change::Keyspace(default_keyspace(now.wall_ms)),
         ];
+        changes.extend(first_format);
         Ok(Decision { answer: (), changes })
     }
 
@@ -397,10 +413,14 @@ impl Cluster {
         self.settings()?;
         let store = store.ok_or_else(|| invalid("no store"))?;
         self.stores.expect_not_forgotten(StoreId::new(store.id))?;
+        self.check_format(&store)?;
         if let Some(changes) = self.succession(&store, now)? {
             return Ok(Decision { answer: (), changes });
         }
         let store = self.stores.admit(store)?;
+        if let Some(changes) = self.inheritance(&store) {
+            return Ok(Decision { answer: (), changes });
+        }
         let known = self.stores.get(StoreId::new(store.id));
         let unchanged = known.is_some_and(|record| record.store == store);
         let changes = if unchanged { vec![] } else { vec![Change::Store(store)] };
@@ -432,7 +452,12 @@ impl Cluster {
             self.patrol.unsettle();
         }
         self.update_prepared(now);
-        Ok(HeartbeatReply { cluster_version: self.version()?, state, has_come_up })
+        Ok(HeartbeatReply {
+            cluster_version: self.version()?,
+            state,
+            format: self.format,
+            has_come_up,
+        })
     }
 
     /// The lowest version among the stores; empty if there is none.
@@ -559,36 +584,12 @@ impl Cluster {
         Ok(self.regions.scan(range, limit))
     }
 
-    /// The regions of several ranges, which ascend and do not overlap; each region once, at most `limit`.
-    /// With `whole`, a hole before the limit is an error. Ranges after an unbounded one are ignored.
-    pub fn batch_scan(
-        &self,
-        ranges: &[KeyBounds<'_>],
-        limit: usize,
-        whole: bool,
-    ) -> Result<Vec<Arc<RegionRecord>>> {
-        self.settings()?;
-        check_ranges(ranges)?;
-        let mut found: Vec<Arc<RegionRecord>> = Vec::new();
-        for range in ranges.iter().filter(|range| !range.is_empty()) {
-            // This range may start in the last region of the previous range.
-            let again = found.last().is_some_and(|last| last.region.contains_key(range.start));
-            let room = (limit - found.len()).saturating_add(usize::from(again));
-            let records = self.regions.scan(*range, room);
-            if whole {
-                check_no_hole(*range, &records, records.len() == room)?;
-            }
-            found.extend(records.into_iter().skip(usize::from(again)));
-            if found.len() == limit || range.end.is_empty() {
-                break;
-            }
-        }
-        Ok(found)
-    }
-
-    fn accept(&mut self, record: RegionRecord, now: Moment) -> Result<()> {
+    fn accept(&mut self, mut record: RegionRecord, now: Moment) -> Result<()> {
         let id = record.id();
-        let saved = self.regions.get(id).is_some_and(|known| {
+        let known = self.regions.get(id);
+        let unsplit = known.filter(|known| record.region.bounds().encloses(&known.region.bounds()));
+        record.split_at = unsplit.map_or(now, |known| known.split_at);
+        let saved = known.is_some_and(|known| {
             known.region == record.region
                 && (!self.is_group() || known.likely_leader() == record.likely_leader())
         });
@@ -633,38 +634,6 @@ fn check_region(region: &Region) -> Result<()> {
         return Err(invalid(format!("two peers on one store: {region}")));
     }
     Ok(())
-}
-
-fn check_ranges(ranges: &[KeyBounds<'_>]) -> Result<()> {
-    let is_inverted = |range: &&KeyBounds<'_>| !range.end.is_empty() && range.end < range.start;
-    if let Some(inverted) = ranges.iter().find(is_inverted) {
-        return Err(invalid(format!("range {inverted} ends before it begins")));
-    }
-    let apart = |pair: &[KeyBounds<'_>]| pair[0].start.max(pair[0].end) <= pair[1].start;
-    if !ranges.windows(2).all(apart) {
-        return Err(invalid("the ranges are out of order or overlap"));
-    }
-    Ok(())
-}
-
-/// Checks that `records` cover `range` without holes from its start, and up to its end unless the scan hit its limit.
-fn check_no_hole(range: KeyBounds<'_>, records: &[Arc<RegionRecord>], cut: bool) -> Result<()> {
-    let not_covered =
-        |key: &[u8]| Err(Error::RangeNotCovered(Redacted(hexadecimal(key).as_bytes()).to_string()));
-    let mut covered = range.start;
-    for record in records {
-        if &record.region.start_key[..] > covered {
-            return not_covered(covered);
-        }
-        covered = &record.region.end_key;
-        if covered.is_empty() {
-            return Ok(());
-        }
-    }
-    if cut || (!range.end.is_empty() && covered >= range.end) {
-        return Ok(());
-    }
-    not_covered(covered)
 }
 
 #[cfg(test)]

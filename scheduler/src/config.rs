@@ -68,6 +68,14 @@ pub struct SchedulerConfig {
     pub balance_tolerance_percent: u32,
     /// Size at which a region is asked to split.
     pub split_size_mib: u64,
+    /// MiB up to which a region is merged into a neighbour.
+    pub max_merge_region_size: u64,
+    /// Keys up to which a region is merged into a neighbour.
+    pub max_merge_region_keys: u64,
+    /// Merges at once.
+    pub merge_schedule_limit: u32,
+    /// For how long a region is not merged after its split.
+    pub split_merge_interval_ms: u64,
     /// For how long a region is hot before its replicas are moved or it is split.
     pub hot_region_seconds: u64,
     /// Interval between runs of the patrol and the balancers.
@@ -121,6 +129,10 @@ impl Default for SchedulerConfig {
             low_space_percent: 85,
             balance_tolerance_percent: settings.balance_tolerance_percent,
             split_size_mib: settings.split_size_mib,
+            max_merge_region_size: settings.max_merge_region_size,
+            max_merge_region_keys: settings.max_merge_region_keys,
+            merge_schedule_limit: settings.merge_schedule_limit,
+            split_merge_interval_ms: settings.split_merge_interval_ms,
             hot_region_seconds: settings.hot_region_seconds,
             schedule_interval_ms: 100,
             gc_life_time_ms: 600_000,
@@ -239,6 +251,10 @@ impl SchedulerConfig {
             low_space_ratio: f64::from(self.low_space_percent) / 100.0,
             balance_tolerance_percent: self.balance_tolerance_percent,
             split_size_mib: self.split_size_mib,
+            max_merge_region_size: self.max_merge_region_size,
+            max_merge_region_keys: self.max_merge_region_keys,
+            merge_schedule_limit: self.merge_schedule_limit,
+            split_merge_interval_ms: self.split_merge_interval_ms,
             hot_region_seconds: self.hot_region_seconds,
             location_labels: self.location_labels.clone(),
             isolation_level: self.isolation_level.clone(),
@@ -284,6 +300,10 @@ impl SchedulerConfig {
                 TOLERANCE,
             ),
             knob("split-size-mib", default.split_size_mib.to_string(), SPLIT),
+            knob("max-merge-region-size", default.max_merge_region_size.to_string(), MERGE_SIZE),
+            knob("max-merge-region-keys", default.max_merge_region_keys.to_string(), MERGE_KEYS),
+            knob("merge-schedule-limit", default.merge_schedule_limit.to_string(), MERGES),
+            knob("split-merge-interval-ms", default.split_merge_interval_ms.to_string(), MERGE_AGE),
             knob("hot-region-seconds", default.hot_region_seconds.to_string(), HOT_TIME),
             knob("schedule-interval-ms", default.schedule_interval_ms.to_string(), INTERVAL),
             knob("gc-life-time-ms", default.gc_life_time_ms.to_string(), GC_LIFE_TIME),
@@ -342,6 +362,12 @@ const TOLERANCE: &str =
     "Difference between stores, in percent of their average, up to which nothing is moved.";
 const SPLIT: &str = "Size in MiB at which the scheduler asks a store to split a region; 0 leaves it to the \
     stores, which have their own thresholds.";
+const MERGE_SIZE: &str =
+    "A region of at most this many MiB is merged into a neighbour; 0 merges none.";
+const MERGE_KEYS: &str = "A region with more keys than this is not merged, however small they are.";
+const MERGES: &str = "Maximum concurrent merges; 0 leaves merging to manual operators.";
+const MERGE_AGE: &str = "Milliseconds for which a region is not merged after it was split, or after the scheduler has \
+    started. Regions that were split ahead of a load get this long to fill.";
 const HOT_TIME: &str = "Seconds for which a region is hot before the scheduler moves its replicas, or splits it, \
     to even out the load. 0: only leaders are moved.";
 const INTERVAL: &str = "Milliseconds between checks for repairs, balancing and operator timeouts.";

@@ -143,6 +143,15 @@ pub fn replica_target(
     leaves: Option<StoreId>,
 ) -> Result<(), Reason> {
     replica_place(picture, record, store, leaves)?;
+    takes_replica_now(picture, record, store)
+}
+
+/// The part of [`replica_target`] that is about the store's current load.
+pub fn takes_replica_now(
+    picture: &Picture<'_>,
+    record: &RegionRecord,
+    store: &StoreRecord,
+) -> Result<(), Reason> {
     keeps_up(store)?;
     is_its_turn(picture, record, Slot::Receiver(store.id()))?;
     takes_data(picture, store)?;

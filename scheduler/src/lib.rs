@@ -44,6 +44,7 @@ mod hex;
 pub mod ids;
 pub mod keyspace;
 pub mod location;
+pub mod majority;
 pub mod members;
 pub mod moment;
 pub mod names;

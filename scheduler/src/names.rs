@@ -34,16 +34,17 @@ enum Unit {
 }
 
 /// Settings not listed here have only one name.
-pub static PAIRS: [Pair; 4] = [
+pub static PAIRS: [Pair; 5] = [
     Pair { file: "replicas-max", live: "max-replicas", unit: Unit::Count },
     Pair { file: "store-down-ms", live: "max-store-down-time", unit: Unit::Time },
+    Pair { file: "split-merge-interval-ms", live: "split-merge-interval", unit: Unit::Time },
     Pair { file: "high-space-percent", live: "high-space-ratio", unit: Unit::Part },
     Pair { file: "low-space-percent", live: "low-space-ratio", unit: Unit::Part },
 ];
 
 /// PD settings for features that Skerry lacks. Tools set them along with others, and rejecting one would fail the whole
 /// request. So they are accepted, and the response says that they have no effect.
-const WITHOUT_EFFECT: [&str; 44] = [
+const WITHOUT_EFFECT: [&str; 40] = [
     "affinity-schedule-limit",
     "dashboard-address",
     "enable-cross-table-merge",
@@ -66,11 +67,8 @@ const WITHOUT_EFFECT: [&str; 44] = [
     "leader-schedule-policy",
     "max-affinity-merge-region-size",
     "max-gap-reset-ts",
-    "max-merge-region-keys",
-    "max-merge-region-size",
     "max-movable-hot-peer-size",
     "max-store-preparing-time",
-    "merge-schedule-limit",
     "metric-storage",
     "min-resolved-ts-persistence-interval",
     "patrol-region-interval",
@@ -81,7 +79,6 @@ const WITHOUT_EFFECT: [&str; 44] = [
     "server-memory-limit",
     "server-memory-limit-gc-trigger",
     "slow-store-evicting-affected-store-ratio-threshold",
-    "split-merge-interval",
     "store-limit-version",
     "switch-witness-interval",
     "tolerant-size-ratio",

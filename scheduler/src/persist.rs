@@ -10,6 +10,7 @@
 //! | `b` 2 id name | a barrier of the keyspace with this id, which has 4 bytes | when it is set |
 //! | `c` `b` | balancers that are on, as JSON | when an operator turns one on or off |
 //! | `c` `e` | revision of the keys under `e`, 8 bytes | with each change of them |
+//! | `c` `f` | the data format in use, 8 bytes; missing for the first | at bootstrap, and at the end of an upgrade |
 //! | `c` `i` | cluster id, 8 bytes | once, when the scheduler first starts |
 //! | `c` `m` | `metapb.Cluster` | at bootstrap: there is a cluster as soon as this key exists |
 //! | `c` `r` | all placement rules by group, as JSON | when one is changed |
@@ -45,7 +46,7 @@
 
 use crate::cluster::failover::Temporary;
 use crate::members::Roster;
-use skerry_raftstore::keys;
+use skerry_raftstore::{format, keys};
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -72,6 +73,8 @@ pub enum Change {
     ClusterId(ClusterId),
     /// There is a cluster, with these settings.
     Cluster(Cluster),
+    /// The cluster writes this data format.
+    Format(u32),
     /// A store is registered.
     Store(Store),
     /// A store that was a tombstone is not listed any more.
@@ -230,6 +233,7 @@ fn encode(change: &Change) -> (Vec<u8>, Option<Vec<u8>>) {
     match change {
         Change::ClusterId(id) => (b"ci".to_vec(), number(id.get())),
         Change::Cluster(cluster) => (b"cm".to_vec(), Some(cluster.encode_to_vec())),
+        Change::Format(format) => (b"cf".to_vec(), number(u64::from(*format))),
         Change::Store(store) => (row(b's', store.id), Some(store.encode_to_vec())),
         Change::StoreGone(id) => (row(b's', id.get()), None),
         Change::StoreForgotten(id) => (row(b'f', id.get()), Some(Vec::new())),
@@ -267,6 +271,12 @@ fn decode(key: &[u8], value: &[u8]) -> Result<Change> {
         b"ci" => number(value).map(|id| Change::ClusterId(ClusterId::new(id))),
         b"cb" => serde_json::from_slice(value).ok().map(Change::Balancers),
         b"ce" => number(value).map(|it| Change::EtcdRevision(it.cast_signed())),
+        b"cf" if number(value) > Some(format::NEWEST.into()) => {
+            return Err(
+                EngineError::NewerVersion { what: "the scheduler's data".to_string() }.into()
+            );
+        }
+        b"cf" => number(value).and_then(|format| format.try_into().ok()).map(Change::Format),
         b"cm" => message(value).map(Change::Cluster),
         b"cr" => {
             let book: Option<Book> = serde_json::from_slice(value).ok();

@@ -11,6 +11,7 @@ use skerry_proto::metapb::Peer;
 use skerry_proto::pdpb::StoreStats;
 use skerry_proto::types::{RegionId, StoreId};
 
+use crate::checkers::merge;
 use crate::checkers::replica::REPLACE_DOWN;
 use crate::moment::Moment;
 use crate::operator::limits::{StoreLimits, Way};
@@ -66,6 +67,8 @@ pub struct Picture<'a> {
     pub patience: StoreTimeouts,
     /// Whether enough is known for decisions that compare stores.
     pub is_prepared: bool,
+    /// The data format that the cluster uses.
+    pub format: u32,
     pub now: Moment,
 }
 
@@ -245,11 +248,16 @@ impl<'a> Picture<'a> {
         if let Some(peer) = self.revived(operator, record) {
             return Some(format!("{} speaks again", peer.store()));
         }
+        if let Some(reason) = merge::cancel_reason(self, operator, record) {
+            return Some(reason);
+        }
         let step = operator.step()?;
         let peer = match step {
             Step::AddLearner(peer) | Step::Promote(peer) | Step::Transfer(peer) => peer,
             Step::EnterJoint { promote, .. } => promote,
-            Step::Remove(_) | Step::LeaveJoint | Step::Split { .. } => return None,
+            Step::Remove(_) | Step::LeaveJoint | Step::Split { .. } | Step::Merge(_) => {
+                return None;
+            }
         };
         let (store, has_begun) = (peer.store(), step.is_waiting(record));
         match self.liveness(store) {

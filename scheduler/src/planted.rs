@@ -68,6 +68,10 @@ pub enum Planted {
     FoundedTwice,
     /// The leader trusts its own clock.
     WallClockBelieved,
+    /// Regions are merged while a store cannot read the entries of a merge.
+    FormatIgnored,
+    /// A lost majority is recovered from the replica that is furthest behind.
+    OldestReplicaChosen,
 }
 
 impl Planted {
@@ -85,7 +89,7 @@ impl Planted {
     ];
 
     /// The bugs of a single scheduler.
-    pub const ALL: [Planted; 15] = [
+    pub const ALL: [Planted; 16] = [
         Planted::StaleHeartbeat,
         Planted::OldTermBelieved,
         Planted::PromoteBeforeData,
@@ -101,5 +105,6 @@ impl Planted {
         Planted::IdBoundNotSaved,
         Planted::BeyondWindow,
         Planted::WindowForgotten,
+        Planted::FormatIgnored,
     ];
 }

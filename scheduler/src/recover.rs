@@ -15,7 +15,8 @@
 //! Recovery fails if a region names a store that has neither reported nor been declared lost: it might know higher ids.
 //!
 //! What it does not do: restore runtime settings, placement rules, balancers, store weights and limits, barriers, or
-//! the names, states, configuration and safe points of keyspaces.
+//! the names, states, configuration and safe points of keyspaces. The cluster goes on in the first data format, until
+//! an operator finishes its upgrade again.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -117,7 +118,8 @@ pub fn rows(
 }
 
 /// Returns a record for each keyspace but the default, so that no new tenant gets its id and data. Regions are split at
-/// the bounds of every keyspace, and never merge. The records are disabled, because the keyspace may have been retired.
+/// the bounds of every keyspace, and never merged there. The records are disabled, because the keyspace may have been
+/// retired.
 fn keyspaces(witnesses: &[Witness], now_ms: u64) -> Vec<KeyspaceMeta> {
     let boundaries: BTreeSet<&Vec<u8>> =
         witnesses.iter().flat_map(|witness| &witness.boundaries).collect();

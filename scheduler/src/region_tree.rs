@@ -60,6 +60,10 @@ pub struct RegionRecord {
     pub size_mib: u64,
     /// Approximate number of keys.
     pub keys: u64,
+    /// The bytes that the region has at most, if its leader has measured it.
+    pub size_bound: Option<u64>,
+    /// When the region last lost keys, or became known to this process.
+    pub split_at: Moment,
     /// Reads and writes during the last heartbeat's interval.
     pub flow: Flow,
     /// Measured over the last few heartbeats.
@@ -77,6 +81,11 @@ impl RegionRecord {
     /// A record without a leader: from disk, from bootstrap, or the new half of a split.
     pub fn silent(region: Region) -> RegionRecord {
         RegionRecord { region, ..RegionRecord::default() }
+    }
+
+    /// The same, for a region that has become known at `now`.
+    pub fn loaded(region: Region, now: Moment) -> RegionRecord {
+        RegionRecord { split_at: now, ..RegionRecord::silent(region) }
     }
 
     /// A record for a region that has not reported, assuming that its leader is on store `on`.
@@ -122,6 +131,8 @@ impl RegionRecord {
             pending_since,
             size_mib,
             keys,
+            size_bound: report.is_size_bound.then_some(report.approximate_size),
+            split_at: now,
         }
     }
 

@@ -39,6 +39,13 @@ pub struct Settings {
     pub balance_tolerance_percent: u32,
     /// Size in MiB at which the scheduler requests a split; 0 leaves it to the stores.
     pub split_size_mib: u64,
+    /// A region of at most this many MiB, and at most `max_merge_region_keys` keys, is merged into a neighbour.
+    pub max_merge_region_size: u64,
+    pub max_merge_region_keys: u64,
+    /// Maximum concurrent merges.
+    pub merge_schedule_limit: u32,
+    /// For how long a region is not merged after its split, or after the scheduler has started.
+    pub split_merge_interval_ms: u64,
     /// Labels that give a store's location, from the largest unit to the smallest.
     pub location_labels: Vec<String>,
     /// The label whose value no two replicas of a region may share. If empty, spreading is best effort.
@@ -63,6 +70,10 @@ impl Default for Settings {
             low_space_ratio: 0.85,
             balance_tolerance_percent: 5,
             split_size_mib: 0,
+            max_merge_region_size: 54,
+            max_merge_region_keys: 540_000,
+            merge_schedule_limit: 8,
+            split_merge_interval_ms: 3_600_000,
             location_labels: Vec::new(),
             isolation_level: String::new(),
             halt_scheduling: false,
@@ -113,6 +124,7 @@ impl Settings {
             ("region-schedule-limit", self.region_schedule_limit),
             ("replica-schedule-limit", self.replica_schedule_limit),
             ("hot-region-schedule-limit", self.hot_region_schedule_limit),
+            ("merge-schedule-limit", self.merge_schedule_limit),
         ];
         // Tools use this value for "unlimited".
         let most = f64::from(i32::MAX);

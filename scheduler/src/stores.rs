@@ -388,7 +388,7 @@ pub(crate) fn is_reserved_label(key: &str) -> bool {
 
 /// Keeps the labels that an operator has set through the scheduler: a store that starts again names only
 /// those of its own configuration, and these win.
-fn merge_labels(labels: &mut Vec<metapb::StoreLabel>, known: &[metapb::StoreLabel]) {
+pub(crate) fn merge_labels(labels: &mut Vec<metapb::StoreLabel>, known: &[metapb::StoreLabel]) {
     for label in known.iter().filter(|label| !is_reserved_label(&label.key)) {
         if !labels.iter().any(|own| own.key == label.key) {
             labels.push(label.clone());

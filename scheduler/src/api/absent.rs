@@ -25,7 +25,7 @@ const PATHS: Reasons = &[
         &["/admin/log"],
         "the level is read at start: log.level in the scheduler's configuration file",
     ),
-    (&["/admin/unsafe/remove-failed-stores"], "regions without a majority cannot be recovered yet"),
+    (&["/admin/unsafe/remove-failed-stores"], "`skerry ctl recover --lost STORE,...` does that"),
     (&["/admin/unsafe/remove-failed-stores/abort"], "nothing is under way"),
     (
         &["/admin/base-alloc-id"],
@@ -82,7 +82,7 @@ const BALANCERS: Reasons = &[
     (&["evict-slow-trend"], "evict-slow-store-scheduler handles slow stores"),
     (&["evict-stopping-store"], "a stopping store transfers its leaders automatically"),
     (&["grant-hot-region", "label"], "placement rules decide where leaders and replicas go"),
-    (&["random-merge"], "regions are not merged yet"),
+    (&["random-merge"], "small regions are merged by their size: see max-merge-region-size"),
     (&["shuffle-hot-region"], "shuffle-region-scheduler moves hot regions like others"),
     (&["split-bucket"], "there are no buckets: balance-hot-region-scheduler splits hot regions"),
 ];

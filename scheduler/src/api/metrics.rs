@@ -27,8 +27,15 @@ type OfStore = (&'static str, &'static str, fn(&StoreSummary, &Tally) -> u64);
 
 const MIB: u64 = 1 << 20;
 
-const KINDS: [Kind; 6] =
-    [Kind::Admin, Kind::Replica, Kind::Region, Kind::Leader, Kind::HotRegion, Kind::Split];
+const KINDS: [Kind; 7] = [
+    Kind::Admin,
+    Kind::Replica,
+    Kind::Region,
+    Kind::Leader,
+    Kind::HotRegion,
+    Kind::Split,
+    Kind::Merge,
+];
 
 const FAULTS: [(&str, Fault); 3] = [
     ("miss-peer", Fault::MissPeer),

@@ -29,6 +29,7 @@ mod metrics;
 mod operators;
 pub(crate) mod page;
 mod regions;
+mod repair;
 mod resolved;
 mod rules;
 mod schedulers;
@@ -38,6 +39,7 @@ mod statistics;
 mod stores;
 mod text;
 mod timestamps;
+mod upgrade;
 
 use crate::server::gateway::is_grpc;
 use std::sync::Arc;
@@ -90,6 +92,8 @@ pub(crate) fn router(tenure: Arc<Tenure>, address: &str) -> Router {
         .merge(statistics::router())
         .merge(hot::router())
         .merge(timestamps::router())
+        .merge(repair::router())
+        .merge(upgrade::router())
         .merge(absent::router())
         .route_layer(from_fn(refuse_head));
     Router::new()

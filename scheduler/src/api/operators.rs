@@ -110,6 +110,8 @@ fn why(name: &str) -> &'static str {
         "remove-by-rule" => "no placement rule needs the replica",
         "split-by-rule" => "its keys have different placement rules",
         "split-by-size" => "the region exceeds the size limit",
+        "merge-region" => "the region is small, and so is its neighbour",
+        "remove-damaged-replica" => "its store has found it damaged",
         "split-at-keys" => "a split was requested there",
         "scatter-region" => "a scatter was requested",
         "balance-region" => "data is unevenly spread",
@@ -231,11 +233,14 @@ impl Request {
             "add-learner" => AdminRequest::AddLearner(store()?),
             "remove-peer" => AdminRequest::RemovePeer(store()?),
             "split-region" => self.split()?,
-            "merge-region" => return Err(refused("regions are not merged yet")),
+            "merge-region" => AdminRequest::Merge(RegionId::new(
+                self.named("target_region_id", self.target_region_id)?,
+            )),
             other => {
                 return Err(refused(format!(
                     "no operator is called {other:?}; there are transfer-leader, transfer-peer, \
-                     transfer-region, add-peer, add-learner, remove-peer, split-region and scatter-region"
+                     transfer-region, add-peer, add-learner, remove-peer, split-region, merge-region and \
+                     scatter-region"
                 )));
             }
         })
@@ -287,7 +292,10 @@ async fn add(State(api): State<Api>, body: Bytes) -> Answer<String> {
         };
     }
     let wish = request.wish()?;
-    let region = RegionId::new(request.named("region_id", request.region_id)?);
+    let region = RegionId::new(match wish {
+        AdminRequest::Merge(_) => request.named("source_region_id", request.source_region_id)?,
+        _ => request.named("region_id", request.region_id)?,
+    });
     api.tenure.decide(move |cluster, now| cluster.add_operator(region, &wish, now)).await?;
     api.tenure.wake_streams();
     Ok(created)

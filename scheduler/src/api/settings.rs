@@ -37,8 +37,8 @@ const RULES: &str = "enable-placement-rules";
 /// The other settings of the group `replication`.
 const REPLICATION: [&str; 2] = ["location-labels", "isolation-level"];
 
-/// PD's name for the down timeout, whose value has a unit, and its name in [`Settings`].
-const DOWN_TIME: (&str, &str) = ("max-store-down-time", "max-store-down-time-ms");
+/// PD's names of the settings whose value is a time with a unit. In [`Settings`] they end in `-ms`.
+const TIMES: [&str; 2] = ["max-store-down-time", "split-merge-interval"];
 
 pub(super) fn router() -> Router<Api> {
     Router::new()
@@ -52,9 +52,11 @@ pub(super) fn router() -> Router<Api> {
 /// Both groups as PD writes them.
 fn groups(settings: &Settings, replicas: u32) -> (Map<String, Value>, Map<String, Value>) {
     let mut schedule = settings.by_name();
-    let down_time = Duration::from_millis(settings.max_store_down_time_ms);
-    schedule.remove(DOWN_TIME.1);
-    schedule.insert(DOWN_TIME.0.to_string(), exact_duration(down_time).into());
+    for name in TIMES {
+        let length_ms = schedule.remove(&format!("{name}-ms")).and_then(|value| value.as_u64());
+        let length = Duration::from_millis(length_ms.unwrap_or_default());
+        schedule.insert(name.to_string(), exact_duration(length).into());
+    }
     let mut replication = Map::new();
     replication.insert(REPLICAS.to_string(), replicas.into());
     replication.insert(RULES.to_string(), "true".into());
@@ -202,10 +204,10 @@ fn translated(body: Map<String, Value>, replicas_max: u32) -> Result<Translated,
                 let labels = labels.split(',').map(str::trim).filter(|label| !label.is_empty());
                 settings.insert(short.to_string(), labels.collect());
             }
-            (name, _) if name == DOWN_TIME.0 => {
+            (name, _) if TIMES.contains(&name) => {
                 let pair = Pair::of_live(name).filter(|_| !value.is_null());
                 let value = pair.map_or(Ok(Value::Null), |pair| pair.to_file(&value))?;
-                settings.insert(DOWN_TIME.1.to_string(), value);
+                settings.insert(format!("{name}-ms"), value);
             }
             // PD's tools write switches as text.
             (name, Value::String(text)) if known.get(name).is_some_and(Value::is_boolean) => {

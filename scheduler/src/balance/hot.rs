@@ -38,7 +38,7 @@ const TOLERANCE_PERCENT: i64 = 25;
 /// The number of busiest regions considered.
 const LOOKED_AT: usize = 32;
 
-/// Smaller regions are not split: sizes are known in whole MiB, and regions are never merged again.
+/// Smaller regions are not split: sizes are known in whole MiB.
 const SPLIT_MIB_MIN: u64 = 2;
 
 /// Requested splits, with the region's MiB and the time. A region that has not shrunk since either cannot be split, or

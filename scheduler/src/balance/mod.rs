@@ -356,6 +356,7 @@ pub fn limit(kind: Kind, picture: &Picture<'_>) -> usize {
         Kind::Region => settings.region_schedule_limit,
         Kind::Replica | Kind::Split => settings.replica_schedule_limit,
         Kind::HotRegion => settings.hot_region_schedule_limit,
+        Kind::Merge => settings.merge_schedule_limit,
         Kind::Admin => u32::MAX,
     };
     usize::try_from(limit).unwrap_or(usize::MAX)
@@ -378,9 +379,9 @@ fn mean(scored: &[(StoreId, f64)]) -> f64 {
     scored.iter().map(|(_, score)| score).sum::<f64>() / scored.len().max(1) as f64
 }
 
-/// Whether the region has no operator.
+/// Whether no operator involves the region.
 fn is_free(picture: &Picture<'_>, id: RegionId) -> bool {
-    picture.operators.get(id).is_none()
+    !picture.operators.is_busy(id)
 }
 
 /// Whether the region has no operator and, if busy, no recent leader move by a balancer. Each move stalls its clients.

@@ -7,6 +7,7 @@
 //! 3. [`replica`]: fixes the number of voters, replaces those on down or offline stores, improves placement, and
 //!    removes surplus learners. Where placement rules apply, [`rule`] runs instead.
 //! 4. [`split`]: splits a region that exceeds the configured size.
+//! 5. [`merge`]: merges a small region into a neighbour, if nothing else is wrong with it.
 //!
 //! **Invariant.** The first two depend only on the region and always run. The others compare stores, so they wait for
 //! [`Picture::is_prepared`]; otherwise they would take the first store that reports for the only one.
@@ -21,6 +22,7 @@ use crate::waiting::Slot;
 
 pub mod joint;
 pub mod learner;
+pub mod merge;
 pub mod replica;
 pub mod rule;
 pub mod split;
@@ -131,7 +133,10 @@ pub fn check(picture: &Picture<'_>, record: &RegionRecord) -> Verdict {
     let placement = if picture.is_plain(record) { replica::check } else { rule::check };
     let when_prepared = [placement, split::check];
     let later = when_prepared.iter().filter(|_| picture.is_prepared);
-    first_to_do(at_any_time.iter().chain(later).map(|checker| checker(picture, record)))
+    match first_to_do(at_any_time.iter().chain(later).map(|checker| checker(picture, record))) {
+        Verdict::Well if picture.is_prepared => merge::check(picture, record),
+        verdict => verdict,
+    }
 }
 
 /// The first verdict with a plan, or else the first that is stuck.

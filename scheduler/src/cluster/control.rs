@@ -14,6 +14,7 @@ use skerry_proto::types::{RegionId, StoreId};
 
 use super::{Cluster, Decision, invalid};
 use crate::balance::{BalancerStatus, Name, Spec};
+use crate::checkers::merge;
 use crate::checkers::replica::heirs;
 use crate::filter::{leader_target, replica_place, replica_place_among};
 use crate::moment::Moment;
@@ -43,6 +44,8 @@ pub enum AdminRequest {
     AddLearner(StoreId),
     /// Remove a replica.
     RemovePeer(StoreId),
+    /// Merge the region into this neighbour, whatever their sizes.
+    Merge(RegionId),
     /// Split the region.
     Split {
         /// How to find the split key.
@@ -61,6 +64,7 @@ impl AdminRequest {
             AdminRequest::AddPeer(_) => "admin-add-peer",
             AdminRequest::AddLearner(_) => "admin-add-learner",
             AdminRequest::RemovePeer(_) => "admin-remove-peer",
+            AdminRequest::Merge(_) => "admin-merge-region",
             AdminRequest::Split { .. } => "admin-split-region",
         }
     }
@@ -108,6 +112,12 @@ impl Cluster {
         let goal = match wish {
             AdminRequest::TransferLeader(to) => return self.transfer(record, *to, now),
             AdminRequest::Split { policy, keys } => return split(record, *policy, keys),
+            AdminRequest::Merge(target) => {
+                let target = self.regions.get(*target).ok_or(Error::UnknownRegion(target.get()))?;
+                let task = merge::task(&self.picture(now), record, target);
+                return task
+                    .map_err(|reason| invalid(format!("{} is not merged: {reason}", record.id())));
+            }
             AdminRequest::TransferPeer { from, to } => {
                 self.has_replica(record, *from)?;
                 self.check_place(record, *to, Some(*from), now)?;
@@ -304,6 +314,7 @@ impl Cluster {
     pub fn change_settings(&self, change: &Map<String, Value>) -> Result<Decision<()>> {
         self.settings()?;
         let set = self.schedule.set_with(change)?;
+        self.check_settings_are_known(&set)?;
         let unchanged = set == *self.schedule.set();
         let changes = if unchanged { vec![] } else { vec![Change::Settings(set)] };
         Ok(Decision { answer: (), changes })

@@ -52,6 +52,7 @@ impl Cluster {
             None => lines.extend(self.wish_for(record, is_told, now)),
         }
         lines.extend(overdue_learners(record, now));
+        lines.extend(crate::checkers::merge::explain(&self.picture(now), record));
         for standing in self.balancers.statuses(now) {
             let name = format!("{region} ");
             let reasons = standing.report.reasons.iter().filter(|it| it.starts_with(&name));
@@ -175,6 +176,9 @@ impl Cluster {
             Verdict::Stuck(blocked) => format!("stuck: {blocked}"),
             Verdict::Do(plan) => match plan.task {
                 Task::Do(step) => format!("next: {}, {step}", plan.name),
+                Task::Merge(_, target) => {
+                    format!("next: {}, into {}", plan.name, target.region_id())
+                }
                 Task::Reach(goal) => {
                     let voters: Vec<String> = goal.voters.iter().map(ToString::to_string).collect();
                     format!("next: {}, to voters on {}", plan.name, voters.join(" "))

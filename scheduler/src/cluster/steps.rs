@@ -147,6 +147,7 @@ impl Cluster {
             replicas_max: self.settings.map_or(1, |settings| settings.max_peer_count as usize),
             patience: self.patience(),
             is_prepared: self.is_prepared,
+            format: self.format,
             now,
         }
     }
@@ -185,7 +186,7 @@ impl Cluster {
         now: Moment,
     ) -> Result<Vec<Change>> {
         let needed = match &plan.task {
-            Task::Reach(goal) => goal.new_replicas(record) as u64,
+            Task::Reach(goal) | Task::Merge(goal, _) => goal.new_replicas(record) as u64,
             Task::Do(_) => 0,
         };
         let (mut ids, mut changes) = (1..1, Vec::new());

@@ -11,8 +11,8 @@
 //! store is disconnected and each of its regions has a majority elsewhere, or once an operator has declared the old
 //! disk destroyed. Until then, the error says what it is waiting for.
 //!
-//! **Invariant.** No store becomes a tombstone before enough regions have reported: stale records may miss its
-//! replicas.
+//! **Invariant.** No store becomes a tombstone before enough regions have reported, unless an operator declares it
+//! lost: stale records may miss its replicas.
 
 use std::collections::BTreeMap;
 
@@ -26,7 +26,8 @@ use crate::moment::Moment;
 use crate::operator::limits::Way;
 use crate::persist::Change;
 use crate::planted::planted;
-use crate::stores::{Liveness, StoreRecord, StoreTuning, is_reserved_label};
+use crate::region_tree::RegionRecord;
+use crate::stores::{Liveness, StoreRecord, StoreTuning, is_reserved_label, merge_labels};
 use crate::{Error, Result};
 
 /// Regions sampled to explain why a store is not draining. Each is checked against all stores.
@@ -76,6 +77,19 @@ impl Cluster {
         }
         let store = offline(&record.store, destroyed);
         Ok(Decision { answer: self.shortage(record, now), changes: changes_of(record, store) })
+    }
+
+    /// Buries a store at once, with whatever it holds, so that it can never come back.
+    pub fn declare_lost(&self, id: StoreId, now: Moment) -> Result<Decision<()>> {
+        let record = self.store(id)?;
+        if !record.is_tombstone() && self.picture(now).is_reachable(id) {
+            let (silent, patience) = (record.silence(now).as_secs(), self.disconnected.as_secs());
+            return Err(invalid(format!(
+                "{id} was heard from {silent} s ago; a store counts as lost after {patience} s of silence"
+            )));
+        }
+        let store = buried(&offline(&record.store, true));
+        Ok(Decision { answer: (), changes: changes_of(record, store) })
     }
 
     /// Describes the first rule that would have too few stores without `leaving`.
@@ -303,8 +317,31 @@ impl Cluster {
         Ok(Some(changes))
     }
 
-    /// Counts the regions on `store` that have no leader elsewhere, or no healthy majority without it.
+    /// Registers a new store with the labels, weights and limits of the destroyed one whose address it takes.
+    pub(super) fn inheritance(&self, store: &metapb::Store) -> Option<Vec<Change>> {
+        let id = StoreId::new(store.id);
+        let is_before =
+            |it: &&StoreRecord| it.store.physically_destroyed && it.store.address == store.address;
+        let before = self
+            .stores
+            .iter()
+            .filter(is_before)
+            .last()
+            .filter(|_| self.stores.get(id).is_none())?;
+        let mut store = store.clone();
+        merge_labels(&mut store.labels, &before.store.labels);
+        let tuning =
+            (before.tuning != StoreTuning::default()).then_some(Change::Tuning(id, before.tuning));
+        Some([Change::Store(store)].into_iter().chain(tuning).collect())
+    }
+
     fn regions_that_need(&self, store: StoreId, now: Moment) -> usize {
+        let records = self.regions.on(store).replicas.iter().filter_map(|id| self.regions.get(id));
+        records.filter(|record| self.needs(record, store, now)).count()
+    }
+
+    /// Whether a region has no leader on another store, or no healthy majority without `store`.
+    pub(super) fn needs(&self, record: &RegionRecord, store: StoreId, now: Moment) -> bool {
         // Stricter than *reachable*: a second store may have died since, and its regions would still look healthy.
         let is_alive = |id| {
             self.stores
@@ -312,21 +349,17 @@ impl Cluster {
                 .is_some_and(|it| it.heartbeat.is_some() && !it.is_silent(now, self.patience()))
         };
         let is_elsewhere = |peer: &metapb::Peer| peer.store() != store && is_alive(peer.store());
-        let records = self.regions.on(store).replicas.iter().filter_map(|id| self.regions.get(id));
-        let needy = records.filter(|record| {
-            let healthy = record.voters().filter(|peer| is_elsewhere(peer) && record.is_well(peer));
-            !record.leader.as_ref().is_some_and(is_elsewhere)
-                || 2 * healthy.count() <= record.voters().count()
-        });
-        needy.count()
+        let healthy = record.voters().filter(|peer| is_elsewhere(peer) && record.is_well(peer));
+        !record.leader.as_ref().is_some_and(is_elsewhere)
+            || 2 * healthy.count() <= record.voters().count()
     }
 }
 
-fn changes_of(before: &StoreRecord, after: metapb::Store) -> Vec<Change> {
+pub(super) fn changes_of(before: &StoreRecord, after: metapb::Store) -> Vec<Change> {
     if before.store == after { vec![] } else { vec![Change::Store(after)] }
 }
 
-fn offline(store: &metapb::Store, destroyed: bool) -> metapb::Store {
+pub(super) fn offline(store: &metapb::Store, destroyed: bool) -> metapb::Store {
     metapb::Store {
         state: StoreState::Offline.into(),
         node_state: NodeState::Removing.into(),
@@ -335,7 +368,7 @@ fn offline(store: &metapb::Store, destroyed: bool) -> metapb::Store {
     }
 }
 
-fn buried(store: &metapb::Store) -> metapb::Store {
+pub(super) fn buried(store: &metapb::Store) -> metapb::Store {
     metapb::Store {
         state: StoreState::Tombstone.into(),
         node_state: NodeState::Removed.into(),

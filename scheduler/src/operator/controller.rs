@@ -5,6 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
+use skerry_proto::metapb::Region;
 use skerry_proto::types::{RegionId, StoreId};
 
 use super::build::steps;
@@ -18,7 +19,7 @@ mod planted;
 /// How many ended operators are remembered.
 const HISTORY_MAX: usize = 1_000;
 
-/// The cooldown after a balancer has moved a region's leadership.
+/// The cooldown after a balancer has moved a region's leadership, and after a merge has failed.
 const REST: Duration = Duration::from_secs(60);
 
 /// An instruction that has had no effect for this long is resent, without waiting for a heartbeat.
@@ -45,6 +46,10 @@ pub struct Operators {
     /// Leadership moves by balancers in the last minute: counted per region, and queued oldest first.
     moved: BTreeMap<RegionId, usize>,
     moves: VecDeque<(Moment, RegionId)>,
+    /// The regions that others are being merged into.
+    merge_targets: BTreeSet<RegionId>,
+    /// When the merge of a region has failed, for the last minute.
+    failed_merges: BTreeMap<RegionId, Moment>,
     /// Per store, the regions whose leader should get an instruction without waiting for a heartbeat.
     to_tell: BTreeMap<StoreId, BTreeSet<RegionId>>,
 }
@@ -84,6 +89,15 @@ impl Operators {
         self.moved.contains_key(&region)
     }
 
+    /// Whether the region has an operator, or another is being merged into it.
+    pub fn is_busy(&self, region: RegionId) -> bool {
+        self.by_region.contains_key(&region) || self.merge_targets.contains(&region)
+    }
+
+    pub fn has_just_failed_to_merge(&self, region: RegionId) -> bool {
+        self.failed_merges.contains_key(&region)
+    }
+
     /// Whether the region has no operator of this priority or higher.
     pub fn has_room(&self, region: RegionId, priority: Priority) -> bool {
         self.by_region.get(&region).is_none_or(|running| running.priority < priority)
@@ -105,6 +119,9 @@ impl Operators {
         let steps = match &plan.task {
             Task::Do(step) => vec![step.clone()],
             Task::Reach(goal) => steps(record, goal, ids)?,
+            Task::Merge(goal, target) => {
+                [steps(record, goal, ids)?, vec![Step::Merge(target.clone())]].concat()
+            }
         };
         if steps.is_empty() {
             return None;
@@ -112,6 +129,7 @@ impl Operators {
         self.end(region, Ending::Replaced, now);
         let operator = Operator::new(plan, steps, record, now);
         *self.counts.entry(operator.kind).or_default() += 1;
+        self.merge_targets.extend(operator.merge_target().map(Region::region_id));
         self.count_effects(&operator.effects, 1);
         if let Some(leader) = record.leader {
             self.tell_soon(region, leader.store());
@@ -135,6 +153,7 @@ impl Operators {
     /// Ends operators that have timed out or lost their region, and queues resends of ineffective instructions.
     pub fn tick(&mut self, regions: &RegionTree, now: Moment) {
         self.forget_moves(now);
+        self.failed_merges.retain(|_, at| now.since(*at) < REST);
         let mut over = Vec::new();
         for (id, operator) in &self.by_region {
             let Some(record) = regions.get(*id) else {
@@ -178,6 +197,10 @@ impl Operators {
                 operator.done = 1;
                 Ending::Done
             }
+            [.., Step::Merge(ref target)] if target.region_id() == by => {
+                operator.done = operator.steps.len();
+                Ending::Done
+            }
             _ => Ending::Cancelled(format!("the region is gone: {by} has its range")),
         };
         self.end(region, ending, now);
@@ -192,6 +215,13 @@ impl Operators {
         if ending == Ending::Done && matches!(operator.kind, Kind::Leader | Kind::HotRegion) {
             *self.moved.entry(region).or_default() += 1;
             self.moves.push_back((now, region));
+        }
+        if let Some(target) = operator.merge_target() {
+            self.merge_targets.remove(&target.region_id());
+            // Only the last step may have stalled the region's clients.
+            if ending != Ending::Done && operator.done + 1 == operator.steps.len() {
+                self.failed_merges.insert(region, now);
+            }
         }
         if self.history.len() == HISTORY_MAX {
             self.history.pop_front();

@@ -20,7 +20,7 @@
 use std::fmt;
 use std::time::Duration;
 
-use skerry_proto::metapb::Peer;
+use skerry_proto::metapb::{Peer, Region};
 use skerry_proto::types::{RegionId, StoreId};
 
 use crate::moment::Moment;
@@ -67,6 +67,8 @@ pub enum Kind {
     HotRegion,
     /// A region is split.
     Split,
+    /// A small region is merged into a neighbour.
+    Merge,
 }
 
 impl Kind {
@@ -79,6 +81,7 @@ impl Kind {
             Kind::Leader => "leader",
             Kind::HotRegion => "hot-region",
             Kind::Split => "split",
+            Kind::Merge => "merge",
         }
     }
 }
@@ -113,6 +116,8 @@ pub enum Task {
     Reach(Goal),
     /// Run one step that needs no new replica.
     Do(Step),
+    /// Reach this placement, which is that of a neighbour, and then merge into that.
+    Merge(Goal, Region),
 }
 
 /// How an operator ended.
@@ -238,7 +243,18 @@ impl Operator {
     /// The order for the leader, unless the current step is only waiting.
     pub fn order(&self, record: &RegionRecord) -> Option<Order> {
         let step = self.step().filter(|step| !self.is_waiting_for(step, record))?;
-        Some(step.order())
+        let is_frozen = matches!(step, Step::Merge(_)) && self.versions_passed(record) > 0;
+        (!is_frozen).then(|| step.order())
+    }
+
+    /// The neighbour that the operator merges its region into.
+    pub fn merge_target(&self) -> Option<&Region> {
+        if let Some(Step::Merge(target)) = self.steps.last() { Some(target) } else { None }
+    }
+
+    /// By how much the region's version has risen since the operator began. A freeze adds one, and a thaw another.
+    pub fn versions_passed(&self, record: &RegionRecord) -> u64 {
+        record.region.epoch().version.saturating_sub(self.version)
     }
 
     /// Whether `step` is only waiting for a replica to catch up.

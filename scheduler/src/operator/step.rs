@@ -7,7 +7,7 @@ use std::fmt;
 
 use bytes::Bytes;
 use skerry_proto::eraftpb::ConfChangeType;
-use skerry_proto::metapb::{Peer, PeerRole};
+use skerry_proto::metapb::{Peer, PeerRole, Region};
 use skerry_proto::pdpb::{ChangePeer, CheckPolicy};
 use skerry_proto::redaction::Redacted;
 
@@ -31,6 +31,8 @@ pub enum Step {
     },
     /// Leave the joint configuration.
     LeaveJoint,
+    /// Give the region's range to this neighbour. Done when the neighbour reports with that range.
+    Merge(Region),
     /// Split the region.
     Split {
         /// How to find the split key.
@@ -49,6 +51,8 @@ pub enum Order {
     ChangeJointly(Vec<ChangePeer>),
     /// Hand leadership to this peer.
     Transfer(Peer),
+    /// Give the region's range to this neighbour.
+    Merge(Region),
     /// Split the region.
     Split {
         /// How to find the split key.
@@ -79,7 +83,7 @@ impl Step {
                 PeerRole::DemotingVoter => peer.set_role(PeerRole::Learner),
                 PeerRole::Voter | PeerRole::Learner => {}
             }),
-            Step::Transfer(_) | Step::Split { .. } => {}
+            Step::Transfer(_) | Step::Split { .. } | Step::Merge(_) => {}
         }
         ordered(&after)
     }
@@ -94,6 +98,7 @@ impl Step {
             Step::AddLearner(learner) => record.is_well(learner),
             Step::Transfer(heir) => record.leader.is_some_and(|leader| leader.id == heir.id),
             Step::Split { .. } => record.region.epoch().version > version,
+            Step::Merge(_) => false,
             _ => true,
         }
     }
@@ -131,6 +136,7 @@ impl Step {
             ]),
             Step::LeaveJoint => Order::ChangeJointly(Vec::new()),
             Step::Transfer(heir) => Order::Transfer(*heir),
+            Step::Merge(target) => Order::Merge(target.clone()),
             Step::Split { policy, keys } => Order::Split { policy: *policy, keys: keys.clone() },
         }
     }
@@ -168,6 +174,7 @@ impl fmt::Display for Step {
             Step::Split { policy: CheckPolicy::Usekey, keys } => {
                 write!(formatter, "split at {} keys", keys.len())
             }
+            Step::Merge(target) => write!(formatter, "merge into {}", target.region_id()),
             Step::Split { .. } => formatter.write_str("split"),
         }
     }
@@ -193,6 +200,7 @@ impl fmt::Display for Order {
                 let keys: Vec<String> = keys.iter().map(|it| Redacted(it).to_string()).collect();
                 write!(formatter, "split at {}", keys.join(" "))
             }
+            Order::Merge(target) => write!(formatter, "merge into {}", target.region_id()),
             Order::Split { .. } => formatter.write_str("split"),
         }
     }

@@ -25,6 +25,7 @@ use axum::{Json, Router};
 use serde_json::json;
 use skerry_proto::health::health_server::HealthServer;
 use skerry_proto::pdpb::pd_server::PdServer;
+use skerry_raftstore::format;
 use skerry_security::Security;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::{Notify, watch};
@@ -210,6 +211,7 @@ impl Gateway {
             .route_service("/pdpb.PD/Tso", relay.clone())
             .route_service("/pdpb.PD/QueryRegion", relay)
             .route("/pd/ping", get(async || ()))
+            .route("/pd/format", get(own_format))
             .merge(api::page::files::router())
             .fallback_service(tower::service_fn(handle));
         refusing_foreign_sites(router, &self.address, &self.config.allowed_hosts)
@@ -333,6 +335,13 @@ impl Gateway {
             sleep(HOLD).await;
         }
     }
+}
+
+/// The newest data format that this very program reads. An older member passes the request on, as it does all others.
+async fn own_format(request: Request) -> String {
+    let format =
+        if request.headers().contains_key(PASSED_ON) { format::FIRST } else { format::NEWEST };
+    format!("{format}\n")
 }
 
 async fn call(routes: Routes, request: Request) -> Response {

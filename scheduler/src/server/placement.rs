@@ -219,6 +219,7 @@ impl Pd for Placement {
                 header,
                 cluster_version: news.cluster_version,
                 state: news.state.into(),
+                format: news.format,
             },
             None => StoreHeartbeatResponse { header, ..StoreHeartbeatResponse::default() },
         })

@@ -15,7 +15,8 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use skerry_proto::pdpb::{
-    ChangePeerV2, RegionHeartbeatRequest, RegionHeartbeatResponse, SplitRegion, TransferLeader,
+    ChangePeerV2, Merge, RegionHeartbeatRequest, RegionHeartbeatResponse, SplitRegion,
+    TransferLeader,
 };
 use skerry_proto::types::{RegionId, StoreId};
 use slog::{debug, info, warn};
@@ -293,6 +294,7 @@ fn to_wire(tenure: &Tenure, instruction: Instruction) -> RegionHeartbeatResponse
         Order::Transfer(heir) => {
             answer.transfer_leader = Some(TransferLeader { peer: Some(heir), peers: Vec::new() });
         }
+        Order::Merge(target) => answer.merge = Some(Merge { target: Some(target) }),
         Order::Split { policy, keys } => {
             answer.split_region = Some(SplitRegion { policy: policy.into(), keys });
         }

@@ -59,6 +59,12 @@ pub(super) fn findings(facts: &Facts) -> Vec<Finding> {
         let advice = "Start it again. The cluster stops when half of its schedulers are lost.";
         findings.push(Finding::new(Level::Fault, title, advice));
     }
+    for damage in &facts.damages {
+        let advice = format!(
+            "The {damage}. Its regions get new replicas by themselves. Check its disk and memory."
+        );
+        findings.push(Finding::new(Level::Warning, "A store has found damaged data", advice));
+    }
     if facts.is_halted {
         let advice = "No replica is repaired or moved until it is resumed.";
         let resume = command("Resume it", "config set halt-scheduling false");

@@ -41,6 +41,8 @@ pub(super) struct Facts {
     pub(super) stores: Vec<StoreSummary>,
     pub(super) members: Vec<Listed>,
     pub(super) stuck: StuckRepairs,
+    /// One sentence per store that has lately given up damaged replicas.
+    pub(super) damages: Vec<String>,
     regions: Vec<(Arc<RegionRecord>, Condition)>,
     /// Bytes per second, by store.
     loads: BTreeMap<u64, Flow>,
@@ -68,6 +70,7 @@ impl Facts {
             stores,
             members,
             stuck: cluster.stuck_repairs(now),
+            damages: cluster.damages(now).map(ToString::to_string).collect(),
             regions,
             loads,
             running_count: running().count(),

@@ -5,7 +5,9 @@ use crate::filter::Reason;
 use crate::operator::limits::Way;
 
 /// The operator names of checkers.
-const CHECKS: [&str; 17] = [
+const CHECKS: [&str; 19] = [
+    "merge-region",
+    "remove-damaged-replica",
     "split-by-rule",
     "add-by-rule",
     "move-by-rule",

@@ -25,7 +25,7 @@ pub(super) fn apply(truth: &mut Truth, order: &Order) -> bool {
             truth.report.term += 1;
             return true;
         }
-        Order::Split { .. } => return false,
+        Order::Split { .. } | Order::Merge(_) => return false,
     };
     let step = match (kind, changes) {
         (true, []) => Step::LeaveJoint,

@@ -205,6 +205,14 @@ pub(super) enum Command {
         name: String,
         what: String,
     },
+    /// Upgrades these stores, and tries to finish the upgrade.
+    Upgrade(Vec<u64>),
+    /// A store asks to be released from one damaged replica, or from all.
+    Damaged {
+        store: u64,
+        #[arg(key)]
+        region: Option<u64>,
+    },
     /// All regions in the order of their keys.
     Regions,
 }
@@ -257,6 +265,8 @@ impl goldenscript::Runner for World {
                 self.cluster = restore(&self.engine, self.now());
                 Ok(String::new())
             }
+            Command::Upgrade(stores) => self.upgrade(stores),
+            Command::Damaged { store, region } => self.release(*store, *region),
             wish => self.want(wish),
         }
     }

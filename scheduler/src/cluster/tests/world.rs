@@ -110,7 +110,7 @@ impl World {
 
     /// Sends a region heartbeat, unless the leader's store is silent. Returns the instruction.
     pub(super) fn report(&mut self, id: RegionId) -> Option<Instruction> {
-        let mut report = self.regions[&id].report.clone();
+        let mut report = self.regions.get(&id)?.report.clone();
         let store = report.leader?.store();
         if self.silent.contains(&store.get()) {
             return None;
@@ -178,6 +178,9 @@ impl World {
             let id = instruction.region_id;
             if let Order::Split { keys, .. } = &instruction.order {
                 return self.split(id, keys.clone());
+            }
+            if let Order::Merge(target) = &instruction.order {
+                return self.merge(id, target.region_id());
             }
             let truth = self.regions.get_mut(&id).expect("it is told about a region that there is");
             if !apply(truth, &instruction.order) {

@@ -155,8 +155,8 @@ async fn an_operator_that_makes_no_sense_is_refused_by_name() {
         ),
         (
             r#"{"name": "merge-region", "source_region_id": 2, "target_region_id": 4}"#,
-            400,
-            "not merged",
+            404,
+            "4 not found",
         ),
         (r#"{"name": "fly-region", "region_id": 2}"#, 400, "no operator is called"),
         ("{}", 400, "no operator is called"),

@@ -35,9 +35,9 @@ async fn leaders_are_kept_away_from_a_second_store_too() {
 #[tokio::test(flavor = "multi_thread")]
 async fn settings_that_do_nothing_here_are_taken_with_a_word() {
     let served = cluster_of_four().await;
-    let change = json!({ "max-merge-region-size": 54, "leader-schedule-limit": 9 });
+    let change = json!({ "patrol-region-interval": "10ms", "leader-schedule-limit": 9 });
     let answer = done(&served, "POST", "/config", change).await;
-    assert!(answer.as_str().expect("words").contains("max-merge-region-size"), "{answer}");
+    assert!(answer.as_str().expect("words").contains("patrol-region-interval"), "{answer}");
     assert_eq!(get(&served, "/config/schedule").await["leader-schedule-limit"], 9);
     let wrong = tell(&served, "POST", "/config", r#"{"max-merge-region-sise": 1}"#).await;
     assert_eq!(wrong.0, 400, "{}", wrong.1);

@@ -1,0 +1,40 @@
+//! Stores that are lost or damaged. These paths are Skerry's own.
+
+use axum::Router;
+use axum::body::Bytes;
+use axum::extract::{Path, State};
+use axum::routing::{get, post};
+use slog::warn;
+
+use super::input::{parsed, store_id};
+use super::{Answer, Api, Json};
+use crate::cluster::damage::{Release, Request};
+
+pub(super) fn router() -> Router<Api> {
+    Router::new()
+        .route("/store/{id}/lost", post(declare_lost))
+        .route("/store/{id}/damage", post(release))
+        .route("/stores/damage", get(damages))
+}
+
+async fn declare_lost(State(api): State<Api>, Path(id): Path<String>) -> Answer<String> {
+    let id = store_id(&id)?;
+    api.tenure.decide(move |cluster, now| cluster.declare_lost(id, now)).await?;
+    Ok(Json("The store is refused from now on.".to_string()))
+}
+
+/// A store asks to be released from damaged replicas.
+async fn release(State(api): State<Api>, Path(id): Path<String>, body: Bytes) -> Answer<Release> {
+    let (id, request) = (store_id(&id)?, parsed::<Request>(&body)?);
+    let what = request.what.clone();
+    let release = api.tenure.decide(move |cluster, now| cluster.release(id, &request, now)).await?;
+    api.tenure.wake_streams();
+    if release == Release::Done {
+        warn!(api.tenure.logger, "a store has given up damaged replicas"; "store" => id.get(), "damaged" => what);
+    }
+    Ok(Json(release))
+}
+
+async fn damages(State(api): State<Api>) -> Json<Vec<String>> {
+    Json(api.tenure.cluster().damages(api.tenure.now()).map(ToString::to_string).collect())
+}

@@ -1,0 +1,218 @@
+//! Merges a small region into a neighbour, so that deleted data does not leave thousands of empty regions.
+//!
+//! 1. A region is a *source* if its leader has measured it, it is small, and it is neither hot nor recently split.
+//! 2. Its *target* is the smaller neighbour that is likewise at rest, if a store would not split the result again.
+//! 3. The operator moves the source's replicas to the target's stores, then tells its leader to merge
+//!    (`raftstore/src/peer/merge.rs`). Balancers leave the target alone meanwhile.
+//!
+//! **Invariants.** No merge removes a boundary of the API version, of a keyspace or of a placement rule. None starts
+//! unless every store of both regions has marked its directory with a format that has merges.
+
+use std::time::Duration;
+
+use skerry_proto::codec::{KeyMode, V1_LAST_CUT, decode_bytes, keyspace_prefix};
+use skerry_proto::metapb::{Peer, Region};
+use skerry_proto::pdpb::StoreStats;
+use skerry_proto::types::KeyspaceId;
+use skerry_raftstore::format;
+use skerry_raftstore::region::{is_joint, precedes};
+
+use super::Verdict;
+use super::replica::heirs;
+use crate::balance::limit;
+use crate::filter::{replica_place_among, snapshot_sender, takes_replica_now};
+use crate::keyspace::VERSION_LABEL;
+use crate::operator::{Goal, Kind, Operator, Plan, Priority, Step, Task};
+use crate::picture::Picture;
+use crate::planted::planted;
+use crate::region_tree::RegionRecord;
+
+/// Why a merge does not start.
+type Obstacle = String;
+
+pub fn check(picture: &Picture<'_>, record: &RegionRecord) -> Verdict {
+    // A merge that has to wait is no problem, so it never counts as stuck.
+    let has_slot = picture.operators.count(Kind::Merge) < limit(Kind::Merge, picture);
+    let is_wanted = has_slot && !picture.is_heartbeat && is_small(picture, record);
+    match is_wanted.then(|| choose(picture, record)) {
+        Some(Ok(task)) => {
+            let (name, kind, priority) = ("merge-region", Kind::Merge, Priority::Balance);
+            Verdict::Do(Plan { region: record.id(), name, kind, priority, task })
+        }
+        _ => Verdict::Well,
+    }
+}
+
+/// Says why a small region is not being merged.
+pub fn explain(picture: &Picture<'_>, record: &RegionRecord) -> Option<String> {
+    if !is_small(picture, record) || picture.operators.is_busy(record.id()) {
+        return None;
+    }
+    choose(picture, record).err().map(|obstacle| format!("small, but not merged: {obstacle}"))
+}
+
+fn is_small(picture: &Picture<'_>, record: &RegionRecord) -> bool {
+    let settings = picture.settings;
+    record
+        .size_bound
+        .is_some_and(|bytes| bytes.div_ceil(1 << 20).max(1) <= settings.max_merge_region_size)
+        && record.keys <= settings.max_merge_region_keys
+}
+
+/// Returns the merge into the smaller of the neighbours that qualify.
+fn choose(picture: &Picture<'_>, source: &RegionRecord) -> Result<Task, Obstacle> {
+    is_at_rest(picture, source)?;
+    let Region { start_key, end_key, .. } = &source.region;
+    let right = picture.regions.by_key(end_key).filter(|_| !end_key.is_empty());
+    let mut neighbours: Vec<_> =
+        picture.regions.previous(start_key).into_iter().chain(right).collect();
+    neighbours.sort_by_key(|record| record.size_bound.unwrap_or(u64::MAX));
+    let mut obstacles = Vec::new();
+    for target in neighbours {
+        let fits = is_at_rest(picture, target).and_then(|()| fit_together(picture, source, target));
+        match fits.and_then(|()| task(picture, source, target)) {
+            Ok(task) if may_move_now(picture, source, target) => return Ok(task),
+            Ok(_) => {
+                obstacles.push(format!("the stores of {} take no replica just now", target.id()))
+            }
+            Err(obstacle) => obstacles.push(obstacle),
+        }
+    }
+    Err(if obstacles.is_empty() { "it has no neighbour".to_string() } else { obstacles.join("; ") })
+}
+
+fn is_at_rest(picture: &Picture<'_>, record: &RegionRecord) -> Result<(), Obstacle> {
+    let (id, interval) =
+        (record.id(), Duration::from_millis(picture.settings.split_merge_interval_ms));
+    let reason = match record.size_bound {
+        _ if picture.now.since(record.split_at) < interval => {
+            "is younger than split-merge-interval"
+        }
+        _ if picture.operators.is_busy(id) => "is part of another operator",
+        _ if picture.operators.has_just_failed_to_merge(id) => "has just failed to merge",
+        _ if !record.hot_for().is_zero() => "is hot",
+        None => "has not been measured yet",
+        Some(_) => return Ok(()),
+    };
+    Err(format!("{id} {reason}"))
+}
+
+/// Checks that neither the stores nor the scheduler would split the merged region.
+fn fit_together(
+    picture: &Picture<'_>,
+    source: &RegionRecord,
+    target: &RegionRecord,
+) -> Result<(), Obstacle> {
+    let bytes = [source, target].iter().filter_map(|it| it.size_bound).fold(0, u64::saturating_add);
+    let keys = source.keys.saturating_add(target.keys);
+    let exceeds = |amount: u64, limit: u64| limit > 0 && amount >= limit;
+    let would_split =
+        |it: &StoreStats| exceeds(bytes, it.split_size) || exceeds(keys, it.split_keys);
+    let mut stores = target.region.peers.iter().filter_map(|peer| stats_of(picture, peer));
+    match stores.any(would_split) || exceeds(bytes >> 20, picture.settings.split_size_mib) {
+        true => Err(format!("together with {} it would be split again", target.id())),
+        false => Ok(()),
+    }
+}
+
+/// Whether the limits on moves allow the replicas that the source needs on the target's stores.
+fn may_move_now(picture: &Picture<'_>, source: &RegionRecord, target: &RegionRecord) -> bool {
+    let sends = |leader: Peer| snapshot_sender(picture, source, leader.store()).is_ok();
+    let mut missing =
+        target.region.peers.iter().filter(|it| source.region.peer_on_store(it.store()).is_none());
+    missing.all(|peer| {
+        let store = picture.stores.get(peer.store());
+        source.leader.is_some_and(sends)
+            && store.is_some_and(|it| takes_replica_now(picture, source, it).is_ok())
+    })
+}
+
+/// Returns the merge of `source` into `target`, if that is safe. Sizes and ages do not matter here.
+pub fn task(
+    picture: &Picture<'_>,
+    source: &RegionRecord,
+    target: &RegionRecord,
+) -> Result<Task, Obstacle> {
+    check_boundary(picture, &source.region, &target.region)?;
+    for record in [source, target] {
+        check_health(picture, record)?;
+    }
+    if picture.operators.is_busy(target.id()) {
+        return Err(format!("{} is part of another operator", target.id()));
+    }
+    for peer in
+        target.region.peers.iter().filter(|it| source.region.peer_on_store(it.store()).is_none())
+    {
+        let store = picture.stores.get(peer.store()).expect("it is up");
+        let others = || picture.peer_stores(target, Some(peer.store()));
+        let placed = replica_place_among(picture, source, store, None, others);
+        placed.map_err(|reason| format!("{} {reason}", peer.store()))?;
+    }
+    let goal = Goal::unchanged(target).with_heirs(heirs(picture, source));
+    Ok(Task::Merge(goal, target.region.clone()))
+}
+
+fn check_boundary(picture: &Picture<'_>, source: &Region, target: &Region) -> Result<(), Obstacle> {
+    let (left, right) = if precedes(source, target) { (source, target) } else { (target, source) };
+    let rules = |region: &Region| picture.rules.at(&region.start_key).collect::<Vec<_>>();
+    let reason = match () {
+        () if !precedes(left, right) => "is not a neighbour",
+        () if is_fixed(picture, &left.end_key) => "lies across a boundary that clients rely on",
+        () if rules(left) != rules(right) => "has other placement rules",
+        () => return Ok(()),
+    };
+    Err(format!("{} {reason}", target.region_id()))
+}
+
+/// Whether a boundary belongs to the API version or to a keyspace.
+fn is_fixed(picture: &Picture<'_>, boundary: &[u8]) -> bool {
+    let Ok((key, [])) = decode_bytes(boundary) else { return false };
+    match picture.stores.iter().any(|store| store.label(VERSION_LABEL) == Some("2")) {
+        true => key.len() <= keyspace_prefix(KeyMode::Raw, KeyspaceId::DEFAULT).len(),
+        false => key == V1_LAST_CUT,
+    }
+}
+
+fn check_health(picture: &Picture<'_>, record: &RegionRecord) -> Result<(), Obstacle> {
+    let peers = || record.region.peers.iter();
+    let is_marked =
+        |peer: &Peer| stats_of(picture, peer).is_some_and(|it| it.format >= format::MERGES);
+    let is_well = |peer: &Peer| picture.is_up(peer.store()) && record.is_well(peer);
+    let formats = (picture.format >= format::MERGES, peers().all(is_marked));
+    planted!(FormatIgnored, let formats = (true, true));
+    let id = record.id();
+    if !formats.0 {
+        return Err(
+            "the cluster's format has no merges; see `skerry ctl upgrade status`".to_string()
+        );
+    }
+    if record.leader.is_none() || is_joint(&record.region) || !peers().all(is_well) {
+        return Err(format!("not every replica of {id} is healthy"));
+    }
+    match formats.1 {
+        true => Ok(()),
+        false => Err(format!("a store of {id} has not taken up the cluster's format yet")),
+    }
+}
+
+fn stats_of<'a>(picture: &Picture<'a>, peer: &Peer) -> Option<&'a StoreStats> {
+    Some(&picture.stores.get(peer.store())?.heartbeat.as_ref()?.stats)
+}
+
+/// Returns the reason if `operator` is a merge that can no longer succeed.
+pub fn cancel_reason(
+    picture: &Picture<'_>,
+    operator: &Operator,
+    source: &RegionRecord,
+) -> Option<String> {
+    let target = operator.merge_target()?;
+    let is_unchanged =
+        picture.regions.get(target.region_id()).is_some_and(|it| it.region == *target);
+    match (operator.versions_passed(source), operator.step()) {
+        (0, _) if is_unchanged => None,
+        (0, _) => Some(format!("{} has changed", target.region_id())),
+        // The source is frozen, and the stores settle the rest among themselves.
+        (1, Some(Step::Merge(_))) => None,
+        _ => Some("the region was split, or has given the merge up".to_string()),
+    }
+}

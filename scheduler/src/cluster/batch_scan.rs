@@ -1,0 +1,72 @@
+//! Looks up the regions of several ranges at once, for clients that load their routes in bulk.
+
+use std::sync::Arc;
+
+use skerry_proto::redaction::Redacted;
+use skerry_proto::region::KeyBounds;
+
+use super::{Cluster, invalid};
+use crate::hex::hexadecimal;
+use crate::region_tree::RegionRecord;
+use crate::{Error, Result};
+
+impl Cluster {
+    /// The regions of several ranges, which ascend and do not overlap; each region once, at most `limit`.
+    /// With `whole`, a hole before the limit is an error. Ranges after an unbounded one are ignored.
+    pub fn batch_scan(
+        &self,
+        ranges: &[KeyBounds<'_>],
+        limit: usize,
+        whole: bool,
+    ) -> Result<Vec<Arc<RegionRecord>>> {
+        self.settings()?;
+        check_ranges(ranges)?;
+        let mut found: Vec<Arc<RegionRecord>> = Vec::new();
+        for range in ranges.iter().filter(|range| !range.is_empty()) {
+            // This range may start in the last region of the previous range.
+            let again = found.last().is_some_and(|last| last.region.contains_key(range.start));
+            let room = (limit - found.len()).saturating_add(usize::from(again));
+            let records = self.regions.scan(*range, room);
+            if whole {
+                check_no_hole(*range, &records, records.len() == room)?;
+            }
+            found.extend(records.into_iter().skip(usize::from(again)));
+            if found.len() == limit || range.end.is_empty() {
+                break;
+            }
+        }
+        Ok(found)
+    }
+}
+
+fn check_ranges(ranges: &[KeyBounds<'_>]) -> Result<()> {
+    let is_inverted = |range: &&KeyBounds<'_>| !range.end.is_empty() && range.end < range.start;
+    if let Some(inverted) = ranges.iter().find(is_inverted) {
+        return Err(invalid(format!("range {inverted} ends before it begins")));
+    }
+    let apart = |pair: &[KeyBounds<'_>]| pair[0].start.max(pair[0].end) <= pair[1].start;
+    if !ranges.windows(2).all(apart) {
+        return Err(invalid("the ranges are out of order or overlap"));
+    }
+    Ok(())
+}
+
+/// Checks that `records` cover `range` without holes from its start, and up to its end unless the scan hit its limit.
+fn check_no_hole(range: KeyBounds<'_>, records: &[Arc<RegionRecord>], cut: bool) -> Result<()> {
+    let not_covered =
+        |key: &[u8]| Err(Error::RangeNotCovered(Redacted(hexadecimal(key).as_bytes()).to_string()));
+    let mut covered = range.start;
+    for record in records {
+        if &record.region.start_key[..] > covered {
+            return not_covered(covered);
+        }
+        covered = &record.region.end_key;
+        if covered.is_empty() {
+            return Ok(());
+        }
+    }
+    if cut || (!range.end.is_empty() && covered >= range.end) {
+        return Ok(());
+    }
+    not_covered(covered)
+}

@@ -1,0 +1,202 @@
+//! Releases a store from replicas that it has found damaged.
+//!
+//! The store does not run its replicas meanwhile, and repeats its request until none is left:
+//!
+//! 1. Nothing happens unless every region concerned has a leader and a healthy majority elsewhere.
+//! 2. Each region removes the replica by an ordinary membership change. That commit *proves* the majority, however
+//!    stale the scheduler's picture is, and even if two stores ask at once.
+//! 3. The store deletes the data, and the checkers make up for the missing replicas, under new ids.
+//!
+//! A store that gives up *all* replicas has lost its tombstones too. It is buried, and joins as a new store.
+
+use std::fmt;
+use std::sync::Arc;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+use skerry_proto::metapb::{Region, RegionEpoch};
+use skerry_proto::types::{PeerId, RegionId, StoreId};
+use skerry_raftstore::region::is_joint;
+
+use super::store_life::{buried, changes_of, offline};
+use super::{Cluster, Decision, invalid};
+use crate::Result;
+use crate::moment::Moment;
+use crate::operator::{Goal, Kind, Plan, Priority, Task};
+use crate::region_tree::RegionRecord;
+
+/// The most removals that one request starts.
+const STARTS_MAX: usize = 256;
+
+/// For how long damage is shown to operators.
+const SHOWN_FOR: Duration = Duration::from_secs(86_400);
+
+/// A store's request to be released.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Request {
+    /// These two keep a copied directory from giving up the replicas of the original.
+    pub cluster_id: u64,
+    pub address: String,
+    /// What is damaged, without any key of a user.
+    pub what: String,
+    /// `None` for all.
+    pub replicas: Option<Vec<DamagedReplica>>,
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct DamagedReplica {
+    region_id: u64,
+    peer_id: u64,
+    conf_ver: u64,
+    version: u64,
+    start_key: Vec<u8>,
+}
+
+impl DamagedReplica {
+    /// The replica of `region` on `store`.
+    pub fn of(region: &Region, store: StoreId) -> DamagedReplica {
+        let peer_id = region.peer_on_store(store).map_or(0, |peer| peer.id);
+        let (RegionEpoch { conf_ver, version }, start_key) =
+            (region.epoch(), region.start_key.to_vec());
+        DamagedReplica { region_id: region.id, peer_id, conf_ver, version, start_key }
+    }
+}
+
+/// The answer to a [`Request`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Release {
+    /// The store may delete the replicas.
+    Done,
+    /// This many are still members.
+    Waiting { left: usize, reason: String },
+    /// Waiting would not help.
+    Refused(String),
+}
+
+/// Damage that a store has given up replicas for.
+#[derive(Clone, Debug)]
+pub struct Damage {
+    request: Request,
+    at: Moment,
+}
+
+/// `store at 10.0.0.1:20160 has given up 2 replicas, because table 000012.sst is damaged`.
+impl fmt::Display for Damage {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Request { address, what, replicas, .. } = &self.request;
+        let count = match replicas.as_deref() {
+            None => "all its replicas".to_string(),
+            Some([_]) => "1 replica".to_string(),
+            Some(several) => format!("{} replicas", several.len()),
+        };
+        write!(formatter, "store at {address} has given up {count}, because {what} is damaged")
+    }
+}
+
+impl Cluster {
+    /// Takes the next step in releasing `store`. Safe to repeat.
+    pub fn release(
+        &mut self,
+        store: StoreId,
+        request: &Request,
+        now: Moment,
+    ) -> Result<Decision<Release>> {
+        let known = self.store(store)?.clone();
+        if request.cluster_id != self.id.get() || request.address != known.store.address {
+            let reason = format!("{store} of this cluster is at {}", known.store.address);
+            return Ok(Decision { answer: Release::Refused(reason), changes: vec![] });
+        }
+        if request.what.len() > 200 {
+            return Err(invalid("the name of the damage is too long"));
+        }
+        let members = self.members_among(store, request);
+        if known.is_tombstone() && !members.is_empty() {
+            // It was declared lost, and may have the last copy of these regions.
+            let reason = format!("{store} was removed while regions still had replicas on it");
+            return Ok(Decision { answer: Release::Refused(reason), changes: vec![] });
+        }
+        if let Some(unknown) =
+            request.replicas.iter().flatten().find(|it| self.has_not_reported(it))
+        {
+            let reason = format!("r{} has not reported to the scheduler", unknown.region_id);
+            let answer = Release::Waiting { left: members.len() + 1, reason };
+            return Ok(Decision { answer, changes: vec![] });
+        }
+        if let Some(answer) = self.hindrance(store, &members, now).filter(|_| !known.is_tombstone())
+        {
+            return Ok(Decision { answer, changes: vec![] });
+        }
+        self.damages.insert(store, Damage { request: request.clone(), at: now });
+        let (mut changes, is_whole) = (Vec::new(), request.replicas.is_none());
+        if members.is_empty() {
+            let gone = buried(&offline(&known.store, true));
+            changes.extend(changes_of(&known, gone).into_iter().filter(|_| is_whole));
+            return Ok(Decision { answer: Release::Done, changes });
+        }
+        // An offline store gets no new replicas.
+        changes.extend(
+            changes_of(&known, offline(&known.store, false)).into_iter().filter(|_| is_whole),
+        );
+        let is_free = |it: &&Arc<RegionRecord>| self.operators.has_room(it.id(), Priority::Admin);
+        let free: Vec<_> = members.iter().filter(is_free).take(STARTS_MAX).collect();
+        for record in free.into_iter().filter(|record| !is_joint(&record.region)) {
+            changes.extend(self.start(removal(record, store), record, now)?);
+        }
+        let reason = "their regions have not removed them yet".to_string();
+        Ok(Decision { answer: Release::Waiting { left: members.len(), reason }, changes })
+    }
+
+    /// Returns the regions that may still count one of the damaged replicas as a member.
+    fn members_among(&self, store: StoreId, request: &Request) -> Vec<Arc<RegionRecord>> {
+        let Some(replicas) = &request.replicas else {
+            let all = self.regions.on(store).replicas.iter();
+            return all.filter_map(|id| self.regions.get(id)).cloned().collect();
+        };
+        let counted = |replica: &DamagedReplica| {
+            let record = self.regions.get(RegionId::new(replica.region_id))?;
+            let is_behind = record.region.epoch().conf_ver < replica.conf_ver;
+            (is_behind || record.region.peer_by_id(PeerId::new(replica.peer_id)).is_some())
+                .then(|| record.clone())
+        };
+        replicas.iter().filter_map(counted).collect()
+    }
+
+    /// An unknown region is either new, or was merged into one of a higher version.
+    fn has_not_reported(&self, replica: &DamagedReplica) -> bool {
+        let successor = self.regions.by_key(&replica.start_key);
+        self.regions.get(RegionId::new(replica.region_id)).is_none()
+            && successor.is_none_or(|it| it.region.epoch().version <= replica.version)
+    }
+
+    /// Step 1.
+    fn hindrance(
+        &self,
+        store: StoreId,
+        members: &[Arc<RegionRecord>],
+        now: Moment,
+    ) -> Option<Release> {
+        let is_only_copy = |it: &&Arc<RegionRecord>| it.voters().all(|peer| peer.store() == store);
+        if let Some(record) = members.iter().find(is_only_copy) {
+            return Some(Release::Refused(format!("{} has no other replica", record.id())));
+        }
+        let reason = match members.iter().find(|record| self.needs(record, store, now)) {
+            _ if !self.is_prepared => "too few regions have reported to the scheduler".to_string(),
+            Some(record) => format!("{} has no healthy majority without this store", record.id()),
+            None => return None,
+        };
+        Some(Release::Waiting { left: members.len(), reason })
+    }
+
+    /// The damage of the last day.
+    pub fn damages(&self, now: Moment) -> impl Iterator<Item = &Damage> {
+        self.damages.values().filter(move |damage| now.since(damage.at) < SHOWN_FOR)
+    }
+}
+
+fn removal(record: &RegionRecord, store: StoreId) -> Plan {
+    let task = Task::Reach(Goal::unchanged(record).without(store));
+    // Above repairs, which would first copy the region to another store.
+    let (name, kind, priority) = ("remove-damaged-replica", Kind::Admin, Priority::Admin);
+    Plan { region: record.id(), name, kind, priority, task }
+}

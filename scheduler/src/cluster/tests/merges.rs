@@ -1,0 +1,49 @@
+//! Merges, upgrades and damaged replicas for the placement scripts.
+
+use skerry_raftstore::format;
+
+use super::world::World;
+use super::*;
+use crate::cluster::damage::{DamagedReplica, Request};
+
+impl World {
+    /// Gives the range of `source` to `target`, which reports.
+    pub(super) fn merge(&mut self, source: RegionId, target: RegionId) {
+        let source = self.regions.remove(&source).expect("it exists").report;
+        let report = &mut self.regions.get_mut(&target).expect("it exists").report;
+        report.approximate_size += source.approximate_size;
+        let (source, merged) = source.region.zip(report.region.as_mut()).expect("both have one");
+        let version = source.epoch().version.max(merged.epoch().version) + 2;
+        merged.region_epoch.as_mut().expect("it has one").version = version;
+        match !source.end_key.is_empty() && source.end_key == merged.start_key {
+            true => merged.start_key = source.start_key,
+            false => merged.end_key = source.end_key,
+        }
+        self.report(target);
+    }
+
+    /// Restarts these stores with the newest release, whose leaders measure their regions. Then tries to finish.
+    pub(super) fn upgrade(&mut self, stores: &[u64]) -> Outcome {
+        for id in stores {
+            self.register(Store { newest_format: format::NEWEST, ..new_store(*id, None, None) })?;
+        }
+        self.regions.values_mut().for_each(|truth| truth.report.is_size_bound = true);
+        self.all_report();
+        let format = self.take(self.cluster.finish_upgrade())?;
+        self.stats.values_mut().for_each(|stats| stats.format = format);
+        Ok(format!("format {format}\n"))
+    }
+
+    /// Asks to release `store` from its replica of `region`, or from all.
+    pub(super) fn release(&mut self, store: u64, region: Option<u64>) -> Outcome {
+        let (address, store) = (new_store(store, None, None).address, StoreId::new(store));
+        let replica = |id| {
+            let region = self.regions[&RegionId::new(id)].report.region.as_ref();
+            vec![DamagedReplica::of(region.expect("it has one"), store)]
+        };
+        let (cluster_id, what) = (self.cluster.id.get(), "a table".to_string());
+        let request = Request { cluster_id, address, what, replicas: region.map(replica) };
+        let decision = self.cluster.release(store, &request, self.now());
+        Ok(format!("{:?}\n", self.take(decision)?))
+    }
+}

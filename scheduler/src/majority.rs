@@ -1,0 +1,307 @@
+//! Plans the recovery of regions that have lost their majority for good. A pure function of the inventories of all
+//! stores that are left; `skerry ctl recover` and the simulator call it again and again, until the plan is empty.
+//!
+//! 1. A region *lives* if most voters of its newest known configuration are left. Raft takes care of those.
+//! 2. Every other key goes to the best replica that has it: that of the highest version, then with the newest log. An
+//!    older replica provides only the keys that no better one has.
+//! 3. That replica is replaced by a new region on its store alone (`raftstore/src/peer/replace.rs`), at a version far
+//!    above all others. The remaining replicas are destroyed, and the scheduler adds new ones.
+//! 4. Keys that no replica has get an empty region, if the operator asks for that.
+//! 5. Last, the tombstones are marked, so that they end any replica on a lost store that comes back.
+//!
+//! **Invariants.** No replica is destroyed while a better use for its data is pending, so the recovery can be
+//! interrupted anywhere. The caller acts only on a plan that two surveys in a row have produced: stores are not listed
+//! at the same moment, and raft may still be finishing what it can.
+//!
+//! What it does not do: it cannot know which writes the lost stores alone had. A transaction whose keys were in several
+//! regions may be left half committed.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+
+use skerry_proto::metapb::{Peer, PeerRole, Region, RegionEpoch};
+use skerry_proto::region::{KeyBounds, compare_ends};
+use skerry_proto::repairpb::replica::State;
+use skerry_proto::repairpb::{Inventory, Order, Replacement, Replica, order};
+use skerry_proto::types::{RegionId, StoreId};
+use skerry_raftstore::engine::KeyRange;
+
+use crate::planted::planted;
+
+/// How far new regions are above the highest known version. The lost stores may have split further.
+const VERSIONS_UNSEEN: u64 = 100_000;
+
+/// What is left to do.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct Plan {
+    /// The replicas of regions that have lost their majority, the best first.
+    pub survivors: Vec<Survivor>,
+    /// Keys that no replica has, each with a store that has room for them.
+    pub holes: Vec<(KeyRange, StoreId)>,
+    /// Tombstones of those regions that are not marked yet.
+    burials: Vec<(StoreId, RegionId)>,
+    /// Regions that must come to rest before anything is done.
+    pub restless: BTreeSet<RegionId>,
+}
+
+#[derive(Clone, Debug, PartialEq)]
+pub struct Survivor {
+    pub store: StoreId,
+    pub replica: Replica,
+    /// The keys for which it is the best replica.
+    pub provides: Vec<KeyRange>,
+}
+
+/// A replica or tombstone on a store that is left.
+#[derive(Clone, Copy)]
+struct Found<'a> {
+    store: StoreId,
+    replica: &'a Replica,
+    region: &'a Region,
+}
+
+impl Found<'_> {
+    fn is_tombstone(&self) -> bool {
+        matches!(self.replica.state(), State::Tombstone | State::Gone)
+    }
+
+    fn peer_id(&self) -> u64 {
+        self.replica.peer.map_or(0, |peer| peer.id)
+    }
+}
+
+/// The inventories, by region.
+pub struct Survey<'a> {
+    stores: BTreeSet<StoreId>,
+    regions: BTreeMap<RegionId, Vec<Found<'a>>>,
+}
+
+impl<'a> Survey<'a> {
+    pub fn new(inventories: &'a [Inventory]) -> Survey<'a> {
+        let mut survey = Survey { stores: BTreeSet::new(), regions: BTreeMap::new() };
+        for inventory in inventories {
+            let store = StoreId::new(inventory.store_id);
+            survey.stores.insert(store);
+            for replica in &inventory.replicas {
+                let Some(region) = &replica.region else { continue };
+                survey.regions.entry(region.region_id()).or_default().push(Found {
+                    store,
+                    replica,
+                    region,
+                });
+            }
+        }
+        survey
+    }
+
+    /// Steps 1 and 2.
+    pub fn plan(&self) -> Plan {
+        let (mut plan, mut free) = (Plan::default(), Unclaimed::all());
+        let mut dead: Vec<Found<'_>> = Vec::new();
+        for found in self.regions.values() {
+            match newest(found) {
+                Some(region) if self.lives(region) => drop(free.take(region.bounds())),
+                Some(_) => dead.extend(found),
+                // Only its id is known, so it may be the child of a split that is still to be applied.
+                None => {}
+            }
+        }
+        let (tombstones, mut replicas): (Vec<_>, Vec<_>) =
+            dead.into_iter().partition(Found::is_tombstone);
+        let unmarked = tombstones.iter().filter(|it| it.replica.state() == State::Tombstone);
+        plan.burials = unmarked.map(|it| (it.store, it.region.region_id())).collect();
+        replicas.sort_by_key(|it| {
+            Reverse((it.region.epoch().version, it.replica.last_term, it.replica.last_index))
+        });
+        planted!(OldestReplicaChosen, replicas.reverse());
+        for found in replicas {
+            let Found { store, replica, region } = found;
+            if replica.leads
+                || replica.state() == State::Installing
+                || self.awaits_living_target(found)
+            {
+                plan.restless.insert(region.region_id());
+            }
+            let provides =
+                if replica.state() == State::Empty { vec![] } else { free.take(region.bounds()) };
+            plan.survivors.push(Survivor { store, replica: replica.clone(), provides });
+        }
+        plan.holes = free.0.into_iter().filter_map(|hole| self.store_for(hole)).collect();
+        plan
+    }
+
+    /// The regions that live, and have no leader yet.
+    pub fn leaderless(&self) -> Vec<RegionId> {
+        let is_leaderless = |found: &[Found<'_>]| {
+            newest(found).is_some_and(|it| self.lives(it))
+                && !found.iter().any(|it| it.replica.leads)
+        };
+        self.regions.iter().filter(|(_, found)| is_leaderless(found)).map(|(id, _)| *id).collect()
+    }
+
+    /// The version for new regions. `known` is the highest one that the scheduler has heard of.
+    pub fn next_version(&self, known: u64) -> u64 {
+        let versions = self.regions.values().flatten().map(|it| it.region.epoch().version);
+        versions.fold(known, u64::max) + VERSIONS_UNSEEN
+    }
+
+    /// Whether a majority is left. A voter that has not been created yet counts, because any candidate creates it.
+    fn lives(&self, region: &Region) -> bool {
+        let found = &self.regions[&region.region_id()];
+        let is_left = |peer: &&Peer| {
+            let ends_it = |it: &Found<'_>| {
+                it.peer_id() > peer.id || it.is_tombstone() && it.peer_id() == peer.id
+            };
+            self.stores.contains(&peer.store())
+                && !found.iter().any(|it| it.store == peer.store() && ends_it(it))
+        };
+        let has_majority = |side: PeerRole| {
+            let voters =
+                region.peers.iter().filter(|peer| [PeerRole::Voter, side].contains(&peer.role()));
+            2 * voters.clone().filter(is_left).count() > voters.count()
+        };
+        let has_data = |it: &Found<'_>| {
+            let votes =
+                region.peers.iter().any(|peer| peer.id == it.peer_id() && !peer.is_learner());
+            votes && matches!(it.replica.state(), State::Whole | State::Installing)
+        };
+        has_majority(PeerRole::IncomingVoter)
+            && has_majority(PeerRole::DemotingVoter)
+            && found.iter().any(has_data)
+    }
+
+    /// Whether this is a frozen replica that the target on its store may still absorb.
+    fn awaits_living_target(&self, source: Found<'_>) -> bool {
+        let Some(target) = source.replica.merge.as_ref().and_then(|step| step.target()) else {
+            return false;
+        };
+        let Some(found) = self.regions.get(&target.region_id()) else { return false };
+        let may_absorb = |it: &Found<'_>| {
+            it.store == source.store && !it.is_tombstone() && it.region.epoch() == target.epoch()
+        };
+        found.iter().any(may_absorb) && newest(found).is_some_and(|it| self.lives(it))
+    }
+
+    /// Pairs a hole with the store that has the fewest stale replicas in its way.
+    fn store_for(&self, hole: KeyRange) -> Option<(KeyRange, StoreId)> {
+        let bounds = KeyBounds::new(&hole.start, &hole.end);
+        let all = self.regions.values().flatten();
+        let blocking = all.filter(|it| {
+            it.replica.state() == State::Whole && it.region.bounds().overlaps(&bounds)
+        });
+        let store = self
+            .stores
+            .iter()
+            .min_by_key(|id| blocking.clone().filter(|it| it.store == **id).count())?;
+        Some((hole.clone(), *store))
+    }
+}
+
+/// The newest known form of a region. Of equal epochs a replica's counts, since a tombstone may list one peer more.
+fn newest<'a>(found: &[Found<'a>]) -> Option<&'a Region> {
+    let known = found
+        .iter()
+        .filter(|it| it.replica.state() != State::Empty && it.region.epoch().version > 0);
+    let age = |it: &&Found<'_>| {
+        (it.region.epoch().version, it.region.epoch().conf_ver, !it.is_tombstone())
+    };
+    known.max_by_key(age).map(|it| it.region)
+}
+
+impl Plan {
+    /// Whether nothing is left to do, apart from the holes unless they are to be filled.
+    pub fn is_done(&self, fills_holes: bool) -> bool {
+        self.survivors.is_empty()
+            && self.burials.is_empty()
+            && (self.holes.is_empty() || !fills_holes)
+    }
+
+    /// How many ids [`Plan::orders`] takes at most.
+    pub fn ids_needed(&self) -> usize {
+        2 * (self.survivors.iter().map(|it| it.provides.len()).sum::<usize>() + self.holes.len())
+    }
+
+    /// Returns the orders of the first stage that has any. The next survey shows whether they were carried out.
+    pub fn orders(
+        &self,
+        fills_holes: bool,
+        version: u64,
+        mut ids: impl Iterator<Item = u64>,
+    ) -> Vec<(StoreId, Order)> {
+        let mut region = |range: &KeyRange, store: StoreId| {
+            let mut id = || ids.next().expect("the caller has taken enough ids");
+            Region {
+                id: id(),
+                start_key: range.start.clone(),
+                end_key: range.end.clone(),
+                region_epoch: Some(RegionEpoch { conf_ver: 1, version }),
+                peers: vec![Peer { id: id(), store_id: store.get(), ..Peer::default() }],
+            }
+        };
+        // A frozen replica goes after its target, which could otherwise still try to absorb it.
+        let stage = |it: &Survivor| {
+            (it.replica.merge.iter().any(|it| it.target().is_some()), it.provides.is_empty())
+        };
+        let kinds: Vec<(StoreId, order::Kind)> = match self.survivors.iter().map(stage).min() {
+            _ if !self.restless.is_empty() => Vec::new(),
+            Some(first) => {
+                let replace = |it: &Survivor| {
+                    let successors =
+                        it.provides.iter().map(|range| region(range, it.store)).collect();
+                    (
+                        it.store,
+                        order::Kind::Replace(Replacement {
+                            replica: Some(it.replica.clone()),
+                            successors,
+                        }),
+                    )
+                };
+                self.survivors.iter().filter(|it| stage(it) == first).map(replace).collect()
+            }
+            None if fills_holes && !self.holes.is_empty() => self
+                .holes
+                .iter()
+                .map(|(hole, store)| (*store, order::Kind::Create(region(hole, *store))))
+                .collect(),
+            None => self
+                .burials
+                .iter()
+                .map(|(store, id)| (*store, order::Kind::Bury(id.get())))
+                .collect(),
+        };
+        kinds.into_iter().map(|(store, kind)| (store, Order { kind: Some(kind) })).collect()
+    }
+}
+
+/// The keys that no region has been found for yet, in order.
+struct Unclaimed(Vec<KeyRange>);
+
+impl Unclaimed {
+    fn all() -> Unclaimed {
+        Unclaimed(vec![KeyRange::default()])
+    }
+
+    /// Removes and returns the parts that lie within `bounds`.
+    fn take(&mut self, bounds: KeyBounds<'_>) -> Vec<KeyRange> {
+        let first = self.0.partition_point(|free| !free.end.is_empty() && free.end <= bounds.start);
+        let count = self.0[first..]
+            .partition_point(|free| bounds.end.is_empty() || free.start < bounds.end);
+        let (mut taken, mut kept) = (Vec::new(), Vec::new());
+        for free in &self.0[first..first + count] {
+            let part: KeyRange =
+                KeyBounds::new(&free.start, &free.end).clamp(&bounds).expect("they overlap").into();
+            if free.start < part.start {
+                kept.push(KeyRange { start: free.start.clone(), end: part.start.clone() });
+            }
+            if compare_ends(&part.end, &free.end).is_lt() {
+                kept.push(KeyRange { start: part.end.clone(), end: free.end.clone() });
+            }
+            taken.push(part);
+        }
+        self.0.splice(first..first + count, kept);
+        taken
+    }
+}
+
+#[cfg(test)]
+mod tests;
