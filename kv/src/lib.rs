@@ -30,6 +30,7 @@ pub mod mvcc;
 pub mod net;
 pub mod node;
 pub mod raw;
+pub mod scrub;
 pub mod server;
 mod slow_score;
 pub mod storage;

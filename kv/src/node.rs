@@ -23,6 +23,7 @@ use std::time::Duration;
 use skerry_client::grpc::{Grpc, Transport};
 use skerry_client::{Client, Options};
 use skerry_proto::pdpb::{RegionHeartbeatRequest, StoreStats};
+use skerry_proto::repairpb::Receiver;
 use skerry_proto::types::KeyspaceId;
 use skerry_proto::types::Ts;
 use skerry_raftstore::engine::Engine;
@@ -47,15 +48,18 @@ use crate::net::deadlocks;
 use crate::net::heartbeats::{Heartbeats, Intervals, Vitals};
 use crate::net::resolved::Advancer;
 use crate::net::scheduler_client::{Failure, SchedulerClient};
+use crate::net::scrub::Scrubber;
 use crate::net::timestamps::{PatientTimestamps, keep_time};
 use crate::raw::RawStore;
 use crate::server::deadlocks::{DeadlockService, IsDetector};
 use crate::server::kv_service::{KvService, StoreContext};
-use crate::server::{self, status};
+use crate::server::repair::RepairService;
+use crate::server::{self, Services, status};
 use crate::storage::{ApiVersion, Storage};
 use crate::txn::SafePoints;
 use crate::txn::TxnStore;
 
+pub mod damage;
 mod disk;
 mod hand_over;
 mod identity;
@@ -177,7 +181,7 @@ pub struct Node {
     disk_monitor: JoinHandle<()>,
     logger: Logger,
     /// Dropped last: the directory lock must outlive all writers.
-    _directory: DataDirectory,
+    _directory: Arc<DataDirectory>,
 }
 
 /// The running heartbeat task.
@@ -246,7 +250,7 @@ impl Node {
             stopping.subscribe(),
             &logger,
         )?;
-        let Opened { engine, log, directory } = opened;
+        let (engine, log, directory) = (opened.engine, opened.log, Arc::new(opened.directory));
         config.storage.api_version = identity.api_version.number();
         let (version, limits) = (identity.api_version, config.storage.raw_limits());
         let raw = Arc::new(RawStore::new(
@@ -264,7 +268,7 @@ impl Node {
         let txn = transactions(&replicas, &identity, &config, Arc::clone(&timestamps), &raw);
         let txn = Arc::new(link.watch_deadlocks(txn, &scheduler, &logger));
         let owned = (Arc::clone(&engine), Arc::clone(&txn), Arc::clone(&metrics));
-        let vitals = StoreVitals::new(identity, owned, &replicas, &config, directory.path());
+        let vitals = StoreVitals::new(identity, owned, &replicas, &config, &directory);
         vitals.export(&replicas);
         let context = store_context(&replicas, &identity, &engine, &metrics, &stopping, &config);
         let service = KvService::new(Arc::clone(&raw), Arc::clone(&txn), context);
@@ -287,6 +291,7 @@ impl Node {
         node.start_tasks(&config, &link, &txn);
         if let Link::Ports(listeners) = link {
             node.start_servers(&config, listeners, &vitals);
+            node.start_scrubbing(&config);
         }
         Ok(Some((node, Startup { config, scheduler, vitals, reports: Some(reports) })))
     }
@@ -294,14 +299,16 @@ impl Node {
     fn start_servers(&mut self, config: &Config, listeners: Listeners, vitals: &Arc<StoreVitals>) {
         let deadlocks =
             DeadlockService::new(is_detector(&self.replicas), self.stopping.subscribe());
-        let (service, server) = (self.service(), config.server.clone());
+        let repair = RepairService::new(self.receiver(), self.replicas.handle());
+        let services = Services { store: self.service(), deadlocks, repair };
+        let server = config.server.clone();
         let (metrics, stop) = (Arc::clone(&self.metrics), shutdown_signal(&self.stopping));
         let pages = pages(config, vitals, &metrics, &listeners.security);
         let Listeners { store, status, security } = listeners;
         let pages = status::serve(status, pages, shutdown_signal(&self.stopping));
         self.servers = vec![
             spawn_server(async move {
-                server::serve(store, &security, service, deadlocks, &server, metrics, stop).await
+                server::serve(store, &security, services, &server, metrics, stop).await
             }),
             spawn_server(pages),
         ];
@@ -352,6 +359,22 @@ impl Node {
             tokio::spawn(keep_time(Arc::clone(txn))),
             tokio::spawn(release_idle_cuts(Arc::clone(&self.raw))),
         ];
+    }
+
+    fn start_scrubbing(&mut self, config: &Config) {
+        let scrubber = Scrubber {
+            own: self.receiver(),
+            store: self.replicas.handle(),
+            scheduler: self.scheduler(),
+            interval: Duration::from_secs(config.storage.scrub_interval_s.into()),
+            logger: self.logger.clone(),
+        };
+        self.tasks.push(tokio::spawn(scrubber.run()));
+    }
+
+    /// How requests for repairs name this store.
+    fn receiver(&self) -> Receiver {
+        Receiver { cluster_id: self.identity.cluster_id, store_id: self.store_id() }
     }
 
     pub fn store_id(&self) -> u64 {

@@ -250,6 +250,10 @@ pub struct StorageConfig {
     pub disk_free_min: ByteSize,
     /// Disk space set aside, to be released when the disk is full.
     pub disk_reserve_size: ByteSize,
+    /// Whether a store gives up damaged replicas and gets new ones, instead of exiting.
+    pub heal_damage: bool,
+    /// How often all data is read and compared with the other replicas.
+    pub scrub_interval_s: u32,
 }
 
 impl Default for StorageConfig {
@@ -268,6 +272,8 @@ impl Default for StorageConfig {
             resolved_ts_interval_ms: 1_000,
             disk_free_min: ByteSize::gib(5),
             disk_reserve_size: ByteSize::gib(1),
+            heal_damage: true,
+            scrub_interval_s: 7 * 86_400,
         }
     }
 }
@@ -317,6 +323,7 @@ impl StorageConfig {
         let reason = "the value of entry-size-max";
         check.at_least("pending-writes-size-max", self.pending_writes_size_max, pending, reason);
         check.within("lock-wait-ms", self.lock_wait_ms, 1..=60_000);
+        check.within("scrub-interval-s", self.scrub_interval_s, 0..=365 * 86_400);
         check.within("resolved-ts-interval-ms", self.resolved_ts_interval_ms, 0..=600_000);
         let part = ByteSize(0)..=ByteSize::gib(1_024);
         check.within("disk-free-min", self.disk_free_min, part.clone());
@@ -347,6 +354,8 @@ impl StorageConfig {
             ),
             knob("disk-free-min", quoted(default.disk_free_min), DISK_FREE),
             knob("disk-reserve-size", quoted(default.disk_reserve_size), DISK_RESERVE),
+            knob("heal-damage", default.heal_damage.to_string(), HEAL),
+            knob("scrub-interval-s", default.scrub_interval_s.to_string(), SCRUB),
         ]
     }
 }
@@ -375,6 +384,10 @@ const RESOLVED_TS: &str = "How often the resolved timestamp advances; up to it, 
 const DISK_FREE: &str = "Disk space that must stay free, capped at a fifth of the disk. Below it, writes that add \
     data are refused with `DiskFull`; deletes, reads, commits and rollbacks continue. With 0 nothing is refused, and \
     a full disk terminates the store. Playgrounds use 512 MiB, unless their file sets this key.";
+const HEAL: &str = "A store that meets damaged data has the replicas concerned removed from their regions, deletes \
+    them and gets new ones. It exits instead if this is off, or if a region has no healthy majority without it.";
+const SCRUB: &str = "Seconds between background checks, which read all data of the store at 16 MiB/s and compare it \
+    with the other replicas. The first begins at most an hour after the start; 0 turns them off.";
 const DISK_RESERVE: &str = "Size of the file `reserve` in a data directory, capped at a tenth of the disk. It is \
     removed when the disk is full, so that a store can still start and delete, and recreated when there is space. A \
     scheduler keeps at most 64 MiB. 0 disables it, which is the default in playgrounds, whose stores share a disk.";

@@ -38,6 +38,8 @@ pub trait Vitals: Send + Sync {
     fn registration(&self) -> metapb::Store;
     /// Saves the schedulers' addresses for the next start.
     fn save_schedulers(&self, _addresses: String) {}
+    /// Takes note of the data format that the cluster uses.
+    fn use_format(&self, _format: u32) {}
     /// Handles the scheduler's response to a region heartbeat.
     fn instructed(&self, answer: pdpb::RegionHeartbeatResponse);
 }
@@ -168,7 +170,9 @@ impl Heartbeats {
             self.until_regions = self.intervals.region;
         }
         self.until_regions = self.until_regions.saturating_sub(self.intervals.store);
-        self.scheduler.store_heartbeat(self.vitals.store_stats()).await
+        let format = self.scheduler.store_heartbeat(self.vitals.store_stats()).await?;
+        self.vitals.use_format(format);
+        Ok(())
     }
 
     /// Records a heartbeat's result, and drops the stream on failure. Logs only changes, since an outage may last days.

@@ -10,6 +10,7 @@
 //! | [`reporter`] | raftstore's reports to the scheduler, and the scheduler's instructions to regions |
 //! | [`resolved`] | advances resolved timestamps |
 //! | [`resolver`] | resolves store ids to addresses |
+//! | [`scrub`] | reads all data once in a while, and compares it with the other replicas |
 //! | [`timestamps`] | fetches timestamps, retrying until it succeeds |
 //! | [`transport`] | raft messages to other stores |
 //! | [`inlet`] | raft messages from other stores |
@@ -24,6 +25,7 @@ pub mod reporter;
 pub mod resolved;
 pub mod resolver;
 pub mod scheduler_client;
+pub mod scrub;
 mod snapshots;
 #[cfg(test)]
 pub(crate) mod stage;

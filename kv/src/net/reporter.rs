@@ -23,6 +23,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use skerry_proto::pdpb::RegionHeartbeatRequest;
+use skerry_proto::raft_serverpb::RaftMessage;
 use skerry_proto::types::{PeerId, RegionId};
 use skerry_proto::{metapb, pdpb};
 use skerry_raftstore::effects::{OrphanedPeer, RegionReport, SplitAsk};
@@ -38,6 +39,9 @@ use tokio::sync::mpsc;
 use super::scheduler_client::SchedulerClient;
 
 mod orders;
+
+/// The most regions that the keys of a vanished region are looked for in.
+const SUCCESSORS_MAX: i32 = 1_024;
 
 /// Capacity of the report queue.
 const REPORTS_WAITING_MAX: usize = 16_384;
@@ -168,13 +172,26 @@ impl Reporter {
         for replica in lonely {
             let found = self.scheduler.region_by_id(replica.region_id.get()).await;
             let Ok(found) = found else { return };
-            let verdict = found.region.and_then(|region| replica.verdict(&region));
+            let verdict = match found.region {
+                Some(region) => replica.verdict(&region),
+                None => self.find_successors(&replica).await,
+            };
             if let (Some(store), Some(verdict)) = (self.store(), verdict) {
                 info!(self.logger, "the scheduler does not count a replica any more";
                     "region" => %replica.region_id, "peer" => %replica.peer);
                 store.receive([verdict]);
             }
         }
+    }
+
+    /// Returns the tombstone message for a replica whose region has given its keys to others.
+    async fn find_successors(&self, replica: &OrphanedPeer) -> Option<RaftMessage> {
+        let mut here = self.store()?.regions().into_iter();
+        let own = here.find(|region| region.region_id() == replica.region_id)?;
+        let known = self.scheduler.regions(&own.start_key, SUCCESSORS_MAX).await.ok()?;
+        let known: Vec<metapb::Region> =
+            known.into_iter().filter_map(|found| found.region).collect();
+        replica.verdict_by_range(&own, &known)
     }
 }
 
@@ -223,8 +240,9 @@ fn heartbeat_of(report: RegionReport, tick: Duration, clock: &dyn Clock) -> Regi
         down_peers: down.collect(),
         pending_peers,
         // 0 would mean that the size is not known yet.
-        approximate_size: size.bytes.max(1),
-        approximate_keys: size.keys,
+        approximate_size: size.extent.bytes.max(1),
+        approximate_keys: size.extent.keys,
+        is_size_bound: size.is_bound,
         bytes_written: written.bytes,
         keys_written: written.keys,
         bytes_read: read.bytes,

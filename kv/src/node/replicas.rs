@@ -86,7 +86,8 @@ impl Replicas {
             logger.clone(),
         );
         let (reporter, heartbeats) = Reporter::new(scheduler.clone(), settings, logger.clone());
-        let running = store.run(transport.clone(), Arc::new(ReportTo(reporter.clone())));
+        let running =
+            store.with_alarm().run(transport.clone(), Arc::new(ReportTo(reporter.clone())));
         let handle = running.handle();
         transport.serve(&handle);
         reporter.serve(&handle);

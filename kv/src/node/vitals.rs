@@ -1,14 +1,16 @@
 //! A store's statistics, for heartbeats, `/status` and `/metrics`.
 
 use std::path::{Path, PathBuf, absolute};
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
 use serde_json::{Value, json};
 use skerry_proto::codec::{KeyMode, decode_bytes, keyspace_prefix};
 use skerry_proto::types::{KeyspaceId, Ts};
 use skerry_proto::{metapb, pdpb};
+use skerry_raftstore::engine::directory::DataDirectory;
 use skerry_raftstore::engine::disk::{Disk, Reserve};
 use skerry_raftstore::engine::rocks::{FamilyStatistics, RocksEngine, Statistics};
+use skerry_raftstore::format;
 use skerry_raftstore::store::threads::StoreHandle;
 use skerry_raftstore::time::{Clock, SystemClock};
 use skerry_scheduler::keyspace::VERSION_LABEL;
@@ -39,6 +41,10 @@ pub(super) struct StoreVitals {
     reporter: Arc<Reporter>,
     config: ServerConfig,
     directory: PathBuf,
+    /// Holds the manifest. Weak, because a late heartbeat must not keep the directory locked.
+    opened: Weak<DataDirectory>,
+    /// The bytes and keys that the parts of a split get.
+    split_sizes: (u64, u64),
 }
 
 impl StoreVitals {
@@ -47,7 +53,7 @@ impl StoreVitals {
         (engine, txn, metrics): (Arc<RocksEngine>, Arc<TxnStore>, Arc<Metrics>),
         replicas: &Replicas,
         config: &Config,
-        directory: &Path,
+        directory: &Arc<DataDirectory>,
     ) -> Arc<StoreVitals> {
         Arc::new(StoreVitals {
             identity,
@@ -58,7 +64,9 @@ impl StoreVitals {
             room: replicas.room.clone(),
             reporter: replicas.reporter.clone(),
             config: config.server.clone(),
-            directory: directory.to_path_buf(),
+            directory: directory.path().to_path_buf(),
+            opened: Arc::downgrade(directory),
+            split_sizes: (config.raftstore.split_size.bytes(), config.raftstore.split_keys),
         })
     }
 }
@@ -83,6 +91,7 @@ pub(super) fn store_record(
         // Absolute, because its readers have other working directories.
         deploy_path: absolute(directory).as_deref().unwrap_or(directory).display().to_string(),
         labels: vec![version],
+        newest_format: format::NEWEST,
         ..Default::default()
     }
 }
@@ -198,6 +207,11 @@ impl StoreVitals {
 }
 
 impl StoreVitals {
+    /// The format that the data directory is marked with.
+    fn format(&self) -> u32 {
+        self.opened.upgrade().map_or(0, |directory| directory.manifest().format)
+    }
+
     /// Returns the statistics that do not depend on the time of the last report.
     fn stats(&self) -> pdpb::StoreStats {
         let disk = Disk::of(&self.directory).unwrap_or_default();
@@ -221,6 +235,9 @@ impl StoreVitals {
             receiving_snap_count: count(snapshots.receiving),
             applying_snap_count: count(snapshots.applying),
             slow_score: u64::from(slow_score(self.storage.as_ref(), self.store().as_ref())),
+            format: self.format(),
+            split_size: self.split_sizes.0,
+            split_keys: self.split_sizes.1,
             ..Default::default()
         }
     }
@@ -245,6 +262,13 @@ impl Vitals for StoreVitals {
         if addresses.contains(',') {
             // Only a hint, so neither a failure nor a torn file matters.
             tokio::task::spawn_blocking(move || std::fs::write(file, addresses));
+        }
+    }
+
+    fn use_format(&self, format: u32) {
+        if let Some(directory) = self.opened.upgrade().filter(|_| format > self.format()) {
+            // If this fails, the next heartbeat tries again. Until then the scheduler keeps the new format away.
+            let _ = tokio::task::block_in_place(|| directory.raise_format(format));
         }
     }
 
@@ -401,12 +425,13 @@ mod tests {
         let timestamps = PatientTimestamps::new(nobody(), silence());
         let txn =
             Arc::new(TxnStore::new(replicas.storage.clone(), version, limits, timestamps, reads));
+        let directory = Arc::new(opened.directory);
         let vitals = StoreVitals::new(
             identity,
             (engine.clone(), txn, Metrics::new(None)),
             &replicas,
             &config,
-            home.path(),
+            &directory,
         );
 
         replicas.room.set_own(DiskRoom::Full);

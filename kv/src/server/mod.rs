@@ -4,7 +4,7 @@
 //! 2. [`serve`] runs the gRPC service. A request passes through [`Security::guard`] (roles), [`observe`] (metrics),
 //!    [`admission`] (memory budget) and [`kv_service`] (handlers). `by_sender` gives other stores a larger message
 //!    limit than clients. [`Probe`] reports liveness and shutdown, and [`deadlocks`] receives the lock waits of all
-//!    stores.
+//!    stores. [`repair`] compares and rebuilds replicas.
 //! 3. [`status`] serves `/metrics`, `/status` and `/config` over HTTP on its own port.
 //!
 //! **Invariant.** Bad input can only harm its sender: invalid HTTP/2 closes its connection, an undecodable message
@@ -16,6 +16,7 @@ use std::time::Duration;
 
 use skerry_proto::deadlock::deadlock_server::DeadlockServer;
 use skerry_proto::health::health_server::HealthServer;
+use skerry_proto::repairpb::repair_server::RepairServer;
 use skerry_proto::tikvpb::tikv_server::TikvServer;
 use skerry_scheduler::server::health::Probe;
 use skerry_security::Security;
@@ -32,6 +33,7 @@ mod by_sender;
 pub mod deadlocks;
 pub mod kv_service;
 pub mod observe;
+pub mod repair;
 pub mod status;
 
 use admission::AdmissionLayer;
@@ -39,6 +41,7 @@ use by_sender::BySender;
 use deadlocks::DeadlockService;
 use kv_service::KvService;
 use observe::ObserveLayer;
+use repair::RepairService;
 
 /// The size limit of a lock wait report: a key plus the client's tag.
 const WAIT_BYTES_MAX: usize = 128 << 10;
@@ -74,16 +77,23 @@ pub fn settle_port(address: &mut String, bound: &TcpListener) -> Result<()> {
     Ok(())
 }
 
+/// The services on a store's port.
+pub struct Services {
+    pub store: KvService,
+    pub deadlocks: DeadlockService,
+    pub repair: RepairService,
+}
+
 /// Serves clients on `listener` until `stop` resolves, then drains pending requests within the configured timeout.
 pub async fn serve(
     listener: TcpListener,
     security: &Security,
-    service: KvService,
-    deadlocks: DeadlockService,
+    services: Services,
     config: &ServerConfig,
     metrics: Arc<Metrics>,
     stop: impl Future<Output = ()> + Send,
 ) -> Result<()> {
+    let Services { store: service, deadlocks, repair } = services;
     let request_size_max = config.request_size_max.length();
     let mut clients = TikvServer::new(service.clone())
         .max_decoding_message_size(request_size_max)
@@ -108,6 +118,7 @@ pub async fn serve(
         .add_service(service)
         .add_service(HealthServer::new(probe))
         .add_service(DeadlockServer::new(deadlocks).max_decoding_message_size(WAIT_BYTES_MAX))
+        .add_service(RepairServer::new(repair))
         .serve_with_incoming_shutdown(security.accept(listener), async move {
             stop.await;
             stopping.send_replace(true);

@@ -23,9 +23,6 @@ use skerry_proto::types::KeyspaceId;
 
 use crate::error::{Error, Result};
 
-/// The start key of the last API V1 region. It is stored encoded, since transactional clients decode every boundary.
-const V1_LAST_CUT: [u8; 8] = [0xFF; 8];
-
 /// How keys are formed on the wire and in the engine. Fixed when the cluster is bootstrapped.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub enum ApiVersion {
@@ -84,7 +81,7 @@ impl ApiVersion {
     /// Returns the boundaries that every cluster has, in ascending order.
     pub fn boundaries(self) -> Vec<Bytes> {
         match self {
-            ApiVersion::V1 => vec![codec::encode_bytes(&V1_LAST_CUT).into()],
+            ApiVersion::V1 => vec![codec::encode_bytes(&codec::V1_LAST_CUT).into()],
             ApiVersion::V2 => {
                 let bounds = |mode| codec::keyspace_bounds(mode, KeyspaceId::DEFAULT);
                 let (raw, transactional) = (bounds(KeyMode::Raw), bounds(KeyMode::Transactional));
@@ -136,6 +133,6 @@ mod tests {
         assert_eq!(region_of(ApiVersion::V1, &[0xFF; 7]), 0);
         let boundaries = ApiVersion::V1.boundaries();
         let (decoded, rest) = codec::decode_bytes(&boundaries[0]).expect("a whole boundary");
-        assert_eq!((&decoded[..], rest), (&V1_LAST_CUT[..], &b""[..]));
+        assert_eq!((&decoded[..], rest), (&codec::V1_LAST_CUT[..], &b""[..]));
     }
 }

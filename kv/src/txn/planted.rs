@@ -59,10 +59,12 @@ pub enum Planted {
     ResolvedUnapplied,
     /// A backup reads past the locks of transactions that may commit before it.
     ExportIgnoresLocks,
+    /// A region keeps its resolved timestamp when it absorbs a neighbour.
+    ResolvedAcrossMerge,
 }
 
 impl Planted {
-    pub const ALL: [Planted; 19] = [
+    pub const ALL: [Planted; 20] = [
         Planted::RollbackForgotten,
         Planted::RollbackUnprotected,
         Planted::MaxTsNotRaised,
@@ -82,5 +84,6 @@ impl Planted {
         Planted::ResolvedUnconfirmed,
         Planted::ResolvedUnapplied,
         Planted::ExportIgnoresLocks,
+        Planted::ResolvedAcrossMerge,
     ];
 }

@@ -358,8 +358,10 @@ impl SchedulerClient {
     }
 
     /// Reports that a store is alive, and how full it is.
-    pub async fn store_heartbeat(&self, stats: pdpb::StoreStats) -> Outcome<()> {
-        call!(self.store_heartbeat(StoreHeartbeatRequest { stats: Some(stats) })).map(drop)
+    /// Returns the data format that the cluster uses; 0 if the scheduler is too old to say.
+    pub async fn store_heartbeat(&self, stats: pdpb::StoreStats) -> Outcome<u32> {
+        let answer = call!(self.store_heartbeat(StoreHeartbeatRequest { stats: Some(stats) }));
+        answer.map(|answer| answer.format)
     }
 
     /// Reports the lowest resolved timestamp of a store's replicas.

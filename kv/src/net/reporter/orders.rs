@@ -4,6 +4,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use skerry_proto::mergepb::Step;
+use skerry_proto::mergepb::step::Kind;
 use skerry_proto::pdpb::{CheckPolicy, RegionHeartbeatResponse};
 use skerry_proto::raft_cmdpb::admin_request::Command as AdminCommand;
 use skerry_proto::raft_cmdpb::{
@@ -177,6 +179,10 @@ impl Reporter {
         if let Some(split) = answer.split_region {
             return self.split_as_instructed(&region, leader, split);
         }
+        if let Some(target) = answer.merge.and_then(|merge| merge.target) {
+            let freeze = AdminCommand::Merge(Step::new(Kind::Freeze, target));
+            return self.order(Order::new(&region, leader, freeze));
+        }
         let several = |changes: Vec<pdpb::ChangePeer>| {
             let changes = changes.into_iter().map(|change| ChangePeerRequest {
                 change_type: change.change_type,
@@ -241,6 +247,7 @@ impl Order {
 fn name_of(command: &AdminCommand) -> &'static str {
     match command {
         AdminCommand::Splits(_) => "split",
+        AdminCommand::Merge(_) => "freeze for a merge",
         AdminCommand::ChangePeerV2(_) => "change of peers",
         AdminCommand::TransferLeader(_) => "transfer of leadership",
         AdminCommand::CompactLog(_) => "log compaction",

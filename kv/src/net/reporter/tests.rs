@@ -3,6 +3,7 @@
 use skerry_proto::eraftpb::ConfChangeType;
 use skerry_proto::pdpb::{CheckPolicy, RegionHeartbeatResponse};
 use skerry_raftstore::config::RaftConfig;
+use skerry_raftstore::extent::Estimate;
 use skerry_raftstore::outside::SchedulerClient as _;
 use skerry_raftstore::store::bootstrap::bootstrap;
 use skerry_raftstore::store::threads::RunningStore;
@@ -89,7 +90,7 @@ fn report() -> RegionReport {
         term: 6,
         pending: vec![PeerId::new(73)],
         down: vec![(PeerId::new(74), 1_200)],
-        size: extent(1_000, 50),
+        size: Estimate { extent: extent(1_000, 50), is_bound: false },
         written: extent(100, 5),
         read: extent(200, 8),
         interval: Duration::ZERO..Duration::from_secs(60),
@@ -101,7 +102,7 @@ fn report() -> RegionReport {
 async fn what_the_leader_of_a_region_knows_the_scheduler_is_told() {
     let (reporter, mut heartbeats) = reporter(&StandIn::default(), &[]).await;
     let report_to = ReportTo(reporter.clone());
-    let empty = RegionReport { size: Extent::default(), ..report() };
+    let empty = RegionReport { size: Estimate::default(), ..report() };
     report_to.report(vec![report(), empty]);
     let told = heartbeats.try_recv().expect("it is sent on");
     let report = report();

@@ -153,6 +153,7 @@ impl StoreCalls {
             self.catch_up(&command).await;
             let engine = Arc::clone(&self.engine);
             let destroyed = tokio::task::spawn_blocking(move || {
+                crate::scrub::note_destruction(&*engine)?;
                 for (family, range) in ranges {
                     engine.destroy_range(family, &range)?;
                 }

@@ -10,17 +10,19 @@
 //! Everything is read from the engines ([`StoredReplicas`]): writes pay nothing for it, and quiet regions advance
 //! without being woken.
 //!
-//! **Invariant.** A valid read state stays valid for every replica of its region, because a region only ever loses
-//! keys. (A region merge would have to discard it.)
+//! **Invariant.** A read state counts only for the version of the region that it was computed for. After a merge the
+//! region has keys whose locks it has not seen.
 //!
-//! What it does not do: it persists nothing, so a restarted store or a newly split region has no resolved timestamp for
-//! two rounds. It resolves no locks: an abandoned lock holds its region back until a reader or garbage collection
-//! resolves it. It has no clock and no network ([`crate::net::resolved`]).
+//! What it does not do: it persists nothing, so a restarted store has no resolved timestamp for two rounds, nor has a
+//! region after a split or merge. It resolves no locks: an abandoned lock holds its region back until a reader or
+//! garbage collection resolves it. It has no clock and no network ([`crate::net::resolved`]).
 
+use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use skerry_proto::kvrpcpb::{LeaderInfo, ReadState};
+use skerry_proto::metapb::Region;
 use skerry_proto::region::KeyBounds;
 use skerry_proto::types::{RegionId, StoreId, Ts};
 use skerry_raftstore::stored::StoredReplicas;
@@ -47,6 +49,8 @@ pub struct ResolvedTs {
 /// The read states of one replica.
 #[derive(Default)]
 struct Progress {
+    /// The version of the region that the states are for.
+    version: u64,
     /// The newest state whose index is applied.
     reached: ReadState,
     /// The oldest state whose index is not applied yet. A replica that always lags would never reach the newest.
@@ -54,7 +58,13 @@ struct Progress {
 }
 
 impl Progress {
-    fn learn(&mut self, state: ReadState, applied_index: u64) {
+    fn learn(&mut self, version: u64, state: ReadState, applied_index: u64) {
+        planted!(ResolvedAcrossMerge, self.version = version);
+        match version.cmp(&self.version) {
+            Ordering::Less => return,
+            Ordering::Equal => {}
+            Ordering::Greater => *self = Progress { version, ..Progress::default() },
+        }
         for state in self.awaited.take().into_iter().chain([state]) {
             if state.applied_index > applied_index {
                 self.awaited.get_or_insert(state);
@@ -90,7 +100,12 @@ impl ResolvedTs {
             let Some(replica) = self.replicas.replica(region_id)? else { continue };
             let state = leader.read_state.unwrap_or_default();
             planted!(ResolvedUnapplied, let state = ReadState { applied_index: 0, ..state });
-            self.progress().entry(region_id).or_default().learn(state, replica.applied_index);
+            let version = leader.region_epoch.unwrap_or_default().version;
+            self.progress().entry(region_id).or_default().learn(
+                version,
+                state,
+                replica.applied_index,
+            );
             // The epoch too: keys that were split off may have another leader while the term stays.
             let known = (replica.view.term.get(), replica.view.region.region_epoch);
             if known == (leader.term, leader.region_epoch) {
@@ -102,15 +117,20 @@ impl ResolvedTs {
 
     /// Ends a round, adopting the read states that a majority has confirmed.
     pub fn finish(&self, round: Round) {
-        for (region_id, state) in round.confirmed() {
-            self.progress().entry(region_id).or_default().learn(state, state.applied_index);
+        for (region, state) in round.confirmed() {
+            let (region_id, version) = (region.region_id(), region.epoch().version);
+            self.progress().entry(region_id).or_default().learn(
+                version,
+                state,
+                state.applied_index,
+            );
         }
     }
 
     /// Step 4: returns a view with all commits at or below `ts`. Returns `None` if the read must take the normal path,
     /// which also reports any error in the request's context.
     pub fn view_at(&self, context: &RequestContext, ts: Ts) -> Result<Option<RegionView>> {
-        let state = self.reached(context.region_id);
+        let state = self.reached(context.region_id, context.epoch.version);
         if ts.get() > state.safe_ts || context.store_id != self.store_id {
             return Ok(None);
         }
@@ -123,8 +143,8 @@ impl ResolvedTs {
     }
 
     /// The resolved timestamp of the replica of a region; 0 if it has none.
-    pub fn of_region(&self, region_id: RegionId) -> Ts {
-        Ts::from(self.reached(region_id).safe_ts)
+    pub fn of_region(&self, region: &Region) -> Ts {
+        Ts::from(self.reached(region.region_id(), region.epoch().version).safe_ts)
     }
 
     /// Returns the lowest resolved timestamp of the local replicas in a range of user keys, or 0 if there are none. An
@@ -133,11 +153,14 @@ impl ResolvedTs {
         let (start, end) = (encode_bound(start), encode_bound(end));
         let (bounds, regions) = (KeyBounds::new(&start, &end), self.replicas.stored_regions());
         let inside = regions.iter().filter(|region| region.bounds().overlaps(&bounds));
-        inside.map(|region| self.of_region(region.region_id())).min().unwrap_or(Ts::ZERO)
+        inside.map(|region| self.of_region(region)).min().unwrap_or(Ts::ZERO)
     }
 
-    fn reached(&self, region_id: RegionId) -> ReadState {
-        self.progress().get(&region_id).map(|progress| progress.reached).unwrap_or_default()
+    fn reached(&self, region_id: RegionId, version: u64) -> ReadState {
+        let all = self.progress();
+        let progress = all.get(&region_id).filter(|progress| progress.version == version);
+        planted!(ResolvedAcrossMerge, let progress = all.get(&region_id));
+        progress.map(|progress| progress.reached).unwrap_or_default()
     }
 
     fn progress(&self) -> MutexGuard<'_, BTreeMap<RegionId, Progress>> {

@@ -16,6 +16,7 @@ use skerry_proto::metapb::{PeerRole, Region};
 use skerry_proto::types::{RegionId, StoreId, Ts};
 use skerry_raftstore::engine::{ColumnFamily, KeyRange, View};
 use skerry_raftstore::keys::data_range;
+use skerry_raftstore::stored::StoredReplica;
 
 use super::{ResolvedTs, Result};
 use crate::mvcc::Lock;
@@ -54,7 +55,10 @@ impl Round {
         let (region_id, range) = (region.region_id(), KeyRange { start, end });
         // Check memory before taking the view: a lock leaves memory only once new views contain it.
         let in_memory = store.concurrency.locks_in(&range);
-        let Some(replica) = store.replicas.replica(region_id)?.filter(|it| it.leads) else {
+        let is_as_listed = |it: &StoredReplica| it.view.region.bounds() == region.bounds();
+        let Some(replica) =
+            store.replicas.replica(region_id)?.filter(|it| it.leads && is_as_listed(it))
+        else {
             return Ok(());
         };
         let ts = in_memory.iter().map(|(_, lock)| below(lock)).fold(now, Ts::min);
@@ -64,7 +68,7 @@ impl Round {
             region_id: region.id,
             term: replica.view.term.get(),
             region_epoch: region.region_epoch,
-            read_state: Some(store.reached(region_id)),
+            read_state: Some(store.reached(region_id, region.epoch().version)),
         };
         for peer in region.peers.iter().filter(|peer| peer.store() != store.store_id) {
             self.questions.entry(peer.store()).or_default().push(leader);
@@ -85,9 +89,11 @@ impl Round {
     }
 
     /// Returns the read states that a majority has confirmed.
-    pub(super) fn confirmed(self) -> impl Iterator<Item = (RegionId, ReadState)> {
-        let all = self.candidates.into_iter();
-        all.filter(|(_, it)| it.has_majority()).map(|(id, it)| (id, it.state))
+    pub(super) fn confirmed(self) -> impl Iterator<Item = (Arc<Region>, ReadState)> {
+        self.candidates
+            .into_values()
+            .filter(Candidate::has_majority)
+            .map(|it| (it.region, it.state))
     }
 }
 

@@ -18,7 +18,9 @@ use crate::metrics::Metrics;
 use crate::net::inlet::RaftInlet;
 use crate::net::resolver::Resolver;
 use crate::net::stage::{CLUSTER, StoppedTime, empty_store, nobody, port, silence, until};
+use crate::server::Services;
 use crate::server::deadlocks::DeadlockService;
+use crate::server::repair::RepairService;
 use crate::storage::{Room, Storage as _};
 
 /// A server that was started, with its first client.
@@ -35,16 +37,15 @@ async fn serve(service: KvService, config: ServerConfig) -> Served {
     let deadlocks = DeadlockService::new(Arc::new(|| false), stop.subscribe());
     let serving = tokio::spawn(async move {
         let stopped = async move { drop(stopped.wait_for(|stop| *stop).await) };
-        crate::server::serve(
-            listener,
-            &Default::default(),
-            service,
-            deadlocks,
-            &config,
-            Metrics::new(None),
-            stopped,
-        )
-        .await
+        let home = tempfile::tempdir().expect("a temporary directory");
+        let store = empty_store(home.path(), 0);
+        let repair = RepairService::new(Default::default(), store.handle());
+        let services = Services { store: service, deadlocks, repair };
+        let (security, metrics) = (Default::default(), Metrics::new(None));
+        let served =
+            crate::server::serve(listener, &security, services, &config, metrics, stopped).await;
+        store.stop();
+        served
     });
     let client = TikvClient::connect(format!("http://{address}")).await.expect("it serves");
     Served { address, client, stop, serving }

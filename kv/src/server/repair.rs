@@ -1,0 +1,82 @@
+//! The service for repairs: digests for the background checks of other stores, and the two calls of `ctl recover`.
+
+use skerry_proto::repairpb::repair_server::Repair;
+use skerry_proto::repairpb::{
+    DigestRequest, DigestResponse, Inventory, RebuildRequest, RebuildResponse, Receiver,
+};
+use skerry_raftstore::store::threads::StoreHandle;
+use tonic::{Request, Response, Status};
+
+use crate::scrub;
+
+/// The most that a digest reads. The piece of a healthy replica is much smaller, so a cut one just fails to match.
+const DIGEST_BYTES_MAX: u64 = 64 << 20;
+
+pub struct RepairService {
+    own: Receiver,
+    store: StoreHandle,
+}
+
+impl RepairService {
+    pub fn new(own: Receiver, store: StoreHandle) -> RepairService {
+        RepairService { own, store }
+    }
+
+    /// Runs `work`, which blocks on the disk, if the request is meant for this store.
+    async fn run<T: Send + 'static>(
+        &self,
+        receiver: Option<Receiver>,
+        work: impl FnOnce(&StoreHandle) -> skerry_raftstore::Result<T> + Send + 'static,
+    ) -> tonic::Result<Response<T>> {
+        if receiver != Some(self.own) {
+            let Receiver { cluster_id, store_id } = self.own;
+            return Err(Status::failed_precondition(format!(
+                "this is store {store_id} of cluster {cluster_id}"
+            )));
+        }
+        let store = self.store.clone();
+        match tokio::task::spawn_blocking(move || work(&store)).await {
+            Ok(done) => {
+                done.map(Response::new).map_err(|error| Status::internal(error.to_string()))
+            }
+            Err(_) => Err(Status::unavailable("the store stops")),
+        }
+    }
+}
+
+#[tonic::async_trait]
+impl Repair for RepairService {
+    async fn digest(
+        &self,
+        request: Request<DigestRequest>,
+    ) -> tonic::Result<Response<DigestResponse>> {
+        let request = request.into_inner();
+        let receiver = request.receiver;
+        let hash = move |store: &StoreHandle| {
+            let piece = scrub::hash(&*store.stored(), &request, DIGEST_BYTES_MAX)?;
+            Ok(piece.map(|piece| piece.digest).unwrap_or_default())
+        };
+        self.run(receiver, hash).await
+    }
+
+    async fn list_replicas(
+        &self,
+        request: Request<Receiver>,
+    ) -> tonic::Result<Response<Inventory>> {
+        self.run(Some(request.into_inner()), StoreHandle::inventory).await
+    }
+
+    async fn rebuild(
+        &self,
+        request: Request<RebuildRequest>,
+    ) -> tonic::Result<Response<RebuildResponse>> {
+        let RebuildRequest { receiver, orders } = request.into_inner();
+        let start = move |store: &StoreHandle| {
+            orders
+                .into_iter()
+                .try_for_each(|order| store.rebuild(order))
+                .map(|()| RebuildResponse {})
+        };
+        self.run(receiver, start).await
+    }
+}
