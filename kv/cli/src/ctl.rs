@@ -36,11 +36,13 @@ mod operator;
 mod pairs;
 mod raw;
 mod ready;
+mod recover;
 mod selection;
 mod store;
 mod top;
 mod transfer;
 mod txn;
+mod upgrade;
 
 pub(super) const DEFAULT_SCHEDULER: &str = "127.0.0.1:2379";
 
@@ -96,6 +98,11 @@ enum Command {
     Import(Box<transfer::Import>),
     /// Write this cluster's pairs to a file that other programs can read; both kinds unless one is chosen
     Export(Box<transfer::Export>),
+    /// Show and finish an upgrade to a newer release
+    #[command(subcommand)]
+    Upgrade(upgrade::Command),
+    /// Rebuild the regions that have lost their majority for good, from the replicas that are left
+    Recover(recover::Arguments),
     /// Report whether the cluster is healthy, also in the exit code
     #[command(visible_alias = "status")]
     Health,
@@ -154,6 +161,8 @@ pub(super) fn run(arguments: Arguments) -> Result<()> {
             Command::Backup(command) => backup::run(command, &addresses, is_json).await,
             Command::Import(arguments) => transfer::import(*arguments, &addresses, is_json).await,
             Command::Export(arguments) => transfer::export(*arguments, &addresses, is_json).await,
+            Command::Upgrade(command) => upgrade::run(command, &http).await,
+            Command::Recover(arguments) => recover::run(arguments, &http, &scheduler.await?).await,
             Command::Ready(arguments) => ready::run(arguments, &addresses).await,
             Command::Top(arguments) => top::run(arguments, &http, is_json).await,
             Command::Health => {

@@ -36,6 +36,7 @@ mod ctl;
 mod demo;
 mod error;
 mod guarded;
+mod heal;
 mod http;
 mod manual;
 mod monitoring;

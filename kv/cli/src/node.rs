@@ -13,7 +13,6 @@ use clap::Args;
 use skerry_kv::config::Config;
 use skerry_kv::config::address::{from_here, host_of, port_of};
 use skerry_kv::config::load::Loaded;
-use skerry_kv::node::opened::Opened;
 use skerry_kv::node::{Link, Listeners, Node, PortFlags, member, scheduler};
 use skerry_kv::storage::ApiVersion;
 use skerry_security::Security;
@@ -29,6 +28,7 @@ use super::{
     Common, StopSignals, checked, data_directory, say, schedulers, serve, set, wanted_version,
 };
 use crate::error::{Error, Result};
+use crate::heal;
 use crate::security::{self, check_doors, scheme};
 
 /// The pause before a store with a new disk asks again for the place of the old one.
@@ -213,8 +213,7 @@ async fn start_store(
 ) -> Result<Option<Node>> {
     loop {
         let link = Link::Ports(Listeners::bind(config, PORT_FLAGS, security).await?);
-        let opened = block_in_place(|| Opened::open(config, &link, &data.join("store"), logger))?;
-        match Node::start(config.clone(), wanted, opened, link, halted.clone(), logger.clone())
+        match heal::start_store(config, wanted, &data.join("store"), link, halted.clone(), logger)
             .await
         {
             Err(skerry_kv::Error::AddressTaken(reason)) => {

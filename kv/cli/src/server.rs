@@ -3,11 +3,9 @@
 use std::path::PathBuf;
 
 use clap::Args;
-use skerry_kv::node::opened::Opened;
-use skerry_kv::node::{Link, Listeners, Node, PortFlags};
+use skerry_kv::node::{Link, Listeners, PortFlags};
 use skerry_kv::storage::ApiVersion;
 use tokio::sync::watch;
-use tokio::task::block_in_place;
 
 use super::ready_file::{ReadyFile, ReadyInfo};
 use super::{
@@ -15,6 +13,7 @@ use super::{
     wanted_version,
 };
 use crate::error::Result;
+use crate::heal;
 use crate::security::{self, check_doors, scheme};
 
 /// The default offset from a store's port to its status port.
@@ -71,10 +70,7 @@ pub(super) fn run(arguments: Arguments) -> Result<()> {
         check_doors([&ports.store, &ports.status], &directory, &config, &logger)?;
         let link = Link::Ports(ports);
         let (halt, halted) = watch::channel(false);
-        let start = async {
-            let opened = block_in_place(|| Opened::open(&config, &link, &directory, &logger))?;
-            Node::start(config.clone(), wanted, opened, link, halted, logger).await
-        };
+        let start = heal::start_store(&config, wanted, &directory, link, halted, &logger);
         let Some(node) = signals.halting(&halt, start).await? else { return Ok(()) };
         let (address, status) = (config.server.advertised(), config.server.advertised_status());
         ready_file.write(&ReadyInfo {

@@ -16,7 +16,7 @@ use tonic::transport::Endpoint;
 use crate::security::dialer;
 
 /// Health check timeout. A dead process is detected at once.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
+pub(super) const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Returns the ids of the stores that fail a health check.
 pub(super) async fn silent(stores: &[Store]) -> BTreeSet<u64> {

@@ -48,6 +48,10 @@ pub(super) async fn health(
     let mut warnings = short(&disks);
     warnings
         .extend(too_few_stores(&counts, &stores, wanted).into_iter().chain(expiries.warnings()));
+    // An older scheduler does not have this list.
+    let damages = http.get("/stores/damage").await.unwrap_or_default();
+    warnings
+        .extend(damages.as_array().into_iter().flatten().map(|it| format!("the {}", shown(it))));
     // The role for metrics may ask for the health, but not read the schedule.
     let schedule = Schedule::of(scheduler).await.unwrap_or_default();
     warnings.extend(

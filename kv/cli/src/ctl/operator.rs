@@ -85,6 +85,13 @@ pub(super) enum NewOperator {
         #[arg(long, value_name = "KEY")]
         key: Vec<String>,
     },
+    /// Merge a region into a neighbour, whatever their sizes
+    MergeRegion {
+        /// The region that goes
+        source: u64,
+        /// The neighbour that takes its keys
+        target: u64,
+    },
     /// Scatter a region over the stores, regardless of what else they hold
     ScatterRegion {
         /// The region
@@ -135,6 +142,9 @@ impl NewOperator {
                     keys.push(digits.collect::<String>());
                 }
                 json!({ "name": "split-region", "region_id": region, "policy": policy, "keys": keys })
+            }
+            NewOperator::MergeRegion { source, target } => {
+                json!({ "name": "merge-region", "source_region_id": source, "target_region_id": target })
             }
             NewOperator::ScatterRegion { region } => {
                 json!({ "name": "scatter-region", "region_id": region })

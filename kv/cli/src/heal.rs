@@ -1,0 +1,208 @@
+//! Starts the store of `skerry server` or `skerry node`, and heals it from its peers when it meets damaged data.
+//!
+//! 1. Damage in the running store is noted in the file `DAMAGED`, and the program starts anew in the same process.
+//! 2. At startup, a note or an engine that does not open shows what is damaged ([`skerry_kv::node::damage`]).
+//! 3. The scheduler has the replicas concerned removed from their regions ([`skerry_scheduler::cluster::damage`]).
+//! 4. Only then are they deleted. If that is all of them, the store joins as a new one at the same address.
+//!
+//! If the regions cannot do without the replicas, the program exits with the damage as its reason, and deletes nothing.
+//!
+//! **Invariant.** The note outlives every step, so a process that is killed in the middle goes on where it was.
+
+use std::os::fd::BorrowedFd;
+use std::os::unix::process::CommandExt as _;
+use std::path::Path;
+use std::process::Command;
+use std::sync::Mutex;
+use std::time::Duration;
+use std::{env, fs, io};
+
+use rustix::io::{FdFlags, fcntl_setfd};
+use skerry_kv::config::Config;
+use skerry_kv::net::scrub::OUTVOTED;
+use skerry_kv::node::opened::Opened;
+use skerry_kv::node::{Link, Node};
+use skerry_kv::storage::ApiVersion;
+use skerry_kv::{Error, Result};
+use skerry_proto::types::StoreId;
+use skerry_raftstore::Error as StoreError;
+use skerry_raftstore::damage::{raise_alarm, set_alarm};
+use skerry_raftstore::engine::directory::{DataDirectory, Purpose, owner_of};
+use skerry_raftstore::time::{Clock as _, SystemClock};
+use skerry_scheduler::cluster::damage::{DamagedReplica, Release, Request};
+use slog::{Logger, error, warn};
+use tokio::sync::watch;
+use tokio::task::block_in_place;
+
+use crate::http::Http;
+
+/// Holds the text of the error.
+const NOTE: &str = "DAMAGED";
+
+/// How long the store waits for the next replica to be removed. Its intact replicas are out of service meanwhile.
+const PATIENCE: Duration = Duration::from_secs(30);
+const PAUSE: Duration = Duration::from_millis(250);
+
+/// Opens and starts the store at `directory`, like [`Node::start`].
+pub(crate) async fn start_store(
+    config: &Config,
+    wanted: Option<ApiVersion>,
+    directory: &Path,
+    link: Link,
+    halted: watch::Receiver<bool>,
+    logger: &Logger,
+) -> Result<Option<Node>> {
+    let healer = Healer { config, directory, link: &link, logger };
+    let opened = match config.storage.heal_damage {
+        true => healer.open_healed().await?,
+        false => healer.open()?,
+    };
+    let started = Node::start(config.clone(), wanted, opened, link, halted, logger.clone()).await;
+    if let Err(Error::Store(error)) = &started {
+        raise_alarm(error);
+    }
+    started
+}
+
+struct Healer<'a> {
+    config: &'a Config,
+    directory: &'a Path,
+    link: &'a Link,
+    logger: &'a Logger,
+}
+
+impl Healer<'_> {
+    fn open(&self) -> Result<Opened> {
+        block_in_place(|| Opened::open(self.config, self.link, self.directory, self.logger))
+    }
+
+    async fn open_healed(&self) -> Result<Opened> {
+        let note = self.directory.join(NOTE);
+        let noted = fs::read(&note).ok().map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
+        set_alarm({
+            let note = note.clone();
+            move |error| drop(restart(&note, error))
+        });
+        let (opened, damage) = match (self.open(), noted.filter(|text| !text.is_empty())) {
+            (Err(Error::Store(StoreError::Damaged { .. })), Some(damage)) => (None, damage),
+            (Err(Error::Store(damage @ StoreError::Damaged { .. })), None)
+                if self.has_all_parts() =>
+            {
+                (None, damage.to_string())
+            }
+            (Ok(opened), Some(damage)) => (Some(opened), damage),
+            (opened, _) => return opened,
+        };
+        // Without room for the note, only a kill in the middle needs an operator.
+        let _ = fs::write(&note, &damage);
+        let healed = self.heal(opened, &damage).await;
+        // After a refusal the next start serves the intact replicas, until a checksum shows the damage again.
+        if healed.is_ok() || matches!(healed, Err(Error::Startup(_))) && !is_invisible(&damage) {
+            let _ = fs::remove_file(note);
+        }
+        healed
+    }
+
+    /// A part that is missing as a whole is more likely a volume that is not mounted than damage.
+    fn has_all_parts(&self) -> bool {
+        let has_files =
+            |part| fs::read_dir(self.directory.join(part)).is_ok_and(|mut it| it.next().is_some());
+        ["data", "raft"].into_iter().all(has_files)
+    }
+
+    /// Steps 2 to 4. `damage` is the text of the error.
+    async fn heal(&self, opened: Option<Opened>, damage: &str) -> Result<Opened> {
+        let Some((cluster_id, store_id)) = owner_of(self.directory) else {
+            return Err(Error::Startup(damage.to_string()));
+        };
+        let opened = match opened {
+            Some(opened) if opened.is_healed(damage)? => return Ok(opened),
+            opened => opened,
+        };
+        error!(self.logger, "this store has met damaged data, and tries to heal"; "reason" => damage);
+        let (store_id, address) =
+            (StoreId::new(store_id), self.config.server.advertised().to_string());
+        let whole =
+            Request { cluster_id, address, what: "its data directory".to_string(), replicas: None };
+        if let Some(opened) = opened
+            && let Some(local) = opened.locate(damage)?
+        {
+            let replicas =
+                local.regions.iter().map(|region| DamagedReplica::of(region, store_id)).collect();
+            let request =
+                Request { what: local.what.clone(), replicas: Some(replicas), ..whole.clone() };
+            self.wait_for_release(store_id, &request, damage).await?;
+            match opened.give_up(store_id, &local) {
+                Ok(()) => {
+                    warn!(self.logger, "gave up damaged replicas; the scheduler adds new ones";
+                        "regions" => local.regions.len());
+                    return Ok(opened);
+                }
+                Err(Error::Store(StoreError::Damaged { .. })) => {}
+                Err(error) => return Err(error),
+            }
+        }
+        self.wait_for_release(store_id, &whole, damage).await?;
+        DataDirectory::wipe(self.directory, Purpose::replicated_store(&self.config.raft_engine))?;
+        warn!(self.logger, "gave up all replicas; this store joins as a new one"; "former id" => store_id.get());
+        self.open()
+    }
+
+    /// Step 3.
+    async fn wait_for_release(
+        &self,
+        store_id: StoreId,
+        request: &Request,
+        damage: &str,
+    ) -> Result<()> {
+        let (http, path) = (
+            Http::new(self.config.server.schedulers()),
+            format!("/store/{}/damage", store_id.get()),
+        );
+        let body = serde_json::to_value(request).expect("numbers and strings");
+        let (mut fewest, mut since) = (usize::MAX, SystemClock.monotonic());
+        let reason = loop {
+            let answer = tokio::time::timeout(PATIENCE, http.post(&path, &body)).await;
+            let (left, reason) = match answer.map(|answer| answer.map(serde_json::from_value)) {
+                Ok(Ok(Ok(Release::Done))) => return Ok(()),
+                Ok(Ok(Ok(Release::Refused(reason)))) => break reason,
+                Ok(Ok(Ok(Release::Waiting { left, reason }))) => (left, reason),
+                Ok(Err(error)) => (fewest, error.to_string()),
+                Ok(Ok(Err(_))) | Err(_) => (fewest, "the scheduler does not answer".to_string()),
+            };
+            if left < fewest {
+                (fewest, since) = (left, SystemClock.monotonic());
+            } else if SystemClock.monotonic().saturating_sub(since) > PATIENCE {
+                break reason;
+            }
+            tokio::time::sleep(PAUSE).await;
+        };
+        Err(Error::Startup(format!("{damage}. Its replicas are not given up: {reason}")))
+    }
+}
+
+/// Whether no checksum shows this damage. Such a replica must not run again: it might vote, or answer wrongly.
+fn is_invisible(damage: &str) -> bool {
+    damage.starts_with(OUTVOTED) || damage.contains("has lost acknowledged entries")
+}
+
+/// Step 1. Returns only if it has failed.
+fn restart(note: &Path, damage: &StoreError) -> io::Result<()> {
+    // Several threads may meet the same block.
+    static FIRST: Mutex<()> = Mutex::new(());
+    let _first = FIRST.lock();
+    fs::write(note, damage.to_string())?;
+    // The log engine's files would stay open in the new program, and keep their space after they are deleted.
+    for entry in fs::read_dir("/dev/fd").into_iter().flatten().flatten() {
+        if let Some(number) =
+            entry.file_name().to_str().and_then(|name| name.parse().ok()).filter(|it| *it > 2)
+        {
+            #[allow(
+                unsafe_code,
+                reason = "setting this flag is harmless even if the file was closed meanwhile"
+            )]
+            let _ = fcntl_setfd(unsafe { BorrowedFd::borrow_raw(number) }, FdFlags::CLOEXEC);
+        }
+    }
+    Err(Command::new(env::current_exe()?).args(env::args_os().skip(1)).exec())
+}
