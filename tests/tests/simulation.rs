@@ -78,6 +78,8 @@ fn first_seed() -> u64 {
 fn run(settings: Settings) -> Summary {
     let seed = settings.seed;
     let kind = match settings {
+        Settings { recovers: true, .. } => "RECOVERS=1 ",
+        Settings { merges: true, .. } => "MERGES=1 ",
         Settings { governed: true, .. } => "GOVERNED=1 ",
         Settings { backups: true, .. } => "BACKUPS=1 ",
         Settings { library: true, .. } => "LIBRARY=1 ",
@@ -110,13 +112,16 @@ fn seeds_hold() {
         let transactions = number_from_environment("TRANSACTIONS").is_some();
         let settings = match number_from_environment("LASTING") {
             Some(_) => long(seed),
+            None if number_from_environment("MERGES").is_some() => merging(seed),
+            None if number_from_environment("RECOVERS").is_some() => recovering(seed),
             None if number_from_environment("BACKUPS").is_some() => with_backups(seed),
             None if number_from_environment("LIBRARY").is_some() => library(seed),
             None if number_from_environment("MEMBERS").is_some() => members(seed),
             None if transactions => transactional(seed),
             None => Settings::of_seed(seed),
         };
-        let summary = run(Settings { tells: true, governed, ..settings });
+        let summary =
+            run(Settings { tells: true, governed: governed || settings.governed, ..settings });
         return println!("{summary:#?}");
     }
     let seeds = number_from_environment("SEEDS").unwrap_or(SEEDS);
@@ -298,16 +303,7 @@ fn library(seed: u64) -> Settings {
 /// The shipped client commits under the same faults, and reports each outcome truthfully.
 #[test]
 fn library_seeds_hold() {
-    if number_from_environment("SEED").is_some() {
-        return;
-    }
-    let seeds = number_from_environment("SEEDS").unwrap_or(LIBRARY_SEEDS);
-    let mut counts: BTreeMap<&str, u64> = BTreeMap::new();
-    for (name, count) in (first_seed()..=seeds).flat_map(|seed| run(library(seed)).counts) {
-        *counts.entry(name).or_default() += count;
-    }
-    check_events(&counts, &LIBRARY_EVENTS, seeds, LIBRARY_SEEDS);
-    assert_eq!(run(library(1)).trace, run(library(1)).trace);
+    seeds_of(library, LIBRARY_SEEDS, &LIBRARY_EVENTS);
 }
 
 /// The default number of seeds with backups, and the events that must occur across them.
@@ -330,18 +326,77 @@ fn with_backups(seed: u64) -> Settings {
 /// Backups under the same faults hold exactly what was committed, at every moment that they claim to hold.
 #[test]
 fn backup_seeds_hold() {
-    if number_from_environment("SEED").is_some() {
-        return;
+    let counts = seeds_of(with_backups, BACKUP_SEEDS, &BACKUP_EVENTS);
+    assert!(counts.is_none_or(|counts| counts["backup: moment restored"] >= 100));
+}
+
+/// The default number of seeds with merges, and the events that must occur across them.
+const MERGE_SEEDS: u64 = 32;
+const MERGE_EVENTS: [&str; 8] = [
+    "merge",
+    "merge by snapshot",
+    "thaw",
+    "frozen replica told of its end",
+    "upgrade: store goes back",
+    "upgrade: finished",
+    "damaged replica given up",
+    "txn: stale read at a follower",
+];
+
+/// The run that `MERGES=1 make sim` makes of a seed: one in four is governed, and one in four has transactions.
+fn merging(seed: u64) -> Settings {
+    match seed % 4 {
+        0 => Settings { merges: true, governed: true, ..Settings::of_seed(seed) },
+        1 => Settings { merges: true, ..transactional(seed) },
+        _ => Settings { merges: true, ..Settings::of_seed(seed) },
     }
-    let seeds = number_from_environment("SEEDS").unwrap_or(BACKUP_SEEDS);
+}
+
+/// Regions are merged under all faults, with stores that fail just when they have said that they are ready.
+#[test]
+fn merge_seeds_hold() {
+    seeds_of(merging, MERGE_SEEDS, &MERGE_EVENTS);
+}
+
+/// The default number of seeds that lose a majority, and the events that must occur across them.
+const RECOVERY_SEEDS: u64 = 60;
+const RECOVERY_EVENTS: [&str; 5] = [
+    "recovery: replica becomes a region",
+    "recovery: replica dropped",
+    "recovery: empty region",
+    "recovery: uncommitted entries kept",
+    "recovery: interrupted",
+];
+
+/// The run that `RECOVERS=1 make sim` makes of a seed. The loss comes at any moment of splits, merges and moves.
+fn recovering(seed: u64) -> Settings {
+    let dangerous = 8 * SECOND + skerry_raftstore::time::splitmix64(seed) % (17 * SECOND);
+    Settings { recovers: true, merges: true, stores: 6, dangerous, ..Settings::of_seed(seed) }
+}
+
+/// After the recovery every key is served again, with the newest data that was left, in one history.
+#[test]
+fn recovery_seeds_hold() {
+    seeds_of(recovering, RECOVERY_SEEDS, &RECOVERY_EVENTS);
+}
+
+/// Runs `usual` seeds of one kind, or as many as `SEEDS` says, and checks that a seed is a run. Returns the counts.
+fn seeds_of(
+    kind: fn(u64) -> Settings,
+    usual: u64,
+    events: &[&str],
+) -> Option<BTreeMap<&'static str, u64>> {
+    if number_from_environment("SEED").is_some() {
+        return None;
+    }
+    let seeds = number_from_environment("SEEDS").unwrap_or(usual);
     let mut counts: BTreeMap<&str, u64> = BTreeMap::new();
-    for (name, count) in (first_seed()..=seeds).flat_map(|seed| run(with_backups(seed)).counts) {
+    for (name, count) in (first_seed()..=seeds).flat_map(|seed| run(kind(seed)).counts) {
         *counts.entry(name).or_default() += count;
     }
-    println!("{:?}", BACKUP_EVENTS.map(|name| (name, counts.get(name))));
-    check_events(&counts, &BACKUP_EVENTS, seeds, BACKUP_SEEDS);
-    assert!(seeds < BACKUP_SEEDS || counts["backup: moment restored"] >= 100);
-    assert_eq!(run(with_backups(1)).trace, run(with_backups(1)).trace);
+    check_events(&counts, events, seeds, usual);
+    assert_eq!(run(kind(1)).trace, run(kind(1)).trace);
+    (seeds + 1 >= first_seed() + usual).then_some(counts)
 }
 
 /// The default number of seeds with a group of schedulers, and the events that must occur across them.
@@ -367,17 +422,8 @@ fn members(seed: u64) -> Settings {
 /// No timestamp or id is issued twice or out of order, and no setting or barrier is lost, over thousands of failovers.
 #[test]
 fn member_seeds_hold() {
-    if number_from_environment("SEED").is_some() {
-        return;
-    }
-    let seeds = number_from_environment("SEEDS").unwrap_or(MEMBER_SEEDS);
-    let mut counts: BTreeMap<&str, u64> = BTreeMap::new();
-    for (name, count) in (first_seed()..=seeds).flat_map(|seed| run(members(seed)).counts) {
-        *counts.entry(name).or_default() += count;
-    }
-    check_events(&counts, &MEMBER_EVENTS, seeds, MEMBER_SEEDS);
-    assert!(seeds + 1 < first_seed() + MEMBER_SEEDS || counts["failover"] >= 2_000);
-    assert_eq!(run(members(1)).trace, run(members(1)).trace);
+    let counts = seeds_of(members, MEMBER_SEEDS, &MEMBER_EVENTS);
+    assert!(counts.is_none_or(|counts| counts["failover"] >= 2_000));
 }
 
 /// Prints the counts. If at least `enough` seeds have run, requires each of `events` among them.
@@ -436,6 +482,10 @@ enum Bug {
     Store(Planted),
     /// In a store: seeds with a lasting fault find it.
     StoreForLong(Planted),
+    /// In a store: seeds with merges find it.
+    Merge(Planted),
+    /// In the plan for a lost majority: seeds that lose one find it.
+    Recovery(BugAbove),
     /// In the scheduler: governed seeds find it.
     Scheduler(BugAbove),
     /// In a group of schedulers: seeds with members find it.
@@ -452,6 +502,8 @@ impl Bug {
         let of_schedulers = BugAbove::ALL.into_iter().map(Bug::Scheduler);
         of_stores
             .chain(for_long.into_iter().map(Bug::StoreForLong))
+            .chain(Planted::OF_MERGES.map(Bug::Merge))
+            .chain([Bug::Recovery(BugAbove::OldestReplicaChosen)])
             .chain(of_schedulers)
             .chain(BugAbove::OF_MEMBERS.map(Bug::Members))
             .chain(TxnPlanted::ALL.into_iter().map(Bug::Executor))
@@ -460,8 +512,8 @@ impl Bug {
 
     fn name(self) -> String {
         match self {
-            Bug::Store(bug) | Bug::StoreForLong(bug) => format!("{bug:?}"),
-            Bug::Scheduler(bug) | Bug::Members(bug) => format!("{bug:?}"),
+            Bug::Store(bug) | Bug::StoreForLong(bug) | Bug::Merge(bug) => format!("{bug:?}"),
+            Bug::Scheduler(bug) | Bug::Members(bug) | Bug::Recovery(bug) => format!("{bug:?}"),
             Bug::Executor(bug) => format!("{bug:?}"),
         }
     }
@@ -471,12 +523,20 @@ impl Bug {
         match self {
             Bug::StoreForLong(bug) => Settings { planted: Some(bug), ..long(seed) },
             Bug::Store(bug) => Settings { planted: Some(bug), ..plain },
-            Bug::Scheduler(bug) => Settings { governed: true, planted_above: Some(bug), ..plain },
+            Bug::Merge(bug) => Settings { merges: true, planted: Some(bug), ..plain },
+            Bug::Recovery(bug) => Settings { planted_above: Some(bug), ..recovering(seed) },
+            Bug::Scheduler(bug) => {
+                let merges = bug == BugAbove::FormatIgnored;
+                Settings { governed: true, merges, planted_above: Some(bug), ..plain }
+            }
             Bug::Members(bug) => Settings { planted_above: Some(bug), ..members(seed) },
             Bug::Executor(bug @ TxnPlanted::ExportIgnoresLocks) => {
                 Settings { planted_txn: Some(bug), ..with_backups(seed) }
             }
-            Bug::Executor(bug) => Settings { planted_txn: Some(bug), ..transactional(seed) },
+            Bug::Executor(bug) => {
+                let merges = bug == TxnPlanted::ResolvedAcrossMerge;
+                Settings { merges, planted_txn: Some(bug), ..transactional(seed) }
+            }
         }
     }
 }
@@ -517,6 +577,11 @@ fn find_all(is_of_kind: impl Fn(Bug) -> bool) {
 #[test]
 fn bugs_planted_in_stores_are_found() {
     find_all(|bug| matches!(bug, Bug::Store(_) | Bug::StoreForLong(_)));
+}
+
+#[test]
+fn bugs_planted_in_merges_and_recoveries_are_found() {
+    find_all(|bug| matches!(bug, Bug::Merge(_) | Bug::Recovery(_)));
 }
 
 #[test]

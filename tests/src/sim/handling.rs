@@ -266,8 +266,10 @@ impl World {
         self.wake_executor(number);
         for message in sent {
             self.invariants.sent(&self.nodes[number], &message)?;
+            self.plot_against_merge(number, &message);
             self.send(number, message);
         }
+        self.answer_orphans(number);
         for report in reports {
             self.invariants.reported(&report)?;
             if !self.chance.percent(5) && self.network.reaches_scheduler(number) {
@@ -393,6 +395,7 @@ fn name_of(command: &admin_request::Command) -> &'static str {
         admin_request::Command::CompactLog(_) => "operator: compact",
         admin_request::Command::TransferLeader(_) => "operator: transfer",
         admin_request::Command::Splits(_) => "operator: split",
+        admin_request::Command::Merge(_) => "operator: merge",
         admin_request::Command::ChangePeerV2(change) => match change.changes.len() {
             0 => "operator: leave joint",
             1 => "operator: change of one peer",

@@ -223,7 +223,7 @@ impl World {
 
     /// A store starts, or loses power while it does.
     pub(super) fn start(&mut self, node: usize) -> Result<(), Broken> {
-        if self.nodes[node].store.is_some() {
+        if self.nodes[node].store.is_some() || self.nodes[node].is_lost {
             return Ok(());
         }
         let seed = self.settings.seed;

@@ -36,6 +36,8 @@
 //! In some runs clients commit transactions over several keys instead ([`transactions`]), and their history must
 //! satisfy snapshot isolation ([`crate::checker::isolation`]).
 //!
+//! In some runs regions are merged (`merges`), and in some a majority is lost for good (`recovery`).
+//!
 //! In some runs the nodes are schedulers that form a group ([`members`]).
 //!
 //! A test may drive a world itself instead of leaving it to a seed ([`script`]): the labs do.
@@ -61,11 +63,13 @@ pub mod invariants;
 pub mod lasting;
 mod line;
 pub mod members;
+mod merges;
 mod mishaps;
 pub mod network;
 pub mod node;
 mod plots;
 mod queue;
+mod recovery;
 pub mod scheduler;
 pub mod script;
 mod settle;
@@ -94,6 +98,11 @@ pub struct Settings {
     pub library: bool,
     /// Whether one of those also makes backups, and reads them back.
     pub backups: bool,
+    /// Whether regions are also merged. If the scheduler governs, the cluster is upgraded first, and replicas are
+    /// damaged.
+    pub merges: bool,
+    /// Whether the faults end with the loss of a majority, which is then recovered.
+    pub recovers: bool,
     /// Whether there is one long fault instead of many short ones.
     pub lasting: bool,
     /// Whether the nodes are the members of a scheduler group instead of stores.
@@ -130,6 +139,8 @@ impl Settings {
             transactions: false,
             library: false,
             backups: false,
+            merges: false,
+            recovers: false,
             lasting: false,
             members: false,
             planted: None,

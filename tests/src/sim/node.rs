@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use skerry_proto::types::StoreId;
 use skerry_raftstore::config::RaftConfig;
+use skerry_raftstore::format;
 use skerry_raftstore::reply::Replies;
 use skerry_raftstore::store::{Store, StoreParts};
 use skerry_raftstore::time::Clock;
@@ -88,6 +89,10 @@ pub struct Node {
     /// `Some` while the store runs, in runs with transactions.
     pub server: Option<Server>,
     serves_transactions: bool,
+    /// The newest data format that its program reads, and the one that its directory is marked with.
+    pub formats: (u32, u32),
+    /// Whether it is gone for good.
+    pub is_lost: bool,
 }
 
 impl Node {
@@ -112,6 +117,8 @@ impl Node {
             fails_until: 0,
             server: None,
             serves_transactions: false,
+            formats: (format::NEWEST, format::FIRST),
+            is_lost: false,
         }
     }
 

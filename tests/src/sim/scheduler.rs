@@ -14,17 +14,20 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use skerry_proto::eraftpb::ConfChangeType;
+use skerry_proto::mergepb;
 use skerry_proto::metapb::{self, Peer, PeerRole, Region};
 use skerry_proto::pdpb::{ChangePeer, PeerStats, RegionHeartbeatRequest, StoreStats};
 use skerry_proto::raft_cmdpb::admin_request::Command;
 use skerry_proto::raft_cmdpb::{
     BatchSplitRequest, ChangePeerRequest, ChangePeerV2Request, SplitRequest, TransferLeaderRequest,
 };
+use skerry_proto::raft_serverpb::RaftMessage;
 use skerry_proto::region::KeyBounds;
 use skerry_proto::types::{ClusterId, PeerId, RegionId, StoreId, Ts};
-use skerry_raftstore::effects::{RegionReport, SplitAsk};
+use skerry_raftstore::effects::{OrphanedPeer, RegionReport, SplitAsk};
 use skerry_raftstore::engine::Durability;
 use skerry_raftstore::engine::memory::MemoryEngine;
+use skerry_raftstore::region::check_merge;
 use skerry_scheduler::cluster::{Cluster, Decision, Instruction};
 use skerry_scheduler::config::SchedulerConfig;
 use skerry_scheduler::moment::Moment as Reading;
@@ -33,16 +36,20 @@ use skerry_scheduler::persist::{Change, Storage};
 use skerry_scheduler::region_tree::RegionRecord;
 use skerry_scheduler::tso::{Allocation, Oracle};
 
+use super::Settings;
 use super::chance::Chance;
 use super::clients::{KEYS, cut};
 use super::invariants::scheduler::SchedulerInvariants;
 use super::trace::Moment;
 
 mod collection;
+mod damage;
 mod deposed;
 mod governor;
 mod turnover;
+mod upgrade;
 
+pub(super) use self::damage::Healing;
 use self::turnover::Turnover;
 
 /// Replicas that a region should have.
@@ -53,6 +60,9 @@ const REGIONS_MAX: usize = 10;
 
 /// How many more there may be for a plot.
 const REGIONS_BEYOND: usize = 3;
+
+/// The percentage of steps that are merges, in runs that have them.
+const MERGES: u64 = 35;
 
 /// A step that the operator wants a leader to take.
 #[derive(Clone, Debug)]
@@ -69,6 +79,8 @@ pub struct Scheduler {
     stores: Vec<StoreId>,
     /// Whether it decides where replicas are all the time, and not only at the end.
     is_governing: bool,
+    /// Whether the operator merges regions.
+    merges: bool,
     /// Its persistent state.
     engine: Arc<MemoryEngine>,
     oracle: Oracle,
@@ -86,12 +98,8 @@ pub struct Scheduler {
 impl Scheduler {
     /// Returns a scheduler and the first region, which has replicas on the first `replicas` stores. The scheduler is
     /// bootstrapped with only the first replica; the others appear to have been added since.
-    pub fn new(
-        stores: usize,
-        replicas: usize,
-        seed: u64,
-        is_governing: bool,
-    ) -> (Scheduler, Region) {
+    pub fn new(settings: &Settings, replicas: usize) -> (Scheduler, Region) {
+        let &Settings { stores, seed, governed: is_governing, merges, .. } = settings;
         let config = governor::config(is_governing);
         let began = Reading::default();
         let mut scheduler = Scheduler {
@@ -99,6 +107,7 @@ impl Scheduler {
             chance: Chance::new(seed, "operator"),
             stores: Vec::new(),
             is_governing,
+            merges,
             engine: Arc::new(MemoryEngine::new()),
             oracle: Oracle::restore(0, config.tso_window_ms, began),
             skew_ms: 0,
@@ -147,7 +156,8 @@ impl Scheduler {
             term: report.term,
             pending_peers: report.pending.iter().filter_map(|id| peer(*id)).collect(),
             down_peers: report.down.iter().map(stats).collect(),
-            approximate_size: report.size.bytes,
+            approximate_size: report.size.extent.bytes,
+            is_size_bound: report.size.is_bound,
             region: Some(report.region.clone()),
             ..RegionHeartbeatRequest::default()
         };
@@ -209,6 +219,13 @@ impl Scheduler {
         if !is_restless {
             regions.retain(|record| !has_three_voters(&record.region));
         }
+        if is_restless
+            && self.merges
+            && self.chance.percent(MERGES)
+            && let Some(step) = self.merge_some(&regions)
+        {
+            return Some(step);
+        }
         let record = self.chance.pick(&regions)?;
         if !is_restless {
             return self.rule(record.id(), now);
@@ -219,10 +236,52 @@ impl Scheduler {
         let command = match (command, self.chance.below(100)) {
             (Some(command), _) => command,
             (None, 0..30) if regions.len() < REGIONS_MAX => self.split(&region)?,
+            (None, 30..65) if regions.len() < REGIONS_MAX && self.merges => self.split(&region)?,
             (None, 30..70) => self.transfer(&region, leader)?,
             (None, _) => Command::ChangePeerV2(self.move_replica(&region, leader)?),
         };
         Some(Step { region, leader, command })
+    }
+
+    /// Picks two neighbours on the same stores, to merge either way.
+    fn merge_some(&mut self, regions: &[Arc<RegionRecord>]) -> Option<Step> {
+        let both_ways =
+            regions.windows(2).flat_map(|pair| [(&pair[0], &pair[1]), (&pair[1], &pair[0])]);
+        let pairs = both_ways
+            .filter(|(source, target)| check_merge(&source.region, &target.region).is_ok());
+        let (source, target) = self.chance.pick(&pairs.collect::<Vec<_>>())?;
+        Some(Step {
+            region: source.region.clone(),
+            leader: source.leader?,
+            command: freeze(target.region.clone()),
+        })
+    }
+
+    /// Returns the tombstone message for a replica that hears from no peer, if it deserves one.
+    pub(super) fn judge_orphan(&self, orphan: &OrphanedPeer, own: &Region) -> Option<RaftMessage> {
+        if let Some(record) =
+            self.cluster.region_by_id(orphan.region_id).expect("it is bootstrapped")
+        {
+            return orphan.verdict(&record.region);
+        }
+        let known = self.cluster.scan(own.bounds(), usize::MAX >> 1).expect("it is bootstrapped");
+        let known: Vec<Region> = known.iter().map(|record| record.region.clone()).collect();
+        orphan.verdict_by_range(own, &known).filter(|_| !own.peers.is_empty())
+    }
+
+    /// Stops counting a store as alive.
+    pub(super) fn miss(&mut self, store: StoreId) {
+        self.stores.retain(|id| *id != store);
+    }
+
+    pub(super) fn declare_lost(&mut self, store: StoreId, now: Moment) {
+        self.decide(|cluster| cluster.declare_lost(store, reading(now)));
+    }
+
+    /// Takes `count` ids.
+    pub(super) fn ids(&mut self, count: usize) -> std::ops::RangeInclusive<u64> {
+        let last = self.decide(|cluster| cluster.allocate_ids(count as u64));
+        last + 1 - count as u64..=last
     }
 
     /// The operator's first priority: finish any membership change and get to three voters.
@@ -380,10 +439,15 @@ fn step_of(record: &RegionRecord, told: Instruction) -> Option<Step> {
         Order::Transfer(heir) => {
             Command::TransferLeader(TransferLeaderRequest { peer: Some(heir), peers: vec![] })
         }
+        Order::Merge(target) => freeze(target),
         // No run asks the scheduler to order a split.
         Order::Split { .. } => return None,
     };
     Some(Step { region: record.region.clone(), leader, command })
+}
+
+fn freeze(target: Region) -> Command {
+    Command::Merge(mergepb::Step::new(mergepb::step::Kind::Freeze, target))
 }
 
 /// Converts simulated time to a scheduler clock reading.

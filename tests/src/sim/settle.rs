@@ -2,10 +2,12 @@
 
 use std::collections::BTreeMap;
 
+use bytes::Bytes;
 use skerry_proto::metapb::{PeerRole, Region};
 use skerry_proto::types::PeerId;
 use skerry_raftstore::engine::{ColumnFamily, KeyRange};
 use skerry_raftstore::keys::{data_key, region_key};
+use skerry_raftstore::peer::PeerStatus;
 
 use super::clients::{KEYS, key};
 use super::invariants::{AT_REST, Broken, hold, regions_of};
@@ -115,19 +117,24 @@ impl World {
 
     /// Adds a final read of every key, from its leader's engine, to the history.
     pub(super) fn read_everything(&mut self) {
-        for number in 0..KEYS {
-            let key = key(number);
-            self.steps += 1;
-            let id = self.history.begin(usize::MAX, key.clone(), Action::Get, self.steps);
-            let leader = (0..self.nodes.len()).find(|number| {
-                let mut shown = self.invariants.shown(*number);
-                shown.any(|status| status.is_leader && status.region.contains_key(&key))
-            });
-            let leader = leader.expect("replicas have agreed, so every key is led");
-            let engine = self.nodes[leader].disk().engine();
-            let found = engine.get(ColumnFamily::Raw, &data_key(&key)).expect("memory is read");
-            self.history.end(id, Ending::Found(found), self.steps);
-        }
+        (0..KEYS).map(key).for_each(|key| self.read_at_leader(key));
+    }
+
+    pub(super) fn read_at_leader(&mut self, key: Bytes) {
+        self.steps += 1;
+        let found = self.value_at_leader(&key);
+        let id = self.history.begin(usize::MAX, key, Action::Get, self.steps);
+        self.history.end(id, Ending::Found(found), self.steps);
+    }
+
+    pub(super) fn value_at_leader(&self, key: &Bytes) -> Option<Bytes> {
+        let leader = (0..self.nodes.len()).find(|number| {
+            let mut shown = self.invariants.shown(*number);
+            shown.any(|status| status.is_leader && status.region.contains_key(key))
+        });
+        let leader = leader.expect("replicas have agreed, so every key is led");
+        let engine = self.nodes[leader].disk().engine();
+        engine.get(ColumnFamily::Raw, &data_key(key)).expect("memory is read")
     }
 
     /// Checks that every key has one leader, that its followers exist and match it, and that no stray replicas, data or
@@ -153,8 +160,15 @@ impl World {
                 self.is_equal(region, number, peer.peer_id())?;
             }
         }
-        for (number, node) in self.nodes.iter().enumerate() {
-            let shown = self.invariants.shown(number).count();
+        // An empty replica of a region that no longer exists may find no store to ask. It lasts until a restart.
+        let regions_vanish = self.settings.merges || self.settings.recovers;
+        let is_harmless = |it: &PeerStatus| {
+            regions_vanish
+                && it.region.peers.is_empty()
+                && led.iter().all(|led| led.id != it.region.id)
+        };
+        for (number, node) in self.nodes.iter().enumerate().filter(|(_, node)| !node.is_lost) {
+            let shown = self.invariants.shown(number).filter(|status| !is_harmless(status)).count();
             if shown != expected.get(&number).copied().unwrap_or(0) {
                 return Err(format!("{} has replicas that belong nowhere", node.id));
             }

@@ -4,6 +4,7 @@
 //! soon finish a few operations. Then clients stop, and all replicas must converge (`super::settle`). Finally the
 //! clients' history is checked.
 
+use std::collections::BTreeSet;
 use std::fmt::Display;
 use std::sync::{Arc, Mutex};
 
@@ -22,7 +23,7 @@ use super::network::Network;
 use super::node::Node;
 use super::plots::Held;
 use super::queue::{Event, Queue};
-use super::scheduler::{Scheduler, Step};
+use super::scheduler::{Healing, Scheduler, Step};
 use super::script::{Desk, ScriptResponse, Ticket};
 use super::trace::{MILLISECOND, Moment, SECOND, Trace};
 use super::transactions::Transactions;
@@ -83,6 +84,10 @@ pub struct World {
     pub(super) held: Option<Held>,
     /// The long-lasting fault, in runs that have one.
     pub(super) lasting: Option<Lasting>,
+    /// The merges that a plot has seen a store get ready for: its number, the region and the version.
+    pub(super) ambushed: BTreeSet<(usize, u64, u64)>,
+    /// The store that is waiting to be released from damaged replicas.
+    pub(super) healing: Option<Healing>,
     /// Clients of transactions, in runs that have them.
     pub(super) transactions: Option<Transactions>,
 }
@@ -103,9 +108,14 @@ impl World {
     pub(super) fn of(settings: Settings, replicas: usize, config: RaftConfig) -> World {
         let seed = settings.seed;
         // A run must be the same on every machine.
-        let config = config.for_cores(4);
-        let (scheduler, region) =
-            Scheduler::new(settings.stores, replicas, seed, settings.governed);
+        let mut config = config.for_cores(4);
+        if !settings.merges {
+            config.measure_bytes_per_second = ByteSize(0);
+        } else if !settings.recovers && !seed.is_multiple_of(3) {
+            // With so short a log, a store that misses a merge gets it as a snapshot.
+            (config.log_gc_ticks, config.log_gc_threshold, config.log_gc_count_max) = (2, 4, 8);
+        }
+        let (scheduler, region) = Scheduler::new(&settings, replicas);
         let ids = scheduler.stores().iter().enumerate();
         let mut nodes: Vec<Node> = ids.map(|(number, id)| Node::new(number, *id)).collect();
         let transactions = settings.transactions.then(|| {
@@ -145,6 +155,8 @@ impl World {
             voters_wanted: Some(3),
             quiet_until: 0,
             held: None,
+            ambushed: BTreeSet::new(),
+            healing: None,
             lasting,
             transactions,
             nodes,
@@ -207,7 +219,10 @@ impl World {
 
     fn live(&mut self) -> Result<(), Broken> {
         self.run_until(self.settings.dangerous)?;
-        self.heal()?;
+        match self.settings.recovers {
+            true => self.lose_majority_and_recover()?,
+            false => self.heal()?,
+        }
         self.must_progress()?;
         self.transactions_must_end()?;
         self.must_agree()?;

@@ -90,6 +90,9 @@ invariants! {
     TOMBSTONE_DURABLE = "a destroyed replica's tombstone is durable";
     BIRTH_DURABLE = "a region's birth is durable before it does anything";
     ANSWERED = "every request is answered";
+    FORMAT_KNOWN = "a store holds nothing that its program cannot read";
+    // After a lost majority.
+    BEST_SURVIVES = "a rebuilt region has the newest data that a store had left";
     // Disks.
     LOG_HAS_NO_GAP = "a log begins where it was cut and reaches what is applied";
     CUT_IS_DURABLE = "a log is truncated only up to the durable applied index";
@@ -277,8 +280,21 @@ impl Invariants {
     }
 
     fn ranges_are_apart(&self, node: &Node) -> Result<(), Broken> {
-        let initialised = |status: &&PeerStatus| !status.region.peers.is_empty();
-        let mut regions: Vec<_> = self.shown[node.number].values().filter(initialised).collect();
+        let shown = &self.shown[node.number];
+        // A source lives on for a moment after its target has taken the range, or has begun to install it.
+        let is_absorbed = |status: &PeerStatus| {
+            let Some(target) = status.merge.as_ref().and_then(|step| step.target()) else {
+                return false;
+            };
+            let takes_it = |it: &PeerStatus| {
+                it.is_installing && it.region.bounds().overlaps(&status.region.bounds())
+            };
+            shown.get(&target.id).is_some_and(takes_it)
+                || replicas::is_gone_durably(node, status.region.id)
+        };
+        let has_range =
+            |status: &&PeerStatus| !status.region.peers.is_empty() && !is_absorbed(status);
+        let mut regions: Vec<_> = shown.values().filter(has_range).collect();
         regions.sort_by(|a, b| a.region.start_key.cmp(&b.region.start_key));
         for pair in regions.windows(2) {
             let overlaps = pair[0].region.bounds().overlaps(&pair[1].region.bounds());

@@ -6,8 +6,8 @@ use std::collections::btree_map::Entry;
 use skerry_proto::metapb::{Peer, PeerRole, Region};
 use skerry_proto::raft_serverpb::{PeerState, RegionLocalState};
 use skerry_raftstore::engine::ColumnFamily;
-use skerry_raftstore::keys;
 use skerry_raftstore::peer::PeerStatus;
+use skerry_raftstore::{format, keys};
 
 use super::super::node::Node;
 use super::super::trace::{Digest, Moment, Trace};
@@ -28,6 +28,8 @@ impl Invariants {
             never_back(node, before, status)?;
         }
         self.is_where_it_belongs(node, status)?;
+        let is_readable = status.merge.is_none() || node.formats.0 >= format::MERGES;
+        hold(is_readable, FORMAT_KNOWN, || describe(node, status))?;
         if status.is_ending {
             // It no longer acts for its region, and its status may be partly out of date.
             return Ok(());
@@ -315,6 +317,10 @@ fn get_durable(node: &Node, region_id: u64) -> Option<RegionLocalState> {
     Some(RegionLocalState::decode(bytes).expect("a store wrote it"))
 }
 
+pub(super) fn is_gone_durably(node: &Node, region_id: u64) -> bool {
+    get_durable(node, region_id).is_some_and(|state| state.is_region_gone)
+}
+
 fn holds_lease(node: &Node, status: &PeerStatus, now: Moment) -> bool {
     // A paused store with a valid lease counts: it may resume and serve reads.
     let is_running = node.store.is_some();
@@ -335,8 +341,22 @@ pub(super) fn count_events(
     };
     let (from, to) = (before.region.epoch(), status.region.epoch());
     let is_known = !before.region.peers.is_empty();
+    let (had, has) = (before.region.bounds(), status.region.bounds());
+    let is_frozen =
+        |status: &PeerStatus| status.merge.as_ref().is_some_and(|step| step.target().is_some());
+    let has_grown = is_known && !had.encloses(&has);
     let events = [
-        ("split", is_known && from.version < to.version && !before.is_installing),
+        ("split", is_known && !has.encloses(&had) && !before.is_installing),
+        ("merge", has_grown && !status.is_installing),
+        ("merge by snapshot", has_grown && status.is_installing),
+        ("freeze by snapshot", before.is_installing && !is_frozen(before) && is_frozen(status)),
+        ("thaw", is_frozen(before) && !is_frozen(status)),
+        ("frozen replica told of its end", {
+            is_frozen(status)
+                && status.is_ending
+                && !before.is_ending
+                && !is_gone_durably(node, status.region.id)
+        }),
         ("conf change", is_known && from.conf_ver < to.conf_ver && !before.is_installing),
         ("snapshot install", before.is_installing && !status.is_installing),
         ("truncation", before.truncated < status.truncated && !before.is_installing),
@@ -364,8 +384,12 @@ pub(in crate::sim) fn describe(node: &Node, status: &PeerStatus) -> String {
     let installing = if status.is_installing { " installing" } else { "" };
     let asleep = if status.is_asleep { " asleep" } else { "" };
     let ending = if status.is_ending { " ending" } else { "" };
+    let merge = status.merge.as_ref().map_or(String::new(), |step| {
+        format!(" {:?} {}", step.kind(), step.other.clone().unwrap_or_default().region_id())
+    });
+    let more = format!("{lease}{asleep}{installing}{ending}{merge}");
     format!(
-        "{} {} {} t{} vote {} {role} truncated {} applied {} commit {} last {}{lease}{asleep}{installing}{ending}",
+        "{} {} {} t{} vote {} {role} truncated {} applied {} commit {} last {}{more}",
         node.id,
         status.region,
         status.region.bounds(),

@@ -47,6 +47,8 @@ pub struct SchedulerInvariants {
     named: BTreeMap<u64, (RegionId, Option<StoreId>)>,
     /// Replicas that a leader has reported as caught up. They get any later entries from its log.
     caught_up: BTreeSet<PeerId>,
+    /// Replicas that their stores have asked to be released from. They may go without a replacement.
+    damaged: BTreeSet<(RegionId, PeerId)>,
     /// The newest timestamp, across restarts.
     newest: Ts,
     broken: Option<Broken>,
@@ -71,6 +73,12 @@ impl SchedulerInvariants {
         self.caught_up.clear();
     }
 
+    /// `store` has found its replica of `region` damaged.
+    pub fn damaged(&mut self, region: &Region, store: StoreId) {
+        let replica = region.peer_on_store(store).map(|peer| (region.region_id(), peer.peer_id()));
+        self.damaged.extend(replica);
+    }
+
     /// A leader has reported `region`, whether or not that was accepted.
     pub fn heard(&mut self, cluster: &Cluster, region: &Region) {
         let Ok(Some(record)) = cluster.region_by_id(region.region_id()) else { return };
@@ -88,7 +96,8 @@ impl SchedulerInvariants {
         let what = || format!("{} at term {} after {}", record.region, record.term, known.term);
         self.keep(hold(!is_older, TERM_KNOWN_GROWS, what));
         let what = || format!("{} had {}", record.region, known.voters);
-        self.keep(hold(voters >= known.voters, VOTERS_STAY, what));
+        let given_up = self.damaged.iter().filter(|(region, _)| *region == record.id()).count();
+        self.keep(hold(voters + given_up >= known.voters, VOTERS_STAY, what));
     }
 
     /// Checks the running operators after a tick.
@@ -116,7 +125,7 @@ impl SchedulerInvariants {
         let changes: &[ChangePeer] = match &instruction.order {
             Order::Change(change) => std::slice::from_ref(change),
             Order::ChangeJointly(changes) => changes,
-            Order::Transfer(_) | Order::Split { .. } => &[],
+            Order::Transfer(_) | Order::Split { .. } | Order::Merge(_) => &[],
         };
         let before = voters_of(&record.region).1;
         let mut voters = before;
@@ -133,7 +142,8 @@ impl SchedulerInvariants {
                     self.keep(hold(has_data && !votes, VOTES_HAVE_DATA, what));
                 }
                 ConfChangeType::AddLearnerNode | ConfChangeType::RemoveNode => {
-                    voters -= usize::from(votes);
+                    let is_damaged = self.damaged.contains(&(record.id(), peer.peer_id()));
+                    voters -= usize::from(votes && !is_damaged);
                 }
             }
         }

@@ -23,6 +23,7 @@ use skerry_scheduler::persist::Change;
 
 use super::*;
 use crate::sim::invariants::Broken;
+use crate::sim::node::Node;
 use crate::sim::queue::Event;
 use crate::sim::trace::{MILLISECOND, SECOND};
 use crate::sim::world::World;
@@ -63,6 +64,7 @@ pub(super) fn config(is_governing: bool) -> SchedulerConfig {
         store_disconnected_ms: 3_000,
         store_down_ms: u64::try_from(STORE_DOWN.as_millis()).expect("seconds"),
         id_batch: 50,
+        split_merge_interval_ms: 2_000,
         ..SchedulerConfig::default()
     }
 }
@@ -78,8 +80,14 @@ impl Scheduler {
         }
     }
 
-    /// Removes the shuffling balancers, which would never go idle.
+    /// Removes the shuffling balancers, which would never go idle. Nor would merges, since stores split at a few keys.
     fn calm(&mut self) {
+        let no_merges = [("merge-schedule-limit".to_string(), 0.into())].into_iter().collect();
+        if let Ok(Decision { changes, .. }) = self.cluster.change_settings(&no_merges)
+            && !changes.is_empty()
+        {
+            self.install(changes);
+        }
         for name in [Name::ShuffleLeader, Name::ShuffleRegion] {
             if let Ok(Decision { changes, .. }) = self.cluster.remove_balancer(name, None) {
                 self.install(changes);
@@ -102,12 +110,15 @@ impl Scheduler {
         self.cluster.operators().expect("the cluster is bootstrapped").count()
     }
 
-    /// Handles a store heartbeat. Those of tombstoned stores are ignored.
-    fn hear_store(&mut self, store: StoreId, replicas: usize, now: Moment) {
-        let region_count = u32::try_from(replicas).expect("a few");
-        let stats = StoreStats { store_id: store.get(), region_count, ..StoreStats::default() };
+    /// Handles the heartbeat of a store, which learns the cluster's format. Those of tombstoned stores are ignored.
+    fn hear_store(&mut self, node: &mut Node, now: Moment) {
+        let replicas = node.store.as_ref().map_or(0, |store| store.inspect().len());
+        let (region_count, format) = (u32::try_from(replicas).expect("a few"), node.formats.1);
+        let stats =
+            StoreStats { store_id: node.id.get(), region_count, format, ..StoreStats::default() };
         match self.cluster.store_heartbeat(stats, reading(now)) {
-            Ok(_) | Err(Error::StoreTombstone(_)) => {}
+            Ok(reply) => node.formats.1 = reply.format,
+            Err(Error::StoreTombstone(_)) => {}
             Err(error) => panic!("all stores have registered: {error}"),
         }
     }
@@ -220,6 +231,9 @@ impl World {
     /// The scheduler governs from now on.
     pub(in crate::sim) fn begin_to_govern(&mut self) {
         self.scheduler.take_office(self.settings.seed);
+        if self.settings.merges {
+            self.nodes.iter_mut().for_each(|node| node.formats.0 = skerry_raftstore::format::FIRST);
+        }
         self.queue.plan(SECOND / 2, Event::Govern);
     }
 
@@ -237,13 +251,15 @@ impl World {
         if self.is_dangerous {
             self.turn_over();
         }
+        if self.is_dangerous && self.settings.merges {
+            self.upgrade();
+            self.damage();
+        }
         for number in 0..self.nodes.len() {
             let is_heard =
                 self.nodes[number].is_awake(self.now) && self.network.reaches_scheduler(number);
             if is_heard && self.chance.percent(BEATS) {
-                let node = &self.nodes[number];
-                let replicas = node.store.as_ref().map_or(0, |store| store.inspect().len());
-                self.scheduler.hear_store(node.id, replicas, self.now);
+                self.scheduler.hear_store(&mut self.nodes[number], self.now);
             }
         }
         for step in self.scheduler.tick(self.now) {

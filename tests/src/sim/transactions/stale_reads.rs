@@ -72,7 +72,7 @@ impl World {
         let (keys, store_id) = (self.txns().profile.keys(), self.nodes[node].id);
         let server = self.nodes[node].server.as_mut().expect("the caller has looked");
         for status in self.invariants.shown(node) {
-            let ts = server.resolved().of_region(status.region.region_id());
+            let ts = server.resolved().of_region(&status.region);
             let context = RequestContext::inside(&status.region, store_id, ApiVersion::V1);
             let context = RequestContext { replica_read: true, stale_read: true, ..context };
             let is_inside = |key: &&Key| {
