@@ -135,6 +135,8 @@ impl Drop for Turn {
 /// One test's temporary directory and turn. A test creates exactly one, so that tests cannot deadlock on turns.
 pub struct Ground {
     directory: TempDir,
+    /// What its schedulers and stores run, if not the binary under test.
+    pub program: Option<PathBuf>,
     _turn: Turn,
 }
 
@@ -155,7 +157,8 @@ impl Ground {
     pub fn new() -> Ground {
         let turn = Turn::take();
         let directory = tempfile::Builder::new().prefix("skerry-test-").tempdir();
-        Ground { directory: directory.expect("a temporary directory can be made"), _turn: turn }
+        let directory = directory.expect("a temporary directory can be made");
+        Ground { directory, program: None, _turn: turn }
     }
 
     /// A path below the directory; nothing is made.
@@ -203,10 +206,14 @@ impl Ground {
             .at(ports)
     }
 
+    fn launch(&self, verb: &str) -> Launch {
+        Launch { program: self.program.clone(), ..Launch::of(verb) }
+    }
+
     /// A scheduler alone, with its data in `scheduler`.
     pub fn scheduler(&self) -> Launch {
         let ports = Addresses::free();
-        Launch::of("scheduler")
+        self.launch("scheduler")
             .with("--addr", ports.scheduler.to_string())
             .with("--data-dir", self.path("scheduler"))
             .at(ports)
@@ -215,7 +222,7 @@ impl Ground {
     /// One store of several, with its data in `name`, under the scheduler at `scheduler`.
     pub fn member(&self, scheduler: SocketAddr, name: &str) -> Launch {
         let ports = Addresses { scheduler, ..Addresses::free() };
-        Launch::of("server")
+        self.launch("server")
             .with("--addr", ports.store.to_string())
             .with("--status-addr", ports.status.to_string())
             .with("--scheduler-addr", scheduler.to_string())
@@ -253,6 +260,8 @@ impl Addresses {
 pub struct Launch {
     /// The network namespace that it runs in, if not that of the test.
     namespace: Option<String>,
+    /// What it runs, if not the binary under test.
+    program: Option<PathBuf>,
     arguments: Vec<OsString>,
     environment: Vec<(OsString, OsString)>,
     addresses: Addresses,
@@ -263,7 +272,7 @@ impl Launch {
     pub fn of(verb: &str) -> Launch {
         let arguments = vec![OsString::from(verb)];
         let addresses = Addresses::free();
-        Launch { namespace: None, arguments, environment: Vec::new(), addresses }
+        Launch { namespace: None, program: None, arguments, environment: Vec::new(), addresses }
     }
 
     /// Appends one argument.
@@ -290,6 +299,11 @@ impl Launch {
         let variables = variables.into_iter().map(|(name, value)| (name.into(), value.into()));
         self.environment.extend(variables);
         self
+    }
+
+    /// Runs another release.
+    pub fn program(self, path: &Path) -> Launch {
+        Launch { program: Some(path.to_path_buf()), ..self }
     }
 
     /// Runs it in a network namespace.
@@ -359,12 +373,13 @@ pub struct Process {
 
 impl Process {
     fn spawn(launch: &Launch) -> Process {
+        let program = launch.program.clone().unwrap_or_else(binary);
         let mut command = match &launch.namespace {
-            None => Command::new(binary()),
+            None => Command::new(program),
             Some(namespace) => {
                 // `ip` execs the binary, so killing this child kills the binary.
                 let mut command = Command::new("ip");
-                command.args(["netns", "exec", namespace]).arg(binary());
+                command.args(["netns", "exec", namespace]).arg(program);
                 command
             }
         };

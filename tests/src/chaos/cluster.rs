@@ -28,6 +28,14 @@ struct Member {
     advertised: SocketAddr,
 }
 
+impl Member {
+    fn restart_as(&mut self, program: &Path) {
+        self.process.take().expect("it runs").stop().assert_clean();
+        self.launch = self.launch.clone().program(program);
+        self.process = Some(self.launch.start());
+    }
+}
+
 /// How the stores are connected.
 enum Between {
     /// Directly, so they cannot be partitioned.
@@ -83,6 +91,13 @@ impl Cluster {
     /// The same, with this configuration for the scheduler and the stores.
     pub async fn start_configured(count: usize, configuration: &str) -> Cluster {
         Cluster::begin(count, &[], Between::Nothing, configuration, false).await
+    }
+
+    /// The same with another release, which stores that are added run too.
+    pub async fn start_as(program: &Path, count: usize) -> Cluster {
+        let mut ground = Ground::new();
+        ground.program = Some(program.to_path_buf());
+        Cluster::begin_on(ground, Vec::new(), count, &[], Between::Nothing, "", false).await
     }
 
     /// The same with proxies between the stores, for partitions.
@@ -335,6 +350,16 @@ impl Cluster {
         if member.process.is_none() {
             member.process = Some(member.launch.start());
         }
+    }
+
+    /// Stops a store as an operator would, and starts it with another release.
+    pub fn restart_as(&mut self, number: usize, program: &Path) {
+        self.stores[number].restart_as(program);
+    }
+
+    /// The same for the scheduler.
+    pub fn restart_scheduler_as(&mut self, program: &Path) {
+        self.scheduler.restart_as(program);
     }
 
     /// Suspends a store without warning, like a machine that is swapping.

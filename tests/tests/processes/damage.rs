@@ -1,4 +1,4 @@
-//! The files of one stopped store are damaged, while two others stay healthy.
+//! The files of one stopped store are damaged, while two others stay healthy. It may not heal; in `healing.rs` it may.
 //!
 //! Damage must be detected, reported with the file name and not served, unless it looks like the torn log tail that a
 //! crash may leave. No client gets a wrong answer: acknowledged data is read through the other two stores throughout,
@@ -41,6 +41,7 @@ enum Fate {
 impl Story {
     async fn begin(config: &str) -> Story {
         let settings = NamedTempFile::new().expect("a temporary file");
+        let config = format!("{config}[storage]\nheal-damage = false\n");
         std::fs::write(settings.path(), config).expect("a temporary file can be written");
         let path = settings.path().display().to_string();
         let cluster = Cluster::start(3, &[("--config", &path)]).await;

@@ -204,10 +204,7 @@ fn a_directory_of_something_else_is_refused_and_left_alone() {
     // A format from the future.
     let manifest = store.join("skerry-manifest.toml");
     let text = std::fs::read_to_string(&manifest).expect("a store has a manifest");
-    let version = text.lines().find(|line| line.contains("version") && line.ends_with("= 1"));
-    let version = version.expect("the manifest has a format version of 1");
-    let newer = text.replace(version, &version.replace("= 1", "= 99"));
-    std::fs::write(&manifest, newer).expect("a manifest can be replaced");
+    std::fs::write(&manifest, "format-version = 99\n").expect("a manifest can be replaced");
     launch.run_to_end().assert_refused(&["99"]);
 
     std::fs::write(&manifest, text).expect("a manifest can be replaced");

@@ -96,7 +96,7 @@ fn http_paths_are_answered_as_the_document_says() {
         let json: Value = serde_json::from_str(&body).unwrap_or_default();
         let error = json["error"].as_str();
         let is_so = match &answer[..] {
-            "refused" => status == 412 && error == Some(&note),
+            "refused" => status == 412 && error.is_some_and(|it| it.replace('`', "") == note),
             "empty" => status == 200 && note.starts_with(&json.to_string()),
             // The region may have had no operator.
             _ if method == "GET" && !call.ends_with("/operators/{region}") => status == 200,

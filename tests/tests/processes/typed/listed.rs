@@ -37,6 +37,7 @@ pub(super) const LISTED: &[(&str, Care)] = &[
     ),
     ("skerry demo ...", Understood("tests/tests/processes/demo.rs runs it, half a minute")),
     ("skerry scheduler --recover ...", Understood("tests/tests/drills/scheduler_lost.rs runs it")),
+    ("skerry ctl recover --lost 2,3", Understood("tests/tests/processes/recover.rs runs it")),
     ("skerry node --join ...", Understood(GROUP)),
     ("skerry scheduler --join ...", Understood(GROUP)),
     ("skerry scheduler --lost-majority ...", Understood(GROUP)),

@@ -1,0 +1,213 @@
+//! A bit is flipped in a file of a running store. The store gives up what is damaged, and gets it from its peers.
+//!
+//! `damage.rs` has the same damage in stores that may not heal.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::os::unix::fs::FileExt as _;
+use std::path::{Path, PathBuf};
+
+use skerry_proto::kvrpcpb::UnsafeDestroyRangeRequest;
+use skerry_raftstore::config::RocksConfig;
+use skerry_raftstore::engine::rocks::RocksEngine;
+use skerry_raftstore::engine::{ColumnFamily, Durability, Engine as _, KeyRange, WriteBatch};
+use skerry_tests::chaos::{Cluster, Ledger, Placement, cut};
+use skerry_tests::client;
+use skerry_tests::damage::largest;
+use skerry_tests::process::ctl;
+use skerry_tests::wait::{self, Stopwatch, until_async};
+
+const VICTIM: usize = 2;
+const CONFIGURATION: &str = "[scheduler]\nstore-disconnected-ms = 6000\n\
+    [storage]\ndisk-reserve-size = \"0B\"\ndisk-free-min = \"512MiB\"\nscrub-interval-s = 1\n";
+
+struct Story {
+    cluster: Cluster,
+    ledger: Ledger,
+}
+
+impl Story {
+    /// The victim joins last, so it gets its data as the tables of snapshots.
+    async fn begin() -> Story {
+        let mut cluster = Cluster::start_configured(2, CONFIGURATION).await;
+        cut(cluster.scheduler(), 8);
+        let mut ledger = Ledger::default();
+        ledger.write(&cluster, 0..200, 1_000).await;
+        cluster.add_store();
+        let mut story = Story { cluster, ledger };
+        story.until_whole().await;
+        story
+    }
+
+    /// Waits until the victim serves all data again. Panics if it gives a wrong answer, or exits.
+    async fn until_whole(&mut self) {
+        until_async("the store serves everything", async || {
+            self.cluster.assert_alive();
+            self.ledger.read_through(&self.cluster, VICTIM).await
+        })
+        .await;
+        self.cluster.until_whole(3).await;
+    }
+
+    fn until_said(&mut self, words: &str) {
+        wait::until(words, || {
+            self.cluster.assert_alive();
+            self.cluster.said(VICTIM).contains(words).then_some(())
+        });
+    }
+
+    /// Restarts the victim, since damage goes unnoticed while a block is in its cache, and returns its largest table.
+    fn uncached_table(&mut self) -> PathBuf {
+        self.cluster.stop_store(VICTIM);
+        self.cluster.revive(VICTIM);
+        largest(&self.cluster.directory(VICTIM).join("data"), "sst")
+    }
+
+    fn peers(&self) -> Vec<u64> {
+        let regions = Placement::of(self.cluster.scheduler()).regions;
+        regions.into_iter().flat_map(|region| region.peers.into_keys()).collect()
+    }
+}
+
+/// Flips a bit in the middle of what was written; the rest of a file may be reserved space.
+fn flip(path: &Path) {
+    let bytes = fs::read(path).expect("a file of the store");
+    let middle = bytes.iter().rposition(|byte| *byte != 0).unwrap_or(0) / 2;
+    let file = fs::File::options().write(true).open(path).expect("a file of the store");
+    file.write_all_at(&[bytes[middle] ^ 0x10], middle as u64).expect("it can be written");
+}
+
+/// Returns the largest file of each kind below `directory`. Names that differ only in digits are of one kind.
+fn kinds(directory: &Path) -> BTreeMap<String, PathBuf> {
+    let mut paths = Vec::new();
+    let mut open = vec![directory.to_path_buf()];
+    while let Some(path) = open.pop() {
+        match fs::read_dir(&path) {
+            Ok(entries) => open.extend(entries.flatten().map(|entry| entry.path())),
+            Err(_) => paths.push((fs::metadata(&path).map_or(0, |data| data.len()), path)),
+        }
+    }
+    paths.sort();
+    let kind = |path: &Path| {
+        let name = path.strip_prefix(directory).expect("it lies below").to_string_lossy();
+        name.replace(|letter: char| letter.is_ascii_digit(), "")
+    };
+    paths.into_iter().filter(|(size, _)| *size > 0).map(|(_, path)| (kind(&path), path)).collect()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_background_check_finds_a_broken_table_and_only_its_replicas_are_replaced() {
+    let mut story = Story::begin().await;
+    let (id, before) = (story.cluster.store_id(VICTIM).await, story.peers());
+    let table = story.uncached_table();
+    let watch = Stopwatch::start();
+    flip(&table);
+    story.until_said("gave up damaged replicas");
+    story.until_whole().await;
+    println!("whole again after {:?}", watch.elapsed());
+
+    assert_eq!(story.cluster.store_id(VICTIM).await, id);
+    // The table of a snapshot ends at the first key of the next region.
+    let replaced = story.peers().iter().filter(|peer| !before.contains(peer)).count();
+    assert!((1..=2).contains(&replaced), "{replaced} of 9");
+    let health = ctl(story.cluster.scheduler(), "health").stdout;
+    assert!(health.contains(&*table.file_name().expect("a file").to_string_lossy()), "{health}");
+    story.cluster.stop();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_bit_flipped_in_any_kind_of_file_gives_no_wrong_answer_and_needs_no_operator() {
+    let mut story = Story::begin().await;
+    let directory = story.cluster.directory(VICTIM);
+    for (round, kind) in kinds(&directory).into_keys().enumerate() {
+        let first = 200 + 20 * round;
+        story.ledger.write(&story.cluster, first..first + 20, 1_000).await;
+        story.until_whole().await;
+        let Some(path) = kinds(&directory).remove(&kind) else { continue };
+        let watch = Stopwatch::start();
+        flip(&path);
+        // Most files are read only at a start.
+        story.cluster.kill(VICTIM);
+        story.cluster.revive(VICTIM);
+        story.until_said("has found no damage");
+        story.until_whole().await;
+        let id = story.cluster.store_id(VICTIM).await;
+        println!("{kind}: whole after {:?}, as store {id:?}", watch.elapsed());
+    }
+    story.ledger.assert_kept(&story.cluster).await;
+    story.cluster.assert_alive();
+}
+
+/// As if faulty memory had changed a value before its checksum was computed.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_replica_that_differs_from_both_others_is_replaced() {
+    let mut story = Story::begin().await;
+    story.cluster.stop_store(VICTIM);
+    falsify(&story.cluster.directory(VICTIM).join("data"));
+    story.cluster.revive(VICTIM);
+    story.until_said("gave up damaged replicas");
+    story.until_whole().await;
+    assert!(story.cluster.said(VICTIM).contains("differs from that of the other replicas"));
+    story.cluster.stop();
+}
+
+fn falsify(directory: &Path) {
+    let engine = RocksEngine::open(directory, &RocksConfig::default(), None).expect("its data");
+    let (view, mut batch) = (engine.view(), WriteBatch::new());
+    for family in ColumnFamily::ALL {
+        let mut cursor = view.cursor(family, &KeyRange::default()).expect("it reads");
+        let mut has_pair = cursor.seek_to_first().expect("it reads");
+        while has_pair {
+            if cursor.key().ends_with(b"key 000100") {
+                let mut value = cursor.value().to_vec();
+                value[500] ^= 1;
+                batch.put(family, cursor.key().to_vec(), value);
+            }
+            has_pair = cursor.next().expect("it reads");
+        }
+    }
+    assert!(!batch.is_empty());
+    engine.write(batch, Durability::Synced).expect("it writes");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn nothing_is_given_up_while_the_region_cannot_do_without_it() {
+    let mut story = Story::begin().await;
+    let table = story.uncached_table();
+    story.cluster.kill(0);
+    flip(&table);
+    let ended = wait::until("the store gives up", || story.cluster.ended(VICTIM));
+    ended.assert_failed(&["is damaged", "not given up"]);
+    assert!(table.exists());
+
+    story.cluster.revive(0);
+    story.cluster.revive(VICTIM);
+    story.until_said("gave up damaged replicas");
+    story.until_whole().await;
+    story.cluster.stop();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_missing_volume_and_a_destroyed_range_are_not_taken_for_damage() {
+    let mut story = Story::begin().await;
+    let id = story.cluster.store_id(VICTIM).await;
+    let (data, aside) =
+        (story.cluster.directory(VICTIM).join("data"), story.cluster.ground().path("aside"));
+    story.cluster.stop_store(VICTIM);
+    fs::rename(&data, &aside).expect("a rename");
+    story.cluster.try_revive(VICTIM).expect("it is refused").assert_refused(&["is missing"]);
+    fs::rename(&aside, &data).expect("a rename");
+    story.cluster.revive(VICTIM);
+    story.until_whole().await;
+
+    println!("a client destroys a range on one store, and has not reached the others yet");
+    let (start_key, end_key) = ("key".into(), "kez".into());
+    let request = UnsafeDestroyRangeRequest { context: None, start_key, end_key };
+    let mut store = client::store(story.cluster.launch(VICTIM).addresses().store);
+    let answer = store.unsafe_destroy_range(request).await.expect("it is served").into_inner();
+    assert_eq!(answer.error, "");
+    story.until_said("not compared: 1,");
+    assert!(!story.cluster.said(VICTIM).contains("damaged"));
+    assert_eq!(story.cluster.store_id(VICTIM).await, id);
+    story.cluster.stop();
+}

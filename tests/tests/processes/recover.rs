@@ -1,0 +1,51 @@
+//! Two stores of three are lost for good, and `skerry ctl recover` makes every region writable again.
+
+use std::time::Duration;
+
+use skerry_tests::chaos::{Cluster, Ledger, Placement, WriteLoad, Writers, cut};
+use skerry_tests::process::ctl;
+use skerry_tests::wait::until_async;
+
+const CONFIGURATION: &str = "[scheduler]\nstore-disconnected-ms = 6000\n";
+const LOAD: WriteLoad =
+    WriteLoad { clients: 4, keys: 50, value_size: 64, pause: Duration::from_millis(2) };
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_last_store_of_three_carries_on_and_the_lost_ones_are_refused() {
+    let mut cluster = Cluster::start_configured(3, CONFIGURATION).await;
+    let scheduler = cluster.scheduler();
+    cut(scheduler, 16);
+    cluster.until_whole(3).await;
+    let mut ledger = Ledger::default();
+    ledger.write(&cluster, 0..100, 100).await;
+    until_async("the survivor has caught up", async || ledger.read_through(&cluster, 0).await)
+        .await;
+    let id = async |number| cluster.store_id(number).await.expect("it has joined");
+    let recover = format!("recover --lost {},{}", id(1).await, id(2).await);
+
+    (1..3).for_each(|store| cluster.kill(store));
+    let shown = ctl(scheduler, &recover);
+    shown.assert_clean();
+    println!("{}", shown.stdout);
+    let regions = Placement::of(scheduler).regions.len();
+    assert_eq!(shown.stdout.matches("writes after entry").count(), regions);
+    assert!(shown.stdout.contains("Nothing was changed"));
+
+    ctl(scheduler, &format!("{recover} --yes")).assert_clean();
+    ledger.assert_kept(&cluster).await;
+    let writers = Writers::start(scheduler, LOAD, 1);
+    let again = ctl(scheduler, &format!("{recover} --yes"));
+    assert!(again.stdout.contains("Every region has a majority"), "{again:#?}");
+
+    println!("the lost stores turn up, with a majority of the old regions");
+    for store in 1..3 {
+        cluster.try_revive(store).expect("it is refused").assert_refused(&["removed"]);
+    }
+    (0..2).for_each(|_| cluster.add_store());
+    cluster.until_whole(3).await;
+    let outcome = writers.stop().await;
+    assert!(outcome.failures.is_empty() && outcome.lost.is_empty(), "{outcome:?}");
+    until_async("a new store has everything", async || ledger.read_through(&cluster, 4).await)
+        .await;
+    cluster.stop();
+}

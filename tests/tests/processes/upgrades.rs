@@ -1,0 +1,88 @@
+//! Data of earlier releases is read, and a cluster is upgraded and downgraded one process at a time.
+
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::time::Duration;
+
+use skerry_raftstore::format;
+use skerry_tests::chaos::{Cluster, Placement, WriteLoad, Writers, cut};
+use skerry_tests::process::{Ground, binary, ctl};
+use skerry_tests::text_from_environment;
+use skerry_tests::wait::{self, until_async};
+
+const LOAD: WriteLoad =
+    WriteLoad { clients: 4, keys: 200, value_size: 200, pause: Duration::from_millis(2) };
+
+/// The archives were made by `tests/releases/make`.
+#[test]
+fn the_data_of_every_format_is_read_and_upgraded() {
+    for number in format::FIRST..=format::NEWEST {
+        let ground = Ground::new();
+        let archive =
+            Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("releases/format-{number}.tar.gz"));
+        let tar =
+            Command::new("tar").arg("-xzf").arg(&archive).arg("-C").arg(ground.path("")).status();
+        assert!(tar.is_ok_and(|status| status.success()), "no data of format {number}");
+        let launch = ground.playground();
+        let said = |words: &str| {
+            let ended = ctl(launch.addresses().scheduler, words);
+            ended.assert_clean();
+            ended.stdout
+        };
+        for expected in [number, format::NEWEST] {
+            let process = launch.start();
+            assert!(said("upgrade status").contains(&format!("uses data format {expected}")));
+            assert_eq!(said("raw get in-a-table in-the-log"), "in-a-table\t1\nin-the-log\t2");
+            assert_eq!(said("txn get in-a-table in-the-log"), "in-a-table\t3\nin-the-log\t4");
+            said("raw put new 5");
+            said("upgrade finish");
+            process.stop().assert_clean();
+        }
+    }
+}
+
+/// Restarts every process with `program`, and waits each time until the cluster is whole and the clients write.
+async fn roll(cluster: &mut Cluster, program: &Path, writers: &Writers) {
+    cluster.restart_scheduler_as(program);
+    for store in 0..cluster.stores() {
+        cluster.restart_as(store, program);
+        cluster.until_whole(3).await;
+        let goal = writers.acknowledged() + 500;
+        until_async("the clients write", async || (writers.acknowledged() > goal).then_some(()))
+            .await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs the program of the last format: SKERRY_BEFORE=path"]
+async fn a_cluster_under_load_is_upgraded_and_goes_back_without_a_failed_operation() {
+    let before =
+        PathBuf::from(text_from_environment("SKERRY_BEFORE").expect("SKERRY_BEFORE is set"));
+    let mut cluster = Cluster::start_as(&before, 3).await;
+    let scheduler = cluster.scheduler();
+    cut(scheduler, 16);
+    let writers = Writers::start(scheduler, LOAD, 1);
+    roll(&mut cluster, &binary(), &writers).await;
+
+    println!("a store of the old release joins, and gets snapshots from the new one");
+    cluster.add_store();
+    let old = cluster.store_id(3).await.expect("it has joined");
+    wait::until("it has replicas", || {
+        Placement::of(scheduler).held().contains_key(&old).then_some(())
+    });
+    ctl(scheduler, "upgrade finish").assert_failed(&[&format!("store {old}")]);
+
+    println!("back, and forth for good");
+    roll(&mut cluster, &before, &writers).await;
+    roll(&mut cluster, &binary(), &writers).await;
+    println!("{}", ctl(scheduler, "upgrade status").stdout);
+    ctl(scheduler, "upgrade finish").assert_clean();
+    let outcome = writers.stop().await;
+    println!("{outcome:?}");
+    assert!(outcome.failures.is_empty() && outcome.lost.is_empty(), "{outcome:?}");
+
+    cluster.stop_store(0);
+    let refused = cluster.launch(0).clone().program(&before).run_to_end();
+    refused.assert_refused(&["format"]);
+    cluster.stop();
+}
