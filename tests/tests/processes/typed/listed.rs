@@ -38,6 +38,7 @@ pub(super) const LISTED: &[(&str, Care)] = &[
     ("skerry demo ...", Understood("tests/tests/processes/demo.rs runs it, half a minute")),
     ("skerry scheduler --recover ...", Understood("tests/tests/drills/scheduler_lost.rs runs it")),
     ("skerry ctl recover --lost 2,3", Understood("tests/tests/processes/recover.rs runs it")),
+    ("skerry ctl recover --lost STORE,...", Left("the same, with a placeholder for a list")),
     ("skerry node --join ...", Understood(GROUP)),
     ("skerry scheduler --join ...", Understood(GROUP)),
     ("skerry scheduler --lost-majority ...", Understood(GROUP)),
