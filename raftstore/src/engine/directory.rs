@@ -6,7 +6,7 @@
 //! data/                  the data engine
 //! raft/raft-engine/      the raft log, in the engine that the manifest names;
 //! raft/rocksdb/          a scheduler has none
-//! */skerry-owner         in data/ and raft/: the store they belong to (see `owner`)
+//! */skerry-owner         in data/ and raft/: the store they belong to, with a copy (see `owner`)
 //! ```
 //!
 //! Opening takes these steps, and writes no state until the directory's owner is known:

@@ -5,6 +5,12 @@
 //!
 //! Owner files are written before the manifest gets its identity. A subdirectory without one is therefore as old as the
 //! directory, and gets the file when next opened.
+//!
+//! One flipped bit can turn a store's id into another's. A checksum would make the file unreadable for the version
+//! before, so there is a copy beside it instead: a foreign subdirectory brings both files, and damage hits only one.
+//!
+//! What it does not do: the version before writes no copy. If its files are copied *over* this store's, and the two ids
+//! differ in one digit, that is taken for damage too.
 
 use std::fs;
 use std::io;
@@ -14,52 +20,66 @@ use super::{Identity, failed, files, mismatch};
 use crate::Result;
 
 const OWNER: &str = "skerry-owner";
+const COPY: &str = "skerry-owner-copy";
 
 /// The subdirectories that could be mixed up between stores.
 const PARTS: [&str; 2] = ["data", "raft"];
 
-/// Writes the owner file into each subdirectory that exists.
+/// Writes the owner file and its copy into each subdirectory that exists.
 pub(super) fn write(directory: &Path, identity: &Identity) -> Result<()> {
     let Some(line) = line(identity) else { return Ok(()) };
     for part in PARTS.map(|part| directory.join(part)).iter().filter(|part| part.exists()) {
-        let file = part.join(OWNER);
-        files::replace_file(&file, line.as_bytes()).map_err(|error| failed(&file, error))?;
+        for file in [OWNER, COPY].map(|name| part.join(name)) {
+            files::replace_file(&file, line.as_bytes()).map_err(|error| failed(&file, error))?;
+        }
     }
     Ok(())
 }
 
-/// Refuses another store's subdirectories, and adds missing owner files.
+/// Refuses another store's subdirectories, and replaces owner files that are missing or damaged.
 pub(super) fn check(directory: &Path, identity: &Identity) -> Result<()> {
     let Some(line) = line(identity) else { return Ok(()) };
-    let mut is_missing = false;
+    let mut is_whole = true;
     for part in PARTS.map(|part| directory.join(part)).iter().filter(|part| part.exists()) {
-        let file = part.join(OWNER);
-        match fs::read(&file) {
-            Ok(found) if found == line.as_bytes() => {}
-            Ok(found) if is_garbled(&found, &line) => is_missing = true,
-            Ok(found) => {
-                let found = String::from_utf8_lossy(&found);
-                let (found, line) = (found.trim_end(), line.trim_end());
-                let reason = format!(
-                    "{} says {found:?} and the manifest {line:?}: it was put here from another directory; put \
-                     back what belongs here, or choose another --data-dir",
-                    file.display()
-                );
-                return Err(mismatch(directory, reason));
-            }
-            Err(error) if error.kind() == io::ErrorKind::NotFound => is_missing = true,
-            Err(error) => return Err(failed(&file, error)),
+        let files = [OWNER, COPY].map(|name| part.join(name));
+        let found = [read(&files[0])?, read(&files[1])?];
+        let is_right = |bytes: &Option<Vec<u8>>| bytes.as_deref() == Some(line.as_bytes());
+        let has_witness = found.iter().any(is_right);
+        for (file, bytes) in files.iter().zip(&found).filter(|(_, bytes)| !is_right(bytes)) {
+            is_whole = false;
+            let Some(bytes) = bytes.as_ref().filter(|it| !is_damaged(it, &line, has_witness))
+            else {
+                continue;
+            };
+            let reason = format!(
+                "{} says {:?} and the manifest {:?}: it was put here from another directory; put back what belongs \
+                 here, or choose another --data-dir",
+                file.display(),
+                String::from_utf8_lossy(bytes).trim_end(),
+                line.trim_end()
+            );
+            return Err(mismatch(directory, reason));
         }
     }
-    if is_missing { write(directory, identity) } else { Ok(()) }
+    if is_whole { Ok(()) } else { write(directory, identity) }
 }
 
-/// Whether `found` is `line` with one damaged byte, and names no other store of the cluster.
-fn is_garbled(found: &[u8], line: &str) -> bool {
-    let differences = found.iter().zip(line.bytes()).filter(|(found, wanted)| **found != *wanted);
-    let store_in = |bytes: &[u8]| parse(bytes).map(|(_, store)| store);
-    let is_own = store_in(found).is_none_or(|store| Some(store) == store_in(line.as_bytes()));
-    found.len() == line.len() && differences.count() == 1 && is_own
+/// Whether `found` is a damaged form of `line`. `has_witness` says that the other file beside it is right.
+fn is_damaged(found: &[u8], line: &str, has_witness: bool) -> bool {
+    let differences = found.iter().zip(line.as_bytes()).filter(|(a, b)| a != b).count();
+    let is_close = found.len() == line.len() && differences == 1;
+    match parse(found) {
+        Some(_) => is_close && has_witness,
+        None => is_close || has_witness,
+    }
+}
+
+fn read(file: &Path) -> Result<Option<Vec<u8>>> {
+    match fs::read(file) {
+        Ok(bytes) => Ok(Some(bytes)),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        Err(error) => Err(failed(file, error)),
+    }
 }
 
 /// Returns the cluster id and store id that the subdirectories agree on. Works even if the manifest is damaged.

@@ -321,12 +321,38 @@ fn a_part_of_another_stores_directory_is_refused() {
         fs::rename(own.join(part), other.join(part)).expect("moves back");
         fs::rename(root.path().join("aside"), own.join(part)).expect("moves back");
     }
-    // One damaged byte that names no other store is mended.
-    fs::write(own.join("data/skerry-owner"), "stoRe 4 of cluster 71\n").expect("write");
-    DataDirectory::open(&own, purpose).expect("its own");
+    // Any flipped bit is mended, also the one that turns store 4 into store 5.
+    let line = b"store 4 of cluster 71\n";
+    for file in ["data/skerry-owner", "raft/skerry-owner-copy"].map(|name| own.join(name)) {
+        for bit in 0..8 * line.len() {
+            let mut flipped = *line;
+            flipped[bit / 8] ^= 1 << (bit % 8);
+            fs::write(&file, flipped).expect("write");
+            DataDirectory::open(&own, purpose).expect("its own");
+            assert_eq!(fs::read(&file).expect("reads"), line);
+        }
+    }
     assert_eq!(owner_of(&own), Some((71, 4)));
     // A directory that predates owner files gets them.
     fs::remove_file(own.join("data/skerry-owner")).expect("removes");
     DataDirectory::open(&own, purpose).expect("its own");
     assert!(own.join("data/skerry-owner").exists());
+}
+
+/// Regression: a log that could not be listed counted as missing, and the store gave up all its replicas for it. A
+/// link to itself stands for missing permissions, which do not stop root.
+#[test]
+fn files_that_cannot_be_looked_at_are_not_damaged() {
+    let purpose = Purpose::replicated_store(&with_log(true));
+    for name in ["data/CURRENT", "raft/raft-engine"] {
+        let root = tempfile::tempdir().expect("a directory");
+        used(root.path(), purpose);
+        fs::create_dir_all(root.path().join("raft")).expect("the log's place");
+        let link = root.path().join(name);
+        let _ = fs::remove_file(&link);
+        std::os::unix::fs::symlink(&link, &link).expect("a link");
+        let opened = DataDirectory::open(root.path(), purpose)
+            .and_then(|it| it.open_log(&with_log(true), &RocksConfig::default()).map(drop));
+        assert!(matches!(opened, Err(Error::DirectoryUnusable { .. })), "{name}: {opened:?}");
+    }
 }
