@@ -28,6 +28,7 @@ use skerry_proto::types::StoreId;
 use skerry_raftstore::Error as StoreError;
 use skerry_raftstore::damage::{raise_alarm, set_alarm};
 use skerry_raftstore::engine::directory::{DataDirectory, Purpose, owner_of};
+use skerry_raftstore::engine::files::replace_file;
 use skerry_raftstore::time::{Clock as _, SystemClock};
 use skerry_scheduler::cluster::damage::{DamagedReplica, Release, Request};
 use slog::{Logger, error, warn};
@@ -84,17 +85,16 @@ impl Healer<'_> {
             move |error| drop(restart(&note, error))
         });
         let (opened, damage) = match (self.open(), noted.filter(|text| !text.is_empty())) {
-            (Err(Error::Store(StoreError::Damaged { .. })), Some(damage)) => (None, damage),
-            (Err(Error::Store(damage @ StoreError::Damaged { .. })), None)
-                if self.has_all_parts() =>
+            (Err(Error::Store(met @ StoreError::Damaged { .. })), noted)
+                if !self.lacks_volume(noted.is_some()) =>
             {
-                (None, damage.to_string())
+                (None, noted.unwrap_or_else(|| met.to_string()))
             }
             (Ok(opened), Some(damage)) => (Some(opened), damage),
             (opened, _) => return opened,
         };
         // Without room for the note, only a kill in the middle needs an operator.
-        let _ = fs::write(&note, &damage);
+        let _ = replace_file(&note, damage.as_bytes());
         let healed = self.heal(opened, &damage).await;
         // After a refusal the next start serves the intact replicas, until a checksum shows the damage again.
         if healed.is_ok() || matches!(healed, Err(Error::Startup(_))) && !is_invisible(&damage) {
@@ -103,11 +103,13 @@ impl Healer<'_> {
         healed
     }
 
-    /// A part that is missing as a whole is more likely a volume that is not mounted than damage.
-    fn has_all_parts(&self) -> bool {
+    /// A part that is missing as a whole is more likely a volume that is not mounted than damage. The exception is a
+    /// healing that was killed in step 4, which deletes `data/CURRENT` and then `raft/`.
+    fn lacks_volume(&self, has_note: bool) -> bool {
         let has_files =
             |part| fs::read_dir(self.directory.join(part)).is_ok_and(|mut it| it.next().is_some());
-        ["data", "raft"].into_iter().all(has_files)
+        let is_half_wiped = has_note && !self.directory.join("data/CURRENT").exists();
+        !has_files("data") || !has_files("raft") && !is_half_wiped
     }
 
     /// Steps 2 to 4. `damage` is the text of the error.
@@ -191,7 +193,7 @@ fn restart(note: &Path, damage: &StoreError) -> io::Result<()> {
     // Several threads may meet the same block.
     static FIRST: Mutex<()> = Mutex::new(());
     let _first = FIRST.lock();
-    fs::write(note, damage.to_string())?;
+    replace_file(note, damage.to_string().as_bytes())?;
     // The log engine's files would stay open in the new program, and keep their space after they are deleted.
     for entry in fs::read_dir("/dev/fd").into_iter().flatten().flatten() {
         if let Some(number) =

@@ -41,8 +41,8 @@ pub(crate) fn unfinished(path: &Path) -> PathBuf {
 }
 
 /// Atomically and durably replaces the contents of `path`. A crash leaves the old or the new contents, and possibly an
-/// [`unfinished`] file.
-pub(crate) fn replace_file(path: &Path, bytes: &[u8]) -> io::Result<()> {
+/// unfinished file.
+pub fn replace_file(path: &Path, bytes: &[u8]) -> io::Result<()> {
     let temporary = unfinished(path);
     let mut file = File::create(&temporary)?;
     file.write_all(bytes)?;

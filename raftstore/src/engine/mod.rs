@@ -35,7 +35,7 @@ use crate::Result;
 
 pub mod directory;
 pub mod disk;
-pub(crate) mod files;
+pub mod files;
 pub mod log;
 pub mod memory;
 pub mod rocks;
