@@ -28,7 +28,7 @@ impl Default for RaftEngineConfig {
             purge_threshold: ByteSize::mib(512),
             target_file_size: ByteSize::mib(32),
             recovery_threads: 2,
-            batch_compression_threshold: ByteSize::kib(8),
+            batch_compression_threshold: ByteSize(0),
         }
     }
 }
@@ -85,4 +85,4 @@ const PURGE: &str = "Size of the log files at which old ones are cleared; region
 const LOG_FILE: &str = "Size at which a new log file is started.";
 const RECOVERY: &str = "Threads that read the log when the store starts.";
 const LOG_COMPRESSION: &str = "Batches of log entries above this size are compressed with lz4. 0 \
-    turns it off.";
+    turns it off, which saves processor time. Set it to 8 KiB if the disk is the limit.";

@@ -58,8 +58,9 @@ impl MessageExt for EntryFormat {
 /// The log on raft-engine.
 pub struct RaftEngineLog {
     engine: raft_engine::Engine,
-    /// Serialises writers, so that the bounds cannot change between validating a batch and writing it.
-    writer: Mutex<()>,
+    /// Serialises writers, so that the bounds cannot change between validating a batch and writing it. Holds the
+    /// emptied batch of the last write, because growing a new one copies its bytes several times.
+    writer: Mutex<Option<raft_engine::LogBatch>>,
     directory: PathBuf,
     /// Dropped after the engine, when its files are closed.
     _clean_stop: CleanStop,
@@ -151,10 +152,10 @@ impl LogEngine for RaftEngineLog {
     fn write(&self, batch: Vec<LogOperation>, durability: Durability) -> Result<u64> {
         // Poisoning is harmless: a writer panics only during validation, before any change, or in a failed sync, which
         // terminates the process.
-        let _writer = self.writer.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut spare = self.writer.lock().unwrap_or_else(PoisonError::into_inner);
         let current = |region| self.current(region);
         let mut outlook = PendingBounds::from(&current);
-        let mut target = raft_engine::LogBatch::default();
+        let mut target = spare.take().unwrap_or_default();
         let failed = |error| failed("writing the raft log", &self.directory, error);
         for operation in &batch {
             RaftEngineLog::translate(operation, &mut outlook, &mut target).map_err(failed)?;
@@ -163,7 +164,9 @@ impl LogEngine for RaftEngineLog {
         if synced && target.is_empty() {
             target.delete(NO_REGION, STATE.to_vec());
         }
-        self.engine.write(&mut target, synced).map(|bytes| bytes as u64).map_err(failed)
+        let bytes = self.engine.write(&mut target, synced).map_err(failed)?;
+        *spare = Some(target);
+        Ok(bytes as u64)
     }
 
     fn state(&self, region: u64) -> Result<Option<RaftLocalState>> {
