@@ -218,8 +218,23 @@ pub struct LogTask {
     pub number: u64,
     pub operations: Vec<LogOperation>,
     pub must_sync: bool,
+    /// Sent when the task is done. The raft worker need not be woken for that.
+    pub acknowledgements: Vec<RaftMessage>,
     /// Released when the task is done.
     pub credit: Credit,
+}
+
+impl LogTask {
+    /// A synced task without acknowledgements or credit.
+    pub fn new(
+        region_id: RegionId,
+        serial: PeerSerial,
+        number: u64,
+        operations: Vec<LogOperation>,
+    ) -> LogTask {
+        let (acknowledgements, credit) = Default::default();
+        LogTask { region_id, serial, number, operations, must_sync: true, acknowledgements, credit }
+    }
 }
 
 /// A log task is done.
@@ -350,6 +365,11 @@ pub struct Applied {
 }
 
 impl Applied {
+    /// Whether the result does more than advance the applied index.
+    pub fn is_news(&self) -> bool {
+        self.removed || !self.changes.is_empty()
+    }
+
     /// An empty result, for a replica that has applied nothing.
     pub fn nothing(region_id: RegionId, serial: PeerSerial) -> Applied {
         Applied {

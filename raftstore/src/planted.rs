@@ -116,6 +116,8 @@ pub enum Planted {
     LogKept,
     /// Entries stay in memory as long as they are in the log.
     CacheKept,
+    /// A result that no replica awaits is dropped instead of being kept for the next visit.
+    NoteForgotten,
     /// The target absorbs a source of which only a majority is frozen (tikv#12663, tikv#15649).
     AbsorbBeforeAll,
     /// The target absorbs a source although it has changed since the freeze.
@@ -154,7 +156,7 @@ impl Planted {
     ];
 
     /// All others.
-    pub const ALL: [Planted; 24] = [
+    pub const ALL: [Planted; 25] = [
         Planted::SkipFsync,
         Planted::AcknowledgeBeforePersist,
         Planted::VoteNotPersisted,
@@ -179,5 +181,6 @@ impl Planted {
         Planted::HangOverlooked,
         Planted::LogKept,
         Planted::CacheKept,
+        Planted::NoteForgotten,
     ];
 }

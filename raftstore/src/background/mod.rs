@@ -23,7 +23,6 @@ use self::collection::{SnapshotSweeper, discard};
 use self::measurements::Measurements;
 use self::split_check::SplitCheck;
 use crate::Result;
-use crate::credits::Credit;
 use crate::effects::Effects;
 use crate::engine::log::LogOperation;
 use crate::engine::{ColumnFamily, Durability, KeyRange, WriteBatch};
@@ -243,13 +242,9 @@ impl Background {
             return Ok(());
         }
         self.sync_data()?;
-        effects.log.extend(cuts.into_iter().map(|(region_id, serial, first)| LogTask {
-            region_id,
-            serial,
-            number: 0,
-            operations: vec![LogOperation::CompactTo(region_id.get(), first)],
-            must_sync: false,
-            credit: Credit::default(),
+        effects.log.extend(cuts.into_iter().map(|(region_id, serial, first)| {
+            let operations = vec![LogOperation::CompactTo(region_id.get(), first)];
+            LogTask { must_sync: false, ..LogTask::new(region_id, serial, 0, operations) }
         }));
         Ok(())
     }

@@ -19,7 +19,6 @@ use skerry_proto::types::PeerId;
 use slog::info;
 
 use super::Peer;
-use crate::credits::Credit;
 use crate::effects::{Effects, OrphanedPeer};
 use crate::engine::log::LogOperation;
 use crate::engine::{ColumnFamily, WriteBatch};
@@ -137,14 +136,8 @@ impl Peer {
         planted!(TombstoneForgotten, batch = super::planted::delete_state(id));
         batch.delete(raft, keys::apply_state(id));
         batch.delete(raft, keys::snapshot_raft_state(id));
-        let task = LogTask {
-            region_id,
-            serial: self.serial,
-            number: DESTROY_TASK,
-            operations: vec![LogOperation::Clean(id)],
-            must_sync: true,
-            credit: Credit::default(),
-        };
+        let task =
+            LogTask::new(region_id, self.serial, DESTROY_TASK, vec![LogOperation::Clean(id)]);
         effects.apply.push(ApplyMessage::Prepare { data: batch, task });
     }
 

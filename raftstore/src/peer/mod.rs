@@ -5,9 +5,9 @@
 //!
 //! 1. `propose` checks the command's term and epoch, and batches the writes of one round into one entry.
 //! 2. `ready` turns raft's output into effects: a leader's appends are sent at once, entries go to the log writer,
-//!    acknowledgements wait until those are durable, and committed entries go to the apply worker.
-//! 3. [`Peer::persisted`] runs when the log writer is done. It notifies raft and sends the held messages.
-//! 4. [`Peer::applied`] runs when the apply worker has replied to the clients. It adopts any region changes.
+//!    which acknowledges them once they are durable, and committed entries go to the apply worker.
+//! 3. [`Peer::persisted`] runs after the log writer is done. It notifies raft and sends any held messages.
+//! 4. [`Peer::applied`] runs after the apply worker has replied to the clients. It adopts any region changes.
 //!
 //! Lagging followers catch up in bounded batches (`feeding`). An overloaded disk delays neither heartbeats nor votes
 //! (`urgent`).

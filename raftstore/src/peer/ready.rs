@@ -2,8 +2,9 @@
 //!
 //! 1. A leader's messages are sent at once. Other roles hold theirs until the Ready is durable, except for heartbeat
 //!    and vote responses, which wait only for the term and vote.
-//! 2. Entries, term and vote become a task for the log writer. A Ready with none of these completes at once if no write
-//!    is in flight. Otherwise its messages wait for the newest write, whose entries they may acknowledge.
+//! 2. Entries, term and vote become a task for the log writer, which also sends their acknowledgements. A Ready with
+//!    none of these completes at once if no write is in flight. Otherwise its messages wait for the newest write, whose
+//!    entries they may acknowledge.
 //! 3. Committed entries go to the apply worker at once; raft hands out only durable ones.
 //!
 //! While the worker has no credit (byte budget) for entries, only urgent messages are sent ([`super::urgent`]).
@@ -22,7 +23,7 @@ use prost::bytes::Bytes;
 use protobuf::Message as _;
 use raft::eraftpb::{Entry, Message, MessageType};
 use raft::{INVALID_ID, Ready, StateRole};
-use skerry_proto::metapb;
+use skerry_proto::metapb::{self, PeerRole};
 use skerry_proto::raft_serverpb::{ExtraMessage, ExtraMessageType, RaftMessage, Rest};
 use skerry_proto::types::PeerId;
 
@@ -143,10 +144,12 @@ impl Peer {
         // Raft can carry on during the write. It counts the entries as durable only after `on_persist_ready`.
         self.raft_group.advance_append_async(ready);
         if !operations.is_empty() {
-            // Hold the messages until the log writer reports back to `persisted`.
+            // The log writer sends the acknowledgements. Other messages are held until it reports to `persisted`.
+            let acknowledgements =
+                if must_sync { self.take_acknowledgements(&mut messages) } else { Vec::new() };
             self.unpersisted.push_back(Unpersisted { task, number, has_vote, messages });
-            let (region_id, serial) = (self.region_id(), self.serial);
-            let task = LogTask { region_id, serial, number: task, operations, must_sync, credit };
+            let task = LogTask::new(self.region_id(), self.serial, task, operations);
+            let task = LogTask { must_sync, acknowledgements, credit, ..task };
             match data {
                 // A snapshot is recorded in the data engine first, so that a crash while clearing the log is
                 // repairable.
@@ -164,6 +167,16 @@ impl Peer {
         }
         // Last, so that the responses also wait for a vote in the task queued above.
         self.send_after_vote(answers, effects);
+    }
+
+    /// Takes the responses to appends out of `messages`, ready to be sent. Unlike others, sending them has no effect on
+    /// this replica.
+    fn take_acknowledgements(&self, messages: &mut Vec<Message>) -> Vec<RaftMessage> {
+        let taken =
+            messages.extract_if(.., |it| it.get_msg_type() == MessageType::MsgAppendResponse);
+        taken
+            .filter_map(|it| Some(self.envelope(self.find_peer(PeerId::new(it.to))?, &it)))
+            .collect()
     }
 
     /// Sends messages that promise only a term and a vote, as soon as those are durable.
@@ -199,6 +212,42 @@ impl Peer {
         // A leader transfer or the replica's destruction may have been waiting for these writes.
         self.step_deferred_transfer(effects);
         self.continue_destroy(effects);
+    }
+
+    /// Whether anything waits for the results of this replica's log and apply tasks. If not, they may be delivered as
+    /// late as the next tick. That is the usual case, between the writes of a region whose members are settled.
+    pub fn awaits_results(&self) -> bool {
+        if !self.is_active() {
+            return !self.is_destroyed();
+        }
+        if self.is_idle() {
+            return false;
+        }
+        let raft = &self.raft_group.raft;
+        let holds_messages = |task: &Unpersisted| task.has_vote || !task.messages.is_empty();
+        // Raft applies only entries that it knows to be durable here.
+        raft.raft_log.committed > raft.raft_log.persisted
+            || self.is_leader() && self.commit_needs_own_disk()
+            || self.unpersisted.iter().any(holds_messages)
+            || !self.reads.is_empty()
+            // The rest is rare: a new term, a change of the region or the leader, or a snapshot.
+            || self.applied_term != raft.term
+            || self.change_proposed > self.applied.applied_index
+            || self.is_frozen()
+            || self.deferred_transfer.is_some()
+            || self.installing.is_some()
+            || self.raft_group.snap().is_some()
+    }
+
+    /// Whether this leader's own write may complete a majority: it is the only voter, or a follower has been faster.
+    fn commit_needs_own_disk(&self) -> bool {
+        let raft = &self.raft_group.raft;
+        let others = || self.region().peers.iter().filter(|peer| peer.id != self.peer.id);
+        let is_ahead = |peer: &metapb::Peer| {
+            raft.prs().get(peer.id).is_some_and(|it| it.matched > raft.raft_log.committed)
+        };
+        !self.unpersisted.is_empty()
+            && (others().all(|peer| peer.role() != PeerRole::Voter) || others().any(is_ahead))
     }
 
     /// Sends committed entries to the apply worker. `kept` is the last index that the current Ready does not overwrite.
@@ -263,6 +312,10 @@ impl Peer {
             }
             _ => {}
         }
+        effects.send.push(self.envelope(to_peer, &message));
+    }
+
+    fn envelope(&self, to_peer: metapb::Peer, message: &Message) -> RaftMessage {
         let region = self.region();
         // These messages can create the replica on the receiving store, which needs the range to check for overlaps.
         let begins = match message.get_msg_type() {
@@ -274,7 +327,7 @@ impl Peer {
             true => (region.start_key.clone(), region.end_key.clone()),
             false => (Bytes::new(), Bytes::new()),
         };
-        effects.send.push(RaftMessage {
+        RaftMessage {
             region_id: region.id,
             from_peer: Some(self.peer),
             to_peer: Some(to_peer),
@@ -284,7 +337,7 @@ impl Peer {
             end_key,
             merge_version: self.merge_version(),
             ..RaftMessage::default()
-        });
+        }
     }
 
     /// Sends a message that is not part of raft: hibernation, wake-up or stale-peer check.

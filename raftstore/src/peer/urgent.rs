@@ -20,7 +20,6 @@ use raft::eraftpb::Message;
 
 use super::Peer;
 use super::ready::{Unpersisted, is_urgent_response};
-use crate::credits::Credit;
 use crate::effects::Effects;
 use crate::message::LogTask;
 
@@ -66,13 +65,6 @@ impl Peer {
         let Some(operation) = self.raft_group.mut_store().log.vote(&state) else { return };
         let task = self.next_task();
         self.unpersisted.push_back(Unpersisted::vote(task));
-        effects.log.push(LogTask {
-            region_id: self.region_id(),
-            serial: self.serial,
-            number: task,
-            operations: vec![operation],
-            must_sync: true,
-            credit: Credit::default(),
-        });
+        effects.log.push(LogTask::new(self.region_id(), self.serial, task, vec![operation]));
     }
 }

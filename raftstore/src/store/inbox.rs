@@ -8,8 +8,10 @@
 //! | [`Inbox::push`] and variants | results between actors | accepted anyway: there is only one per request |
 //! | [`Inbox::offer`] and variants | external messages | handed back: raft retransmits, clients wait |
 //!
-//! A message that gains nothing from an immediate wake-up is [`Urgency::Deferrable`]. While the owner expects a push
-//! that is certain to come, such messages accumulate until that push wakes it.
+//! Not every message is worth a wake-up: see [`Urgency`].
+//!
+//! Several threads may run one actor, one after the other. The thread whose turn it is has the queue's [`Hold`], and
+//! meanwhile no other is woken.
 //!
 //! A queue is full at a message count or a byte count, whichever is reached first. Only offered messages count towards
 //! the bytes, and only while queued. A message larger than the byte limit still fits into an empty queue.
@@ -45,6 +47,37 @@ pub(super) enum Urgency {
     Urgent,
     /// Wakes the owner only if no expected message will.
     Deferrable,
+    /// Stays in the queue until another message wakes the owner. Deferrable while the owner [wants
+    /// notes](Inbox::want_notes).
+    Note,
+}
+
+/// The right to run a queue's actor. Dropping it wakes another thread if there is work.
+pub(super) struct Hold<'a, T>(&'a Inbox<T>);
+
+impl<T> Hold<'_, T> {
+    /// Takes up to `count` messages without waiting.
+    pub(super) fn take(&self, count: usize) -> Vec<T> {
+        self.0.take_now(count)
+    }
+}
+
+impl<T> Drop for Hold<'_, T> {
+    fn drop(&mut self) {
+        let mut state = self.0.lock();
+        state.owner = Owner::Idle;
+        self.0.wake(state);
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Owner {
+    /// It waits to be woken.
+    Idle,
+    /// It has been woken, or has not started yet.
+    Awake,
+    /// A thread has the [`Hold`].
+    Held,
 }
 
 #[derive(Debug)]
@@ -54,13 +87,20 @@ struct State<T> {
     /// The sum of those sizes.
     bytes: usize,
     is_closed: bool,
-    /// The owner is waiting to be woken.
-    is_idle: bool,
+    owner: Owner,
+    /// Whether anything but notes was added since the queue was last empty.
+    has_news: bool,
+    wants_notes: bool,
     /// Messages that are certain to be pushed.
     expected: usize,
 }
 
 impl<T> State<T> {
+    /// Whether the owner has reason to take the messages.
+    fn is_due(&self) -> bool {
+        !self.messages.is_empty() && (self.has_news || self.wants_notes)
+    }
+
     fn try_push(&mut self, message: T, bytes: usize, capacity: Capacity) -> Result<(), T> {
         let is_full = self.messages.len() >= capacity.messages
             || self.bytes > 0 && self.bytes.saturating_add(bytes) > capacity.bytes;
@@ -69,10 +109,12 @@ impl<T> State<T> {
         }
         self.messages.push_back((message, bytes));
         self.bytes += bytes;
+        self.has_news = true;
         Ok(())
     }
 
     fn take_out(&mut self, count: usize) -> Vec<T> {
+        self.has_news &= count < self.messages.len();
         let State { messages, bytes: waiting, .. } = self;
         let taken = messages.drain(..count.min(messages.len())).map(|(message, bytes)| {
             *waiting -= bytes;
@@ -84,33 +126,51 @@ impl<T> State<T> {
 
 impl<T> Inbox<T> {
     pub(super) fn new(capacity: Capacity) -> Inbox<T> {
-        let messages = VecDeque::new();
-        let state = State { messages, bytes: 0, is_closed: false, is_idle: false, expected: 0 };
+        let state = State {
+            messages: VecDeque::new(),
+            bytes: 0,
+            is_closed: false,
+            owner: Owner::Awake,
+            has_news: false,
+            wants_notes: false,
+            expected: 0,
+        };
         Inbox { state: Mutex::new(state), wakeup: Condvar::new(), capacity }
+    }
+
+    fn lock(&self) -> MutexGuard<'_, State<T>> {
+        self.state.lock().expect("no holder panics")
     }
 
     /// Adds messages even if the queue is full.
     pub(super) fn push(&self, messages: impl IntoIterator<Item = T>) {
-        let mut state = self.state.lock().expect("no holder panics");
+        let mut state = self.lock();
         state.messages.extend(messages.into_iter().map(|message| (message, 0)));
+        state.has_news = true;
         self.wake(state);
     }
 
-    /// Adds a deferrable message even if the queue is full.
-    pub(super) fn push_deferrable(&self, message: T) {
-        let mut state = self.state.lock().expect("no holder panics");
+    /// Like [`Inbox::push`], for a message that is not urgent.
+    pub(super) fn push_as(&self, message: T, urgency: Urgency) {
+        let mut state = self.lock();
         state.messages.push_back((message, 0));
-        self.wake_for(state, Urgency::Deferrable);
+        state.has_news |= urgency != Urgency::Note;
+        self.wake_for(state, urgency);
+    }
+
+    /// Sets whether notes wake the owner. Called during its turn.
+    pub(super) fn want_notes(&self, wants: bool) {
+        self.lock().wants_notes = wants;
     }
 
     /// Promises that `count` more results will arrive through [`Inbox::push_expected`].
     pub(super) fn expect(&self, count: usize) {
-        self.state.lock().expect("no holder panics").expected += count;
+        self.lock().expected += count;
     }
 
-    /// Adds a message that carries `count` of the expected results.
+    /// Adds a note that carries `count` of the expected results. Deferred messages wake the owner now.
     pub(super) fn push_expected(&self, message: T, count: usize) {
-        let mut state = self.state.lock().expect("no holder panics");
+        let mut state = self.lock();
         state.expected = state.expected.checked_sub(count).expect("what was expected comes once");
         state.messages.push_back((message, 0));
         self.wake(state);
@@ -118,7 +178,7 @@ impl<T> Inbox<T> {
 
     /// Adds a message of `bytes` if there is room, or hands it back.
     pub(super) fn offer(&self, message: T, bytes: usize, urgency: Urgency) -> Result<(), T> {
-        let mut state = self.state.lock().expect("no holder panics");
+        let mut state = self.lock();
         let refused = state.try_push(message, bytes, self.capacity);
         if refused.is_ok() {
             self.wake_for(state, urgency);
@@ -128,7 +188,7 @@ impl<T> Inbox<T> {
 
     /// Adds the (message, size) pairs that fit and wakes the owner once. Returns how many were refused.
     pub(super) fn offer_all(&self, messages: Vec<(T, usize)>) -> usize {
-        let mut state = self.state.lock().expect("no holder panics");
+        let mut state = self.lock();
         let offered = messages.into_iter();
         let refused = offered
             .filter_map(|(message, bytes)| state.try_push(message, bytes, self.capacity).err());
@@ -144,51 +204,76 @@ impl<T> Inbox<T> {
         }
     }
 
-    /// Wakes the owner if it waits.
+    /// Wakes the owner if it waits and has work.
     fn wake(&self, mut state: MutexGuard<'_, State<T>>) {
-        let was_idle = std::mem::take(&mut state.is_idle);
-        drop(state);
-        if was_idle {
+        if state.owner == Owner::Idle && state.is_due() {
+            state.owner = Owner::Awake;
+            drop(state);
             self.wakeup.notify_one();
         }
     }
 
-    /// Waits for messages and takes up to `count`. Returns `None` once the queue is closed.
-    pub(super) fn take(&self, count: usize) -> Option<Vec<T>> {
-        let mut state = self.state.lock().expect("no holder panics");
-        loop {
-            if state.is_closed {
-                return None;
+    /// Whether the owner has reason for another round.
+    pub(super) fn is_due(&self) -> bool {
+        self.lock().is_due()
+    }
+
+    /// Takes the hold if the owner is idle.
+    pub(super) fn try_hold(&self) -> Option<Hold<'_, T>> {
+        let mut state = self.lock();
+        (state.owner == Owner::Idle).then(|| {
+            state.owner = Owner::Held;
+            Hold(self)
+        })
+    }
+
+    /// Waits for messages, and takes up to `count` together with the `hold`. A caller that has the hold gives it up
+    /// only while it waits. Returns `None` once the queue is closed.
+    pub(super) fn take<'a>(
+        &'a self,
+        hold: &mut Option<Hold<'a, T>>,
+        count: usize,
+    ) -> Option<Vec<T>> {
+        let mut state = self.lock();
+        if let Some(own) = hold.take() {
+            // Dropping it would wake another thread for work that this one is about to take.
+            std::mem::forget(own);
+            state.owner = Owner::Awake;
+        }
+        while !state.is_closed {
+            if state.owner != Owner::Held {
+                if state.is_due() {
+                    (state.owner, *hold) = (Owner::Held, Some(Hold(self)));
+                    return Some(state.take_out(count));
+                }
+                state.owner = Owner::Idle;
             }
-            if !state.messages.is_empty() {
-                return Some(state.take_out(count));
-            }
-            state.is_idle = true;
             state = self.wakeup.wait(state).expect("no holder panics");
         }
+        None
     }
 
     /// Takes up to `count` messages without blocking, for an owner without a thread.
     pub(super) fn take_now(&self, count: usize) -> Vec<T> {
-        self.state.lock().expect("no holder panics").take_out(count)
+        self.lock().take_out(count)
     }
 
     /// Inspects the queued messages.
     #[cfg(test)]
     pub(super) fn look<R>(&self, look: impl FnOnce(&mut dyn Iterator<Item = &T>) -> R) -> R {
-        let state = self.state.lock().expect("no holder panics");
+        let state = self.lock();
         look(&mut state.messages.iter().map(|(message, _)| message))
     }
 
     /// Closes the queue and wakes the owner.
     pub(super) fn close(&self) {
-        self.state.lock().expect("no holder panics").is_closed = true;
+        self.lock().is_closed = true;
         self.wakeup.notify_all();
     }
 
     /// Takes the remaining messages after the owner has stopped.
     pub(super) fn drain(&self) -> Vec<T> {
-        let mut state = self.state.lock().expect("no holder panics");
+        let mut state = self.lock();
         state.bytes = 0;
         state.messages.drain(..).map(|(message, _)| message).collect()
     }
@@ -196,7 +281,7 @@ impl<T> Inbox<T> {
 
 /// Models sleeping and waking for an owner without a thread. The same pushes wake it as would wake a thread.
 pub(super) trait Wakeable {
-    /// Called after a round. If the queue is empty, the owner sleeps until it is woken.
+    /// Called after a round. If nothing is due, the owner sleeps until it is woken.
     fn rest(&self);
 
     /// Whether the owner is awake and has queued messages.
@@ -205,13 +290,13 @@ pub(super) trait Wakeable {
 
 impl<T> Wakeable for Inbox<T> {
     fn rest(&self) {
-        let mut state = self.state.lock().expect("no holder panics");
-        state.is_idle = state.messages.is_empty();
+        let mut state = self.lock();
+        state.owner = if state.is_due() { Owner::Awake } else { Owner::Idle };
     }
 
     fn has_work(&self) -> bool {
-        let state = self.state.lock().expect("no holder panics");
-        !state.is_idle && !state.messages.is_empty()
+        let state = self.lock();
+        state.owner != Owner::Idle && state.is_due()
     }
 }
 
@@ -230,12 +315,12 @@ mod tests {
         let inbox = Inbox::new(Capacity { messages: 2, ..Capacity::INTERNAL });
         inbox.push([1, 2, 3]);
         assert_eq!(offer(&inbox, 4, 0), Err(4), "there is no room");
-        assert_eq!(inbox.take(2), Some(vec![1, 2]));
+        assert_eq!(inbox.take(&mut None, 2), Some(vec![1, 2]));
         assert_eq!(offer(&inbox, 4, 0), Ok(()));
-        assert_eq!(inbox.take(9), Some(vec![3, 4]));
+        assert_eq!(inbox.take(&mut None, 9), Some(vec![3, 4]));
         inbox.push([5]);
         inbox.close();
-        assert_eq!((inbox.take(9), offer(&inbox, 6, 0)), (None, Err(6)));
+        assert_eq!((inbox.take(&mut None, 9), offer(&inbox, 6, 0)), (None, Err(6)));
         assert_eq!(inbox.drain(), [5]);
     }
 
@@ -244,7 +329,7 @@ mod tests {
         let inbox = Inbox::new(Capacity { messages: 3, bytes: 10 });
         assert_eq!(inbox.offer_all(vec![(1, 6), (2, 6), (3, 4)]), 1, "the second is too long");
         assert_eq!(inbox.offer_all(vec![(4, 0), (5, 0)]), 1, "there are three");
-        assert_eq!(inbox.take(9), Some(vec![1, 3, 4]));
+        assert_eq!(inbox.take(&mut None, 9), Some(vec![1, 3, 4]));
     }
 
     #[test]
@@ -252,15 +337,15 @@ mod tests {
         let inbox = Inbox::new(Capacity { bytes: 10, ..Capacity::INTERNAL });
         assert_eq!(offer(&inbox, 1, 11), Ok(()), "it would never get through");
         assert_eq!(offer(&inbox, 2, 1), Err(2));
-        assert_eq!(inbox.take(1), Some(vec![1]));
+        assert_eq!(inbox.take(&mut None, 1), Some(vec![1]));
         assert_eq!(
             (offer(&inbox, 3, 4), offer(&inbox, 4, 6), offer(&inbox, 5, 1)),
             (Ok(()), Ok(()), Err(5))
         );
         inbox.push([6]);
-        assert_eq!(inbox.take(1), Some(vec![3]));
+        assert_eq!(inbox.take(&mut None, 1), Some(vec![3]));
         assert_eq!((offer(&inbox, 7, 5), offer(&inbox, 8, 4)), (Err(7), Ok(())));
-        assert_eq!(inbox.take(9), Some(vec![4, 6, 8]));
+        assert_eq!(inbox.take(&mut None, 9), Some(vec![4, 6, 8]));
     }
 
     #[test]
@@ -270,16 +355,16 @@ mod tests {
         let owner = inbox.clone();
         let (taken, batches) = crossbeam_channel::bounded(2);
         let thread = crate::time::spawn("inbox-owner", move || {
-            while let Some(batch) = owner.take(9) {
+            while let Some(batch) = owner.take(&mut None, 9) {
                 taken.send(batch).expect("somebody listens");
             }
         });
-        while !inbox.state.lock().expect("nobody panics").is_idle {
+        while inbox.lock().owner != Owner::Idle {
             std::thread::yield_now();
         }
         inbox.offer(1, 0, Urgency::Deferrable).expect("there is room");
         inbox.offer(2, 0, Urgency::Deferrable).expect("there is room");
-        assert!(inbox.state.lock().expect("nobody panics").is_idle, "nobody was woken");
+        assert_eq!(inbox.lock().owner, Owner::Idle, "nobody was woken");
         inbox.push_expected(3, 2);
         assert_eq!(batches.recv(), Ok(vec![1, 2, 3]));
         inbox.offer(4, 0, Urgency::Deferrable).expect("there is room");
@@ -295,7 +380,7 @@ mod tests {
         let thread = crate::time::spawn("inbox-owner", move || {
             let mut seen = 0;
             while seen < 4_000 {
-                seen += owner.take(7).expect("it is not closed").len();
+                seen += owner.take(&mut None, 7).expect("it is not closed").len();
             }
         });
         let senders: Vec<_> = (0..4)
@@ -308,5 +393,35 @@ mod tests {
             .collect();
         senders.into_iter().for_each(|sender| sender.join().expect("it ends"));
         thread.join().expect("it has seen all");
+    }
+
+    #[test]
+    fn a_note_wakes_the_owner_only_if_it_wants_notes() {
+        let inbox = Inbox::new(Capacity::INTERNAL);
+        inbox.rest();
+        inbox.expect(1);
+        inbox.push_expected(1, 1);
+        inbox.push_as(2, Urgency::Note);
+        assert!(!inbox.has_work());
+        inbox.push([3]);
+        assert!(inbox.has_work());
+        assert_eq!(inbox.take_now(9), [1, 2, 3]);
+        inbox.want_notes(true);
+        inbox.rest();
+        inbox.push_as(4, Urgency::Note);
+        assert!(inbox.has_work());
+    }
+
+    #[test]
+    fn a_message_that_arrives_during_a_hold_wakes_the_owner_when_the_hold_ends() {
+        let inbox = Inbox::new(Capacity::INTERNAL);
+        inbox.rest();
+        let hold = inbox.try_hold().expect("it is idle");
+        inbox.push([1]);
+        assert!(inbox.try_hold().is_none());
+        assert_eq!(inbox.lock().owner, Owner::Held);
+        drop(hold);
+        assert_eq!(inbox.lock().owner, Owner::Awake);
+        assert!(inbox.try_hold().is_none(), "its own thread is on the way");
     }
 }

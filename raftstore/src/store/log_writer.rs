@@ -2,12 +2,12 @@
 //!
 //! 1. Merge all queued tasks into one batch, in order.
 //! 2. Write the batch to the log engine, synced if any task requires it.
-//! 3. Report every task as persisted.
+//! 3. Send the tasks' acknowledgements to their leaders, and report every task as persisted.
 //!
 //! It never waits for the data engine, which may be slow for unrelated reasons.
 //!
-//! **Invariant.** A task is reported only after it and all earlier tasks are as durable as they asked to be. The writer
-//! itself sends nothing to other stores.
+//! **Invariant.** A task is acknowledged and reported only after it and all earlier tasks are as durable as they asked
+//! to be. The effects of a round leave when it is over.
 
 use crate::Result;
 use crate::effects::Effects;
@@ -34,6 +34,7 @@ impl LogWriter {
         for task in tasks {
             must_sync |= task.must_sync;
             log.extend(task.operations);
+            effects.send.extend(task.acknowledgements);
             let LogTask { region_id, serial, number, .. } = task;
             credits.push(task.credit);
             effects.persisted.push(Persisted { region_id, serial, number });

@@ -54,6 +54,7 @@ mod handle;
 mod inbox;
 mod log_writer;
 mod neighbours;
+mod notes;
 mod offered;
 mod outbox;
 mod planted;
@@ -187,6 +188,7 @@ impl Store {
                 let messages = queues.workers[number].take_now(batch);
                 queues.taken_by_worker(number, &messages);
                 self.workers[number].round(messages, &mut effects)?;
+                queues.workers[number].want_notes(self.workers[number].awaits_results());
             }
             Actor::LogWriter => {
                 self.log_writer.round(queues.log.take_now(usize::MAX), &mut effects)?;

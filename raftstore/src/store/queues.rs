@@ -14,7 +14,7 @@ use crossbeam_channel::Receiver;
 use skerry_proto::raft_serverpb::RaftMessage;
 use skerry_proto::types::RegionId;
 
-use super::inbox::{Capacity, Inbox, Urgency};
+use super::inbox::{Capacity, Hold, Inbox, Urgency};
 use super::worker;
 use crate::apply;
 use crate::background;
@@ -105,7 +105,9 @@ impl Queues {
             |it: &Applied| it.region_id,
             |owner, part| {
                 // Not urgent: clients already have their replies, and reads are delayed by at most one log write.
-                owner.push_deferrable(WorkerMessage::Applied(part));
+                let is_news = part.iter().any(Applied::is_news);
+                let urgency = if is_news { Urgency::Deferrable } else { Urgency::Note };
+                owner.push_as(WorkerMessage::Applied(part), urgency);
             },
         );
         for message in effects.workers {
@@ -186,17 +188,15 @@ impl Queues {
     }
 
     /// Waits for a raft worker's next batch. Returns `None` once the queues are closed.
-    pub(super) fn take_for_worker(&self, number: usize) -> Option<Vec<WorkerMessage>> {
-        let messages = self.workers[number].take(self.environment.config.batch_messages_max)?;
+    pub(super) fn take_for_worker<'a>(
+        &'a self,
+        number: usize,
+        hold: &mut Option<Hold<'a, WorkerMessage>>,
+    ) -> Option<Vec<WorkerMessage>> {
+        let messages =
+            self.workers[number].take(hold, self.environment.config.batch_messages_max)?;
         self.taken_by_worker(number, &messages);
         Some(messages)
-    }
-
-    /// Waits for the background actor's next batch. Returns `None` once the queues are closed.
-    pub(super) fn take_for_background(&self) -> Option<Vec<BackgroundTask>> {
-        let tasks = self.background.take(usize::MAX)?;
-        self.taken_by_background(&tasks);
-        Some(tasks)
     }
 
     /// Allows the next tick to be queued if the worker's batch contains the pending one.

@@ -36,6 +36,7 @@ mod log;
 mod memory;
 mod messages;
 mod neighbours;
+mod notes;
 mod offers;
 mod overload;
 mod pace;

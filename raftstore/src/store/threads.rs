@@ -1,43 +1,66 @@
-//! Runs a store on threads: one per actor, and one that generates ticks.
+//! Runs a store on threads: one per actor, a second one per raft worker, and one that generates ticks.
 //!
 //! Each thread waits for messages, runs its actor on a batch, and dispatches the effects to other actors, the network
 //! and the scheduler. Nothing else in this crate starts a thread.
 //!
+//! Waking a thread costs more than a small round. So a raft worker's thread that has nothing else to do runs an
+//! *errand*: it takes the turn of the idle log writer or apply worker to which it has just given work. An errand may
+//! hang on the disk, so the worker has a second thread that takes its messages meanwhile.
+//!
 //! Stopping closes the queues, joins the threads and replies to all pending requests. Those not yet proposed are
 //! refused; the outcome of the rest is unknown.
 //!
-//! **Invariant.** An actor's error terminates the process. Errors below raft cannot be repaired in place, and a restart
-//! recovers everything that was acknowledged.
+//! **Invariants.**
+//!
+//! 1. An actor's error terminates the process. Errors below raft cannot be repaired in place, and a restart recovers
+//!    everything that was acknowledged.
+//! 2. Only the thread that has the [`Hold`] of an actor's queue runs that actor and dispatches its effects.
+//! 3. At most one thread of a raft worker is on an errand.
 
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use crossbeam_channel::{Receiver, RecvTimeoutError, Sender};
+use crossbeam_channel::{RecvTimeoutError, Sender};
 
+use super::Store;
+use super::actor::StoreActor;
 pub use super::handle::{StoreHandle, WeakStoreHandle};
-use super::inbox::Inbox;
+use super::inbox::{Hold, Inbox};
+use super::log_writer::LogWriter;
 use super::queues::Queues;
 use super::watchdog::Watchdog;
-use super::{Store, worker};
+use super::worker::RaftWorker;
+use crate::apply::{self, ApplyWorker};
 use crate::background::Background;
+use crate::damage;
 use crate::effects::Effects;
+use crate::message::{ApplyMessage, LogTask, WorkerMessage};
 use crate::outside::{SchedulerClient, Transport};
 use crate::time::{fatal, spawn};
-use crate::{apply, damage};
 
 /// Owns a store's threads, and is used to stop them.
 pub struct RunningStore {
-    handle: StoreHandle,
+    actors: Arc<Actors>,
     stop_ticking: Sender<()>,
-    threads: Vec<JoinHandle<Option<Stopped>>>,
+    threads: Vec<JoinHandle<()>>,
 }
 
-/// What a thread hands back when it ends.
-enum Stopped {
-    Worker(Box<worker::RaftWorker>),
-    Applier(Box<apply::ApplyWorker>),
+/// The actors that more than one thread may run. Their locks are never contended (invariant 2).
+struct Actors {
+    queues: Arc<Queues>,
+    workers: Vec<Mutex<RaftWorker>>,
+    /// For each raft worker, locked by its thread that is on an errand.
+    errands: Vec<Mutex<()>>,
+    log_writer: Mutex<LogWriter>,
+    appliers: Vec<Mutex<ApplyWorker>>,
+}
+
+/// The turn of an idle actor, taken by a raft worker's thread.
+enum Errand<'a> {
+    Log(Hold<'a, LogTask>),
+    Apply(usize, Hold<'a, ApplyMessage>),
 }
 
 impl Store {
@@ -51,133 +74,176 @@ impl Store {
             handle, stop_ticking, workers, log_writer, appliers, actor, background, ..
         } = self;
         let queues = Arc::into_inner(handle.queues).expect("a store is used after it runs");
-        let queues = Arc::new(Queues { transport, scheduler, ..queues });
-        let ticks = queues.stopping.clone();
-        let mut threads = Vec::new();
-        for (number, worker) in workers.into_iter().enumerate() {
-            threads.push(run_worker(number, worker, queues.clone()));
+        let actors = Arc::new(Actors {
+            queues: Arc::new(Queues { transport, scheduler, ..queues }),
+            errands: workers.iter().map(|_| Mutex::default()).collect(),
+            workers: workers.into_iter().map(Mutex::new).collect(),
+            log_writer: Mutex::new(log_writer),
+            appliers: appliers.into_iter().map(Mutex::new).collect(),
+        });
+        let mut threads = vec![
+            actors.spawn("log-writer", Actors::run_log_writer),
+            actors.spawn("store-actor", |actors| actors.queues.run_store_actor(actor)),
+            actors.spawn("background", |actors| actors.queues.run_background(background)),
+            actors.spawn("store-tick", |actors| actors.queues.run_clock()),
+        ];
+        for number in (0..actors.workers.len()).flat_map(|number| [number, number]) {
+            threads.push(actors.spawn(&format!("raft-{number}"), move |it| it.run_worker(number)));
         }
-        for (number, applier) in appliers.into_iter().enumerate() {
-            threads.push(run_applier(number, applier, queues.clone()));
+        for number in 0..actors.appliers.len() {
+            threads
+                .push(actors.spawn(&format!("apply-{number}"), move |it| it.run_applier(number)));
         }
-        threads.push(run_actor("log-writer", queues.clone(), |queues| &queues.log, {
-            let mut writer = log_writer;
-            move |tasks, effects| writer.round(tasks, effects)
-        }));
-        threads.push(run_actor("store-actor", queues.clone(), |queues| &queues.store, {
-            let mut actor = actor;
-            move |messages, effects| actor.round(messages, effects)
-        }));
-        threads.push(run_background(background, queues.clone(), ticks.clone()));
-        let clock = queues.clone();
-        threads.push(spawn("store-tick", move || {
-            let config = &clock.environment.config;
-            let pause = Duration::from_millis(config.tick_ms);
-            let mut watchdog = Watchdog::new(config.hang_ticks_max, config.workers);
-            while ticks.recv_timeout(pause) == Err(RecvTimeoutError::Timeout) {
-                let waits = clock.ticks_waiting.iter().map(|waits| waits.load(Ordering::Relaxed));
-                if let Some(reason) = watchdog.tick(waits, &clock.environment.disk) {
-                    fatal(reason);
-                }
-                clock.tick();
-            }
-            None
-        }));
-        RunningStore { handle: StoreHandle { queues }, stop_ticking, threads }
+        RunningStore { actors, stop_ticking, threads }
     }
 }
 
-fn run_worker(
-    number: usize,
-    mut worker: worker::RaftWorker,
-    queues: Arc<Queues>,
-) -> JoinHandle<Option<Stopped>> {
-    spawn(&format!("raft-{number}"), move || {
-        while let Some(messages) = queues.take_for_worker(number) {
-            queues.perform(|effects| worker.round(messages, effects));
-        }
-        Some(Stopped::Worker(Box::new(worker)))
-    })
-}
+impl Actors {
+    fn spawn(
+        self: &Arc<Self>,
+        name: &str,
+        run: impl FnOnce(&Actors) + Send + 'static,
+    ) -> JoinHandle<()> {
+        let actors = self.clone();
+        spawn(name, move || run(&actors))
+    }
 
-fn run_applier(
-    number: usize,
-    mut applier: apply::ApplyWorker,
-    queues: Arc<Queues>,
-) -> JoinHandle<Option<Stopped>> {
-    spawn(&format!("apply-{number}"), move || {
-        let batch = queues.environment.config.batch_messages_max;
-        while let Some(messages) = queues.appliers[number].take(batch) {
-            queues.perform(|effects| applier.round(messages, effects));
-        }
-        Some(Stopped::Applier(Box::new(applier)))
-    })
-}
+    fn run_log_writer(&self) {
+        self.queues.serve(&self.queues.log, usize::MAX, |tasks| self.write_log(tasks));
+    }
 
-/// Starts the only actor that may sleep during a round, to rate-limit building a snapshot. Stopping the store
-/// interrupts the sleep.
-fn run_background(
-    mut background: Background,
-    queues: Arc<Queues>,
-    stopping: Receiver<()>,
-) -> JoinHandle<Option<Stopped>> {
-    spawn("background", move || {
-        let mut pause = |wait| {
-            let _ = stopping.recv_timeout(wait);
+    fn run_applier(&self, number: usize) {
+        let batch = self.queues.environment.config.batch_messages_max;
+        self.queues.serve(&self.queues.appliers[number], batch, |tasks| self.apply(number, tasks));
+    }
+
+    fn write_log(&self, tasks: Vec<LogTask>) -> Effects {
+        self.queues.perform(|effects| locked(&self.log_writer).round(tasks, effects))
+    }
+
+    fn apply(&self, number: usize, tasks: Vec<ApplyMessage>) -> Effects {
+        self.queues.perform(|effects| locked(&self.appliers[number]).round(tasks, effects))
+    }
+
+    fn run_worker(&self, number: usize) {
+        let (queues, inbox) = (&self.queues, &self.queues.workers[number]);
+        let mut hold = None;
+        while let Some(messages) = queues.take_for_worker(number, &mut hold) {
+            let effects = queues.perform(|effects| {
+                let mut worker = locked(&self.workers[number]);
+                worker.round(messages, effects)?;
+                inbox.want_notes(worker.awaits_results());
+                Ok(())
+            });
+            // Take the other actor's hold before it gets its work, or its own thread would be woken.
+            let away = self.errands[number].try_lock().ok().filter(|_| !inbox.is_due());
+            let errand = away.and_then(|away| Some((self.find_errand(&effects)?, away)));
+            queues.dispatch(effects);
+            if let Some((errand, _away)) = errand {
+                drop(hold);
+                hold = self.run_errand(errand, inbox);
+            }
+        }
+    }
+
+    /// Returns the turn of an idle actor for which `effects` has work. The log comes first: a commit waits for it.
+    fn find_errand(&self, effects: &Effects) -> Option<Errand<'_>> {
+        if !effects.log.is_empty() {
+            return self.queues.log.try_hold().map(Errand::Log);
+        }
+        let region_id = apply::region_of(effects.apply.first()?);
+        let number = self.queues.environment.apply_worker_of(region_id);
+        self.queues.appliers[number].try_hold().map(|hold| Errand::Apply(number, hold))
+    }
+
+    /// Runs one round of another actor. Returns the hold of the raft worker's `inbox`, unless its other thread has it.
+    fn run_errand<'a>(
+        &self,
+        errand: Errand<'_>,
+        inbox: &'a Inbox<WorkerMessage>,
+    ) -> Option<Hold<'a, WorkerMessage>> {
+        let batch = self.queues.environment.config.batch_messages_max;
+        let effects = match &errand {
+            Errand::Log(hold) => self.write_log(hold.take(usize::MAX)),
+            Errand::Apply(number, hold) => self.apply(*number, hold.take(batch)),
         };
-        while let Some(tasks) = queues.take_for_background() {
-            queues.perform(|effects| background.round(tasks, &mut pause, effects));
-        }
-        None
-    })
-}
-
-fn run_actor<T: Send + 'static>(
-    name: &str,
-    queues: Arc<Queues>,
-    inbox: impl Fn(&Queues) -> &Inbox<T> + Send + 'static,
-    mut round: impl FnMut(Vec<T>, &mut Effects) -> crate::Result<()> + Send + 'static,
-) -> JoinHandle<Option<Stopped>> {
-    spawn(name, move || {
-        while let Some(messages) = inbox(&queues).take(usize::MAX) {
-            queues.perform(|effects| round(messages, effects));
-        }
-        None
-    })
+        // Before the results arrive, so that they do not wake the other thread.
+        let hold = inbox.try_hold();
+        self.queues.dispatch(effects);
+        hold
+    }
 }
 
 impl Queues {
-    /// Runs one turn of an actor and dispatches its effects.
-    fn perform(&self, turn: impl FnOnce(&mut Effects) -> crate::Result<()>) {
+    /// Runs an actor's rounds until its queue is closed.
+    fn serve<T>(&self, inbox: &Inbox<T>, batch: usize, mut round: impl FnMut(Vec<T>) -> Effects) {
+        let mut hold = None;
+        while let Some(messages) = inbox.take(&mut hold, batch) {
+            self.dispatch(round(messages));
+        }
+    }
+
+    /// Runs one turn of an actor and returns its effects.
+    fn perform(&self, turn: impl FnOnce(&mut Effects) -> crate::Result<()>) -> Effects {
         let mut effects = Effects::default();
         damage::watch_thread(self.raises_alarm.load(Ordering::Relaxed));
         if let Err(error) = turn(&mut effects) {
             damage::fail(&error);
         }
-        self.dispatch(effects);
+        effects
+    }
+
+    fn run_store_actor(&self, mut actor: StoreActor) {
+        self.serve(&self.store, usize::MAX, |messages| {
+            self.perform(|effects| actor.round(messages, effects))
+        });
+    }
+
+    /// Runs the only actor that may sleep during a round, to rate-limit building a snapshot. Stopping the store
+    /// interrupts the sleep.
+    fn run_background(&self, mut background: Background) {
+        let mut pause = |wait| {
+            let _ = self.stopping.recv_timeout(wait);
+        };
+        self.serve(&self.background, usize::MAX, |tasks| {
+            self.taken_by_background(&tasks);
+            self.perform(|effects| background.round(tasks, &mut pause, effects))
+        });
+    }
+
+    fn run_clock(&self) {
+        let config = &self.environment.config;
+        let pause = Duration::from_millis(config.tick_ms);
+        let mut watchdog = Watchdog::new(config.hang_ticks_max, config.workers);
+        while self.stopping.recv_timeout(pause) == Err(RecvTimeoutError::Timeout) {
+            let waits = self.ticks_waiting.iter().map(|waits| waits.load(Ordering::Relaxed));
+            if let Some(reason) = watchdog.tick(waits, &self.environment.disk) {
+                fatal(reason);
+            }
+            self.tick();
+        }
     }
 }
 
 impl RunningStore {
     pub fn handle(&self) -> StoreHandle {
-        self.handle.clone()
+        StoreHandle { queues: self.actors.queues.clone() }
     }
 
     /// Stops the threads and replies to all pending requests.
     pub fn stop(self) {
-        let RunningStore { handle, stop_ticking, threads } = self;
+        let RunningStore { actors, stop_ticking, threads } = self;
         drop(stop_ticking);
-        let queues = handle.queues;
-        queues.close();
-        for thread in threads {
-            match thread.join().expect("a panic ends the process") {
-                Some(Stopped::Worker(mut worker)) => worker.stop(),
-                Some(Stopped::Applier(mut applier)) => applier.stop(),
-                None => {}
-            }
-        }
-        queues.refuse_all();
+        actors.queues.close();
+        threads.into_iter().for_each(|thread| thread.join().expect("a panic ends the process"));
+        actors.workers.iter().for_each(|worker| locked(worker).stop());
+        actors.appliers.iter().for_each(|applier| locked(applier).stop());
+        actors.queues.refuse_all();
     }
+}
+
+fn locked<T>(actor: &Mutex<T>) -> MutexGuard<'_, T> {
+    actor.lock().expect("a panic ends the process")
 }
 
 #[cfg(test)]

@@ -3,7 +3,7 @@
 //! A round has two phases:
 //!
 //! 1. Deliver a batch of messages. Each goes to its replica, which steps raft, proposes, replies or refuses, and is
-//!    marked dirty.
+//!    marked dirty. Results of other actors may instead wait for the replica's next visit ([`super::notes`]).
 //! 2. Turn each dirty replica's `Ready` into effects, as long as the worker has credit ([`crate::credits`]). Replicas
 //!    that got no credit stay dirty, and the next round starts with the first of them.
 //!
@@ -26,16 +26,15 @@ use skerry_proto::types::{RegionId, StoreId};
 use slog::{info, warn};
 
 use super::neighbours::{Neighbours, beacon_of};
+use super::notes::{Note, Notes};
 use crate::Result;
-use crate::credits::{Credit, Credits};
+use crate::credits::Credits;
 use crate::disk::{ProgressWatch, is_slow};
 use crate::effects::Effects;
 use crate::engine::log::LogOperation;
 use crate::environment::{Counters, Environment};
-use crate::message::LogTask;
 use crate::message::{
-    Applied, Command, CommandKind, NewPeer, Origin, PeerSerial, Persisted, StoreMessage,
-    WorkerMessage,
+    Command, CommandKind, LogTask, NewPeer, Origin, PeerSerial, StoreMessage, WorkerMessage,
 };
 use crate::peer::{Peer, PeerStatus};
 use crate::planted::planted;
@@ -55,6 +54,7 @@ pub(super) struct RaftWorker {
     visits_due: usize,
     /// Replicas that may have a `Ready`: touched in this round, or left over from a round that ran out of credit.
     dirty: BTreeSet<RegionId>,
+    notes: Notes,
     /// Where phase 2 starts. It rotates, so that regions with small ids cannot starve the others of credit.
     round_start: RegionId,
     /// Tracks the disk's progress on this worker's tasks. The flag is whether the disk hung at the last tick.
@@ -77,6 +77,7 @@ impl RaftWorker {
             sweep_cursor: RegionId::default(),
             visits_due: 0,
             dirty: BTreeSet::new(),
+            notes: Notes::default(),
             round_start: RegionId::default(),
             watch: (ProgressWatch::default(), false),
             next_serial: number as u64 + 1,
@@ -104,6 +105,7 @@ impl RaftWorker {
             let had_credit = self.environment.credits.suffice();
             // Call it even without credit: heartbeats and votes must not wait behind entries.
             peer.ready(effects);
+            self.notes.set_awaiting(region_id, peer.awaits_results());
             let awaits_feed_credit = peer.awaits_feed_credit();
             if awaits_feed_credit || !self.environment.credits.suffice() {
                 // It may have entries left to persist, apply or send to a lagging follower. Retry in the next round,
@@ -130,20 +132,27 @@ impl RaftWorker {
         Ok(())
     }
 
+    /// Whether a result of the log writer or an apply worker must wake this worker.
+    pub(super) fn awaits_results(&self) -> bool {
+        // Replicas stay dirty for lack of credit, which comes back with results.
+        self.notes.is_any_awaited() || !self.dirty.is_empty()
+    }
+
     fn handle(&mut self, message: WorkerMessage, effects: &mut Effects) -> Result<()> {
         match message {
             WorkerMessage::Tick => self.tick(effects),
             WorkerMessage::Raft(message) => self.receive(*message, effects)?,
             WorkerMessage::Command(command) => self.command(*command, effects),
             WorkerMessage::Persisted(all) => {
-                all.into_iter().for_each(|persisted| self.persisted(persisted, effects));
+                all.into_iter()
+                    .for_each(|it| self.note(it.region_id, Note::Persisted(it), effects));
             }
             WorkerMessage::Applied(all) => {
-                all.into_iter().for_each(|applied| self.applied(applied, effects));
+                all.into_iter().for_each(|it| self.note(it.region_id, Note::Applied(it), effects));
             }
             WorkerMessage::Create(new) => self.create(*new, effects)?,
             WorkerMessage::Replace(order) => {
-                if let Some(peer) = self.peer(replaced_region(&order)) {
+                if let Some(peer) = self.peer(replaced_region(&order), effects) {
                     peer.replace(*order, effects)?;
                 }
             }
@@ -160,11 +169,11 @@ impl RaftWorker {
     fn handle_event(&mut self, message: WorkerMessage, effects: &mut Effects) {
         match message {
             WorkerMessage::SnapshotBuilt { region_id, serial, built } => {
-                let peer = self.peer(region_id).filter(|peer| peer.serial() == serial);
+                let peer = self.peer(region_id, effects).filter(|peer| peer.serial() == serial);
                 peer.into_iter().for_each(|peer| peer.snapshot_built(built.clone()));
             }
             WorkerMessage::SnapshotInstalled { region_id, serial } => {
-                let peer = self.peer(region_id).filter(|peer| peer.serial() == serial);
+                let peer = self.peer(region_id, effects).filter(|peer| peer.serial() == serial);
                 if let Some(peer) = peer {
                     peer.snapshot_installed(effects);
                     let region = peer.region().clone();
@@ -172,27 +181,29 @@ impl RaftWorker {
                 }
             }
             WorkerMessage::SnapshotSent { region_id, to_peer, arrived } => {
-                self.peer(region_id)
+                self.peer(region_id, effects)
                     .into_iter()
                     .for_each(|peer| peer.snapshot_sent(to_peer, arrived));
             }
             WorkerMessage::Unreachable { region_id, to_peer } => {
-                self.peer(region_id).into_iter().for_each(|peer| peer.unreachable(to_peer.get()));
+                self.peer(region_id, effects)
+                    .into_iter()
+                    .for_each(|peer| peer.unreachable(to_peer.get()));
             }
             WorkerMessage::CutLog { region_id } => {
                 // Only a leader can truncate the log, so don't wake a follower.
                 if self.peers.get(&region_id).is_some_and(Peer::is_leader) {
-                    self.peer(region_id).into_iter().for_each(Peer::cut_log);
+                    self.peer(region_id, effects).into_iter().for_each(Peer::cut_log);
                 }
             }
             WorkerMessage::Alive { store_id, said } => {
                 if self.neighbours.alive(store_id, &said) {
-                    self.wake_dependents(store_id);
+                    self.wake_dependents(store_id, effects);
                 }
             }
-            WorkerMessage::Rouse { region_id } => self.rouse(region_id),
+            WorkerMessage::Rouse { region_id } => self.rouse(region_id, effects),
             WorkerMessage::SplitKeys { region_id, epoch, keys, size } => {
-                if let Some(peer) = self.peer(region_id) {
+                if let Some(peer) = self.peer(region_id, effects) {
                     peer.split_keys_found(epoch, keys, size, effects);
                 }
             }
@@ -202,7 +213,7 @@ impl RaftWorker {
                 peer.into_iter().for_each(|peer| peer.measured(&region, size, effects));
             }
             WorkerMessage::Merge { target, step } => {
-                if let Some(peer) = self.peer(target.region_id()) {
+                if let Some(peer) = self.peer(target.region_id(), effects) {
                     peer.asked_to_merge(target.epoch(), step, effects);
                 }
             }
@@ -210,8 +221,9 @@ impl RaftWorker {
         }
     }
 
-    /// Returns a region's replica, marking it dirty and waking it if it is asleep.
-    fn peer(&mut self, region_id: RegionId) -> Option<&mut Peer> {
+    /// Visits a region's replica and returns it: marks it dirty, wakes it if it is asleep, and delivers its notes.
+    fn peer(&mut self, region_id: RegionId, effects: &mut Effects) -> Option<&mut Peer> {
+        let notes = self.notes.take(region_id);
         let peer = self.peers.get_mut(&region_id)?;
         self.dirty.insert(region_id);
         if peer.is_asleep() {
@@ -220,21 +232,39 @@ impl RaftWorker {
                 self.environment.counters.replicas_asleep.fetch_sub(1, Ordering::Relaxed);
             }
         }
+        for note in notes {
+            match note {
+                Note::Persisted(it) if it.serial == peer.serial() => {
+                    peer.persisted(it.number, effects)
+                }
+                Note::Applied(it) if it.serial == peer.serial() => {
+                    let has_changes = !it.changes.is_empty();
+                    peer.applied(it, effects);
+                    // A membership change may have added stores to exchange beacons with.
+                    if has_changes {
+                        self.neighbours.track(peer.region());
+                    }
+                }
+                // A late result for an earlier replica of the same region.
+                Note::Persisted(_) | Note::Applied(_) => {}
+            }
+        }
         Some(peer)
     }
 
-    /// Wakes a replica without delivering a message.
-    fn rouse(&mut self, region_id: RegionId) {
-        let _ = self.peer(region_id);
+    /// Visits a replica without a message.
+    fn rouse(&mut self, region_id: RegionId, effects: &mut Effects) {
+        let _ = self.peer(region_id, effects);
     }
 
     fn tick(&mut self, effects: &mut Effects) {
+        self.notes.regions().into_iter().for_each(|region_id| self.rouse(region_id, effects));
         // Sleeping replicas run no election timer, so they must be woken when a store goes silent.
         for store in self.neighbours.tick() {
-            self.wake_dependents(store);
+            self.wake_dependents(store, effects);
         }
         effects.send.extend(self.neighbours.beacons());
-        self.watch_disk();
+        self.watch_disk(effects);
         for region_id in &self.awake {
             let peer = self.peers.get_mut(region_id).expect("an awake replica is on this worker");
             peer.tick(effects);
@@ -245,7 +275,7 @@ impl RaftWorker {
 
     /// Transfers leaders to healthier stores when the disk starts to hang, and once per election timeout while it hangs
     /// or is slow. Sleeping leaders move only if it hangs, since their next write would block.
-    fn watch_disk(&mut self) {
+    fn watch_disk(&mut self, effects: &mut Effects) {
         let Environment { credits, disk, config, logger, .. } = &self.environment;
         self.watch.0.tick(self.number, credits, disk);
         let hangs = disk.silent_ticks() >= config.hang_ticks;
@@ -266,7 +296,7 @@ impl RaftWorker {
         };
         let leaders: Vec<RegionId> = self.peers.iter().filter_map(leads).collect();
         for region_id in leaders {
-            self.rouse(region_id);
+            self.rouse(region_id, effects);
             let (peers, neighbours) = (&mut self.peers, &self.neighbours);
             let peer = peers.get_mut(&region_id).expect("looked at above");
             peer.leave_slow_disk(|store| is_slow(own, neighbours.sync_time(store)));
@@ -274,11 +304,11 @@ impl RaftWorker {
     }
 
     /// Wakes the sleeping replicas that depend on a store that went silent or restarted.
-    fn wake_dependents(&mut self, store: StoreId) {
+    fn wake_dependents(&mut self, store: StoreId, effects: &mut Effects) {
         let sleepers =
             self.peers.iter().filter(|(_, peer)| peer.is_asleep() && peer.depends_on(store));
         let sleepers: Vec<RegionId> = sleepers.map(|(region_id, _)| *region_id).collect();
-        sleepers.into_iter().for_each(|region_id| self.rouse(region_id));
+        sleepers.into_iter().for_each(|region_id| self.rouse(region_id, effects));
     }
 
     /// Advances the sweep by one tick's share, so that it visits every replica once per report interval.
@@ -303,7 +333,7 @@ impl RaftWorker {
         let region_id = *region_id;
         self.sweep_cursor = RegionId::new(region_id.get() + 1);
         if peer.is_asleep() && peer.on_sweep(effects) {
-            self.rouse(region_id);
+            self.rouse(region_id, effects);
         }
     }
 
@@ -316,7 +346,7 @@ impl RaftWorker {
             return Ok(());
         }
         self.neighbours.heard(message.from_peer.unwrap_or_default().store());
-        match self.peer(region_id) {
+        match self.peer(region_id, effects) {
             Some(peer) => peer.step(message, effects)?,
             None => effects.store.push(StoreMessage::Unknown(Box::new(message))),
         }
@@ -325,29 +355,18 @@ impl RaftWorker {
 
     fn command(&mut self, command: Command, effects: &mut Effects) {
         let region_id = command.context.region_id;
-        match self.peer(region_id).filter(|peer| peer.is_initialised() && !peer.is_ending()) {
+        match self
+            .peer(region_id, effects)
+            .filter(|peer| peer.is_initialised() && !peer.is_ending())
+        {
             Some(peer) => peer.command(command, effects),
             None => refuse(command.kind, Refusal::RegionNotFound(region_id)),
         }
     }
 
-    fn persisted(&mut self, persisted: Persisted, effects: &mut Effects) {
-        let Persisted { region_id, serial, number } = persisted;
-        // The serial filters out late results meant for an earlier replica of the same region.
-        let peer = self.peer(region_id).filter(|peer| peer.serial() == serial);
-        peer.into_iter().for_each(|peer| peer.persisted(number, effects));
-    }
-
-    fn applied(&mut self, applied: Applied, effects: &mut Effects) {
-        let serial = applied.serial;
-        if let Some(peer) = self.peer(applied.region_id).filter(|peer| peer.serial() == serial) {
-            let before = peer.region().clone();
-            peer.applied(applied, effects);
-            let region = peer.region().clone();
-            // A membership change may have added stores to exchange beacons with.
-            if !Arc::ptr_eq(&before, &region) {
-                self.neighbours.track(&region);
-            }
+    fn note(&mut self, region_id: RegionId, note: Note, effects: &mut Effects) {
+        if self.notes.keep(region_id, note) || self.dirty.contains(&region_id) {
+            self.rouse(region_id, effects);
         }
     }
 
@@ -355,7 +374,7 @@ impl RaftWorker {
     fn create(&mut self, new: NewPeer, effects: &mut Effects) -> Result<()> {
         let region_id = new.region.region_id();
         let mut former = HardState::default();
-        if let Some(present) = self.peer(region_id) {
+        if let Some(present) = self.peer(region_id, effects) {
             let is_split = matches!(new.origin, Origin::Split { .. });
             if is_split && present.is_ending() {
                 // The region has already removed this store, so the child would only be destroyed in turn.
@@ -405,17 +424,10 @@ impl RaftWorker {
         let newest = stored.filter(|stored| stored.term > former.term).unwrap_or(former.clone());
         planted!(ChildForgetsVote, let newest = HardState::default());
         let state = initial_hard_state(&newest);
-        effects.log.push(LogTask {
-            region_id,
-            serial,
-            number: 0,
-            operations: vec![LogOperation::State(
-                region_id.get(),
-                local_state(&state, crate::state::INITIAL_INDEX),
-            )],
-            must_sync: false,
-            credit: Credit::default(),
-        });
+        let stored = local_state(&state, crate::state::INITIAL_INDEX);
+        let operations = vec![LogOperation::State(region_id.get(), stored)];
+        let task = LogTask::new(region_id, serial, 0, operations);
+        effects.log.push(LogTask { must_sync: false, ..task });
         Ok(state)
     }
 

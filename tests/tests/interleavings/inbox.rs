@@ -1,5 +1,6 @@
 //! An actor's inbox: no message is left in it while the actor sleeps or after it has stopped.
 
+use shuttle::sync::Mutex;
 use shuttle::thread;
 
 use crate::in_any_order;
@@ -18,7 +19,7 @@ fn the_owner_is_woken_for_every_message() {
             scope.spawn(|| inbox.offer(2, 9, Urgency::Urgent).expect("there is room"));
             scope.spawn(|| assert_eq!(inbox.offer_all(vec![(3, 1), (4, 1)]), 0));
             // Messages left over from a batch cause no second wakeup.
-            let take = |_| inbox.take(1).expect("it is open");
+            let take = |_| inbox.take(&mut None, 1).expect("it is open");
             let mut taken: Vec<i32> = (0..4).flat_map(take).collect();
             taken.sort_unstable();
             assert_eq!(taken, [1, 2, 3, 4]);
@@ -33,13 +34,15 @@ fn a_message_that_can_wait_does_not_wait_for_what_has_come_already() {
         inbox.expect(1);
         thread::scope(|scope| {
             scope.spawn(|| inbox.push_expected("entries are written", 1));
-            scope.spawn(|| inbox.push_deferrable("entries are applied"));
+            scope.spawn(|| inbox.push_as("a split is applied", Urgency::Deferrable));
             scope.spawn(|| {
                 inbox.offer("a proposal", 1, Urgency::Deferrable).expect("there is room")
             });
             let mut taken = 0;
-            while taken < 3 {
-                taken += inbox.take(9).expect("it is open").len();
+            // The first may stay behind as a note, but never keeps the others waiting.
+            while taken < 2 {
+                let batch = inbox.take(&mut None, 9).expect("it is open");
+                taken += batch.iter().filter(|it| **it != "entries are written").count();
             }
         });
     });
@@ -53,7 +56,7 @@ fn what_a_stopped_store_has_accepted_is_taken_by_the_owner_or_left_for_an_answer
             let accept = |number: &i32| inbox.offer(*number, 1, Urgency::Urgent).is_ok();
             let client = scope.spawn(move || (1..4).filter(accept).collect::<Vec<i32>>());
             let owner = scope.spawn(|| {
-                let batches = std::iter::from_fn(|| inbox.take(2));
+                let batches = std::iter::from_fn(|| inbox.take(&mut None, 2));
                 batches.flatten().collect::<Vec<i32>>()
             });
             inbox.close();
@@ -61,5 +64,46 @@ fn what_a_stopped_store_has_accepted_is_taken_by_the_owner_or_left_for_an_answer
             answered.extend(inbox.drain());
             assert_eq!(answered, client.join().expect("it ends"), "nobody looks in there again");
         });
+    });
+}
+
+#[test]
+fn a_note_that_arrives_during_the_turn_in_which_it_becomes_wanted_is_taken() {
+    in_any_order(|| {
+        let (inbox, mut hold) = (&inbox(), None);
+        inbox.push(["a read"]);
+        inbox.take(&mut hold, 9).expect("it is open");
+        thread::scope(|scope| {
+            scope.spawn(|| inbox.push_as("entries are applied", Urgency::Note));
+            inbox.want_notes(true);
+            assert_eq!(inbox.take(&mut hold, 9), Some(vec!["entries are applied"]));
+        });
+    });
+}
+
+#[test]
+fn two_threads_of_one_actor_take_turns_and_an_errand_leaves_no_message_behind() {
+    in_any_order(|| {
+        let (inbox, actor) = (inbox(), Mutex::new(Vec::new()));
+        let run = || {
+            let mut hold = None;
+            while let Some(batch) = inbox.take(&mut hold, 1) {
+                let mut seen = actor.try_lock().expect("no other thread runs the actor");
+                seen.extend(batch);
+                if seen.len() == 3 {
+                    inbox.close();
+                }
+                drop(seen);
+                // As around an errand.
+                drop(hold);
+                hold = inbox.try_hold();
+            }
+        };
+        thread::scope(|scope| {
+            scope.spawn(run);
+            scope.spawn(run);
+            (1..4).for_each(|number| inbox.push([number]));
+        });
+        assert_eq!(*actor.lock().expect("no holder panics"), [1, 2, 3]);
     });
 }

@@ -87,3 +87,22 @@ fn a_replica_that_knows_only_stores_which_the_region_has_left_hears_it_from_thei
     cluster.run(60);
     assert_eq!(cluster.replicas(3), Vec::<String>::new());
 }
+
+/// Regression: after a merge and a split, other regions may have all keys that a stale replica knows, while its region
+/// lives on. Its tombstone then told every member that the region was gone.
+#[test]
+fn the_schedulers_verdict_by_range_ends_one_replica_and_not_its_region() {
+    let mut cluster = Cluster::led(3, 3);
+    let (leader, status) = cluster.leader(1);
+    let stale = leader % 3 + 1;
+    let region_epoch = Some(metapb::RegionEpoch { conf_ver: 1, version: 9 });
+    let successor = metapb::Region { id: 7, region_epoch, ..metapb::Region::default() };
+    let orphan = OrphanedPeer { region_id: RegionId::new(1), peer: peer(10 + stale, stale) };
+    let verdict =
+        orphan.verdict_by_range(&status.region, &[successor]).expect("all keys are taken");
+    cluster.machine(stale).store.receive(verdict);
+    cluster.run(60);
+    let counts = [1, 2, 3].map(|store| cluster.replicas(store).len());
+    assert_eq!(counts, [1, 2, 3].map(|store| usize::from(store != stale)));
+    done(cluster.put(1, "a", "1"));
+}

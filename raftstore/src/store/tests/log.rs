@@ -7,7 +7,6 @@ use skerry_proto::raft_serverpb::RaftLocalState;
 
 use super::*;
 use crate::background;
-use crate::credits::Credit;
 use crate::engine::Durability;
 use crate::engine::log::{LogBounds, LogOperation};
 use crate::message::LogTask;
@@ -75,14 +74,8 @@ fn on_slow_log() -> (Environment, Arc<SlowLog>) {
 /// One entry of a region.
 fn task(region_id: u64, must_sync: bool) -> LogTask {
     let entry = Entry { index: 6, term: 6, ..Entry::default() };
-    LogTask {
-        region_id: RegionId::new(region_id),
-        serial: PeerSerial(1),
-        number: 1,
-        operations: vec![LogOperation::Append(region_id, vec![entry])],
-        must_sync,
-        credit: Credit::default(),
-    }
+    let operations = vec![LogOperation::Append(region_id, vec![entry])];
+    LogTask { must_sync, ..LogTask::new(RegionId::new(region_id), PeerSerial(1), 1, operations) }
 }
 
 #[test]

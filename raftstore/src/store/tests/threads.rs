@@ -43,3 +43,36 @@ fn a_client_that_waits_for_a_replica_is_answered_when_the_store_stops() {
     assert!(matches!(answers.try_recv(), Ok(Outcome::Unknown(_))));
     assert_eq!(cluster.replies.dropped(), 0);
 }
+
+/// A reply that blocks stands for a disk that hangs: it runs in the apply worker's round.
+#[test]
+fn a_raft_worker_goes_on_while_one_of_its_threads_hangs_in_an_errand() {
+    let mut cluster = Cluster::led(1, 1);
+    let context = cluster.context(1);
+    let store = cluster.machines.remove(&1).expect("it is there").store;
+    let running = store.run(Arc::new(Alone), Arc::new(Alone));
+    let patience = Duration::from_secs(10);
+    // Whether a round is an errand depends on whether the apply worker is idle yet.
+    let release = (0..1_000).find_map(|_| {
+        let ((began, begun), (release, released)) = (sync_channel(1), sync_channel::<()>(0));
+        let reply = cluster.replies.reply(move |_: Outcome<Written>| {
+            let name = std::thread::current().name().map(String::from);
+            began.send(name.unwrap_or_default()).expect("the test waits");
+            let _ = released.recv();
+        });
+        let mut batch = WriteBatch::new();
+        batch.put(RAW, data_key(b"a"), "1");
+        running.handle().command(Command { context, kind: CommandKind::Write { batch, reply } });
+        let thread: String = begun.recv_timeout(patience).expect("it is applied");
+        thread.starts_with("raft-").then_some(release)
+    });
+    let release = release.expect("an idle store runs errands");
+    let (reply, answers) = cluster.reply::<RegionView>();
+    let context = RequestContext { peer_id: PeerId::new(99), ..context };
+    let kind = CommandKind::Read { consistency: Consistency::Leader, reply };
+    running.handle().command(Command { context, kind });
+    let answer = answers.recv_timeout(patience);
+    assert!(matches!(answer, Ok(Outcome::Refused(Refusal::PeerMismatch { .. }))), "{answer:?}");
+    drop(release);
+    running.stop();
+}

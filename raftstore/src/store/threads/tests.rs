@@ -104,11 +104,13 @@ fn a_tick_that_waits_swallows_the_next_one_and_one_that_was_taken_does_not() {
     let tick = || (0..2 * background::TICKS).for_each(|_| queues.tick());
     queues.workers[0].push([WorkerMessage::Report { sleepers: false }]);
     tick();
-    assert_eq!(queues.take_for_worker(0).expect("it is open").len(), 1, "the report");
+    assert_eq!(queues.take_for_worker(0, &mut None).expect("it is open").len(), 1, "the report");
     tick();
-    assert_eq!(queues.take_for_background().expect("it is open").len(), 1);
+    let tasks = queues.background.drain();
+    queues.taken_by_background(&tasks);
+    assert_eq!(tasks.len(), 1);
     for number in 0..WORKERS {
-        let taken = queues.take_for_worker(number).expect("it is open");
+        let taken = queues.take_for_worker(number, &mut None).expect("it is open");
         assert!(matches!(taken[..], [WorkerMessage::Tick]), "{taken:?}");
         assert_eq!(queues.workers[number].drain().len(), 0, "there was one tick");
     }
@@ -174,14 +176,7 @@ fn what_an_actor_wants_reaches_all_that_shall_do_it() {
 fn every_task_of_the_log_is_expected_back_once() {
     let queues = queues(&Arc::default());
     let regions = regions(&queues);
-    let task = |region_id: &RegionId| LogTask {
-        region_id: *region_id,
-        serial: PeerSerial(1),
-        number: 1,
-        operations: Vec::new(),
-        must_sync: false,
-        credit: Credit::default(),
-    };
+    let task = |region_id: &RegionId| LogTask::new(*region_id, PeerSerial(1), 1, Vec::new());
     let log = regions.iter().chain(&regions).map(task).collect();
     queues.dispatch(Effects { log, ..Effects::default() });
     assert_eq!(queues.log.drain().len(), 4);
@@ -315,7 +310,10 @@ fn a_store_that_stops_answers_what_still_waits_for_its_actors() {
     let (name, outcome) = answers.try_recv().expect("a full queue refuses at once");
     assert!(matches!((name, outcome), ("too late", Outcome::Refused(Refusal::Busy(_)))));
 
-    RunningStore { handle, stop_ticking: bounded(1).0, threads: Vec::new() }.stop();
+    let log_writer = Mutex::new(LogWriter::new(&queues.environment));
+    let (workers, errands, appliers) = Default::default();
+    let actors = Arc::new(Actors { queues, workers, errands, log_writer, appliers });
+    RunningStore { actors, stop_ticking: bounded(1).0, threads: Vec::new() }.stop();
     let (name, outcome) = answers.try_recv().expect("it is answered");
     assert!(matches!((name, outcome), ("waiting", Outcome::Refused(Refusal::Busy(_)))));
     let (name, outcome) = answers.try_recv().expect("it is answered");

@@ -1,0 +1,62 @@
+//! Results of the log writer and the apply workers that are kept until their replica is visited anyway.
+//!
+//! Most results change nothing that is urgent. The log writer has already sent a follower's acknowledgement, a leader
+//! still waits for a follower, and the apply worker has replied to the clients. Visiting the replica for such a result
+//! would cost a wake-up and, with many regions, a series of cache misses.
+//!
+//! So a result becomes a *note*. The raft worker delivers it at once only if the replica [awaits
+//! results](crate::peer::Peer::awaits_results), or if it changes the region.
+//!
+//! **Invariant.** A replica gets its notes in order, before any other message, and at the next tick at the latest. To
+//! the replica, a note is therefore only the result of a slower disk.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use skerry_proto::types::RegionId;
+
+use crate::message::{Applied, Persisted};
+use crate::planted::planted;
+
+pub(super) enum Note {
+    Persisted(Persisted),
+    Applied(Applied),
+}
+
+/// The notes of one raft worker's replicas.
+#[derive(Default)]
+pub(super) struct Notes {
+    kept: BTreeMap<RegionId, Vec<Note>>,
+    /// The replicas that awaited results after their last visit.
+    awaiting: BTreeSet<RegionId>,
+}
+
+impl Notes {
+    /// Keeps a note. Returns whether its replica must be visited now.
+    pub(super) fn keep(&mut self, region_id: RegionId, note: Note) -> bool {
+        let is_due = self.awaiting.contains(&region_id)
+            || matches!(&note, Note::Applied(applied) if applied.is_news());
+        planted!(NoteForgotten if !is_due, return false);
+        self.kept.entry(region_id).or_default().push(note);
+        is_due
+    }
+
+    pub(super) fn take(&mut self, region_id: RegionId) -> Vec<Note> {
+        self.kept.remove(&region_id).unwrap_or_default()
+    }
+
+    /// Returns the regions that have notes.
+    pub(super) fn regions(&self) -> Vec<RegionId> {
+        self.kept.keys().copied().collect()
+    }
+
+    pub(super) fn set_awaiting(&mut self, region_id: RegionId, awaits: bool) {
+        match awaits {
+            true => self.awaiting.insert(region_id),
+            false => self.awaiting.remove(&region_id),
+        };
+    }
+
+    pub(super) fn is_any_awaited(&self) -> bool {
+        !self.awaiting.is_empty()
+    }
+}
