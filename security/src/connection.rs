@@ -18,10 +18,45 @@ use crate::config::SecurityConfig;
 use crate::counters::Reason;
 use crate::credentials::Standing;
 use crate::door::Place;
+use crate::gathering::Gathering;
 use crate::roles::Peer;
+use crate::table::Access;
 
 /// The length of HTTP/2's preface. The server waits for it without a time limit.
 const PREFACE_BYTES: usize = 24;
+
+/// The names of protocols in a TLS handshake.
+pub(crate) const ALPN_HTTP2: &[u8] = b"h2";
+pub(crate) const ALPN_RAFT: &[u8] = b"skerry-raft";
+
+/// What a connection carries.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Protocol {
+    /// Or anything unknown. The HTTP server deals with it.
+    Http1,
+    Http2,
+    /// Raft messages between nodes.
+    Raft,
+}
+
+impl Protocol {
+    /// Recognises a plain connection by its first bytes. The methods of HTTP are in upper case.
+    pub(crate) fn of_plain(first: [u8; 2]) -> Protocol {
+        match &first {
+            b"PR" => Protocol::Http2,
+            [b's', _] => Protocol::Raft,
+            _ => Protocol::Http1,
+        }
+    }
+
+    pub(crate) fn of_tls(alpn: Option<&[u8]>) -> Protocol {
+        match alpn {
+            Some(ALPN_HTTP2) => Protocol::Http2,
+            Some(ALPN_RAFT) => Protocol::Raft,
+            _ => Protocol::Http1,
+        }
+    }
+}
 
 pub(crate) trait Io: AsyncRead + AsyncWrite + Send + Unpin {}
 
@@ -30,6 +65,7 @@ impl<T: AsyncRead + AsyncWrite + Send + Unpin> Io for T {}
 /// See the module docs.
 pub struct Connection {
     io: Box<dyn Io>,
+    protocol: Protocol,
     standing: Option<Arc<Standing>>,
     accepted: Option<Accepted>,
 }
@@ -66,10 +102,24 @@ impl Accepted {
 impl Connection {
     pub(crate) fn new(
         io: Box<dyn Io>,
+        protocol: Protocol,
         standing: Option<Arc<Standing>>,
         accepted: Option<Accepted>,
     ) -> Connection {
-        Connection { io, standing, accepted }
+        let io = match protocol {
+            Protocol::Http2 => Box::new(Gathering::new(io)),
+            Protocol::Http1 | Protocol::Raft => io,
+        };
+        Connection { io, protocol, standing, accepted }
+    }
+
+    pub fn protocol(&self) -> Protocol {
+        self.protocol
+    }
+
+    /// Fails, and counts the refusal, unless the peer of this accepted connection may do what nodes may.
+    pub fn check_node(&self) -> Result<(), tonic::Status> {
+        self.connect_info().check(Some(Access::Node), "raft messages")
     }
 
     fn check_standing(&self) -> io::Result<()> {

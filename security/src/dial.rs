@@ -6,11 +6,13 @@ use std::io;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use hyper_util::rt::TokioIo;
 use rustls::pki_types::{ServerName, UnixTime};
 use slog::{Discard, Logger, o};
-use tokio::net::TcpStream;
+use tokio::net::{TcpStream, lookup_host};
+use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 use tonic::transport::{Channel, Endpoint, Uri};
@@ -18,11 +20,14 @@ use tower::Service;
 
 use crate::authority::{ADMIN, CLIENT, Folder, METRICS};
 use crate::config::SecurityConfig;
-use crate::connection::Connection;
+use crate::connection::{Connection, Protocol};
 use crate::counters::Counters;
 use crate::credentials::Credentials;
 use crate::trust::{Shown, earliest_expiry_s, explained};
 use crate::{Error, Result};
+
+/// How long one of several addresses may take, so that a dead one leaves time for the others.
+const ADDRESS_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Opens connections. The default opens plain ones. One with TLS notices when its files change. Cheap to clone.
 #[derive(Clone, Default)]
@@ -67,18 +72,12 @@ impl Dialer {
 
     /// Returns a channel that connects on first use. The scheme of `endpoint` is `http` in either case.
     pub fn lazy(&self, endpoint: &Endpoint) -> Channel {
-        match self.is_tls() {
-            false => endpoint.connect_lazy(),
-            true => endpoint.connect_with_connector_lazy(self.connector()),
-        }
+        endpoint.connect_with_connector_lazy(self.connector())
     }
 
     /// Like [`Dialer::lazy`], but connects now.
     pub async fn channel(&self, endpoint: &Endpoint) -> Result<Channel, tonic::transport::Error> {
-        match self.is_tls() {
-            false => endpoint.connect().await,
-            true => endpoint.connect_with_connector(self.connector()).await,
-        }
+        endpoint.connect_with_connector(self.connector()).await
     }
 
     fn connector(
@@ -88,13 +87,20 @@ impl Dialer {
         let dialer = self.clone();
         tower::service_fn(move |uri: Uri| {
             let (dialer, address) = (dialer.clone(), uri.authority().map(ToString::to_string));
-            async move { dialer.open(&address.unwrap_or_default(), true).await.map(TokioIo::new) }
+            async move {
+                dialer.open(&address.unwrap_or_default(), Protocol::Http2).await.map(TokioIo::new)
+            }
         })
     }
 
     /// Connects to `HOST:PORT` for HTTP/1.
     pub async fn http(&self, address: &str) -> io::Result<Connection> {
-        self.open(address, false).await
+        self.open(address, Protocol::Http1).await
+    }
+
+    /// Connects to `HOST:PORT` for raft messages.
+    pub async fn raft(&self, address: &str) -> io::Result<Connection> {
+        self.open(address, Protocol::Raft).await
     }
 
     /// Returns when the own certificate expires, and the first of the authorities, in seconds since 1970.
@@ -104,21 +110,20 @@ impl Dialer {
 
     /// Returns when the certificate of the server at `address` expires.
     pub async fn server_expiry_s(&self, address: &str) -> Option<u64> {
-        let config = self.0.as_ref()?.current().dialing_http.clone();
+        let config = self.0.as_ref()?.current().dialing(Protocol::Http1);
         let stream = shake_hands(config, address).await.ok()?.0;
         stream.get_ref().1.peer_certificates().map(earliest_expiry_s)
     }
 
-    async fn open(&self, address: &str, is_grpc: bool) -> io::Result<Connection> {
+    async fn open(&self, address: &str, protocol: Protocol) -> io::Result<Connection> {
         let Some(credentials) = &self.0 else {
-            return Ok(Connection::new(Box::new(TcpStream::connect(address).await?), None, None));
+            return Ok(Connection::new(Box::new(connect(address).await?), protocol, None, None));
         };
         credentials.watch();
         let trust = credentials.current();
-        let config = if is_grpc { &trust.dialing_grpc } else { &trust.dialing_http };
-        let (stream, name) = shake_hands(config.clone(), address).await?;
+        let (stream, name) = shake_hands(trust.dialing(protocol), address).await?;
         if !credentials.is_node {
-            return Ok(Connection::new(Box::new(stream), None, None));
+            return Ok(Connection::new(Box::new(stream), protocol, None, None));
         }
         let (socket, session) = stream.get_ref();
         let chain = session.peer_certificates().unwrap_or_default().to_vec();
@@ -127,8 +132,23 @@ impl Dialer {
         }
         let shown = Shown { chain, server: Some(name), at: UnixTime::now() };
         let standing = credentials.enrol(shown, socket.peer_addr()?, &trust);
-        Ok(Connection::new(Box::new(stream), Some(standing), None))
+        Ok(Connection::new(Box::new(stream), protocol, Some(standing), None))
     }
+}
+
+/// Tries the addresses of a host in turn, and returns the last error if none accepts.
+async fn connect(address: &str) -> io::Result<TcpStream> {
+    let mut addresses = lookup_host(address).await?.peekable();
+    let mut connected = Err(io::Error::other("the host has no address"));
+    while connected.is_err()
+        && let Some(address) = addresses.next()
+    {
+        let limit = if addresses.peek().is_some() { ADDRESS_TIMEOUT } else { Duration::MAX };
+        connected = timeout(limit, TcpStream::connect(address))
+            .await
+            .unwrap_or_else(|late| Err(late.into()));
+    }
+    connected.and_then(|socket| socket.set_nodelay(true).map(|()| socket))
 }
 
 async fn shake_hands(
@@ -137,8 +157,7 @@ async fn shake_hands(
 ) -> io::Result<(TlsStream<TcpStream>, ServerName<'static>)> {
     let host = address.rsplit_once(':').map_or(address, |(host, _)| host).trim_matches(['[', ']']);
     let name = ServerName::try_from(host.to_string()).map_err(io::Error::other)?;
-    let socket = TcpStream::connect(address).await?;
-    socket.set_nodelay(true)?;
+    let socket = connect(address).await?;
     let stream =
         TlsConnector::from(config).connect(name.clone(), socket).await.map_err(|error| {
             io::Error::other(match error.get_ref().and_then(|cause| cause.downcast_ref()) {

@@ -20,7 +20,7 @@ use tokio::time::{sleep, timeout};
 use tokio_rustls::TlsAcceptor;
 
 use crate::config::{Mode, SecurityConfig};
-use crate::connection::{Accepted, Connection, Io};
+use crate::connection::{Accepted, Connection, Io, Protocol};
 use crate::credentials::{Credentials, Standing};
 use crate::roles::{Peer, PeerFacts, Roles};
 use crate::trust::{Shown, explained};
@@ -123,6 +123,7 @@ impl Door {
 /// A peer that has passed the handshake, if any.
 struct Met {
     io: Box<dyn Io>,
+    protocol: Protocol,
     name: Option<String>,
     roles: Roles,
     standing: Option<Arc<Standing>>,
@@ -134,23 +135,24 @@ async fn admit(security: &Security, socket: TcpStream, address: SocketAddr) -> O
     let mut first = [0; 2];
     // A peer that closes without a word only probes the port.
     socket.peek(&mut first).await.ok().filter(|count| *count > 0)?;
-    let Met { io, name, roles, standing } = match credentials {
+    let protocol = Protocol::of_plain(first);
+    let Met { io, protocol, name, roles, standing } = match credentials {
         // Boxed, so that plain connections do not pay for the room of a handshake.
         Some(credentials) if first[0] == TLS_HANDSHAKE => {
             Box::pin(shake_hands(credentials, socket, address)).await?
         }
         Some(_) if config.mode == Mode::Require => {
             counters.refuse(Reason::Plain, address, &"the peer does not use TLS");
-            dismiss(socket, &needs_tls(&first == b"PR")).await;
+            dismiss(socket, &needs_tls(protocol)).await;
             return None;
         }
-        _ => Met { io: Box::new(socket), name: None, roles: Roles::ALL, standing: None },
+        _ => Met { io: Box::new(socket), protocol, name: None, roles: Roles::ALL, standing: None },
     };
     let is_tls = name.is_some();
     let place = places.take(address.ip(), is_tls, is_tls && roles.node);
     let place = place.map_err(|limit| counters.refuse(Reason::TooMany, address, &limit)).ok()?;
     let peer = Peer(Arc::new(PeerFacts { address, name, roles, counters: counters.clone() }));
-    Some(Connection::new(io, standing, Some(Accepted::new(peer, place, config))))
+    Some(Connection::new(io, protocol, standing, Some(Accepted::new(peer, place, config))))
 }
 
 async fn shake_hands(
@@ -165,7 +167,8 @@ async fn shake_hands(
             let (name, roles) = trust.roles(chain.first()?).ok()?;
             let shown = Shown { chain, server: None, at: UnixTime::now() };
             let standing = Some(credentials.enrol(shown, address, &trust));
-            Some(Met { io: Box::new(stream), name: Some(name), roles, standing })
+            let protocol = Protocol::of_tls(stream.get_ref().1.alpn_protocol());
+            Some(Met { io: Box::new(stream), protocol, name: Some(name), roles, standing })
         }
         Err((error, socket)) => {
             let cause = error.get_ref().and_then(|cause| cause.downcast_ref());
@@ -189,16 +192,21 @@ async fn dismiss(mut socket: TcpStream, farewell: &[u8]) {
 }
 
 /// Returns [`NEEDS_TLS`] in the peer's protocol.
-fn needs_tls(is_http2: bool) -> Vec<u8> {
-    if !is_http2 {
-        let head = "HTTP/1.0 403 Forbidden\r\nContent-Type: application/json";
-        return format!("{head}\r\n\r\n{{\"error\": \"{NEEDS_TLS}\"}}\n").into_bytes();
+fn needs_tls(protocol: Protocol) -> Vec<u8> {
+    match protocol {
+        Protocol::Http1 => {
+            let head = "HTTP/1.0 403 Forbidden\r\nContent-Type: application/json";
+            format!("{head}\r\n\r\n{{\"error\": \"{NEEDS_TLS}\"}}\n").into_bytes()
+        }
+        Protocol::Http2 => {
+            let settings = [0, 0, 0, 4, 0, 0, 0, 0, 0];
+            let go_away = [0, 0, 8 + NEEDS_TLS.len() as u8, 7, 0, 0, 0, 0, 0];
+            // No stream was served, and the code is INADEQUATE_SECURITY.
+            let why = [0, 0, 0, 0, 0, 0, 0, 12];
+            [&settings[..], &go_away, &why, NEEDS_TLS.as_bytes()].concat()
+        }
+        Protocol::Raft => format!("refused: {NEEDS_TLS}\n").into_bytes(),
     }
-    let settings = [0, 0, 0, 4, 0, 0, 0, 0, 0];
-    let go_away = [0, 0, 8 + NEEDS_TLS.len() as u8, 7, 0, 0, 0, 0, 0];
-    // No stream was served, and the code is INADEQUATE_SECURITY.
-    let why = [0, 0, 0, 0, 0, 0, 0, 12];
-    [&settings[..], &go_away, &why, NEEDS_TLS.as_bytes()].concat()
 }
 
 /// The open connections of all ports of a process.

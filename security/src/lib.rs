@@ -7,12 +7,13 @@
 //! 2. [`Security::accept`] (`door`) tells TLS from plain by the first byte, shakes hands beside the accepting loop, and
 //!    limits the number of connections. Each `connection` carries its [`Peer`], whose names decide its `roles`.
 //! 3. [`Security::guard`] (`guard`) looks every request up in the [`table`], and logs the changes that admins make.
-//! 4. [`Dialer`] (`dial`) makes the other end.
+//! 4. [`Dialer`] (`dial`) makes the other end. Both ends of HTTP/2 send many small writes as one (`gathering`).
 //!
 //! [`authority`] issues and revokes certificates.
 //!
 //! **Invariant.** In the mode `require`, no request reaches a handler unless the table has its path and the peer has a
-//! role that the table names. *Checked by* `tests/tests/processes/security/refusals.rs`.
+//! role that the table names. A connection for raft messages needs the role `node`. *Checked by*
+//! `tests/tests/processes/security/refusals.rs`.
 //!
 //! **Invariant.** A connection stays open only while the current authorities and revocation lists accept its peer.
 //!
@@ -26,6 +27,7 @@ mod counters;
 mod credentials;
 mod dial;
 mod door;
+mod gathering;
 mod guard;
 mod roles;
 pub mod table;
@@ -38,7 +40,7 @@ use std::sync::Arc;
 use slog::{Discard, Logger, o};
 
 pub use self::config::{LimitedClient, Mode, SecurityConfig};
-pub use self::connection::Connection;
+pub use self::connection::{Connection, Protocol};
 use self::counters::{Counters, Reading, Reason};
 use self::credentials::Credentials;
 pub use self::dial::Dialer;

@@ -20,6 +20,7 @@ use rustls::{
 use x509_parser::certificate::X509Certificate;
 
 use crate::config::SecurityConfig;
+use crate::connection::{ALPN_HTTP2, ALPN_RAFT, Protocol};
 use crate::counters::Reason;
 use crate::roles::{Names, Roles};
 use crate::{Error, Result};
@@ -55,8 +56,8 @@ impl Files {
 pub(crate) struct Trust {
     pub(crate) files: Files,
     pub(crate) accepting: Arc<ServerConfig>,
-    pub(crate) dialing_grpc: Arc<ClientConfig>,
-    pub(crate) dialing_http: Arc<ClientConfig>,
+    /// Names no protocol: see [`Trust::dialing`].
+    dialing: ClientConfig,
     pub(crate) own_expiry_s: u64,
     /// The earliest among the authorities.
     pub(crate) authority_expiry_s: u64,
@@ -93,29 +94,39 @@ impl Trust {
             .with_client_cert_verifier(of_clients.clone())
             .with_single_cert(own.clone(), key.clone_key())
             .map_err(mismatch)?;
-        accepting.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec(), b"http/1.0".to_vec()];
+        accepting.alpn_protocols =
+            [ALPN_RAFT, ALPN_HTTP2, b"http/1.1", b"http/1.0"].map(Vec::from).into();
         accepting.session_storage = Arc::new(NoServerSessionStorage {});
         accepting.send_tls13_tickets = 0;
-        let mut dialing_http = ClientConfig::builder_with_provider(provider)
+        let mut dialing = ClientConfig::builder_with_provider(provider)
             .with_safe_default_protocol_versions()
             .expect("ring has TLS 1.2 and 1.3")
             .with_webpki_verifier(of_servers.clone())
             .with_client_auth_cert(own.clone(), key)
             .map_err(mismatch)?;
-        dialing_http.resumption = Resumption::disabled();
-        let mut dialing_grpc = dialing_http.clone();
-        dialing_grpc.alpn_protocols = vec![b"h2".to_vec()];
+        dialing.resumption = Resumption::disabled();
         Ok(Trust {
             files,
             accepting: Arc::new(accepting),
-            dialing_grpc: Arc::new(dialing_grpc),
-            dialing_http: Arc::new(dialing_http),
+            dialing,
             own_expiry_s: earliest_expiry_s(&own),
             authority_expiry_s: earliest_expiry_s(&authorities),
             own,
             of_clients,
             of_servers,
         })
+    }
+
+    /// Returns the client's settings for a connection of this protocol.
+    pub(crate) fn dialing(&self, protocol: Protocol) -> Arc<ClientConfig> {
+        let mut config = self.dialing.clone();
+        config.alpn_protocols = match protocol {
+            Protocol::Http1 => Vec::new(),
+            Protocol::Http2 => vec![ALPN_HTTP2.into()],
+            // A server of an earlier version would fail the handshake if it knew none of these.
+            Protocol::Raft => vec![ALPN_RAFT.into(), ALPN_HTTP2.into()],
+        };
+        Arc::new(config)
     }
 
     /// Checks that other nodes with the same files would accept this one, in both directions.
