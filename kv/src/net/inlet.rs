@@ -1,11 +1,13 @@
 //! Receives raft messages and snapshots from other stores.
 //!
-//! Each stream carries its sender's store id and address, so the sender can be reached while the scheduler is down.
+//! Messages arrive on a raft line (`lines`), or on a gRPC stream from a store of the version before. Snapshots arrive
+//! on gRPC streams. Each connection names its sender's store id and address, so the sender can be reached while the
+//! scheduler is down.
 //!
-//! A stream from another cluster is rejected. A message for another store closes its stream and is counted. All other
-//! messages go to the region's worker, which validates them before raft sees them. An overloaded store drops messages,
-//! and a store without disk space rejects snapshots; raft retries both. A stopping store closes the streams, or its
-//! shutdown would wait for them.
+//! A connection from another cluster is rejected. A message for another store closes its connection and is counted. All
+//! other messages go to the region's worker, which validates them before raft sees them. An overloaded store drops
+//! messages, and a store without disk space rejects snapshots; raft retries both. A stopping store closes the
+//! connections, or its shutdown would wait for them.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -20,11 +22,14 @@ use tokio::sync::watch;
 use tonic::metadata::MetadataMap;
 use tonic::{Request, Response, Status, Streaming};
 
+pub use self::lines::divert_lines;
 use super::resolver::Resolver;
 use super::snapshots;
 use super::transport::{CLUSTER_HEADER, SENDER_HEADER};
 use crate::config::address::is_address;
 use crate::storage::Room;
+
+mod lines;
 
 /// The receiving side of the raft transport. Cheap to clone.
 #[derive(Clone)]
@@ -66,7 +71,7 @@ impl RaftInlet {
         &self,
         request: Request<Streaming<BatchRaftMessage>>,
     ) -> Result<Response<Done>, Status> {
-        self.check_cluster(request.metadata())?;
+        self.check_headers(request.metadata())?;
         let (mut stream, mut stopping) = (request.into_inner(), self.stopping.clone());
         loop {
             let batch = tokio::select! {
@@ -75,20 +80,24 @@ impl RaftInlet {
                 _ = stopping.wait_for(|stopping| *stopping) => None,
             };
             let Some(batch) = batch else { return Ok(Response::new(Done {})) };
-            let is_misdirected = |message: &RaftMessage| {
-                message.to_peer.unwrap_or_default().store() != self.store_id
-            };
-            let misdirected = batch.msgs.iter().filter(|message| is_misdirected(message)).count();
-            if misdirected > 0 {
-                self.misdirected.fetch_add(misdirected as u64, Ordering::Relaxed);
-                // The sender has a stale address. It resolves the address again when the stream closes.
-                return Err(Status::failed_precondition(format!("this is {}", self.store_id)));
-            }
-            if let Some(sender) = batch.msgs.first().and_then(|message| message.from_peer) {
-                self.room.heard(sender.store(), batch.disk_room());
-            }
-            self.store.receive(batch.msgs);
+            self.deliver(batch).map_err(Status::failed_precondition)?;
         }
+    }
+
+    /// Hands a batch to the store. Fails if the sender has a stale address, which it then resolves again.
+    fn deliver(&self, batch: BatchRaftMessage) -> Result<(), String> {
+        let is_misdirected =
+            |message: &&RaftMessage| message.to_peer.unwrap_or_default().store() != self.store_id;
+        let misdirected = batch.msgs.iter().filter(is_misdirected).count();
+        if misdirected > 0 {
+            self.misdirected.fetch_add(misdirected as u64, Ordering::Relaxed);
+            return Err(format!("this is {}", self.store_id));
+        }
+        if let Some(sender) = batch.msgs.first().and_then(|message| message.from_peer) {
+            self.room.heard(sender.store(), batch.disk_room());
+        }
+        self.store.receive(batch.msgs);
+        Ok(())
     }
 
     /// Receives one snapshot.
@@ -96,7 +105,7 @@ impl RaftInlet {
         &self,
         request: Request<Streaming<SnapshotChunk>>,
     ) -> Result<Response<Done>, Status> {
-        self.check_cluster(request.metadata())?;
+        self.check_headers(request.metadata())?;
         if self.room.own() == DiskRoom::Exhausted {
             return Err(Status::resource_exhausted("there is no room for a snapshot"));
         }
@@ -110,33 +119,31 @@ impl RaftInlet {
         }
     }
 
-    fn learn_sender(&self, metadata: &MetadataMap) {
-        let sender = metadata.get(SENDER_HEADER).and_then(|value| value.to_str().ok());
-        let Some((store_id, address)) = sender.and_then(|sender| sender.split_once(' ')) else {
-            return;
-        };
-        if let Ok(store_id) = store_id.parse()
-            && is_address(address)
-        {
-            self.resolver.learn(StoreId::new(store_id), address);
-        }
+    fn check_headers(&self, metadata: &MetadataMap) -> Result<(), Status> {
+        let header = |name| metadata.get(name).and_then(|value| value.to_str().ok());
+        let admitted = self.admit(header(CLUSTER_HEADER), header(SENDER_HEADER));
+        admitted.map_err(Status::failed_precondition)
     }
 
-    fn check_cluster(&self, metadata: &MetadataMap) -> Result<(), Status> {
-        let named = metadata.get(CLUSTER_HEADER).and_then(|value| value.to_str().ok());
-        let named = named.and_then(|value| value.parse::<u64>().ok());
-        if named == Some(self.cluster_id) {
-            self.learn_sender(metadata);
-            return Ok(());
-        }
-        let reason = match named {
+    /// Checks the cluster id that a connection names, and learns the address of its `sender`.
+    fn admit(&self, cluster_id: Option<&str>, sender: Option<&str>) -> Result<(), String> {
+        let reason = match cluster_id.and_then(|text| text.parse::<u64>().ok()) {
+            Some(named) if named == self.cluster_id => {
+                if let Some((store_id, address)) = sender.and_then(|it| it.split_once(' '))
+                    && let Ok(store_id) = store_id.parse()
+                    && is_address(address)
+                {
+                    self.resolver.learn(StoreId::new(store_id), address);
+                }
+                return Ok(());
+            }
             Some(other) => {
                 format!("this store belongs to cluster {}, not {other}", self.cluster_id)
             }
             None => format!("raft messages must name their cluster in the header {CLUSTER_HEADER}"),
         };
         warn!(self.logger, "a stream of raft messages is refused"; "reason" => &reason);
-        Err(Status::failed_precondition(reason))
+        Err(reason)
     }
 }
 

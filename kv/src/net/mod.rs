@@ -14,6 +14,7 @@
 //! | [`timestamps`] | fetches timestamps, retrying until it succeeds |
 //! | [`transport`] | raft messages to other stores |
 //! | [`inlet`] | raft messages from other stores |
+//! | `line` | the format in which raft messages travel |
 //! | `snapshots` | snapshots, both ways |
 
 pub mod claim;
@@ -21,6 +22,7 @@ pub mod collector;
 pub mod deadlocks;
 pub mod heartbeats;
 pub mod inlet;
+mod line;
 pub mod reporter;
 pub mod resolved;
 pub mod resolver;

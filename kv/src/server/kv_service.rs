@@ -81,7 +81,7 @@ impl KvService {
         self.home.txn.safe_points().kept()
     }
 
-    fn inlet(&self) -> Result<&RaftInlet, Status> {
+    pub(super) fn inlet(&self) -> Result<&RaftInlet, Status> {
         let inlet = self.home.inlet.as_ref();
         inlet.ok_or_else(|| Status::unimplemented("this service receives no raft messages"))
     }

@@ -4,7 +4,7 @@
 //! 2. [`serve`] runs the gRPC service. A request passes through [`Security::guard`] (roles), [`observe`] (metrics),
 //!    [`admission`] (memory budget) and [`kv_service`] (handlers). `by_sender` gives other stores a larger message
 //!    limit than clients. [`Probe`] reports liveness and shutdown, and [`deadlocks`] receives the lock waits of all
-//!    stores. [`repair`] compares and rebuilds replicas.
+//!    stores. [`repair`] compares and rebuilds replicas. Raft lines on the same port go to [`crate::net::inlet`].
 //! 3. [`status`] serves `/metrics`, `/status` and `/config` over HTTP on its own port.
 //!
 //! **Invariant.** Bad input can only harm its sender: invalid HTTP/2 closes its connection, an undecodable message
@@ -27,6 +27,7 @@ use tonic::transport::Server;
 use crate::config::{AnswerCompression, ServerConfig};
 use crate::error::{Error, Result};
 use crate::metrics::Metrics;
+use crate::net::inlet::divert_lines;
 
 pub mod admission;
 mod by_sender;
@@ -104,6 +105,8 @@ pub async fn serve(
     }
     // A log entry is smaller than the request size limit.
     let between_stores = request_size_max.max(REPLICATION_BYTES_MIN) + REPLICATION_BYTES_MORE;
+    let inlet = service.inlet().ok().cloned();
+    let incoming = divert_lines(security.accept(listener), between_stores, move || inlet.clone());
     let stores = TikvServer::new(service).max_decoding_message_size(between_stores);
     let service = BySender { clients, stores };
     let (stopping, mut stopped) = tokio::sync::watch::channel(false);
@@ -119,7 +122,7 @@ pub async fn serve(
         .add_service(HealthServer::new(probe))
         .add_service(DeadlockServer::new(deadlocks).max_decoding_message_size(WAIT_BYTES_MAX))
         .add_service(RepairServer::new(repair))
-        .serve_with_incoming_shutdown(security.accept(listener), async move {
+        .serve_with_incoming_shutdown(incoming, async move {
             stop.await;
             stopping.send_replace(true);
         });

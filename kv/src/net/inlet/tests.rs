@@ -5,16 +5,19 @@ use skerry_proto::metapb::{Peer, Region};
 use skerry_proto::tikvpb::tikv_client::TikvClient;
 use skerry_proto::tikvpb::tikv_server::{Tikv, TikvServer};
 use skerry_raftstore::store::threads::RunningStore;
+use skerry_security::Security;
 use tempfile::TempDir;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::TcpStream;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Code;
-use tonic::transport::server::TcpIncoming;
 use tonic::transport::{Channel, Server};
 
-use super::super::stage::{CLUSTER, empty_store, nobody, port, silence};
+use super::super::stage::{CLUSTER, empty_store, nobody, port, silence, until};
 use super::*;
 use crate::error::Error;
+use crate::net::line::{self, PREFACE};
 
 const OWN: StoreId = StoreId::new(1);
 const OTHER: StoreId = StoreId::new(8);
@@ -45,6 +48,7 @@ struct World {
     room: Arc<Room>,
     stop: watch::Sender<bool>,
     client: TikvClient<Channel>,
+    address: String,
     _home: TempDir,
 }
 
@@ -57,10 +61,26 @@ impl World {
         let (ways, rooms) = (Arc::clone(&resolver), Arc::clone(&room));
         let inlet = RaftInlet::new(CLUSTER, OWN, store.handle(), ways, rooms, stopping, silence());
         let (listener, address) = port().await;
-        let service = Server::builder().add_service(TikvServer::new(Door(inlet)));
-        tokio::spawn(service.serve_with_incoming(TcpIncoming::from(listener)));
+        let service = Server::builder().add_service(TikvServer::new(Door(inlet.clone())));
+        let incoming = Security::default().accept(listener);
+        let incoming = divert_lines(incoming, 1_000, move || Some(inlet.clone()));
+        tokio::spawn(service.serve_with_incoming(incoming));
         let client = TikvClient::connect(format!("http://{address}")).await.expect("it listens");
-        World { store, resolver, room, stop, client, _home: home }
+        World { store, resolver, room, stop, client, address, _home: home }
+    }
+
+    /// Sends `bytes` on a new connection, and returns all answers.
+    async fn answers_to(&self, bytes: &[u8]) -> String {
+        let (mut socket, mut answers) = (self.send(bytes).await, String::new());
+        socket.shutdown().await.expect("it is open");
+        socket.read_to_string(&mut answers).await.expect("it is closed in order");
+        answers
+    }
+
+    async fn send(&self, bytes: &[u8]) -> TcpStream {
+        let mut socket = TcpStream::connect(&self.address).await.expect("it listens");
+        socket.write_all(bytes).await.expect("it reads");
+        socket
     }
 
     /// Whether a client may add data to a region that is here and on the other store.
@@ -140,4 +160,49 @@ async fn a_store_that_stops_lets_go_of_all_who_speak_to_it() {
     spoken.expect("a stop is a good end");
     assert_eq!(sent.expect_err("it was not whole").code(), Code::Unavailable);
     store.stop();
+}
+
+/// The bytes of a raft line from the other store's new address, with one batch.
+fn line_with(cluster_id: u64, batch: &BatchRaftMessage) -> Vec<u8> {
+    let mut frame = Vec::new();
+    line::encode(batch, &mut frame);
+    [format!("{PREFACE}\n{cluster_id} 8 127.0.0.1:88\n").into_bytes(), frame].concat()
+}
+
+#[tokio::test]
+async fn a_line_brings_the_address_and_the_disk_of_its_sender_and_ends_with_the_store() {
+    let world = World::new().await;
+    let mut socket = world.send(&line_with(CLUSTER, &batch(DiskRoom::Full))).await;
+    until("the batch has arrived", || !world.has_room()).await;
+    assert_eq!(world.resolver.address(OTHER).await.expect("it has said so"), "127.0.0.1:88");
+    world.stop.send_replace(true);
+    let mut answers = String::new();
+    socket.read_to_string(&mut answers).await.expect("it is closed in order");
+    assert_eq!(answers, "ok\nstopping\n");
+    world.store.stop();
+}
+
+#[tokio::test]
+async fn a_bad_line_is_told_why_and_delivers_nothing() {
+    let world = World::new().await;
+    let (good, mut misdirected, mut large) =
+        (batch(DiskRoom::Full), batch(DiskRoom::Full), batch(DiskRoom::Full));
+    misdirected.msgs[0].to_peer = misdirected.msgs[0].from_peer;
+    large.msgs[0].message = vec![0; 1_000].into();
+    let mut flipped = line_with(CLUSTER, &good);
+    *flipped.iter_mut().nth_back(3).expect("it has bytes") ^= 1;
+    for (bytes, reason) in [
+        (line_with(CLUSTER + 1, &good), "belongs to cluster 7, not 8"),
+        (line_with(CLUSTER, &misdirected), "this is s1"),
+        (line_with(CLUSTER, &large), "the limit is 1000"),
+        (flipped, "checksum"),
+        (b"skerry raft messages v2\n7 8 a:1\n".to_vec(), "begins with"),
+        (vec![b's'; 100_000], "begins with"),
+    ] {
+        let answers = world.answers_to(&bytes).await;
+        let last = answers.lines().last().unwrap_or_default();
+        assert!(last.starts_with("refused: ") && last.contains(reason), "{reason}: {answers}");
+        assert!(world.has_room(), "{reason}");
+    }
+    world.store.stop();
 }

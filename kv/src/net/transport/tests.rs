@@ -1,18 +1,23 @@
 //! Tests how messages to other stores are queued and delivered, and how losses are reported to raft. The tests control
-//! the receivers and, where it matters, time.
+//! the receivers and, where it matters, time. The receivers here know only gRPC, like those of the version before.
 
 use futures_util::FutureExt as _;
 use skerry_proto::metapb::{self, DiskRoom};
 use skerry_proto::raft_serverpb::Done;
+use skerry_proto::tikvpb::BatchRaftMessage;
 use skerry_proto::tikvpb::tikv_server::{Tikv, TikvServer};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
+use tokio::sync::mpsc;
 use tonic::transport::Server;
 use tonic::transport::server::TcpIncoming;
 use tonic::{Response, Status, Streaming};
 
+use super::queue::{BATCH_BYTES_MAX, BATCH_MESSAGES_MAX};
 use super::*;
 use crate::net::SchedulerClient;
 use crate::net::stage::{CLUSTER, StandIn, StoppedTime, empty_store, nobody, port, silence, until};
+
+mod lines;
 
 const OTHER: StoreId = StoreId::new(2);
 
@@ -58,7 +63,7 @@ fn taken(told: &Told) -> Vec<(u64, u64)> {
 #[tokio::test]
 async fn a_full_line_drops_exactly_what_does_not_fit_and_tells_raft_of_each_replica_once() {
     let (transport, told) = transport();
-    transport.send(messages(QUEUE_MESSAGES_MAX - 1, 1, 2, 0));
+    transport.send(messages(queue::MESSAGES_MAX - 1, 1, 2, 0));
     assert_eq!((transport.unsent(), taken(&told)), (0, vec![]), "there is room for one more");
     // Of these five the first fits.
     transport.send([messages(3, 1, 2, 0), messages(2, 4, 2, 0)].concat());
@@ -74,16 +79,16 @@ async fn a_full_line_drops_exactly_what_does_not_fit_and_tells_raft_of_each_repl
 async fn a_line_is_full_by_bytes_too_and_has_room_again_for_what_is_taken_out() {
     let (transport, told) = transport();
     let large = 1 << 20;
-    let fit = QUEUE_BYTES_MAX / large + 1;
+    let fit = queue::BYTES_MAX / large + 1;
     transport.send(messages(fit + 3, 1, 2, large));
     assert_eq!((transport.unsent(), taken(&told)), (3, vec![(1, 20)]), "one goes beyond");
     transport.send(messages(2, 1, 2, 0));
     assert_eq!(transport.unsent(), 5, "nothing fits any more");
 
-    let (connection, mut task) = Connection::to(StoreId::new(2), Arc::clone(&transport.shared));
-    let refused = |count| connection.offer(messages(count, 1, 2, large)).len();
+    let queue = Queue::new(Room::new(OTHER));
+    let refused = |count| queue.offer(messages(count, 1, 2, large)).len();
     assert_eq!(refused(fit + 1), 1);
-    assert_eq!(task.take().await.expect("the line is open").len(), fit);
+    assert_eq!(queue.clear().len(), fit);
     assert_eq!(refused(fit + 1), 1, "what was refused holds no room either");
 }
 
@@ -103,12 +108,10 @@ async fn raft_is_told_of_a_snapshot_that_was_not_sent() {
 #[test]
 fn a_batch_holds_so_many_messages_and_so_many_bytes_but_always_one() {
     let cut = |messages: Vec<RaftMessage>| {
-        let mut waiting = VecDeque::from(messages);
-        let mut lengths = Vec::new();
-        while !waiting.is_empty() {
-            lengths.push(batch_of(&mut waiting).msgs.len());
-        }
-        lengths
+        let queue = Queue::new(Room::new(OTHER));
+        assert_eq!(queue.offer(messages).len(), 0);
+        let lengths = std::iter::repeat_with(|| queue.take_batch().msgs.len());
+        lengths.take_while(|length| *length > 0).collect::<Vec<_>>()
     };
     assert_eq!(cut(messages(2 * BATCH_MESSAGES_MAX + 1, 1, 2, 0)), [1_024, 1_024, 1]);
     assert_eq!(cut(messages(5, 1, 2, BATCH_BYTES_MAX / 2)), [2, 2, 1]);

@@ -46,6 +46,7 @@ use super::disk::{DiskMonitor, Limits};
 use super::{VIEWS_TIMEOUT, shutdown_signal};
 use crate::config::StorageConfig;
 use crate::error::Result;
+use crate::net::inlet::divert_lines;
 
 /// The pause between an empty process's rounds of greetings, and the number of rounds between two warnings.
 const FOUNDING_PAUSE: Duration = Duration::from_millis(50);
@@ -173,7 +174,8 @@ impl Opened {
             member.replica.get().into_iter().for_each(Replica::expect_shutdown);
         };
         let serving = async {
-            let incoming = member.security.accept(listener);
+            let inlet = || member.replica.get().map(|replica| replica.inlet.clone());
+            let incoming = divert_lines(member.security.accept(listener), RAFT_BYTES_MAX, inlet);
             let served = member.gateway.serve(incoming, routes, shutdown).await;
             member.has_served.send_replace(true);
             Ok(served?)

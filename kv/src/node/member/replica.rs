@@ -37,7 +37,7 @@ const SLOW_FOR: Duration = Duration::from_secs(300);
 pub(super) struct Replica {
     pub(super) group: Group,
     pub(super) resolver: Arc<Resolver>,
-    inlet: RaftInlet,
+    pub(super) inlet: RaftInlet,
     transport: Arc<RaftTransport>,
     counters: Arc<Counters>,
     /// How often it has given up leadership because of its disk, and until when it counts as slow.

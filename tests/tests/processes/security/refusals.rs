@@ -1,4 +1,4 @@
-//! Twelve bad peers at six doors: each is refused and counted, while good clients work.
+//! Twelve bad peers at eight doors: each is refused and counted, while good clients work.
 
 use std::process::Command;
 
@@ -11,10 +11,13 @@ use super::*;
 #[derive(Clone, Copy, Debug)]
 struct Door {
     address: SocketAddr,
-    /// A gRPC path, or an HTTP method and path.
+    /// A gRPC path, an HTTP method and path, or [`RAFT_LINE`].
     request: &'static str,
     page: SocketAddr,
 }
+
+/// The greeting of a raft line, for another cluster.
+const RAFT_LINE: &str = "skerry raft messages v1\n1 1 a:1\n";
 
 enum Peer {
     Dialing(Dialer),
@@ -26,6 +29,17 @@ impl Door {
     /// Whether a handler has answered.
     async fn lets_in(&self, peer: &Peer, certs: &Certs) -> bool {
         match peer {
+            Peer::Dialing(dialer) if self.request == RAFT_LINE => {
+                let mut answer = Vec::new();
+                if let Ok(mut line) = dialer.raft(&self.address.to_string()).await {
+                    // A refused handshake fails either call.
+                    let _ = line.write_all(RAFT_LINE.as_bytes()).await.and(line.flush().await);
+                    let _ = line.read_to_end(&mut answer).await;
+                }
+                let answer = String::from_utf8_lossy(&answer);
+                answer.contains("belongs to cluster")
+                    || answer.contains("receives no raft messages")
+            }
             Peer::Dialing(dialer) if self.request.starts_with('/') => {
                 call(dialer, self.address, self.request)
                     .await
@@ -35,7 +49,7 @@ impl Door {
                 ask(dialer, self.address, self.request).await.is_ok_and(|(status, _)| status != 403)
             }
             Peer::WithoutCertificate => {
-                let path = self.request.rsplit(' ').next().expect("a path");
+                let path = self.request.find('/').map_or("/", |start| &self.request[start..]);
                 let mut curl = Command::new("curl");
                 curl.args(["--noproxy", "*", "--cacert"]).arg(certs.folder.ca());
                 curl.arg(format!("https://{}{path}", self.address));
@@ -89,7 +103,7 @@ fn bad_peers(ground: &Ground, certs: &Certs) -> Vec<(&'static str, Peer)> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn twelve_bad_peers_are_refused_and_counted_at_six_doors() {
+async fn twelve_bad_peers_are_refused_and_counted_at_eight_doors() {
     let ground = Ground::new();
     let certs = Certs::create(&ground, "certs");
     let peers = bad_peers(&ground, &certs);
@@ -102,6 +116,8 @@ async fn twelve_bad_peers_are_refused_and_counted_at_six_doors() {
         (store, "/tikvpb.Tikv/UnsafeDestroyRange", status),
         (store, "/tikvpb.Tikv/BatchRaft", status),
         (store, "/tikvpb.Tikv/Snapshot", status),
+        (store, RAFT_LINE, status),
+        (scheduler, RAFT_LINE, scheduler),
         (scheduler, "/pdpb.PD/PutStore", scheduler),
         (scheduler, "POST /pd/api/v1/config", scheduler),
         (status, "GET /status", status),
@@ -128,7 +144,7 @@ async fn twelve_bad_peers_are_refused_and_counted_at_six_doors() {
         load.advance().await;
     }
     println!("{cases} cases were refused, beside {} good rounds", load.finish().await);
-    assert_eq!(cases, 72);
+    assert_eq!(cases, 96);
     for process in processes {
         let ended = process.stop();
         ended.assert_clean();

@@ -1,0 +1,159 @@
+//! The format of a *raft line*: a connection that carries raft messages from one store to another, without gRPC.
+//!
+//! A line uses the store's usual port, and TLS if that is on. The port tells it from HTTP by its first byte, or by the
+//! protocol named in the TLS handshake ([`skerry_security::Protocol`]).
+//!
+//! ```text
+//! sender                                        receiver
+//! skerry raft messages v1\n
+//! CLUSTER-ID STORE-ID HOST:PORT\n               ok\n               or  refused: REASON\n
+//! length | checksum | BatchRaftMessage          ok\n               once a second, while bytes arrive
+//! length | checksum | BatchRaftMessage          stopping\n         or  refused: REASON\n
+//! ```
+//!
+//! Length and checksum (CRC-32C) are those of the batch, and have four bytes each, big-endian. A sender that has heard
+//! nothing for a while sends an empty batch, so either end notices if the other has vanished.
+//!
+//! What it does not do: it has no flow control of its own. The receiver drops what its store has no room for.
+
+use std::time::Duration;
+
+use bytes::{Buf as _, BytesMut};
+use prost::Message as _;
+use skerry_proto::tikvpb::BatchRaftMessage;
+use tokio::io::{AsyncBufRead, AsyncBufReadExt as _, AsyncReadExt as _};
+
+/// The first line of a sender. As long as HTTP/2's preface, so that an earlier version of Skerry rejects it at once.
+pub(super) const PREFACE: &str = "skerry raft messages v1";
+/// The least time between two [`Answer::Ok`].
+pub(super) const ANSWER_INTERVAL: Duration = Duration::from_secs(1);
+/// After this long without an answer a sender sends an empty batch. After twice as long it gives up the line.
+pub(super) const KEEP_ALIVE: Duration = Duration::from_secs(2);
+
+const HEADER_BYTES: usize = 8;
+/// The limit for a line of text.
+const TEXT_BYTES_MAX: u64 = 1 << 10;
+/// The receiver's buffer grows in steps of this size at least.
+const READ_BYTES: usize = 64 << 10;
+
+/// What a receiver says.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum Answer {
+    Ok,
+    Stopping,
+    Refused(String),
+}
+
+impl Answer {
+    pub(super) fn text(&self) -> String {
+        match self {
+            Answer::Ok => "ok\n".to_string(),
+            Answer::Stopping => "stopping\n".to_string(),
+            Answer::Refused(reason) => format!("refused: {reason}\n"),
+        }
+    }
+
+    /// Returns `None` if the connection ends or has anything else.
+    pub(super) async fn read(from: &mut (impl AsyncBufRead + Unpin)) -> Option<Answer> {
+        match read_text(from).await?.as_str() {
+            "ok" => Some(Answer::Ok),
+            "stopping" => Some(Answer::Stopping),
+            text => text.strip_prefix("refused: ").map(|it| Answer::Refused(it.to_string())),
+        }
+    }
+}
+
+/// Reads a line of text, and returns it without its end.
+pub(super) async fn read_text(from: &mut (impl AsyncBufRead + Unpin)) -> Option<String> {
+    let mut text = String::new();
+    from.take(TEXT_BYTES_MAX).read_line(&mut text).await.ok()?;
+    (text.pop() == Some('\n')).then_some(text)
+}
+
+/// Replaces the contents of `frame` with a batch and its header.
+pub(super) fn encode(batch: &BatchRaftMessage, frame: &mut Vec<u8>) {
+    let length = u32::try_from(batch.encoded_len()).expect("an entry is far smaller than 4 GiB");
+    frame.clear();
+    frame.reserve(HEADER_BYTES + length as usize);
+    frame.extend(length.to_be_bytes());
+    frame.extend([0; 4]);
+    batch.encode_raw(frame);
+    let checksum = crc32c::crc32c(&frame[HEADER_BYTES..]);
+    frame[4..HEADER_BYTES].copy_from_slice(&checksum.to_be_bytes());
+}
+
+/// Takes the first batch out of `received`. If it is not complete yet, returns `None` and makes room for more.
+pub(super) fn decode(
+    received: &mut BytesMut,
+    bytes_max: usize,
+) -> Result<Option<BatchRaftMessage>, String> {
+    let mut header = received.get(..HEADER_BYTES).unwrap_or(&[0; HEADER_BYTES]);
+    let (length, checksum) = (header.get_u32() as usize, header.get_u32());
+    if length > bytes_max {
+        return Err(format!("a batch has {length} bytes, and the limit is {bytes_max}"));
+    }
+    let missing = (HEADER_BYTES + length).saturating_sub(received.len());
+    if missing > 0 {
+        if received.capacity() - received.len() < missing.min(READ_BYTES) {
+            // Memory is taken for bytes that arrive, not for a length that is merely claimed.
+            received.reserve(missing.min(8 * received.len()).max(READ_BYTES));
+        }
+        return Ok(None);
+    }
+    received.advance(HEADER_BYTES);
+    let bytes = received.split_to(length).freeze();
+    if crc32c::crc32c(&bytes) != checksum {
+        return Err("a batch does not match its checksum".to_string());
+    }
+    BatchRaftMessage::decode(bytes).map(Some).map_err(|error| error.to_string())
+}
+
+#[cfg(test)]
+mod tests {
+    use skerry_proto::raft_serverpb::RaftMessage;
+
+    use super::*;
+
+    fn batch(bytes: usize) -> BatchRaftMessage {
+        let message = RaftMessage { message: vec![7; bytes].into(), ..Default::default() };
+        BatchRaftMessage { msgs: vec![message], ..Default::default() }
+    }
+
+    fn frame(batch: &BatchRaftMessage) -> Vec<u8> {
+        let mut frame = Vec::new();
+        encode(batch, &mut frame);
+        frame
+    }
+
+    #[test]
+    fn batches_are_found_wherever_the_bytes_are_cut() {
+        let sent = [batch(3), BatchRaftMessage::default(), batch(300)];
+        let bytes: Vec<u8> = sent.iter().flat_map(frame).collect();
+        for step in 1..=bytes.len() {
+            let (mut received, mut found) = (BytesMut::new(), Vec::new());
+            for part in bytes.chunks(step) {
+                received.extend_from_slice(part);
+                found.extend(std::iter::from_fn(|| decode(&mut received, 1_000).unwrap()));
+            }
+            assert_eq!(found, sent, "in steps of {step}");
+        }
+    }
+
+    #[test]
+    fn no_flipped_bit_yields_a_batch() {
+        let whole = frame(&batch(20));
+        for bit in 0..8 * whole.len() {
+            let mut received = BytesMut::from(&whole[..]);
+            received[bit / 8] ^= 1 << (bit % 8);
+            assert!(!matches!(decode(&mut received, 1_000), Ok(Some(_))), "bit {bit}");
+        }
+    }
+
+    #[test]
+    fn a_claimed_length_takes_no_memory_and_one_over_the_limit_is_refused() {
+        let mut received = BytesMut::from(&[4, 0, 0, 0, 0, 0, 0, 0][..]);
+        assert_eq!(decode(&mut received, 64 << 20), Ok(None));
+        assert!(received.capacity() <= 2 * READ_BYTES);
+        assert!(decode(&mut received, 63 << 20).is_err());
+    }
+}
