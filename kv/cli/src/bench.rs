@@ -92,7 +92,7 @@ struct LoadArguments {
     target: System,
     /// The schedulers of a running cluster, separated by commas; default: SKERRY_SCHEDULER_ADDR, unless other flags ask
     /// to start servers. With neither, servers are started
-    #[arg(long, value_name = "HOST:PORT,...", conflicts_with_all = ["separate", "stores", "scratch"])]
+    #[arg(long, value_name = "HOST:PORT,...", conflicts_with_all = ["separate", "stores", "scratch", "program"])]
     scheduler_addr: Option<String>,
     /// Configuration file for the servers that are started
     #[arg(long, value_name = "FILE", conflicts_with = "scheduler_addr")]
@@ -115,6 +115,9 @@ struct LoadArguments {
     /// Where servers that are started keep their data
     #[arg(long, value_name = "DIR")]
     scratch: Option<PathBuf>,
+    /// Start the servers from another build of skerry, to compare it with this one
+    #[arg(long, value_name = "FILE")]
+    program: Option<PathBuf>,
     /// How requests are sent
     #[arg(long, value_enum, default_value = "unary")]
     api: Api,
@@ -228,7 +231,7 @@ impl LoadArguments {
     /// Takes the scheduler addresses from the environment, unless the flags name a cluster or ask to start one.
     fn in_environment(mut self) -> LoadArguments {
         let is_own = self.separate || self.stores.is_some() || self.tls;
-        let has_place = self.scratch.is_some() || self.config.is_some();
+        let has_place = self.scratch.is_some() || self.config.is_some() || self.program.is_some();
         let is_given = self.scheduler_addr.is_some() || self.target != System::Skerry;
         if is_given || is_own || has_place {
             return self;
@@ -247,6 +250,7 @@ impl LoadArguments {
             stores: if self.target == System::Redis { 1 } else { self.stores() },
             is_separate: self.separate,
             has_tls: self.tls,
+            program: self.program.clone(),
             settings,
             scratch: self.scratch.clone().unwrap_or_else(std::env::temp_dir),
         })
@@ -520,7 +524,7 @@ async fn prepared(arguments: &LoadArguments, addresses: &[String]) -> Result<Arc
         let reason = "transactions are measured on clusters of API version 1";
         return Err(Error(reason.to_string()));
     }
-    if arguments.workloads.contains(&Workload::TxnTwoRegions) {
+    if arguments.workloads.iter().any(|it| it.spans_regions()) {
         let cluster = target.own()?;
         let keys: Vec<_> =
             (0..PLACES).map(|it| key_at(f64::from(it) / f64::from(PLACES))).collect();

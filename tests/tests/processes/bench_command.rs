@@ -276,7 +276,7 @@ fn servers_of_its_own_are_measured_too() {
 
 #[test]
 fn transactions_of_one_region_and_of_two_commit() {
-    let ended = bench(&["txn-one-region", "txn-two-regions"])
+    let ended = bench(&["txn-one-region", "txn-two-regions", "four-puts"])
         .with("--regions", "3")
         .with("--operations", "100")
         .run_to_end();

@@ -207,7 +207,8 @@ impl Etcd {
 fn channel(member: &str) -> Result<Channel> {
     let endpoint = Endpoint::from_shared(format!("http://{member}"))
         .map_err(|error| Error(format!("{member} is not a valid address: {error}")))?;
-    Ok(endpoint.tcp_nodelay(true).connect_lazy())
+    // The same sockets as for Skerry, which gather their writes.
+    Ok(skerry_security::Dialer::default().lazy(&endpoint))
 }
 
 async fn call<Q, A>(

@@ -243,6 +243,14 @@ impl Run {
                 let pairs = self.pairs(&key, other, rng);
                 self.target.own()?.write(pairs).await
             }
+            Operation::FourPuts => {
+                let other = self.in_another_region(&key, rng)?;
+                let mut put = |key| self.target.put(client, key, self.value(rng));
+                // Prewrites go side by side, commits one after the other.
+                tokio::try_join!(put(&key), put(&other))?;
+                put(&key).await?;
+                put(&other).await
+            }
             Operation::Transfer => self.open_bank()?.transfer(self.target.own()?, rng).await,
             Operation::Audit => self.open_bank()?.audit(self.target.own()?).await,
         }

@@ -81,6 +81,9 @@ pub(super) struct Arguments {
     /// Where the servers keep their data
     #[arg(long, value_name = "DIR")]
     scratch: Option<PathBuf>,
+    /// Start the servers from another build of skerry, to compare it with this one
+    #[arg(long, value_name = "FILE")]
+    program: Option<PathBuf>,
     /// Print JSON instead of a table
     #[arg(long)]
     json: bool,
@@ -214,6 +217,7 @@ pub(super) async fn run(arguments: Arguments) -> Result<()> {
     let stores = arguments.stores.unwrap_or(arguments.name.stores());
     let spec = ServerSpec {
         has_tls: arguments.tls,
+        program: arguments.program.clone(),
         system: arguments.target,
         stores,
         is_separate: true,

@@ -49,6 +49,8 @@ pub(super) struct ServerSpec {
     /// One process per server, as in production; otherwise a playground.
     pub(super) is_separate: bool,
     pub(super) has_tls: bool,
+    /// The build of Skerry to start, if not this one.
+    pub(super) program: Option<PathBuf>,
     /// Skerry's configuration, as TOML.
     pub(super) settings: String,
     /// Where the scratch directory is made.
@@ -184,7 +186,14 @@ impl Servers {
         let scheduler = self.address(commands::SCHEDULER)?;
         let number = self.stores().len() as u16 + 1;
         let ports = free_ports(2, |port| self.holds(port))?;
-        let call = commands::store(number, &scheduler, ports, ports + 1, self.directory.path())?;
+        let call = commands::store(
+            &self.spec,
+            number,
+            &scheduler,
+            ports,
+            ports + 1,
+            self.directory.path(),
+        )?;
         let child = spawned(&call, self.directory.path())?;
         let name = call.name.clone();
         self.servers.push(Server { call, child: Some(child) });

@@ -34,6 +34,8 @@ pub(super) enum Workload {
     TxnOneRegion,
     /// Transactions that write two keys of two regions, in two phases
     TxnTwoRegions,
+    /// Four raw puts in the order of such a transaction: the least that it could cost
+    FourPuts,
     /// Transactions that move money between accounts; 1% check that the total is unchanged
     Bank,
 }
@@ -49,6 +51,8 @@ pub(super) enum Operation {
     WriteTogether,
     /// A transaction that writes the key and one in another region.
     WriteApart,
+    /// The raw puts that stand for its prewrites and commits.
+    FourPuts,
     /// Money moves between two accounts.
     Transfer,
     /// All accounts are summed.
@@ -68,8 +72,14 @@ impl Workload {
         self != Workload::Put && !self.is_transactional()
     }
 
+    /// Whether it runs transactions, or imitates them.
     pub(super) fn is_transactional(self) -> bool {
-        matches!(self, Workload::TxnOneRegion | Workload::TxnTwoRegions | Workload::Bank)
+        self.spans_regions() || matches!(self, Workload::TxnOneRegion | Workload::Bank)
+    }
+
+    /// Whether each operation needs keys of two regions.
+    pub(super) fn spans_regions(self) -> bool {
+        matches!(self, Workload::TxnTwoRegions | Workload::FourPuts)
     }
 
     /// Whether the target must keep keys ordered.
@@ -87,13 +97,14 @@ impl Workload {
         match self {
             Workload::Put => 1,
             Workload::TxnOneRegion | Workload::TxnTwoRegions => 2,
+            Workload::FourPuts => 4,
             _ => 0,
         }
     }
 
     fn mix(self, reads: u64) -> Mix {
         use Operation::{Audit, Get, Insert, Put, ReadModifyWrite, Scan, Transfer};
-        use Operation::{WriteApart, WriteTogether};
+        use Operation::{FourPuts, WriteApart, WriteTogether};
         match self {
             Workload::Put => [(100, Put), (0, Put)],
             Workload::Get | Workload::YcsbC => [(100, Get), (0, Get)],
@@ -106,6 +117,7 @@ impl Workload {
             Workload::YcsbF => [(50, Get), (50, ReadModifyWrite)],
             Workload::TxnOneRegion => [(100, WriteTogether), (0, WriteTogether)],
             Workload::TxnTwoRegions => [(100, WriteApart), (0, WriteApart)],
+            Workload::FourPuts => [(100, FourPuts), (0, FourPuts)],
             Workload::Bank => [(99, Transfer), (1, Audit)],
         }
     }

@@ -48,8 +48,8 @@ fn words<const COUNT: usize>(words: [&str; COUNT]) -> Vec<OsString> {
     words.map(OsString::from).to_vec()
 }
 
-fn this_program() -> Result<OsString> {
-    let path = std::env::current_exe();
+fn skerry(spec: &ServerSpec) -> Result<OsString> {
+    let path = spec.program.clone().map_or_else(std::env::current_exe, Ok);
     let path = path.map_err(|error| Error(format!("cannot locate this executable: {error}")));
     Ok(path?.into_os_string())
 }
@@ -70,7 +70,7 @@ fn playground(spec: &ServerSpec, directory: &Path) -> Result<ServerCommand> {
     words.extend(["--stores".into(), stores.to_string().into()]);
     Ok(ServerCommand {
         name: "playground".to_string(),
-        program: this_program()?,
+        program: skerry(spec)?,
         words: with_paths(words, directory, "data"),
         address: scheduler,
         ready_line: Some(READY_LINE),
@@ -84,7 +84,7 @@ fn separate(spec: &ServerSpec, directory: &Path) -> Result<Vec<ServerCommand>> {
     let words = words(["scheduler", "--addr", &scheduler]);
     let mut calls = vec![ServerCommand {
         name: SCHEDULER.to_string(),
-        program: this_program()?,
+        program: skerry(spec)?,
         words: with_paths(words, directory, SCHEDULER),
         address: scheduler.clone(),
         ready_line: Some(READY_LINE),
@@ -92,13 +92,14 @@ fn separate(spec: &ServerSpec, directory: &Path) -> Result<Vec<ServerCommand>> {
     }];
     for number in 1..=spec.stores {
         let port = first + number;
-        calls.push(store(number, &scheduler, port, port + spec.stores, directory)?);
+        calls.push(store(spec, number, &scheduler, port, port + spec.stores, directory)?);
     }
     Ok(calls)
 }
 
 /// Returns the command for a Skerry store.
 pub(super) fn store(
+    spec: &ServerSpec,
     number: u16,
     scheduler: &str,
     port: u16,
@@ -112,7 +113,7 @@ pub(super) fn store(
     Ok(ServerCommand {
         words: with_paths(words, directory, &name),
         name,
-        program: this_program()?,
+        program: skerry(spec)?,
         address,
         ready_line: Some(READY_LINE),
         statuses: vec![status],
