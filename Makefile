@@ -1,7 +1,7 @@
 # Every verb of the project. `make help` lists them; CI runs `make verify`.
 #
 # All verbs build with the same profile and features, so that nothing is compiled twice
-# (docs/decisions/building.md). Nothing here may pass --release or --features to cargo.
+# (docs/decisions/building.md). Nothing here may pass --release or --features to cargo; packaging/dist does.
 
 SHELL := /bin/bash
 .DEFAULT_GOAL := help
@@ -91,8 +91,10 @@ bench: programs ## Run the benchmarks beside their references and print a table
 bench-smoke: setup ## Run every benchmark of a hot part once, unmeasured: seconds
 	@cargo bench --locked --workspace --profile dev $(JOBS) --bench parts -- --test
 
-bench-compare: programs ## Skerry beside etcd and Redis, with what an event costs: under 20 minutes on a quiet machine
-	@$(TARGET)/debug/bench-compare run $(ARGS)
+bench-compare: programs ## A release build beside etcd and Redis, with what an event costs: half an hour on a quiet machine
+	@benches/etcd.sh "$(TARGET)/etcd"
+	@program=$$(packaging/dist --program) && PATH="$(abspath $(TARGET))/etcd:$$PATH" \
+	  $(TARGET)/debug/bench-compare run --program "$$program" $(ARGS)
 
 bench-page: programs ## Make the tables and pictures of docs/benchmarks.md of the newest results
 	@$(TARGET)/debug/bench-compare page

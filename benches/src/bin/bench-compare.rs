@@ -28,6 +28,12 @@ enum Command {
 
 #[derive(Debug, Args)]
 struct Run {
+    /// The build of skerry to measure; default: the one beside this program
+    #[arg(long, value_name = "FILE")]
+    program: Option<PathBuf>,
+    /// An earlier build of skerry, to measure beside it
+    #[arg(long, value_name = "FILE")]
+    before: Option<PathBuf>,
     /// How often every job is run
     #[arg(long, default_value_t = 5, value_name = "COUNT")]
     rounds: usize,
@@ -73,7 +79,7 @@ fn root() -> Result<PathBuf> {
 
 fn measure(arguments: Run) -> Result<()> {
     let program = std::env::current_exe().map_err(|error| error.to_string())?;
-    let skerry = program.with_file_name("skerry");
+    let skerry = arguments.program.unwrap_or_else(|| program.with_file_name("skerry"));
     let day = machine::describe(&skerry)?.day;
     let root = root()?;
     let usual = root.join("docs/results").join(format!("compare-{day}.json"));
@@ -83,6 +89,7 @@ fn measure(arguments: Run) -> Result<()> {
     }
     let options = Options {
         skerry,
+        before: arguments.before,
         scratch: arguments.scratch.unwrap_or_else(std::env::temp_dir),
         results: arguments.results.unwrap_or(usual),
         rounds: arguments.rounds,

@@ -40,6 +40,13 @@ pub fn describe(skerry: &Path) -> Result<Machine> {
     let skerry_version = skerry_version.ok_or_else(|| {
         format!("{} cannot be run: `cargo build --workspace` makes it", skerry.display())
     })?;
+    // Cargo names the folder after the profile. A development build checks for overflows and is not optimised whole.
+    let profile = skerry.parent().and_then(Path::file_name).and_then(|name| name.to_str());
+    let skerry_version = match profile {
+        Some("release") => format!("{skerry_version}, a release build"),
+        Some("debug") => format!("{skerry_version}, a development build"),
+        _ => skerry_version,
+    };
     let absent = || "not installed".to_string();
     let programs = [
         ("skerry", Some(skerry_version)),

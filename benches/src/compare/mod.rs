@@ -12,6 +12,7 @@
 //! servers. Only that job is lost: the round still takes its final references, and the results so far are kept. If this
 //! process is killed, the subprocess dies with it (`skerry guarded`).
 
+use std::ffi::OsStr;
 use std::fs::File;
 use std::io::{Read as _, Seek as _};
 use std::path::{Path, PathBuf};
@@ -46,6 +47,8 @@ const STOP_TIME_MAX: Duration = Duration::from_secs(20);
 pub struct Options {
     /// The binary `skerry`.
     pub skerry: PathBuf,
+    /// An earlier build, to measure beside it.
+    pub before: Option<PathBuf>,
     /// Where servers and references keep their data.
     pub scratch: PathBuf,
     /// Where results go.
@@ -108,7 +111,7 @@ pub fn run(options: &Options) -> Result<Results> {
 
 /// Runs the rounds, sweeps and scenarios, up to the first error.
 fn steps(options: &Options, results: &mut Results) -> Result<()> {
-    let mut absent = Vec::new();
+    let mut absent = Vec::from_iter(options.before.is_none().then(|| plan::BEFORE.to_string()));
     for number in 1..=options.rounds {
         say(&format!("round {number} of {}", options.rounds));
         round(options, results, &mut absent)?;
@@ -254,7 +257,13 @@ fn run_bench(options: &Options, job: &Job, words: &[&str]) -> Result<Value> {
         .arg(&options.skerry)
         .arg("bench")
         .args(words)
-        .args(["--target", job.system, "--json", "--scratch"])
+        .args(match &options.before {
+            Some(program) if job.system == plan::BEFORE => {
+                ["--program".as_ref(), program.as_os_str()]
+            }
+            _ => ["--target", job.system].map(OsStr::new),
+        })
+        .args(["--json", "--scratch"])
         .arg(&options.scratch)
         .stdin(Stdio::null())
         .stdout(stdout.try_clone().map_err(failed)?)

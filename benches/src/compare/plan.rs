@@ -18,6 +18,9 @@ const fn job(name: &'static str, system: &'static str, words: &'static [&'static
     Job { name, system, words }
 }
 
+/// The system that stands for another build of Skerry (`--before`). It gets the client of the build under test.
+pub const BEFORE: &str = "before";
+
 /// The load of etcd's own benchmark (`etcdctl check perf`): P1, P24.
 pub const LARGE: &str = "puts of 1 KiB, 500 clients";
 /// P1 over batch streams, the default of TiKV's client libraries. etcd has no equivalent, so it is measured only with
@@ -35,7 +38,7 @@ pub const BATCH: &str = "puts in batches, 256 in flight";
 pub const UNREPLICATED: &str = "puts of one replica, 256 in flight";
 /// P7.
 pub const BATCH_READS: &str = "gets in batches, 256 in flight";
-/// P10, P11.
+/// P10.
 pub const TRANSACTIONS: &str = "transactions, 64 clients";
 
 /// P12.
@@ -45,35 +48,24 @@ pub const BATCH_1000: &str = "puts in batches, 1000 regions";
 /// P12.
 pub const BATCH_10000: &str = "puts in batches, 10000 regions";
 
+/// P11.
+pub const TWO_KEYS: &str = "puts of two keys of one region, 64 clients";
+
+const LARGE_PUTS: &[&str] =
+    &["put", "--separate", "--clients=500", "--key-size=256", "--value-size=1024"];
+const LARGE_STREAMED: &[&str] =
+    &["put", "--separate", "--api=batch", "--clients=500", "--key-size=256", "--value-size=1024"];
+const OVER_1000: &[&str] = &["put", "--separate", "--api=batch", "--clients=256", "--regions=1000"];
+
 /// The jobs of each round, in order. The two sides of a comparison run back to back.
 pub fn jobs() -> &'static [Job] {
     const JOBS: &[Job] = &[
-        job(
-            LARGE,
-            "skerry",
-            &["put", "--separate", "--clients", "500", "--key-size", "256", "--value-size", "1024"],
-        ),
-        job(
-            LARGE,
-            "etcd",
-            &["put", "--clients", "500", "--key-size", "256", "--value-size", "1024"],
-        ),
-        job(
-            LARGE_STREAMS,
-            "skerry",
-            &[
-                "put",
-                "--separate",
-                "--api",
-                "batch",
-                "--clients",
-                "500",
-                "--key-size",
-                "256",
-                "--value-size",
-                "1024",
-            ],
-        ),
+        job(LARGE, BEFORE, LARGE_PUTS),
+        job(LARGE, "skerry", LARGE_PUTS),
+        job(LARGE, "etcd", &["put", "--clients=500", "--key-size=256", "--value-size=1024"]),
+        job(LARGE_STREAMS, "skerry", LARGE_STREAMED),
+        job(LARGE_STREAMS, BEFORE, LARGE_STREAMED),
+        job(ALONE, BEFORE, &["put", "get", "--separate", "--clients", "1", "--keys", "10000"]),
         job(ALONE, "skerry", &["put", "get", "--separate", "--clients", "1", "--keys", "10000"]),
         job(ALONE, "etcd", &["put", "get", "--clients", "1", "--keys", "10000"]),
         job(ALONE, "redis", &["put", "get", "--clients", "1", "--keys", "10000"]),
@@ -91,18 +83,17 @@ pub fn jobs() -> &'static [Job] {
         job(
             TRANSACTIONS,
             "skerry",
-            &["put", "txn-one-region", "txn-two-regions", "--separate", "--regions", "4"],
+            &["txn-two-regions", "four-puts", "--separate", "--regions", "4"],
         ),
+        job(TWO_KEYS, "skerry", &["put", "--separate", "--batch-size", "2"]),
+        job(TWO_KEYS, "skerry", &["txn-one-region", "--separate"]),
         job(
             BATCH_64,
             "skerry",
             &["put", "--separate", "--api", "batch", "--clients", "256", "--regions", "64"],
         ),
-        job(
-            BATCH_1000,
-            "skerry",
-            &["put", "--separate", "--api", "batch", "--clients", "256", "--regions", "1000"],
-        ),
+        job(BATCH_1000, "skerry", OVER_1000),
+        job(BATCH_1000, BEFORE, OVER_1000),
         job(
             BATCH_10000,
             "skerry",

@@ -5,7 +5,7 @@
 //! A figure that misses its floor, or its goal if it has no floor, is repeated below the table, for rates and
 //! latencies with the CPU time per operation. No figure is omitted.
 
-use self::list::{BACK, FILLED, GOALS};
+use self::list::{BACK, GOALS};
 use super::{rounded, spread};
 use crate::compare::plan;
 use crate::compare::references::References;
@@ -27,6 +27,10 @@ enum Good {
 /// How a figure is computed. A peer is etcd or Redis.
 #[derive(Clone, Copy)]
 enum Source {
+    /// A peer's processor time for an operation of the named job, relative to our servers' for a job's workload.
+    Cheaper(&'static str, &'static str, (&'static str, &'static str)),
+    /// Our servers' processor time for a job's put, relative to the build before.
+    CostOfBefore(&'static str),
     /// The rate of a job's workload, relative to a peer's.
     Peer(&'static str, &'static str, &'static str),
     /// The same, but the peer's rate comes from another job, because the peer has no equivalent of this one.
@@ -43,18 +47,14 @@ enum Source {
     RocksScanned(&'static str),
     /// A job's median put latency, relative to one disk sync.
     Sync(&'static str),
-    /// The rate of a transactional workload, relative to puts in the same job.
-    OwnPuts(&'static str),
-    /// A job's put rate, relative to puts into one region.
-    OneRegion(&'static str),
+    /// The rate of a job's transactions, relative to that of the raw workload that writes as much.
+    OwnPuts(&'static str, &'static str, &'static str),
     /// One replica's raft log bytes per byte of keys and values.
     RaftLog(&'static str),
     /// The failover time with this many regions, relative to etcd's.
     Failover(u64),
     /// A scenario's figure: (scenario, region count, prefix of the figure's label).
     Event(&'static str, u64, &'static str),
-    /// The rate of filling two stores, relative to the disk's write rate.
-    FillOfDisk,
     /// KiB per idle replica, from the difference between ten thousand regions and one.
     IdleReplica,
 }
@@ -191,9 +191,10 @@ fn price(results: &Results, from: Source) -> Option<String> {
     let (job, workload) = match from {
         Source::Peer(job, workload, _)
         | Source::PeerTime(job, workload, _)
-        | Source::PeerElsewhere(job, workload, _) => (job, workload),
-        Source::OwnPuts(workload) => (plan::TRANSACTIONS, workload),
-        Source::RocksPuts(job) | Source::Sync(job) | Source::OneRegion(job) => (job, "put"),
+        | Source::PeerElsewhere(job, workload, _)
+        | Source::Cheaper(job, workload, _)
+        | Source::OwnPuts(job, workload, _) => (job, workload),
+        Source::RocksPuts(job) | Source::Sync(job) | Source::CostOfBefore(job) => (job, "put"),
         Source::RocksGets(job) => (job, "get"),
         Source::RocksScanned(job) => (job, "scan"),
         _ => return None,
@@ -229,7 +230,14 @@ fn at_half_peak(results: &Results, peer: &str) -> Option<f64> {
 fn figure(results: &Results, from: Source) -> Option<Spread> {
     let ours = |job, workload| found(results, job, "skerry", workload);
     let rate = |sample: &Sample| sample.per_second;
+    let cost = |sample: &Sample| sample.servers_cpu_us_per_operation;
     match from {
+        Source::Cheaper(job, workload, (their_job, peer)) => {
+            ratio(found(results, their_job, peer, workload), ours(job, workload), cost)
+        }
+        Source::CostOfBefore(job) => {
+            ratio(ours(job, "put"), found(results, job, plan::BEFORE, "put"), cost)
+        }
         Source::Peer(job, workload, peer) => {
             ratio(ours(job, workload), found(results, job, peer, workload), rate)
         }
@@ -253,11 +261,7 @@ fn figure(results: &Results, from: Source) -> Option<Spread> {
         Source::Sync(job) => {
             share(results, ours(job, "put"), |sample, it| sample.p50_ms * 1e3 / it.fdatasync_us)
         }
-        Source::OwnPuts(workload) => {
-            let job = plan::TRANSACTIONS;
-            ratio(ours(job, workload), ours(job, "put"), rate)
-        }
-        Source::OneRegion(job) => ratio(ours(job, "put"), ours(plan::BATCH, "put"), rate),
+        Source::OwnPuts(job, workload, raw) => ratio(ours(job, workload), ours(job, raw), rate),
         Source::RaftLog(job) => {
             ours(job, "put")?.spread(|sample| Some(sample.raft_log_bytes_per_user_byte? / REPLICAS))
         }
@@ -267,10 +271,6 @@ fn figure(results: &Results, from: Source) -> Option<Spread> {
         }
         Source::Event(name, regions, what) => {
             event(results, name, "skerry", regions, what).map(single)
-        }
-        Source::FillOfDisk => {
-            let of = |what| event(results, "fill-unlimited", "skerry", 1, what);
-            Some(single(of(FILLED)? / of("the same bytes written")?))
         }
         Source::IdleReplica => {
             let memory = |regions| event(results, "idle", "skerry", regions, "memory");
@@ -356,7 +356,7 @@ mod tests {
     #[test]
     fn a_figure_is_judged_by_what_it_has() {
         let verdict = |bounds, found| {
-            let goal = much("P0", "", "", bounds, Source::FillOfDisk);
+            let goal = much("P0", "", "", bounds, Source::IdleReplica);
             goal.verdict(Some(single(found)))
         };
         let both = [1.0, 2.0, 3.0].map(|found| verdict(Bounds::Both(2.0, 3.0), found));

@@ -17,6 +17,11 @@ pub const PAGE: &str = "docs/benchmarks.md";
 /// The directory of results and charts.
 const RESULTS: &str = "docs/results";
 
+/// The share of all cores from which a rate counts as limited by processor time.
+const BUSY_FROM: f64 = 0.75;
+/// The share of that time from which the client counts as the limit.
+const CLIENT_FROM: f64 = 1.0 / 3.0;
+
 /// The placeholder used until a run is recorded.
 const NOTHING: &str = "No run is recorded yet: `make bench-compare` makes one.\n";
 
@@ -151,12 +156,13 @@ fn figures(results: &Results) -> String {
         "job",
         "system",
         "workload",
+        "servers us",
+        "client us",
         "a second",
+        "limited by",
         "p50 ms",
         "p99 ms",
         "failed",
-        "servers us",
-        "client us",
         "disk B/B",
         "memory MiB",
     ];
@@ -170,17 +176,32 @@ fn figures(results: &Results) -> String {
             found.job.clone(),
             found.system.clone(),
             found.workload.clone(),
+            of(|sample| Some(sample.servers_cpu_us_per_operation)),
+            median(|sample| Some(sample.client_cpu_us_per_operation)),
             of(|sample| Some(sample.per_second)),
+            limit(found, results.machine.cores).unwrap_or("-").to_string(),
             of(|sample| Some(sample.p50_ms)),
             of(|sample| Some(sample.p99_ms)),
             failed.to_string(),
-            median(|sample| Some(sample.servers_cpu_us_per_operation)),
-            median(|sample| Some(sample.client_cpu_us_per_operation)),
             median(|sample| sample.disk_bytes_per_user_byte),
             median(|sample| Some((sample.servers.resident_bytes >> 20) as f64)),
         ]
     };
     table(&heading, results.measurements.iter().map(row).collect())
+}
+
+/// Says what limits a rate. The client shares the cores with the servers, so its cost lowers their rate.
+fn limit(found: &Measurement, cores: usize) -> Option<&'static str> {
+    let busy = |us: fn(&Sample) -> f64| {
+        Some(found.spread(|sample| Some(us(sample) * sample.per_second / 1e6))?.median)
+    };
+    let client = busy(|sample| sample.client_cpu_us_per_operation)?;
+    let all = client + busy(|sample| sample.servers_cpu_us_per_operation)?;
+    Some(match () {
+        () if all < BUSY_FROM * cores as f64 => "waiting",
+        () if client >= CLIENT_FROM * all => "**client**",
+        () => "servers",
+    })
 }
 
 fn events(results: &Results) -> String {
@@ -235,13 +256,23 @@ mod tests {
     use crate::compare::references::References;
     use crate::compare::results::{Round, Scenario, Sweep};
 
-    /// Made-up results in which Skerry is four times as fast as etcd.
+    /// Puts at this processor time of the servers, which keep one core busy.
+    fn puts(servers_cpu_us_per_operation: f64) -> Sample {
+        let per_second = 1e6 / servers_cpu_us_per_operation;
+        Sample {
+            workload: "put".into(),
+            per_second,
+            servers_cpu_us_per_operation,
+            ..Sample::default()
+        }
+    }
+
+    /// Made-up results in which etcd takes five times as much processor time as Skerry.
     fn invented() -> Results {
         let mut results =
-            Results::begin(Machine { day: "2000-01-01".into(), ..Machine::default() });
-        for (system, rate) in [("skerry", 4_000.0), ("etcd", 1_000.0)] {
-            let sample = Sample { workload: "put".into(), per_second: rate, ..Sample::default() };
-            results.add(plan::LARGE, system, sample, true);
+            Results::begin(Machine { day: "2000-01-01".into(), cores: 1, ..Machine::default() });
+        for (system, us) in [("skerry", 200.0), ("etcd", 1_000.0)] {
+            results.add(plan::LARGE, system, puts(us), true);
         }
         results
     }
@@ -279,14 +310,22 @@ mod tests {
     fn figures_stand_in_a_table() {
         let text = figures(&invented());
         assert_eq!(text.lines().count(), 4, "{text}");
-        assert!(text.contains("| etcd | put | 1000 |"), "{text}");
+        assert!(text.contains("| etcd | put | 1000 | 0 | 1000 | servers |"), "{text}");
+        let mut results = invented();
+        results.measurements[0].samples[0].sample.client_cpu_us_per_operation = 150.0;
+        results.measurements[1].samples[0].sample.per_second = 500.0;
+        let text = figures(&results);
+        assert!(
+            text.contains("| 5000 | **client** |") && text.contains("| 500 | waiting |"),
+            "{text}"
+        );
     }
 
     #[test]
     fn a_goal_is_a_ratio_of_one_run() {
         let text = goals::table(&invented());
         let line = text.lines().find(|line| line.starts_with("| P1 |")).expect("it is there");
-        assert!(line.contains("| 4.00 |"), "{line}");
+        assert!(line.contains("| 5.00 |"), "{line}");
         assert!(line.ends_with("| floor |"), "{line}");
         let line = text.lines().find(|line| line.starts_with("| P6 |")).expect("it is there");
         assert!(line.contains("not measured"), "{line}");
@@ -301,15 +340,15 @@ mod tests {
         );
         let mut results = invented();
         let ours = &mut results.measurements[0].samples[0].sample;
-        (ours.per_second, ours.servers_cpu_us_per_operation) = (2_000.0, 60.0);
+        (ours.per_second, ours.servers_cpu_us_per_operation) = (2_000.0, 500.0);
         ours.client_cpu_us_per_operation = 40.0;
         results.machine.cores = 2;
         let missed = goals::misses(&results);
         assert_eq!(missed.lines().count(), 1, "{missed}");
-        assert!(missed.starts_with("* **P1, puts, 256 B keys"), "{missed}");
-        assert!(missed.contains("2.00 x etcd, floor 4.00."), "{missed}");
-        assert!(missed.contains("servers 60.0 us"), "{missed}");
-        assert!(missed.contains("0.200 of 2 cores"), "{missed}");
+        assert!(missed.starts_with("* **P1, servers' time for a put"), "{missed}");
+        assert!(missed.contains("2.00 x less than etcd, floor 5.00."), "{missed}");
+        assert!(missed.contains("servers 500 us"), "{missed}");
+        assert!(missed.contains("1.08 of 2 cores"), "{missed}");
     }
 
     #[test]
@@ -335,15 +374,16 @@ mod tests {
     }
 
     #[test]
-    fn puts_through_streams_stand_beside_those_by_calls_and_the_same_peer() {
+    fn puts_stand_beside_the_same_peer_and_beside_the_build_before() {
         let mut results = invented();
-        let sample = Sample { workload: "put".into(), per_second: 9_000.0, ..Sample::default() };
-        results.add(plan::LARGE_STREAMS, "skerry", sample, true);
+        results.add(plan::LARGE_STREAMS, "skerry", puts(100.0), true);
+        results.add(plan::LARGE, plan::BEFORE, puts(250.0), true);
         let table = goals::table(&results);
-        let both: Vec<&str> = table.lines().filter(|line| line.starts_with("| P1 |")).collect();
-        assert_eq!(both.len(), 2, "{table}");
-        assert!(both[0].ends_with("| 4.00 | floor |"), "by calls: {both:?}");
-        assert!(both[1].ends_with("| 9.00 | goal |"), "through streams: {both:?}");
+        let rows: Vec<&str> = table.lines().filter(|line| line.starts_with("| P1 |")).collect();
+        let ends =
+            ["| 5.00 | floor |", "| 10.0 | goal |", "| 0.800 | **below** |", "| not measured |  |"];
+        assert_eq!(rows.len(), ends.len(), "{table}");
+        assert!(rows.iter().zip(ends).all(|(row, end)| row.ends_with(end)), "{table}");
     }
 
     #[test]

@@ -1,6 +1,7 @@
 //! `make bench-compare` with one small job: complete and partial results are kept, and nothing is left running.
 
-use std::fs::File;
+use std::fs::{File, Permissions};
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
@@ -119,6 +120,34 @@ fn a_whole_run_is_kept_and_told() {
     assert!(ended.stdout.contains(row), "{ended:#?}");
     assert!(!ground.path("compare-test.json.partial").exists(), "it is whole");
     assert_eq!(left_running(&ground), [""; 0]);
+}
+
+#[test]
+fn an_earlier_build_is_measured_beside_this_one_if_it_is_named() {
+    let ground = Ground::new();
+    // It notes that it was started, and then is this build.
+    let (skerry, note) = (built("skerry"), ground.path("started"));
+    let script =
+        format!("#!/bin/sh\necho $1 >>'{}'\nexec '{}' \"$@\"\n", note.display(), skerry.display());
+    let before = ground.file("before", &script);
+    std::fs::set_permissions(&before, Permissions::from_mode(0o755)).expect("it is ours");
+    let run = Run::call(&ground, |command| {
+        command.args([
+            "--force",
+            "--rounds",
+            "1",
+            "--seconds",
+            "1",
+            "--only",
+            "streams of batches",
+        ]);
+        command.arg("--results").arg(ground.path("compare-test.json")).arg("--before").arg(&before);
+    });
+    let ended = run.end();
+    let found = read(&ground.path("compare-test.json"));
+    assert_eq!(measured(&found), [("skerry", "put"), ("before", "put")], "{ended:#?}");
+    let started = std::fs::read_to_string(note).expect("it was started");
+    assert_eq!(started.lines().count(), 4, "a scheduler and three stores: {started}");
 }
 
 #[test]

@@ -12,23 +12,39 @@ const FAILED: &str = "failed operations";
 /// The label of the failover time.
 pub(super) const BACK: &str = "until every region takes writes, median";
 const BACK_MOST: &str = "until every region takes writes, most";
-pub(super) const FILLED: &str = "into two empty stores";
+const FILLED: &str = "into two empty stores";
 const ROCKS: &str = "x RocksDB synced by 64 threads";
+const LESS: &str = "x less than etcd";
+const OF_BEFORE: &str = "x the build before";
 
 pub(super) const GOALS: &[Goal] = &[
     much(
         "P1",
-        "puts, 256 B keys, 1 KiB values, 500 clients",
-        "x etcd",
-        Both(4.0, 8.0),
-        Source::Peer(plan::LARGE, "put", "etcd"),
+        "servers' time for a put of 1 KiB, 500 clients",
+        LESS,
+        Both(5.0, 6.0),
+        Source::Cheaper(plan::LARGE, "put", (plan::LARGE, "etcd")),
     ),
     much(
         "P1",
         "the same through streams of batches",
-        "x etcd",
-        Both(4.0, 8.0),
-        Source::PeerElsewhere(plan::LARGE_STREAMS, "put", (plan::LARGE, "etcd")),
+        LESS,
+        Both(8.0, 10.0),
+        Source::Cheaper(plan::LARGE_STREAMS, "put", (plan::LARGE, "etcd")),
+    ),
+    little(
+        "P1",
+        "servers' time for such a put",
+        OF_BEFORE,
+        Both(0.74, 0.53),
+        Source::CostOfBefore(plan::LARGE),
+    ),
+    little(
+        "P1",
+        "the same through streams of batches",
+        OF_BEFORE,
+        Both(0.72, 0.52),
+        Source::CostOfBefore(plan::LARGE_STREAMS),
     ),
     much(
         "P2",
@@ -56,7 +72,7 @@ pub(super) const GOALS: &[Goal] = &[
         "P4",
         "one client, p50 of a put, beside a sync",
         "x fdatasync",
-        Both(5.0, 3.0),
+        Both(4.6, 3.5),
         Source::Sync(plan::ALONE),
     ),
     little(
@@ -68,10 +84,10 @@ pub(super) const GOALS: &[Goal] = &[
     ),
     much(
         "P6",
-        "linearizable gets, 64 clients",
-        "x etcd",
-        Both(2.5, 4.0),
-        Source::Peer(plan::READS, "get", "etcd"),
+        "servers' time for a linearizable get, 64 clients",
+        LESS,
+        Both(3.0, 4.0),
+        Source::Cheaper(plan::READS, "get", (plan::READS, "etcd")),
     ),
     much(
         "P7",
@@ -104,43 +120,29 @@ pub(super) const GOALS: &[Goal] = &[
     much(
         "P10",
         "transactions of two regions",
-        "x own puts",
-        Both(0.35, 0.5),
-        Source::OwnPuts("txn-two-regions"),
+        "x four raw puts in their order",
+        Both(0.7, 0.8),
+        Source::OwnPuts(plan::TRANSACTIONS, "txn-two-regions", "four-puts"),
     ),
     much(
         "P11",
         "transactions of one region",
-        "x own puts",
+        "x a raw put of two keys",
         Both(0.7, 0.85),
-        Source::OwnPuts("txn-one-region"),
+        Source::OwnPuts(plan::TWO_KEYS, "txn-one-region", "put"),
     ),
-    much(
+    little(
         "P12",
-        "puts over 64 regions",
-        "x one region",
-        Floor(1.0),
-        Source::OneRegion(plan::BATCH_64),
-    ),
-    much(
-        "P12",
-        "puts over 1,000 regions",
-        "x one region",
-        Both(0.75, 0.9),
-        Source::OneRegion(plan::BATCH_1000),
-    ),
-    much(
-        "P12",
-        "puts over 10,000 regions",
-        "x one region",
-        Floor(0.5),
-        Source::OneRegion(plan::BATCH_10000),
+        "servers' time for a put over 1,000 regions",
+        OF_BEFORE,
+        Both(0.7, 0.52),
+        Source::CostOfBefore(plan::BATCH_1000),
     ),
     little(
         "P13",
         "10,000 idle regions of three replicas",
         "% of a core",
-        Both(2.0, 0.5),
+        Both(1.8, 1.0),
         Source::Event("idle", 10_000, "processor"),
     ),
     little("P15", "memory of an idle replica", "KiB", Both(20.0, 8.0), Source::IdleReplica),
@@ -205,9 +207,9 @@ pub(super) const GOALS: &[Goal] = &[
     much(
         "P21",
         "snapshots into two empty stores",
-        "x writing and syncing once",
-        Both(0.4, 0.7),
-        Source::FillOfDisk,
+        "MiB/s",
+        Both(400.0, 600.0),
+        Source::Event("fill-unlimited", 1, FILLED),
     ),
     much(
         "P22",
