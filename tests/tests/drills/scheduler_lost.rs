@@ -33,6 +33,8 @@ async fn a_scheduler_whose_data_is_lost_is_put_together_again_from_what_the_stor
     assert_eq!(again, known, "the stores would refuse another cluster");
     assert!(timestamp(cluster.scheduler()) > before);
     cluster.until_whole(3).await;
+    let status = skerry_tests::process::ctl(cluster.scheduler(), "upgrade status").stdout;
+    assert!(status.contains("uses data format 1"), "it cannot know more: {status}");
     client.stop().await;
     ledger.write(&cluster, 10..40, 100).await;
     ledger.assert_kept(&cluster).await;

@@ -7,11 +7,12 @@ use std::fs;
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 
+use skerry_kv::net::scrub::OUTVOTED;
 use skerry_proto::kvrpcpb::UnsafeDestroyRangeRequest;
 use skerry_raftstore::config::RocksConfig;
 use skerry_raftstore::engine::rocks::RocksEngine;
 use skerry_raftstore::engine::{ColumnFamily, Durability, Engine as _, KeyRange, WriteBatch};
-use skerry_tests::chaos::{Cluster, Ledger, Placement, cut};
+use skerry_tests::chaos::{Cluster, Ledger, Placement, cut, get};
 use skerry_tests::client;
 use skerry_tests::damage::largest;
 use skerry_tests::process::ctl;
@@ -111,7 +112,10 @@ async fn the_background_check_finds_a_broken_table_and_only_its_replicas_are_rep
     let replaced = story.peers().iter().filter(|peer| !before.contains(peer)).count();
     assert!((1..=2).contains(&replaced), "{replaced} of 9");
     let health = ctl(story.cluster.scheduler(), "health").stdout;
-    assert!(health.contains(&*table.file_name().expect("a file").to_string_lossy()), "{health}");
+    let name = table.file_name().expect("a file").to_string_lossy();
+    assert!(health.contains(&*name), "{health}");
+    let (_, shown) = client::http(story.cluster.scheduler(), "GET", "/page/overview");
+    assert!(shown.contains(&*name), "{shown}");
     story.cluster.stop();
 }
 
@@ -148,6 +152,49 @@ async fn a_replica_that_differs_from_both_others_is_replaced() {
     story.until_said("gave up damaged replicas");
     story.until_whole().await;
     assert!(story.cluster.said(VICTIM).contains("differs from that of the other replicas"));
+    story.cluster.stop();
+}
+
+/// No checksum would show this damage again.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_outvoted_replica_that_cannot_be_given_up_does_not_run_again() {
+    let mut cluster = Cluster::start_configured(1, CONFIGURATION).await;
+    let (region, note) =
+        (Placement::of(cluster.scheduler()).regions[0].id, cluster.directory(0).join("DAMAGED"));
+    cluster.stop_store(0);
+    fs::write(&note, format!("{OUTVOTED}{region} is damaged")).expect("a note");
+    for _ in 0..2 {
+        cluster.try_revive(0).expect("it is refused").assert_failed(&["has no other replica"]);
+        assert!(note.exists());
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_healing_that_was_killed_goes_on_and_the_new_store_has_the_labels_of_the_old() {
+    let mut story = Story::begin().await;
+    let (scheduler, directory) = (story.cluster.scheduler(), story.cluster.directory(VICTIM));
+    let id = story.cluster.store_id(VICTIM).await.expect("it has joined");
+    ctl(scheduler, &format!("store label {id} rack=r7")).assert_clean();
+
+    println!("killed after the damaged table was dropped: nothing is left to do");
+    story.cluster.kill(VICTIM);
+    let note = format!("{}/data/999999.sst is damaged", directory.display());
+    fs::write(directory.join("DAMAGED"), note).expect("a note");
+    story.cluster.revive(VICTIM);
+    assert!(!directory.join("DAMAGED").exists());
+    assert_eq!(story.cluster.store_id(VICTIM).await, Some(id));
+
+    println!("killed while it deleted everything");
+    story.cluster.kill(VICTIM);
+    fs::write(directory.join("DAMAGED"), "the raft log is damaged").expect("a note");
+    fs::remove_file(directory.join("data/CURRENT")).expect("it is there");
+    fs::remove_dir_all(directory.join("raft")).expect("it is there");
+    story.cluster.revive(VICTIM);
+    story.until_whole().await;
+    let new = story.cluster.store_id(VICTIM).await.expect("it has joined");
+    assert_ne!(new, id);
+    let labels = get(scheduler, &format!("/store/{new}"))["store"]["labels"].to_string();
+    assert!(labels.contains("r7"), "{labels}");
     story.cluster.stop();
 }
 
@@ -196,7 +243,21 @@ async fn a_missing_volume_and_a_destroyed_range_are_not_taken_for_damage() {
     story.cluster.stop_store(VICTIM);
     fs::rename(&data, &aside).expect("a rename");
     story.cluster.try_revive(VICTIM).expect("it is refused").assert_refused(&["is missing"]);
+    let note = story.cluster.directory(VICTIM).join("DAMAGED");
+    fs::write(&note, "a table is damaged").expect("a note");
+    story
+        .cluster
+        .try_revive(VICTIM)
+        .expect("a note changes nothing")
+        .assert_refused(&["is missing"]);
+    fs::remove_file(note).expect("it is kept");
     fs::rename(&aside, &data).expect("a rename");
+
+    println!("an id in an owner file becomes that of another store");
+    let owner = data.join("skerry-owner");
+    let mut line = fs::read(&owner).expect("it is there");
+    line["store ".len()] ^= 1;
+    fs::write(&owner, line).expect("it can be written");
     story.cluster.revive(VICTIM);
     story.until_whole().await;
 

@@ -31,6 +31,16 @@ fn a_keyspace_is_made_found_configured_and_switched_off() {
     for prefix in ["72000001", "72000002", "78000001", "78000002"] {
         assert!(regions.contains(&format!("\"start_key\": \"{prefix}")), "{prefix}: {regions}");
     }
+    // No merge removes such a boundary.
+    let listed: Value = serde_json::from_str(&regions).expect("JSON");
+    let id_where = |bound: &str| {
+        let is_it = |it: &&Value| it[bound].as_str().is_some_and(|key| key.starts_with("72000002"));
+        listed["regions"].as_array().and_then(|all| all.iter().find(is_it)).expect("a region")["id"]
+            .clone()
+    };
+    let merge =
+        format!("operator add merge-region {} {}", id_where("end_key"), id_where("start_key"));
+    skerry_tests::process::ctl(address, &merge).assert_failed(&["boundary"]);
     assert_eq!(keyspaces(address, "GET", "/tenant", &nothing), (200, made.clone()));
     assert_eq!(keyspaces(address, "GET", "/id/1", &nothing), (200, made));
     let (_, page) = keyspaces(address, "GET", "?limit=1", &nothing);

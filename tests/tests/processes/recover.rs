@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use skerry_tests::chaos::{Cluster, Ledger, Placement, WriteLoad, Writers, cut};
-use skerry_tests::process::ctl;
-use skerry_tests::wait::until_async;
+use skerry_tests::process::{Ended, ctl};
+use skerry_tests::wait::{until, until_async};
 
 const CONFIGURATION: &str = "[scheduler]\nstore-disconnected-ms = 6000\n";
 const LOAD: WriteLoad =
@@ -48,4 +48,32 @@ async fn the_last_store_of_three_carries_on_and_the_lost_ones_are_refused() {
     until_async("a new store has everything", async || ledger.read_through(&cluster, 4).await)
         .await;
     cluster.stop();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn keys_without_any_replica_stay_unavailable_until_they_are_wanted_empty() {
+    let mut cluster =
+        Cluster::start_configured(1, &format!("{CONFIGURATION}max-replicas = 1\n")).await;
+    let scheduler = cluster.scheduler();
+    let lost = cluster.store_id(0).await.expect("it has joined");
+    ctl(scheduler, "raw put old 1").assert_clean();
+    ctl(scheduler, "scheduler remove balance-region").assert_clean();
+    cluster.add_store();
+    cluster.kill(0);
+    let recover = format!("recover --lost {lost} --yes");
+    let is_early = |ended: &Ended| ended.stderr.contains("counts as lost after");
+    let ended = until("the store counts as lost", || {
+        Some(ctl(scheduler, &recover)).filter(|it| !is_early(it))
+    });
+    assert!(ended.stderr.contains("have no replica and stay unavailable"), "{ended:#?}");
+
+    println!("the lost store turns up damaged, and must not delete the last copy");
+    let directory = cluster.directory(0);
+    std::fs::write(directory.join("DAMAGED"), "the raft log is damaged").expect("a note");
+    cluster.try_revive(0).expect("it is refused").assert_failed(&["was removed while regions"]);
+    assert!(directory.join("data/CURRENT").exists());
+
+    ctl(scheduler, &format!("{recover} --empty")).assert_clean();
+    ctl(scheduler, "raw put new 2").assert_clean();
+    assert_eq!(ctl(scheduler, "raw scan").stdout, "new\t2");
 }

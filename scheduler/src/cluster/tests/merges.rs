@@ -38,8 +38,11 @@ impl World {
     pub(super) fn release(&mut self, store: u64, region: Option<u64>) -> Outcome {
         let (address, store) = (new_store(store, None, None).address, StoreId::new(store));
         let replica = |id| {
-            let region = self.regions[&RegionId::new(id)].report.region.as_ref();
-            vec![DamagedReplica::of(region.expect("it has one"), store)]
+            let known =
+                self.regions.get(&RegionId::new(id)).and_then(|it| it.report.region.clone());
+            // Any other id stands for the child of a split that has not been reported yet.
+            let child = || parse_region(&format!("r{id} c9v9 [,) p9@{store}"));
+            vec![DamagedReplica::of(&known.unwrap_or_else(child), store)]
         };
         let (cluster_id, what) = (self.cluster.id.get(), "a table".to_string());
         let request = Request { cluster_id, address, what, replicas: region.map(replica) };
