@@ -91,7 +91,7 @@ bench: programs ## Run the benchmarks beside their references and print a table
 bench-smoke: setup ## Run every benchmark of a hot part once, unmeasured: seconds
 	@cargo bench --locked --workspace --profile dev $(JOBS) --bench parts -- --test
 
-bench-compare: programs ## A release build beside etcd and Redis, with what an event costs: half an hour on a quiet machine
+bench-compare: programs ## A release build beside etcd and Redis, with what an event costs; needs a quiet machine
 	@benches/etcd.sh "$(TARGET)/etcd"
 	@program=$$(packaging/dist --program) && PATH="$(abspath $(TARGET))/etcd:$$PATH" \
 	  $(TARGET)/debug/bench-compare run --program "$$program" $(ARGS)
