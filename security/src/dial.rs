@@ -11,7 +11,7 @@ use std::time::Duration;
 use hyper_util::rt::TokioIo;
 use rustls::pki_types::{ServerName, UnixTime};
 use slog::{Discard, Logger, o};
-use tokio::net::{TcpStream, lookup_host};
+use tokio::net::{TcpStream, ToSocketAddrs, lookup_host};
 use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
@@ -137,7 +137,7 @@ impl Dialer {
 }
 
 /// Tries the addresses of a host in turn, and returns the last error if none accepts.
-async fn connect(address: &str) -> io::Result<TcpStream> {
+pub(crate) async fn connect(address: impl ToSocketAddrs) -> io::Result<TcpStream> {
     let mut addresses = lookup_host(address).await?.peekable();
     let mut connected = Err(io::Error::other("the host has no address"));
     while connected.is_err()

@@ -3,7 +3,7 @@
 use std::io;
 use std::pin::Pin;
 
-use futures_util::{Stream, StreamExt};
+use futures_util::{FutureExt, Stream, StreamExt};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpListener;
 
@@ -252,4 +252,27 @@ async fn a_peer_that_does_not_speak_or_does_not_read_is_cut_off() {
         assert_eq!(server.read_u8().await.unwrap_err().kind(), io::ErrorKind::TimedOut);
     }
     assert_eq!(["slow-reader", "silent"].map(|it| reading(&port.security, it)), [2, 2]);
+}
+
+#[tokio::test]
+async fn only_http2_connections_hold_their_writes_back() {
+    for (protocol, is_held) in
+        [(Protocol::Http2, true), (Protocol::Raft, false), (Protocol::Http1, false)]
+    {
+        let (near, mut far) = tokio::io::duplex(64);
+        let mut connection = Connection::new(Box::new(near), protocol, None, None);
+        connection.write_all(b"x").await.unwrap();
+        assert_eq!(far.read_u8().now_or_never().is_none(), is_held, "{protocol:?}");
+    }
+}
+
+#[tokio::test]
+async fn a_host_is_reached_at_its_second_address() {
+    let open = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    // Bound, so that no other test takes the port, but not listening.
+    let closed = tokio::net::TcpSocket::new_v4().unwrap();
+    closed.bind("127.0.0.1:0".parse().unwrap()).unwrap();
+    let addresses = [closed.local_addr().unwrap(), open.local_addr().unwrap()];
+    assert_eq!(dial::connect(&addresses[..]).await.unwrap().peer_addr().unwrap(), addresses[1]);
+    assert!(dial::connect(&addresses[..1]).await.is_err());
 }
