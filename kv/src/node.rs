@@ -307,8 +307,8 @@ impl Node {
         let Listeners { store, status, security } = listeners;
         let pages = status::serve(status, pages, shutdown_signal(&self.stopping));
         self.servers = vec![
-            spawn_server(async move {
-                server::serve(store, &security, services, &server, metrics, stop).await
+            tokio::spawn(async move {
+                server::serve(store, &security, services, &server, metrics, stop).await;
             }),
             spawn_server(pages),
         ];

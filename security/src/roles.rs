@@ -122,7 +122,8 @@ fn ranges(limit: &LimitedClient) -> Vec<(Vec<u8>, Vec<u8>)> {
     KeyspaceId::try_from(id).into_iter().flat_map(both).collect()
 }
 
-/// The other end of an accepted connection. Every request has it among its extensions. Cheap to clone.
+/// The other end of an accepted connection. A request that passes the guard has it among its extensions.
+/// Cheap to clone.
 #[derive(Clone)]
 pub struct Peer(pub(crate) Arc<PeerFacts>);
 

@@ -57,7 +57,7 @@ const BATCH_COMMANDS: &str = "/tikvpb.Tikv/BatchCommands";
 const BYTES_PER_PERMIT: usize = 1 << 10;
 
 /// Length of the header of a gRPC message.
-const HEADER_BYTES: usize = 5;
+pub(super) const HEADER_BYTES: usize = 5;
 
 /// Wraps every service of a server in an [`AdmissionService`].
 #[derive(Clone)]

@@ -1,10 +1,12 @@
 //! A store's servers: the gRPC service with its limits, and the status pages.
 //!
 //! 1. [`listen`] binds a port before any data is touched, so a port conflict only costs an error message.
-//! 2. [`serve`] runs the gRPC service. A request passes through [`Security::guard`] (roles), [`observe`] (metrics),
-//!    [`admission`] (memory budget) and [`kv_service`] (handlers). `by_sender` gives other stores a larger message
-//!    limit than clients. [`Probe`] reports liveness and shutdown, and [`deadlocks`] receives the lock waits of all
-//!    stores. [`repair`] compares and rebuilds replicas. Raft lines on the same port go to [`crate::net::inlet`].
+//! 2. [`serve`] runs the gRPC service on the port's `connections`. A request passes through [`Security::guard`]
+//!    (roles), [`observe`] (metrics), [`admission`] (memory budget) and [`kv_service`] (handlers). Small requests for
+//!    the most frequent methods take a shorter way to the same handlers (`hot_calls`). `by_sender` gives other stores a
+//!    larger message limit than clients. [`Probe`] reports liveness and shutdown, and [`deadlocks`] receives the lock
+//!    waits of all stores. [`repair`] compares and rebuilds replicas. Raft lines on the same port go to
+//!    [`crate::net::inlet`].
 //! 3. [`status`] serves `/metrics`, `/status` and `/config` over HTTP on its own port.
 //!
 //! **Invariant.** Bad input can only harm its sender: invalid HTTP/2 closes its connection, an undecodable message
@@ -12,7 +14,6 @@
 
 use std::future::Future;
 use std::sync::Arc;
-use std::time::Duration;
 
 use skerry_proto::deadlock::deadlock_server::DeadlockServer;
 use skerry_proto::health::health_server::HealthServer;
@@ -22,7 +23,9 @@ use skerry_scheduler::server::health::Probe;
 use skerry_security::Security;
 use tokio::net::TcpListener;
 use tonic::codec::CompressionEncoding;
-use tonic::transport::Server;
+use tonic::service::Routes;
+use tower::ServiceBuilder;
+use tower::util::BoxCloneSyncService;
 
 use crate::config::{AnswerCompression, ServerConfig};
 use crate::error::{Error, Result};
@@ -31,7 +34,9 @@ use crate::net::inlet::divert_lines;
 
 pub mod admission;
 mod by_sender;
+mod connections;
 pub mod deadlocks;
+mod hot_calls;
 pub mod kv_service;
 pub mod observe;
 pub mod repair;
@@ -39,7 +44,9 @@ pub mod status;
 
 use admission::AdmissionLayer;
 use by_sender::BySender;
+use connections::Handlers;
 use deadlocks::DeadlockService;
+use hot_calls::HotCalls;
 use kv_service::KvService;
 use observe::ObserveLayer;
 use repair::RepairService;
@@ -93,7 +100,7 @@ pub async fn serve(
     config: &ServerConfig,
     metrics: Arc<Metrics>,
     stop: impl Future<Output = ()> + Send,
-) -> Result<()> {
+) {
     let Services { store: service, deadlocks, repair } = services;
     let request_size_max = config.request_size_max.length();
     let mut clients = TikvServer::new(service.clone())
@@ -107,36 +114,18 @@ pub async fn serve(
     let between_stores = request_size_max.max(REPLICATION_BYTES_MIN) + REPLICATION_BYTES_MORE;
     let inlet = service.inlet().ok().cloned();
     let incoming = divert_lines(security.accept(listener), between_stores, move || inlet.clone());
+    let hot_calls = HotCalls::new(service.clone(), Arc::clone(&metrics), config);
     let stores = TikvServer::new(service).max_decoding_message_size(between_stores);
-    let service = BySender { clients, stores };
-    let (stopping, mut stopped) = tokio::sync::watch::channel(false);
-    let probe = Probe::new(&["tikvpb.Tikv"], stopped.clone());
-    let server = Server::builder()
+    let (stopping, stopped) = tokio::sync::watch::channel(false);
+    let routes = Routes::new(BySender { clients, stores })
+        .add_service(HealthServer::new(Probe::new(&["tikvpb.Tikv"], stopped)))
+        .add_service(DeadlockServer::new(deadlocks).max_decoding_message_size(WAIT_BYTES_MAX))
+        .add_service(RepairServer::new(repair));
+    let router = ServiceBuilder::new()
         .layer(security.guard())
         .layer(ObserveLayer::new(metrics))
         .layer(AdmissionLayer::new(config.requests_in_flight_size_max.length()))
-        .max_concurrent_streams(config.streams_per_connection_max)
-        .http2_keepalive_interval(Some(seconds(config.keepalive_interval_s)))
-        .http2_keepalive_timeout(Some(seconds(config.keepalive_timeout_s)))
-        .add_service(service)
-        .add_service(HealthServer::new(probe))
-        .add_service(DeadlockServer::new(deadlocks).max_decoding_message_size(WAIT_BYTES_MAX))
-        .add_service(RepairServer::new(repair))
-        .serve_with_incoming_shutdown(incoming, async move {
-            stop.await;
-            stopping.send_replace(true);
-        });
-    let overdue = async {
-        // An error means the server has exited, and this future is no longer needed.
-        let _ = stopped.wait_for(|stopping| *stopping).await;
-        tokio::time::sleep(Duration::from_millis(u64::from(config.stop_timeout_ms))).await;
-    };
-    tokio::select! {
-        served = server => served.map_err(|error| Error::Startup(format!("cannot serve: {error}"))),
-        () = overdue => Ok(()),
-    }
-}
-
-fn seconds(count: u32) -> Duration {
-    Duration::from_secs(u64::from(count))
+        .service(routes.prepare());
+    let handlers = Handlers { hot_calls, router: BoxCloneSyncService::new(router) };
+    connections::serve(incoming, handlers, config, stop, stopping).await;
 }

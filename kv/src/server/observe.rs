@@ -67,10 +67,7 @@ where
         let answer = self.inner.call(request);
         Box::pin(async move {
             let response = answer.await?;
-            let code = response.headers().get("grpc-status").map_or("0", |value| {
-                // Numbers only; anything else would be a bug of the server.
-                value.to_str().unwrap_or("2")
-            });
+            let code = code_of(&response);
             let method = uri.path().rsplit('/').next().unwrap_or_default();
             let method = if code == UNIMPLEMENTED { "other" } else { method };
             let duration = SystemClock.monotonic().saturating_sub(begun);
@@ -78,4 +75,10 @@ where
             Ok(response)
         })
     }
+}
+
+/// Returns the gRPC status code of a response, as text.
+pub(super) fn code_of<B>(response: &Response<B>) -> &str {
+    // Numbers only; anything else would be a bug of the server.
+    response.headers().get("grpc-status").map_or("0", |value| value.to_str().unwrap_or("2"))
 }

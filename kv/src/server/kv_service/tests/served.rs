@@ -28,7 +28,7 @@ struct Served {
     address: String,
     client: TikvClient<Channel>,
     stop: watch::Sender<bool>,
-    serving: JoinHandle<crate::Result<()>>,
+    serving: JoinHandle<()>,
 }
 
 async fn serve(service: KvService, config: ServerConfig) -> Served {
@@ -42,10 +42,8 @@ async fn serve(service: KvService, config: ServerConfig) -> Served {
         let repair = RepairService::new(Default::default(), store.handle());
         let services = Services { store: service, deadlocks, repair };
         let (security, metrics) = (Default::default(), Metrics::new(None));
-        let served =
-            crate::server::serve(listener, &security, services, &config, metrics, stopped).await;
+        crate::server::serve(listener, &security, services, &config, metrics, stopped).await;
         store.stop();
-        served
     });
     let client = TikvClient::connect(format!("http://{address}")).await.expect("it serves");
     Served { address, client, stop, serving }
@@ -95,7 +93,7 @@ async fn a_server_that_stops_answers_what_is_under_way() {
     until("it is written", || world.writer.flush()).await;
     let reply = reply.await.expect("no panic").expect("it was under way");
     assert_eq!(reply.into_inner(), RawPutResponse::default());
-    serving.await.expect("no panic").expect("a good end");
+    serving.await.expect("no panic");
 }
 
 #[tokio::test]
@@ -146,4 +144,24 @@ async fn what_a_client_has_compressed_is_understood() {
     let mut client = served.client.send_compressed(CompressionEncoding::Gzip);
     let reply = client.raw_get(get("k")).await.expect("it is read").into_inner();
     assert!(reply.not_found && reply.region_error.is_none());
+}
+
+/// A compressed request goes through the router, and a plain one takes the short way.
+#[tokio::test]
+async fn a_hot_call_is_answered_alike_on_both_ways() {
+    let world = World::new();
+    let service = world.service_in(|store| store.cluster_id = CLUSTER);
+    let served = serve(service, ServerConfig::default()).await;
+    let compressing = served.client.clone().send_compressed(CompressionEncoding::Gzip);
+    let mut answers = Vec::new();
+    for mut client in [served.client.clone(), compressing] {
+        let found = client.raw_get(get("k")).await.expect("it is read").into_inner();
+        let nowhere = client.raw_get(RawGetRequest::default()).await.expect("a region error");
+        let mut foreign = get("k");
+        foreign.get_mut().context.get_or_insert_default().cluster_id = CLUSTER + 1;
+        let status = client.raw_get(foreign).await.expect_err("it is for another cluster");
+        answers.push((found, nowhere.into_inner(), status.code(), status.message().to_string()));
+    }
+    assert!(answers[0].0.not_found && answers[0].1.region_error.is_some());
+    assert_eq!(answers[0], answers[1]);
 }

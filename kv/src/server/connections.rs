@@ -1,0 +1,125 @@
+//! Serves HTTP/2 on the connections of a store's port.
+//!
+//! 1. Each connection has a task, and so has each call on it: the calls of a single connection can use all cores.
+//! 2. A call is offered to [`HotCalls`] first, and otherwise goes through the layers and tonic's router.
+//! 3. At shutdown the port closes, and each connection ends once its calls are answered.
+//!
+//! tonic's own server is not used, because it clones and boxes all its layers for every call (`docs/benchmarks.md`).
+//!
+//! What it does not do: it tracks no deadlines. Handlers do, and a client resets the stream of a call that it gives up.
+
+use std::convert::Infallible;
+use std::io;
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::http::{Request, Response};
+use futures_util::{Stream, StreamExt as _};
+use hyper::body::Incoming;
+use hyper::server::conn::http2::Builder;
+use hyper::service::service_fn;
+use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use skerry_security::{Connection, Peer};
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+use tonic::body::Body;
+use tonic::transport::server::Connected as _;
+use tower::ServiceExt as _;
+use tower::util::BoxCloneSyncService;
+
+use super::hot_calls::HotCalls;
+use crate::config::ServerConfig;
+
+/// The two ways to serve a call.
+pub(super) struct Handlers {
+    pub(super) hot_calls: HotCalls,
+    /// All services, behind their layers.
+    pub(super) router: BoxCloneSyncService<Request<Body>, Response<Body>, Infallible>,
+}
+
+/// Serves connections until `stop` resolves. Then sets `stopping`, and waits for pending calls within the timeout.
+pub(super) async fn serve(
+    incoming: impl Stream<Item = io::Result<Connection>>,
+    handlers: Handlers,
+    config: &ServerConfig,
+    stop: impl Future<Output = ()>,
+    stopping: watch::Sender<bool>,
+) {
+    let (http2, handlers) = (http2(config), Arc::new(handlers));
+    let (mut incoming, mut connections) = (Box::pin(incoming.take_until(stop)), JoinSet::new());
+    loop {
+        tokio::select! {
+            Some(_ended) = connections.join_next() => {}
+            accepted = incoming.next() => match accepted {
+                Some(Ok(connection)) => {
+                    let (http2, handlers) = (http2.clone(), Arc::clone(&handlers));
+                    connections.spawn(serve_one(connection, http2, handlers, stopping.subscribe()));
+                }
+                // One failed connection does not close the port.
+                Some(Err(_)) => {}
+                None => break,
+            },
+        }
+    }
+    drop(incoming);
+    stopping.send_replace(true);
+    let drained = async { while connections.join_next().await.is_some() {} };
+    // After the timeout, dropping the tasks closes their connections.
+    let _ =
+        tokio::time::timeout(Duration::from_millis(config.stop_timeout_ms.into()), drained).await;
+}
+
+fn http2(config: &ServerConfig) -> Builder<TokioExecutor> {
+    let seconds = |count: u32| Duration::from_secs(count.into());
+    let mut builder = Builder::new(TokioExecutor::new());
+    builder
+        .timer(TokioTimer::new())
+        .max_concurrent_streams(config.streams_per_connection_max)
+        .keep_alive_interval(seconds(config.keepalive_interval_s))
+        .keep_alive_timeout(seconds(config.keepalive_timeout_s))
+        // The count never falls, so a limit would in the end break every long-lived connection.
+        .max_local_error_reset_streams(None)
+        // No gRPC client reads it.
+        .auto_date_header(false);
+    builder
+}
+
+/// Serves one connection. Its errors are the client's, and only end the connection.
+async fn serve_one(
+    connection: Connection,
+    http2: Builder<TokioExecutor>,
+    handlers: Arc<Handlers>,
+    mut stopping: watch::Receiver<bool>,
+) {
+    let caller = Arc::new((handlers, connection.connect_info()));
+    let service = service_fn(move |request| {
+        let caller = Arc::clone(&caller);
+        async move { caller.0.call(&caller.1, request).await }
+    });
+    let mut serving = pin!(http2.serve_connection(TokioIo::new(connection), service));
+    tokio::select! {
+        biased;
+        _ = &mut serving => return,
+        _ = stopping.changed() => {}
+    }
+    serving.as_mut().graceful_shutdown();
+    let _ = serving.await;
+}
+
+impl Handlers {
+    async fn call(
+        &self,
+        peer: &Peer,
+        request: Request<Incoming>,
+    ) -> Result<Response<Body>, Infallible> {
+        match self.hot_calls.serve(peer, request).await {
+            Ok(response) => Ok(response),
+            Err(mut request) => {
+                request.extensions_mut().insert(peer.clone());
+                // Boxed, so that the task of a hot call needs no room for it.
+                Box::pin(self.router.clone().oneshot(*request)).await
+            }
+        }
+    }
+}
