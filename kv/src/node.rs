@@ -318,6 +318,7 @@ impl Node {
     /// after backups.
     fn start_tasks(&mut self, config: &Config, link: &Link, txn: &Arc<TxnStore>) {
         let StoreIdentity { cluster_id, store_id, api_version } = self.identity;
+        self.replicas.reporter.hand_over_locks_of(txn);
         let scheduler = self.scheduler();
         let stores = Arc::new(Grpc::new(Arc::clone(&scheduler), Transport::CALLS));
         let client = match link {
@@ -431,7 +432,8 @@ impl Node {
     pub async fn stop(mut self) -> Result<()> {
         self.announce_shutdown().await;
         if !self.replicas.transport.expects_shutdown() {
-            hand_over::hand_over(&self.replicas.handle(), &self.logger).await;
+            let (store, reporter) = (self.replicas.handle(), &self.replicas.reporter);
+            hand_over::hand_over(&store, reporter, &self.logger).await;
         }
         self.expect_shutdown();
         self.stopping.send_replace(true);
@@ -525,6 +527,7 @@ fn transactions(
     let reads = Arc::clone(raw.read_pool());
     let store = TxnStore::new(replicas.storage.clone(), version, limits, timestamps, reads);
     let store = store.with_resolved_ts(identity.store_id, replicas.handle().stored());
+    let store = store.with_leader_locks(config.storage.leader_locks_size_max.length());
     replicas.handle().guard_reads(store.concurrency().clone());
     store.with_safe_points(SafePoints::new(Arc::new(SystemClock)))
 }

@@ -9,6 +9,7 @@
 //!    region that spans such a boundary, it is asked to split there, so the splits happen despite any crashes.
 //! 4. *Instructions* in heartbeat responses become commands for the leader. They carry the epoch that the scheduler
 //!    saw, so the leader rejects stale ones. If the leader is busy, the command is retried for a second.
+//!    Before a transfer or a merge, the leader replicates the locks that only its memory holds.
 //!
 //! **Invariant.** Only tasks spawned here wait for the scheduler, so a scheduler outage never stops a region from
 //! serving.
@@ -18,7 +19,7 @@
 
 use std::collections::BTreeSet;
 use std::ops::Range;
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, Mutex, OnceLock, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -37,6 +38,7 @@ use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 
 use super::scheduler_client::SchedulerClient;
+use crate::txn::TxnStore;
 
 mod orders;
 
@@ -51,6 +53,8 @@ pub struct Reporter {
     scheduler: Arc<SchedulerClient>,
     /// Set when the store runs. Weak, because the store holds its reporter.
     store: OnceLock<WeakStoreHandle>,
+    /// Set if leaders keep locks in memory. Weak for the same reason.
+    txn: OnceLock<Weak<TxnStore>>,
     settings: ReporterSettings,
     reports: mpsc::Sender<RegionHeartbeatRequest>,
     /// Regions with a request for split ids in flight.
@@ -127,6 +131,7 @@ impl Reporter {
         let reporter = Reporter {
             scheduler,
             store: OnceLock::new(),
+            txn: OnceLock::new(),
             settings,
             reports,
             asking: Mutex::default(),
@@ -143,6 +148,13 @@ impl Reporter {
     /// Sets the store that receives commands.
     pub fn serve(&self, store: &StoreHandle) {
         assert!(self.store.set(store.downgrade()).is_ok(), "a reporter serves one store");
+    }
+
+    /// Sets the executor whose leader locks are replicated before a leader leaves.
+    pub fn hand_over_locks_of(&self, txn: &Arc<TxnStore>) {
+        if txn.leader_locks().is_enabled() {
+            assert!(self.txn.set(Arc::downgrade(txn)).is_ok(), "a reporter serves one store");
+        }
     }
 
     /// Returns the traffic since the last call: the leaders' reported traffic plus follower reads.

@@ -29,7 +29,8 @@
 //!    in-memory locks and admission are held until the write completes, even if the caller is cancelled. Then wake the
 //!    requests that wait for the unlocked keys, and return the answer.
 //!
-//! A command with an empty batch is answered from its view.
+//! A command with an empty batch is answered from its view. So is one that only takes or releases pessimistic locks, if
+//! the store keeps those in memory ([`LeaderLocks`]).
 //!
 //! # A lock request that waits
 //!
@@ -56,6 +57,7 @@ use super::delete_range::DeleteRange;
 use super::error::{Error, Result};
 use super::form::TxnKeys;
 use super::history;
+use super::leader_locks::{Latched, LeaderLocks};
 use super::lock_waits::{DeadlockWatcher, Edge, LockWait, LockWaits, Turn};
 use super::pessimistic_lock::{KeyLocked, PessimisticLock, PessimisticLocked};
 use super::planted::planted;
@@ -71,6 +73,8 @@ use crate::storage::{
 };
 use crate::txn::{Admission, SafePoints};
 
+mod leader_locks;
+
 /// Permit size for one step of a region-wide command: roughly the size of its keys and records.
 const STEP_BYTES: usize = 64 << 10;
 
@@ -82,6 +86,7 @@ pub struct TxnStore {
     lock_wait: Duration,
     latches: Arc<Latches>,
     concurrency: Arc<Concurrency>,
+    leader_locks: LeaderLocks,
     horizon: Horizon,
     freshness: Freshness,
     waits: Arc<LockWaits>,
@@ -132,6 +137,7 @@ impl TxnStore {
             lock_wait: limits.lock_wait,
             latches: Latches::new(),
             concurrency: Concurrency::new(),
+            leader_locks: LeaderLocks::default(),
             horizon: Horizon::new(timestamps),
             freshness: Freshness::default(),
             waits: LockWaits::new(),
@@ -299,7 +305,7 @@ impl TxnStore {
             None => command.behind_writers(&self.waits),
         };
         let decided = self.decide(context, &*in_order, permit).await?;
-        let Decided { effect, term, latch, admission, permit } = decided;
+        let Decided { effect, term, latch, latched, admission, permit } = decided;
         let Effect { batch, answer, published, released } = effect;
         let (key, lock) = match answer {
             PessimisticLocked::Done(answer) => {
@@ -312,7 +318,7 @@ impl TxnStore {
                     return Err(command.retry_error(key, turn.released_by())?);
                 }
                 let effect = Effect { batch, answer, published, released };
-                let decided = Decided { effect, term, latch, admission, permit };
+                let decided = Decided { effect, term, latch, latched, admission, permit };
                 let results = self.finish(context, decided).await?;
                 // The key may still be free or shareable. In that case drop the turn, which wakes the next waiter.
                 let is_taken = !command.lock_only_if_exists && !command.is_shared();
@@ -394,11 +400,12 @@ impl TxnStore {
         // The first view only clamps the range to the region, to know what to latch.
         let Some(range) = command.range(&self.view(context).await?)? else { return Ok(()) };
         // Without the latches, a concurrent commit could write a record whose value has just been deleted.
-        let permit = permit.holding(self.latches.acquire_range(range).await);
+        let permit = permit.holding(self.latches.acquire_range(range.clone()).await);
         // The region or its term may have changed during the wait.
         let view = self.view(context).await?;
         let (batch, term) = (command.run(&view)?, view.term);
         drop(view);
+        self.leader_locks.drop_range(&range);
         self.write_batch(context, batch, term, permit).await
     }
 
@@ -438,12 +445,14 @@ impl TxnStore {
                 (permit, ()) = permit.release_while(self.refresh_max_ts(leader_term)).await;
                 continue;
             }
+            let latched = self.leader_locks.load(&keys, &view, command.may_stay_in_memory())?;
+            let view = latched.added_to(view);
             let effect = command.run(&view, &self.concurrency)?;
             // Check disk space last: a retry of a completed command writes nothing, and must succeed again.
             if command.adds_data() && !effect.batch.is_empty() {
                 self.storage.admit_data(context)?;
             }
-            return Ok(Decided { effect, term: view.term, latch, admission, permit });
+            return Ok(Decided { effect, term: view.term, latch, latched, admission, permit });
         }
     }
 
@@ -469,8 +478,12 @@ impl TxnStore {
 
     /// Step 4 of a write: writes the batch, then releases everything the command holds.
     async fn finish<A>(&self, context: &RequestContext, decided: Decided<A>) -> Result<A> {
-        let Decided { effect, term, latch, admission, permit } = decided;
+        let Decided { effect, term, latch, latched, admission, permit } = decided;
         let Effect { batch, answer, published, released } = effect;
+        if self.leader_locks.keep(&latched, &batch, &self.concurrency, &self.safe_points) {
+            return Ok(answer);
+        }
+        let (batch, replaced) = self.leader_locks.release(&latched, batch);
         let wake = WakeOnDrop { waits: Arc::clone(&self.waits), released };
         let mut latch = Some(latch);
         planted!(LatchReleasedEarly if published.is_none(), drop(latch.take()));
@@ -483,6 +496,7 @@ impl TxnStore {
         if !batch.is_empty() {
             // The write goes on if this future is dropped, so the guards must travel with the permit.
             self.write_batch(context, batch, term, permit.holding(guards)).await?;
+            self.leader_locks.forget(&replaced);
         }
         Ok(answer)
     }
@@ -582,6 +596,7 @@ struct Decided<A> {
     effect: Effect<A>,
     term: Term,
     latch: Latch,
+    latched: Latched,
     admission: Option<Admission>,
     permit: Permit,
 }

@@ -61,10 +61,12 @@ pub enum Planted {
     ExportIgnoresLocks,
     /// A region keeps its resolved timestamp when it absorbs a neighbour.
     ResolvedAcrossMerge,
+    /// A lock in a leader's memory counts unchecked when that store leads again.
+    LeaderLockOutlivesTerm,
 }
 
 impl Planted {
-    pub const ALL: [Planted; 20] = [
+    pub const ALL: [Planted; 21] = [
         Planted::RollbackForgotten,
         Planted::RollbackUnprotected,
         Planted::MaxTsNotRaised,
@@ -85,5 +87,6 @@ impl Planted {
         Planted::ResolvedUnapplied,
         Planted::ExportIgnoresLocks,
         Planted::ResolvedAcrossMerge,
+        Planted::LeaderLockOutlivesTerm,
     ];
 }

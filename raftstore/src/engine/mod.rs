@@ -209,7 +209,7 @@ impl WriteBatch {
         self.bytes
     }
 
-    fn push(&mut self, operation: Operation) {
+    pub fn push(&mut self, operation: Operation) {
         self.bytes += match &operation {
             Operation::Put(_, key, value) => key.len() + value.len(),
             Operation::Delete(_, key) => key.len(),

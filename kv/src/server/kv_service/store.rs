@@ -16,7 +16,7 @@ use skerry_proto::codec::encode_bytes;
 use skerry_proto::kvrpcpb::*;
 use skerry_proto::types::{StoreId, Ts};
 use skerry_proto::{errorpb, metapb};
-use skerry_raftstore::engine::{Durability, Engine, WriteBatch};
+use skerry_raftstore::engine::{ColumnFamily, Durability, Engine, WriteBatch};
 use tokio::sync::watch;
 use tonic::{Request, Response, Status};
 
@@ -151,6 +151,9 @@ impl StoreCalls {
         let destroy = async {
             let ranges = command.ranges(self.txn.keys().version)?;
             self.catch_up(&command).await;
+            for (_, range) in ranges.iter().filter(|(family, _)| *family == ColumnFamily::Lock) {
+                self.txn.leader_locks().drop_range(range);
+            }
             let engine = Arc::clone(&self.engine);
             let destroyed = tokio::task::spawn_blocking(move || {
                 crate::scrub::note_destruction(&*engine)?;

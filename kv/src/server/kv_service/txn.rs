@@ -23,7 +23,7 @@ use super::past_waits::PastWaits;
 use super::scope::InScope;
 use super::txn_wire as wire;
 use crate::error::Refusal;
-use crate::mvcc::{Key, Version};
+use crate::mvcc::{Key, Lock, Version};
 use crate::raw::INLINE_KEYS_MAX;
 use crate::storage::stages::Stage;
 use crate::txn::check_secondary_locks::CheckSecondaryLocks;
@@ -42,7 +42,7 @@ use crate::txn::prewrite::{Prewrite, Prewritten};
 use crate::txn::resolve_lock::{Ends, ResolveLite, ResolveRegion};
 use crate::txn::rollback::{Cleanup, Rollback};
 use crate::txn::scan_lock::ScanLock;
-use crate::txn::{TxnStore, WriteCommand};
+use crate::txn::{Steps, TxnStore, WriteCommand};
 
 mod pipelined;
 
@@ -76,6 +76,17 @@ impl TxnCalls {
         let command = command.map_err(Refused::Error)?;
         let write = |permit| self.store.write(&call.context, &command, permit);
         call.write(self.store.permits(), bytes, write).await
+    }
+
+    /// Runs a command that searches the region for `wanted` locks.
+    async fn walk(
+        &self,
+        call: &Call<'_>,
+        steps: impl Steps,
+        wanted: impl Fn(&Lock) -> bool,
+    ) -> Outcome<()> {
+        call.read(self.store.replicate_locks(&call.context, wanted)).await?;
+        call.read(self.store.walk(&call.context, steps)).await
     }
 
     pub(super) async fn get(&self, request: Request<GetRequest>) -> Reply<GetResponse> {
@@ -250,7 +261,7 @@ impl TxnCalls {
         let done = if request.keys.is_empty() {
             let search = PessimisticRollbackRegion::new(start_ts, for_update_ts);
             let steps = InScope { search, caller, keys_of: |it| &mut it.keys };
-            call.read(self.store.walk(&call.context, steps)).await
+            self.walk(&call, steps, |lock| lock.start_ts == start_ts).await
         } else {
             let keys = self.store.keys().keys(&request.keys);
             let command = keys.map(|keys| PessimisticRollback { keys, start_ts, for_update_ts });
@@ -394,9 +405,9 @@ impl TxnCalls {
             if ends.is_empty() {
                 ends.insert(start_ts, commit_ts);
             }
-            let search =
-                InScope { search: ResolveRegion::new(ends), caller, keys_of: |it| &mut it.keys };
-            call.read(self.store.walk(&call.context, search)).await
+            let search = ResolveRegion::new(ends.clone());
+            let steps = InScope { search, caller, keys_of: |it| &mut it.keys };
+            self.walk(&call, steps, |lock| ends.contains_key(&lock.start_ts)).await
         } else {
             let keys = self.store.keys().keys(&request.keys);
             let command = keys.map(|keys| ResolveLite { keys, start_ts, commit_ts });
@@ -417,6 +428,8 @@ impl TxnCalls {
         let ScanLockRequest { max_version, start_key, end_key, limit, .. } = request;
         let command = ScanLock::new(Ts::from(max_version), start_key, end_key, limit as usize);
         let read = async {
+            let is_old = |lock: &Lock| lock.start_ts.get() <= max_version;
+            self.store.replicate_locks(&call.context, is_old).await?;
             let found = self.store.read_long(&call.context, command).await?;
             lock_infos(&found)
         };

@@ -32,12 +32,13 @@ use super::super::scan::Scan;
 use super::super::scan_lock::ScanLock;
 use super::*;
 use crate::gc::resolve::resolve_region;
-use crate::mvcc::ReadRules;
+use crate::mvcc::{Lock, ReadRules};
 use crate::storage::tests::LocalStorage;
 use crate::storage::tests::Writer;
 use crate::storage::tests::two_regions;
 
 mod collecting;
+mod in_memory;
 mod safe_point;
 mod sharing;
 mod views;
@@ -102,6 +103,17 @@ impl World {
         let store = TxnStore::new(storage.clone(), version, limits, timestamps, reads.clone());
         let store = Arc::new(store.with_safe_points(safe_points));
         World { store, scheduler, engine, storage, writer, reads }
+    }
+
+    /// Returns another executor like this world's, over `storage`.
+    fn store_over(&self, storage: Arc<dyn Storage>) -> TxnStore {
+        let keys = self.store.keys();
+        let limits = TxnLimits {
+            key_bytes_max: keys.key_bytes_max,
+            reply_bytes_max: self.store.reply_bytes_max(),
+            lock_wait: self.store.lock_wait(),
+        };
+        TxnStore::new(storage, keys.version, limits, self.scheduler.clone(), self.reads.clone())
     }
 
     /// Starts a write and runs it until it blocks.

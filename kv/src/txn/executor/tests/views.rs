@@ -58,15 +58,7 @@ impl Storage for Late {
 impl World {
     /// Replaces the storage.
     fn over(self, storage: Arc<dyn Storage>) -> World {
-        let keys = self.store.keys();
-        let limits = TxnLimits {
-            key_bytes_max: keys.key_bytes_max,
-            reply_bytes_max: self.store.reply_bytes_max(),
-            lock_wait: self.store.lock_wait(),
-        };
-        let (timestamps, reads) = (self.scheduler.clone(), self.reads.clone());
-        let store = TxnStore::new(storage, keys.version, limits, timestamps, reads);
-        World { store: Arc::new(store), ..self }
+        World { store: Arc::new(self.store_over(storage)), ..self }
     }
 }
 
