@@ -134,6 +134,8 @@ impl Timestamps for Oracle {
 struct Apis {
     raw: RawStore,
     txn: TxnStore,
+    /// The same with leader locks. It writes keys of its own, because it has its own latches.
+    txn_in_memory: TxnStore,
 }
 
 /// A running cluster as clients see it.
@@ -173,10 +175,11 @@ impl World {
                 reply_bytes_max: limits.reply_bytes_max,
                 lock_wait: Duration::from_secs(1),
             };
-            let reads = Arc::clone(raw.read_pool());
-            let timestamps = Arc::clone(&oracle) as Arc<dyn Timestamps>;
-            let txn = TxnStore::new(storage, ApiVersion::V1, limits, timestamps, reads);
-            Apis { raw, txn }
+            let txn = || {
+                let (timestamps, reads) = (oracle.clone(), Arc::clone(raw.read_pool()));
+                TxnStore::new(Arc::clone(&storage), ApiVersion::V1, limits, timestamps, reads)
+            };
+            Apis { txn: txn(), txn_in_memory: txn().with_leader_locks(16 << 20), raw }
         };
         let apis = (1..=STORES).map(apis_of).collect();
         until("every region has a leader", || {
@@ -301,8 +304,9 @@ impl World {
     }
 
     /// Locks its key in advance, then commits in one phase.
-    async fn pessimistic(self: Rc<World>) {
+    async fn pessimistic(self: Rc<World>, is_in_memory: bool) {
         let (apis, context) = self.region(0);
+        let txn = if is_in_memory { &apis.txn_in_memory } else { &apis.txn };
         let (key, start_ts) = (self.fresh_key(0), self.oracle.next());
         let lock = PessimisticLock {
             keys: vec![(Key::of(&key), false)],
@@ -318,14 +322,16 @@ impl World {
             no_wait: false,
             mode: Default::default(),
         };
-        let permit = apis.txn.permits().acquire(key.len()).await;
-        let locked = apis.txn.lock(&context, &lock, None, permit).await.expect("a lock");
+        let permit = txn.permits().acquire(key.len()).await;
+        let locked = txn.lock(&context, &lock, None, permit).await.expect("a lock");
         assert!(matches!(locked, LockOutcome::Done(_)), "nobody has the key");
         let mut command =
             self.prewrite(std::slice::from_ref(&key), &key, start_ts, CommitMode::OnePhase);
         command.for_update_ts = start_ts;
         command.mutations[0].pessimistic = PessimisticAction::DoPessimisticCheck;
-        self.run_prewrite(0, command).await;
+        let permit = txn.permits().acquire(key.len()).await;
+        let done = txn.write(&context, &command, permit).await.expect("a prewrite");
+        assert!(matches!(done, Prewritten::Done { .. }), "it has locked its key");
     }
 
     /// Loads the data for the reads: keys with one version, and keys with many.
@@ -524,9 +530,13 @@ async fn writes(world: &Rc<World>, options: &Options, clients: u64, table: &mut 
         table.add(&name("raw puts in that shape"), "raw puts", &done, ratio(&done), None);
     }
     if options.wants("pessimistic") {
-        let own = own();
-        let done = rate(clients, seconds, move |_| Rc::clone(&own).pessimistic()).await;
-        table.add(&name("pessimistic, one phase"), "raw puts", &done, ratio(&done), None);
+        for (line, is_in_memory) in [("pessimistic, one phase", false), ("with leader locks", true)]
+        {
+            let own = own();
+            let run = move |_| Rc::clone(&own).pessimistic(is_in_memory);
+            let done = rate(clients, seconds, run).await;
+            table.add(&name(line), "raw puts", &done, ratio(&done), None);
+        }
     }
 }
 

@@ -78,6 +78,7 @@ fn first_seed() -> u64 {
 fn run(settings: Settings) -> Summary {
     let seed = settings.seed;
     let kind = match settings {
+        Settings { leader_locks: true, .. } => "LEADER_LOCKS=1 ",
         Settings { recovers: true, .. } => "RECOVERS=1 ",
         Settings { merges: true, .. } => "MERGES=1 ",
         Settings { governed: true, .. } => "GOVERNED=1 ",
@@ -112,6 +113,7 @@ fn seeds_hold() {
         let transactions = number_from_environment("TRANSACTIONS").is_some();
         let settings = match number_from_environment("LASTING") {
             Some(_) => long(seed),
+            None if number_from_environment("LEADER_LOCKS").is_some() => with_leader_locks(seed),
             None if number_from_environment("MERGES").is_some() => merging(seed),
             None if number_from_environment("RECOVERS").is_some() => recovering(seed),
             None if number_from_environment("BACKUPS").is_some() => with_backups(seed),
@@ -304,6 +306,27 @@ fn library(seed: u64) -> Settings {
 #[test]
 fn library_seeds_hold() {
     seeds_of(library, LIBRARY_SEEDS, &LIBRARY_EVENTS);
+}
+
+/// The default number of seeds with locks in leaders' memory, and the events that must occur across them.
+const LEADER_LOCK_SEEDS: u64 = 20;
+const LEADER_LOCK_EVENTS: [&str; 4] = [
+    "txn: waited for a leader lock",
+    "txn: leader locks handed over",
+    "txn: region split in mid-transaction",
+    "merge",
+];
+
+/// The run that `LEADER_LOCKS=1 make sim` makes of a seed: some have the shipped client, and some merges.
+fn with_leader_locks(seed: u64) -> Settings {
+    let (library, merges) = (seed % 4 == 2, seed % 4 == 3);
+    Settings { leader_locks: true, library, merges, ..transactional(seed) }
+}
+
+/// Transactions stay isolated although their locks vanish with leaders, and return with them.
+#[test]
+fn leader_lock_seeds_hold() {
+    seeds_of(with_leader_locks, LEADER_LOCK_SEEDS, &LEADER_LOCK_EVENTS);
 }
 
 /// The default number of seeds with backups, and the events that must occur across them.
@@ -532,6 +555,9 @@ impl Bug {
             Bug::Members(bug) => Settings { planted_above: Some(bug), ..members(seed) },
             Bug::Executor(bug @ TxnPlanted::ExportIgnoresLocks) => {
                 Settings { planted_txn: Some(bug), ..with_backups(seed) }
+            }
+            Bug::Executor(bug @ TxnPlanted::LeaderLockOutlivesTerm) => {
+                Settings { planted_txn: Some(bug), ..with_leader_locks(seed) }
             }
             Bug::Executor(bug) => {
                 let merges = bug == TxnPlanted::ResolvedAcrossMerge;

@@ -98,6 +98,8 @@ pub struct Settings {
     pub library: bool,
     /// Whether one of those also makes backups, and reads them back.
     pub backups: bool,
+    /// Whether leaders keep pessimistic locks in memory.
+    pub leader_locks: bool,
     /// Whether regions are also merged. If the scheduler governs, the cluster is upgraded first, and replicas are
     /// damaged.
     pub merges: bool,
@@ -139,6 +141,7 @@ impl Settings {
             transactions: false,
             library: false,
             backups: false,
+            leader_locks: false,
             merges: false,
             recovers: false,
             lasting: false,

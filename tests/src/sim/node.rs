@@ -89,6 +89,7 @@ pub struct Node {
     /// `Some` while the store runs, in runs with transactions.
     pub server: Option<Server>,
     serves_transactions: bool,
+    has_leader_locks: bool,
     /// The newest data format that its program reads, and the one that its directory is marked with.
     pub formats: (u32, u32),
     /// Whether it is gone for good.
@@ -117,14 +118,15 @@ impl Node {
             fails_until: 0,
             server: None,
             serves_transactions: false,
+            has_leader_locks: false,
             formats: (format::NEWEST, format::FIRST),
             is_lost: false,
         }
     }
 
     /// Makes the store serve transactions from its next start.
-    pub fn serve_transactions(&mut self) {
-        self.serves_transactions = true;
+    pub fn serve_transactions(&mut self, has_leader_locks: bool) {
+        (self.serves_transactions, self.has_leader_locks) = (true, has_leader_locks);
         self.disk().note();
     }
 
@@ -167,7 +169,7 @@ impl Node {
         let store = store.unwrap_or_else(|error| panic!("{} does not start: {error}", self.id));
         self.scheduled = vec![false; store.actors()];
         self.stalled = vec![0; store.actors()];
-        let serves = || Server::new(self.id, &store, self.clock.clone());
+        let serves = || Server::new(self.id, &store, self.clock.clone(), self.has_leader_locks);
         self.server = self.serves_transactions.then(serves);
         self.store = Some(store);
         true

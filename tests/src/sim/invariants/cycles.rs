@@ -22,12 +22,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use skerry_kv::mvcc::{Key, Lock};
+use skerry_kv::mvcc::Key;
 use skerry_kv::txn::deadlock::EDGE_LIFE;
 use skerry_kv::txn::lock_waits::Edge;
 use skerry_proto::deadlock::{DeadlockResponse, WaitForEntry};
 use skerry_proto::types::Ts;
-use skerry_raftstore::engine::{ColumnFamily, View};
 
 use super::{Broken, CYCLES_BREAK, NAMED_TRULY, hold};
 use crate::sim::trace::{Moment, SECOND};
@@ -159,12 +158,6 @@ impl Cycles {
         let is_true = edges.len() >= 2 && is_closed && edges.iter().all(was_there);
         hold(is_true, NAMED_TRULY, || format!("{answer:?}"))
     }
-}
-
-/// Returns the transaction that holds the lock on a key.
-pub fn holder_of(view: &dyn View, key: &Key) -> Option<Ts> {
-    let bytes = view.get(ColumnFamily::Lock, key.as_bytes()).expect("memory is read")?;
-    Some(Lock::decode(&bytes).expect("a store encoded it").start_ts)
 }
 
 /// Returns a cycle among the waits, if there is one.

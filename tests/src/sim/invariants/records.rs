@@ -263,12 +263,12 @@ impl Records {
     }
 
     /// Checks that a `new` wait closes no cycle among a store's `waits`. Only waits for locks still held count.
-    pub fn waits(view: &dyn View, new: &Wait, waits: &[Wait]) -> Result<(), Broken> {
-        let stands = |wait: &&Wait| {
-            let bytes = view.get(ColumnFamily::Lock, wait.key.as_bytes()).expect("memory is read");
-            let lock = bytes.map(|bytes| Lock::decode(&bytes).expect("a store encoded it"));
-            lock.is_some_and(|lock| lock.start_ts == wait.holder)
-        };
+    pub fn waits(
+        holder_of: impl Fn(&Key) -> Option<Ts>,
+        new: &Wait,
+        waits: &[Wait],
+    ) -> Result<(), Broken> {
+        let stands = |wait: &&Wait| holder_of(&wait.key) == Some(wait.holder);
         let waits: Vec<&Wait> = waits.iter().filter(stands).collect();
         let mut reached = BTreeSet::from([new.holder]);
         let mut next = vec![new.holder];

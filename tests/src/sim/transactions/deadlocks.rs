@@ -25,7 +25,7 @@ use skerry_raftstore::time::Clock;
 
 use super::TxnEvent;
 use crate::sim::invariants::Broken;
-use crate::sim::invariants::cycles::{ActiveWait, LeaderTerm, holder_of};
+use crate::sim::invariants::cycles::{ActiveWait, LeaderTerm};
 use crate::sim::trace::{MILLISECOND, Moment};
 use crate::sim::world::World;
 
@@ -376,7 +376,7 @@ impl World {
             }
             let view = node.disk().engine().view();
             for (wait, place) in waits {
-                let holder = holder_of(&*view, &place.key);
+                let holder = server.holder_of(&*view, &place.key);
                 // A duplicated request may wait for the lock that its first copy acquired.
                 let Some(holder) = holder.filter(|holder| *holder != place.waiter) else {
                     continue;

@@ -26,7 +26,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use skerry_kv::gc::worker::{GcDeps, GcWorker};
-use skerry_kv::mvcc::{Key, Lock};
+use skerry_kv::mvcc::{Key, Lock, Reader};
 use skerry_kv::raw::{RawLimits, RawStore};
 use skerry_kv::server::kv_service::{KvService, StoreContext, Timer};
 use skerry_kv::storage::answer::Sender;
@@ -44,7 +44,7 @@ use skerry_kv::txn::{self, Error, Timestamps, TxnLimits, TxnStore};
 use skerry_proto::metapb::Region;
 use skerry_proto::types::{StoreId, Ts};
 use skerry_raftstore::engine::memory::MemoryEngine;
-use skerry_raftstore::engine::{ColumnFamily, WriteBatch};
+use skerry_raftstore::engine::{ColumnFamily, View, WriteBatch};
 use skerry_raftstore::message::Command;
 use skerry_raftstore::store::Store;
 use skerry_raftstore::store::threads::WeakStoreHandle;
@@ -58,6 +58,9 @@ use crate::sim::trace::{MILLISECOND, Moment};
 
 /// The number of write permits: enough that writes only occasionally wait.
 const WRITES_MAX: usize = 8;
+
+/// Room for about five leader locks, so that it sometimes runs out.
+const LEADER_LOCKS_BYTES: usize = 1 << 10;
 
 /// The pause between two steps of garbage collection.
 const BREATH: Moment = MILLISECOND / 2;
@@ -149,7 +152,12 @@ pub(super) struct Polled {
 
 impl Server {
     /// The executor over a store that has just started.
-    pub fn new(id: StoreId, store: &Store, clock: Arc<dyn Clock>) -> Server {
+    pub fn new(
+        id: StoreId,
+        store: &Store,
+        clock: Arc<dyn Clock>,
+        has_leader_locks: bool,
+    ) -> Server {
         let queue = Arc::new(Queue(Mutex::default(), store.handle().downgrade()));
         let permits = Permits::new(WRITES_MAX, 1 << 20);
         let storage = ReplicatedStorage::over(id, queue.clone(), store.handle().reader(), permits);
@@ -169,6 +177,7 @@ impl Server {
         let (deadlocks, reporter) = Deadlocks::new(clock.clone());
         let executor = executor
             .with_safe_points(SafePoints::new(clock.clone()))
+            .with_leader_locks(if has_leader_locks { LEADER_LOCKS_BYTES } else { 0 })
             .with_resolved_ts(id, store.handle().stored())
             .with_deadlock_watcher(Arc::new(reporter));
         let (store, questions) = (Arc::new(executor), Questions::new());
@@ -237,6 +246,23 @@ impl Server {
         let task = async move {
             part.pass(|_| pause(&side, BREATH)).await;
             is_working.set(false);
+            Box::new(|| {}) as Delivery
+        };
+        self.begin(None, Box::pin(task));
+    }
+
+    /// Returns the transaction that holds the lock on a key, in `view` or in memory.
+    pub(super) fn holder_of(&self, view: &dyn View, key: &Key) -> Option<Ts> {
+        let stored = Reader::of_key(view, key).load_lock(key).expect("memory is read");
+        stored.map(|lock| lock.start_ts).or(self.store.leader_locks().holder(key))
+    }
+
+    /// Starts to replicate the leader locks of a region that is about to be led elsewhere.
+    pub(super) fn hand_over_locks(&mut self, region: Region, id: StoreId) {
+        let store = self.store.clone();
+        let task = async move {
+            // The transfer may overtake it.
+            let _ = store.hand_over_locks(&region, id).await;
             Box::new(|| {}) as Delivery
         };
         self.begin(None, Box::pin(task));

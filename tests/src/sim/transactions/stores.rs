@@ -117,8 +117,11 @@ impl World {
             Observation::Waits(wait) => {
                 self.trace.count("txn: waited for a lock");
                 let server = self.nodes[node].server.as_ref().expect("it was polled");
-                let engine = self.nodes[node].disk().engine();
-                Records::waits(&*engine.view(), &wait, &server.waits())
+                let view = self.nodes[node].disk().engine().view();
+                if server.store().leader_locks().holder(&wait.key).is_some() {
+                    self.trace.count("txn: waited for a leader lock");
+                }
+                Records::waits(|key| server.holder_of(&*view, key), &wait, &server.waits())
             }
         }
     }
