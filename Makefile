@@ -96,6 +96,9 @@ bench-compare: programs ## A release build beside etcd and Redis, with what an e
 	@program=$$(packaging/dist --program) && PATH="$(abspath $(TARGET))/etcd:$$PATH" \
 	  $(TARGET)/debug/bench-compare run --program "$$program" $(ARGS)
 
+bench-growth: setup ## How the costs of a release build grow with regions, data, lists and histories: half an hour, 25 GB
+	@program=$$(packaging/dist --program) && benches/growth.sh "$$program" $(ARGS)
+
 bench-page: programs ## Make the tables and pictures of docs/benchmarks.md of the newest results
 	@$(TARGET)/debug/bench-compare page
 
@@ -132,4 +135,4 @@ verify: ## What CI runs: lint, tests, benchmarks once, and the check that no dep
 	@$(MAKE) --no-print-directory bench-smoke
 	@.ci/setup --compiled-once
 
-.PHONY: help setup program programs build run test labs sim chaos placement drills soak planted lint dist fmt golden bench bench-smoke bench-compare bench-page bench-store bench-txn bench-rounds bench-regions bench-scheduler bench-browser pictures memory verify
+.PHONY: help setup program programs build run test labs sim chaos placement drills soak planted lint dist fmt golden bench bench-smoke bench-compare bench-growth bench-page bench-store bench-txn bench-rounds bench-regions bench-scheduler bench-browser pictures memory verify

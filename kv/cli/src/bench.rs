@@ -479,7 +479,7 @@ async fn measure(
     });
     let params = arguments.params();
     if !arguments.no_load && arguments.workloads.iter().any(|workload| workload.reads()) {
-        load(&params, &target, &interrupted).await?;
+        load(&params, 0, &target, &interrupted).await?;
     }
     let mut outcomes = Vec::new();
     for &workload in &arguments.workloads {
@@ -536,9 +536,10 @@ async fn prepared(arguments: &LoadArguments, addresses: &[String]) -> Result<Arc
     Ok(Arc::new(target))
 }
 
-/// Writes every key once.
+/// Writes every key once, from number `first` on.
 async fn load(
     params: &RunParams,
+    first: u64,
     target: &Arc<Target>,
     interrupted: &Arc<AtomicBool>,
 ) -> Result<()> {
@@ -546,7 +547,7 @@ async fn load(
     let began = clock.monotonic();
     let mut told = began;
     let mut tasks = JoinSet::new();
-    let (mut next, batch) = (0, params.load_batch());
+    let (mut next, batch) = (first, params.load_batch());
     while next < keys && !interrupted.load(Ordering::Relaxed) {
         while tasks.len() < LOADERS && next < keys {
             let end = keys.min(next + batch);
@@ -572,7 +573,7 @@ async fn load(
         joined(Some(done))?;
     }
     let took = (clock.monotonic() - began).as_secs_f64();
-    eprintln!("loaded {next} keys in {took:.1} s");
+    eprintln!("loaded {} keys in {took:.1} s", next - first);
     Ok(())
 }
 

@@ -617,6 +617,24 @@ fn two_empty_stores_are_filled() {
 }
 
 #[test]
+fn growth_is_measured_at_every_step() {
+    for (words, last_steps) in [
+        (["data", "--data", "3"], ["3 MiB: loading", "3 MiB: put, rate"]),
+        (["lists", "--length", "1200"], ["120 entries: the first page", "1200 entries: the last"]),
+        (["histories", "--length", "50"], ["5 versions: a write", "50 versions: a scan"]),
+    ] {
+        let ended = scenario(&words).run_to_end();
+        ended.assert_clean();
+        let found: Value = serde_json::from_str(&ended.stdout).expect("JSON");
+        for what in last_steps {
+            let is_it = |it: &&Value| it["what"].as_str().is_some_and(|it| it.starts_with(what));
+            let figure = found["figures"].as_array().expect("a list").iter().find(is_it);
+            assert!(figure.and_then(|it| it["value"].as_f64()) > Some(0.0), "{what}: {found}");
+        }
+    }
+}
+
+#[test]
 fn an_interrupt_ends_a_scenario_and_its_servers() {
     let process = scenario(&["idle"]).with("--seconds", "600").start_until("starting 3 stores");
     let heard = process.stderr();

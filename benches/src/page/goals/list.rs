@@ -12,7 +12,6 @@ const FAILED: &str = "failed operations";
 /// The label of the failover time.
 pub(super) const BACK: &str = "until every region takes writes, median";
 const BACK_MOST: &str = "until every region takes writes, most";
-const FILLED: &str = "into two empty stores";
 const ROCKS: &str = "x RocksDB synced by 64 threads";
 const LESS: &str = "x less than etcd";
 const OF_BEFORE: &str = "x the build before";
@@ -209,14 +208,14 @@ pub(super) const GOALS: &[Goal] = &[
         "snapshots into two empty stores",
         "MiB/s",
         Both(400.0, 600.0),
-        Source::Event("fill-unlimited", 1, FILLED),
+        Source::Event("fill-unlimited", 1, "between the first byte"),
     ),
     much(
         "P22",
         "two empty stores are filled",
         "MiB/s",
         Both(50.0, 100.0),
-        Source::Event("fill", 1, FILLED),
+        Source::Event("fill", 1, "into two empty stores"),
     ),
     little(
         "P23",

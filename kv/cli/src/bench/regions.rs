@@ -1,8 +1,13 @@
 //! Pre-splits a Skerry cluster into regions that hold equal shares of the benchmark's keys.
+//!
+//! A new region is led where its parent was, and the scheduler moves only dozens of leaders a second. So a few regions
+//! are made and spread first. Otherwise a benchmark of many regions would measure their leaders' moves.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use serde_json::json;
+use skerry_kv::net::SchedulerClient;
 use skerry_raftstore::time::{Clock, SystemClock};
 
 use super::keys::key_at;
@@ -10,9 +15,14 @@ use super::servers::check_replicated;
 use crate::cluster::Cluster;
 use crate::error::{Error, Result};
 use crate::http::Http;
+use crate::security::dialer;
 
 /// Maximum split keys per scheduler request.
 const CUTS_MAX: usize = 500;
+/// About so many regions are made and spread first.
+const FIRST_REGIONS: usize = 200;
+/// Leaders count as spread once none has moved for this long.
+const SPREAD: Duration = Duration::from_secs(1);
 /// Polling interval.
 const PAUSE: Duration = Duration::from_millis(100);
 /// How long a cluster may take until every region has its replicas and a leader.
@@ -27,21 +37,17 @@ pub(super) async fn cut(
 ) -> Result<()> {
     let clock = SystemClock;
     let began = clock.monotonic();
-    let http = Http::new(schedulers.to_vec());
     let hexadecimal =
         |key: Vec<u8>| -> String { key.iter().map(|byte| format!("{byte:02X}")).collect() };
     let cuts = (1..count).map(|number| key_at(number as f64 / count as f64));
     let cuts: Vec<String> = cuts.map(|key| hexadecimal(cluster.boundary(&key))).collect();
-    for part in cuts.chunks(CUTS_MAX) {
-        loop {
-            let body = json!({ "split_keys": part, "retry_limit": 100 });
-            let done = http.post("/regions/split", &body).await?;
-            if done["processed-percentage"].as_u64() == Some(100) {
-                break;
-            }
-            late(clock.monotonic() - began, &format!("not all regions were split: {done}"))?;
-        }
+    let step = cuts.len() / FIRST_REGIONS;
+    if step > 1 && replicas > 1 {
+        let first: Vec<String> = cuts.iter().step_by(step).cloned().collect();
+        split_at(schedulers, &first, began).await?;
+        wait_until_spread(schedulers, began).await?;
     }
+    split_at(schedulers, &cuts, began).await?;
     loop {
         let Err(missing) = check_replicated(schedulers, replicas).await else { break };
         late(clock.monotonic() - began, &missing.to_string())?;
@@ -50,6 +56,39 @@ pub(super) async fn cut(
     let took = (clock.monotonic() - began).as_secs_f64();
     eprintln!("split into {count} regions in {took:.1} s");
     Ok(())
+}
+
+/// Splits at each of `cuts` that is no boundary yet.
+async fn split_at(schedulers: &[String], cuts: &[String], began: Duration) -> Result<()> {
+    let http = Http::new(schedulers.to_vec());
+    for part in cuts.chunks(CUTS_MAX) {
+        loop {
+            let body = json!({ "split_keys": part, "retry_limit": 100 });
+            let done = http.post("/regions/split", &body).await?;
+            if done["processed-percentage"].as_u64() == Some(100) {
+                break;
+            }
+            late(SystemClock.monotonic() - began, &format!("not all regions were split: {done}"))?;
+        }
+    }
+    Ok(())
+}
+
+async fn wait_until_spread(schedulers: &[String], began: Duration) -> Result<()> {
+    let scheduler = SchedulerClient::connect_with(schedulers, dialer()).await?;
+    let mut before = BTreeMap::new();
+    loop {
+        let mut leaders = BTreeMap::<u64, usize>::new();
+        for region in scheduler.regions(b"", i32::MAX).await? {
+            *leaders.entry(region.leader.unwrap_or_default().store_id).or_default() += 1;
+        }
+        if leaders == before {
+            return Ok(());
+        }
+        before = leaders;
+        late(SystemClock.monotonic() - began, "leaders are still moving")?;
+        tokio::time::sleep(SPREAD).await;
+    }
 }
 
 fn late(passed: Duration, missing: &str) -> Result<()> {

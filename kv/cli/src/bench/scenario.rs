@@ -15,6 +15,9 @@
 //! | `fill-unlimited` | the same, without the snapshot rate limit | [`fill`] |
 //! | `idle` | nothing | [`quiet`] |
 //! | `timestamps` | many clients request timestamps | [`quiet`] |
+//! | `data` | the amount of data grows | [`growth`] |
+//! | `lists` | lists of keys grow, and are emptied | [`growth`] |
+//! | `histories` | one key gets more and more versions | [`growth`] |
 //!
 //! An interrupt ends the scenario and prints the figures so far.
 
@@ -28,7 +31,7 @@ use serde_json::{Value, json};
 use super::super::{StopSignals, say};
 use super::servers::{ServerSpec, Servers};
 use super::target::{ClientOptions, System, Target};
-use super::{read, regions, start};
+use super::{RunParams, read, regions, start};
 use crate::cluster::Api;
 use crate::error::{Error, Result};
 use crate::text::table;
@@ -36,12 +39,15 @@ use crate::text::table;
 mod clients;
 mod dead_store;
 mod fill;
+mod growth;
 mod moves;
 mod quiet;
 mod restart;
 
 /// How long an operation is retried: longer than any event may take.
 const PATIENCE: Duration = Duration::from_secs(60);
+
+const KEY_BYTES: usize = 21;
 
 /// Timeout of one etcd attempt.
 const ATTEMPT: Duration = Duration::from_millis(250);
@@ -69,9 +75,12 @@ pub(super) struct Arguments {
     /// How long to observe before and after the event
     #[arg(long, default_value_t = 3, value_name = "SECONDS", value_parser = clap::value_parser!(u32).range(1..))]
     seconds: u32,
-    /// Amount of data for `fill`, in MiB
+    /// Amount of data for `fill` and `data`, in MiB
     #[arg(long, default_value_t = 256, value_name = "COUNT", value_parser = clap::value_parser!(u64).range(1..=1 << 20))]
     data: u64,
+    /// The longest list or history, for `lists` and `histories`
+    #[arg(long, default_value_t = 10_000, value_name = "COUNT", value_parser = clap::value_parser!(u64).range(1..=10_000_000))]
+    length: u64,
     /// The configuration of the servers
     #[arg(long, value_name = "FILE")]
     config: Option<PathBuf>,
@@ -109,6 +118,12 @@ enum Name {
     Idle,
     /// Timestamp throughput with many clients
     Timestamps,
+    /// The data grows up to --data: what gets, scans and puts cost at each step
+    Data,
+    /// Lists grow up to --length keys: what it costs to read them
+    Lists,
+    /// A key gets up to --length versions: what it costs to read and write it
+    Histories,
 }
 
 /// One number, with its unit.
@@ -160,6 +175,7 @@ impl Name {
             Name::FillUnlimited => "P21",
             Name::Idle => "P13 P15",
             Name::Timestamps => "P27",
+            Name::Data | Name::Lists | Name::Histories => "-",
         }
     }
 
@@ -167,6 +183,7 @@ impl Name {
         match self {
             Name::Restart | Name::Timestamps => 1,
             Name::Fill | Name::FillUnlimited => 1,
+            Name::Data | Name::Lists | Name::Histories => 1,
             Name::Failover | Name::LeaderEviction | Name::Idle => 3,
             Name::Split | Name::Cut => 3,
         }
@@ -191,6 +208,26 @@ struct Scene<'a> {
 impl Scene<'_> {
     fn watched(&self) -> Duration {
         Duration::from_secs(self.arguments.seconds.into())
+    }
+
+    /// Returns the parameters of one quiet client, over `mib` of pairs.
+    fn params(&self, mib: u64, value_size: usize) -> RunParams {
+        RunParams {
+            clients: 1,
+            batch_size: 1,
+            keys: (mib << 20) / (KEY_BYTES + value_size) as u64,
+            key_size: KEY_BYTES,
+            value_size,
+            distribution: None,
+            reads: 0,
+            scan_length: 0,
+            warm_up: Duration::ZERO,
+            time: self.watched(),
+            operations: None,
+            rate: None,
+            seed: 1,
+            is_quiet: true,
+        }
     }
 
     /// Connects a new client, with an up-to-date view of the servers.
@@ -263,6 +300,9 @@ async fn play(
         Name::Fill | Name::FillUnlimited => fill::play(&mut scene, report).await,
         Name::Idle => quiet::idle(&mut scene, report).await,
         Name::Timestamps => quiet::timestamps(&mut scene, report).await,
+        Name::Data => growth::data(&mut scene, report).await,
+        Name::Lists => growth::lists(&mut scene, report).await,
+        Name::Histories => growth::histories(&mut scene, report).await,
     }
 }
 

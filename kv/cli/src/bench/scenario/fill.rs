@@ -6,19 +6,20 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
+use serde_json::Value;
 use skerry_raftstore::time::{Clock, SystemClock};
 
 use super::clients::Background;
 use super::{Report, Scene};
 use crate::bench::keys::{Rng, value_bytes};
+use crate::bench::load;
 use crate::bench::servers::check_replicated;
-use crate::bench::{RunParams, load};
 use crate::error::{Error, Result};
+use crate::http::page;
 
 const VALUE_BYTES: usize = 4 << 10;
-const KEY_BYTES: usize = 21;
 /// Polling interval.
-const PAUSE: Duration = Duration::from_millis(50);
+const PAUSE: Duration = Duration::from_millis(25);
 /// Timeout for filling the stores.
 const TIME_MAX: Duration = Duration::from_secs(600);
 /// Size of each write of the baseline.
@@ -27,41 +28,20 @@ const CHUNK: usize = 1 << 20;
 pub(super) async fn play(scene: &mut Scene<'_>, report: &mut Report) -> Result<()> {
     let (clock, watched) = (SystemClock, scene.watched());
     let bytes = scene.arguments.data << 20;
-    let params = RunParams {
-        clients: 1,
-        batch_size: 1,
-        keys: bytes / (KEY_BYTES + VALUE_BYTES) as u64,
-        key_size: KEY_BYTES,
-        value_size: VALUE_BYTES,
-        distribution: None,
-        reads: 0,
-        scan_length: 0,
-        warm_up: Duration::ZERO,
-        time: watched,
-        operations: None,
-        rate: None,
-        seed: 1,
-        is_quiet: true,
-    };
-    load(&params, &scene.target, &Arc::new(AtomicBool::new(false))).await?;
+    let params = scene.params(scene.arguments.data, VALUE_BYTES);
+    load(&params, 0, &scene.target, &Arc::new(AtomicBool::new(false))).await?;
     let disk = disk_rate(scene, bytes)?;
     let background = Background::start(&scene.target, 1);
     tokio::time::sleep(watched).await;
     let began = clock.monotonic();
-    scene.servers.add_store()?;
-    scene.servers.add_store()?;
-    let schedulers = scene.servers.addresses();
-    while let Err(missing) = check_replicated(&schedulers, 3).await {
-        scene.servers.expect_running()?;
-        if clock.monotonic() - began > TIME_MAX {
-            return Err(Error(format!("after {} s {missing}", TIME_MAX.as_secs())));
-        }
-        tokio::time::sleep(PAUSE).await;
-    }
+    let flowing = fill(scene).await?;
     let ended = clock.monotonic();
     let history = background.stop().await;
-    let rate = 2.0 * bytes as f64 / (ended - began).as_secs_f64() / f64::from(1 << 20);
-    report.add("into two empty stores, together", rate, "MiB/s");
+    let rate = |time: Duration| 2.0 * scene.arguments.data as f64 / time.as_secs_f64();
+    report.add("into two empty stores, together", rate(ended - began), "MiB/s");
+    if let Some(time) = flowing {
+        report.add("between the first byte and the last", rate(time), "MiB/s");
+    }
     report.add("the same bytes written and synced once", disk, "MiB/s");
     report.add("until every region has its replicas", (ended - began).as_secs_f64(), "s");
     report.add("longest operation", history.worst_ms(began, ended), "ms");
@@ -69,6 +49,37 @@ pub(super) async fn play(scene: &mut Scene<'_>, report: &mut Report) -> Result<(
     report.add("longest operation before", before, "ms");
     report.add("failed operations", history.failed() as f64, "");
     Ok(())
+}
+
+/// Adds two stores and waits until they have all regions. Returns for how long snapshots were flowing, unless that was
+/// too short to be seen.
+async fn fill(scene: &mut Scene<'_>) -> Result<Option<Duration>> {
+    let clock = SystemClock;
+    let (began, sender) = (clock.monotonic(), scene.servers.status_addresses().remove(0));
+    scene.servers.add_store()?;
+    scene.servers.add_store()?;
+    let (schedulers, mut flowing) = (scene.servers.addresses(), None);
+    while let Err(missing) = check_replicated(&schedulers, 3).await {
+        scene.servers.expect_running()?;
+        let now = clock.monotonic();
+        if now - began > TIME_MAX {
+            return Err(Error(format!("after {} s {missing}", TIME_MAX.as_secs())));
+        }
+        if is_sending(&sender).await {
+            flowing.get_or_insert(now..now).end = now;
+        }
+        tokio::time::sleep(PAUSE).await;
+    }
+    // On average, the first byte has left half a pause before it was seen, and the last one half a pause after.
+    Ok(flowing.map(|seen| seen.end - seen.start + PAUSE))
+}
+
+/// Whether the store with this status address is sending a snapshot.
+async fn is_sending(address: &str) -> bool {
+    let status = page(address, "/status").await.unwrap_or_default();
+    let status: Value = serde_json::from_str(&status).unwrap_or_default();
+    let active = status["snapshots"]["active"].as_array();
+    active.is_some_and(|active| active.iter().any(|snapshot| snapshot["state"] == "sending"))
 }
 
 /// Returns the rate of writing and syncing one file, in MiB/s.

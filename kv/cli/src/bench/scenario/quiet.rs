@@ -22,12 +22,17 @@ const CONNECTIONS: usize = 4;
 
 pub(super) async fn idle(scene: &mut Scene<'_>, report: &mut Report) -> Result<()> {
     let watched = scene.watched();
-    for _ in 0..SETTLE_MAX {
+    for periods in 1..=SETTLE_MAX {
         let before = scene.servers.vitals();
         tokio::time::sleep(SETTLE).await;
-        if scene.servers.vitals().since(&before).written <= SETTLED_BYTES {
+        let written = scene.servers.vitals().since(&before).written;
+        if written <= SETTLED_BYTES {
             break;
         }
+        eprintln!(
+            "not at rest yet: {} KiB were written ({periods} of {SETTLE_MAX})",
+            written >> 10
+        );
     }
     let before = scene.servers.vitals();
     tokio::time::sleep(watched).await;

@@ -1,0 +1,148 @@
+//! How costs grow with the amount of data, the length of a list, and the length of a key's history.
+//!
+//! Each scenario grows one cluster in steps and measures after every step, so that its figures form curves.
+
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+
+use futures_util::TryStreamExt as _;
+use skerry_client::{Client, Scan};
+use skerry_raftstore::time::{Clock, SystemClock};
+
+use super::{Report, Scene};
+use crate::bench::run::Run;
+use crate::bench::workload::Workload;
+use crate::bench::{RunParams, load};
+use crate::error::{Error, Result};
+
+const VALUE_BYTES: usize = 1 << 10;
+/// Entries of a list that one transaction writes.
+const ENTRIES_IN_A_WRITE: usize = 1_000;
+/// Entries on a page of a list.
+const PAGE: usize = 100;
+
+/// Returns four sizes up to `last`, each `factor` times the one before.
+fn steps(last: u64, factor: u64) -> impl Iterator<Item = u64> {
+    (0..4).rev().map(move |power| last / factor.pow(power)).filter(|size| *size > 0)
+}
+
+/// Loads raw pairs, and measures random gets, scans and puts among them.
+pub(super) async fn data(scene: &mut Scene<'_>, report: &mut Report) -> Result<()> {
+    let (never, mut loaded) = (Arc::new(AtomicBool::new(false)), 0);
+    for mib in steps(scene.arguments.data, 4) {
+        let params = RunParams {
+            clients: scene.arguments.clients.into(),
+            scan_length: PAGE as u32,
+            ..scene.params(mib, VALUE_BYTES)
+        };
+        let began = SystemClock.monotonic();
+        load(&params, loaded, &scene.target, &never).await?;
+        let added = (params.keys - loaded) * params.pair_bytes();
+        let seconds = (SystemClock.monotonic() - began).as_secs_f64();
+        report.add(format!("{mib} MiB: loading"), added as f64 / 1_048_576.0 / seconds, "MiB/s");
+        loaded = params.keys;
+        for workload in [Workload::Get, Workload::Scan, Workload::Put] {
+            let run = Run::new(workload, &params, &scene.target, None, &never);
+            let found = run.measure(Some(&mut scene.servers)).await.json();
+            scene.servers.expect_running()?;
+            for (field, what, unit) in [
+                ("per_second", "rate", "/s"),
+                ("p99_ms", "p99", "ms"),
+                ("servers_cpu_us_per_operation", "servers", "us"),
+                ("failed", "failed", ""),
+            ] {
+                let value = found[field].as_f64().unwrap_or_default();
+                report.add(format!("{mib} MiB: {}, {what}", workload.name()), value, unit);
+            }
+        }
+        let resident = scene.servers.vitals().resident >> 20;
+        report.add(format!("{mib} MiB: memory, all servers"), resident as f64, "MiB");
+    }
+    Ok(())
+}
+
+/// Lists transactional keys under one prefix, as a file system lists a directory. Then empties it like a queue.
+pub(super) async fn lists(scene: &mut Scene<'_>, report: &mut Report) -> Result<()> {
+    let (client, trials) = (scene.target.own()?, scene.arguments.trials);
+    for length in steps(scene.arguments.length, 10) {
+        let prefix = format!("list of {length}/");
+        let keys: Vec<String> = (0..length).map(|number| format!("{prefix}{number:012}")).collect();
+        let first = |limit| Scan { limit: Some(limit), ..Scan::prefix(&prefix) };
+        let mut add =
+            |what, value, unit| report.add(format!("{length} entries: {what}"), value, unit);
+
+        write_all(client, &keys, Some(b"an entry")).await?;
+        let whole =
+            median_us(trials, || expect_pairs(client, Scan::prefix(&prefix), keys.len())).await?;
+        add("the whole list, each entry", whole / length as f64, "us");
+        let page =
+            median_us(trials, || expect_pairs(client, first(PAGE), PAGE.min(keys.len()))).await?;
+        add("the first page", page / 1e3, "ms");
+
+        write_all(client, &keys[..keys.len() - 1], None).await?;
+        let last = median_us(trials, || expect_pairs(client, first(1), 1)).await?;
+        add("the last one, when all others are deleted", last / 1e3, "ms");
+    }
+    Ok(())
+}
+
+/// Overwrites one transactional key again and again, faster than garbage collection removes its versions.
+pub(super) async fn histories(scene: &mut Scene<'_>, report: &mut Report) -> Result<()> {
+    let (client, trials) = (scene.target.own()?, scene.arguments.trials);
+    let keys = ["history/1", "history/2", "history/3"].map(String::from);
+    write_all(client, &keys, Some(b"first")).await?;
+    let (oldest, mut written) = (client.begin().await?, 0);
+    for length in steps(scene.arguments.length, 10) {
+        let mut add = |what, us| report.add(format!("{length} versions: {what}"), us, "us");
+        let count = u32::try_from(length - written).expect("--length has a limit");
+        add("a write", median_us(count, || write_all(client, &keys[1..2], Some(b"later"))).await?);
+        written = length;
+        let newest = client.begin().await?;
+        for (what, snapshot) in
+            [("a read of the newest", &newest), ("a read of the oldest", &oldest)]
+        {
+            add(what, median_us(trials, || async { Ok(snapshot.get(&keys[1]).await?) }).await?);
+        }
+        let across = || async { Ok(newest.scan(&keys[0], "", keys.len()).await?) };
+        add("a scan across the key", median_us(trials, across).await?);
+    }
+    Ok(())
+}
+
+/// Sets all `keys` to `value`, or deletes them.
+async fn write_all(client: &Client, keys: &[String], value: Option<&[u8]>) -> Result<()> {
+    for keys in keys.chunks(ENTRIES_IN_A_WRITE) {
+        let mut transaction = client.begin().await?;
+        keys.iter().try_for_each(|key| match value {
+            Some(value) => transaction.put(key, value),
+            None => transaction.delete(key),
+        })?;
+        transaction.commit().await?;
+    }
+    Ok(())
+}
+
+/// Scans in a new transaction, and checks the number of pairs.
+async fn expect_pairs(client: &Client, scan: Scan, expected: usize) -> Result<()> {
+    let transaction = client.begin().await?;
+    let found = transaction.stream(&scan).try_fold(0, async |count, _| Ok(count + 1)).await?;
+    match found == expected {
+        true => Ok(()),
+        false => Err(Error(format!("a scan has returned {found} pairs instead of {expected}"))),
+    }
+}
+
+/// Runs `operation` `count` times, and returns its median time.
+async fn median_us<T, F>(count: u32, operation: impl Fn() -> F) -> Result<f64>
+where
+    F: Future<Output = Result<T>>,
+{
+    let mut times = Vec::new();
+    for _ in 0..count {
+        let began = SystemClock.monotonic();
+        operation().await?;
+        times.push(SystemClock.monotonic() - began);
+    }
+    times.sort();
+    Ok(times[times.len() / 2].as_secs_f64() * 1e6)
+}
