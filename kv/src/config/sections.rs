@@ -385,8 +385,8 @@ const PENDING_SIZE: &str = "Maximum size of the keys and values in all accepted 
 const LOCK_WAIT: &str = "The longest that a lock request waits for another transaction, even if its client asks for \
     more. The client then checks whether the holder is alive, and retries at the region's current leader.";
 const LEADER_LOCKS: &str = "Memory for pessimistic locks that leaders keep without replicating them; try 16MiB. An \
-    unplanned change of leader then loses these locks. That is safe with client-go and skerry-client, but with the Rust \
-    and Python tikv-client it can lose an update (docs/transactions.md). 0: all locks are replicated.";
+    unplanned change of leader then loses these locks. That is safe with client-go and skerry-client, but with the \
+    Rust and Python tikv-client it can lose an update (docs/transactions.md). 0: all locks are replicated.";
 const RESOLVED_TS: &str = "How often the resolved timestamp advances; up to it, any replica serves reads without its \
     leader. A store with hundreds of regions stretches the interval, up to 20 seconds. 0: never, and every stale \
     read asks the leader.";

@@ -156,12 +156,14 @@ async fn a_hot_call_is_answered_alike_on_both_ways() {
     let mut answers = Vec::new();
     for mut client in [served.client.clone(), compressing] {
         let found = client.raw_get(get("k")).await.expect("it is read").into_inner();
-        let nowhere = client.raw_get(RawGetRequest::default()).await.expect("a region error");
+        let mut nowhere = get("k");
+        nowhere.get_mut().context.get_or_insert_default().region_id = 99;
+        let nowhere = client.raw_get(nowhere).await.expect("a region error");
         let mut foreign = get("k");
         foreign.get_mut().context.get_or_insert_default().cluster_id = CLUSTER + 1;
         let status = client.raw_get(foreign).await.expect_err("it is for another cluster");
         answers.push((found, nowhere.into_inner(), status.code(), status.message().to_string()));
     }
-    assert!(answers[0].0.not_found && answers[0].1.region_error.is_some());
+    assert!(answers[0].0.not_found && answers[0].1.region_error.is_some(), "{answers:?}");
     assert_eq!(answers[0], answers[1]);
 }
