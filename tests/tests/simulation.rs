@@ -327,6 +327,8 @@ fn with_leader_locks(seed: u64) -> Settings {
 #[test]
 fn leader_lock_seeds_hold() {
     seeds_of(with_leader_locks, LEADER_LOCK_SEEDS, &LEADER_LOCK_EVENTS);
+    // A lock was dropped at the safe point, and its waiter went on reporting the old holder.
+    run(with_leader_locks(61));
 }
 
 /// The default number of seeds with backups, and the events that must occur across them.

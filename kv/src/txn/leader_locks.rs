@@ -23,7 +23,8 @@
 //! | T has prewritten `k`, committed it or rolled it back | T's lock or record | is dropped |
 //! | T has released `k` at another leader | nothing | counts again, like a delayed request |
 //!
-//! **Invariant.** A key with a trusted leader lock has no lock in the engine.
+//! **Invariants.** A key with a trusted leader lock has no lock in the engine. When a lock is dropped, its waiters are
+//! woken: they would otherwise report a stale holder, and hide a deadlock.
 //!
 //! What it does not do: the locks are lost in a crash, an election, or a transfer that a leader starts by itself, as on
 //! a slow disk. MvccGetByKey does not show them.
@@ -36,6 +37,7 @@ use skerry_proto::types::Ts;
 use skerry_raftstore::engine::{ColumnFamily, Cursor, KeyRange, Operation, View, WriteBatch};
 
 use super::error::Result;
+use super::lock_waits::LockWaits;
 use super::planted::planted;
 use super::timestamps::concurrency::Concurrency;
 use super::timestamps::freshness::LeaderTerm;
@@ -54,6 +56,7 @@ pub struct LeaderLocks {
     bytes_max: usize,
     /// Never held across a read of the engine.
     table: Mutex<Table>,
+    waits: Arc<LockWaits>,
 }
 
 #[derive(Default)]
@@ -63,7 +66,7 @@ struct Table {
     bytes: usize,
     /// By region id: until this timestamp, new locks are replicated.
     leaving: BTreeMap<u64, Ts>,
-    /// No entry is of a transaction that began below this safe point.
+    /// The safe point below which locks were last dropped.
     safe_point: Ts,
 }
 
@@ -84,8 +87,8 @@ pub(super) struct Latched {
 }
 
 impl LeaderLocks {
-    pub fn new(bytes_max: usize) -> LeaderLocks {
-        LeaderLocks { bytes_max, table: Mutex::default() }
+    pub fn new(bytes_max: usize, waits: Arc<LockWaits>) -> LeaderLocks {
+        LeaderLocks { bytes_max, table: Mutex::default(), waits }
     }
 
     pub fn is_enabled(&self) -> bool {
@@ -162,9 +165,11 @@ impl LeaderLocks {
             return Ok(true);
         }
         let counts = is_untouched(&*view.view, key, &entry.decode())?;
-        match counts {
-            true => self.table().insert(key.to_bytes(), Entry { trusted_in, ..entry.clone() }),
-            false => self.table().remove(key.as_bytes()),
+        if counts {
+            self.table().insert(key.to_bytes(), Entry { trusted_in, ..entry.clone() });
+        } else {
+            self.table().remove(key.as_bytes());
+            self.waits.wake(key);
         }
         Ok(counts)
     }
@@ -180,9 +185,8 @@ impl LeaderLocks {
         if !latched.may_keep {
             return false;
         }
-        let (max_ts, safe_point) = (concurrency.max_ts(), safe_points.announced());
-        let mut table = self.table();
-        table.drop_below(safe_point);
+        self.drop_below(safe_points.announced());
+        let (mut table, max_ts) = (self.table(), concurrency.max_ts());
         let region_id = latched.leader_term.region_id();
         let is_leaving = table.leaving.get(&region_id).is_some_and(|until| *until > max_ts);
         let bytes = batch.byte_size() + batch.operations().len() * ENTRY_BYTES;
@@ -243,7 +247,25 @@ impl LeaderLocks {
 
     /// Drops all locks in a range that is being deleted.
     pub(crate) fn drop_range(&self, range: &KeyRange) {
-        self.table().retain(|key, _| !range.contains(key));
+        self.drop_if(|key, _| range.contains(key));
+    }
+
+    /// Drops the locks of transactions that can no longer commit. Nothing else removes those of a dead client, or of a
+    /// region that is now led elsewhere.
+    fn drop_below(&self, safe_point: Ts) {
+        let before = std::mem::replace(&mut self.table().safe_point, safe_point);
+        if safe_point > before {
+            self.drop_if(|_, entry| entry.decode().start_ts < safe_point);
+        }
+    }
+
+    fn drop_if(&self, is_dropped: impl Fn(&[u8], &Entry) -> bool) {
+        let mut table = self.table();
+        let dropped = table.entries.iter().filter(|(key, entry)| is_dropped(key, entry));
+        let keys: Vec<Key> = dropped.map(|(key, _)| Key::from_engine(key)).collect();
+        keys.iter().for_each(|key| table.remove(key.as_bytes()));
+        drop(table);
+        keys.iter().for_each(|key| self.waits.wake(key));
     }
 
     fn table(&self) -> MutexGuard<'_, Table> {
@@ -260,20 +282,6 @@ impl Table {
 
     fn remove(&mut self, key: &[u8]) {
         self.bytes -= self.entries.remove(key).map_or(0, |entry| entry.bytes(key));
-    }
-
-    fn retain(&mut self, is_kept: impl Fn(&[u8], &Entry) -> bool) {
-        self.entries.retain(|key, entry| is_kept(key, entry));
-        self.bytes = self.entries.iter().map(|(key, entry)| entry.bytes(key)).sum();
-    }
-
-    /// Drops the locks of transactions that can no longer commit. Nothing else removes those of a dead client, or of a
-    /// region that is now led elsewhere.
-    fn drop_below(&mut self, safe_point: Ts) {
-        if safe_point > self.safe_point {
-            self.safe_point = safe_point;
-            self.retain(|_, entry| entry.decode().start_ts >= safe_point);
-        }
     }
 }
 

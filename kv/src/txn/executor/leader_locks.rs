@@ -16,7 +16,7 @@ const LEAVING_MS: u64 = 5_000;
 impl TxnStore {
     /// Keeps up to `bytes_max` of pessimistic locks in memory.
     pub fn with_leader_locks(self, bytes_max: usize) -> TxnStore {
-        TxnStore { leader_locks: LeaderLocks::new(bytes_max), ..self }
+        TxnStore { leader_locks: LeaderLocks::new(bytes_max, self.waits.clone()), ..self }
     }
 
     pub fn leader_locks(&self) -> &LeaderLocks {

@@ -183,10 +183,12 @@ fn a_transaction_cannot_commit_over_what_was_written_while_its_lock_was_out_of_s
 fn a_lock_does_not_hide_one_that_another_leader_has_written() {
     let mut pair = Pair::new();
     assert!(pair.locks(lock("k", 10, 10)));
+    let mut waiting = pair.world.wait(lock("k", 11, 11));
     pair.elect_the_other();
     pair.world.write(put("k", 20, CommitMode::TwoPhases)).unwrap();
     pair.elect_the_other();
     assert!(matches!(pair.prewrite("k", 10), Err(Error::PessimisticLockNotFound { .. })));
+    assert!(poll(&mut waiting).is_some(), "it has to learn of the new holder");
     pair.world.write(commit("k", 20, 21)).unwrap();
 }
 
@@ -278,7 +280,9 @@ fn many_locks_are_replicated_in_several_writes_at_once() {
 fn the_locks_of_a_dead_client_go_with_the_safe_point() {
     let mut pair = Pair::with_room(300);
     assert!(pair.locks(lock("dead", 10, 10)));
+    let mut waiting = pair.world.wait(lock("dead", 25, 25));
     pair.safe_points.update(Ts::from(20), Duration::ZERO, None);
     assert!(pair.locks(lock("live", 30, 30)));
     assert_eq!(pair.world.storage.written(), 0, "there was room again");
+    assert!(poll(&mut waiting).is_some());
 }
