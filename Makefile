@@ -96,7 +96,7 @@ bench-compare: programs ## A release build beside etcd and Redis, with what an e
 	@program=$$(packaging/dist --program) && PATH="$(abspath $(TARGET))/etcd:$$PATH" \
 	  $(TARGET)/debug/bench-compare run --program "$$program" $(ARGS)
 
-bench-growth: setup ## How the costs of a release build grow with regions, data, lists and histories: half an hour, 25 GB
+bench-growth: setup ## How the costs of a release build grow with regions, data, lists and histories: 20 minutes, 25 GB
 	@program=$$(packaging/dist --program) && benches/growth.sh "$$program" $(ARGS)
 
 bench-page: programs ## Make the tables and pictures of docs/benchmarks.md of the newest results

@@ -10,9 +10,10 @@ skerry=${1:?usage: benches/growth.sh PROGRAM [CURVE...]}
 shift
 [ "$#" -gt 0 ] || set -- regions data lists histories
 
+# A minute, because stores with many regions resolve their timestamps only every 20 seconds.
 regions() {
   for count in 1 1000 10000 50000; do
-    "$skerry" bench scenario idle --regions "$count" --seconds 10
+    "$skerry" bench scenario idle --regions "$count" --seconds 60
     "$skerry" bench put --separate --api batch --clients 256 --regions "$count" --keys 1000000 --warm-up 3 --seconds 10
   done
 }
