@@ -3,7 +3,7 @@
 //! 1. `/metrics` gets its duration, and its wait for locks.
 //! 2. The *slow log* gets one line if it took longer than `server.slow-request-ms`, with its time in each
 //!    [stage](crate::storage::stages).
-//! 3. The next heartbeat takes the durations, the slowest requests and the [hottest keys](super::hot_keys) to the
+//! 3. The next heartbeat takes the durations, the slowest requests and the hottest keys (`hot_keys`) to the
 //!    scheduler's page.
 //!
 //! **Invariant.** Memory is bounded however long heartbeats fail. Only slow and sampled requests take the mutex.

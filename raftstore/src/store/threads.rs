@@ -14,7 +14,7 @@
 //!
 //! 1. An actor's error terminates the process. Errors below raft cannot be repaired in place, and a restart recovers
 //!    everything that was acknowledged.
-//! 2. Only the thread that has the [`Hold`] of an actor's queue runs that actor and dispatches its effects.
+//! 2. Only the thread that has the `Hold` of an actor's queue runs that actor and dispatches its effects.
 //! 3. At most one thread of a raft worker is on an errand.
 
 use std::sync::atomic::Ordering;
