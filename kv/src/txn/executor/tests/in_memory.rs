@@ -265,6 +265,30 @@ fn a_search_has_only_the_locks_replicated_that_it_wants() {
 }
 
 #[test]
+fn a_deleted_range_takes_its_locks_along_and_no_others() {
+    let mut pair = Pair::new();
+    assert!(pair.locks(lock("a", 10, 10)) && pair.locks(lock("b", 10, 10)));
+    let (store, range) =
+        (pair.world.store.clone(), DeleteRange { start: "a".into(), end: "b".into() });
+    let going = begin(async move {
+        store.delete_range(&context(), &range, store.permits().acquire(1).await).await
+    });
+    pair.world.finish(going).unwrap();
+    assert!(pair.locks(lock("a", 11, 11)) && !pair.locks(lock("b", 11, 11)));
+}
+
+#[test]
+fn a_lost_lock_is_forgiven_unless_the_prewrite_asks_for_that_very_lock() {
+    let mut pair = Pair::new();
+    assert!(pair.locks(lock("k", 10, 10)));
+    pair.elect_the_other();
+    let mut exact = reserved_put("k", 10, CommitMode::TwoPhases);
+    exact.mutations[0].expected_for_update_ts = Some(Ts::from(10));
+    assert!(matches!(pair.world.write(exact), Err(Error::PessimisticLockNotFound { .. })));
+    assert!(matches!(pair.prewrite("k", 10), Ok(Prewritten::Done { .. })));
+}
+
+#[test]
 fn many_locks_are_replicated_in_several_writes_at_once() {
     let mut pair = Pair::new();
     let keys = (0..1_000).map(|number| (key(&format!("k{number}")), false)).collect();
