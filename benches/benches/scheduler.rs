@@ -126,7 +126,7 @@ impl Pure {
         let began = clock.monotonic();
         self.decide(|cluster, now| cluster.tick(now));
         for store in 1..=stores {
-            let _ = self.cluster.regions_to_tell(StoreId::new(store), usize::MAX);
+            let _ = self.cluster.take_queued_steps(StoreId::new(store), usize::MAX);
         }
         let _ = self.cluster.take_region_changes();
         self.ticking = self.ticking.max(clock.monotonic() - began);

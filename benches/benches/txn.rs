@@ -324,7 +324,7 @@ impl World {
         };
         let permit = txn.permits().acquire(key.len()).await;
         let locked = txn.lock(&context, &lock, None, permit).await.expect("a lock");
-        assert!(matches!(locked, LockOutcome::Done(_)), "nobody has the key");
+        assert!(matches!(locked, LockOutcome::Done(_)), "the key is not locked");
         let mut command =
             self.prewrite(std::slice::from_ref(&key), &key, start_ts, CommitMode::OnePhase);
         command.for_update_ts = start_ts;
@@ -618,7 +618,7 @@ fn main() {
 
 fn stop(world: Rc<World>) {
     let Some(World { cluster, apis, .. }) = Rc::into_inner(world) else {
-        panic!("nobody works any more")
+        panic!("a task still holds the world")
     };
     apis.iter().for_each(|apis| apis.raw.stop());
     drop(apis);

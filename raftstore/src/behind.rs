@@ -79,7 +79,7 @@ mod tests {
         };
         let remaining = || behind.list()[0].2.remaining();
         behind.note(replica, lag(100 << 20), Duration::from_secs(10));
-        assert_eq!(remaining(), None, "nobody knows yet");
+        assert_eq!(remaining(), None, "one sample gives no rate");
         behind.note(replica, lag(70 << 20), Duration::from_secs(13));
         assert_eq!(remaining(), Some(Duration::from_secs(7)));
         behind.note(replica, lag(90 << 20), Duration::from_secs(16));

@@ -147,7 +147,7 @@ mod tests {
         assert!(!is_slow(disk.sync_time(), fast), "one is an accident: {:?}", disk.sync_time());
         (0..3).for_each(|_| disk.note_sync(slow));
         assert!(is_slow(disk.sync_time(), fast), "{:?}", disk.sync_time());
-        assert!(!is_slow(disk.sync_time(), slow), "nobody is better off elsewhere");
+        assert!(!is_slow(disk.sync_time(), slow), "the other disk is no faster");
         assert!(!is_slow(fast, Duration::ZERO), "it is fast enough, whatever others have");
         assert!(!is_slow(slow, slow / 2), "that is no reason to move");
         let mut watch = ProgressWatch::default();

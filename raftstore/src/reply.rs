@@ -150,11 +150,11 @@ mod tests {
 
     fn pair(replies: &Arc<Replies>) -> (Reply<u32>, Receiver<Outcome<u32>>) {
         let (sender, receiver) = sync_channel(2);
-        (replies.reply(move |outcome| sender.send(outcome).expect("somebody listens")), receiver)
+        (replies.reply(move |outcome| sender.send(outcome).expect("the receiver lives")), receiver)
     }
 
     #[test]
-    fn an_answer_is_told_once() {
+    fn a_reply_calls_back_once() {
         let replies = Replies::new();
         let (reply, answers) = pair(&replies);
         reply.done(7);
@@ -173,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn after_a_simulated_death_nobody_is_told() {
+    fn after_a_simulated_crash_no_callback_runs() {
         let replies = Replies::new();
         let (reply, answers) = pair(&replies);
         replies.disarm();

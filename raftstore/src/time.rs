@@ -166,13 +166,13 @@ impl Drop for PanicGuard {
 #[allow(clippy::disallowed_methods)] // `spawn` would call `fatal` again if the thread failed to start.
 pub fn fatal(message: &str) -> ! {
     let sentence = format!("skerry: fatal: {message}");
-    let (said, heard) = crossbeam_channel::bounded(1);
-    let speaker = std::thread::Builder::new().name("last-words".to_string()).spawn(move || {
+    let (sender, printed) = crossbeam_channel::bounded(1);
+    let printer = std::thread::Builder::new().name("last-words".to_string()).spawn(move || {
         eprintln!("{sentence}");
-        let _ = said.send(());
+        let _ = sender.send(());
     });
-    if speaker.is_ok() {
-        let _ = heard.recv_timeout(Duration::from_secs(1));
+    if printer.is_ok() {
+        let _ = printed.recv_timeout(Duration::from_secs(1));
     }
     signal_hook::low_level::exit(1)
 }
@@ -183,9 +183,9 @@ pub(crate) fn last_words(test: &str) -> String {
     let program = std::env::current_exe().expect("a running test knows its own path");
     let alone = ["--ignored", "--exact", "--nocapture", test];
     let ended = std::process::Command::new(program).args(alone).output().expect("it runs again");
-    let said = String::from_utf8_lossy(&ended.stderr).into_owned();
-    assert_eq!(ended.status.code(), Some(1), "{said}");
-    said
+    let stderr = String::from_utf8_lossy(&ended.stderr).into_owned();
+    assert_eq!(ended.status.code(), Some(1), "{stderr}");
+    stderr
 }
 
 #[cfg(test)]

@@ -490,7 +490,7 @@ impl Cluster {
         if let Some(known) = known {
             self.note_arrivals(&known, &record);
         }
-        self.operators.heard(&record, now);
+        self.operators.on_report(&record, now);
         self.forget_learners(&record);
         Ok(())
     }

@@ -183,8 +183,9 @@ impl SchedulerConfig {
         check.within("gc-life-time-ms", self.gc_life_time_ms, 0..=365 * 86_400_000);
         check.within("gc-interval-ms", self.gc_interval_ms, 100..=86_400_000);
         // Settings with a different name in the file were checked under that name.
-        let is_said = |problem: &String| PAIRS.iter().any(|pair| problem.starts_with(pair.live));
-        let settings = self.settings().problems().into_iter().filter(|problem| !is_said(problem));
+        let is_checked = |problem: &String| PAIRS.iter().any(|pair| problem.starts_with(pair.live));
+        let settings =
+            self.settings().problems().into_iter().filter(|problem| !is_checked(problem));
         check.problems.extend(settings.map(|problem| format!("scheduler.{problem}")));
         check.within("keep-alive-ms", self.keep_alive_ms, 10..=3_600_000);
         check.within("region-save-ms", self.region_save_ms, 10..=60_000);
@@ -476,7 +477,7 @@ mod tests {
     }
 
     #[test]
-    fn an_address_that_nobody_can_connect_to_is_not_advertised() {
+    fn an_address_that_clients_cannot_connect_to_is_not_advertised() {
         let refused = refusal(|config| config.addr = "0.0.0.0:2379".to_string());
         assert!(refused.contains("set scheduler.advertise-addr"), "{refused}");
         let config = SchedulerConfig {

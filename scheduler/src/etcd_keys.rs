@@ -366,7 +366,7 @@ mod tests {
             ..PutRequest::default()
         };
         assert!(refused(&keys, of(vec![0; PAIR_BYTES_MAX], 0)));
-        assert!(refused(&keys, of(vec![], 7)), "nobody would end it");
+        assert!(refused(&keys, of(vec![], 7)), "the lease would never expire");
         assert!(refused(&keys, PutRequest::default()), "a key is not empty");
         for number in 0..KEYS_MAX {
             let pair = KeyValue { key: number.to_string().into(), ..KeyValue::default() };

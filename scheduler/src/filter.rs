@@ -315,8 +315,9 @@ fn has_room(picture: &Picture<'_>, store: &StoreRecord, more_mib: u64) -> Result
     let Some(disk) = picture.disk(store, more_mib) else { return Ok(()) };
     // A disk that is short of space may still take the empty regions of a new cluster.
     let too_little = if more_mib > 1 { DiskRoom::Short } else { DiskRoom::Full };
-    let says_so = store.heartbeat.as_ref().is_some_and(|it| it.stats.disk_room() >= too_little);
-    if says_so || disk.available == 0 {
+    let reports_too_little =
+        store.heartbeat.as_ref().is_some_and(|it| it.stats.disk_room() >= too_little);
+    if reports_too_little || disk.available == 0 {
         return Err(Reason::Full);
     }
     let is_its_own = disk.own >= OWN_BYTES_MIN.min(disk.capacity / OWN_PART_MIN);
@@ -330,11 +331,11 @@ fn has_room(picture: &Picture<'_>, store: &StoreRecord, more_mib: u64) -> Result
 /// Checks that the store is neither backed off nor at its limit of pending peers or snapshots.
 fn takes_data(picture: &Picture<'_>, store: &StoreRecord) -> Result<(), Reason> {
     let arriving = counted(picture.operators.effect_on(store.id()).arriving);
-    let told = u64::try_from(picture.regions.on(store.id()).pending.len()).unwrap_or(u64::MAX);
+    let reported = u64::try_from(picture.regions.on(store.id()).pending.len()).unwrap_or(u64::MAX);
     if store.intake.rests(picture.now, arriving) {
         return Err(Reason::Fails(store.intake.failures));
     }
-    let pending = arriving.max(told);
+    let pending = arriving.max(reported);
     if pending >= u64::from(picture.settings.max_pending_peer_count) {
         return Err(Reason::Pending(pending));
     }

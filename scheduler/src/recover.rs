@@ -83,13 +83,14 @@ pub fn rows(
     let highest = |of: fn(&Witness) -> u64| witnesses.iter().map(of).max().unwrap_or(0);
     let lost_max = lost.last().copied().unwrap_or(0);
     let ids = highest(|witness| witness.id_max.max(witness.store.id)).max(lost_max) + IDS_UNSEEN;
-    let told_ms = highest(|witness| Ts::from(witness.timestamp).physical_ms().max(witness.wall_ms));
+    let witnessed_ms =
+        highest(|witness| Ts::from(witness.timestamp).physical_ms().max(witness.wall_ms));
     let safe_point = highest(|witness| witness.safe_point);
     let mut changes = vec![
         Change::ClusterId(ClusterId::new(first.cluster_id)),
         Change::Cluster(Cluster { id: first.cluster_id, max_peer_count: replicas_max }),
         Change::IdBound(ids),
-        Change::TimestampLimit(told_ms.max(now_ms) + TIME_UNSEEN_MS),
+        Change::TimestampLimit(witnessed_ms.max(now_ms) + TIME_UNSEEN_MS),
         Change::Keyspace(default_keyspace(now_ms)),
     ];
     changes.extend(keyspaces(witnesses, now_ms).into_iter().map(Change::Keyspace));

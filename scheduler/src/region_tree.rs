@@ -71,9 +71,9 @@ pub struct RegionRecord {
 }
 
 /// How long an interval was, if its leader knows both ends.
-fn length(told: TimeInterval) -> Option<Duration> {
-    let is_known = told.start_timestamp > 0;
-    let seconds = told.end_timestamp.checked_sub(told.start_timestamp);
+fn length(interval: TimeInterval) -> Option<Duration> {
+    let is_known = interval.start_timestamp > 0;
+    let seconds = interval.end_timestamp.checked_sub(interval.start_timestamp);
     seconds.filter(|_| is_known).map(Duration::from_secs)
 }
 
@@ -107,7 +107,7 @@ impl RegionRecord {
         };
         let term = match report.term {
             0 => earlier.map_or(0, |earlier| earlier.term),
-            told => told,
+            term => term,
         };
         let flow = Flow {
             bytes_written: report.bytes_written,
@@ -241,7 +241,7 @@ pub struct RegionTree {
     by_start: BTreeMap<Bytes, RegionId>,
     tallies: Tallies,
     /// The number of regions with a known leader.
-    spoken: usize,
+    reported: usize,
 }
 
 impl RegionTree {
@@ -263,7 +263,7 @@ impl RegionTree {
         // Its old range need not overlap the new one.
         self.remove(id);
         self.tallies.add(&record);
-        self.spoken += usize::from(record.has_leader());
+        self.reported += usize::from(record.has_leader());
         self.by_start.insert(record.region.start_key.clone(), id);
         self.by_id.insert(id, Arc::new(record));
         assert_eq!(self.by_id.len(), self.by_start.len(), "two regions begin at one key");
@@ -283,8 +283,8 @@ impl RegionTree {
     /// Replaces the record of the same region.
     fn renew(&mut self, record: RegionRecord) {
         let known = self.by_id.get_mut(&record.id()).expect("the region is known");
-        self.spoken += usize::from(record.has_leader());
-        self.spoken -= usize::from(known.has_leader());
+        self.reported += usize::from(record.has_leader());
+        self.reported -= usize::from(known.has_leader());
         if !known.weighs_as(&record) {
             self.tallies.remove(known);
             self.tallies.add(&record);
@@ -305,7 +305,7 @@ impl RegionTree {
             let removed = self.by_start.remove(&record.region.start_key);
             assert_eq!(removed, Some(id), "the two maps differ about {id}");
             self.tallies.remove(&record);
-            self.spoken -= usize::from(record.has_leader());
+            self.reported -= usize::from(record.has_leader());
         }
     }
 
@@ -320,8 +320,8 @@ impl RegionTree {
     }
 
     /// The number of regions with a known leader.
-    pub fn spoken(&self) -> usize {
-        self.spoken
+    pub fn reported(&self) -> usize {
+        self.reported
     }
 
     /// At most `limit` regions after the one with this id, by id.
@@ -430,12 +430,12 @@ mod tests {
             assert_eq!(tally.size_mib, here().map(|it| it.weight()).sum::<u64>());
         }
         assert_eq!(
-            tree.spoken(),
+            tree.reported(),
             tree.after(RegionId::new(0), usize::MAX).filter(|it| it.leader.is_some()).count()
         );
     }
 
-    fn record(id: u64, version: u64, start: &[u8], end: &[u8], spoken: bool) -> RegionRecord {
+    fn record(id: u64, version: u64, start: &[u8], end: &[u8], reported: bool) -> RegionRecord {
         let store_id = 1 + (id + version) % 3;
         let peer = Peer { id: id + 100, store_id, ..Peer::default() };
         let region = Region {
@@ -446,14 +446,16 @@ mod tests {
             peers: vec![peer],
         };
         let size_mib = id * version;
-        RegionRecord { leader: spoken.then_some(peer), size_mib, ..RegionRecord::silent(region) }
+        RegionRecord { leader: reported.then_some(peer), size_mib, ..RegionRecord::silent(region) }
     }
 
     /// One report with small ids, keys and versions, so that collisions of every kind are common.
     fn reports() -> impl Strategy<Value = RegionRecord> {
         let key = || prop::collection::vec(b'a'..=b'd', 0..=1);
         (1..5u64, 1..5u64, key(), key(), any::<bool>())
-            .prop_map(|(id, version, start, end, spoken)| record(id, version, &start, &end, spoken))
+            .prop_map(|(id, version, start, end, reported)| {
+                record(id, version, &start, &end, reported)
+            })
             .prop_filter("a region is not empty", |record| !record.region.bounds().is_empty())
     }
 

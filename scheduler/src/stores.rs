@@ -332,12 +332,12 @@ impl Stores {
     }
 
     /// Whether more than half of the stores have sent a heartbeat since this process began.
-    pub fn most_have_spoken(&self) -> bool {
+    pub fn most_have_reported(&self) -> bool {
         let alive = self.records.values().filter(|record| !record.is_tombstone());
-        let (count, spoken) = alive.fold((0, 0), |(count, spoken), record| {
-            (count + 1, spoken + usize::from(record.heartbeat.is_some()))
+        let (count, reported) = alive.fold((0, 0), |(count, reported), record| {
+            (count + 1, reported + usize::from(record.heartbeat.is_some()))
         });
-        spoken > count / 2
+        reported > count / 2
     }
 
     /// The lowest version among the stores that are not tombstones.

@@ -78,12 +78,12 @@ impl Port {
 
     async fn assert_refuses(&mut self, dialer: &Dialer) {
         let address = self.address.clone();
-        let heard = self.refusing(async {
+        let response = self.refusing(async {
             let mut client = dialer.http(&address).await?;
             client.write_all(b"G").await?;
             client.read_u8().await
         });
-        assert!(heard.await.is_err());
+        assert!(response.await.is_err());
     }
 }
 

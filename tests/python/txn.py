@@ -14,13 +14,13 @@ async def snapshot(client):
     return client.snapshot(await client.current_timestamp(), pessimistic=False)
 
 
-async def what_is_committed_is_seen_by_who_begins_later(client):
+async def a_commit_is_seen_by_later_transactions(client):
     before = await snapshot(client)
     txn = await client.begin(pessimistic=False)
     await txn.put(b"a", b"1")
     await txn.put(b"b", b"2")
     assert await txn.get(b"a") == b"1", "it sees what it wrote"
-    assert await (await snapshot(client)).get(b"a") is None, "nobody else does"
+    assert await (await snapshot(client)).get(b"a") is None, "other transactions do not"
     await txn.commit()
     after = await snapshot(client)
     assert await after.get(b"a") == b"1"
@@ -94,7 +94,7 @@ async def a_thousand_keys_at_once(client):
 async def main(address):
     client = await TransactionClient.connect([address])
     for story in (
-        what_is_committed_is_seen_by_who_begins_later,
+        a_commit_is_seen_by_later_transactions,
         what_is_rolled_back_was_never_there,
         batches_and_scans,
         of_two_that_write_one_key_the_second_fails,

@@ -39,7 +39,7 @@ impl SmallDisk {
 
     /// Fills all free space with one file, as another program's log might, and returns its path.
     pub fn fill(&self) -> PathBuf {
-        let path = self.path.join("somebody-elses");
+        let path = self.path.join("filler");
         let mut file = File::create(&path).expect("a file");
         for size in [PIECE, 1] {
             while file.write_all(&vec![7; size]).is_ok() {}

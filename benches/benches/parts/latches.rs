@@ -41,7 +41,7 @@ pub(crate) fn benches(criterion: &mut Criterion) {
     });
     let lock = Mutex::new(0_u64);
     group.bench_function("reference: a mutex", |bencher| {
-        bencher.iter(|| *lock.lock().expect("nobody panics") += 1);
+        bencher.iter(|| *lock.lock().expect("the mutex is not poisoned") += 1);
     });
     group.finish();
 }

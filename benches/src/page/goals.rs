@@ -364,7 +364,7 @@ mod tests {
         let floor = [1.0, 2.0, 9.0].map(|found| verdict(Bounds::Floor(2.0), found));
         assert_eq!(floor, ["**below**", "floor", "floor"], "there is nothing beyond it");
         let goal = [1.0, 3.0].map(|found| verdict(Bounds::Aim(3.0), found));
-        assert_eq!(goal, ["goal missed", "goal"], "nobody has promised it");
+        assert_eq!(goal, ["goal missed", "goal"], "a goal need not be reached");
     }
 
     #[test]

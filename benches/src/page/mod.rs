@@ -77,7 +77,8 @@ fn filled(page: &str, sections: &Sections) -> Result<String> {
         let (name, behind) = behind.split_once(" -->\n").ok_or("a mark is not closed")?;
         let (_, behind) = behind.split_once("<!-- end -->").ok_or("a section does not end")?;
         let section = sections.iter().find(|(known, _)| *known == name);
-        let (_, section) = section.ok_or_else(|| format!("nobody makes a section {name}"))?;
+        let (_, section) =
+            section.ok_or_else(|| format!("there is no generated section {name}"))?;
         text += &format!("{before}<!-- made: {name} -->\n{section}<!-- end -->");
         (rest, used) = (behind, used + 1);
     }

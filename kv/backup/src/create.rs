@@ -193,7 +193,7 @@ impl Run<'_> {
                 }
             };
             let Err(error) = result else { return Ok(cut) };
-            cut.tell(self.cluster.client(), Step::Release).await;
+            cut.send_step(self.cluster.client(), Step::Release).await;
             // If the repository itself has failed, its first error is the one to report.
             let _ = self.repository.save_unfinished(&draft.unfinished()).await;
             attempts += 1;
@@ -213,7 +213,7 @@ impl Run<'_> {
         let tasks = raw.flat_map(|space| draft.tasks(*space, boundaries_in(*space))).collect();
         self.run_tasks("reading raw pairs", tasks, cut, draft).await?;
         is_pinned.set(false);
-        cut.tell(self.cluster.client(), Step::Release).await;
+        cut.send_step(self.cluster.client(), Step::Release).await;
         let tasks = draft.tasks(Space::Transactional, &boundaries);
         self.run_tasks("reading transactional pairs", tasks, cut, draft).await
     }
@@ -248,7 +248,7 @@ impl Run<'_> {
         loop {
             client.carrier().sleep(RENEW_INTERVAL).await;
             if is_pinned.get() {
-                cut.tell(client, Step::Keep).await;
+                cut.send_step(client, Step::Keep).await;
             }
             let _ = self.set_barrier().await;
         }

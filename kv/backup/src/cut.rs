@@ -84,7 +84,7 @@ impl Cut {
     }
 
     /// Sends [`Step::Keep`] or [`Step::Release`]. A store that misses it drops its views later by itself.
-    pub(crate) async fn tell(&self, client: &Client, step: Step) {
+    pub(crate) async fn send_step(&self, client: &Client, step: Step) {
         let _ = on_all(client, &stores_of(&self.regions), self.id, step).await;
     }
 }

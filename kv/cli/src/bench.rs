@@ -545,7 +545,7 @@ async fn load(
 ) -> Result<()> {
     let (clock, keys) = (SystemClock, params.keys);
     let began = clock.monotonic();
-    let mut told = began;
+    let mut printed_at = began;
     let mut tasks = JoinSet::new();
     let (mut next, batch) = (first, params.load_batch());
     while next < keys && !interrupted.load(Ordering::Relaxed) {
@@ -564,8 +564,8 @@ async fn load(
         }
         joined(tasks.join_next().await)?;
         let now = clock.monotonic();
-        if now - told >= Duration::from_secs(1) {
-            told = now;
+        if now - printed_at >= Duration::from_secs(1) {
+            printed_at = now;
             eprintln!("loading: {next} of {keys} keys, {:.0}%", next as f64 * 100.0 / keys as f64);
         }
     }

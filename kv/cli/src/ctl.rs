@@ -185,7 +185,7 @@ pub(super) fn run(arguments: Arguments) -> Result<()> {
 }
 
 /// Passes the scheduler's response through as the command's output.
-fn said(answer: Value) -> Answer {
+fn passed_through(answer: Value) -> Answer {
     Answer { text: shown(&answer) + "\n", json: answer }
 }
 

@@ -126,10 +126,10 @@ async fn show(arguments: &Arguments) -> std::result::Result<String, Stop> {
         return Ok(words);
     }
     // In plain mode, print the summary now. In full-screen mode it must wait until the terminal is restored.
-    let is_told = director.print_summary(&words);
+    let is_printed = director.print_summary(&words);
     director.act("finished; the cluster runs until you quit");
     match director.hold().await {
         Stop::Failed(error) => Err(Stop::Failed(error)),
-        Stop::Quit => Ok(if is_told { String::new() } else { words }),
+        Stop::Quit => Ok(if is_printed { String::new() } else { words }),
     }
 }

@@ -372,8 +372,8 @@ mod tests {
 
     #[test]
     fn a_scheduler_without_a_port_has_the_usual_one() {
-        let told = schedulers("localhost, http://a:1/").expect("both are addresses");
-        assert_eq!(told, ["localhost:2379", "a:1"]);
+        let addresses = schedulers("localhost, http://a:1/").expect("both are addresses");
+        assert_eq!(addresses, ["localhost:2379", "a:1"]);
         assert!(schedulers("localhost:").is_err() && schedulers("").is_err());
     }
 
@@ -381,8 +381,8 @@ mod tests {
     fn a_pair_is_put_where_people_look_for_it_or_they_are_sent_there() {
         for words in ["skerry put a b", "skerry ctl put a b", "skerry ctl get a"] {
             let wrong = CommandLine::try_parse_from(words.split(' ')).expect_err("no such command");
-            let told = with_advice(wrong).to_string();
-            assert!(told.contains("'ctl raw "), "{told}");
+            let message = with_advice(wrong).to_string();
+            assert!(message.contains("'ctl raw "), "{message}");
         }
         let negative = ["skerry", "ctl", "raw", "put", "balance", "-5"];
         assert!(CommandLine::try_parse_from(negative).is_ok());

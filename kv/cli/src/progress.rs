@@ -48,14 +48,14 @@ impl Progress {
         match self.is_terminal {
             true => {
                 let width = terminal::size().map_or(USUAL_WIDTH, |(columns, _)| columns.into());
-                self.tell(&drawn(part, time_left(first, part, now - began), sentence, width))
+                self.show_line(&drawn(part, time_left(first, part, now - began), sentence, width))
             }
-            false => self.tell(sentence),
+            false => self.show_line(sentence),
         }
     }
 
     /// Updates the display without a bar, for work of unknown size.
-    pub(super) fn tell(&mut self, line: &str) {
+    pub(super) fn show_line(&mut self, line: &str) {
         if self.is_silent || line == self.last {
             return;
         }

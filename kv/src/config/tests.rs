@@ -63,16 +63,16 @@ fn settings(config: &Config) -> BTreeSet<String> {
 }
 
 #[test]
-fn nobody_is_sent_to_every_interface() {
-    let told = |addr: &str, advertise_addr: &str, status_addr: &str| {
+fn a_wildcard_status_address_is_not_advertised() {
+    let advertised = |addr: &str, advertise_addr: &str, status_addr: &str| {
         let [addr, advertise_addr, status_addr] =
             [addr, advertise_addr, status_addr].map(str::to_string);
         let server = ServerConfig { addr, advertise_addr, status_addr, ..ServerConfig::default() };
         server.advertised_status()
     };
-    assert_eq!(told("127.0.0.1:20160", "", "0.0.0.0:20180"), "127.0.0.1:20180");
-    assert_eq!(told("0.0.0.0:20160", "store-1.example:7", "[::]:9"), "store-1.example:9");
-    assert_eq!(told("0.0.0.0:20160", "store-1.example:7", "10.0.0.1:9"), "10.0.0.1:9");
+    assert_eq!(advertised("127.0.0.1:20160", "", "0.0.0.0:20180"), "127.0.0.1:20180");
+    assert_eq!(advertised("0.0.0.0:20160", "store-1.example:7", "[::]:9"), "store-1.example:9");
+    assert_eq!(advertised("0.0.0.0:20160", "store-1.example:7", "10.0.0.1:9"), "10.0.0.1:9");
 }
 
 #[test]

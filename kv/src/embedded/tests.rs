@@ -77,7 +77,7 @@ fn what_was_written_is_there_after_the_end_however_it_ends() {
     let home = home();
     let db = open(&home);
     db.put("raw", "kept").expect("a put");
-    db.transaction(|txn| txn.put("txn", "kept")).expect("nobody is in its way");
+    db.transaction(|txn| txn.put("txn", "kept")).expect("there is no conflict");
     db.close().expect("it closes");
     let db = open(&home);
     assert_eq!(db.get("raw"), Ok(value("kept")));
@@ -128,11 +128,11 @@ fn calls_that_can_never_succeed_are_refused_in_words() {
 }
 
 #[test]
-fn a_transaction_sees_its_own_changes_and_nobody_else_does_before_it_commits() {
+fn a_transaction_sees_its_own_changes_and_no_other_does_before_it_commits() {
     let home = home();
     let db = open(&home);
     db.transaction(|txn| txn.put_many([("a", "1"), ("b", "2"), ("c", "3"), ("d", "4")]))
-        .expect("nobody is in its way");
+        .expect("there is no conflict");
     let mut txn = db.begin().unwrap();
     txn.put("b", "two").expect("kept");
     txn.put("bb", "new").expect("kept");
@@ -148,7 +148,7 @@ fn a_transaction_sees_its_own_changes_and_nobody_else_does_before_it_commits() {
     let before = db.begin().unwrap().scan("", "", 10);
     assert_eq!(before, Ok(pairs(&[("a", "1"), ("b", "2"), ("c", "3"), ("d", "4")])));
     let earlier = db.begin().unwrap();
-    txn.commit().expect("nobody is in its way");
+    txn.commit().expect("there is no conflict");
     assert_eq!(earlier.get("b"), Ok(value("2")), "it reads as of its beginning");
     assert_eq!(db.begin().unwrap().scan("", "", 10), Ok(mine));
 }
@@ -189,7 +189,7 @@ fn a_transaction_that_was_overtaken_is_run_again_and_one_that_fails_leaves_nothi
 
     let mut late = db.begin().unwrap();
     late.put("k", "late").expect("kept");
-    db.transaction(|txn| txn.put("k", "first")).expect("nobody is in its way");
+    db.transaction(|txn| txn.put("k", "first")).expect("there is no conflict");
     assert!(matches!(late.commit(), Err(Error::Conflict(_))));
 }
 
@@ -202,14 +202,14 @@ fn a_transaction_over_two_regions_is_one() {
         txn.put("low", "1")?;
         txn.put(high, "2")
     })
-    .expect("nobody is in its way");
+    .expect("there is no conflict");
     let txn = db.begin().unwrap();
     assert_eq!(txn.get_many([&b"low"[..], &high]).expect("a batch").len(), 2);
     assert_eq!(txn.scan("", "", 9).expect("a scan").len(), 2);
     let mut late = db.begin().unwrap();
     late.put("low", "late").expect("kept");
     late.put(high, "late").expect("kept");
-    db.transaction(|txn| txn.put(high, "3")).expect("nobody is in its way");
+    db.transaction(|txn| txn.put(high, "3")).expect("there is no conflict");
     assert!(matches!(late.commit(), Err(Error::Conflict(_))), "the second region has refused");
     assert_eq!(db.begin().unwrap().get("low"), Ok(value("1")), "and the first is as it was");
 }
@@ -220,7 +220,7 @@ fn a_transaction_of_ten_thousand_keys_and_many_parts_is_one() {
     let db = open(&home);
     let name = |number: u32| format!("{number:05}");
     db.transaction(|txn| txn.put_many((0..10_000).map(|number| (name(number), vec![7; 300]))))
-        .expect("nobody is in its way");
+        .expect("there is no conflict");
     let txn = db.begin().unwrap();
     assert_eq!(txn.get_many((0..10_000).map(name)).expect("a batch").len(), 10_000);
     assert_eq!(txn.scan(name(10), name(9_990), 20_000).expect("a scan").len(), 9_980);
@@ -279,7 +279,7 @@ fn send(db: &Db, mut request: Request) -> Response {
 }
 
 #[test]
-fn locks_of_a_process_that_died_hold_nobody_up() {
+fn locks_of_a_process_that_died_block_no_transaction() {
     let home = home();
     let db = open(&home);
     db.transaction(|txn| txn.put_many([("a", "old"), ("b", "old")])).expect("a commit");
@@ -337,7 +337,7 @@ fn a_lock_of_a_statement_that_was_given_up_goes_while_its_transaction_lives() {
     };
     assert!(matches!(send(&db, left.into()), Response::Lock(it) if it.errors.is_empty()));
     prewrite_as(&db, start_ts, "a", &["a", "b"], 3_600_000, Vec::new());
-    db.transaction(|txn| txn.put("c", "new")).expect("nobody holds it any more");
+    db.transaction(|txn| txn.put("c", "new")).expect("the key is no longer locked");
     assert_eq!(db.begin().unwrap().get("c"), Ok(value("new")));
 }
 

@@ -271,6 +271,6 @@ mod tests {
         assert!(lock.is_expired(Ts::compose(1_501, 0)));
         let forever = Lock { ttl_ms: u64::MAX, ..lock };
         assert!(!forever.is_expired(Ts::MAX.previous()));
-        assert!(forever.is_expired(Ts::MAX), "who says so will not wait");
+        assert!(forever.is_expired(Ts::MAX), "every lock has expired at Ts::MAX");
     }
 }

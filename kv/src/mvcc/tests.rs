@@ -358,7 +358,7 @@ fn a_reader_of_several_keys_sees_the_versions_of_all() {
 }
 
 #[test]
-fn whoever_knows_of_a_commit_sees_a_long_value_through_its_lock() {
+fn a_reader_that_knows_of_a_commit_sees_a_long_value_through_its_lock() {
     let runner = Runner::default();
     let (key, start_ts, mut changes) = (Key::of(b"k"), Ts::from(5), Changes::new());
     let value = Bytes::from(vec![7; SHORT_VALUE_BYTES_MAX + 1]);

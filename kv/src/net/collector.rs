@@ -84,13 +84,13 @@ impl Collector {
             regions
         };
         let news = Arc::new(Notify::new());
-        let told = Arc::clone(&news);
+        let notifier = Arc::clone(&news);
         let means = GcDeps {
             store_id,
             txn,
             led_regions: Box::new(led),
             client,
-            on_progress: Box::new(move || told.notify_one()),
+            on_progress: Box::new(move || notifier.notify_one()),
         };
         Collector {
             scheduler,

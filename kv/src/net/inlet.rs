@@ -94,7 +94,7 @@ impl RaftInlet {
             return Err(format!("this is {}", self.store_id));
         }
         if let Some(sender) = batch.msgs.first().and_then(|message| message.from_peer) {
-            self.room.heard(sender.store(), batch.disk_room());
+            self.room.on_report(sender.store(), batch.disk_room());
         }
         self.store.receive(batch.msgs);
         Ok(())

@@ -153,14 +153,16 @@ mod tests {
     use skerry_proto::metapb::Store;
     use skerry_raftstore::engine::memory::MemoryEngine;
 
-    use super::super::stage::{StandIn, StoppedTime, client_of, nobody, port, until};
+    use super::super::stage::{
+        StandIn, StoppedTime, client_of, port, unreachable_scheduler, until,
+    };
     use super::*;
 
     const STORE: StoreId = StoreId::new(8);
 
     /// A resolver whose scheduler is unreachable.
     fn resolver(engine: &Arc<dyn Engine>) -> Resolver {
-        Resolver::kept(Some(nobody()), Arc::clone(engine)).expect("memory is read")
+        Resolver::kept(Some(unreachable_scheduler()), Arc::clone(engine)).expect("memory is read")
     }
 
     /// Regression test: a broken connection was never restored while the scheduler was down.
@@ -191,7 +193,7 @@ mod tests {
         let node_state = NodeState::Removed.into();
         let left = Store { id: 8, address: "a:1".to_string(), node_state, ..Default::default() };
         scheduler.knows().stores.insert(8, left);
-        assert_eq!(resolver.address(STORE).await.expect("nobody doubts it"), "a:1");
+        assert_eq!(resolver.address(STORE).await.expect("the address is not in doubt"), "a:1");
         resolver.doubt(STORE);
         assert!(matches!(resolver.address(STORE).await, Err(Failure::Gone(_))));
         until("it is not kept", || read(&*engine).expect("memory").is_empty()).await;
@@ -200,7 +202,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_scheduler_that_hangs_holds_nobody_up_who_knows_an_old_address() {
+    async fn a_scheduler_that_hangs_does_not_block_a_resolver_with_an_old_address() {
         let (_silent, scheduler) = port().await;
         let resolver = Resolver::new(client_of(&[scheduler]));
         resolver.learn(STORE, "a:1");

@@ -49,16 +49,16 @@ const STALLED: &str = "the snapshot has stalled for a minute";
 pub(super) async fn send(shared: Arc<Shared>, message: RaftMessage) {
     let Some(store) = shared.store() else { return };
     let (region_id, to) = (RegionId::new(message.region_id), message.to_peer.unwrap_or_default());
-    let tell = |arrived| store.snapshot_sent(region_id, PeerId::new(to.id), arrived);
-    send_and_tell(&shared, &store, message, tell).await;
+    let report = |arrived| store.snapshot_sent(region_id, PeerId::new(to.id), arrived);
+    send_and_report(&shared, &store, message, report).await;
 }
 
-/// Sends the snapshot, and always calls `tell` with whether it arrived.
-pub(super) async fn send_and_tell(
+/// Sends the snapshot, and always calls `report` with whether it arrived.
+pub(super) async fn send_and_report(
     shared: &Shared,
     store: &StoreHandle,
     message: RaftMessage,
-    tell: impl FnOnce(bool),
+    report: impl FnOnce(bool),
 ) {
     let (region_id, to) = (message.region_id, message.to_peer.unwrap_or_default());
     let sent = try_send(shared, store, message).await;
@@ -72,7 +72,7 @@ pub(super) async fn send_and_tell(
                 "region" => region_id, "store" => to.store_id, "reason" => reason);
         }
     }
-    tell(sent.is_ok());
+    report(sent.is_ok());
 }
 
 async fn try_send(

@@ -175,7 +175,10 @@ impl StandIn {
         self.knows().asked.iter().filter(|asked| **asked == call).count()
     }
 
-    fn hear(&self, call: &'static str) -> Result<(MutexGuard<'_, Knowledge>, Header), Status> {
+    fn record_call(
+        &self,
+        call: &'static str,
+    ) -> Result<(MutexGuard<'_, Knowledge>, Header), Status> {
         let mut knows = self.knows();
         knows.asked.push(call);
         match knows.is_away {
@@ -195,19 +198,19 @@ pub(crate) fn client_of(addresses: &[String]) -> Arc<SchedulerClient> {
 }
 
 /// A client whose scheduler is unreachable.
-pub(crate) fn nobody() -> Arc<SchedulerClient> {
+pub(crate) fn unreachable_scheduler() -> Arc<SchedulerClient> {
     client_of(&["127.0.0.1:1".to_string()])
 }
 
 #[tonic::async_trait]
 impl Pd for StandIn {
     async fn get_members(&self, _: Request<GetMembersRequest>) -> Reply<GetMembersResponse> {
-        let (_requests, header) = self.hear("get_members")?;
+        let (_requests, header) = self.record_call("get_members")?;
         Ok(Response::new(GetMembersResponse { header, ..Default::default() }))
     }
 
     async fn alloc_id(&self, request: Request<AllocIdRequest>) -> Reply<AllocIdResponse> {
-        let (mut knows, header) = self.hear("alloc_id")?;
+        let (mut knows, header) = self.record_call("alloc_id")?;
         let count = request.get_ref().count;
         knows.last_id += u64::from(count);
         Ok(Response::new(AllocIdResponse { header, id: knows.last_id, count }))
@@ -217,12 +220,12 @@ impl Pd for StandIn {
         &self,
         _: Request<IsBootstrappedRequest>,
     ) -> Reply<IsBootstrappedResponse> {
-        let (knows, header) = self.hear("is_bootstrapped")?;
+        let (knows, header) = self.record_call("is_bootstrapped")?;
         Ok(Response::new(IsBootstrappedResponse { header, bootstrapped: knows.has_begun }))
     }
 
     async fn bootstrap(&self, request: Request<BootstrapRequest>) -> Reply<BootstrapResponse> {
-        let (mut knows, mut header) = self.hear("bootstrap")?;
+        let (mut knows, mut header) = self.record_call("bootstrap")?;
         let BootstrapRequest { region, store, .. } = request.into_inner();
         if std::mem::replace(&mut knows.has_begun, true) {
             let kind = ErrorType::AlreadyBootstrapped.into();
@@ -241,20 +244,20 @@ impl Pd for StandIn {
     }
 
     async fn put_store(&self, request: Request<PutStoreRequest>) -> Reply<PutStoreResponse> {
-        let (mut knows, header) = self.hear("put_store")?;
+        let (mut knows, header) = self.record_call("put_store")?;
         let store = request.into_inner().store.expect("a store makes itself known");
         knows.stores.insert(store.id, store);
         Ok(Response::new(PutStoreResponse { header }))
     }
 
     async fn get_store(&self, request: Request<GetStoreRequest>) -> Reply<GetStoreResponse> {
-        let (knows, header) = self.hear("get_store")?;
+        let (knows, header) = self.record_call("get_store")?;
         let store = knows.stores.get(&request.get_ref().store_id).cloned();
         Ok(Response::new(GetStoreResponse { header, store, ..Default::default() }))
     }
 
     async fn get_all_stores(&self, _: Request<GetAllStoresRequest>) -> Reply<GetAllStoresResponse> {
-        let (knows, header) = self.hear("get_all_stores")?;
+        let (knows, header) = self.record_call("get_all_stores")?;
         let stores = knows.stores.values().cloned().collect();
         Ok(Response::new(GetAllStoresResponse { header, stores }))
     }
@@ -263,7 +266,7 @@ impl Pd for StandIn {
         &self,
         _: Request<StoreHeartbeatRequest>,
     ) -> Reply<StoreHeartbeatResponse> {
-        let (_requests, header) = self.hear("store_heartbeat")?;
+        let (_requests, header) = self.record_call("store_heartbeat")?;
         Ok(Response::new(StoreHeartbeatResponse { header, ..Default::default() }))
     }
 
@@ -271,7 +274,7 @@ impl Pd for StandIn {
         &self,
         request: Request<Streaming<RegionHeartbeatRequest>>,
     ) -> Reply<BoxStream<RegionHeartbeatResponse>> {
-        drop(self.hear("region_heartbeat")?);
+        drop(self.record_call("region_heartbeat")?);
         let (stand_in, mut beats) = (self.clone(), request.into_inner());
         let (answers, outgoing) = mpsc::channel(1);
         tokio::spawn(async move {
@@ -284,7 +287,7 @@ impl Pd for StandIn {
     }
 
     async fn get_region(&self, request: Request<GetRegionRequest>) -> Reply<GetRegionResponse> {
-        let (knows, header) = self.hear("get_region")?;
+        let (knows, header) = self.record_call("get_region")?;
         let key = request.into_inner().region_key;
         let found = knows.regions.iter().find(|(region, _)| region.contains_key(&key)).cloned();
         let (region, leader) = found.unzip();
@@ -295,7 +298,7 @@ impl Pd for StandIn {
         &self,
         request: Request<GetRegionByIdRequest>,
     ) -> Reply<GetRegionResponse> {
-        let (knows, header) = self.hear("get_region_by_id")?;
+        let (knows, header) = self.record_call("get_region_by_id")?;
         let id = request.get_ref().region_id;
         let (region, leader) =
             knows.regions.iter().find(|(region, _)| region.id == id).cloned().unzip();
@@ -306,7 +309,7 @@ impl Pd for StandIn {
         &self,
         request: Request<AskBatchSplitRequest>,
     ) -> Reply<AskBatchSplitResponse> {
-        let (mut knows, header) = self.hear("ask_batch_split")?;
+        let (mut knows, header) = self.record_call("ask_batch_split")?;
         let AskBatchSplitRequest { region, split_count, .. } = request.into_inner();
         let peers = region.map_or(0, |region| region.peers.len() as u64);
         let ids = (0..split_count).map(|_| {
@@ -321,7 +324,7 @@ impl Pd for StandIn {
         &self,
         _: Request<ReportBatchSplitRequest>,
     ) -> Reply<ReportBatchSplitResponse> {
-        let (_requests, header) = self.hear("report_batch_split")?;
+        let (_requests, header) = self.record_call("report_batch_split")?;
         Ok(Response::new(ReportBatchSplitResponse { header }))
     }
 }
@@ -330,7 +333,7 @@ impl Pd for StandIn {
 impl Gc for StandIn {
     async fn report(&self, _: Request<ReportRequest>) -> Reply<ReportResponse> {
         let (order, time) = {
-            let (knows, header) = self.hear("report")?;
+            let (knows, header) = self.record_call("report")?;
             (ReportResponse { header, ..knows.order.clone() }, knows.order_takes)
         };
         let end = SystemClock.monotonic() + time;

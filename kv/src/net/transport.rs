@@ -130,11 +130,11 @@ impl RaftTransport {
     /// Sets the store that is notified of undelivered messages.
     pub fn serve(&self, store: &StoreHandle) {
         let store = store.downgrade();
-        let told = store.clone();
+        let notified = store.clone();
         let is_first = self.shared.store.set(store).is_ok();
         assert!(is_first, "a transport serves one store");
-        self.shared.tell(Box::new(move |region_id, to_peer| {
-            if let Some(store) = told.upgrade() {
+        self.shared.on_unreachable(Box::new(move |region_id, to_peer| {
+            if let Some(store) = notified.upgrade() {
                 store.unreachable(region_id, to_peer);
             }
         }));
@@ -181,8 +181,8 @@ impl Shared {
         self.store.get()?.upgrade()
     }
 
-    fn tell(&self, unreachable: Unreachable) {
-        assert!(self.unreachable.set(unreachable).is_ok(), "one store is told");
+    fn on_unreachable(&self, unreachable: Unreachable) {
+        assert!(self.unreachable.set(unreachable).is_ok(), "the callback is set only once");
     }
 
     /// Counts dropped messages, and reports each unreachable replica to the store once.

@@ -70,15 +70,15 @@ async fn version_of_cluster(
     let mut version = None;
     for store in stores.iter().filter(|store| Some(store.id) != own.map(StoreId::get)) {
         let label = store.labels.iter().find(|label| label.key == VERSION_LABEL);
-        let told =
+        let labelled =
             label.and_then(|label| label.value.parse().ok().and_then(ApiVersion::from_number));
-        let Some(told) = told else {
+        let Some(labelled) = labelled else {
             return Err(Error::Startup(format!(
                 "store {} at {} is not a Skerry store, so this one cannot replicate with it; use another scheduler",
                 store.id, store.address
             )));
         };
-        version = Some(told);
+        version = Some(labelled);
     }
     match (version, wanted) {
         (Some(cluster), Some(wanted)) if cluster != wanted => Err(Error::Startup(format!(

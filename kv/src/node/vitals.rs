@@ -399,7 +399,7 @@ mod tests {
     use tonic::transport::Endpoint;
 
     use super::*;
-    use crate::net::stage::{CLUSTER, nobody, silence};
+    use crate::net::stage::{CLUSTER, silence, unreachable_scheduler};
     use crate::net::timestamps::PatientTimestamps;
     use crate::node::VIEWS_TIMEOUT;
     use crate::node::{Link, Opened};
@@ -421,13 +421,19 @@ mod tests {
             bootstrap(&*engine, &*opened.log, &region).expect("it is written");
         }
         let stopping = tokio::sync::watch::channel(false).1;
-        let (replicas, _) =
-            Replicas::start(&opened, &identity, &nobody(), &config, stopping, &silence())
-                .expect("it starts");
+        let (replicas, _) = Replicas::start(
+            &opened,
+            &identity,
+            &unreachable_scheduler(),
+            &config,
+            stopping,
+            &silence(),
+        )
+        .expect("it starts");
         let (clock, limits) = (Arc::new(SystemClock), config.storage.raw_limits());
         let raw = RawStore::new(replicas.storage.clone(), version, clock, limits);
         let (limits, reads) = (config.storage.txn_limits(), raw.read_pool().clone());
-        let timestamps = PatientTimestamps::new(nobody(), silence());
+        let timestamps = PatientTimestamps::new(unreachable_scheduler(), silence());
         let txn =
             Arc::new(TxnStore::new(replicas.storage.clone(), version, limits, timestamps, reads));
         let directory = Arc::new(opened.directory);
@@ -451,6 +457,6 @@ mod tests {
         drop(vitals);
         raw.stop();
         replicas.stop();
-        engine.close(VIEWS_TIMEOUT).expect("nobody holds it");
+        engine.close(VIEWS_TIMEOUT).expect("the engine is no longer in use");
     }
 }

@@ -555,7 +555,7 @@ fn whatever_is_read_through_a_view_is_counted() {
 }
 
 #[test]
-fn damage_in_the_engine_is_told_to_the_reader_and_to_nobody_else() {
+fn damage_in_the_engine_is_reported_only_to_the_reader() {
     let world = World::new(ApiVersion::V1, RawLimits::default());
     let mut batch = WriteBatch::new();
     batch.put(ColumnFamily::Raw, keys::data_key(b"bad"), &b"short"[..]);

@@ -147,8 +147,8 @@ mod tests {
             client.detect(ReceiverStream::new(outgoing)).await.expect("it is").into_inner();
         words.try_send(wait(1, 2)).expect("there is room");
         words.try_send(wait(2, 1)).expect("there is room");
-        let circle = answers.message().await.expect("it is open").expect("a circle");
-        assert_eq!(circle.entry.map(|entry| entry.txn), Some(2));
+        let cycle = answers.message().await.expect("it is open").expect("a cycle");
+        assert_eq!(cycle.entry.map(|entry| entry.txn), Some(2));
         assert_eq!(known().await.expect("it is the detector"), 1);
 
         leads.store(false, Ordering::Relaxed);

@@ -229,11 +229,11 @@ mod tests {
     }
 
     #[test]
-    fn whoever_comes_first_is_first_and_strangers_do_not_wait() {
+    fn waiters_are_served_in_order_and_other_keys_do_not_wait() {
         let latches = Latches::new();
         let (mut a, mut b, mut c) =
             (want(&latches, &["k"]), want(&latches, &["k"]), want(&latches, &["k"]));
-        let first = poll(&mut a).expect("nobody holds it");
+        let first = poll(&mut a).expect("the key is free");
         assert!(poll(&mut b).is_none() && poll(&mut c).is_none());
         assert!(poll(&mut want(&latches, &["other"])).is_some());
         drop(first);
@@ -248,7 +248,7 @@ mod tests {
     fn two_that_want_the_same_keys_in_other_orders_do_not_wait_for_each_other() {
         let latches = Latches::new();
         let (mut one, mut two) = (want(&latches, &["x", "y"]), want(&latches, &["y", "x", "y"]));
-        let held = poll(&mut one).expect("nobody holds them");
+        let held = poll(&mut one).expect("the keys are free");
         assert!(poll(&mut two).is_none());
         drop(held);
         assert!(poll(&mut two).is_some());
@@ -268,12 +268,12 @@ mod tests {
     }
 
     #[test]
-    fn whoever_gives_up_lets_the_next_one_go() {
+    fn a_waiter_that_gives_up_lets_the_next_one_go() {
         let latches = Latches::new();
         let held = poll(&mut want(&latches, &["x"])).expect("free");
         let (mut impatient, mut patient) = (want(&latches, &["x", "y"]), want(&latches, &["y"]));
         assert!(poll(&mut impatient).is_none());
-        assert!(poll(&mut patient).is_none(), "y is wanted by one who came before");
+        assert!(poll(&mut patient).is_none(), "an earlier waiter wants y");
         drop(impatient);
         assert!(poll(&mut patient).is_some());
         assert!(latches.lock().waiting.is_empty(), "nothing is left of one that gave up");
@@ -300,7 +300,7 @@ mod tests {
         let mut second = want_range(&latches, "c", "e");
         assert!(poll(&mut second).is_none());
         drop(held);
-        let all = poll(&mut range).expect("nobody is in it any more");
+        let all = poll(&mut range).expect("no key in the range is held any more");
         assert!(poll(&mut late).is_none() && poll(&mut second).is_none());
         drop(all);
         assert!(poll(&mut second).is_none(), "the late one came before it");

@@ -257,7 +257,7 @@ mod tests {
     }
 
     #[test]
-    fn whoever_gives_up_blocks_nobody_and_loses_no_room() {
+    fn a_waiter_that_gives_up_blocks_no_other_and_loses_no_room() {
         let permits = Permits::new(1, 100);
         let held = poll(pin!(permits.acquire(1))).expect("there is room");
         {
@@ -287,7 +287,7 @@ mod tests {
     }
 
     #[test]
-    fn who_waits_for_something_else_lets_others_have_the_room_and_stays_watched() {
+    fn a_holder_that_waits_for_something_else_releases_its_room_and_stays_watched() {
         let permits = Permits::new(1, 10);
         let submitted = Submitted::default();
         let permit =
@@ -295,15 +295,15 @@ mod tests {
         let (permit, ()) = poll(pin!(permit.release_while(async {}))).expect("it has come already");
         assert!(poll(pin!(permits.acquire(1))).is_none(), "the room was not given up for that");
 
-        let (news, heard) = oneshot::channel();
-        let mut aside = pin!(permit.release_while(heard));
+        let (news, receiver) = oneshot::channel();
+        let mut aside = pin!(permit.release_while(receiver));
         assert!(poll(aside.as_mut()).is_none());
         let other = poll(pin!(permits.acquire(1))).expect("there is room meanwhile");
-        news.send("news").expect("somebody waits");
+        news.send("news").expect("the receiver is waiting");
         assert!(poll(aside.as_mut()).is_none(), "now it waits for its room");
         drop(other);
-        let (permit, heard) = poll(aside.as_mut()).expect("there is room again");
-        assert_eq!(heard, Ok("news"));
+        let (permit, received) = poll(aside.as_mut()).expect("there is room again");
+        assert_eq!(received, Ok("news"));
         assert!(poll(pin!(permits.acquire(1))).is_none(), "as much as before");
 
         assert!(!submitted.is_true());

@@ -72,7 +72,7 @@ impl Room {
     }
 
     /// Records the state that another store reported.
-    pub fn heard(&self, store_id: StoreId, room: DiskRoom) {
+    pub fn on_report(&self, store_id: StoreId, room: DiskRoom) {
         let lacks = room >= DiskRoom::Full;
         if !lacks && !self.others_lack.load(Ordering::Relaxed) {
             return;
@@ -157,14 +157,14 @@ mod tests {
         let room = Room::new(StoreId::new(4));
         let all = [4, 5, 6];
         let limits = [DiskRoom::Full, DiskRoom::Exhausted];
-        let told = [
+        let cases = [
             (DiskRoom::Enough, [vec![], vec![]]),
             (DiskRoom::Short, [vec![], vec![]]),
             (DiskRoom::Full, [vec![4], vec![]]),
             (DiskRoom::Exhausted, [vec![4], vec![4]]),
             (DiskRoom::Enough, [vec![], vec![]]),
         ];
-        for (own, expected) in told {
+        for (own, expected) in cases {
             room.set_own(own);
             assert_eq!(limits.map(|from| refusing(&room, from, &all)), expected, "{own:?}");
         }
@@ -178,12 +178,12 @@ mod tests {
         let clock = Arc::new(ManualClock::default());
         let room = Room::with_clock(StoreId::new(4), clock.clone());
         let (own, other) = (StoreId::new(5), StoreId::new(7));
-        room.heard(own, DiskRoom::Full);
-        room.heard(other, DiskRoom::Exhausted);
+        room.on_report(own, DiskRoom::Full);
+        room.on_report(other, DiskRoom::Exhausted);
         assert_eq!(refusing(&room, DiskRoom::Full, &[4, 5, 6]), [5]);
         assert_eq!(refusing(&room, DiskRoom::Exhausted, &[4, 5, 7]), [7]);
         assert_eq!(refusing(&room, DiskRoom::Full, &[4, 6, 8]), Vec::<u64>::new());
-        room.heard(own, DiskRoom::Short);
+        room.on_report(own, DiskRoom::Short);
         assert_eq!(refusing(&room, DiskRoom::Full, &[4, 5, 6]), Vec::<u64>::new());
         clock.advance_ms(10_000);
         assert_eq!(

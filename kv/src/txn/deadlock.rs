@@ -217,7 +217,7 @@ mod tests {
     }
 
     #[test]
-    fn the_edge_that_closes_a_circle_is_refused_with_the_way_back() {
+    fn the_edge_that_closes_a_cycle_is_refused_with_the_way_back() {
         let mut detector = Detector::default();
         assert_eq!(detector.detect(edge(1, 2, "b"), at(0)), None);
         assert_eq!(detector.detect(edge(1, 9, "other"), at(0)), None);
@@ -239,7 +239,7 @@ mod tests {
     }
 
     #[test]
-    fn what_stores_ask_is_answered_only_with_a_circle() {
+    fn the_detector_responds_only_when_it_finds_a_cycle() {
         let mut detector = Detector::default();
         let mut ask = |tp: DeadlockRequestType, edge: WaitEdge| {
             let entry = Some(edge.to_wire());
@@ -247,7 +247,7 @@ mod tests {
         };
         assert_eq!(ask(DeadlockRequestType::Detect, edge(1, 2, "b")), None);
         let refused = edge(2, 1, "a");
-        let answer = ask(DeadlockRequestType::Detect, refused.clone()).expect("a circle of two");
+        let answer = ask(DeadlockRequestType::Detect, refused.clone()).expect("a cycle of two");
         assert_eq!(answer.entry, Some(refused.to_wire()));
         assert_eq!(answer.wait_chain, [edge(1, 2, "b").to_wire()]);
         assert_eq!(
@@ -276,7 +276,7 @@ mod tests {
 
     /// Dead stores have left enough edges to fill the detector.
     #[test]
-    fn a_detector_that_is_full_forgets_the_dead_and_finds_circles_again() {
+    fn a_detector_that_is_full_forgets_the_dead_and_finds_cycles_again() {
         let (mut detector, mut count) = (Detector::default(), 0);
         while detector.edges.len() == count {
             count += 1;
@@ -289,7 +289,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lock_that_changes_hands_may_close_a_circle() {
+    fn a_lock_that_changes_hands_may_close_a_cycle() {
         let mut detector = Detector::default();
         detector.detect(edge(1, 5, "k"), at(0));
         detector.detect(edge(2, 1, "a"), at(0));

@@ -254,7 +254,7 @@ mod tests {
     fn wait(waits: &Arc<LockWaits>, reporter: &DeadlockReporter) -> Ending {
         let (key, waiter, tag) = (Key::of(b"k"), Ts::from(20), Bytes::new());
         let joined: Result<LockWait, _> = waits.join(&key, Ts::from(10), waiter, &tag);
-        let Ok(wait) = joined else { panic!("there is no circle here") };
+        let Ok(wait) = joined else { panic!("there is no cycle here") };
         Box::pin(wait.watched(reporter, waiter, &key, &tag).turn_or_deadlock())
     }
 
@@ -265,7 +265,7 @@ mod tests {
         }
     }
 
-    const TOLD: DeadlockRequestType = DeadlockRequestType::Detect;
+    const DETECT: DeadlockRequestType = DeadlockRequestType::Detect;
     const OVER: DeadlockRequestType = DeadlockRequestType::CleanUpWaitFor;
 
     #[test]
@@ -273,12 +273,12 @@ mod tests {
         let (memory, reporter, waits) = setting();
         let mut waiting = wait(&waits, &reporter);
         assert!(poll(&mut waiting).is_none());
-        assert_eq!(memory.messages(), [(TOLD, 20, 10, 0)]);
+        assert_eq!(memory.messages(), [(DETECT, 20, 10, 0)]);
         memory.pass(499);
         assert!(poll(&mut waiting).is_none() && memory.messages().is_empty());
         memory.pass(1);
         assert!(poll(&mut waiting).is_none());
-        assert_eq!(memory.messages(), [(TOLD, 20, 10, 500)]);
+        assert_eq!(memory.messages(), [(DETECT, 20, 10, 500)]);
         waits.wake(&Key::of(b"k"));
         assert!(matches!(poll(&mut waiting), Some(Ok(_))));
         drop(waiting);
@@ -299,15 +299,15 @@ mod tests {
     }
 
     #[test]
-    fn a_wait_that_closes_a_circle_ends_with_it() {
+    fn a_wait_that_closes_a_cycle_ends_with_it() {
         let (memory, reporter, waits) = setting();
         let mut waiting = wait(&waits, &reporter);
         assert!(poll(&mut waiting).is_none());
         let mut detector = Detector::default();
         let back = WaitForEntry { txn: 10, wait_for_txn: 20, ..WaitForEntry::default() };
-        detector.take(DeadlockRequest { tp: TOLD.into(), entry: Some(back) }, Duration::ZERO);
+        detector.take(DeadlockRequest { tp: DETECT.into(), entry: Some(back) }, Duration::ZERO);
         let message = memory.messages.lock().unwrap().remove(0);
-        let answer = detector.take(message, Duration::ZERO).expect("a circle");
+        let answer = detector.take(message, Duration::ZERO).expect("a cycle");
         reporter.watched().on_deadlock(&answer);
         let Some(Err(cycle)) = poll(&mut waiting) else { panic!("it would wait for ever") };
         let report: Vec<_> =

@@ -286,7 +286,7 @@ impl WaitsFor {
 
 /// Converts a cycle to the order that clients expect, with the rejected edge last.
 fn deadlock_to_wire(cycle: &[WaitsFor]) -> kvrpcpb::Deadlock {
-    let (refused, others) = cycle.split_first().expect("a circle has an edge");
+    let (refused, others) = cycle.split_first().expect("a cycle has an edge");
     let closing = others.last().unwrap_or(refused);
     kvrpcpb::Deadlock {
         lock_ts: refused.holder.get(),

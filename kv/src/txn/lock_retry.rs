@@ -73,7 +73,7 @@ mod tests {
                 2 => LockOutcome::Done(Vec::new()),
                 _ => {
                     let joined = waits.join(&key, Ts::from(10), Ts::from(20), &Bytes::new());
-                    let Ok(wait) = joined else { panic!("there is no circle") };
+                    let Ok(wait) = joined else { panic!("there is no cycle") };
                     LockOutcome::Wait { wait, locked: Error::locked(&key, &lock) }
                 }
             };

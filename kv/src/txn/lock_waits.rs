@@ -353,7 +353,7 @@ mod tests {
 
     fn wait(waits: &Arc<LockWaits>, user: &str, holder: u64, waiter: u64) -> Going {
         let joined = waits.join(&key(user), Ts::from(holder), Ts::from(waiter), &Bytes::new());
-        let Ok(wait) = joined else { panic!("{waiter} closes a circle") };
+        let Ok(wait) = joined else { panic!("{waiter} closes a cycle") };
         Box::pin(wait.turn())
     }
 
@@ -381,18 +381,18 @@ mod tests {
     }
 
     #[test]
-    fn whoever_gives_up_leaves_its_turn_to_the_next() {
+    fn a_waiter_that_gives_up_leaves_its_turn_to_the_next() {
         let waits = LockWaits::new();
         let (gone, late) = (wait(&waits, "k", 10, 20), wait(&waits, "k", 10, 30));
         let mut patient = wait(&waits, "k", 10, 40);
         drop(gone);
         waits.wake(&key("k"));
         drop(late);
-        assert!(poll(&mut patient).is_some(), "its turn had been sent to one who is gone");
+        assert!(poll(&mut patient).is_some(), "its turn had been sent to a waiter that is gone");
     }
 
     #[test]
-    fn a_circle_is_refused_and_told_in_order() {
+    fn a_cycle_is_refused_and_reported_in_order() {
         let waits = LockWaits::new();
         let _first = wait(&waits, "b", 2, 1);
         let second = wait(&waits, "c", 3, 2);
@@ -400,16 +400,16 @@ mod tests {
         let Err(cycle) = waits.join(&key("a"), Ts::from(1), Ts::from(3), &tag) else {
             panic!("3 waits for 1 waits for 2 waits for 3");
         };
-        let told: Vec<_> = cycle
+        let edges: Vec<_> = cycle
             .iter()
             .map(|edge| (edge.waiter.get(), edge.holder.get(), edge.key.clone()))
             .collect();
-        assert_eq!(told, [(3, 1, key("a")), (1, 2, key("b")), (2, 3, key("c"))]);
+        assert_eq!(edges, [(3, 1, key("a")), (1, 2, key("b")), (2, 3, key("c"))]);
         assert_eq!(cycle[0].tag, tag);
         drop(second);
         assert!(
             waits.join(&key("a"), Ts::from(1), Ts::from(3), &tag).is_ok(),
-            "the circle is open"
+            "the cycle is broken"
         );
     }
 
@@ -425,18 +425,18 @@ mod tests {
     }
 
     #[test]
-    fn a_wait_ends_with_a_circle_that_others_have_found() {
+    fn a_wait_ends_with_a_cycle_that_others_have_found() {
         let waits = LockWaits::new();
         let (waiter, tag) = (Ts::from(20), Bytes::new());
         let joined = waits.join(&key("k"), Ts::from(10), waiter, &tag);
-        let Ok(wait) = joined else { panic!("there is no circle here") };
+        let Ok(wait) = joined else { panic!("there is no cycle here") };
         let edge =
             Edge { waiter, holder: Ts::from(10), key: key("k"), tag: tag.clone(), waited_ms: 7 };
         let watched = wait.watched(&Found(vec![edge.clone()]), waiter, &key("k"), &tag);
         let ended = pin!(watched.turn_or_deadlock()).poll(&mut Context::from_waker(Waker::noop()));
         let Poll::Ready(Err(cycle)) = ended else { panic!("it waits for itself") };
         assert_eq!(cycle, [edge]);
-        assert_eq!(waits.waiting(), 0, "it has left its line");
+        assert_eq!(waits.waiting(), 0, "it has left its queue");
     }
 
     #[test]
@@ -451,7 +451,7 @@ mod tests {
 
     /// The new holder never queued: it arrived while the key was briefly free.
     #[test]
-    fn whoever_finds_a_new_owner_says_so_to_all_in_the_line() {
+    fn a_waiter_that_finds_a_new_holder_updates_the_whole_queue() {
         let waits = LockWaits::new();
         let _old = wait(&waits, "k", 10, 20);
         let _young = wait(&waits, "k", 15, 30);
@@ -461,7 +461,7 @@ mod tests {
     }
 
     #[test]
-    fn who_has_given_a_key_up_is_waited_for_no_longer() {
+    fn a_transaction_that_has_released_a_key_is_no_longer_waited_for() {
         let waits = LockWaits::new();
         let (mut next, _behind) = (wait(&waits, "k", 10, 20), wait(&waits, "k", 10, 30));
         waits.wake(&key("k"));

@@ -151,20 +151,24 @@ fn mutation(text: &str, check: &str, expected: &str) -> Mutation {
 }
 
 /// A command's output or error.
-type Told = std::result::Result<String, Error>;
+type ScriptResult = std::result::Result<String, Error>;
 
 impl World {
-    fn tell<C: WriteCommand>(&self, command: &C, show: impl Fn(C::Answer) -> String) -> Told {
+    fn run_write<C: WriteCommand>(
+        &self,
+        command: &C,
+        show: impl Fn(C::Answer) -> String,
+    ) -> ScriptResult {
         let (answer, released) = self.write(command)?;
-        let mut said = show(answer);
+        let mut output = show(answer);
         for Released { key, commit_ts, .. } in released {
             let how = if commit_ts == Ts::ZERO { "unlocked" } else { "committed" };
-            write!(said, "; {key:?} {how}").expect("strings take everything");
+            write!(output, "; {key:?} {how}").expect("strings take everything");
         }
-        Ok(said)
+        Ok(output)
     }
 
-    fn run(&mut self, command: &Command) -> Told {
+    fn run(&mut self, command: &Command) -> ScriptResult {
         match command {
             Command::Prewrite { .. } => self.run_prewrite(command),
             Command::Land => {
@@ -180,20 +184,20 @@ impl World {
             Command::Commit { start, commit, keys: users } => {
                 let (start_ts, commit_ts) = (ts(start), ts(commit));
                 let command = Commit { keys: keys(users), start_ts, commit_ts };
-                self.tell(&command, |at| format!("at {}", number(at)))
+                self.run_write(&command, |at| format!("at {}", number(at)))
             }
             Command::Rollback { start, keys: users } => {
                 let command = Rollback { keys: keys(users), start_ts: ts(start) };
-                self.tell(&command, |()| "done".to_string())
+                self.run_write(&command, |()| "done".to_string())
             }
             Command::Cleanup { start, key: user, now } => {
                 let (start_ts, current_ts) = (ts(start), ts(now));
                 let command = Cleanup { key: key(user), start_ts, current_ts };
-                self.tell(&command, |()| "done".to_string())
+                self.run_write(&command, |()| "done".to_string())
             }
             Command::Secondaries { start, keys: users } => {
                 let command = CheckSecondaryLocks { keys: keys(users), start_ts: ts(start) };
-                self.tell(&command, |answer| match answer {
+                self.run_write(&command, |answer| match answer {
                     SecondaryLocks::Locked(locks) => {
                         let locks =
                             locks.iter().map(|(key, lock)| format!("{key:?} {}", show_lock(lock)));
@@ -210,13 +214,13 @@ impl World {
             Command::Resolve { start, keys: users, commit } => {
                 let (start_ts, commit_ts) = (ts(start), ts(commit));
                 let command = ResolveLite { keys: keys(users), start_ts, commit_ts };
-                self.tell(&command, |()| "done".to_string())
+                self.run_write(&command, |()| "done".to_string())
             }
             Command::HeartBeat { start, key: user, ttl, min } => {
                 let (start_ts, min_commit_ts) = (ts(start), ts(min));
                 let command =
                     HeartBeat { primary: key(user), start_ts, ttl_ms: *ttl, min_commit_ts };
-                self.tell(&command, |ttl| format!("lives {ttl} ms"))
+                self.run_write(&command, |ttl| format!("lives {ttl} ms"))
             }
             Command::UnlockAll { start, update } => {
                 let region = PessimisticRollbackRegion::new(ts(start), ts(update));
@@ -225,13 +229,13 @@ impl World {
             Command::Unlock { start, update, keys: users } => {
                 let (start_ts, for_update_ts) = (ts(start), ts(update));
                 let command = PessimisticRollback { keys: keys(users), start_ts, for_update_ts };
-                self.tell(&command, |()| "done".to_string())
+                self.run_write(&command, |()| "done".to_string())
             }
             other => self.run_more(other),
         }
     }
 
-    fn run_more(&mut self, command: &Command) -> Told {
+    fn run_more(&mut self, command: &Command) -> ScriptResult {
         match command {
             Command::Status { .. } => self.run_status(command),
             Command::Lock { .. } => self.run_lock(command),
@@ -284,7 +288,7 @@ impl World {
         }
     }
 
-    fn run_prewrite(&mut self, command: &Command) -> Told {
+    fn run_prewrite(&mut self, command: &Command) -> ScriptResult {
         let Command::Prewrite {
             start,
             mutations,
@@ -331,16 +335,16 @@ impl World {
             way,
         };
         let effect = self.decide(&command)?;
-        let said = show_prewritten(&effect.answer);
+        let output = show_prewritten(&effect.answer);
         if *slow {
             self.under_way = Some((effect.batch, effect.published));
         } else {
             self.apply(effect.batch);
         }
-        Ok(said)
+        Ok(output)
     }
 
-    fn run_status(&mut self, command: &Command) -> Told {
+    fn run_status(&mut self, command: &Command) -> ScriptResult {
         let Command::Status {
             start,
             key: user,
@@ -364,7 +368,7 @@ impl World {
             resolving_pessimistic_lock: *pessimistic,
             verify_is_primary: *verify,
         };
-        self.tell(&command, |answer| match answer {
+        self.run_write(&command, |answer| match answer {
             TxnStatus::Committed(at) => format!("committed at {}", number(at)),
             TxnStatus::RolledBack(action) => format!("rolled back ({action:?})"),
             TxnStatus::Alive { lock, is_pushed } => {
@@ -374,7 +378,7 @@ impl World {
         })
     }
 
-    fn run_lock(&mut self, command: &Command) -> Told {
+    fn run_lock(&mut self, command: &Command) -> ScriptResult {
         let Command::Lock {
             start,
             update,
@@ -406,28 +410,28 @@ impl World {
             no_wait: false,
             mode: if *shared { LockMode::SHARED } else { LockMode::Exclusive },
         };
-        self.tell(&command, |answer| match answer {
+        self.run_write(&command, |answer| match answer {
             PessimisticLocked::Wait { key, lock } => {
                 format!("waits for {key:?}: {}", show_lock(&lock))
             }
             PessimisticLocked::Done(results) => {
-                let mut said = "locked".to_string();
+                let mut output = "locked".to_string();
                 for result in results {
                     match (result.exists, result.value) {
-                        (Some(true), Some(value)) => said += &format!(" \"{}\"", text(&value)),
-                        (Some(exists), _) => said += if exists { " exists" } else { " absent" },
+                        (Some(true), Some(value)) => output += &format!(" \"{}\"", text(&value)),
+                        (Some(exists), _) => output += if exists { " exists" } else { " absent" },
                         (None, _) => {}
                     }
                     if result.locked_with_conflict_ts != Ts::ZERO {
-                        said += &format!(" over {}", number(result.locked_with_conflict_ts));
+                        output += &format!(" over {}", number(result.locked_with_conflict_ts));
                     }
                 }
-                said
+                output
             }
         })
     }
 
-    fn run_read(&mut self, command: &Command) -> Told {
+    fn run_read(&mut self, command: &Command) -> ScriptResult {
         let at = |at: &Option<String>| ReadRules::at(at.as_deref().map_or(Ts::MAX, ts));
         match command {
             Command::Get { keys: users, at: when, committed_only } => {
@@ -507,7 +511,7 @@ impl goldenscript::Runner for World {
         _: &goldenscript::Context,
     ) -> std::result::Result<String, Box<dyn StdError>> {
         Ok(match World::run(self, command) {
-            Ok(said) => said,
+            Ok(output) => output,
             Err(error) => {
                 let aside = match error.to_wire() {
                     Ok(wire) => shape(&wire),

@@ -182,16 +182,16 @@ impl Peer {
     }
 
     /// Whether a leader was heard from recently. `leader_id` is not enough: a learner keeps its last leader's forever.
-    fn hears_a_leader(&self) -> bool {
+    fn has_recent_leader(&self) -> bool {
         let leader = PeerId::new(self.raft_group.raft.leader_id);
         let patience = self.environment.config.election_ticks as u64;
-        let spoke = |tick: &u64| tick + patience >= self.ticks;
-        self.is_leader() || self.heard.get(&leader).is_some_and(spoke)
+        let is_recent = |tick: &u64| tick + patience >= self.ticks;
+        self.is_leader() || self.heard.get(&leader).is_some_and(is_recent)
     }
 
     /// Asks whether this replica is still a member, if it has had no leader for long.
     pub(super) fn tick_stale(&mut self, effects: &mut Effects) {
-        self.orphaned_ticks = match self.hears_a_leader() {
+        self.orphaned_ticks = match self.has_recent_leader() {
             true => 0,
             false => self.orphaned_ticks + 1,
         };

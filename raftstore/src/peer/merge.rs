@@ -105,12 +105,13 @@ impl Peer {
     fn keeps_up(&self, peer: &metapb::Peer) -> bool {
         let raft = &self.raft_group.raft;
         let patience = self.environment.config.election_ticks as u64;
-        let spoke =
+        let is_alive =
             self.heard.get(&peer.peer_id()).is_some_and(|tick| tick + patience >= self.ticks);
         let truncated = self.raft_group.store().log.truncated().index;
         let needed = raft.raft_log.last_index().saturating_sub(LAG_MAX).max(truncated);
         peer.id == self.peer.id
-            || spoke && raft.prs().get(peer.id).is_some_and(|progress| progress.matched >= needed)
+            || is_alive
+                && raft.prs().get(peer.id).is_some_and(|progress| progress.matched >= needed)
     }
 
     /// Steps 2 and 3, and the thaw. Runs in every round of a frozen replica, which never sleeps.

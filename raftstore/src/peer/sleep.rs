@@ -243,11 +243,9 @@ impl Peer {
         let is_ready = |peer: &metapb::Peer| {
             let is_caught_up =
                 raft.prs().get(peer.id).is_some_and(|progress| progress.matched == last);
-            let spoke = self.heard.get(&peer.peer_id());
-            let spoke_lately = spoke.is_some_and(|tick| tick + timeout >= self.ticks);
-            peer.role() == PeerRole::Voter
-                && is_caught_up
-                && (peer.id == self.peer.id || spoke_lately)
+            let last_tick = self.heard.get(&peer.peer_id());
+            let is_alive = last_tick.is_some_and(|tick| tick + timeout >= self.ticks);
+            peer.role() == PeerRole::Voter && is_caught_up && (peer.id == self.peer.id || is_alive)
         };
         self.is_leader()
             && self.is_quiescent()

@@ -168,8 +168,9 @@ impl Peer {
     ) -> (Vec<LogOperation>, Option<WriteBatch>) {
         let snapshot = ready.snapshot();
         let metadata = snapshot.get_metadata();
-        let data = RaftSnapshotData::decode(snapshot.data.clone()).expect("read when it came");
-        let region = Arc::new(data.region.expect("looked at when it came"));
+        let data =
+            RaftSnapshotData::decode(snapshot.data.clone()).expect("it was decoded on receipt");
+        let region = Arc::new(data.region.expect("it was checked on receipt"));
         let (index, term) = (metadata.index, metadata.term);
         assert!(index > self.applied.applied_index, "a snapshot goes back in {region}");
         let state = RaftApplyState {

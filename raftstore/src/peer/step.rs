@@ -124,8 +124,8 @@ impl Peer {
             && self.region().peer_by_id(from.peer_id()).is_none()
     }
 
-    fn send_tombstone(&self, to: metapb::Peer, heard: &RaftMessage, effects: &mut Effects) {
-        effects.send.push(tombstone_for(to, heard, self.peer, self.region().epoch()));
+    fn send_tombstone(&self, to: metapb::Peer, message: &RaftMessage, effects: &mut Effects) {
+        effects.send.push(tombstone_for(to, message, self.peer, self.region().epoch()));
     }
 
     /// Handles a message that is not part of raft. Some only serve to wake the replica, which has already happened.
@@ -264,12 +264,12 @@ fn epoch_of(envelope: &RaftMessage) -> metapb::RegionEpoch {
 /// Builds the reply that notifies a replica of its removal, with the newer `epoch` as evidence.
 pub fn tombstone_for(
     to: metapb::Peer,
-    heard: &RaftMessage,
+    message: &RaftMessage,
     from: metapb::Peer,
     epoch: metapb::RegionEpoch,
 ) -> RaftMessage {
     RaftMessage {
-        region_id: heard.region_id,
+        region_id: message.region_id,
         from_peer: Some(from),
         to_peer: Some(to),
         region_epoch: Some(epoch),

@@ -61,7 +61,7 @@ mod tests {
     }
 
     #[test]
-    fn everybody_is_first_about_as_often() {
+    fn every_replica_is_first_about_equally_often() {
         let mut firsts: BTreeMap<usize, usize> = BTreeMap::new();
         for term in 1..=3_000 {
             let timeouts = timeouts(3, term);

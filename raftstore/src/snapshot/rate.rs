@@ -73,7 +73,7 @@ mod tests {
     }
 
     #[test]
-    fn who_takes_more_than_the_burst_waits_for_the_rest() {
+    fn a_caller_that_takes_more_than_the_burst_waits_for_the_rest() {
         let (_, limit) = limit(1_000);
         assert_eq!(limit.take(60), Duration::ZERO);
         assert_eq!(limit.take(40), Duration::ZERO, "100 ms are free");
@@ -114,7 +114,7 @@ mod tests {
         let clock: Arc<dyn Clock> = Arc::new(ManualClock::at(0));
         let limits = RateLimits::new(&clock, 1_000);
         for limit in [&limits.building, &limits.sending, &limits.receiving] {
-            assert_eq!(limit.take(1_100), SECOND, "it pays for nobody else");
+            assert_eq!(limit.take(1_100), SECOND, "the other limits are not charged to it");
         }
         for limit in [&limits.building, &limits.sending, &limits.receiving] {
             assert_eq!(limit.take(0), SECOND, "and it does pay for itself");

@@ -62,7 +62,7 @@ impl StoreActor {
         let region_id = RegionId::new(message.region_id);
         if let Some(state) = region_state(&*self.environment.engine, region_id)? {
             if state.is_region_gone {
-                say_gone(&message, from, to, effects);
+                reply_region_gone(&message, from, to, effects);
                 return Ok(());
             }
             if state.state() != PeerState::Tombstone {
@@ -153,9 +153,14 @@ impl StoreActor {
 }
 
 /// Replies to a replica of a region that no longer exists.
-fn say_gone(heard: &RaftMessage, from: metapb::Peer, to: metapb::Peer, effects: &mut Effects) {
-    if !heard.is_tombstone {
-        let tombstone = tombstone_for(from, heard, to, metapb::RegionEpoch::default());
+fn reply_region_gone(
+    message: &RaftMessage,
+    from: metapb::Peer,
+    to: metapb::Peer,
+    effects: &mut Effects,
+) {
+    if !message.is_tombstone {
+        let tombstone = tombstone_for(from, message, to, metapb::RegionEpoch::default());
         effects.send.push(RaftMessage { is_region_gone: true, ..tombstone });
     }
 }

@@ -356,7 +356,7 @@ mod tests {
         let (taken, batches) = crossbeam_channel::bounded(2);
         let thread = crate::time::spawn("inbox-owner", move || {
             while let Some(batch) = owner.take(&mut None, 9) {
-                taken.send(batch).expect("somebody listens");
+                taken.send(batch).expect("the receiver is alive");
             }
         });
         while inbox.lock().owner != Owner::Idle {
@@ -364,7 +364,7 @@ mod tests {
         }
         inbox.offer(1, 0, Urgency::Deferrable).expect("there is room");
         inbox.offer(2, 0, Urgency::Deferrable).expect("there is room");
-        assert_eq!(inbox.lock().owner, Owner::Idle, "nobody was woken");
+        assert_eq!(inbox.lock().owner, Owner::Idle, "the owner was not woken");
         inbox.push_expected(3, 2);
         assert_eq!(batches.recv(), Ok(vec![1, 2, 3]));
         inbox.offer(4, 0, Urgency::Deferrable).expect("there is room");

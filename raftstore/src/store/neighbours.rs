@@ -45,12 +45,12 @@ pub(super) struct Neighbours {
     worker: usize,
     ticks: u64,
     /// Stores that share a region with this worker, or recently did.
-    heard: BTreeMap<StoreId, Neighbour>,
+    stores: BTreeMap<StoreId, Neighbour>,
 }
 
 impl Neighbours {
     pub(super) fn new(environment: &Environment, worker: usize) -> Neighbours {
-        Neighbours { environment: environment.clone(), worker, ticks: 0, heard: BTreeMap::new() }
+        Neighbours { environment: environment.clone(), worker, ticks: 0, stores: BTreeMap::new() }
     }
 
     /// Ticks since the worker started.
@@ -64,7 +64,7 @@ impl Neighbours {
             if store != self.environment.store_id {
                 let unknown =
                     Neighbour { at: self.ticks, alive_at: self.ticks, ..Neighbour::default() };
-                self.heard.entry(store).or_insert(unknown);
+                self.stores.entry(store).or_insert(unknown);
             }
         }
     }
@@ -79,7 +79,7 @@ impl Neighbours {
         for store in region.peers.iter().map(metapb::Peer::store).filter(|store| depends_on(*store))
         {
             let ticks = self.ticks;
-            self.heard.entry(store).and_modify(|heard| heard.alive_at = ticks);
+            self.stores.entry(store).and_modify(|neighbour| neighbour.alive_at = ticks);
         }
     }
 
@@ -87,34 +87,34 @@ impl Neighbours {
     pub(super) fn track_only<'a>(&mut self, regions: impl Iterator<Item = &'a metapb::Region>) {
         let stores = regions.flat_map(|region| region.peers.iter().map(metapb::Peer::store));
         let sharing: BTreeSet<StoreId> = stores.collect();
-        self.heard.retain(|store, _| sharing.contains(store));
+        self.stores.retain(|store, _| sharing.contains(store));
     }
 
     /// Records a message of any kind from `store`.
-    pub(super) fn heard(&mut self, store: StoreId) {
+    pub(super) fn note_message(&mut self, store: StoreId) {
         let ticks = self.ticks;
-        self.heard.entry(store).and_modify(|heard| heard.at = ticks);
+        self.stores.entry(store).and_modify(|neighbour| neighbour.at = ticks);
     }
 
     /// Records a beacon. Returns whether the store has restarted.
-    pub(super) fn alive(&mut self, store: StoreId, said: &ExtraMessage) -> bool {
-        self.heard(store);
-        self.compare_election_time(store, said.election_ms);
-        let Some(heard) = self.heard.get_mut(&store) else { return false };
-        heard.sync_us = said.sync_us;
-        let incarnation = said.incarnation;
-        heard.alive_at = self.ticks;
+    pub(super) fn alive(&mut self, store: StoreId, beacon: &ExtraMessage) -> bool {
+        self.note_message(store);
+        self.compare_election_time(store, beacon.election_ms);
+        let Some(neighbour) = self.stores.get_mut(&store) else { return false };
+        neighbour.sync_us = beacon.sync_us;
+        let incarnation = beacon.incarnation;
+        neighbour.alive_at = self.ticks;
         // Beacons from an earlier incarnation may arrive late.
-        let before = heard.incarnation;
-        heard.incarnation = before.max(incarnation);
+        let before = neighbour.incarnation;
+        neighbour.incarnation = before.max(incarnation);
         before != 0 && incarnation > before
     }
 
     /// Warns of a mismatch: leases are only safe if all stores use the same election timeout.
     fn compare_election_time(&mut self, store: StoreId, election_ms: u64) {
-        let Some(heard) = self.heard.get_mut(&store) else { return };
+        let Some(neighbour) = self.stores.get_mut(&store) else { return };
         let own = self.environment.config.election_ms();
-        let is_news = std::mem::replace(&mut heard.election_ms, election_ms) != election_ms;
+        let is_news = std::mem::replace(&mut neighbour.election_ms, election_ms) != election_ms;
         if is_news && election_ms != 0 && election_ms != own {
             warn!(self.environment.logger, "another store has a different election timeout: a leader may \
                 answer reads after it was replaced; give all stores the same tick-ms and election-ticks";
@@ -126,8 +126,9 @@ impl Neighbours {
     /// Returns another store's sync latency, or `Duration::MAX` if it is silent or its disk hangs.
     pub(super) fn sync_time(&self, store: StoreId) -> Duration {
         let timeout = self.environment.config.election_ticks as u64;
-        let heard = self.heard.get(&store).filter(|heard| heard.alive_at + timeout > self.ticks);
-        heard.map_or(Duration::MAX, |heard| match heard.sync_us {
+        let neighbour =
+            self.stores.get(&store).filter(|neighbour| neighbour.alive_at + timeout > self.ticks);
+        neighbour.map_or(Duration::MAX, |neighbour| match neighbour.sync_us {
             u64::MAX => Duration::MAX,
             sync_us => Duration::from_micros(sync_us),
         })
@@ -135,7 +136,7 @@ impl Neighbours {
 
     /// Returns the ticks since the last message from `store`.
     pub(super) fn silence(&self, store: StoreId) -> u64 {
-        self.heard.get(&store).map_or(0, |heard| self.ticks - heard.at)
+        self.stores.get(&store).map_or(0, |neighbour| self.ticks - neighbour.at)
     }
 
     /// Advances time. Returns the stores that became silent at this tick.
@@ -147,10 +148,10 @@ impl Neighbours {
         // Wait one tick beyond the election timeout, so that a replica that campaigns at once is rarely rejected by
         // voters that heard from the store slightly later.
         let timeout = self.environment.config.election_ticks as u64 + 1;
-        let is_silent = |(store, heard): (&StoreId, &Neighbour)| {
-            (self.ticks == heard.alive_at + timeout).then_some(*store)
+        let is_silent = |(store, neighbour): (&StoreId, &Neighbour)| {
+            (self.ticks == neighbour.alive_at + timeout).then_some(*store)
         };
-        self.heard.iter().filter_map(is_silent).collect()
+        self.stores.iter().filter_map(is_silent).collect()
     }
 
     /// Returns the beacons to send at this tick, if any.
@@ -179,7 +180,7 @@ impl Neighbours {
             }),
             ..RaftMessage::default()
         };
-        self.heard.keys().map(beacon).collect()
+        self.stores.keys().map(beacon).collect()
     }
 }
 

@@ -157,10 +157,12 @@ impl Queues {
     /// Queues a message for the store actor. Messages from other stores are dropped if the queue is full.
     fn to_store_actor(&self, message: StoreMessage) {
         match message {
-            StoreMessage::Unknown(heard) => {
-                let bytes = bytes_waiting(&heard);
-                let refused =
-                    self.store.offer(StoreMessage::Unknown(heard), bytes, Urgency::Urgent).is_err();
+            StoreMessage::Unknown(message) => {
+                let bytes = bytes_waiting(&message);
+                let refused = self
+                    .store
+                    .offer(StoreMessage::Unknown(message), bytes, Urgency::Urgent)
+                    .is_err();
                 self.count_dropped(usize::from(refused));
             }
             StoreMessage::Unpark(_) => self.store.push([message]),

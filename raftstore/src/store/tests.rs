@@ -249,7 +249,7 @@ impl Cluster {
             machine.store.inspect().into_iter().map(move |status| (*store, status))
         });
         let of_region = all.filter(|(_, status)| status.region.id == region_id && status.is_leader);
-        of_region.max_by_key(|(_, status)| status.term).expect("somebody leads")
+        of_region.max_by_key(|(_, status)| status.term).expect("the region has a leader")
     }
 
     fn context(&self, region_id: u64) -> RequestContext {

@@ -196,8 +196,8 @@ impl RaftWorker {
                     self.peer(region_id, effects).into_iter().for_each(Peer::cut_log);
                 }
             }
-            WorkerMessage::Alive { store_id, said } => {
-                if self.neighbours.alive(store_id, &said) {
+            WorkerMessage::Alive { store_id, beacon } => {
+                if self.neighbours.alive(store_id, &beacon) {
                     self.wake_dependents(store_id, effects);
                 }
             }
@@ -345,7 +345,7 @@ impl RaftWorker {
             Counters::add(&self.environment.counters.messages_refused, 1);
             return Ok(());
         }
-        self.neighbours.heard(message.from_peer.unwrap_or_default().store());
+        self.neighbours.note_message(message.from_peer.unwrap_or_default().store());
         match self.peer(region_id, effects) {
             Some(peer) => peer.step(message, effects)?,
             None => effects.store.push(StoreMessage::Unknown(Box::new(message))),
@@ -454,8 +454,8 @@ impl RaftWorker {
 
 /// If `message` is another store's beacon, returns a function that makes each raft worker's copy of it.
 pub(super) fn alive(message: &RaftMessage) -> Option<impl Fn() -> WorkerMessage> {
-    let (store_id, said) = beacon_of(message)?;
-    Some(move || WorkerMessage::Alive { store_id, said: said.clone() })
+    let (store_id, beacon) = beacon_of(message)?;
+    Some(move || WorkerMessage::Alive { store_id, beacon: beacon.clone() })
 }
 
 /// Refuses a command of any kind.

@@ -210,7 +210,7 @@ fn of_regions(api: &Api, now: Moment) -> Result<Vec<Reading>> {
 
 /// A leader that has lost its majority steps down without a report, so its last one may still name it.
 fn has_no_leader(region: &RegionRecord, silent: &BTreeSet<StoreId>) -> bool {
-    let heard = region.voters().filter(|peer| !silent.contains(&peer.store())).count();
+    let alive = region.voters().filter(|peer| !silent.contains(&peer.store())).count();
     region.leader.is_none_or(|leader| silent.contains(&leader.store()))
-        || 2 * heard <= region.voters().count()
+        || 2 * alive <= region.voters().count()
 }

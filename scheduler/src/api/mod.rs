@@ -130,7 +130,7 @@ async fn unknown_path(headers: HeaderMap, uri: Uri) -> Response {
     Refusal(StatusCode::NOT_FOUND, text).into_response()
 }
 
-/// A JSON response, indented for people who use `curl`.
+/// A JSON response, indented to be readable with `curl`.
 struct Json<T>(T);
 
 impl<T: serde::Serialize> IntoResponse for Json<T> {

@@ -87,8 +87,8 @@ pub(crate) fn overridden(cluster: &Cluster, config: &SchedulerConfig) -> Vec<Ove
     let Ok((schedule, replication)) = durable(cluster) else { return Vec::new() };
     let (of_schedule, of_replication) = groups(cluster.schedule().file(), config.replicas_max);
     let held = schedule.into_iter().chain(replication);
-    let said = of_schedule.into_iter().chain(of_replication);
-    held.zip(said)
+    let in_file = of_schedule.into_iter().chain(of_replication);
+    held.zip(in_file)
         .filter(|((_, value), (_, file))| value != file)
         .map(|((name, value), (_, file))| Overridden { name, value, file })
         .collect()

@@ -281,7 +281,7 @@ impl StoreStatus {
         let stats = record.heartbeat.as_ref().map(|heartbeat| &heartbeat.stats);
         let started_ms =
             u64::try_from(record.store.start_timestamp).unwrap_or(0).saturating_mul(1_000);
-        let spoke_ms = record.heartbeat.as_ref().map(|heartbeat| heartbeat.at.wall_ms);
+        let heartbeat_ms = record.heartbeat.as_ref().map(|heartbeat| heartbeat.at.wall_ms);
         StoreStatus {
             capacity: size(stats.map_or(0, |stats| stats.capacity)),
             available: size(stats.map_or(0, |stats| stats.available)),
@@ -296,10 +296,10 @@ impl StoreStatus {
             region_size: summary.replica_mib,
             slow_score: stats.map_or(0, |stats| stats.slow_score),
             start_ts: (started_ms > 0).then(|| calendar(started_ms)),
-            last_heartbeat_ts: spoke_ms.map(calendar),
-            uptime: spoke_ms
-                .filter(|spoke_ms| started_ms > 0 && *spoke_ms >= started_ms)
-                .map(|spoke_ms| duration(Duration::from_millis(spoke_ms - started_ms))),
+            last_heartbeat_ts: heartbeat_ms.map(calendar),
+            uptime: heartbeat_ms
+                .filter(|heartbeat_ms| started_ms > 0 && *heartbeat_ms >= started_ms)
+                .map(|heartbeat_ms| duration(Duration::from_millis(heartbeat_ms - started_ms))),
             leaving: summary.leaving.as_ref().map(LeavingShape::new),
         }
     }

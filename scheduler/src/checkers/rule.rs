@@ -110,8 +110,8 @@ impl<'a> Case<'a> {
         }
         // A learner that is still catching up will do: its promotion waits for the data.
         let can_rise = |peer: &Peer| {
-            let speaks = self.picture.is_up(peer.store()) && !self.record.is_silent(peer);
-            new.votes && peer.is_learner() && speaks
+            let is_alive = self.picture.is_up(peer.store()) && !self.record.is_silent(peer);
+            new.votes && peer.is_learner() && is_alive
         };
         if !self.record.region.peer_on_store(new.store.id()).is_some_and(can_rise) {
             replica_target(self.picture, self.record, new.store, None)?;

@@ -373,15 +373,16 @@ impl Cluster {
     /// Describes the first thing that blocks collection.
     fn obstacle(&self, now: Moment) -> Option<String> {
         let Collection { marks, round } = &self.collection;
-        let said = round.stores().find(|(_, standing)| !standing.report.obstacle.is_empty());
-        if let Some((id, standing)) = said {
+        let blocked = round.stores().find(|(_, standing)| !standing.report.obstacle.is_empty());
+        if let Some((id, standing)) = blocked {
             return Some(format!("store {}: {}", id.get(), standing.report.obstacle));
         }
         if round.phase() == Phase::Announce {
-            let has_heard = |id: StoreId| {
+            let has_acknowledged = |id: StoreId| {
                 round.stores().any(|(known, it)| known == id && it.report.kept >= round.target())
             };
-            let silent = self.stores.iter().find(|it| !it.is_tombstone() && !has_heard(it.id()));
+            let silent =
+                self.stores.iter().find(|it| !it.is_tombstone() && !has_acknowledged(it.id()));
             return silent.map(|it| {
                 let id = it.id().get();
                 format!("store {id} has not yet acknowledged the safe point")

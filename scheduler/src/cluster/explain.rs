@@ -36,12 +36,14 @@ impl Cluster {
             lines.push("scheduling is halted".to_string());
         }
         if !self.is_prepared {
-            let (spoken, all) = (self.regions.spoken(), self.regions.len());
-            lines.push(format!("waiting until most have reported: {spoken} of {all} regions have"));
+            let (reported, all) = (self.regions.reported(), self.regions.len());
+            lines.push(format!(
+                "waiting until most have reported: {reported} of {all} regions have"
+            ));
         }
         let stuck = self.missing_majority(record, now);
         let silences = if stuck.is_none() { self.silences(record, now) } else { Vec::new() };
-        let is_told = stuck.is_some() || !silences.is_empty();
+        let has_problem = stuck.is_some() || !silences.is_empty();
         lines.extend(stuck.iter().cloned().chain(silences));
         match self.operators.get(region) {
             Some(operator) => {
@@ -49,7 +51,7 @@ impl Cluster {
                 lines.push(format!("under way for {seconds} s: {operator}"));
             }
             None if stuck.is_some() => {}
-            None => lines.extend(self.wish_for(record, is_told, now)),
+            None => lines.extend(self.wish_for(record, has_problem, now)),
         }
         lines.extend(overdue_learners(record, now));
         lines.extend(crate::checkers::merge::explain(&self.picture(now), record));
@@ -158,8 +160,8 @@ impl Cluster {
     }
 
     /// Describes the checkers' verdict. Returns `None` if they find nothing and a problem was already listed
-    /// (`is_told`).
-    fn wish_for(&self, record: &RegionRecord, is_told: bool, now: Moment) -> Option<String> {
+    /// (`has_problem`).
+    fn wish_for(&self, record: &RegionRecord, has_problem: bool, now: Moment) -> Option<String> {
         let Some(leader) = record.leader else {
             return Some("nothing can be done before its leader reports".to_string());
         };
@@ -170,7 +172,7 @@ impl Cluster {
             ));
         }
         Some(match self.verdict(record, now) {
-            Verdict::Well if is_told => return None,
+            Verdict::Well if has_problem => return None,
             Verdict::Well if !self.is_prepared => "nothing to do until then".to_string(),
             Verdict::Well => "nothing is wrong with it".to_string(),
             Verdict::Stuck(blocked) => format!("stuck: {blocked}"),

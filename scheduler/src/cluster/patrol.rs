@@ -108,7 +108,7 @@ impl Cluster {
 
     pub fn stuck_repairs(&self, now: Moment) -> StuckRepairs {
         let check = |id: &RegionId| {
-            let record = self.regions.get(*id).filter(|it| self.may_be_told(it, now))?;
+            let record = self.regions.get(*id).filter(|it| self.can_take_operator(it, now))?;
             match self.verdict(record, now) {
                 Verdict::Stuck(blocked) if blocked.slots(record).is_empty() => Some((*id, blocked)),
                 _ => None,
@@ -125,7 +125,8 @@ impl Cluster {
         let (mut changes, mut begun) = (Vec::new(), 0);
         for id in regions {
             self.waiting.remove(id);
-            let Some(record) = self.regions.get(id).filter(|it| self.may_be_told(it, now)).cloned()
+            let Some(record) =
+                self.regions.get(id).filter(|it| self.can_take_operator(it, now)).cloned()
             else {
                 continue;
             };
@@ -151,7 +152,7 @@ impl Cluster {
 
     /// Whether a region has no operator and a reachable leader. If the leader is unreachable, its successor will
     /// report.
-    fn may_be_told(&self, record: &RegionRecord, now: Moment) -> bool {
+    fn can_take_operator(&self, record: &RegionRecord, now: Moment) -> bool {
         let is_reachable = |leader: Peer| self.picture(now).is_reachable(leader.store());
         self.operators.get(record.id()).is_none() && record.leader.is_some_and(is_reachable)
     }
@@ -166,7 +167,7 @@ impl Cluster {
             last = Some(record.id());
             stuck.remove(&record.id());
             has_found |= self.operators.get(record.id()).is_some();
-            if !self.may_be_told(record, now) {
+            if !self.can_take_operator(record, now) {
                 continue;
             }
             let verdict = self.verdict(record, now);

@@ -5,7 +5,7 @@
 //!    checkers run.
 //! 2. Ten times a second [`Cluster::tick`] cancels operators that are late or cannot finish, runs the `super::patrol`
 //!    and the balancers, and turns emptied stores into tombstones. New operators are pushed to their leaders
-//!    ([`Cluster::regions_to_tell`]) without waiting for a heartbeat.
+//!    ([`Cluster::take_queued_steps`]) without waiting for a heartbeat.
 //! 3. The ids of new replicas are durable before the instruction is sent, like every id.
 //!
 //! Every instruction carries the epoch it was based on, and a leader rejects it at any other. So at most one
@@ -37,7 +37,7 @@ use crate::waiting::Slot;
 pub(super) const STARTS_MAX: usize = 64;
 
 /// Percent of the regions that must have reported before stores are compared.
-const SPOKEN_PERCENT: usize = 80;
+const REPORTED_PERCENT: usize = 80;
 
 /// Stop waiting for reports after this long: regions without a leader never report.
 const PREPARING_MAX: Duration = Duration::from_secs(300);
@@ -83,7 +83,7 @@ impl Cluster {
             changes = self.start(plan, &record, now)?;
         }
         let order = self.operators.get(id).and_then(|operator| operator.order(&record));
-        self.operators.told(id, now);
+        self.operators.mark_sent(id, now);
         let leader = record.leader.expect("it is led");
         let epoch = record.region.epoch();
         let answer = order.map(|order| Instruction { region_id: id, epoch, leader, order });
@@ -111,18 +111,18 @@ impl Cluster {
         changes.extend(self.bury_empty_stores(now));
         changes.extend(self.silence_changes(now));
         self.drop_unreachable_pushes(now);
-        let answer = self.operators.stores_to_tell().next().is_some();
+        let answer = self.operators.stores_with_steps().next().is_some();
         Ok(Decision { answer, changes: with_one_bound(changes) })
     }
 
     /// Queues a push to the region's leader on `store`.
-    pub fn tell_soon(&mut self, region: RegionId, store: StoreId) {
-        self.operators.tell_soon(region, store);
+    pub fn queue_step(&mut self, region: RegionId, store: StoreId) {
+        self.operators.queue_step(region, store);
     }
 
     /// Takes up to `limit` regions from the push queue of `store`.
-    pub fn regions_to_tell(&mut self, store: StoreId, limit: usize) -> Vec<RegionId> {
-        self.operators.take_to_tell(store, limit)
+    pub fn take_queued_steps(&mut self, store: StoreId, limit: usize) -> Vec<RegionId> {
+        self.operators.take_queued(store, limit)
     }
 
     /// Whether enough is known to compare stores.
@@ -218,10 +218,10 @@ impl Cluster {
 
     /// Sets `is_prepared` once enough regions and stores have reported. It stays set until a restart.
     pub(super) fn update_prepared(&mut self, now: Moment) {
-        let (spoken, all) = (self.regions.spoken(), self.regions.len());
-        let is_known = all > 0 && spoken * 100 >= all * SPOKEN_PERCENT;
+        let (reported, all) = (self.regions.reported(), self.regions.len());
+        let is_known = all > 0 && reported * 100 >= all * REPORTED_PERCENT;
         self.is_prepared = self.is_prepared
-            || (is_known && self.stores.most_have_spoken())
+            || (is_known && self.stores.most_have_reported())
             || now.since(self.began) >= PREPARING_MAX;
         planted!(BalanceUnprepared, self.is_prepared = true);
     }
@@ -254,10 +254,11 @@ impl Cluster {
     /// Drops the pushes queued for unreachable stores, which would keep waking the streams of all other stores.
     fn drop_unreachable_pushes(&mut self, now: Moment) {
         let picture = self.picture(now);
-        let told = self.operators.stores_to_tell();
-        let deaf: Vec<StoreId> = told.filter(|store| !picture.is_reachable(*store)).collect();
-        for store in deaf {
-            self.operators.take_to_tell(store, usize::MAX);
+        let queued = self.operators.stores_with_steps();
+        let unreachable: Vec<StoreId> =
+            queued.filter(|store| !picture.is_reachable(*store)).collect();
+        for store in unreachable {
+            self.operators.take_queued(store, usize::MAX);
         }
     }
 

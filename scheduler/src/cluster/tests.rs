@@ -279,7 +279,7 @@ impl Runner {
                 let stores: Vec<StoreId> =
                     self.cluster.stores().map_err(described)?.map(StoreRecord::id).collect();
                 for store in stores {
-                    for region in self.cluster.regions_to_tell(store, usize::MAX) {
+                    for region in self.cluster.take_queued_steps(store, usize::MAX) {
                         told += &self.tell(context, region, store)?;
                     }
                 }

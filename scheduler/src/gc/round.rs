@@ -172,10 +172,10 @@ impl Round {
 
     /// Moves on to resolving once all `members` have acknowledged the safe point or their leases have expired.
     pub fn tick(&mut self, members: &[StoreId], now: Moment) {
-        let has_heard =
+        let has_acknowledged =
             |id: &StoreId| self.stores.get(id).is_some_and(|it| it.report.kept >= self.target);
         let is_over = now.since(self.began) >= LEASE_OVER;
-        if self.phase == Phase::Announce && (is_over || members.iter().all(has_heard)) {
+        if self.phase == Phase::Announce && (is_over || members.iter().all(has_acknowledged)) {
             self.phase = Phase::Resolve;
         }
         self.stores.retain(|id, _| members.contains(id));
@@ -273,7 +273,7 @@ mod tests {
     }
 
     #[test]
-    fn a_round_ends_when_all_who_speak_are_done_and_the_next_one_goes_further() {
+    fn a_round_ends_when_all_reporting_stores_are_done_and_the_next_one_goes_further() {
         let mut round = Round::new(at(0));
         round.begin(70, at(1));
         round.report(STORES[0], kept(70), at(1));

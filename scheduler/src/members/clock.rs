@@ -28,7 +28,7 @@ impl MedianClock {
     }
 
     /// Records a reading of another member's clock.
-    pub fn heard(&self, member: u64, wall_ms: u64) {
+    pub fn on_greeting(&self, member: u64, wall_ms: u64) {
         self.others().insert(member, (wall_ms, self.own.monotonic()));
     }
 

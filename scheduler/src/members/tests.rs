@@ -137,7 +137,7 @@ fn one_wrong_clock_is_outvoted() {
     ] {
         let machine = ManualClock::at(own);
         let clock = MedianClock::new(Arc::new(machine.clone()));
-        others.iter().zip(1..).for_each(|(wall_ms, member)| clock.heard(member, *wall_ms));
+        others.iter().zip(1..).for_each(|(wall_ms, member)| clock.on_greeting(member, *wall_ms));
         machine.advance_ms(5_000);
         assert_eq!(clock.wall_ms(), median + 5_000);
     }

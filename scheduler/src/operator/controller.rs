@@ -23,7 +23,7 @@ const HISTORY_MAX: usize = 1_000;
 const REST: Duration = Duration::from_secs(60);
 
 /// An instruction that has had no effect for this long is resent, without waiting for a heartbeat.
-const TELL_AGAIN: Duration = Duration::from_secs(2);
+const RESEND_AFTER: Duration = Duration::from_secs(2);
 
 /// A finished operator.
 #[derive(Clone, Debug)]
@@ -51,7 +51,7 @@ pub struct Operators {
     /// When the merge of a region has failed, for the last minute.
     failed_merges: BTreeMap<RegionId, Moment>,
     /// Per store, the regions whose leader should get an instruction without waiting for a heartbeat.
-    to_tell: BTreeMap<StoreId, BTreeSet<RegionId>>,
+    queued_steps: BTreeMap<StoreId, BTreeSet<RegionId>>,
 }
 
 impl Operators {
@@ -132,13 +132,13 @@ impl Operators {
         self.merge_targets.extend(operator.merge_target().map(Region::region_id));
         self.count_effects(&operator.effects, 1);
         if let Some(leader) = record.leader {
-            self.tell_soon(region, leader.store());
+            self.queue_step(region, leader.store());
         }
         Some(self.by_region.entry(region).or_insert(operator))
     }
 
     /// Advances or ends the region's operator after a heartbeat.
-    pub fn heard(&mut self, record: &RegionRecord, now: Moment) {
+    pub fn on_report(&mut self, record: &RegionRecord, now: Moment) {
         let Some(mut operator) = self.by_region.remove(&record.id()) else { return };
         self.count_effects(&operator.effects, -1);
         let progress = operator.progress(record, now);
@@ -164,10 +164,11 @@ impl Operators {
                 over.push((*id, ending));
                 continue;
             }
-            let is_stale = operator.told.is_none_or(|told| now.since(told) >= TELL_AGAIN);
+            let is_stale =
+                operator.sent_at.is_none_or(|sent_at| now.since(sent_at) >= RESEND_AFTER);
             let wants = is_stale && operator.order(record).is_some();
             if let Some(leader) = record.leader.filter(|_| wants) {
-                self.to_tell.entry(leader.store()).or_default().insert(*id);
+                self.queued_steps.entry(leader.store()).or_default().insert(*id);
             }
         }
         for (region, ending) in over {
@@ -233,31 +234,31 @@ impl Operators {
     }
 
     /// Records that an instruction was sent.
-    pub fn told(&mut self, region: RegionId, now: Moment) {
+    pub fn mark_sent(&mut self, region: RegionId, now: Moment) {
         if let Some(operator) = self.by_region.get_mut(&region) {
-            operator.told = Some(now);
+            operator.sent_at = Some(now);
         }
     }
 
     /// Queues a push to the region's leader on `store`.
-    pub fn tell_soon(&mut self, region: RegionId, store: StoreId) {
-        self.to_tell.entry(store).or_default().insert(region);
+    pub fn queue_step(&mut self, region: RegionId, store: StoreId) {
+        self.queued_steps.entry(store).or_default().insert(region);
     }
 
     /// The stores with queued pushes.
-    pub fn stores_to_tell(&self) -> impl Iterator<Item = StoreId> {
-        self.to_tell.keys().copied()
+    pub fn stores_with_steps(&self) -> impl Iterator<Item = StoreId> {
+        self.queued_steps.keys().copied()
     }
 
     /// Takes up to `limit` regions from the push queue of `store`.
-    pub fn take_to_tell(&mut self, store: StoreId, limit: usize) -> Vec<RegionId> {
-        let Some(waiting) = self.to_tell.get_mut(&store) else { return Vec::new() };
+    pub fn take_queued(&mut self, store: StoreId, limit: usize) -> Vec<RegionId> {
+        let Some(waiting) = self.queued_steps.get_mut(&store) else { return Vec::new() };
         let taken: Vec<RegionId> = waiting.iter().copied().take(limit).collect();
         taken.iter().for_each(|id| {
             waiting.remove(id);
         });
         if waiting.is_empty() {
-            self.to_tell.remove(&store);
+            self.queued_steps.remove(&store);
         }
         taken
     }

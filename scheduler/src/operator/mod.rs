@@ -181,7 +181,7 @@ pub struct Operator {
     /// Whether the current step is only waiting for a replica to catch up.
     is_waiting: bool,
     /// When an instruction was last sent.
-    pub told: Option<Moment>,
+    pub sent_at: Option<Moment>,
     /// Peers before the current step, by id.
     peers: Vec<Peer>,
     /// Peers at the end.
@@ -214,7 +214,7 @@ impl Operator {
             created: now,
             step_since: now,
             is_waiting: false,
-            told: None,
+            sent_at: None,
             peers,
             peers_at_end,
             version: record.region.epoch().version,

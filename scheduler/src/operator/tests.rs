@@ -91,13 +91,13 @@ proptest! {
             let running = operators.get(record.id()).expect("it is not over");
             prop_assert_eq!((running.done, running.step()), (place, Some(step)));
             // Nothing has changed, so the same step is sent again.
-            operators.heard(&record, now);
+            operators.on_report(&record, now);
             prop_assert_eq!(operators.get(record.id()).expect("it goes on").done, place);
             record.region.peers = step.applied(&record.region.peers);
             if let Step::Transfer(heir) = step {
                 record.leader = Some(*heir);
             }
-            operators.heard(&record, now);
+            operators.on_report(&record, now);
         }
         let ended = operators.history().next().expect("it is over");
         prop_assert_eq!(&ended.ending, &Ending::Done);

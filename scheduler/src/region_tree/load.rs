@@ -50,7 +50,7 @@ impl Flow {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Load {
     /// When the last heartbeat came; none before the first.
-    heard: Option<Moment>,
+    reported_at: Option<Moment>,
     /// The flow and the time accumulated since the last measurement.
     counted: Flow,
     milliseconds: u64,
@@ -61,21 +61,21 @@ pub(super) struct Load {
 }
 
 impl Load {
-    /// Adds a heartbeat's flow over its reported interval `told`. Without an interval, uses the time since the previous
+    /// Adds a heartbeat's flow over its reported `interval`. Without an interval, uses the time since the previous
     /// heartbeat; a lost or late heartbeat then distorts the rate.
-    pub(super) fn and(self, flow: Flow, told: Option<Duration>, now: Moment) -> Load {
-        let heard = Some(now);
-        let passed = match (told, self.heard) {
-            (Some(told), _) => told,
+    pub(super) fn and(self, flow: Flow, interval: Option<Duration>, now: Moment) -> Load {
+        let reported_at = Some(now);
+        let passed = match (interval, self.reported_at) {
+            (Some(interval), _) => interval,
             (None, Some(before)) => now.since(before),
             // The first heartbeat covers an unknown period.
-            (None, None) => return Load { heard, ..self },
+            (None, None) => return Load { reported_at, ..self },
         };
         let passed = u64::try_from(passed.as_millis()).unwrap_or(u64::MAX);
         let milliseconds = self.milliseconds.saturating_add(passed);
         let counted = self.counted.combined(flow, u64::saturating_add);
         if milliseconds < RATE_MS_MIN {
-            return Load { heard, counted, milliseconds, ..self };
+            return Load { reported_at, counted, milliseconds, ..self };
         }
         let per_second = |count: u64| count.saturating_mul(1_000) / milliseconds;
         // A hibernating region reports less often, so decay the old rate once per usual interval.
@@ -87,7 +87,7 @@ impl Load {
         let threshold = if self.hot_ms > 0 { HOT_RATE / 2 } else { HOT_RATE };
         let is_hot = per_second(counted.weight()) >= threshold;
         let hot_ms = if is_hot { self.hot_ms + milliseconds.min(USUAL_MS) } else { 0 };
-        Load { heard, rates, hot_ms, ..Load::default() }
+        Load { reported_at, rates, hot_ms, ..Load::default() }
     }
 
     /// After a split: it is not known yet which part is hot.

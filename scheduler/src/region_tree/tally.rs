@@ -90,7 +90,7 @@ impl Tallies {
 
     /// Reverses `add` for the same record.
     pub(super) fn remove(&mut self, record: &RegionRecord) {
-        const COUNTED: &str = "it was counted when it came";
+        const COUNTED: &str = "it was counted when it was added";
         let id = record.id();
         for peer in &record.pending_peers {
             let tally = self.by_store.get_mut(&peer.store()).expect(COUNTED);

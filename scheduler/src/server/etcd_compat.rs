@@ -127,15 +127,15 @@ impl MetaStorage for EtcdCompat {
     /// There are no keys, so the stream is silent until the scheduler stops.
     async fn watch(&self, _: Request<WatchRequest>) -> Reply<BoxStream<WatchResponse>> {
         let mut stop = self.tenure.stop.subscribe();
-        let (told, stream) = mpsc::channel(1);
+        let (sender, stream) = mpsc::channel(1);
         tokio::spawn(async move {
             tokio::select! {
                 // An error means that the server is gone, which is a stop as well.
                 _ = stop.wait_for(|stop| *stop) => {
                     // The client may have disconnected.
-                    let _ = told.try_send(Err(stopping()));
+                    let _ = sender.try_send(Err(stopping()));
                 }
-                () = told.closed() => {}
+                () = sender.closed() => {}
             }
         });
         Ok(Response::new(Box::pin(ReceiverStream::new(stream))))

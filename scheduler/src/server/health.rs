@@ -58,18 +58,18 @@ impl Health for Probe {
             true => status(*stopping.borrow()),
             false => ServingStatus::ServiceUnknown,
         };
-        let (told, stream) = mpsc::channel(WATCHED_MAX);
-        let tell = |status: ServingStatus| Ok(HealthCheckResponse { status: status.into() });
-        told.try_send(tell(now)).expect("there is room for the first");
+        let (sender, stream) = mpsc::channel(WATCHED_MAX);
+        let response = |status: ServingStatus| Ok(HealthCheckResponse { status: status.into() });
+        sender.try_send(response(now)).expect("there is room for the first");
         tokio::spawn(async move {
             let is_stopping = tokio::select! {
                 // An error means the server is gone, which also counts as stopping.
                 _ = stopping.wait_for(|stopping| *stopping) => true,
-                () = told.closed() => false,
+                () = sender.closed() => false,
             };
             if is_stopping && now == ServingStatus::Serving {
                 // The watcher may have disconnected.
-                let _ = told.try_send(tell(ServingStatus::NotServing));
+                let _ = sender.try_send(response(ServingStatus::NotServing));
             }
         });
         Ok(Response::new(Box::pin(ReceiverStream::new(stream))))
@@ -108,7 +108,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn who_watches_hears_the_present_at_once_and_the_end_when_it_comes() {
+    async fn a_watcher_gets_the_current_status_at_once_and_the_stop_later() {
         let (mut client, stop, serving) = served().await;
         let mut watches = Vec::new();
         for service in ["", "pdpb.PD"] {
@@ -125,11 +125,11 @@ mod tests {
             assert_eq!(then.status(), ServingStatus::NotServing);
             assert_eq!(watched.message().await.expect("it ends well"), None);
         }
-        serving.await.expect("no stop waits for those who watch");
+        serving.await.expect("stopping does not wait for watchers");
     }
 
     #[tokio::test]
-    async fn a_service_that_is_not_here_is_unknown_to_who_watches_and_refused_to_who_checks() {
+    async fn a_missing_service_is_unknown_to_a_watch_and_not_found_by_a_check() {
         let (mut client, stop, serving) = served().await;
         let refused = client.check(of("no.such.Service")).await.expect_err("it is not here");
         assert_eq!(refused.code(), Code::NotFound);
@@ -138,6 +138,6 @@ mod tests {
         assert_eq!(now.status(), ServingStatus::ServiceUnknown);
         stop.send_replace(true);
         assert_eq!(watched.message().await.expect("it ends well"), None, "that does not change");
-        serving.await.expect("no stop waits for those who watch");
+        serving.await.expect("stopping does not wait for watchers");
     }
 }

@@ -153,10 +153,14 @@ async fn read_heartbeats(
     outbound: mpsc::Sender<Result<RegionHeartbeatResponse, Status>>,
 ) {
     let mut stop = tenure.stop.subscribe();
-    let speaker = watch::Sender::new(None);
+    let stream_store = watch::Sender::new(None);
     // Dropping the set aborts the task when this function returns.
-    let mut teller = JoinSet::new();
-    teller.spawn(tell(Arc::clone(&tenure), speaker.subscribe(), outbound.clone()));
+    let mut push_task = JoinSet::new();
+    push_task.spawn(push_instructions(
+        Arc::clone(&tenure),
+        stream_store.subscribe(),
+        outbound.clone(),
+    ));
     let mut keep_alive = tokio::time::interval(Duration::from_millis(tenure.config.keep_alive_ms));
     keep_alive.set_missed_tick_behavior(MissedTickBehavior::Delay);
     keep_alive.reset();
@@ -171,7 +175,7 @@ async fn read_heartbeats(
             () = outbound.closed() => return,
         };
         let answer = match event {
-            StreamEvent::Report(report) => on_report(&tenure, *report, &speaker),
+            StreamEvent::Report(report) => on_report(&tenure, *report, &stream_store),
             StreamEvent::Quiet => Some(Ok(RegionHeartbeatResponse {
                 header: header(&tenure),
                 ..RegionHeartbeatResponse::default()
@@ -197,7 +201,7 @@ async fn read_heartbeats(
 fn on_report(
     tenure: &Tenure,
     report: RegionHeartbeatRequest,
-    teller: &watch::Sender<Option<StoreId>>,
+    stream_store: &watch::Sender<Option<StoreId>>,
 ) -> Option<Result<RegionHeartbeatResponse, Status>> {
     if let Err(status) = admit(tenure, report.header.as_ref()) {
         return Some(Err(status));
@@ -207,16 +211,16 @@ fn on_report(
     let result = tenure.cluster().region_heartbeat(report, tenure.now());
     match &result {
         Ok(()) => {
-            let speaker = target_peer.expect("none is accepted without").store();
+            let store = target_peer.expect("none is accepted without").store();
             let region = region.expect("none is accepted without");
             let mut cluster = tenure.cluster();
-            let is_to_be_told = cluster.wants_step(region, tenure.now());
-            if is_to_be_told {
-                cluster.tell_soon(region, speaker);
+            let wants_step = cluster.wants_step(region, tenure.now());
+            if wants_step {
+                cluster.queue_step(region, store);
             }
             drop(cluster);
-            teller
-                .send_if_modified(|known| known.replace(speaker) != Some(speaker) || is_to_be_told);
+            stream_store
+                .send_if_modified(|known| known.replace(store) != Some(store) || wants_step);
             return None;
         }
         // Expected after every split and change of leader.
@@ -233,21 +237,21 @@ fn on_report(
 
 /// Sends instructions to the stream's store, after heartbeats and after decisions. Those that do not fit in the
 /// outbound queue are sent later.
-async fn tell(
+async fn push_instructions(
     tenure: Arc<Tenure>,
-    mut speaker: watch::Receiver<Option<StoreId>>,
+    mut stream_store: watch::Receiver<Option<StoreId>>,
     outbound: mpsc::Sender<Result<RegionHeartbeatResponse, Status>>,
 ) {
     let mut news = tenure.news.subscribe();
     loop {
         tokio::select! {
-            reported = speaker.changed() => if reported.is_err() { return },
+            reported = stream_store.changed() => if reported.is_err() { return },
             // Its sender lives in `tenure`.
             _ = news.changed() => {}
         }
-        let Some(store) = *speaker.borrow_and_update() else { continue };
-        let told = tenure.cluster().regions_to_tell(store, outbound.capacity());
-        for region in told {
+        let Some(store) = *stream_store.borrow_and_update() else { continue };
+        let regions = tenure.cluster().take_queued_steps(store, outbound.capacity());
+        for region in regions {
             let Some(instruction) = next_step(&tenure, region, store).await else { continue };
             if outbound.try_send(Ok(instruction)).is_err() {
                 break;
@@ -260,13 +264,13 @@ async fn tell(
 async fn next_step(
     tenure: &Arc<Tenure>,
     region: RegionId,
-    speaker: StoreId,
+    stream_store: StoreId,
 ) -> Option<RegionHeartbeatResponse> {
     // The step may have become unnecessary; then avoid waiting for the write permit.
     if !tenure.cluster().wants_step(region, tenure.now()) {
         return None;
     }
-    let decided = tenure.decide(|cluster, now| cluster.next_step(region, speaker, now)).await;
+    let decided = tenure.decide(|cluster, now| cluster.next_step(region, stream_store, now)).await;
     match decided {
         Ok(instruction) => instruction.map(|instruction| to_wire(tenure, instruction)),
         Err(Error::NotLeader | Error::OutcomeUnknown) => None,

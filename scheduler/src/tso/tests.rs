@@ -63,7 +63,7 @@ impl goldenscript::Runner for Runner {
                     match self.oracle.allocate(*count, self.now()) {
                         Allocation::Granted(ts) => return Ok(format!("{output}{ts}\n")),
                         Allocation::NeedsWindow if context.tags.contains("wait") => {
-                            let limit_ms = self.keep().expect("somebody waits for it");
+                            let limit_ms = self.keep().expect("a caller waits for it");
                             output = format!("limit {limit_ms}\n");
                         }
                         Allocation::NeedsWindow => return Ok("needs a window\n".to_string()),
@@ -179,7 +179,7 @@ proptest! {
 
     /// A caller that keeps retrying is eventually served, however far the clock was set back.
     #[test]
-    fn nobody_waits_for_ever(back_ms in 0..10_000_000u64, count in 1..=LOGICAL_MAX) {
+    fn no_caller_waits_for_ever(back_ms in 0..10_000_000u64, count in 1..=LOGICAL_MAX) {
         let mut runner = Runner { clock: ManualClock::at(20_000_000), ..Runner::new() };
         runner.keep();
         let first = runner.oracle.allocate(LOGICAL_MAX, runner.now());

@@ -121,7 +121,7 @@ pub fn check(history: &[Transaction]) -> Result<Checked, Violation> {
         }
     }
     for (key, versions) in &keys {
-        nobody_overlaps(key, versions)?;
+        no_writers_overlap(key, versions)?;
     }
     let none = Versions::new();
     for transaction in history {
@@ -134,7 +134,7 @@ pub fn check(history: &[Transaction]) -> Result<Checked, Violation> {
     Ok(checked)
 }
 
-fn nobody_overlaps(key: &Bytes, versions: &Versions<'_>) -> Result<(), Violation> {
+fn no_writers_overlap(key: &Bytes, versions: &Versions<'_>) -> Result<(), Violation> {
     let mut before: Option<(&Ts, &Version<'_>)> = None;
     for (commit_ts, version) in versions {
         if let Some((earlier, first)) = before

@@ -276,7 +276,7 @@ impl<'a> Search<'a> {
             let written = |other: &Step<'_>| other.writes.is_some() && other.writes == step.needs;
             let is_invented = step.needs.is_some_and(|value| value != 0)
                 && !self.done.iter().chain(&self.unknown).any(written);
-            let note = if is_invented { ", which nobody wrote" } else { "" };
+            let note = if is_invented { ", which no client wrote" } else { "" };
             lines.push(format!("  {}{note}", step.operation));
         }
         lines.join("\n")

@@ -99,11 +99,11 @@ then the key holds "a", and none of these can be next:
 }
 
 #[test]
-fn a_read_of_what_nobody_wrote() {
+fn a_read_of_a_value_that_was_never_written() {
     let story = r#"
   1..2 client 0: put "a"
 then the key holds "a", and none of these can be next:
-  3..4 client 1: get -> "x", which nobody wrote"#;
+  3..4 client 1: get -> "x", which no client wrote"#;
     bad(&[(1, 2, put("a"), WRITTEN), (3, 4, Action::Get, found("x"))], story);
 }
 
@@ -169,7 +169,7 @@ fn a_refused_write_leaves_no_trace() {
     good(&[(1, 2, put("no"), Ending::Refused), (3, 4, Action::Get, NOTHING)]);
     let story = r#"
 then the key holds nothing, and none of these can be next:
-  3..4 client 1: get -> "no", which nobody wrote"#;
+  3..4 client 1: get -> "no", which no client wrote"#;
     bad(&[(1, 2, put("no"), Ending::Refused), (3, 4, Action::Get, found("no"))], story);
 }
 

@@ -100,7 +100,7 @@ impl Lab {
     pub async fn ask_until_done(&self, key: &[u8], wish: ScriptCommand) -> ScriptResponse {
         let end = self.now() + PERSISTENCE;
         let mut route = None;
-        let mut last = String::from("nobody was asked");
+        let mut last = String::from("no request was sent");
         while self.now() < end {
             let known: Option<Route> = route.take().or_else(|| self.world().look_up(key));
             let answer = match known {
@@ -112,7 +112,7 @@ impl Lab {
                     last = refusal.to_string();
                     route = after(known, refusal, key);
                 }
-                Some((_, ScriptResponse::Unknown)) => last = "nobody can say".to_string(),
+                Some((_, ScriptResponse::Unknown)) => last = "the outcome is unknown".to_string(),
                 Some((_, ScriptResponse::View(view))) if !view.region.contains_key(key) => {
                     last = "a view of another region".to_string();
                 }
@@ -135,8 +135,8 @@ impl Lab {
         (region, leader): &Route,
         wish: ScriptCommand,
     ) -> Option<ScriptResponse> {
-        let is_for_anybody = matches!(wish, ScriptCommand::Read(Consistency::Replica));
-        let leader = leader.filter(|_| !is_for_anybody);
+        let is_for_any_replica = matches!(wish, ScriptCommand::Read(Consistency::Replica));
+        let leader = leader.filter(|_| !is_for_any_replica);
         let peer = leader.or_else(|| self.pick(&region.peers))?;
         let context = RequestContext::of(region);
         self.ask(ScriptRequest { store: peer.store(), context, wish }).await

@@ -70,7 +70,7 @@ mod tests {
         assert!(outcomes.iter().any(|after| torn(after) && after.len() % PAGE != 0), "or a part");
         let blank_end =
             |after: &Vec<u8>| after.len() == live.len() && after.ends_with(&[0; SECTOR]);
-        assert!(outcomes.iter().any(blank_end), "or it ends in sectors that nobody wrote");
+        assert!(outcomes.iter().any(blank_end), "or it ends in unwritten sectors");
     }
 
     #[test]

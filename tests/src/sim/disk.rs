@@ -149,7 +149,7 @@ impl Disk {
         self.log.inner.crash(surviving);
         self.tear_files(chance);
         let Ok(log) = Arc::try_unwrap(self.log) else {
-            panic!("somebody uses the log of a store that is gone");
+            panic!("the log of a store that is gone is still in use");
         };
         Disk::holding(engine, log.inner, self.snapshots)
     }

@@ -309,7 +309,7 @@ mod tests {
     }
 
     #[test]
-    fn who_joins_hears_everybody_and_changes_nothing_between_others() {
+    fn a_new_node_is_connected_to_all_and_changes_nothing_between_others() {
         let mut network = Network::new(5, 1);
         network.close(0, 1);
         network.close(4, 2);

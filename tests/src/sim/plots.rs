@@ -137,9 +137,9 @@ impl World {
         if !self.is_dangerous || !self.nodes[voter].is_awake(self.now) {
             return self.network.heal();
         }
-        let everybody: Vec<usize> = (0..self.nodes.len()).collect();
-        self.silence(&[leader], &everybody);
-        self.silence(&everybody, &[leader]);
+        let all_nodes: Vec<usize> = (0..self.nodes.len()).collect();
+        self.silence(&[leader], &all_nodes);
+        self.silence(&all_nodes, &[leader]);
         self.nodes[voter].kill();
         self.invariants.stopped(voter);
         self.queue.plan(back, Event::Start { node: voter });

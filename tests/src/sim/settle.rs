@@ -230,7 +230,7 @@ impl World {
         names.sort();
         match names.first() {
             None => Ok(()),
-            Some(first) => Err(format!("{} has files that nobody needs: {first:?}", node.id)),
+            Some(first) => Err(format!("{} has unneeded files: {first:?}", node.id)),
         }
     }
 
@@ -261,6 +261,6 @@ fn tile<'a>(regions: impl Iterator<Item = &'a Region>) -> Result<(), String> {
     }
     match reached {
         None => Ok(()),
-        Some(key) => Err(format!("nobody leads the keys from {} on", key.escape_ascii())),
+        Some(key) => Err(format!("the keys from {} on have no leader", key.escape_ascii())),
     }
 }

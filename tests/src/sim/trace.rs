@@ -104,10 +104,10 @@ impl Trace {
     }
 
     /// Prints a line of the story: time, component, event.
-    pub fn tell(&self, now: Moment, who: impl Display, what: impl FnOnce() -> String) {
+    pub fn tell(&self, now: Moment, component: impl Display, event: impl FnOnce() -> String) {
         if self.tells {
             let (seconds, rest) = (now / SECOND, now % SECOND);
-            println!("{seconds:3}.{rest:06} {who:>4}  {}", what());
+            println!("{seconds:3}.{rest:06} {component:>4}  {}", event());
         }
     }
 }

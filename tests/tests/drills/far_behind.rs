@@ -15,7 +15,7 @@ const MORE_MEMORY: u64 = 300 << 20;
 const VALUE: usize = 200 << 10;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_store_that_was_away_while_much_was_written_catches_up_and_nobody_notices() {
+async fn a_store_that_was_away_while_much_was_written_catches_up_and_no_client_notices() {
     let mut cluster = Cluster::start(3, &[]).await;
     let small =
         WriteLoad { clients: 2, keys: 100, value_size: 100, pause: Duration::from_millis(10) };

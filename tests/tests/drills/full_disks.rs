@@ -238,7 +238,7 @@ impl Cluster {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn clients_fill_three_disks_and_everybody_lives_on() {
+async fn clients_fill_three_disks_and_every_store_lives_on() {
     let large = number_from_environment("DRILL_DISK_MIB").unwrap_or(DISK_MIB);
     let rounds = number_from_environment("DRILL_ROUNDS").unwrap_or(1);
     let Some(mut cluster) = Cluster::start(Ground::new(), [large, large * 3 / 4, large]) else {

@@ -62,7 +62,7 @@ fn what_a_stopped_store_has_accepted_is_taken_by_the_owner_or_left_for_an_answer
             inbox.close();
             let mut answered = owner.join().expect("it ends");
             answered.extend(inbox.drain());
-            assert_eq!(answered, client.join().expect("it ends"), "nobody looks in there again");
+            assert_eq!(answered, client.join().expect("it ends"), "the inbox is never read again");
         });
     });
 }

@@ -66,7 +66,7 @@ fn every_transaction_that_waits_gets_its_turn() {
             for ts in [10, 20, 30] {
                 let (waits, locked) = (&waits, &locked);
                 scope.spawn(move || {
-                    assert_eq!(locked.lock(waits, Ts::from(ts)), Ok(()), "there is no circle");
+                    assert_eq!(locked.lock(waits, Ts::from(ts)), Ok(()), "there is no cycle");
                     locked.unlock(waits);
                 });
             }
@@ -74,7 +74,7 @@ fn every_transaction_that_waits_gets_its_turn() {
             match locked.ask(&waits, Ts::from(5), None) {
                 Ok(Some(wait)) => drop(impatiently(wait.turn())),
                 Ok(None) => locked.unlock(&waits),
-                Err(circle) => panic!("there is no circle: {circle:?}"),
+                Err(cycle) => panic!("there is no cycle: {cycle:?}"),
             }
         });
         assert_eq!(waits.waiting(), 0);

@@ -15,11 +15,11 @@ fn a_full_disk_elsewhere_is_not_forgotten_because_another_has_room_again() {
         let room = Room::new(StoreId::new(1));
         let peer = |store_id| Peer { store_id, ..Peer::default() };
         let region = Arc::new(Region { peers: vec![peer(1), peer(2)], ..Region::default() });
-        room.heard(StoreId::new(3), DiskRoom::Full);
+        room.on_report(StoreId::new(3), DiskRoom::Full);
         let admit = || room.admit(DiskRoom::Full, || Some(region.clone()));
         thread::scope(|scope| {
-            scope.spawn(|| room.heard(StoreId::new(2), DiskRoom::Full));
-            scope.spawn(|| room.heard(StoreId::new(3), DiskRoom::Enough));
+            scope.spawn(|| room.on_report(StoreId::new(2), DiskRoom::Full));
+            scope.spawn(|| room.on_report(StoreId::new(3), DiskRoom::Enough));
             // A concurrent write also checks, and expires old reports.
             let _ = admit();
         });

@@ -77,7 +77,7 @@ fn test_bootstrap_store() {
     let directory = DataDirectory::open(home.path(), purpose).expect("an empty directory");
     let identity =
         |store| Identity { cluster_id: Some(1), store_id: Some(store), ..Identity::default() };
-    directory.ensure_identity(identity(1)).expect("nobody owns it yet");
+    directory.ensure_identity(identity(1)).expect("no store owns it yet");
     directory.ensure_identity(identity(2)).expect_err("it belongs to store 1");
 }
 

@@ -224,7 +224,7 @@ fn rarely_do_two_time_out_together_in(role: StateRole) {
             |member: &mut Member| usize::from(member.tick() && !member.take_messages().is_empty());
         let mut tick_all = || members.iter_mut().map(campaigns).sum::<usize>();
         let at_once = std::iter::repeat_with(&mut tick_all).take(20).find(|count| *count > 0);
-        assert!(at_once.is_some(), "nobody times out");
+        assert!(at_once.is_some(), "no member times out");
         conflicts += usize::from(at_once > Some(1));
     }
     assert!(conflicts * 10 <= ROUNDS * 3, "{conflicts} conflicts in {ROUNDS} rounds");

@@ -152,7 +152,7 @@ fn test_dueling_candidates_2ab() {
 }
 
 #[test]
-fn a_duelling_store_deposes_nobody_and_is_caught_up() {
+fn a_duelling_store_deposes_no_leader_and_is_caught_up() {
     let mut network = duel(store_config);
     assert_eq!(network[3].role(), (Follower, 1), "the refusal told it of the term");
 

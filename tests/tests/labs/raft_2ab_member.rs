@@ -330,7 +330,7 @@ fn test_all_server_stepdown_2ab() {
         let append = append_after((3, 0), 3, &[], 0);
         for (message, leader) in [(vote_request(3, (3, 0)), INVALID_ID), (append, 2)] {
             let msg_type = message.msg_type;
-            member.step(message).expect("whoever is of a later term is heard");
+            member.step(message).expect("a message of a later term is accepted");
             let case = format!("{role:?}, {msg_type:?}");
             assert_eq!(member.role(), (StateRole::Follower, 3), "{case}");
             assert_eq!(member.leader_id, leader, "{case}");

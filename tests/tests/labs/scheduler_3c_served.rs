@@ -140,7 +140,7 @@ async fn all_report(url: String, cluster_id: u64) {
     let first = receiving.join_next().await.expect("there are streams").expect("no panic");
     let answer = first.1.expect("no error").expect("the stream is open");
     assert_eq!(answer.header.expect("always").error, None);
-    assert_eq!(answer.target_peer.expect("it is for somebody").store_id, 1);
+    assert_eq!(answer.target_peer.expect("it has a target peer").store_id, 1);
 
     let known = loop {
         let known = caller.known_regions().await;

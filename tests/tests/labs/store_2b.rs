@@ -82,7 +82,7 @@ fn test_one_partition_2b() {
         assert_eq!(lab.get(b"k1").await.as_deref(), Some(&b"v1"[..]));
         lab.put("k1", "changed").await;
         assert_eq!(lab.get(b"k1").await.as_deref(), Some(&b"changed"[..]));
-        let (leader, _) = lab.leader_of(region.id).expect("somebody has taken the write");
+        let (leader, _) = lab.leader_of(region.id).expect("a leader has accepted the write");
         assert!([3, 4, 5].contains(&leader), "store {leader} leads without a majority");
         for store in [1, 2] {
             assert_eq!(lab.value_on(store, "k1").as_deref(), Some(&b"v1"[..]), "store {store}");

@@ -120,7 +120,7 @@ async fn garbage_on_every_port_harms_only_its_sender() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn silent_connections_keep_nobody_out_and_do_not_hold_up_the_end() {
+async fn silent_connections_keep_no_client_out_and_do_not_hold_up_the_end() {
     let ground = Ground::new();
     let process = ground.playground().start();
     let mut silent = Vec::new();

@@ -164,7 +164,7 @@ fn money_moves_between_accounts_of_several_regions_and_none_is_lost() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_bank_from_which_somebody_steals_is_found_out() {
+async fn a_bank_from_which_money_is_stolen_is_found_out() {
     let ground = Ground::new();
     let cluster = ground.replicated_playground().start();
     let scheduler = cluster.addresses().scheduler.to_string();

@@ -100,7 +100,7 @@ async fn two_of_three_wait(address: SocketAddr) -> [Leader; 3] {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_circle_of_three_over_three_stores_is_broken_at_once_and_its_chain_is_named() {
+async fn a_cycle_of_three_over_three_stores_is_broken_at_once_and_its_chain_is_named() {
     let ground = Ground::new();
     let process = ground.replicated_playground().start();
     let address = process.addresses().scheduler;
@@ -158,8 +158,10 @@ async fn a_circle_of_three_over_three_stores_is_broken_at_once_and_its_chain_is_
     let answer = second.await.expect("no panic");
     assert!(answer.errors[0].conflict.is_some(), "{answer:?}");
     first.abort();
-    until_async("nobody waits", async || edges(&detector, address).await?.is_empty().then_some(()))
-        .await;
+    until_async("no transaction waits", async || {
+        edges(&detector, address).await?.is_empty().then_some(())
+    })
+    .await;
     process.stop().assert_clean();
 }
 

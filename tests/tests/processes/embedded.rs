@@ -162,7 +162,7 @@ fn read_as_a_client(scheduler: u16) {
         let found = txn.get(name(3)).await.expect("a get");
         assert_eq!(found.as_deref(), Some(&b"txn"[..]));
         txn.put("from outside".to_string(), "hello").await.expect("a put");
-        txn.commit().await.expect("nobody is in its way");
+        txn.commit().await.expect("there is no conflict");
     });
 }
 

@@ -66,7 +66,7 @@ async fn put(client: &TransactionClient, key: &str, value: Option<&str>) {
         Some(value) => txn.put(key.to_string(), value.to_string()).await.expect("a put"),
         None => txn.delete(key.to_string()).await.expect("a delete"),
     }
-    txn.commit().await.expect("nobody is in its way");
+    txn.commit().await.expect("there is no conflict");
 }
 
 async fn get(client: &TransactionClient, key: &str, ts: u64) -> Option<String> {
@@ -311,7 +311,7 @@ async fn a_kill_in_the_middle_loses_nothing_and_what_was_begun_is_ended() {
         for number in 0..KEYS {
             txn.put(format!("k{number:03}"), format!("{number}.{version}")).await.expect("a put");
         }
-        txn.commit().await.expect("nobody is in its way");
+        txn.commit().await.expect("there is no conflict");
     }
     let last = now(&client).await;
     let mut store = leader(address, "k000").await;

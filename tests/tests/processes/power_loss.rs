@@ -132,7 +132,7 @@ fn lose_power_repeatedly(engine: &str, seed: u64, cuts: u64) -> Result<(), Strin
     }
     let mut writer = Writer::start(&[engine], &directory, "5", []);
     let found = writer.found().map_err(|words| format!("at the end: {words}"))?;
-    check(&acknowledged, &found.expect("nobody kills it"))
+    check(&acknowledged, &found.expect("the writer was not killed"))
         .map_err(|loss| format!("at the end: {loss}"))?;
     while writer.next_line().is_some() {}
     assert!(writer.child.wait().expect("it ends").success());
@@ -191,12 +191,12 @@ fn without_syncing_each_engine_is_caught() {
         let arguments = [engine, "--without-sync"];
         let mut writer = Writer::start(&arguments, &directory, "1000000", cut.environment());
         let found = writer.found().expect("an empty store opens");
-        let mut acknowledged = found.expect("nobody kills it");
+        let mut acknowledged = found.expect("the writer was not killed");
         writer.kill_after(20, &mut acknowledged);
         println!("{engine}: {}", cut.cut_to_what_was_synced());
         let mut writer = Writer::start(&arguments, &directory, "0", []);
         // Either it forgot without noticing, or it noticed and refused to start.
-        let found = writer.found().map(|found| found.expect("nobody kills it"));
+        let found = writer.found().map(|found| found.expect("the writer was not killed"));
         let is_caught =
             found.is_err() || found.is_ok_and(|found| check(&acknowledged, &found).is_err());
         assert!(is_caught, "{engine} does not sync and lost nothing: the test cannot see losses");

@@ -331,8 +331,8 @@ fn ctl_shows_the_cluster_to_people_and_to_scripts() {
     stores.assert_clean();
     assert!(stores.stdout.contains(&addresses.store.to_string()), "{stores:?}");
     assert_eq!(ctl(addresses.scheduler, "store").stdout, stores.stdout);
-    let nobody = SocketAddr::from(([127, 0, 0, 1], 1));
-    ctl(nobody, "raw get a").assert_failed(&["is a cluster running?"]);
+    let unreachable = SocketAddr::from(([127, 0, 0, 1], 1));
+    ctl(unreachable, "raw get a").assert_failed(&["is a cluster running?"]);
 
     for words in ["--json store list", "--json region list"] {
         let shown = ctl(addresses.scheduler, words);
@@ -347,10 +347,10 @@ fn ctl_shows_the_cluster_to_people_and_to_scripts() {
 }
 
 #[test]
-fn ctl_without_a_cluster_says_whom_it_asked() {
+fn ctl_without_a_cluster_names_the_address_it_tried() {
     let _ground = Ground::new();
-    let nobody = SocketAddr::from(([127, 0, 0, 1], free_port()));
-    ctl(nobody, "store list").assert_failed(&[&nobody.to_string()]);
+    let unreachable = SocketAddr::from(([127, 0, 0, 1], free_port()));
+    ctl(unreachable, "store list").assert_failed(&[&unreachable.to_string()]);
 }
 
 #[test]

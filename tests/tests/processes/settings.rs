@@ -74,17 +74,17 @@ fn the_scheduler_is_found_by_every_form_of_its_address_also_in_the_environment()
         .with("--status-addr", ports.status.to_string())
         .with("--data-dir", ground.path("store"))
         .start();
-    let nobody = "127.0.0.1:1";
+    let unreachable = "127.0.0.1:1";
     for form in [
         format!("{address}"),
         format!("http://{address}"),
         format!("http://{address}/"),
-        format!("{nobody}, http://{address}/"),
+        format!("{unreachable}, http://{address}/"),
     ] {
         in_environment(&form, &["ctl", "raw", "put", "k", "v"]).assert_clean();
         in_environment(&form, &["ctl", "store", "list"]).assert_clean();
         let flag = ["ctl", "--scheduler-addr", &form, "raw", "get", "k"];
-        assert_eq!(in_environment(nobody, &flag).stdout, "v", "a flag wins: {form}");
+        assert_eq!(in_environment(unreachable, &flag).stdout, "v", "a flag wins: {form}");
         let bench = ["bench", "put", "--operations", "10", "--clients", "1"];
         let ended = in_environment(&form, &bench);
         ended.assert_clean();

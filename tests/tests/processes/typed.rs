@@ -443,7 +443,7 @@ fn everything_that_we_tell_people_to_type_works() {
     for (entry, _) in listed::LISTED {
         if !told.iter().any(|it| care(&it.text).is_some_and(|(found, _)| found == *entry)) {
             broken.push(format!(
-                "nobody is told `{entry}`: take it out of tests/tests/processes/typed/listed.rs"
+                "no text mentions `{entry}`: take it out of tests/tests/processes/typed/listed.rs"
             ));
         }
     }

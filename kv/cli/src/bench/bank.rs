@@ -196,8 +196,8 @@ mod tests {
         bank.judge(Ts::from(6), 3_990);
         bank.judge(Ts::from(7), 4_000);
         bank.judge(Ts::from(8), 4_010);
-        let told = bank.verdict().check().expect_err("money is lost").to_string();
-        assert!(told.contains("hold 3990") && told.contains("not 4000"), "{told}");
+        let message = bank.verdict().check().expect_err("money is lost").to_string();
+        assert!(message.contains("hold 3990") && message.contains("not 4000"), "{message}");
         assert_eq!(bank.verdict().json()["sums"], 4);
     }
 
@@ -210,7 +210,7 @@ mod tests {
 
     #[test]
     fn one_account_is_no_bank() {
-        let refused = Bank::check(1).expect_err("nobody can give").to_string();
+        let refused = Bank::check(1).expect_err("a transfer needs two accounts").to_string();
         assert!(refused.contains("--accounts 1 are too few"), "{refused}");
         assert!(Bank::check(2).is_ok());
     }

@@ -202,7 +202,7 @@ mod tests {
     fn windows_of_clients_add_up_and_begin_anew() {
         let slots = [Slot::new(Window::new()), Slot::new(Window::new())];
         for (slot, ms) in slots.iter().zip([1, 3]) {
-            let mut window = slot.lock().expect("nobody panics");
+            let mut window = slot.lock().expect("no holder panics");
             (0..10).for_each(|_| window.done(Duration::from_millis(ms)));
             window.failed("no leader".to_string());
         }

@@ -115,8 +115,8 @@ mod tests {
             for (number, answers) in connections.into_iter().enumerate() {
                 let (mut connection, _) = listener.accept().await.expect("a client comes");
                 for answer in answers {
-                    let mut heard = [0; 4_096];
-                    let _request = connection.read(&mut heard).await.expect("it speaks");
+                    let mut buffer = [0; 4_096];
+                    let _request = connection.read(&mut buffer).await.expect("it speaks");
                     connection.write_all(answer).await.expect("it listens");
                 }
                 if number == last {
@@ -127,7 +127,7 @@ mod tests {
         Redis::connect(&address, 1, PATIENCE).expect("an address")
     }
 
-    fn told<T: std::fmt::Debug>(done: Result<T>) -> String {
+    fn error_of<T: std::fmt::Debug>(done: Result<T>) -> String {
         done.expect_err("it fails").to_string()
     }
 
@@ -146,7 +146,7 @@ mod tests {
     #[tokio::test]
     async fn a_refusal_is_told_and_leaves_the_connection_as_it_was() {
         let client = client_of(vec![vec![b"-OOM no memory\r\n", b"+OK\r\n"]]).await;
-        let refused = told(client.put(0, b"k", b"v").await);
+        let refused = error_of(client.put(0, b"k", b"v").await);
         assert!(refused.contains("redis refuses: ") && refused.contains("no memory"), "{refused}");
         client.put(0, b"k", b"v").await.expect("on the same connection");
     }
@@ -154,7 +154,7 @@ mod tests {
     #[tokio::test]
     async fn a_connection_that_breaks_is_told_and_made_anew() {
         let client = client_of(vec![vec![], vec![b"+OK\r\n"]]).await;
-        let lost = told(client.put(0, b"k", b"v").await);
+        let lost = error_of(client.put(0, b"k", b"v").await);
         assert!(lost.contains("does not answer"), "{lost}");
         client.put(0, b"k", b"v").await.expect("on the next connection");
     }
@@ -162,12 +162,12 @@ mod tests {
     #[tokio::test]
     async fn a_server_that_is_silent_or_absent_is_named() {
         let client = client_of(vec![vec![b""]]).await;
-        let silent = told(client.put(0, b"k", b"v").await);
+        let silent = error_of(client.put(0, b"k", b"v").await);
         let address = &client.address;
         assert!(silent.contains(address) && silent.contains("no answer in time"), "{silent}");
-        let nobody = Redis::connect("127.0.0.1:1", 1, PATIENCE).expect("an address");
-        let nobody = told(nobody.get(0, b"k").await);
-        assert!(nobody.contains("redis at 127.0.0.1:1 does not answer"), "{nobody}");
+        let unreachable = Redis::connect("127.0.0.1:1", 1, PATIENCE).expect("an address");
+        let message = error_of(unreachable.get(0, b"k").await);
+        assert!(message.contains("redis at 127.0.0.1:1 does not answer"), "{message}");
         let wrong = Redis::connect("no place at all", 1, PATIENCE);
         let wrong = wrong.err().expect("it is refused").to_string();
         assert!(wrong.contains("no place at all is not a valid address"), "{wrong}");

@@ -360,8 +360,8 @@ mod tests {
         let mut report = Report::default();
         report.add_trials("time", vec![3.0, 1.0, 2.0], "s");
         report.add_trials("nothing", vec![], "s");
-        let told = report.figures.iter().map(|it| (it.what.as_str(), it.value));
-        assert_eq!(told.collect::<Vec<_>>(), [("time, median of 3", 2.0), ("time, most", 3.0)]);
+        let figures = report.figures.iter().map(|it| (it.what.as_str(), it.value));
+        assert_eq!(figures.collect::<Vec<_>>(), [("time, median of 3", 2.0), ("time, most", 3.0)]);
     }
 
     #[test]

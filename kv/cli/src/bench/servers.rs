@@ -220,8 +220,8 @@ impl Servers {
         for server in &mut self.servers {
             let Some(child) = &mut server.child else { continue };
             if let Ok(Some(status)) = child.try_wait() {
-                let heard = read_output(directory, &server.call.name, "stderr");
-                let last = heard.lines().last().unwrap_or("it said nothing");
+                let stderr = read_output(directory, &server.call.name, "stderr");
+                let last = stderr.lines().last().unwrap_or("it said nothing");
                 let reason = format!("{} ended with {status}: {last}", server.call.name);
                 return Err(Error(reason));
             }

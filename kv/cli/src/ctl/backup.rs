@@ -15,7 +15,7 @@ use skerry_client::grpc::SchedulerClient;
 use skerry_raftstore::time::{Clock, SystemClock};
 
 use super::gauge::{MIB, size, with_gauge};
-use super::{Answer, said, table, titled};
+use super::{Answer, passed_through, table, titled};
 use crate::backup::schedule::Schedule;
 use crate::backup::{Connected, time_of, time_of_ms, ts_before};
 use crate::error::{Error, Result};
@@ -138,7 +138,7 @@ pub(super) async fn run(command: Command, schedulers: &[String], is_json: bool) 
         Command::Status => status(&scheduler().await?).await,
         Command::Stop => {
             Schedule::set(&scheduler().await?, None).await?;
-            Ok(said("the cluster makes no more backups".into()))
+            Ok(passed_through("the cluster makes no more backups".into()))
         }
     }
 }

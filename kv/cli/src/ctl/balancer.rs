@@ -6,7 +6,7 @@ use skerry_scheduler::names::{self, Pair};
 
 use super::http::Http;
 use super::named::{StoreName, with_ids};
-use super::{Answer, members, said, shown, table, titled};
+use super::{Answer, members, passed_through, shown, table, titled};
 use crate::error::{Error, Result};
 
 #[derive(Debug, Subcommand)]
@@ -74,18 +74,18 @@ pub(super) async fn run(command: Command, http: &Http) -> Result<Answer> {
         Command::List => list(http).await,
         Command::Add { name, store } => {
             let body = with_ids(json!({ "name": name, "store_id": store }), http).await?;
-            Ok(said(http.post("/schedulers", &body).await?))
+            Ok(passed_through(http.post("/schedulers", &body).await?))
         }
         Command::Remove { name, store } => {
             let store = match store {
                 Some(store) => format!("-{}", store.id(http).await?),
                 None => String::new(),
             };
-            Ok(said(http.delete(&format!("/schedulers/{name}{store}")).await?))
+            Ok(passed_through(http.delete(&format!("/schedulers/{name}{store}")).await?))
         }
         Command::Pause { name, seconds } => {
             let body = json!({ "delay": seconds });
-            Ok(said(http.post(&format!("/schedulers/{name}"), &body).await?))
+            Ok(passed_through(http.post(&format!("/schedulers/{name}"), &body).await?))
         }
         Command::Explain => explain(http).await,
     }
@@ -131,7 +131,7 @@ pub(super) async fn settings(command: Settings, http: &Http) -> Result<Answer> {
             let mut rows = vec![titled(&["group", "key", "value", "the file says"])];
             for group in ["replication", "schedule"] {
                 for (key, value) in found[group].as_object().into_iter().flatten() {
-                    let file = found["file"].get(key).map(told).unwrap_or_default();
+                    let file = found["file"].get(key).map(shown_or_nothing).unwrap_or_default();
                     rows.push(vec![group.to_string(), key.clone(), shown(value), file]);
                 }
             }
@@ -139,7 +139,7 @@ pub(super) async fn settings(command: Settings, http: &Http) -> Result<Answer> {
         }
         Settings::Get { key } => {
             let value = setting(&http.get("/config").await?, &key)?;
-            Ok(said(value))
+            Ok(passed_through(value))
         }
         Settings::Unset { keys } => {
             let back: Map<_, _> = keys.iter().map(|key| (key.clone(), Value::Null)).collect();
@@ -148,7 +148,10 @@ pub(super) async fn settings(command: Settings, http: &Http) -> Result<Answer> {
             let (mut text, mut json) = (String::new(), Map::new());
             for key in keys {
                 let value = setting(&found, &key)?;
-                text += &format!("{key} is {} again, as the configuration says\n", told(&value));
+                text += &format!(
+                    "{key} is {} again, as the configuration says\n",
+                    shown_or_nothing(&value)
+                );
                 json.insert(key, value);
             }
             Ok(Answer { text, json: json.into() })
@@ -156,13 +159,13 @@ pub(super) async fn settings(command: Settings, http: &Http) -> Result<Answer> {
         Settings::Set { key, value } => {
             let value = serde_json::from_str(&value).unwrap_or(Value::String(value));
             let body = Map::from_iter([(key, value)]);
-            Ok(said(http.post("/config", &body.into()).await?))
+            Ok(passed_through(http.post("/config", &body.into()).await?))
         }
     }
 }
 
 /// Formats a value, spelling an empty one as "nothing" so that it does not look absent.
-fn told(value: &Value) -> String {
+fn shown_or_nothing(value: &Value) -> String {
     match shown(value) {
         empty if empty.is_empty() => "nothing".to_string(),
         value => value,

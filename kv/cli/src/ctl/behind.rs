@@ -77,8 +77,8 @@ mod tests {
     #[test]
     fn a_store_is_as_far_behind_as_all_its_replicas_and_takes_as_long_as_the_slowest() {
         let replica = |store: u64, mib: u64, left: Option<u64>| json!({ "store": store, "bytes": mib << 20, "seconds_left": left });
-        let told = [replica(2, 40, Some(3)), replica(3, 5, None), replica(2, 60, Some(9))];
-        let stores = summed(told.iter());
+        let reported = [replica(2, 40, Some(3)), replica(3, 5, None), replica(2, 60, Some(9))];
+        let stores = summed(reported.iter());
         assert_eq!(stores[&2].sentence(), "2 replicas lack 100 MiB, about 9 s");
         assert_eq!(stores[&3].sentence(), "1 replica lacks 5 MiB, no end in sight");
         let stuck = [replica(2, 1, Some(3)), replica(2, 1, None)];

@@ -54,7 +54,7 @@ impl Gauge {
         let rate = bytes as f64 / MIB as f64 / (now - self.stage_began).as_secs_f64();
         let sentence = format!("{stage}: {} at {rate:.0} MiB/s", size(bytes));
         match all {
-            0 => self.display.tell(&sentence),
+            0 => self.display.show_line(&sentence),
             _ => self.display.show(Part { done, all }, &sentence),
         }
     }

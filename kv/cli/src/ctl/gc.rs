@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 use skerry_proto::types::Ts;
 
 use super::http::Http;
-use super::{Answer, said, shown, table, titled};
+use super::{Answer, passed_through, shown, table, titled};
 use crate::error::Result;
 
 #[derive(Debug, Subcommand)]
@@ -41,13 +41,13 @@ pub(super) enum Barrier {
 pub(super) async fn run(command: Command, http: &Http) -> Result<Answer> {
     match command {
         Command::Status => status(http).await,
-        Command::Run => Ok(said(http.post("/gc/run", &Value::Null).await?)),
+        Command::Run => Ok(passed_through(http.post("/gc/run", &Value::Null).await?)),
         Command::Barrier(Barrier::Set { name, ts, ttl }) => {
             let body = json!({ "ts": ts, "ttl_seconds": ttl });
-            Ok(said(http.post(&format!("/gc/barrier/{name}"), &body).await?))
+            Ok(passed_through(http.post(&format!("/gc/barrier/{name}"), &body).await?))
         }
         Command::Barrier(Barrier::Delete { name }) => {
-            Ok(said(http.delete(&format!("/gc/barrier/{name}")).await?))
+            Ok(passed_through(http.delete(&format!("/gc/barrier/{name}")).await?))
         }
     }
 }

@@ -90,12 +90,12 @@ pub(super) async fn health(
 
 /// Returns the stores that were low on disk space at their last heartbeat.
 async fn disks(scheduler: &SchedulerClient, stores: &[metapb::Store]) -> BTreeMap<u64, DiskRoom> {
-    let told = stores.iter().map(|store| async move {
+    let rooms = stores.iter().map(|store| async move {
         let found = scheduler.store_and_stats(StoreId::new(store.id)).await.ok()?;
         Some((store.id, found.stats?.disk_room()))
     });
-    let told = join_all(told).await.into_iter().flatten();
-    told.filter(|(_, room)| *room > DiskRoom::Enough).collect()
+    let rooms = join_all(rooms).await.into_iter().flatten();
+    rooms.filter(|(_, room)| *room > DiskRoom::Enough).collect()
 }
 
 /// Returns a problem for each full disk.

@@ -4,7 +4,7 @@ use clap::Subcommand;
 use serde_json::{Value, json};
 
 use super::http::Http;
-use super::{Answer, said, shown, table, titled};
+use super::{Answer, passed_through, shown, table, titled};
 use crate::error::Result;
 
 #[derive(Debug, Subcommand)]
@@ -42,7 +42,7 @@ pub(super) async fn run(command: Option<Command>, http: &Http) -> Result<Answer>
                 .await
         }
     };
-    answer.map(said)
+    answer.map(passed_through)
 }
 
 async fn list(http: &Http) -> Result<Answer> {

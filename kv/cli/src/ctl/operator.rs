@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 
 use super::http::Http;
 use super::named::{StoreName, with_ids};
-use super::{Answer, said, shown, table, titled, unescape};
+use super::{Answer, passed_through, shown, table, titled, unescape};
 use crate::error::Result;
 
 #[derive(Debug, Subcommand)]
@@ -158,9 +158,11 @@ pub(super) async fn run(command: Command, http: &Http) -> Result<Answer> {
         Command::List => list(http).await,
         Command::Add(operator) => {
             let body = with_ids(operator.body()?, http).await?;
-            Ok(said(http.post("/operators", &body).await?))
+            Ok(passed_through(http.post("/operators", &body).await?))
         }
-        Command::Cancel { region } => Ok(said(http.delete(&format!("/operators/{region}")).await?)),
+        Command::Cancel { region } => {
+            Ok(passed_through(http.delete(&format!("/operators/{region}")).await?))
+        }
         Command::Explain { region } => {
             let found = http.get(&format!("/operators/{region}/explain")).await?;
             let lines = found["lines"].as_array().into_iter().flatten().map(|it| shown(it) + "\n");

@@ -9,7 +9,7 @@ use skerry_proto::metapb::Store;
 
 use super::http::Http;
 use super::named::StoreName;
-use super::{Answer, answering, said, shown, table, titled};
+use super::{Answer, answering, passed_through, shown, table, titled};
 use crate::error::{Error, Result};
 use crate::progress::{Part, Progress};
 
@@ -83,13 +83,15 @@ pub(super) async fn run(command: Command, http: &Http, is_json: bool) -> Result<
             let force = if destroyed { "?force=true" } else { "" };
             let begun = http.delete(&format!("/store/{id}{force}")).await?;
             if no_wait {
-                return Ok(said(begun));
+                return Ok(passed_through(begun));
             }
             follow(http, id, is_json).await
         }
         Command::CancelOffline { name } => {
             let id = name.id(http).await?;
-            Ok(said(http.post(&format!("/store/{id}/state?state=Up"), &Value::Null).await?))
+            Ok(passed_through(
+                http.post(&format!("/store/{id}/state?state=Up"), &Value::Null).await?,
+            ))
         }
         Command::Label { name, labels } => {
             let id = name.id(http).await?;
@@ -99,19 +101,21 @@ pub(super) async fn run(command: Command, http: &Http, is_json: bool) -> Result<
                 let (key, value) = label.split_once('=').ok_or_else(wrong)?;
                 body.insert(key.to_string(), value.into());
             }
-            Ok(said(http.post(&format!("/store/{id}/label"), &body.into()).await?))
+            Ok(passed_through(http.post(&format!("/store/{id}/label"), &body.into()).await?))
         }
         Command::Weight { name, leader, region } => {
             let id = name.id(http).await?;
             let body = json!({ "leader": leader, "region": region });
-            Ok(said(http.post(&format!("/store/{id}/weight"), &body).await?))
+            Ok(passed_through(http.post(&format!("/store/{id}/weight"), &body).await?))
         }
         Command::Limit { name, rate, way } => {
             let id = name.id(http).await?;
             let body = json!({ "rate": rate, "type": way });
-            Ok(said(http.post(&format!("/store/{id}/limit"), &body).await?))
+            Ok(passed_through(http.post(&format!("/store/{id}/limit"), &body).await?))
         }
-        Command::RemoveTombstones => Ok(said(http.delete("/stores/remove-tombstone").await?)),
+        Command::RemoveTombstones => {
+            Ok(passed_through(http.delete("/stores/remove-tombstone").await?))
+        }
     }
 }
 
@@ -173,8 +177,8 @@ async fn silent_of(stores: &[Value]) -> BTreeSet<u64> {
 
 /// Returns the store's Skerry version. The `version` field holds the TiKV version that it reports to clients.
 fn version(store: &Value) -> String {
-    let told = shown(&store["git_hash"]);
-    told.strip_prefix("skerry-").map_or_else(|| shown(&store["version"]), String::from)
+    let git_hash = shown(&store["git_hash"]);
+    git_hash.strip_prefix("skerry-").map_or_else(|| shown(&store["version"]), String::from)
 }
 
 fn one_label(label: &Value) -> String {

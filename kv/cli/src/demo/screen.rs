@@ -28,7 +28,7 @@ pub(super) struct Lines {
     uses_stderr: bool,
     act: String,
     line: String,
-    said_at: Duration,
+    printed_at: Duration,
 }
 
 impl Screen {
@@ -83,10 +83,10 @@ impl Lines {
         let line = frame::line(scene);
         // Compare without the leading time.
         let (_, news) = line.split_once(" s  ").unwrap_or(("", &line));
-        if news != self.line && scene.passed.saturating_sub(self.said_at) >= LINE_INTERVAL {
+        if news != self.line && scene.passed.saturating_sub(self.printed_at) >= LINE_INTERVAL {
             self.say(&line);
             self.line = news.to_string();
-            self.said_at = scene.passed;
+            self.printed_at = scene.passed;
         }
     }
 

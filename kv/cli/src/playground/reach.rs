@@ -14,9 +14,9 @@ const AUTO: &str = "auto";
 const ELSEWHERE: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1)), 9);
 
 /// Resolves the value of `--advertise-host`.
-pub(super) fn host(said: &str) -> Result<String> {
-    if said != AUTO {
-        return Ok(said.to_string());
+pub(super) fn host(argument: &str) -> Result<String> {
+    if argument != AUTO {
+        return Ok(argument.to_string());
     }
     let own = own_address().map_err(|error| {
         Error(format!(

@@ -58,7 +58,7 @@ fn records(db: &Db, user: &str) -> usize {
 }
 
 fn put(db: &Db, key: &str, text: &str) {
-    db.transaction(|txn| txn.put(key, text)).expect("nobody is in its way");
+    db.transaction(|txn| txn.put(key, text)).expect("there is no conflict");
 }
 
 /// The safe point that the store keeps.
@@ -77,7 +77,7 @@ fn old_versions_go_from_the_engine_and_the_newest_stay() {
         put(&db, "long", &long(round));
         put(&db, "gone", "soon");
     }
-    db.transaction(|txn| txn.delete("gone")).expect("nobody is in its way");
+    db.transaction(|txn| txn.delete("gone")).expect("there is no conflict");
     // High keys are in the other region.
     let high = "\u{10FFFF}".repeat(3);
     put(&db, &high, "old");

@@ -5,7 +5,7 @@ use skerry_client::grpc::{Grpc, Transport};
 use skerry_proto::types::Ts;
 use skerry_raftstore::engine::memory::MemoryEngine;
 
-use super::super::stage::{StandIn, nobody, silence};
+use super::super::stage::{StandIn, silence, unreachable_scheduler};
 use super::super::timestamps::PatientTimestamps;
 use super::*;
 use crate::raw::{RawLimits, RawStore};
@@ -28,7 +28,7 @@ async fn collector(scheduler: &StandIn) -> (Collector, Arc<SafePoints>) {
     let limits =
         TxnLimits { key_bytes_max: 100, reply_bytes_max: 10_000, lock_wait: Duration::ZERO };
     let (timestamps, reads) =
-        (PatientTimestamps::new(nobody(), silence()), raw.read_pool().clone());
+        (PatientTimestamps::new(unreachable_scheduler(), silence()), raw.read_pool().clone());
     let safe_points = SafePoints::new(Arc::new(SystemClock));
     let txn = TxnStore::new(storage.clone(), VERSION, limits, timestamps, reads);
     let parts = CollectorParts {
@@ -38,7 +38,10 @@ async fn collector(scheduler: &StandIn) -> (Collector, Arc<SafePoints>) {
         txn: Arc::new(txn.with_safe_points(safe_points.clone())),
         storage,
         leads: Box::new(|_| true),
-        client: Arc::new(Client::new(Arc::new(Grpc::new(nobody(), Transport::CALLS)), None)),
+        client: Arc::new(Client::new(
+            Arc::new(Grpc::new(unreachable_scheduler(), Transport::CALLS)),
+            None,
+        )),
         config: GcConfig::default(),
         logger: silence(),
     };

@@ -34,7 +34,7 @@ async fn a_detector_that_has_moved_is_looked_for_where_it_is() {
     let (scheduler, (gone, address)) = (StandIn::default(), port().await);
     drop(gone);
     let line = task_for(&scheduler, address).await;
-    line.connect().await.expect_err("nobody is there");
+    line.connect().await.expect_err("the port is closed");
     let (_there, address) = port().await;
     scheduler.knows().stores.insert(1, Store { id: 1, address, ..Default::default() });
     line.connect().await.expect("it is there");

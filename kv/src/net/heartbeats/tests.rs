@@ -75,9 +75,9 @@ async fn a_scheduler_that_was_away_is_told_everything_anew() {
     let (mut heartbeats, scheduler, present) = heartbeats().await;
     let mut beat = async || {
         let result = heartbeats.tick().await;
-        let is_heard = result.is_ok();
+        let is_delivered = result.is_ok();
         heartbeats.note(result);
-        is_heard
+        is_delivered
     };
     assert!(beat().await);
     scheduler.knows().is_away = true;

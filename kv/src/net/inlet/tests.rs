@@ -14,7 +14,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::Code;
 use tonic::transport::{Channel, Server};
 
-use super::super::stage::{CLUSTER, empty_store, nobody, port, silence, until};
+use super::super::stage::{CLUSTER, empty_store, port, silence, unreachable_scheduler, until};
 use super::*;
 use crate::error::Error;
 use crate::net::line::{self, PREFACE};
@@ -56,7 +56,7 @@ impl World {
     async fn new() -> World {
         let home = tempfile::tempdir().expect("a temporary directory can be made");
         let store = empty_store(home.path(), 0);
-        let (resolver, room) = (Arc::new(Resolver::new(nobody())), Room::new(OWN));
+        let (resolver, room) = (Arc::new(Resolver::new(unreachable_scheduler())), Room::new(OWN));
         let (stop, stopping) = watch::channel(false);
         let (ways, rooms) = (Arc::clone(&resolver), Arc::clone(&room));
         let inlet = RaftInlet::new(CLUSTER, OWN, store.handle(), ways, rooms, stopping, silence());
@@ -99,7 +99,7 @@ impl World {
 }
 
 /// Wraps `message` in a request from the other store's new address.
-fn said<T>(message: T) -> Request<T> {
+fn from_other_store<T>(message: T) -> Request<T> {
     let mut request = Request::new(message);
     request.metadata_mut().insert(CLUSTER_HEADER, CLUSTER.into());
     request.metadata_mut().insert(SENDER_HEADER, "8 127.0.0.1:88".parse().expect("a header"));
@@ -117,7 +117,7 @@ async fn a_store_that_speaks_is_found_without_the_scheduler_and_its_full_disk_is
     let mut world = World::new().await;
     world.resolver.learn(OTHER, "127.0.0.1:1");
     for (room, is_enough) in [(DiskRoom::Full, false), (DiskRoom::Enough, true)] {
-        let request = said(tokio_stream::once(batch(room)));
+        let request = from_other_store(tokio_stream::once(batch(room)));
         world.client.batch_raft(request).await.expect("it is taken");
         assert_eq!(world.has_room(), is_enough, "{room:?}");
     }
@@ -131,7 +131,7 @@ async fn a_store_whose_disk_is_full_to_the_last_takes_no_snapshot() {
     let mut world = World::new().await;
     let mut refusal = async |room| {
         world.room.set_own(room);
-        let empty = said(tokio_stream::once(SnapshotChunk::default()));
+        let empty = from_other_store(tokio_stream::once(SnapshotChunk::default()));
         world.client.snapshot(empty).await.expect_err("there is nothing in it").code()
     };
     assert_eq!(refusal(DiskRoom::Full).await, Code::InvalidArgument, "it is looked at");
@@ -141,14 +141,14 @@ async fn a_store_whose_disk_is_full_to_the_last_takes_no_snapshot() {
 
 /// Other stores keep their streams for ever.
 #[tokio::test]
-async fn a_store_that_stops_lets_go_of_all_who_speak_to_it() {
+async fn a_store_that_stops_ends_all_incoming_streams() {
     let World { store, stop, mut client, _home, .. } = World::new().await;
     let (batches, speaking) = mpsc::channel(1);
     batches.try_send(batch(DiskRoom::Enough)).expect("there is room");
     let (_chunks, sending) = mpsc::channel(1);
     let mut other = client.clone();
-    let speaks = client.batch_raft(said(ReceiverStream::new(speaking)));
-    let sends = other.snapshot(said(ReceiverStream::new(sending)));
+    let speaks = client.batch_raft(from_other_store(ReceiverStream::new(speaking)));
+    let sends = other.snapshot(from_other_store(ReceiverStream::new(sending)));
     let stops = async {
         // Both streams are accepted before the store stops.
         let _ = batches.reserve().await.expect("the first was taken");

@@ -232,13 +232,13 @@ impl Reporter {
     /// Handles a split instruction. It carries only the region's id and epoch, so the range is looked up locally.
     fn split_as_instructed(
         self: &Arc<Self>,
-        told: &metapb::Region,
+        target: &metapb::Region,
         leader: metapb::Peer,
         split: pdpb::SplitRegion,
     ) {
         let Some(store) = self.store() else { return };
-        let known = store.regions().into_iter().find(|region| region.id == told.id);
-        let Some(region) = known.filter(|region| region.epoch() == told.epoch()) else { return };
+        let known = store.regions().into_iter().find(|region| region.id == target.id);
+        let Some(region) = known.filter(|region| region.epoch() == target.epoch()) else { return };
         match split.policy() {
             CheckPolicy::Usekey => self.ask(SplitAsk { region, peer: leader, keys: split.keys }),
             CheckPolicy::Scan | CheckPolicy::Approximate => store.halve(region),
@@ -286,7 +286,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_finds_a_leader_busy_comes_back_soon_and_for_a_second() {
+    fn an_order_to_a_busy_leader_is_retried_soon_and_for_a_second() {
         let pauses: Vec<Duration> = (0..ORDER_TRIES).rev().map(pause).collect();
         let milliseconds: Vec<u128> = pauses.iter().map(Duration::as_millis).collect();
         assert_eq!(milliseconds[..6], [5, 10, 20, 40, 80, 100]);

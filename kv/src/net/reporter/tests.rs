@@ -20,10 +20,10 @@ fn what_a_store_has_taken_in_and_given_out_is_told_with_its_interval() {
     let extent = |bytes, keys| Extent { bytes, keys, records: 0 };
     let (written, read) = (extent(1, 2), extent(3, 4));
     let others = pdpb::StoreStats { capacity: 5, ..Default::default() };
-    let told = StoreFlow { written, read, interval }.add_to(others);
-    assert_eq!((told.bytes_written, told.keys_written), (1, 2));
-    assert_eq!((told.bytes_read, told.keys_read), (3, 4));
-    assert_eq!((told.interval, told.capacity), (Some(interval), 5));
+    let stats = StoreFlow { written, read, interval }.add_to(others);
+    assert_eq!((stats.bytes_written, stats.keys_written), (1, 2));
+    assert_eq!((stats.bytes_read, stats.keys_read), (3, 4));
+    assert_eq!((stats.interval, stats.capacity), (Some(interval), 5));
 }
 
 #[test]
@@ -45,22 +45,22 @@ fn what_a_store_counts_lies_in_one_interval_and_no_moment_in_two() {
 #[test]
 fn intervals_are_told_in_seconds_that_add_up_whatever_is_done_to_the_calendar() {
     let clock = ManualClock::at(1_700_000_000_400);
-    let (mut from, mut told) = (clock.monotonic(), Vec::new());
+    let (mut from, mut intervals) = (clock.monotonic(), Vec::new());
     for passed_ms in [700, 700, 60_000, 10, 5_000] {
         clock.advance_ms(passed_ms);
         let until = clock.monotonic();
-        told.push(to_unix_interval(&(from..until), &clock));
+        intervals.push(to_unix_interval(&(from..until), &clock));
         from = until;
     }
-    let seconds = |told: &pdpb::TimeInterval| told.end_timestamp - told.start_timestamp;
-    assert!(told.windows(2).all(|pair| pair[0].end_timestamp == pair[1].start_timestamp));
-    assert_eq!(told.iter().map(seconds).collect::<Vec<_>>(), [1, 0, 60, 0, 5]);
-    assert_eq!(told[0].start_timestamp, 1_700_000_000);
+    let seconds = |span: &pdpb::TimeInterval| span.end_timestamp - span.start_timestamp;
+    assert!(intervals.windows(2).all(|pair| pair[0].end_timestamp == pair[1].start_timestamp));
+    assert_eq!(intervals.iter().map(seconds).collect::<Vec<_>>(), [1, 0, 60, 0, 5]);
+    assert_eq!(intervals[0].start_timestamp, 1_700_000_000);
 
     clock.advance_ms(30_000);
     clock.set_wall_ms(1_000_000_000_000);
-    let told = to_unix_interval(&(from..clock.monotonic()), &clock);
-    assert_eq!((seconds(&told), told.end_timestamp), (30, 1_000_000_000));
+    let interval = to_unix_interval(&(from..clock.monotonic()), &clock);
+    assert_eq!((seconds(&interval), interval.end_timestamp), (30, 1_000_000_000));
 }
 
 /// Returns a reporter for a store without regions, and the receiver of its heartbeats.
@@ -104,19 +104,22 @@ async fn what_the_leader_of_a_region_knows_the_scheduler_is_told() {
     let report_to = ReportTo(reporter.clone());
     let empty = RegionReport { size: Estimate::default(), ..report() };
     report_to.report(vec![report(), empty]);
-    let told = heartbeats.try_recv().expect("it is sent on");
+    let heartbeat = heartbeats.try_recv().expect("it is sent on");
     let report = report();
-    assert_eq!((told.region.as_ref(), told.leader), (Some(&report.region), Some(report.leader)));
-    assert_eq!((told.term, told.pending_peers), (6, vec![report.region.peers[2]]));
+    assert_eq!(
+        (heartbeat.region.as_ref(), heartbeat.leader),
+        (Some(&report.region), Some(report.leader))
+    );
+    assert_eq!((heartbeat.term, heartbeat.pending_peers), (6, vec![report.region.peers[2]]));
     let down = pdpb::PeerStats { peer: Some(report.region.peers[3]), down_seconds: 120 };
-    assert_eq!(told.down_peers, [down]);
-    assert_eq!((told.approximate_size, told.approximate_keys), (1_000, 50));
-    assert_eq!((told.bytes_written, told.keys_written), (100, 5));
-    assert_eq!((told.bytes_read, told.keys_read), (200, 8));
-    let interval = told.interval.expect("without it there is no rate");
+    assert_eq!(heartbeat.down_peers, [down]);
+    assert_eq!((heartbeat.approximate_size, heartbeat.approximate_keys), (1_000, 50));
+    assert_eq!((heartbeat.bytes_written, heartbeat.keys_written), (100, 5));
+    assert_eq!((heartbeat.bytes_read, heartbeat.keys_read), (200, 8));
+    let interval = heartbeat.interval.expect("without it there is no rate");
     assert_eq!(interval.end_timestamp - interval.start_timestamp, 60);
-    let told = heartbeats.try_recv().expect("it is sent on");
-    assert!(told.approximate_size > 0, "0 is a size that is not known");
+    let heartbeat = heartbeats.try_recv().expect("it is sent on");
+    assert!(heartbeat.approximate_size > 0, "0 is a size that is not known");
 
     let flow = reporter.take_flow();
     assert_eq!((flow.written.bytes, flow.written.keys), (200, 10), "of both regions");

@@ -59,7 +59,7 @@ async fn a_scheduler_that_is_silent_is_not_waited_for() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn who_waits_for_the_scheduler_asks_every_few_seconds_however_long_it_is_away() {
+async fn a_waiting_caller_retries_every_few_seconds_however_long_the_scheduler_is_away() {
     let asked = AtomicU32::new(0);
     let call = || async {
         asked.fetch_add(1, Ordering::Relaxed);
@@ -68,7 +68,7 @@ async fn who_waits_for_the_scheduler_asks_every_few_seconds_however_long_it_is_a
     let logger = silence();
     let waits = patiently(&logger, call);
     let answered = tokio::time::timeout(Duration::from_secs(600), waits).await;
-    assert!(answered.is_err(), "nobody answers");
+    assert!(answered.is_err(), "the scheduler is unreachable");
     let asked = asked.into_inner();
     assert!((120..1_200).contains(&asked), "{asked} times in ten minutes");
 }

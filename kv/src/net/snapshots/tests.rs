@@ -97,7 +97,7 @@ fn names(home: &Path) -> Vec<String> {
 
 /// Regression test: building, sending and receiving shared one limit, so a receiving store could not send.
 #[test]
-fn who_sends_pays_for_sending_and_who_receives_for_receiving() {
+fn sending_and_receiving_are_charged_to_separate_rate_limits() {
     let (from, to) = (home(), home());
     let (sender, receiver) = (empty_store(from.path(), RATE), empty_store(to.path(), RATE));
     let data = build(from.path());
@@ -115,7 +115,7 @@ fn who_sends_pays_for_sending_and_who_receives_for_receiving() {
     }
     drop(bytes);
     let moved = reading.join().expect("no panic").expect("it is sent");
-    assert!(moved >= 2, "whoever looks whether it stands still sees it move");
+    assert!(moved >= 2, "the stall check sees progress");
     writing.join().expect("no panic").expect("it is received");
     assert!(is_complete(to.path()) && (20_000..BURST).contains(&size));
 
@@ -221,7 +221,9 @@ fn a_transfer_is_given_up_when_it_stands_still_and_not_while_it_moves() {
 #[tokio::test(start_paused = true)]
 async fn a_receiver_that_takes_nothing_is_left_within_minutes_and_a_slow_one_is_not() {
     let moved = AtomicU64::new(3);
-    timeout(Duration::from_secs(150), stalled(&moved)).await.expect("nobody waits longer");
+    timeout(Duration::from_secs(150), stalled(&moved))
+        .await
+        .expect("the stall is detected in time");
     let moves = async {
         for _ in 0..100 {
             tokio::time::sleep(Duration::from_secs(50)).await;

@@ -15,23 +15,25 @@ use tonic::{Response, Status, Streaming};
 use super::queue::{BATCH_BYTES_MAX, BATCH_MESSAGES_MAX};
 use super::*;
 use crate::net::SchedulerClient;
-use crate::net::stage::{CLUSTER, StandIn, StoppedTime, empty_store, nobody, port, silence, until};
+use crate::net::stage::{
+    CLUSTER, StandIn, StoppedTime, empty_store, port, silence, unreachable_scheduler, until,
+};
 
 mod lines;
 
 const OTHER: StoreId = StoreId::new(2);
 
 /// The region and peer ids reported as unreachable.
-type Told = Arc<Mutex<Vec<(u64, u64)>>>;
+type Losses = Arc<Mutex<Vec<(u64, u64)>>>;
 
 /// Returns a transport whose peers are all unreachable, and its loss reports. Its tasks run only when the test awaits;
 /// until then, messages stay queued.
-fn transport() -> (Arc<RaftTransport>, Told) {
-    transport_by(nobody())
+fn transport() -> (Arc<RaftTransport>, Losses) {
+    transport_by(unreachable_scheduler())
 }
 
 /// Like `transport`, but resolves addresses through `scheduler`.
-fn transport_by(scheduler: Arc<SchedulerClient>) -> (Arc<RaftTransport>, Told) {
+fn transport_by(scheduler: Arc<SchedulerClient>) -> (Arc<RaftTransport>, Losses) {
     let transport = RaftTransport::new(
         CLUSTER,
         (StoreId::new(1), "a:1"),
@@ -40,13 +42,13 @@ fn transport_by(scheduler: Arc<SchedulerClient>) -> (Arc<RaftTransport>, Told) {
         Room::new(StoreId::new(1)),
         silence(),
     );
-    let told = Told::default();
-    let unreachable = Arc::clone(&told);
-    transport.shared.tell(Box::new(move |region_id, peer_id| {
-        let mut told = unreachable.lock().expect("no holder panics");
-        told.push((region_id.get(), peer_id.get()));
+    let losses = Losses::default();
+    let unreachable = Arc::clone(&losses);
+    transport.shared.on_unreachable(Box::new(move |region_id, peer_id| {
+        let mut losses = unreachable.lock().expect("no holder panics");
+        losses.push((region_id.get(), peer_id.get()));
     }));
-    (transport, told)
+    (transport, losses)
 }
 
 fn messages(count: usize, region_id: u64, to_store: u64, bytes: usize) -> Vec<RaftMessage> {
@@ -56,32 +58,32 @@ fn messages(count: usize, region_id: u64, to_store: u64, bytes: usize) -> Vec<Ra
     vec![message; count]
 }
 
-fn taken(told: &Told) -> Vec<(u64, u64)> {
-    std::mem::take(&mut told.lock().expect("no holder panics"))
+fn taken(losses: &Losses) -> Vec<(u64, u64)> {
+    std::mem::take(&mut losses.lock().expect("no holder panics"))
 }
 
 #[tokio::test]
 async fn a_full_line_drops_exactly_what_does_not_fit_and_tells_raft_of_each_replica_once() {
-    let (transport, told) = transport();
+    let (transport, losses) = transport();
     transport.send(messages(queue::MESSAGES_MAX - 1, 1, 2, 0));
-    assert_eq!((transport.unsent(), taken(&told)), (0, vec![]), "there is room for one more");
+    assert_eq!((transport.unsent(), taken(&losses)), (0, vec![]), "there is room for one more");
     // Of these five the first fits.
     transport.send([messages(3, 1, 2, 0), messages(2, 4, 2, 0)].concat());
-    assert_eq!((transport.unsent(), taken(&told)), (4, vec![(1, 20), (4, 20)]));
+    assert_eq!((transport.unsent(), taken(&losses)), (4, vec![(1, 20), (4, 20)]));
     transport.send(messages(9, 1, 2, 0));
-    assert_eq!((transport.unsent(), taken(&told)), (13, vec![(1, 20)]));
+    assert_eq!((transport.unsent(), taken(&losses)), (13, vec![(1, 20)]));
     // Each store has its own queue.
     transport.send(messages(5, 1, 3, 0));
-    assert_eq!((transport.unsent(), taken(&told)), (13, vec![]));
+    assert_eq!((transport.unsent(), taken(&losses)), (13, vec![]));
 }
 
 #[tokio::test]
 async fn a_line_is_full_by_bytes_too_and_has_room_again_for_what_is_taken_out() {
-    let (transport, told) = transport();
+    let (transport, losses) = transport();
     let large = 1 << 20;
     let fit = queue::BYTES_MAX / large + 1;
     transport.send(messages(fit + 3, 1, 2, large));
-    assert_eq!((transport.unsent(), taken(&told)), (3, vec![(1, 20)]), "one goes beyond");
+    assert_eq!((transport.unsent(), taken(&losses)), (3, vec![(1, 20)]), "one goes beyond");
     transport.send(messages(2, 1, 2, 0));
     assert_eq!(transport.unsent(), 5, "nothing fits any more");
 
@@ -98,10 +100,10 @@ async fn raft_is_told_of_a_snapshot_that_was_not_sent() {
     let (transport, _) = transport();
     let home = tempfile::tempdir().expect("a temporary directory can be made");
     let store = empty_store(home.path(), 0);
-    let (message, told) = (messages(1, 1, 2, 0).remove(0), Mutex::new(Vec::new()));
-    let tell = |arrived| told.lock().expect("no holder panics").push(arrived);
-    snapshots::send_and_tell(&transport.shared, &store.handle(), message, tell).await;
-    assert_eq!(told.into_inner().expect("no holder panics"), [false]);
+    let (message, results) = (messages(1, 1, 2, 0).remove(0), Mutex::new(Vec::new()));
+    let report = |arrived| results.lock().expect("no holder panics").push(arrived);
+    snapshots::send_and_report(&transport.shared, &store.handle(), message, report).await;
+    assert_eq!(results.into_inner().expect("no holder panics"), [false]);
     store.stop();
 }
 
@@ -123,7 +125,7 @@ const GOODBYE: u64 = 666;
 
 /// The receiving store. Forwards batches to the test.
 struct Ear {
-    heard: mpsc::Sender<(String, BatchRaftMessage)>,
+    received: mpsc::Sender<(String, BatchRaftMessage)>,
 }
 
 #[tonic::async_trait]
@@ -142,17 +144,17 @@ impl Tikv for Ear {
             if batch.msgs.iter().any(|message| message.region_id == GOODBYE) {
                 return Err(Status::internal("goodbye"));
             }
-            self.heard.send((from.clone(), batch)).await.expect("the test listens");
+            self.received.send((from.clone(), batch)).await.expect("the test listens");
         }
         Ok(Response::new(Done {}))
     }
 }
 
-type Heard = mpsc::Receiver<(String, BatchRaftMessage)>;
+type Received = mpsc::Receiver<(String, BatchRaftMessage)>;
 
-fn listen(listener: TcpListener) -> Heard {
-    let (heard, batches) = mpsc::channel(1_000);
-    let service = Server::builder().add_service(TikvServer::new(Ear { heard }));
+fn listen(listener: TcpListener) -> Received {
+    let (received, batches) = mpsc::channel(1_000);
+    let service = Server::builder().add_service(TikvServer::new(Ear { received }));
     tokio::spawn(service.serve_with_incoming(TcpIncoming::from(listener)));
     batches
 }
@@ -162,14 +164,14 @@ fn listen(listener: TcpListener) -> Heard {
 async fn messages_arrive_in_their_order_with_the_name_of_their_sender_and_the_room_on_its_disk() {
     let (transport, _) = transport();
     let (listener, address) = port().await;
-    let mut heard = listen(listener);
+    let mut received = listen(listener);
     transport.shared.resolver.learn(OTHER, &address);
     transport.shared.room.set_own(DiskRoom::Full);
     let sent: Vec<u64> = (1_000..1_000 + 2 * BATCH_MESSAGES_MAX as u64).collect();
     sent.iter().for_each(|region| transport.send(messages(1, *region, 2, 0)));
     let mut arrived = Vec::new();
     while arrived.len() < sent.len() {
-        let (from, batch) = heard.recv().await.expect("the line is open");
+        let (from, batch) = received.recv().await.expect("the line is open");
         assert!(from.contains("a:1") && from.ends_with(&format!(" of {CLUSTER}")), "{from}");
         assert_eq!(batch.disk_room(), DiskRoom::Full);
         arrived.extend(batch.msgs.iter().map(|message| message.region_id));
@@ -180,42 +182,42 @@ async fn messages_arrive_in_their_order_with_the_name_of_their_sender_and_the_ro
 /// Raft sends less to an unreachable peer, and must resume soon after the peer is back.
 #[tokio::test]
 async fn raft_is_told_of_a_store_that_is_away_and_reaches_it_soon_after_it_is_back() {
-    let (transport, told) = transport();
+    let (transport, losses) = transport();
     transport.shared.resolver.learn(OTHER, "127.0.0.1:1");
     let time = StoppedTime::now();
     transport.send(messages(3, 1, 2, 0));
-    until("nobody is there", || transport.unsent() == 3).await;
+    until("the connection fails", || transport.unsent() == 3).await;
     transport.send(messages(2, 4, 2, 0));
     until("nothing waits for the next attempt", || transport.unsent() == 5).await;
-    assert_eq!(taken(&told), [(1, 20), (4, 20)]);
+    assert_eq!(taken(&losses), [(1, 20), (4, 20)]);
     for _ in 0..40 {
         transport.send(messages(1, 1, 2, 0));
         time.pass(Duration::from_millis(200)).await;
     }
     until("none of them waits", || transport.unsent() == 45).await;
-    assert!(taken(&told).len() > 20, "it is told all the time");
+    assert!(taken(&losses).len() > 20, "it is told all the time");
 
     let (listener, address) = port().await;
-    let mut heard = listen(listener);
+    let mut received = listen(listener);
     transport.shared.resolver.learn(OTHER, &address);
     // Counts the sends, ten per second, until one arrives.
-    let mut tries_until_heard = async || {
-        while heard.try_recv().is_ok() {}
+    let mut tries_until_received = async || {
+        while received.try_recv().is_ok() {}
         for tries in 1..100 {
             transport.send(messages(1, 1, 2, 0));
             time.pass(Duration::from_millis(100)).await;
-            if heard.try_recv().is_ok() {
+            if received.try_recv().is_ok() {
                 return tries;
             }
         }
         panic!("it is not heard for ten seconds");
     };
-    let tries = tries_until_heard().await;
+    let tries = tries_until_received().await;
     assert!(tries <= 12, "{tries}: it had been away for long");
-    assert!(tries_until_heard().await <= 2, "the line is open");
+    assert!(tries_until_received().await <= 2, "the line is open");
     transport.send(messages(1, GOODBYE, 2, 0));
     time.pass(Duration::from_millis(20)).await;
-    let tries = tries_until_heard().await;
+    let tries = tries_until_received().await;
     assert!(tries <= 5, "{tries}: it had been there until now");
 }
 
@@ -237,7 +239,7 @@ async fn a_store_that_vanishes_without_a_word_is_looked_for_again_within_seconds
 /// A dead machine does not refuse connections, so connecting hangs.
 #[tokio::test]
 async fn messages_wait_for_no_machine_that_is_gone() {
-    let (transport, told) = transport();
+    let (transport, losses) = transport();
     let socket = TcpSocket::new_v4().expect("a socket");
     socket.bind("127.0.0.1:0".parse().expect("an address")).expect("a free port");
     // The backlog holds one connection, which is never accepted. Further attempts hang.
@@ -250,7 +252,7 @@ async fn messages_wait_for_no_machine_that_is_gone() {
     time.pass(Duration::from_millis(500)).await;
     assert_eq!(transport.unsent(), 0, "it may come");
     time.pass(Duration::from_secs(4)).await;
-    assert_eq!((transport.unsent(), taken(&told)), (3, vec![(1, 20)]));
+    assert_eq!((transport.unsent(), taken(&losses)), (3, vec![(1, 20)]));
 }
 
 /// Stores have changed their ports, and another one answers where this one was.
@@ -273,12 +275,12 @@ async fn a_line_that_leads_to_the_wrong_store_is_led_to_the_right_one() {
     tokio::spawn(service.serve_with_incoming(TcpIncoming::from(listener)));
     transport.shared.resolver.learn(OTHER, &before);
     let (listener, address) = port().await;
-    let mut heard = listen(listener);
+    let mut received = listen(listener);
     let store = metapb::Store { id: OTHER.get(), address, ..Default::default() };
     scheduler.knows().stores.insert(store.id, store);
     until("the right one hears it", || {
         transport.send(messages(1, 1, 2, 0));
-        heard.try_recv().is_ok()
+        received.try_recv().is_ok()
     })
     .await;
 }

@@ -69,7 +69,7 @@ impl Peers {
 #[tonic::async_trait]
 impl Members for Member {
     async fn hello(&self, request: Request<Greeting>) -> tonic::Result<Response<Greeting>> {
-        self.heard(request.get_ref());
+        self.on_greeting(request.get_ref());
         let leads = match self.gateway.tenure() {
             Some(tenure) => tenure.confirm().await.is_ok(),
             None => false,
@@ -134,7 +134,7 @@ impl Member {
     }
 
     /// Takes note of another process's greeting.
-    fn heard(&self, greeting: &Greeting) {
+    fn on_greeting(&self, greeting: &Greeting) {
         let mut peers = self.peers();
         let Some(own) = peers.seat else { return peers.known.learn(greeting) };
         let is_fellow =
@@ -144,7 +144,7 @@ impl Member {
         else {
             return;
         };
-        self.clock.heard(member_id, greeting.wall_ms);
+        self.clock.on_greeting(member_id, greeting.wall_ms);
         replica.resolver.learn(StoreId::new(member_id), &greeting.address);
         if greeting.leads
             && let Some(channel) = peers.channel(&greeting.address)
@@ -205,7 +205,7 @@ impl Member {
                 };
                 busy.remove(&address);
                 let Some(answer) = answer else { continue };
-                self.heard(&answer);
+                self.on_greeting(&answer);
                 if let Some(problem) = self.problem_with(&answer)?
                     && warned.insert((answer.process, problem))
                 {

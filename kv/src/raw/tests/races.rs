@@ -61,7 +61,7 @@ fn a_client_that_hangs_up_does_not_let_the_next_swap_read_past_its_write() {
     }
     let mut next =
         pin!(world.raw.compare_and_swap(&context, "", cas(None, "next"), world.permit()));
-    assert!(poll(next.as_mut()).is_none(), "the write that nobody waits for keeps its latch");
+    assert!(poll(next.as_mut()).is_none(), "the abandoned write keeps its latch");
     assert!(writer.flush());
     let next = poll(next.as_mut()).expect("the latch is free").expect("no error");
     assert_eq!(next, Swapped { succeeded: false, previous: Some("gone".into()) });

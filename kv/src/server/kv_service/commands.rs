@@ -185,7 +185,7 @@ mod tests {
     #[test]
     fn what_may_have_happened_is_not_answered() {
         let convert = |kind, status| to_stream(Err(status), kind, |error| error).1;
-        for lost in [Status::deadline_exceeded("late"), Status::unknown("nobody knows")] {
+        for lost in [Status::deadline_exceeded("late"), Status::unknown("the outcome is unknown")] {
             assert_eq!(convert(Kind::Write, lost.clone()), Err(UnknownOutcome));
             assert!(convert(Kind::Read, lost).is_ok_and(|answer| answer.is_some()));
         }

@@ -275,8 +275,8 @@ impl StoreCalls {
                 let (locked, words) = error.map(|error| (error.locked, error.abort)).unzip();
                 let (locked, message) = (locked.flatten(), words.unwrap_or_default());
                 // The response has no field for an error text, and without an error it would pass for an index.
-                let said = || errorpb::Error { message, ..Default::default() };
-                let region_error = region_error.or_else(|| locked.is_none().then(said));
+                let with_message = || errorpb::Error { message, ..Default::default() };
+                let region_error = region_error.or_else(|| locked.is_none().then(with_message));
                 ReadIndexResponse { region_error, locked, ..Default::default() }
             },
         )

@@ -140,7 +140,7 @@ async fn a_value_an_empty_value_and_none_are_three_things() {
 }
 
 #[tokio::test]
-async fn a_request_for_nobody_is_redirected_in_every_reply() {
+async fn a_request_for_another_store_is_redirected_in_every_reply() {
     let world = World::new();
     let service = &world.service;
     let redirected = |error: Option<skerry_proto::errorpb::Error>| {
@@ -340,7 +340,7 @@ async fn a_lost_request_is_unknown_and_a_stopped_store_is_unavailable() {
         writer.crash();
     };
     let (lost, ()) = tokio::join!(service.raw_put(put("k", "v")), lose);
-    assert_eq!(lost.expect_err("nobody knows").code(), Code::Unknown);
+    assert_eq!(lost.expect_err("the outcome is unknown").code(), Code::Unknown);
     let refused = service.raw_put(put("k", "v")).await.expect_err("not done");
     assert_eq!(refused.code(), Code::Unavailable);
 }
@@ -462,7 +462,7 @@ async fn a_lock_request_waits_no_longer_than_the_store_lets_it_whatever_its_clie
 
 /// A reader can read through the lock of a committed transaction, but the lock has no commit timestamp.
 #[tokio::test]
-async fn who_wants_to_know_when_a_value_was_committed_is_told_of_the_lock() {
+async fn a_reader_that_needs_the_commit_timestamp_gets_the_lock() {
     let mut world = World::new();
     let service = world.service.clone();
     let reply = world.write(service.kv_prewrite(prewrite("k", "v", 10))).await;
@@ -536,7 +536,7 @@ async fn what_is_wrong_with_a_question_about_locks_is_no_answer_to_it() {
 }
 
 #[tokio::test]
-async fn a_transaction_for_nobody_is_redirected_and_a_bad_one_refused_in_words() {
+async fn a_transaction_for_another_store_is_redirected_and_a_bad_one_refused_in_words() {
     let world = World::new();
     let service = &world.service;
     let request =

@@ -382,9 +382,9 @@ impl TxnCalls {
             |response| response,
             |region_error, error| {
                 // The Go client takes an answer without locks for a rollback, whatever `error` says.
-                let said =
+                let as_region_error =
                     |it: KeyError| errorpb::Error { message: it.abort, ..Default::default() };
-                let region_error = region_error.or(error.map(said));
+                let region_error = region_error.or(error.map(as_region_error));
                 CheckSecondaryLocksResponse { region_error, ..Default::default() }
             },
         )
@@ -594,8 +594,8 @@ fn prewritten_to_wire(keys: TxnKeys, prewritten: Prewritten) -> Result<PrewriteR
             ..Default::default()
         }),
         Prewritten::Locked(in_the_way) => {
-            let told = |error| Ok(wire::fit_to_client(keys, about_key(error)?));
-            let errors = in_the_way.into_iter().map(told).collect::<Result<_>>()?;
+            let to_wire = |error| Ok(wire::fit_to_client(keys, about_key(error)?));
+            let errors = in_the_way.into_iter().map(to_wire).collect::<Result<_>>()?;
             Ok(PrewriteResponse { errors, ..Default::default() })
         }
     }

@@ -282,9 +282,9 @@ mod tests {
         let holder = Lock::new(LockKind::Lock, "p".into(), Ts::from(5), 0);
         let locked = Error::locked(&Key::of(b"k"), &Lock::shared_by(vec![holder]).unwrap());
         for (version, listed) in [(ApiVersion::V1, 1), (ApiVersion::V2, 0)] {
-            let told = fit_to_client(TxnKeys { version, ..KEYS }, locked.to_wire().unwrap());
-            let told = told.locked.expect("it is locked");
-            assert_eq!((told.lock_version, told.shared_lock_infos.len()), (5, listed));
+            let error = fit_to_client(TxnKeys { version, ..KEYS }, locked.to_wire().unwrap());
+            let info = error.locked.expect("it is locked");
+            assert_eq!((info.lock_version, info.shared_lock_infos.len()), (5, listed));
         }
     }
 

@@ -105,7 +105,7 @@ fn what_a_request_knows_of_its_region_goes_along() {
         (RequestContext { term: Some(Term::new(6)), ..context() }, Submitted::default());
     let permitted = permit(&*storage).notify_on_submit(&submitted);
     drop(storage.async_write(&asked, WriteBatch::new(), permitted));
-    assert!(submitted.is_true(), "whoever gives up now cannot know whether it happens");
+    assert!(submitted.is_true(), "a caller that gives up now cannot know the outcome");
     assert_eq!(worker.asked().context, asked, "what has changed since must refuse it");
 
     let elsewhere = RequestContext { store_id: StoreId::new(8), ..context() };
@@ -115,7 +115,7 @@ fn what_a_request_knows_of_its_region_goes_along() {
 }
 
 #[test]
-fn another_replica_serves_only_who_allows_it_and_a_transaction_says_at_which_timestamp() {
+fn another_replica_serves_only_reads_that_allow_it_and_a_transaction_passes_its_timestamp() {
     let (storage, worker, _) = setting();
     let (at_leader, anywhere) = (context(), RequestContext { replica_read: true, ..context() });
     drop(storage.async_snapshot(&at_leader));
@@ -171,12 +171,12 @@ fn done_refused_and_unknown_stay_what_they_are() {
     for (how, end) in ends {
         let answer = storage.async_write(&context(), WriteBatch::new(), permit(&*storage));
         end(worker.written());
-        let told = match poll(answer).expect("it was answered") {
+        let outcome = match poll(answer).expect("it was answered") {
             Ok(()) => "done",
             Err(error) if error.is_unknown() => "unknown",
             Err(_) => "certainly not done",
         };
-        assert_eq!(told, how);
+        assert_eq!(outcome, how);
     }
 }
 
@@ -210,7 +210,7 @@ fn a_write_has_given_everything_back_when_its_client_is_answered() {
 }
 
 #[test]
-fn who_leads_a_region_asks_nobody_for_what_its_disk_cannot_take() {
+fn a_leader_with_a_full_disk_refuses_new_data_without_proposing_it() {
     let (storage, worker, registry) = setting();
     let peer = region().peers[0];
     let delegate = ReadDelegate::new(region(), peer, 6, Arc::default());

@@ -186,7 +186,7 @@ impl World {
         let get = Get { key, rules: ReadRules::at(Ts::from(ts)) };
         let mut going: Going<Result<GetResult>> =
             begin(async move { store.read(&context(), get).await });
-        let gotten = poll(&mut going).expect("a read of local storage waits for nobody");
+        let gotten = poll(&mut going).expect("a read of local storage does not wait");
         gotten.map(|gotten| gotten.version.map(|version| version.value))
     }
 }
@@ -258,7 +258,7 @@ fn scan_at(ts: Ts) -> Scan {
 }
 
 /// Discards the answer, keeping only success or failure.
-fn told<T: 'static>(going: Going<Result<T>>) -> Going<Result<()>> {
+fn without_output<T: 'static>(going: Going<Result<T>>) -> Going<Result<()>> {
     Box::pin(async { going.await.map(drop) })
 }
 
@@ -356,7 +356,7 @@ fn a_commit_in_one_phase_first_learns_a_fresh_timestamp_and_shows_its_lock_while
     let mut going = world.begin(put("k", 10, CommitMode::OnePhase));
     assert!(!world.writer.flush(), "nothing is written before max_ts is fresh");
     let mut free = world.begin(put("k", 5, CommitMode::TwoPhases));
-    assert!(world.writer.flush(), "nobody waits at a latch for the scheduler");
+    assert!(world.writer.flush(), "no latch is held while waiting for the scheduler");
     assert!(matches!(poll(&mut free), Some(Ok(_))));
     world.write(unlock("k", 5)).unwrap();
     world.write(Rollback { keys: vec![key("k")], start_ts: Ts::from(5) }).unwrap();
@@ -379,7 +379,7 @@ fn a_commit_in_one_phase_first_learns_a_fresh_timestamp_and_shows_its_lock_while
 
 /// Without the horizon, one client's reads could push another's commits into the future.
 #[test]
-fn who_reads_at_a_timestamp_that_nobody_was_given_is_refused_and_lifts_no_commit() {
+fn a_read_at_a_timestamp_that_was_never_issued_is_refused_and_lifts_no_commit() {
     let mut world = World::new();
     let far = Ts::compose(1_000_000_000, 0);
     let rules = || ReadRules::at(far);
@@ -396,25 +396,35 @@ fn who_reads_at_a_timestamp_that_nobody_was_given_is_refused_and_lifts_no_commit
         world.begin_read(scan_at(far)),
         world.begin_read(scan),
         world.begin_read(index),
-        told(world.begin(status)),
-        told(world.begin(secondaries)),
-        told(world.begin(check)),
-        told(world.begin_lock(lock("k", 10, far.get()), None)),
+        without_output(world.begin(status)),
+        without_output(world.begin(secondaries)),
+        without_output(world.begin(check)),
+        without_output(world.begin_lock(lock("k", 10, far.get()), None)),
         // These would leave locks or records that block all other transactions.
-        told(world.begin_lock(lock("k", 10, u64::MAX), None)),
-        told(world.begin(put("k", far.get(), CommitMode::TwoPhases))),
-        told(world.begin(Prewrite { min_commit_ts: far, ..put("k", 10, CommitMode::OnePhase) })),
-        told(world.begin(Prewrite { for_update_ts: far, ..put("k", 10, CommitMode::OnePhase) })),
-        told(world.begin_lock(PessimisticLock { min_commit_ts: far, ..lock("k", 10, 10) }, None)),
-        told(world.begin(Rollback { keys: vec![key("k")], start_ts: far })),
-        told(world.begin(Cleanup { key: key("k"), start_ts: far, current_ts: Ts::ZERO })),
-        told(world.begin(heart_beat(far))),
-        told(world.begin(ResolveLite { keys: vec![key("k")], start_ts: far, commit_ts: Ts::ZERO })),
+        without_output(world.begin_lock(lock("k", 10, u64::MAX), None)),
+        without_output(world.begin(put("k", far.get(), CommitMode::TwoPhases))),
+        without_output(
+            world.begin(Prewrite { min_commit_ts: far, ..put("k", 10, CommitMode::OnePhase) }),
+        ),
+        without_output(
+            world.begin(Prewrite { for_update_ts: far, ..put("k", 10, CommitMode::OnePhase) }),
+        ),
+        without_output(
+            world.begin_lock(PessimisticLock { min_commit_ts: far, ..lock("k", 10, 10) }, None),
+        ),
+        without_output(world.begin(Rollback { keys: vec![key("k")], start_ts: far })),
+        without_output(world.begin(Cleanup { key: key("k"), start_ts: far, current_ts: Ts::ZERO })),
+        without_output(world.begin(heart_beat(far))),
+        without_output(world.begin(ResolveLite {
+            keys: vec![key("k")],
+            start_ts: far,
+            commit_ts: Ts::ZERO,
+        })),
     ];
     let permits: Vec<_> = (0..4).map(|_| begin(acquire(world.storage.permits().clone()))).collect();
     assert!(
         permits.into_iter().all(|mut permit| poll(&mut permit).is_some()),
-        "who waits has none"
+        "a waiting request holds no permit"
     );
     assert_eq!(world.scheduler.answer(100), 1);
     let first = poll(&mut attempts[0]).map(|answer| answer.map_err(|error| error.to_string()));
@@ -434,11 +444,11 @@ fn who_reads_at_a_timestamp_that_nobody_was_given_is_refused_and_lifts_no_commit
     };
     assert_eq!(one_phase_commit_ts, Ts::from(121), "where its readers are");
     assert_eq!(world.get("k", 130).unwrap(), Some(Bytes::from_static(b"v")));
-    assert!(world.get("k", u64::MAX).unwrap().is_some(), "the newest may be read by everybody");
+    assert!(world.get("k", u64::MAX).unwrap().is_some(), "a read at u64::MAX is always allowed");
 }
 
 #[test]
-fn who_waits_for_the_scheduler_lets_others_have_its_room() {
+fn a_request_that_waits_for_the_scheduler_releases_its_permit() {
     let mut world = World::new();
     let mut going: Vec<_> = ["a", "b", "c", "d"]
         .into_iter()
@@ -492,7 +502,7 @@ async fn acquire(permits: Arc<Permits>) -> Permit {
 }
 
 #[test]
-fn who_is_woken_by_a_commit_meets_a_conflict_and_leaves_its_turn_to_the_next() {
+fn a_waiter_woken_by_a_commit_meets_a_conflict_and_leaves_its_turn_to_the_next() {
     let mut world = World::new();
     assert!(matches!(world.lock(lock("k", 10, 10), None), Ok(LockOutcome::Done(_))));
     let (mut young, mut old) = (world.wait(lock("k", 13, 13)), world.wait(lock("k", 12, 12)));
@@ -532,7 +542,7 @@ fn two_that_want_what_the_other_has_are_told_of_the_deadlock() {
     // A request that does not wait closes no cycle.
     let refused = world.lock(PessimisticLock { no_wait: true, ..lock("a", 11, 13) }, None);
     assert!(matches!(refused, Err(Error::Locked { .. })));
-    let Err(error) = world.lock(lock("a", 11, 13), None) else { panic!("they wait in a circle") };
+    let Err(error) = world.lock(lock("a", 11, 13), None) else { panic!("they wait in a cycle") };
     let wire = error.to_wire().unwrap().deadlock.expect("a deadlock");
     assert_eq!(
         (wire.lock_ts, &wire.lock_key[..], &wire.deadlock_key[..]),
@@ -593,7 +603,7 @@ impl TxnStatusClient for AllButOne {
 }
 
 #[test]
-fn locks_that_nobody_can_tell_about_keep_no_others_from_being_ended() {
+fn locks_of_unknown_status_keep_no_others_from_being_resolved() {
     let mut world = World::new();
     for (user, start_ts) in [("a", 10), ("b", 11), ("c", 10), ("d", 12)] {
         world.write(put(user, start_ts, CommitMode::TwoPhases)).unwrap();

@@ -90,7 +90,7 @@ struct Transfer {
     is_async: bool,
     resolved: BTreeSet<Ts>,
     /// The outcome reported to the application: the commit timestamp, or 0 for a rollback.
-    told: Option<Ts>,
+    reported: Option<Ts>,
 }
 
 struct Bank {
@@ -190,7 +190,7 @@ impl Bank {
             min_commit_ts: Ts::ZERO,
             is_async: style.is_async(),
             resolved: BTreeSet::new(),
-            told: None,
+            reported: None,
         });
     }
 
@@ -206,7 +206,7 @@ impl Bank {
                 let command = Rollback { keys, start_ts: transfer.start_ts };
                 if let Some(answer) = self.write(&command) {
                     if answer.is_ok() {
-                        transfer.told = Some(Ts::ZERO);
+                        transfer.reported = Some(Ts::ZERO);
                     }
                     transfer.stage = Stage::Over;
                 }
@@ -326,7 +326,7 @@ impl Bank {
         let Some(answer) = self.write(&command) else { return };
         match answer {
             Ok(Prewritten::Done { one_phase_commit_ts, .. }) if one_phase_commit_ts != Ts::ZERO => {
-                transfer.told = Some(one_phase_commit_ts);
+                transfer.reported = Some(one_phase_commit_ts);
                 transfer.stage = Stage::Over;
             }
             Ok(Prewritten::Done { min_commit_ts, .. }) => {
@@ -334,7 +334,7 @@ impl Bank {
                 transfer.min_commit_ts = transfer.min_commit_ts.max(min_commit_ts);
                 transfer.stage = if which.end == 2 { Stage::Commit(0) } else { Stage::Prewrite(1) };
                 if which.end == 2 && transfer.is_async {
-                    transfer.told = Some(transfer.min_commit_ts);
+                    transfer.reported = Some(transfer.min_commit_ts);
                 }
             }
             Ok(Prewritten::Locked(errors)) => {
@@ -348,8 +348,8 @@ impl Bank {
     }
 
     fn commit(&mut self, transfer: &mut Transfer, number: usize) {
-        let commit_ts = match transfer.told {
-            Some(told) => told,
+        let commit_ts = match transfer.reported {
+            Some(reported) => reported,
             None => self.tick(),
         };
         let command = Commit {
@@ -360,15 +360,15 @@ impl Bank {
         let Some(answer) = self.write(&command) else { return };
         match answer {
             Ok(_) => {
-                if number == 0 && transfer.told.is_none() {
-                    transfer.told = Some(commit_ts);
+                if number == 0 && transfer.reported.is_none() {
+                    transfer.reported = Some(commit_ts);
                 }
                 transfer.stage = if number == 0 { Stage::Commit(1) } else { Stage::Over };
             }
             Err(Error::CommitTsExpired { .. }) => {}
             Err(error) => {
                 assert!(
-                    transfer.told.is_none(),
+                    transfer.reported.is_none(),
                     "{transfer:?} was told that it has committed: {error}"
                 );
                 transfer.stage = Stage::GiveUp;
@@ -530,8 +530,8 @@ impl Bank {
                 }
             });
             assert_eq!(ends[0], ends[1], "half of {transfer:?}");
-            if let Some(told) = transfer.told {
-                assert_eq!(ends[0], told, "{transfer:?} was told something else");
+            if let Some(reported) = transfer.reported {
+                assert_eq!(ends[0], reported, "{transfer:?} was told something else");
             }
             if ends[0] != Ts::ZERO {
                 history.entry(ends[0]).or_insert_with(Vec::new).push(transfer);
@@ -579,7 +579,7 @@ fn mistakes_around_the_commands_are_noticed() {
     use Mistake::*;
     for mistake in [UnpreparedReads, LocksShownTooShort, NoLatches, RollbackForgotten] {
         let goes_wrong = |seed| std::panic::catch_unwind(|| story(seed, Some(mistake))).is_err();
-        assert!(seeds().take(300).any(goes_wrong), "nobody notices {mistake:?}");
+        assert!(seeds().take(300).any(goes_wrong), "no seed detects {mistake:?}");
     }
 }
 
@@ -591,7 +591,7 @@ fn the_bank_is_busy() {
         let bank = story(seed, None);
         views += bank.views.len();
         for transfer in &bank.transfers {
-            match transfer.told {
+            match transfer.reported {
                 Some(Ts::ZERO) => rolled_back += 1,
                 Some(_) => *committed.entry(format!("{:?}", transfer.style)).or_insert(0) += 1,
                 None => {}

@@ -92,8 +92,8 @@ fn every_kind_of_read_that_comes_by_a_commit_under_way_is_told_of_it() {
         let (mutations, start_ts) = (users.iter().map(put).collect(), Ts::from(start));
         requests::prewrite(mutations, start_ts, CommitMode::OnePhase)
     };
-    world.write(&put(&["a", "m", "w"], 5)).expect("nobody is in its way");
-    let under_way = world.decide(&put(&["m"], 10)).expect("nobody is in its way");
+    world.write(&put(&["a", "m", "w"], 5)).expect("there is no conflict");
+    let under_way = world.decide(&put(&["m"], 10)).expect("there is no conflict");
     let rules = || ReadRules::at(Ts::from(20));
     let scan = |limit: usize, reverse: bool| {
         let mut scan = Scan::new(Bytes::new(), Bytes::new(), limit, rules());

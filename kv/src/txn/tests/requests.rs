@@ -81,7 +81,7 @@ fn ask(world: &World, request: CheckTxnStatusRequest) -> Result<TxnStatus> {
 }
 
 #[test]
-fn whoever_asks_about_a_transaction_is_answered_what_was_asked() {
+fn a_status_check_follows_the_options_of_its_request() {
     let (start_ts, dead) = (Ts::compose(1_000, 0), Ts::compose(9_000, 0).get());
     let plain = CheckTxnStatusRequest::default;
     let prewritten = |way: CommitMode| {
@@ -126,17 +126,17 @@ fn whoever_asks_about_a_transaction_is_answered_what_was_asked() {
 /// Clients recognize a rollback by a zero TTL and a zero commit timestamp.
 #[test]
 fn the_ends_of_a_transaction_look_different_to_clients() {
-    let told = |status: TxnStatus| {
+    let on_wire = |status: TxnStatus| {
         let wire = status.to_wire(&Bytes::from_static(b"k"));
         (wire.lock_ttl, wire.commit_version, wire.action())
     };
     let lock = Lock::new(LockKind::Put, Bytes::from_static(b"k"), Ts::from(10), 3_000);
     let alive = |is_pushed| TxnStatus::Alive { lock: Box::new(lock.clone()), is_pushed };
-    assert_eq!(told(alive(true)), (3_000, 0, Action::MinCommitTsPushed));
-    assert_eq!(told(alive(false)), (3_000, 0, Action::NoAction));
-    assert_eq!(told(TxnStatus::Committed(Ts::from(15))), (0, 15, Action::NoAction));
+    assert_eq!(on_wire(alive(true)), (3_000, 0, Action::MinCommitTsPushed));
+    assert_eq!(on_wire(alive(false)), (3_000, 0, Action::NoAction));
+    assert_eq!(on_wire(TxnStatus::Committed(Ts::from(15))), (0, 15, Action::NoAction));
     let rolled_back = TxnStatus::RolledBack(Action::TtlExpireRollback);
-    assert_eq!(told(rolled_back), (0, 0, Action::TtlExpireRollback));
+    assert_eq!(on_wire(rolled_back), (0, 0, Action::TtlExpireRollback));
 }
 
 /// The pessimistic transaction has locked its rows, so the other must yield. A zero TTL keeps the client from waiting.

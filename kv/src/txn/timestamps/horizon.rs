@@ -218,7 +218,7 @@ mod tests {
     }
 
     #[test]
-    fn those_who_come_while_a_question_is_out_share_the_next() {
+    fn callers_that_arrive_during_a_fetch_share_the_next() {
         let source = Arc::new(Slow::default());
         let horizon = Horizon::new(source.clone());
         let mut task = Context::from_waker(Waker::noop());
@@ -255,7 +255,7 @@ mod tests {
         source.passed_ms.store(90_000, Ordering::Relaxed);
         source.newest_ms.store(1_000_030_000, Ordering::Relaxed);
         block_on(horizon.admit(at(1_000_090_000))).unwrap();
-        assert_eq!(asked(&source), 1, "nobody can know");
+        assert_eq!(asked(&source), 1, "the clock's drift is not known yet");
         assert!(block_on(horizon.admit(at(1_000_200_000))).is_err());
         assert!(block_on(horizon.admit(at(1_000_090_000))).is_err(), "and now it is known");
     }

@@ -198,7 +198,7 @@ mod tests {
     }
 
     #[test]
-    fn it_is_kept_when_all_who_were_let_in_before_are_gone() {
+    fn a_safe_point_is_kept_when_all_requests_admitted_before_it_have_ended() {
         let points = SafePoints::none();
         let early = points.admit_lock(ts(10)).unwrap();
         points.update(ts(50), Duration::ZERO, LEASE);
@@ -214,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn without_news_nobody_is_served_until_there_are_some() {
+    fn without_a_lease_no_request_is_served_until_an_update_arrives() {
         let clock = ManualClock::default();
         let points = SafePoints::new(Arc::new(clock.clone()));
         let mut task = Context::from_waker(Waker::noop());

@@ -324,15 +324,18 @@ fn refuse_unknown_families(directory: &Path, options: &Options) -> Result<()> {
 /// Classifies a failure to open `directory`: locked, unusable, damaged or other.
 fn open_failed(directory: &Path, error: &rocksdb::Error) -> Error {
     let reason = error.to_string();
-    let says = |part: &str| reason.contains(part);
-    if says("lock file") || says("lock hold by current process") {
+    let mentions = |part: &str| reason.contains(part);
+    if mentions("lock file") || mentions("lock hold by current process") {
         return Error::DirectoryLocked(directory.to_path_buf());
     }
-    if says("Permission denied") || says("Read-only file system") || says("Too many open files") {
+    if mentions("Permission denied")
+        || mentions("Read-only file system")
+        || mentions("Too many open files")
+    {
         return Error::DirectoryUnusable { path: directory.to_path_buf(), reason };
     }
     // All required files existed when CURRENT was written, so a missing one is damage.
-    let missing = says("No such file or directory") || says("does not exist");
+    let missing = mentions("No such file or directory") || mentions("does not exist");
     if missing || error.kind() == ErrorKind::Corruption {
         return Error::Damaged { what: directory.display().to_string(), reason };
     }

@@ -197,7 +197,7 @@ fn damaged() -> (TempDir, RocksEngine) {
 }
 
 #[test]
-fn a_damaged_block_is_an_error_to_who_reads_it() {
+fn reading_a_damaged_block_is_an_error() {
     let (_home, engine) = damaged();
     assert!(matches!(engine.get(FAMILY, b"a"), Err(Error::Damaged { .. })));
     let view = engine.view();
@@ -356,7 +356,7 @@ fn an_expired_value_does_not_bring_back_the_one_it_replaced() {
 // Views, closing, statistics.
 
 #[test]
-fn closing_waits_for_views_and_names_who_holds_them() {
+fn closing_waits_for_views_and_names_their_holders() {
     let (_home, engine) = holding(&["a"]);
     let view = std::thread::scope(|scope| {
         let reader = std::thread::Builder::new().name("slow-reader".to_string());

@@ -79,7 +79,7 @@ fn a_region_does_a_thing_once_at_a_time() {
 }
 
 #[test]
-fn what_nobody_needs_is_collected_and_strangers_are_left_alone() {
+fn unneeded_files_are_collected_and_foreign_files_are_left_alone() {
     let (_home, manager) = manager();
     touch(
         &manager,

@@ -59,7 +59,7 @@ fn a_replica_that_knows_only_stores_that_are_gone_hears_it_from_the_scheduler() 
     cluster.machine(3).is_cut_off = false;
     // Three times the interval at which it queries its peers.
     cluster.run(120);
-    assert_eq!(cluster.replicas(3).len(), 1, "nobody has answered");
+    assert_eq!(cluster.replicas(3).len(), 1, "no peer has replied");
     let region = cluster.leader(1).1.region;
     let lonely = cluster.machine(3).store.take_lonely();
     let [replica] = lonely[..] else { panic!("{lonely:?}") };

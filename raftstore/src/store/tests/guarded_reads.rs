@@ -116,7 +116,7 @@ fn a_read_that_comes_to_a_new_leader_at_once_is_answered_with_its_first_entry() 
     let (context, (reply, answers)) = (cluster.context(1), cluster.reply::<RegionView>());
     cluster.send(heir, context, CommandKind::Read { consistency: Consistency::Leader, reply });
     turn_all(&mut cluster.machine(heir).store).expect("nothing fails");
-    assert!(answers.try_recv().is_err(), "nobody has confirmed that it leads");
+    assert!(answers.try_recv().is_err(), "no follower has confirmed that it leads");
     cluster.settle();
     assert!(matches!(answers.try_recv(), Ok(Outcome::Done(_))), "without a tick");
 }

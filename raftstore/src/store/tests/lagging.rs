@@ -17,7 +17,7 @@ impl Cluster {
     /// Writes a hundred values to each region while one store is disconnected. Returns that store.
     fn leave_behind(&mut self, keys: &[(u64, &str)]) -> u64 {
         let leaders: Vec<u64> = keys.iter().map(|(region, _)| self.leader(*region).0).collect();
-        let away = (1..=3).find(|store| !leaders.contains(store)).expect("somebody only follows");
+        let away = (1..=3).find(|store| !leaders.contains(store)).expect("one store has no leader");
         self.machine(away).is_cut_off = true;
         let value = "v".repeat(VALUE.length());
         for number in 0..100 {

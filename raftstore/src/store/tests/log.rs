@@ -79,7 +79,7 @@ fn task(region_id: u64, must_sync: bool) -> LogTask {
 }
 
 #[test]
-fn a_batch_is_synced_if_anybody_relies_on_any_part_of_it() {
+fn a_batch_is_synced_if_any_of_its_tasks_must_be() {
     let (environment, log) = on_slow_log();
     let mut writer = LogWriter::new(&environment);
     let mut write = |tasks| {

@@ -81,7 +81,7 @@ fn an_invitation_to_lead_waits_until_what_is_under_way_has_ended() {
     assert_eq!((now.is_leader, now.term), (false, status.term), "its log is not durable");
     cluster.settle();
     let (leads, now) = cluster.leader(1);
-    assert_eq!((leads, now.term), (follower, status.term + 1), "nobody asks it twice");
+    assert_eq!((leads, now.term), (follower, status.term + 1), "one request is enough");
     assert_eq!(cluster.value_on(follower, "a"), Some("1".to_string()));
 }
 

@@ -4,7 +4,7 @@ use std::sync::atomic::Ordering;
 
 use super::*;
 
-const NOBODY: [u64; 0] = [];
+const NO_STORES: [u64; 0] = [];
 
 impl Cluster {
     /// A region of three replicas that all sleep.
@@ -66,13 +66,13 @@ fn a_write_wakes_all_and_a_while_later_they_sleep_again() {
     let term = cluster.leader(1).1.term;
     done(cluster.put(1, "k", "new"));
     cluster.run(3);
-    assert_eq!((cluster.sleepers(), cluster.counted_asleep()), (NOBODY.to_vec(), vec![0, 0, 0]));
+    assert_eq!((cluster.sleepers(), cluster.counted_asleep()), (NO_STORES.to_vec(), vec![0, 0, 0]));
     for store in 1..=3 {
         assert_eq!(cluster.value_on(store, "k").as_deref(), Some("new"));
     }
     cluster.run(20);
     assert_eq!((cluster.sleepers(), cluster.counted_asleep()), (vec![1, 2, 3], vec![1, 1, 1]));
-    assert_eq!(cluster.leader(1).1.term, term, "nobody was elected");
+    assert_eq!(cluster.leader(1).1.term, term, "there was no election");
 }
 
 #[test]
@@ -103,13 +103,13 @@ fn a_leader_that_is_read_on_other_threads_stays_awake() {
             }
             None => drop(cluster.get(store, 1, "k", Consistency::Leader)),
         }
-        assert_eq!(cluster.sleepers(), NOBODY);
+        assert_eq!(cluster.sleepers(), NO_STORES);
     }
     assert!(elsewhere > 20, "{elsewhere}");
 }
 
 #[test]
-fn a_dead_leader_is_followed_as_soon_as_if_nobody_had_slept() {
+fn a_dead_leader_is_replaced_as_soon_as_if_no_replica_had_slept() {
     let mut cluster = Cluster::asleep();
     let former = cluster.leader(1).0;
     cluster.cut_off(former, true);
@@ -142,7 +142,7 @@ fn a_leader_wakes_when_a_member_falls_silent_and_reports_it() {
 }
 
 #[test]
-fn a_store_that_was_started_anew_is_told_at_once_who_leads() {
+fn a_store_that_restarts_learns_the_leader_at_once() {
     let mut cluster = Cluster::asleep();
     let (leader, before) = cluster.leader(1);
     let started = 1 + leader % 3;
@@ -161,19 +161,19 @@ fn one_that_is_woken_alone_lets_its_leader_wake() {
     cluster.run(3);
     assert!(!cluster.sleepers().contains(&alone));
     cluster.run(4);
-    assert_eq!(cluster.sleepers(), NOBODY);
+    assert_eq!(cluster.sleepers(), NO_STORES);
     cluster.run(30);
     assert_eq!((cluster.sleepers(), cluster.leader(1).1.term), (vec![1, 2, 3], before.term));
 }
 
 #[test]
-fn nobody_rests_while_a_member_cannot_say_that_it_does() {
+fn no_replica_sleeps_while_a_member_is_unreachable() {
     let mut cluster = Cluster::led(3, 3);
     let leader = cluster.leader(1).0;
     let deaf = 1 + leader % 3;
     cluster.cut_off(deaf, true);
     cluster.run(60);
-    assert_eq!(cluster.sleepers(), NOBODY);
+    assert_eq!(cluster.sleepers(), NO_STORES);
 }
 
 #[test]
@@ -212,7 +212,7 @@ fn a_replica_that_was_removed_in_its_sleep_makes_room_when_its_range_is_wanted()
 }
 
 #[test]
-fn a_new_scheduler_hears_of_sleepers_and_the_same_one_of_those_who_are_awake() {
+fn a_new_scheduler_gets_reports_of_sleeping_regions_and_the_same_one_only_of_awake_ones() {
     let mut cluster = Cluster::asleep();
     let leader = cluster.leader(1).0;
     cluster.machine(leader).store.take_reports();
@@ -226,7 +226,7 @@ fn a_new_scheduler_hears_of_sleepers_and_the_same_one_of_those_who_are_awake() {
 }
 
 #[test]
-fn a_sleeping_leader_reports_every_five_minutes_and_wakes_nobody_for_it() {
+fn a_sleeping_leader_reports_every_five_minutes_without_waking_a_replica() {
     let mut cluster = Cluster::asleep();
     let leader = cluster.leader(1).0;
     // The first report is followed by one with the measured size.

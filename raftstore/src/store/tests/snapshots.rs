@@ -24,7 +24,11 @@ fn a_snapshot_that_cannot_be_built_now_is_asked_for_again_and_one_that_cannot_be
     assert_eq!(cluster.value_on(4, "k7").as_deref(), Some("v"));
     assert_eq!(cluster.snapshots(4), Vec::<String>::new(), "what is installed goes");
     cluster.run(100);
-    assert_eq!(cluster.snapshots(leader), Vec::<String>::new(), "and what nobody asks for");
+    assert_eq!(
+        cluster.snapshots(leader),
+        Vec::<String>::new(),
+        "an unused snapshot is deleted too"
+    );
 }
 
 #[test]
@@ -64,7 +68,7 @@ fn a_snapshot_that_was_refused_is_sent_again_a_few_times_and_only_then_built_ane
 
 /// If the follower gets another leader's snapshot instead, the unused one must not block log truncation forever.
 #[test]
-fn a_snapshot_that_nobody_needs_any_more_does_not_hold_the_log() {
+fn a_snapshot_that_is_no_longer_needed_does_not_hold_the_log() {
     let mut cluster = Cluster::led(3, 3);
     let leader = cluster.leader(1).0;
     let away = leader % 3 + 1;

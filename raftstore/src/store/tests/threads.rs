@@ -20,7 +20,7 @@ impl SchedulerClient for Alone {
 
 /// Regression: a rate-limited snapshot transfer delayed shutdown, and outlived the runtime it waited on.
 #[test]
-fn whoever_pauses_for_the_networks_sake_goes_on_when_the_store_stops() {
+fn a_rate_limited_transfer_stops_waiting_when_the_store_stops() {
     let mut cluster = Cluster::new(1, 1);
     let running = cluster.machines.remove(&1).expect("it is there").store;
     let running = running.run(Arc::new(Alone), Arc::new(Alone));

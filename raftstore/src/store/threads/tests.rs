@@ -246,26 +246,26 @@ fn what_is_told_from_outside_reaches_the_worker_that_owns_the_region_or_all() {
         handle.unreachable(region_id, to);
     }
     handle.report(true);
-    let said = ExtraMessage {
+    let beacon = ExtraMessage {
         r#type: ExtraMessageType::MsgStoreAlive.into(),
         incarnation: 3,
         ..ExtraMessage::default()
     };
     let from_peer = Some(metapb::Peer { store_id: 2, ..metapb::Peer::default() });
-    handle.receive([RaftMessage { from_peer, extra_msg: Some(said), ..RaftMessage::default() }]);
+    handle.receive([RaftMessage { from_peer, extra_msg: Some(beacon), ..RaftMessage::default() }]);
     for (queue, region) in queues.workers.iter().zip(regions) {
         let told = queue.drain();
         let [
             WorkerMessage::SnapshotSent { region_id: sent, to_peer, arrived: false },
             WorkerMessage::Unreachable { region_id: lost, .. },
             WorkerMessage::Report { sleepers: true },
-            WorkerMessage::Alive { store_id, said },
+            WorkerMessage::Alive { store_id, beacon },
         ] = &told[..]
         else {
             panic!("{told:?}")
         };
         assert_eq!((*sent, *lost, *to_peer), (region, region, to));
-        assert_eq!((store_id.get(), said.incarnation), (2, 3));
+        assert_eq!((store_id.get(), beacon.incarnation), (2, 3));
     }
     handle.halve(Arc::default());
     let asked = queues.background.drain();

@@ -319,7 +319,7 @@ fn the_newer_calls_keep_the_gc_safe_point_below_the_other() {
 }
 
 #[test]
-fn a_cluster_without_a_life_time_collects_when_somebody_asks() {
+fn a_cluster_without_a_life_time_collects_on_request() {
     let mut world = World::new();
     world.0.cluster.gc_schedule.life_time = Duration::ZERO;
     world.pass(100_000);

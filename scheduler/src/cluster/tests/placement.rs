@@ -620,7 +620,7 @@ fn parse_wish(text: &str) -> AdminRequest {
             let keys = words[1..].iter().map(|key| Bytes::copy_from_slice(key.as_bytes()));
             AdminRequest::Split { policy: CheckPolicy::Usekey, keys: keys.collect() }
         }
-        other => panic!("nobody can wish {other}"),
+        other => panic!("unknown request {other}"),
     }
 }
 

@@ -165,7 +165,7 @@ impl World {
         let stores: Vec<StoreId> = speak.copied().map(StoreId::new).collect();
         let mut told = Vec::new();
         for store in stores {
-            for region in self.cluster.regions_to_tell(store, usize::MAX) {
+            for region in self.cluster.take_queued_steps(store, usize::MAX) {
                 told.extend(self.tell(region, store));
             }
         }

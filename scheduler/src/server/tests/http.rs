@@ -299,7 +299,7 @@ async fn stores_have_the_shape_that_tools_read() {
 
 /// Broken callers get an error or a closed connection, without affecting other clients.
 #[tokio::test(flavor = "multi_thread")]
-async fn garbage_harms_nobody() {
+async fn garbage_does_not_affect_other_clients() {
     let served = Served::start().await;
     served.bootstrap().await;
     let (requests, mut answers) = served.timestamps().await;

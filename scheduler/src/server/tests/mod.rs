@@ -156,7 +156,7 @@ async fn a_request_for_another_cluster_or_for_none_is_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn members_and_services_are_told_to_whoever_asks() {
+async fn members_and_services_are_returned_to_any_caller() {
     let served = Served::start().await;
     let members = served.client().await.get_members(GetMembersRequest::default()).await;
     let members = members.expect("no header is needed").into_inner();

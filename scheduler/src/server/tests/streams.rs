@@ -244,7 +244,7 @@ async fn a_leader_is_told_when_a_store_comes_up_and_whenever_it_reports() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_leader_is_told_whom_to_hand_over_to_and_which_replicas_to_exchange() {
+async fn a_leader_is_sent_the_transfer_target_and_the_replicas_to_exchange() {
     let served = cluster_of_four().await;
     let (beats, mut answers) = served.heartbeats().await;
     let mut whole = region(2, 1, "", "");

@@ -72,7 +72,7 @@ fn write_skew_is_allowed() {
 }
 
 #[test]
-fn who_locks_before_it_reads_may_write_what_changed_since_its_start() {
+fn a_transaction_that_locks_before_it_reads_may_write_a_key_changed_since_its_start() {
     let mut late = transaction(3, 9).writes("a", "3");
     late.writes[0].since = Ts::from(7);
     late.reads.push(Read { key: bytes("a"), at: Ts::from(7), found: Some(bytes("2")) });

@@ -220,7 +220,7 @@ mod tests {
     }
 
     #[test]
-    fn a_circle_that_lasts_for_a_second_is_found() {
+    fn a_cycle_that_lasts_for_a_second_is_found() {
         assert_eq!(found(|_| (SEAT, conns(), cycle())), Some(11));
         assert_eq!(found(|_| (SEAT, conns(), cycle().split_off(1))), None, "it is open");
     }
@@ -251,7 +251,7 @@ mod tests {
     }
 
     #[test]
-    fn a_named_circle_must_be_closed_and_have_been_there() {
+    fn a_named_cycle_must_be_closed_and_have_been_there() {
         let entry = |txn, wait_for_txn, key: &'static str| WaitForEntry {
             txn,
             wait_for_txn,

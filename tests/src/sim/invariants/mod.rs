@@ -103,7 +103,7 @@ invariants! {
     CHANGE_KNOWN = "a replica with a membership change knows the previous one is committed";
     OWN_NAME = "a store speaks only for its own replicas";
     ANSWER_IS_TRUE = "a write is acknowledged where it was applied";
-    REPORT_IS_TRUE = "who reports a region leads it";
+    REPORT_IS_TRUE = "a replica that reports a region leads it";
     // The scheduler, where it governs.
     EPOCH_KNOWN_GROWS = "the scheduler's view of a region never gets older";
     TERM_KNOWN_GROWS = "the leader that the scheduler knows of is never an older one";
@@ -137,7 +137,7 @@ invariants! {
     MAX_TS_GROWS = "max_ts never falls in a life of a store";
     NO_CYCLE = "lock waits on one store form no cycle";
     CYCLES_BREAK = "a cycle of waits is broken within a second";
-    NAMED_TRULY = "a deadlock is a circle of waits that were there";
+    NAMED_TRULY = "a deadlock is a cycle of waits that were there";
     SNAPSHOTS = "every transaction sees a snapshot, and no update is lost";
     CLIENTS_CONTENT = "what clients of transactions see makes sense";
     // During a long-lasting fault, and after everything has healed.

@@ -42,7 +42,7 @@ pub struct SchedulerInvariants {
     /// Regions reported since the last restart.
     known: BTreeMap<RegionId, Known>,
     /// Whether most regions have reported since the last restart.
-    most_have_spoken: bool,
+    most_have_reported: bool,
     /// The region or replica that each id was allocated for.
     named: BTreeMap<u64, (RegionId, Option<StoreId>)>,
     /// Replicas that a leader has reported as caught up. They get any later entries from its log.
@@ -69,7 +69,7 @@ impl SchedulerInvariants {
     /// The scheduler has lost power.
     pub fn restarted(&mut self) {
         self.known.clear();
-        self.most_have_spoken = false;
+        self.most_have_reported = false;
         self.caught_up.clear();
     }
 
@@ -104,7 +104,7 @@ impl SchedulerInvariants {
     pub fn looks_at(&mut self, cluster: &Cluster) {
         let regions = cluster.scan(KeyBounds::ALL, usize::MAX).expect("it is bootstrapped");
         let spoken = regions.iter().filter(|record| record.leader.is_some()).count();
-        self.most_have_spoken |= spoken * 100 >= regions.len() * MOST;
+        self.most_have_reported |= spoken * 100 >= regions.len() * MOST;
         let Ok(running) = cluster.operators() else { return };
         for operator in running {
             let mut ended = cluster.ended_operators().expect("it is bootstrapped").take(RECENT);
@@ -116,7 +116,7 @@ impl SchedulerInvariants {
             }));
             let compares = matches!(operator.kind, Kind::Region | Kind::Leader | Kind::HotRegion);
             let what = || format!("{operator}, when {spoken} of {} have", regions.len());
-            self.keep(hold(!compares || self.most_have_spoken, BALANCE_KNOWS, what));
+            self.keep(hold(!compares || self.most_have_reported, BALANCE_KNOWS, what));
         }
     }
 

@@ -140,7 +140,7 @@ impl Machine {
         if let Some(seat) = greeting.seat
             && self.group().is_some()
         {
-            self.clock.heard(seat.member_id, greeting.wall_ms);
+            self.clock.on_greeting(seat.member_id, greeting.wall_ms);
             self.clock.keep_only(
                 &Layout::Group.roster(&*self.node.disk().engine()).expect("memory is read"),
             );

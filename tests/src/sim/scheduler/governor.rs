@@ -158,7 +158,7 @@ impl Scheduler {
         self.overseer.looks_at(&self.cluster);
         let mut steps = Vec::new();
         for store in self.stores.clone() {
-            for region in self.cluster.regions_to_tell(store, usize::MAX) {
+            for region in self.cluster.take_queued_steps(store, usize::MAX) {
                 steps.extend(self.answer(region, now));
             }
         }

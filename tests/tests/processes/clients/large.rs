@@ -61,7 +61,7 @@ async fn put_all(client: &TransactionClient, text: &str) {
     for number in 0..KEYS {
         txn.put(name(number), format!("{text} {number}")).await.expect("a put is kept");
     }
-    txn.commit().await.expect("nobody is in its way");
+    txn.commit().await.expect("there is no conflict");
 }
 
 /// Everything in one scan, upwards and downwards.
@@ -130,7 +130,7 @@ async fn of_many_that_write_the_same_keys_of_many_regions_one_wins_each_time() {
     for number in 0..300 {
         txn.put(name(number), "0").await.expect("a put is kept");
     }
-    txn.commit().await.expect("nobody is in its way");
+    txn.commit().await.expect("there is no conflict");
     until_regions(&cluster, 10).await;
     let counters = [10, 150, 290];
     let clients: Vec<_> = (0..CLIENTS)

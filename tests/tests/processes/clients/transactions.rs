@@ -27,7 +27,7 @@ async fn put_all(client: &TransactionClient, options: TransactionOptions, pairs:
     for (name, text) in pairs {
         txn.put(key(name), *text).await.expect("a put is kept");
     }
-    txn.commit().await.expect("nobody is in its way");
+    txn.commit().await.expect("there is no conflict");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -39,7 +39,7 @@ async fn what_a_transaction_writes_is_seen_when_it_has_committed() {
         txn.put(key("b"), "bb").await.expect("a put");
         txn.put(key("c"), vec![7; 10_000]).await.expect("a put");
         assert_eq!(txn.get(key("a")).await.expect("a get"), value("aa"), "it sees what it wrote");
-        assert_eq!(get(&client, "a").await, None, "nobody else does");
+        assert_eq!(get(&client, "a").await, None, "other transactions do not");
         txn.commit().await.expect("a commit").expect("it has a timestamp");
         assert_eq!(get(&client, "a").await, value("aa"));
         assert_eq!(get(&client, "c").await, Some(vec![7; 10_000]));
@@ -100,7 +100,7 @@ async fn of_two_that_write_one_key_the_second_fails() {
             assert_eq!(txn.get(key("k")).await.expect("a get"), None);
             txn.put(key("k"), text).await.expect("a put");
         }
-        first.commit().await.expect("nobody was faster");
+        first.commit().await.expect("it is the first to commit");
         let error = second.commit().await.expect_err("it read what is no longer true");
         assert!(format!("{error:?}").contains("onflict"), "{error:?}");
         second.rollback().await.expect("a rollback");
@@ -202,7 +202,7 @@ async fn a_counter_locked_by_many_clients_counts_every_step() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_client_that_dies_between_its_phases_holds_nobody_up_for_longer_than_its_locks_live() {
+async fn a_client_that_dies_between_its_phases_blocks_others_no_longer_than_its_locks_live() {
     let ground = Ground::new();
     let cluster = Cluster::start(&ground, ApiVersion::V1).await;
     let client = client(&cluster).await;

@@ -77,7 +77,7 @@ pub(super) const LISTED: &[(&str, Care)] = &[
     ("--force", Left("a flag of benches/src/bin/bench-compare.rs")),
     ("pip install tikv-client", Left("tests/src/python.rs installs that package")),
     ("apt-get ...", Left("installs packages, as root")),
-    ("perf record ...", Left("looks at processes of somebody's choice")),
+    ("perf record ...", Left("profiles processes that the user chooses")),
 ];
 
 /// Returns the entry that matches a command.

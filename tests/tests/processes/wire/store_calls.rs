@@ -228,7 +228,7 @@ async fn a_follower_serves_transactions_that_allow_it_and_shows_their_locks() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_read_at_a_timestamp_that_nobody_was_given_is_refused_everywhere_and_lifts_no_commit() {
+async fn a_read_at_a_timestamp_that_was_never_issued_is_refused_everywhere_and_lifts_no_commit() {
     let cluster = Cluster::start().await;
     let (peers, _) = cluster.replicas().await;
     let made_up = u64::MAX - 1;

@@ -87,12 +87,12 @@ async fn a_silent_receiver_is_pinged_and_then_given_up() {
 
 #[tokio::test]
 async fn a_refusal_loses_the_messages_and_is_no_reason_to_try_grpc() {
-    let ((transport, told), (listener, address)) = (transport(), port().await);
+    let ((transport, losses), (listener, address)) = (transport(), port().await);
     transport.shared.resolver.learn(OTHER, &address);
     transport.send(messages(3, 1, 2, 0));
     Receiver::accept(&listener, Answer::Refused("another cluster".to_string())).await;
     until("they are dropped", || transport.unsent() == 3).await;
-    assert_eq!(taken(&told), [(1, 20)]);
+    assert_eq!(taken(&losses), [(1, 20)]);
     let sending = async {
         loop {
             transport.send(messages(1, 1, 2, 0));

@@ -156,7 +156,7 @@ async fn a_frame_that_is_none_ends_its_stream_and_no_other() {
 /// A thousand commands wait for the only permit. A client that does not read gets no more responses, but that must not
 /// make it hold the permit longer.
 #[tokio::test]
-async fn a_client_that_does_not_read_holds_up_nobody() {
+async fn a_client_that_does_not_read_blocks_no_other_client() {
     let mut world = World::new();
     let mut silent = Line::open(&world.service);
     silent.send((0..1_000).map(|id| (id, raw_put("k", "v")))).await;
@@ -242,17 +242,17 @@ async fn a_stream_that_has_all_its_answers_holds_no_room() {
 async fn the_health_of_the_store_is_told_when_it_changes_or_is_asked_for() {
     let world = World::new();
     let mut line = Line::open(&world.service);
-    let told = async |line: &mut Line, id| {
+    let feedback = async |line: &mut Line, id| {
         line.send([(id, nothing(id))]).await;
         line.answers.next().await.expect("a frame").expect("answers").health_feedback
     };
-    let first = told(&mut line, 1).await.expect("nothing was told before");
+    let first = feedback(&mut line, 1).await.expect("nothing was told before");
     assert_eq!((first.store_id, first.slow_score), (1, 1));
-    assert!(told(&mut line, 2).await.is_none(), "nothing has changed");
+    assert!(feedback(&mut line, 2).await.is_none(), "nothing has changed");
     // One has the only permit, another waits.
     line.send([(3, raw_put("a", "v")), (4, raw_put("b", "v"))]).await;
     settle().await;
-    let slow = told(&mut line, 5).await.expect("it has become slow");
+    let slow = feedback(&mut line, 5).await.expect("it has become slow");
     assert!(slow.slow_score == 100 && slow.feedback_seq_no > first.feedback_seq_no, "{slow:?}");
     line.send([(6, Some(Command::GetHealthFeedback(Box::default())))]).await;
     let asked = line.answers.next().await.expect("a frame").expect("answers").health_feedback;

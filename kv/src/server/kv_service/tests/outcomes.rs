@@ -107,7 +107,7 @@ async fn a_client_waits_for_a_disk_that_hangs_and_not_for_ever() {
     let world = World::new();
     let reply = world.service.raw_put(put("k", "v"));
     let reply = tokio::time::timeout(Duration::from_secs(120), reply).await;
-    let status = reply.expect("it is answered").expect_err("nobody knows");
+    let status = reply.expect("it is answered").expect_err("the outcome is unknown");
     assert_eq!(status.code(), Code::DeadlineExceeded);
 }
 
@@ -231,7 +231,7 @@ async fn writes_that_ask_for_it_take_turns_with_swaps() {
         world.put("k", "v").await;
         let (service, name) = (world.service.clone(), format!("{write:?}"));
         let mut written = std::pin::pin!(commands::run(&service, write));
-        assert!(written.as_mut().now_or_never().is_none(), "nobody turns the writer");
+        assert!(written.as_mut().now_or_never().is_none(), "the writer has not run yet");
         let swap = RawCasRequest {
             context: context(),
             key: key(),

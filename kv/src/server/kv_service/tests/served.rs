@@ -17,7 +17,9 @@ use crate::config::ServerConfig;
 use crate::metrics::Metrics;
 use crate::net::inlet::RaftInlet;
 use crate::net::resolver::Resolver;
-use crate::net::stage::{CLUSTER, StoppedTime, empty_store, nobody, port, silence, until};
+use crate::net::stage::{
+    CLUSTER, StoppedTime, empty_store, port, silence, unreachable_scheduler, until,
+};
 use crate::server::Services;
 use crate::server::deadlocks::DeadlockService;
 use crate::server::repair::RepairService;
@@ -60,7 +62,7 @@ async fn other_stores_may_send_more_at_once_than_clients() {
     let world = World::new();
     let home = tempfile::tempdir().expect("a temporary directory can be made");
     let store = empty_store(home.path(), 0);
-    let (own, resolver) = (StoreId::new(1), Arc::new(Resolver::new(nobody())));
+    let (own, resolver) = (StoreId::new(1), Arc::new(Resolver::new(unreachable_scheduler())));
     let (_end, stopping) = watch::channel(false);
     let handle = store.handle();
     let inlet = RaftInlet::new(CLUSTER, own, handle, resolver, Room::new(own), stopping, silence());
@@ -121,9 +123,9 @@ async fn a_client_whose_machine_is_gone_keeps_its_connection_for_a_minute_or_two
     let mut gone = TcpStream::connect(&served.address).await.expect("it listens");
     gone.write_all(GREETING).await.expect("it is read");
     let is_closed = || {
-        let mut heard = [0; 1_000];
+        let mut buffer = [0; 1_000];
         loop {
-            match gone.try_read(&mut heard) {
+            match gone.try_read(&mut buffer) {
                 Ok(0) => return true,
                 Ok(_) => {}
                 Err(error) => return error.kind() != std::io::ErrorKind::WouldBlock,

@@ -94,8 +94,8 @@ fn whatever_clients_have_left_comes_to_the_end_that_its_transaction_has() {
     // The prewrite of the primary key never arrived.
     world.write(part_of("nothing", "orphan", 16, CommitMode::TwoPhases)).unwrap();
     // A buggy client: each lock names the other key as its primary.
-    world.write(part_of("circle 2", "circle", 18, CommitMode::TwoPhases)).unwrap();
-    world.write(part_of("circle", "circle 2", 18, CommitMode::TwoPhases)).unwrap();
+    world.write(part_of("cycle 2", "cycle", 18, CommitMode::TwoPhases)).unwrap();
+    world.write(part_of("cycle", "cycle 2", 18, CommitMode::TwoPhases)).unwrap();
     assert!(matches!(world.lock(lock("reserved", 17, 17), None), Ok(LockOutcome::Done(_))));
     world.write(put("young", 51, CommitMode::TwoPhases)).unwrap();
 
@@ -106,7 +106,7 @@ fn whatever_clients_have_left_comes_to_the_end_that_its_transaction_has() {
     let kept = records(&*world.engine).into_iter();
     let committed = kept.filter(|(_, _, write)| write.kind == WriteKind::Put);
     let committed: Vec<_> = committed.map(|(key, ts, _)| (key, ts.get())).collect();
-    let told = |(key, ts): (&str, u64)| (key.to_string(), ts);
+    let owned = |(key, ts): (&str, u64)| (key.to_string(), ts);
     let expected = [
         ("both", 111),
         ("both 2", 111),
@@ -115,7 +115,7 @@ fn whatever_clients_have_left_comes_to_the_end_that_its_transaction_has() {
         ("ended", 120),
         ("ended 2", 120),
     ];
-    assert_eq!(committed, expected.map(told));
+    assert_eq!(committed, expected.map(owned));
 }
 
 /// Locks `count` keys: the wanted ones for transaction 10, the others for 11.
@@ -147,7 +147,7 @@ fn a_search_among_thousands_of_locks_ends_those_that_it_is_for_and_all_of_them()
 fn locks_that_stay_are_passed_over_and_those_behind_them_ended() {
     let mut world = World::new();
     many_locks(&world, 1_000, |number| number % 3 == 0);
-    free_up_to(&mut world, 50, AllButOne(10)).expect_err("nobody knows about transaction 10");
+    free_up_to(&mut world, 50, AllButOne(10)).expect_err("the status of transaction 10 is unknown");
     assert_eq!(owners(&world), [10; 334]);
 }
 
@@ -177,14 +177,14 @@ impl Round {
     fn new(world: &World, client: impl TxnStatusClient + 'static) -> Round {
         let region = world.storage.regions()[0].clone();
         let (led, news) = (vec![region.clone()], Arc::new(AtomicUsize::new(0)));
-        let told = news.clone();
+        let counter = news.clone();
         let part = GcWorker::new(GcDeps {
             store_id: StoreId::new(1),
             txn: world.store.clone(),
             led_regions: Box::new(move || led.clone()),
             client: Arc::new(client),
             on_progress: Box::new(move || {
-                told.fetch_add(1, Ordering::Relaxed);
+                counter.fetch_add(1, Ordering::Relaxed);
             }),
         });
         Round { part: Arc::new(part), region, news, paced: Arc::default() }
@@ -202,7 +202,7 @@ impl Round {
     }
 
     /// Returns the ranges reported as free of locks.
-    fn told_free(&self) -> (u64, Vec<KeyRange>) {
+    fn reported_free(&self) -> (u64, Vec<KeyRange>) {
         let report = self.part.report();
         (report.resolved_to, report.free_of_locks)
     }
@@ -219,14 +219,14 @@ fn a_store_tells_what_it_has_done_of_a_round_once_and_again_if_that_was_lost() {
     assert_eq!(round.pass(&mut world), (0, true));
     let (start_key, end_key) = (round.region.start_key.clone(), round.region.end_key.clone());
     let whole = || vec![KeyRange { start_key: start_key.clone(), end_key: end_key.clone() }];
-    assert_eq!(round.told_free(), (50, whole()));
-    assert_eq!((round.pass(&mut world), round.told_free()), ((0, false), (50, Vec::new())));
+    assert_eq!(round.reported_free(), (50, whole()));
+    assert_eq!((round.pass(&mut world), round.reported_free()), ((0, false), (50, Vec::new())));
     round.part.on_report_lost();
     round.pass(&mut world);
-    assert_eq!(round.told_free(), (50, whole()), "the answer has not come, nor may the report");
+    assert_eq!(round.reported_free(), (50, whole()), "the answer has not come, nor may the report");
     round.part.on_response(order.clone(), Duration::from_secs(61), None);
     round.pass(&mut world);
-    assert_eq!(round.told_free(), (50, whole()), "the scheduler's leader may have changed");
+    assert_eq!(round.reported_free(), (50, whole()), "the scheduler's leader may have changed");
 
     let size =
         |(user, ts, write): &(String, Ts, Write)| key(user).at(*ts).len() + write.encode().len();
@@ -254,6 +254,6 @@ fn a_region_whose_locks_cannot_be_ended_is_not_called_free_of_them() {
     let order = ReportResponse { safe_point: 50, resolve_to: 50, ..Default::default() };
     round.part.on_response(order, Duration::ZERO, None);
     assert_eq!(round.pass(&mut world), (0, false));
-    assert!(round.told_free().1.is_empty(), "its versions would be dropped under it");
+    assert!(round.reported_free().1.is_empty(), "its versions would be dropped under it");
     assert!(round.part.report().obstacle.contains("no leader"));
 }

@@ -35,8 +35,8 @@ fn below_the_safe_point_nothing_is_read_and_no_old_transaction_locks_any_more() 
     }
     assert!(matches!(poll(&mut world.begin_read(batch(50))), Some(Ok(()))));
     for mut late in [
-        told(world.begin(put("k", 50, CommitMode::TwoPhases))),
-        told(world.begin_lock(lock("k", 50, 60), None)),
+        without_output(world.begin(put("k", 50, CommitMode::TwoPhases))),
+        without_output(world.begin_lock(lock("k", 50, 60), None)),
     ] {
         assert!(is_too_old(poll(&mut late)), "what would tell it of its end may be gone");
     }
@@ -45,7 +45,7 @@ fn below_the_safe_point_nothing_is_read_and_no_old_transaction_locks_any_more() 
 }
 
 #[test]
-fn who_has_heard_nothing_of_the_safe_point_for_long_waits_for_news() {
+fn reads_wait_for_an_update_when_the_safe_point_lease_has_expired() {
     let (clock, lease) = (ManualClock::default(), Some(Duration::from_secs(60)));
     let points = SafePoints::new(Arc::new(clock.clone()));
     points.update(Ts::from(5), clock.monotonic(), lease);

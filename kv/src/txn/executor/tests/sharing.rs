@@ -68,7 +68,7 @@ fn all_that_wait_to_share_get_on_when_the_writer_has_ended() {
 }
 
 #[test]
-fn a_circle_through_a_younger_holder_is_found_when_the_older_one_has_ended() {
+fn a_cycle_through_a_younger_holder_is_found_when_the_older_one_has_ended() {
     let mut world = shared_by([10, 11]);
     world.lock(lock("other", 12, 12), None).map(drop).unwrap();
     let mut writer = world.wait(lock("k", 12, 12));

@@ -76,12 +76,12 @@ fn what_commits_while_a_view_is_on_its_way_to_a_reader_commits_above_it() {
     let going = world.begin(put("k", 10, CommitMode::OnePhase));
     assert_eq!(world.scheduler.answer(20), 1);
     let Ok(Prewritten::Done { one_phase_commit_ts, .. }) = world.finish(going) else {
-        panic!("nobody is in its way")
+        panic!("there is no conflict")
     };
     let (reply, view) = storage.held.lock().unwrap().remove(0);
     let _ = reply.send(Ok(view));
     assert_eq!(world.finish(reading).unwrap().version, None, "its view was taken before");
-    assert!(one_phase_commit_ts > Ts::from(50), "who reads at 50 again must see the same");
+    assert!(one_phase_commit_ts > Ts::from(50), "a read at 50 must be repeatable");
 }
 
 /// Another store leads the region when the write arrives, and may have changed the keys it depends on.
@@ -97,9 +97,9 @@ fn what_was_decided_in_a_former_term_is_written_in_none() {
         store.delete_range(&context(), &all, permit).await
     });
     for mut write in [
-        told(world.begin(put("k", 10, CommitMode::TwoPhases))),
-        told(world.begin(Rollback { keys: vec![key("k")], start_ts: Ts::from(10) })),
-        told(world.begin_lock(lock("k", 10, 10), None)),
+        without_output(world.begin(put("k", 10, CommitMode::TwoPhases))),
+        without_output(world.begin(Rollback { keys: vec![key("k")], start_ts: Ts::from(10) })),
+        without_output(world.begin_lock(lock("k", 10, 10), None)),
         delete,
     ] {
         let refused = poll(&mut write).expect("it is not on its way").expect_err("it is late");

@@ -49,14 +49,14 @@ const ENDS: [(&str, End); 10] = [
 ];
 
 #[test]
-fn whoever_waits_has_its_turn_however_the_lock_has_gone() {
+fn a_waiter_gets_its_turn_however_the_lock_has_gone() {
     for (how, end) in ENDS {
         let mut world = World::new();
         assert!(matches!(world.lock(lock("k", 10, 10), None), Ok(LockOutcome::Done(_))));
         let mut waiting = world.wait(lock("k", 11, 11));
         assert!(poll(&mut waiting).is_none());
         end(&mut world);
-        assert!(poll(&mut waiting).is_some(), "it was {how}, and nobody was woken");
+        assert!(poll(&mut waiting).is_some(), "it was {how}, and the waiter was not woken");
     }
 }
 
@@ -85,7 +85,7 @@ fn a_key_that_stays_free_is_the_next_ones() {
 
 /// A waiter gets its turn, but another transaction takes the lock first.
 #[test]
-fn a_lock_that_another_one_has_taken_meanwhile_wakes_nobody() {
+fn a_lock_that_another_one_has_taken_meanwhile_wakes_no_waiter() {
     let mut world = World::new();
     assert!(matches!(world.lock(lock("k", 10, 10), None), Ok(LockOutcome::Done(_))));
     let (mut first, mut second) = (world.wait(lock("k", 11, 11)), world.wait(lock("k", 13, 13)));

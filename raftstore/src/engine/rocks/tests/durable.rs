@@ -23,7 +23,7 @@ fn telling_of_syncs(home: &Path, engine: RocksEngine) -> (RocksEngine, Options) 
 }
 
 #[test]
-fn the_log_is_synced_whenever_somebody_relies_on_what_was_written() {
+fn the_log_is_synced_whenever_a_caller_relies_on_a_write() {
     let (home, engine) = holding(&[]);
     let (engine, options) = telling_of_syncs(home.path(), engine);
     let mut before = options.get_ticker_count(Ticker::WalFileSynced);

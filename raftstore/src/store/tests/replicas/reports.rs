@@ -46,7 +46,7 @@ fn a_region_whose_members_change_is_reported_every_second() {
 /// A follower hears only from its leader. Once elected, it must give the others time to reply, because the scheduler
 /// replaces replicas that are reported silent.
 #[test]
-fn a_new_leader_does_not_report_those_as_silent_whom_it_has_not_asked_yet() {
+fn a_new_leader_does_not_report_replicas_as_silent_before_they_can_reply() {
     let mut cluster = Cluster::led(3, 3);
     let former = cluster.leader(1).0;
     let heir = former % 3 + 1;

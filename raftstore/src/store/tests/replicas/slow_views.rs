@@ -96,7 +96,7 @@ impl Cluster {
 
 /// By the time it has the view, a new leader may have written.
 #[test]
-fn a_lease_that_ends_while_a_view_is_taken_serves_nobody() {
+fn a_lease_that_ends_while_a_view_is_taken_serves_no_read() {
     let (mut cluster, leader, slow) = Cluster::with_slow_views(true);
     let context = cluster.context(1);
     assert_eq!(cluster.read_by_lease(leader, &context, "a").as_deref(), Some("1"));
