@@ -14,7 +14,7 @@ use skerry_proto::raft_cmdpb::{
 use skerry_proto::raft_serverpb::RaftTruncatedState;
 
 use super::Region;
-use super::applier::{Applier, Done};
+use super::applier::{Applier, EntryResult};
 use crate::engine::WriteBatch;
 use crate::environment::Environment;
 use crate::message::Change;
@@ -28,7 +28,7 @@ pub(super) fn change_peers(
     command: &RaftCmdRequest,
     change: ConfChangeV2,
     batch: &mut WriteBatch,
-) -> Done {
+) -> EntryResult {
     let header = command.header.as_ref().expect("every command has a header");
     let request = command.admin_request.as_ref().and_then(|admin| admin.command.as_ref());
     let Some(admin_request::Command::ChangePeerV2(request)) = request else {
@@ -36,10 +36,10 @@ pub(super) fn change_peers(
     };
     let epoch = header.region_epoch.unwrap_or_default();
     if epoch.conf_ver != applier.region.epoch().conf_ver {
-        return Done::refused(Refusal::EpochNotMatch(vec![applier.region.clone()]));
+        return Err(Refusal::EpochNotMatch(vec![applier.region.clone()]));
     }
     match region::change_peers(&applier.region, request) {
-        Err(reason) => Done::refused(Refusal::Admin(reason)),
+        Err(reason) => Err(Refusal::Admin(reason)),
         Ok(region) => {
             planted!(ConfChangeTwice if !batch.is_empty(), let region = super::planted::count_again(region));
             planted!(JointLeftEarly if region::is_joint(&region), let region = super::planted::leave_joint(&region));
@@ -49,7 +49,7 @@ pub(super) fn change_peers(
                 // If the store restarts before the replica is destroyed, it must find the removal.
                 None => put_region_state(batch, &tombstone(&region, applier.peer)),
             }
-            Done::changed(vec![region.clone()], Change::Peers { region, change }, true)
+            Ok(Some(Change::Peers { region, change }))
         }
     }
 }
@@ -61,34 +61,32 @@ pub(super) fn split(
     request: &BatchSplitRequest,
     environment: &Environment,
     batch: &mut WriteBatch,
-) -> Done {
+) -> EntryResult {
     if header.region_epoch.unwrap_or_default() != applier.region.epoch() {
-        return Done::refused(Refusal::EpochNotMatch(vec![applier.region.clone()]));
+        return Err(Refusal::EpochNotMatch(vec![applier.region.clone()]));
     }
     if let Err(reason) = region::check_split(&applier.region, request) {
-        return Done::refused(Refusal::Admin(reason));
+        return Err(Refusal::Admin(reason));
     }
     // Stop lease reads first: once the split is visible, no read may be served under the old range.
     environment.registry.invalidate(applier.region.region_id());
     let parent = applier.region.region_id();
-    let mut parts: Vec<Region> = Vec::new();
-    let (mut children, mut gone) = (Vec::new(), Vec::new());
+    let (mut derived, mut children, mut gone) = (None, Vec::new(), Vec::new());
     for part in region::split(&applier.region, request) {
-        let part: Region = Arc::new(part);
-        parts.push(part.clone());
         if part.region_id() == parent {
+            derived = Some(part);
             continue;
         }
-        children.push(part.clone());
-        match try_reserve_child(&part, environment) {
-            true => put_new_region(batch, &part),
-            false => gone.push(part.region_id()),
+        let child = Arc::new(part);
+        match try_reserve_child(&child, environment) {
+            true => put_new_region(batch, &child),
+            false => gone.push(child.region_id()),
         }
+        children.push(child);
     }
-    let derived = parts.iter().find(|part| part.region_id() == parent).expect("one keeps the id");
-    let region = applier.set_region(metapb::Region::clone(derived));
+    let region = applier.set_region(derived.expect("one part keeps the id"));
     put_region_state(batch, &normal(&region, None));
-    Done::changed(parts, Change::Split { region, children, gone }, true)
+    Ok(Some(Change::Split { region, children, gone }))
 }
 
 /// Returns whether the child has never existed on this store, and reserves it if so.
@@ -118,14 +116,13 @@ fn try_reserve_child(child: &Region, environment: &Environment) -> bool {
 }
 
 /// Advances the truncated index. The entries are deleted later.
-pub(super) fn compact_log(applier: &mut Applier, request: &CompactLogRequest) -> Done {
+pub(super) fn compact_log(applier: &mut Applier, request: &CompactLogRequest) -> EntryResult {
     let truncated = applier.state.truncated_state.unwrap_or_default();
     if request.compact_index <= truncated.index {
-        return Done::refused(Refusal::Admin("these entries are gone already".to_string()));
+        return Err(Refusal::Admin("these entries are gone already".to_string()));
     }
     let (index, term) = (request.compact_index, request.compact_term);
     assert!(index < applier.state.applied_index, "{} cuts what is not applied", applier.region);
     applier.state.truncated_state = Some(RaftTruncatedState { index, term });
-    let region = applier.region.clone();
-    Done::changed(vec![region], Change::Compacted { first: index + 1 }, false)
+    Ok(Some(Change::Compacted { first: index + 1 }))
 }

@@ -5,33 +5,23 @@
 //! settles it.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::Arc;
 use std::time::Duration;
 
 use raft::eraftpb::Entry;
-use skerry_proto::metapb;
 use skerry_proto::types::{RegionId, Term};
 
 use crate::message::{AdminDone, Proposal, Waiters, Written};
 use crate::reply::Refusal;
 
-/// What an entry did.
-#[derive(Debug)]
-pub(super) enum EntryOutcome {
-    /// It wrote data, or was empty.
-    Written,
-    /// It changed the region.
-    Admin(Vec<Arc<metapb::Region>>),
-    /// It was refused, on every replica.
-    Refused(Refusal),
-}
+/// The reply that an entry has earned. `None` if it wrote data or was empty.
+type Settled = Result<Option<AdminDone>, Refusal>;
 
 /// Proposals that wait for their entry, and replies that wait for the batch to be written.
 #[derive(Debug, Default)]
 pub(super) struct PendingReplies {
     waiting: BTreeMap<RegionId, VecDeque<Proposal>>,
     /// Each with the time at which the entry that settled it was committed.
-    settled: Vec<(Proposal, EntryOutcome, Duration)>,
+    settled: Vec<(Proposal, Settled, Duration)>,
     /// Proposals that no entry will settle here.
     abandoned: Vec<Proposal>,
 }
@@ -50,7 +40,7 @@ impl PendingReplies {
         &mut self,
         region_id: RegionId,
         entry: &Entry,
-        outcome: EntryOutcome,
+        outcome: Settled,
         committed_at: Duration,
     ) -> Option<Duration> {
         let waiting = self.waiting.entry(region_id).or_default();
@@ -64,7 +54,7 @@ impl PendingReplies {
             if own {
                 proposed_at = Some(proposal.proposed_at);
             }
-            let lost = EntryOutcome::Refused(Refusal::StaleCommand);
+            let lost = Err(Refusal::StaleCommand);
             self.settled.push((proposal, outcome.take_if(|_| own).unwrap_or(lost), committed_at));
         }
         proposed_at
@@ -93,18 +83,16 @@ impl PendingReplies {
     }
 }
 
-fn reply(proposal: Proposal, outcome: EntryOutcome, committed_at: Duration) {
+fn reply(proposal: Proposal, outcome: Settled, committed_at: Duration) {
     let Proposal { index, term, proposed_at, waiters } = proposal;
     match (waiters, outcome) {
-        (Waiters::Write(replies), EntryOutcome::Written) => {
+        (Waiters::Write(replies), Ok(None)) => {
             let written = Written { index, term: Term::new(term), proposed_at, committed_at };
             replies.into_iter().for_each(|reply| reply.done(written));
         }
-        (Waiters::Admin(Some(reply)), EntryOutcome::Admin(regions)) => {
-            reply.done(AdminDone { regions });
-        }
+        (Waiters::Admin(Some(reply)), Ok(Some(done))) => reply.done(done),
         (Waiters::Admin(None), _) => {}
-        (waiters, EntryOutcome::Refused(refusal)) => waiters.refuse(refusal),
+        (waiters, Err(refusal)) => waiters.refuse(refusal),
         // Raft replaces a membership change that it rejects with an empty entry.
         (waiters, _) => waiters.refuse(Refusal::Busy("another membership change is in progress")),
     }
@@ -123,7 +111,8 @@ mod tests {
     /// A write proposed at this index and term, with a proposal time derived from both.
     fn proposal(index: u64, term: u64) -> (Proposal, Receiver<Outcome<Written>>) {
         let (sender, receiver) = sync_channel(1);
-        let reply = Replies::new().reply(move |outcome| sender.send(outcome).expect("it is heard"));
+        let reply =
+            Replies::new().reply(move |outcome| sender.send(outcome).expect("the receiver lives"));
         let (proposed_at, waiters) =
             (Duration::from_millis(index * 100 + term), Waiters::Write(vec![reply]));
         (Proposal { index, term, proposed_at, waiters }, receiver)
@@ -136,12 +125,12 @@ mod tests {
         answers.expect(REGION, vec![proposal]);
         // Another region's entries are applied meanwhile.
         answers.expect(RegionId::new(2), Vec::new());
-        answers.decide(RegionId::new(2), &Entry::default(), EntryOutcome::Written, COMMITTED_AT);
+        answers.decide(RegionId::new(2), &Entry::default(), Ok(None), COMMITTED_AT);
         answers.send();
         assert!(receiver.try_recv().is_err(), "nothing is decided");
         answers.end(REGION);
-        let told = receiver.try_recv();
-        assert!(matches!(told, Ok(Outcome::Unknown(why)) if why.contains("removed")), "{told:?}");
+        let reply = receiver.try_recv();
+        assert!(matches!(reply, Ok(Outcome::Unknown(why)) if why.contains("removed")), "{reply:?}");
     }
 
     /// Another leader's entry may take the proposal's index. The lost write must not be reported as done.
@@ -156,32 +145,36 @@ mod tests {
             let mut answers = PendingReplies::default();
             answers.expect(REGION, vec![proposal]);
             let entry = Entry { index, term, ..Entry::default() };
-            let own = answers.decide(REGION, &entry, EntryOutcome::Written, COMMITTED_AT);
+            let own = answers.decide(REGION, &entry, Ok(None), COMMITTED_AT);
             assert_eq!(own, (expected == "Done").then_some(proposed_at), "a lease rests on it");
             assert!(receiver.try_recv().is_err(), "before the batch is written");
             answers.send();
-            let told = receiver.try_recv().map(|told| format!("{told:?}")).unwrap_or_default();
-            assert_eq!(told.split('(').next(), Some(expected), "{told} by {index} of term {term}");
+            let reply = receiver.try_recv().map(|reply| format!("{reply:?}")).unwrap_or_default();
+            assert_eq!(
+                reply.split('(').next(),
+                Some(expected),
+                "{reply} by {index} of term {term}"
+            );
             answers.end(REGION);
         }
     }
 
     #[test]
     fn one_entry_answers_all_that_it_decides_and_each_as_it_was() {
-        let (lost, told_lost) = proposal(7, 5);
-        let (own, told_own) = proposal(7, 6);
-        let (later, told_later) = proposal(8, 6);
+        let (lost, reply_lost) = proposal(7, 5);
+        let (own, reply_own) = proposal(7, 6);
+        let (later, reply_later) = proposal(8, 6);
         let mut answers = PendingReplies::default();
         answers.expect(REGION, vec![lost, own, later]);
         let entry = Entry { index: 7, term: 6, ..Entry::default() };
-        answers.decide(REGION, &entry, EntryOutcome::Written, COMMITTED_AT);
+        answers.decide(REGION, &entry, Ok(None), COMMITTED_AT);
         answers.send();
-        assert!(matches!(told_lost.try_recv(), Ok(Outcome::Refused(Refusal::StaleCommand))));
-        let Ok(Outcome::Done(written)) = told_own.try_recv() else { panic!("it is done") };
+        assert!(matches!(reply_lost.try_recv(), Ok(Outcome::Refused(Refusal::StaleCommand))));
+        let Ok(Outcome::Done(written)) = reply_own.try_recv() else { panic!("it is done") };
         assert_eq!((written.index, written.term), (7, Term::new(6)));
         let times = (written.proposed_at, written.committed_at);
         assert_eq!(times, (Duration::from_millis(706), COMMITTED_AT));
-        assert!(told_later.try_recv().is_err());
+        assert!(reply_later.try_recv().is_err());
         answers.end(REGION);
     }
 }

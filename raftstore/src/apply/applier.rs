@@ -9,7 +9,6 @@ use skerry_proto::raft_serverpb::RaftApplyState;
 use skerry_proto::{mergepb, metapb};
 
 use super::Region;
-use super::answers::EntryOutcome;
 use super::decode::decode;
 use super::{admin, merge};
 use crate::Result;
@@ -20,34 +19,8 @@ use crate::message::{Applied, ApplyTask, Change, PeerSerial, Registration};
 use crate::planted::planted;
 use crate::reply::Refusal;
 
-/// The result of applying one entry.
-pub(super) struct Done {
-    pub(super) outcome: EntryOutcome,
-    pub(super) change: Option<Change>,
-    pub(super) must_sync: bool,
-    pub(super) written: Extent,
-    /// See [`Applied::has_deletes`].
-    pub(super) has_deletes: bool,
-}
-
-impl Done {
-    /// The entry wrote data, or was empty.
-    fn written(written: Extent) -> Done {
-        let outcome = EntryOutcome::Written;
-        Done { outcome, change: None, must_sync: false, written, has_deletes: false }
-    }
-
-    /// The region changed.
-    pub(super) fn changed(regions: Vec<Region>, change: Change, must_sync: bool) -> Done {
-        let (outcome, change) = (EntryOutcome::Admin(regions), Some(change));
-        Done { outcome, change, must_sync, ..Done::written(Extent::default()) }
-    }
-
-    /// Nothing changed.
-    pub(super) fn refused(refusal: Refusal) -> Done {
-        Done { outcome: EntryOutcome::Refused(refusal), ..Done::written(Extent::default()) }
-    }
-}
+/// What an entry did: changed the region, wrote data or nothing (`None`), or was refused on every replica.
+pub(super) type EntryResult = std::result::Result<Option<Change>, Refusal>;
 
 /// One region's state as of its applied index.
 pub(super) struct Applier {
@@ -98,13 +71,15 @@ impl Applier {
         }
     }
 
-    /// Adds one entry's changes to the batch. An error is fatal, because no later entry may be applied.
+    /// Adds one entry's changes to `batch`, and their size to `report`. An error is fatal, because no later entry may
+    /// be applied.
     pub(super) fn apply_entry(
         &mut self,
         entry: &Entry,
         environment: &Environment,
         batch: &mut WriteBatch,
-    ) -> Result<Done> {
+        report: &mut Applied,
+    ) -> Result<EntryResult> {
         let expected = self.state.applied_index + 1;
         assert_eq!(entry.index, expected, "{} applies entries out of order", self.region);
         assert!(entry.term >= self.term, "terms of {} go back", self.region);
@@ -113,8 +88,8 @@ impl Applier {
             (self.state.commit_index, self.state.commit_term) = (entry.index, entry.term);
         }
         match entry.get_entry_type() {
-            EntryType::EntryNormal if entry.data.is_empty() => Ok(Done::written(Extent::default())),
-            EntryType::EntryNormal => self.apply_command(entry, environment, batch),
+            EntryType::EntryNormal if entry.data.is_empty() => Ok(Ok(None)),
+            EntryType::EntryNormal => self.apply_command(entry, environment, batch, report),
             EntryType::EntryConfChange | EntryType::EntryConfChangeV2 => {
                 let command = decode(&self.region, entry.index, &entry.context)?;
                 let change = ConfChangeV2::parse_from_bytes(&entry.data);
@@ -129,11 +104,12 @@ impl Applier {
         entry: &Entry,
         environment: &Environment,
         batch: &mut WriteBatch,
-    ) -> Result<Done> {
+        report: &mut Applied,
+    ) -> Result<EntryResult> {
         let command = decode(&self.region, entry.index, &entry.data)?;
         let header = command.header.as_ref().expect("every command has a header");
         Ok(match command.admin_request.and_then(|request| request.command) {
-            None => self.write(header, command.requests, batch),
+            None => self.write(header, command.requests, batch, report),
             Some(admin_request::Command::Splits(request)) => {
                 admin::split(self, header, &request, environment, batch)
             }
@@ -150,22 +126,22 @@ impl Applier {
         header: &RaftRequestHeader,
         requests: Vec<Request>,
         batch: &mut WriteBatch,
-    ) -> Done {
+        report: &mut Applied,
+    ) -> EntryResult {
         let epoch = header.region_epoch.unwrap_or_default();
         planted!(IgnoreEpochAtApply, let epoch = self.region.epoch());
         // The keys were checked when they were proposed. If the version is unchanged, so is the range.
         if epoch.version != self.region.epoch().version {
-            return Done::refused(Refusal::EpochNotMatch(vec![self.region.clone()]));
+            return Err(Refusal::EpochNotMatch(vec![self.region.clone()]));
         }
-        let (mut written, mut has_deletes) = (Extent::default(), false);
         for request in requests {
             let before = batch.byte_size();
             let is_put = matches!(request.command, Some(request::Command::Put(_)));
             let family = put_request(batch, request);
-            has_deletes |= !is_put && family != ColumnFamily::Lock;
-            written += Extent::of_pair(family, (batch.byte_size() - before) as u64);
+            report.has_deletes |= !is_put && family != ColumnFamily::Lock;
+            report.written += Extent::of_pair(family, (batch.byte_size() - before) as u64);
         }
-        Done { has_deletes, ..Done::written(written) }
+        Ok(None)
     }
 
     /// Adopts a change of the region, which supersedes any merge step.

@@ -10,7 +10,7 @@ use skerry_proto::metapb;
 use skerry_proto::raft_cmdpb::RaftRequestHeader;
 use skerry_proto::raft_serverpb::PeerState;
 
-use super::applier::{Applier, Done};
+use super::applier::{Applier, EntryResult};
 use crate::Result;
 use crate::engine::WriteBatch;
 use crate::environment::Environment;
@@ -25,9 +25,9 @@ pub(super) fn step(
     step: Step,
     environment: &Environment,
     batch: &mut WriteBatch,
-) -> Result<Done> {
+) -> Result<EntryResult> {
     if header.region_epoch.unwrap_or_default() != applier.region.epoch() {
-        return Ok(Done::refused(Refusal::EpochNotMatch(vec![applier.region.clone()])));
+        return Ok(Err(Refusal::EpochNotMatch(vec![applier.region.clone()])));
     }
     let is_frozen = applier.merge.as_ref().and_then(Step::target).is_some();
     let kind = step.kind();
@@ -43,7 +43,7 @@ pub(super) fn step(
     let region = applier.set_region(after);
     applier.merge = matches!(kind, Kind::Freeze | Kind::Absorb).then(|| step.clone());
     put_region_state(batch, &normal(&region, applier.merge.clone()));
-    Ok(Done::changed(vec![region.clone()], Change::Merge { region, step }, true))
+    Ok(Ok(Some(Change::Merge { region, step })))
 }
 
 /// Without the frozen source, this store would serve the merged region with a part of its data missing.

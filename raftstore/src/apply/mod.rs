@@ -33,7 +33,8 @@ use crate::engine::{ColumnFamily, Durability, WriteBatch};
 use crate::environment::Environment;
 use crate::keys;
 use crate::message::{
-    Applied, ApplyMessage, ApplyTask, BackgroundTask, PeerSerial, Registration, SnapshotOrder,
+    AdminDone, Applied, ApplyMessage, ApplyTask, BackgroundTask, Change, PeerSerial, Registration,
+    SnapshotOrder,
 };
 use crate::planted::planted;
 use crate::snapshot::SnapshotId;
@@ -124,14 +125,16 @@ impl ApplyWorker {
             if applier.is_removed() {
                 break;
             }
-            let changes = &mut self.batch;
-            let done = applier.apply_entry(entry, &self.environment, changes)?;
-            self.must_sync |= done.must_sync;
-            report.written += done.written;
-            report.has_deletes |= done.has_deletes;
-            report.changes.extend(done.change);
-            let proposed_at =
-                self.answers.decide(region_id, entry, done.outcome, task.committed_at);
+            let result =
+                applier.apply_entry(entry, &self.environment, &mut self.batch, &mut report)?;
+            let outcome = result.map(|change| {
+                let change = change?;
+                self.must_sync |= !matches!(change, Change::Compacted { .. });
+                let done = admin_done(&change, applier.region());
+                report.changes.push(change);
+                Some(done)
+            });
+            let proposed_at = self.answers.decide(region_id, entry, outcome, task.committed_at);
             report.proposed_at = report.proposed_at.max(proposed_at);
         }
         planted!(ApplyTwice, applier.apply_again(&task.entries[0], &mut self.batch));
@@ -203,6 +206,16 @@ impl ApplyWorker {
         let regions: Vec<RegionId> = self.appliers.keys().copied().collect();
         regions.into_iter().for_each(|region_id| self.answers.end(region_id));
     }
+}
+
+/// Returns the reply to the command that made `change`, which left the replica with `region`.
+fn admin_done(change: &Change, region: &Region) -> AdminDone {
+    let mut regions = vec![region.clone()];
+    if let Change::Split { children, .. } = change {
+        regions.extend(children.iter().cloned());
+        regions.sort_by(|one, other| one.start_key.cmp(&other.start_key));
+    }
+    AdminDone { regions }
 }
 
 /// Replies *unknown* to the proposals in a message that will never be handled.
