@@ -4,7 +4,7 @@
 //! 2. Write the batch to the log engine, synced if any task requires it.
 //! 3. Send the tasks' acknowledgements to their leaders, and report every task as persisted.
 //!
-//! It never waits for the data engine, which may be slow for unrelated reasons.
+//! It has no state of its own, and never waits for the data engine, which may be slow for unrelated reasons.
 //!
 //! **Invariant.** A task is acknowledged and reported only after it and all earlier tasks are as durable as they asked
 //! to be. The effects of a round leave when it is over.
@@ -16,46 +16,39 @@ use crate::environment::{Counters, Environment};
 use crate::message::{LogTask, Persisted};
 use crate::planted::planted;
 
-pub(super) struct LogWriter {
-    environment: Environment,
-}
-
-impl LogWriter {
-    pub(super) fn new(environment: &Environment) -> LogWriter {
-        LogWriter { environment: environment.clone() }
+/// Persists the tasks in one write.
+pub(super) fn round(
+    environment: &Environment,
+    tasks: Vec<LogTask>,
+    effects: &mut Effects,
+) -> Result<()> {
+    let mut log = Vec::new();
+    let mut must_sync = false;
+    // Hold the credits until the write completes.
+    let mut credits = Vec::with_capacity(tasks.len());
+    for task in tasks {
+        must_sync |= task.must_sync;
+        log.extend(task.operations);
+        effects.send.extend(task.acknowledgements);
+        let LogTask { region_id, serial, number, .. } = task;
+        credits.push(task.credit);
+        effects.persisted.push(Persisted { region_id, serial, number });
     }
-
-    /// Persists the tasks in one write.
-    pub(super) fn round(&mut self, tasks: Vec<LogTask>, effects: &mut Effects) -> Result<()> {
-        let mut log = Vec::new();
-        let mut must_sync = false;
-        // Hold the credits until the write completes.
-        let mut credits = Vec::with_capacity(tasks.len());
-        for task in tasks {
-            must_sync |= task.must_sync;
-            log.extend(task.operations);
-            effects.send.extend(task.acknowledgements);
-            let LogTask { region_id, serial, number, .. } = task;
-            credits.push(task.credit);
-            effects.persisted.push(Persisted { region_id, serial, number });
+    if !log.is_empty() {
+        planted!(SkipFsync, let must_sync = false);
+        let durability = if must_sync { Durability::Synced } else { Durability::Buffered };
+        let Environment { clock, disk, counters, .. } = environment;
+        let began = clock.monotonic();
+        let bytes = environment.log.write(log, durability)?;
+        if must_sync {
+            let took = clock.monotonic() - began;
+            disk.note_sync(took);
+            counters.latencies.log_sync.observe(took.as_secs_f64());
         }
-        if !log.is_empty() {
-            planted!(SkipFsync, let must_sync = false);
-            let durability = if must_sync { Durability::Synced } else { Durability::Buffered };
-            let (clock, disk) = (&self.environment.clock, &self.environment.disk);
-            let counters = &self.environment.counters;
-            let began = clock.monotonic();
-            let bytes = self.environment.log.write(log, durability)?;
-            if must_sync {
-                let took = clock.monotonic() - began;
-                disk.note_sync(took);
-                counters.latencies.log_sync.observe(took.as_secs_f64());
-            }
-            Counters::add(&counters.log_bytes, bytes);
-            Counters::add(&counters.log_writes, 1);
-            Counters::add(&counters.log_syncs, u64::from(must_sync));
-        }
-        drop(credits);
-        Ok(())
+        Counters::add(&counters.log_bytes, bytes);
+        Counters::add(&counters.log_writes, 1);
+        Counters::add(&counters.log_syncs, u64::from(must_sync));
     }
+    drop(credits);
+    Ok(())
 }

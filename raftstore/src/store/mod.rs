@@ -24,7 +24,6 @@ use slog::Logger;
 use self::actor::StoreActor;
 use self::handle::StoreHandle;
 use self::inbox::Wakeable;
-use self::log_writer::LogWriter;
 pub use self::offered::Offer;
 use self::outbox::Outbox;
 use self::queues::Queues;
@@ -88,7 +87,6 @@ pub struct Store {
     handle: StoreHandle,
     outbox: Arc<Outbox>,
     workers: Vec<RaftWorker>,
-    log_writer: LogWriter,
     appliers: Vec<ApplyWorker>,
     actor: StoreActor,
     background: Background,
@@ -136,7 +134,6 @@ impl Store {
         let queues = Arc::new(Queues::new(&environment, stopping, outbox.clone()));
         let store = Store {
             workers: (0..count).map(|it| RaftWorker::new(&environment, it, count)).collect(),
-            log_writer: LogWriter::new(&environment),
             appliers: queues.appliers.iter().map(|_| ApplyWorker::new(&environment)).collect(),
             actor: StoreActor::new(&environment),
             background: Background::new(&environment),
@@ -191,7 +188,8 @@ impl Store {
                 queues.workers[number].want_notes(self.workers[number].awaits_results());
             }
             Actor::LogWriter => {
-                self.log_writer.round(queues.log.take_now(usize::MAX), &mut effects)?;
+                let tasks = queues.log.take_now(usize::MAX);
+                log_writer::round(&queues.environment, tasks, &mut effects)?;
             }
             Actor::Applier(number) => {
                 let tasks = queues.appliers[number].take_now(batch);

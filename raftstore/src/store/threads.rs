@@ -28,7 +28,7 @@ use super::Store;
 use super::actor::StoreActor;
 pub use super::handle::{StoreHandle, WeakStoreHandle};
 use super::inbox::{Hold, Inbox};
-use super::log_writer::LogWriter;
+use super::log_writer;
 use super::queues::Queues;
 use super::watchdog::Watchdog;
 use super::worker::RaftWorker;
@@ -53,7 +53,6 @@ struct Actors {
     workers: Vec<Mutex<RaftWorker>>,
     /// For each raft worker, locked by its thread that is on an errand.
     errands: Vec<Mutex<()>>,
-    log_writer: Mutex<LogWriter>,
     appliers: Vec<Mutex<ApplyWorker>>,
 }
 
@@ -70,15 +69,12 @@ impl Store {
         transport: Arc<dyn Transport>,
         scheduler: Arc<dyn SchedulerClient>,
     ) -> RunningStore {
-        let Store {
-            handle, stop_ticking, workers, log_writer, appliers, actor, background, ..
-        } = self;
+        let Store { handle, stop_ticking, workers, appliers, actor, background, .. } = self;
         let queues = Arc::into_inner(handle.queues).expect("a store is used after it runs");
         let actors = Arc::new(Actors {
             queues: Arc::new(Queues { transport, scheduler, ..queues }),
             errands: workers.iter().map(|_| Mutex::default()).collect(),
             workers: workers.into_iter().map(Mutex::new).collect(),
-            log_writer: Mutex::new(log_writer),
             appliers: appliers.into_iter().map(Mutex::new).collect(),
         });
         let mut threads = vec![
@@ -118,7 +114,7 @@ impl Actors {
     }
 
     fn write_log(&self, tasks: Vec<LogTask>) -> Effects {
-        self.queues.perform(|effects| locked(&self.log_writer).round(tasks, effects))
+        self.queues.perform(|effects| log_writer::round(&self.queues.environment, tasks, effects))
     }
 
     fn apply(&self, number: usize, tasks: Vec<ApplyMessage>) -> Effects {

@@ -81,10 +81,9 @@ fn task(region_id: u64, must_sync: bool) -> LogTask {
 #[test]
 fn a_batch_is_synced_if_any_of_its_tasks_must_be() {
     let (environment, log) = on_slow_log();
-    let mut writer = LogWriter::new(&environment);
-    let mut write = |tasks| {
+    let write = |tasks| {
         let mut effects = Effects::default();
-        writer.round(tasks, &mut effects).expect("memory does not fail");
+        log_writer::round(&environment, tasks, &mut effects).expect("memory does not fail");
         assert!(!effects.persisted.is_empty());
     };
     write(vec![task(1, false)]);
@@ -101,7 +100,7 @@ fn a_batch_is_synced_if_any_of_its_tasks_must_be() {
 fn entries_that_cannot_be_written_are_an_error() {
     let (environment, log) = on_slow_log();
     log.is_full.store(true, Ordering::Relaxed);
-    let failed = LogWriter::new(&environment).round(vec![task(1, true)], &mut Effects::default());
+    let failed = log_writer::round(&environment, vec![task(1, true)], &mut Effects::default());
     failed.expect_err("the disk is full");
 }
 

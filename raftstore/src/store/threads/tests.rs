@@ -310,9 +310,8 @@ fn a_store_that_stops_answers_what_still_waits_for_its_actors() {
     let (name, outcome) = answers.try_recv().expect("a full queue refuses at once");
     assert!(matches!((name, outcome), ("too late", Outcome::Refused(Refusal::Busy(_)))));
 
-    let log_writer = Mutex::new(LogWriter::new(&queues.environment));
     let (workers, errands, appliers) = Default::default();
-    let actors = Arc::new(Actors { queues, workers, errands, log_writer, appliers });
+    let actors = Arc::new(Actors { queues, workers, errands, appliers });
     RunningStore { actors, stop_ticking: bounded(1).0, threads: Vec::new() }.stop();
     let (name, outcome) = answers.try_recv().expect("it is answered");
     assert!(matches!((name, outcome), ("waiting", Outcome::Refused(Refusal::Busy(_)))));
