@@ -4,12 +4,12 @@
 //!   client libraries look the region up again and retry.
 //! * **The client waits and retries**: also a `region_error`.
 //! * **The application changes its request**: it can never succeed as it is. Sent as the `error` text of a raw reply.
-//! * **The outcome is unknown** ([`Error::Unknown`]): the request may have taken effect, or may still do so. Sent as a
-//!   gRPC status. Clients would take a region error as proof that nothing happened, and retry a compare-and-swap.
+//! * **The outcome is unknown** ([`Error::Unknown`], [`Error::Late`]): the request may have taken effect, or may still
+//!   do so. Sent as a gRPC status. Clients would take a region error as proof that nothing happened, and retry a
+//!   compare-and-swap.
 //! * **The operator acts**: the message is a full sentence for a terminal.
 //!
-//! **Invariant.** Every variant but [`Error::Unknown`] means *certainly not done*. All conversions to the wire are in
-//! this file.
+//! **Invariant.** Every other variant means *certainly not done*. All conversions to the wire are in this file.
 
 use std::sync::Arc;
 
@@ -115,6 +115,10 @@ pub enum Error {
     #[error("the outcome is unknown: {0}")]
     Unknown(String),
 
+    /// The call's deadline passed during a read, or during a write that may still happen.
+    #[error("{0}")]
+    Late(&'static str),
+
     /// A storage error that needs the operator, or is unrecoverable (see [`skerry_raftstore::Error`]).
     #[error(transparent)]
     Store(#[from] skerry_raftstore::Error),
@@ -137,6 +141,8 @@ pub enum WireError {
     Text(String),
     /// As a gRPC status: the outcome is unknown.
     Unknown(String),
+    /// As a gRPC status: the deadline has passed, and the outcome is unknown.
+    Late(String),
     /// As a gRPC status: not done, and this store will not do it.
     Unavailable(String),
     /// As a gRPC status: not done, the store's data could not be read.
@@ -163,7 +169,7 @@ impl From<skerry_scheduler::Error> for Error {
 impl Error {
     /// Whether the request may have happened. `false` is a promise that it did not and will not.
     pub fn is_unknown(&self) -> bool {
-        matches!(self, Error::Unknown(_))
+        matches!(self, Error::Unknown(_) | Error::Late(_))
     }
 
     /// Converts the error to its wire form.
@@ -171,6 +177,7 @@ impl Error {
         let text = self.to_string();
         match self {
             Error::Unknown(_) => WireError::Unknown(text),
+            Error::Late(_) => WireError::Late(text),
             Error::Stopping | Error::Startup(_) => WireError::Unavailable(text),
             Error::Store(_) => WireError::Damaged(text),
             other => match other.region_error() {

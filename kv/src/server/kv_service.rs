@@ -46,7 +46,7 @@ mod txn;
 mod txn_wire;
 
 pub use call::Timer;
-use call::{Call, CallSetup, Refused, finish};
+use call::{Call, CallSetup, finish};
 use store::StoreCalls;
 pub use store::StoreContext;
 use txn::TxnCalls;
@@ -496,10 +496,10 @@ fn plain_ranges(ranges: Vec<KeyRange>) -> Vec<(Bytes, Bytes)> {
 /// error pair for the complete result. So an oversized reply becomes a region error of a kind that clients pass on to
 /// the application without retrying.
 fn finish_pairs<R>(
-    result: std::result::Result<Vec<KvPair>, Refused>,
+    result: crate::Result<Vec<KvPair>>,
     form: impl Fn(Option<errorpb::Error>, Vec<KvPair>) -> R,
 ) -> Reply<R> {
-    if let Err(Refused::Error(error @ Error::ReplyTooLarge { bytes_max })) = &result {
+    if let Err(error @ Error::ReplyTooLarge { bytes_max }) = &result {
         let entry_size = *bytes_max as u64;
         let kind = errorpb::RaftEntryTooLarge { entry_size, ..Default::default() };
         let message = error.to_string();

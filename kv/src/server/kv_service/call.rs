@@ -62,19 +62,6 @@ impl Drop for Call<'_> {
     }
 }
 
-/// Why a call failed.
-pub(super) enum Refused<E = Error> {
-    Error(E),
-    /// The deadline passed.
-    Late(&'static str),
-}
-
-impl<E> From<E> for Refused<E> {
-    fn from(error: E) -> Refused<E> {
-        Refused::Error(error)
-    }
-}
-
 impl<'a> Call<'a> {
     /// Extracts the context and deadline from a request. Rejects a request for another cluster (id 0 matches any), or
     /// for keys that its sender may not use. A request without a context names no store, so the storage rejects it
@@ -82,7 +69,7 @@ impl<'a> Call<'a> {
     pub(super) fn open<T: ClientRequest + Keyed>(
         setup: &'a CallSetup,
         request: Request<T>,
-    ) -> std::result::Result<(Call<'a>, T), Status> {
+    ) -> Result<(Call<'a>, T), Status> {
         let from_client = grpc_timeout(request.metadata());
         scope::check(&request)?;
         let request = request.into_inner();
@@ -111,15 +98,15 @@ impl<'a> Call<'a> {
     }
 
     /// Runs a read until the deadline.
-    pub(super) async fn read<T, E>(
+    pub(super) async fn read<T, E: From<Error>>(
         &self,
-        read: impl Future<Output = std::result::Result<T, E>>,
-    ) -> std::result::Result<T, Refused<E>> {
+        read: impl Future<Output = Result<T, E>>,
+    ) -> Result<T, E> {
         let read = pin!(read);
         tokio::select! {
             biased;
-            result = self.timeline.measure(read) => result.map_err(Refused::Error),
-            () = self.sleep(BUDGET_MAX) => Err(Refused::Late("the deadline passed before the read was done")),
+            result = self.timeline.measure(read) => result,
+            () = self.sleep(BUDGET_MAX) => Err(Error::Late("the deadline passed before the read was done").into()),
         }
     }
 
@@ -129,7 +116,7 @@ impl<'a> Call<'a> {
         raw: &RawStore,
         bytes: usize,
         write: impl FnOnce(Permit) -> F,
-    ) -> std::result::Result<T, Refused>
+    ) -> crate::Result<T>
     where
         F: Future<Output = crate::Result<T>>,
     {
@@ -156,9 +143,9 @@ impl<'a> Call<'a> {
         permits: &Arc<Permits>,
         bytes: usize,
         write: impl FnOnce(Permit) -> F,
-    ) -> std::result::Result<T, Refused<E>>
+    ) -> Result<T, E>
     where
-        F: Future<Output = std::result::Result<T, E>>,
+        F: Future<Output = Result<T, E>>,
         E: From<Error>,
     {
         let mut deadline = pin!(self.sleep(BUDGET_MAX));
@@ -168,7 +155,7 @@ impl<'a> Call<'a> {
             permit = self.timeline.measure(acquire) => permit,
             () = &mut deadline => {
                 let error = Error::ServerIsBusy("no room for the write before its deadline");
-                return Err(Refused::Error(error.into()));
+                return Err(error.into());
             }
         };
         let submitted = Submitted::default();
@@ -179,29 +166,25 @@ impl<'a> Call<'a> {
                 if let Some((submitted_at, written)) = submitted.written() {
                     self.timeline.divide_write(submitted_at, written);
                 }
-                result.map_err(Refused::Error)
+                result
             }
-            () = &mut deadline => Err(match submitted.is_true() {
-                true => Refused::Late("the deadline passed during the write: its outcome is unknown"),
-                false => {
-                    let error = Error::ServerIsBusy("the deadline passed before the write began");
-                    Refused::Error(error.into())
-                }
-            }),
+            () = &mut deadline => Err(E::from(match submitted.is_true() {
+                true => Error::Late("the deadline passed during the write: its outcome is unknown"),
+                false => Error::ServerIsBusy("the deadline passed before the write began"),
+            })),
         }
     }
 }
 
 /// Builds a call's reply: with `done` from a value, or with `refused` from a region error or an error text.
 pub(super) fn finish<T, R>(
-    result: std::result::Result<T, Refused>,
+    result: crate::Result<T>,
     done: impl FnOnce(T) -> R,
     refused: impl FnOnce(Option<errorpb::Error>, String) -> R,
-) -> std::result::Result<Response<R>, Status> {
+) -> Result<Response<R>, Status> {
     let error = match result {
         Ok(value) => return Ok(Response::new(done(value))),
-        Err(Refused::Late(reason)) => return Err(Status::deadline_exceeded(reason)),
-        Err(Refused::Error(error)) => error,
+        Err(error) => error,
     };
     match error.into_wire() {
         WireError::Region(region_error) => {
@@ -209,6 +192,7 @@ pub(super) fn finish<T, R>(
         }
         WireError::Text(text) => Ok(Response::new(refused(None, text))),
         WireError::Unknown(text) => Err(Status::unknown(text)),
+        WireError::Late(text) => Err(Status::deadline_exceeded(text)),
         WireError::Unavailable(text) => Err(Status::unavailable(text)),
         WireError::Damaged(text) => Err(Status::data_loss(text)),
     }
@@ -216,15 +200,14 @@ pub(super) fn finish<T, R>(
 
 /// Like [`finish`], for replies that carry a `KeyError`. An error text becomes its `abort` field.
 pub(super) fn finish_txn<T, R>(
-    result: std::result::Result<T, Refused<txn::Error>>,
+    result: txn::Result<T>,
     done: impl FnOnce(T) -> R,
     refused: impl FnOnce(Option<errorpb::Error>, Option<kvrpcpb::KeyError>) -> R,
-) -> std::result::Result<Response<R>, Status> {
+) -> Result<Response<R>, Status> {
     let result = match result {
         Ok(value) => Ok(value),
-        Err(Refused::Late(reason)) => Err(Refused::Late(reason)),
-        Err(Refused::Error(txn::Error::Other(error))) => Err(Refused::Error(*error)),
-        Err(Refused::Error(about_key)) => {
+        Err(txn::Error::Other(error)) => Err(*error),
+        Err(about_key) => {
             let error = about_key.to_wire().expect("only the variant above has no such form");
             return Ok(Response::new(refused(None, Some(error))));
         }

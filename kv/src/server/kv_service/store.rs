@@ -21,7 +21,7 @@ use tokio::sync::watch;
 use tonic::{Request, Response, Status};
 
 use super::batch::CommandBudget;
-use super::call::{Call, CallSetup, Refused, Timer, finish, finish_txn};
+use super::call::{Call, CallSetup, Timer, finish, finish_txn};
 use super::txn::into_text;
 use super::{Reply, txn_wire};
 use crate::error::Refusal;
@@ -315,7 +315,7 @@ impl StoreCalls {
         let edges = self.txn.lock_waits();
         let entries: crate::txn::Result<Vec<_>> = edges.iter().map(wait_for_entry).collect();
         finish(
-            entries.map_err(Refused::Error).map_err(into_text),
+            entries.map_err(into_text),
             |entries| GetLockWaitInfoResponse { entries, ..Default::default() },
             |region_error, error| GetLockWaitInfoResponse {
                 region_error,

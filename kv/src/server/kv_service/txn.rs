@@ -18,7 +18,7 @@ use skerry_raftstore::time::{Clock, SystemClock};
 use tonic::{Request, Response};
 
 use super::Reply;
-use super::call::{Call, CallSetup, Refused, finish, finish_txn};
+use super::call::{Call, CallSetup, finish, finish_txn};
 use super::past_waits::PastWaits;
 use super::scope::InScope;
 use super::txn_wire as wire;
@@ -59,8 +59,6 @@ pub(super) struct TxnCalls {
     past_waits: Arc<PastWaits>,
 }
 
-type Outcome<T> = std::result::Result<T, Refused<Error>>;
-
 impl TxnCalls {
     pub(super) fn new(store: Arc<TxnStore>, setup: CallSetup) -> TxnCalls {
         TxnCalls { store, setup, past_waits: Arc::default() }
@@ -72,8 +70,8 @@ impl TxnCalls {
         call: &Call<'_>,
         bytes: usize,
         command: Result<C>,
-    ) -> Outcome<C::Answer> {
-        let command = command.map_err(Refused::Error)?;
+    ) -> Result<C::Answer> {
+        let command = command?;
         let write = |permit| self.store.write(&call.context, &command, permit);
         call.write(self.store.permits(), bytes, write).await
     }
@@ -84,7 +82,7 @@ impl TxnCalls {
         call: &Call<'_>,
         steps: impl Steps,
         wanted: impl Fn(&Lock) -> bool,
-    ) -> Outcome<()> {
+    ) -> Result<()> {
         call.read(self.store.replicate_locks(&call.context, wanted)).await?;
         call.read(self.store.walk(&call.context, steps)).await
     }
@@ -145,7 +143,7 @@ impl TxnCalls {
             pairs(self.store.read_long(&call.context, command).await?.found, false)
         };
         let scanned = call.read(read).await;
-        if let Err(Refused::Error(Error::TooOld { .. })) = &scanned
+        if let Err(Error::TooOld { .. }) = &scanned
             && !is_own_client
         {
             let unknown = CLIENTS_KNOW_AFTER.saturating_sub(self.store.safe_points().age());
@@ -178,8 +176,7 @@ impl TxnCalls {
     ) -> Reply<PrewriteResponse> {
         let written = self.write(call, bytes, command).await;
         finish_txn(
-            written
-                .and_then(|it| prewritten_to_wire(self.store.keys(), it).map_err(Refused::Error)),
+            written.and_then(|it| prewritten_to_wire(self.store.keys(), it)),
             |response| response,
             |region_error, error| {
                 let errors = error.into_iter().collect();
@@ -208,7 +205,7 @@ impl TxnCalls {
                 let results = self.lock(&call, &command, &tag, patience, &mut lock_age).await;
                 results.map(|results| locked_to_wire(&command, results))
             }
-            Err(error) => Err(Refused::Error(error)),
+            Err(error) => Err(error),
         };
         finish_txn(
             locked,
@@ -231,7 +228,7 @@ impl TxnCalls {
         tag: &bytes::Bytes,
         patience: Duration,
         lock_age: &mut LockAge,
-    ) -> Outcome<Vec<KeyLocked>> {
+    ) -> Result<Vec<KeyLocked>> {
         let bytes = command.keys.iter().map(|(key, _)| key.as_bytes().len()).sum();
         let ask = |turn: Option<Turn>| async move {
             let lock = |permit| self.store.lock_tagged(&call.context, command, tag, turn, permit);
@@ -318,7 +315,7 @@ impl TxnCalls {
         let cleaned = match self.write(&call, request.key.len(), command).await {
             Ok(()) => Ok(Ts::ZERO),
             // For cleanup, "already committed" is a result, not an error.
-            Err(Refused::Error(Error::Committed { commit_ts, .. })) => Ok(commit_ts),
+            Err(Error::Committed { commit_ts, .. }) => Ok(commit_ts),
             Err(other) => Err(other),
         };
         finish_txn(
@@ -378,7 +375,7 @@ impl TxnCalls {
         let command = keys.map(|keys| CheckSecondaryLocks { keys, start_ts });
         let checked = self.write(&call, sizes(&request.keys), command).await;
         finish_txn(
-            checked.and_then(|checked| checked.to_wire().map_err(Refused::Error)),
+            checked.and_then(|checked| checked.to_wire()),
             |response| response,
             |region_error, error| {
                 // The Go client takes an answer without locks for a rollback, whatever `error` says.
@@ -536,13 +533,10 @@ impl LockAge {
 }
 
 /// Converts key errors to text, for responses without a `KeyError` field.
-pub(super) fn into_text(refused: Refused<Error>) -> Refused {
-    match refused {
-        Refused::Late(reason) => Refused::Late(reason),
-        Refused::Error(Error::Other(error)) => Refused::Error(*error),
-        Refused::Error(about_key) => {
-            Refused::Error(crate::Error::Refused(Refusal::Admin(about_key.to_string())))
-        }
+pub(super) fn into_text(error: Error) -> crate::Error {
+    match error {
+        Error::Other(error) => *error,
+        about_key => Refusal::Admin(about_key.to_string()).into(),
     }
 }
 

@@ -19,7 +19,7 @@ const ENUMS: [(&str, &str); 3] = [
 ];
 
 /// The errors that no request to a healthy store causes, with what their texts are made of.
-const NOT_PROVOKED: [(&str, &str); 11] = [
+const NOT_PROVOKED: [(&str, &str); 12] = [
     ("Other", "wraps the store's errors"),
     ("Refused", "wraps the replica's"),
     ("NotLeader", "ids"),
@@ -28,6 +28,7 @@ const NOT_PROVOKED: [(&str, &str); 11] = [
     ("ServerIsBusy", "a constant"),
     ("Stopping", "a constant"),
     ("Unknown", "a constant"),
+    ("Late", "a constant"),
     ("Startup", "paths and addresses"),
     ("AddressTaken", "an address"),
     ("Store", "paths, and keys through `Redacted`"),
