@@ -5,7 +5,7 @@ use std::hint::black_box;
 use bytes::Bytes;
 use criterion::{BatchSize, Criterion, Throughput};
 use skerry_benches::{VALUE_BYTES, key, value};
-use skerry_kv::mvcc::{Changes, ForwardScan, Key, ReadRules, Reader, Write, WriteKind};
+use skerry_kv::mvcc::{Changes, ForwardScan, Key, Mvcc, ReadRules, Reader, Write, WriteKind};
 use skerry_proto::types::Ts;
 use skerry_raftstore::config::RocksConfig;
 use skerry_raftstore::engine::rocks::RocksEngine;
@@ -74,8 +74,8 @@ fn gets(criterion: &mut Criterion, history: &History) {
             &mut next,
             |key| {
                 let view = history.engine.view();
-                let found = Reader::of_keys(view.as_ref(), [&key]).read(&key, &rules);
-                assert!(found.expect("it reads").expect("it is not locked").is_some());
+                let found = Mvcc::new(Reader::of_key(view.as_ref(), &key)).get_by(&key, &rules);
+                assert!(found.expect("it is not locked").is_some());
             },
             BatchSize::SmallInput,
         );

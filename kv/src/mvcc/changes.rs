@@ -1,16 +1,42 @@
-//! A command's changes to locks, records and values, as one engine batch.
+//! A command's changes to locks, records and values, as one engine batch. They go into three column families:
+//!
+//! | family    | indexed by            | holds                                                                       |
+//! | --------- | --------------------- | --------------------------------------------------------------------------- |
+//! | `lock`    | key                   | a [`Lock`]: start timestamp, primary key, put or delete, a short value      |
+//! | `write`   | key, commit timestamp | a record ([`Write`]): start timestamp, put, delete or rollback, short value |
+//! | `default` | key, start timestamp  | a value that is too long for its lock and record                            |
+//!
+//! **Invariant.** A long value is stored and removed in the same batch as the lock or record that refers to it.
 
 use bytes::Bytes;
 use skerry_proto::types::Ts;
 use skerry_raftstore::engine::{ColumnFamily, KeyRange, WriteBatch};
 
-use super::{Key, Lock, LockKind, SHORT_VALUE_BYTES_MAX, Write};
+use super::{Key, Lock, LockKind, Write};
 use crate::txn::planted::planted;
+
+/// The longest value that is stored inline in its lock and record. Longer ones would slow down scans over records, and
+/// this length fits in a byte.
+pub const SHORT_VALUE_BYTES_MAX: usize = 255;
+
+/// A lock that a command removes.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Released {
+    pub key: Key,
+    /// The transaction that held the lock.
+    pub start_ts: Ts,
+    /// When that transaction committed; 0 if it did not.
+    pub commit_ts: Ts,
+}
 
 /// Collects changes, which are applied atomically and in order.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Changes {
     batch: WriteBatch,
+    /// The locks that the batch removes. Other transactions may be waiting for them.
+    released: Vec<Released>,
+    /// Whether later rollbacks must not replace those in this batch.
+    pub(super) protects_rollbacks: bool,
 }
 
 impl Changes {
@@ -20,6 +46,16 @@ impl Changes {
 
     pub fn into_batch(self) -> WriteBatch {
         self.batch
+    }
+
+    pub fn into_parts(self) -> (WriteBatch, Vec<Released>) {
+        (self.batch, self.released)
+    }
+
+    /// Keeps this command's rollback records until garbage collection. It is for a command that reports a rollback to
+    /// another client, which must get the same result if it asks again.
+    pub fn protect_rollbacks(&mut self) {
+        self.protects_rollbacks = true;
     }
 
     /// The number of engine operations.
@@ -37,8 +73,17 @@ impl Changes {
         self.batch.put(ColumnFamily::Lock, key.to_bytes(), lock.encode());
     }
 
-    /// Removes one transaction's `lock`. The other holders of a shared lock keep theirs.
-    pub fn release_lock(&mut self, key: &Key, lock: &Lock) {
+    /// Like [`Changes::put_lock`], and stores the `value` of a put.
+    pub fn put_lock_with_value(&mut self, key: &Key, lock: Lock, value: Option<Bytes>) {
+        let short_value = value.and_then(|value| self.place_value(key, lock.start_ts, value));
+        self.put_lock(key, &Lock { short_value, ..lock });
+    }
+
+    /// Removes one transaction's `lock`, with the timestamp at which it has committed the key, if it has. The other
+    /// holders of a shared lock keep theirs.
+    pub fn unlock(&mut self, key: &Key, lock: &Lock, commit_ts: Option<Ts>) {
+        let (start_ts, commit_ts) = (lock.start_ts, commit_ts.unwrap_or_default());
+        self.released.push(Released { key: key.clone(), start_ts, commit_ts });
         let rest = Lock::shared_by(lock.other_holders().to_vec());
         planted!(SharersForgotten, let rest = None);
         match rest {

@@ -11,6 +11,14 @@ use super::cursor::{Statistics, SteppingCursor};
 use super::{Key, Lock, LockKind, Write, WriteKind, WriteRef};
 use crate::error::Result;
 
+/// The lock on a key, as one transaction sees it.
+#[derive(Debug)]
+pub enum Holder {
+    None,
+    Own(Lock),
+    Other(Lock),
+}
+
 /// Point reads on one view.
 pub struct Reader<'view> {
     view: &'view dyn View,
@@ -65,6 +73,15 @@ impl<'view> Reader<'view> {
     /// Returns the lock on `key` if transaction `start_ts` holds it.
     pub fn lock_of(&self, key: &Key, start_ts: Ts) -> Result<Option<Lock>> {
         Ok(self.load_lock(key)?.and_then(|lock| lock.held_by(start_ts)))
+    }
+
+    /// Returns the lock on `key`, as transaction `start_ts` sees it.
+    pub fn holder(&self, key: &Key, start_ts: Ts) -> Result<Holder> {
+        Ok(match self.load_lock(key)?.map(|lock| lock.with_holder_first(start_ts)) {
+            None => Holder::None,
+            Some(lock) if lock.start_ts == start_ts => Holder::Own(lock),
+            Some(lock) => Holder::Other(lock),
+        })
     }
 
     /// Returns the newest record of `key` at or below `ts` that `is_wanted`, with its timestamp.

@@ -11,6 +11,7 @@ use skerry_raftstore::engine::{ColumnFamily, Cursor, Durability, Engine, KeyRang
 use skerry_raftstore::keys::data_range;
 
 use super::*;
+use crate::error::Result;
 
 pub(crate) mod drawing;
 mod example;
@@ -139,18 +140,19 @@ impl Runner {
     fn get(&self, keys: &[String], rules: &ReadRules, cost: bool) -> Result<String> {
         let view = self.engine.view();
         let keys: Vec<Key> = keys.iter().map(|key| Key::of(key.as_bytes())).collect();
-        let mut reader = Reader::of_keys(&*view, &keys);
+        let mut mvcc = Mvcc::new(Reader::of_keys(&*view, &keys));
         let mut output = String::new();
         for key in &keys {
-            let answer = match reader.read(key, rules)? {
+            let answer = match mvcc.get_by(key, rules) {
                 Ok(Some(version)) => show_version(&version),
                 Ok(None) => "nothing".to_string(),
-                Err(lock) => format!("locked: {}", show_lock(&lock)),
+                Err(Error::Locked { lock, .. }) => format!("locked: {}", show_lock(&lock)),
+                Err(error) => panic!("{error}"),
             };
             writeln!(output, "{key:?} {answer}").expect("strings take everything");
         }
         if cost {
-            output += &show_cost(reader.statistics());
+            output += &show_cost(mvcc.reader.statistics());
         }
         Ok(output)
     }
@@ -267,15 +269,17 @@ impl Runner {
             }
             Command::Record { key, start } => {
                 let (view, key) = (self.engine.view(), Key::of(key.as_bytes()));
-                match Reader::of_key(&*view, &key).txn_record(&key, Ts::from(*start))? {
-                    TxnRecord::Committed { commit_ts, kind } => {
+                let (mut reader, start_ts) = (Reader::of_key(&*view, &key), Ts::from(*start));
+                match reader.outcome(&key, start_ts)? {
+                    State::Committed(commit_ts) => {
+                        let kind = reader.record_at(&key, commit_ts)?.expect("it was found").kind;
                         format!("committed at {} ({kind:?})", commit_ts.get())
                     }
-                    TxnRecord::RolledBack => "rolled back".to_string(),
-                    TxnRecord::None { overlapped: Some(write) } => {
-                        format!("nothing; at that time stands: {}", cell(&write))
-                    }
-                    TxnRecord::None { overlapped: None } => "nothing".to_string(),
+                    State::RolledBack => "rolled back".to_string(),
+                    _ => match reader.record_at(&key, start_ts)? {
+                        Some(write) => format!("nothing; at that time stands: {}", cell(&write)),
+                        None => "nothing".to_string(),
+                    },
                 }
             }
             _ => unreachable!("all that write were handled by the caller"),
@@ -349,9 +353,9 @@ fn a_reader_of_several_keys_sees_the_versions_of_all() {
     let view = Filtered(runner.engine.view());
     let keys = ["c", "a", "b"].map(|key| Key::of(key.as_bytes()));
     for read_together in [&keys[..], &keys[1..2]] {
-        let mut reader = Reader::of_keys(&view, read_together);
+        let mut mvcc = Mvcc::new(Reader::of_keys(&view, read_together));
         for key in read_together {
-            let found = reader.get(key, Ts::from(20)).expect("memory can be read");
+            let found = mvcc.get(key, Ts::from(20)).expect("memory can be read");
             assert!(found.is_some(), "{key:?} of {read_together:?}");
         }
     }
@@ -368,8 +372,9 @@ fn a_reader_that_knows_of_a_commit_sees_a_long_value_through_its_lock() {
     runner.write(changes);
     let rules = ReadRules { committed: [start_ts].into(), ..ReadRules::at(Ts::from(20)) };
     let (view, version) = (runner.engine.view(), Version { value, commit_ts: Ts::ZERO });
-    let read = Reader::of_key(&*view, &key).read(&key, &rules).expect("memory can be read");
-    assert_eq!(read, Ok(Some(version.clone())));
+    let read =
+        Mvcc::new(Reader::of_key(&*view, &key)).get_by(&key, &rules).expect("memory can be read");
+    assert_eq!(read, Some(version.clone()));
     for reverse in [false, true] {
         let (found, _) = scan(&*view, &range_of("", ""), rules.clone(), reverse, false, 9)
             .expect("memory can be read");

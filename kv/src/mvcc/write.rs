@@ -9,10 +9,7 @@
 //! | `p` protected | | a rollback that must stay |
 //! | `v` short value | string | a put with a short value |
 //!
-//! A rollback is stored at its transaction's start timestamp. If another transaction committed the key at exactly that
-//! timestamp, the rollback becomes the flag `o` in that commit. A later rollback on the same key may remove an
-//! unprotected one, since a delayed prewrite then conflicts with the later one. A protected rollback stays until
-//! garbage collection.
+//! `outcome.rs` explains the two flags.
 
 use bytes::Bytes;
 use skerry_proto::types::Ts;

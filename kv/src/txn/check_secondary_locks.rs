@@ -12,7 +12,7 @@ use skerry_proto::types::Ts;
 use super::error::{Result, lock_infos};
 use super::timestamps::concurrency::Concurrency;
 use super::{Effect, WriteCommand};
-use crate::mvcc::{Key, Lock, Reader, RollbackOutcome, Writer};
+use crate::mvcc::{Key, Lock, Mvcc, Reader, State};
 use crate::storage::RegionView;
 
 #[derive(Clone, Debug)]
@@ -61,30 +61,27 @@ impl WriteCommand for CheckSecondaryLocks {
     }
 
     fn decide(&self, view: &RegionView, _: &Arc<Concurrency>) -> Result<Effect<SecondaryLocks>> {
-        let mut writer = Writer::new(Reader::of_keys(&*view.view, &self.keys));
+        let mut mvcc = Mvcc::new(Reader::of_keys(&*view.view, &self.keys));
+        mvcc.changes.protect_rollbacks();
         let mut locks = Vec::with_capacity(self.keys.len());
-        let mut ended = None;
         for key in &self.keys {
-            let lock = writer.reader.lock_of(key, self.start_ts)?;
-            let end = match lock {
-                Some(lock) if !lock.is_pessimistic() => {
-                    locks.push((key.clone(), lock));
+            let answer = match mvcc.state(key, self.start_ts)? {
+                State::Locked(lock) if !lock.is_pessimistic() => {
+                    locks.push((key.clone(), *lock));
                     continue;
                 }
-                // A pessimistic lock: the key was never prewritten, or a delayed request locked it after the commit.
-                Some(lock) => {
-                    writer.unlock(key, &lock, Ts::ZERO);
-                    writer.record_rollback(key, self.start_ts, true)?
+                State::Committed(commit_ts) => SecondaryLocks::Committed(commit_ts),
+                // The key was never prewritten. Or it was committed, and a faulty client has reserved it again.
+                State::Locked(_) | State::Absent | State::RolledBack => {
+                    mvcc.roll_back(key, self.start_ts)?;
+                    match mvcc.reader.outcome(key, self.start_ts)? {
+                        State::Committed(commit_ts) => SecondaryLocks::Committed(commit_ts),
+                        _ => SecondaryLocks::RolledBack,
+                    }
                 }
-                None => writer.record_rollback(key, self.start_ts, true)?,
             };
-            ended = Some(match end {
-                RollbackOutcome::Committed(commit_ts) => SecondaryLocks::Committed(commit_ts),
-                RollbackOutcome::Done | RollbackOutcome::AlreadyDone => SecondaryLocks::RolledBack,
-            });
-            break;
+            return Ok(Effect::of(mvcc, answer));
         }
-        let answer = ended.unwrap_or(SecondaryLocks::Locked(locks));
-        Ok(Effect::of(writer, answer))
+        Ok(Effect::of(mvcc, SecondaryLocks::Locked(locks)))
     }
 }

@@ -27,7 +27,7 @@ use skerry_proto::types::Ts;
 use super::error::{Error, Result, lock_info};
 use super::timestamps::concurrency::Concurrency;
 use super::{Effect, WriteCommand};
-use crate::mvcc::{Key, Lock, Reader, RollbackOutcome, TxnRecord, Writer};
+use crate::mvcc::{Key, Lock, Mvcc, Reader, State};
 use crate::storage::RegionView;
 
 /// Timestamps from here on are sentinels for "read the newest version" or "treat the lock as expired". The Go client
@@ -86,13 +86,14 @@ impl WriteCommand for CheckTxnStatus {
     }
 
     fn decide(&self, view: &RegionView, _: &Arc<Concurrency>) -> Result<Effect<TxnStatus>> {
-        let mut writer = Writer::new(Reader::of_key(&*view.view, &self.primary));
-        let lock = writer.reader.lock_of(&self.primary, self.start_ts)?;
+        let mut mvcc = Mvcc::new(Reader::of_key(&*view.view, &self.primary));
+        mvcc.changes.protect_rollbacks();
+        let lock = mvcc.reader.lock_of(&self.primary, self.start_ts)?;
         let answer = match lock {
-            Some(lock) => self.decide_locked(&mut writer, lock)?,
-            None => self.decide_missing(&mut writer)?,
+            Some(lock) => self.decide_locked(&mut mvcc, lock)?,
+            None => self.decide_missing(&mut mvcc)?,
         };
-        Ok(Effect::of(writer, answer))
+        Ok(Effect::of(mvcc, answer))
     }
 }
 
@@ -134,12 +135,16 @@ impl CheckTxnStatus {
         }
     }
 
-    fn decide_locked(&self, writer: &mut Writer<'_>, mut lock: Lock) -> Result<TxnStatus> {
+    fn decide_locked(&self, mvcc: &mut Mvcc<'_>, mut lock: Lock) -> Result<TxnStatus> {
         let user = self.primary.user_key()?;
         if self.verify_is_primary && lock.primary != user {
             if lock.is_pessimistic() && !self.resolving_pessimistic_lock {
-                writer.unlock(&self.primary, &lock, Ts::ZERO);
-                return self.decide_missing(writer);
+                let status = self.decide_missing(mvcc)?;
+                // A rollback has removed the lock already.
+                if status != TxnStatus::RolledBack(Action::LockNotExistRollback) {
+                    mvcc.changes.unlock(&self.primary, &lock, None);
+                }
+                return Ok(status);
             }
             return Err(Error::PrimaryMismatch { key: user, lock: Box::new(lock) });
         }
@@ -148,16 +153,16 @@ impl CheckTxnStatus {
         }
         if lock.is_expired(self.current_ts) {
             if self.resolving_pessimistic_lock && lock.is_pessimistic() {
-                writer.unlock(&self.primary, &lock, Ts::ZERO);
+                mvcc.changes.unlock(&self.primary, &lock, None);
                 return Ok(TxnStatus::RolledBack(Action::TtlExpirePessimisticRollback));
             }
-            if let TxnRecord::Committed { commit_ts, .. } =
-                writer.reader.txn_record(&self.primary, self.start_ts)?
+            if let State::Committed(commit_ts) =
+                mvcc.reader.outcome(&self.primary, self.start_ts)?
             {
-                writer.unlock(&self.primary, &lock, commit_ts);
+                mvcc.changes.unlock(&self.primary, &lock, Some(commit_ts));
                 return Ok(TxnStatus::Committed(commit_ts));
             }
-            writer.roll_back_lock(&self.primary, &lock, true)?;
+            mvcc.roll_back(&self.primary, self.start_ts)?;
             return Ok(TxnStatus::RolledBack(Action::TtlExpireRollback));
         }
         // Push the commit above the caller, which can then read past the lock. A lock without `min_commit_ts` belongs
@@ -166,17 +171,17 @@ impl CheckTxnStatus {
         let is_newest = caller >= END_OF_TIME;
         if lock.min_commit_ts != Ts::ZERO && !is_newest && caller >= lock.min_commit_ts {
             lock.min_commit_ts = caller.next().max(self.current_ts);
-            writer.changes.put_lock(&self.primary, &lock);
+            mvcc.changes.put_lock(&self.primary, &lock);
         }
         let is_above = caller != Ts::ZERO && lock.min_commit_ts > caller;
         Ok(TxnStatus::Alive { lock: Box::new(lock), is_pushed: is_above || is_newest })
     }
 
-    fn decide_missing(&self, writer: &mut Writer<'_>) -> Result<TxnStatus> {
-        match writer.reader.txn_record(&self.primary, self.start_ts)? {
-            TxnRecord::Committed { commit_ts, .. } => return Ok(TxnStatus::Committed(commit_ts)),
-            TxnRecord::RolledBack => return Ok(TxnStatus::RolledBack(Action::NoAction)),
-            TxnRecord::None { .. } => {}
+    fn decide_missing(&self, mvcc: &mut Mvcc<'_>) -> Result<TxnStatus> {
+        match mvcc.reader.outcome(&self.primary, self.start_ts)? {
+            State::Committed(commit_ts) => return Ok(TxnStatus::Committed(commit_ts)),
+            State::RolledBack => return Ok(TxnStatus::RolledBack(Action::NoAction)),
+            State::Absent | State::Locked(_) => {}
         }
         if !self.rollback_if_not_exist {
             let (start_ts, primary) = (self.start_ts, self.primary.user_key()?);
@@ -185,8 +190,7 @@ impl CheckTxnStatus {
         if self.resolving_pessimistic_lock {
             return Ok(TxnStatus::RolledBack(Action::LockNotExistDoNothing));
         }
-        let end = writer.record_rollback(&self.primary, self.start_ts, true)?;
-        assert_eq!(end, RollbackOutcome::Done, "there is neither lock nor record");
+        mvcc.roll_back(&self.primary, self.start_ts)?;
         Ok(TxnStatus::RolledBack(Action::LockNotExistRollback))
     }
 }

@@ -58,7 +58,7 @@ use super::error::{Error, Result};
 use super::form::TxnKeys;
 use super::history;
 use super::leader_locks::{Latched, LeaderLocks};
-use super::lock_waits::{DeadlockWatcher, Edge, LockWait, LockWaits, Turn};
+use super::lock_waits::{DeadlockWatcher, Edge, LockWait, LockWaits, Turn, deadlock};
 use super::pessimistic_lock::{KeyLocked, PessimisticLock, PessimisticLocked};
 use super::planted::planted;
 use super::resolved::ResolvedTs;
@@ -336,7 +336,7 @@ impl TxnStore {
         let waiter = command.start_ts;
         let wait = match self.waits.join(&key, lock.start_ts, waiter, tag) {
             Ok(wait) => wait,
-            Err(cycle) => return Err(Error::deadlock(&cycle)?),
+            Err(cycle) => return Err(deadlock(&cycle)),
         };
         if command.is_shared() {
             wait.mark_shared();

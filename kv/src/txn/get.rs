@@ -8,7 +8,7 @@ use skerry_proto::types::Ts;
 use super::ReadCommand;
 use super::error::{Error, Result};
 use super::timestamps::concurrency::Concurrency;
-use crate::mvcc::{Key, ReadRules, Reader, Statistics, Version};
+use crate::mvcc::{Key, Mvcc, ReadRules, Reader, Statistics, Version};
 use crate::storage::{RegionView, check_key};
 
 /// Reads one key.
@@ -46,13 +46,11 @@ impl ReadCommand for Get {
 
     fn run(&self, view: &RegionView) -> Result<GetResult> {
         check_key(&view.region, self.key.as_bytes())?;
-        let mut reader = Reader::of_key(&*view.view, &self.key);
-        let answer = reader.read(&self.key, &self.rules)?;
-        reader.statistics().note(&view.reads);
-        match answer {
-            Ok(version) => Ok(GetResult { version, statistics: reader.statistics() }),
-            Err(lock) => Err(Error::locked(&self.key, &lock)),
-        }
+        let mut mvcc = Mvcc::new(Reader::of_key(&*view.view, &self.key));
+        let version = mvcc.get_by(&self.key, &self.rules);
+        let statistics = mvcc.reader.statistics();
+        statistics.note(&view.reads);
+        Ok(GetResult { version: version?, statistics })
     }
 }
 
@@ -93,14 +91,15 @@ impl ReadCommand for BatchGet {
     }
 
     fn run(&self, view: &RegionView) -> Result<BatchGetResult> {
-        let mut reader = Reader::of_keys(&*view.view, &self.keys);
+        let mut mvcc = Mvcc::new(Reader::of_keys(&*view.view, &self.keys));
         let (mut found, mut bytes) = (Vec::new(), 0);
         for key in &self.keys {
             check_key(&view.region, key.as_bytes())?;
-            let answer = match reader.read(key, &self.rules)? {
+            let answer = match mvcc.get_by(key, &self.rules) {
                 Ok(Some(version)) => Ok(version),
                 Ok(None) => continue,
-                Err(lock) => Err(Error::locked(key, &lock)),
+                Err(locked @ Error::Locked { .. }) => Err(locked),
+                Err(error) => return Err(error),
             };
             bytes +=
                 key.as_bytes().len() + answer.as_ref().map_or(0, |version| version.value.len());
@@ -110,7 +109,8 @@ impl ReadCommand for BatchGet {
             }
             found.push((key.clone(), answer));
         }
-        reader.statistics().note(&view.reads);
-        Ok(BatchGetResult { found, statistics: reader.statistics() })
+        let statistics = mvcc.reader.statistics();
+        statistics.note(&view.reads);
+        Ok(BatchGetResult { found, statistics })
     }
 }

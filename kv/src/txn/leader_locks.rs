@@ -43,7 +43,7 @@ use super::timestamps::concurrency::Concurrency;
 use super::timestamps::freshness::LeaderTerm;
 use super::{Effect, SafePoints, WriteCommand};
 use crate::mvcc::key::split_version;
-use crate::mvcc::{Changes, Key, Lock, Reader, TxnRecord, Write, WriteKind};
+use crate::mvcc::{Changes, Key, Lock, Reader, State, Write, WriteKind};
 use crate::storage::{RegionView, check_key};
 
 /// The memory that an entry takes besides the bytes of its key and its lock.
@@ -305,7 +305,7 @@ fn is_untouched(view: &dyn View, key: &Key, lock: &Lock) -> Result<bool> {
     };
     Ok(reader.load_lock(key)?.is_none()
         && reader.seek_write(key, Ts::MAX)?.is_none_or(is_old)
-        && matches!(reader.txn_record(key, lock.start_ts)?, TxnRecord::None { .. }))
+        && reader.outcome(key, lock.start_ts)? == State::Absent)
 }
 
 /// Returns the keys that get a commit or rollback record from `batch`.

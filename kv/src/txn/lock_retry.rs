@@ -13,7 +13,7 @@ use std::task::Poll;
 
 use super::error::Error;
 use super::executor::LockOutcome;
-use super::lock_waits::Turn;
+use super::lock_waits::{Turn, deadlock};
 use super::pessimistic_lock::KeyLocked;
 
 /// Calls `ask`, with the turn from the previous wait, until it succeeds or `timeout` completes. Before each wait, calls
@@ -42,9 +42,7 @@ where
         });
         match ended.await {
             Some(Ok(next)) => turn = Some(next),
-            Some(Err(cycle)) => {
-                return Err(Error::deadlock(&cycle).unwrap_or_else(|error| error).into());
-            }
+            Some(Err(cycle)) => return Err(deadlock(&cycle).into()),
             None => return Err(locked.into()),
         }
     }

@@ -32,6 +32,7 @@ use bytes::Bytes;
 use futures_channel::oneshot;
 use skerry_proto::types::Ts;
 
+use super::error::{self, Error, WaitsFor};
 use super::planted::planted;
 use crate::mvcc::Key;
 
@@ -71,6 +72,24 @@ pub struct Edge {
     pub tag: Bytes,
     /// The wait time so far; 0 if unknown.
     pub waited_ms: u64,
+}
+
+impl Edge {
+    /// Converts the wait to its wire form, for diagnostics.
+    pub fn to_wire(&self) -> error::Result<skerry_proto::deadlock::WaitForEntry> {
+        Ok(self.with_user_key()?.to_wire())
+    }
+
+    fn with_user_key(&self) -> error::Result<WaitsFor> {
+        let Edge { waiter, holder, waited_ms, .. } = *self;
+        Ok(WaitsFor { waiter, holder, key: self.key.user_key()?, tag: self.tag.clone(), waited_ms })
+    }
+}
+
+/// Returns the error for a deadlock. `cycle` must not be empty.
+pub(super) fn deadlock(cycle: &[Edge]) -> Error {
+    let edges = cycle.iter().map(Edge::with_user_key).collect::<error::Result<_>>();
+    edges.map_or_else(|error| error, Error::Deadlock)
 }
 
 impl LockWaits {

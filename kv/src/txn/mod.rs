@@ -53,8 +53,8 @@ use skerry_proto::types::Ts;
 use skerry_raftstore::engine::{KeyRange, WriteBatch};
 use skerry_raftstore::keys::{DataSpace, data_range};
 
-pub use crate::mvcc::Released;
-use crate::mvcc::{Key, ReadRules, Writer};
+use crate::mvcc::{Key, Mvcc, ReadRules};
+pub use crate::mvcc::{Released, error};
 use crate::storage::{RegionView, check_key, clamp};
 
 pub mod check_secondary_locks;
@@ -63,7 +63,6 @@ pub mod commit;
 pub mod deadlock;
 pub mod deadlock_reporter;
 pub mod delete_range;
-pub mod error;
 pub mod executor;
 pub mod export;
 pub mod form;
@@ -220,9 +219,9 @@ impl<A> Effect<A> {
         Effect { batch: WriteBatch::new(), answer, published: None, released: Vec::new() }
     }
 
-    /// An effect that writes the changes of `writer`.
-    pub fn of(writer: Writer<'_>, answer: A) -> Effect<A> {
-        let (batch, released) = (writer.changes.into_batch(), writer.released);
+    /// An effect that writes the changes of `mvcc`.
+    pub fn of(mvcc: Mvcc<'_>, answer: A) -> Effect<A> {
+        let (batch, released) = mvcc.changes.into_parts();
         Effect { batch, answer, published: None, released }
     }
 }

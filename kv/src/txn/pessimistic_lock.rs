@@ -29,7 +29,7 @@ use super::lock_waits::LockWaits;
 use super::timestamps::concurrency::Concurrency;
 use super::{Effect, WriteCommand};
 use crate::mvcc::shared::HOLDERS_MAX;
-use crate::mvcc::{Changes, Holder, Key, Lock, LockKind, Reader, TxnRecord, Write, WriteKind};
+use crate::mvcc::{Changes, Holder, Key, Lock, LockKind, Reader, State, Write, WriteKind};
 use crate::storage::RegionView;
 
 #[derive(Clone, Debug)]
@@ -237,8 +237,7 @@ impl PessimisticLock {
         let is_older = newest.as_ref().is_none_or(|(commit_ts, _)| *commit_ts < self.start_ts);
         if !is_older {
             // If the transaction has its own record here, it is already over and this request is late.
-            let record = reader.txn_record(key, self.start_ts)?;
-            if !matches!(record, TxnRecord::None { .. }) {
+            if reader.outcome(key, self.start_ts)? != State::Absent {
                 return Err(Error::TxnIsOver { key: key.user_key()?, start_ts: self.start_ts });
             }
         }

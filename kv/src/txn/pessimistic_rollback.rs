@@ -12,7 +12,7 @@ use super::error::Result;
 use super::resolve_lock::LockSearch;
 use super::timestamps::concurrency::Concurrency;
 use super::{Effect, Steps, WriteCommand};
-use crate::mvcc::{Key, Lock, Reader, Writer};
+use crate::mvcc::{Key, Lock, Mvcc, Reader};
 use crate::storage::RegionView;
 
 /// Releases the locks of some keys.
@@ -44,14 +44,14 @@ impl WriteCommand for PessimisticRollback {
     }
 
     fn decide(&self, view: &RegionView, _: &Arc<Concurrency>) -> Result<Effect<()>> {
-        let mut writer = Writer::new(Reader::of_keys(&*view.view, &self.keys));
+        let mut mvcc = Mvcc::new(Reader::of_keys(&*view.view, &self.keys));
         for key in &self.keys {
-            let lock = writer.reader.lock_of(key, self.start_ts)?;
+            let lock = mvcc.reader.lock_of(key, self.start_ts)?;
             if let Some(lock) = lock.filter(|lock| self.releases(lock)) {
-                writer.unlock(key, &lock, Ts::ZERO);
+                mvcc.changes.unlock(key, &lock, None);
             }
         }
-        Ok(Effect::of(writer, ()))
+        Ok(Effect::of(mvcc, ()))
     }
 }
 

@@ -10,11 +10,10 @@ use std::sync::Arc;
 use skerry_proto::types::Ts;
 use skerry_raftstore::engine::{ColumnFamily, KeyRange};
 
-use super::commit::check_commit;
-use super::error::{Error, Result};
+use super::error::Result;
 use super::timestamps::concurrency::Concurrency;
 use super::{Effect, Steps, WriteCommand, range_in};
-use crate::mvcc::{Key, Lock, Reader, RollbackOutcome, Writer};
+use crate::mvcc::{Key, Lock, Mvcc, Reader};
 use crate::storage::RegionView;
 
 /// The most locks that one command resolves, to keep its latches few and its write small.
@@ -44,37 +43,40 @@ impl WriteCommand for ResolveLocks {
     }
 
     fn decide(&self, view: &RegionView, _: &Arc<Concurrency>) -> Result<Effect<()>> {
-        let mut writer = Writer::new(Reader::of_keys(&*view.view, &self.keys));
+        let mut mvcc = Mvcc::new(Reader::of_keys(&*view.view, &self.keys));
         for key in BTreeSet::from_iter(&self.keys) {
-            if let Some(lock) = writer.reader.load_lock(key)? {
-                self.resolve(&mut writer, key, lock)?;
+            if let Some(lock) = mvcc.reader.load_lock(key)? {
+                self.resolve(&mut mvcc, key, lock)?;
             }
         }
-        Ok(Effect::of(writer, ()))
+        Ok(Effect::of(mvcc, ()))
     }
 }
 
 impl ResolveLocks {
-    fn resolve(&self, writer: &mut Writer<'_>, key: &Key, lock: Lock) -> Result<()> {
+    fn resolve(&self, mvcc: &mut Mvcc<'_>, key: &Key, lock: Lock) -> Result<()> {
         let has_ended = |holder: &Lock| self.ends.contains_key(&holder.start_ts);
         let (ended, left): (Vec<Lock>, Vec<Lock>) =
             lock.into_holders().into_iter().partition(has_ended);
         for holder in &ended {
-            match self.ends[&holder.start_ts] {
-                Ts::ZERO => writer.roll_back_lock(key, holder, false)?,
-                commit_ts => {
-                    let outcome = writer.commit_lock(key, holder, commit_ts)?;
-                    check_commit(outcome, key, holder.start_ts, commit_ts)?;
-                }
+            end(mvcc, key, holder.start_ts, self.ends[&holder.start_ts])?;
+        }
+        // Each holder of a shared lock has written the others back, as they were before this command.
+        if ended.len() > 1 {
+            match Lock::shared_by(left) {
+                Some(rest) => mvcc.changes.put_lock(key, &rest),
+                None => mvcc.changes.delete_lock(key),
             }
         }
-        // Each holder was resolved as if it were alone, which deleted the lock. Write the remaining holders back once.
-        if !ended.is_empty()
-            && let Some(rest) = Lock::shared_by(left)
-        {
-            writer.changes.put_lock(key, &rest);
-        }
         Ok(())
+    }
+}
+
+/// Commits transaction `start_ts` at `key`, or rolls it back if `commit_ts` is 0.
+fn end(mvcc: &mut Mvcc<'_>, key: &Key, start_ts: Ts, commit_ts: Ts) -> Result<()> {
+    match commit_ts {
+        Ts::ZERO => mvcc.roll_back(key, start_ts),
+        _ => mvcc.commit(key, start_ts, commit_ts),
     }
 }
 
@@ -105,19 +107,11 @@ impl WriteCommand for ResolveLite {
     }
 
     fn decide(&self, view: &RegionView, _: &Arc<Concurrency>) -> Result<Effect<()>> {
-        let mut writer = Writer::new(Reader::of_keys(&*view.view, &self.keys));
-        let start_ts = self.start_ts;
+        let mut mvcc = Mvcc::new(Reader::of_keys(&*view.view, &self.keys));
         for key in &self.keys {
-            if self.commit_ts != Ts::ZERO {
-                let outcome = writer.commit(key, start_ts, self.commit_ts)?;
-                check_commit(outcome, key, start_ts, self.commit_ts)?;
-            } else if let RollbackOutcome::Committed(commit_ts) =
-                writer.roll_back(key, start_ts, false)?
-            {
-                return Err(Error::Committed { key: key.user_key()?, start_ts, commit_ts });
-            }
+            end(&mut mvcc, key, self.start_ts, self.commit_ts)?;
         }
-        Ok(Effect::of(writer, ()))
+        Ok(Effect::of(mvcc, ()))
     }
 }
 

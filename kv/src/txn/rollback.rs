@@ -10,7 +10,7 @@ use skerry_proto::types::Ts;
 use super::error::{Error, Result};
 use super::timestamps::concurrency::Concurrency;
 use super::{Effect, WriteCommand};
-use crate::mvcc::{Key, Reader, RollbackOutcome, Writer};
+use crate::mvcc::{Key, Mvcc, Reader};
 use crate::storage::RegionView;
 
 /// Rolls back some keys, on behalf of the transaction's own client.
@@ -36,7 +36,11 @@ impl WriteCommand for Rollback {
     }
 
     fn decide(&self, view: &RegionView, _: &Arc<Concurrency>) -> Result<Effect<()>> {
-        roll_back(view, &self.keys, self.start_ts, false)
+        let mut mvcc = Mvcc::new(Reader::of_keys(&*view.view, &self.keys));
+        for key in &self.keys {
+            mvcc.roll_back(key, self.start_ts)?;
+        }
+        Ok(Effect::of(mvcc, ()))
     }
 }
 
@@ -65,23 +69,15 @@ impl WriteCommand for Cleanup {
     }
 
     fn decide(&self, view: &RegionView, _: &Arc<Concurrency>) -> Result<Effect<()>> {
-        let lock = Reader::of_key(&*view.view, &self.key).lock_of(&self.key, self.start_ts)?;
-        if let Some(lock) = lock
+        let mut mvcc = Mvcc::new(Reader::of_key(&*view.view, &self.key));
+        if let Some(lock) = mvcc.reader.lock_of(&self.key, self.start_ts)?
             && self.current_ts != Ts::ZERO
             && !lock.is_expired(self.current_ts)
         {
             return Err(Error::locked(&self.key, &lock));
         }
-        roll_back(view, std::slice::from_ref(&self.key), self.start_ts, true)
+        mvcc.changes.protect_rollbacks();
+        mvcc.roll_back(&self.key, self.start_ts)?;
+        Ok(Effect::of(mvcc, ()))
     }
-}
-
-fn roll_back(view: &RegionView, keys: &[Key], start_ts: Ts, protect: bool) -> Result<Effect<()>> {
-    let mut writer = Writer::new(Reader::of_keys(&*view.view, keys));
-    for key in keys {
-        if let RollbackOutcome::Committed(commit_ts) = writer.roll_back(key, start_ts, protect)? {
-            return Err(Error::Committed { key: key.user_key()?, start_ts, commit_ts });
-        }
-    }
-    Ok(Effect::of(writer, ()))
 }

@@ -1,7 +1,7 @@
 //! Project 4A: locks, records and values of single keys, written by `Changes` and read by `Reader`.
 
 use bytes::Bytes;
-use skerry_kv::mvcc::{Changes, Key, Lock, Reader, TxnRecord, Version, Write, WriteKind};
+use skerry_kv::mvcc::{Changes, Key, Lock, Mvcc, Reader, State, Version, Write, WriteKind};
 use skerry_proto::types::Ts;
 use skerry_raftstore::engine::{ColumnFamily, Operation};
 
@@ -16,16 +16,16 @@ fn operations(changes: Changes) -> Vec<Operation> {
 /// The value that a read at `ts` sees.
 fn value_at(lab: &TxnLab, user: &[u8], ts: u64) -> Option<Bytes> {
     let (view, key) = (lab.view(), Key::of(user));
-    let mut reader = Reader::of_keys(&*view.view, [&key]);
-    let found = reader.get(&key, Ts::from(ts)).expect("memory is read");
+    let mut mvcc = Mvcc::new(Reader::of_keys(&*view.view, [&key]));
+    let found = mvcc.get(&key, Ts::from(ts)).expect("memory is read");
     found.map(|Version { value, .. }| value)
 }
 
 /// Looks up the record of the transaction of `start`.
-fn record_of(lab: &TxnLab, start: u64) -> TxnRecord {
+fn record_of(lab: &TxnLab, start: u64) -> State {
     let (view, key) = (lab.view(), Key::of(KEY));
     let mut reader = Reader::of_keys(&*view.view, [&key]);
-    reader.txn_record(&key, Ts::from(start)).expect("memory is read")
+    reader.outcome(&key, Ts::from(start)).expect("memory is read")
 }
 
 fn newest(lab: &TxnLab, user: &[u8]) -> Option<(u64, Write)> {
@@ -152,10 +152,10 @@ fn test_get_value_not_deleted_4a() {
 #[test]
 fn test_current_write_4a() {
     let lab = two_versions();
-    let committed = |ts| TxnRecord::Committed { commit_ts: Ts::from(ts), kind: WriteKind::Put };
+    let committed = |ts| State::Committed(Ts::from(ts));
     assert_eq!(record_of(&lab, 50), committed(52));
     assert_eq!(record_of(&lab, 40), committed(42));
-    assert_eq!(record_of(&lab, 41), TxnRecord::None { overlapped: None });
+    assert_eq!(record_of(&lab, 41), State::Absent);
 }
 
 #[test]

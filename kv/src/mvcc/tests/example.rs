@@ -1,11 +1,12 @@
-//! Replays the tables in the header of `mvcc`, so that they cannot drift from the code.
+//! Replays the tables in the headers of `mvcc` and `outcome`, so that they cannot drift from the code.
 
 use super::*;
 
-/// Returns the rows of the header's table whose first column is named `first`, beginning with the names of its columns.
+/// Returns the rows of the table whose first column is named `first`, beginning with the names of its columns.
 fn table(first: &str) -> Vec<Vec<&'static str>> {
     let cells = |line: &'static str| line.split('|').skip(1).map(str::trim).collect::<Vec<_>>();
-    let lines = include_str!("../mod.rs").lines().map(cells);
+    let lines =
+        include_str!("../mod.rs").lines().chain(include_str!("../outcome.rs").lines()).map(cells);
     let rows =
         lines.skip_while(|row| row.first() != Some(&first)).take_while(|row| !row.is_empty());
     let rows: Vec<_> = rows.filter(|row| !row[0].starts_with("---")).collect();
@@ -25,17 +26,25 @@ fn txn_and_key(text: &str) -> (Ts, Key) {
     (ts(txn), Key::of(key.as_bytes()))
 }
 
-/// Runs one command on `key`, and applies its changes.
-fn run<T>(
+/// Runs one command on `key`. Returns its result, or what it has done, in the words of the tables.
+fn run(
     engine: &MemoryEngine,
     key: &Key,
-    command: impl FnOnce(&mut Writer<'_>) -> Result<T>,
-) -> T {
+    command: impl FnOnce(&mut Mvcc<'_>) -> error::Result<()>,
+) -> &'static str {
     let view = engine.view();
-    let mut writer = Writer::new(Reader::of_key(&*view, key));
-    let result = command(&mut writer).expect("memory does not fail");
-    engine.write(writer.changes.into_batch(), Durability::Buffered).expect("memory takes it");
-    result
+    let mut mvcc = Mvcc::new(Reader::of_key(&*view, key));
+    match command(&mut mvcc) {
+        Ok(()) if mvcc.changes.count() == 0 => "already done",
+        Ok(()) => {
+            engine.write(mvcc.changes.into_batch(), Durability::Buffered).expect("memory takes it");
+            "done"
+        }
+        Err(Error::Locked { .. }) => "locked",
+        Err(Error::WriteConflict(it)) if it.reason == Reason::SelfRolledBack => "rolled back",
+        Err(Error::WriteConflict(_)) => "conflict",
+        Err(_) => "rejected",
+    }
 }
 
 /// Prewrites a put, or a delete if there is no value.
@@ -45,36 +54,49 @@ fn prewrite(
     start_ts: Ts,
     value: Option<&'static str>,
 ) -> &'static str {
-    run(engine, key, |writer| {
-        Ok(match writer.reader.check_prewrite(key, start_ts)? {
-            KeyState::Own(_) => "already done",
-            KeyState::Locked(_) => "locked",
-            KeyState::Conflict(Conflict::NewerRecord, ..) => "conflict",
-            KeyState::Conflict(Conflict::RolledBack, ..) => "rolled back",
-            KeyState::Free(_) => {
-                let kind = if value.is_some() { LockKind::Put } else { LockKind::Delete };
-                let lock = Lock::new(kind, key.user_key()?, start_ts, 0);
-                writer.lock(key, lock, value.map(Bytes::from))?;
-                "succeeds"
-            }
-        })
-    })
+    let kind = if value.is_some() { LockKind::Put } else { LockKind::Delete };
+    let lock = Lock::new(kind, "primary".into(), start_ts, 0);
+    let result = run(engine, key, |mvcc| match mvcc.check_prewrite(key, &lock)? {
+        Some(_) => Ok(()),
+        None => mvcc.lock(key, lock, value.map(Bytes::from)),
+    });
+    if result == "done" { "succeeds" } else { result }
 }
 
 fn commit(engine: &MemoryEngine, key: &Key, start_ts: Ts, commit_ts: Ts) -> &'static str {
-    match run(engine, key, |writer| writer.commit(key, start_ts, commit_ts)) {
-        CommitOutcome::Done => "done",
-        CommitOutcome::AlreadyDone => "already done",
-        _ => "rejected",
-    }
+    run(engine, key, |mvcc| mvcc.commit(key, start_ts, commit_ts))
 }
 
 fn roll_back(engine: &MemoryEngine, key: &Key, start_ts: Ts) -> &'static str {
-    match run(engine, key, |writer| writer.roll_back(key, start_ts, false)) {
-        RollbackOutcome::Done => "done",
-        RollbackOutcome::AlreadyDone => "already done",
-        RollbackOutcome::Committed(_) => "rejected",
-    }
+    run(engine, key, |mvcc| mvcc.roll_back(key, start_ts))
+}
+
+fn protect(engine: &MemoryEngine, key: &Key, start_ts: Ts) -> &'static str {
+    run(engine, key, |mvcc| {
+        mvcc.changes.protect_rollbacks();
+        mvcc.roll_back(key, start_ts)
+    })
+}
+
+/// Writes a lock without any check.
+fn force_lock(engine: &MemoryEngine, key: &Key, lock: Lock, value: Option<Bytes>) {
+    assert_eq!(run(engine, key, |mvcc| mvcc.lock(key, lock, value)), "done");
+}
+
+/// Lists the records of `key`, oldest first.
+fn records(engine: &MemoryEngine, key: &Key) -> String {
+    let view = engine.view();
+    let reader = Reader::of_key(&*view, key);
+    let describe = |ts: u64| {
+        let record = reader.record_at(key, Ts::from(ts)).expect("memory does not fail")?;
+        let flag = if record.overlapped_rollback { " +rollback" } else { "" };
+        Some(match record.kind {
+            WriteKind::Rollback if record.protected => format!("{ts}: protected"),
+            WriteKind::Rollback => format!("{ts}: rollback"),
+            _ => format!("{ts}: T{} put{flag}", record.start_ts.get()),
+        })
+    };
+    (1..50).filter_map(describe).collect::<Vec<_>>().join(", ")
 }
 
 /// Builds the history of the first table.
@@ -102,11 +124,11 @@ fn reads_see_what_the_header_says() {
     for row in &rows[1..] {
         for (name, cell) in rows[0].iter().zip(row).filter(|(name, _)| name.len() == 1) {
             let key = Key::of(name.as_bytes());
-            let read = Reader::of_key(&*view, &key).read(&key, &ReadRules::at(ts(row[0])));
-            let seen = match read.expect("memory does not fail") {
+            let seen = match Mvcc::new(Reader::of_key(&*view, &key)).get(&key, ts(row[0])) {
                 Ok(Some(version)) => version.value,
                 Ok(None) => Bytes::from("-"),
-                Err(_) => Bytes::from("locked"),
+                Err(Error::Locked { .. }) => Bytes::from("locked"),
+                Err(error) => panic!("{error}"),
             };
             assert_eq!(seen, *cell, "{name} at {}", row[0]);
         }
@@ -126,26 +148,59 @@ fn commits_and_rollbacks_end_as_the_header_says() {
     let rows = table("ending");
     for row in &rows[1..] {
         let (start_ts, key) = txn_and_key(row[0]);
+        let state = Mvcc::new(Reader::of_key(&*history().view(), &key)).state(&key, start_ts);
+        assert!(format!("{:?}", state.unwrap()).starts_with(row[1]), "{}", row[0]);
         assert_eq!(commit(&history(), &key, start_ts, ts(rows[0][2])), row[2], "{}", row[0]);
         assert_eq!(roll_back(&history(), &key, start_ts), row[3], "{}", row[0]);
     }
 }
 
 #[test]
+fn outcomes_are_recorded_as_the_header_says() {
+    for name in ["sharing step", "piling step"] {
+        let (engine, key) = (MemoryEngine::default(), Key::of(b"k"));
+        for row in &table(name)[1..] {
+            let result = match row[0].split(' ').collect::<Vec<_>>()[..] {
+                ["commit", txn, "at", at] => {
+                    let lock = Lock::new(LockKind::Put, "primary".into(), ts(txn), 0);
+                    let lock = Lock { use_async_commit: true, ..lock };
+                    force_lock(&engine, &key, lock, Some("v".into()));
+                    commit(&engine, &key, ts(txn), ts(at))
+                }
+                ["roll", "back", txn] => roll_back(&engine, &key, ts(txn)),
+                ["protect", txn] => protect(&engine, &key, ts(txn)),
+                _ => panic!("{row:?} is not a step"),
+            };
+            assert_eq!((result, &*records(&engine, &key)), ("done", row[1]), "{}", row[0]);
+        }
+    }
+}
+
+#[test]
 fn a_rollback_is_protected_on_request_even_if_a_stray_lock_is_in_the_way() {
     let (engine, key, start_ts) = (history(), Key::of(b"d"), Ts::from(35));
-    run(&engine, &key, |writer| {
-        writer.changes.put_rollback(&key, start_ts, false);
-        writer.lock(&key, Lock::new(LockKind::Delete, "other".into(), start_ts, 0), None)
-    });
-    run(&engine, &key, |writer| writer.roll_back(&key, start_ts, true));
-    let record = run(&engine, &key, |writer| writer.reader.record_at(&key, start_ts));
-    assert_eq!(record, Some(Write::rollback(start_ts, true)));
+    force_lock(&engine, &key, Lock::new(LockKind::Delete, "other".into(), start_ts, 0), None);
+    assert_eq!(protect(&engine, &key, start_ts), "done");
+    assert_eq!(records(&engine, &key), "20: T15 put, 35: protected");
+}
+
+#[test]
+fn rolling_back_a_stray_lock_leaves_the_commit_and_its_long_value() {
+    let (engine, key, start_ts) = (MemoryEngine::default(), Key::of(b"k"), Ts::from(5));
+    let lock = Lock::new(LockKind::Put, "k".into(), start_ts, 0);
+    let value = Bytes::from(vec![7; SHORT_VALUE_BYTES_MAX + 1]);
+    force_lock(&engine, &key, lock.clone(), Some(value.clone()));
+    assert_eq!(commit(&engine, &key, start_ts, Ts::from(10)), "done");
+    force_lock(&engine, &key, lock, Some(value.clone()));
+    assert_eq!(roll_back(&engine, &key, start_ts), "done");
+    assert_eq!(records(&engine, &key), "10: T5 put");
+    let read = Mvcc::new(Reader::of_key(&*engine.view(), &key)).get(&key, Ts::from(20));
+    assert_eq!(read.unwrap().map(|version| version.value), Some(value));
 }
 
 #[test]
 #[should_panic = "invariant 1"]
 fn the_lock_of_another_transaction_cannot_be_replaced() {
-    let (key, lock) = (Key::of(b"c"), Lock::new(LockKind::Delete, "c".into(), Ts::from(45), 0));
-    run(&history(), &key, |writer| writer.lock(&key, lock, None));
+    let lock = Lock::new(LockKind::Delete, "c".into(), Ts::from(45), 0);
+    force_lock(&history(), &Key::of(b"c"), lock, None);
 }

@@ -141,12 +141,13 @@ proptest! {
         let keys: Vec<Key> = KEYS.iter().map(|user| Key::of(user.as_bytes())).collect();
 
         // Point reads, in an order that goes back and forth.
-        let mut reader = Reader::of_keys(&*view, &keys);
+        let mut mvcc = Mvcc::new(Reader::of_keys(&*view, &keys));
         for index in [3, 0, 5, 1, 4, 2, 2, 0] {
-            let seen = match reader.read(&keys[index], &rules).unwrap() {
+            let seen = match mvcc.get_by(&keys[index], &rules) {
                 Ok(Some(version)) => Some(Found::Value(keys[index].clone(), version)),
                 Ok(None) => None,
-                Err(lock) => Some(Found::Locked(keys[index].clone(), lock)),
+                Err(Error::Locked { lock, .. }) => Some(Found::Locked(keys[index].clone(), *lock)),
+                Err(error) => panic!("{error}"),
             };
             prop_assert_eq!(seen, expected(KEYS[index], &histories[index], &rules, false));
         }
@@ -175,15 +176,11 @@ proptest! {
         for start in entries.iter().map(|(ts, entry)| entry.start(*ts)).chain([wanted]) {
             let own = entries.iter().find(|(ts, entry)| entry.start(**ts) == start);
             let expected = match own {
-                Some((_, Entry { kind: WriteKind::Rollback, .. })) => TxnRecord::RolledBack,
-                Some((ts, entry)) => {
-                    TxnRecord::Committed { commit_ts: Ts::from(*ts), kind: entry.kind }
-                }
-                None => {
-                    TxnRecord::None { overlapped: reader.record_at(&key, Ts::from(start)).unwrap() }
-                }
+                Some((_, Entry { kind: WriteKind::Rollback, .. })) => State::RolledBack,
+                Some((ts, _)) => State::Committed(Ts::from(*ts)),
+                None => State::Absent,
             };
-            prop_assert_eq!(reader.txn_record(&key, Ts::from(start)).unwrap(), expected);
+            prop_assert_eq!(reader.outcome(&key, Ts::from(start)).unwrap(), expected);
         }
     }
 }

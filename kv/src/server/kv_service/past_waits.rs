@@ -11,7 +11,7 @@ use skerry_proto::types::Ts;
 use skerry_raftstore::time::{Clock, SystemClock};
 
 use crate::mvcc::Key;
-use crate::txn::error::{Error, wait_for_entry};
+use crate::txn::error::Error;
 use crate::txn::lock_waits::Edge;
 
 const KEPT_MAX: usize = 512;
@@ -60,7 +60,7 @@ impl Drop for Waiting {
         let waited = SystemClock.monotonic().saturating_sub(self.since).as_millis();
         self.edge.waited_ms = u64::try_from(waited).unwrap_or(u64::MAX);
         // Fails only for an invalid key, which cannot have waiters.
-        let Ok(entry) = wait_for_entry(&self.edge) else { return };
+        let Ok(entry) = self.edge.to_wire() else { return };
         let mut ended = self.past.ended();
         if ended.len() == KEPT_MAX {
             ended.pop_front();

@@ -33,7 +33,7 @@ use crate::slow_score::slow_score;
 use crate::storage::{ApiVersion, RequestContext, Storage};
 use crate::txn::TxnStore;
 use crate::txn::delete_range::UnsafeDestroyRange;
-use crate::txn::error::wait_for_entry;
+use crate::txn::lock_waits::Edge;
 use crate::txn::read_index::ReadIndex;
 
 /// Limits on a SplitRegion request, which becomes one log entry.
@@ -313,7 +313,7 @@ impl StoreCalls {
 
     pub(super) fn get_lock_wait_info(&self) -> Reply<GetLockWaitInfoResponse> {
         let edges = self.txn.lock_waits();
-        let entries: crate::txn::Result<Vec<_>> = edges.iter().map(wait_for_entry).collect();
+        let entries: crate::txn::Result<Vec<_>> = edges.iter().map(Edge::to_wire).collect();
         finish(
             entries.map_err(into_text),
             |entries| GetLockWaitInfoResponse { entries, ..Default::default() },

@@ -20,10 +20,10 @@ use skerry_proto::kvrpcpb::prewrite_request::PessimisticAction;
 use skerry_proto::kvrpcpb::{Assertion, AssertionLevel};
 use skerry_proto::types::Ts;
 
-use super::super::error::{AssertionFailed, Error, Reason, Result, WriteConflict};
+use super::super::error::{AssertionFailed, Error, Reason, Result};
 use super::super::planted::planted;
 use super::{Change, CommitMode, Mutation, Prewrite};
-use crate::mvcc::{Conflict, Holder, Key, KeyState, Lock, LockKind, Reader, Write, WriteKind};
+use crate::mvcc::{Holder, Key, Lock, LockKind, Mvcc, Reader, State, Write, WriteKind};
 
 /// The result for a key that passed the checks.
 pub(super) enum Checked {
@@ -42,35 +42,36 @@ pub(super) enum Checked {
 
 impl Prewrite {
     /// Checks one key by the table above.
-    pub(super) fn check(&self, reader: &mut Reader<'_>, mutation: &Mutation) -> Result<Checked> {
+    pub(super) fn check(&self, mvcc: &mut Mvcc<'_>, mutation: &Mutation) -> Result<Checked> {
         let key = &mutation.key;
         if mutation.change == Change::SharedLock
-            && !matches!(reader.holder(key, self.start_ts)?, Holder::Own(_))
+            && !matches!(mvcc.reader.holder(key, self.start_ts)?, Holder::Own(_))
         {
             return Err(self.lost(key, "the transaction does not share the key")?);
         }
         match self.is_pessimistic() {
-            false => self.check_optimistic(reader, mutation),
-            true => self.check_pessimistic(reader, mutation),
+            false => self.check_optimistic(mvcc, mutation),
+            true => self.check_pessimistic(&mut mvcc.reader, mutation),
         }
     }
 
-    fn check_optimistic(&self, reader: &mut Reader<'_>, mutation: &Mutation) -> Result<Checked> {
-        let (key, start_ts) = (&mutation.key, self.start_ts);
-        let state = reader.check_prewrite(key, start_ts)?;
-        planted!(OnePhaseIgnoresLock if matches!(state, KeyState::Locked(_)) && self.way == CommitMode::OnePhase,
-            let state = reader.check_records(key, start_ts)?);
-        match state {
-            KeyState::Free(newest) => {
-                self.check_demands(reader, mutation, None, Some(newest), true)
-            }
-            KeyState::Own(lock) if lock.is_pessimistic() => {
+    fn check_optimistic(&self, mvcc: &mut Mvcc<'_>, mutation: &Mutation) -> Result<Checked> {
+        let (key, start_ts, wanted) =
+            (&mutation.key, self.start_ts, self.bare_lock(LockKind::Lock));
+        let own = mvcc.check_prewrite(key, &wanted);
+        planted!(OnePhaseIgnoresLock if matches!(own, Err(Error::Locked { .. })) && self.way == CommitMode::OnePhase,
+            let own = mvcc.check_conflict(key, &wanted).map(|()| None));
+        match own? {
+            Some(lock) if lock.is_pessimistic() => {
                 Err(Error::LockKindMismatch { key: key.user_key()?, start_ts, found: lock.kind })
             }
-            KeyState::Own(lock) => self.check_own(reader, mutation, lock),
-            KeyState::Locked(lock) => Err(Error::locked(key, &lock)),
-            KeyState::Conflict(conflict, ts, newest) => {
-                Err(self.write_conflict(key, conflict, Reason::Optimistic, ts, &newest)?)
+            Some(lock) => self.check_own(&mut mvcc.reader, mutation, lock),
+            None => {
+                let has_demands =
+                    mutation.change.must_not_exist() || mutation.assertion != Assertion::None;
+                let newest =
+                    has_demands.then(|| mvcc.reader.seek_write(key, Ts::MAX)).transpose()?;
+                self.check_demands(&mut mvcc.reader, mutation, None, newest, true)
             }
         }
     }
@@ -214,31 +215,14 @@ impl Prewrite {
             }
         }
         let Some((commit_ts, write)) = &newest else { return Ok((None, is_newest_seen)) };
-        match reader.conflict(&mutation.key, self.start_ts, seen, *commit_ts)? {
-            None => Ok((newest, is_newest_seen)),
-            Some(conflict) => {
-                Err(self.write_conflict(&mutation.key, conflict, reason, *commit_ts, write)?)
-            }
+        let is_rolled_back = *commit_ts >= self.start_ts
+            && reader.outcome(&mutation.key, self.start_ts)? == State::RolledBack;
+        if !is_rolled_back && *commit_ts <= seen {
+            return Ok((newest, is_newest_seen));
         }
-    }
-
-    /// `reason` names the check that has found the newer record.
-    fn write_conflict(
-        &self,
-        key: &Key,
-        conflict: Conflict,
-        reason: Reason,
-        newest_ts: Ts,
-        newest: &Write,
-    ) -> Result<Error> {
-        Ok(Error::WriteConflict(Box::new(WriteConflict {
-            key: key.user_key()?,
-            start_ts: self.start_ts,
-            primary: self.primary.clone(),
-            conflict_start_ts: newest.start_ts,
-            conflict_commit_ts: newest_ts,
-            reason: if conflict == Conflict::RolledBack { Reason::SelfRolledBack } else { reason },
-        })))
+        let reason = if is_rolled_back { Reason::SelfRolledBack } else { reason };
+        let wanted = self.bare_lock(LockKind::Lock);
+        Err(Error::conflict(&mutation.key, &wanted, *commit_ts, write, reason))
     }
 
     /// Checks the client's assertion that the key does or does not exist. Level *fast* uses only records already read.

@@ -30,11 +30,10 @@ use skerry_proto::kvrpcpb::{Assertion, AssertionLevel};
 use skerry_proto::types::Ts;
 
 use self::checks::Checked;
-use super::commit::check_commit;
 use super::error::{Error, Result};
 use super::timestamps::concurrency::{Concurrency, Published};
 use super::{Effect, WriteCommand};
-use crate::mvcc::{Key, Lock, LockKind, Reader, TxnRecord, Write, Writer};
+use crate::mvcc::{Key, Lock, LockKind, Mvcc, Reader, State, Write};
 use crate::storage::RegionView;
 
 mod checks;
@@ -196,11 +195,11 @@ impl WriteCommand for Prewrite {
     ) -> Result<Effect<Prewritten>> {
         let last: BTreeMap<&Key, &Mutation> =
             self.mutations.iter().map(|mutation| (&mutation.key, mutation)).collect();
-        let mut reader = Reader::of_keys(&*view.view, last.keys().copied());
+        let mut mvcc = Mvcc::new(Reader::of_keys(&*view.view, last.keys().copied()));
         let (mut checked, mut in_the_way) = (Vec::with_capacity(last.len()), Vec::new());
         let mut failed = None;
         for mutation in last.into_values() {
-            match self.check(&mut reader, mutation) {
+            match self.check(&mut mvcc, mutation) {
                 Ok(found) => checked.push((mutation, found)),
                 // Report this last: it alarms people, and another error may be its real cause.
                 Err(error @ Error::AssertionFailed(_)) => failed = failed.or(Some(error)),
@@ -210,8 +209,8 @@ impl WriteCommand for Prewrite {
                     | Error::WriteConflict(_)
                     | Error::PessimisticLockNotFound { .. }),
                 ) => {
-                    let record = reader.txn_record(&mutation.key, self.start_ts)?;
-                    if let TxnRecord::Committed { commit_ts, .. } = record {
+                    let record = mvcc.reader.outcome(&mutation.key, self.start_ts)?;
+                    if let State::Committed(commit_ts) = record {
                         return Ok(Effect::answer(self.done_before(commit_ts)));
                     }
                     match error {
@@ -228,7 +227,7 @@ impl WriteCommand for Prewrite {
         if let Some(failed) = failed {
             return Err(failed);
         }
-        self.finish(Writer::new(reader), checked, concurrency)
+        self.finish(mvcc, checked, concurrency)
     }
 }
 
@@ -258,7 +257,7 @@ impl Prewrite {
     /// Creates the locks, once all keys have passed the checks.
     fn finish(
         &self,
-        mut writer: Writer<'_>,
+        mut mvcc: Mvcc<'_>,
         checked: Vec<(&Mutation, Checked)>,
         concurrency: &Arc<Concurrency>,
     ) -> Result<Effect<Prewritten>> {
@@ -289,18 +288,18 @@ impl Prewrite {
             return Ok(Effect::answer(self.done_before(min_commit_ts)));
         }
         let published = shortcut.then(|| self.publish(&locks, concurrency)).flatten();
-        let Some(published) = published else { return Self::in_two_phases(writer, locks) };
+        let Some(published) = published else { return Self::in_two_phases(mvcc, locks) };
         let min_commit_ts = published.min_commit_ts();
         if self.way == CommitMode::OnePhase {
-            return self.in_one_phase(writer, locks, published);
+            return self.in_one_phase(mvcc, locks, published);
         }
         for ToLock { key, lock, value, .. } in locks {
             let lock = Lock { min_commit_ts, ..self.with_async_commit(&key, lock)? };
-            writer.lock(&key, lock, value)?;
+            mvcc.lock(&key, lock, value)?;
         }
         let min_commit_ts = min_commit_ts.max(own_min_commit_ts);
         let answer = Prewritten::Done { min_commit_ts, one_phase_commit_ts: Ts::ZERO };
-        Ok(Effect { published: Some(published), ..Effect::of(writer, answer) })
+        Ok(Effect { published: Some(published), ..Effect::of(mvcc, answer) })
     }
 
     /// Builds the lock for a free key. `before` is the transaction's own lock that it replaces.
@@ -311,7 +310,7 @@ impl Prewrite {
             for_update_ts: self.for_update_ts,
             min_commit_ts: self.min_commit_ts,
             generation: self.generation(),
-            ..Lock::new(kind, self.primary.clone(), self.start_ts, self.ttl_ms)
+            ..self.bare_lock(kind)
         };
         if let Some(before) = &before {
             // A heartbeat may have extended the TTL, and a reader may have pushed `min_commit_ts`.
@@ -322,6 +321,11 @@ impl Prewrite {
         }
         let (key, value) = (mutation.key.clone(), mutation.change.value().cloned());
         ToLock { key, lock, value, before, is_newest_seen }
+    }
+
+    /// Returns a lock that only identifies the transaction.
+    fn bare_lock(&self, kind: LockKind) -> Lock {
+        Lock::new(kind, self.primary.clone(), self.start_ts, self.ttl_ms)
     }
 
     fn with_async_commit(&self, key: &Key, lock: Lock) -> Result<Lock> {
@@ -344,34 +348,35 @@ impl Prewrite {
         concurrency.publish(in_memory.collect(), at_least, self.max_commit_ts)
     }
 
-    fn in_two_phases(mut writer: Writer<'_>, locks: Vec<ToLock>) -> Result<Effect<Prewritten>> {
+    fn in_two_phases(mut mvcc: Mvcc<'_>, locks: Vec<ToLock>) -> Result<Effect<Prewritten>> {
         for ToLock { key, lock, value, .. } in locks {
-            writer.lock(&key, lock, value)?;
+            mvcc.lock(&key, lock, value)?;
         }
         let (min_commit_ts, one_phase_commit_ts) = (Ts::ZERO, Ts::ZERO);
-        Ok(Effect::of(writer, Prewritten::Done { min_commit_ts, one_phase_commit_ts }))
+        Ok(Effect::of(mvcc, Prewritten::Done { min_commit_ts, one_phase_commit_ts }))
     }
 
     fn in_one_phase(
         &self,
-        mut writer: Writer<'_>,
+        mut mvcc: Mvcc<'_>,
         locks: Vec<ToLock>,
         published: Published,
     ) -> Result<Effect<Prewritten>> {
         let (start_ts, commit_ts) = (self.start_ts, published.min_commit_ts());
+        assert!(commit_ts > start_ts, "a commit is not after its start");
         for ToLock { key, lock, value, before, is_newest_seen } in locks {
             let kind = lock.kind.committed().expect("a prewrite creates no pessimistic lock");
-            let short = value.and_then(|value| writer.changes.place_value(&key, start_ts, value));
-            let record = Write::new(kind, start_ts, short);
+            let short = value.and_then(|value| mvcc.changes.place_value(&key, start_ts, value));
             // If the transaction has seen the newest record, `commit_ts` is above all of them.
-            let outcome = writer.put_commit(&key, commit_ts, record, !is_newest_seen)?;
-            check_commit(outcome, &key, start_ts, commit_ts)?;
+            let overlapped_rollback = !is_newest_seen && mvcc.has_rollback_at(&key, commit_ts)?;
+            let record = Write { overlapped_rollback, ..Write::new(kind, start_ts, short) };
+            mvcc.changes.put_write(&key, commit_ts, &record);
             if before.is_some() {
-                writer.unlock(&key, &lock, commit_ts);
+                mvcc.changes.unlock(&key, &lock, Some(commit_ts));
             }
         }
         let answer = Prewritten::Done { min_commit_ts: Ts::ZERO, one_phase_commit_ts: commit_ts };
-        Ok(Effect { published: Some(published), ..Effect::of(writer, answer) })
+        Ok(Effect { published: Some(published), ..Effect::of(mvcc, answer) })
     }
 }
 

@@ -12,7 +12,7 @@ use std::ops::Range;
 use proptest::prelude::*;
 
 use super::*;
-use crate::mvcc::{Lock, Reader, TxnRecord};
+use crate::mvcc::{Lock, Reader, State};
 
 const ACCOUNTS: [&str; 5] = ["a", "b", "c", "d", "e"];
 const BALANCE: u64 = 100;
@@ -524,8 +524,8 @@ impl Bank {
             let keys = transfer.accounts.map(key);
             let mut reader = Reader::of_keys(&*view.view, &keys);
             let ends = keys.each_ref().map(|key| {
-                match reader.txn_record(key, transfer.start_ts).expect("memory") {
-                    TxnRecord::Committed { commit_ts, .. } => commit_ts,
+                match reader.outcome(key, transfer.start_ts).expect("memory") {
+                    State::Committed(commit_ts) => commit_ts,
                     _ => Ts::ZERO,
                 }
             });

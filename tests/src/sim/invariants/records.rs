@@ -14,7 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use skerry_kv::mvcc::key::split_version;
-use skerry_kv::mvcc::{Key, Lock, LockKind, Reader, TxnRecord, WriteKind, WriteRef};
+use skerry_kv::mvcc::{Key, Lock, LockKind, Reader, State, WriteKind, WriteRef};
 use skerry_proto::codec::decode_bytes;
 use skerry_proto::types::Ts;
 use skerry_raftstore::engine::{ColumnFamily, Operation, View};
@@ -107,8 +107,8 @@ impl Records {
         let mut reader = Reader::of_keys(view, [&key]);
         let stands = reader.load_lock(&key).expect("memory is read");
         if stands.is_some_and(|stands| stands.start_ts == lock.start_ts) {
-            let record = reader.txn_record(&key, lock.start_ts).expect("memory is read");
-            hold(matches!(record, TxnRecord::None { .. }), LOCK_IS_OPEN, || {
+            let record = reader.outcome(&key, lock.start_ts).expect("memory is read");
+            hold(record == State::Absent, LOCK_IS_OPEN, || {
                 format!("{key:?} is locked by {}, which is {record:?} there", lock.start_ts)
             })?;
         }

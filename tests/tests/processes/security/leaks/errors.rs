@@ -13,7 +13,7 @@ use super::*;
 
 /// The enums of all errors that a store sends to clients.
 const ENUMS: [(&str, &str); 3] = [
-    (include_str!("../../../../../kv/src/txn/error.rs"), "pub enum Error {"),
+    (include_str!("../../../../../kv/src/mvcc/error.rs"), "pub enum Error {"),
     (include_str!("../../../../../kv/src/error.rs"), "pub enum Error {"),
     (include_str!("../../../../../raftstore/src/reply.rs"), "pub enum Refusal {"),
 ];

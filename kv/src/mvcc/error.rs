@@ -16,8 +16,7 @@ use skerry_proto::types::Ts;
 
 pub use kvrpcpb::write_conflict::Reason;
 
-use super::lock_waits::Edge;
-use crate::mvcc::{Key, Lock, LockKind};
+use super::{Key, Lock, LockKind, Write};
 
 /// The result of everything in [`crate::txn`] that can fail.
 pub type Result<T> = std::result::Result<T, Error>;
@@ -174,16 +173,35 @@ impl From<skerry_raftstore::Error> for Error {
 impl Error {
     /// Returns the error for a request blocked by `lock` on `key`.
     pub fn locked(key: &Key, lock: &Lock) -> Error {
-        match key.user_key() {
-            Ok(key) => Error::Locked { key, lock: Box::new(lock.clone()) },
-            Err(error) => error.into(),
-        }
+        Error::about(key, |key| Error::Locked { key, lock: Box::new(lock.clone()) })
     }
 
-    /// Returns the error for a deadlock. `cycle` must not be empty.
-    pub fn deadlock(cycle: &[Edge]) -> Result<Error> {
-        let edges = cycle.iter().map(WaitsFor::of);
-        edges.collect::<Result<Vec<WaitsFor>>>().map(Error::Deadlock)
+    /// Returns the error for a transaction that wants `lock`, and has met the `newest` record of `key`, at `ts`.
+    pub fn conflict(key: &Key, lock: &Lock, ts: Ts, newest: &Write, reason: Reason) -> Error {
+        Error::about(key, |key| {
+            Error::WriteConflict(Box::new(WriteConflict {
+                key,
+                start_ts: lock.start_ts,
+                primary: lock.primary.clone(),
+                conflict_start_ts: newest.start_ts,
+                conflict_commit_ts: ts,
+                reason,
+            }))
+        })
+    }
+
+    pub(super) fn commit_not_after_start(start_ts: Ts, commit_ts: Ts) -> Error {
+        Error::Invalid(format!("a commit at {commit_ts} is not after the start at {start_ts}"))
+    }
+
+    pub(super) fn commit_ts_expired(key: &Key, lock: &Lock, commit_ts: Ts) -> Error {
+        let Lock { start_ts, min_commit_ts, .. } = *lock;
+        Error::about(key, |key| Error::CommitTsExpired { key, start_ts, commit_ts, min_commit_ts })
+    }
+
+    /// Builds an error from the user key of `key`.
+    fn about(key: &Key, build: impl FnOnce(Bytes) -> Error) -> Error {
+        key.user_key().map_or_else(Error::from, build)
     }
 
     /// Converts to the wire form. An error that is not about a key is returned as `Err`.
@@ -255,24 +273,8 @@ impl WriteConflict {
     }
 }
 
-/// Converts a wait to its wire form, for diagnostics.
-pub fn wait_for_entry(edge: &Edge) -> Result<skerry_proto::deadlock::WaitForEntry> {
-    WaitsFor::of(edge).map(|edge| edge.to_wire())
-}
-
 impl WaitsFor {
-    fn of(edge: &Edge) -> Result<WaitsFor> {
-        let (key, tag) = (edge.key.user_key()?, edge.tag.clone());
-        Ok(WaitsFor {
-            waiter: edge.waiter,
-            holder: edge.holder,
-            key,
-            tag,
-            waited_ms: edge.waited_ms,
-        })
-    }
-
-    fn to_wire(&self) -> skerry_proto::deadlock::WaitForEntry {
+    pub fn to_wire(&self) -> skerry_proto::deadlock::WaitForEntry {
         skerry_proto::deadlock::WaitForEntry {
             txn: self.waiter.get(),
             wait_for_txn: self.holder.get(),

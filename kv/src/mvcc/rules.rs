@@ -1,0 +1,92 @@
+//! The exceptions by which a read may pass a lock that would block it ([`Mvcc::get`]).
+//!
+//! | the read | the lock | so the read |
+//! | --- | --- | --- |
+//! | asks only for [`Isolation::ReadCommitted`] | any | ignores the lock |
+//! | knows that the transaction is rolled back, or was pushed above it | of that transaction | ignores the lock |
+//! | knows that the transaction has committed below it | of that transaction | takes the value from the lock |
+//! | wants the newest version, at [`Ts::MAX`] | the primary lock of a two-phase commit | ignores the lock |
+
+use std::collections::BTreeSet;
+
+use skerry_proto::types::Ts;
+
+use super::error::{self, Error};
+use super::{Key, Lock, Mvcc, Version};
+use crate::error::Result;
+
+/// A read's timestamp, and what its client has learned about the locks that blocked an earlier attempt.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ReadRules {
+    /// The read timestamp. [`Ts::MAX`] reads the newest version.
+    pub ts: Ts,
+    pub isolation: Isolation,
+    /// Start timestamps of transactions whose locks can be ignored: they are rolled back, or commit above `ts`.
+    pub resolved: BTreeSet<Ts>,
+    /// Start timestamps of transactions that are known to have committed at or below `ts`.
+    pub committed: BTreeSet<Ts>,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Isolation {
+    /// Sees every transaction that commits at or below the read timestamp.
+    #[default]
+    Snapshot,
+    /// Sees only the records that exist already, and ignores locks.
+    ReadCommitted,
+}
+
+/// The effect of a lock on a read.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum LockCheck {
+    /// Ignore the lock and read the records.
+    Pass,
+    /// The key cannot be read until the outcome of the lock's transaction is known.
+    Blocked,
+    /// The transaction has committed, so the lock holds the newest version.
+    SeeThrough,
+}
+
+impl ReadRules {
+    /// Returns the rules of a first attempt to read at `ts`.
+    pub fn at(ts: Ts) -> ReadRules {
+        ReadRules { ts, ..ReadRules::default() }
+    }
+
+    /// Decides whether `lock` blocks the read.
+    pub fn check_lock(&self, key: &Key, lock: &Lock) -> Result<LockCheck> {
+        if !lock.blocks_read_at(self.ts)
+            || self.isolation == Isolation::ReadCommitted
+            || self.resolved.contains(&lock.start_ts)
+        {
+            return Ok(LockCheck::Pass);
+        }
+        if self.committed.contains(&lock.start_ts) {
+            return Ok(LockCheck::SeeThrough);
+        }
+        // While its primary key is locked, a two-phase transaction has not committed. (One-phase locks are in memory.)
+        let in_two_phases = !lock.use_async_commit && !lock.one_phase;
+        if self.ts == Ts::MAX && in_two_phases && lock.primary == key.user_key()? {
+            return Ok(LockCheck::Pass);
+        }
+        Ok(LockCheck::Blocked)
+    }
+}
+
+impl Mvcc<'_> {
+    /// Like [`Mvcc::get`], with the exceptions of `rules`. A value that is taken from a lock has commit timestamp 0.
+    pub fn get_by(&mut self, key: &Key, rules: &ReadRules) -> error::Result<Option<Version>> {
+        let lock = match self.get(key, rules.ts) {
+            Err(Error::Locked { lock, .. }) => lock,
+            result => return result,
+        };
+        match rules.check_lock(key, &lock)? {
+            LockCheck::Pass => self.committed_version(key, rules.ts),
+            LockCheck::Blocked => Err(Error::locked(key, &lock)),
+            LockCheck::SeeThrough => {
+                let value = self.reader.value_under(key, *lock)?;
+                Ok(value.map(|value| Version { value, commit_ts: Ts::ZERO }))
+            }
+        }
+    }
+}
