@@ -34,54 +34,40 @@
 //! hears of task 2 only when task 3 is done too ([`may_notify_raft`]). Truncated entries are deleted from the disk
 //! later, in the background.
 //!
-//! # Where a log begins
-//!
-//! The region's data is in another engine than the log. With the data, every write stores the *apply state*: the
-//! truncated, commit and applied indexes. [`open`] combines it with what the log engine has:
-//!
-//! | the replica is          | the log engine has       | so the log holds                              |
-//! | ----------------------- | ------------------------ | --------------------------------------------- |
-//! | restarted               | entries and a hard state | the entries after the last truncated one      |
-//! | new, for a new region   | nothing yet              | nothing; it continues after 5@5 on all stores |
-//! | new, for an old region  | nothing                  | nothing, at index 0, until a snapshot arrives |
-//!
-//! A region made by a split starts with data that no entry contains, so a replica added later needs a snapshot. Any
-//! truncated index above 0 forces that; 5 is TiKV's choice.
-//!
 //! # Invariants
 //!
 //! They are asserted by number, 5 as far as indexes show it. A violation stops the store before it reaches the disk.
 //!
 //! 1. The log holds every index from `truncated.index + 1` to `last_index`, and its beginning never moves back.
 //! 2. The terms of entries never decrease, and never exceed the current term.
-//! 3. A committed entry is never overwritten, and the commit index never decreases.
+//! 3. A committed entry is never overwritten. The commit index never decreases, and never exceeds `last_index`.
 //! 4. The current term never decreases, and a vote never changes within a term.
 //! 5. Up to `durable`, the disk holds the same entries as the log. The cache holds all later ones.
 //!
-//! Raft decides what to append and commit, and reads the log through [`super::storage`].
+//! Raft decides what to append and commit, and reads the log through [`super::storage`]. At startup, [`recover`] opens
+//! the log, or refuses one that has lost entries.
 //!
-//! [`open`]: ReplicaLog::open
 //! [`append`]: ReplicaLog::append
 //! [`persisted`]: ReplicaLog::persisted
 //! [`truncate`]: ReplicaLog::truncate
 //! [`restore`]: ReplicaLog::restore
 //! [`may_notify_raft`]: ReplicaLog::may_notify_raft
 
-mod damage;
+mod recover;
 
 use std::collections::VecDeque;
 use std::sync::Arc;
 
 use protobuf::Message as _;
 use raft::eraftpb::{Entry, HardState};
-use skerry_proto::raft_serverpb::{RaftApplyState, RaftTruncatedState};
+use skerry_proto::raft_serverpb::RaftTruncatedState;
 use skerry_proto::types::RegionId;
 
 use super::cache::EntryCache;
 use crate::Result;
 use crate::damage::fail;
 use crate::engine::log::{LogEngine, LogOperation};
-use crate::state::{damaged, hard_state, local_state};
+use crate::state::{damaged, local_state};
 
 /// The raft log and hard state of one replica.
 pub(super) struct ReplicaLog {
@@ -113,46 +99,6 @@ struct Appending {
 }
 
 impl ReplicaLog {
-    /// Opens the log of a region. Fails if it has lost entries that the apply state relies on.
-    ///
-    /// `unwritten` is the hard state of a region that a split has just made. It is still being written.
-    pub(super) fn open(
-        region_id: RegionId,
-        engine: Arc<dyn LogEngine>,
-        apply_state: &RaftApplyState,
-        unwritten: Option<HardState>,
-        cache: EntryCache,
-    ) -> Result<ReplicaLog> {
-        let stored = engine.state(region_id.get())?;
-        let truncated = apply_state.truncated_state.unwrap_or_default();
-        let (hard_state, last_index) = match &stored {
-            Some(state) => (hard_state(region_id, state)?, state.last_index.max(truncated.index)),
-            None => (HardState::default(), truncated.index),
-        };
-        damage::check(region_id, engine.as_ref(), apply_state, stored.is_some(), last_index)?;
-        let mut hard_state = unwritten.unwrap_or(hard_state);
-        // A new commit index alone triggers no write, so the apply state may know a higher one.
-        hard_state.commit =
-            hard_state.commit.max(apply_state.commit_index).max(apply_state.applied_index);
-        // The term is at least that of the last committed entry (invariant 2), if the replica has any data yet.
-        if apply_state.applied_index > 0 {
-            hard_state.term = hard_state.term.max(apply_state.commit_term);
-        }
-        let mut log = ReplicaLog {
-            region_id,
-            engine,
-            hard_state,
-            truncated,
-            last_index,
-            last_term: truncated.term,
-            durable: last_index,
-            appending: VecDeque::new(),
-            cache,
-        };
-        log.last_term = log.look_up_term(last_index)?;
-        Ok(log)
-    }
-
     /// Appends `entries`, which may be empty, and adopts the hard state that came with them. Any entries from their
     /// first index on are overwritten. Returns the operations that `task` must write.
     pub(super) fn append(
@@ -170,11 +116,15 @@ impl ReplicaLog {
         };
         self.assert_may_append(&entries, state.term);
 
-        // Entries after `kept` are overwritten, so no earlier write of them counts any more.
+        // Entries after `kept` are overwritten. Their old versions must not count as durable, whether they are on the
+        // disk already or on their way there.
         let kept = first.index - 1;
-        let overwrites = self.appending.iter().any(|earlier| earlier.last > kept);
-        self.appending.iter_mut().for_each(|earlier| earlier.last = earlier.last.min(kept));
         self.durable = self.durable.min(kept);
+        let mut overwrites = false;
+        for earlier in self.appending.iter_mut().filter(|earlier| earlier.last > kept) {
+            earlier.last = kept;
+            overwrites = true;
+        }
 
         self.appending.push_back(Appending { task, last: last.index, overwrites });
         self.cache.append(&entries);
@@ -184,12 +134,10 @@ impl ReplicaLog {
     }
 
     fn assert_may_append(&self, entries: &[Entry], current_term: u64) {
-        let kept = entries[0].index - 1;
-        assert!(kept <= self.last_index, "a gap after entry {} (invariant 1)", self.last_index);
-        // After `restore`, the commit index can be beyond the end. That is safe: it covers no stale entry.
-        let committed = self.hard_state.commit.min(self.last_index).max(self.truncated.index);
-        assert!(kept >= committed, "committed entry {committed} is overwritten (invariant 3)");
-        let (mut index, mut term) = (kept, self.term(kept));
+        let first = entries[0].index;
+        assert!(first > self.hard_state.commit, "entry {first} is committed (invariant 3)");
+        assert!(first <= self.last_index + 1, "a gap before entry {first} (invariant 1)");
+        let (mut index, mut term) = (first - 1, self.term(first - 1));
         for entry in entries {
             assert_eq!(entry.index, index + 1, "a gap after entry {index} (invariant 1)");
             assert!(entry.term >= term, "the term decreases after entry {index} (invariant 2)");
@@ -198,11 +146,11 @@ impl ReplicaLog {
         assert!(term <= current_term, "entry {index} is of a future term (invariant 2)");
     }
 
-    /// Adopts only the term and vote of `state`. Returns the operation to write, if they are new. A replica whose disk
-    /// is behind takes no entries from raft for a while, but must still vote.
+    /// Adopts only the term and vote of `state`. Returns the operation to write, if they are new. While its disk is
+    /// behind, a replica leaves new entries waiting in raft's memory, but it must still vote.
     ///
-    /// The commit index must wait for those entries. Suppose that the log ends with 4@1, raft still has 4@2, and 4 is
-    /// committed. If the commit index were stored now, a restart would apply 4@1.
+    /// The commit index waits with them. If this log ends with 4@1, and a committed 4@2 waits to overwrite it, storing
+    /// commit index 4 now would make a restart apply 4@1.
     pub(super) fn vote(&mut self, state: &HardState) -> Option<LogOperation> {
         if !self.changes_term_or_vote(state) {
             return None;
@@ -219,6 +167,7 @@ impl ReplicaLog {
     fn set_hard_state(&mut self, state: HardState) {
         let old = &self.hard_state;
         assert!(state.commit >= old.commit, "the commit index decreases (invariant 3)");
+        assert!(state.commit <= self.last_index, "a missing entry is committed (invariant 3)");
         assert!(state.term >= old.term, "the term decreases (invariant 4)");
         let may_vote = state.term > old.term || old.vote == raft::INVALID_ID;
         assert!(may_vote || state.vote == old.vote, "two votes in one term (invariant 4)");
@@ -241,39 +190,38 @@ impl ReplicaLog {
 
     /// Whether raft may be notified of completed tasks: not while an overwrite is being written.
     ///
-    /// Suppose that task 1 writes 4@1, task 2 overwrites it with 4@2, and a third leader brings 4@1 back in task 3.
-    /// Told of task 1, raft would find 4@1 in its log and count it as durable. But a crash after task 2 leaves 4@2.
+    /// Raft identifies what was written by index and term. In the example, suppose that a third leader brings 4@1 back
+    /// in task 4. Told of task 2, raft would count that 4@1 as durable, but a crash after task 3 leaves 4@2.
     pub(super) fn may_notify_raft(&self) -> bool {
         !self.appending.iter().any(|append| append.overwrites)
     }
 
-    /// Drops the entries up to and including `last`. Writes nothing: `last` comes from the stored apply state. Only
-    /// durable, committed entries are applied, and the apply worker asserts that it truncates no others.
+    /// Drops the entries up to and including `last`, which are applied. Writes nothing: `last` is stored with the
+    /// region's data.
     pub(super) fn truncate(&mut self, last: RaftTruncatedState) {
         assert!(last.index >= self.truncated.index, "the beginning moves back (invariant 1)");
-        assert!(last.index <= self.last_index, "truncated past the end (invariant 1)");
+        assert!(last.index <= self.durable, "an applied entry is not durable (invariant 5)");
         self.truncated = last;
-        self.cache.shrink(last.index, 0);
+        self.evict(last.index, 0);
     }
 
     /// Empties the log, which then continues after the `last` entry that a snapshot includes. Returns the operations
     /// to write.
     ///
-    /// They delete entries that this replica may have acknowledged. So the caller first records the snapshot durably in
-    /// the data engine, and a restart finishes its installation before it opens the log. The caller also waits until no
-    /// append is being written.
+    /// They delete entries that this replica may have acknowledged, so the snapshot must be durable before they are.
     pub(super) fn restore(
         &mut self,
         last: RaftTruncatedState,
         state: Option<&HardState>,
     ) -> Vec<LogOperation> {
-        assert!(last.index >= self.truncated.index, "the beginning moves back (invariant 1)");
-        let state = state.unwrap_or(&self.hard_state).clone();
-        self.set_hard_state(HardState { commit: state.commit.max(last.index), ..state });
+        assert!(last.index >= self.hard_state.commit, "a commit is undone (invariant 3)");
+        assert!(self.appending.is_empty(), "a write would outlive its entries (invariant 5)");
         self.truncated = last;
         (self.last_index, self.last_term, self.durable) = (last.index, last.term, last.index);
-        self.appending.clear();
         self.cache.clear();
+        // A higher commit index comes again with the entries that follow the snapshot.
+        let state = state.unwrap_or(&self.hard_state).clone();
+        self.set_hard_state(HardState { commit: last.index, ..state });
         vec![LogOperation::Clean(self.region_id.get()), self.state_operation()]
     }
 
@@ -297,15 +245,16 @@ impl ReplicaLog {
         if low < cached {
             let read = self.engine.entries(self.region_id.get(), low, high.min(cached), bytes_max);
             entries = read.unwrap_or_else(|error| fail(&error));
+            if (entries.len() as u64) < high.min(cached) - low {
+                // They have filled `bytes_max`.
+                return entries;
+            }
         }
         let mut bytes: usize = entries.iter().map(entry_bytes).sum();
         for index in low.max(cached)..high {
             let entry = self.cache.get(index).expect("the cache reaches the end (invariant 5)");
             bytes += entry_bytes(entry);
-            let is_over_budget = bytes > bytes_max && !entries.is_empty();
-            // There is a gap if `bytes_max` has already ended the part from the disk.
-            let is_after_gap = entries.last().is_some_and(|last| last.index + 1 != index);
-            if is_over_budget || is_after_gap {
+            if bytes > bytes_max && !entries.is_empty() {
                 break;
             }
             entries.push(entry.clone());
@@ -315,6 +264,8 @@ impl ReplicaLog {
 
     /// Returns the term of an entry, or of the last truncated one. Stops the store if the disk fails.
     pub(super) fn term(&self, index: u64) -> u64 {
+        let is_inside = (self.truncated.index..=self.last_index).contains(&index);
+        assert!(is_inside, "entry {index} is not in the log (invariant 1)");
         if index == self.last_index {
             return self.last_term;
         }

@@ -4,10 +4,12 @@ use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
+use skerry_proto::raft_serverpb::RaftApplyState;
+
 use super::*;
 use crate::engine::Durability;
 use crate::engine::log::memory::MemoryLog;
-use crate::state::initial_apply_state;
+use crate::state::{hard_state, initial_apply_state};
 
 fn open(engine: Arc<MemoryLog>, applied: &RaftApplyState) -> Result<ReplicaLog> {
     ReplicaLog::open(RegionId::new(1), engine, applied, None, EntryCache::default())
@@ -97,12 +99,21 @@ fn a_change_that_would_break_an_invariant_panics() {
         log.append(3, Vec::new(), Some(&HardState { term, vote, commit, ..HardState::default() }));
     }
     type Change = fn(&mut ReplicaLog);
-    let changes: [(Change, u8); 13] = [
+    let changes: [(Change, u8); 16] = [
         (|log| append(log, &[(10, 7)]), 1),
         (|log| append(log, &[(9, 7), (11, 7)]), 1),
-        (|log| log.truncate(RaftTruncatedState { index: 9, term: 7 }), 1),
+        (|log| log.truncate(RaftTruncatedState { index: 9, term: 7 }), 5),
         (|log| log.truncate(RaftTruncatedState { index: 4, term: 5 }), 1),
-        (|log| drop(log.restore(RaftTruncatedState { index: 4, term: 5 }, None)), 1),
+        (|log| drop(log.restore(RaftTruncatedState { index: 6, term: 6 }, None)), 3),
+        (
+            |log| {
+                append(log, &[(9, 7)]);
+                log.restore(RaftTruncatedState { index: 20, term: 7 }, None);
+            },
+            5,
+        ),
+        (|log| assert_eq!(log.term(4), 0), 1),
+        (|log| adopt(log, 7, 11, 9), 3),
         (|log| drop(log.entries(5, 7, 0)), 1),
         (|log| append(log, &[(8, 5)]), 2),
         (|log| append(log, &[(9, 7), (10, 6)]), 2),
