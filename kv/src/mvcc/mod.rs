@@ -35,7 +35,8 @@
 //! | 36      | a2 | -  | c1     | d1 | the rollback is skipped; T40 cannot commit before its start |
 //! | 45      | a2 | -  | locked | d1 | T40 may commit at 42 or at 50, so c could be c2 or c1       |
 //!
-//! The reader at 45 may *push* T40 instead of waiting: it has the lock's `min_commit_ts` raised to 46.
+//! A lock can promise not to commit below some timestamp, its `min_commit_ts`. Instead of waiting, the reader at 45 may
+//! have that of T40 raised to 46.
 //!
 //! # Prewriting
 //!
@@ -48,12 +49,13 @@
 //! | T45 on c | locked      | T40 must end first                                        |
 //! | T35 on d | rolled back | the request was delayed, and must not revive T35          |
 //!
-//! A *pessimistic* transaction reserves its keys in advance, with locks that have no value yet, so that its prewrite
-//! cannot conflict.
+//! A *pessimistic* transaction instead checks and reserves each key in advance, with a lock that has no value yet
+//! ([`crate::txn::pessimistic_lock`]). Its prewrite replaces that lock. Several can reserve one key together, and each
+//! then sees the lock as its own ([`shared`]).
 //!
 //! # Committing and rolling back
 //!
-//! At each key a transaction is in one of four [`State`]s, and only moves to the right:
+//! At each key a transaction is in one of four [`State`]s:
 //!
 //! ```text
 //! Absent ──lock──► Locked ──commit──► Committed
@@ -70,7 +72,10 @@
 //! | T25 on a | Committed  | already done | rejected     |
 //! | T35 on d | RolledBack | rejected     | already done |
 //!
-//! That makes a whole transaction atomic, even if its client dies. All its locks name the same *primary key*, which is
+//! `outcome.rs` writes and finds the records of the last two states. To save space, it lets a rollback replace the one
+//! before it. The older transaction is then `Absent` again, but the newer record keeps it from ever locking the key.
+//!
+//! This makes a whole transaction atomic, even if its client dies. All its locks name the same *primary key*, which is
 //! committed first. A client that meets an expired lock rolls back that primary key. Only one of the two can succeed,
 //! and the other keys are then ended the same way.
 //!
@@ -163,7 +168,7 @@ impl<'view> Mvcc<'view> {
 
     fn committed_version(&mut self, key: &Key, ts: Ts) -> Result<Option<Version>> {
         // The search goes back in time, and skips rollbacks.
-        match self.reader.find_record(key, ts, |_, record| record.kind.is_data())? {
+        match self.reader.seek_data(key, ts)? {
             Some((commit_ts, record)) if record.kind == WriteKind::Put => {
                 Ok(Some(Version { value: self.reader.load_value(key, record)?, commit_ts }))
             }
@@ -177,7 +182,7 @@ impl<'view> Mvcc<'view> {
         match self.reader.holder(key, wanted.start_ts)? {
             // Invariant 1.
             Holder::Other(lock) => Err(Error::locked(key, &lock)),
-            // The request is a repeat. The lock has kept other writers out since the first one was checked.
+            // That lock has kept other writers out since it was checked.
             Holder::Own(lock) => Ok(Some(lock)),
             Holder::None => self.check_conflict(key, wanted).map(|()| None),
         }
@@ -194,7 +199,8 @@ impl<'view> Mvcc<'view> {
         if self.reader.outcome(key, wanted.start_ts)? == State::RolledBack {
             return Err(Error::conflict(key, wanted, ts, &newest, Reason::SelfRolledBack));
         }
-        // Invariant 3: the transaction has read at its start timestamp, and has seen nothing later.
+        // Invariant 3: the transaction has seen everything up to and including its start timestamp, and nothing later.
+        // Invariant 4 too, if this record is a rollback that has replaced the transaction's own.
         if ts > wanted.start_ts {
             return Err(Error::conflict(key, wanted, ts, &newest, Reason::Optimistic));
         }
@@ -229,7 +235,7 @@ impl<'view> Mvcc<'view> {
             return Err(Error::commit_not_after_start(start_ts, commit_ts));
         }
         match self.state(key, start_ts)? {
-            // The key was reserved but never prewritten, so there is nothing to commit.
+            // The key was reserved but never prewritten, so it is no part of the commit.
             State::Locked(lock) if lock.is_pessimistic() => self.changes.unlock(key, &lock, None),
             // Invariant 2: reads below `min_commit_ts` have passed this lock. The client takes a newer timestamp.
             State::Locked(lock) if commit_ts < lock.min_commit_ts => {
@@ -257,7 +263,9 @@ impl<'view> Mvcc<'view> {
                 self.changes.unlock(key, &lock, None);
             }
             // Even without a lock: the prewrite may still be on its way, and must then find the record.
-            State::Absent | State::RolledBack => self.record_rollback(key, start_ts, None)?,
+            State::Absent => self.record_rollback(key, start_ts, None)?,
+            // The request is a repeat. It may ask that no later rollback replaces the record.
+            State::RolledBack => self.protect_rollback(key, start_ts)?,
             // Invariant 4.
             State::Committed(commit_ts) => {
                 return Err(Error::Committed { key: key.user_key()?, start_ts, commit_ts });

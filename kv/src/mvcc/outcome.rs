@@ -96,21 +96,26 @@ impl Mvcc<'_> {
         match self.reader.seek_write(key, start_ts)? {
             // Another transaction has committed at exactly this timestamp.
             Some((ts, commit)) if ts == start_ts && commit.kind != WriteKind::Rollback => {
-                if !commit.overlapped_rollback {
-                    self.changes.put_write(key, ts, &Write { overlapped_rollback: true, ..commit });
-                }
+                self.changes.put_write(key, ts, &Write { overlapped_rollback: true, ..commit });
             }
-            // The transaction was rolled back before, perhaps without protection.
+            // A stray lock stands beside the transaction's own rollback.
             Some((ts, own)) if ts == start_ts => {
-                if is_protected && !own.protected {
-                    self.changes.put_rollback(key, start_ts, true);
-                }
+                self.changes.put_rollback(key, start_ts, is_protected || own.protected);
             }
             Some((ts, older)) if older.kind == WriteKind::Rollback && !older.protected => {
                 self.changes.delete_write(key, ts);
                 self.changes.put_rollback(key, start_ts, is_protected);
             }
             _ => self.changes.put_rollback(key, start_ts, is_protected),
+        }
+        Ok(())
+    }
+
+    /// Protects the existing rollback of transaction `start_ts`, if this command protects its rollbacks.
+    pub(super) fn protect_rollback(&mut self, key: &Key, start_ts: Ts) -> Result<()> {
+        let unprotected = Some(Write::rollback(start_ts, false));
+        if self.changes.protects_rollbacks && self.reader.record_at(key, start_ts)? == unprotected {
+            self.changes.put_rollback(key, start_ts, true);
         }
         Ok(())
     }
