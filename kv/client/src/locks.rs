@@ -141,7 +141,7 @@ impl Client {
         let (now, mut statuses) = (self.timestamp().await?, Vec::new());
         for (lock, mut keys) in groups.into_values() {
             let is_dead = lock.lock_version < self.carrier().dead_before().get();
-            let status =
+            let mut status =
                 txn_status(self, lock, read_ts, if is_dead { Ts::MAX } else { now }).await?;
             keys.sort();
             match status {
@@ -149,7 +149,11 @@ impl Client {
                     self.unlock(&keys, lock.lock_version, lock.lock_for_update_ts).await?
                 }
                 TxnStatus::Ended(commit_ts) => {
-                    self.finish(&keys, lock.lock_version, commit_ts.get()).await?
+                    // The status is out of date if the lock was resolved meanwhile and its records were collected. The
+                    // store then refuses, which is no fault of the caller: it only has to look again.
+                    if !self.finish(&keys, lock.lock_version, commit_ts.get()).await? {
+                        status = TxnStatus::Alive;
+                    }
                 }
                 TxnStatus::Pushed | TxnStatus::Alive => {}
             }
@@ -197,8 +201,13 @@ impl Client {
         check(replies.into_iter().flat_map(|(_, reply)| reply.response.errors).next())
     }
 
-    /// Commits a transaction's locks, or rolls them back if `commit_version` is 0.
-    async fn finish(&self, keys: &[Bytes], start_version: u64, commit_version: u64) -> Result<()> {
+    /// Commits a transaction's locks, or rolls them back if `commit_version` is 0. Returns whether the stores agreed.
+    async fn finish(
+        &self,
+        keys: &[Bytes],
+        start_version: u64,
+        commit_version: u64,
+    ) -> Result<bool> {
         let build = |keys: &[Bytes]| ResolveLockRequest {
             keys: keys.to_vec(),
             start_version,
@@ -206,7 +215,7 @@ impl Client {
             ..Default::default()
         };
         let replies = self.call_all(self.txn_keys(), keys, build).await?;
-        check(replies.into_iter().find_map(|(_, reply)| reply.response.error))
+        Ok(replies.iter().all(|(_, reply)| reply.response.error.is_none()))
     }
 }
 

@@ -1,6 +1,6 @@
 //! What the client repeats and what it reports, against a scripted cluster with a manual clock.
 //!
-//! Against real stores it is tested in `kv/src/embedded/tests.rs`, and under faults by the simulator's library seeds.
+//! Against real stores it is tested in `kv/src/embedded/tests.rs`, and under faults by the simulator's transactions.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -261,6 +261,19 @@ fn an_expired_async_commit_is_decided_by_its_secondary_keys() {
         let found = block_on(txn_status(&client, &primary, Ts::ZERO, Ts::MAX));
         assert_eq!(found, Ok(TxnStatus::Ended(expected.into())));
     }
+}
+
+/// Found by the simulator: garbage collection removed a committed transaction's records while a client was checking
+/// them. That client's own transaction failed as `Invalid`.
+#[test]
+fn a_refused_resolution_is_no_error_of_the_blocked_transaction() {
+    let error = Some(KeyError { abort: "it has committed".into(), ..Default::default() });
+    let refusal = ResolveLockResponse { error, ..Default::default() };
+    let (client, script) =
+        scripted([Ok(Response::Status(Box::default())), Ok(Response::Resolve(refusal.into()))]);
+    let locks = [LockInfo { key: "a".into(), primary_lock: "z".into(), ..Default::default() }];
+    assert_eq!(block_on(client.resolve(&locks, Ts::ZERO)), Ok(vec![(&locks[0], TxnStatus::Alive)]));
+    assert_eq!(script.steps(), ["kv_check_txn_status", "kv_resolve_lock"]);
 }
 
 #[test]
