@@ -8,6 +8,8 @@
 //!
 //! **Invariant.** A long value is stored and removed in the same batch as the lock or record that refers to it.
 
+use std::collections::BTreeMap;
+
 use bytes::Bytes;
 use skerry_proto::types::Ts;
 use skerry_raftstore::engine::{ColumnFamily, KeyRange, WriteBatch};
@@ -35,6 +37,9 @@ pub struct Changes {
     batch: WriteBatch,
     /// The locks that the batch removes. Other transactions may be waiting for them.
     released: Vec<Released>,
+    /// The holders that remain of shared locks. Each such lock is written once, at the end: rewriting it for every
+    /// holder that leaves could exceed the size of a log entry.
+    shared: BTreeMap<Key, Vec<Lock>>,
     /// Whether later rollbacks must not replace those in this batch.
     pub(super) protects_rollbacks: bool,
 }
@@ -45,10 +50,17 @@ impl Changes {
     }
 
     pub fn into_batch(self) -> WriteBatch {
-        self.batch
+        self.into_parts().0
     }
 
-    pub fn into_parts(self) -> (WriteBatch, Vec<Released>) {
+    pub fn into_parts(mut self) -> (WriteBatch, Vec<Released>) {
+        for (key, holders) in std::mem::take(&mut self.shared) {
+            planted!(SharersForgotten, let holders = Vec::new());
+            match Lock::shared_by(holders) {
+                Some(lock) => self.put_lock(&key, &lock),
+                None => self.delete_lock(&key),
+            }
+        }
         (self.batch, self.released)
     }
 
@@ -84,12 +96,11 @@ impl Changes {
     pub fn unlock(&mut self, key: &Key, lock: &Lock, commit_ts: Option<Ts>) {
         let (start_ts, commit_ts) = (lock.start_ts, commit_ts.unwrap_or_default());
         self.released.push(Released { key: key.clone(), start_ts, commit_ts });
-        let rest = Lock::shared_by(lock.other_holders().to_vec());
-        planted!(SharersForgotten, let rest = None);
-        match rest {
-            Some(rest) => self.put_lock(key, &rest),
-            None => self.delete_lock(key),
+        if !lock.is_shared() {
+            return self.delete_lock(key);
         }
+        let holders = self.shared.entry(key.clone()).or_insert_with(|| lock.clone().into_holders());
+        holders.retain(|holder| holder.start_ts != start_ts);
     }
 
     pub fn delete_lock(&mut self, key: &Key) {

@@ -45,30 +45,14 @@ impl WriteCommand for ResolveLocks {
     fn decide(&self, view: &RegionView, _: &Arc<Concurrency>) -> Result<Effect<()>> {
         let mut mvcc = Mvcc::new(Reader::of_keys(&*view.view, &self.keys));
         for key in BTreeSet::from_iter(&self.keys) {
-            if let Some(lock) = mvcc.reader.load_lock(key)? {
-                self.resolve(&mut mvcc, key, lock)?;
+            let lock = mvcc.reader.load_lock(key)?;
+            for Lock { start_ts, .. } in lock.into_iter().flat_map(Lock::into_holders) {
+                if let Some(commit_ts) = self.ends.get(&start_ts) {
+                    end(&mut mvcc, key, start_ts, *commit_ts)?;
+                }
             }
         }
         Ok(Effect::of(mvcc, ()))
-    }
-}
-
-impl ResolveLocks {
-    fn resolve(&self, mvcc: &mut Mvcc<'_>, key: &Key, lock: Lock) -> Result<()> {
-        let has_ended = |holder: &Lock| self.ends.contains_key(&holder.start_ts);
-        let (ended, left): (Vec<Lock>, Vec<Lock>) =
-            lock.into_holders().into_iter().partition(has_ended);
-        for holder in &ended {
-            end(mvcc, key, holder.start_ts, self.ends[&holder.start_ts])?;
-        }
-        // Each holder of a shared lock has written the others back, as they were before this command.
-        if ended.len() > 1 {
-            match Lock::shared_by(left) {
-                Some(rest) => mvcc.changes.put_lock(key, &rest),
-                None => mvcc.changes.delete_lock(key),
-            }
-        }
-        Ok(())
     }
 }
 

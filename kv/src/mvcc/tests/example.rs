@@ -199,6 +199,20 @@ fn rolling_back_a_stray_lock_leaves_the_commit_and_its_long_value() {
 }
 
 #[test]
+fn a_shared_lock_is_written_once_however_many_holders_leave() {
+    let (engine, key) = (MemoryEngine::default(), Key::of(b"k"));
+    let holder = |ts: u64| Lock::new(LockKind::Lock, "primary".into(), Ts::from(ts), 0);
+    force_lock(&engine, &key, Lock::shared_by((1..=100).map(holder).collect()).unwrap(), None);
+    let result = run(&engine, &key, |mvcc| {
+        (2..=100).try_for_each(|ts| mvcc.commit(&key, Ts::from(ts), Ts::from(ts + 100)))?;
+        assert_eq!(mvcc.changes.clone().into_batch().operations().len(), 99 + 1);
+        Ok(())
+    });
+    let left = Reader::of_key(&*engine.view(), &key).load_lock(&key).unwrap();
+    assert_eq!((result, left), ("done", Lock::shared_by(vec![holder(1)])));
+}
+
+#[test]
 #[should_panic = "invariant 1"]
 fn the_lock_of_another_transaction_cannot_be_replaced() {
     let lock = Lock::new(LockKind::Delete, "c".into(), Ts::from(45), 0);
