@@ -2,7 +2,7 @@
 //!
 //! `make sim SEEDS=500` runs that many, from 1 on; `SEED=7 make sim` replays one. Without either, as in `make
 //! test`, fifty run. As many again, or fifteen, are governed by the scheduler (`GOVERNED=1 SEED=7 make sim`
-//! replays one), and as many again, or forty, have transactional clients (`TRANSACTIONS=1 SEED=7 make sim`).
+//! replays one), and as many again, or sixty, have transactional clients (`TRANSACTIONS=1 SEED=7 make sim`).
 //! `tests/src/sim/mod.rs` describes a run and its checks.
 //!
 //! `FIRST_SEED=251` skips earlier seeds: to continue after a failure, or to divide seeds between cores.
@@ -83,7 +83,6 @@ fn run(settings: Settings) -> Summary {
         Settings { merges: true, .. } => "MERGES=1 ",
         Settings { governed: true, .. } => "GOVERNED=1 ",
         Settings { backups: true, .. } => "BACKUPS=1 ",
-        Settings { library: true, .. } => "LIBRARY=1 ",
         Settings { transactions: true, .. } => "TRANSACTIONS=1 ",
         Settings { members: true, .. } => "MEMBERS=1 ",
         Settings { lasting: true, .. } => "LASTING=1 ",
@@ -117,7 +116,6 @@ fn seeds_hold() {
             None if number_from_environment("MERGES").is_some() => merging(seed),
             None if number_from_environment("RECOVERS").is_some() => recovering(seed),
             None if number_from_environment("BACKUPS").is_some() => with_backups(seed),
-            None if number_from_environment("LIBRARY").is_some() => library(seed),
             None if number_from_environment("MEMBERS").is_some() => members(seed),
             None if transactions => transactional(seed),
             None => Settings::of_seed(seed),
@@ -193,7 +191,7 @@ fn governed_seeds_hold() {
 }
 
 /// The default number of seeds with transactions.
-const TRANSACTIONAL_SEEDS: u64 = 40;
+const TRANSACTIONAL_SEEDS: u64 = 60;
 
 /// Seeds that found a bug, and always run. 439: a snapshot for a replica that a split had just replaced.
 const KEPT_SEEDS: [u64; 1] = [439];
@@ -204,16 +202,29 @@ const COMMITS: usize = 25;
 const TRANSACTIONAL_FAULTS: u64 = 10;
 
 /// Events that must occur across the seeds with transactions.
-const TRANSACTIONAL_EVENTS: [&str; 36] = [
+const TRANSACTIONAL_EVENTS: [&str; 49] = [
     "txn: flushed again",
     "txn: met a lock of several holders",
     "txn: stale read at a follower",
-    "txn: committed in two phases",
-    "txn: committed asynchronously",
+    "txn: committed",
+    "txn: of unknown outcome",
+    "txn: conflict",
+    "txn: busy",
+    "kv_scan",
+    "kv_batch_rollback",
+    "kv_pessimistic_rollback",
+    "kv_txn_heart_beat",
+    "txn: lock forced over a newer version",
+    "txn: several keys locked at once",
+    "txn: read through a committed lock",
+    "txn: request outlives its connection",
+    "txn: prewritten for two phases",
+    "txn: prewritten for async commit",
     "txn: committed in one phase",
     "txn: async commit given up",
-    "txn: async commit found complete",
-    "txn: async commit of a dead client resolved",
+    "txn: async commit found locked",
+    "txn: async commit found rolled back",
+    "txn: async commit of a dead client checked",
     "txn: lock of a dead client resolved",
     "txn: commit below what was promised",
     "txn: commit refused, rolled back",
@@ -222,14 +233,14 @@ const TRANSACTIONAL_EVENTS: [&str; 36] = [
     "txn: deadlock over stores",
     "txn: deadlock over stores, of three or more",
     "txn: line to the detector broke",
-    "txn: told who is not the detector",
+    "txn: redirected by a former detector",
     "txn: reader pushed a lock",
     "txn: region error, asked again",
     "txn: leader changed in mid-commit",
     "txn: leader changed before a write",
     "txn: region split in mid-transaction",
     "txn: snapshot read again later",
-    "txn: read at a timestamp that nobody was given refused",
+    "txn: read at a future timestamp refused",
     "txn: fresh timestamp for a store",
     "txn: client died",
     "fault: scheduler crash",
@@ -279,35 +290,6 @@ fn transactional_seeds_hold() {
     assert_eq!((first.trace, first.counts), (second.trace, second.counts));
 }
 
-/// The default number of seeds with the shipped client.
-const LIBRARY_SEEDS: u64 = 25;
-
-/// Its outcomes and its rarer requests, which must all occur.
-const LIBRARY_EVENTS: [&str; 11] = [
-    "library: committed",
-    "library: unknown",
-    "library: conflict",
-    "library: busy",
-    "library: too old",
-    "kv_scan",
-    "kv_batch_rollback",
-    "kv_pessimistic_rollback",
-    "kv_txn_heart_beat",
-    "kv_check_secondary_locks",
-    "kv_resolve_lock",
-];
-
-/// The run that `LIBRARY=1 make sim` makes of a seed.
-fn library(seed: u64) -> Settings {
-    Settings { library: true, ..transactional(seed) }
-}
-
-/// The shipped client commits under the same faults, and reports each outcome truthfully.
-#[test]
-fn library_seeds_hold() {
-    seeds_of(library, LIBRARY_SEEDS, &LIBRARY_EVENTS);
-}
-
 /// The default number of seeds with locks in leaders' memory, and the events that must occur across them.
 const LEADER_LOCK_SEEDS: u64 = 20;
 const LEADER_LOCK_EVENTS: [&str; 4] = [
@@ -317,10 +299,9 @@ const LEADER_LOCK_EVENTS: [&str; 4] = [
     "merge",
 ];
 
-/// The run that `LEADER_LOCKS=1 make sim` makes of a seed: some have the shipped client, and some merges.
+/// The run that `LEADER_LOCKS=1 make sim` makes of a seed: one in four has merges.
 fn with_leader_locks(seed: u64) -> Settings {
-    let (library, merges) = (seed % 4 == 2, seed % 4 == 3);
-    Settings { leader_locks: true, library, merges, ..transactional(seed) }
+    Settings { leader_locks: true, merges: seed % 4 == 3, ..transactional(seed) }
 }
 
 /// Transactions stay isolated although their locks vanish with leaders, and return with them.
@@ -345,7 +326,7 @@ const BACKUP_EVENTS: [&str; 7] = [
 
 /// The run that `BACKUPS=1 make sim` makes of a seed.
 fn with_backups(seed: u64) -> Settings {
-    Settings { backups: true, ..library(seed) }
+    Settings { backups: true, ..transactional(seed) }
 }
 
 /// Backups under the same faults hold exactly what was committed, at every moment that they claim to hold.

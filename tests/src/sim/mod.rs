@@ -94,8 +94,6 @@ pub struct Settings {
     pub governed: bool,
     /// Whether clients run transactions; else they read and write single keys.
     pub transactions: bool,
-    /// Whether half of those clients are the shipped one.
-    pub library: bool,
     /// Whether one of those also makes backups, and reads them back.
     pub backups: bool,
     /// Whether leaders keep pessimistic locks in memory.
@@ -139,7 +137,6 @@ impl Settings {
             tells: false,
             governed: false,
             transactions: false,
-            library: false,
             backups: false,
             leader_locks: false,
             merges: false,

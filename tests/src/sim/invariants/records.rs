@@ -3,7 +3,7 @@
 //! 1. Every write of a lock or a record is checked once it is applied on any store ([`Records::written`]). Applied
 //!    writes are final, so they show which keys each transaction committed and when, and where it was rolled back.
 //! 2. Served reads are remembered ([`Records::read`]): a later commit must not fall below them.
-//! 3. Reported transaction outcomes are remembered too ([`Records::told`]).
+//! 3. Reported transaction outcomes are remembered too ([`Records::reported`]).
 //! 4. A dropped version must not be visible to any read at or above the safe point ([`Records::collected_to`]).
 //! 5. A new wait must not close a cycle ([`Records::waits`]), and `max_ts` never decreases while a store runs.
 //!
@@ -60,7 +60,7 @@ struct OfTransaction {
     /// Keys on which it has a shared lock, with the `for_update_ts` of each.
     shared: BTreeMap<Key, Ts>,
     /// The outcome that a store has reported: the commit timestamp, or 0 for a rollback.
-    told: Option<Ts>,
+    reported: Option<Ts>,
 }
 
 impl Records {
@@ -186,9 +186,9 @@ impl Records {
         hold(known.rolled_back.is_empty(), ALL_OR_NOTHING, || {
             format!("{start_ts} commits {key:?}, and is rolled back at {:?}", known.rolled_back)
         })?;
-        let is_as_told = known.told.is_none_or(|told| told == ts);
-        hold(is_as_told, TOLD_STAYS, || {
-            format!("{start_ts} commits {key:?} at {ts}; told was {:?}", known.told)
+        let is_as_reported = known.reported.is_none_or(|reported| reported == ts);
+        hold(is_as_reported, TOLD_STAYS, || {
+            format!("{start_ts} commits {key:?} at {ts}; reported was {:?}", known.reported)
         })?;
         let promised = known.promised.get(&key).copied().unwrap_or_default();
         hold(ts >= promised, PROMISE_KEPT, || {
@@ -242,16 +242,16 @@ impl Records {
     }
 
     /// Checks and records a transaction's reported outcome. A `commit_ts` of 0 means rolled back.
-    pub fn told(&mut self, start_ts: Ts, commit_ts: Ts) -> Result<(), Broken> {
+    pub fn reported(&mut self, start_ts: Ts, commit_ts: Ts) -> Result<(), Broken> {
         if start_ts <= self.safe_point {
             return Ok(());
         }
         let known = self.transactions.entry(start_ts).or_default();
-        let before = *known.told.get_or_insert(commit_ts);
+        let before = *known.reported.get_or_insert(commit_ts);
         let is_true = before == commit_ts && known.commit_ts.is_none_or(|it| it == commit_ts);
         hold(is_true, TOLD_STAYS, || {
             let recorded = known.commit_ts;
-            format!("of {start_ts} {commit_ts} is told; before {before}, recorded {recorded:?}")
+            format!("of {start_ts} {commit_ts} is reported; before {before}, recorded {recorded:?}")
         })
     }
 

@@ -19,9 +19,8 @@ use skerry_backup::{Error, Manifest, Meter, Moment, Repository, Result};
 use skerry_proto::backuppb::Record;
 use skerry_proto::types::Ts;
 
-use super::client::Client;
+use super::client::App;
 use super::mailbox::{Effect, Outbox, Slot};
-use super::percolator::user;
 use super::workloads::{BALANCE, Profile, amount};
 use crate::checker::isolation::{Read, Transaction};
 
@@ -57,26 +56,27 @@ impl Cluster for Simulated {
 }
 
 /// Tries to make one backup, and checks it.
-pub(super) async fn back_up(actor: &mut Client, client: &skerry_client::Client, profile: &Profile) {
-    let options = skerry_client::Options { timeout: TIMEOUT, ..client.options() };
-    let cluster = Simulated { client: client.with_options(options), outbox: actor.outbox.clone() };
-    let repository = actor.shared.repository.get_or_init(Repository::in_memory).clone();
-    let next_within = Duration::from_secs(actor.chance.below(BARRIER_SECONDS_MAX + 1));
+pub(super) async fn back_up(app: &mut App, profile: &Profile) {
+    let options = skerry_client::Options { timeout: TIMEOUT, ..app.client.options() };
+    let cluster =
+        Simulated { client: app.client.with_options(options), outbox: app.link.outbox.clone() };
+    let repository = app.link.shared.repository.get_or_init(Repository::in_memory).clone();
+    let next_within = Duration::from_secs(app.chance.below(BARRIER_SECONDS_MAX + 1));
     let checked = async {
         let options = Options { next_within, ..Options::default() };
         let created = create(&cluster, &repository, options, &Meter::silent()).await?;
-        count(actor, &created);
+        count(app, &created);
         let manifest = created.manifest;
-        if actor.chance.percent(20) && expire(&repository, manifest.earliest()).await?.files > 0 {
-            actor.count("backup: expired");
+        if app.chance.percent(20) && expire(&repository, manifest.earliest()).await?.files > 0 {
+            app.link.count("backup: expired");
         }
         let mut reads = Vec::new();
-        for ts in moments(actor, &repository, &manifest).await? {
+        for ts in moments(app, &repository, &manifest).await? {
             let pairs = pairs_at(&Moment::new(&repository, &manifest, ts)?).await?;
-            reads.extend(check(actor, profile, ts.into(), pairs));
+            reads.extend(check(app, profile, ts.into(), pairs));
         }
         // A timestamp of its own, which no transaction that writes can have.
-        let (start_ts, client, ended) = (actor.outbox.stamp().await, actor.number, u64::MAX);
+        let (start_ts, client, ended) = (app.link.outbox.stamp().await, app.number, u64::MAX);
         let restore = Transaction {
             client,
             began: 0,
@@ -86,20 +86,20 @@ pub(super) async fn back_up(actor: &mut Client, client: &skerry_client::Client, 
             writes: vec![],
             commit_ts: None,
         };
-        actor.shared.history.borrow_mut().push(restore);
+        app.link.shared.history.borrow_mut().push(restore);
         Ok::<_, Error>(manifest)
     };
     match checked.await {
         Ok(manifest) => {
-            actor.tell(format!("backup {} at {}", manifest.number, Ts::from(manifest.ts)))
+            app.link.trace(format!("backup {} at {}", manifest.number, Ts::from(manifest.ts)))
         }
-        Err(error) if error.is_temporary() => actor.tell(format!("a backup fails: {error}")),
-        Err(Error::Cluster(skerry_client::Error::TooOld(_))) => actor.count("backup: overtaken"),
-        Err(error) => actor.is_wrong(format!("a backup fails: {error}")),
+        Err(error) if error.is_temporary() => app.link.trace(format!("a backup fails: {error}")),
+        Err(Error::Cluster(skerry_client::Error::TooOld(_))) => app.link.count("backup: overtaken"),
+        Err(error) => app.link.report_violation(format!("a backup fails: {error}")),
     }
 }
 
-fn count(actor: &Client, Created { manifest, is_resumed, .. }: &Created) {
+fn count(app: &App, Created { manifest, is_resumed, .. }: &Created) {
     let events = [
         ("backup: incremental", manifest.since.is_some()),
         ("backup: full again", manifest.since.is_none() && manifest.number > 1),
@@ -110,24 +110,20 @@ fn count(actor: &Client, Created { manifest, is_resumed, .. }: &Created) {
     events
         .into_iter()
         .filter(|(_, has_happened)| *has_happened)
-        .for_each(|(it, _)| actor.count(it));
+        .for_each(|(it, _)| app.link.count(it));
 }
 
 /// Chooses both ends of the backup's time, a random moment, and both sides of a few commits.
-async fn moments(
-    actor: &mut Client,
-    repository: &Repository,
-    manifest: &Manifest,
-) -> Result<Vec<u64>> {
+async fn moments(app: &mut App, repository: &Repository, manifest: &Manifest) -> Result<Vec<u64>> {
     let (first, last) = (manifest.earliest(), manifest.ts);
     let mut commits = Vec::new();
     for file in manifest.files() {
         commits.extend(repository.read(file).await?.iter().map(|record| record.commit_ts));
     }
     commits.retain(|commit_ts| *commit_ts > first);
-    actor.chance.shuffle(&mut commits);
+    app.chance.shuffle(&mut commits);
     let beside = commits.into_iter().take(3).flat_map(|commit_ts| [commit_ts - 1, commit_ts]);
-    let random = first + actor.chance.below(last - first + 1);
+    let random = first + app.chance.below(last - first + 1);
     let mut moments: Vec<u64> = beside.chain([first, random, last]).collect();
     moments.sort_unstable();
     moments.dedup();
@@ -149,14 +145,14 @@ async fn pairs_at(moment: &Moment<'_>) -> Result<BTreeMap<Bytes, Bytes>> {
 }
 
 /// Checks the sum of the bank. Returns what was found of every key.
-fn check(actor: &Client, profile: &Profile, at: Ts, pairs: BTreeMap<Bytes, Bytes>) -> Vec<Read> {
-    let balances = profile.accounts.iter().filter_map(|key| pairs.get(&user(key)));
+fn check(app: &App, profile: &Profile, at: Ts, pairs: BTreeMap<Bytes, Bytes>) -> Vec<Read> {
+    let balances = profile.accounts.iter().filter_map(|key| pairs.get(key));
     let balances: Vec<u64> = balances.map(|value| amount(value)).collect();
     let is_open = !balances.is_empty();
     if is_open && balances.iter().sum::<u64>() != BALANCE * profile.accounts.len() as u64 {
-        actor.is_wrong(format!("a backup has the balances {balances:?} at {at}"));
+        app.link.report_violation(format!("a backup has the balances {balances:?} at {at}"));
     }
-    actor.count("backup: moment restored");
+    app.link.count("backup: moment restored");
     let read = |key: Bytes| Read { found: pairs.get(&key).cloned(), key, at };
-    profile.keys().iter().map(user).map(read).collect()
+    profile.keys().into_iter().map(read).collect()
 }

@@ -1,40 +1,42 @@
-//! A transactional client: it finds regions, sends requests grouped by region, and handles responses.
+//! A simulated application: the shipped client (`kv/client`), and a history of what its transactions read and wrote.
 //!
-//! Like the client libraries it sends one request for all keys of a region, and to several regions in parallel. After a
-//! region error or a timeout it retries with fresher routes. That is safe because every command may arrive twice.
+//! Besides snapshot isolation, the run checks what each commit returned: after `Ok` the transaction must be committed,
+//! and after any error but `Unknown` it must not be.
 //!
-//! The transaction itself is in [`super::percolator`], lock resolution in [`super::resolve`], and the workloads in
-//! [`super::workloads`].
+//! The client may die at any `await`: its future is dropped, and requests in flight still arrive.
 
 use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
+use bytes::Bytes;
 use skerry_backup::Repository;
-use skerry_kv::mvcc::Key;
-use skerry_kv::txn::Error;
+use skerry_client::{Error, Options, Result, Scan, Transaction};
 use skerry_proto::types::Ts;
-use skerry_raftstore::keys::region_key;
-use skerry_raftstore::reply::Refusal;
+use tokio_stream::StreamExt;
 
-use super::mailbox::{Address, Effect, Outbox, Response, Route, Slot};
-use crate::checker::isolation::Transaction;
+use super::carrier::Link;
+use super::dialect::Dialect;
+use super::mailbox::Effect;
+use crate::checker::isolation::{self, Read, Write};
 use crate::sim::chance::Chance;
-use crate::sim::trace::{MILLISECOND, Moment};
+use crate::sim::trace::Moment;
 
 /// State shared by all clients of a run.
 #[derive(Default)]
 pub(super) struct Shared {
     /// Everything they did.
-    pub(super) history: RefCell<Vec<Transaction>>,
+    pub(super) history: RefCell<Vec<isolation::Transaction>>,
     /// Transactions whose clients died while running them.
     pub(super) dead: RefCell<BTreeSet<Ts>>,
     /// The history's logical clock.
     pub(super) now: Cell<u64>,
     /// The simulated time.
     pub(super) time: Cell<Moment>,
-    /// Whether the shipped client reported each transaction as committed. Unknown outcomes are left out.
+    /// Whether its client reported each transaction as committed. Unknown outcomes are left out.
     pub(super) reported: RefCell<BTreeMap<Ts, bool>>,
+    /// Transactions that have asked for a one-phase commit.
+    pub(super) one_phase: RefCell<BTreeSet<Ts>>,
     /// Whether new transactions begin.
     pub(super) is_busy: Cell<bool>,
     /// Versions below it may be gone.
@@ -45,183 +47,184 @@ pub(super) struct Shared {
     pub(super) wrong: RefCell<Option<String>>,
 }
 
-pub(super) struct Client {
+/// What the world knows of a client, across its restarts.
+#[derive(Default)]
+pub(super) struct Progress {
+    /// The start timestamp of the running transaction; 0 between transactions.
+    pub(super) current: Cell<Ts>,
+    /// The number of transactions with a known outcome.
+    pub(super) ended: Cell<u64>,
+    /// How often the last client has read everything.
+    pub(super) closings: Cell<u64>,
+    /// A counter that makes values unique.
+    pub(super) values: Cell<u64>,
+}
+
+/// One life of a client.
+pub(super) struct App {
     pub(super) number: usize,
     pub(super) chance: Chance,
-    pub(super) outbox: Outbox,
-    pub(super) shared: Rc<Shared>,
-    /// The start timestamp of the running transaction. The world reads it when the client dies.
-    pub(super) current: Rc<Cell<Ts>>,
-    /// The number of transactions with a known outcome, across restarts.
-    pub(super) ended: Rc<Cell<u64>>,
-    /// Whether a transaction is between its first prewrite and its last commit.
-    pub(super) is_committing: bool,
-    /// A counter that makes values unique, across restarts.
-    pub(super) values: Rc<Cell<u64>>,
-    routes: BTreeMap<u64, Route>,
+    pub(super) client: skerry_client::Client,
+    pub(super) link: Rc<Link>,
+    pub(super) progress: Rc<Progress>,
 }
 
-/// The outcome of a request for some keys.
-pub(super) enum Outcome<T> {
-    Answer(T),
-    /// An error about keys.
-    Error(Error),
-    /// A region error, a timeout or no route: retry.
-    Nothing,
+/// A transaction that records itself in the history.
+pub(super) struct Txn {
+    inner: Transaction,
+    link: Rc<Link>,
+    /// Its index in the history.
+    place: usize,
+    writes: BTreeMap<Bytes, Option<Bytes>>,
+    /// Whether it locks the keys that it reads in order to write them.
+    pub(super) is_pessimistic: bool,
 }
 
-impl Client {
-    pub(super) fn new(
-        number: usize,
-        chance: Chance,
-        outbox: Outbox,
-        shared: Rc<Shared>,
-        current: Rc<Cell<Ts>>,
-        [ended, values]: [Rc<Cell<u64>>; 2],
-    ) -> Client {
-        let (is_committing, routes) = (false, BTreeMap::new());
-        Client { number, chance, outbox, shared, current, ended, is_committing, values, routes }
+impl App {
+    pub(super) async fn begin(&mut self, options: Options, dialect: Dialect) -> Result<Txn> {
+        let shared = &self.link.shared;
+        let began = shared.now.get();
+        let inner = self.client.with_options(options).begin().await?;
+        let start_ts = inner.start_ts();
+        self.progress.current.set(start_ts);
+        self.link.dialect.replace(Dialect { start_ts, ..dialect });
+        let mut history = shared.history.borrow_mut();
+        history.push(isolation::Transaction {
+            client: self.number,
+            began,
+            ended: u64::MAX,
+            start_ts,
+            reads: Vec::new(),
+            writes: Vec::new(),
+            commit_ts: None,
+        });
+        let (link, place) = (self.link.clone(), history.len() - 1);
+        Ok(Txn { inner, link, place, writes: BTreeMap::new(), is_pessimistic: false })
     }
 
-    pub(super) fn count(&self, what: &'static str) {
-        self.outbox.push(Effect::Count(what));
-    }
-
-    pub(super) fn tell(&self, what: String) {
-        self.outbox.push(Effect::Tell(what));
-    }
-
-    /// Reports a violation. Only the first is kept.
-    pub(super) fn is_wrong(&self, what: String) {
-        self.shared.wrong.borrow_mut().get_or_insert(what);
-    }
-
-    /// Whether a transaction's records may have been collected, so that responses about it cannot be checked.
-    pub(super) fn may_be_forgotten(&self, start_ts: Ts) -> bool {
-        start_ts <= self.shared.safe_point.get()
-    }
-
-    /// A short pause before something is tried again.
-    pub(super) async fn back_off(&mut self) {
-        let span = self.chance.between(3 * MILLISECOND, 60 * MILLISECOND);
-        self.outbox.pause(span).await;
-    }
-
-    /// Sends one request for each region of the keys, and waits for all answers.
-    pub(super) async fn round<T: 'static>(
-        &mut self,
-        keys: &[Key],
-        send: impl Fn(&Outbox, &Address, Vec<Key>) -> Slot<Response<T>>,
-    ) -> Vec<(Vec<Key>, Outcome<T>)> {
-        let (groups, mut came) = self.groups(keys).await;
-        let mut sent = Vec::new();
-        for (to, keys) in groups {
-            sent.push((to.region, keys.clone(), send(&self.outbox, &to, keys)));
+    /// Commits `txn` if its `work` has succeeded and written something, and otherwise rolls it back.
+    pub(super) async fn end(&mut self, txn: Txn, work: Result<()>) -> Result<()> {
+        let (link, start_ts, place) = (&self.link, txn.start_ts(), txn.place);
+        let commits = work.is_ok() && !txn.writes.is_empty();
+        let result = match commits {
+            true => txn.commit().await,
+            false => {
+                txn.inner.rollback().await;
+                work
+            }
+        };
+        link.trace(format!("{start_ts} ends: {result:?}"));
+        match &result {
+            Ok(()) if commits => {
+                link.shared.history.borrow_mut()[place].ended = link.shared.now.get();
+                link.count("txn: committed");
+            }
+            Ok(()) => {}
+            Err(Error::Unknown(_)) => link.count("txn: of unknown outcome"),
+            Err(Error::Conflict(_)) => link.count("txn: conflict"),
+            Err(Error::Busy(_)) => link.count("txn: busy"),
+            Err(Error::TooOld(_)) if commits => link.count("txn: too old to lock"),
+            Err(Error::TooOld(_)) => link.count("txn: too old to read"),
+            Err(error) => link.report_violation(format!("{start_ts} fails: {error}")),
         }
-        for (region, keys, slot) in sent {
-            let heard = match slot.take().await {
-                Response::Answer(Ok(answer)) => Outcome::Answer(answer),
-                Response::Answer(Err(Error::Other(error))) => {
-                    self.learn(region, &error);
-                    Outcome::Nothing
-                }
-                Response::Answer(Err(error)) => Outcome::Error(error),
-                Response::Silence => {
-                    self.routes.clear();
-                    self.count("txn: no answer in time");
-                    Outcome::Nothing
-                }
-            };
-            came.push((keys, heard));
+        if !matches!(result, Err(Error::Unknown(_))) {
+            link.shared.reported.borrow_mut().insert(start_ts, commits && result.is_ok());
+            self.progress.ended.update(|ended| ended + 1);
         }
-        came
+        self.progress.current.set(Ts::ZERO);
+        result
     }
 
-    /// Sends one request for one key, and waits for its answer.
-    pub(super) async fn one<T: 'static>(
-        &mut self,
-        key: &Key,
-        send: impl Fn(&Outbox, &Address) -> Slot<Response<T>>,
-    ) -> Outcome<T> {
-        let came = self.round(std::slice::from_ref(key), |outbox, to, _| send(outbox, to)).await;
-        came.into_iter().next().expect("there is an outcome for each key").1
+    /// Sleeps for up to `span_max`.
+    pub(super) async fn pause(&mut self, span_max: Moment) {
+        self.link.outbox.pause(self.chance.below(span_max)).await;
+    }
+}
+
+impl Link {
+    pub(super) fn count(&self, event: &'static str) {
+        self.outbox.push(Effect::Count(event));
     }
 
-    /// Groups keys by region. Keys without a route are returned separately.
-    pub(super) async fn groups<T>(
-        &mut self,
-        keys: &[Key],
-    ) -> (Vec<(Address, Vec<Key>)>, Vec<(Vec<Key>, Outcome<T>)>) {
-        let mut groups: BTreeMap<u64, (Address, Vec<Key>)> = BTreeMap::new();
-        let mut lost = Vec::new();
+    /// Adds a line to the run's story.
+    pub(super) fn trace(&self, line: String) {
+        self.outbox.push(Effect::Trace(line));
+    }
+
+    /// Fails the run. Only the first violation is kept.
+    pub(super) fn report_violation(&self, violation: String) {
+        self.shared.wrong.borrow_mut().get_or_insert(violation);
+    }
+}
+
+impl Txn {
+    pub(super) fn start_ts(&self) -> Ts {
+        self.inner.start_ts()
+    }
+
+    /// Reads a key at the start of the transaction.
+    pub(super) async fn get(&self, key: &Bytes) -> Result<Option<Bytes>> {
+        let found = self.inner.get(key).await?;
+        Ok(self.record_read(key, self.start_ts(), found))
+    }
+
+    /// Reads a key, and keeps the result out of the history.
+    pub(super) async fn get_unrecorded(&self, key: &Bytes) -> Result<()> {
+        self.inner.get(key).await.map(drop)
+    }
+
+    /// Locks a key, and returns its newest value.
+    pub(super) async fn lock(&mut self, key: &Bytes) -> Result<Option<Bytes>> {
+        let found = self.inner.get_for_update(key).await?;
+        let at = self.link.dialect.borrow().locked_at[key];
+        Ok(self.record_read(key, at, found))
+    }
+
+    /// Scans everything. One of `keys` that the scan misses is recorded as read and absent.
+    pub(super) async fn scan(&self, keys: &[Bytes], reverse: bool) -> Result<()> {
+        let stream = self.inner.stream(&Scan { reverse, ..Scan::default() });
+        let pairs = stream.collect::<Result<Vec<_>>>().await?;
+        if !pairs.is_sorted_by(|one, next| if reverse { one.0 > next.0 } else { one.0 < next.0 }) {
+            self.link.report_violation(format!("a scan is out of order: {pairs:?}"));
+        }
+        let mut pairs = BTreeMap::from_iter(pairs);
         for key in keys {
-            match self.address(key).await {
-                Some(to) => {
-                    groups.entry(to.region).or_insert((to, Vec::new())).1.push(key.clone());
-                }
-                None => lost.push(key.clone()),
-            }
+            self.record_read(key, self.start_ts(), pairs.remove(&key[..]));
         }
-        let unknown = if lost.is_empty() { Vec::new() } else { vec![(lost, Outcome::Nothing)] };
-        let mut groups: Vec<_> = groups.into_values().collect();
-        self.chance.shuffle(&mut groups);
-        (groups, unknown)
+        Ok(())
     }
 
-    /// Routes a key by the cache, or else the scheduler: to the leader if known, otherwise to any replica.
-    async fn address(&mut self, key: &Key) -> Option<Address> {
-        let boundary = region_key(key.as_bytes()).expect("keys of users have the data prefix");
-        let known = self.routes.values().filter(|route| route.region.contains_key(boundary));
-        let newest = known.max_by_key(|route| route.region.epoch().version).cloned();
-        let route = match newest {
-            Some(route) => route,
-            None => {
-                let slot = Slot::new();
-                self.outbox.push(Effect::LookUp(boundary.to_vec(), slot.clone()));
-                let route = slot.take().await?;
-                self.routes.insert(route.region.id, route.clone());
-                route
-            }
-        };
-        let peer = match route.leader {
-            Some(leader) => leader,
-            None => self.chance.pick(&route.region.peers)?,
-        };
-        Some(Address::of(&route.region, peer))
+    pub(super) fn put(&mut self, key: &Bytes, value: Bytes) {
+        self.inner.put(key, value.clone()).expect("the key is not empty");
+        self.writes.insert(key.clone(), Some(value));
     }
 
-    /// Updates the route cache from a region error.
-    fn learn(&mut self, region: u64, error: &skerry_kv::Error) {
-        use skerry_kv::Error as Refused;
-        self.count("txn: region error, asked again");
-        match error {
-            Refused::Refused(Refusal::NotLeader { region_id, leader }) => {
-                if self.is_committing {
-                    self.count("txn: leader changed in mid-commit");
-                }
-                if let Some(route) = self.routes.get_mut(&region_id.get()) {
-                    route.leader = *leader;
-                }
-            }
-            Refused::Refused(Refusal::EpochNotMatch(current)) => {
-                if self.current.get() != Ts::ZERO {
-                    self.count("txn: region split in mid-transaction");
-                }
-                self.routes.remove(&region);
-                for region in current {
-                    let route = Route { region: (**region).clone(), leader: None };
-                    self.routes.insert(region.id, route);
-                }
-            }
-            Refused::Refused(Refusal::StaleCommand) => {
-                self.count("txn: leader changed before a write")
-            }
-            Refused::Refused(Refusal::Busy(_)) => {}
-            _ => drop(self.routes.remove(&region)),
-        }
-        // The hint may itself be stale, so occasionally go back to the scheduler.
-        if self.chance.percent(10) {
-            self.routes.clear();
-        }
+    pub(super) fn delete(&mut self, key: &Bytes) {
+        self.inner.delete(key).expect("the key is not empty");
+        self.writes.insert(key.clone(), None);
+    }
+
+    /// Makes the commit fail if another transaction has written `key`, without changing it.
+    pub(super) fn hold(&mut self, key: &Bytes) {
+        self.inner.delete(key).expect("the key is not empty");
+        self.link.dialect.borrow_mut().held = Some(key.clone());
+    }
+
+    fn record_read(&self, key: &Bytes, at: Ts, found: Option<Vec<u8>>) -> Option<Bytes> {
+        let found = found.map(Bytes::from);
+        let read = Read { key: key.clone(), at, found: found.clone() };
+        self.link.shared.history.borrow_mut()[self.place].reads.push(read);
+        found
+    }
+
+    async fn commit(self) -> Result<()> {
+        let write = |(key, value)| Write {
+            since: self.link.dialect.borrow().unchanged_since(&key),
+            key,
+            value,
+        };
+        let writes = self.writes.into_iter().map(write).collect();
+        self.link.shared.history.borrow_mut()[self.place].writes = writes;
+        self.inner.commit().await
     }
 }

@@ -273,7 +273,7 @@ impl World {
         };
         if !leads {
             server.deadlocks.detector.clear();
-            self.trace.count("txn: told who is not the detector");
+            self.trace.count("txn: redirected by a former detector");
             self.answer_on(conn, |conn| DetectorEvent::Break { conn });
             return Ok(());
         }
@@ -370,7 +370,7 @@ impl World {
             let stands = node.is_awake(now) && server.stands_until(now) == now;
             let is_well = stands && !conn.is_dead && !is_slow;
             conns.push((ends_there && is_well).then_some((node.life, conn.number)));
-            let waits = server.numbered_waits();
+            let waits = server.waits().clone();
             if waits.is_empty() {
                 continue;
             }

@@ -17,24 +17,22 @@ use std::time::Duration;
 use bytes::Bytes;
 use skerry_client::carrier::BoxFuture;
 use skerry_client::locks::TxnStatusClient;
+use skerry_client::message::{Request, Response};
 use skerry_kv::Error as Refused;
 use skerry_kv::mvcc::Key;
 use skerry_kv::storage::answer::{Answer, Sender};
-use skerry_kv::txn;
-use skerry_kv::txn::check_secondary_locks::CheckSecondaryLocks;
-use skerry_kv::txn::check_txn_status::CheckTxnStatus;
 use skerry_proto::gcpb::ReportResponse;
 use skerry_proto::kvrpcpb::{
-    CheckSecondaryLocksResponse, CheckTxnStatusRequest, CheckTxnStatusResponse, KeyError,
+    CheckSecondaryLocksRequest, CheckSecondaryLocksResponse, CheckTxnStatusRequest,
+    CheckTxnStatusResponse, Context,
 };
 use skerry_proto::types::Ts;
 use skerry_raftstore::keys::region_key;
 use skerry_raftstore::reply::Refusal;
 
 use super::TxnEvent;
-use super::mailbox::{Address, Delivery};
-use super::resolve::{end_by_keys, end_of};
-use super::server::{Observation, Server, TaskFuture};
+use super::mailbox::Delivery;
+use super::server::{Message, Server, TaskFuture};
 use crate::sim::invariants::Broken;
 use crate::sim::trace::{MILLISECOND, Moment, SECOND};
 use crate::sim::world::World;
@@ -48,7 +46,7 @@ const LIFE_MIN: Moment = 300 * MILLISECOND;
 const LIFE_MAX: Moment = 4 * SECOND;
 
 /// The percentage of reports, and of orders, that are lost.
-const UNHEARD: u64 = 6;
+const LOST: u64 = 6;
 
 /// A store's query about a transaction, with its reply channel.
 pub(in crate::sim) enum Question {
@@ -160,13 +158,13 @@ impl World {
         let Some(server) = &mut self.nodes[node].server else { return };
         server.work(led);
         let report = server.part().report();
-        let is_lost = self.is_dangerous && self.chance.percent(UNHEARD);
+        let is_lost = self.is_dangerous && self.chance.percent(LOST);
         let order = match is_lost || self.scheduler.is_away(now) {
             true => None,
             false => self.scheduler.collection_report(report, now),
         };
-        let is_heard = !self.is_dangerous || !self.chance.percent(UNHEARD);
-        match order.filter(|_| is_heard) {
+        let arrives = !self.is_dangerous || !self.chance.percent(LOST);
+        match order.filter(|_| arrives) {
             Some(order) => {
                 let at = now + self.chance.between(100, 5 * MILLISECOND);
                 let order = Box::new(order);
@@ -212,9 +210,10 @@ impl World {
             false => self.scheduler.look_up(boundary),
         };
         let Some((region, Some(leader))) = found else {
-            return question.refuse("nobody is known to lead there");
+            return question.refuse("the region has no known leader");
         };
-        let to = Address::of(&region, leader);
+        let (region_id, region_epoch, peer) = (region.id, region.region_epoch, Some(leader));
+        let to = Box::new(Context { region_id, region_epoch, peer, ..Context::default() });
         let is_inside = |user: &&Bytes| {
             let key = Key::of(user);
             let boundary = region_key(key.as_bytes()).expect("keys of users have the data prefix");
@@ -232,16 +231,16 @@ impl World {
         self.plan_txn_event(at, TxnEvent::Inquire { to, question });
     }
 
-    pub(super) fn inquire(&mut self, to: Address, question: Question) {
-        let Some(node) = self.node_of(to.store.get()) else { return };
+    pub(super) fn inquire(&mut self, to: Box<Context>, question: Question) {
+        let Some(node) = self.node_of(to.peer.unwrap_or_default().store_id) else { return };
         if let Some(until) = self.sleeps(node) {
             return self.plan_txn_event(until, TxnEvent::Inquire { to, question });
         }
         let life = self.nodes[node].life;
         let Some(server) = &mut self.nodes[node].server else {
-            return question.refuse("nobody is there");
+            return question.refuse("the store is down");
         };
-        let going = answer(server, to, question);
+        let going = answer(server, *to, question);
         let task = server.begin(None, going);
         let deadline = TxnEvent::Deadline { node, life, task };
         self.plan_txn_event(self.now + super::DEADLINE, deadline);
@@ -270,53 +269,40 @@ impl World {
     }
 }
 
-/// The task that answers a question.
-fn answer(server: &Server, to: Address, question: Question) -> TaskFuture {
-    let (store, side, context) = (server.store(), server.side(), to.context());
+/// Returns the task that answers a question.
+fn answer(server: &Server, context: Context, question: Question) -> TaskFuture {
     match question {
-        Question::Status(request, reply) => Box::pin(async move {
-            let check = CheckTxnStatus::asked(Key::of(&request.primary_key), &request);
-            let permit = store.permits().acquire(super::WRITE_BYTES).await;
-            let status = store.write(&context, &check, permit).await;
-            if let Ok(status) = &status {
-                let end = end_of(status).map(|end| Observation::Ended(check.start_ts, end));
-                side.borrow_mut().told.extend(end);
-            }
-            let answer = match status {
-                Ok(status) => Ok(status.to_wire(&request.primary_key)),
-                Err(error) => about_key(error).map(|error| CheckTxnStatusResponse {
-                    error: Some(error),
-                    ..CheckTxnStatusResponse::default()
-                }),
-            };
-            Box::new(move || drop(reply.send(answer))) as Delivery
-        }),
-        Question::Secondaries(start_ts, keys, reply) => Box::pin(async move {
-            let count = keys.len();
-            let keys = keys.iter().map(|user| Key::of(user)).collect();
-            let check = CheckSecondaryLocks { keys, start_ts };
-            let permit = store.permits().acquire(super::WRITE_BYTES).await;
-            let locks = store.write(&context, &check, permit).await;
-            if let Ok(locks) = &locks {
-                let end = end_by_keys(locks).map(|end| Observation::Ended(start_ts, end));
-                side.borrow_mut().told.extend(end);
-            }
-            let answer = match locks.and_then(|locks| locks.to_wire()) {
-                Ok(locks) => Ok((count, locks)),
-                Err(error) => about_key(error).map(|error| {
-                    let error = Some(error);
-                    (count, CheckSecondaryLocksResponse { error, ..Default::default() })
-                }),
-            };
-            Box::new(move || drop(reply.send(answer))) as Delivery
-        }),
+        Question::Status(request, reply) => {
+            let served = serve(server, context, Request::Status(request));
+            Box::pin(async move {
+                let response = served.await;
+                Box::new(move || drop(reply.send(response))) as Delivery
+            })
+        }
+        Question::Secondaries(start_ts, keys, reply) => {
+            let (count, start_version) = (keys.len(), start_ts.get());
+            let request = CheckSecondaryLocksRequest { context: None, keys, start_version };
+            let served = serve(server, context, request.into());
+            Box::pin(async move {
+                let response = served.await.map(|response| (count, response));
+                Box::new(move || drop(reply.send(response))) as Delivery
+            })
+        }
     }
 }
 
-/// Converts a key error to its wire form. Any other error is a region error.
-fn about_key(error: txn::Error) -> Result<KeyError, Refused> {
-    match error {
-        txn::Error::Other(_) => Err(Refusal::Busy("the region has changed").into()),
-        about_key => Ok(about_key.to_wire().expect("only the variant above has no such form")),
+/// Serves a request once. The GC worker retries after any failure.
+fn serve<T: TryFrom<Response>>(
+    server: &Server,
+    context: Context,
+    mut request: Request,
+) -> impl Future<Output = Result<T, Refused>> + use<T> {
+    *request.context() = context;
+    let serving = server.serve(Message::Plain(request));
+    async move {
+        let mut response = serving.await.ok();
+        let response = response.take_if(|it| it.region_error().is_none());
+        let response = response.and_then(|it| it.try_into().ok());
+        response.ok_or(Refusal::Busy("the region has changed").into())
     }
 }

@@ -4,20 +4,16 @@
 //! one of its slots, and at no other time.
 
 use std::cell::RefCell;
-use std::future::{Future, poll_fn};
-use std::pin::Pin;
+use std::future::poll_fn;
 use std::rc::Rc;
 use std::task::Poll;
 
-use skerry_kv::storage::RequestContext;
-use skerry_kv::txn;
-use skerry_kv::txn::pessimistic_lock::{KeyLocked, PessimisticLock};
-use skerry_kv::txn::{ReadCommand, WriteCommand};
-use skerry_proto::kvrpcpb;
+use skerry_client::Result;
+use skerry_client::message::Response;
 use skerry_proto::metapb::{Peer, Region};
-use skerry_proto::types::{StoreId, Ts};
+use skerry_proto::types::Ts;
 
-use super::server::{Server, TaskFuture};
+use super::server::Message;
 use crate::sim::trace::Moment;
 
 /// A one-shot cell for a future value.
@@ -49,28 +45,14 @@ impl<T> Slot<T> {
     }
 }
 
-/// A region as a client knows it.
-#[derive(Clone, Debug)]
-pub(super) struct Route {
-    pub(super) region: Region,
-    pub(super) leader: Option<Peer>,
-}
-
 /// A closure that runs when a result reaches its client.
 pub(in crate::sim) type Delivery = Box<dyn FnOnce()>;
 
 /// A request on its way to a store.
 pub(in crate::sim) struct Rpc {
-    /// Its name in the story.
-    pub(super) name: &'static str,
-    pub(super) store: StoreId,
-    pub(super) region: u64,
-    /// How long it may wait for locks, in addition to the usual timeout.
-    pub(super) waits: Moment,
-    /// Starts the task that serves it. Called twice if the request is duplicated.
-    pub(super) begin: Box<dyn Fn(&Server) -> TaskFuture>,
-    /// Delivers a timeout to the client.
-    pub(super) give_up: RefCell<Option<Delivery>>,
+    pub(super) message: Message,
+    /// Filled by the response, or by a broken connection.
+    pub(super) response: Slot<Result<Response>>,
 }
 
 /// An action that a client asks the world to perform.
@@ -80,22 +62,15 @@ pub(super) enum Effect {
     /// Get a timestamp.
     Stamp(Slot<Ts>),
     /// Look up the region and leader of a key, encoded like a region boundary.
-    LookUp(Vec<u8>, Slot<Option<Route>>),
+    LookUp(Vec<u8>, Slot<Option<(Region, Option<Peer>)>>),
     /// Keep versions from a timestamp on for some seconds. Yields whether they are kept, unless the scheduler is away.
     Barrier(Ts, i64, Slot<Option<bool>>),
     /// Send a request.
     Send(Rpc),
     /// Add a line to the story.
-    Tell(String),
+    Trace(String),
     /// Count an event.
     Count(&'static str),
-}
-
-/// A store's answer, or the lack of one.
-pub(super) enum Response<T> {
-    Answer(txn::Result<T>),
-    /// The request timed out.
-    Silence,
 }
 
 /// A client's pending effects.
@@ -125,119 +100,10 @@ impl Outbox {
         slot.take().await
     }
 
-    /// Sends a read.
-    pub(super) fn read<C>(
-        &self,
-        name: &'static str,
-        to: &Address,
-        command: C,
-    ) -> Slot<Response<C::Answer>>
-    where
-        C: ReadCommand + Clone + 'static,
-    {
-        let context = to.context;
-        self.send(name, to, move |server| {
-            let (store, command) = (server.store(), command.clone());
-            Box::pin(async move { store.read(&context, command).await })
-        })
-    }
-
-    /// Sends a write.
-    pub(super) fn write<C>(&self, to: &Address, command: C) -> Slot<Response<C::Answer>>
-    where
-        C: WriteCommand + Clone + 'static,
-    {
-        let context = to.context;
-        self.send(command.name(), to, move |server| {
-            let (store, command) = (server.store(), command.clone());
-            Box::pin(async move {
-                let permit = store.permits().acquire(super::WRITE_BYTES).await;
-                store.write(&context, &command, permit).await
-            })
-        })
-    }
-
-    /// Asks for locks, and waits at the store for at most `patience`.
-    pub(super) fn lock(
-        &self,
-        to: &Address,
-        command: PessimisticLock,
-        patience: Moment,
-    ) -> Slot<Response<Vec<KeyLocked>>> {
-        let context = to.context;
-        let run = move |server: &Server| server.lock(context, command.clone(), patience);
-        self.send_to_wait("lock", to, patience, run)
-    }
-
-    /// Sends a request that `run` serves.
-    pub(super) fn send<T: 'static>(
-        &self,
-        name: &'static str,
-        to: &Address,
-        run: impl Fn(&Server) -> Pin<Box<dyn Future<Output = txn::Result<T>>>> + 'static,
-    ) -> Slot<Response<T>> {
-        self.send_to_wait(name, to, 0, run)
-    }
-
-    /// Sends a request that may block at the store for up to `waits`.
-    fn send_to_wait<T: 'static>(
-        &self,
-        name: &'static str,
-        to: &Address,
-        waits: Moment,
-        run: impl Fn(&Server) -> Pin<Box<dyn Future<Output = txn::Result<T>>>> + 'static,
-    ) -> Slot<Response<T>> {
-        let slot = Slot::new();
-        let (answered, late) = (slot.clone(), slot.clone());
-        let begin = move |server: &Server| {
-            let (running, answered) = (run(server), answered.clone());
-            Box::pin(async move {
-                let answer = running.await;
-                Box::new(move || answered.fill(Response::Answer(answer))) as Delivery
-            }) as TaskFuture
-        };
-        let give_up: Delivery = Box::new(move || late.fill(Response::Silence));
-        self.push(Effect::Send(Rpc {
-            name,
-            store: to.store,
-            region: to.region,
-            waits,
-            begin: Box::new(begin),
-            give_up: RefCell::new(Some(give_up)),
-        }));
-        slot
-    }
-}
-
-/// The store and region that a request goes to.
-#[derive(Clone, Copy, Debug)]
-pub(in crate::sim) struct Address {
-    pub(super) store: StoreId,
-    pub(super) region: u64,
-    context: RequestContext,
-}
-
-impl Address {
-    pub(super) fn of(region: &Region, peer: Peer) -> Address {
-        let context = RequestContext {
-            region_id: region.region_id(),
-            epoch: region.epoch(),
-            peer_id: peer.peer_id(),
-            store_id: peer.store(),
-            term: None,
-            api_version: 0,
-            replica_read: false,
-            stale_read: false,
-        };
-        Address { store: peer.store(), region: region.id, context }
-    }
-
-    pub(super) fn of_context(wire: &kvrpcpb::Context) -> Address {
-        let context = RequestContext::from(wire);
-        Address { store: context.store_id, region: wire.region_id, context }
-    }
-
-    pub(super) fn context(&self) -> RequestContext {
-        self.context
+    /// Sends a request, and waits for its response.
+    pub(super) async fn send(&self, message: Message) -> Result<Response> {
+        let response = Slot::new();
+        self.push(Effect::Send(Rpc { message, response: response.clone() }));
+        response.take().await
     }
 }

@@ -1,17 +1,18 @@
-//! Runs with transactions: every store runs the production executor, and clients commit across regions under all the
-//! faults of other runs.
+//! Runs with transactions: the shipped client commits across regions, through the stores' real gRPC handlers, under all
+//! the faults of other runs.
 //!
 //! ```text
-//!   client (a future) ── requests ──► Server: tasks over TxnStore ── commands ──► Store
-//!     │  ▲    ▲                          │
-//!     │  └────┴── answers ───────────────┘
-//!     └── timestamps, look-ups ──► scheduler, whose oracle loses power too
+//!   workload ──► shipped client ──► dialect ── requests ──► Server: tasks over KvService ── commands ──► Store
+//!                     │  ▲                                      │
+//!                     │  └───────────── responses ──────────────┘
+//!                     └── timestamps, look-ups ──► scheduler, whose oracle loses power too
 //! ```
 //!
-//! 1. `client` routes requests, `percolator` runs a transaction, `resolve` handles the locks of others, and
-//!    `workloads` picks the reads and writes. [`server`] is the layer above a store; `stores` drives it.
-//! 2. Requests are delayed or duplicated, and answers are lost. A client may die whenever it receives something: its
-//!    transaction is abandoned, its requests in flight still arrive, and it restarts with no state.
+//! 1. `workloads` picks the reads and writes, `client` records them, and `carrier` connects the shipped client to the
+//!    world. Most transactions speak a `dialect`, to send what only other clients do. [`server`] is the layer above a
+//!    store; `stores` drives it, and `observe` reads its responses.
+//! 2. Requests are delayed, connections break, and responses are lost. A client may die whenever it receives something:
+//!    its transaction is abandoned, its requests in flight still arrive, and it restarts with no state.
 //! 3. In addition the scheduler loses power, its clock jumps, and a leader's executor hangs while the leadership moves
 //!    to another store and back (`trouble`).
 //! 4. [`Records`] checks the invariants after every step.
@@ -24,20 +25,20 @@
 //! In every third seed clients also pipeline and share locks, and replicas are read without leaders (`stale_reads`).
 //! Not in all: rounds of resolved timestamps raise `max_ts`, which would hide a command that fails to.
 //!
-//! These clients send executor commands. In a *library* run, every other one is the shipped client instead
-//! (`library`, `carrier`), and sends protocol messages. In a run with *backups*, the first of those also backs up the
-//! cluster (`backups`).
+//! In a run with *backups*, the first client also backs up the cluster (`backups`).
 
-use std::cell::Cell;
+use std::cell::RefCell;
 use std::future::Future;
 use std::pin::Pin;
 use std::rc::Rc;
+use std::sync::Arc;
 use std::task::{Context, Waker};
 use std::time::Duration;
 
 use skerry_kv::storage::answer::Sender;
 use skerry_kv::txn::resolved::Round;
 use skerry_proto::gcpb::ReportResponse;
+use skerry_proto::kvrpcpb;
 use skerry_proto::metapb::Peer;
 use skerry_proto::types::Ts;
 
@@ -54,27 +55,24 @@ mod backups;
 mod carrier;
 mod client;
 mod deadlocks;
+mod dialect;
 mod garbage;
-mod library;
 mod mailbox;
-mod percolator;
-mod resolve;
+mod observe;
 pub mod server;
 mod stale_reads;
 mod stores;
 mod trouble;
 mod workloads;
 
-use self::client::{Client, Shared};
+use self::carrier::{Link, SimCarrier};
+use self::client::{App, Progress, Shared};
 use self::deadlocks::DetectorEvent;
 use self::garbage::Question;
-use self::mailbox::{Address, Delivery, Effect, Outbox, Route, Rpc, Slot};
+use self::mailbox::{Delivery, Effect, Outbox, Rpc, Slot};
 use self::workloads::Profile;
 
-/// The size of the permit that a write acquires.
-const WRITE_BYTES: usize = 64;
-
-/// How long a client waits for an answer.
+/// How long a connection may be silent before it breaks.
 const PATIENCE: Moment = 1_200 * MILLISECOND;
 
 /// How long a store works on a request before dropping it.
@@ -83,9 +81,10 @@ const DEADLINE: Moment = 4 * SECOND;
 /// Client deaths per thousand deliveries.
 const DEATHS: u64 = 4;
 
-/// Per thousand requests: those delayed by up to two seconds, and those duplicated.
+/// Per thousand requests: those delayed by up to two seconds, and those whose connection breaks at once. The client
+/// repeats these, so that two copies are in flight.
 const LATE: u64 = 40;
-const TWICE: u64 = 25;
+const CUT_OFF: u64 = 25;
 
 /// Per thousand prewrites: those that lag behind the rest of their transaction. By the time they arrive other clients
 /// may have rolled it back, while its own client still waits.
@@ -105,7 +104,7 @@ pub(super) enum TxnEvent {
     /// A store wants a timestamp.
     StampStore { reply: Sender<Ts> },
     /// A request reaches a store.
-    Arrive { client: usize, life: u64, rpc: Rc<Rpc> },
+    Arrive { client: usize, life: u64, rpc: Box<Rpc> },
     /// An executor's tasks are polled.
     Poll { node: usize, life: u64 },
     /// A pause in an executor is over.
@@ -123,7 +122,7 @@ pub(super) enum TxnEvent {
     /// The scheduler's GC order reaches the store.
     Ordered { node: usize, life: u64, order: Box<ReportResponse>, asked_at: Duration },
     /// A GC query about a transaction reaches a leader.
-    Inquire { to: Address, question: Question },
+    Inquire { to: Box<kvrpcpb::Context>, question: Question },
     /// A store begins a round of resolved timestamps.
     Resolve { node: usize },
     /// The round goes on.
@@ -134,7 +133,7 @@ pub(super) enum TxnEvent {
 
 impl std::fmt::Debug for TxnEvent {
     fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        formatter.write_str("a happening of transactions")
+        formatter.write_str("an event of transactions")
     }
 }
 
@@ -155,21 +154,13 @@ struct Life {
     /// Its future, while it is alive.
     going: Option<Pin<Box<dyn Future<Output = ()>>>>,
     outbox: Outbox,
-    current: Rc<Cell<Ts>>,
-    ended: Rc<Cell<u64>>,
-    values: Rc<Cell<u64>>,
+    progress: Rc<Progress>,
 }
 
 impl Transactions {
     pub(super) fn new(clients: usize, stores: usize, seed: u64) -> Transactions {
-        let life = |_| Life {
-            number: 0,
-            going: None,
-            outbox: Outbox::default(),
-            current: Rc::default(),
-            ended: Rc::default(),
-            values: Rc::default(),
-        };
+        let life =
+            |_| Life { number: 0, going: None, outbox: Outbox::default(), progress: Rc::default() };
         Transactions {
             // One extra client does the final cleanup and reads.
             lives: (0..=clients).map(life).collect(),
@@ -184,7 +175,7 @@ impl Transactions {
     /// Returns how many transactions each client has finished, except for the extra one.
     pub(super) fn ended(&self) -> Vec<u64> {
         let clients = &self.lives[..self.lives.len() - 1];
-        clients.iter().map(|life| life.ended.get()).collect()
+        clients.iter().map(|life| life.progress.ended.get()).collect()
     }
 
     pub(super) fn set_busy(&self, is_busy: bool) {
@@ -196,10 +187,14 @@ impl Transactions {
         let mut history = self.shared.history.borrow().clone();
         for transaction in &mut history {
             let recorded = self.records.commit_of(transaction.start_ts);
-            let told = transaction.commit_ts;
             let reported = self.shared.reported.borrow().get(&transaction.start_ts).copied();
-            let is_true =
-                (told.is_none() || told == recorded) && reported != Some(recorded.is_none());
+            // A one-phase commit whose response was lost may be repeated in two phases, with a later timestamp.
+            let tried_one_phase = self.shared.one_phase.borrow().contains(&transaction.start_ts);
+            let is_as_accepted = |accepted| {
+                recorded.is_some_and(|at| at == accepted || tried_one_phase && at < accepted)
+            };
+            let is_true = reported != Some(recorded.is_none())
+                && transaction.commit_ts.is_none_or(is_as_accepted);
             hold(is_true, TOLD_STAYS, || format!("recorded is {recorded:?}: {transaction}"))?;
             transaction.commit_ts = recorded;
         }
@@ -211,11 +206,11 @@ impl Transactions {
 impl World {
     /// The clients of a run with transactions; other runs have none.
     fn txns(&mut self) -> &mut Transactions {
-        self.transactions.as_mut().expect("only runs with transactions have such happenings")
+        self.transactions.as_mut().expect("only runs with transactions have such events")
     }
 
-    fn plan_txn_event(&mut self, at: Moment, happening: TxnEvent) {
-        self.queue.plan(at, Event::Transactions(Box::new(happening)));
+    fn plan_txn_event(&mut self, at: Moment, event: TxnEvent) {
+        self.queue.plan(at, Event::Transactions(Box::new(event)));
     }
 
     /// Schedules the initial events of a run with transactions.
@@ -236,8 +231,8 @@ impl World {
         }
     }
 
-    pub(super) fn happens(&mut self, happening: TxnEvent) -> Result<(), Broken> {
-        match happening {
+    pub(super) fn happens(&mut self, event: TxnEvent) -> Result<(), Broken> {
+        match event {
             TxnEvent::Begin { client } => self.client_begins(client),
             TxnEvent::Reach { client, life, delivery } => self.reach(client, life, delivery),
             TxnEvent::Stamp { client, life, slot } => match self.timestamp()? {
@@ -323,33 +318,30 @@ impl World {
 
     // ---- Clients ------------------------------------------------------------------------------------
 
-    fn is_library(&self, client: usize) -> bool {
-        self.settings.library && client.is_multiple_of(2)
-    }
-
     fn client_begins(&mut self, number: usize) -> Result<(), Broken> {
-        let (seed, is_library) = (self.settings.seed, self.is_library(number));
-        let backs_up = self.settings.backups && number == 0;
+        let (seed, backs_up) = (self.settings.seed, self.settings.backups && number == 0);
         let txns = self.txns();
         let closes = number + 1 == txns.lives.len();
         let (shared, profile) = (txns.shared.clone(), txns.profile.clone());
         let life = &mut txns.lives[number];
         life.number += 1;
         life.outbox = Outbox::default();
-        life.current = Rc::default();
-        let client = Client::new(
+        life.progress.current.set(Ts::ZERO);
+        let link =
+            Rc::new(Link { outbox: life.outbox.clone(), shared, dialect: RefCell::default() });
+        let carrier = Arc::new(SimCarrier::default());
+        let app = App {
             number,
-            workloads::chance_of(seed, number, life.number),
-            life.outbox.clone(),
-            shared,
-            life.current.clone(),
-            [life.ended.clone(), life.values.clone()],
-        );
-        life.going = Some(match closes {
-            true => Box::pin(workloads::close(client, profile)),
-            false if is_library => Box::pin(library::live(client, profile, backs_up)),
-            false => Box::pin(workloads::live(client, profile)),
-        });
+            chance: workloads::chance_of(seed, number, life.number),
+            client: skerry_client::Client::new(carrier.clone(), None),
+            link: link.clone(),
+            progress: life.progress.clone(),
+        };
+        let main: Pin<Box<dyn Future<Output = ()>>> = match closes {
+            true => Box::pin(workloads::close(app, profile)),
+            false => Box::pin(workloads::live(app, profile, backs_up)),
+        };
+        life.going = Some(Box::pin(async move { carrier.drive(main, link).await }));
         self.go_on(number)
     }
 
@@ -363,7 +355,7 @@ impl World {
         }
         if is_dangerous && txns.chance.below(1_000) < DEATHS {
             client.going = None;
-            let current = client.current.get();
+            let current = client.progress.current.get();
             txns.shared.dead.borrow_mut().insert(current);
             let again = now + txns.chance.between(20 * MILLISECOND, 800 * MILLISECOND);
             self.trace.count("txn: client died");
@@ -411,8 +403,7 @@ impl World {
                     true => None,
                     false => self.scheduler.look_up(&key),
                 };
-                let route = found.map(|(region, leader)| Route { region, leader });
-                self.answer_client(client, life, Box::new(move || slot.fill(route)));
+                self.answer_client(client, life, Box::new(move || slot.fill(found)));
             }
             Effect::Barrier(ts, seconds, slot) => {
                 let is_there = !self.scheduler.is_away(self.now);
@@ -420,48 +411,47 @@ impl World {
                 self.answer_client(client, life, Box::new(move || slot.fill(stands)));
             }
             Effect::Send(rpc) => self.send_rpc(client, life, rpc),
-            Effect::Tell(line) => {
+            Effect::Trace(line) => {
                 self.trace.tell(self.now, format_args!("t{client}"), || line);
             }
             Effect::Count(what) => self.trace.count(what),
         }
     }
 
-    fn send_rpc(&mut self, client: usize, life: u64, rpc: Rpc) {
-        self.trace.tell(self.now, format_args!("t{client}"), || {
-            format!("asks {} for {}", rpc.store, rpc.name)
-        });
-        let delivery = rpc.give_up.borrow_mut().take().expect("it is sent once");
-        let late = self.now + PATIENCE + rpc.waits;
-        self.plan_txn_event(late, TxnEvent::Reach { client, life, delivery });
-        let rpc = Rc::new(rpc);
-        let mut ways = vec![self.chance.between(100, MILLISECOND)];
-        if self.is_dangerous && rpc.name == "prewrite" {
+    fn send_rpc(&mut self, client: usize, life: u64, mut rpc: Rpc) {
+        let (name, context) = (rpc.message.name(), rpc.message.context());
+        let (region, store) = (context.region_id, context.peer.unwrap_or_default().store());
+        self.trace.tell(self.now, format_args!("t{client}"), || format!("asks {store} for {name}"));
+        let mut delay = self.chance.between(100, MILLISECOND);
+        let mut breaks_after = PATIENCE + rpc.message.waits();
+        if self.is_dangerous && matches!(name, "prewrite" | "flush") {
             match self.chance.below(1_000) {
                 0..STRAGGLERS => {
                     self.trace.count("txn: prewrite straggles");
-                    ways[0] += self.chance.below(PATIENCE - 100 * MILLISECOND);
+                    delay += self.chance.below(PATIENCE - 100 * MILLISECOND);
                 }
                 STRAGGLERS..OVERTAKEN => {
-                    self.hand_to_ignorant(rpc.region);
-                    ways[0] += self.chance.below(100 * MILLISECOND);
+                    self.hand_to_ignorant(region);
+                    delay += self.chance.below(100 * MILLISECOND);
                 }
                 _ => {}
             }
         }
         if self.is_dangerous && self.chance.below(1_000) < LATE {
             self.trace.count("txn: request late");
-            ways[0] += self.chance.below(2 * SECOND);
+            delay += self.chance.below(2 * SECOND);
         }
-        // A carrier delivers at most once, as gRPC does. The shipped client makes duplicates by its own retries.
-        if self.is_dangerous && !self.is_library(client) && self.chance.below(1_000) < TWICE {
-            self.trace.count("txn: request arrives twice");
-            ways.push(self.chance.between(100, SECOND));
+        if self.is_dangerous && self.chance.below(1_000) < CUT_OFF {
+            self.trace.count("txn: request outlives its connection");
+            (breaks_after, delay) = (delay, self.chance.between(100, SECOND));
         }
-        for way in ways {
-            let rpc = rpc.clone();
-            self.plan_txn_event(self.now + way, TxnEvent::Arrive { client, life, rpc });
-        }
+        let (response, broken) = (rpc.response.clone(), "the connection broke".to_string());
+        let delivery = Box::new(move || response.fill(Err(skerry_client::Error::Unknown(broken))));
+        self.plan_txn_event(self.now + breaks_after, TxnEvent::Reach { client, life, delivery });
+        self.plan_txn_event(
+            self.now + delay,
+            TxnEvent::Arrive { client, life, rpc: Box::new(rpc) },
+        );
     }
 
     /// Schedules a delivery to a client.

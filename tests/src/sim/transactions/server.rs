@@ -1,9 +1,9 @@
-//! The transactional half of a store: the production executor over the simulated store's queues, polled by hand.
+//! The transactional half of a store: the production handlers and executor over the simulated store's queues.
 //!
 //! ```text
-//!    request ──► task ──► TxnStore ──► Gate ──► ReplicatedStorage ──► queue of commands ──► Store
-//!                            │           └ delays a view, like a preempted thread
-//!                            └──► Stamps: timestamps from the scheduler
+//!    request ──► KvService ──► TxnStore ──► Gate ──► ReplicatedStorage ──► queue of commands ──► Store
+//!                                 │           └ delays a view, like a preempted thread
+//!                                 └──► Stamps: timestamps from the scheduler
 //! ```
 //!
 //! 1. A request becomes a task: a future like those that tokio runs in production.
@@ -25,8 +25,9 @@ use std::task::{Context, Poll, Wake, Waker};
 use std::time::Duration;
 
 use bytes::Bytes;
+use skerry_client::message::{Request, Response};
 use skerry_kv::gc::worker::{GcDeps, GcWorker};
-use skerry_kv::mvcc::{Key, Lock, Reader};
+use skerry_kv::mvcc::{Key, Reader};
 use skerry_kv::raw::{RawLimits, RawStore};
 use skerry_kv::server::kv_service::{KvService, StoreContext, Timer};
 use skerry_kv::storage::answer::Sender;
@@ -36,15 +37,15 @@ use skerry_kv::storage::{
     Storage,
 };
 use skerry_kv::txn::SafePoints;
-use skerry_kv::txn::lock_retry::until_locked;
-use skerry_kv::txn::lock_waits::Turn;
-use skerry_kv::txn::pessimistic_lock::{KeyLocked, PessimisticLock};
+use skerry_kv::txn::lock_waits::Edge;
 use skerry_kv::txn::resolved::ResolvedTs;
-use skerry_kv::txn::{self, Error, Timestamps, TxnLimits, TxnStore};
+use skerry_kv::txn::{Timestamps, TxnLimits, TxnStore};
+use skerry_proto::kvrpcpb::{self, BatchGetRequest, FlushRequest, FlushResponse, PrewriteResponse};
 use skerry_proto::metapb::Region;
+use skerry_proto::tikvpb::tikv_server::Tikv;
 use skerry_proto::types::{StoreId, Ts};
 use skerry_raftstore::engine::memory::MemoryEngine;
-use skerry_raftstore::engine::{ColumnFamily, View, WriteBatch};
+use skerry_raftstore::engine::{ColumnFamily, Engine, View, WriteBatch};
 use skerry_raftstore::message::Command;
 use skerry_raftstore::store::Store;
 use skerry_raftstore::store::threads::WeakStoreHandle;
@@ -54,6 +55,7 @@ use tokio::sync::oneshot;
 use super::deadlocks::{Deadlocks, Outgoing};
 use super::garbage::{Question, Questions};
 use super::mailbox::{Delivery, Slot};
+use super::{dialect, observe};
 use crate::sim::trace::{MILLISECOND, Moment};
 
 /// The number of write permits: enough that writes only occasionally wait.
@@ -71,8 +73,45 @@ pub(super) type TaskFuture = Pin<Box<dyn Future<Output = Delivery>>>;
 /// Timers that the service has set, and that the world does not know yet.
 type Sleeps = Arc<Mutex<Vec<(Moment, oneshot::Sender<()>)>>>;
 
+/// A request to a store. The last two come from a [dialect](super::dialect).
+#[derive(Clone)]
+pub(in crate::sim) enum Message {
+    Plain(Request),
+    /// Sent as a Get.
+    Get(Box<BatchGetRequest>),
+    /// Its response is that of a prewrite.
+    Flush(Box<FlushRequest>),
+}
+
+impl Message {
+    pub(super) fn name(&self) -> &'static str {
+        match self {
+            Message::Plain(request) => request.name().trim_start_matches("kv_"),
+            Message::Get(_) => "get",
+            Message::Flush(_) => "flush",
+        }
+    }
+
+    pub(super) fn context(&mut self) -> &kvrpcpb::Context {
+        match self {
+            Message::Plain(request) => request.context(),
+            Message::Get(request) => request.context.get_or_insert_default(),
+            Message::Flush(request) => request.context.get_or_insert_default(),
+        }
+    }
+
+    /// How long it may wait for locks, in addition to the usual timeouts.
+    pub(super) fn waits(&self) -> Moment {
+        match self {
+            Message::Plain(Request::Lock(request)) => request.wait_timeout as Moment * MILLISECOND,
+            _ => 0,
+        }
+    }
+}
+
 pub struct Server {
     service: KvService,
+    engine: Arc<dyn Engine>,
     sleeps: Sleeps,
     store: Arc<TxnStore>,
     storage: Arc<ReplicatedStorage>,
@@ -91,6 +130,9 @@ pub struct Server {
     /// Numbers the tasks; never used twice.
     next_task: u64,
     side: Rc<RefCell<SideChannel>>,
+    /// The lock waits as of the last poll, by a number that is never used twice.
+    waits: BTreeMap<u64, Wait>,
+    next_wait: u64,
     /// Whether a poll is scheduled.
     pub(super) is_due: bool,
     /// No task runs until `hangs_until`, except that before `drowsy_until` only those that wait for a view are blocked.
@@ -107,14 +149,11 @@ struct Task {
 /// The number and life of the client that a task serves; `None` for internal tasks.
 pub(super) type Client = Option<(usize, u64)>;
 
-/// The tasks' side channel to the world: timers, observations and lock waits.
+/// The tasks' side channel to the world: timers and observations.
 #[derive(Default)]
 pub(super) struct SideChannel {
     pub(super) pauses: Vec<(Moment, Slot<()>)>,
-    pub(super) told: Vec<Observation>,
-    /// Current lock waits, by number.
-    waits: BTreeMap<u64, Wait>,
-    next_wait: u64,
+    pub(super) observed: Vec<Observation>,
 }
 
 /// A lock request that waits.
@@ -144,10 +183,10 @@ pub(super) struct Polled {
     pub(super) ended: Vec<(Client, Delivery)>,
     pub(super) commands: Vec<Command>,
     pub(super) pauses: Vec<(Moment, Slot<()>)>,
-    pub(super) told: Vec<Observation>,
+    pub(super) observed: Vec<Observation>,
     pub(super) stamps: Vec<Sender<Ts>>,
     pub(super) questions: Vec<Question>,
-    pub(super) said: Outgoing,
+    pub(super) outgoing: Outgoing,
 }
 
 impl Server {
@@ -155,6 +194,7 @@ impl Server {
     pub fn new(
         id: StoreId,
         store: &Store,
+        engine: Arc<dyn Engine>,
         clock: Arc<dyn Clock>,
         has_leader_locks: bool,
     ) -> Server {
@@ -194,6 +234,7 @@ impl Server {
         let (service, sleeps) = service(id, raw, &store, gate.clone());
         Server {
             service,
+            engine,
             sleeps,
             store,
             storage,
@@ -209,14 +250,41 @@ impl Server {
             tasks: BTreeMap::new(),
             next_task: 0,
             side: Rc::default(),
+            waits: BTreeMap::new(),
+            next_wait: 0,
             is_due: false,
             hangs_until: 0,
             drowsy_until: 0,
         }
     }
 
-    pub(super) fn service(&self) -> KvService {
-        self.service.clone()
+    /// Returns the future that serves a request through the gRPC handlers.
+    pub(super) fn serve(
+        &self,
+        message: Message,
+    ) -> impl Future<Output = skerry_client::Result<Response>> + use<> {
+        let (service, side) = (self.service.clone(), self.side.clone());
+        let lost = |status: tonic::Status| skerry_client::Error::Unknown(status.to_string());
+        async move {
+            let (request, mut response) = match message {
+                Message::Plain(request) => (request.clone(), request.serve(&service).await?),
+                Message::Get(request) => {
+                    let get = tonic::Request::new(dialect::single_get(&request));
+                    let response = service.kv_get(get).await.map_err(lost)?.into_inner();
+                    let response = dialect::as_batch(request.keys[0].clone(), response);
+                    (Request::BatchGet(request), Response::BatchGet(response.into()))
+                }
+                Message::Flush(request) => {
+                    let response = service.kv_flush(tonic::Request::new(*request)).await;
+                    let FlushResponse { region_error, errors } =
+                        response.map_err(lost)?.into_inner();
+                    let response = PrewriteResponse { region_error, errors, ..Default::default() };
+                    return Ok(Response::Prewrite(response.into()));
+                }
+            };
+            side.borrow_mut().observed.extend(observe::promises(&request, &mut response));
+            Ok(response)
+        }
     }
 
     pub(super) fn store(&self) -> Arc<TxnStore> {
@@ -278,15 +346,26 @@ impl Server {
         self.store.max_ts()
     }
 
-    /// All lock requests that wait here.
-    pub(super) fn waits(&self) -> Vec<Wait> {
-        self.side.borrow().waits.values().cloned().collect()
+    /// All lock requests that wait here, by their numbers.
+    pub(super) fn waits(&self) -> &BTreeMap<u64, Wait> {
+        &self.waits
     }
 
-    /// The same with their numbers; no number is used twice.
-    pub(super) fn numbered_waits(&self) -> Vec<(u64, Wait)> {
-        let side = self.side.borrow();
-        side.waits.iter().map(|(number, wait)| (*number, wait.clone())).collect()
+    /// Brings `waits` up to date with the executor's queues. A wait keeps the holder with which it began, and that is
+    /// read from the lock: the queue's own idea of it is what the invariants check.
+    fn track_waits(&mut self) {
+        let edges = self.store.lock_waits();
+        let is_same = |wait: &Wait, edge: &Edge| wait.waiter == edge.waiter && wait.key == edge.key;
+        self.waits.retain(|_, wait| edges.iter().any(|edge| is_same(wait, edge)));
+        for edge in edges {
+            if !self.waits.values().any(|wait| is_same(wait, &edge)) {
+                let holder = self.holder_of(&*self.engine.view(), &edge.key).unwrap_or(edge.holder);
+                let wait = Wait { waiter: edge.waiter, key: edge.key, holder };
+                self.side.borrow_mut().observed.push(Observation::Waits(wait.clone()));
+                self.next_wait += 1;
+                self.waits.insert(self.next_wait, wait);
+            }
+        }
     }
 
     /// Spawns a task and returns its number.
@@ -300,6 +379,7 @@ impl Server {
     /// Drops a task that has not ended by its deadline.
     pub(super) fn abandon(&mut self, task: u64) {
         self.tasks.remove(&task);
+        self.track_waits();
     }
 
     /// Whether a poll has work to do.
@@ -348,14 +428,15 @@ impl Server {
                 }
             }
         }
-        let (pauses, told) = {
+        self.track_waits();
+        let (pauses, observed) = {
             let mut side = self.side.borrow_mut();
-            (std::mem::take(&mut side.pauses), std::mem::take(&mut side.told))
+            (std::mem::take(&mut side.pauses), std::mem::take(&mut side.observed))
         };
         let commands = std::mem::take(&mut *self.queue.lock());
         let stamps = std::mem::take(&mut *self.stamps.lock());
-        let (questions, said) = (self.questions.take(), self.deadlocks.take());
-        Polled { ended, commands, pauses, told, stamps, questions, said }
+        let (questions, outgoing) = (self.questions.take(), self.deadlocks.take());
+        Polled { ended, commands, pauses, observed, stamps, questions, outgoing }
     }
 
     /// Fires a timer. Its task resumes at the next poll.
@@ -377,25 +458,6 @@ impl Server {
             Box::new(|| {}) as Delivery
         };
         self.begin(None, Box::pin(task));
-    }
-
-    /// Retries a lock request until it succeeds or `patience` runs out, as the gRPC service does.
-    pub(super) fn lock(
-        &self,
-        context: RequestContext,
-        command: PessimisticLock,
-        patience: Moment,
-    ) -> Pin<Box<dyn Future<Output = txn::Result<Vec<KeyLocked>>>>> {
-        let (store, side) = (self.store.clone(), self.side.clone());
-        Box::pin(async move {
-            let (store, command, context) = (&store, &command, &context);
-            let ask = |turn: Option<Turn>| async move {
-                let permit = store.permits().acquire(super::WRITE_BYTES).await;
-                store.lock(context, command, turn, permit).await
-            };
-            let waits = |locked: &Error| Waiting::begin(&side, command.start_ts, locked);
-            until_locked(ask, pause(&side, patience), waits).await
-        })
     }
 }
 
@@ -429,34 +491,6 @@ async fn pause(side: &Rc<RefCell<SideChannel>>, span: Moment) {
     let slot = Slot::new();
     side.borrow_mut().pauses.push((span, slot.clone()));
     slot.take().await;
-}
-
-/// Keeps a lock wait registered until dropped.
-struct Waiting {
-    side: Rc<RefCell<SideChannel>>,
-    number: u64,
-}
-
-impl Waiting {
-    fn begin(side: &Rc<RefCell<SideChannel>>, waiter: Ts, locked: &Error) -> Waiting {
-        let Error::Locked { key, lock } = locked else {
-            panic!("whoever waits is told for which lock: {locked}")
-        };
-        let wait = Wait { waiter, key: Key::of(key), holder: Lock::clone(lock).start_ts };
-        let mut open = side.borrow_mut();
-        open.next_wait += 1;
-        let number = open.next_wait;
-        open.waits.insert(number, wait.clone());
-        open.told.push(Observation::Waits(wait));
-        drop(open);
-        Waiting { side: side.clone(), number }
-    }
-}
-
-impl Drop for Waiting {
-    fn drop(&mut self) {
-        self.side.borrow_mut().waits.remove(&self.number);
-    }
 }
 
 /// A waker that marks its task as runnable.

@@ -70,6 +70,7 @@ impl World {
 
     fn read_stale(&mut self, node: usize) {
         let (keys, store_id) = (self.txns().profile.keys(), self.nodes[node].id);
+        let keys: Vec<Key> = keys.iter().map(|key| Key::of(key)).collect();
         let server = self.nodes[node].server.as_mut().expect("the caller has looked");
         for status in self.invariants.shown(node) {
             let ts = server.resolved().of_region(&status.region);
@@ -97,9 +98,9 @@ fn begin_read(server: &mut Server, context: RequestContext, get: Get, is_leader:
         match store.read(&context, get.clone()).await {
             Ok(gotten) => {
                 let found = gotten.version.map(|version| version.commit_ts);
-                let told = &mut side.borrow_mut().told;
-                told.push(Observation::Read(get.key, get.rules.ts, found));
-                told.extend((!is_leader).then_some(Observation::ReadAtFollower));
+                let observed = &mut side.borrow_mut().observed;
+                observed.push(Observation::Read(get.key, get.rules.ts, found));
+                observed.extend((!is_leader).then_some(Observation::ReadAtFollower));
             }
             // The replica has changed meanwhile, so that the read went the usual way; or the safe point has passed.
             Err(Error::Other(_) | Error::Locked { .. } | Error::TooOld { .. }) => {}

@@ -1,8 +1,6 @@
 //! Drives the executors of the simulated stores: delivers requests, polls tasks and forwards their output.
 
-use std::rc::Rc;
-
-use super::mailbox::Rpc;
+use super::mailbox::{Delivery, Rpc};
 use super::server::{Observation, Polled};
 use super::{DEADLINE, TxnEvent};
 use crate::sim::handling::ANSWERS_LOST;
@@ -12,8 +10,16 @@ use crate::sim::trace::MILLISECOND;
 use crate::sim::world::World;
 
 impl World {
-    pub(super) fn arrive(&mut self, client: usize, life: u64, rpc: Rc<Rpc>) -> Result<(), Broken> {
-        let Some(node) = self.node_of(rpc.store.get()) else { return Ok(()) };
+    pub(super) fn arrive(
+        &mut self,
+        client: usize,
+        life: u64,
+        mut rpc: Box<Rpc>,
+    ) -> Result<(), Broken> {
+        let Some(node) = self.node_of(rpc.message.context().peer.unwrap_or_default().store_id)
+        else {
+            return Ok(());
+        };
         if let Some(until) = self.sleeps(node) {
             self.plan_txn_event(until, TxnEvent::Arrive { client, life, rpc });
             return Ok(());
@@ -21,10 +27,15 @@ impl World {
         self.trace.mix(self.now, 6, client as u64);
         let node_life = self.nodes[node].life;
         let Some(server) = &mut self.nodes[node].server else { return Ok(()) };
-        let going = (rpc.begin)(server);
-        let task = server.begin(Some((client, life)), going);
+        let Rpc { message, response } = *rpc;
+        let (waits, serving) = (message.waits(), server.serve(message));
+        let going = async move {
+            let served = serving.await;
+            Box::new(move || response.fill(served)) as Delivery
+        };
+        let task = server.begin(Some((client, life)), Box::pin(going));
         let deadline = TxnEvent::Deadline { node, life: node_life, task };
-        self.plan_txn_event(self.now + DEADLINE + rpc.waits, deadline);
+        self.plan_txn_event(self.now + DEADLINE + waits, deadline);
         self.wake_executor(node);
         Ok(())
     }
@@ -66,7 +77,7 @@ impl World {
     }
 
     fn carry_polled(&mut self, node: usize, life: u64, polled: Polled) -> Result<(), Broken> {
-        let Polled { ended, commands, pauses, told, stamps, questions, said } = polled;
+        let Polled { ended, commands, pauses, observed, stamps, questions, outgoing } = polled;
         if let Some(store) = &mut self.nodes[node].store {
             commands.into_iter().for_each(|command| store.command(command));
         }
@@ -81,11 +92,11 @@ impl World {
         for question in questions {
             self.carry_question(question);
         }
-        for told in told {
-            self.check_observation(node, told)?;
+        for observation in observed {
+            self.check_observation(node, observation)?;
         }
         self.note_waits(node);
-        self.send_outgoing(node, said);
+        self.send_outgoing(node, outgoing);
         for (client, delivery) in ended {
             let Some((client, life)) = client else {
                 delivery();
@@ -104,15 +115,15 @@ impl World {
         txns.records.showed(node, life, max_ts)
     }
 
-    fn check_observation(&mut self, node: usize, told: Observation) -> Result<(), Broken> {
-        match told {
+    fn check_observation(&mut self, node: usize, observation: Observation) -> Result<(), Broken> {
+        match observation {
             Observation::Read(key, at, found) => self.txns().records.read(&key, at, found),
             Observation::ReadAtFollower => {
                 self.trace.count("txn: stale read at a follower");
                 Ok(())
             }
             Observation::Ended(start_ts, commit_ts) => {
-                self.txns().records.told(start_ts, commit_ts)
+                self.txns().records.reported(start_ts, commit_ts)
             }
             Observation::Waits(wait) => {
                 self.trace.count("txn: waited for a lock");
@@ -121,7 +132,8 @@ impl World {
                 if server.store().leader_locks().holder(&wait.key).is_some() {
                     self.trace.count("txn: waited for a leader lock");
                 }
-                Records::waits(|key| server.holder_of(&*view, key), &wait, &server.waits())
+                let waits: Vec<_> = server.waits().values().cloned().collect();
+                Records::waits(|key| server.holder_of(&*view, key), &wait, &waits)
             }
         }
     }

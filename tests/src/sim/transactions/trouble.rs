@@ -108,7 +108,7 @@ impl World {
         let known = known.filter_map(|peer| Some((ignorance(peer)?, *peer)));
         let Some((_, heir)) = known.min_by_key(|(ignorance, _)| *ignorance) else { return };
         self.trace.count("fault: ignorant heir");
-        self.trace.tell(self.now, "!", || format!("{region} goes to {heir}, who has read nothing"));
+        self.trace.tell(self.now, "!", || format!("{region} goes to {heir}, which has read least"));
         self.hand_over(region.id, heir);
     }
 
@@ -148,19 +148,19 @@ impl World {
             txns.ended().iter().zip(&goals).all(|(ended, goal)| ended >= goal)
         })?;
         self.txns().set_busy(false);
-        let what = "transactions end, and nobody begins another";
+        let what = "transactions end, and no other begins";
         self.until(what, |txns| {
             let clients = &txns.lives[..txns.lives.len() - 1];
-            clients.iter().all(|life| life.current.get() == Ts::ZERO)
+            clients.iter().all(|life| life.progress.current.get() == Ts::ZERO)
         })?;
         let last = self.txns().lives.len() - 1;
         self.plan_txn_event(self.now, TxnEvent::Begin { client: last });
         let what = "all locks end, and everything can be read";
-        self.until(what, |txns| txns.lives[last].ended.get() > 0)?;
+        self.until(what, |txns| txns.lives[last].progress.closings.get() > 0)?;
         self.must_collect()?;
         self.plan_txn_event(self.now, TxnEvent::Begin { client: last });
         let what = "everything can be read when all garbage is gone";
-        self.until(what, |txns| txns.lives[last].ended.get() > 1)
+        self.until(what, |txns| txns.lives[last].progress.closings.get() > 1)
     }
 
     fn until(&mut self, what: &str, is_so: impl Fn(&Transactions) -> bool) -> Result<(), Broken> {

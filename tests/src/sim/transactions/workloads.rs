@@ -4,6 +4,7 @@
 //! | --- | --- | --- |
 //! | transfer | two accounts | both, so that their total stays |
 //! | audit | all accounts, one of them twice | nothing: the total must be what it was at the beginning |
+//! | scan | all keys, in either direction | nothing |
 //! | append | one or two lists | their values with one entry more |
 //! | blind write | nothing, but a pessimistic one locks the first | overwrites one to three lists |
 //! | skew | two lists | one of them; now and then it holds the other by a lock |
@@ -16,17 +17,14 @@
 //! Every value has a unique part, so a read identifies the write it saw. Keys start with different letters, so that
 //! regions are split between them.
 
+use std::time::Duration;
+
 use bytes::Bytes;
-use skerry_kv::mvcc::{Key, ReadRules};
-use skerry_kv::txn::Error;
-use skerry_kv::txn::get::Get;
-use skerry_kv::txn::pessimistic_lock::LockMode;
-use skerry_kv::txn::prewrite::Change;
-use skerry_proto::types::Ts;
+use skerry_client::{CommitMode, Error, Options, Result};
 use skerry_raftstore::time::splitmix64;
 
-use super::client::{Client, Outcome};
-use super::percolator::{Stop, Style, Txn};
+use super::client::{App, Txn};
+use super::dialect::Dialect;
 use crate::sim::chance::Chance;
 use crate::sim::clients::KEYS;
 use crate::sim::trace::{MILLISECOND, Moment, SECOND};
@@ -43,8 +41,14 @@ const STRINGS: u64 = 3;
 /// The percentage of transactions that read at a future timestamp.
 const PROPHETS: u64 = 1;
 
+/// The percentage of transactions that run exactly as the client ships, without a dialect.
+const NATIVE: u64 = 25;
+
+/// The percentage of its transactions before which the client that makes backups makes one.
+const BACKUPS: u64 = 30;
+
 /// The lock wait timeout of knots. Long enough that only deadlock detection breaks a cycle within a second.
-const LONG_PATIENCE: (Moment, Moment) = (2 * SECOND, 4 * SECOND);
+const LONG_WAIT_MS: (u64, u64) = (2_000, 3_900);
 
 /// The size at which a list starts over. Long values are stored apart from short ones.
 const LIST_BYTES_MAX: usize = 330;
@@ -52,10 +56,10 @@ const LIST_BYTES_MAX: usize = 330;
 /// The keys and the workload mix of one run.
 #[derive(Clone, Debug)]
 pub(super) struct Profile {
-    pub(super) accounts: Vec<Key>,
-    pub(super) lists: Vec<Key>,
-    entries: Vec<Key>,
-    strings: Vec<Key>,
+    pub(super) accounts: Vec<Bytes>,
+    pub(super) lists: Vec<Bytes>,
+    entries: Vec<Bytes>,
+    strings: Vec<Bytes>,
     /// The percentage of transactions that are knots.
     knotted: u64,
     /// The percentage of transactions that write an index entry.
@@ -75,8 +79,8 @@ impl Profile {
         let lists = chance.between(2, 8);
         let all = accounts + lists + ENTRIES + STRINGS;
         let step = KEYS / all;
-        let mut keys: Vec<Key> =
-            (0..all).map(|number| Key::of(&crate::sim::clients::key(number * step))).collect();
+        let mut keys: Vec<Bytes> =
+            (0..all).map(|number| crate::sim::clients::key(number * step)).collect();
         chance.shuffle(&mut keys);
         let mut lists = keys.split_off(accounts as usize);
         let strings = lists.split_off(lists.len() - STRINGS as usize);
@@ -94,7 +98,7 @@ impl Profile {
         }
     }
 
-    pub(super) fn keys(&self) -> Vec<Key> {
+    pub(super) fn keys(&self) -> Vec<Bytes> {
         let all = self.accounts.iter().chain(&self.lists).chain(&self.entries);
         all.chain(&self.strings).cloned().collect()
     }
@@ -105,6 +109,7 @@ enum Workload {
     Open,
     Transfer,
     Audit,
+    Scan,
     Append,
     BlindWrite,
     Skew,
@@ -121,319 +126,303 @@ pub(super) fn chance_of(seed: u64, number: usize, life: u64) -> Chance {
 }
 
 /// A client's main loop: runs one transaction after another while the run is busy.
-pub(super) async fn live(mut client: Client, profile: Profile) {
-    let mut again = None;
+pub(super) async fn live(mut app: App, profile: Profile, backs_up: bool) {
+    let mut repeats_knot = false;
     loop {
-        let pause = client.chance.between(MILLISECOND, profile.pause_max);
-        client.outbox.pause(pause).await;
-        if !client.shared.is_busy.get() {
+        app.link.outbox.pause(app.chance.between(MILLISECOND, profile.pause_max)).await;
+        if backs_up && app.link.shared.is_busy.get() && app.chance.percent(BACKUPS) {
+            super::backups::back_up(&mut app, &profile).await;
+        }
+        if !app.link.shared.is_busy.get() {
             continue;
         }
-        let errand = match client.chance.below(100) {
-            _ if again.is_some() || client.chance.percent(profile.knotted) => Workload::Knot,
-            _ if profile.is_modern && client.chance.percent(25) => Workload::Share,
-            _ if client.chance.percent(profile.indexed) => Workload::Index,
-            _ if client.chance.percent(PROPHETS) => Workload::Prophecy,
-            // Some client has to open the bank; trying again does no harm.
-            0..5 => Workload::Open,
-            5..35 => Workload::Transfer,
-            35..50 => Workload::Audit,
-            50..65 => Workload::Append,
-            65..85 => Workload::BlindWrite,
-            85..95 => Workload::Skew,
-            _ => Workload::Removal,
-        };
-        let is_pessimistic = matches!(errand, Workload::Knot | Workload::Share)
-            || client.chance.percent(profile.pessimistic);
-        let style = match client.chance.below(3) {
-            _ if profile.is_modern && !is_pessimistic && client.chance.percent(50) => {
-                Style::Pipelined
-            }
-            0 => Style::TwoPhases,
-            1 => Style::Async,
-            _ => Style::OnePhase,
-        };
-        let mut txn = Txn::begin(&mut client, is_pessimistic, style).await;
-        let told = format!("{} begins: {errand:?}, {is_pessimistic}, {style:?}", txn.start_ts);
-        client.tell(told);
-        let outcome = run(&mut client, &profile, errand, &mut txn).await;
+        let workload =
+            if repeats_knot { Workload::Knot } else { choose(&mut app.chance, &profile) };
+        let Ok(mut txn) = begin(&mut app, &profile, workload).await else { continue };
+        let work = run(&mut app, &profile, workload, &mut txn).await;
+        let result = app.end(txn, work).await;
         // Retry a refused knot, such as a deadlock victim.
-        again = Some(errand)
-            .filter(|errand| *errand == Workload::Knot && outcome == Err(Stop::Refused));
-        let told = format!("{} ends: {outcome:?}", txn.start_ts);
-        client.tell(told);
-        match outcome {
-            Ok(()) => client.ended.set(client.ended.get() + 1),
-            Err(Stop::Idle) => {
-                client.ended.set(client.ended.get() + 1);
-                client.roll_back(&txn).await;
-            }
-            Err(Stop::Refused) => {
-                client.count("txn: refused");
-                client.ended.set(client.ended.get() + 1);
-                client.roll_back(&txn).await;
-            }
-            Err(Stop::Unknown) => {
-                // Do not roll back: it may be committed, by this client or by one that resolves its locks.
-                client.count("txn: of unknown outcome");
-            }
-        }
-        client.current.set(Ts::ZERO);
+        repeats_knot = workload == Workload::Knot && matches!(result, Err(Error::Conflict(_)));
     }
 }
 
-/// The last client: resolves all leftover locks and reads everything.
-pub(super) async fn close(mut client: Client, profile: Profile) {
-    let keys = profile.keys();
-    let mut txn = Txn::begin(&mut client, false, Style::TwoPhases).await;
-    while client.sweep(&mut txn, &keys).await > 0 {
-        client.outbox.pause(SECOND / 2).await;
+/// The last client: resolves all leftover locks by locking each key itself, and then reads everything.
+pub(super) async fn close(mut app: App, profile: Profile) {
+    for key in profile.keys() {
+        while !attempt(&mut app, async |txn| txn.lock(&key).await.map(drop)).await {}
     }
-    let mut last = Txn::begin(&mut client, false, Style::TwoPhases).await;
-    for key in &keys {
-        while client.read(&mut last, key).await.is_err() {}
-    }
-    client.ended.set(client.ended.get() + 1);
+    while !attempt(&mut app, async |txn| txn.scan(&profile.keys(), false).await).await {}
+    app.progress.closings.update(|count| count + 1);
 }
 
-async fn run(
-    client: &mut Client,
-    profile: &Profile,
-    errand: Workload,
-    txn: &mut Txn,
-) -> Result<(), Stop> {
-    match errand {
-        Workload::Audit => return audit(client, profile, txn).await,
-        Workload::Prophecy => return prophesy(client, profile, txn).await,
-        Workload::Open => open(client, profile, txn).await?,
-        Workload::Transfer => transfer(client, profile, txn).await?,
-        Workload::Append => append(client, profile, txn).await?,
+/// Runs a transaction that writes nothing. Returns whether it succeeded.
+async fn attempt(app: &mut App, work: impl AsyncFnOnce(&mut Txn) -> Result<()>) -> bool {
+    let Ok(mut txn) = app.begin(Options::default(), Dialect::default()).await else { return false };
+    let work = work(&mut txn).await;
+    app.end(txn, work).await.is_ok()
+}
+
+fn choose(chance: &mut Chance, profile: &Profile) -> Workload {
+    match chance.below(100) {
+        _ if chance.percent(profile.knotted) => Workload::Knot,
+        _ if profile.is_modern && chance.percent(25) => Workload::Share,
+        _ if chance.percent(profile.indexed) => Workload::Index,
+        _ if chance.percent(PROPHETS) => Workload::Prophecy,
+        // Some client has to open the bank; trying again does no harm.
+        0..5 => Workload::Open,
+        5..35 => Workload::Transfer,
+        35..46 => Workload::Audit,
+        46..50 => Workload::Scan,
+        50..65 => Workload::Append,
+        65..85 => Workload::BlindWrite,
+        85..95 => Workload::Skew,
+        _ => Workload::Removal,
+    }
+}
+
+/// Begins a transaction with random options and a random dialect.
+async fn begin(app: &mut App, profile: &Profile, workload: Workload) -> Result<Txn> {
+    let chance = &mut app.chance;
+    let is_pessimistic =
+        matches!(workload, Workload::Knot | Workload::Share) || chance.percent(profile.pessimistic);
+    let modes = [CommitMode::TwoPhase, CommitMode::OnePhase, CommitMode::Async];
+    let mut options = Options {
+        commit: chance.pick(&modes).expect("there are several"),
+        timeout: Duration::from_secs(5),
+        ..Options::default()
+    };
+    let mut dialect = Dialect::default();
+    if !chance.percent(NATIVE) {
+        dialect = Dialect::random(chance);
+        // Without a new timestamp before the prewrite, only the stores keep a commit above earlier reads.
+        options.causal_consistency = true;
+        dialect.flushes = profile.is_modern && !is_pessimistic && chance.percent(50);
+    }
+    if dialect.flushes {
+        options.commit = CommitMode::TwoPhase;
+    }
+    if workload == Workload::Knot {
+        dialect.wait_ms = Some(chance.between(LONG_WAIT_MS.0, LONG_WAIT_MS.1));
+    } else if chance.percent(30) {
+        // Short timeouts make the client give up while its requests are still on their way.
+        options.timeout = Duration::from_millis(chance.pick(&[150, 800]).expect("there are two"));
+        options.attempt_timeout = Duration::from_millis(chance.between(100, 1_500));
+    }
+    let mut txn = app.begin(options, dialect).await?;
+    txn.is_pessimistic = is_pessimistic;
+    let (start_ts, mode) = (txn.start_ts(), options.commit);
+    app.link.trace(format!("{start_ts} begins: {workload:?}, {is_pessimistic}, {mode:?}"));
+    Ok(txn)
+}
+
+async fn run(app: &mut App, profile: &Profile, workload: Workload, txn: &mut Txn) -> Result<()> {
+    match workload {
+        Workload::Audit => return audit(app, profile, txn).await,
+        Workload::Scan => return txn.scan(&profile.keys(), app.chance.percent(50)).await,
+        Workload::Prophecy => return prophesy(app, profile, txn).await,
+        Workload::Open => open(app, profile, txn).await?,
+        Workload::Transfer => transfer(app, profile, txn).await?,
+        Workload::Append => append(app, profile, txn).await?,
         Workload::BlindWrite => {
-            let keys = client.some(&profile.lists, 3);
+            let keys = app.some(&profile.lists, 3);
             if txn.is_pessimistic {
                 // The others are written without a lock, as entries of an index are.
-                client.lock(txn, &keys[..1]).await?;
+                txn.lock(&keys[0]).await?;
             }
-            for key in keys {
-                let value = client.value("");
-                txn.change(key, Change::Put(value.into()));
-            }
+            keys.iter().for_each(|key| txn.put(key, app.value("")));
         }
-        Workload::Skew => skew(client, profile, txn).await?,
+        Workload::Skew => skew(app, profile, txn).await?,
         Workload::Removal => {
-            let key = client.some(&profile.lists, 1).remove(0);
-            if client.see(txn, std::slice::from_ref(&key)).await?[0].is_none() {
-                return Err(Stop::Idle);
+            let keys = app.some(&profile.lists, 1);
+            if app.see(txn, &keys).await?[0].is_some() {
+                txn.delete(&keys[0]);
             }
-            txn.change(key, Change::Delete);
         }
-        Workload::Index => index(client, profile, txn).await?,
-        Workload::Knot => knot(client, profile, txn).await?,
-        Workload::Share => share(client, profile, txn).await?,
+        Workload::Index => index(app, profile, txn).await?,
+        Workload::Knot => knot(app, profile, txn).await?,
+        Workload::Share => share(app, profile, txn).await?,
     }
-    if txn.is_pessimistic && client.chance.percent(10) {
-        client.heart_beat(txn).await;
+    if app.chance.percent(10) {
+        // Now and then long enough for a heartbeat.
+        let span_max = if app.chance.percent(20) { 2 * SECOND } else { SECOND / 2 };
+        app.pause(span_max).await;
     }
-    if client.chance.percent(10) {
-        let span = client.chance.below(SECOND / 2);
-        client.outbox.pause(span).await;
-    }
-    if txn.is_pessimistic && client.chance.percent(40) {
-        client.begin_statement(txn).await;
-    }
-    client.commit(txn).await
-}
-
-async fn open(client: &mut Client, profile: &Profile, txn: &mut Txn) -> Result<(), Stop> {
-    let found = client.see(txn, &profile.accounts).await?;
-    if found.iter().any(Option::is_some) {
-        return Err(Stop::Idle);
-    }
-    for key in &profile.accounts {
-        let value = client.balance(BALANCE);
-        txn.change(key.clone(), Change::Put(value));
+    if app.chance.percent(40) {
+        app.begin_statement().await;
     }
     Ok(())
 }
 
-async fn transfer(client: &mut Client, profile: &Profile, txn: &mut Txn) -> Result<(), Stop> {
-    let keys = {
-        let mut keys = profile.accounts.clone();
-        client.chance.shuffle(&mut keys);
-        keys.truncate(2);
-        keys
-    };
-    let found = client.see(txn, &keys).await?;
-    let [Some(from), Some(to)] = &found[..] else { return Err(Stop::Idle) };
-    let (from, to) = (amount(from), amount(to));
-    let moved = client.chance.below(20).min(from);
-    for (key, amount) in keys.into_iter().zip([from - moved, to + moved]) {
-        let value = client.balance(amount);
-        txn.change(key, Change::Put(value));
+async fn open(app: &mut App, profile: &Profile, txn: &mut Txn) -> Result<()> {
+    if app.see(txn, &profile.accounts).await?.iter().all(Option::is_none) {
+        profile.accounts.iter().for_each(|key| txn.put(key, app.balance(BALANCE)));
     }
+    Ok(())
+}
+
+async fn transfer(app: &mut App, profile: &Profile, txn: &mut Txn) -> Result<()> {
+    let keys = app.shuffled(&profile.accounts, 2);
+    let found = app.see(txn, &keys).await?;
+    let [Some(from), Some(to)] = &found[..] else { return Ok(()) };
+    let (from, to) = (amount(from), amount(to));
+    let moved = app.chance.below(20).min(from);
+    txn.put(&keys[0], app.balance(from - moved));
+    txn.put(&keys[1], app.balance(to + moved));
     Ok(())
 }
 
 /// Checks that the total of all accounts has not changed since the bank opened.
-async fn audit(client: &mut Client, profile: &Profile, txn: &mut Txn) -> Result<(), Stop> {
-    let mut keys = profile.accounts.clone();
-    client.chance.shuffle(&mut keys);
+async fn audit(app: &mut App, profile: &Profile, txn: &Txn) -> Result<()> {
+    let keys = app.shuffled(&profile.accounts, usize::MAX);
     let mut found = Vec::new();
     for key in &keys {
-        found.push(client.read(txn, key).await?);
+        found.extend(txn.get(key).await?);
     }
-    let open = found.iter().flatten().count();
-    let total: u64 = found.iter().flatten().map(|value| amount(value)).sum();
+    let (open, total) = (found.len(), found.iter().map(|value| amount(value)).sum::<u64>());
     if (open, total) != (0, 0) && (open, total) != (keys.len(), BALANCE * keys.len() as u64) {
-        let start_ts = txn.start_ts;
-        client.is_wrong(format!("at {start_ts} {open} accounts of {keys:?} have {total}"));
+        let start_ts = txn.start_ts();
+        app.link
+            .report_violation(format!("at {start_ts} {open} accounts of {keys:?} have {total}"));
     }
-    if client.chance.percent(40) {
-        let span = client.chance.below(3 * SECOND);
-        client.outbox.pause(span).await;
-        client.read(txn, &keys[0]).await?;
-        client.count("txn: snapshot read again later");
+    if app.chance.percent(40) {
+        app.pause(3 * SECOND).await;
+        txn.get(&keys[0]).await?;
+        app.link.count("txn: snapshot read again later");
     }
     Ok(())
 }
 
-/// Reads at a future timestamp. If a store allowed it, commits above it would be invisible, which the history shows.
-async fn prophesy(client: &mut Client, profile: &Profile, txn: &Txn) -> Result<(), Stop> {
-    let key = client.some(&profile.lists, 1).remove(0);
-    let ahead_ms = client.chance.between(60_000, 600_000);
-    let at = Ts::compose(txn.start_ts.physical_ms() + ahead_ms, 0);
-    let came = client.one(&key, |outbox, to| {
-        let (context, get) = (to.context(), Get { key: key.clone(), rules: ReadRules::at(at) });
-        outbox.send("get", to, move |server| {
-            let (store, get) = (server.store(), get.clone());
-            Box::pin(async move { store.read(&context, get).await })
-        })
-    });
-    if let Outcome::Error(Error::NotGiven { .. }) = came.await {
-        client.count("txn: read at a timestamp that nobody was given refused");
+/// Reads at a future timestamp. If a store allowed it, later commits would fall below that read, or be invisible.
+async fn prophesy(app: &mut App, profile: &Profile, txn: &Txn) -> Result<()> {
+    app.link.dialect.borrow_mut().reads_ahead_ms = app.chance.between(60_000, 600_000);
+    match txn.get_unrecorded(&app.some(&profile.lists, 1)[0]).await {
+        Err(Error::Invalid(reason)) if reason.contains("has not issued") => {
+            app.link.count("txn: read at a future timestamp refused");
+            Ok(())
+        }
+        result => result,
     }
-    Err(Stop::Idle)
 }
 
-async fn append(client: &mut Client, profile: &Profile, txn: &mut Txn) -> Result<(), Stop> {
-    let keys = client.some(&profile.lists, 2);
-    let found = client.see(txn, &keys).await?;
-    for (key, before) in keys.into_iter().zip(found) {
+async fn append(app: &mut App, profile: &Profile, txn: &mut Txn) -> Result<()> {
+    let keys = app.some(&profile.lists, 2);
+    let found = app.see(txn, &keys).await?;
+    for (key, before) in keys.iter().zip(found) {
         let before = before.filter(|before| before.len() < LIST_BYTES_MAX).unwrap_or_default();
-        let before = String::from_utf8(before.to_vec()).expect("clients write text");
-        let value = client.value(&before);
-        txn.change(key, Change::Put(value.into()));
+        txn.put(key, app.value(std::str::from_utf8(&before).expect("clients write text")));
     }
     // A statement may write keys that it has not locked.
-    if txn.is_pessimistic && client.chance.percent(40) {
-        let key = client.some(&profile.lists, 1).remove(0);
-        let value = client.value("");
-        txn.change(key, Change::Put(value.into()));
+    if txn.is_pessimistic && app.chance.percent(40) {
+        txn.put(&app.some(&profile.lists, 1)[0], app.value(""));
     }
     Ok(())
 }
 
-async fn skew(client: &mut Client, profile: &Profile, txn: &mut Txn) -> Result<(), Stop> {
-    let keys = {
-        let mut keys = profile.lists.clone();
-        client.chance.shuffle(&mut keys);
-        keys.truncate(2);
-        keys
-    };
-    let mut found = Vec::new();
+async fn skew(app: &mut App, profile: &Profile, txn: &mut Txn) -> Result<()> {
+    let keys = app.shuffled(&profile.lists, 2);
     for key in &keys {
-        found.push(client.read(txn, key).await?);
+        txn.get(key).await?;
     }
-    let value = client.value("");
-    if client.chance.percent(50) && !txn.is_pessimistic {
-        txn.change(keys[1].clone(), Change::Lock);
+    if app.chance.percent(50) {
+        txn.hold(&keys[1]);
     }
-    txn.change(keys[0].clone(), Change::Put(value.into()));
+    txn.put(&keys[0], app.value(""));
     Ok(())
 }
 
 /// Writes a contended row and an index entry for it. The entry is written as of now, without a lock of its own.
-async fn index(client: &mut Client, profile: &Profile, txn: &mut Txn) -> Result<(), Stop> {
-    let row = profile.lists[..1].to_vec();
-    client.see(txn, &row).await?;
-    if client.chance.percent(50) {
-        let span = client.chance.below(SECOND / 2);
-        client.outbox.pause(span).await;
+async fn index(app: &mut App, profile: &Profile, txn: &mut Txn) -> Result<()> {
+    let row = &profile.lists[..1];
+    app.see(txn, row).await?;
+    if app.chance.percent(50) {
+        app.pause(SECOND / 2).await;
     }
-    if txn.is_pessimistic {
-        client.begin_statement(txn).await;
-    }
-    for key in row.into_iter().chain(client.some(&profile.entries, 1)) {
-        let value = client.value("");
-        txn.change(key, Change::Put(value.into()));
-    }
+    app.begin_statement().await;
+    txn.put(&row[0], app.value(""));
+    txn.put(&app.some(&profile.entries, 1)[0], app.value(""));
     Ok(())
 }
 
 /// Slowly locks keys of several regions in random order, so that clients deadlock.
-async fn knot(client: &mut Client, profile: &Profile, txn: &mut Txn) -> Result<(), Stop> {
-    let mut keys = profile.strings.clone();
-    client.chance.shuffle(&mut keys);
-    keys.truncate(client.chance.between(2, STRINGS) as usize);
-    txn.patience = LONG_PATIENCE;
-    for key in keys {
-        client.lock(txn, std::slice::from_ref(&key)).await?;
-        let span = client.chance.below(300 * MILLISECOND);
-        client.outbox.pause(span).await;
-        let value = client.value("");
-        txn.change(key, Change::Put(value.into()));
+async fn knot(app: &mut App, profile: &Profile, txn: &mut Txn) -> Result<()> {
+    let count = app.chance.between(2, STRINGS) as usize;
+    for key in app.shuffled(&profile.strings, count) {
+        txn.lock(&key).await?;
+        app.pause(300 * MILLISECOND).await;
+        txn.put(&key, app.value(""));
     }
     Ok(())
 }
 
 /// Writes a list while holding a shared lock on a string, as a foreign key check does.
-async fn share(client: &mut Client, profile: &Profile, txn: &mut Txn) -> Result<(), Stop> {
-    let row = client.some(&profile.lists, 1);
-    client.lock(txn, &row).await?;
-    client.lock_as(txn, &profile.strings[..1], LockMode::SHARED).await?;
-    let span = client.chance.below(200 * MILLISECOND);
-    client.outbox.pause(span).await;
-    txn.change(row[0].clone(), Change::Put(client.value("").into()));
-    txn.change(profile.strings[0].clone(), Change::SharedLock);
+async fn share(app: &mut App, profile: &Profile, txn: &mut Txn) -> Result<()> {
+    let (row, parent) = (app.some(&profile.lists, 1).remove(0), &profile.strings[0]);
+    app.link.dialect.borrow_mut().shared = Some(parent.clone());
+    txn.lock(&row).await?;
+    txn.lock(parent).await?;
+    app.pause(200 * MILLISECOND).await;
+    txn.put(&row, app.value(""));
     Ok(())
 }
 
-impl Client {
-    /// One to `most` of the keys.
-    pub(super) fn some(&mut self, keys: &[Key], most: u64) -> Vec<Key> {
+impl App {
+    /// Returns one to `most` of the keys.
+    fn some(&mut self, keys: &[Bytes], most: u64) -> Vec<Bytes> {
+        let count = self.chance.between(1, most) as usize;
+        self.shuffled(keys, count)
+    }
+
+    /// Returns up to `count` of the keys, in random order.
+    fn shuffled(&mut self, keys: &[Bytes], count: usize) -> Vec<Bytes> {
         let mut keys = keys.to_vec();
         self.chance.shuffle(&mut keys);
-        keys.truncate(self.chance.between(1, most) as usize);
+        keys.truncate(count);
         keys
     }
 
     /// Returns the values of keys that are about to be written. An optimistic transaction reads them; a pessimistic one
-    /// locks them, one by one or all at once.
-    async fn see(&mut self, txn: &mut Txn, keys: &[Key]) -> Result<Vec<Option<Bytes>>, Stop> {
+    /// locks them, sometimes all in its first request.
+    async fn see(&mut self, txn: &mut Txn, keys: &[Bytes]) -> Result<Vec<Option<Bytes>>> {
         if txn.is_pessimistic && self.chance.percent(30) {
-            return self.lock(txn, keys).await;
+            self.link.dialect.borrow_mut().also_lock = keys[1..].to_vec();
         }
         let mut found = Vec::new();
         for key in keys {
-            found.push(match txn.is_pessimistic {
-                true => self.lock(txn, std::slice::from_ref(key)).await?.remove(0),
-                false => self.read(txn, key).await?,
+            found.push(if txn.is_pessimistic {
+                txn.lock(key).await?
+            } else {
+                txn.get(key).await?
             });
         }
         Ok(found)
     }
 
+    /// In a dialect that has statements, begins one. It sees everything that is committed so far.
+    async fn begin_statement(&mut self) {
+        let has_statements = {
+            let dialect = self.link.dialect.borrow();
+            dialect.skips_constraints && !dialect.locked_at.is_empty()
+        };
+        if has_statements {
+            let now = self.link.outbox.stamp().await;
+            self.link.dialect.borrow_mut().for_update_ts = now;
+        }
+    }
+
     /// Returns a unique value: `before` plus a new entry.
-    pub(super) fn value(&mut self, before: &str) -> String {
-        self.values.set(self.values.get() + 1);
-        format!("{before}c{}-{} ", self.number, self.values.get())
+    fn value(&mut self, before: &str) -> Bytes {
+        format!("{before}{}", self.mark()).into()
     }
 
     /// Encodes a balance as a unique value. Some are long.
-    pub(super) fn balance(&mut self, amount: u64) -> Bytes {
+    fn balance(&mut self, amount: u64) -> Bytes {
         let width = if self.chance.percent(10) { 300 } else { 0 };
-        let mark = self.value("");
-        format!("{amount} {mark:width$}").into()
+        format!("{amount} {:width$}", self.mark()).into()
+    }
+
+    fn mark(&self) -> String {
+        self.progress.values.update(|count| count + 1);
+        format!("c{}-{} ", self.number, self.progress.values.get())
     }
 }
 
