@@ -32,8 +32,11 @@ where
     P: Fn(u64) -> F,
     F: Future<Output = ()>,
 {
-    let kept = store.safe_points().kept();
-    assert!(safe_point <= kept, "collecting up to {safe_point} would break reads at {kept}");
+    let enforced = store.safe_points().enforced();
+    assert!(
+        safe_point <= enforced,
+        "collecting up to {safe_point} would break reads at {enforced}"
+    );
     planted!(CollectAboveSafePoint, let safe_point = safe_point.max(store.max_ts()));
     let (mut steps, mut dropped) = (CollectRegion::new(safe_point), 0);
     loop {
@@ -49,10 +52,10 @@ where
             let collected = store.write(context, &command, permit).await?;
             dropped += collected.records as u64;
             pace(collected.bytes as u64).await;
-            if collected.left.is_none() {
+            if collected.resume_at.is_none() {
                 break;
             }
-            command.from = collected.left;
+            command.from = collected.resume_at;
         }
     }
 }

@@ -24,7 +24,7 @@ impl GcConfig {
 
     /// Returns one sentence for each invalid value.
     pub fn problems(&self) -> Vec<String> {
-        // The safe point lease lasts five minutes, and must span many polls.
+        // A store trusts a safe point for five minutes, which must span many polls.
         let mut check = Check::of(Self::SECTION);
         check.within("poll-interval-ms", self.poll_interval_ms, 50..=15_000);
         check.problems

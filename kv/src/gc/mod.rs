@@ -2,7 +2,7 @@
 //!
 //! The scheduler chooses the safe point and starts each round (see `scheduler/src/gc.rs`). A store then
 //!
-//! 1. *keeps* the safe point ([`crate::txn::SafePoints`]): it rejects reads below it, and new locks of transactions
+//! 1. *enforces* the safe point ([`crate::txn::SafePoints`]): it rejects reads below it, and new locks of transactions
 //!    that started at or below it. It tells the scheduler so once the locking commands in flight have finished;
 //! 2. *resolves* ([`resolve`]) the remaining locks of such transactions in the regions it leads, by checking each
 //!    transaction's status at its primary key;

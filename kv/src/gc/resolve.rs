@@ -1,11 +1,11 @@
 //! Resolves the locks that old transactions have left in a region, before their versions are collected.
 //!
 //! A transaction that began at or below the safe point can add no more locks ([`crate::txn::SafePoints`]). The region
-//! is scanned until it has none of theirs left:
+//! is scanned until no such lock is left:
 //!
 //! 1. A pessimistic lock holds no data, and is removed.
-//! 2. Any other lock is committed or rolled back, as its transaction was ([`txn_status`]). A transaction that has not
-//!    ended counts as expired.
+//! 2. Any other lock follows the outcome of its transaction ([`txn_status`]). A transaction that is still running is
+//!    treated as timed out, and ended now.
 //! 3. If the status cannot be fetched, the lock stays and the error is returned. The worker tries again later.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -28,7 +28,7 @@ use crate::txn::{TxnStore, WriteCommand};
 /// Locks per scan.
 const SCAN_LOCKS_MAX: usize = 256;
 /// Give up on a region after this many failed status checks, because each may last a whole timeout.
-const UNDECIDED_MAX: usize = 8;
+const FAILED_LOOKUPS_MAX: usize = 8;
 /// Permit size for one command that resolves locks.
 const STEP_BYTES: usize = 64 << 10;
 
@@ -39,21 +39,21 @@ pub async fn resolve_region(
     up_to: Ts,
     client: &dyn TxnStatusClient,
 ) -> Result<()> {
-    assert!(up_to <= store.safe_points().kept(), "locks could still be added below {up_to}");
-    let (mut from, mut undecided) = (Bytes::new(), Undecided::default());
+    assert!(up_to <= store.safe_points().enforced(), "locks could still be added below {up_to}");
+    let (mut from, mut failed) = (Bytes::new(), FailedLookups::default());
     loop {
         let scan = ScanLock::new(up_to, from.clone(), Bytes::new(), SCAN_LOCKS_MAX);
         let locks = store.read(context, scan).await?;
         let Some((last, _)) = locks.last() else {
-            return undecided.failure.map_or(Ok(()), Err);
+            return failed.first_error.map_or(Ok(()), Err);
         };
         let after_last: Bytes = [&last.user_key()?[..], &[0]].concat().into();
-        let findings = classify_locks(locks, up_to, client, &mut undecided).await;
+        let findings = classify_locks(locks, up_to, client, &mut failed).await;
         findings.carry_out(store, context).await?;
-        if undecided.transactions.len() == UNDECIDED_MAX {
-            return undecided.failure.map_or(Ok(()), Err);
+        if failed.transactions.len() == FAILED_LOOKUPS_MAX {
+            return failed.first_error.map_or(Ok(()), Err);
         }
-        if undecided.failure.is_some() {
+        if failed.first_error.is_some() {
             // Skip the locks that could not be resolved, or the next scan would return them again.
             from = after_last;
         }
@@ -72,17 +72,16 @@ struct Findings {
 
 /// Transactions whose status could not be fetched.
 #[derive(Default)]
-struct Undecided {
+struct FailedLookups {
     transactions: BTreeSet<Ts>,
-    /// The first error.
-    failure: Option<crate::txn::Error>,
+    first_error: Option<crate::txn::Error>,
 }
 
 async fn classify_locks(
     locks: Vec<(Key, Lock)>,
     up_to: Ts,
     client: &dyn TxnStatusClient,
-    undecided: &mut Undecided,
+    failed: &mut FailedLookups,
 ) -> Findings {
     let mut findings = Findings::default();
     for (key, lock) in locks {
@@ -90,7 +89,7 @@ async fn classify_locks(
             findings.pessimistic.entry(lock.start_ts).or_default().push(key);
             continue;
         }
-        if undecided.transactions.contains(&lock.start_ts) {
+        if failed.transactions.contains(&lock.start_ts) {
             continue;
         }
         let end = match findings.ends.get(&lock.start_ts) {
@@ -103,11 +102,11 @@ async fn classify_locks(
                 findings.keys.push(key);
             }
             Err(error) => {
-                undecided.transactions.insert(lock.start_ts);
-                undecided.failure.get_or_insert(error);
+                failed.transactions.insert(lock.start_ts);
+                failed.first_error.get_or_insert(error);
             }
         }
-        if undecided.transactions.len() == UNDECIDED_MAX {
+        if failed.transactions.len() == FAILED_LOOKUPS_MAX {
             break;
         }
     }

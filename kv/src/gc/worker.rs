@@ -24,7 +24,7 @@ use super::resolve::resolve_region;
 use crate::storage::RequestContext;
 use crate::txn::TxnStore;
 
-/// An order to resolve that lasts this long may come from a new scheduler leader, which has missed earlier reports.
+/// All ranges are reported again after this long, because a new scheduler leader may have missed them.
 const REPORT_AGAIN: Duration = Duration::from_secs(60);
 
 /// The parts of the store that a [`GcWorker`] uses.
@@ -53,13 +53,13 @@ type ByRegion = BTreeMap<(u64, u64), u64>;
 struct Progress {
     /// The scheduler's latest response.
     order: ReportResponse,
-    /// When the resolved regions were last forgotten.
-    resolving_since: Duration,
+    /// When `resolved` was last cleared.
+    cleared_at: Duration,
     /// How far each region's locks are resolved.
     resolved: ByRegion,
-    /// Ranges that are free of locks up to `resolved_to` and not yet reported.
+    /// Ranges that are free of locks up to `resolving_to` and not yet reported.
     free: Vec<KeyRange>,
-    resolved_to: u64,
+    resolving_to: u64,
     /// The safe point for which resolving was attempted in all regions, successfully or not.
     tried: u64,
     /// How far each region is collected.
@@ -82,8 +82,8 @@ impl GcWorker {
         ReportRequest {
             header: None,
             store_id: self.deps.store_id.get(),
-            kept: self.kept(),
-            resolved_to: progress.resolved_to,
+            kept: self.enforced(),
+            resolved_to: progress.resolving_to,
             free_of_locks: std::mem::take(&mut progress.free),
             collecting_to: progress.collecting_to,
             regions: progress.regions,
@@ -93,9 +93,9 @@ impl GcWorker {
         }
     }
 
-    /// Returns the kept safe point: no transaction that began at or below it can still add a lock on this store.
-    pub fn kept(&self) -> u64 {
-        self.deps.txn.safe_points().kept().get()
+    /// Returns the enforced safe point: no transaction that began at or below it can still add a lock on this store.
+    pub fn enforced(&self) -> u64 {
+        self.deps.txn.safe_points().enforced().get()
     }
 
     /// Takes the scheduler's order. Its safe point is trusted until `asked_at + lease`; `None` means forever.
@@ -112,11 +112,11 @@ impl GcWorker {
             // Progress counts for one order only. A restarted scheduler may order the same safe point again later,
             // and then needs every range reported again.
             progress.resolved.clear();
-            (progress.resolved_to, progress.free) = (order.resolve_to, Vec::new());
-            (progress.tried, progress.resolving_since) = (0, asked_at);
-        } else if asked_at > progress.resolving_since + REPORT_AGAIN {
+            (progress.resolving_to, progress.free) = (order.resolve_to, Vec::new());
+            (progress.tried, progress.cleared_at) = (0, asked_at);
+        } else if asked_at > progress.cleared_at + REPORT_AGAIN {
             progress.resolved.clear();
-            progress.resolving_since = asked_at;
+            progress.cleared_at = asked_at;
         }
         let is_new = progress.order.resolve_to != order.resolve_to
             || progress.order.collect_to != order.collect_to;
@@ -139,11 +139,11 @@ impl GcWorker {
         F: Future<Output = ()>,
     {
         let order = self.progress().order.clone();
-        let (kept, mut obstacle, mut dropped) = (self.kept(), String::new(), 0);
-        if order.resolve_to > 0 && order.resolve_to <= kept {
+        let (enforced, mut obstacle, mut dropped) = (self.enforced(), String::new(), 0);
+        if order.resolve_to > 0 && order.resolve_to <= enforced {
             self.resolve(order.resolve_to, &mut obstacle).await;
         }
-        if order.collect_to > 0 && order.collect_to <= kept {
+        if order.collect_to > 0 && order.collect_to <= enforced {
             dropped = self.collect(order.collect_to, &mut obstacle, pace).await;
         }
         self.progress().obstacle = obstacle;
@@ -154,17 +154,17 @@ impl GcWorker {
     async fn resolve(&self, up_to: u64, obstacle: &mut String) {
         let GcDeps { txn, client, .. } = &self.deps;
         for region in (self.deps.led_regions)() {
-            let known = id_and_version(&region);
-            if self.progress().resolved.get(&known) == Some(&up_to) {
+            let region_key = id_and_version(&region);
+            if self.progress().resolved.get(&region_key) == Some(&up_to) {
                 continue;
             }
             let context = self.context(&region);
-            let freed = resolve_region(txn, &context, Ts::from(up_to), &**client).await;
+            let result = resolve_region(txn, &context, Ts::from(up_to), &**client).await;
             let mut progress = self.progress();
-            match freed {
+            match result {
                 Ok(()) => {
-                    progress.resolved.insert(known, up_to);
-                    if progress.resolved_to == up_to {
+                    progress.resolved.insert(region_key, up_to);
+                    if progress.resolving_to == up_to {
                         let (start_key, end_key) =
                             (region.start_key.clone(), region.end_key.clone());
                         progress.free.push(KeyRange { start_key, end_key });
@@ -185,8 +185,8 @@ impl GcWorker {
     {
         let mut total = 0;
         for region in self.uncollected(up_to) {
-            let order = self.progress().order.resolve_to;
-            if order > self.progress().tried {
+            let resolve_to = self.progress().order.resolve_to;
+            if resolve_to > self.progress().tried {
                 break;
             }
             let context = self.context(&region);
@@ -214,8 +214,8 @@ impl GcWorker {
             led.iter().map(|region| id_and_version(region)).collect();
         let mut progress = self.progress();
         // Forget regions that have split or are now led by another store.
-        progress.collected.retain(|known, _| present.contains(known));
-        progress.resolved.retain(|known, _| present.contains(known));
+        progress.collected.retain(|region_key, _| present.contains(region_key));
+        progress.resolved.retain(|region_key, _| present.contains(region_key));
         led.retain(|region| progress.collected.get(&id_and_version(region)) != Some(&up_to));
         let before = (progress.collecting_to, progress.regions_left);
         progress.regions = present.len() as u64;

@@ -190,7 +190,7 @@ impl StoreVitals {
             // A recovered scheduler resumes above these values.
             "now_ms": SystemClock.wall_ms(),
             "newest_timestamp": self.txn.horizon().map(Ts::get),
-            "gc_safe_point": self.txn.safe_points().kept().get(),
+            "gc_safe_point": self.txn.safe_points().enforced().get(),
             "regions": regions.collect::<Vec<_>>(),
             "replicas_behind": store.as_ref().map(behind_status),
             "snapshots": store.map(|store| snapshots_status(&store)),

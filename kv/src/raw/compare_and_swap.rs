@@ -71,7 +71,7 @@ impl RawStore {
         let mut batch = WriteBatch::new();
         match request.swap {
             Swap::Put { value, ttl_seconds } => {
-                self.storage.admit_data(context)?;
+                self.storage.check_disk_space(context)?;
                 let value = StoredValue::new(value, ttl_seconds, now_seconds).encode();
                 batch.put(ColumnFamily::Raw, key, value);
             }

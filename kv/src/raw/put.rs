@@ -45,7 +45,7 @@ impl RawStore {
         permit: Permit,
     ) -> Result<()> {
         let form = self.admit(context, family)?;
-        self.storage.admit_data(context)?;
+        self.storage.check_disk_space(context)?;
         let now_seconds = self.now_seconds();
         let mut batch = WriteBatch::new();
         let mut keys = Vec::with_capacity(puts.len());

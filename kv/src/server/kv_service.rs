@@ -78,7 +78,7 @@ impl KvService {
 
     #[cfg(test)]
     pub(crate) fn safe_point(&self) -> skerry_proto::types::Ts {
-        self.home.txn.safe_points().kept()
+        self.home.txn.safe_points().enforced()
     }
 
     pub(super) fn inlet(&self) -> Result<&RaftInlet, Status> {

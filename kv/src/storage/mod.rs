@@ -81,7 +81,7 @@ pub trait Storage: Send + Sync {
 
     /// Fails if a disk that stores the region is nearly full. Call it before a write that adds data, which only the
     /// caller can know. Writes that free space skip it.
-    fn admit_data(&self, _context: &RequestContext) -> Result<()> {
+    fn check_disk_space(&self, _context: &RequestContext) -> Result<()> {
         Ok(())
     }
 

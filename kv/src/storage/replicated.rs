@@ -123,7 +123,7 @@ impl Storage for ReplicatedStorage {
         &self.permits
     }
 
-    fn admit_data(&self, context: &RequestContext) -> Result<()> {
+    fn check_disk_space(&self, context: &RequestContext) -> Result<()> {
         check_store(context, self.store_id)?;
         self.room.admit(DiskRoom::Full, || self.reader.region(context.region_id))
     }

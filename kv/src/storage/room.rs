@@ -7,8 +7,8 @@
 //! | exhausted | rejected | rejected, until the store has reclaimed space itself |
 //!
 //! 1. The store's disk monitor determines the local state ([`Room::set_own`]).
-//! 2. Stores send their state with every batch of raft messages ([`Room::heard`]), several times a second even while
-//!    all regions sleep. A report expires after `REPORT_TTL`, so a dead store does not block writes.
+//! 2. Stores send their state with every batch of raft messages ([`Room::on_report`]), several times a second even
+//!    while all regions sleep. A report expires after `REPORT_TTL`, so a dead store does not block writes.
 //! 3. The leader rejects a write before proposing it if any store with a replica of the region lacks space, since all
 //!    of them must store it. A replica that is not the leader returns a different error.
 //!

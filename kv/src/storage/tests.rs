@@ -140,7 +140,7 @@ impl Storage for LocalStorage {
         &self.permits
     }
 
-    fn admit_data(&self, context: &RequestContext) -> Result<()> {
+    fn check_disk_space(&self, context: &RequestContext) -> Result<()> {
         self.room.admit(DiskRoom::Full, || self.region(context).ok().cloned())
     }
 

@@ -18,7 +18,7 @@
 //! # A write
 //!
 //! 1. The caller brings a permit, which reserves write capacity. Reject timestamps that the scheduler cannot have
-//!    issued. Any wait for the scheduler, here or below, releases the permit so that other writes can proceed.
+//!    issued. Any wait for the scheduler, in this or a later step, releases the permit to other writes.
 //! 2. Take the keys' latches ([`Latches`]), first come, first served, so that commands on a key run one at a time.
 //! 3. Raise `max_ts` if the command reads, take a view, and compute the batch. Three checks apply:
 //!    * A command that may lock must have started above the safe point. It gets an [`Admission`] for that.
@@ -27,10 +27,10 @@
 //!    * New values are rejected while a disk is nearly full ([`crate::storage::room`]).
 //! 4. Write the batch with the view's term, so that it is rejected if the leader has changed in between. The latches,
 //!    in-memory locks and admission are held until the write completes, even if the caller is cancelled. Then wake the
-//!    requests that wait for the unlocked keys, and return the answer.
+//!    requests that wait for the keys it has released, and return the answer.
 //!
-//! A command with an empty batch is answered from its view. So is one that only takes or releases pessimistic locks, if
-//! the store keeps those in memory ([`LeaderLocks`]).
+//! A command with an empty batch skips the write. The same holds for one that only takes or releases pessimistic locks,
+//! if the store keeps those in memory ([`LeaderLocks`]).
 //!
 //! # A lock request that waits
 //!
@@ -57,7 +57,7 @@ use super::delete_range::DeleteRange;
 use super::error::{Error, Result};
 use super::form::TxnKeys;
 use super::history;
-use super::leader_locks::{Latched, LeaderLocks};
+use super::leader_locks::{LeaderLocks, MemoryLocks};
 use super::lock_waits::{DeadlockWatcher, Edge, LockWait, LockWaits, Turn, deadlock};
 use super::pessimistic_lock::{KeyLocked, PessimisticLock, PessimisticLocked};
 use super::planted::planted;
@@ -305,7 +305,7 @@ impl TxnStore {
             None => command.behind_writers(&self.waits),
         };
         let decided = self.decide(context, &*in_order, permit).await?;
-        let Decided { effect, term, latch, latched, admission, permit } = decided;
+        let Decided { effect, term, latch, memory_locks, admission, permit } = decided;
         let Effect { batch, answer, published, released } = effect;
         let (key, lock) = match answer {
             PessimisticLocked::Done(answer) => {
@@ -318,12 +318,12 @@ impl TxnStore {
                     return Err(command.retry_error(key, turn.released_by())?);
                 }
                 let effect = Effect { batch, answer, published, released };
-                let decided = Decided { effect, term, latch, latched, admission, permit };
+                let decided = Decided { effect, term, latch, memory_locks, admission, permit };
                 let results = self.finish(context, decided).await?;
-                // The key may still be free or shareable. In that case drop the turn, which wakes the next waiter.
+                // The next waiter stays asleep only if the key is now certainly locked, and not shared.
                 let is_taken = !command.lock_only_if_exists && !command.is_shared();
                 if let Some(turn) = turn.filter(|_| is_taken) {
-                    turn.keep(command.start_ts);
+                    turn.end_with_holder(command.start_ts);
                 }
                 return Ok(LockOutcome::Done(results));
             }
@@ -349,7 +349,7 @@ impl TxnStore {
         drop(latch);
         // Another transaction took the key first. Passing the turn on would wake the other waiters for nothing.
         if let Some(turn) = turn.filter(|turn| turn.key() == Some(&key)) {
-            turn.keep(lock.start_ts);
+            turn.end_with_holder(lock.start_ts);
         }
         Ok(LockOutcome::Wait { wait, locked: Error::locked(&key, &lock) })
     }
@@ -419,8 +419,9 @@ impl TxnStore {
         loop {
             // Wait for the scheduler while holding nothing: a latch or permit would block other writes, and a view
             // would pin old versions.
-            let (reacquired, admitted) = permit.release_while(self.admit(command)).await;
-            admitted?;
+            let (reacquired, checked) =
+                permit.release_while(self.wait_for_scheduler(command)).await;
+            checked?;
             permit = reacquired;
             // Latch before taking the view, so that the view includes every earlier write to these keys.
             let keys = command.keys();
@@ -432,7 +433,7 @@ impl TxnStore {
             let admission = match command.locks_for() {
                 None => None,
                 Some(start_ts) => match self.safe_points.admit_lock(start_ts)? {
-                    // The safe point lease has just expired. Start over: `admit` waits for its renewal.
+                    // The safe point lease has just expired. Start over, and wait for its renewal.
                     None => continue,
                     admission => admission,
                 },
@@ -445,26 +446,27 @@ impl TxnStore {
                 (permit, ()) = permit.release_while(self.refresh_max_ts(leader_term)).await;
                 continue;
             }
-            let latched = self.leader_locks.load(&keys, &view, command.may_stay_in_memory())?;
-            let view = latched.added_to(view);
+            let memory_locks =
+                self.leader_locks.load(&keys, &view, command.may_stay_in_memory())?;
+            let view = memory_locks.added_to(view);
             let effect = command.run(&view, &self.concurrency)?;
             // Check disk space last: a retry of a completed command writes nothing, and must succeed again.
             if command.adds_data() && !effect.batch.is_empty() {
-                self.storage.admit_data(context)?;
+                self.storage.check_disk_space(context)?;
             }
-            return Ok(Decided { effect, term: view.term, latch, latched, admission, permit });
+            return Ok(Decided { effect, term: view.term, latch, memory_locks, admission, permit });
         }
     }
 
     /// Step 1 of a write: the checks that may have to wait for the scheduler.
-    async fn admit<C: WriteCommand>(&self, command: &C) -> Result<()> {
+    async fn wait_for_scheduler<C: WriteCommand>(&self, command: &C) -> Result<()> {
         if command.locks_for().is_some() {
             self.safe_points.wait_for_lease().await;
         }
-        self.admit_ts(command.highest_ts()).await
+        self.check_issued(command.highest_ts()).await
     }
 
-    async fn admit_ts(&self, ts: Ts) -> Result<()> {
+    async fn check_issued(&self, ts: Ts) -> Result<()> {
         planted!(HorizonForgotten, return Ok(()));
         self.horizon.admit(ts).await
     }
@@ -478,12 +480,18 @@ impl TxnStore {
 
     /// Step 4 of a write: writes the batch, then releases everything the command holds.
     async fn finish<A>(&self, context: &RequestContext, decided: Decided<A>) -> Result<A> {
-        let Decided { effect, term, latch, latched, admission, permit } = decided;
+        let Decided { effect, term, latch, memory_locks, admission, permit } = decided;
         let Effect { batch, answer, published, released } = effect;
-        if self.leader_locks.keep(&latched, &batch, &self.concurrency, &self.safe_points) {
+        // Pessimistic locks that stay in the leader's memory need no write.
+        if self.leader_locks.keep_in_memory(
+            &memory_locks,
+            &batch,
+            &self.concurrency,
+            &self.safe_points,
+        ) {
             return Ok(answer);
         }
-        let (batch, replaced) = self.leader_locks.release(&latched, batch);
+        let (batch, replaced) = self.leader_locks.release(&memory_locks, batch);
         let wake = WakeOnDrop { waits: Arc::clone(&self.waits), released };
         let mut latch = Some(latch);
         planted!(LatchReleasedEarly if published.is_none(), drop(latch.take()));
@@ -532,9 +540,9 @@ impl TxnStore {
         // A made-up timestamp would push `max_ts`, and later commits with it, into the future. `Ts::MAX` just means
         // "newest" and raises nothing.
         if command.raises_to() != Ts::MAX {
-            self.admit_ts(command.raises_to()).await?;
+            self.check_issued(command.raises_to()).await?;
         }
-        // Nothing can still commit at or below a resolved timestamp, so such a read skips the rest.
+        // Nothing can still commit at or below a resolved timestamp, so such a read skips the checks below.
         if let Some(view) = self.resolved_view(context, command)? {
             return Ok(view);
         }
@@ -596,7 +604,7 @@ struct Decided<A> {
     effect: Effect<A>,
     term: Term,
     latch: Latch,
-    latched: Latched,
+    memory_locks: MemoryLocks,
     admission: Option<Admission>,
     permit: Permit,
 }

@@ -71,7 +71,7 @@ pub struct Collected {
     /// The size of the batch.
     pub bytes: usize,
     /// Where to resume; `None` if the keys have no more garbage.
-    pub left: Option<ResumePoint>,
+    pub resume_at: Option<ResumePoint>,
 }
 
 impl WriteCommand for CollectGarbage {
@@ -93,8 +93,8 @@ impl WriteCommand for CollectGarbage {
             let begin =
                 ResumePoint { key, ts: self.safe_point, judge: Judge::default(), hiding: None };
             let place = self.from.filter(|place| place.key == key).unwrap_or(begin);
-            collected.left = self.collect(view, place, &mut changes, &mut collected)?;
-            if collected.left.is_some() {
+            collected.resume_at = self.collect(view, place, &mut changes, &mut collected)?;
+            if collected.resume_at.is_some() {
                 break;
             }
         }

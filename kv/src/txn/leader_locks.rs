@@ -4,7 +4,7 @@
 //! was not written since the transaction began. They are off by default all the same, because a client that locks a key
 //! *again* never notices the loss (`docs/transactions.md`).
 //!
-//! 1. A command latches its keys and takes their leader locks (`Latched`). It sees them as if they were in its view.
+//! 1. A command latches its keys and takes their leader locks (`MemoryLocks`). It sees them as if they were in its view.
 //! 2. The new locks of an exclusive lock request stay here, unless the table is full, the leader is leaving, or the
 //!    engine has a lock on one of the keys.
 //! 3. A command that only releases leader locks writes nothing. A prewrite, a heartbeat or a reader's push of
@@ -79,7 +79,7 @@ struct Entry {
 }
 
 /// The leader locks on the keys of one command. Its latches keep other commands from changing them.
-pub(super) struct Latched {
+pub(super) struct MemoryLocks {
     leader_term: LeaderTerm,
     locks: BTreeMap<Bytes, Bytes>,
     /// Whether the command's own locks may stay in memory.
@@ -135,9 +135,15 @@ impl LeaderLocks {
     }
 
     /// Step 1. The caller holds the latches of `keys`, and took them before `view`.
-    pub(super) fn load(&self, keys: &[Key], view: &RegionView, may_keep: bool) -> Result<Latched> {
+    pub(super) fn load(
+        &self,
+        keys: &[Key],
+        view: &RegionView,
+        may_keep: bool,
+    ) -> Result<MemoryLocks> {
         let (leader_term, locks) = (LeaderTerm::of(view), BTreeMap::new());
-        let mut latched = Latched { leader_term, locks, may_keep: may_keep && self.is_enabled() };
+        let mut latched =
+            MemoryLocks { leader_term, locks, may_keep: may_keep && self.is_enabled() };
         if !self.is_enabled() {
             return Ok(latched);
         }
@@ -175,9 +181,9 @@ impl LeaderLocks {
     }
 
     /// Step 2. Returns whether the locks that `batch` puts stay in memory, so that nothing is left to write.
-    pub(super) fn keep(
+    pub(super) fn keep_in_memory(
         &self,
-        latched: &Latched,
+        latched: &MemoryLocks,
         batch: &WriteBatch,
         concurrency: &Concurrency,
         safe_points: &SafePoints,
@@ -204,7 +210,11 @@ impl LeaderLocks {
     }
 
     /// Step 3, before the write. Returns what is left to write, and the keys for [`LeaderLocks::forget`].
-    pub(super) fn release(&self, latched: &Latched, batch: WriteBatch) -> (WriteBatch, Vec<Bytes>) {
+    pub(super) fn release(
+        &self,
+        latched: &MemoryLocks,
+        batch: WriteBatch,
+    ) -> (WriteBatch, Vec<Bytes>) {
         if latched.locks.is_empty() {
             return (batch, Vec::new());
         }
@@ -319,7 +329,7 @@ fn keys_with_records(batch: &WriteBatch) -> BTreeSet<Bytes> {
     batch.operations().iter().filter_map(key_of).collect()
 }
 
-impl Latched {
+impl MemoryLocks {
     /// Returns `view` with these locks added. Only point reads see them, which is all that a write command uses.
     pub(super) fn added_to(&self, view: RegionView) -> RegionView {
         if self.locks.is_empty() {

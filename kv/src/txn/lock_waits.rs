@@ -323,7 +323,7 @@ pub struct Turn {
 impl Turn {
     /// Consumes the turn without passing it on, because `holder` has locked the key. The queue now waits for `holder`,
     /// except for duplicate requests of `holder` itself, which are woken.
-    pub fn keep(mut self, holder: Ts) {
+    pub fn end_with_holder(mut self, holder: Ts) {
         let Some(key) = self.key.take() else { return };
         let mut queues = self.waits.lock();
         let Some(queue) = queues.by_key.get_mut(&key) else { return };
@@ -395,7 +395,7 @@ mod tests {
         let turn = poll(&mut old).expect("its turn");
         assert!(poll(&mut young).is_none());
         drop(turn);
-        poll(&mut young).expect("the older one met a conflict").keep(Ts::from(30));
+        poll(&mut young).expect("the older one met a conflict").end_with_holder(Ts::from(30));
         assert_eq!(waits.waiting(), 0);
     }
 
@@ -463,7 +463,7 @@ mod tests {
         let waits = LockWaits::new();
         let (mut old, _young) = (wait(&waits, "k", 10, 20), wait(&waits, "k", 10, 30));
         waits.wake(&key("k"));
-        poll(&mut old).expect("its turn").keep(Ts::from(20));
+        poll(&mut old).expect("its turn").end_with_holder(Ts::from(20));
         let cycle = waits.join(&key("other"), Ts::from(30), Ts::from(20), &Bytes::new());
         assert!(cycle.is_err(), "30 waits for 20 now");
     }
@@ -489,7 +489,7 @@ mod tests {
         assert!(waits.join(&key("m"), Ts::from(30), Ts::from(10), &Bytes::new()).is_ok());
         let cycle = waits.join(&key("n"), Ts::from(30), Ts::from(20), &Bytes::new());
         assert!(cycle.is_err(), "30 waits for 20, which has the turn");
-        turn.keep(Ts::from(20));
+        turn.end_with_holder(Ts::from(20));
     }
 
     #[test]
@@ -498,7 +498,7 @@ mod tests {
         let (mut first, mut again) = (wait(&waits, "k", 10, 20), wait(&waits, "k", 10, 20));
         let mut other = wait(&waits, "k", 10, 30);
         waits.wake(&key("k"));
-        poll(&mut first).expect("its turn").keep(Ts::from(20));
+        poll(&mut first).expect("its turn").end_with_holder(Ts::from(20));
         drop(poll(&mut again).expect("it has the lock"));
         assert!(poll(&mut other).is_none(), "the lock is there");
         assert_eq!(waits.waiting(), 1);

@@ -259,10 +259,10 @@ impl World {
                     loop {
                         let (collected, _) = self.write(&command)?;
                         records += collected.records;
-                        if collected.left.is_none() {
+                        if collected.resume_at.is_none() {
                             break;
                         }
-                        command.from = collected.left;
+                        command.from = collected.resume_at;
                     }
                 }
                 Ok(format!("{records} records"))

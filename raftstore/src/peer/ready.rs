@@ -24,7 +24,7 @@ use protobuf::Message as _;
 use raft::eraftpb::{Entry, Message, MessageType};
 use raft::{INVALID_ID, Ready, StateRole};
 use skerry_proto::metapb::{self, PeerRole};
-use skerry_proto::raft_serverpb::{ExtraMessage, ExtraMessageType, RaftMessage, Rest};
+use skerry_proto::raft_serverpb::{ExtraMessage, ExtraMessageType, RaftMessage, SleepPoint};
 use skerry_proto::types::PeerId;
 
 use super::Peer;
@@ -345,10 +345,10 @@ impl Peer {
         &self,
         to: metapb::Peer,
         kind: ExtraMessageType,
-        rest: Option<Rest>,
+        sleep_point: Option<SleepPoint>,
         effects: &mut Effects,
     ) {
-        let extra = ExtraMessage { r#type: kind.into(), rest, ..ExtraMessage::default() };
+        let extra = ExtraMessage { r#type: kind.into(), sleep_point, ..ExtraMessage::default() };
         self.send_beside_raft(to, extra, effects);
     }
 

@@ -15,8 +15,8 @@
 //! **Invariants.**
 //!
 //! 1. A leader sleeps only after all members have the same log, committed and applied.
-//! 2. A woken follower's election timer counts from when its leader's *store* was last heard from. The leader itself
-//!    has sent nothing since then, so the follower still waits as long as the leader's lease requires.
+//! 2. A woken follower's election timer counts from the last beacon of its leader's *store*. The leader's own last
+//!    message is no later than that, so its lease expires before the follower can vote.
 //! 3. No replica sleeps through the silence of a store that it depends on, and none sleeps forever.
 //!
 //! What it does not do: a region stays awake if it has a learner, a membership change in progress, or a replica on a
@@ -28,7 +28,7 @@ use std::time::Duration;
 
 use raft::StateRole;
 use skerry_proto::metapb::{self, PeerRole};
-use skerry_proto::raft_serverpb::{ExtraMessageType, Rest};
+use skerry_proto::raft_serverpb::{ExtraMessageType, SleepPoint};
 use skerry_proto::types::{PeerId, StoreId};
 
 use super::Peer;
@@ -37,8 +37,8 @@ use crate::extent::Extent;
 use crate::planted::planted;
 
 /// If nothing has changed, a sleeping leader reports to the scheduler only once in this many report intervals.
-const EMPTY_REPORT_INTERVALS: u32 = 5;
-/// The raft worker visits each of its replicas once per report interval: a *sweep*. After this many sweeps, a
+const IDLE_REPORT_EVERY: u32 = 5;
+/// A *sweep* is the raft worker's visit to all its replicas, once per report interval. After this many sweeps, a
 /// sleeping replica is woken to re-check its membership.
 const SWEEPS_MAX: u32 = 10;
 
@@ -55,7 +55,7 @@ pub(super) struct Sleep {
     /// Leader: the hibernate request sent since the last heartbeat.
     asked: Option<SleepRequest>,
     /// Follower: a hibernate request and its sender, to be handled at the end of the round.
-    asked_by: Option<(metapb::Peer, Rest)>,
+    asked_by: Option<(metapb::Peer, SleepPoint)>,
     /// How many sweeps have found the replica asleep.
     sweeps: u32,
 }
@@ -63,7 +63,8 @@ pub(super) struct Sleep {
 /// A leader's hibernate request, and the followers that have not confirmed it.
 #[derive(Debug)]
 struct SleepRequest {
-    rest: Rest,
+    /// The term and the end of the log at which the region is to sleep.
+    point: SleepPoint,
     awaited: BTreeSet<PeerId>,
 }
 
@@ -108,7 +109,7 @@ impl Peer {
         let age = self.environment.clock.monotonic().saturating_sub(self.reported_at);
         // A sleeping leader still reports: promptly if it has unreported traffic, otherwise rarely.
         let has_news = self.unreported != Extent::default() || self.read_tally.keys() > 0;
-        let intervals = if has_news { 1 } else { EMPTY_REPORT_INTERVALS };
+        let intervals = if has_news { 1 } else { IDLE_REPORT_EVERY };
         // A sweep may come a tick early. Half an interval of slack keeps it from skipping a report.
         if age + interval / 2 >= interval * intervals {
             self.report(effects);
@@ -123,17 +124,17 @@ impl Peer {
         if !self.is_leader() {
             return self.wake_leader(effects);
         }
-        let after = self.environment.config.hibernate_after_ticks;
+        let needed = self.environment.config.hibernate_after_ticks;
         // Lease reads bypass this worker, so only the read counter reveals them.
         let seen = (self.raft_group.raft.raft_log.last_index(), self.read_tally.keys());
         let is_used = seen != std::mem::replace(&mut self.sleep.seen, seen);
-        self.sleep.quiet_ticks = match after > 0 && !is_used && self.is_group_quiescent() {
+        self.sleep.quiet_ticks = match needed > 0 && !is_used && self.is_group_quiescent() {
             true => self.sleep.quiet_ticks + 1,
             false => 0,
         };
         // Ask only on a tick that sends heartbeats: followers then have a whole interval to confirm before the next.
         let sends_heartbeats = !self.raft_group.raft.msgs.is_empty() || self.is_alone();
-        self.sleep.is_due = after > 0 && self.sleep.quiet_ticks >= after && sends_heartbeats;
+        self.sleep.is_due = needed > 0 && self.sleep.quiet_ticks >= needed && sends_heartbeats;
     }
 
     /// Asks the leader to wake after every two missed heartbeats. This follower may have been woken alone, and would
@@ -155,13 +156,13 @@ impl Peer {
             self.ask_members(effects);
         }
         // Follower: decide only now that the preceding heartbeat has been handled.
-        if let Some((leader, rest)) = self.sleep.asked_by.take() {
-            self.sleep_as_asked(leader, rest, effects);
+        if let Some((leader, point)) = self.sleep.asked_by.take() {
+            self.sleep_as_asked(leader, point, effects);
         }
         // Leader: the confirmations count only if the log has not grown since the request (invariant 1).
         let last = self.raft_group.raft.raft_log.last_index();
         let asked = self.sleep.asked.as_ref();
-        let all_confirmed = asked.is_some_and(|it| it.awaited.is_empty() && it.rest.index == last);
+        let all_confirmed = asked.is_some_and(|it| it.awaited.is_empty() && it.point.index == last);
         if all_confirmed && self.is_group_quiescent() && !self.raft_group.has_ready() {
             self.fall_asleep();
         }
@@ -169,40 +170,44 @@ impl Peer {
 
     fn ask_members(&mut self, effects: &mut Effects) {
         let raft = &self.raft_group.raft;
-        // `round` keeps a late response to an earlier request from counting for this one.
-        let rest = Rest { term: raft.term, index: raft.raft_log.last_index(), round: self.ticks };
+        // The tick keeps a late response to an earlier request from counting for this one.
+        let point = SleepPoint {
+            term: raft.term,
+            index: raft.raft_log.last_index(),
+            asked_at_tick: self.ticks,
+        };
         let members = self.region().peers.iter().copied();
         let others: Vec<metapb::Peer> = members.filter(|peer| peer.id != self.peer.id).collect();
         // If this attempt fails, wait a full quiet period before the next.
         self.sleep.quiet_ticks = 0;
         let awaited = others.iter().map(metapb::Peer::peer_id).collect();
-        self.sleep.asked = Some(SleepRequest { rest, awaited });
+        self.sleep.asked = Some(SleepRequest { point, awaited });
         for other in others {
-            self.send_extra(other, ExtraMessageType::MsgHibernateRequest, Some(rest), effects);
+            self.send_extra(other, ExtraMessageType::MsgHibernateRequest, Some(point), effects);
         }
     }
 
     /// Records a hibernate request, to be handled at the end of the round.
-    pub(super) fn note_sleep_request(&mut self, from: metapb::Peer, rest: Rest) {
-        self.sleep.asked_by = Some((from, rest));
+    pub(super) fn note_sleep_request(&mut self, from: metapb::Peer, point: SleepPoint) {
+        self.sleep.asked_by = Some((from, point));
     }
 
-    fn sleep_as_asked(&mut self, leader: metapb::Peer, rest: Rest, effects: &mut Effects) {
+    fn sleep_as_asked(&mut self, leader: metapb::Peer, point: SleepPoint, effects: &mut Effects) {
         let raft = &self.raft_group.raft;
         // The request may be stale: it must come from the current leader and match this log.
         let follows = raft.state == StateRole::Follower
             && raft.leader_id == leader.id
-            && (raft.term, raft.raft_log.last_index()) == (rest.term, rest.index);
+            && (raft.term, raft.raft_log.last_index()) == (point.term, point.index);
         // No refusal is needed: without a confirmation the leader stays awake.
         if follows && self.is_quiescent() && !self.raft_group.has_ready() {
             self.fall_asleep();
-            self.send_extra(leader, ExtraMessageType::MsgHibernateResponse, Some(rest), effects);
+            self.send_extra(leader, ExtraMessageType::MsgHibernateResponse, Some(point), effects);
         }
     }
 
     /// Records a follower's confirmation, if it is for the current request.
-    pub(super) fn note_sleep_response(&mut self, from: metapb::Peer, rest: &Rest) {
-        if let Some(asked) = self.sleep.asked.as_mut().filter(|asked| asked.rest == *rest) {
+    pub(super) fn note_sleep_response(&mut self, from: metapb::Peer, point: &SleepPoint) {
+        if let Some(asked) = self.sleep.asked.as_mut().filter(|asked| asked.point == *point) {
             asked.awaited.remove(&from.peer_id());
         }
     }

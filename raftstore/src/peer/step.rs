@@ -130,10 +130,10 @@ impl Peer {
 
     /// Handles a message that is not part of raft. Some only serve to wake the replica, which has already happened.
     fn step_extra(&mut self, from: metapb::Peer, extra: &ExtraMessage, epoch: metapb::RegionEpoch) {
-        let rest = extra.rest.unwrap_or_default();
+        let point = extra.sleep_point.unwrap_or_default();
         match extra.r#type() {
-            ExtraMessageType::MsgHibernateRequest => self.note_sleep_request(from, rest),
-            ExtraMessageType::MsgHibernateResponse => self.note_sleep_response(from, &rest),
+            ExtraMessageType::MsgHibernateRequest => self.note_sleep_request(from, point),
+            ExtraMessageType::MsgHibernateResponse => self.note_sleep_response(from, &point),
             ExtraMessageType::MsgMerge => {
                 self.decide_merge(epoch, extra.merge.clone().unwrap_or_default())
             }

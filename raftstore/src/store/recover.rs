@@ -6,7 +6,8 @@
 //! 3. Remove data outside all regions, and all snapshot files. Accepted snapshots are installed by then, and no others
 //!    are needed after a restart.
 //!
-//! **Invariant.** A store whose log lacks acknowledged entries refuses to start, and names the region.
+//! **Invariant.** A store whose log lacks acknowledged entries refuses to start, and names the region
+//! (`peer/log/recover.rs`).
 
 use std::sync::Arc;
 

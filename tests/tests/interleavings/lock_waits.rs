@@ -38,7 +38,7 @@ impl Locked {
         let holder = *latched.get_or_insert(asks);
         drop(latched);
         if let Some(turn) = turn {
-            turn.keep(holder);
+            turn.end_with_holder(holder);
         }
         Ok(wait)
     }

@@ -59,11 +59,11 @@ fn below_a_safe_point_that_is_kept_no_lock_is_written_and_no_version_is_missed()
             });
             scope.spawn(|| points.update(Ts::from(60), Duration::ZERO, LEASE));
             points.update(Ts::from(50), Duration::ZERO, LEASE);
-            if points.kept() >= Ts::from(50) {
+            if points.enforced() >= Ts::from(50) {
                 is_kept.store(true, Ordering::SeqCst);
             }
         });
-        assert_eq!((points.announced(), points.kept()), (Ts::from(60), Ts::from(60)));
+        assert_eq!((points.announced(), points.enforced()), (Ts::from(60), Ts::from(60)));
     });
 }
 

@@ -216,7 +216,7 @@ fn a_leader_with_a_full_disk_refuses_new_data_without_proposing_it() {
     let delegate = ReadDelegate::new(region(), peer, 6, Arc::default());
     registry.set(Arc::new(delegate));
     storage.room.set_own(DiskRoom::Full);
-    assert!(matches!(storage.admit_data(&context()), Err(Error::DiskFull { .. })));
+    assert!(matches!(storage.check_disk_space(&context()), Err(Error::DiskFull { .. })));
     let frees = storage.async_write(&context(), WriteBatch::new(), permit(&*storage));
     worker.written().done(WRITTEN);
     assert!(matches!(poll(frees), Some(Ok(()))), "it may free space");

@@ -110,10 +110,10 @@ proptest! {
                 prop_assert!(collected.records <= records_max + 1);
                 // Collection could stop here for good, so reads must be correct.
                 check_reads(&world, &histories, safe_point);
-                if collected.left.is_none() {
+                if collected.resume_at.is_none() {
                     break;
                 }
-                command.from = collected.left;
+                command.from = collected.resume_at;
                 prop_assert!(collected.records > 0, "it goes on");
             }
         }

@@ -1,14 +1,14 @@
 //! Enforces the safe point on a store: decides which transactions may still read and lock.
 //!
-//! Old versions may be removed as soon as all stores keep the safe point. A store therefore trusts the safe point it
+//! Old versions may be removed as soon as all stores enforce the safe point. A store therefore trusts the safe point it
 //! knows only for a limited time, its *lease*. Once that expires, requests wait for its renewal. The scheduler waits
 //! that long for a silent store, and no longer.
 //!
 //! * A read takes its view first and checks afterwards ([`SafePoints::admits_read`]), which proves that the view was
 //!   complete.
 //! * A command that locks gets an [`Admission`] ([`SafePoints::admit_lock`]) and holds it until its write ends,
-//!   successfully or not. A safe point is *kept* once all admissions under lower ones are dropped. From then on, a scan
-//!   finds every lock that will ever exist at or below it.
+//!   successfully or not. A safe point is *enforced* once all admissions under lower ones are dropped. From then on, a
+//!   scan finds every lock that will ever exist at or below it.
 //!
 //! **Invariant.** The safe point never decreases.
 //!
@@ -46,8 +46,8 @@ struct State {
     present: Arc<()>,
     /// The admissions under lower safe points.
     earlier: Vec<Weak<()>>,
-    /// The highest safe point that was kept so far.
-    kept: Ts,
+    /// The highest safe point that was enforced so far.
+    enforced: Ts,
     /// Requests waiting for the lease to be renewed.
     waiting: Vec<oneshot::Sender<()>>,
 }
@@ -105,13 +105,13 @@ impl SafePoints {
     }
 
     /// Returns the safe point below which no admitted write is still in flight.
-    pub fn kept(&self) -> Ts {
+    pub fn enforced(&self) -> Ts {
         let mut state = self.lock();
         state.earlier.retain(|admitted| admitted.strong_count() > 0);
         if state.earlier.is_empty() {
-            state.kept = self.announced();
+            state.enforced = self.announced();
         }
-        state.kept
+        state.enforced
     }
 
     /// Waits until the lease is valid.
@@ -202,15 +202,19 @@ mod tests {
         let points = SafePoints::none();
         let early = points.admit_lock(ts(10)).unwrap();
         points.update(ts(50), Duration::ZERO, LEASE);
-        assert_eq!(points.kept(), Ts::ZERO);
+        assert_eq!(points.enforced(), Ts::ZERO);
         let late = points.admit_lock(ts(60)).unwrap();
         points.update(ts(70), Duration::ZERO, LEASE);
         drop(early);
-        assert_eq!(points.kept(), Ts::ZERO, "another one is under way that is below the newest");
+        assert_eq!(
+            points.enforced(),
+            Ts::ZERO,
+            "another one is under way that is below the newest"
+        );
         drop(late);
-        assert_eq!(points.kept(), ts(70));
+        assert_eq!(points.enforced(), ts(70));
         let _young = points.admit_lock(ts(71)).unwrap();
-        assert_eq!(points.kept(), ts(70));
+        assert_eq!(points.enforced(), ts(70));
     }
 
     #[test]

@@ -20,9 +20,9 @@ fn below_the_safe_point_nothing_is_read_and_no_old_transaction_locks_any_more() 
     // Its client has hung up.
     drop(world.begin(put("slow", 30, CommitMode::TwoPhases)));
     world.store.safe_points().update(Ts::from(50), Duration::ZERO, None);
-    assert_eq!(world.store.safe_points().kept(), Ts::ZERO, "an old lock is still on its way");
+    assert_eq!(world.store.safe_points().enforced(), Ts::ZERO, "an old lock is still on its way");
     assert!(world.writer.flush());
-    assert_eq!(world.store.safe_points().kept(), Ts::from(50));
+    assert_eq!(world.store.safe_points().enforced(), Ts::from(50));
 
     let batch =
         |ts| BatchGet { keys: vec![key("k")], rules: get_at(ts).rules, reply_bytes_max: 99 };
