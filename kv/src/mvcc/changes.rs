@@ -14,7 +14,7 @@ use bytes::Bytes;
 use skerry_proto::types::Ts;
 use skerry_raftstore::engine::{ColumnFamily, KeyRange, WriteBatch};
 
-use super::{Key, Lock, LockKind, Write};
+use super::{Key, Lock, LockKind, Retention, Write};
 use crate::txn::planted::planted;
 
 /// The longest value that is stored inline in its lock and record. Longer ones would slow down scans over records, and
@@ -40,8 +40,6 @@ pub struct Changes {
     /// The holders that remain of shared locks. Each such lock is written once, at the end: rewriting it for every
     /// holder that leaves could exceed the size of a log entry.
     shared: BTreeMap<Key, Vec<Lock>>,
-    /// Whether later rollbacks must not replace those in this batch.
-    pub(super) protects_rollbacks: bool,
 }
 
 impl Changes {
@@ -62,12 +60,6 @@ impl Changes {
             }
         }
         (self.batch, self.released)
-    }
-
-    /// Keeps this command's rollback records until garbage collection. It is for a command that reports a rollback to
-    /// another client, which must get the same result if it asks again.
-    pub fn protect_rollbacks(&mut self) {
-        self.protects_rollbacks = true;
     }
 
     /// The number of engine operations.
@@ -91,10 +83,14 @@ impl Changes {
         self.put_lock(key, &Lock { short_value, ..lock });
     }
 
-    /// Removes one transaction's `lock`, with the timestamp at which it has committed the key, if it has. The other
-    /// holders of a shared lock keep theirs.
-    pub fn unlock(&mut self, key: &Key, lock: &Lock, commit_ts: Option<Ts>) {
-        let (start_ts, commit_ts) = (lock.start_ts, commit_ts.unwrap_or_default());
+    /// Removes one transaction's `lock`. The other holders of a shared lock keep theirs.
+    pub fn unlock(&mut self, key: &Key, lock: &Lock) {
+        self.unlock_committed(key, lock, Ts::ZERO);
+    }
+
+    /// Like [`Changes::unlock`], for a transaction that has committed the key at `commit_ts`.
+    pub fn unlock_committed(&mut self, key: &Key, lock: &Lock, commit_ts: Ts) {
+        let start_ts = lock.start_ts;
         self.released.push(Released { key: key.clone(), start_ts, commit_ts });
         if !lock.is_shared() {
             return self.delete_lock(key);
@@ -113,7 +109,8 @@ impl Changes {
     }
 
     /// Sets the record of `key` at `start_ts` to that transaction's rollback.
-    pub fn put_rollback(&mut self, key: &Key, start_ts: Ts, protected: bool) {
+    pub fn put_rollback(&mut self, key: &Key, start_ts: Ts, retention: Retention) {
+        let protected = retention == Retention::Protected;
         planted!(RollbackForgotten, return);
         planted!(RollbackUnprotected, let protected = false);
         self.put_write(key, start_ts, &Write::rollback(start_ts, protected));
@@ -145,7 +142,7 @@ impl Changes {
     }
 
     /// Deletes the long value that `lock` refers to, if any.
-    pub fn delete_value_of(&mut self, key: &Key, lock: &Lock) {
+    pub fn delete_long_value_of(&mut self, key: &Key, lock: &Lock) {
         if lock.kind == LockKind::Put && lock.short_value.is_none() {
             self.delete_value(key, lock.start_ts);
         }

@@ -194,6 +194,13 @@ impl Error {
         Error::Invalid(format!("a commit at {commit_ts} is not after the start at {start_ts}"))
     }
 
+    pub(super) fn timestamp_taken(key: &Key, commit_ts: Ts, other: &Write) -> Error {
+        let other = other.start_ts;
+        Error::Invalid(format!(
+            "{key:?} was committed at {commit_ts} by the transaction that began at {other}"
+        ))
+    }
+
     pub(super) fn commit_ts_expired(key: &Key, lock: &Lock, commit_ts: Ts) -> Error {
         let Lock { start_ts, min_commit_ts, .. } = *lock;
         Error::about(key, |key| Error::CommitTsExpired { key, start_ts, commit_ts, min_commit_ts })

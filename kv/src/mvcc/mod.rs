@@ -6,21 +6,25 @@
 //!
 //! # Versions
 //!
-//! The scheduler issues unique, increasing timestamps. A transaction is identified by its *start timestamp*: T8 is the
-//! one that started at 8. It writes in two phases:
+//! The scheduler issues increasing timestamps. A transaction is identified by its *start timestamp*: T8 is the one that
+//! started at 8. It writes in two phases:
 //!
-//! 1. *Prewrite* puts a [`Lock`] with the new value on every key.
+//! 1. *Prewrite* puts a [`Lock`] on every key. It holds a put, a delete, or no change at all.
 //! 2. *Commit* takes a *commit timestamp*, and replaces each lock with a *record* ([`Write`]) at that timestamp.
 //!
-//! So a key has a history of records, and at most one lock. Below, three transactions have committed, T35 was rolled
-//! back, and T40 has only prewritten. A test builds this history, and replays the three tables that follow it.
+//! So a key has a history of records, and at most one lock. A short value is stored inside its lock and record. A long
+//! one is stored once, under the key and the start timestamp.
 //!
-//! | key | record at 10 | record at 20 | record at 30 | record at 35 | lock       |
-//! | --- | ------------ | ------------ | ------------ | ------------ | ---------- |
-//! | a   | T8 put a1    |              | T25 put a2   |              |            |
-//! | b   | T8 put b1    | T15 delete   |              |              |            |
-//! | c   |              | T15 put c1   |              |              | T40 put c2 |
-//! | d   |              | T15 put d1   |              | T35 rollback |            |
+//! Below, three transactions have committed, T35 was rolled back, T40 has only prewritten, and T42 has reserved a key.
+//! Tests build this history, and replay all the tables of this header.
+//!
+//! | key | record at 10 | record at 20 | record at 30 | record at 35 | lock         |
+//! | --- | ------------ | ------------ | ------------ | ------------ | ------------ |
+//! | a   | T8 put a1    |              | T25 put a2   |              |              |
+//! | b   | T8 put b1    | T15 delete   |              |              |              |
+//! | c   |              | T15 put c1   |              |              | T40 put c2   |
+//! | d   |              | T15 put d1   |              | T35 rollback |              |
+//! | e   |              |              |              |              | T42 reserved |
 //!
 //! # Reading
 //!
@@ -36,48 +40,57 @@
 //! | 45      | a2 | -  | locked | d1 | T40 may commit at 42 or at 50, so c could be c2 or c1       |
 //!
 //! A lock can promise not to commit below some timestamp, its `min_commit_ts`. Instead of waiting, the reader at 45 may
-//! have that of T40 raised to 46.
+//! ask the store to raise that of T40 to 46.
 //!
-//! # Prewriting
+//! # Locking
 //!
-//! A request locks all its keys or none. So it first calls [`Mvcc::check_prewrite`] for each, and then [`Mvcc::lock`].
+//! An *optimistic* transaction learns of conflicts only when it prewrites ([`Mvcc::check_prewrite`]). A *pessimistic*
+//! one first *reserves* each key ([`Mvcc::check_reserve`]), with a lock that its prewrite later replaces. It reads the
+//! key at that moment, its `for_update_ts`, so it conflicts only with still later commits. A request locks all its keys
+//! or none, so it checks them all before it calls [`Mvcc::lock`].
 //!
-//! | prewrite | result      | why                                                       |
-//! | -------- | ----------- | --------------------------------------------------------- |
-//! | T27 on b | succeeds    | the newest record, at 20, is one that T27 has seen        |
-//! | T27 on a | conflict    | T27 saw a1, and would overwrite a2 without having seen it |
-//! | T45 on c | locked      | T40 must end first                                        |
-//! | T35 on d | rolled back | the request was delayed, and must not revive T35          |
-//!
-//! A *pessimistic* transaction instead checks and reserves each key in advance, with a lock that has no value yet
-//! ([`crate::txn::pessimistic_lock`]). Its prewrite replaces that lock. Several can reserve one key together, and each
-//! then sees the lock as its own ([`shared`]).
+//! | locking               | result      | why                                                       |
+//! | --------------------- | ----------- | --------------------------------------------------------- |
+//! | T27 prewrites b       | succeeds    | the newest record, at 20, is one that T27 has seen        |
+//! | T27 prewrites a       | conflict    | T27 saw a1, and would overwrite a2 without having seen it |
+//! | T27 reserves a, at 28 | conflict    | the same; it may try again at a later timestamp           |
+//! | T27 reserves a, at 31 | succeeds    | it has now seen a2                                        |
+//! | T45 prewrites c       | locked      | T40 must end first                                        |
+//! | T35 prewrites d       | rolled back | the request was delayed, and must not revive T35          |
 //!
 //! # Committing and rolling back
 //!
-//! At each key a transaction is in one of four [`State`]s:
+//! At each key a transaction is in one of five [`State`]s. Requests arrive late or twice, so [`Mvcc::commit`] and
+//! [`Mvcc::roll_back`] are defined for all of them:
 //!
-//! ```text
-//! Absent ──lock──► Locked ──commit──► Committed
-//!    │               │
-//!    └───────────────┴────roll back─► RolledBack
-//! ```
-//!
-//! Requests arrive late or twice, so [`Mvcc::commit`] and [`Mvcc::roll_back`] are defined for every state:
-//!
-//! | ending   | its state  | commit at 50 | roll back    |
-//! | -------- | ---------- | ------------ | ------------ |
-//! | T45 on a | Absent     | rejected     | done         |
-//! | T40 on c | Locked     | done         | done         |
-//! | T25 on a | Committed  | already done | rejected     |
-//! | T35 on d | RolledBack | rejected     | already done |
-//!
-//! `outcome.rs` writes and finds the records of the last two states. To save space, it lets a rollback replace the one
-//! before it. The older transaction is then `Absent` again, but the newer record keeps it from ever locking the key.
+//! | ending   | its state  | after a commit at 50 | after a rollback |
+//! | -------- | ---------- | -------------------- | ---------------- |
+//! | T45 on a | Absent     | rejected             | RolledBack       |
+//! | T42 on e | Reserved   | Absent               | RolledBack       |
+//! | T40 on c | Prewritten | Committed            | RolledBack       |
+//! | T25 on a | Committed  | Committed            | rejected         |
+//! | T35 on d | RolledBack | rejected             | RolledBack       |
 //!
 //! This makes a whole transaction atomic, even if its client dies. All its locks name the same *primary key*, which is
 //! committed first. A client that meets an expired lock rolls back that primary key. Only one of the two can succeed,
 //! and the other keys are then ended the same way.
+//!
+//! # Rollback records
+//!
+//! A rollback is recorded at its transaction's start timestamp, so that a delayed prewrite finds it. Such records would
+//! pile up on a contended key, so each replaces the one before it. The delayed prewrite then conflicts with the newer
+//! one. A rollback that decides a whole transaction must stay, and is *protected* ([`Retention`]).
+//!
+//! In async commit a store chooses the commit timestamp, which may then equal the start of another transaction. A
+//! commit and a rollback that belong at the same timestamp share one record.
+//!
+//! | step on one key  | record at 10 | record at 20      | record at 30 | why                             |
+//! | ---------------- | ------------ | ----------------- | ------------ | ------------------------------- |
+//! | roll back T10    | rollback     |                   |              |                                 |
+//! | roll back T20    |              | rollback          |              | it replaces that of T10         |
+//! | protect T20      |              | protected         |              |                                 |
+//! | roll back T30    |              | protected         | rollback     | a protected one stays           |
+//! | commit T15 at 20 |              | T15 put, rollback | rollback     | T20 must stay rolled back       |
 //!
 //! # Invariants
 //!
@@ -86,17 +99,16 @@
 //! 1. A transaction never replaces the lock of another.
 //! 2. A commit timestamp is above the start timestamp, and not below the lock's `min_commit_ts`.
 //! 3. No update is lost: a transaction cannot lock a key that has a newer record than it has seen.
-//! 4. A transaction commits a key or rolls it back, never both.
+//! 4. A commit is never undone, and a transaction cannot lock or commit a key that has its rollback.
 //!
 //! Nothing here waits or writes to the disk. [`crate::txn::executor`] runs one command per key at a time, and has its
-//! changes replicated as one atomic batch.
+//! changes replicated as one atomic batch. The commands add TiKV's optional variants, such as [`shared`] reservations.
 
 pub mod changes;
 pub mod cursor;
 pub mod error;
 pub mod key;
 pub mod lock;
-mod outcome;
 pub mod reader;
 pub mod record;
 pub mod rules;
@@ -130,10 +142,20 @@ pub struct Mvcc<'view> {
 pub enum State {
     /// It has neither a lock nor a record there.
     Absent,
-    Locked(Box<Lock>),
+    Reserved(Box<Lock>),
+    Prewritten(Box<Lock>),
     /// With its commit timestamp.
     Committed(Ts),
     RolledBack,
+}
+
+/// How long a rollback record stays.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Retention {
+    /// Until the next rollback of its key.
+    Replaceable,
+    /// Until garbage collection. For a client that will end the transaction's other keys by this outcome.
+    Protected,
 }
 
 /// A value as a read sees it.
@@ -146,7 +168,8 @@ pub struct Version {
 impl Lock {
     /// Whether this lock's transaction could still commit a change at or below `ts`. Invariant 2 bounds that commit.
     pub fn blocks_read_at(&self, ts: Ts) -> bool {
-        self.changes_data() && self.start_ts <= ts && self.min_commit_ts <= ts
+        let is_change = matches!(self.kind, LockKind::Put | LockKind::Delete);
+        is_change && self.start_ts <= ts && self.min_commit_ts <= ts
     }
 }
 
@@ -167,8 +190,10 @@ impl<'view> Mvcc<'view> {
     }
 
     fn committed_version(&mut self, key: &Key, ts: Ts) -> Result<Option<Version>> {
-        // The search goes back in time, and skips rollbacks.
-        match self.reader.seek_data(key, ts)? {
+        // Go back in time, past the records that changed nothing.
+        let is_change =
+            |_, record: &WriteRef<'_>| matches!(record.kind, WriteKind::Put | WriteKind::Delete);
+        match self.reader.find_record(key, ts, is_change)? {
             Some((commit_ts, record)) if record.kind == WriteKind::Put => {
                 Ok(Some(Version { value: self.reader.load_value(key, record)?, commit_ts }))
             }
@@ -177,55 +202,80 @@ impl<'view> Mvcc<'view> {
         }
     }
 
-    /// Fails unless `key` may be locked with `wanted`. Returns the transaction's own lock, if it has one there already.
-    pub fn check_prewrite(&mut self, key: &Key, wanted: &Lock) -> Result<Option<Lock>> {
-        match self.reader.holder(key, wanted.start_ts)? {
-            // Invariant 1.
-            Holder::Other(lock) => Err(Error::locked(key, &lock)),
-            // That lock has kept other writers out since it was checked.
-            Holder::Own(lock) => Ok(Some(lock)),
-            Holder::None => self.check_conflict(key, wanted).map(|()| None),
+    /// Returns the state of transaction `start_ts` at `key`.
+    pub fn state(&mut self, key: &Key, start_ts: Ts) -> Result<State> {
+        match self.reader.holder(key, start_ts)? {
+            Holder::Own(lock) if lock.is_pessimistic() => Ok(State::Reserved(Box::new(lock))),
+            Holder::Own(lock) => Ok(State::Prewritten(Box::new(lock))),
+            Holder::Other(_) | Holder::None => self.recorded_state(key, start_ts),
         }
     }
 
-    /// Fails if a record of `key` rules out `wanted`.
-    pub(crate) fn check_conflict(&mut self, key: &Key, wanted: &Lock) -> Result<()> {
-        // Usually the newest record is from before the transaction began, and so are all others.
-        let newest = self.reader.seek_write(key, Ts::MAX)?;
-        let Some((ts, newest)) = newest.filter(|(ts, _)| *ts >= wanted.start_ts) else {
-            return Ok(());
-        };
-        // Invariant 4: with a new lock, a transaction that was rolled back could commit.
-        if self.reader.outcome(key, wanted.start_ts)? == State::RolledBack {
+    /// Like [`Mvcc::state`], but ignores locks.
+    pub fn recorded_state(&mut self, key: &Key, start_ts: Ts) -> Result<State> {
+        // Go back in time. The transaction's commit would be above its start, and its rollback exactly there.
+        let ends_search =
+            |ts: Ts, record: &WriteRef<'_>| record.start_ts == start_ts || ts <= start_ts;
+        Ok(match self.reader.find_record(key, Ts::MAX, ends_search)? {
+            Some((ts, _)) if ts > start_ts => State::Committed(ts),
+            Some((ts, record)) if ts == start_ts && record.has_rollback() => State::RolledBack,
+            _ => State::Absent,
+        })
+    }
+
+    /// Fails unless an optimistic transaction may prewrite `key` with `wanted`. Returns the lock that it has there
+    /// already, if any.
+    pub fn check_prewrite(&mut self, key: &Key, wanted: &Lock) -> Result<Option<Lock>> {
+        match self.reader.holder(key, wanted.start_ts)? {
+            // Invariant 1.
+            Holder::Other(lock) => return Err(Error::locked(key, &lock)),
+            // That lock has kept other writers out since it was checked.
+            Holder::Own(lock) => return Ok(Some(lock)),
+            Holder::None => {}
+        }
+        let Some((ts, newest)) = self.newest_since(key, wanted.start_ts)? else { return Ok(None) };
+        // Invariant 4.
+        if self.recorded_state(key, wanted.start_ts)? == State::RolledBack {
             return Err(Error::conflict(key, wanted, ts, &newest, Reason::SelfRolledBack));
         }
-        // Invariant 3: the transaction has seen everything up to and including its start timestamp, and nothing later.
-        // Invariant 4 too, if this record is a rollback that has replaced the transaction's own.
+        // Invariant 3. A rollback counts too, because it may have replaced this transaction's own.
         if ts > wanted.start_ts {
             return Err(Error::conflict(key, wanted, ts, &newest, Reason::Optimistic));
         }
+        Ok(None)
+    }
+
+    /// Fails unless the records of `key` allow a pessimistic transaction to reserve it with `wanted`. The caller has
+    /// waited for any other lock to go.
+    pub fn check_reserve(&mut self, key: &Key, wanted: &Lock) -> Result<()> {
+        let since = wanted.start_ts.min(wanted.for_update_ts);
+        let Some((ts, newest)) = self.newest_since(key, since)? else { return Ok(()) };
+        // Invariant 3.
+        if ts > wanted.for_update_ts {
+            return Err(Error::conflict(key, wanted, ts, &newest, Reason::PessimisticRetry));
+        }
+        // Invariant 4: the request was delayed past the end of its transaction.
+        if self.recorded_state(key, wanted.start_ts)? != State::Absent {
+            return Err(Error::TxnIsOver { key: key.user_key()?, start_ts: wanted.start_ts });
+        }
         Ok(())
+    }
+
+    /// Returns the newest record of `key`, unless it is below `since`. Usually it is, which ends a check.
+    fn newest_since(&mut self, key: &Key, since: Ts) -> Result<Option<(Ts, Write)>> {
+        Ok(self.reader.seek_write(key, Ts::MAX)?.filter(|(ts, _)| *ts >= since))
     }
 
     /// Locks a key that has passed its check. `value` is the new value of a put.
     pub fn lock(&mut self, key: &Key, lock: Lock, value: Option<Bytes>) -> Result<()> {
         assert_eq!(value.is_some(), lock.kind == LockKind::Put, "only a put has a value");
-        match self.reader.holder(key, lock.start_ts)? {
-            Holder::Other(_) => panic!("{key:?} is locked by another transaction (invariant 1)"),
-            // The transaction replaces its own lock, such as a pessimistic one.
-            Holder::Own(earlier) => self.changes.delete_value_of(key, &earlier),
-            Holder::None => {}
+        if let Some(present) = self.reader.load_lock(key)? {
+            let is_kept = |start_ts| lock.holders().any(|holder| holder == start_ts);
+            assert!(present.holders().all(is_kept), "{key:?} loses a lock (invariant 1)");
+            self.changes.delete_long_value_of(key, &present);
         }
         self.changes.put_lock_with_value(key, lock, value);
         Ok(())
-    }
-
-    /// Returns the state of transaction `start_ts` at `key`.
-    pub fn state(&mut self, key: &Key, start_ts: Ts) -> Result<State> {
-        match self.reader.lock_of(key, start_ts)? {
-            Some(lock) => Ok(State::Locked(Box::new(lock))),
-            None => Ok(self.reader.outcome(key, start_ts)?),
-        }
     }
 
     /// Commits transaction `start_ts` at `key`, which makes its value visible from `commit_ts` on.
@@ -235,19 +285,24 @@ impl<'view> Mvcc<'view> {
             return Err(Error::commit_not_after_start(start_ts, commit_ts));
         }
         match self.state(key, start_ts)? {
-            // The key was reserved but never prewritten, so it is no part of the commit.
-            State::Locked(lock) if lock.is_pessimistic() => self.changes.unlock(key, &lock, None),
             // Invariant 2: reads below `min_commit_ts` have passed this lock. The client takes a newer timestamp.
-            State::Locked(lock) if commit_ts < lock.min_commit_ts => {
+            State::Prewritten(lock) if commit_ts < lock.min_commit_ts => {
                 return Err(Error::commit_ts_expired(key, &lock, commit_ts));
             }
-            State::Locked(lock) => {
-                self.record_commit(key, &lock, commit_ts)?;
-                self.changes.unlock(key, &lock, Some(commit_ts));
+            State::Prewritten(lock) => {
+                let mut record = Write::commit_of(&lock);
+                // Only a timestamp that a store has chosen can be the place of a rollback.
+                if lock.use_async_commit {
+                    record.overlapped_rollback = self.has_rollback_at(key, commit_ts)?;
+                }
+                self.changes.put_write(key, commit_ts, &record);
+                self.changes.unlock_committed(key, &lock, commit_ts);
             }
+            // A transaction prewrites all its keys before it commits, so it has given this one up.
+            State::Reserved(lock) => self.changes.unlock(key, &lock),
             // The request is a repeat.
             State::Committed(_) => {}
-            // Invariant 4: only a lock can be committed, and a rollback has removed it.
+            // Invariant 4.
             State::Absent | State::RolledBack => {
                 return Err(Error::TxnLockNotFound { key: key.user_key()?, start_ts });
             }
@@ -255,23 +310,81 @@ impl<'view> Mvcc<'view> {
         Ok(())
     }
 
-    /// Rolls back transaction `start_ts` at `key`, so that it can never commit there.
-    pub fn roll_back(&mut self, key: &Key, start_ts: Ts) -> Result<()> {
-        match self.state(key, start_ts)? {
-            State::Locked(lock) => {
-                self.record_rollback(key, start_ts, Some(&lock))?;
-                self.changes.unlock(key, &lock, None);
+    /// Returns whether a commit at `commit_ts` takes the place of a rollback. Fails if another commit is there.
+    pub(crate) fn has_rollback_at(&self, key: &Key, commit_ts: Ts) -> Result<bool> {
+        match self.reader.record_at(key, commit_ts)? {
+            // Invariant 4.
+            Some(other) if other.kind != WriteKind::Rollback => {
+                Err(Error::timestamp_taken(key, commit_ts, &other))
             }
-            // Even without a lock: the prewrite may still be on its way, and must then find the record.
-            State::Absent => self.record_rollback(key, start_ts, None)?,
-            // The request is a repeat. It may ask that no later rollback replaces the record.
-            State::RolledBack => self.protect_rollback(key, start_ts)?,
+            other => Ok(other.is_some()),
+        }
+    }
+
+    /// Rolls back transaction `start_ts` at `key`, so that it cannot commit there.
+    pub fn roll_back(&mut self, key: &Key, start_ts: Ts, retention: Retention) -> Result<()> {
+        match self.state(key, start_ts)? {
+            State::Reserved(lock) | State::Prewritten(lock) => {
+                self.changes.unlock(key, &lock);
+                // Invariant 4: a faulty client may have locked the key again after its commit.
+                if let State::Committed(_) = self.recorded_state(key, start_ts)? {
+                    return Ok(());
+                }
+                self.changes.delete_long_value_of(key, &lock);
+                // The primary key decides the whole transaction.
+                let is_primary = key.user_key()? == lock.primary;
+                self.record_rollback(
+                    key,
+                    start_ts,
+                    if is_primary { Retention::Protected } else { retention },
+                )
+            }
+            // Even without a lock: the prewrite may still be on its way.
+            State::Absent | State::RolledBack => self.record_rollback(key, start_ts, retention),
             // Invariant 4.
             State::Committed(commit_ts) => {
-                return Err(Error::Committed { key: key.user_key()?, start_ts, commit_ts });
+                Err(Error::Committed { key: key.user_key()?, start_ts, commit_ts })
             }
         }
+    }
+
+    fn record_rollback(&mut self, key: &Key, start_ts: Ts, retention: Retention) -> Result<()> {
+        // What to write depends on the record at `start_ts`, or else the one before.
+        match self.reader.seek_write(key, start_ts)? {
+            // A repeat, which can only add protection.
+            Some((ts, own)) if ts == start_ts && own.has_rollback() => {
+                if own.is_replaceable() && retention == Retention::Protected {
+                    self.changes.put_rollback(key, start_ts, retention);
+                }
+            }
+            // Invariant 4: another transaction's commit stays, and carries the rollback.
+            Some((ts, commit)) if ts == start_ts => {
+                self.changes.put_write(key, ts, &Write { overlapped_rollback: true, ..commit });
+            }
+            Some((ts, older)) if older.is_replaceable() => {
+                self.changes.delete_write(key, ts);
+                self.changes.put_rollback(key, start_ts, retention);
+            }
+            _ => self.changes.put_rollback(key, start_ts, retention),
+        }
         Ok(())
+    }
+}
+
+impl Write {
+    /// Returns the record that commits a prewritten `lock`.
+    fn commit_of(lock: &Lock) -> Write {
+        let kind = lock.kind.committed().expect("the lock is prewritten");
+        Write::new(kind, lock.start_ts, lock.short_value.clone())
+    }
+
+    /// Whether the transaction that started at this record's timestamp is rolled back.
+    fn has_rollback(&self) -> bool {
+        self.kind == WriteKind::Rollback || self.overlapped_rollback
+    }
+
+    fn is_replaceable(&self) -> bool {
+        self.kind == WriteKind::Rollback && !self.protected
     }
 }
 

@@ -32,6 +32,11 @@ impl Lock {
         self.shared_with.as_deref().unwrap_or_default()
     }
 
+    /// Returns the start timestamps of all holders.
+    pub fn holders(&self) -> impl Iterator<Item = Ts> {
+        [self].into_iter().chain(self.other_holders()).map(|holder| holder.start_ts)
+    }
+
     /// Splits into one lock per holder, oldest first. An exclusive lock has one holder.
     pub fn into_holders(mut self) -> Vec<Lock> {
         let mut holders = self.shared_with.take().unwrap_or_default();

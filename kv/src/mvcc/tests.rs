@@ -269,8 +269,11 @@ impl Runner {
             }
             Command::Record { key, start } => {
                 let (view, key) = (self.engine.view(), Key::of(key.as_bytes()));
-                let (mut reader, start_ts) = (Reader::of_key(&*view, &key), Ts::from(*start));
-                match reader.outcome(&key, start_ts)? {
+                let (reader, start_ts) = (Reader::of_key(&*view, &key), Ts::from(*start));
+                match Mvcc::new(Reader::of_key(&*view, &key))
+                    .recorded_state(&key, start_ts)
+                    .unwrap()
+                {
                     State::Committed(commit_ts) => {
                         let kind = reader.record_at(&key, commit_ts)?.expect("it was found").kind;
                         format!("committed at {} ({kind:?})", commit_ts.get())

@@ -9,7 +9,7 @@
 //! | `p` protected | | a rollback that must stay |
 //! | `v` short value | string | a put with a short value |
 //!
-//! `outcome.rs` explains the two flags.
+//! [The parent module](super) explains the two flags.
 
 use bytes::Bytes;
 use skerry_proto::types::Ts;

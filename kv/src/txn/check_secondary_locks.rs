@@ -12,7 +12,7 @@ use skerry_proto::types::Ts;
 use super::error::{Result, lock_infos};
 use super::timestamps::concurrency::Concurrency;
 use super::{Effect, WriteCommand};
-use crate::mvcc::{Key, Lock, Mvcc, Reader, State};
+use crate::mvcc::{Key, Lock, Mvcc, Reader, Retention, State};
 use crate::storage::RegionView;
 
 #[derive(Clone, Debug)]
@@ -62,19 +62,18 @@ impl WriteCommand for CheckSecondaryLocks {
 
     fn decide(&self, view: &RegionView, _: &Arc<Concurrency>) -> Result<Effect<SecondaryLocks>> {
         let mut mvcc = Mvcc::new(Reader::of_keys(&*view.view, &self.keys));
-        mvcc.changes.protect_rollbacks();
         let mut locks = Vec::with_capacity(self.keys.len());
         for key in &self.keys {
             let answer = match mvcc.state(key, self.start_ts)? {
-                State::Locked(lock) if !lock.is_pessimistic() => {
+                State::Prewritten(lock) => {
                     locks.push((key.clone(), *lock));
                     continue;
                 }
                 State::Committed(commit_ts) => SecondaryLocks::Committed(commit_ts),
                 // The key was never prewritten. Or it was committed, and a faulty client has reserved it again.
-                State::Locked(_) | State::Absent | State::RolledBack => {
-                    mvcc.roll_back(key, self.start_ts)?;
-                    match mvcc.reader.outcome(key, self.start_ts)? {
+                State::Reserved(_) | State::Absent | State::RolledBack => {
+                    mvcc.roll_back(key, self.start_ts, Retention::Protected)?;
+                    match mvcc.recorded_state(key, self.start_ts)? {
                         State::Committed(commit_ts) => SecondaryLocks::Committed(commit_ts),
                         _ => SecondaryLocks::RolledBack,
                     }

@@ -27,7 +27,7 @@ use skerry_proto::types::Ts;
 use super::error::{Error, Result, lock_info};
 use super::timestamps::concurrency::Concurrency;
 use super::{Effect, WriteCommand};
-use crate::mvcc::{Key, Lock, Mvcc, Reader, State};
+use crate::mvcc::{Key, Lock, Mvcc, Reader, Retention, State};
 use crate::storage::RegionView;
 
 /// Timestamps from here on are sentinels for "read the newest version" or "treat the lock as expired". The Go client
@@ -87,7 +87,6 @@ impl WriteCommand for CheckTxnStatus {
 
     fn decide(&self, view: &RegionView, _: &Arc<Concurrency>) -> Result<Effect<TxnStatus>> {
         let mut mvcc = Mvcc::new(Reader::of_key(&*view.view, &self.primary));
-        mvcc.changes.protect_rollbacks();
         let lock = mvcc.reader.lock_of(&self.primary, self.start_ts)?;
         let answer = match lock {
             Some(lock) => self.decide_locked(&mut mvcc, lock)?,
@@ -142,7 +141,7 @@ impl CheckTxnStatus {
                 let status = self.decide_missing(mvcc)?;
                 // A rollback has removed the lock already.
                 if status != TxnStatus::RolledBack(Action::LockNotExistRollback) {
-                    mvcc.changes.unlock(&self.primary, &lock, None);
+                    mvcc.changes.unlock(&self.primary, &lock);
                 }
                 return Ok(status);
             }
@@ -153,16 +152,16 @@ impl CheckTxnStatus {
         }
         if lock.is_expired(self.current_ts) {
             if self.resolving_pessimistic_lock && lock.is_pessimistic() {
-                mvcc.changes.unlock(&self.primary, &lock, None);
+                mvcc.changes.unlock(&self.primary, &lock);
                 return Ok(TxnStatus::RolledBack(Action::TtlExpirePessimisticRollback));
             }
             if let State::Committed(commit_ts) =
-                mvcc.reader.outcome(&self.primary, self.start_ts)?
+                mvcc.recorded_state(&self.primary, self.start_ts)?
             {
-                mvcc.changes.unlock(&self.primary, &lock, Some(commit_ts));
+                mvcc.changes.unlock_committed(&self.primary, &lock, commit_ts);
                 return Ok(TxnStatus::Committed(commit_ts));
             }
-            mvcc.roll_back(&self.primary, self.start_ts)?;
+            mvcc.roll_back(&self.primary, self.start_ts, Retention::Protected)?;
             return Ok(TxnStatus::RolledBack(Action::TtlExpireRollback));
         }
         // Push the commit above the caller, which can then read past the lock. A lock without `min_commit_ts` belongs
@@ -178,10 +177,10 @@ impl CheckTxnStatus {
     }
 
     fn decide_missing(&self, mvcc: &mut Mvcc<'_>) -> Result<TxnStatus> {
-        match mvcc.reader.outcome(&self.primary, self.start_ts)? {
+        match mvcc.recorded_state(&self.primary, self.start_ts)? {
             State::Committed(commit_ts) => return Ok(TxnStatus::Committed(commit_ts)),
             State::RolledBack => return Ok(TxnStatus::RolledBack(Action::NoAction)),
-            State::Absent | State::Locked(_) => {}
+            State::Absent | State::Reserved(_) | State::Prewritten(_) => {}
         }
         if !self.rollback_if_not_exist {
             let (start_ts, primary) = (self.start_ts, self.primary.user_key()?);
@@ -190,7 +189,7 @@ impl CheckTxnStatus {
         if self.resolving_pessimistic_lock {
             return Ok(TxnStatus::RolledBack(Action::LockNotExistDoNothing));
         }
-        mvcc.roll_back(&self.primary, self.start_ts)?;
+        mvcc.roll_back(&self.primary, self.start_ts, Retention::Protected)?;
         Ok(TxnStatus::RolledBack(Action::LockNotExistRollback))
     }
 }

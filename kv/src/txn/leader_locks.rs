@@ -43,7 +43,7 @@ use super::timestamps::concurrency::Concurrency;
 use super::timestamps::freshness::LeaderTerm;
 use super::{Effect, SafePoints, WriteCommand};
 use crate::mvcc::key::split_version;
-use crate::mvcc::{Changes, Key, Lock, Reader, State, Write, WriteKind};
+use crate::mvcc::{Changes, Key, Lock, Mvcc, Reader, State, Write, WriteKind};
 use crate::storage::{RegionView, check_key};
 
 /// The memory that an entry takes besides the bytes of its key and its lock.
@@ -307,15 +307,15 @@ impl Entry {
 
 /// Whether nothing has happened to `key` since `lock` was taken.
 fn is_untouched(view: &dyn View, key: &Key, lock: &Lock) -> Result<bool> {
-    let mut reader = Reader::of_key(view, key);
+    let mut mvcc = Mvcc::new(Reader::of_key(view, key));
     let is_old = |(ts, record): (Ts, Write)| match record.kind {
         // Another transaction's rollback may have replaced this one's.
         WriteKind::Rollback => ts < lock.start_ts,
         _ => ts <= lock.for_update_ts,
     };
-    Ok(reader.load_lock(key)?.is_none()
-        && reader.seek_write(key, Ts::MAX)?.is_none_or(is_old)
-        && reader.outcome(key, lock.start_ts)? == State::Absent)
+    Ok(mvcc.reader.load_lock(key)?.is_none()
+        && mvcc.reader.seek_write(key, Ts::MAX)?.is_none_or(is_old)
+        && mvcc.recorded_state(key, lock.start_ts)? == State::Absent)
 }
 
 /// Returns the keys that get a commit or rollback record from `batch`.

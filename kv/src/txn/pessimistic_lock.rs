@@ -29,7 +29,7 @@ use super::lock_waits::LockWaits;
 use super::timestamps::concurrency::Concurrency;
 use super::{Effect, WriteCommand};
 use crate::mvcc::shared::HOLDERS_MAX;
-use crate::mvcc::{Changes, Holder, Key, Lock, LockKind, Reader, State, Write, WriteKind};
+use crate::mvcc::{Holder, Key, Lock, LockKind, Mvcc, Reader, Write, WriteKind};
 use crate::storage::RegionView;
 
 #[derive(Clone, Debug)]
@@ -133,15 +133,16 @@ impl WriteCommand for PessimisticLock {
 
     fn decide(&self, view: &RegionView, _: &Arc<Concurrency>) -> Result<Effect<PessimisticLocked>> {
         self.check_request()?;
-        let mut reader = Reader::of_keys(&*view.view, self.keys.iter().map(|(key, _)| key));
-        let (mut changes, mut results) = (Changes::new(), Vec::with_capacity(self.keys.len()));
+        let mut mvcc =
+            Mvcc::new(Reader::of_keys(&*view.view, self.keys.iter().map(|(key, _)| key)));
+        let mut results = Vec::with_capacity(self.keys.len());
         let mut seen = BTreeSet::new();
         for (key, must_not_exist) in &self.keys {
-            let (result, lock) = match reader.holder(key, self.start_ts)? {
-                Holder::Own(own) => self.lock_again(&mut reader, key, *must_not_exist, own)?,
-                Holder::None => self.lock_first_time(&mut reader, key, *must_not_exist, None)?,
+            let (result, lock) = match mvcc.reader.holder(key, self.start_ts)? {
+                Holder::Own(own) => self.lock_again(&mut mvcc.reader, key, *must_not_exist, own)?,
+                Holder::None => self.lock_first_time(&mut mvcc, key, *must_not_exist, None)?,
                 Holder::Other(shared) if self.mode.joins(key, &shared) => {
-                    self.lock_first_time(&mut reader, key, *must_not_exist, Some(shared))?
+                    self.lock_first_time(&mut mvcc, key, *must_not_exist, Some(shared))?
                 }
                 Holder::Other(lock) => {
                     let (key, lock) = (key.clone(), Box::new(lock));
@@ -149,12 +150,11 @@ impl WriteCommand for PessimisticLock {
                 }
             };
             if let Some(lock) = lock.filter(|_| seen.insert(key)) {
-                changes.put_lock(key, &lock);
+                mvcc.lock(key, lock, None)?;
             }
             results.push(result);
         }
-        let batch = changes.into_batch();
-        Ok(Effect { batch, ..Effect::answer(PessimisticLocked::Done(results)) })
+        Ok(Effect::of(mvcc, PessimisticLocked::Done(results)))
     }
 }
 
@@ -223,25 +223,25 @@ impl PessimisticLock {
 
     fn lock_first_time(
         &self,
-        reader: &mut Reader<'_>,
+        mvcc: &mut Mvcc<'_>,
         key: &Key,
         must_not_exist: bool,
         joined: Option<Lock>,
     ) -> Result<(KeyLocked, Option<Lock>)> {
-        let newest = reader.seek_write(key, Ts::MAX)?;
-        let newer = newest.clone().filter(|(commit_ts, _)| *commit_ts > self.for_update_ts);
-        if let Some((commit_ts, write)) = newer.as_ref().filter(|_| !self.force) {
-            return Err(self.conflict(key, *commit_ts, write)?);
-        }
+        let newest = mvcc.reader.seek_write(key, Ts::MAX)?;
+        // A forced request reads the newer version, so it has seen the key as of that commit.
+        let newer = newest.clone().filter(|(ts, _)| self.force && *ts > self.for_update_ts);
         let conflict_ts = newer.as_ref().map_or(Ts::ZERO, |(commit_ts, _)| *commit_ts);
-        let is_older = newest.as_ref().is_none_or(|(commit_ts, _)| *commit_ts < self.start_ts);
-        if !is_older {
-            // If the transaction has its own record here, it is already over and this request is late.
-            if reader.outcome(key, self.start_ts)? != State::Absent {
-                return Err(Error::TxnIsOver { key: key.user_key()?, start_ts: self.start_ts });
-            }
-        }
-        let for_update_ts = self.for_update_ts.max(conflict_ts);
+        let lock = Lock {
+            for_update_ts: self.for_update_ts.max(conflict_ts),
+            min_commit_ts: self.min_commit_ts,
+            shared_with: self
+                .is_shared()
+                .then(|| joined.map(Lock::into_holders).unwrap_or_default()),
+            ..Lock::new(LockKind::Pessimistic, self.primary.clone(), self.start_ts, self.ttl_ms)
+        };
+        mvcc.check_reserve(key, &lock)?;
+        let reader = &mut mvcc.reader;
         let data = match newest {
             Some((ts, write)) if write.kind.is_data() => {
                 Some((ts, write)).filter(|(_, write)| write.kind == WriteKind::Put)
@@ -254,21 +254,10 @@ impl PessimisticLock {
         // statement must run again.
         let is_refused = if exists { must_not_exist } else { self.lock_only_if_exists };
         if let Some((commit_ts, write)) = newer.filter(|_| is_refused) {
-            return Err(self.conflict(key, commit_ts, &write)?);
+            return Err(Error::conflict(key, &lock, commit_ts, &write, Reason::PessimisticRetry));
         }
         let result = self.result(reader, key, must_not_exist, data, conflict_ts)?;
-        if self.lock_only_if_exists && !exists {
-            return Ok((result, None));
-        }
-        let lock = Lock {
-            for_update_ts,
-            min_commit_ts: self.min_commit_ts,
-            shared_with: self
-                .is_shared()
-                .then(|| joined.map(Lock::into_holders).unwrap_or_default()),
-            ..Lock::new(LockKind::Pessimistic, self.primary.clone(), self.start_ts, self.ttl_ms)
-        };
-        Ok((result, Some(lock)))
+        Ok((result, (exists || !self.lock_only_if_exists).then_some(lock)))
     }
 
     fn result(
@@ -292,22 +281,14 @@ impl PessimisticLock {
         Ok(KeyLocked { value, exists, locked_with_conflict_ts })
     }
 
-    fn conflict(&self, key: &Key, commit_ts: Ts, write: &Write) -> Result<Error> {
-        self.conflict_with(key, write.start_ts, commit_ts)
-    }
-
     /// Returns the conflict error for a request that waited for `key` until transaction `released_by` unlocked it.
     pub fn retry_error(&self, key: &Key, released_by: Ts) -> Result<Error> {
-        self.conflict_with(key, released_by, Ts::ZERO)
-    }
-
-    fn conflict_with(&self, key: &Key, start_ts: Ts, commit_ts: Ts) -> Result<Error> {
         Ok(Error::WriteConflict(Box::new(WriteConflict {
             key: key.user_key()?,
             start_ts: self.start_ts,
             primary: self.primary.clone(),
-            conflict_start_ts: start_ts,
-            conflict_commit_ts: commit_ts,
+            conflict_start_ts: released_by,
+            conflict_commit_ts: Ts::ZERO,
             reason: Reason::PessimisticRetry,
         })))
     }

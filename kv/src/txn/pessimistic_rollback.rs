@@ -48,7 +48,7 @@ impl WriteCommand for PessimisticRollback {
         for key in &self.keys {
             let lock = mvcc.reader.lock_of(key, self.start_ts)?;
             if let Some(lock) = lock.filter(|lock| self.releases(lock)) {
-                mvcc.changes.unlock(key, &lock, None);
+                mvcc.changes.unlock(key, &lock);
             }
         }
         Ok(Effect::of(mvcc, ()))

@@ -13,7 +13,7 @@ use skerry_raftstore::engine::{ColumnFamily, KeyRange};
 use super::error::Result;
 use super::timestamps::concurrency::Concurrency;
 use super::{Effect, Steps, WriteCommand, range_in};
-use crate::mvcc::{Key, Lock, Mvcc, Reader};
+use crate::mvcc::{Key, Lock, Mvcc, Reader, Retention};
 use crate::storage::RegionView;
 
 /// The most locks that one command resolves, to keep its latches few and its write small.
@@ -59,7 +59,7 @@ impl WriteCommand for ResolveLocks {
 /// Commits transaction `start_ts` at `key`, or rolls it back if `commit_ts` is 0.
 fn end(mvcc: &mut Mvcc<'_>, key: &Key, start_ts: Ts, commit_ts: Ts) -> Result<()> {
     match commit_ts {
-        Ts::ZERO => mvcc.roll_back(key, start_ts),
+        Ts::ZERO => mvcc.roll_back(key, start_ts, Retention::Replaceable),
         _ => mvcc.commit(key, start_ts, commit_ts),
     }
 }

@@ -10,7 +10,7 @@ use skerry_proto::types::Ts;
 use super::error::{Error, Result};
 use super::timestamps::concurrency::Concurrency;
 use super::{Effect, WriteCommand};
-use crate::mvcc::{Key, Mvcc, Reader};
+use crate::mvcc::{Key, Mvcc, Reader, Retention};
 use crate::storage::RegionView;
 
 /// Rolls back some keys, on behalf of the transaction's own client.
@@ -38,7 +38,7 @@ impl WriteCommand for Rollback {
     fn decide(&self, view: &RegionView, _: &Arc<Concurrency>) -> Result<Effect<()>> {
         let mut mvcc = Mvcc::new(Reader::of_keys(&*view.view, &self.keys));
         for key in &self.keys {
-            mvcc.roll_back(key, self.start_ts)?;
+            mvcc.roll_back(key, self.start_ts, Retention::Replaceable)?;
         }
         Ok(Effect::of(mvcc, ()))
     }
@@ -76,8 +76,7 @@ impl WriteCommand for Cleanup {
         {
             return Err(Error::locked(&self.key, &lock));
         }
-        mvcc.changes.protect_rollbacks();
-        mvcc.roll_back(&self.key, self.start_ts)?;
+        mvcc.roll_back(&self.key, self.start_ts, Retention::Protected)?;
         Ok(Effect::of(mvcc, ()))
     }
 }

@@ -64,8 +64,12 @@ impl EntryCache {
         }
     }
 
+    pub(super) fn drop_up_to(&mut self, last: u64) {
+        self.shrink(last, 0);
+    }
+
     pub(super) fn clear(&mut self) {
-        self.shrink(u64::MAX, 0);
+        self.drop_up_to(u64::MAX);
     }
 
     fn count_dropped(&mut self, entry: Option<&Entry>) {

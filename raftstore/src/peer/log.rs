@@ -13,7 +13,7 @@
 //! A replica never waits for the disk, because many replicas share its thread. So a change takes effect in memory at
 //! once, and returns the [`LogOperation`]s that make it durable. The caller has them written as one atomic, numbered
 //! *task*, and calls [`persisted`] when that is done. Tasks complete in order. Until then, reads find the new entries
-//! in a cache.
+//! in a cache. If the disk falls too far behind, the replica appends nothing for a while, and only votes ([`vote`]).
 //!
 //! # Example
 //!
@@ -42,12 +42,13 @@
 //! 2. The terms of entries never decrease, and never exceed the current term.
 //! 3. A committed entry is never overwritten. The commit index never decreases, and never exceeds `last_index`.
 //! 4. The current term never decreases, and a vote never changes within a term.
-//! 5. Up to `durable`, the disk holds the same entries as the log. The cache holds all later ones.
+//! 5. Every entry of the log up to `durable` is on the disk, and every later one is in the cache.
 //!
 //! Raft decides what to append and commit, and reads the log through [`super::storage`]. At startup, [`recover`] opens
 //! the log, or refuses one that has lost entries.
 //!
 //! [`append`]: ReplicaLog::append
+//! [`vote`]: ReplicaLog::vote
 //! [`persisted`]: ReplicaLog::persisted
 //! [`truncate`]: ReplicaLog::truncate
 //! [`restore`]: ReplicaLog::restore
@@ -100,7 +101,7 @@ struct Appending {
 
 impl ReplicaLog {
     /// Appends `entries`, which may be empty, and adopts the hard state that came with them. Any entries from their
-    /// first index on are overwritten. Returns the operations that `task` must write.
+    /// first index on are dropped, in the cache and on the disk. Returns the operations that `task` must write.
     pub(super) fn append(
         &mut self,
         task: u64,
@@ -146,11 +147,10 @@ impl ReplicaLog {
         assert!(term <= current_term, "entry {index} is of a future term (invariant 2)");
     }
 
-    /// Adopts only the term and vote of `state`. Returns the operation to write, if they are new. While its disk is
-    /// behind, a replica leaves new entries waiting in raft's memory, but it must still vote.
+    /// Adopts only the term and vote of `state`. Returns the operation to write, if they are new.
     ///
-    /// The commit index waits with them. If this log ends with 4@1, and a committed 4@2 waits to overwrite it, storing
-    /// commit index 4 now would make a restart apply 4@1.
+    /// The commit index must wait for its entries. If this log ends with 4@1, and a committed 4@2 is not appended yet,
+    /// storing commit index 4 now would make a restart apply 4@1.
     pub(super) fn vote(&mut self, state: &HardState) -> Option<LogOperation> {
         if !self.changes_term_or_vote(state) {
             return None;
@@ -188,10 +188,9 @@ impl ReplicaLog {
         assert!(self.durable <= self.last_index, "an overwritten entry is durable (invariant 5)");
     }
 
-    /// Whether raft may be notified of completed tasks: not while an overwrite is being written.
-    ///
-    /// Raft identifies what was written by index and term. In the example, suppose that a third leader brings 4@1 back
-    /// in task 4. Told of task 2, raft would count that 4@1 as durable, but a crash after task 3 leaves 4@2.
+    /// Whether raft may be notified of completed tasks. Raft takes "4@1 is written" as "4@1 is durable", which is false
+    /// while a later task is about to overwrite it. And raft cannot tell, because another leader may have brought the
+    /// same 4@1 back meanwhile.
     pub(super) fn may_notify_raft(&self) -> bool {
         !self.appending.iter().any(|append| append.overwrites)
     }
@@ -202,13 +201,14 @@ impl ReplicaLog {
         assert!(last.index >= self.truncated.index, "the beginning moves back (invariant 1)");
         assert!(last.index <= self.durable, "an applied entry is not durable (invariant 5)");
         self.truncated = last;
-        self.evict(last.index, 0);
+        self.cache.drop_up_to(last.index);
     }
 
     /// Empties the log, which then continues after the `last` entry that a snapshot includes. Returns the operations
     /// to write.
     ///
-    /// They delete entries that this replica may have acknowledged, so the snapshot must be durable before they are.
+    /// They delete entries that this replica may have acknowledged. So [`super::snapshot`] has them written only once
+    /// the snapshot is durable.
     pub(super) fn restore(
         &mut self,
         last: RaftTruncatedState,
@@ -221,6 +221,7 @@ impl ReplicaLog {
         self.cache.clear();
         // A higher commit index comes again with the entries that follow the snapshot.
         let state = state.unwrap_or(&self.hard_state).clone();
+        assert!(last.term <= state.term, "the snapshot is of a future term (invariant 2)");
         self.set_hard_state(HardState { commit: last.index, ..state });
         vec![LogOperation::Clean(self.region_id.get()), self.state_operation()]
     }
@@ -230,7 +231,7 @@ impl ReplicaLog {
     pub(super) fn evict(&mut self, evictable_up_to: u64, bytes_max: usize) {
         self.cache.shrink(evictable_up_to.min(self.durable), bytes_max);
         assert!(
-            self.first_cached() <= self.durable.max(self.truncated.index) + 1,
+            self.first_cached() <= self.durable + 1,
             "an entry is neither durable nor cached (invariant 5)"
         );
     }
@@ -272,6 +273,7 @@ impl ReplicaLog {
         self.look_up_term(index).unwrap_or_else(|error| fail(&error))
     }
 
+    /// Like [`ReplicaLog::term`], but returns the error.
     fn look_up_term(&self, index: u64) -> Result<u64> {
         if index == self.truncated.index {
             return Ok(self.truncated.term);

@@ -24,8 +24,9 @@ fn value_at(lab: &TxnLab, user: &[u8], ts: u64) -> Option<Bytes> {
 /// Looks up the record of the transaction of `start`.
 fn record_of(lab: &TxnLab, start: u64) -> State {
     let (view, key) = (lab.view(), Key::of(KEY));
-    let mut reader = Reader::of_keys(&*view.view, [&key]);
-    reader.outcome(&key, Ts::from(start)).expect("memory is read")
+    Mvcc::new(Reader::of_key(&*view.view, &key))
+        .state(&key, Ts::from(start))
+        .expect("memory is read")
 }
 
 fn newest(lab: &TxnLab, user: &[u8]) -> Option<(u64, Write)> {

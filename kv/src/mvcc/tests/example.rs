@@ -1,12 +1,11 @@
-//! Replays the tables in the headers of `mvcc` and `outcome`, so that they cannot drift from the code.
+//! Replays the tables in the header of `mvcc`, so that they cannot drift from the code.
 
 use super::*;
 
 /// Returns the rows of the table whose first column is named `first`, beginning with the names of its columns.
 fn table(first: &str) -> Vec<Vec<&'static str>> {
     let cells = |line: &'static str| line.split('|').skip(1).map(str::trim).collect::<Vec<_>>();
-    let lines =
-        include_str!("../mod.rs").lines().chain(include_str!("../outcome.rs").lines()).map(cells);
+    let lines = include_str!("../mod.rs").lines().map(cells);
     let rows =
         lines.skip_while(|row| row.first() != Some(&first)).take_while(|row| !row.is_empty());
     let rows: Vec<_> = rows.filter(|row| !row[0].starts_with("---")).collect();
@@ -63,19 +62,26 @@ fn prewrite(
     if result == "done" { "succeeds" } else { result }
 }
 
+fn reserve(engine: &MemoryEngine, key: &Key, start_ts: Ts, for_update_ts: Ts) -> &'static str {
+    let lock =
+        Lock { for_update_ts, ..Lock::new(LockKind::Pessimistic, "primary".into(), start_ts, 0) };
+    let result = run(engine, key, |mvcc| {
+        mvcc.check_reserve(key, &lock)?;
+        mvcc.lock(key, lock, None)
+    });
+    if result == "done" { "succeeds" } else { result }
+}
+
 fn commit(engine: &MemoryEngine, key: &Key, start_ts: Ts, commit_ts: Ts) -> &'static str {
     run(engine, key, |mvcc| mvcc.commit(key, start_ts, commit_ts))
 }
 
 fn roll_back(engine: &MemoryEngine, key: &Key, start_ts: Ts) -> &'static str {
-    run(engine, key, |mvcc| mvcc.roll_back(key, start_ts))
+    run(engine, key, |mvcc| mvcc.roll_back(key, start_ts, Retention::Replaceable))
 }
 
 fn protect(engine: &MemoryEngine, key: &Key, start_ts: Ts) -> &'static str {
-    run(engine, key, |mvcc| {
-        mvcc.changes.protect_rollbacks();
-        mvcc.roll_back(key, start_ts)
-    })
+    run(engine, key, |mvcc| mvcc.roll_back(key, start_ts, Retention::Protected))
 }
 
 /// Writes a lock without any check.
@@ -83,20 +89,23 @@ fn force_lock(engine: &MemoryEngine, key: &Key, lock: Lock, value: Option<Bytes>
     assert_eq!(run(engine, key, |mvcc| mvcc.lock(key, lock, value)), "done");
 }
 
-/// Lists the records of `key`, oldest first.
-fn records(engine: &MemoryEngine, key: &Key) -> String {
-    let view = engine.view();
-    let reader = Reader::of_key(&*view, key);
-    let describe = |ts: u64| {
-        let record = reader.record_at(key, Ts::from(ts)).expect("memory does not fail")?;
-        let flag = if record.overlapped_rollback { " +rollback" } else { "" };
-        Some(match record.kind {
-            WriteKind::Rollback if record.protected => format!("{ts}: protected"),
-            WriteKind::Rollback => format!("{ts}: rollback"),
-            _ => format!("{ts}: T{} put{flag}", record.start_ts.get()),
-        })
-    };
-    (1..50).filter_map(describe).collect::<Vec<_>>().join(", ")
+/// Describes the record of `key` at `ts`.
+fn record(engine: &MemoryEngine, key: &Key, ts: Ts) -> String {
+    match Reader::of_key(&*engine.view(), key).record_at(key, ts).expect("memory does not fail") {
+        None => String::new(),
+        Some(Write { protected: true, .. }) => "protected".to_string(),
+        Some(Write { kind: WriteKind::Rollback, .. }) => "rollback".to_string(),
+        Some(Write { start_ts, overlapped_rollback: true, .. }) => {
+            format!("T{} put, rollback", start_ts.get())
+        }
+        Some(Write { start_ts, .. }) => format!("T{} put", start_ts.get()),
+    }
+}
+
+/// Returns the name of a transaction's state at `key`.
+fn state(engine: &MemoryEngine, key: &Key, start_ts: Ts) -> String {
+    let state = Mvcc::new(Reader::of_key(&*engine.view(), key)).state(key, start_ts).unwrap();
+    format!("{state:?}").chars().take_while(char::is_ascii_alphabetic).collect()
 }
 
 /// Builds the history of the first table.
@@ -107,7 +116,11 @@ fn history() -> MemoryEngine {
         for (column, cell) in rows[0].iter().zip(row).skip(1).filter(|(_, cell)| !cell.is_empty()) {
             let words: Vec<&str> = cell.split(' ').collect();
             let start_ts = ts(words[0]);
-            assert_eq!(prewrite(&engine, &key, start_ts, words.get(2).copied()), "succeeds");
+            let locked = match words[1] {
+                "reserved" => reserve(&engine, &key, start_ts, start_ts),
+                _ => prewrite(&engine, &key, start_ts, words.get(2).copied()),
+            };
+            assert_eq!(locked, "succeeds");
             match (*column, words[1]) {
                 ("lock", _) => {}
                 (_, "rollback") => assert_eq!(roll_back(&engine, &key, start_ts), "done"),
@@ -136,10 +149,18 @@ fn reads_see_what_the_header_says() {
 }
 
 #[test]
-fn prewrites_end_as_the_header_says() {
-    for row in &table("prewrite")[1..] {
-        let (start_ts, key) = txn_and_key(row[0]);
-        assert_eq!(prewrite(&history(), &key, start_ts, Some("new")), row[1], "{}", row[0]);
+fn locking_ends_as_the_header_says() {
+    for row in &table("locking")[1..] {
+        let result = match row[0].split([' ', ',']).collect::<Vec<_>>()[..] {
+            [txn, "prewrites", key] => {
+                prewrite(&history(), &Key::of(key.as_bytes()), ts(txn), Some("new"))
+            }
+            [txn, "reserves", key, .., at] => {
+                reserve(&history(), &Key::of(key.as_bytes()), ts(txn), ts(at))
+            }
+            _ => panic!("{row:?} locks nothing"),
+        };
+        assert_eq!(result, row[1], "{}", row[0]);
     }
 }
 
@@ -148,30 +169,39 @@ fn commits_and_rollbacks_end_as_the_header_says() {
     let rows = table("ending");
     for row in &rows[1..] {
         let (start_ts, key) = txn_and_key(row[0]);
-        let state = Mvcc::new(Reader::of_key(&*history().view(), &key)).state(&key, start_ts);
-        assert!(format!("{:?}", state.unwrap()).starts_with(row[1]), "{}", row[0]);
-        assert_eq!(commit(&history(), &key, start_ts, ts(rows[0][2])), row[2], "{}", row[0]);
-        assert_eq!(roll_back(&history(), &key, start_ts), row[3], "{}", row[0]);
+        assert_eq!(state(&history(), &key, start_ts), row[1], "{}", row[0]);
+        let after = |engine: &MemoryEngine, result: &str| match result {
+            "rejected" => result.to_string(),
+            _ => state(engine, &key, start_ts),
+        };
+        let (one, other) = (history(), history());
+        assert_eq!(after(&one, commit(&one, &key, start_ts, ts(rows[0][2]))), row[2], "{}", row[0]);
+        assert_eq!(after(&other, roll_back(&other, &key, start_ts)), row[3], "{}", row[0]);
     }
 }
 
 #[test]
-fn outcomes_are_recorded_as_the_header_says() {
-    for name in ["sharing step", "piling step"] {
-        let (engine, key) = (MemoryEngine::default(), Key::of(b"k"));
-        for row in &table(name)[1..] {
-            let result = match row[0].split(' ').collect::<Vec<_>>()[..] {
-                ["commit", txn, "at", at] => {
-                    let lock = Lock::new(LockKind::Put, "primary".into(), ts(txn), 0);
-                    let lock = Lock { use_async_commit: true, ..lock };
-                    force_lock(&engine, &key, lock, Some("v".into()));
-                    commit(&engine, &key, ts(txn), ts(at))
-                }
-                ["roll", "back", txn] => roll_back(&engine, &key, ts(txn)),
-                ["protect", txn] => protect(&engine, &key, ts(txn)),
-                _ => panic!("{row:?} is not a step"),
-            };
-            assert_eq!((result, &*records(&engine, &key)), ("done", row[1]), "{}", row[0]);
+fn rollbacks_are_recorded_as_the_header_says() {
+    let (engine, key, rows) = (MemoryEngine::default(), Key::of(b"k"), table("step on one key"));
+    for row in &rows[1..] {
+        let result = match row[0].split(' ').collect::<Vec<_>>()[..] {
+            ["commit", txn, "at", at] => {
+                let lock = Lock::new(LockKind::Put, "primary".into(), ts(txn), 0);
+                force_lock(
+                    &engine,
+                    &key,
+                    Lock { use_async_commit: true, ..lock },
+                    Some("v".into()),
+                );
+                commit(&engine, &key, ts(txn), ts(at))
+            }
+            ["roll", "back", txn] => roll_back(&engine, &key, ts(txn)),
+            ["protect", txn] => protect(&engine, &key, ts(txn)),
+            _ => panic!("{row:?} is not a step"),
+        };
+        assert_eq!(result, "done", "{}", row[0]);
+        for column in 1..4 {
+            assert_eq!(record(&engine, &key, ts(rows[0][column])), row[column], "{}", row[0]);
         }
     }
 }
@@ -181,7 +211,7 @@ fn a_rollback_is_protected_on_request_even_if_a_stray_lock_is_in_the_way() {
     let (engine, key, start_ts) = (history(), Key::of(b"d"), Ts::from(35));
     force_lock(&engine, &key, Lock::new(LockKind::Delete, "other".into(), start_ts, 0), None);
     assert_eq!(protect(&engine, &key, start_ts), "done");
-    assert_eq!(records(&engine, &key), "20: T15 put, 35: protected");
+    assert_eq!(record(&engine, &key, start_ts), "protected");
 }
 
 #[test]
@@ -193,7 +223,7 @@ fn rolling_back_a_stray_lock_leaves_the_commit_and_its_long_value() {
     assert_eq!(commit(&engine, &key, start_ts, Ts::from(10)), "done");
     force_lock(&engine, &key, lock, Some(value.clone()));
     assert_eq!(roll_back(&engine, &key, start_ts), "done");
-    assert_eq!(records(&engine, &key), "10: T5 put");
+    assert_eq!(record(&engine, &key, start_ts), "");
     let read = Mvcc::new(Reader::of_key(&*engine.view(), &key)).get(&key, Ts::from(20));
     assert_eq!(read.unwrap().map(|version| version.value), Some(value));
 }

@@ -171,7 +171,7 @@ proptest! {
     ) {
         let (engine, key) = (store(&histories), Key::of(KEYS[0].as_bytes()));
         let view = engine.view();
-        let mut reader = Reader::of_key(&*view, &key);
+        let mut mvcc = Mvcc::new(Reader::of_key(&*view, &key));
         let entries = &histories[0].entries;
         for start in entries.iter().map(|(ts, entry)| entry.start(*ts)).chain([wanted]) {
             let own = entries.iter().find(|(ts, entry)| entry.start(**ts) == start);
@@ -180,7 +180,7 @@ proptest! {
                 Some((ts, _)) => State::Committed(Ts::from(*ts)),
                 None => State::Absent,
             };
-            prop_assert_eq!(reader.outcome(&key, Ts::from(start)).unwrap(), expected);
+            prop_assert_eq!(mvcc.recorded_state(&key, Ts::from(start)).unwrap(), expected);
         }
     }
 }

@@ -51,7 +51,7 @@ impl Prewrite {
         }
         match self.is_pessimistic() {
             false => self.check_optimistic(mvcc, mutation),
-            true => self.check_pessimistic(&mut mvcc.reader, mutation),
+            true => self.check_pessimistic(mvcc, mutation),
         }
     }
 
@@ -60,7 +60,7 @@ impl Prewrite {
             (&mutation.key, self.start_ts, self.bare_lock(LockKind::Lock));
         let own = mvcc.check_prewrite(key, &wanted);
         planted!(OnePhaseIgnoresLock if matches!(own, Err(Error::Locked { .. })) && self.way == CommitMode::OnePhase,
-            let own = mvcc.check_conflict(key, &wanted).map(|()| None));
+            let own = self.check_unchanged(&mut mvcc.reader, mutation).map(|_| None));
         match own? {
             Some(lock) if lock.is_pessimistic() => {
                 Err(Error::LockKindMismatch { key: key.user_key()?, start_ts, found: lock.kind })
@@ -76,7 +76,8 @@ impl Prewrite {
         }
     }
 
-    fn check_pessimistic(&self, reader: &mut Reader<'_>, mutation: &Mutation) -> Result<Checked> {
+    fn check_pessimistic(&self, mvcc: &mut Mvcc<'_>, mutation: &Mutation) -> Result<Checked> {
+        let reader = &mut mvcc.reader;
         let holder = reader.holder(&mutation.key, self.start_ts)?;
         planted!(OnePhaseIgnoresLock if matches!(holder, Holder::Other(_)) && self.way == CommitMode::OnePhase,
             let holder = Holder::None);
@@ -94,11 +95,11 @@ impl Prewrite {
             (Some(_), true) => (None, false),
             (None, true) => (Some(self.check_unchanged(reader, mutation)?), true),
             (_, false) => {
-                let (newest, is_newest_seen) = self.check_newest(reader, mutation)?;
+                let (newest, is_newest_seen) = self.check_newest(mvcc, mutation)?;
                 (Some(newest), is_newest_seen)
             }
         };
-        self.check_demands(reader, mutation, reserved, newest, is_newest_seen)
+        self.check_demands(&mut mvcc.reader, mutation, reserved, newest, is_newest_seen)
     }
 
     /// Checks what the mutation itself demands of a key without conflicts. `newest` is `None` if it was not read.
@@ -194,7 +195,8 @@ impl Prewrite {
 
     /// Checks a key that was not locked in advance. Returns the newest record that counts, and `true` if no newer one
     /// was skipped.
-    fn check_newest(&self, reader: &mut Reader<'_>, mutation: &Mutation) -> Result<(Newest, bool)> {
+    fn check_newest(&self, mvcc: &mut Mvcc<'_>, mutation: &Mutation) -> Result<(Newest, bool)> {
+        let reader = &mut mvcc.reader;
         let (seen, reason) = match mutation.pessimistic {
             PessimisticAction::DoConstraintCheck => (self.start_ts, Reason::LazyUniquenessCheck),
             _ => (self.for_update_ts, Reason::NotLockedKeyConflict),
@@ -216,7 +218,7 @@ impl Prewrite {
         }
         let Some((commit_ts, write)) = &newest else { return Ok((None, is_newest_seen)) };
         let is_rolled_back = *commit_ts >= self.start_ts
-            && reader.outcome(&mutation.key, self.start_ts)? == State::RolledBack;
+            && mvcc.recorded_state(&mutation.key, self.start_ts)? == State::RolledBack;
         if !is_rolled_back && *commit_ts <= seen {
             return Ok((newest, is_newest_seen));
         }

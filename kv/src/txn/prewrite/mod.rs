@@ -209,7 +209,7 @@ impl WriteCommand for Prewrite {
                     | Error::WriteConflict(_)
                     | Error::PessimisticLockNotFound { .. }),
                 ) => {
-                    let record = mvcc.reader.outcome(&mutation.key, self.start_ts)?;
+                    let record = mvcc.recorded_state(&mutation.key, self.start_ts)?;
                     if let State::Committed(commit_ts) = record {
                         return Ok(Effect::answer(self.done_before(commit_ts)));
                     }
@@ -372,7 +372,7 @@ impl Prewrite {
             let record = Write { overlapped_rollback, ..Write::new(kind, start_ts, short) };
             mvcc.changes.put_write(&key, commit_ts, &record);
             if before.is_some() {
-                mvcc.changes.unlock(&key, &lock, Some(commit_ts));
+                mvcc.changes.unlock_committed(&key, &lock, commit_ts);
             }
         }
         let answer = Prewritten::Done { min_commit_ts: Ts::ZERO, one_phase_commit_ts: commit_ts };

@@ -12,7 +12,7 @@ use std::ops::Range;
 use proptest::prelude::*;
 
 use super::*;
-use crate::mvcc::{Lock, Reader, State};
+use crate::mvcc::{Lock, Mvcc, Reader, State};
 
 const ACCOUNTS: [&str; 5] = ["a", "b", "c", "d", "e"];
 const BALANCE: u64 = 100;
@@ -522,9 +522,9 @@ impl Bank {
         let mut history = BTreeMap::new();
         for transfer in &self.transfers {
             let keys = transfer.accounts.map(key);
-            let mut reader = Reader::of_keys(&*view.view, &keys);
+            let mut mvcc = Mvcc::new(Reader::of_keys(&*view.view, &keys));
             let ends = keys.each_ref().map(|key| {
-                match reader.outcome(key, transfer.start_ts).expect("memory") {
+                match mvcc.recorded_state(key, transfer.start_ts).expect("memory") {
                     State::Committed(commit_ts) => commit_ts,
                     _ => Ts::ZERO,
                 }

@@ -99,7 +99,7 @@ fn a_change_that_would_break_an_invariant_panics() {
         log.append(3, Vec::new(), Some(&HardState { term, vote, commit, ..HardState::default() }));
     }
     type Change = fn(&mut ReplicaLog);
-    let changes: [(Change, u8); 16] = [
+    let changes: [(Change, u8); 17] = [
         (|log| append(log, &[(10, 7)]), 1),
         (|log| append(log, &[(9, 7), (11, 7)]), 1),
         (|log| log.truncate(RaftTruncatedState { index: 9, term: 7 }), 5),
@@ -113,6 +113,7 @@ fn a_change_that_would_break_an_invariant_panics() {
             5,
         ),
         (|log| assert_eq!(log.term(4), 0), 1),
+        (|log| drop(log.restore(RaftTruncatedState { index: 20, term: 8 }, None)), 2),
         (|log| adopt(log, 7, 11, 9), 3),
         (|log| drop(log.entries(5, 7, 0)), 1),
         (|log| append(log, &[(8, 5)]), 2),

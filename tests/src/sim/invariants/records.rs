@@ -14,7 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use skerry_kv::mvcc::key::split_version;
-use skerry_kv::mvcc::{Key, Lock, LockKind, Reader, State, WriteKind, WriteRef};
+use skerry_kv::mvcc::{Key, Lock, LockKind, Mvcc, Reader, State, WriteKind, WriteRef};
 use skerry_proto::codec::decode_bytes;
 use skerry_proto::types::Ts;
 use skerry_raftstore::engine::{ColumnFamily, Operation, View};
@@ -104,10 +104,11 @@ impl Records {
     }
 
     fn locked(&mut self, view: &dyn View, key: Key, lock: &Lock) -> Result<(), Broken> {
-        let mut reader = Reader::of_keys(view, [&key]);
+        let reader = Reader::of_key(view, &key);
         let stands = reader.load_lock(&key).expect("memory is read");
         if stands.is_some_and(|stands| stands.start_ts == lock.start_ts) {
-            let record = reader.outcome(&key, lock.start_ts).expect("memory is read");
+            let record =
+                Mvcc::new(reader).recorded_state(&key, lock.start_ts).expect("memory is read");
             hold(record == State::Absent, LOCK_IS_OPEN, || {
                 format!("{key:?} is locked by {}, which is {record:?} there", lock.start_ts)
             })?;
