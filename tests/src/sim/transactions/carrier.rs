@@ -144,6 +144,9 @@ impl Link {
             _ => self.outbox.send(Message::Plain(request.clone())).await?,
         };
         self.inspect(&request, &mut response);
+        if let (Request::Status(request), Response::Status(status)) = (&request, &response) {
+            self.probe_rollback(request, status).await;
+        }
         self.dialect.borrow_mut().translate(&request, &mut response);
         Ok(response)
     }

@@ -12,12 +12,14 @@ use std::rc::Rc;
 use bytes::Bytes;
 use skerry_backup::Repository;
 use skerry_client::{Error, Options, Result, Scan, Transaction};
+use skerry_proto::kvrpcpb::BatchRollbackRequest;
 use skerry_proto::types::Ts;
 use tokio_stream::StreamExt;
 
 use super::carrier::Link;
 use super::dialect::Dialect;
-use super::mailbox::Effect;
+use super::mailbox::{Effect, Rpc, Slot};
+use super::server::{Message, context_of};
 use crate::checker::isolation::{self, Read, Write};
 use crate::sim::chance::Chance;
 use crate::sim::trace::Moment;
@@ -106,6 +108,7 @@ impl App {
     pub(super) async fn end(&mut self, txn: Txn, work: Result<()>) -> Result<()> {
         let (link, start_ts, place) = (&self.link, txn.start_ts(), txn.place);
         let commits = work.is_ok() && !txn.writes.is_empty();
+        let written: Vec<Bytes> = txn.writes.keys().cloned().collect();
         let result = match commits {
             true => txn.commit().await,
             false => {
@@ -127,12 +130,29 @@ impl App {
             Err(Error::TooOld(_)) => link.count("txn: too old to read"),
             Err(error) => link.report_violation(format!("{start_ts} fails: {error}")),
         }
+        if matches!(result, Err(Error::Conflict(_))) && link.dialect.borrow().rolls_back_all {
+            written.into_iter().for_each(|key| self.roll_back(start_ts, key));
+        }
         if !matches!(result, Err(Error::Unknown(_))) {
             link.shared.reported.borrow_mut().insert(start_ts, commits && result.is_ok());
             self.progress.ended.update(|ended| ended + 1);
         }
         self.progress.current.set(Ts::ZERO);
         result
+    }
+
+    /// Sends a rollback of one key along the cached route, and does not wait for the response.
+    fn roll_back(&self, start_ts: Ts, key: Bytes) {
+        let Some(route) = self.client.regions().find(&self.client.txn_keys().boundary(&key)) else {
+            return;
+        };
+        let request = BatchRollbackRequest {
+            context: Some(context_of(&route.region, route.peer)),
+            keys: vec![key],
+            start_version: start_ts.get(),
+        };
+        let rpc = Rpc { message: Message::Plain(request.into()), response: Slot::new() };
+        self.link.outbox.push(Effect::Send(rpc));
     }
 
     /// Sleeps for up to `span_max`.

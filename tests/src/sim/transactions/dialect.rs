@@ -32,6 +32,8 @@ pub(super) struct Dialect {
     pub(super) checks_lock_ts: bool,
     /// Prewrites unlocked keys of a pessimistic transaction like index entries: as of its latest statement.
     pub(super) skips_constraints: bool,
+    /// After a conflict, also rolls back the keys that it has not locked. Those records replace older rollbacks.
+    pub(super) rolls_back_all: bool,
     /// Prewrites by flushes, as a pipelined transaction does.
     pub(super) flushes: bool,
     /// Reads single keys by Get instead of BatchGet.
@@ -67,10 +69,12 @@ impl Dialect {
             ttl_ms: chance.pick(&[30, 200, 1_000, 2_500]),
             commit_within_ms: chance.percent(20).then(|| chance.below(80)),
             skips_one_phase: chance.percent(40),
+            wait_ms: Some(chance.between(20, 600)),
             forces_locks,
             // A delayed forced request may take a lost lock again, over versions that the client has not seen.
             checks_lock_ts: forces_locks || chance.percent(50),
             skips_constraints: true,
+            rolls_back_all: true,
             gets_singly: chance.percent(70),
             resolves_regions: chance.percent(25),
             reads_through: chance.percent(25),

@@ -32,7 +32,7 @@ use skerry_raftstore::reply::Refusal;
 
 use super::TxnEvent;
 use super::mailbox::Delivery;
-use super::server::{Message, Server, TaskFuture};
+use super::server::{Message, Server, TaskFuture, context_of};
 use crate::sim::invariants::Broken;
 use crate::sim::trace::{MILLISECOND, Moment, SECOND};
 use crate::sim::world::World;
@@ -212,8 +212,7 @@ impl World {
         let Some((region, Some(leader))) = found else {
             return question.refuse("the region has no known leader");
         };
-        let (region_id, region_epoch, peer) = (region.id, region.region_epoch, Some(leader));
-        let to = Box::new(Context { region_id, region_epoch, peer, ..Context::default() });
+        let to = Box::new(context_of(&region, leader));
         let is_inside = |user: &&Bytes| {
             let key = Key::of(user);
             let boundary = region_key(key.as_bytes()).expect("keys of users have the data prefix");

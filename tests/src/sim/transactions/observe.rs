@@ -9,7 +9,7 @@ use skerry_proto::kvrpcpb::*;
 use skerry_proto::types::Ts;
 
 use super::carrier::Link;
-use super::server::Observation;
+use super::server::{Message, Observation};
 
 /// Returns what a store's response promises, whether or not it will reach its client.
 pub(super) fn promises(request: &Request, response: &mut Response) -> Vec<Observation> {
@@ -111,6 +111,31 @@ impl Link {
                 }
             }
             _ => {}
+        }
+    }
+
+    /// Checks that a rollback which a status check has just made outlasts a later rollback of the same key. Workloads
+    /// hardly ever produce that sequence themselves.
+    pub(super) async fn probe_rollback(
+        &self,
+        request: &CheckTxnStatusRequest,
+        status: &CheckTxnStatusResponse,
+    ) {
+        if !matches!(status.action(), Action::TtlExpireRollback | Action::LockNotExistRollback) {
+            return;
+        }
+        let later = BatchRollbackRequest {
+            context: request.context.clone(),
+            keys: vec![request.primary_key.clone()],
+            start_version: self.outbox.stamp().await.get(),
+        };
+        let _ = self.outbox.send(Message::Plain(later.into())).await;
+        let again = CheckTxnStatusRequest { rollback_if_not_exist: false, ..request.clone() };
+        if let Ok(Response::Status(status)) = self.outbox.send(Message::Plain(again.into())).await
+            && status.error.is_some_and(|error| error.txn_not_found.is_some())
+            && !self.may_be_forgotten(request.lock_ts.into())
+        {
+            self.report_violation(format!("the rollback of {} is gone", Ts::from(request.lock_ts)));
         }
     }
 

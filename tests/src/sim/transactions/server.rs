@@ -41,7 +41,7 @@ use skerry_kv::txn::lock_waits::Edge;
 use skerry_kv::txn::resolved::ResolvedTs;
 use skerry_kv::txn::{Timestamps, TxnLimits, TxnStore};
 use skerry_proto::kvrpcpb::{self, BatchGetRequest, FlushRequest, FlushResponse, PrewriteResponse};
-use skerry_proto::metapb::Region;
+use skerry_proto::metapb::{Peer, Region};
 use skerry_proto::tikvpb::tikv_server::Tikv;
 use skerry_proto::types::{StoreId, Ts};
 use skerry_raftstore::engine::memory::MemoryEngine;
@@ -107,6 +107,12 @@ impl Message {
             _ => 0,
         }
     }
+}
+
+/// Addresses a request to a replica.
+pub(super) fn context_of(region: &Region, peer: Peer) -> kvrpcpb::Context {
+    let (region_id, region_epoch) = (region.id, region.region_epoch);
+    kvrpcpb::Context { region_id, region_epoch, peer: Some(peer), ..Default::default() }
 }
 
 pub struct Server {
@@ -359,7 +365,9 @@ impl Server {
         self.waits.retain(|_, wait| edges.iter().any(|edge| is_same(wait, edge)));
         for edge in edges {
             if !self.waits.values().any(|wait| is_same(wait, &edge)) {
-                let holder = self.holder_of(&*self.engine.view(), &edge.key).unwrap_or(edge.holder);
+                // A repeated request may wait while its first copy takes the lock.
+                let holder = self.holder_of(&*self.engine.view(), &edge.key);
+                let holder = holder.filter(|holder| *holder != edge.waiter).unwrap_or(edge.holder);
                 let wait = Wait { waiter: edge.waiter, key: edge.key, holder };
                 self.side.borrow_mut().observed.push(Observation::Waits(wait.clone()));
                 self.next_wait += 1;

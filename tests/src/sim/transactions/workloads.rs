@@ -91,7 +91,7 @@ impl Profile {
             entries,
             strings,
             is_modern: seed.is_multiple_of(3),
-            knotted: chance.pick(&[2, 5, 12]).expect("there are several"),
+            knotted: chance.pick(&[3, 10, 30]).expect("there are several"),
             indexed: chance.pick(&[5, 20, 50]).expect("there are several"),
             pause_max: chance.pick(&[5, 40, 120]).expect("there are several") * MILLISECOND,
             pessimistic: chance.pick(&[20, 50, 80]).expect("there are several"),
@@ -142,7 +142,8 @@ pub(super) async fn live(mut app: App, profile: Profile, backs_up: bool) {
         let work = run(&mut app, &profile, workload, &mut txn).await;
         let result = app.end(txn, work).await;
         // Retry a refused knot, such as a deadlock victim.
-        repeats_knot = workload == Workload::Knot && matches!(result, Err(Error::Conflict(_)));
+        repeats_knot = workload == Workload::Knot
+            && matches!(result, Err(Error::Conflict(_) | Error::TooOld(_)));
     }
 }
 
