@@ -47,7 +47,7 @@ impl History {
                     let commit = Ts::from(10 * version);
                     let short_value = Some(Bytes::from(value(number ^ version, VALUE_BYTES)));
                     let write = Write::new(WriteKind::Put, commit.previous(), short_value);
-                    changes.put_write(&Key::of(&key(number)), commit, &write);
+                    changes.put_record(&Key::of(&key(number)), commit, &write);
                 }
             }
             history.engine.write(changes.into_batch(), Durability::Buffered).expect("it writes");

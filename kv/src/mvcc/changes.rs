@@ -104,7 +104,7 @@ impl Changes {
     }
 
     /// Sets the record of `key` at `ts`.
-    pub fn put_write(&mut self, key: &Key, ts: Ts, write: &Write) {
+    pub fn put_record(&mut self, key: &Key, ts: Ts, write: &Write) {
         self.batch.put(ColumnFamily::Write, key.at(ts), write.encode());
     }
 
@@ -113,11 +113,11 @@ impl Changes {
         let protected = retention == Retention::Protected;
         planted!(RollbackForgotten, return);
         planted!(RollbackUnprotected, let protected = false);
-        self.put_write(key, start_ts, &Write::rollback(start_ts, protected));
+        self.put_record(key, start_ts, &Write::rollback(start_ts, protected));
     }
 
     /// Deletes the record of `key` at `ts`.
-    pub fn delete_write(&mut self, key: &Key, ts: Ts) {
+    pub fn delete_record(&mut self, key: &Key, ts: Ts) {
         self.batch.delete(ColumnFamily::Write, key.at(ts));
     }
 

@@ -16,7 +16,7 @@ use skerry_proto::types::Ts;
 
 pub use kvrpcpb::write_conflict::Reason;
 
-use super::{Key, Lock, LockKind, Write};
+use super::{Key, Lock, LockKind, State, Write};
 
 /// The result of everything in [`crate::txn`] that can fail.
 pub type Result<T> = std::result::Result<T, Error>;
@@ -188,6 +188,30 @@ impl Error {
                 reason,
             }))
         })
+    }
+
+    /// Returns the error for a `newest` record that the transaction, in `state`, has not seen.
+    pub(super) fn unseen_record(
+        key: &Key,
+        lock: &Lock,
+        state: &State,
+        ts: Ts,
+        newest: &Write,
+    ) -> Error {
+        let reason = match state {
+            _ if lock.is_pessimistic() => Reason::PessimisticRetry,
+            State::RolledBack => Reason::SelfRolledBack,
+            _ => Reason::Optimistic,
+        };
+        Error::conflict(key, lock, ts, newest, reason)
+    }
+
+    /// Returns the error for a lock that comes after its transaction's record. For a prewrite, that is a conflict.
+    pub(super) fn txn_is_over(key: &Key, lock: &Lock, ts: Ts, newest: &Write) -> Error {
+        match lock.is_pessimistic() {
+            true => Error::about(key, |key| Error::TxnIsOver { key, start_ts: lock.start_ts }),
+            false => Error::conflict(key, lock, ts, newest, Reason::SelfRolledBack),
+        }
     }
 
     pub(super) fn commit_not_after_start(start_ts: Ts, commit_ts: Ts) -> Error {

@@ -114,11 +114,6 @@ impl Lock {
         self.kind == LockKind::Pessimistic
     }
 
-    /// Whether its commit changes what readers see.
-    pub fn changes_data(&self) -> bool {
-        matches!(self.kind, LockKind::Put | LockKind::Delete)
-    }
-
     /// Whether the TTL has run out at `now`. [`Ts::MAX`] forces expiry.
     pub fn is_expired(&self, now: Ts) -> bool {
         now == Ts::MAX

@@ -6,8 +6,8 @@
 //!
 //! # Versions
 //!
-//! The scheduler issues increasing timestamps. A transaction is identified by its *start timestamp*: T8 is the one that
-//! started at 8. It writes in two phases:
+//! The cluster's scheduler issues increasing timestamps. A transaction is identified by its *start timestamp*: T8 is
+//! the one that started at 8. It writes in two phases:
 //!
 //! 1. *Prewrite* puts a [`Lock`] on every key. It holds a put, a delete, or no change at all.
 //! 2. *Commit* takes a *commit timestamp*, and replaces each lock with a *record* ([`Write`]) at that timestamp.
@@ -15,7 +15,7 @@
 //! So a key has a history of records, and at most one lock. A short value is stored inside its lock and record. A long
 //! one is stored once, under the key and the start timestamp.
 //!
-//! Below, three transactions have committed, T35 was rolled back, T40 has only prewritten, and T42 has reserved a key.
+//! Below, three transactions have committed, T35 was rolled back, T40 has only prewritten, and T43 has reserved a key.
 //! Tests build this history, and replay all the tables of this header.
 //!
 //! | key | record at 10 | record at 20 | record at 30 | record at 35 | lock         |
@@ -24,7 +24,7 @@
 //! | b   | T8 put b1    | T15 delete   |              |              |              |
 //! | c   |              | T15 put c1   |              |              | T40 put c2   |
 //! | d   |              | T15 put d1   |              | T35 rollback |              |
-//! | e   |              |              |              |              | T42 reserved |
+//! | e   |              |              |              |              | T43 reserved |
 //!
 //! # Reading
 //!
@@ -40,14 +40,15 @@
 //! | 45      | a2 | -  | locked | d1 | T40 may commit at 42 or at 50, so c could be c2 or c1       |
 //!
 //! A lock can promise not to commit below some timestamp, its `min_commit_ts`. Instead of waiting, the reader at 45 may
-//! ask the store to raise that of T40 to 46.
+//! ask the store to raise that of T40 to 46. The [`rules`] of a read add what its client knows of such locks.
 //!
 //! # Locking
 //!
-//! An *optimistic* transaction learns of conflicts only when it prewrites ([`Mvcc::check_prewrite`]). A *pessimistic*
-//! one first *reserves* each key ([`Mvcc::check_reserve`]), with a lock that its prewrite later replaces. It reads the
-//! key at that moment, its `for_update_ts`, so it conflicts only with still later commits. A request locks all its keys
-//! or none, so it checks them all before it calls [`Mvcc::lock`].
+//! The rule is in [`Mvcc::check_lock`]: a transaction may lock a key that is free, and whose newest record it has
+//! seen. An *optimistic* transaction has seen the data as of its start, and is checked when it prewrites. A
+//! *pessimistic* one is checked earlier, when it *reserves* the key: it takes a lock without a value, and reads the key
+//! as of that moment, its `for_update_ts`. Its prewrite then replaces the reservation. (For a key that it has not
+//! reserved, or no longer has, [`crate::txn::prewrite`] makes a check of its own.)
 //!
 //! | locking               | result      | why                                                       |
 //! | --------------------- | ----------- | --------------------------------------------------------- |
@@ -58,6 +59,9 @@
 //! | T45 prewrites c       | locked      | T40 must end first                                        |
 //! | T35 prewrites d       | rolled back | the request was delayed, and must not revive T35          |
 //!
+//! Transactions that will not change a key can share its lock, which then lists them all as its *holders*. Each one
+//! treats that lock as its own, and [`Changes::unlock`] removes only that holder.
+//!
 //! # Committing and rolling back
 //!
 //! At each key a transaction is in one of five [`State`]s. Requests arrive late or twice, so [`Mvcc::commit`] and
@@ -66,7 +70,7 @@
 //! | ending   | its state  | after a commit at 50 | after a rollback |
 //! | -------- | ---------- | -------------------- | ---------------- |
 //! | T45 on a | Absent     | rejected             | RolledBack       |
-//! | T42 on e | Reserved   | Absent               | RolledBack       |
+//! | T43 on e | Reserved   | Absent               | RolledBack       |
 //! | T40 on c | Prewritten | Committed            | RolledBack       |
 //! | T25 on a | Committed  | Committed            | rejected         |
 //! | T35 on d | RolledBack | rejected             | RolledBack       |
@@ -77,12 +81,14 @@
 //!
 //! # Rollback records
 //!
-//! A rollback is recorded at its transaction's start timestamp, so that a delayed prewrite finds it. Such records would
-//! pile up on a contended key, so each replaces the one before it. The delayed prewrite then conflicts with the newer
-//! one. A rollback that decides a whole transaction must stay, and is *protected* ([`Retention`]).
+//! A rollback is recorded at its transaction's start timestamp, so that a delayed request finds it. Such records would
+//! pile up on a contended key, so each replaces the one just before it, unless that is *protected* ([`Retention`]). A
+//! delayed prewrite then conflicts with the newer rollback. A delayed reservation may succeed, but cannot lead to a
+//! commit: either the transaction's own client has given up, or another has protected its rollback at the primary key.
 //!
-//! In async commit a store chooses the commit timestamp, which may then equal the start of another transaction. A
-//! commit and a rollback that belong at the same timestamp share one record.
+//! Commit timestamps normally come from the scheduler too, so no two records need the same place. *Async commit* saves
+//! that round trip: the stores choose the timestamp, and it may equal the start of another transaction. The commit and
+//! that transaction's rollback then share one record.
 //!
 //! | step on one key  | record at 10 | record at 20      | record at 30 | why                             |
 //! | ---------------- | ------------ | ----------------- | ------------ | ------------------------------- |
@@ -99,10 +105,10 @@
 //! 1. A transaction never replaces the lock of another.
 //! 2. A commit timestamp is above the start timestamp, and not below the lock's `min_commit_ts`.
 //! 3. No update is lost: a transaction cannot lock a key that has a newer record than it has seen.
-//! 4. A commit is never undone, and a transaction cannot lock or commit a key that has its rollback.
+//! 4. A transaction that has a record at a key gets no lock and no other record there.
 //!
 //! Nothing here waits or writes to the disk. [`crate::txn::executor`] runs one command per key at a time, and has its
-//! changes replicated as one atomic batch. The commands add TiKV's optional variants, such as [`shared`] reservations.
+//! changes replicated as one atomic batch.
 
 pub mod changes;
 pub mod cursor;
@@ -121,7 +127,7 @@ use skerry_proto::types::Ts;
 
 pub use self::changes::{Changes, Released, SHORT_VALUE_BYTES_MAX};
 pub use self::cursor::Statistics;
-use self::error::{Error, Reason, Result};
+use self::error::{Error, Result};
 pub use self::key::Key;
 pub use self::lock::{Lock, LockKind};
 pub use self::reader::{Holder, Reader};
@@ -166,10 +172,19 @@ pub struct Version {
 }
 
 impl Lock {
+    /// Whether its commit changes what reads see.
+    pub fn changes_data(&self) -> bool {
+        matches!(self.kind, LockKind::Put | LockKind::Delete)
+    }
+
     /// Whether this lock's transaction could still commit a change at or below `ts`. Invariant 2 bounds that commit.
     pub fn blocks_read_at(&self, ts: Ts) -> bool {
-        let is_change = matches!(self.kind, LockKind::Put | LockKind::Delete);
-        is_change && self.start_ts <= ts && self.min_commit_ts <= ts
+        self.changes_data() && self.start_ts <= ts && self.min_commit_ts <= ts
+    }
+
+    /// Whether every transaction that holds `present` holds this lock too.
+    fn may_replace(&self, present: &Lock) -> bool {
+        present.holders().all(|start_ts| self.holders().any(|holder| holder == start_ts))
     }
 }
 
@@ -190,88 +205,68 @@ impl<'view> Mvcc<'view> {
     }
 
     fn committed_version(&mut self, key: &Key, ts: Ts) -> Result<Option<Version>> {
-        // Go back in time, past the records that changed nothing.
-        let is_change =
-            |_, record: &WriteRef<'_>| matches!(record.kind, WriteKind::Put | WriteKind::Delete);
-        match self.reader.find_record(key, ts, is_change)? {
+        // The newest put or delete at or below `ts` decides.
+        match self.reader.newest_change(key, ts)? {
             Some((commit_ts, record)) if record.kind == WriteKind::Put => {
                 Ok(Some(Version { value: self.reader.load_value(key, record)?, commit_ts }))
             }
-            // The key was deleted, or never written.
             _ => Ok(None),
         }
     }
 
     /// Returns the state of transaction `start_ts` at `key`.
     pub fn state(&mut self, key: &Key, start_ts: Ts) -> Result<State> {
-        match self.reader.holder(key, start_ts)? {
-            Holder::Own(lock) if lock.is_pessimistic() => Ok(State::Reserved(Box::new(lock))),
-            Holder::Own(lock) => Ok(State::Prewritten(Box::new(lock))),
-            Holder::Other(_) | Holder::None => self.recorded_state(key, start_ts),
-        }
+        Ok(match self.reader.lock_of(key, start_ts)? {
+            Some(lock) if lock.kind == LockKind::Pessimistic => State::Reserved(Box::new(lock)),
+            Some(lock) => State::Prewritten(Box::new(lock)),
+            None => self.recorded_state(key, start_ts)?,
+        })
     }
 
     /// Like [`Mvcc::state`], but ignores locks.
     pub fn recorded_state(&mut self, key: &Key, start_ts: Ts) -> Result<State> {
-        // Go back in time. The transaction's commit would be above its start, and its rollback exactly there.
-        let ends_search =
-            |ts: Ts, record: &WriteRef<'_>| record.start_ts == start_ts || ts <= start_ts;
-        Ok(match self.reader.find_record(key, Ts::MAX, ends_search)? {
-            Some((ts, _)) if ts > start_ts => State::Committed(ts),
+        // Go back in time, as far as the transaction's start.
+        let found = self.reader.find_record(key, Ts::MAX, |ts, record| {
+            record.start_ts == start_ts || ts <= start_ts
+        })?;
+        Ok(match found {
+            // Its rollback lies exactly at its start, and its commit above.
             Some((ts, record)) if ts == start_ts && record.has_rollback() => State::RolledBack,
+            Some((ts, record)) if record.start_ts == start_ts => State::Committed(ts),
             _ => State::Absent,
         })
     }
 
-    /// Fails unless an optimistic transaction may prewrite `key` with `wanted`. Returns the lock that it has there
-    /// already, if any.
-    pub fn check_prewrite(&mut self, key: &Key, wanted: &Lock) -> Result<Option<Lock>> {
-        match self.reader.holder(key, wanted.start_ts)? {
-            // Invariant 1.
-            Holder::Other(lock) => return Err(Error::locked(key, &lock)),
-            // That lock has kept other writers out since it was checked.
-            Holder::Own(lock) => return Ok(Some(lock)),
-            Holder::None => {}
+    /// Fails unless a transaction that does not hold `key` yet may lock it with `wanted`. A request locks all its keys
+    /// or none, so it checks them all first.
+    pub fn check_lock(&mut self, key: &Key, wanted: &Lock) -> Result<()> {
+        // Invariant 1. To join a shared lock, `wanted` lists the present holders too.
+        if let Holder::Other(present) = self.reader.holder(key, wanted.start_ts)?
+            && !wanted.may_replace(&present)
+        {
+            return Err(Error::locked(key, &present));
         }
-        let Some((ts, newest)) = self.newest_since(key, wanted.start_ts)? else { return Ok(None) };
-        // Invariant 4.
-        if self.recorded_state(key, wanted.start_ts)? == State::RolledBack {
-            return Err(Error::conflict(key, wanted, ts, &newest, Reason::SelfRolledBack));
-        }
+        let Some((ts, newest)) = self.reader.newest_record(key, Ts::MAX)? else { return Ok(()) };
         // Invariant 3. A rollback counts too, because it may have replaced this transaction's own.
-        if ts > wanted.start_ts {
-            return Err(Error::conflict(key, wanted, ts, &newest, Reason::Optimistic));
-        }
-        Ok(None)
-    }
-
-    /// Fails unless the records of `key` allow a pessimistic transaction to reserve it with `wanted`. The caller has
-    /// waited for any other lock to go.
-    pub fn check_reserve(&mut self, key: &Key, wanted: &Lock) -> Result<()> {
-        let since = wanted.start_ts.min(wanted.for_update_ts);
-        let Some((ts, newest)) = self.newest_since(key, since)? else { return Ok(()) };
-        // Invariant 3.
-        if ts > wanted.for_update_ts {
-            return Err(Error::conflict(key, wanted, ts, &newest, Reason::PessimisticRetry));
+        let is_reservation = wanted.kind == LockKind::Pessimistic;
+        let seen_ts = if is_reservation { wanted.for_update_ts } else { wanted.start_ts };
+        if ts > seen_ts {
+            let state = self.recorded_state(key, wanted.start_ts)?;
+            return Err(Error::unseen_record(key, wanted, &state, ts, &newest));
         }
         // Invariant 4: the request was delayed past the end of its transaction.
-        if self.recorded_state(key, wanted.start_ts)? != State::Absent {
-            return Err(Error::TxnIsOver { key: key.user_key()?, start_ts: wanted.start_ts });
+        if ts >= wanted.start_ts && self.recorded_state(key, wanted.start_ts)? != State::Absent {
+            return Err(Error::txn_is_over(key, wanted, ts, &newest));
         }
         Ok(())
     }
 
-    /// Returns the newest record of `key`, unless it is below `since`. Usually it is, which ends a check.
-    fn newest_since(&mut self, key: &Key, since: Ts) -> Result<Option<(Ts, Write)>> {
-        Ok(self.reader.seek_write(key, Ts::MAX)?.filter(|(ts, _)| *ts >= since))
-    }
-
-    /// Locks a key that has passed its check. `value` is the new value of a put.
+    /// Locks a key that has passed its check, or replaces the transaction's own lock. `value` is that of a put.
     pub fn lock(&mut self, key: &Key, lock: Lock, value: Option<Bytes>) -> Result<()> {
         assert_eq!(value.is_some(), lock.kind == LockKind::Put, "only a put has a value");
         if let Some(present) = self.reader.load_lock(key)? {
-            let is_kept = |start_ts| lock.holders().any(|holder| holder == start_ts);
-            assert!(present.holders().all(is_kept), "{key:?} loses a lock (invariant 1)");
+            assert!(lock.may_replace(&present), "{key:?} loses a lock (invariant 1)");
+            // A pipelined transaction may prewrite a key again, with another value.
             self.changes.delete_long_value_of(key, &present);
         }
         self.changes.put_lock_with_value(key, lock, value);
@@ -290,12 +285,12 @@ impl<'view> Mvcc<'view> {
                 return Err(Error::commit_ts_expired(key, &lock, commit_ts));
             }
             State::Prewritten(lock) => {
-                let mut record = Write::commit_of(&lock);
-                // Only a timestamp that a store has chosen can be the place of a rollback.
-                if lock.use_async_commit {
-                    record.overlapped_rollback = self.has_rollback_at(key, commit_ts)?;
+                let kind = lock.kind.committed().expect("the lock is prewritten");
+                let record = Write::new(kind, start_ts, lock.short_value.clone());
+                match lock.use_async_commit {
+                    false => self.changes.put_record(key, commit_ts, &record),
+                    true => self.record_async_commit(key, commit_ts, record)?,
                 }
-                self.changes.put_write(key, commit_ts, &record);
                 self.changes.unlock_committed(key, &lock, commit_ts);
             }
             // A transaction prewrites all its keys before it commits, so it has given this one up.
@@ -310,59 +305,58 @@ impl<'view> Mvcc<'view> {
         Ok(())
     }
 
-    /// Returns whether a commit at `commit_ts` takes the place of a rollback. Fails if another commit is there.
-    pub(crate) fn has_rollback_at(&self, key: &Key, commit_ts: Ts) -> Result<bool> {
+    /// Writes a commit record at a timestamp that a store has chosen, where there may be a record already.
+    pub(crate) fn record_async_commit(
+        &mut self,
+        key: &Key,
+        commit_ts: Ts,
+        mut record: Write,
+    ) -> Result<()> {
         match self.reader.record_at(key, commit_ts)? {
-            // Invariant 4.
-            Some(other) if other.kind != WriteKind::Rollback => {
-                Err(Error::timestamp_taken(key, commit_ts, &other))
-            }
-            other => Ok(other.is_some()),
+            Some(other) if other.kind == WriteKind::Rollback => record.overlapped_rollback = true,
+            Some(other) => return Err(Error::timestamp_taken(key, commit_ts, &other)),
+            None => {}
         }
+        self.changes.put_record(key, commit_ts, &record);
+        Ok(())
     }
 
     /// Rolls back transaction `start_ts` at `key`, so that it cannot commit there.
-    pub fn roll_back(&mut self, key: &Key, start_ts: Ts, retention: Retention) -> Result<()> {
+    pub fn roll_back(&mut self, key: &Key, start_ts: Ts, mut retention: Retention) -> Result<()> {
         match self.state(key, start_ts)? {
             State::Reserved(lock) | State::Prewritten(lock) => {
-                self.changes.unlock(key, &lock);
-                // Invariant 4: a faulty client may have locked the key again after its commit.
-                if let State::Committed(_) = self.recorded_state(key, start_ts)? {
-                    return Ok(());
-                }
                 self.changes.delete_long_value_of(key, &lock);
+                self.changes.unlock(key, &lock);
                 // The primary key decides the whole transaction.
-                let is_primary = key.user_key()? == lock.primary;
-                self.record_rollback(
-                    key,
-                    start_ts,
-                    if is_primary { Retention::Protected } else { retention },
-                )
+                if key.user_key()? == lock.primary {
+                    retention = Retention::Protected;
+                }
             }
-            // Even without a lock: the prewrite may still be on its way.
-            State::Absent | State::RolledBack => self.record_rollback(key, start_ts, retention),
+            // It needs a record even without a lock: the prewrite may still be on its way.
+            State::Absent | State::RolledBack => {}
             // Invariant 4.
             State::Committed(commit_ts) => {
-                Err(Error::Committed { key: key.user_key()?, start_ts, commit_ts })
+                return Err(Error::Committed { key: key.user_key()?, start_ts, commit_ts });
             }
         }
+        self.record_rollback(key, start_ts, retention)
     }
 
     fn record_rollback(&mut self, key: &Key, start_ts: Ts, retention: Retention) -> Result<()> {
         // What to write depends on the record at `start_ts`, or else the one before.
-        match self.reader.seek_write(key, start_ts)? {
+        match self.reader.newest_record(key, start_ts)? {
             // A repeat, which can only add protection.
             Some((ts, own)) if ts == start_ts && own.has_rollback() => {
                 if own.is_replaceable() && retention == Retention::Protected {
                     self.changes.put_rollback(key, start_ts, retention);
                 }
             }
-            // Invariant 4: another transaction's commit stays, and carries the rollback.
+            // Another transaction's commit stays, and carries the rollback.
             Some((ts, commit)) if ts == start_ts => {
-                self.changes.put_write(key, ts, &Write { overlapped_rollback: true, ..commit });
+                self.changes.put_record(key, ts, &Write { overlapped_rollback: true, ..commit });
             }
             Some((ts, older)) if older.is_replaceable() => {
-                self.changes.delete_write(key, ts);
+                self.changes.delete_record(key, ts);
                 self.changes.put_rollback(key, start_ts, retention);
             }
             _ => self.changes.put_rollback(key, start_ts, retention),
@@ -372,12 +366,6 @@ impl<'view> Mvcc<'view> {
 }
 
 impl Write {
-    /// Returns the record that commits a prewritten `lock`.
-    fn commit_of(lock: &Lock) -> Write {
-        let kind = lock.kind.committed().expect("the lock is prewritten");
-        Write::new(kind, lock.start_ts, lock.short_value.clone())
-    }
-
     /// Whether the transaction that started at this record's timestamp is rolled back.
     fn has_rollback(&self) -> bool {
         self.kind == WriteKind::Rollback || self.overlapped_rollback

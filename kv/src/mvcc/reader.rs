@@ -97,7 +97,7 @@ impl<'view> Reader<'view> {
     }
 
     /// Returns the newest record of `key` at or below `ts`, with its timestamp.
-    pub fn seek_write(&mut self, key: &Key, ts: Ts) -> Result<Option<(Ts, Write)>> {
+    pub fn newest_record(&mut self, key: &Key, ts: Ts) -> Result<Option<(Ts, Write)>> {
         self.find_record(key, ts, |_, _| true)
     }
 
@@ -108,13 +108,13 @@ impl<'view> Reader<'view> {
     }
 
     /// Returns the newest put or delete of `key` at or below `ts`.
-    pub fn seek_data(&mut self, key: &Key, ts: Ts) -> Result<Option<(Ts, Write)>> {
+    pub fn newest_change(&mut self, key: &Key, ts: Ts) -> Result<Option<(Ts, Write)>> {
         self.find_record(key, ts, |_, record| record.kind.is_data())
     }
 
     /// Returns the put that a read at `ts` sees, or `None` if the key has no value then.
-    pub fn get_write(&mut self, key: &Key, ts: Ts) -> Result<Option<(Ts, Write)>> {
-        Ok(self.seek_data(key, ts)?.filter(|(_, write)| write.kind == WriteKind::Put))
+    pub fn visible_put(&mut self, key: &Key, ts: Ts) -> Result<Option<(Ts, Write)>> {
+        Ok(self.newest_change(key, ts)?.filter(|(_, write)| write.kind == WriteKind::Put))
     }
 
     /// Returns the value of a put record.

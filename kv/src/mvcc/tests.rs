@@ -117,7 +117,7 @@ impl Runner {
     fn record(&self, key: &str, commit: u64, kind: WriteKind, start: u64, value: Option<Bytes>) {
         let (key, mut changes) = (Key::of(key.as_bytes()), Changes::new());
         let short = value.and_then(|value| changes.place_value(&key, Ts::from(start), value));
-        changes.put_write(&key, Ts::from(commit), &Write::new(kind, Ts::from(start), short));
+        changes.put_record(&key, Ts::from(commit), &Write::new(kind, Ts::from(start), short));
         self.write(changes);
     }
 
@@ -203,7 +203,7 @@ impl goldenscript::Runner for Runner {
                     Some(write) => Write { overlapped_rollback: true, ..write },
                     None => Write::rollback(start, *protected),
                 };
-                changes.put_write(&key, start, &write);
+                changes.put_record(&key, start, &write);
                 self.write(changes);
             }
             Command::Lock { kind, key, start, value, primary, min_commit, asynchronous } => {

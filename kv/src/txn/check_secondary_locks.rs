@@ -70,13 +70,10 @@ impl WriteCommand for CheckSecondaryLocks {
                     continue;
                 }
                 State::Committed(commit_ts) => SecondaryLocks::Committed(commit_ts),
-                // The key was never prewritten. Or it was committed, and a faulty client has reserved it again.
+                // The key was never prewritten. The rollback makes sure that it never is.
                 State::Reserved(_) | State::Absent | State::RolledBack => {
                     mvcc.roll_back(key, self.start_ts, Retention::Protected)?;
-                    match mvcc.recorded_state(key, self.start_ts)? {
-                        State::Committed(commit_ts) => SecondaryLocks::Committed(commit_ts),
-                        _ => SecondaryLocks::RolledBack,
-                    }
+                    SecondaryLocks::RolledBack
                 }
             };
             return Ok(Effect::of(mvcc, answer));

@@ -155,12 +155,6 @@ impl CheckTxnStatus {
                 mvcc.changes.unlock(&self.primary, &lock);
                 return Ok(TxnStatus::RolledBack(Action::TtlExpirePessimisticRollback));
             }
-            if let State::Committed(commit_ts) =
-                mvcc.recorded_state(&self.primary, self.start_ts)?
-            {
-                mvcc.changes.unlock_committed(&self.primary, &lock, commit_ts);
-                return Ok(TxnStatus::Committed(commit_ts));
-            }
             mvcc.roll_back(&self.primary, self.start_ts, Retention::Protected)?;
             return Ok(TxnStatus::RolledBack(Action::TtlExpireRollback));
         }

@@ -131,7 +131,7 @@ impl CollectGarbage {
                     hiding = Some(ts);
                 } else {
                     collected.records += 1;
-                    changes.delete_write(key, ts);
+                    changes.delete_record(key, ts);
                 }
                 if write.kind == WriteKind::Put && write.short_value.is_none() {
                     changes.delete_value(key, write.start_ts);
@@ -141,7 +141,7 @@ impl CollectGarbage {
         }
         if let Some(ts) = hiding {
             collected.records += 1;
-            changes.delete_write(key, ts);
+            changes.delete_record(key, ts);
         }
         Ok(None)
     }

@@ -314,7 +314,7 @@ fn is_untouched(view: &dyn View, key: &Key, lock: &Lock) -> Result<bool> {
         _ => ts <= lock.for_update_ts,
     };
     Ok(mvcc.reader.load_lock(key)?.is_none()
-        && mvcc.reader.seek_write(key, Ts::MAX)?.is_none_or(is_old)
+        && mvcc.reader.newest_record(key, Ts::MAX)?.is_none_or(is_old)
         && mvcc.recorded_state(key, lock.start_ts)? == State::Absent)
 }
 

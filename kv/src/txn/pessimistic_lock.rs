@@ -204,7 +204,7 @@ impl PessimisticLock {
         // An earlier attempt forced the lock over a newer version, but its response was lost.
         let was_forced = self.force && lock.for_update_ts > self.for_update_ts;
         let for_update_ts = self.for_update_ts.max(lock.for_update_ts);
-        let newest = reader.get_write(key, for_update_ts)?;
+        let newest = reader.visible_put(key, for_update_ts)?;
         let conflict_ts = if was_forced { lock.for_update_ts } else { Ts::ZERO };
         let result = self.result(reader, key, must_not_exist, newest, conflict_ts)?;
         // A later statement may have chosen a new primary key, if the first statement failed to lock the old one.
@@ -228,7 +228,7 @@ impl PessimisticLock {
         must_not_exist: bool,
         joined: Option<Lock>,
     ) -> Result<(KeyLocked, Option<Lock>)> {
-        let newest = mvcc.reader.seek_write(key, Ts::MAX)?;
+        let newest = mvcc.reader.newest_record(key, Ts::MAX)?;
         // A forced request reads the newer version, so it has seen the key as of that commit.
         let newer = newest.clone().filter(|(ts, _)| self.force && *ts > self.for_update_ts);
         let conflict_ts = newer.as_ref().map_or(Ts::ZERO, |(commit_ts, _)| *commit_ts);
@@ -240,13 +240,13 @@ impl PessimisticLock {
                 .then(|| joined.map(Lock::into_holders).unwrap_or_default()),
             ..Lock::new(LockKind::Pessimistic, self.primary.clone(), self.start_ts, self.ttl_ms)
         };
-        mvcc.check_reserve(key, &lock)?;
+        mvcc.check_lock(key, &lock)?;
         let reader = &mut mvcc.reader;
         let data = match newest {
             Some((ts, write)) if write.kind.is_data() => {
                 Some((ts, write)).filter(|(_, write)| write.kind == WriteKind::Put)
             }
-            Some((ts, _)) => reader.get_write(key, ts)?,
+            Some((ts, _)) => reader.visible_put(key, ts)?,
             None => None,
         };
         let exists = data.is_some();

@@ -10,10 +10,13 @@
 //!
 //! # Writes are asynchronous
 //!
-//! A replica never waits for the disk, because many replicas share its thread. So a change takes effect in memory at
+//! A replica never waits for a write, because many replicas share its thread. So a change takes effect in memory at
 //! once, and returns the [`LogOperation`]s that make it durable. The caller has them written as one atomic, numbered
 //! *task*, and calls [`persisted`] when that is done. Tasks complete in order. Until then, reads find the new entries
-//! in a cache. If the disk falls too far behind, the replica appends nothing for a while, and only votes ([`vote`]).
+//! in a cache.
+//!
+//! If the disk falls too far behind, the replica stops appending for a while. It must still take part in elections, so
+//! [`vote`] stores a new term or vote without any entries.
 //!
 //! # Example
 //!
@@ -36,7 +39,7 @@
 //!
 //! # Invariants
 //!
-//! They are asserted by number, 5 as far as indexes show it. A violation stops the store before it reaches the disk.
+//! The assertions name them by number. A violation stops the store before it reaches the disk.
 //!
 //! 1. The log holds every index from `truncated.index + 1` to `last_index`, and its beginning never moves back.
 //! 2. The terms of entries never decrease, and never exceed the current term.
@@ -93,7 +96,7 @@ pub(super) struct ReplicaLog {
 /// An append that is not durable yet.
 struct Appending {
     task: u64,
-    /// The index of its last entry that has not been overwritten since.
+    /// The index up to which the log is durable once this task is done. An overwrite lowers it.
     last: u64,
     /// Whether it overwrites entries of an earlier append that was still being written.
     overwrites: bool,
@@ -188,9 +191,12 @@ impl ReplicaLog {
         assert!(self.durable <= self.last_index, "an overwritten entry is durable (invariant 5)");
     }
 
-    /// Whether raft may be notified of completed tasks. Raft takes "4@1 is written" as "4@1 is durable", which is false
-    /// while a later task is about to overwrite it. And raft cannot tell, because another leader may have brought the
-    /// same 4@1 back meanwhile.
+    /// Whether raft may be notified of completed tasks: not while an overwrite is being written. The next notification
+    /// covers the withheld ones. Raft would be misled by this sequence:
+    ///
+    /// 1. Task 1 writes 4@1. Task 2 overwrites it with 4@2. A third leader brings 4@1 back, in task 3.
+    /// 2. Task 1 completes. Raft finds 4@1 in its log, and counts it as durable.
+    /// 3. Task 2 completes, and the store crashes. The disk has 4@2.
     pub(super) fn may_notify_raft(&self) -> bool {
         !self.appending.iter().any(|append| append.overwrites)
     }
@@ -208,7 +214,7 @@ impl ReplicaLog {
     /// to write.
     ///
     /// They delete entries that this replica may have acknowledged. So [`super::snapshot`] has them written only once
-    /// the snapshot is durable.
+    /// the snapshot is durable. No append may be in flight: [`super::ready`] holds a snapshot back until then.
     pub(super) fn restore(
         &mut self,
         last: RaftTruncatedState,
@@ -219,15 +225,15 @@ impl ReplicaLog {
         self.truncated = last;
         (self.last_index, self.last_term, self.durable) = (last.index, last.term, last.index);
         self.cache.clear();
-        // A higher commit index comes again with the entries that follow the snapshot.
         let state = state.unwrap_or(&self.hard_state).clone();
         assert!(last.term <= state.term, "the snapshot is of a future term (invariant 2)");
+        // `state` may have a higher commit index. That is for the `append` of the entries which follow the snapshot.
         self.set_hard_state(HardState { commit: last.index, ..state });
         vec![LogOperation::Clean(self.region_id.get()), self.state_operation()]
     }
 
-    /// Evicts the oldest cached entries until the rest fit in `bytes_max`. Keeps those that are after
-    /// `evictable_up_to` or not durable.
+    /// Evicts the oldest cached entries until the rest fit in `bytes_max`. Keeps those that are not durable,
+    /// and those after `evictable_up_to`, which the caller expects to be read soon.
     pub(super) fn evict(&mut self, evictable_up_to: u64, bytes_max: usize) {
         self.cache.shrink(evictable_up_to.min(self.durable), bytes_max);
         assert!(
@@ -238,7 +244,7 @@ impl ReplicaLog {
 
     /// Returns the entries in `low..high` that fit in `bytes_max`, but at least one. Stops the store if the disk fails.
     pub(super) fn entries(&self, low: u64, high: u64, bytes_max: usize) -> Vec<Entry> {
-        let is_inside = self.truncated.index < low && high <= self.last_index + 1;
+        let is_inside = self.truncated.index < low && low <= high && high <= self.last_index + 1;
         assert!(is_inside, "entries {low}..{high} are not in the log (invariant 1)");
         // The older part comes from the disk, and the rest from the cache.
         let cached = self.first_cached();
@@ -273,7 +279,7 @@ impl ReplicaLog {
         self.look_up_term(index).unwrap_or_else(|error| fail(&error))
     }
 
-    /// Like [`ReplicaLog::term`], but returns the error.
+    /// Reads a term from wherever it is. Recovery uses this too, and must not stop the store.
     fn look_up_term(&self, index: u64) -> Result<u64> {
         if index == self.truncated.index {
             return Ok(self.truncated.term);

@@ -73,14 +73,14 @@ impl TxnLab {
     /// A value that was committed: written by the transaction of `start`.
     pub(crate) fn committed(&self, user: &[u8], value: &'static [u8], start: u64, commit: u64) {
         let mut changes = Changes::new();
-        changes.put_write(&Key::of(user), Ts::from(commit), &put(start, value));
+        changes.put_record(&Key::of(user), Ts::from(commit), &put(start, value));
         self.set(changes);
     }
 
     /// A record of another kind.
     pub(crate) fn record(&self, user: &[u8], kind: WriteKind, start: u64, commit: u64) {
         let mut changes = Changes::new();
-        changes.put_write(
+        changes.put_record(
             &Key::of(user),
             Ts::from(commit),
             &Write::new(kind, Ts::from(start), None),

@@ -32,7 +32,7 @@ fn record_of(lab: &TxnLab, start: u64) -> State {
 fn newest(lab: &TxnLab, user: &[u8]) -> Option<(u64, Write)> {
     let (view, key) = (lab.view(), Key::of(user));
     let mut reader = Reader::of_keys(&*view.view, [&key]);
-    let found = reader.seek_write(&key, Ts::MAX).expect("memory is read");
+    let found = reader.newest_record(&key, Ts::MAX).expect("memory is read");
     found.map(|(ts, write)| (ts.get(), write))
 }
 
@@ -52,7 +52,7 @@ fn test_put_lock_4a() {
 #[test]
 fn test_put_write_4a() {
     let (key, mut changes) = (Key::of(KEY), Changes::new());
-    changes.put_write(&key, Ts::from(455), &put(454, b"v"));
+    changes.put_record(&key, Ts::from(455), &put(454, b"v"));
     let at = key.at(Ts::from(455));
     assert_eq!(
         operations(changes),

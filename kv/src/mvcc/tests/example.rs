@@ -1,6 +1,7 @@
 //! Replays the tables in the header of `mvcc`, so that they cannot drift from the code.
 
 use super::*;
+use crate::mvcc::error::Reason;
 
 /// Returns the rows of the table whose first column is named `first`, beginning with the names of its columns.
 fn table(first: &str) -> Vec<Vec<&'static str>> {
@@ -55,9 +56,9 @@ fn prewrite(
 ) -> &'static str {
     let kind = if value.is_some() { LockKind::Put } else { LockKind::Delete };
     let lock = Lock::new(kind, "primary".into(), start_ts, 0);
-    let result = run(engine, key, |mvcc| match mvcc.check_prewrite(key, &lock)? {
-        Some(_) => Ok(()),
-        None => mvcc.lock(key, lock, value.map(Bytes::from)),
+    let result = run(engine, key, |mvcc| {
+        mvcc.check_lock(key, &lock)?;
+        mvcc.lock(key, lock, value.map(Bytes::from))
     });
     if result == "done" { "succeeds" } else { result }
 }
@@ -66,7 +67,7 @@ fn reserve(engine: &MemoryEngine, key: &Key, start_ts: Ts, for_update_ts: Ts) ->
     let lock =
         Lock { for_update_ts, ..Lock::new(LockKind::Pessimistic, "primary".into(), start_ts, 0) };
     let result = run(engine, key, |mvcc| {
-        mvcc.check_reserve(key, &lock)?;
+        mvcc.check_lock(key, &lock)?;
         mvcc.lock(key, lock, None)
     });
     if result == "done" { "succeeds" } else { result }
@@ -212,20 +213,6 @@ fn a_rollback_is_protected_on_request_even_if_a_stray_lock_is_in_the_way() {
     force_lock(&engine, &key, Lock::new(LockKind::Delete, "other".into(), start_ts, 0), None);
     assert_eq!(protect(&engine, &key, start_ts), "done");
     assert_eq!(record(&engine, &key, start_ts), "protected");
-}
-
-#[test]
-fn rolling_back_a_stray_lock_leaves_the_commit_and_its_long_value() {
-    let (engine, key, start_ts) = (MemoryEngine::default(), Key::of(b"k"), Ts::from(5));
-    let lock = Lock::new(LockKind::Put, "k".into(), start_ts, 0);
-    let value = Bytes::from(vec![7; SHORT_VALUE_BYTES_MAX + 1]);
-    force_lock(&engine, &key, lock.clone(), Some(value.clone()));
-    assert_eq!(commit(&engine, &key, start_ts, Ts::from(10)), "done");
-    force_lock(&engine, &key, lock, Some(value.clone()));
-    assert_eq!(roll_back(&engine, &key, start_ts), "done");
-    assert_eq!(record(&engine, &key, start_ts), "");
-    let read = Mvcc::new(Reader::of_key(&*engine.view(), &key)).get(&key, Ts::from(20));
-    assert_eq!(read.unwrap().map(|version| version.value), Some(value));
 }
 
 #[test]

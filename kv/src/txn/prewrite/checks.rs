@@ -8,6 +8,7 @@
 //! | our pessimistic lock | rejected | free | checked as if there were none |
 //! | no lock, a newer version | conflict if above start | rejected if above start | conflict if above `for_update_ts` |
 //! | no lock, another's rollback | like a newer version | like a newer version | skipped |
+//! | no lock, our commit | already done | already done | already done |
 //! | no lock, our rollback | conflict: rolled back | rejected | conflict: rolled back |
 //!
 //! A pessimistic lock is lost when another client presumes the transaction dead and removes it. The transaction may
@@ -58,22 +59,24 @@ impl Prewrite {
     fn check_optimistic(&self, mvcc: &mut Mvcc<'_>, mutation: &Mutation) -> Result<Checked> {
         let (key, start_ts, wanted) =
             (&mutation.key, self.start_ts, self.bare_lock(LockKind::Lock));
-        let own = mvcc.check_prewrite(key, &wanted);
-        planted!(OnePhaseIgnoresLock if matches!(own, Err(Error::Locked { .. })) && self.way == CommitMode::OnePhase,
-            let own = self.check_unchanged(&mut mvcc.reader, mutation).map(|_| None));
-        match own? {
+        match mvcc.reader.lock_of(key, start_ts)? {
             Some(lock) if lock.is_pessimistic() => {
-                Err(Error::LockKindMismatch { key: key.user_key()?, start_ts, found: lock.kind })
+                return Err(Error::LockKindMismatch {
+                    key: key.user_key()?,
+                    start_ts,
+                    found: lock.kind,
+                });
             }
-            Some(lock) => self.check_own(&mut mvcc.reader, mutation, lock),
-            None => {
-                let has_demands =
-                    mutation.change.must_not_exist() || mutation.assertion != Assertion::None;
-                let newest =
-                    has_demands.then(|| mvcc.reader.seek_write(key, Ts::MAX)).transpose()?;
-                self.check_demands(&mut mvcc.reader, mutation, None, newest, true)
-            }
+            Some(lock) => return self.check_own(&mut mvcc.reader, mutation, lock),
+            None => {}
         }
+        let checked = mvcc.check_lock(key, &wanted);
+        planted!(OnePhaseIgnoresLock if matches!(checked, Err(Error::Locked { .. })) && self.way == CommitMode::OnePhase,
+            let checked = self.check_unchanged(&mut mvcc.reader, mutation).map(drop));
+        checked?;
+        let has_demands = mutation.change.must_not_exist() || mutation.assertion != Assertion::None;
+        let newest = has_demands.then(|| mvcc.reader.newest_record(key, Ts::MAX)).transpose()?;
+        self.check_demands(&mut mvcc.reader, mutation, None, newest, true)
     }
 
     fn check_pessimistic(&self, mvcc: &mut Mvcc<'_>, mutation: &Mutation) -> Result<Checked> {
@@ -141,7 +144,7 @@ impl Prewrite {
             let exists = match lock.kind {
                 LockKind::Put => true,
                 LockKind::Delete => false,
-                _ => reader.get_write(&mutation.key, Ts::MAX)?.is_some(),
+                _ => reader.visible_put(&mutation.key, Ts::MAX)?.is_some(),
             };
             if exists {
                 return Err(Error::AlreadyExists { key: mutation.key.user_key()? });
@@ -185,7 +188,7 @@ impl Prewrite {
     /// Tolerates a lost pessimistic lock if the key was not written since the transaction started. The lock's
     /// `for_update_ts` is lost with it, so a request that expects a specific one fails.
     fn check_unchanged(&self, reader: &mut Reader<'_>, mutation: &Mutation) -> Result<Newest> {
-        let newest = reader.seek_write(&mutation.key, Ts::MAX)?;
+        let newest = reader.newest_record(&mutation.key, Ts::MAX)?;
         let is_newer = newest.as_ref().is_some_and(|(commit_ts, _)| *commit_ts >= self.start_ts);
         if is_newer || mutation.expected_for_update_ts.is_some() {
             return Err(self.lost(&mutation.key, "the key may have been written since")?);
@@ -201,7 +204,7 @@ impl Prewrite {
             PessimisticAction::DoConstraintCheck => (self.start_ts, Reason::LazyUniquenessCheck),
             _ => (self.for_update_ts, Reason::NotLockedKeyConflict),
         };
-        let mut newest = reader.seek_write(&mutation.key, Ts::MAX)?;
+        let mut newest = reader.newest_record(&mutation.key, Ts::MAX)?;
         let mut is_newest_seen = true;
         if reason == Reason::NotLockedKeyConflict {
             // Skip the rollbacks of transactions that lost to this one, which has locked the rows. This is safe even if
@@ -212,17 +215,21 @@ impl Prewrite {
                 && write.kind == WriteKind::Rollback
                 && write.start_ts != self.start_ts
             {
-                newest = reader.seek_write(&mutation.key, commit_ts.previous())?;
+                newest = reader.newest_record(&mutation.key, commit_ts.previous())?;
                 is_newest_seen = false;
             }
         }
         let Some((commit_ts, write)) = &newest else { return Ok((None, is_newest_seen)) };
-        let is_rolled_back = *commit_ts >= self.start_ts
-            && mvcc.recorded_state(&mutation.key, self.start_ts)? == State::RolledBack;
-        if !is_rolled_back && *commit_ts <= seen {
-            return Ok((newest, is_newest_seen));
-        }
-        let reason = if is_rolled_back { Reason::SelfRolledBack } else { reason };
+        let state = match *commit_ts >= self.start_ts {
+            true => mvcc.recorded_state(&mutation.key, self.start_ts)?,
+            false => State::Absent,
+        };
+        let reason = match state {
+            State::Absent if *commit_ts <= seen => return Ok((newest, is_newest_seen)),
+            State::RolledBack => Reason::SelfRolledBack,
+            // Its own commit is a conflict too, whatever it claims to have seen. The caller then reports success.
+            _ => reason,
+        };
         let wanted = self.bare_lock(LockKind::Lock);
         Err(Error::conflict(&mutation.key, &wanted, *commit_ts, write, reason))
     }
@@ -240,7 +247,7 @@ impl Prewrite {
         let data = match newest {
             Some(newest) if newest.as_ref().is_none_or(|(_, write)| write.kind.is_data()) => newest,
             _ if self.assertion_level == AssertionLevel::Fast => return Ok(()),
-            _ => reader.seek_data(&mutation.key, Ts::MAX)?,
+            _ => reader.newest_change(&mutation.key, Ts::MAX)?,
         };
         let exists = data.as_ref().is_some_and(|(_, write)| write.kind == WriteKind::Put);
         if exists == (mutation.assertion == Assertion::Exist) {
@@ -266,7 +273,7 @@ type Newest = Option<(Ts, Write)>;
 /// Returns the newest put or delete at or below `newest`.
 fn data_below(reader: &mut Reader<'_>, key: &Key, newest: &Newest) -> Result<Newest> {
     match newest {
-        Some((ts, write)) if !write.kind.is_data() => Ok(reader.seek_data(key, *ts)?),
+        Some((ts, write)) if !write.kind.is_data() => Ok(reader.newest_change(key, *ts)?),
         other => Ok(other.clone()),
     }
 }

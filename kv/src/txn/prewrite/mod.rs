@@ -367,10 +367,12 @@ impl Prewrite {
         for ToLock { key, lock, value, before, is_newest_seen } in locks {
             let kind = lock.kind.committed().expect("a prewrite creates no pessimistic lock");
             let short = value.and_then(|value| mvcc.changes.place_value(&key, start_ts, value));
-            // If the transaction has seen the newest record, `commit_ts` is above all of them.
-            let overlapped_rollback = !is_newest_seen && mvcc.has_rollback_at(&key, commit_ts)?;
-            let record = Write { overlapped_rollback, ..Write::new(kind, start_ts, short) };
-            mvcc.changes.put_write(&key, commit_ts, &record);
+            let record = Write::new(kind, start_ts, short);
+            match is_newest_seen {
+                // `commit_ts` is above all records, which saves looking for one there.
+                true => mvcc.changes.put_record(&key, commit_ts, &record),
+                false => mvcc.record_async_commit(&key, commit_ts, record)?,
+            }
             if before.is_some() {
                 mvcc.changes.unlock_committed(&key, &lock, commit_ts);
             }

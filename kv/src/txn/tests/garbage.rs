@@ -48,7 +48,7 @@ fn world(histories: &[History]) -> World {
                 _ => None,
             };
             let write = Write::new(kind, start_ts, short);
-            changes.put_write(&key(user), Ts::from(commit_ts), &write);
+            changes.put_record(&key(user), Ts::from(commit_ts), &write);
         }
     }
     world.apply(changes.into_batch());

@@ -48,7 +48,7 @@ fn commit(world: &World, versions: &[(&str, u64, &str)]) {
                 Write::new(WriteKind::Put, start_ts, short)
             }
         };
-        changes.put_write(&key, Ts::from(*commit_ts), &write);
+        changes.put_record(&key, Ts::from(*commit_ts), &write);
     }
     store(world, changes);
 }

@@ -158,7 +158,7 @@ fn many_versions(world: &World, count: usize, is_overwritten: impl Fn(usize) -> 
         let versions = if is_overwritten(number) { 1..3_u64 } else { 1..2 };
         for ts in versions.map(|version| Ts::from(version * 10)) {
             let write = Write::new(WriteKind::Put, ts.previous(), Some("v".into()));
-            changes.put_write(&key(&format!("{number:05}")), ts, &write);
+            changes.put_record(&key(&format!("{number:05}")), ts, &write);
         }
     }
     world.engine.write(changes.into_batch(), Durability::Synced).unwrap();
