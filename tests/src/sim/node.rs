@@ -169,15 +169,7 @@ impl Node {
         let store = store.unwrap_or_else(|error| panic!("{} does not start: {error}", self.id));
         self.scheduled = vec![false; store.actors()];
         self.stalled = vec![0; store.actors()];
-        let serves = || {
-            Server::new(
-                self.id,
-                &store,
-                self.disk().engine(),
-                self.clock.clone(),
-                self.has_leader_locks,
-            )
-        };
+        let serves = || Server::new(self.id, &store, self.clock.clone(), self.has_leader_locks);
         self.server = self.serves_transactions.then(serves);
         self.store = Some(store);
         true

@@ -45,7 +45,7 @@ use skerry_proto::metapb::{Peer, Region};
 use skerry_proto::tikvpb::tikv_server::Tikv;
 use skerry_proto::types::{StoreId, Ts};
 use skerry_raftstore::engine::memory::MemoryEngine;
-use skerry_raftstore::engine::{ColumnFamily, Engine, View, WriteBatch};
+use skerry_raftstore::engine::{ColumnFamily, View, WriteBatch};
 use skerry_raftstore::message::Command;
 use skerry_raftstore::store::Store;
 use skerry_raftstore::store::threads::WeakStoreHandle;
@@ -117,7 +117,6 @@ pub(super) fn context_of(region: &Region, peer: Peer) -> kvrpcpb::Context {
 
 pub struct Server {
     service: KvService,
-    engine: Arc<dyn Engine>,
     sleeps: Sleeps,
     store: Arc<TxnStore>,
     storage: Arc<ReplicatedStorage>,
@@ -200,7 +199,6 @@ impl Server {
     pub fn new(
         id: StoreId,
         store: &Store,
-        engine: Arc<dyn Engine>,
         clock: Arc<dyn Clock>,
         has_leader_locks: bool,
     ) -> Server {
@@ -240,7 +238,6 @@ impl Server {
         let (service, sleeps) = service(id, raw, &store, gate.clone());
         Server {
             service,
-            engine,
             sleeps,
             store,
             storage,
@@ -357,18 +354,15 @@ impl Server {
         &self.waits
     }
 
-    /// Brings `waits` up to date with the executor's queues. A wait keeps the holder with which it began, and that is
-    /// read from the lock: the queue's own idea of it is what the invariants check.
+    /// Brings `waits` up to date with the executor's queues. A wait keeps the holder with which it began. That may not be
+    /// the present one: a delayed view can be from before a change of leader.
     fn track_waits(&mut self) {
         let edges = self.store.lock_waits();
         let is_same = |wait: &Wait, edge: &Edge| wait.waiter == edge.waiter && wait.key == edge.key;
         self.waits.retain(|_, wait| edges.iter().any(|edge| is_same(wait, edge)));
         for edge in edges {
             if !self.waits.values().any(|wait| is_same(wait, &edge)) {
-                // A repeated request may wait while its first copy takes the lock.
-                let holder = self.holder_of(&*self.engine.view(), &edge.key);
-                let holder = holder.filter(|holder| *holder != edge.waiter).unwrap_or(edge.holder);
-                let wait = Wait { waiter: edge.waiter, key: edge.key, holder };
+                let wait = Wait { waiter: edge.waiter, key: edge.key, holder: edge.holder };
                 self.side.borrow_mut().observed.push(Observation::Waits(wait.clone()));
                 self.next_wait += 1;
                 self.waits.insert(self.next_wait, wait);
