@@ -362,6 +362,9 @@ fn merging(seed: u64) -> Settings {
 #[test]
 fn merge_seeds_hold() {
     seeds_of(merging, MERGE_SEEDS, &MERGE_EVENTS);
+    // Two false alarms: a hang that a restart had ended, and a replica that was absorbed right after a restart.
+    run(merging(64));
+    run(merging(427));
 }
 
 /// The default number of seeds that lose a majority, and the events that must occur across them.

@@ -156,6 +156,10 @@ impl World {
 
     /// Checks that a store with a hanging disk has handed over its leaders. All other stores have long been healthy.
     fn hanging_store_leads_nothing(&mut self, node: usize) -> Result<(), Broken> {
+        // A restart ends the hang.
+        if self.nodes[node].stalled.iter().all(|until| *until <= self.now) {
+            return Ok(());
+        }
         // A store cannot notice the hang while it has nothing to write.
         let has_work = self.invariants.unfinished_since(node);
         if has_work.is_none_or(|since| self.now - since < NOTICED) {

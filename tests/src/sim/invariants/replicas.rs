@@ -245,7 +245,10 @@ pub(super) fn is_whole(status: &PeerStatus) -> bool {
 
 fn is_born_durably(node: &Node, status: &PeerStatus) -> Result<(), Broken> {
     let state = get_durable(node, status.region.id);
-    let is_born = state.is_some_and(|state| state.state() == PeerState::Normal);
+    // After a restart, a neighbour on another worker may absorb a frozen replica before that has had its first turn.
+    let is_born = state.is_some_and(|state| {
+        state.state() == PeerState::Normal || state.is_region_gone && status.merge.is_some()
+    });
     hold(is_born, BIRTH_DURABLE, || describe(node, status))
 }
 
