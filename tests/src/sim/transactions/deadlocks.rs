@@ -384,6 +384,7 @@ impl World {
                 let boundary = region_key(place.key.as_bytes()).expect("a user's key");
                 let mut led = self.invariants.shown(number).filter(|status| status.is_leader);
                 let led = led.find(|status| status.region.contains_key(boundary));
+                let led = led.filter(|_| !place.follows_hang);
                 let leader_term = led.map(|status| LeaderTerm(status.region.id, status.term));
                 let wait = (number, node.life, wait);
                 standing.push(ActiveWait {

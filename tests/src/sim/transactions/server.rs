@@ -64,6 +64,9 @@ const WRITES_MAX: usize = 8;
 /// Room for about five leader locks, so that it sometimes runs out.
 const LEADER_LOCKS_BYTES: usize = 1 << 10;
 
+/// The longest that a view is delayed, except by a hang.
+pub(super) const VIEW_DELAY_MAX: Moment = 3 * MILLISECOND;
+
 /// The pause between two steps of garbage collection.
 const BREATH: Moment = MILLISECOND / 2;
 
@@ -159,6 +162,8 @@ pub(super) type Client = Option<(usize, u64)>;
 pub(super) struct SideChannel {
     pub(super) pauses: Vec<(Moment, Slot<()>)>,
     pub(super) observed: Vec<Observation>,
+    /// Whether this poll has delivered a view that a hang had held.
+    hang_has_ended: bool,
 }
 
 /// A lock request that waits.
@@ -169,6 +174,8 @@ pub struct Wait {
     pub key: Key,
     /// The transaction that holds the lock.
     pub holder: Ts,
+    /// It began together with the delivery of a view that a hang had held, which may be of an earlier term.
+    pub follows_hang: bool,
 }
 
 /// An executor event that the invariants check.
@@ -357,12 +364,14 @@ impl Server {
     /// Brings `waits` up to date with the executor's queues. A wait keeps the holder with which it began. That may not be
     /// the present one: a delayed view can be from before a change of leader.
     fn track_waits(&mut self) {
+        let follows_hang = std::mem::take(&mut self.side.borrow_mut().hang_has_ended);
         let edges = self.store.lock_waits();
         let is_same = |wait: &Wait, edge: &Edge| wait.waiter == edge.waiter && wait.key == edge.key;
         self.waits.retain(|_, wait| edges.iter().any(|edge| is_same(wait, edge)));
         for edge in edges {
             if !self.waits.values().any(|wait| is_same(wait, &edge)) {
-                let wait = Wait { waiter: edge.waiter, key: edge.key, holder: edge.holder };
+                let wait =
+                    Wait { waiter: edge.waiter, key: edge.key, holder: edge.holder, follows_hang };
                 self.side.borrow_mut().observed.push(Observation::Waits(wait.clone()));
                 self.next_wait += 1;
                 self.waits.insert(self.next_wait, wait);
@@ -455,6 +464,7 @@ impl Server {
             let view = answer.await;
             if gap > 0 {
                 pause(&side, gap).await;
+                side.borrow_mut().hang_has_ended |= gap > VIEW_DELAY_MAX;
             }
             let _ = reply.send(view);
             Box::new(|| {}) as Delivery

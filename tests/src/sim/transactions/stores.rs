@@ -1,7 +1,7 @@
 //! Drives the executors of the simulated stores: delivers requests, polls tasks and forwards their output.
 
 use super::mailbox::{Delivery, Rpc};
-use super::server::{Observation, Polled};
+use super::server::{Observation, Polled, VIEW_DELAY_MAX};
 use super::{DEADLINE, TxnEvent};
 use crate::sim::handling::ANSWERS_LOST;
 use crate::sim::invariants::records::Records;
@@ -70,7 +70,7 @@ impl World {
             _ if hangs > 0 => hangs,
             0..6 => 0,
             6..9 => chance.below(300),
-            _ => chance.below(3 * MILLISECOND),
+            _ => chance.below(VIEW_DELAY_MAX),
         });
         self.carry_polled(node, life, polled)?;
         self.after(node)
