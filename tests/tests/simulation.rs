@@ -145,6 +145,8 @@ fn seeds_hold() {
     println!("{:.0} simulated seconds per second", simulated as f64 / seconds);
     println!("{done} operations done, {unknown} of unknown outcome");
     check_events(&counts, &EVENTS, seeds, SEEDS);
+    // A leader whose disk hung kept handing over to a replica that it had removed.
+    run(Settings::of_seed(374));
 }
 
 /// The default number of governed seeds.

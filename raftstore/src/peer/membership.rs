@@ -223,13 +223,21 @@ impl Peer {
         }
     }
 
-    /// Returns the eligible candidate with the longest matching log.
+    /// Returns the eligible candidate with the longest matching log, preferring those that still respond. A silent one
+    /// may be gone: a leader whose disk hangs can commit a removal, but not apply it.
     pub(super) fn best_transferee(&self, candidates: &[metapb::Peer]) -> Option<metapb::Peer> {
         let matched = |peer: &&metapb::Peer| {
             self.raft_group.raft.prs().get(peer.id).map_or(0, |progress| progress.matched)
         };
+        let timeout = self.environment.config.election_ticks as u64;
+        let responds = |peer: &metapb::Peer| {
+            self.heard.get(&peer.peer_id()).is_some_and(|tick| tick + timeout >= self.ticks)
+        };
         let others = candidates.iter().filter(|peer| peer.id != self.peer.id);
-        others.filter(|peer| self.may_lead(peer)).max_by_key(matched).copied()
+        others
+            .filter(|peer| self.may_lead(peer))
+            .max_by_key(|peer| (responds(peer), matched(peer)))
+            .copied()
     }
 
     pub(super) fn begin_transfer(&mut self, transferee: metapb::Peer) {
