@@ -4,7 +4,7 @@
 //! was not written since the transaction began. They are off by default all the same, because a client that locks a key
 //! *again* never notices the loss (`docs/transactions.md`).
 //!
-//! 1. A command latches its keys and takes their leader locks (`MemoryLocks`). It sees them as if they were in its view.
+//! 1. A command latches its keys and takes their leader locks (`MemoryLocks`), which it sees as part of its view.
 //! 2. The new locks of an exclusive lock request stay here, unless the table is full, the leader is leaving, or the
 //!    engine has a lock on one of the keys.
 //! 3. A command that only releases leader locks writes nothing. A prewrite, a heartbeat or a reader's push of

@@ -71,7 +71,8 @@ impl Prewrite {
             None => {}
         }
         let checked = mvcc.check_lock(key, &wanted);
-        planted!(OnePhaseIgnoresLock if matches!(checked, Err(Error::Locked { .. })) && self.way == CommitMode::OnePhase,
+        planted!(OnePhaseIgnoresLock
+            if matches!(checked, Err(Error::Locked { .. })) && self.way == CommitMode::OnePhase,
             let checked = self.check_unchanged(&mut mvcc.reader, mutation).map(drop));
         checked?;
         let has_demands = mutation.change.must_not_exist() || mutation.assertion != Assertion::None;

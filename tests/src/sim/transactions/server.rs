@@ -361,8 +361,8 @@ impl Server {
         &self.waits
     }
 
-    /// Brings `waits` up to date with the executor's queues. A wait keeps the holder with which it began. That may not be
-    /// the present one: a delayed view can be from before a change of leader.
+    /// Brings `waits` up to date with the executor's queues. A wait keeps the holder with which it began. That may not
+    /// be the present one: a delayed view can be from before a change of leader.
     fn track_waits(&mut self) {
         let follows_hang = std::mem::take(&mut self.side.borrow_mut().hang_has_ended);
         let edges = self.store.lock_waits();
