@@ -15,6 +15,7 @@ fn storage_with_twenty_entries() -> PeerStorage {
     let mut storage = PeerStorage::new(region, log.expect("a fresh log is whole"), credits);
     let entries = (1..=20).map(|index| Entry { index, term: 6, ..Entry::default() }).collect();
     storage.append(1, entries, Some(&HardState { term: 6, ..HardState::default() }));
+    storage.log.persisted(1);
     storage
 }
 
