@@ -6,7 +6,7 @@ use std::hint::black_box;
 use bytes::Bytes;
 use criterion::{Criterion, Throughput};
 use skerry_benches::{VALUE_BYTES, value};
-use skerry_kv::mvcc::{Lock, LockKind, Write, WriteKind, WriteRef};
+use skerry_kv::mvcc::{Lock, LockKind, Record, RecordKind, RecordRef};
 use skerry_proto::codec;
 use skerry_proto::types::Ts;
 
@@ -36,14 +36,14 @@ fn keys(criterion: &mut Criterion) {
 
 fn records(criterion: &mut Criterion) {
     let short_value = || Some(Bytes::from(value(1, VALUE_BYTES)));
-    let write = Write::new(WriteKind::Put, Ts::from(7), short_value());
+    let write = Record::new(RecordKind::Put, Ts::from(7), short_value());
     let lock = Lock::new(LockKind::Put, Bytes::from(value(2, 16)), Ts::from(7), 3_000);
     let lock = Lock { short_value: short_value(), ..lock };
     let (written, locked) = (write.encode(), lock.encode());
     let mut group = criterion.benchmark_group(format!("codec, record with {VALUE_BYTES} bytes"));
     group.bench_function("encode a write", |bencher| bencher.iter(|| black_box(&write).encode()));
     group.bench_function("decode a write", |bencher| {
-        bencher.iter(|| WriteRef::decode(black_box(&written)).expect("it was just encoded"));
+        bencher.iter(|| RecordRef::decode(black_box(&written)).expect("it was just encoded"));
     });
     group.bench_function("encode a lock", |bencher| bencher.iter(|| black_box(&lock).encode()));
     group.bench_function("decode a lock", |bencher| {

@@ -3,7 +3,7 @@
 //! | family    | indexed by            | holds                                                                       |
 //! | --------- | --------------------- | --------------------------------------------------------------------------- |
 //! | `lock`    | key                   | a [`Lock`]: start timestamp, primary key, put or delete, a short value      |
-//! | `write`   | key, commit timestamp | a record ([`Write`]): start timestamp, put, delete or rollback, short value |
+//! | `write`   | key, commit timestamp | a record ([`Record`]): start timestamp, put, delete or rollback, short value |
 //! | `default` | key, start timestamp  | a value that is too long for its lock and record                            |
 //!
 //! **Invariant.** A long value is stored and removed in the same batch as the lock or record that refers to it.
@@ -14,7 +14,7 @@ use bytes::Bytes;
 use skerry_proto::types::Ts;
 use skerry_raftstore::engine::{ColumnFamily, KeyRange, WriteBatch};
 
-use super::{Key, Lock, LockKind, Retention, Write};
+use super::{Key, Lock, LockKind, Record, Retention};
 use crate::txn::planted::planted;
 
 /// The longest value that is stored inline in its lock and record. Longer ones would slow down scans over records, and
@@ -104,7 +104,7 @@ impl Changes {
     }
 
     /// Sets the record of `key` at `ts`.
-    pub fn put_record(&mut self, key: &Key, ts: Ts, write: &Write) {
+    pub fn put_record(&mut self, key: &Key, ts: Ts, write: &Record) {
         self.batch.put(ColumnFamily::Write, key.at(ts), write.encode());
     }
 
@@ -113,7 +113,7 @@ impl Changes {
         let protected = retention == Retention::Protected;
         planted!(RollbackForgotten, return);
         planted!(RollbackUnprotected, let protected = false);
-        self.put_record(key, start_ts, &Write::rollback(start_ts, protected));
+        self.put_record(key, start_ts, &Record::rollback(start_ts, protected));
     }
 
     /// Deletes the record of `key` at `ts`.

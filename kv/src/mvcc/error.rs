@@ -16,7 +16,7 @@ use skerry_proto::types::Ts;
 
 pub use kvrpcpb::write_conflict::Reason;
 
-use super::{Key, Lock, LockKind, State, Write};
+use super::{Key, Lock, LockKind, Record, State};
 
 /// The result of everything in [`crate::txn`] that can fail.
 pub type Result<T> = std::result::Result<T, Error>;
@@ -177,7 +177,7 @@ impl Error {
     }
 
     /// Returns the error for a transaction that wants `lock`, and has met the `newest` record of `key`, at `ts`.
-    pub fn conflict(key: &Key, lock: &Lock, ts: Ts, newest: &Write, reason: Reason) -> Error {
+    pub fn conflict(key: &Key, lock: &Lock, ts: Ts, newest: &Record, reason: Reason) -> Error {
         Error::about(key, |key| {
             Error::WriteConflict(Box::new(WriteConflict {
                 key,
@@ -196,7 +196,7 @@ impl Error {
         lock: &Lock,
         state: &State,
         ts: Ts,
-        newest: &Write,
+        newest: &Record,
     ) -> Error {
         let reason = match state {
             _ if lock.is_pessimistic() => Reason::PessimisticRetry,
@@ -207,7 +207,7 @@ impl Error {
     }
 
     /// Returns the error for a lock that comes after its transaction's record. For a prewrite, that is a conflict.
-    pub(super) fn txn_is_over(key: &Key, lock: &Lock, ts: Ts, newest: &Write) -> Error {
+    pub(super) fn txn_is_over(key: &Key, lock: &Lock, ts: Ts, newest: &Record) -> Error {
         match lock.is_pessimistic() {
             true => Error::about(key, |key| Error::TxnIsOver { key, start_ts: lock.start_ts }),
             false => Error::conflict(key, lock, ts, newest, Reason::SelfRolledBack),
@@ -218,7 +218,7 @@ impl Error {
         Error::Invalid(format!("a commit at {commit_ts} is not after the start at {start_ts}"))
     }
 
-    pub(super) fn timestamp_taken(key: &Key, commit_ts: Ts, other: &Write) -> Error {
+    pub(super) fn timestamp_taken(key: &Key, commit_ts: Ts, other: &Record) -> Error {
         let other = other.start_ts;
         Error::Invalid(format!(
             "{key:?} was committed at {commit_ts} by the transaction that began at {other}"

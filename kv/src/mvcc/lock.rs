@@ -1,6 +1,6 @@
 //! The lock on a key: which unfinished transaction holds it, and what that transaction intends to write.
 //!
-//! The encoding, after format and kind (see [`super::record`]):
+//! The encoding, after format and kind (see [`super::fields`]):
 //!
 //! | part | bytes | when |
 //! | --- | --- | --- |
@@ -16,8 +16,8 @@
 use bytes::Bytes;
 use skerry_proto::types::Ts;
 
-use super::WriteKind;
-use super::record::{self, Fields};
+use super::RecordKind;
+use super::fields::{self, Fields};
 use crate::error::Result;
 
 /// What the owner of a lock is about to do.
@@ -35,11 +35,11 @@ pub enum LockKind {
 
 impl LockKind {
     /// Returns the kind of record that a commit leaves, if any.
-    pub fn committed(self) -> Option<WriteKind> {
+    pub fn committed(self) -> Option<RecordKind> {
         match self {
-            LockKind::Put => Some(WriteKind::Put),
-            LockKind::Delete => Some(WriteKind::Delete),
-            LockKind::Lock => Some(WriteKind::Lock),
+            LockKind::Put => Some(RecordKind::Put),
+            LockKind::Delete => Some(RecordKind::Delete),
+            LockKind::Lock => Some(RecordKind::Lock),
             LockKind::Pessimistic => None,
         }
     }
@@ -123,39 +123,39 @@ impl Lock {
     pub fn encode(&self) -> Bytes {
         assert!(!self.one_phase, "a lock of a one-phase commit is never written");
         let mut bytes = Vec::with_capacity(64 + self.primary.len());
-        bytes.extend_from_slice(&[record::FORMAT, self.kind.letter()]);
-        record::put_ts(&mut bytes, self.start_ts);
-        record::put_number(&mut bytes, self.ttl_ms);
-        record::put_number(&mut bytes, self.txn_size);
-        record::put_bytes(&mut bytes, &self.primary);
+        bytes.extend_from_slice(&[fields::FORMAT, self.kind.letter()]);
+        fields::put_ts(&mut bytes, self.start_ts);
+        fields::put_number(&mut bytes, self.ttl_ms);
+        fields::put_number(&mut bytes, self.txn_size);
+        fields::put_bytes(&mut bytes, &self.primary);
         if self.use_async_commit {
             bytes.push(b'a');
-            record::put_number(&mut bytes, self.secondaries.len() as u64);
+            fields::put_number(&mut bytes, self.secondaries.len() as u64);
             for key in &self.secondaries {
-                record::put_bytes(&mut bytes, key);
+                fields::put_bytes(&mut bytes, key);
             }
         }
         if self.min_commit_ts != Ts::ZERO {
             bytes.push(b'c');
-            record::put_ts(&mut bytes, self.min_commit_ts);
+            fields::put_ts(&mut bytes, self.min_commit_ts);
         }
         if self.for_update_ts != Ts::ZERO {
             bytes.push(b'f');
-            record::put_ts(&mut bytes, self.for_update_ts);
+            fields::put_ts(&mut bytes, self.for_update_ts);
         }
         if self.generation != 0 {
             bytes.push(b'g');
-            record::put_number(&mut bytes, self.generation);
+            fields::put_number(&mut bytes, self.generation);
         }
         if let Some(others) = &self.shared_with {
             assert!(!self.changes_data(), "a shared lock writes nothing");
             bytes.push(b's');
-            record::put_number(&mut bytes, others.len() as u64);
-            others.iter().for_each(|other| record::put_bytes(&mut bytes, &other.encode()));
+            fields::put_number(&mut bytes, others.len() as u64);
+            others.iter().for_each(|other| fields::put_bytes(&mut bytes, &other.encode()));
         }
         if let Some(value) = &self.short_value {
             bytes.push(b'v');
-            record::put_bytes(&mut bytes, value);
+            fields::put_bytes(&mut bytes, value);
         }
         bytes.into()
     }

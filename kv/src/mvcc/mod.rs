@@ -10,7 +10,7 @@
 //! the one that started at 8. It writes in two phases:
 //!
 //! 1. *Prewrite* puts a [`Lock`] on every key. It holds a put, a delete, or no change at all.
-//! 2. *Commit* takes a *commit timestamp*, and replaces each lock with a *record* ([`Write`]) at that timestamp.
+//! 2. *Commit* takes a *commit timestamp*, and replaces each lock with a *record* ([`Record`]) at that timestamp.
 //!
 //! So a key has a history of records, and at most one lock. A short value is stored inside its lock and record. A long
 //! one is stored once, under the key and the start timestamp.
@@ -113,6 +113,7 @@
 pub mod changes;
 pub mod cursor;
 pub mod error;
+pub mod fields;
 pub mod key;
 pub mod lock;
 pub mod reader;
@@ -120,7 +121,6 @@ pub mod record;
 pub mod rules;
 pub mod scan;
 pub mod shared;
-pub mod write;
 
 use bytes::Bytes;
 use skerry_proto::types::Ts;
@@ -131,9 +131,9 @@ use self::error::{Error, Result};
 pub use self::key::Key;
 pub use self::lock::{Lock, LockKind};
 pub use self::reader::{Holder, Reader};
+pub use self::record::{Record, RecordKind, RecordRef};
 pub use self::rules::{Isolation, LockCheck, ReadRules};
 pub use self::scan::{ForwardScan, Found, ReverseScan};
-pub use self::write::{Write, WriteKind, WriteRef};
 
 /// Runs the operations of one command.
 pub struct Mvcc<'view> {
@@ -207,7 +207,7 @@ impl<'view> Mvcc<'view> {
     fn committed_version(&mut self, key: &Key, ts: Ts) -> Result<Option<Version>> {
         // The newest put or delete at or below `ts` decides.
         match self.reader.newest_change(key, ts)? {
-            Some((commit_ts, record)) if record.kind == WriteKind::Put => {
+            Some((commit_ts, record)) if record.kind == RecordKind::Put => {
                 Ok(Some(Version { value: self.reader.load_value(key, record)?, commit_ts }))
             }
             _ => Ok(None),
@@ -286,7 +286,7 @@ impl<'view> Mvcc<'view> {
             }
             State::Prewritten(lock) => {
                 let kind = lock.kind.committed().expect("the lock is prewritten");
-                let record = Write::new(kind, start_ts, lock.short_value.clone());
+                let record = Record::new(kind, start_ts, lock.short_value.clone());
                 match lock.use_async_commit {
                     false => self.changes.put_record(key, commit_ts, &record),
                     true => self.record_async_commit(key, commit_ts, record)?,
@@ -310,10 +310,10 @@ impl<'view> Mvcc<'view> {
         &mut self,
         key: &Key,
         commit_ts: Ts,
-        mut record: Write,
+        mut record: Record,
     ) -> Result<()> {
         match self.reader.record_at(key, commit_ts)? {
-            Some(other) if other.kind == WriteKind::Rollback => record.overlapped_rollback = true,
+            Some(other) if other.kind == RecordKind::Rollback => record.overlapped_rollback = true,
             Some(other) => return Err(Error::timestamp_taken(key, commit_ts, &other)),
             None => {}
         }
@@ -353,7 +353,7 @@ impl<'view> Mvcc<'view> {
             }
             // Another transaction's commit stays, and carries the rollback.
             Some((ts, commit)) if ts == start_ts => {
-                self.changes.put_record(key, ts, &Write { overlapped_rollback: true, ..commit });
+                self.changes.put_record(key, ts, &Record { overlapped_rollback: true, ..commit });
             }
             Some((ts, older)) if older.is_replaceable() => {
                 self.changes.delete_record(key, ts);
@@ -365,14 +365,14 @@ impl<'view> Mvcc<'view> {
     }
 }
 
-impl Write {
+impl Record {
     /// Whether the transaction that started at this record's timestamp is rolled back.
     fn has_rollback(&self) -> bool {
-        self.kind == WriteKind::Rollback || self.overlapped_rollback
+        self.kind == RecordKind::Rollback || self.overlapped_rollback
     }
 
     fn is_replaceable(&self) -> bool {
-        self.kind == WriteKind::Rollback && !self.protected
+        self.kind == RecordKind::Rollback && !self.protected
     }
 }
 

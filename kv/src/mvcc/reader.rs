@@ -8,7 +8,7 @@ use skerry_proto::types::Ts;
 use skerry_raftstore::engine::{ColumnFamily, KeyRange, View};
 
 use super::cursor::{Statistics, SteppingCursor};
-use super::{Key, Lock, LockKind, Write, WriteKind, WriteRef};
+use super::{Key, Lock, LockKind, Record, RecordKind, RecordRef};
 use crate::error::Result;
 
 /// The lock on a key, as one transaction sees it.
@@ -89,37 +89,37 @@ impl<'view> Reader<'view> {
         &mut self,
         key: &Key,
         ts: Ts,
-        is_wanted: impl Fn(Ts, &WriteRef<'_>) -> bool,
-    ) -> Result<Option<(Ts, Write)>> {
+        is_wanted: impl Fn(Ts, &RecordRef<'_>) -> bool,
+    ) -> Result<Option<(Ts, Record)>> {
         let writes = self.writes()?;
         writes.seek(&key.at(ts))?;
         find_from(writes, key, is_wanted)
     }
 
     /// Returns the newest record of `key` at or below `ts`, with its timestamp.
-    pub fn newest_record(&mut self, key: &Key, ts: Ts) -> Result<Option<(Ts, Write)>> {
+    pub fn newest_record(&mut self, key: &Key, ts: Ts) -> Result<Option<(Ts, Record)>> {
         self.find_record(key, ts, |_, _| true)
     }
 
     /// Returns the record of `key` at exactly `ts`.
-    pub fn record_at(&self, key: &Key, ts: Ts) -> Result<Option<Write>> {
+    pub fn record_at(&self, key: &Key, ts: Ts) -> Result<Option<Record>> {
         let bytes = self.view.get(ColumnFamily::Write, &key.at(ts))?;
-        bytes.map(|bytes| WriteRef::decode(&bytes).map(WriteRef::to_owned)).transpose()
+        bytes.map(|bytes| RecordRef::decode(&bytes).map(RecordRef::to_owned)).transpose()
     }
 
     /// Returns the newest put or delete of `key` at or below `ts`.
-    pub fn newest_change(&mut self, key: &Key, ts: Ts) -> Result<Option<(Ts, Write)>> {
+    pub fn newest_change(&mut self, key: &Key, ts: Ts) -> Result<Option<(Ts, Record)>> {
         self.find_record(key, ts, |_, record| record.kind.is_data())
     }
 
     /// Returns the put that a read at `ts` sees, or `None` if the key has no value then.
-    pub fn visible_put(&mut self, key: &Key, ts: Ts) -> Result<Option<(Ts, Write)>> {
-        Ok(self.newest_change(key, ts)?.filter(|(_, write)| write.kind == WriteKind::Put))
+    pub fn visible_put(&mut self, key: &Key, ts: Ts) -> Result<Option<(Ts, Record)>> {
+        Ok(self.newest_change(key, ts)?.filter(|(_, write)| write.kind == RecordKind::Put))
     }
 
     /// Returns the value of a put record.
-    pub fn load_value(&mut self, key: &Key, write: Write) -> Result<Bytes> {
-        assert_eq!(write.kind, WriteKind::Put, "only puts have values");
+    pub fn load_value(&mut self, key: &Key, write: Record) -> Result<Bytes> {
+        assert_eq!(write.kind, RecordKind::Put, "only puts have values");
         let value = match write.short_value {
             Some(value) => value,
             None => long_value(self.view, key, write.start_ts)?,
@@ -151,25 +151,25 @@ impl<'view> Reader<'view> {
 pub(super) fn record_of<'a>(
     writes: &'a SteppingCursor<'_>,
     key: &Key,
-) -> Result<Option<(Ts, WriteRef<'a>)>> {
+) -> Result<Option<(Ts, RecordRef<'a>)>> {
     let Some((version, value)) = writes.pair() else { return Ok(None) };
     let Some(ts) = key.ts_of(version) else { return Ok(None) };
-    Ok(Some((ts, WriteRef::decode(value)?)))
+    Ok(Some((ts, RecordRef::decode(value)?)))
 }
 
 /// Returns the first put or delete of `key` at or after the cursor.
 pub(crate) fn seek_data_from(
     writes: &mut SteppingCursor<'_>,
     key: &Key,
-) -> Result<Option<(Ts, Write)>> {
+) -> Result<Option<(Ts, Record)>> {
     find_from(writes, key, |_, record| record.kind.is_data())
 }
 
 fn find_from(
     writes: &mut SteppingCursor<'_>,
     key: &Key,
-    is_wanted: impl Fn(Ts, &WriteRef<'_>) -> bool,
-) -> Result<Option<(Ts, Write)>> {
+    is_wanted: impl Fn(Ts, &RecordRef<'_>) -> bool,
+) -> Result<Option<(Ts, Record)>> {
     while let Some((ts, write)) = record_of(writes, key)? {
         if is_wanted(ts, &write) {
             return Ok(Some((ts, write.to_owned())));

@@ -1,103 +1,183 @@
-//! The encoding shared by locks and records: a fixed header, then tagged fields.
+//! Record records: each states that a transaction has committed a key, or that it never will.
 //!
-//! ```text
-//! format  1 byte, now 1
-//! kind    1 byte, a letter
-//! ...     the fixed fields of the kind of record
-//! tag     1 byte, a letter; then its bytes. Repeated, ascending, until the end
-//! ```
+//! The encoding, after format and kind (see [`super::fields`]):
 //!
-//! Numbers are 8 bytes, big-endian. Byte strings have a 4-byte length prefix. An unknown format or tag is an error: a
-//! newer version wrote it, and ignoring it could undo a transaction.
+//! | part | bytes | when |
+//! | --- | --- | --- |
+//! | start timestamp | 8 | always |
+//! | `o` a rollback of the transaction that began at this record's timestamp | | it was rolled back |
+//! | `p` protected | | a rollback that must stay |
+//! | `v` short value | string | a put with a short value |
+//!
+//! [The parent module](super) explains the two flags.
 
-#![deny(clippy::indexing_slicing, reason = "input is whatever a disk has kept")]
-
-use bytes::{BufMut, Bytes};
+use bytes::Bytes;
 use skerry_proto::types::Ts;
 
+use super::fields::{self, Fields};
 use crate::error::Result;
 
-/// First byte of every lock and record.
-pub const FORMAT: u8 = 1;
-
-/// Decodes the fields of a lock or record in order.
-pub struct Fields<'a> {
-    what: &'static str,
-    rest: &'a [u8],
+/// What a transaction did to a key.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum RecordKind {
+    /// It wrote a value.
+    Put,
+    /// It removed the key.
+    Delete,
+    /// It held the key, and changed nothing.
+    Lock,
+    /// It was rolled back.
+    Rollback,
 }
 
-impl<'a> Fields<'a> {
-    /// Checks the format byte and starts decoding. `what` names the input in errors.
-    pub fn of(what: &'static str, bytes: &'a [u8]) -> Result<Fields<'a>> {
-        let mut fields = Fields { what, rest: bytes };
-        match fields.byte()? {
-            FORMAT => Ok(fields),
-            other => Err(fields.damaged(&format!("format {other} is not known"))),
+impl RecordKind {
+    const fn letter(self) -> u8 {
+        match self {
+            RecordKind::Put => b'P',
+            RecordKind::Delete => b'D',
+            RecordKind::Lock => b'L',
+            RecordKind::Rollback => b'R',
         }
     }
 
-    /// Whether all input is consumed.
-    pub fn is_empty(&self) -> bool {
-        self.rest.is_empty()
+    fn of_letter(letter: u8) -> Option<RecordKind> {
+        let all = [RecordKind::Put, RecordKind::Delete, RecordKind::Lock, RecordKind::Rollback];
+        all.into_iter().find(|kind| kind.letter() == letter)
     }
 
-    pub fn byte(&mut self) -> Result<u8> {
-        let (first, rest) = self.rest.split_first().ok_or_else(|| self.damaged("it is cut off"))?;
-        self.rest = rest;
-        Ok(*first)
-    }
-
-    pub fn number(&mut self) -> Result<u64> {
-        let (first, rest) =
-            self.rest.split_first_chunk::<8>().ok_or_else(|| self.damaged("it is cut off"))?;
-        self.rest = rest;
-        Ok(u64::from_be_bytes(*first))
-    }
-
-    pub fn ts(&mut self) -> Result<Ts> {
-        self.number().map(Ts::from)
-    }
-
-    /// Reads a length-prefixed byte string.
-    pub fn bytes(&mut self) -> Result<&'a [u8]> {
-        let (length, rest) =
-            self.rest.split_first_chunk::<4>().ok_or_else(|| self.damaged("it is cut off"))?;
-        let length = u32::from_be_bytes(*length) as usize;
-        let (bytes, rest) =
-            rest.split_at_checked(length).ok_or_else(|| self.damaged("it is cut off"))?;
-        self.rest = rest;
-        Ok(bytes)
-    }
-
-    /// Like [`Fields::bytes`], but returns a copy.
-    pub fn owned(&mut self) -> Result<Bytes> {
-        self.bytes().map(Bytes::copy_from_slice)
-    }
-
-    /// Returns the error for an unknown kind or tag.
-    pub fn unknown(&self, of: &str, letter: u8) -> crate::Error {
-        self.damaged(&format!("{of} '{}' is not known", letter.escape_ascii()))
-    }
-
-    fn damaged(&self, reason: &str) -> crate::Error {
-        let (what, reason) = (self.what.to_string(), reason.to_string());
-        skerry_raftstore::Error::Damaged { what, reason }.into()
+    /// Whether the record changes the key's value. Reads skip all other records.
+    pub fn is_data(self) -> bool {
+        matches!(self, RecordKind::Put | RecordKind::Delete)
     }
 }
 
-/// Appends a number.
-pub fn put_number(target: &mut Vec<u8>, number: u64) {
-    target.put_u64(number);
+/// A record: an entry of the `write` family.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Record {
+    pub kind: RecordKind,
+    /// Identifies the transaction.
+    pub start_ts: Ts,
+    /// The value of a put, if it is short. A long one is stored in the `default` family at `start_ts`.
+    pub short_value: Option<Bytes>,
+    /// This commit doubles as the rollback record of another transaction, which started at its commit timestamp.
+    pub overlapped_rollback: bool,
+    /// For a rollback: later rollbacks must not remove it.
+    pub protected: bool,
 }
 
-/// Appends a timestamp.
-pub fn put_ts(target: &mut Vec<u8>, ts: Ts) {
-    target.put_u64(ts.get());
+impl Record {
+    /// Creates a commit record.
+    pub fn new(kind: RecordKind, start_ts: Ts, short_value: Option<Bytes>) -> Record {
+        Record { kind, start_ts, short_value, overlapped_rollback: false, protected: false }
+    }
+
+    /// Creates a rollback record.
+    pub fn rollback(start_ts: Ts, protected: bool) -> Record {
+        Record { protected, ..Record::new(RecordKind::Rollback, start_ts, None) }
+    }
+
+    pub fn encode(&self) -> Bytes {
+        let value_bytes = self.short_value.as_ref().map_or(0, Bytes::len);
+        let mut bytes = Vec::with_capacity(17 + value_bytes);
+        bytes.extend_from_slice(&[fields::FORMAT, self.kind.letter()]);
+        fields::put_ts(&mut bytes, self.start_ts);
+        if self.overlapped_rollback {
+            bytes.push(b'o');
+        }
+        if self.protected {
+            bytes.push(b'p');
+        }
+        if let Some(value) = &self.short_value {
+            bytes.push(b'v');
+            fields::put_bytes(&mut bytes, value);
+        }
+        bytes.into()
+    }
 }
 
-/// Appends a length-prefixed byte string.
-pub fn put_bytes(target: &mut Vec<u8>, bytes: &[u8]) {
-    let length = u32::try_from(bytes.len()).expect("requests are far smaller than 4 GiB");
-    target.put_u32(length);
-    target.extend_from_slice(bytes);
+/// A [`Record`] borrowed from the engine's memory. Scans inspect many records and copy few.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct RecordRef<'a> {
+    pub kind: RecordKind,
+    pub start_ts: Ts,
+    pub short_value: Option<&'a [u8]>,
+    pub overlapped_rollback: bool,
+    pub protected: bool,
+}
+
+impl<'a> RecordRef<'a> {
+    pub fn decode(bytes: &'a [u8]) -> Result<RecordRef<'a>> {
+        let mut fields = Fields::of("a commit record", bytes)?;
+        let letter = fields.byte()?;
+        let kind = RecordKind::of_letter(letter).ok_or_else(|| fields.unknown("kind", letter))?;
+        let start_ts = fields.ts()?;
+        let (overlapped_rollback, protected) = (false, false);
+        let mut write =
+            RecordRef { kind, start_ts, short_value: None, overlapped_rollback, protected };
+        while !fields.is_empty() {
+            match fields.byte()? {
+                b'o' => write.overlapped_rollback = true,
+                b'p' => write.protected = true,
+                b'v' => write.short_value = Some(fields.bytes()?),
+                other => return Err(fields.unknown("field", other)),
+            }
+        }
+        Ok(write)
+    }
+
+    pub fn to_owned(self) -> Record {
+        Record {
+            kind: self.kind,
+            start_ts: self.start_ts,
+            short_value: self.short_value.map(Bytes::copy_from_slice),
+            overlapped_rollback: self.overlapped_rollback,
+            protected: self.protected,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::collection::vec;
+    use proptest::prelude::*;
+
+    use super::*;
+
+    fn any_write() -> impl Strategy<Value = Record> {
+        let kind = prop_oneof![
+            Just(RecordKind::Put),
+            Just(RecordKind::Delete),
+            Just(RecordKind::Lock),
+            Just(RecordKind::Rollback)
+        ];
+        let value = prop::option::of(vec(any::<u8>(), 0..255).prop_map(Bytes::from));
+        (kind, any::<u64>(), value, any::<bool>(), any::<bool>()).prop_map(
+            |(kind, start_ts, short_value, overlapped_rollback, protected)| Record {
+                overlapped_rollback,
+                protected,
+                ..Record::new(kind, Ts::from(start_ts), short_value)
+            },
+        )
+    }
+
+    proptest! {
+        #[test]
+        fn a_record_comes_back(write in any_write()) {
+            let bytes = write.encode();
+            prop_assert_eq!(RecordRef::decode(&bytes).unwrap().to_owned(), write);
+        }
+
+        #[test]
+        fn garbage_is_refused_and_never_panics(garbage in vec(any::<u8>(), 0..80)) {
+            let _ = RecordRef::decode(&garbage);
+        }
+    }
+
+    #[test]
+    fn what_a_newer_version_wrote_is_refused_by_name() {
+        let mut bytes = Record::rollback(Ts::from(5), true).encode().to_vec();
+        bytes.push(b'z');
+        assert!(RecordRef::decode(&bytes).unwrap_err().to_string().contains("field 'z'"));
+        assert!(RecordRef::decode(b"").unwrap_err().to_string().contains("cut off"));
+    }
 }

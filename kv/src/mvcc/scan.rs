@@ -17,7 +17,7 @@ use skerry_raftstore::engine::{ColumnFamily, KeyRange, View};
 use super::cursor::{STEPS_BEFORE_SEEK, Statistics, SteppingCursor};
 use super::key::split_version;
 use super::reader::{long_value, record_of, seek_data_from, value_of_lock};
-use super::{Key, Lock, LockCheck, ReadRules, Version, Write, WriteKind};
+use super::{Key, Lock, LockCheck, ReadRules, Record, RecordKind, Version};
 use crate::error::Result;
 
 /// One item of a scan.
@@ -92,10 +92,10 @@ impl<'view> Walk<'view> {
     }
 
     /// Returns the item for the newest visible record, or `None` if that is missing or a delete.
-    fn item_for_record(&mut self, key: Key, record: Option<(Ts, Write)>) -> Result<Option<Found>> {
+    fn item_for_record(&mut self, key: Key, record: Option<(Ts, Record)>) -> Result<Option<Found>> {
         let Some((commit_ts, write)) = record else { return Ok(None) };
         self.processed.processed_versions += 1;
-        if write.kind == WriteKind::Delete {
+        if write.kind == RecordKind::Delete {
             return Ok(None);
         }
         let value = match write.short_value {
@@ -216,7 +216,7 @@ impl<'view> ReverseScan<'view> {
     }
 
     /// Returns the newest put or delete at or below the read timestamp. The cursor starts on the oldest version.
-    fn visible(&mut self, key: &Key) -> Result<Option<(Ts, Write)>> {
+    fn visible(&mut self, key: &Key) -> Result<Option<(Ts, Record)>> {
         let (ts, writes) = (self.walk.rules.ts, &mut self.walk.writes);
         let mut newest = None;
         for _ in 0..STEPS_BEFORE_SEEK {

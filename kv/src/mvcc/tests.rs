@@ -114,10 +114,10 @@ impl Runner {
         self.engine.write(changes.into_batch(), Durability::Buffered).expect("memory takes it");
     }
 
-    fn record(&self, key: &str, commit: u64, kind: WriteKind, start: u64, value: Option<Bytes>) {
+    fn record(&self, key: &str, commit: u64, kind: RecordKind, start: u64, value: Option<Bytes>) {
         let (key, mut changes) = (Key::of(key.as_bytes()), Changes::new());
         let short = value.and_then(|value| changes.place_value(&key, Ts::from(start), value));
-        changes.put_record(&key, Ts::from(commit), &Write::new(kind, Ts::from(start), short));
+        changes.put_record(&key, Ts::from(commit), &Record::new(kind, Ts::from(start), short));
         self.write(changes);
     }
 
@@ -186,22 +186,22 @@ impl goldenscript::Runner for Runner {
                 for (key, value) in pairs {
                     let times = if *long { SHORT_VALUE_BYTES_MAX + 1 } else { 1 };
                     let value = Some(value.repeat(times).into());
-                    self.record(key, *commit, WriteKind::Put, *start, value);
+                    self.record(key, *commit, RecordKind::Put, *start, value);
                 }
             }
             Command::Delete { key, start, commit } => {
-                self.record(key, *commit, WriteKind::Delete, *start, None);
+                self.record(key, *commit, RecordKind::Delete, *start, None);
             }
             Command::Hold { key, start, commit } => {
-                self.record(key, *commit, WriteKind::Lock, *start, None);
+                self.record(key, *commit, RecordKind::Lock, *start, None);
             }
             Command::Rollback { key, start, protected } => {
                 let (key, start, mut changes) =
                     (Key::of(key.as_bytes()), Ts::from(*start), Changes::new());
                 let view = self.engine.view();
                 let write = match Reader::of_key(&*view, &key).record_at(&key, start)? {
-                    Some(write) => Write { overlapped_rollback: true, ..write },
-                    None => Write::rollback(start, *protected),
+                    Some(write) => Record { overlapped_rollback: true, ..write },
+                    None => Record::rollback(start, *protected),
                 };
                 changes.put_record(&key, start, &write);
                 self.write(changes);
@@ -216,7 +216,7 @@ impl goldenscript::Runner for Runner {
             Command::History { key, versions } => {
                 for version in 1..=*versions {
                     let value = Some(version.to_string().into());
-                    self.record(key, version * 10, WriteKind::Put, version * 10 - 5, value);
+                    self.record(key, version * 10, RecordKind::Put, version * 10 - 5, value);
                 }
             }
             other => return self.ask(other),
@@ -351,7 +351,7 @@ impl View for Filtered {
 fn a_reader_of_several_keys_sees_the_versions_of_all() {
     let runner = Runner::default();
     for key in ["a", "b", "c"] {
-        runner.record(key, 10, WriteKind::Put, 5, Some(Bytes::from_static(b"v")));
+        runner.record(key, 10, RecordKind::Put, 5, Some(Bytes::from_static(b"v")));
     }
     let view = Filtered(runner.engine.view());
     let keys = ["c", "a", "b"].map(|key| Key::of(key.as_bytes()));

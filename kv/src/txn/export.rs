@@ -9,7 +9,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use skerry_proto::backuppb::{ExportResponse, Record};
+use skerry_proto::backuppb::{self, ExportResponse};
 use skerry_proto::region::KeyBounds;
 use skerry_proto::types::Ts;
 use skerry_raftstore::engine::{ColumnFamily, KeyRange, View};
@@ -22,7 +22,7 @@ use super::timestamps::concurrency::Concurrency;
 use crate::mvcc::cursor::SteppingCursor;
 use crate::mvcc::key::split_version;
 use crate::mvcc::reader::{long_value, seek_data_from};
-use crate::mvcc::{Key, Lock, LockCheck, ReadRules, Write, WriteKind};
+use crate::mvcc::{Key, Lock, LockCheck, ReadRules, Record, RecordKind};
 use crate::storage::page::{Page, sum_of};
 use crate::storage::{RegionView, check_key};
 
@@ -122,7 +122,7 @@ impl Export {
         let mut is_first = true;
         while let Some((commit_ts, write)) = seek_data_from(writes, key)? {
             // A version is identified by its key and timestamp, so the sums need no values.
-            let is_put = write.kind == WriteKind::Put;
+            let is_put = write.kind == RecordKind::Put;
             let sum = || sum_of(key.as_bytes(), &commit_ts.get().to_le_bytes());
             if is_first && is_put && resume.is_none() {
                 page.sum += sum();
@@ -173,9 +173,9 @@ fn add_version(
     view: &dyn View,
     key: &Key,
     commit_ts: Ts,
-    write: Write,
+    write: Record,
 ) -> Result<()> {
-    let is_delete = write.kind == WriteKind::Delete;
+    let is_delete = write.kind == RecordKind::Delete;
     let value = match write.short_value {
         Some(value) => value,
         None if is_delete => Bytes::new(),
@@ -183,6 +183,12 @@ fn add_version(
     };
     let key = key.user_key()?;
     page.count_read(key.len() + value.len());
-    page.records.push(Record { key, value, commit_ts: commit_ts.get(), is_delete, expires_at: 0 });
+    page.records.push(backuppb::Record {
+        key,
+        value,
+        commit_ts: commit_ts.get(),
+        is_delete,
+        expires_at: 0,
+    });
     Ok(())
 }

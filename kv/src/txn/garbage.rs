@@ -26,7 +26,7 @@ use super::error::Result;
 use super::timestamps::concurrency::Concurrency;
 use super::{Effect, Steps, WriteCommand, range_in};
 use crate::mvcc::key::split_version;
-use crate::mvcc::{Changes, Key, WriteKind, WriteRef};
+use crate::mvcc::{Changes, Key, RecordKind, RecordRef};
 use crate::storage::RegionView;
 
 /// The most records that one command drops, to keep its write small.
@@ -120,7 +120,7 @@ impl CollectGarbage {
         while valid {
             let (_, ts) = split_version(cursor.key())?;
             assert!(ts <= self.safe_point, "{key:?}: garbage at {ts} above {}", self.safe_point);
-            let write = WriteRef::decode(cursor.value())?;
+            let write = RecordRef::decode(cursor.value())?;
             let before = judge;
             let verdict = judge.judge(write.kind);
             if verdict != Verdict::Stays {
@@ -133,7 +133,7 @@ impl CollectGarbage {
                     collected.records += 1;
                     changes.delete_record(key, ts);
                 }
-                if write.kind == WriteKind::Put && write.short_value.is_none() {
+                if write.kind == RecordKind::Put && write.short_value.is_none() {
                     changes.delete_value(key, write.start_ts);
                 }
             }
@@ -162,12 +162,12 @@ enum Verdict {
 }
 
 impl Judge {
-    fn judge(&mut self, kind: WriteKind) -> Verdict {
+    fn judge(&mut self, kind: RecordKind) -> Verdict {
         if self.has_data || !kind.is_data() {
             return Verdict::Goes;
         }
         self.has_data = true;
-        if kind == WriteKind::Put { Verdict::Stays } else { Verdict::GoesLast }
+        if kind == RecordKind::Put { Verdict::Stays } else { Verdict::GoesLast }
     }
 }
 
@@ -209,7 +209,7 @@ impl CollectRegion {
             looked += 1;
             self.bytes += (cursor.key().len() + cursor.value().len()) as u64;
             if ts <= self.safe_point
-                && judge.judge(WriteRef::decode(cursor.value())?.kind) != Verdict::Stays
+                && judge.judge(RecordRef::decode(cursor.value())?.kind) != Verdict::Stays
             {
                 dropped += 1;
                 let key = current.as_ref().expect("it was set for the first record of the key");

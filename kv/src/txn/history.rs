@@ -9,7 +9,7 @@ use skerry_raftstore::engine::{ColumnFamily, Cursor};
 use super::error::{Result, lock_op};
 use super::range_in;
 use crate::mvcc::key::split_version;
-use crate::mvcc::{Key, Lock, WriteKind, WriteRef};
+use crate::mvcc::{Key, Lock, RecordKind, RecordRef};
 use crate::storage::{RegionView, check_key};
 
 /// Returns everything that the view holds for `key`, newest first. Does not raise `max_ts`.
@@ -20,7 +20,7 @@ pub fn of_key(view: &RegionView, key: &Key) -> Result<MvccInfo> {
         info.lock = Some(wire_lock(Lock::decode(&bytes)?));
     }
     each_version(view, key, ColumnFamily::Write, |commit_ts, value| {
-        info.writes.push(wire_write(commit_ts, WriteRef::decode(value)?));
+        info.writes.push(wire_write(commit_ts, RecordRef::decode(value)?));
         Ok(())
     })?;
     each_version(view, key, ColumnFamily::Default, |start_ts, value| {
@@ -44,7 +44,7 @@ pub fn of_transaction(view: &RegionView, start_ts: Ts) -> Result<Option<(Key, Mv
     })?;
     let mut writes = view.view.cursor(ColumnFamily::Write, &range)?;
     find(&mut *writes, |version, value| {
-        let found = WriteRef::decode(value)?.start_ts == start_ts;
+        let found = RecordRef::decode(value)?.start_ts == start_ts;
         touched.extend(
             found
                 .then(|| split_version(version).map(|(key, _)| Key::from_engine(key)))
@@ -97,12 +97,12 @@ fn wire_lock(lock: Lock) -> MvccLock {
     }
 }
 
-fn wire_write(commit_ts: Ts, write: WriteRef<'_>) -> MvccWrite {
+fn wire_write(commit_ts: Ts, write: RecordRef<'_>) -> MvccWrite {
     let op = match write.kind {
-        WriteKind::Put => Op::Put,
-        WriteKind::Delete => Op::Del,
-        WriteKind::Lock => Op::Lock,
-        WriteKind::Rollback => Op::Rollback,
+        RecordKind::Put => Op::Put,
+        RecordKind::Delete => Op::Del,
+        RecordKind::Lock => Op::Lock,
+        RecordKind::Rollback => Op::Rollback,
     };
     // TiKV's tools expect a protected rollback to have the value "p".
     let protected = if write.protected { &b"p"[..] } else { &b""[..] };

@@ -43,7 +43,7 @@ use super::timestamps::concurrency::Concurrency;
 use super::timestamps::freshness::LeaderTerm;
 use super::{Effect, SafePoints, WriteCommand};
 use crate::mvcc::key::split_version;
-use crate::mvcc::{Changes, Key, Lock, Mvcc, Reader, State, Write, WriteKind};
+use crate::mvcc::{Changes, Key, Lock, Mvcc, Reader, Record, RecordKind, State};
 use crate::storage::{RegionView, check_key};
 
 /// The memory that an entry takes besides the bytes of its key and its lock.
@@ -308,9 +308,9 @@ impl Entry {
 /// Whether nothing has happened to `key` since `lock` was taken.
 fn is_untouched(view: &dyn View, key: &Key, lock: &Lock) -> Result<bool> {
     let mut mvcc = Mvcc::new(Reader::of_key(view, key));
-    let is_old = |(ts, record): (Ts, Write)| match record.kind {
+    let is_old = |(ts, record): (Ts, Record)| match record.kind {
         // Another transaction's rollback may have replaced this one's.
-        WriteKind::Rollback => ts < lock.start_ts,
+        RecordKind::Rollback => ts < lock.start_ts,
         _ => ts <= lock.for_update_ts,
     };
     Ok(mvcc.reader.load_lock(key)?.is_none()

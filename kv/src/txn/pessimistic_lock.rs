@@ -29,7 +29,7 @@ use super::lock_waits::LockWaits;
 use super::timestamps::concurrency::Concurrency;
 use super::{Effect, WriteCommand};
 use crate::mvcc::shared::HOLDERS_MAX;
-use crate::mvcc::{Holder, Key, Lock, LockKind, Mvcc, Reader, Write, WriteKind};
+use crate::mvcc::{Holder, Key, Lock, LockKind, Mvcc, Reader, Record, RecordKind};
 use crate::storage::RegionView;
 
 #[derive(Clone, Debug)]
@@ -244,7 +244,7 @@ impl PessimisticLock {
         let reader = &mut mvcc.reader;
         let data = match newest {
             Some((ts, write)) if write.kind.is_data() => {
-                Some((ts, write)).filter(|(_, write)| write.kind == WriteKind::Put)
+                Some((ts, write)).filter(|(_, write)| write.kind == RecordKind::Put)
             }
             Some((ts, _)) => reader.visible_put(key, ts)?,
             None => None,
@@ -265,7 +265,7 @@ impl PessimisticLock {
         reader: &mut Reader<'_>,
         key: &Key,
         must_not_exist: bool,
-        data: Option<(Ts, Write)>,
+        data: Option<(Ts, Record)>,
         locked_with_conflict_ts: Ts,
     ) -> Result<KeyLocked> {
         if must_not_exist && data.is_some() {

@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use skerry_kv::mvcc::{Changes, Key, Lock, LockKind, Write, WriteKind, WriteRef, key};
+use skerry_kv::mvcc::{Changes, Key, Lock, LockKind, Record, RecordKind, RecordRef, key};
 use skerry_kv::storage::RegionView;
 use skerry_kv::txn::{Concurrency, Error, ReadCommand, WriteCommand};
 use skerry_proto::metapb::Region;
@@ -24,7 +24,7 @@ pub(crate) struct TxnLab {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Contents {
     pub(crate) locks: Vec<(Vec<u8>, Lock)>,
-    pub(crate) writes: Vec<(Vec<u8>, u64, Write)>,
+    pub(crate) writes: Vec<(Vec<u8>, u64, Record)>,
     pub(crate) values: Vec<(Vec<u8>, u64, Bytes)>,
 }
 
@@ -78,12 +78,12 @@ impl TxnLab {
     }
 
     /// A record of another kind.
-    pub(crate) fn record(&self, user: &[u8], kind: WriteKind, start: u64, commit: u64) {
+    pub(crate) fn record(&self, user: &[u8], kind: RecordKind, start: u64, commit: u64) {
         let mut changes = Changes::new();
         changes.put_record(
             &Key::of(user),
             Ts::from(commit),
-            &Write::new(kind, Ts::from(start), None),
+            &Record::new(kind, Ts::from(start), None),
         );
         self.set(changes);
     }
@@ -106,7 +106,7 @@ impl TxnLab {
         });
         self.each(ColumnFamily::Write, |key, value| {
             let (user, ts) = version(key);
-            let write = WriteRef::decode(value).expect("a record").to_owned();
+            let write = RecordRef::decode(value).expect("a record").to_owned();
             contents.writes.push((user, ts, write));
         });
         self.each(ColumnFamily::Default, |key, value| {
@@ -134,8 +134,8 @@ fn user_of(data_key: &[u8]) -> Vec<u8> {
 }
 
 /// The record of a put.
-pub(crate) fn put(start: u64, value: &'static [u8]) -> Write {
-    Write::new(WriteKind::Put, Ts::from(start), Some(Bytes::from_static(value)))
+pub(crate) fn put(start: u64, value: &'static [u8]) -> Record {
+    Record::new(RecordKind::Put, Ts::from(start), Some(Bytes::from_static(value)))
 }
 
 /// The lock of a put, as the prewrites of these labs make it: its primary key is 1.

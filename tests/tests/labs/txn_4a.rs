@@ -1,7 +1,7 @@
 //! Project 4A: locks, records and values of single keys, written by `Changes` and read by `Reader`.
 
 use bytes::Bytes;
-use skerry_kv::mvcc::{Changes, Key, Lock, Mvcc, Reader, State, Version, Write, WriteKind};
+use skerry_kv::mvcc::{Changes, Key, Lock, Mvcc, Reader, Record, RecordKind, State, Version};
 use skerry_proto::types::Ts;
 use skerry_raftstore::engine::{ColumnFamily, Operation};
 
@@ -29,7 +29,7 @@ fn record_of(lab: &TxnLab, start: u64) -> State {
         .expect("memory is read")
 }
 
-fn newest(lab: &TxnLab, user: &[u8]) -> Option<(u64, Write)> {
+fn newest(lab: &TxnLab, user: &[u8]) -> Option<(u64, Record)> {
     let (view, key) = (lab.view(), Key::of(user));
     let mut reader = Reader::of_keys(&*view.view, [&key]);
     let found = reader.newest_record(&key, Ts::MAX).expect("memory is read");
@@ -139,14 +139,14 @@ fn test_get_value_not_overwritten_4a() {
 #[test]
 fn test_get_value_deleted_4a() {
     let lab = one_version();
-    lab.record(KEY, WriteKind::Delete, 50, 52);
+    lab.record(KEY, RecordKind::Delete, 50, 52);
     assert_eq!(value_at(&lab, KEY, 500), None);
 }
 
 #[test]
 fn test_get_value_not_deleted_4a() {
     let lab = one_version();
-    lab.record(KEY, WriteKind::Delete, 50, 52);
+    lab.record(KEY, RecordKind::Delete, 50, 52);
     assert_eq!(value_at(&lab, KEY, 45).as_deref(), Some(&[1, 1, 2, 3, 5, 8, 13][..]));
 }
 
@@ -165,8 +165,8 @@ fn test_most_recent_write_4a() {
     assert_eq!(newest(&lab, KEY), None);
     let lab = two_versions();
     // A record of a transaction that began before all others may be the newest.
-    lab.record(KEY, WriteKind::Delete, 1, 5_000);
-    let delete = Write::new(WriteKind::Delete, Ts::from(1), None);
+    lab.record(KEY, RecordKind::Delete, 1, 5_000);
+    let delete = Record::new(RecordKind::Delete, Ts::from(1), None);
     assert_eq!(newest(&lab, KEY), Some((5_000, delete)));
     assert_eq!(newest(&lab, &[16]), None, "a key that another begins with");
     lab.committed(&[16], b"v", 7, 8);

@@ -1,7 +1,7 @@
 //! Project 4B: reading, prewriting and committing.
 
 use bytes::Bytes;
-use skerry_kv::mvcc::{Key, ReadRules, WriteKind};
+use skerry_kv::mvcc::{Key, ReadRules, RecordKind};
 use skerry_kv::txn::Error;
 use skerry_kv::txn::commit::Commit;
 use skerry_kv::txn::get::Get;
@@ -108,7 +108,7 @@ fn test_get_versions_4b() {
 fn test_get_deleted_4b() {
     let lab = TxnLab::new();
     lab.committed(&[99], &[42], 50, 54);
-    lab.record(&[99], WriteKind::Delete, 60, 66);
+    lab.record(&[99], RecordKind::Delete, 60, 66);
     lab.committed(&[99], &[44], 120, 122);
     for (ts, byte) in
         [(54, Some(42)), (60, Some(42)), (65, Some(42)), (66, None), (67, None), (122, Some(44))]
@@ -270,7 +270,7 @@ fn test_recommit_key_4b() {
 #[test]
 fn test_commit_conflict_rollback_4b() {
     let lab = TxnLab::new();
-    lab.record(&[3], WriteKind::Rollback, 100, 100);
+    lab.record(&[3], RecordKind::Rollback, 100, 100);
     let before = lab.contents();
     let error = commit(&lab, 100, 110, &[&[3]]).expect_err("it was rolled back");
     assert!(error.to_wire().is_ok(), "clients hear of it");

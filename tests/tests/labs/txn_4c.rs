@@ -1,7 +1,7 @@
 //! Project 4C: rollback, status checks, lock resolution and scans.
 
 use bytes::Bytes;
-use skerry_kv::mvcc::{Key, ReadRules, Write, WriteKind};
+use skerry_kv::mvcc::{Key, ReadRules, Record, RecordKind};
 use skerry_kv::txn::check_txn_status::{CheckTxnStatus, TxnStatus};
 use skerry_kv::txn::resolve_lock::ResolveRegion;
 use skerry_kv::txn::rollback::Rollback;
@@ -18,8 +18,8 @@ fn roll_back(lab: &TxnLab, start: u64, users: &[u8]) -> Result<(), Error> {
 }
 
 /// The record of a rollback. That of the primary key, 1, is protected.
-fn rolled_back(user: u8, start: u64) -> (Vec<u8>, u64, Write) {
-    (vec![user], start, Write::rollback(Ts::from(start), user == 1))
+fn rolled_back(user: u8, start: u64) -> (Vec<u8>, u64, Record) {
+    (vec![user], start, Record::rollback(Ts::from(start), user == 1))
 }
 
 #[test]
@@ -69,7 +69,7 @@ fn test_rollback_committed_4c() {
 #[test]
 fn test_rollback_duplicate_4c() {
     let lab = TxnLab::new();
-    lab.record(&[3], WriteKind::Rollback, 100, 100);
+    lab.record(&[3], RecordKind::Rollback, 100, 100);
     let before = lab.contents();
     assert!(roll_back(&lab, 100, &[3]).is_ok());
     assert_eq!(lab.contents(), before);
@@ -114,7 +114,7 @@ fn test_check_txn_status_ttl_expired_4c() {
     lock_for(&lab, 8);
     let answer = status(&lab, START, 6 << 40);
     assert_eq!(answer, TxnStatus::RolledBack(Action::TtlExpireRollback));
-    let writes = vec![(vec![3], START, Write::rollback(Ts::from(START), true))];
+    let writes = vec![(vec![3], START, Record::rollback(Ts::from(START), true))];
     assert_eq!(lab.contents(), Contents { writes, ..Contents::default() });
 }
 
@@ -133,7 +133,7 @@ fn test_check_txn_status_ttl_not_expired_4c() {
 #[test]
 fn test_check_txn_status_rolled_back_4c() {
     let lab = TxnLab::new();
-    lab.record(&[3], WriteKind::Rollback, START, START);
+    lab.record(&[3], RecordKind::Rollback, START, START);
     lab.locked(&[3], &[1], START + 100);
     let before = lab.contents();
     assert_eq!(status(&lab, START, 6 << 40), TxnStatus::RolledBack(Action::NoAction));
@@ -154,7 +154,7 @@ fn test_check_txn_status_no_lock_no_write_4c() {
     let lab = TxnLab::new();
     let answer = status(&lab, START, 6 << 40);
     assert_eq!(answer, TxnStatus::RolledBack(Action::LockNotExistRollback));
-    let writes = vec![(vec![3], START, Write::rollback(Ts::from(START), true))];
+    let writes = vec![(vec![3], START, Record::rollback(Ts::from(START), true))];
     assert_eq!(lab.contents(), Contents { writes, ..Contents::default() });
 }
 
@@ -214,8 +214,8 @@ fn test_resolve_commit_written_4c() {
 #[test]
 fn test_resolve_rollback_written_4c() {
     let lab = TxnLab::new();
-    lab.record(&[3], WriteKind::Rollback, 100, 100);
-    lab.record(&[7], WriteKind::Rollback, 100, 100);
+    lab.record(&[3], RecordKind::Rollback, 100, 100);
+    lab.record(&[7], RecordKind::Rollback, 100, 100);
     lab.locked(&[200], b"other", 110);
     let before = lab.contents();
     resolve(&lab, 100, 0);
@@ -245,9 +245,9 @@ fn mixed() -> (TxnLab, Vec<(Bytes, Bytes)>) {
     lab.committed(&[3, 45], b"newer", 101, 110);
     lab.committed(&[3, 0], b"newer", 101, 110);
     lab.committed(&[120], b"deleted", 50, 55);
-    lab.record(&[120], WriteKind::Delete, 60, 62);
-    lab.record(&[150], WriteKind::Rollback, 100, 100);
-    lab.record(&[199], WriteKind::Lock, 99, 100);
+    lab.record(&[120], RecordKind::Delete, 60, 62);
+    lab.record(&[150], RecordKind::Rollback, 100, 100);
+    lab.record(&[199], RecordKind::Lock, 99, 100);
     let pairs = users.map(|user| (Bytes::from_static(user), Bytes::from_static(user)));
     (lab, pairs.to_vec())
 }
@@ -282,7 +282,7 @@ fn test_scan_limit_4c() {
 #[test]
 fn test_scan_deleted_4c() {
     let (lab, pairs) = mixed();
-    lab.record(&[150], WriteKind::Delete, 101, 102);
+    lab.record(&[150], RecordKind::Delete, 101, 102);
     lab.committed(&[150], b"again", 115, 116);
     let seen = |ts| scan(&lab, &[150], 1, ts).remove(0);
     assert_eq!(seen(100), pairs[8]);

@@ -6,7 +6,7 @@ use std::fmt::Write as _;
 use skerry_proto::types::Ts;
 use skerry_raftstore::engine::{ColumnFamily, Engine, KeyRange};
 
-use crate::mvcc::{Key, Lock, Write, WriteKind, WriteRef, key};
+use crate::mvcc::{Key, Lock, Record, RecordKind, RecordRef, key};
 
 /// A timestamp as scripts write it: the counter alone where the milliseconds are 0.
 pub(crate) fn number(ts: Ts) -> String {
@@ -21,7 +21,7 @@ pub(crate) fn text(bytes: &[u8]) -> String {
 }
 
 /// Each record with its key and timestamp.
-pub(crate) fn records(engine: &dyn Engine) -> Vec<(String, Ts, Write)> {
+pub(crate) fn records(engine: &dyn Engine) -> Vec<(String, Ts, Record)> {
     let view = engine.view();
     let mut cursor = view.cursor(ColumnFamily::Write, &KeyRange::default()).expect("memory");
     let mut valid = cursor.seek_to_first().expect("memory");
@@ -29,7 +29,7 @@ pub(crate) fn records(engine: &dyn Engine) -> Vec<(String, Ts, Write)> {
     while valid {
         let (key, ts) = key::split_version(cursor.key()).expect("a version");
         let user = Key::from_engine(key).user_key().expect("a key");
-        let write = WriteRef::decode(cursor.value()).expect("a record").to_owned();
+        let write = RecordRef::decode(cursor.value()).expect("a record").to_owned();
         records.push((text(&user), ts, write));
         valid = cursor.next().expect("memory");
     }
@@ -62,7 +62,7 @@ pub(crate) fn draw(engine: &dyn Engine) -> String {
     for key in keys {
         write!(output, "{key:8}").expect("strings take everything");
         for ts in &times {
-            let at = |(of, at, _): &&(String, Ts, Write)| of == key && at == ts;
+            let at = |(of, at, _): &&(String, Ts, Record)| of == key && at == ts;
             let cell = records.iter().find(at).map(|(_, _, write)| cell(write));
             write!(output, "{:14}", cell.unwrap_or_default()).expect("strings take everything");
         }
@@ -74,17 +74,17 @@ pub(crate) fn draw(engine: &dyn Engine) -> String {
     output
 }
 
-pub(crate) fn cell(write: &Write) -> String {
+pub(crate) fn cell(write: &Record) -> String {
     let value = write.short_value.as_deref().map(text).unwrap_or_default();
     let cell = match write.kind {
-        WriteKind::Put if write.short_value.is_none() => {
+        RecordKind::Put if write.short_value.is_none() => {
             format!("put {} long", number(write.start_ts))
         }
-        WriteKind::Put => format!("put {} {value}", number(write.start_ts)),
-        WriteKind::Delete => format!("del {}", number(write.start_ts)),
-        WriteKind::Lock => format!("hold {}", number(write.start_ts)),
-        WriteKind::Rollback if write.protected => "rolled back!".to_string(),
-        WriteKind::Rollback => "rolled back".to_string(),
+        RecordKind::Put => format!("put {} {value}", number(write.start_ts)),
+        RecordKind::Delete => format!("del {}", number(write.start_ts)),
+        RecordKind::Lock => format!("hold {}", number(write.start_ts)),
+        RecordKind::Rollback if write.protected => "rolled back!".to_string(),
+        RecordKind::Rollback => "rolled back".to_string(),
     };
     if write.overlapped_rollback { cell + " +r" } else { cell }
 }

@@ -94,12 +94,12 @@ fn force_lock(engine: &MemoryEngine, key: &Key, lock: Lock, value: Option<Bytes>
 fn record(engine: &MemoryEngine, key: &Key, ts: Ts) -> String {
     match Reader::of_key(&*engine.view(), key).record_at(key, ts).expect("memory does not fail") {
         None => String::new(),
-        Some(Write { protected: true, .. }) => "protected".to_string(),
-        Some(Write { kind: WriteKind::Rollback, .. }) => "rollback".to_string(),
-        Some(Write { start_ts, overlapped_rollback: true, .. }) => {
+        Some(Record { protected: true, .. }) => "protected".to_string(),
+        Some(Record { kind: RecordKind::Rollback, .. }) => "rollback".to_string(),
+        Some(Record { start_ts, overlapped_rollback: true, .. }) => {
             format!("T{} put, rollback", start_ts.get())
         }
-        Some(Write { start_ts, .. }) => format!("T{} put", start_ts.get()),
+        Some(Record { start_ts, .. }) => format!("T{} put", start_ts.get()),
     }
 }
 

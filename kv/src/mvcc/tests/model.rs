@@ -17,7 +17,7 @@ const SPACING: u64 = 10;
 /// multiples of [`SPACING`], so that transactions start between them.
 #[derive(Clone, Debug)]
 struct Entry {
-    kind: WriteKind,
+    kind: RecordKind,
     began_before: u64,
     value: u8,
     long: bool,
@@ -32,10 +32,10 @@ struct History {
 
 fn history() -> impl Strategy<Value = History> {
     let kind = prop_oneof![
-        4 => Just(WriteKind::Put),
-        1 => Just(WriteKind::Delete),
-        2 => Just(WriteKind::Lock),
-        2 => Just(WriteKind::Rollback),
+        4 => Just(RecordKind::Put),
+        1 => Just(RecordKind::Delete),
+        2 => Just(RecordKind::Lock),
+        2 => Just(RecordKind::Rollback),
     ];
     let entry = (kind, 1..4_u64, any::<u8>(), prop::bool::weighted(0.2))
         .prop_map(|(kind, began_before, value, long)| Entry { kind, began_before, value, long });
@@ -57,7 +57,7 @@ impl Entry {
     }
 
     fn start(&self, ts: u64) -> u64 {
-        if self.kind == WriteKind::Rollback { ts } else { ts - self.began_before }
+        if self.kind == RecordKind::Rollback { ts } else { ts - self.began_before }
     }
 }
 
@@ -69,10 +69,10 @@ fn store(histories: &[History]) -> MemoryEngine {
         for (ts, entry) in &history.entries {
             let start = Ts::from(entry.start(*ts));
             let short = match entry.kind {
-                WriteKind::Put => changes.place_value(&key, start, entry.value()),
+                RecordKind::Put => changes.place_value(&key, start, entry.value()),
                 _ => None,
             };
-            changes.put_record(&key, Ts::from(*ts), &Write::new(entry.kind, start, short));
+            changes.put_record(&key, Ts::from(*ts), &Record::new(entry.kind, start, short));
         }
         if let Some(lock) = lock_of(history) {
             changes.put_lock(&key, &lock);
@@ -112,7 +112,7 @@ fn expected(user: &str, history: &History, rules: &ReadRules, key_only: bool) ->
     }
     let mut seen = history.entries.iter().filter(|(ts, _)| **ts <= rules.ts.get());
     let (ts, entry) = seen.rfind(|(_, entry)| entry.kind.is_data())?;
-    (entry.kind == WriteKind::Put).then(|| {
+    (entry.kind == RecordKind::Put).then(|| {
         let version = Version { value: shown(entry.value()), commit_ts: Ts::from(*ts) };
         Found::Value(key, version)
     })
@@ -176,7 +176,7 @@ proptest! {
         for start in entries.iter().map(|(ts, entry)| entry.start(*ts)).chain([wanted]) {
             let own = entries.iter().find(|(ts, entry)| entry.start(**ts) == start);
             let expected = match own {
-                Some((_, Entry { kind: WriteKind::Rollback, .. })) => State::RolledBack,
+                Some((_, Entry { kind: RecordKind::Rollback, .. })) => State::RolledBack,
                 Some((ts, _)) => State::Committed(Ts::from(*ts)),
                 None => State::Absent,
             };

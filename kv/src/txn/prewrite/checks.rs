@@ -24,7 +24,7 @@ use skerry_proto::types::Ts;
 use super::super::error::{AssertionFailed, Error, Reason, Result};
 use super::super::planted::planted;
 use super::{Change, CommitMode, Mutation, Prewrite};
-use crate::mvcc::{Holder, Key, Lock, LockKind, Mvcc, Reader, State, Write, WriteKind};
+use crate::mvcc::{Holder, Key, Lock, LockKind, Mvcc, Reader, Record, RecordKind, State};
 
 /// The result for a key that passed the checks.
 pub(super) enum Checked {
@@ -213,7 +213,7 @@ impl Prewrite {
             // to be locked in advance, is rolled back too; a protected one is never replaced.
             while let Some((commit_ts, write)) = &newest
                 && *commit_ts > seen
-                && write.kind == WriteKind::Rollback
+                && write.kind == RecordKind::Rollback
                 && write.start_ts != self.start_ts
             {
                 newest = reader.newest_record(&mutation.key, commit_ts.previous())?;
@@ -250,7 +250,7 @@ impl Prewrite {
             _ if self.assertion_level == AssertionLevel::Fast => return Ok(()),
             _ => reader.newest_change(&mutation.key, Ts::MAX)?,
         };
-        let exists = data.as_ref().is_some_and(|(_, write)| write.kind == WriteKind::Put);
+        let exists = data.as_ref().is_some_and(|(_, write)| write.kind == RecordKind::Put);
         if exists == (mutation.assertion == Assertion::Exist) {
             return Ok(());
         }
@@ -269,7 +269,7 @@ impl Prewrite {
 }
 
 /// The newest record of a key and its timestamp, if it has one.
-type Newest = Option<(Ts, Write)>;
+type Newest = Option<(Ts, Record)>;
 
 /// Returns the newest put or delete at or below `newest`.
 fn data_below(reader: &mut Reader<'_>, key: &Key, newest: &Newest) -> Result<Newest> {
@@ -279,6 +279,6 @@ fn data_below(reader: &mut Reader<'_>, key: &Key, newest: &Newest) -> Result<New
     }
 }
 
-fn is_put((_, write): (Ts, Write)) -> bool {
-    write.kind == WriteKind::Put
+fn is_put((_, write): (Ts, Record)) -> bool {
+    write.kind == RecordKind::Put
 }

@@ -33,7 +33,7 @@ use self::checks::Checked;
 use super::error::{Error, Result};
 use super::timestamps::concurrency::{Concurrency, Published};
 use super::{Effect, WriteCommand};
-use crate::mvcc::{Key, Lock, LockKind, Mvcc, Reader, State, Write};
+use crate::mvcc::{Key, Lock, LockKind, Mvcc, Reader, Record, State};
 use crate::storage::RegionView;
 
 mod checks;
@@ -367,7 +367,7 @@ impl Prewrite {
         for ToLock { key, lock, value, before, is_newest_seen } in locks {
             let kind = lock.kind.committed().expect("a prewrite creates no pessimistic lock");
             let short = value.and_then(|value| mvcc.changes.place_value(&key, start_ts, value));
-            let record = Write::new(kind, start_ts, short);
+            let record = Record::new(kind, start_ts, short);
             match is_newest_seen {
                 // `commit_ts` is above all records, which saves looking for one there.
                 true => mvcc.changes.put_record(&key, commit_ts, &record),

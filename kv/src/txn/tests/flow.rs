@@ -1,7 +1,7 @@
 //! Transactional reads are counted in the read flow of their view.
 
 use super::*;
-use crate::mvcc::{Changes, Write, WriteKind};
+use crate::mvcc::{Changes, Record, RecordKind};
 
 #[test]
 fn gets_and_scans_count_the_versions_that_they_answer() {
@@ -10,7 +10,11 @@ fn gets_and_scans_count_the_versions_that_they_answer() {
     for user in ["a", "b", "c"] {
         let start_ts = Ts::from(5);
         let value = changes.place_value(&key(user), start_ts, "value".into());
-        changes.put_record(&key(user), Ts::from(10), &Write::new(WriteKind::Put, start_ts, value));
+        changes.put_record(
+            &key(user),
+            Ts::from(10),
+            &Record::new(RecordKind::Put, start_ts, value),
+        );
     }
     world.apply(changes.into_batch());
     let view = world.view();

@@ -9,21 +9,21 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::super::garbage::CollectGarbage;
 use super::*;
 use crate::mvcc::tests::drawing::records;
-use crate::mvcc::{Changes, Write, WriteKind};
+use crate::mvcc::{Changes, Record, RecordKind};
 
 const KEYS: [&str; 3] = ["a", "a1", "b"];
 /// Above all timestamps of the histories.
 const LAST: u64 = 100;
 
 /// By commit timestamp: kind, and whether the value is long.
-type History = BTreeMap<u64, (WriteKind, bool)>;
+type History = BTreeMap<u64, (RecordKind, bool)>;
 
 fn history() -> impl Strategy<Value = History> {
     let kind = prop_oneof![
-        4 => Just(WriteKind::Put),
-        2 => Just(WriteKind::Delete),
-        1 => Just(WriteKind::Lock),
-        1 => Just(WriteKind::Rollback),
+        4 => Just(RecordKind::Put),
+        2 => Just(RecordKind::Delete),
+        1 => Just(RecordKind::Lock),
+        1 => Just(RecordKind::Rollback),
     ];
     btree_map((1..LAST / 10).prop_map(|number| number * 10), (kind, any::<bool>()), 0..10)
 }
@@ -40,14 +40,14 @@ fn world(histories: &[History]) -> World {
     for (user, history) in KEYS.iter().zip(histories) {
         for (&commit_ts, &(kind, is_long)) in history {
             let start_ts =
-                Ts::from(if kind == WriteKind::Rollback { commit_ts } else { commit_ts - 5 });
+                Ts::from(if kind == RecordKind::Rollback { commit_ts } else { commit_ts - 5 });
             let short = match kind {
-                WriteKind::Put => {
+                RecordKind::Put => {
                     changes.place_value(&key(user), start_ts, value(user, commit_ts, is_long))
                 }
                 _ => None,
             };
-            let write = Write::new(kind, start_ts, short);
+            let write = Record::new(kind, start_ts, short);
             changes.put_record(&key(user), Ts::from(commit_ts), &write);
         }
     }
@@ -57,17 +57,17 @@ fn world(histories: &[History]) -> World {
 
 /// Returns the value of the newest put or delete at or below `ts`.
 fn expected(user: &str, history: &History, ts: u64) -> Option<Bytes> {
-    let data = |(_, (kind, _)): &(&u64, &(WriteKind, bool))| kind.is_data();
+    let data = |(_, (kind, _)): &(&u64, &(RecordKind, bool))| kind.is_data();
     let (commit_ts, (kind, is_long)) = history.range(..=ts).rev().find(data)?;
-    (*kind == WriteKind::Put).then(|| value(user, *commit_ts, *is_long))
+    (*kind == RecordKind::Put).then(|| value(user, *commit_ts, *is_long))
 }
 
 /// Returns the records that must survive: all above the safe point, and the put visible at the safe point.
 fn survivors(history: &History, safe_point: u64) -> BTreeSet<u64> {
     let above = history.range(safe_point + 1..).map(|(commit_ts, _)| *commit_ts);
-    let data = |(_, (kind, _)): &(&u64, &(WriteKind, bool))| kind.is_data();
+    let data = |(_, (kind, _)): &(&u64, &(RecordKind, bool))| kind.is_data();
     let newest = history.range(..=safe_point).rev().find(data);
-    let seen = newest.filter(|(_, (kind, _))| *kind == WriteKind::Put).map(|(ts, _)| *ts);
+    let seen = newest.filter(|(_, (kind, _))| *kind == RecordKind::Put).map(|(ts, _)| *ts);
     above.chain(seen).collect()
 }
 
@@ -124,7 +124,7 @@ proptest! {
         let mut long = 0;
         for (user, history) in KEYS.iter().zip(&histories) {
             let expected = survivors(history, safe_point);
-            let is_long = |ts: &&u64| history[ts] == (WriteKind::Put, true);
+            let is_long = |ts: &&u64| history[ts] == (RecordKind::Put, true);
             long += expected.iter().filter(is_long).count();
             prop_assert_eq!(left.remove(*user).unwrap_or_default(), expected);
         }
@@ -136,7 +136,7 @@ proptest! {
 /// Shows why the safe point is enforced: what a read would see if it were admitted below it.
 #[test]
 fn a_read_below_the_safe_point_would_see_something_else() {
-    let history = History::from([(10, (WriteKind::Put, false)), (20, (WriteKind::Put, false))]);
+    let history = History::from([(10, (RecordKind::Put, false)), (20, (RecordKind::Put, false))]);
     let histories = [history, History::new(), History::new()];
     let world = world(&histories);
     world.walk(CollectRegion::new(Ts::from(30))).expect("memory");

@@ -14,7 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use skerry_kv::mvcc::key::split_version;
-use skerry_kv::mvcc::{Key, Lock, LockKind, Mvcc, Reader, State, WriteKind, WriteRef};
+use skerry_kv::mvcc::{Key, Lock, LockKind, Mvcc, Reader, RecordKind, RecordRef, State};
 use skerry_proto::codec::decode_bytes;
 use skerry_proto::types::Ts;
 use skerry_raftstore::engine::{ColumnFamily, Operation, View};
@@ -40,7 +40,7 @@ pub struct Records {
 #[derive(Default)]
 struct OfKey {
     /// By commit timestamp: the start timestamp and the kind of write.
-    commits: BTreeMap<Ts, (Ts, WriteKind)>,
+    commits: BTreeMap<Ts, (Ts, RecordKind)>,
     /// At which timestamps it was read.
     reads: BTreeSet<Ts>,
 }
@@ -90,7 +90,7 @@ impl Records {
                 }
                 Operation::Put(ColumnFamily::Write, version, value) => {
                     let (key, ts) = split_version(version).expect("a store formed it");
-                    let record = WriteRef::decode(value).expect("a store encoded it");
+                    let record = RecordRef::decode(value).expect("a store encoded it");
                     self.recorded(view, key_of(key), ts, record)?;
                 }
                 Operation::Delete(ColumnFamily::Write, version) => {
@@ -129,9 +129,9 @@ impl Records {
         view: &dyn View,
         key: Key,
         ts: Ts,
-        record: WriteRef<'_>,
+        record: RecordRef<'_>,
     ) -> Result<(), Broken> {
-        if record.kind == WriteKind::Rollback {
+        if record.kind == RecordKind::Rollback {
             return self.rolled_back(key, record.start_ts);
         }
         if record.overlapped_rollback {
@@ -155,7 +155,7 @@ impl Records {
         }
         // It may have been dropped since.
         let stands = view.get(ColumnFamily::Write, &key.at(ts)).expect("memory is read").is_some();
-        if stands && record.kind == WriteKind::Put && record.short_value.is_none() {
+        if stands && record.kind == RecordKind::Put && record.short_value.is_none() {
             let value = view.get(ColumnFamily::Default, &key.at(start_ts)).expect("memory is read");
             hold(value.is_some(), VALUE_IS_THERE, || format!("{key:?} of {start_ts}"))?;
         }
@@ -169,7 +169,7 @@ impl Records {
         let mut visible = of_key.commits.range(..=self.safe_point).rev();
         let seen = visible.find(|(_, (_, kind))| kind.is_data()).map(|(seen, _)| *seen);
         let may_go = match kind {
-            WriteKind::Put => seen.is_some_and(|seen| ts < seen),
+            RecordKind::Put => seen.is_some_and(|seen| ts < seen),
             _ => ts <= self.safe_point,
         };
         hold(may_go, SEEN_STAYS, || {
@@ -233,7 +233,7 @@ impl Records {
         let below = of_key.commits.range(..=at).rev();
         let newest = below.into_iter().find(|(_, (_, kind))| kind.is_data());
         let expected = newest
-            .filter(|(_, (_, kind))| *kind == WriteKind::Put)
+            .filter(|(_, (_, kind))| *kind == RecordKind::Put)
             .map(|(commit_ts, _)| *commit_ts);
         hold(found == expected, READ_IS_WHOLE, || {
             format!("{key:?} at {at} shows {found:?} and not {expected:?}")

@@ -10,7 +10,7 @@ use skerry_raftstore::engine::{Durability, Engine};
 use super::*;
 use crate::gc::worker::{GcDeps, GcWorker};
 use crate::mvcc::tests::drawing::{locks, records};
-use crate::mvcc::{Changes, Lock, LockKind, Write, WriteKind};
+use crate::mvcc::{Changes, Lock, LockKind, Record, RecordKind};
 
 /// Sends all status checks to this store, treating each key as its own region.
 struct Here(Arc<TxnStore>);
@@ -104,7 +104,7 @@ fn whatever_clients_have_left_comes_to_the_end_that_its_transaction_has() {
     let left: Vec<String> = locks(&*world.engine).into_iter().map(|(key, _)| key).collect();
     assert_eq!(left, ["young"]);
     let kept = records(&*world.engine).into_iter();
-    let committed = kept.filter(|(_, _, write)| write.kind == WriteKind::Put);
+    let committed = kept.filter(|(_, _, write)| write.kind == RecordKind::Put);
     let committed: Vec<_> = committed.map(|(key, ts, _)| (key, ts.get())).collect();
     let owned = |(key, ts): (&str, u64)| (key.to_string(), ts);
     let expected = [
@@ -157,7 +157,7 @@ fn many_versions(world: &World, count: usize, is_overwritten: impl Fn(usize) -> 
     for number in 0..count {
         let versions = if is_overwritten(number) { 1..3_u64 } else { 1..2 };
         for ts in versions.map(|version| Ts::from(version * 10)) {
-            let write = Write::new(WriteKind::Put, ts.previous(), Some("v".into()));
+            let write = Record::new(RecordKind::Put, ts.previous(), Some("v".into()));
             changes.put_record(&key(&format!("{number:05}")), ts, &write);
         }
     }
@@ -229,7 +229,7 @@ fn a_store_tells_what_it_has_done_of_a_round_once_and_again_if_that_was_lost() {
     assert_eq!(round.reported_free(), (50, whole()), "the scheduler's leader may have changed");
 
     let size =
-        |(user, ts, write): &(String, Ts, Write)| key(user).at(*ts).len() + write.encode().len();
+        |(user, ts, write): &(String, Ts, Record)| key(user).at(*ts).len() + write.encode().len();
     let size: usize = records(&*world.engine).iter().map(size).sum();
     let order = ReportResponse { collect_to: 50, ..order };
     assert!(round.part.on_response(order.clone(), Duration::ZERO, None), "there is more work");
@@ -243,7 +243,7 @@ fn a_store_tells_what_it_has_done_of_a_round_once_and_again_if_that_was_lost() {
     assert!(!round.part.on_response(order, Duration::ZERO, None), "it is the same work");
     assert_eq!(round.pass(&mut world), (0, false));
     let left = records(&*world.engine);
-    assert_eq!(left.iter().filter(|(_, _, write)| write.kind == WriteKind::Put).count(), 20_000);
+    assert_eq!(left.iter().filter(|(_, _, write)| write.kind == RecordKind::Put).count(), 20_000);
 }
 
 #[test]

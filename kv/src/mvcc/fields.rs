@@ -1,0 +1,103 @@
+//! The encoding shared by locks and records: a fixed header, then tagged fields.
+//!
+//! ```text
+//! format  1 byte, now 1
+//! kind    1 byte, a letter
+//! ...     the fixed fields of the kind of record
+//! tag     1 byte, a letter; then its bytes. Repeated, ascending, until the end
+//! ```
+//!
+//! Numbers are 8 bytes, big-endian. Byte strings have a 4-byte length prefix. An unknown format or tag is an error: a
+//! newer version wrote it, and ignoring it could undo a transaction.
+
+#![deny(clippy::indexing_slicing, reason = "input is whatever a disk has kept")]
+
+use bytes::{BufMut, Bytes};
+use skerry_proto::types::Ts;
+
+use crate::error::Result;
+
+/// First byte of every lock and record.
+pub const FORMAT: u8 = 1;
+
+/// Decodes the fields of a lock or record in order.
+pub struct Fields<'a> {
+    what: &'static str,
+    rest: &'a [u8],
+}
+
+impl<'a> Fields<'a> {
+    /// Checks the format byte and starts decoding. `what` names the input in errors.
+    pub fn of(what: &'static str, bytes: &'a [u8]) -> Result<Fields<'a>> {
+        let mut fields = Fields { what, rest: bytes };
+        match fields.byte()? {
+            FORMAT => Ok(fields),
+            other => Err(fields.damaged(&format!("format {other} is not known"))),
+        }
+    }
+
+    /// Whether all input is consumed.
+    pub fn is_empty(&self) -> bool {
+        self.rest.is_empty()
+    }
+
+    pub fn byte(&mut self) -> Result<u8> {
+        let (first, rest) = self.rest.split_first().ok_or_else(|| self.damaged("it is cut off"))?;
+        self.rest = rest;
+        Ok(*first)
+    }
+
+    pub fn number(&mut self) -> Result<u64> {
+        let (first, rest) =
+            self.rest.split_first_chunk::<8>().ok_or_else(|| self.damaged("it is cut off"))?;
+        self.rest = rest;
+        Ok(u64::from_be_bytes(*first))
+    }
+
+    pub fn ts(&mut self) -> Result<Ts> {
+        self.number().map(Ts::from)
+    }
+
+    /// Reads a length-prefixed byte string.
+    pub fn bytes(&mut self) -> Result<&'a [u8]> {
+        let (length, rest) =
+            self.rest.split_first_chunk::<4>().ok_or_else(|| self.damaged("it is cut off"))?;
+        let length = u32::from_be_bytes(*length) as usize;
+        let (bytes, rest) =
+            rest.split_at_checked(length).ok_or_else(|| self.damaged("it is cut off"))?;
+        self.rest = rest;
+        Ok(bytes)
+    }
+
+    /// Like [`Fields::bytes`], but returns a copy.
+    pub fn owned(&mut self) -> Result<Bytes> {
+        self.bytes().map(Bytes::copy_from_slice)
+    }
+
+    /// Returns the error for an unknown kind or tag.
+    pub fn unknown(&self, of: &str, letter: u8) -> crate::Error {
+        self.damaged(&format!("{of} '{}' is not known", letter.escape_ascii()))
+    }
+
+    fn damaged(&self, reason: &str) -> crate::Error {
+        let (what, reason) = (self.what.to_string(), reason.to_string());
+        skerry_raftstore::Error::Damaged { what, reason }.into()
+    }
+}
+
+/// Appends a number.
+pub fn put_number(target: &mut Vec<u8>, number: u64) {
+    target.put_u64(number);
+}
+
+/// Appends a timestamp.
+pub fn put_ts(target: &mut Vec<u8>, ts: Ts) {
+    target.put_u64(ts.get());
+}
+
+/// Appends a length-prefixed byte string.
+pub fn put_bytes(target: &mut Vec<u8>, bytes: &[u8]) {
+    let length = u32::try_from(bytes.len()).expect("requests are far smaller than 4 GiB");
+    target.put_u32(length);
+    target.extend_from_slice(bytes);
+}
