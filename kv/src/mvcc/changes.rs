@@ -6,6 +6,8 @@
 //! | `write`   | key, commit timestamp | a record ([`Record`]): start timestamp, put, delete or rollback, short value |
 //! | `default` | key, start timestamp  | a value that is too long for its lock and record                            |
 //!
+//! The shared locks of a key are one entry, so changes to them are merged with the stored entry at the end.
+//!
 //! **Invariant.** A long value is stored and removed in the same batch as the lock or record that refers to it.
 
 use std::collections::BTreeMap;
@@ -14,7 +16,8 @@ use bytes::Bytes;
 use skerry_proto::types::Ts;
 use skerry_raftstore::engine::{ColumnFamily, KeyRange, WriteBatch};
 
-use super::{Key, Lock, LockKind, Record, Retention};
+use super::{Key, Lock, Reader, Record};
+use crate::error::Result;
 use crate::txn::planted::planted;
 
 /// The longest value that is stored inline in its lock and record. Longer ones would slow down scans over records, and
@@ -37,9 +40,9 @@ pub struct Changes {
     batch: WriteBatch,
     /// The locks that the batch removes. Other transactions may be waiting for them.
     released: Vec<Released>,
-    /// The holders that remain of shared locks. Each such lock is written once, at the end: rewriting it for every
-    /// holder that leaves could exceed the size of a log entry.
-    shared: BTreeMap<Key, Vec<Lock>>,
+    /// The shared locks that were put, or deleted (`None`), by transaction. Each entry is written once, at the end:
+    /// rewriting it for every holder that leaves could exceed the size of a log entry.
+    shared: BTreeMap<Key, BTreeMap<Ts, Option<Lock>>>,
 }
 
 impl Changes {
@@ -47,19 +50,27 @@ impl Changes {
         Changes::default()
     }
 
+    /// Returns changes that involve no shared lock.
     pub fn into_batch(self) -> WriteBatch {
-        self.into_parts().0
+        assert!(self.shared.is_empty(), "shared locks must be merged with the stored ones");
+        self.batch
     }
 
-    pub fn into_parts(mut self) -> (WriteBatch, Vec<Released>) {
-        for (key, holders) in std::mem::take(&mut self.shared) {
-            planted!(SharersForgotten, let holders = Vec::new());
-            match Lock::shared_by(holders) {
-                Some(lock) => self.put_lock(&key, &lock),
-                None => self.delete_lock(&key),
+    /// Returns the batch and the locks that it removes. `stored` supplies the other holders of shared locks.
+    pub(super) fn finish(mut self, stored: &Reader<'_>) -> Result<(WriteBatch, Vec<Released>)> {
+        for (key, mut changed) in self.shared {
+            for lock in stored.locks(&key)? {
+                changed.entry(lock.start_ts).or_insert(Some(lock));
+            }
+            let holders: Vec<Lock> = changed.into_values().flatten().collect();
+            match holders.split_first() {
+                Some((first, others)) => {
+                    self.batch.put(ColumnFamily::Lock, key.to_bytes(), first.encode_with(others));
+                }
+                None => self.batch.delete(ColumnFamily::Lock, key.to_bytes()),
             }
         }
-        (self.batch, self.released)
+        Ok((self.batch, self.released))
     }
 
     /// The number of engine operations.
@@ -72,48 +83,37 @@ impl Changes {
         self.batch.byte_size()
     }
 
-    /// Sets or replaces the lock of `key`.
+    /// Sets or replaces one transaction's lock on `key`.
     pub fn put_lock(&mut self, key: &Key, lock: &Lock) {
-        self.batch.put(ColumnFamily::Lock, key.to_bytes(), lock.encode());
-    }
-
-    /// Like [`Changes::put_lock`], and stores the `value` of a put.
-    pub fn put_lock_with_value(&mut self, key: &Key, lock: Lock, value: Option<Bytes>) {
-        let short_value = value.and_then(|value| self.place_value(key, lock.start_ts, value));
-        self.put_lock(key, &Lock { short_value, ..lock });
-    }
-
-    /// Removes one transaction's `lock`. The other holders of a shared lock keep theirs.
-    pub fn unlock(&mut self, key: &Key, lock: &Lock) {
-        self.unlock_committed(key, lock, Ts::ZERO);
-    }
-
-    /// Like [`Changes::unlock`], for a transaction that has committed the key at `commit_ts`.
-    pub fn unlock_committed(&mut self, key: &Key, lock: &Lock, commit_ts: Ts) {
-        let start_ts = lock.start_ts;
-        self.released.push(Released { key: key.clone(), start_ts, commit_ts });
-        if !lock.is_shared() {
-            return self.delete_lock(key);
+        if lock.is_shared {
+            self.shared.entry(key.clone()).or_default().insert(lock.start_ts, Some(lock.clone()));
+        } else {
+            self.batch.put(ColumnFamily::Lock, key.to_bytes(), lock.encode());
         }
-        let holders = self.shared.entry(key.clone()).or_insert_with(|| lock.clone().into_holders());
-        holders.retain(|holder| holder.start_ts != start_ts);
     }
 
-    pub fn delete_lock(&mut self, key: &Key) {
-        self.batch.delete(ColumnFamily::Lock, key.to_bytes());
+    /// Deletes one transaction's lock on `key`.
+    pub fn delete_lock(&mut self, key: &Key, lock: &Lock) {
+        self.delete_committed_lock(key, lock, Ts::ZERO);
+    }
+
+    /// Like [`Changes::delete_lock`], for a transaction that has committed the key at `commit_ts`.
+    pub fn delete_committed_lock(&mut self, key: &Key, lock: &Lock, commit_ts: Ts) {
+        let Lock { start_ts, is_shared, .. } = *lock;
+        planted!(SharersForgotten, let is_shared = false);
+        self.released.push(Released { key: key.clone(), start_ts, commit_ts });
+        if is_shared {
+            self.shared.entry(key.clone()).or_default().insert(start_ts, None);
+        } else {
+            self.batch.delete(ColumnFamily::Lock, key.to_bytes());
+        }
     }
 
     /// Sets the record of `key` at `ts`.
-    pub fn put_record(&mut self, key: &Key, ts: Ts, write: &Record) {
-        self.batch.put(ColumnFamily::Write, key.at(ts), write.encode());
-    }
-
-    /// Sets the record of `key` at `start_ts` to that transaction's rollback.
-    pub fn put_rollback(&mut self, key: &Key, start_ts: Ts, retention: Retention) {
-        let protected = retention == Retention::Protected;
-        planted!(RollbackForgotten, return);
-        planted!(RollbackUnprotected, let protected = false);
-        self.put_record(key, start_ts, &Record::rollback(start_ts, protected));
+    pub fn put_record(&mut self, key: &Key, ts: Ts, record: &Record) {
+        planted!(RollbackForgotten if record.kind == super::RecordKind::Rollback, return);
+        planted!(RollbackUnprotected if record.protected, let record = &Record::rollback(ts, false));
+        self.batch.put(ColumnFamily::Write, key.at(ts), record.encode());
     }
 
     /// Deletes the record of `key` at `ts`.
@@ -139,13 +139,6 @@ impl Changes {
     /// Deletes a long value.
     pub fn delete_value(&mut self, key: &Key, start_ts: Ts) {
         self.batch.delete(ColumnFamily::Default, key.at(start_ts));
-    }
-
-    /// Deletes the long value that `lock` refers to, if any.
-    pub fn delete_long_value_of(&mut self, key: &Key, lock: &Lock) {
-        if lock.kind == LockKind::Put && lock.short_value.is_none() {
-            self.delete_value(key, lock.start_ts);
-        }
     }
 
     /// Removes every lock, record and value in a range of data keys.

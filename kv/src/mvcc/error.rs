@@ -26,7 +26,12 @@ pub type Result<T> = std::result::Result<T, Error>;
 pub enum Error {
     /// Blocked by another transaction's lock.
     #[error("key \"{}\" is locked by the transaction that began at {}", Redacted(.key), .lock.start_ts)]
-    Locked { key: Bytes, lock: Box<Lock> },
+    Locked {
+        key: Bytes,
+        lock: Box<Lock>,
+        /// If the lock is shared, those of all holders that are in the way.
+        shared: Vec<Lock>,
+    },
 
     /// Another transaction wrote the key first.
     #[error(
@@ -173,7 +178,14 @@ impl From<skerry_raftstore::Error> for Error {
 impl Error {
     /// Returns the error for a request blocked by `lock` on `key`.
     pub fn locked(key: &Key, lock: &Lock) -> Error {
-        Error::about(key, |key| Error::Locked { key, lock: Box::new(lock.clone()) })
+        Error::locked_by(key, std::slice::from_ref(lock))
+    }
+
+    /// Like [`Error::locked`], for one or more `locks`. The request waits for the first.
+    pub fn locked_by(key: &Key, locks: &[Lock]) -> Error {
+        let lock = Box::new(locks[0].clone());
+        let shared = if lock.is_shared { locks.to_vec() } else { Vec::new() };
+        Error::about(key, |key| Error::Locked { key, lock, shared })
     }
 
     /// Returns the error for a transaction that wants `lock`, and has met the `newest` record of `key`, at `ts`.
@@ -240,7 +252,11 @@ impl Error {
         let text = self.to_string();
         let mut wire = kvrpcpb::KeyError::default();
         match self {
-            Error::Locked { key, lock } => wire.locked = Some(lock_info(key, lock)),
+            // A client that does not know the list finds one holder in the usual fields, and resolves them one by one.
+            Error::Locked { key, lock, shared } => {
+                let shared_lock_infos = shared.iter().map(|it| lock_info(key, it)).collect();
+                wire.locked = Some(kvrpcpb::LockInfo { shared_lock_infos, ..lock_info(key, lock) });
+            }
             Error::WriteConflict(conflict) => {
                 wire.conflict = Some(conflict.to_wire());
                 // Clients that predate `conflict` read this field.
@@ -347,10 +363,8 @@ impl AssertionFailed {
     }
 }
 
-/// Converts a lock to its wire form; `key` is the user key. A shared lock lists all its holders. A client that does not
-/// know that list finds one holder in the usual fields, and resolves them one by one.
+/// Converts a lock to its wire form; `key` is the user key.
 pub fn lock_info(key: &Bytes, lock: &Lock) -> kvrpcpb::LockInfo {
-    let holders = if lock.is_shared() { lock.clone().into_holders() } else { Vec::new() };
     kvrpcpb::LockInfo {
         primary_lock: lock.primary.clone(),
         lock_version: lock.start_ts.get(),
@@ -363,7 +377,7 @@ pub fn lock_info(key: &Bytes, lock: &Lock) -> kvrpcpb::LockInfo {
         secondaries: lock.secondaries.clone(),
         min_commit_ts: lock.min_commit_ts.get(),
         duration_to_last_update_ms: 0,
-        shared_lock_infos: holders.iter().map(|holder| lock_info(key, holder)).collect(),
+        shared_lock_infos: Vec::new(),
     }
 }
 

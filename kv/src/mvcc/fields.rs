@@ -18,17 +18,17 @@ use skerry_proto::types::Ts;
 use crate::error::Result;
 
 /// First byte of every lock and record.
-pub const FORMAT: u8 = 1;
+pub(super) const FORMAT: u8 = 1;
 
 /// Decodes the fields of a lock or record in order.
-pub struct Fields<'a> {
+pub(super) struct Fields<'a> {
     what: &'static str,
     rest: &'a [u8],
 }
 
 impl<'a> Fields<'a> {
     /// Checks the format byte and starts decoding. `what` names the input in errors.
-    pub fn of(what: &'static str, bytes: &'a [u8]) -> Result<Fields<'a>> {
+    pub(super) fn of(what: &'static str, bytes: &'a [u8]) -> Result<Fields<'a>> {
         let mut fields = Fields { what, rest: bytes };
         match fields.byte()? {
             FORMAT => Ok(fields),
@@ -37,29 +37,29 @@ impl<'a> Fields<'a> {
     }
 
     /// Whether all input is consumed.
-    pub fn is_empty(&self) -> bool {
+    pub(super) fn is_empty(&self) -> bool {
         self.rest.is_empty()
     }
 
-    pub fn byte(&mut self) -> Result<u8> {
+    pub(super) fn byte(&mut self) -> Result<u8> {
         let (first, rest) = self.rest.split_first().ok_or_else(|| self.damaged("it is cut off"))?;
         self.rest = rest;
         Ok(*first)
     }
 
-    pub fn number(&mut self) -> Result<u64> {
+    pub(super) fn number(&mut self) -> Result<u64> {
         let (first, rest) =
             self.rest.split_first_chunk::<8>().ok_or_else(|| self.damaged("it is cut off"))?;
         self.rest = rest;
         Ok(u64::from_be_bytes(*first))
     }
 
-    pub fn ts(&mut self) -> Result<Ts> {
+    pub(super) fn ts(&mut self) -> Result<Ts> {
         self.number().map(Ts::from)
     }
 
     /// Reads a length-prefixed byte string.
-    pub fn bytes(&mut self) -> Result<&'a [u8]> {
+    pub(super) fn bytes(&mut self) -> Result<&'a [u8]> {
         let (length, rest) =
             self.rest.split_first_chunk::<4>().ok_or_else(|| self.damaged("it is cut off"))?;
         let length = u32::from_be_bytes(*length) as usize;
@@ -70,12 +70,12 @@ impl<'a> Fields<'a> {
     }
 
     /// Like [`Fields::bytes`], but returns a copy.
-    pub fn owned(&mut self) -> Result<Bytes> {
+    pub(super) fn owned(&mut self) -> Result<Bytes> {
         self.bytes().map(Bytes::copy_from_slice)
     }
 
     /// Returns the error for an unknown kind or tag.
-    pub fn unknown(&self, of: &str, letter: u8) -> crate::Error {
+    pub(super) fn unknown(&self, of: &str, letter: u8) -> crate::Error {
         self.damaged(&format!("{of} '{}' is not known", letter.escape_ascii()))
     }
 
@@ -86,17 +86,17 @@ impl<'a> Fields<'a> {
 }
 
 /// Appends a number.
-pub fn put_number(target: &mut Vec<u8>, number: u64) {
+pub(super) fn put_number(target: &mut Vec<u8>, number: u64) {
     target.put_u64(number);
 }
 
 /// Appends a timestamp.
-pub fn put_ts(target: &mut Vec<u8>, ts: Ts) {
+pub(super) fn put_ts(target: &mut Vec<u8>, ts: Ts) {
     target.put_u64(ts.get());
 }
 
 /// Appends a length-prefixed byte string.
-pub fn put_bytes(target: &mut Vec<u8>, bytes: &[u8]) {
+pub(super) fn put_bytes(target: &mut Vec<u8>, bytes: &[u8]) {
     let length = u32::try_from(bytes.len()).expect("requests are far smaller than 4 GiB");
     target.put_u32(length);
     target.extend_from_slice(bytes);

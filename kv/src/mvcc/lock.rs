@@ -1,6 +1,7 @@
-//! The lock on a key: which unfinished transaction holds it, and what that transaction intends to write.
+//! Creates and encodes [`Lock`]s.
 //!
-//! The encoding, after format and kind (see [`super::fields`]):
+//! A key has one entry in the `lock` family. If its locks are shared, the entry is that of one holder, and lists the
+//! others. The encoding, after format and kind (see [`super::fields`]):
 //!
 //! | part | bytes | when |
 //! | --- | --- | --- |
@@ -10,40 +11,17 @@
 //! | `c` lower bound of the commit timestamp | 8 | not 0 |
 //! | `f` for-update timestamp | 8 | pessimistic transaction |
 //! | `g` generation | 8 | pipelined transaction |
-//! | `s` number of other holders (8), each one's lock a string | | a shared lock ([`super::shared`]) |
+//! | `s` number of other holders (8), each one's lock a string | | a shared lock |
 //! | `v` short value | string | a put with a short value |
 
 use bytes::Bytes;
 use skerry_proto::types::Ts;
 
-use super::RecordKind;
 use super::fields::{self, Fields};
+use super::{Lock, LockKind};
 use crate::error::Result;
 
-/// What the owner of a lock is about to do.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum LockKind {
-    /// Write a value.
-    Put,
-    /// Remove the key.
-    Delete,
-    /// Change nothing, only keep other transactions from writing.
-    Lock,
-    /// Not decided: a pessimistic transaction has reserved the key.
-    Pessimistic,
-}
-
 impl LockKind {
-    /// Returns the kind of record that a commit leaves, if any.
-    pub fn committed(self) -> Option<RecordKind> {
-        match self {
-            LockKind::Put => Some(RecordKind::Put),
-            LockKind::Delete => Some(RecordKind::Delete),
-            LockKind::Lock => Some(RecordKind::Lock),
-            LockKind::Pessimistic => None,
-        }
-    }
-
     const fn letter(self) -> u8 {
         match self {
             LockKind::Put => b'P',
@@ -57,36 +35,6 @@ impl LockKind {
         let all = [LockKind::Put, LockKind::Delete, LockKind::Lock, LockKind::Pessimistic];
         all.into_iter().find(|kind| kind.letter() == letter)
     }
-}
-
-/// An entry of the `lock` family.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Lock {
-    pub kind: LockKind,
-    /// The user key whose lock decides for the whole transaction.
-    pub primary: Bytes,
-    /// Identifies the owning transaction.
-    pub start_ts: Ts,
-    /// Milliseconds after the physical part of `start_ts` for which the owner counts as alive.
-    pub ttl_ms: u64,
-    /// The transaction's number of keys, according to its client. Only passed on to other clients.
-    pub txn_size: u64,
-    /// Version up to which a pessimistic transaction has seen this key; 0 for an optimistic one.
-    pub for_update_ts: Ts,
-    /// The transaction will not commit before this; 0 if nothing is known.
-    pub min_commit_ts: Ts,
-    /// The value of a put, if it is short. A long one is stored in the `default` family at `start_ts`.
-    pub short_value: Option<Bytes>,
-    /// The transaction is committed as soon as all its locks are written.
-    pub use_async_commit: bool,
-    /// The transaction's other user keys. Set only in the primary lock of an async commit.
-    pub secondaries: Vec<Bytes>,
-    /// Which flush of a pipelined transaction wrote it; 0 for other transactions.
-    pub generation: u64,
-    /// The other holders of a shared lock, possibly none. `None` for an exclusive lock.
-    pub shared_with: Option<Vec<Lock>>,
-    /// The lock belongs to a one-phase commit, and exists only in memory ([`crate::txn::Concurrency`]).
-    pub one_phase: bool,
 }
 
 impl Lock {
@@ -104,14 +52,9 @@ impl Lock {
             use_async_commit: false,
             secondaries: Vec::new(),
             generation: 0,
-            shared_with: None,
+            is_shared: false,
             one_phase: false,
         }
-    }
-
-    /// Whether the key is only reserved, not yet prewritten.
-    pub fn is_pessimistic(&self) -> bool {
-        self.kind == LockKind::Pessimistic
     }
 
     /// Whether the TTL has run out at `now`. [`Ts::MAX`] forces expiry.
@@ -120,7 +63,14 @@ impl Lock {
             || self.start_ts.physical_ms().saturating_add(self.ttl_ms) < now.physical_ms()
     }
 
+    /// Encodes the entry of a key that has only this lock.
     pub fn encode(&self) -> Bytes {
+        self.encode_with(&[])
+    }
+
+    /// Encodes the entry of a key that has this lock and `others`.
+    pub(super) fn encode_with(&self, others: &[Lock]) -> Bytes {
+        assert!(self.is_shared || others.is_empty(), "only a shared lock has other holders");
         assert!(!self.one_phase, "a lock of a one-phase commit is never written");
         let mut bytes = Vec::with_capacity(64 + self.primary.len());
         bytes.extend_from_slice(&[fields::FORMAT, self.kind.letter()]);
@@ -147,11 +97,14 @@ impl Lock {
             bytes.push(b'g');
             fields::put_number(&mut bytes, self.generation);
         }
-        if let Some(others) = &self.shared_with {
-            assert!(!self.changes_data(), "a shared lock writes nothing");
+        if self.is_shared {
             bytes.push(b's');
             fields::put_number(&mut bytes, others.len() as u64);
-            others.iter().for_each(|other| fields::put_bytes(&mut bytes, &other.encode()));
+            for other in others {
+                // The one tag marks them all as shared.
+                let other = Lock { is_shared: false, ..other.clone() };
+                fields::put_bytes(&mut bytes, &other.encode());
+            }
         }
         if let Some(value) = &self.short_value {
             bytes.push(b'v');
@@ -160,7 +113,22 @@ impl Lock {
         bytes.into()
     }
 
+    /// Decodes an entry's only lock, or one of its shared locks. That is enough for a read, which shared locks never
+    /// block.
     pub fn decode(bytes: &[u8]) -> Result<Lock> {
+        Lock::decode_with(bytes, &mut Vec::new())
+    }
+
+    /// Decodes all locks of an entry, the oldest transaction first.
+    pub fn decode_all(bytes: &[u8]) -> Result<Vec<Lock>> {
+        let mut locks = Vec::with_capacity(1);
+        let first = Lock::decode_with(bytes, &mut locks)?;
+        locks.push(first);
+        locks.sort_by_key(|lock| lock.start_ts);
+        Ok(locks)
+    }
+
+    fn decode_with(bytes: &[u8], others: &mut Vec<Lock>) -> Result<Lock> {
         let mut fields = Fields::of("a lock", bytes)?;
         let letter = fields.byte()?;
         let kind = LockKind::of_letter(letter).ok_or_else(|| fields.unknown("kind", letter))?;
@@ -179,8 +147,10 @@ impl Lock {
                 b'f' => lock.for_update_ts = fields.ts()?,
                 b'g' => lock.generation = fields.number()?,
                 b's' => {
-                    let others = (0..fields.number()?).map(|_| Lock::decode(fields.bytes()?));
-                    lock.shared_with = Some(others.collect::<Result<_>>()?);
+                    lock.is_shared = true;
+                    for _ in 0..fields.number()? {
+                        others.push(Lock { is_shared: true, ..Lock::decode(fields.bytes()?)? });
+                    }
                 }
                 b'v' => lock.short_value = Some(fields.owned()?),
                 other => return Err(fields.unknown("field", other)),
@@ -245,6 +215,16 @@ mod tests {
         fn garbage_is_refused_and_never_panics(garbage in vec(any::<u8>(), 0..80)) {
             let _ = Lock::decode(&garbage);
         }
+    }
+
+    #[test]
+    fn the_holders_of_a_shared_lock_come_back_oldest_first() {
+        let holder = |ts: u64| Lock {
+            is_shared: true,
+            ..Lock::new(LockKind::Lock, Bytes::from_static(b"k"), Ts::from(ts), 3)
+        };
+        let bytes = holder(7).encode_with(&[holder(9), holder(5)]);
+        assert_eq!(Lock::decode_all(&bytes).unwrap(), [5, 7, 9].map(holder));
     }
 
     #[test]

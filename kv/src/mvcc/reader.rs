@@ -11,14 +11,6 @@ use super::cursor::{Statistics, SteppingCursor};
 use super::{Key, Lock, LockKind, Record, RecordKind, RecordRef};
 use crate::error::Result;
 
-/// The lock on a key, as one transaction sees it.
-#[derive(Debug)]
-pub enum Holder {
-    None,
-    Own(Lock),
-    Other(Lock),
-}
-
 /// Point reads on one view.
 pub struct Reader<'view> {
     view: &'view dyn View,
@@ -64,28 +56,26 @@ impl<'view> Reader<'view> {
         total
     }
 
-    /// Returns the lock on `key`, whichever transaction holds it.
-    pub fn load_lock(&self, key: &Key) -> Result<Option<Lock>> {
+    /// Returns the locks on `key`, the oldest transaction first.
+    pub fn locks(&self, key: &Key) -> Result<Vec<Lock>> {
         let bytes = self.view.get(ColumnFamily::Lock, key.as_bytes())?;
-        bytes.map(|bytes| Lock::decode(&bytes)).transpose()
+        bytes.map_or(Ok(Vec::new()), |bytes| Lock::decode_all(&bytes))
     }
 
-    /// Returns the lock on `key` if transaction `start_ts` holds it.
+    /// Returns the lock that transaction `start_ts` has on `key`.
     pub fn lock_of(&self, key: &Key, start_ts: Ts) -> Result<Option<Lock>> {
-        Ok(self.load_lock(key)?.and_then(|lock| lock.held_by(start_ts)))
+        Ok(self.own_and_other_locks(key, start_ts)?.0)
     }
 
-    /// Returns the lock on `key`, as transaction `start_ts` sees it.
-    pub fn holder(&self, key: &Key, start_ts: Ts) -> Result<Holder> {
-        Ok(match self.load_lock(key)?.map(|lock| lock.with_holder_first(start_ts)) {
-            None => Holder::None,
-            Some(lock) if lock.start_ts == start_ts => Holder::Own(lock),
-            Some(lock) => Holder::Other(lock),
-        })
+    /// Returns the lock that transaction `start_ts` has on `key`, and those of other transactions.
+    pub fn own_and_other_locks(&self, key: &Key, start_ts: Ts) -> Result<(Option<Lock>, Vec<Lock>)> {
+        let mut locks = self.locks(key)?;
+        let own = locks.iter().position(|lock| lock.start_ts == start_ts);
+        Ok((own.map(|place| locks.remove(place)), locks))
     }
 
     /// Returns the newest record of `key` at or below `ts` that `is_wanted`, with its timestamp.
-    pub(super) fn find_record(
+    pub(super) fn newest_record_where(
         &mut self,
         key: &Key,
         ts: Ts,
@@ -98,7 +88,7 @@ impl<'view> Reader<'view> {
 
     /// Returns the newest record of `key` at or below `ts`, with its timestamp.
     pub fn newest_record(&mut self, key: &Key, ts: Ts) -> Result<Option<(Ts, Record)>> {
-        self.find_record(key, ts, |_, _| true)
+        self.newest_record_where(key, ts, |_, _| true)
     }
 
     /// Returns the record of `key` at exactly `ts`.
@@ -109,7 +99,7 @@ impl<'view> Reader<'view> {
 
     /// Returns the newest put or delete of `key` at or below `ts`.
     pub fn newest_change(&mut self, key: &Key, ts: Ts) -> Result<Option<(Ts, Record)>> {
-        self.find_record(key, ts, |_, record| record.kind.is_data())
+        self.newest_record_where(key, ts, |_, record| record.kind.changes_data())
     }
 
     /// Returns the put that a read at `ts` sees, or `None` if the key has no value then.
@@ -162,7 +152,7 @@ pub(crate) fn seek_data_from(
     writes: &mut SteppingCursor<'_>,
     key: &Key,
 ) -> Result<Option<(Ts, Record)>> {
-    find_from(writes, key, |_, record| record.kind.is_data())
+    find_from(writes, key, |_, record| record.kind.changes_data())
 }
 
 fn find_from(

@@ -1,6 +1,4 @@
-//! Record records: each states that a transaction has committed a key, or that it never will.
-//!
-//! The encoding, after format and kind (see [`super::fields`]):
+//! Encodes [`Record`]s, the entries of the `write` family. After format and kind (see [`super::fields`]):
 //!
 //! | part | bytes | when |
 //! | --- | --- | --- |
@@ -8,27 +6,13 @@
 //! | `o` a rollback of the transaction that began at this record's timestamp | | it was rolled back |
 //! | `p` protected | | a rollback that must stay |
 //! | `v` short value | string | a put with a short value |
-//!
-//! [The parent module](super) explains the two flags.
 
 use bytes::Bytes;
 use skerry_proto::types::Ts;
 
 use super::fields::{self, Fields};
+use super::{Record, RecordKind};
 use crate::error::Result;
-
-/// What a transaction did to a key.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum RecordKind {
-    /// It wrote a value.
-    Put,
-    /// It removed the key.
-    Delete,
-    /// It held the key, and changed nothing.
-    Lock,
-    /// It was rolled back.
-    Rollback,
-}
 
 impl RecordKind {
     const fn letter(self) -> u8 {
@@ -44,38 +28,9 @@ impl RecordKind {
         let all = [RecordKind::Put, RecordKind::Delete, RecordKind::Lock, RecordKind::Rollback];
         all.into_iter().find(|kind| kind.letter() == letter)
     }
-
-    /// Whether the record changes the key's value. Reads skip all other records.
-    pub fn is_data(self) -> bool {
-        matches!(self, RecordKind::Put | RecordKind::Delete)
-    }
-}
-
-/// A record: an entry of the `write` family.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Record {
-    pub kind: RecordKind,
-    /// Identifies the transaction.
-    pub start_ts: Ts,
-    /// The value of a put, if it is short. A long one is stored in the `default` family at `start_ts`.
-    pub short_value: Option<Bytes>,
-    /// This commit doubles as the rollback record of another transaction, which started at its commit timestamp.
-    pub overlapped_rollback: bool,
-    /// For a rollback: later rollbacks must not remove it.
-    pub protected: bool,
 }
 
 impl Record {
-    /// Creates a commit record.
-    pub fn new(kind: RecordKind, start_ts: Ts, short_value: Option<Bytes>) -> Record {
-        Record { kind, start_ts, short_value, overlapped_rollback: false, protected: false }
-    }
-
-    /// Creates a rollback record.
-    pub fn rollback(start_ts: Ts, protected: bool) -> Record {
-        Record { protected, ..Record::new(RecordKind::Rollback, start_ts, None) }
-    }
-
     pub fn encode(&self) -> Bytes {
         let value_bytes = self.short_value.as_ref().map_or(0, Bytes::len);
         let mut bytes = Vec::with_capacity(17 + value_bytes);

@@ -81,7 +81,7 @@ impl Mvcc<'_> {
             result => return result,
         };
         match rules.check_lock(key, &lock)? {
-            LockCheck::Pass => self.committed_version(key, rules.ts),
+            LockCheck::Pass => self.get_committed(key, rules.ts),
             LockCheck::Blocked => Err(Error::locked(key, &lock)),
             LockCheck::SeeThrough => {
                 let value = self.reader.value_under(key, *lock)?;

@@ -222,7 +222,7 @@ impl<'view> ReverseScan<'view> {
         for _ in 0..STEPS_BEFORE_SEEK {
             match record_of(writes, key)? {
                 Some((commit_ts, write)) if commit_ts <= ts => {
-                    if write.kind.is_data() {
+                    if write.kind.changes_data() {
                         newest = Some((commit_ts, write.to_owned()));
                     }
                 }

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use skerry_proto::kvrpcpb::CheckSecondaryLocksResponse;
 use skerry_proto::types::Ts;
 
-use super::error::{Result, lock_infos};
+use super::error::{Error, Result, lock_infos};
 use super::timestamps::concurrency::Concurrency;
 use super::{Effect, WriteCommand};
 use crate::mvcc::{Key, Lock, Mvcc, Reader, Retention, State};
@@ -72,12 +72,16 @@ impl WriteCommand for CheckSecondaryLocks {
                 State::Committed(commit_ts) => SecondaryLocks::Committed(commit_ts),
                 // The key was never prewritten. The rollback makes sure that it never is.
                 State::Reserved(_) | State::Absent | State::RolledBack => {
-                    mvcc.roll_back(key, self.start_ts, Retention::Protected)?;
-                    SecondaryLocks::RolledBack
+                    match mvcc.roll_back(key, self.start_ts, Retention::Protected) {
+                        Ok(()) => SecondaryLocks::RolledBack,
+                        // Older versions let a faulty client reserve a key again after its commit.
+                        Err(Error::Committed { commit_ts, .. }) => SecondaryLocks::Committed(commit_ts),
+                        Err(error) => return Err(error),
+                    }
                 }
             };
-            return Ok(Effect::of(mvcc, answer));
+            return Effect::of(mvcc, answer);
         }
-        Ok(Effect::of(mvcc, SecondaryLocks::Locked(locks)))
+        Effect::of(mvcc, SecondaryLocks::Locked(locks))
     }
 }

@@ -92,7 +92,7 @@ impl WriteCommand for CheckTxnStatus {
             Some(lock) => self.decide_locked(&mut mvcc, lock)?,
             None => self.decide_missing(&mut mvcc)?,
         };
-        Ok(Effect::of(mvcc, answer))
+        Effect::of(mvcc, answer)
     }
 }
 
@@ -141,7 +141,7 @@ impl CheckTxnStatus {
                 let status = self.decide_missing(mvcc)?;
                 // A rollback has removed the lock already.
                 if status != TxnStatus::RolledBack(Action::LockNotExistRollback) {
-                    mvcc.changes.unlock(&self.primary, &lock);
+                    mvcc.changes.delete_lock(&self.primary, &lock);
                 }
                 return Ok(status);
             }
@@ -151,8 +151,13 @@ impl CheckTxnStatus {
             return Ok(TxnStatus::Alive { lock: Box::new(lock), is_pushed: false });
         }
         if lock.is_expired(self.current_ts) {
+            // Older versions let a faulty client lock a key again after its commit. The commit stands.
+            if let State::Committed(commit_ts) = mvcc.recorded_state(&self.primary, self.start_ts)? {
+                mvcc.changes.delete_committed_lock(&self.primary, &lock, commit_ts);
+                return Ok(TxnStatus::Committed(commit_ts));
+            }
             if self.resolving_pessimistic_lock && lock.is_pessimistic() {
-                mvcc.changes.unlock(&self.primary, &lock);
+                mvcc.changes.delete_lock(&self.primary, &lock);
                 return Ok(TxnStatus::RolledBack(Action::TtlExpirePessimisticRollback));
             }
             mvcc.roll_back(&self.primary, self.start_ts, Retention::Protected)?;

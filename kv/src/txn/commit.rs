@@ -35,6 +35,6 @@ impl WriteCommand for Commit {
         for key in &self.keys {
             mvcc.commit(key, self.start_ts, self.commit_ts)?;
         }
-        Ok(Effect::of(mvcc, self.commit_ts))
+        Effect::of(mvcc, self.commit_ts)
     }
 }

@@ -307,7 +307,7 @@ impl TxnStore {
         let decided = self.decide(context, &*in_order, permit).await?;
         let Decided { effect, term, latch, memory_locks, admission, permit } = decided;
         let Effect { batch, answer, published, released } = effect;
-        let (key, lock) = match answer {
+        let (key, locks) = match answer {
             PessimisticLocked::Done(answer) => {
                 // As in TiKV, a request that has waited gets a conflict, and its client reruns the statement at a new
                 // timestamp. The batch is discarded, and the turn passes to the next waiter. A client that sets `force`
@@ -327,14 +327,14 @@ impl TxnStore {
                 }
                 return Ok(LockOutcome::Done(results));
             }
-            PessimisticLocked::Wait { key, lock } if command.no_wait => {
-                return Err(Error::locked(&key, &lock));
+            PessimisticLocked::Wait { key, locks } if command.no_wait => {
+                return Err(Error::locked_by(&key, &locks));
             }
-            PessimisticLocked::Wait { key, lock } => (key, lock),
+            PessimisticLocked::Wait { key, locks } => (key, locks),
         };
         // Join the queue while holding the latch. Unlocking needs the latch too, so no wake-up can be missed.
-        let waiter = command.start_ts;
-        let wait = match self.waits.join(&key, lock.start_ts, waiter, tag) {
+        let (waiter, holder) = (command.start_ts, locks[0].start_ts);
+        let wait = match self.waits.join(&key, holder, waiter, tag) {
             Ok(wait) => wait,
             Err(cycle) => return Err(deadlock(&cycle)),
         };
@@ -349,9 +349,9 @@ impl TxnStore {
         drop(latch);
         // Another transaction took the key first. Passing the turn on would wake the other waiters for nothing.
         if let Some(turn) = turn.filter(|turn| turn.key() == Some(&key)) {
-            turn.end_with_holder(lock.start_ts);
+            turn.end_with_holder(holder);
         }
-        Ok(LockOutcome::Wait { wait, locked: Error::locked(&key, &lock) })
+        Ok(LockOutcome::Wait { wait, locked: Error::locked_by(&key, &locks) })
     }
 
     /// Runs a region-wide command in small steps, each with its own permit.

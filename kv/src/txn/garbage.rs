@@ -163,7 +163,7 @@ enum Verdict {
 
 impl Judge {
     fn judge(&mut self, kind: RecordKind) -> Verdict {
-        if self.has_data || !kind.is_data() {
+        if self.has_data || !kind.changes_data() {
             return Verdict::Goes;
         }
         self.has_data = true;

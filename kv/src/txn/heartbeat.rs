@@ -7,7 +7,7 @@ use skerry_proto::types::Ts;
 use super::error::{Error, Result};
 use super::timestamps::concurrency::Concurrency;
 use super::{Effect, WriteCommand};
-use crate::mvcc::{Changes, Key, Reader};
+use crate::mvcc::{Key, Mvcc, Reader};
 use crate::storage::RegionView;
 
 #[derive(Clone, Debug)]
@@ -37,23 +37,21 @@ impl WriteCommand for HeartBeat {
     }
 
     fn decide(&self, view: &RegionView, _: &Arc<Concurrency>) -> Result<Effect<u64>> {
-        let lock =
-            Reader::of_key(&*view.view, &self.primary).lock_of(&self.primary, self.start_ts)?;
-        let Some(mut lock) = lock else {
+        let mut mvcc = Mvcc::new(Reader::of_key(&*view.view, &self.primary));
+        let Some(mut lock) = mvcc.reader.lock_of(&self.primary, self.start_ts)? else {
             let (start_ts, primary) = (self.start_ts, self.primary.user_key()?);
             return Err(Error::TxnNotFound { start_ts, primary });
         };
         // An async commit derives its timestamp from all its locks, so the bound must not be raised on just one.
         let raises = !lock.use_async_commit && lock.min_commit_ts < self.min_commit_ts;
         let prolongs = lock.ttl_ms < self.ttl_ms;
-        let mut changes = Changes::new();
         if raises || prolongs {
             lock.ttl_ms = lock.ttl_ms.max(self.ttl_ms);
             if raises {
                 lock.min_commit_ts = self.min_commit_ts;
             }
-            changes.put_lock(&self.primary, &lock);
+            mvcc.changes.put_lock(&self.primary, &lock);
         }
-        Ok(Effect { batch: changes.into_batch(), ..Effect::answer(lock.ttl_ms) })
+        Effect::of(mvcc, lock.ttl_ms)
     }
 }

@@ -38,7 +38,7 @@ pub fn of_transaction(view: &RegionView, start_ts: Ts) -> Result<Option<(Key, Mv
     let mut touched = BTreeSet::new();
     let mut locks = view.view.cursor(ColumnFamily::Lock, &range)?;
     find(&mut *locks, |key, value| {
-        let found = Lock::decode(value)?.held_by(start_ts).is_some();
+        let found = Lock::decode_all(value)?.iter().any(|lock| lock.start_ts == start_ts);
         touched.extend(found.then(|| Key::from_engine(key)));
         Ok(found)
     })?;

@@ -43,7 +43,7 @@ use super::timestamps::concurrency::Concurrency;
 use super::timestamps::freshness::LeaderTerm;
 use super::{Effect, SafePoints, WriteCommand};
 use crate::mvcc::key::split_version;
-use crate::mvcc::{Changes, Key, Lock, Mvcc, Reader, Record, RecordKind, State};
+use crate::mvcc::{Key, Lock, Mvcc, Reader, Record, RecordKind, State};
 use crate::storage::{RegionView, check_key};
 
 /// The memory that an entry takes besides the bytes of its key and its lock.
@@ -313,7 +313,7 @@ fn is_untouched(view: &dyn View, key: &Key, lock: &Lock) -> Result<bool> {
         RecordKind::Rollback => ts < lock.start_ts,
         _ => ts <= lock.for_update_ts,
     };
-    Ok(mvcc.reader.load_lock(key)?.is_none()
+    Ok(mvcc.reader.locks(key)?.is_empty()
         && mvcc.reader.newest_record(key, Ts::MAX)?.is_none_or(is_old)
         && mvcc.recorded_state(key, lock.start_ts)? == State::Absent)
 }
@@ -386,12 +386,12 @@ impl WriteCommand for ReplicateLocks {
     }
 
     fn decide(&self, view: &RegionView, _: &Arc<Concurrency>) -> Result<Effect<()>> {
-        let (reader, mut changes) = (Reader::of_keys(&*view.view, &self.keys), Changes::new());
+        let mut mvcc = Mvcc::new(Reader::of_keys(&*view.view, &self.keys));
         for key in &self.keys {
-            if let Some(lock) = reader.load_lock(key)?.filter(Lock::is_pessimistic) {
-                changes.put_lock(key, &lock);
+            for lock in mvcc.reader.locks(key)?.iter().filter(|lock| lock.is_pessimistic()) {
+                mvcc.changes.put_lock(key, lock);
             }
         }
-        Ok(Effect { batch: changes.into_batch(), ..Effect::answer(()) })
+        Effect::of(mvcc, ())
     }
 }

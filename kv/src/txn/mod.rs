@@ -220,9 +220,9 @@ impl<A> Effect<A> {
     }
 
     /// An effect that writes the changes of `mvcc`.
-    pub fn of(mvcc: Mvcc<'_>, answer: A) -> Effect<A> {
-        let (batch, released) = mvcc.changes.into_parts();
-        Effect { batch, answer, published: None, released }
+    pub fn of(mvcc: Mvcc<'_>, answer: A) -> Result<Effect<A>> {
+        let (batch, released) = mvcc.finish()?;
+        Ok(Effect { batch, answer, published: None, released })
     }
 }
 

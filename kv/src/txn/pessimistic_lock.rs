@@ -14,8 +14,8 @@
 //! ([`PessimisticLock::retry_error`]). Clients rely on this to rerun the statement at a new timestamp. With *force*,
 //! the request gets the lock instead.
 //!
-//! A request for a shared lock ([`crate::mvcc::shared`]) joins the existing holders, unless a writer is already
-//! waiting: a stream of shared requests would starve it. Only a sole holder can make a shared lock exclusive.
+//! A request for a shared lock joins the existing holders, unless a writer is already waiting: a stream
+//! of shared requests would starve it. Only a sole holder can make a shared lock exclusive.
 
 use std::borrow::Cow;
 use std::collections::BTreeSet;
@@ -28,9 +28,11 @@ use super::error::{Error, Reason, Result, WriteConflict};
 use super::lock_waits::LockWaits;
 use super::timestamps::concurrency::Concurrency;
 use super::{Effect, WriteCommand};
-use crate::mvcc::shared::HOLDERS_MAX;
-use crate::mvcc::{Holder, Key, Lock, LockKind, Mvcc, Reader, Record, RecordKind};
+use crate::mvcc::{Key, Lock, LockKind, Mvcc, Reader, Record, RecordKind};
 use crate::storage::RegionView;
+
+/// The most transactions that may share a key; further ones wait. Every change rewrites all holders' locks.
+pub(super) const HOLDERS_MAX: usize = 256;
 
 #[derive(Clone, Debug)]
 pub struct PessimisticLock {
@@ -75,9 +77,9 @@ impl LockMode {
     /// [`LockMode::Shared`] as a client asks for it.
     pub const SHARED: LockMode = LockMode::Shared { queued: BTreeSet::new() };
 
-    /// Whether a request may hold `key` beside the holders of `lock`.
-    fn joins(&self, key: &Key, lock: &Lock) -> bool {
-        let has_room = lock.is_shared() && 1 + lock.other_holders().len() < HOLDERS_MAX;
+    /// Whether a request may hold `key` beside the `others`.
+    fn joins(&self, key: &Key, others: &[Lock]) -> bool {
+        let has_room = others.iter().all(|lock| lock.is_shared) && others.len() < HOLDERS_MAX;
         matches!(self, LockMode::Shared { queued } if has_room && !queued.contains(key))
     }
 }
@@ -87,8 +89,8 @@ impl LockMode {
 pub enum PessimisticLocked {
     /// One result per key, in request order.
     Done(Vec<KeyLocked>),
-    /// Blocked by another transaction's lock. Nothing was written; rerun the command when the lock is released.
-    Wait { key: Key, lock: Box<Lock> },
+    /// Blocked by the locks of other transactions. Nothing was written; rerun the command when the first is released.
+    Wait { key: Key, locks: Vec<Lock> },
 }
 
 /// The result for one key.
@@ -138,15 +140,15 @@ impl WriteCommand for PessimisticLock {
         let mut results = Vec::with_capacity(self.keys.len());
         let mut seen = BTreeSet::new();
         for (key, must_not_exist) in &self.keys {
-            let (result, lock) = match mvcc.reader.holder(key, self.start_ts)? {
-                Holder::Own(own) => self.lock_again(&mut mvcc.reader, key, *must_not_exist, own)?,
-                Holder::None => self.lock_first_time(&mut mvcc, key, *must_not_exist, None)?,
-                Holder::Other(shared) if self.mode.joins(key, &shared) => {
-                    self.lock_first_time(&mut mvcc, key, *must_not_exist, Some(shared))?
+            let (own, others) = mvcc.reader.own_and_other_locks(key, self.start_ts)?;
+            let (result, lock) = match own {
+                Some(own) => self.lock_again(&mut mvcc.reader, key, *must_not_exist, own, &others)?,
+                None if others.is_empty() || self.mode.joins(key, &others) => {
+                    self.lock_first_time(&mut mvcc, key, *must_not_exist)?
                 }
-                Holder::Other(lock) => {
-                    let (key, lock) = (key.clone(), Box::new(lock));
-                    return Ok(Effect::answer(PessimisticLocked::Wait { key, lock }));
+                None => {
+                    let wait = PessimisticLocked::Wait { key: key.clone(), locks: others };
+                    return Ok(Effect::answer(wait));
                 }
             };
             if let Some(lock) = lock.filter(|_| seen.insert(key)) {
@@ -154,7 +156,7 @@ impl WriteCommand for PessimisticLock {
             }
             results.push(result);
         }
-        Ok(Effect::of(mvcc, PessimisticLocked::Done(results)))
+        Effect::of(mvcc, PessimisticLocked::Done(results))
     }
 }
 
@@ -193,12 +195,13 @@ impl PessimisticLock {
         key: &Key,
         must_not_exist: bool,
         lock: Lock,
+        others: &[Lock],
     ) -> Result<(KeyLocked, Option<Lock>)> {
         if !lock.is_pessimistic() {
             let (key, start_ts, found) = (key.user_key()?, self.start_ts, lock.kind);
             return Err(Error::LockKindMismatch { key, start_ts, found });
         }
-        if !self.is_shared() && !lock.other_holders().is_empty() {
+        if !self.is_shared() && !others.is_empty() {
             return Err(Error::StillShared { key: key.user_key()? });
         }
         // An earlier attempt forced the lock over a newer version, but its response was lost.
@@ -214,7 +217,7 @@ impl PessimisticLock {
             for_update_ts,
             ttl_ms: lock.ttl_ms.max(self.ttl_ms),
             min_commit_ts: lock.min_commit_ts.max(self.min_commit_ts),
-            shared_with: lock.shared_with.clone().filter(|_| self.is_shared()),
+            is_shared: lock.is_shared && self.is_shared(),
             ..lock.clone()
         };
         let is_changed = raised != lock;
@@ -226,7 +229,6 @@ impl PessimisticLock {
         mvcc: &mut Mvcc<'_>,
         key: &Key,
         must_not_exist: bool,
-        joined: Option<Lock>,
     ) -> Result<(KeyLocked, Option<Lock>)> {
         let newest = mvcc.reader.newest_record(key, Ts::MAX)?;
         // A forced request reads the newer version, so it has seen the key as of that commit.
@@ -235,15 +237,13 @@ impl PessimisticLock {
         let lock = Lock {
             for_update_ts: self.for_update_ts.max(conflict_ts),
             min_commit_ts: self.min_commit_ts,
-            shared_with: self
-                .is_shared()
-                .then(|| joined.map(Lock::into_holders).unwrap_or_default()),
+            is_shared: self.is_shared(),
             ..Lock::new(LockKind::Pessimistic, self.primary.clone(), self.start_ts, self.ttl_ms)
         };
         mvcc.check_lock(key, &lock)?;
         let reader = &mut mvcc.reader;
         let data = match newest {
-            Some((ts, write)) if write.kind.is_data() => {
+            Some((ts, write)) if write.kind.changes_data() => {
                 Some((ts, write)).filter(|(_, write)| write.kind == RecordKind::Put)
             }
             Some((ts, _)) => reader.visible_put(key, ts)?,

@@ -48,10 +48,10 @@ impl WriteCommand for PessimisticRollback {
         for key in &self.keys {
             let lock = mvcc.reader.lock_of(key, self.start_ts)?;
             if let Some(lock) = lock.filter(|lock| self.releases(lock)) {
-                mvcc.changes.unlock(key, &lock);
+                mvcc.changes.delete_lock(key, &lock);
             }
         }
-        Ok(Effect::of(mvcc, ()))
+        Effect::of(mvcc, ())
     }
 }
 

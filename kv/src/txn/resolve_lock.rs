@@ -45,14 +45,13 @@ impl WriteCommand for ResolveLocks {
     fn decide(&self, view: &RegionView, _: &Arc<Concurrency>) -> Result<Effect<()>> {
         let mut mvcc = Mvcc::new(Reader::of_keys(&*view.view, &self.keys));
         for key in BTreeSet::from_iter(&self.keys) {
-            let lock = mvcc.reader.load_lock(key)?;
-            for Lock { start_ts, .. } in lock.into_iter().flat_map(Lock::into_holders) {
+            for Lock { start_ts, .. } in mvcc.reader.locks(key)? {
                 if let Some(commit_ts) = self.ends.get(&start_ts) {
                     end(&mut mvcc, key, start_ts, *commit_ts)?;
                 }
             }
         }
-        Ok(Effect::of(mvcc, ()))
+        Effect::of(mvcc, ())
     }
 }
 
@@ -95,7 +94,7 @@ impl WriteCommand for ResolveLite {
         for key in &self.keys {
             end(&mut mvcc, key, self.start_ts, self.commit_ts)?;
         }
-        Ok(Effect::of(mvcc, ()))
+        Effect::of(mvcc, ())
     }
 }
 
@@ -150,7 +149,7 @@ impl LockSearch {
             while valid {
                 let key = Key::from_engine(cursor.key());
                 self.last_key = Some(key.clone());
-                let holders = Lock::decode(cursor.value())?.into_holders();
+                let holders = Lock::decode_all(cursor.value())?;
                 if holders.iter().any(&wanted) {
                     taken += holders.len();
                     keys.push(key);

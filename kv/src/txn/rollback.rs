@@ -40,7 +40,7 @@ impl WriteCommand for Rollback {
         for key in &self.keys {
             mvcc.roll_back(key, self.start_ts, Retention::Replaceable)?;
         }
-        Ok(Effect::of(mvcc, ()))
+        Effect::of(mvcc, ())
     }
 }
 
@@ -77,6 +77,6 @@ impl WriteCommand for Cleanup {
             return Err(Error::locked(&self.key, &lock));
         }
         mvcc.roll_back(&self.key, self.start_ts, Retention::Protected)?;
-        Ok(Effect::of(mvcc, ()))
+        Effect::of(mvcc, ())
     }
 }

@@ -64,7 +64,7 @@ impl ReadCommand for ScanLock {
         let mut cursor = view.view.cursor(ColumnFamily::Lock, &range)?;
         let (mut valid, mut taken) = (cursor.seek_to_first()?, 0);
         while valid && taken < limit {
-            for lock in Lock::decode(cursor.value())?.into_holders().into_iter().filter(wanted) {
+            for lock in Lock::decode_all(cursor.value())?.into_iter().filter(wanted) {
                 found.insert((Key::from_engine(cursor.key()), lock.start_ts), lock);
                 taken += 1;
             }

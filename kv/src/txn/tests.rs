@@ -31,7 +31,7 @@ use super::rollback::{Cleanup, Rollback};
 use super::scan::Scan;
 use super::scan_lock::ScanLock;
 use super::*;
-use crate::mvcc::tests::drawing::{draw, number, show_lock, text};
+use crate::mvcc::tests::drawing::{draw, number, show_lock, show_locks, text};
 use crate::mvcc::{Isolation, ReadRules, Version};
 
 mod bank;
@@ -411,8 +411,8 @@ impl World {
             mode: if *shared { LockMode::SHARED } else { LockMode::Exclusive },
         };
         self.run_write(&command, |answer| match answer {
-            PessimisticLocked::Wait { key, lock } => {
-                format!("waits for {key:?}: {}", show_lock(&lock))
+            PessimisticLocked::Wait { key, locks } => {
+                format!("waits for {key:?}: {}", show_locks(&locks))
             }
             PessimisticLocked::Done(results) => {
                 let mut output = "locked".to_string();

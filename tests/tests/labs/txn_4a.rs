@@ -38,7 +38,7 @@ fn newest(lab: &TxnLab, user: &[u8]) -> Option<(u64, Record)> {
 
 fn read_lock(lab: &TxnLab, user: &[u8]) -> Option<Lock> {
     let (view, key) = (lab.view(), Key::of(user));
-    Reader::of_keys(&*view.view, [&key]).load_lock(&key).expect("memory is read")
+    Reader::of_keys(&*view.view, [&key]).locks(&key).expect("memory is read").pop()
 }
 
 #[test]
@@ -85,7 +85,7 @@ fn test_get_lock_4a() {
 #[test]
 fn test_delete_lock_4a() {
     let (key, mut changes) = (Key::of(KEY), Changes::new());
-    changes.delete_lock(&key);
+    changes.delete_lock(&key, &lock(42, b"v"));
     assert_eq!(operations(changes), [Operation::Delete(ColumnFamily::Lock, key.to_bytes())]);
 }
 

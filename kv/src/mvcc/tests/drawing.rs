@@ -43,7 +43,8 @@ pub(crate) fn locks(engine: &dyn Engine) -> Vec<(String, Lock)> {
     let mut locks = Vec::new();
     while valid {
         let user = Key::from_engine(cursor.key()).user_key().expect("a key");
-        locks.push((text(&user), Lock::decode(cursor.value()).expect("a lock")));
+        let held = Lock::decode_all(cursor.value()).expect("a lock");
+        locks.extend(held.into_iter().map(|lock| (text(&user), lock)));
         valid = cursor.next().expect("memory");
     }
     locks
@@ -66,9 +67,7 @@ pub(crate) fn draw(engine: &dyn Engine) -> String {
             let cell = records.iter().find(at).map(|(_, _, write)| cell(write));
             write!(output, "{:14}", cell.unwrap_or_default()).expect("strings take everything");
         }
-        if let Some((_, lock)) = locks.iter().find(|(of, _)| of == key) {
-            output.push_str(&show_lock(lock));
-        }
+        output.push_str(&show_locks(locks.iter().filter(|(of, _)| of == key).map(|(_, lock)| lock)));
         output = output.trim_end().to_string() + "\n";
     }
     output
@@ -108,9 +107,12 @@ pub(crate) fn show_lock(lock: &Lock) -> String {
         let keys: Vec<String> = lock.secondaries.iter().map(|key| text(key)).collect();
         shown += &format!(" async[{}]", keys.join(" "));
     }
-    if let Some(others) = &lock.shared_with {
-        shown +=
-            &format!(" shared[{}]", others.iter().map(show_lock).collect::<Vec<_>>().join(", "));
+    if lock.is_shared {
+        shown += " shared";
     }
     shown
+}
+
+pub(crate) fn show_locks<'a>(locks: impl IntoIterator<Item = &'a Lock>) -> String {
+    locks.into_iter().map(show_lock).collect::<Vec<_>>().join(", ")
 }

@@ -34,10 +34,10 @@ fn run(
 ) -> &'static str {
     let view = engine.view();
     let mut mvcc = Mvcc::new(Reader::of_key(&*view, key));
-    match command(&mut mvcc) {
-        Ok(()) if mvcc.changes.count() == 0 => "already done",
-        Ok(()) => {
-            engine.write(mvcc.changes.into_batch(), Durability::Buffered).expect("memory takes it");
+    match command(&mut mvcc).and_then(|()| mvcc.finish()) {
+        Ok((batch, _)) if batch.is_empty() => "already done",
+        Ok((batch, _)) => {
+            engine.write(batch, Durability::Buffered).expect("memory takes it");
             "done"
         }
         Err(Error::Locked { .. }) => "locked",
@@ -92,15 +92,15 @@ fn force_lock(engine: &MemoryEngine, key: &Key, lock: Lock, value: Option<Bytes>
 
 /// Describes the record of `key` at `ts`.
 fn record(engine: &MemoryEngine, key: &Key, ts: Ts) -> String {
-    match Reader::of_key(&*engine.view(), key).record_at(key, ts).expect("memory does not fail") {
-        None => String::new(),
-        Some(Record { protected: true, .. }) => "protected".to_string(),
-        Some(Record { kind: RecordKind::Rollback, .. }) => "rollback".to_string(),
-        Some(Record { start_ts, overlapped_rollback: true, .. }) => {
-            format!("T{} put, rollback", start_ts.get())
-        }
-        Some(Record { start_ts, .. }) => format!("T{} put", start_ts.get()),
-    }
+    let record = Reader::of_key(&*engine.view(), key).record_at(key, ts).expect("it is in memory");
+    let Some(record) = record else { return String::new() };
+    let what = match record {
+        Record { protected: true, .. } => "protected".to_string(),
+        Record { kind: RecordKind::Rollback, .. } => "rollback".to_string(),
+        Record { overlapped_rollback: true, .. } => format!("put, T{} rollback", ts.get()),
+        Record { .. } => "put".to_string(),
+    };
+    format!("T{} {what}", record.start_ts.get())
 }
 
 /// Returns the name of a transaction's state at `key`.
@@ -184,18 +184,11 @@ fn commits_and_rollbacks_end_as_the_header_says() {
 #[test]
 fn rollbacks_are_recorded_as_the_header_says() {
     let (engine, key, rows) = (MemoryEngine::default(), Key::of(b"k"), table("step on one key"));
+    let lock = Lock::new(LockKind::Put, "primary".into(), Ts::from(55), 0);
+    force_lock(&engine, &key, Lock { use_async_commit: true, ..lock }, Some("v".into()));
     for row in &rows[1..] {
         let result = match row[0].split(' ').collect::<Vec<_>>()[..] {
-            ["commit", txn, "at", at] => {
-                let lock = Lock::new(LockKind::Put, "primary".into(), ts(txn), 0);
-                force_lock(
-                    &engine,
-                    &key,
-                    Lock { use_async_commit: true, ..lock },
-                    Some("v".into()),
-                );
-                commit(&engine, &key, ts(txn), ts(at))
-            }
+            ["commit", txn, "at", at] => commit(&engine, &key, ts(txn), ts(at)),
             ["roll", "back", txn] => roll_back(&engine, &key, ts(txn)),
             ["protect", txn] => protect(&engine, &key, ts(txn)),
             _ => panic!("{row:?} is not a step"),
@@ -212,21 +205,38 @@ fn a_rollback_is_protected_on_request_even_if_a_stray_lock_is_in_the_way() {
     let (engine, key, start_ts) = (history(), Key::of(b"d"), Ts::from(35));
     force_lock(&engine, &key, Lock::new(LockKind::Delete, "other".into(), start_ts, 0), None);
     assert_eq!(protect(&engine, &key, start_ts), "done");
-    assert_eq!(record(&engine, &key, start_ts), "protected");
+    assert_eq!(record(&engine, &key, start_ts), "T35 protected");
 }
 
 #[test]
-fn a_shared_lock_is_written_once_however_many_holders_leave() {
+fn a_stray_lock_does_not_let_a_rollback_delete_the_value_of_a_commit() {
+    let (engine, key, start_ts) = (MemoryEngine::default(), Key::of(b"k"), Ts::from(5));
+    let long = Bytes::from(vec![7; SHORT_VALUE_BYTES_MAX + 1]);
+    let lock = Lock::new(LockKind::Put, "primary".into(), start_ts, 0);
+    force_lock(&engine, &key, lock.clone(), Some(long.clone()));
+    assert_eq!(commit(&engine, &key, start_ts, Ts::from(6)), "done");
+    force_lock(&engine, &key, lock, Some(long.clone()));
+    assert_eq!(roll_back(&engine, &key, start_ts), "rejected");
+    assert_eq!(commit(&engine, &key, start_ts, Ts::from(6)), "done");
+    let read = Mvcc::new(Reader::of_key(&*engine.view(), &key)).get(&key, Ts::from(9)).unwrap();
+    assert_eq!(read.map(|version| version.value), Some(long));
+}
+
+#[test]
+fn shared_locks_are_written_once_however_many_holders_leave() {
     let (engine, key) = (MemoryEngine::default(), Key::of(b"k"));
-    let holder = |ts: u64| Lock::new(LockKind::Lock, "primary".into(), Ts::from(ts), 0);
-    force_lock(&engine, &key, Lock::shared_by((1..=100).map(holder).collect()).unwrap(), None);
-    let result = run(&engine, &key, |mvcc| {
-        (2..=100).try_for_each(|ts| mvcc.commit(&key, Ts::from(ts), Ts::from(ts + 100)))?;
-        assert_eq!(mvcc.changes.clone().into_batch().operations().len(), 99 + 1);
-        Ok(())
-    });
-    let left = Reader::of_key(&*engine.view(), &key).load_lock(&key).unwrap();
-    assert_eq!((result, left), ("done", Lock::shared_by(vec![holder(1)])));
+    let holder = |ts: u64| Lock {
+        is_shared: true,
+        ..Lock::new(LockKind::Lock, "primary".into(), Ts::from(ts), 0)
+    };
+    (1..=100).for_each(|ts| force_lock(&engine, &key, holder(ts), None));
+    let view = engine.view();
+    let mut mvcc = Mvcc::new(Reader::of_key(&*view, &key));
+    (2..=100).for_each(|ts| mvcc.commit(&key, Ts::from(ts), Ts::from(ts + 100)).unwrap());
+    let (batch, released) = mvcc.finish().unwrap();
+    assert_eq!((batch.operations().len(), released.len()), (99 + 1, 99));
+    engine.write(batch, Durability::Buffered).unwrap();
+    assert_eq!(Reader::of_key(&*engine.view(), &key).locks(&key).unwrap(), [holder(1)]);
 }
 
 #[test]

@@ -111,7 +111,7 @@ fn expected(user: &str, history: &History, rules: &ReadRules, key_only: bool) ->
         }
     }
     let mut seen = history.entries.iter().filter(|(ts, _)| **ts <= rules.ts.get());
-    let (ts, entry) = seen.rfind(|(_, entry)| entry.kind.is_data())?;
+    let (ts, entry) = seen.rfind(|(_, entry)| entry.kind.changes_data())?;
     (entry.kind == RecordKind::Put).then(|| {
         let version = Version { value: shown(entry.value()), commit_ts: Ts::from(*ts) };
         Found::Value(key, version)

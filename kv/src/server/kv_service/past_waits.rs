@@ -39,7 +39,7 @@ impl PastWaits {
         in_the_way: &Error,
         tag: &Bytes,
     ) -> Option<Waiting> {
-        let Error::Locked { key, lock } = in_the_way else { return None };
+        let Error::Locked { key, lock, .. } = in_the_way else { return None };
         let tag = if tag.len() > TAG_BYTES_MAX { Bytes::new() } else { tag.clone() };
         let edge = Edge { waiter, holder: lock.start_ts, key: Key::of(key), tag, waited_ms: 0 };
         Some(Waiting { edge, since: SystemClock.monotonic(), past: Arc::clone(self) })

@@ -280,7 +280,7 @@ mod tests {
     #[test]
     fn holders_of_a_shared_lock_are_listed_only_without_keyspaces() {
         let holder = Lock::new(LockKind::Lock, "p".into(), Ts::from(5), 0);
-        let locked = Error::locked(&Key::of(b"k"), &Lock::shared_by(vec![holder]).unwrap());
+        let locked = Error::locked(&Key::of(b"k"), &Lock { is_shared: true, ..holder });
         for (version, listed) in [(ApiVersion::V1, 1), (ApiVersion::V2, 0)] {
             let error = fit_to_client(TxnKeys { version, ..KEYS }, locked.to_wire().unwrap());
             let info = error.locked.expect("it is locked");

@@ -24,7 +24,7 @@ use skerry_proto::types::Ts;
 use super::super::error::{AssertionFailed, Error, Reason, Result};
 use super::super::planted::planted;
 use super::{Change, CommitMode, Mutation, Prewrite};
-use crate::mvcc::{Holder, Key, Lock, LockKind, Mvcc, Reader, Record, RecordKind, State};
+use crate::mvcc::{Key, Lock, LockKind, Mvcc, Reader, Record, RecordKind, State};
 
 /// The result for a key that passed the checks.
 pub(super) enum Checked {
@@ -46,7 +46,7 @@ impl Prewrite {
     pub(super) fn check(&self, mvcc: &mut Mvcc<'_>, mutation: &Mutation) -> Result<Checked> {
         let key = &mutation.key;
         if mutation.change == Change::SharedLock
-            && !matches!(mvcc.reader.holder(key, self.start_ts)?, Holder::Own(_))
+            && mvcc.reader.lock_of(key, self.start_ts)?.is_none()
         {
             return Err(self.lost(key, "the transaction does not share the key")?);
         }
@@ -82,16 +82,14 @@ impl Prewrite {
 
     fn check_pessimistic(&self, mvcc: &mut Mvcc<'_>, mutation: &Mutation) -> Result<Checked> {
         let reader = &mut mvcc.reader;
-        let holder = reader.holder(&mutation.key, self.start_ts)?;
-        planted!(OnePhaseIgnoresLock if matches!(holder, Holder::Other(_)) && self.way == CommitMode::OnePhase,
-            let holder = Holder::None);
-        let reserved = match holder {
-            Holder::Other(lock) => return Err(self.in_the_way(mutation, lock)?),
-            Holder::Own(lock) if !lock.is_pessimistic() => {
-                return self.check_own(reader, mutation, lock);
-            }
-            Holder::Own(lock) => Some(self.check_reserved(mutation, lock)?),
-            Holder::None => None,
+        let (own, others) = reader.own_and_other_locks(&mutation.key, self.start_ts)?;
+        planted!(OnePhaseIgnoresLock if own.is_none() && self.way == CommitMode::OnePhase,
+            let others = Vec::new());
+        let reserved = match own {
+            Some(lock) if !lock.is_pessimistic() => return self.check_own(reader, mutation, lock),
+            Some(lock) => Some(self.check_reserved(mutation, lock, &others)?),
+            None if others.is_empty() => None,
+            None => return Err(self.in_the_way(mutation, others)?),
         };
         let must_be_reserved = mutation.pessimistic == PessimisticAction::DoPessimisticCheck;
         // A pessimistic lock has kept other writers out. Otherwise, look for a conflict in the newest record.
@@ -160,22 +158,20 @@ impl Prewrite {
         })
     }
 
-    /// Returns the error for another transaction's lock, which a pessimistic transaction has met.
-    fn in_the_way(&self, mutation: &Mutation, mut lock: Lock) -> Result<Error> {
+    /// Returns the error for other transactions' locks, which a pessimistic transaction has met.
+    fn in_the_way(&self, mutation: &Mutation, mut locks: Vec<Lock>) -> Result<Error> {
         if mutation.pessimistic == PessimisticAction::DoPessimisticCheck {
             return self.lost(&mutation.key, "another transaction has locked the key");
         }
         // The lock's owner cannot commit, because this transaction has locked the rows. A TTL of 0 makes the client
         // resolve it without waiting. Holders of a shared lock write nothing here, and may still commit.
-        if !lock.is_shared() {
-            lock.ttl_ms = 0;
-        }
-        Ok(Error::locked(&mutation.key, &lock))
+        locks.iter_mut().filter(|lock| !lock.is_shared).for_each(|lock| lock.ttl_ms = 0);
+        Ok(Error::locked_by(&mutation.key, &locks))
     }
 
     /// Checks the pessimistic lock of this transaction.
-    fn check_reserved(&self, mutation: &Mutation, lock: Lock) -> Result<Lock> {
-        if mutation.change != Change::SharedLock && !lock.other_holders().is_empty() {
+    fn check_reserved(&self, mutation: &Mutation, lock: Lock, others: &[Lock]) -> Result<Lock> {
+        if mutation.change != Change::SharedLock && !others.is_empty() {
             return Err(Error::StillShared { key: mutation.key.user_key()? });
         }
         match mutation.expected_for_update_ts {
@@ -246,7 +242,7 @@ impl Prewrite {
             return Ok(());
         }
         let data = match newest {
-            Some(newest) if newest.as_ref().is_none_or(|(_, write)| write.kind.is_data()) => newest,
+            Some(newest) if newest.as_ref().is_none_or(|(_, write)| write.kind.changes_data()) => newest,
             _ if self.assertion_level == AssertionLevel::Fast => return Ok(()),
             _ => reader.newest_change(&mutation.key, Ts::MAX)?,
         };
@@ -274,7 +270,7 @@ type Newest = Option<(Ts, Record)>;
 /// Returns the newest put or delete at or below `newest`.
 fn data_below(reader: &mut Reader<'_>, key: &Key, newest: &Newest) -> Result<Newest> {
     match newest {
-        Some((ts, write)) if !write.kind.is_data() => Ok(reader.newest_change(key, *ts)?),
+        Some((ts, write)) if !write.kind.changes_data() => Ok(reader.newest_change(key, *ts)?),
         other => Ok(other.clone()),
     }
 }

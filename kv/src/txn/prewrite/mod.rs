@@ -299,7 +299,7 @@ impl Prewrite {
         }
         let min_commit_ts = min_commit_ts.max(own_min_commit_ts);
         let answer = Prewritten::Done { min_commit_ts, one_phase_commit_ts: Ts::ZERO };
-        Ok(Effect { published: Some(published), ..Effect::of(mvcc, answer) })
+        Ok(Effect { published: Some(published), ..Effect::of(mvcc, answer)? })
     }
 
     /// Builds the lock for a free key. `before` is the transaction's own lock that it replaces.
@@ -316,8 +316,7 @@ impl Prewrite {
             // A heartbeat may have extended the TTL, and a reader may have pushed `min_commit_ts`.
             lock.ttl_ms = lock.ttl_ms.max(before.ttl_ms);
             lock.min_commit_ts = lock.min_commit_ts.max(before.min_commit_ts);
-            lock.shared_with =
-                before.shared_with.clone().filter(|_| mutation.change == Change::SharedLock);
+            lock.is_shared = before.is_shared && mutation.change == Change::SharedLock;
         }
         let (key, value) = (mutation.key.clone(), mutation.change.value().cloned());
         ToLock { key, lock, value, before, is_newest_seen }
@@ -353,7 +352,7 @@ impl Prewrite {
             mvcc.lock(&key, lock, value)?;
         }
         let (min_commit_ts, one_phase_commit_ts) = (Ts::ZERO, Ts::ZERO);
-        Ok(Effect::of(mvcc, Prewritten::Done { min_commit_ts, one_phase_commit_ts }))
+        Effect::of(mvcc, Prewritten::Done { min_commit_ts, one_phase_commit_ts })
     }
 
     fn in_one_phase(
@@ -365,20 +364,17 @@ impl Prewrite {
         let (start_ts, commit_ts) = (self.start_ts, published.min_commit_ts());
         assert!(commit_ts > start_ts, "a commit is not after its start");
         for ToLock { key, lock, value, before, is_newest_seen } in locks {
-            let kind = lock.kind.committed().expect("a prewrite creates no pessimistic lock");
             let short = value.and_then(|value| mvcc.changes.place_value(&key, start_ts, value));
-            let record = Record::new(kind, start_ts, short);
-            match is_newest_seen {
-                // `commit_ts` is above all records, which saves looking for one there.
-                true => mvcc.changes.put_record(&key, commit_ts, &record),
-                false => mvcc.record_async_commit(&key, commit_ts, record)?,
-            }
+            let mut record = Record::new(lock.record_kind(), start_ts, short);
+            // If the newest record was seen, `commit_ts` is above all of them, which saves looking for one there.
+            record.overlapped_rollback = !is_newest_seen && mvcc.overlaps_rollback(&key, commit_ts)?;
+            mvcc.changes.put_record(&key, commit_ts, &record);
             if before.is_some() {
-                mvcc.changes.unlock_committed(&key, &lock, commit_ts);
+                mvcc.changes.delete_committed_lock(&key, &lock, commit_ts);
             }
         }
         let answer = Prewritten::Done { min_commit_ts: Ts::ZERO, one_phase_commit_ts: commit_ts };
-        Ok(Effect { published: Some(published), ..Effect::of(mvcc, answer) })
+        Ok(Effect { published: Some(published), ..Effect::of(mvcc, answer)? })
     }
 }
 

@@ -240,8 +240,8 @@ impl Bank {
                 transfer.read = results.into_iter().map(value).collect();
                 transfer.stage = Stage::Prewrite(0);
             }
-            Some(Ok(PessimisticLocked::Wait { key, lock })) => {
-                self.resolve(&key, &lock, transfer.start_ts);
+            Some(Ok(PessimisticLocked::Wait { key, locks })) => {
+                self.resolve(&key, &locks[0], transfer.start_ts);
             }
             Some(Err(Error::WriteConflict(_))) | None => {}
             Some(Err(_)) => transfer.stage = Stage::GiveUp,
@@ -339,7 +339,7 @@ impl Bank {
             }
             Ok(Prewritten::Locked(errors)) => {
                 for error in errors {
-                    let Error::Locked { key: user, lock } = error else { panic!("not a lock") };
+                    let Error::Locked { key: user, lock, .. } = error else { panic!("not a lock") };
                     self.resolve(&Key::of(&user), &lock, transfer.start_ts);
                 }
             }
@@ -433,7 +433,7 @@ impl Bank {
         let found =
             match self.read_with(Scan::new(Bytes::new(), Bytes::new(), 100, ReadRules::at(ts))) {
                 Ok(scanned) => scanned.found,
-                Err(Error::Locked { key, lock }) => {
+                Err(Error::Locked { key, lock, .. }) => {
                     self.resolve(&Key::of(&key), &lock, ts);
                     return None;
                 }

@@ -57,7 +57,7 @@ fn world(histories: &[History]) -> World {
 
 /// Returns the value of the newest put or delete at or below `ts`.
 fn expected(user: &str, history: &History, ts: u64) -> Option<Bytes> {
-    let data = |(_, (kind, _)): &(&u64, &(RecordKind, bool))| kind.is_data();
+    let data = |(_, (kind, _)): &(&u64, &(RecordKind, bool))| kind.changes_data();
     let (commit_ts, (kind, is_long)) = history.range(..=ts).rev().find(data)?;
     (*kind == RecordKind::Put).then(|| value(user, *commit_ts, *is_long))
 }
@@ -65,7 +65,7 @@ fn expected(user: &str, history: &History, ts: u64) -> Option<Bytes> {
 /// Returns the records that must survive: all above the safe point, and the put visible at the safe point.
 fn survivors(history: &History, safe_point: u64) -> BTreeSet<u64> {
     let above = history.range(safe_point + 1..).map(|(commit_ts, _)| *commit_ts);
-    let data = |(_, (kind, _)): &(&u64, &(RecordKind, bool))| kind.is_data();
+    let data = |(_, (kind, _)): &(&u64, &(RecordKind, bool))| kind.changes_data();
     let newest = history.range(..=safe_point).rev().find(data);
     let seen = newest.filter(|(_, (kind, _))| *kind == RecordKind::Put).map(|(ts, _)| *ts);
     above.chain(seen).collect()

@@ -4,7 +4,7 @@ use skerry_proto::kvrpcpb::{Action, CheckTxnStatusRequest};
 
 use super::*;
 use crate::mvcc::tests::drawing::locks;
-use crate::mvcc::{Lock, LockKind};
+use crate::mvcc::{Changes, Lock, LockKind, Record, RecordKind};
 
 /// A prewrite with defaults for all other fields.
 pub(super) fn prewrite(mutations: Vec<Mutation>, start_ts: Ts, way: CommitMode) -> Prewrite {
@@ -121,6 +121,27 @@ fn a_status_check_follows_the_options_of_its_request() {
     let status = ask(&prewritten(CommitMode::TwoPhases), request).expect("it is answered");
     let TxnStatus::Alive { lock, is_pushed: true } = status else { panic!("{status:?}") };
     assert_eq!(lock.min_commit_ts, reader.next(), "the reader goes on before it");
+}
+
+/// Older versions let a faulty client lock a key again after its commit.
+#[test]
+fn a_lock_beside_its_own_commit_does_not_roll_the_transaction_back() {
+    let (start_ts, commit_ts) = (Ts::from(10), Ts::from(11));
+    let with_stray = |kind| {
+        let (world, mut changes) = (World::new(), Changes::new());
+        changes.put_record(&key("k"), commit_ts, &Record::new(RecordKind::Delete, start_ts, None));
+        changes.put_lock(&key("k"), &Lock::new(kind, "k".into(), start_ts, 0));
+        world.apply(changes.into_batch());
+        world
+    };
+    let world = with_stray(LockKind::Delete);
+    let request = CheckTxnStatusRequest { lock_ts: 10, current_ts: u64::MAX, ..Default::default() };
+    let (status, _) = world.write(&CheckTxnStatus::asked(key("k"), &request)).unwrap();
+    assert_eq!((status, locks(&world.engine)), (TxnStatus::Committed(commit_ts), Vec::new()));
+
+    let check = CheckSecondaryLocks { keys: vec![key("k")], start_ts };
+    let (status, _) = with_stray(LockKind::Pessimistic).write(&check).unwrap();
+    assert_eq!(status, SecondaryLocks::Committed(commit_ts));
 }
 
 /// Clients recognize a rollback by a zero TTL and a zero commit timestamp.

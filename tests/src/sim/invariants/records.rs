@@ -85,8 +85,9 @@ impl Records {
         for operation in operations {
             match operation {
                 Operation::Put(ColumnFamily::Lock, key, value) => {
-                    let lock = Lock::decode(value).expect("a store encoded it");
-                    self.locked(view, key_of(key), &lock)?;
+                    for lock in Lock::decode_all(value).expect("a store encoded it") {
+                        self.locked(view, key_of(key), &lock)?;
+                    }
                 }
                 Operation::Put(ColumnFamily::Write, version, value) => {
                     let (key, ts) = split_version(version).expect("a store formed it");
@@ -105,8 +106,7 @@ impl Records {
 
     fn locked(&mut self, view: &dyn View, key: Key, lock: &Lock) -> Result<(), Broken> {
         let reader = Reader::of_key(view, &key);
-        let stands = reader.load_lock(&key).expect("memory is read");
-        if stands.is_some_and(|stands| stands.start_ts == lock.start_ts) {
+        if reader.lock_of(&key, lock.start_ts).expect("memory is read").is_some() {
             let record =
                 Mvcc::new(reader).recorded_state(&key, lock.start_ts).expect("memory is read");
             hold(record == State::Absent, LOCK_IS_OPEN, || {
@@ -117,7 +117,7 @@ impl Records {
             let known = self.transactions.entry(lock.start_ts).or_default();
             known.primary = Some(Key::of(&lock.primary));
             known.has_shortcut |= lock.use_async_commit;
-            known.shared.extend(lock.is_shared().then(|| (key.clone(), lock.for_update_ts)));
+            known.shared.extend(lock.is_shared.then(|| (key.clone(), lock.for_update_ts)));
             let promised = known.promised.entry(key).or_default();
             *promised = lock.min_commit_ts.max(*promised);
         }
@@ -147,7 +147,7 @@ impl Records {
             });
         }
         of_key.commits.insert(ts, (start_ts, record.kind));
-        if record.kind.is_data() {
+        if record.kind.changes_data() {
             let read = of_key.reads.range(ts..).next();
             hold(read.is_none(), READ_STAYS, || {
                 format!("{start_ts} commits {key:?} at {ts}, which was read at {read:?}")
@@ -167,7 +167,7 @@ impl Records {
         let Some(of_key) = self.keys.get(key) else { return Ok(()) };
         let Some((_, kind)) = of_key.commits.get(&ts) else { return Ok(()) };
         let mut visible = of_key.commits.range(..=self.safe_point).rev();
-        let seen = visible.find(|(_, (_, kind))| kind.is_data()).map(|(seen, _)| *seen);
+        let seen = visible.find(|(_, (_, kind))| kind.changes_data()).map(|(seen, _)| *seen);
         let may_go = match kind {
             RecordKind::Put => seen.is_some_and(|seen| ts < seen),
             _ => ts <= self.safe_point,
@@ -201,7 +201,7 @@ impl Records {
         hold(is_in_order, PRIMARY_FIRST, || format!("{start_ts} commits {key:?}"))?;
         if let Some(seen) = known.shared.get(&key) {
             let mut meanwhile = self.keys[&key].commits.range(seen.next()..ts);
-            let written = meanwhile.find(|(_, (_, kind))| kind.is_data());
+            let written = meanwhile.find(|(_, (_, kind))| kind.changes_data());
             hold(written.is_none(), SHARED_STAYS, || {
                 format!("{key:?} of {start_ts}: {written:?}")
             })?;
@@ -231,7 +231,7 @@ impl Records {
         }
         let of_key = self.keys.entry(key.clone()).or_default();
         let below = of_key.commits.range(..=at).rev();
-        let newest = below.into_iter().find(|(_, (_, kind))| kind.is_data());
+        let newest = below.into_iter().find(|(_, (_, kind))| kind.changes_data());
         let expected = newest
             .filter(|(_, (_, kind))| *kind == RecordKind::Put)
             .map(|(commit_ts, _)| *commit_ts);

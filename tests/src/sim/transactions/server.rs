@@ -331,8 +331,8 @@ impl Server {
 
     /// Returns the transaction that holds the lock on a key, in `view` or in memory.
     pub(super) fn holder_of(&self, view: &dyn View, key: &Key) -> Option<Ts> {
-        let stored = Reader::of_key(view, key).load_lock(key).expect("memory is read");
-        stored.map(|lock| lock.start_ts).or(self.store.leader_locks().holder(key))
+        let stored = Reader::of_key(view, key).locks(key).expect("memory is read");
+        stored.first().map(|lock| lock.start_ts).or(self.store.leader_locks().holder(key))
     }
 
     /// Starts to replicate the leader locks of a region that is about to be led elsewhere.

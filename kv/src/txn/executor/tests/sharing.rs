@@ -1,7 +1,7 @@
 //! Waiting on shared locks: which requests join, which are woken, and resolving many holders at once.
 
 use super::*;
-use crate::mvcc::shared::HOLDERS_MAX;
+use crate::txn::pessimistic_lock::HOLDERS_MAX;
 use crate::txn::pessimistic_lock::LockMode;
 
 fn share(start_ts: u64) -> PessimisticLock {
