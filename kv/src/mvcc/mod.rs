@@ -401,7 +401,8 @@ impl<'view> Mvcc<'view> {
             }
             // A long value stays where it is: the record finds it by `start_ts`, as the lock did.
             State::Prewritten(lock) => {
-                let mut record = Record::new(lock.record_kind(), start_ts, lock.short_value.clone());
+                let mut record =
+                    Record::new(lock.record_kind(), start_ts, lock.short_value.clone());
                 if lock.use_async_commit {
                     record.overlapped_rollback = self.overlaps_rollback(key, commit_ts)?;
                 }

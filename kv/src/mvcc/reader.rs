@@ -68,7 +68,11 @@ impl<'view> Reader<'view> {
     }
 
     /// Returns the lock that transaction `start_ts` has on `key`, and those of other transactions.
-    pub fn own_and_other_locks(&self, key: &Key, start_ts: Ts) -> Result<(Option<Lock>, Vec<Lock>)> {
+    pub fn own_and_other_locks(
+        &self,
+        key: &Key,
+        start_ts: Ts,
+    ) -> Result<(Option<Lock>, Vec<Lock>)> {
         let mut locks = self.locks(key)?;
         let own = locks.iter().position(|lock| lock.start_ts == start_ts);
         Ok((own.map(|place| locks.remove(place)), locks))

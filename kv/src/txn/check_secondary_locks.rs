@@ -75,7 +75,9 @@ impl WriteCommand for CheckSecondaryLocks {
                     match mvcc.roll_back(key, self.start_ts, Retention::Protected) {
                         Ok(()) => SecondaryLocks::RolledBack,
                         // Older versions let a faulty client reserve a key again after its commit.
-                        Err(Error::Committed { commit_ts, .. }) => SecondaryLocks::Committed(commit_ts),
+                        Err(Error::Committed { commit_ts, .. }) => {
+                            SecondaryLocks::Committed(commit_ts)
+                        }
                         Err(error) => return Err(error),
                     }
                 }

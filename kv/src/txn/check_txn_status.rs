@@ -152,7 +152,9 @@ impl CheckTxnStatus {
         }
         if lock.is_expired(self.current_ts) {
             // Older versions let a faulty client lock a key again after its commit. The commit stands.
-            if let State::Committed(commit_ts) = mvcc.recorded_state(&self.primary, self.start_ts)? {
+            if let State::Committed(commit_ts) =
+                mvcc.recorded_state(&self.primary, self.start_ts)?
+            {
                 mvcc.changes.delete_committed_lock(&self.primary, &lock, commit_ts);
                 return Ok(TxnStatus::Committed(commit_ts));
             }

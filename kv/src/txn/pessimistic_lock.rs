@@ -142,7 +142,9 @@ impl WriteCommand for PessimisticLock {
         for (key, must_not_exist) in &self.keys {
             let (own, others) = mvcc.reader.own_and_other_locks(key, self.start_ts)?;
             let (result, lock) = match own {
-                Some(own) => self.lock_again(&mut mvcc.reader, key, *must_not_exist, own, &others)?,
+                Some(own) => {
+                    self.lock_again(&mut mvcc.reader, key, *must_not_exist, own, &others)?
+                }
                 None if others.is_empty() || self.mode.joins(key, &others) => {
                     self.lock_first_time(&mut mvcc, key, *must_not_exist)?
                 }

@@ -35,7 +35,7 @@ fn watch(demo: &str, stores: u16, seed: u64) -> Value {
 
     let scheduler = told["scheduler"].as_str().expect("it has an address");
     let regions = get(scheduler.parse().expect("an address"), "/regions");
-    assert_eq!(told["picture"]["regions"], as_drawn(&regions), "the picture is not what is");
+    assert_was_true(&told["picture"]["regions"], &as_drawn(&regions));
     let listed = get(scheduler.parse().expect("an address"), "/stores");
     let state = |store: &Value| json!([store["store"]["id"], store["store"]["state_name"]]);
     let states: Vec<Value> = listed["stores"].as_array().into_iter().flatten().map(state).collect();
@@ -46,6 +46,27 @@ fn watch(demo: &str, stores: u16, seed: u64) -> Value {
     process.stop().assert_clean();
     assert_nothing_left(&temporary);
     told["facts"].clone()
+}
+
+/// Compares the regions of the last frame with those that the scheduler lists a moment later. The cluster still runs,
+/// so a balancer may have moved a few in between.
+fn assert_was_true(drawn: &Value, listed: &Value) {
+    let [drawn, listed] = [drawn, listed].map(|it| it.as_array().expect("a list of regions"));
+    let bounds = |name: &str| drawn.iter().map(|region| region[name].clone()).collect::<Vec<_>>();
+    let (mut starts, ends) = (bounds("start_key"), bounds("end_key"));
+    starts.rotate_left(1);
+    assert_eq!(starts, ends, "the frame leaves out a region");
+
+    let changed: Vec<&Value> = drawn.iter().filter(|region| !listed.contains(region)).collect();
+    assert!(changed.len() <= drawn.len() / 4, "the frame is out of date: {changed:?}");
+    for then in changed {
+        let now = listed.iter().find(|now| now["id"] == then["id"]).expect("no region is merged");
+        let has_grown = |name: &str| now[name].as_u64() > then[name].as_u64();
+        let mut led_elsewhere = then.clone();
+        led_elsewhere["leader_store"] = now["leader_store"].clone();
+        let is_later = has_grown("conf_ver") || has_grown("version") || led_elsewhere == *now;
+        assert!(is_later, "{then} cannot have become {now}");
+    }
 }
 
 /// Converts the scheduler's regions to the form that frames use.

@@ -67,7 +67,8 @@ pub(crate) fn draw(engine: &dyn Engine) -> String {
             let cell = records.iter().find(at).map(|(_, _, write)| cell(write));
             write!(output, "{:14}", cell.unwrap_or_default()).expect("strings take everything");
         }
-        output.push_str(&show_locks(locks.iter().filter(|(of, _)| of == key).map(|(_, lock)| lock)));
+        output
+            .push_str(&show_locks(locks.iter().filter(|(of, _)| of == key).map(|(_, lock)| lock)));
         output = output.trim_end().to_string() + "\n";
     }
     output

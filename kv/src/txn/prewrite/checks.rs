@@ -242,7 +242,9 @@ impl Prewrite {
             return Ok(());
         }
         let data = match newest {
-            Some(newest) if newest.as_ref().is_none_or(|(_, write)| write.kind.changes_data()) => newest,
+            Some(newest) if newest.as_ref().is_none_or(|(_, write)| write.kind.changes_data()) => {
+                newest
+            }
             _ if self.assertion_level == AssertionLevel::Fast => return Ok(()),
             _ => reader.newest_change(&mutation.key, Ts::MAX)?,
         };

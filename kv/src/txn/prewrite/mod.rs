@@ -367,7 +367,8 @@ impl Prewrite {
             let short = value.and_then(|value| mvcc.changes.place_value(&key, start_ts, value));
             let mut record = Record::new(lock.record_kind(), start_ts, short);
             // If the newest record was seen, `commit_ts` is above all of them, which saves looking for one there.
-            record.overlapped_rollback = !is_newest_seen && mvcc.overlaps_rollback(&key, commit_ts)?;
+            record.overlapped_rollback =
+                !is_newest_seen && mvcc.overlaps_rollback(&key, commit_ts)?;
             mvcc.changes.put_record(&key, commit_ts, &record);
             if before.is_some() {
                 mvcc.changes.delete_committed_lock(&key, &lock, commit_ts);
