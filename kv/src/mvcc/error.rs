@@ -107,7 +107,7 @@ pub enum Error {
         .0[0].waiter,
         .0.len() - 1
     )]
-    Deadlock(Vec<WaitsFor>),
+    Deadlock(Vec<WaitEdge>),
 
     /// The client's assertion that a key does or does not exist is wrong.
     #[error("assertion {:?} on key \"{}\" failed", .0.assertion, Redacted(&.0.key))]
@@ -141,9 +141,9 @@ pub struct WriteConflict {
     pub reason: Reason,
 }
 
-/// One edge of a deadlock.
+/// One transaction waiting for another: an edge of the wait-for graph.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct WaitsFor {
+pub struct WaitEdge {
     pub waiter: Ts,
     pub holder: Ts,
     pub key: Bytes,
@@ -320,7 +320,7 @@ impl WriteConflict {
     }
 }
 
-impl WaitsFor {
+impl WaitEdge {
     pub fn to_wire(&self) -> skerry_proto::deadlock::WaitForEntry {
         skerry_proto::deadlock::WaitForEntry {
             txn: self.waiter.get(),
@@ -334,7 +334,7 @@ impl WaitsFor {
 }
 
 /// Converts a cycle to the order that clients expect, with the rejected edge last.
-fn deadlock_to_wire(cycle: &[WaitsFor]) -> kvrpcpb::Deadlock {
+fn deadlock_to_wire(cycle: &[WaitEdge]) -> kvrpcpb::Deadlock {
     let (refused, others) = cycle.split_first().expect("a cycle has an edge");
     let closing = others.last().unwrap_or(refused);
     kvrpcpb::Deadlock {
@@ -342,7 +342,7 @@ fn deadlock_to_wire(cycle: &[WaitsFor]) -> kvrpcpb::Deadlock {
         lock_key: refused.key.clone(),
         deadlock_key_hash: key_hash(&closing.key),
         deadlock_key: closing.key.clone(),
-        wait_chain: others.iter().chain([refused]).map(WaitsFor::to_wire).collect(),
+        wait_chain: others.iter().chain([refused]).map(WaitEdge::to_wire).collect(),
     }
 }
 

@@ -24,6 +24,7 @@ use skerry_proto::deadlock::{
 };
 use skerry_proto::types::Ts;
 
+pub use super::error::WaitEdge;
 use super::error::key_hash;
 use super::planted::planted;
 
@@ -32,18 +33,6 @@ pub const EDGE_LIFE: Duration = Duration::from_secs(3);
 
 /// Further edges are ignored, and their waits end by timeout.
 const EDGES_MAX: usize = 20_000;
-
-/// One transaction waiting for another.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct WaitEdge {
-    pub waiter: Ts,
-    pub holder: Ts,
-    /// The user key.
-    pub key: Bytes,
-    /// The client's tag for the waiting request.
-    pub tag: Bytes,
-    pub waited_ms: u64,
-}
 
 /// The wait-for graph.
 #[derive(Debug, Default)]
@@ -159,17 +148,6 @@ impl WaitEdge {
             key: entry.key.clone(),
             tag: entry.resource_group_tag.clone(),
             waited_ms: entry.wait_time,
-        }
-    }
-
-    fn to_wire(&self) -> WaitForEntry {
-        WaitForEntry {
-            txn: self.waiter.get(),
-            wait_for_txn: self.holder.get(),
-            key_hash: key_hash(&self.key),
-            key: self.key.clone(),
-            resource_group_tag: self.tag.clone(),
-            wait_time: self.waited_ms,
         }
     }
 }

@@ -32,7 +32,7 @@ use bytes::Bytes;
 use futures_channel::oneshot;
 use skerry_proto::types::Ts;
 
-use super::error::{self, Error, WaitsFor};
+use super::error::{self, Error, WaitEdge};
 use super::planted::planted;
 use crate::mvcc::Key;
 
@@ -80,9 +80,9 @@ impl Edge {
         Ok(self.with_user_key()?.to_wire())
     }
 
-    fn with_user_key(&self) -> error::Result<WaitsFor> {
+    fn with_user_key(&self) -> error::Result<WaitEdge> {
         let Edge { waiter, holder, waited_ms, .. } = *self;
-        Ok(WaitsFor { waiter, holder, key: self.key.user_key()?, tag: self.tag.clone(), waited_ms })
+        Ok(WaitEdge { waiter, holder, key: self.key.user_key()?, tag: self.tag.clone(), waited_ms })
     }
 }
 
