@@ -184,9 +184,7 @@ impl Peer {
     /// Whether a leader was heard from recently. `leader_id` is not enough: a learner keeps its last leader's forever.
     fn has_recent_leader(&self) -> bool {
         let leader = PeerId::new(self.raft_group.raft.leader_id);
-        let patience = self.environment.config.election_ticks as u64;
-        let is_recent = |tick: &u64| tick + patience >= self.ticks;
-        self.is_leader() || self.heard.get(&leader).is_some_and(is_recent)
+        self.is_leader() || self.has_heard_lately(leader)
     }
 
     /// Asks whether this replica is still a member, if it has had no leader for long.

@@ -229,14 +229,10 @@ impl Peer {
         let matched = |peer: &&metapb::Peer| {
             self.raft_group.raft.prs().get(peer.id).map_or(0, |progress| progress.matched)
         };
-        let timeout = self.environment.config.election_ticks as u64;
-        let responds = |peer: &metapb::Peer| {
-            self.heard.get(&peer.peer_id()).is_some_and(|tick| tick + timeout >= self.ticks)
-        };
         let others = candidates.iter().filter(|peer| peer.id != self.peer.id);
         others
             .filter(|peer| self.may_lead(peer))
-            .max_by_key(|peer| (responds(peer), matched(peer)))
+            .max_by_key(|peer| (self.has_heard_lately(peer.peer_id()), matched(peer)))
             .copied()
     }
 

@@ -104,9 +104,7 @@ impl Peer {
 
     fn keeps_up(&self, peer: &metapb::Peer) -> bool {
         let raft = &self.raft_group.raft;
-        let patience = self.environment.config.election_ticks as u64;
-        let is_alive =
-            self.heard.get(&peer.peer_id()).is_some_and(|tick| tick + patience >= self.ticks);
+        let is_alive = self.has_heard_lately(peer.peer_id());
         let truncated = self.raft_group.store().log.truncated().index;
         let needed = raft.raft_log.last_index().saturating_sub(LAG_MAX).max(truncated);
         peer.id == self.peer.id

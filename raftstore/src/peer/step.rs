@@ -101,6 +101,12 @@ impl Peer {
         true
     }
 
+    /// Whether a replica has been heard from within an election timeout.
+    pub(super) fn has_heard_lately(&self, from: PeerId) -> bool {
+        let timeout = self.environment.config.election_ticks as u64;
+        self.heard.get(&from).is_some_and(|tick| tick + timeout >= self.ticks)
+    }
+
     /// Records the sender's address and when it was last heard from. Any sender can claim to be a member, so only a few
     /// non-members are kept. To an uninitialised replica, every sender is a non-member.
     fn note_sender(&mut self, from: metapb::Peer) {
