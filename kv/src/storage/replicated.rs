@@ -35,29 +35,10 @@ use super::room::Room;
 use super::{Answer, RegionView, RequestContext, Storage, check_key, check_store};
 use crate::error::{Error, Result};
 
-/// A store's command queues, whether threads or a simulator drive the store.
-pub trait Commands: Send + Sync {
-    /// Sends a command to the region's worker, which responds to it.
-    fn command(&self, command: Command);
-
-    /// The regions on this store.
-    fn regions(&self) -> Vec<Arc<metapb::Region>>;
-}
-
-impl Commands for StoreHandle {
-    fn command(&self, command: Command) {
-        StoreHandle::command(self, command);
-    }
-
-    fn regions(&self) -> Vec<Arc<metapb::Region>> {
-        StoreHandle::regions(self)
-    }
-}
-
 /// The storage of a replicated store.
 pub struct ReplicatedStorage {
     store_id: StoreId,
-    store: Arc<dyn Commands>,
+    store: StoreHandle,
     reader: LocalReader,
     permits: Arc<Permits>,
     room: Arc<Room>,
@@ -65,35 +46,14 @@ pub struct ReplicatedStorage {
 }
 
 impl ReplicatedStorage {
-    /// Creates a storage over a running store.
+    /// Creates a storage over a store, whether threads or a simulator drive it.
     pub fn new(
         store_id: StoreId,
         store: StoreHandle,
         permits: Arc<Permits>,
         room: Arc<Room>,
     ) -> Arc<ReplicatedStorage> {
-        let reader = store.reader();
-        ReplicatedStorage::in_room(store_id, Arc::new(store), reader, permits, room)
-    }
-
-    /// Creates a storage over an externally driven store, from its queues and its local reader.
-    pub fn over(
-        store_id: StoreId,
-        store: Arc<dyn Commands>,
-        reader: LocalReader,
-        permits: Arc<Permits>,
-    ) -> Arc<ReplicatedStorage> {
-        ReplicatedStorage::in_room(store_id, store, reader, permits, Room::new(store_id))
-    }
-
-    fn in_room(
-        store_id: StoreId,
-        store: Arc<dyn Commands>,
-        reader: LocalReader,
-        permits: Arc<Permits>,
-        room: Arc<Room>,
-    ) -> Arc<ReplicatedStorage> {
-        let replies = Replies::new();
+        let (reader, replies) = (store.reader(), Replies::new());
         Arc::new(ReplicatedStorage { store_id, store, reader, permits, room, replies })
     }
 

@@ -247,6 +247,20 @@ impl Store {
         self.handle.command(command);
     }
 
+    /// Takes the commands that wait for a raft worker, so that a test can respond in its place.
+    pub fn take_commands(&mut self) -> Vec<Command> {
+        let mut commands = Vec::new();
+        for worker in &self.handle.queues.workers {
+            for message in worker.drain() {
+                match message {
+                    WorkerMessage::Command(command) => commands.push(*command),
+                    other => worker.push([other]),
+                }
+            }
+        }
+        commands
+    }
+
     /// Messages for other stores.
     pub fn take_sent(&mut self) -> Vec<RaftMessage> {
         std::mem::take(&mut self.outbox.open().sent)

@@ -1,8 +1,8 @@
 //! Tests a request's path to the region's worker and back. The test plays the worker.
 
+use std::cell::RefCell;
 use std::future::Future;
 use std::pin::{Pin, pin};
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll, Wake, Waker};
 use std::time::Duration;
@@ -12,24 +12,40 @@ use skerry_proto::types::Term;
 use skerry_raftstore::engine::memory::MemoryEngine;
 use skerry_raftstore::engine::{Durability, Engine};
 use skerry_raftstore::message;
-use skerry_raftstore::registry::{ReadDelegate, Registry};
 use skerry_raftstore::reply;
-use skerry_raftstore::time::ManualClock;
+use skerry_raftstore::store::bootstrap::bootstrap;
+use skerry_raftstore::store::{Store, StoreParts};
+use tempfile::TempDir;
 
 use super::*;
 use crate::error::Refusal;
+use crate::net::stage::store_parts;
 use crate::storage::Submitted;
 
-/// Records the commands it receives.
-#[derive(Default)]
-struct Worker(Mutex<Vec<Command>>);
+/// A store whose commands the test takes, before its raft worker can.
+struct Worker {
+    store: RefCell<Store>,
+    _home: TempDir,
+}
 
 impl Worker {
     /// Takes the only command received since the last call.
     fn asked(&self) -> Command {
-        let mut commands = std::mem::take(&mut *self.0.lock().unwrap());
+        let mut commands = self.store.borrow_mut().take_commands();
         assert_eq!(commands.len(), 1);
         commands.remove(0)
+    }
+
+    /// Runs the store until it leads its region.
+    fn elect(&self) {
+        let mut store = self.store.borrow_mut();
+        for _ in 0..100 {
+            store.tick();
+            while let Some(actor) = (0..store.actors()).find(|actor| store.has_work(*actor)) {
+                store.turn(actor).unwrap();
+            }
+        }
+        assert_eq!(store.handle().leader_count(), 1);
     }
 
     /// Takes the pending read and returns its consistency level.
@@ -45,16 +61,6 @@ impl Worker {
             CommandKind::Write { reply, .. } => reply,
             other => panic!("no write: {other:?}"),
         }
-    }
-}
-
-impl Commands for Worker {
-    fn command(&self, command: Command) {
-        self.0.lock().unwrap().push(command);
-    }
-
-    fn regions(&self) -> Vec<Arc<metapb::Region>> {
-        vec![region()]
     }
 }
 
@@ -75,12 +81,14 @@ fn region() -> Arc<metapb::Region> {
 }
 
 /// A storage with one write permit, over a store that leads nothing yet.
-fn setting() -> (Arc<ReplicatedStorage>, Arc<Worker>, Arc<Registry>) {
-    let (worker, registry) = (Arc::new(Worker::default()), Arc::new(Registry::default()));
-    let (engine, clock) = (Arc::new(MemoryEngine::new()), Arc::new(ManualClock::default()));
-    let reader = LocalReader::new(registry.clone(), engine, clock);
-    let permits = Permits::new(1, 100);
-    (ReplicatedStorage::over(STORE, worker.clone(), reader, permits), worker, registry)
+fn setting() -> (Arc<ReplicatedStorage>, Worker) {
+    let home = TempDir::new().unwrap();
+    let parts = StoreParts { store_id: STORE, ..store_parts(home.path()) };
+    bootstrap(&*parts.engine, &*parts.log, &region()).unwrap();
+    let store = Store::open(parts).unwrap();
+    let (permits, room) = (Permits::new(1, 100), Room::new(STORE));
+    let storage = ReplicatedStorage::new(STORE, store.handle().clone(), permits, room);
+    (storage, Worker { store: RefCell::new(store), _home: home })
 }
 
 fn context() -> RequestContext {
@@ -100,7 +108,7 @@ fn permit(storage: &dyn Storage) -> Permit {
 
 #[test]
 fn what_a_request_knows_of_its_region_goes_along() {
-    let (storage, worker, _) = setting();
+    let (storage, worker) = setting();
     let (asked, submitted) =
         (RequestContext { term: Some(Term::new(6)), ..context() }, Submitted::default());
     let permitted = permit(&*storage).notify_on_submit(&submitted);
@@ -116,7 +124,7 @@ fn what_a_request_knows_of_its_region_goes_along() {
 
 #[test]
 fn another_replica_serves_only_reads_that_allow_it_and_a_transaction_passes_its_timestamp() {
-    let (storage, worker, _) = setting();
+    let (storage, worker) = setting();
     let (at_leader, anywhere) = (context(), RequestContext { replica_read: true, ..context() });
     drop(storage.async_snapshot(&at_leader));
     assert_eq!(worker.consistency(), Consistency::Leader);
@@ -137,7 +145,7 @@ fn another_replica_serves_only_reads_that_allow_it_and_a_transaction_passes_its_
 
 #[test]
 fn a_key_that_is_read_by_the_worker_must_lie_in_the_region_as_it_is_then() {
-    let (storage, worker, _) = setting();
+    let (storage, worker) = setting();
     let engine = MemoryEngine::new();
     let mut batch = WriteBatch::new();
     for key in [&b"zc"[..], b"zd"] {
@@ -160,7 +168,7 @@ fn a_key_that_is_read_by_the_worker_must_lie_in_the_region_as_it_is_then() {
 
 #[test]
 fn done_refused_and_unknown_stay_what_they_are() {
-    let (storage, worker, _) = setting();
+    let (storage, worker) = setting();
     type End = fn(reply::Reply<message::Written>);
     let ends: [(&str, End); 4] = [
         ("done", |reply| reply.done(WRITTEN)),
@@ -205,16 +213,14 @@ fn a_write_has_given_everything_back_when_its_client_is_answered() {
         assert!(matches!(poll(answer), Some(Ok(()))));
         looks.found_room.load(Ordering::Relaxed)
     };
-    let (storage, worker, _) = setting();
+    let (storage, worker) = setting();
     assert!(has_room(storage, context(), &mut || worker.written().done(WRITTEN)));
 }
 
 #[test]
 fn a_leader_with_a_full_disk_refuses_new_data_without_proposing_it() {
-    let (storage, worker, registry) = setting();
-    let peer = region().peers[0];
-    let delegate = ReadDelegate::new(region(), peer, 6, Arc::default());
-    registry.set(Arc::new(delegate));
+    let (storage, worker) = setting();
+    worker.elect();
     storage.room.set_own(DiskRoom::Full);
     assert!(matches!(storage.check_disk_space(&context()), Err(Error::DiskFull { .. })));
     let frees = storage.async_write(&context(), WriteBatch::new(), permit(&*storage));
@@ -223,5 +229,5 @@ fn a_leader_with_a_full_disk_refuses_new_data_without_proposing_it() {
     storage.room.set_own(DiskRoom::Exhausted);
     let refused = storage.async_write(&context(), WriteBatch::new(), permit(&*storage));
     assert!(matches!(poll(refused), Some(Err(Error::DiskFull { .. }))));
-    assert!(worker.0.lock().unwrap().is_empty());
+    assert!(worker.store.borrow_mut().take_commands().is_empty());
 }

@@ -1,14 +1,14 @@
 //! The transactional half of a store: the production handlers and executor over the simulated store's queues.
 //!
 //! ```text
-//!    request ──► KvService ──► TxnStore ──► Gate ──► ReplicatedStorage ──► queue of commands ──► Store
+//!    request ──► KvService ──► TxnStore ──► Gate ──► ReplicatedStorage ──► Store
 //!                                 │           └ delays a view, like a preempted thread
 //!                                 └──► Stamps: timestamps from the scheduler
 //! ```
 //!
 //! 1. A request becomes a task: a future like those that tokio runs in production.
-//! 2. `Server::poll` polls woken tasks in order of arrival until all are blocked. Their requests (store commands,
-//!    timestamps, timers) are handed to the world.
+//! 2. `Server::poll` polls woken tasks in order of arrival until all are blocked. Their requests (timestamps,
+//!    timers, questions to other stores) are handed to the world.
 //! 3. A view is delivered a little after it was taken, because a production thread may be preempted between a command's
 //!    reads and its writes.
 //!
@@ -31,10 +31,9 @@ use skerry_kv::mvcc::{Key, Reader};
 use skerry_kv::raw::{RawLimits, RawStore};
 use skerry_kv::server::kv_service::{KvService, StoreContext, Timer};
 use skerry_kv::storage::answer::Sender;
-use skerry_kv::storage::replicated::Commands;
 use skerry_kv::storage::{
     Answer, ApiVersion, Permit, Permits, ReadPool, RegionView, ReplicatedStorage, RequestContext,
-    Storage,
+    Room, Storage,
 };
 use skerry_kv::txn::SafePoints;
 use skerry_kv::txn::lock_waits::Edge;
@@ -46,9 +45,7 @@ use skerry_proto::tikvpb::tikv_server::Tikv;
 use skerry_proto::types::{StoreId, Ts};
 use skerry_raftstore::engine::memory::MemoryEngine;
 use skerry_raftstore::engine::{ColumnFamily, View, WriteBatch};
-use skerry_raftstore::message::Command;
 use skerry_raftstore::store::Store;
-use skerry_raftstore::store::threads::WeakStoreHandle;
 use skerry_raftstore::time::Clock;
 use tokio::sync::oneshot;
 
@@ -124,7 +121,6 @@ pub struct Server {
     store: Arc<TxnStore>,
     storage: Arc<ReplicatedStorage>,
     gate: Arc<Gate>,
-    queue: Arc<Queue>,
     stamps: Arc<Stamps>,
     questions: Arc<Questions>,
     reads: Arc<ReadPool>,
@@ -193,7 +189,6 @@ pub(super) enum Observation {
 /// The output of a poll.
 pub(super) struct Polled {
     pub(super) ended: Vec<(Client, Delivery)>,
-    pub(super) commands: Vec<Command>,
     pub(super) pauses: Vec<(Moment, Slot<()>)>,
     pub(super) observed: Vec<Observation>,
     pub(super) stamps: Vec<Sender<Ts>>,
@@ -209,9 +204,8 @@ impl Server {
         clock: Arc<dyn Clock>,
         has_leader_locks: bool,
     ) -> Server {
-        let queue = Arc::new(Queue(Mutex::default(), store.handle().downgrade()));
         let permits = Permits::new(WRITES_MAX, 1 << 20);
-        let storage = ReplicatedStorage::over(id, queue.clone(), store.handle().reader(), permits);
+        let storage = ReplicatedStorage::new(id, store.handle().clone(), permits, Room::new(id));
         let gate = Arc::new(Gate { inner: storage.clone(), held: Mutex::default() });
         let stamps = Arc::new(Stamps { clock: clock.clone(), asked: Mutex::default() });
         let limits =
@@ -249,7 +243,6 @@ impl Server {
             store,
             storage,
             gate,
-            queue,
             stamps,
             questions,
             reads,
@@ -444,10 +437,9 @@ impl Server {
             let mut side = self.side.borrow_mut();
             (std::mem::take(&mut side.pauses), std::mem::take(&mut side.observed))
         };
-        let commands = std::mem::take(&mut *self.queue.lock());
         let stamps = std::mem::take(&mut *self.stamps.lock());
         let (questions, outgoing) = (self.questions.take(), self.deadlocks.take());
-        Polled { ended, commands, pauses, observed, stamps, questions, outgoing }
+        Polled { ended, pauses, observed, stamps, questions, outgoing }
     }
 
     /// Fires a timer. Its task resumes at the next poll.
@@ -511,25 +503,6 @@ struct Woken(AtomicBool);
 impl Wake for Woken {
     fn wake(self: Arc<Self>) {
         self.0.store(true, Ordering::Relaxed);
-    }
-}
-
-/// Commands on their way to the store.
-struct Queue(Mutex<Vec<Command>>, WeakStoreHandle);
-
-impl Queue {
-    fn lock(&self) -> std::sync::MutexGuard<'_, Vec<Command>> {
-        self.0.lock().expect("no holder panics")
-    }
-}
-
-impl Commands for Queue {
-    fn command(&self, command: Command) {
-        self.lock().push(command);
-    }
-
-    fn regions(&self) -> Vec<Arc<Region>> {
-        self.1.upgrade().map(|store| store.regions()).unwrap_or_default()
     }
 }
 

@@ -77,10 +77,7 @@ impl World {
     }
 
     fn carry_polled(&mut self, node: usize, life: u64, polled: Polled) -> Result<(), Broken> {
-        let Polled { ended, commands, pauses, observed, stamps, questions, outgoing } = polled;
-        if let Some(store) = &mut self.nodes[node].store {
-            commands.into_iter().for_each(|command| store.command(command));
-        }
+        let Polled { ended, pauses, observed, stamps, questions, outgoing } = polled;
         for (span, bell) in pauses {
             self.plan_txn_event(self.now + span, TxnEvent::Ring { node, life, bell });
         }
