@@ -276,9 +276,9 @@ impl Committer {
         if !locks.iter().any(is_pessimistic) {
             return client.wait_for(locks, Ts::ZERO, backoff).await.map(drop);
         }
-        let statuses = Box::pin(client.resolve(locks, Ts::ZERO)).await?;
-        match statuses.iter().find(|(_, status)| !matches!(status, TxnStatus::Ended(_))) {
-            Some((alive, _)) => Err(Error::Conflict(locked(alive))),
+        let resolutions = Box::pin(client.resolve(locks, Ts::ZERO)).await?;
+        match resolutions.iter().find(|it| !matches!(it.status, TxnStatus::Ended(_))) {
+            Some(alive) => Err(Error::Conflict(alive.describe())),
             None => backoff.pause(Error::Conflict(locked(&locks[0]))).await,
         }
     }

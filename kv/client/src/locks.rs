@@ -35,6 +35,24 @@ pub enum TxnStatus {
     Alive,
 }
 
+/// A lock after an attempt to resolve it.
+pub(crate) struct Resolution<'a> {
+    pub(crate) lock: &'a LockInfo,
+    pub(crate) status: TxnStatus,
+    /// The store's reason, if it refused to remove the lock of a transaction that seemed to have ended.
+    refusal: Option<Error>,
+}
+
+impl Resolution<'_> {
+    /// Describes the lock for an error message.
+    pub(crate) fn describe(&self) -> String {
+        match &self.refusal {
+            Some(reason) => format!("{}, and cannot be resolved: {reason}", locked(self.lock)),
+            None => locked(self.lock),
+        }
+    }
+}
+
 /// The two requests that [`txn_status`] needs, sent to whichever stores lead the keys.
 pub trait TxnStatusClient: Send + Sync {
     /// Checks a transaction's primary key.
@@ -125,25 +143,25 @@ async fn async_commit_ts(client: &dyn TxnStatusClient, primary: LockInfo) -> Res
 }
 
 impl Client {
-    /// Resolves the locks of transactions that have ended. Returns the status of each transaction with one of its
-    /// locks.
+    /// Resolves the locks of transactions that have ended. Returns one lock of each transaction.
     pub(crate) async fn resolve<'a>(
         &self,
         locks: &'a [LockInfo],
         read_ts: Ts,
-    ) -> Result<Vec<(&'a LockInfo, TxnStatus)>> {
+    ) -> Result<Vec<Resolution<'a>>> {
         // The status says less about a pessimistic lock than about a prewritten one, so they are not mixed.
         let mut groups: BTreeMap<_, (&LockInfo, Vec<Bytes>)> = BTreeMap::new();
         for lock in locks {
             let group = (lock.lock_version, &lock.primary_lock, is_pessimistic(lock));
             groups.entry(group).or_insert((lock, Vec::new())).1.push(lock.key.clone());
         }
-        let (now, mut statuses) = (self.timestamp().await?, Vec::new());
+        let (now, mut resolutions) = (self.timestamp().await?, Vec::new());
         for (lock, mut keys) in groups.into_values() {
             let is_dead = lock.lock_version < self.carrier().dead_before().get();
             let mut status =
                 txn_status(self, lock, read_ts, if is_dead { Ts::MAX } else { now }).await?;
             keys.sort();
+            let mut refusal = None;
             match status {
                 TxnStatus::Ended(_) if is_pessimistic(lock) => {
                     self.unlock(&keys, lock.lock_version, lock.lock_for_update_ts).await?
@@ -151,15 +169,16 @@ impl Client {
                 TxnStatus::Ended(commit_ts) => {
                     // The status is out of date if the lock was resolved meanwhile and its records were collected. The
                     // store then refuses, which is no fault of the caller: it only has to look again.
-                    if !self.finish(&keys, lock.lock_version, commit_ts.get()).await? {
+                    refusal = self.finish(&keys, lock.lock_version, commit_ts.get()).await?;
+                    if refusal.is_some() {
                         status = TxnStatus::Alive;
                     }
                 }
                 TxnStatus::Pushed | TxnStatus::Alive => {}
             }
-            statuses.push((lock, status));
+            resolutions.push(Resolution { lock, status, refusal });
         }
-        Ok(statuses)
+        Ok(resolutions)
     }
 
     /// Resolves `locks` or pauses, so that the blocked request can be tried again. Returns the start timestamps of the
@@ -170,18 +189,18 @@ impl Client {
         read_ts: Ts,
         backoff: &mut Backoff<'_>,
     ) -> Result<Vec<u64>> {
-        let statuses = match backoff.elapsed() < GRACE {
+        let resolutions = match backoff.elapsed() < GRACE {
             true => Vec::new(),
             // Boxed, so that the futures of all reads need no room for this rare step.
             false => Box::pin(self.resolve(locks, read_ts)).await?,
         };
-        let is_clear =
-            !statuses.is_empty() && statuses.iter().all(|(_, status)| *status != TxnStatus::Alive);
-        if !is_clear || backoff.time_left().is_zero() {
-            backoff.pause(Error::Busy(locked(&locks[0]))).await?;
+        let alive = resolutions.iter().find(|it| it.status == TxnStatus::Alive);
+        if alive.is_some() || resolutions.is_empty() || backoff.time_left().is_zero() {
+            let reason = alive.map_or_else(|| locked(&locks[0]), Resolution::describe);
+            backoff.pause(Error::Busy(reason)).await?;
         }
-        let pushed = statuses.into_iter().filter(|(_, status)| *status == TxnStatus::Pushed);
-        Ok(pushed.map(|(lock, _)| lock.lock_version).collect())
+        let pushed = resolutions.iter().filter(|it| it.status == TxnStatus::Pushed);
+        Ok(pushed.map(|it| it.lock.lock_version).collect())
     }
 
     /// Releases the pessimistic locks that a transaction took at or before `for_update_ts`.
@@ -201,13 +220,13 @@ impl Client {
         check(replies.into_iter().flat_map(|(_, reply)| reply.response.errors).next())
     }
 
-    /// Commits a transaction's locks, or rolls them back if `commit_version` is 0. Returns whether the stores agreed.
+    /// Commits a transaction's locks, or rolls them back if `commit_version` is 0. Returns a store's refusal.
     async fn finish(
         &self,
         keys: &[Bytes],
         start_version: u64,
         commit_version: u64,
-    ) -> Result<bool> {
+    ) -> Result<Option<Error>> {
         let build = |keys: &[Bytes]| ResolveLockRequest {
             keys: keys.to_vec(),
             start_version,
@@ -215,7 +234,7 @@ impl Client {
             ..Default::default()
         };
         let replies = self.call_all(self.txn_keys(), keys, build).await?;
-        Ok(replies.iter().all(|(_, reply)| reply.response.error.is_none()))
+        Ok(replies.into_iter().find_map(|(_, reply)| reply.response.error).map(Error::from))
     }
 }
 

@@ -272,7 +272,10 @@ fn a_refused_resolution_is_no_error_of_the_blocked_transaction() {
     let (client, script) =
         scripted([Ok(Response::Status(Box::default())), Ok(Response::Resolve(refusal.into()))]);
     let locks = [LockInfo { key: "a".into(), primary_lock: "z".into(), ..Default::default() }];
-    assert_eq!(block_on(client.resolve(&locks, Ts::ZERO)), Ok(vec![(&locks[0], TxnStatus::Alive)]));
+    let resolutions = block_on(client.resolve(&locks, Ts::ZERO)).expect("the caller looks again");
+    assert_eq!(resolutions[0].status, TxnStatus::Alive);
+    let reason = resolutions[0].describe();
+    assert!(reason.ends_with("cannot be resolved: it has committed"));
     assert_eq!(script.steps(), ["kv_check_txn_status", "kv_resolve_lock"]);
 }
 
