@@ -204,7 +204,7 @@ const COMMITS: usize = 25;
 const TRANSACTIONAL_FAULTS: u64 = 10;
 
 /// Events that must occur across the seeds with transactions.
-const TRANSACTIONAL_EVENTS: [&str; 49] = [
+const TRANSACTIONAL_EVENTS: [&str; 50] = [
     "txn: flushed again",
     "txn: met a lock of several holders",
     "txn: stale read at a follower",
@@ -218,7 +218,8 @@ const TRANSACTIONAL_EVENTS: [&str; 49] = [
     "kv_txn_heart_beat",
     "txn: lock forced over a newer version",
     "txn: several keys locked at once",
-    "txn: read through a committed lock",
+    "txn: read names a committed lock",
+    "txn: lock without time to live checked",
     "txn: request outlives its connection",
     "txn: prewritten for two phases",
     "txn: prewritten for async commit",

@@ -126,10 +126,11 @@ impl Link {
     /// Sends a request in the dialect of the running transaction.
     async fn exchange(&self, mut request: Request) -> Result<Response> {
         if !self.dialect.borrow_mut().rewrite(&mut request) {
-            self.count("txn: read through a committed lock");
             return Ok(Response::Resolve(Box::default()));
         }
         self.count(request.name());
+        let rare_form = self.dialect.borrow().rare_form(&request);
+        rare_form.into_iter().for_each(|event| self.count(event));
         if let Request::Prewrite(prewrite) = &request
             && prewrite.try_one_pc
         {

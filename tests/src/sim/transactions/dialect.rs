@@ -1,8 +1,8 @@
-//! Turns the shipped client's requests into those of other clients, so that seeds cover all that a store must serve.
+//! Turns the shipped client's requests into those of other clients, so that seeds cover more of the protocol.
 //!
 //! The shipped client routes, retries, commits and resolves locks for every simulated transaction. But it uses only a
 //! part of the protocol. Each field of a [`Dialect`] adds a form that TiDB's client sends, by rewriting requests on
-//! their way out and responses on their way back. The default changes nothing.
+//! their way out and responses on their way back. The default only asks for commit timestamps.
 
 use std::collections::BTreeMap;
 
@@ -174,6 +174,18 @@ impl Dialect {
             } else if key == self.held.as_ref() {
                 mutation.op = Op::Lock.into();
             }
+        }
+    }
+
+    /// Returns the event that a rewritten request counts as, if the form that it has got is rare.
+    pub(super) fn rare_form(&self, request: &Request) -> Option<&'static str> {
+        let is_read = matches!(request, Request::BatchGet(_) | Request::Scan(_));
+        match request {
+            Request::Status(status) if self.doomed.contains(&status.lock_ts) => {
+                Some("txn: lock without time to live checked")
+            }
+            _ => (is_read && !self.committed.is_empty())
+                .then_some("txn: read names a committed lock"),
         }
     }
 
