@@ -21,7 +21,8 @@
 //! # Example
 //!
 //! A follower gets four entries from the leader of term 1. While the last two are being written, the leader of term 2
-//! overwrites entry 4. A test replays this table.
+//! overwrites entry 4. Tasks are numbered 1 to 3. The last column says whether the raft library may learn which tasks
+//! are done, and count their entries as durable. A test replays this table.
 //!
 //! | call                    | the log             | on disk             | durable up to | may notify raft |
 //! | ----------------------- | ------------------- | ------------------- | ------------- | --------------- |
@@ -45,7 +46,8 @@
 //! 2. The terms of entries never decrease, and never exceed the current term.
 //! 3. A committed entry is never overwritten. The commit index never decreases, and never exceeds `last_index`.
 //! 4. The current term never decreases, and a vote never changes within a term.
-//! 5. Every entry of the log up to `durable` is on the disk, and every later one is in the cache.
+//! 5. Every entry of the log up to `durable` is on the disk, and every later one is in the cache. Only durable
+//!    entries are applied.
 //!
 //! Raft decides what to append and commit, and reads the log through [`super::storage`]. At startup, [`recover`] opens
 //! the log, or refuses one that has lost entries.
@@ -85,7 +87,7 @@ pub(super) struct ReplicaLog {
     /// The index and term of the last entry, or of `truncated` if the log is empty.
     last_index: u64,
     last_term: u64,
-    /// The index up to which the disk agrees with the log.
+    /// Every entry of the log up to this index is on the disk. Never below `truncated.index`.
     durable: u64,
     /// The appends that are being written, oldest first.
     appending: VecDeque<Appending>,
@@ -194,15 +196,15 @@ impl ReplicaLog {
     /// Whether raft may be notified of completed tasks: not while an overwrite is being written. The next notification
     /// covers the withheld ones. Raft would be misled by this sequence:
     ///
-    /// 1. Task 1 writes 4@1. Task 2 overwrites it with 4@2. A third leader brings 4@1 back, in task 3.
-    /// 2. Task 1 completes. Raft finds 4@1 in its log, and counts it as durable.
-    /// 3. Task 2 completes, and the store crashes. The disk has 4@2.
+    /// 1. Task 7 writes 4@1. Task 8 overwrites it with 4@2. A third leader brings 4@1 back, in task 9.
+    /// 2. Task 7 completes. Raft finds 4@1 in its log, counts it as durable, and may go on to commit and apply it.
+    /// 3. Task 8 completes, and the store crashes. The disk has 4@2 in place of that entry.
     pub(super) fn may_notify_raft(&self) -> bool {
         !self.appending.iter().any(|append| append.overwrites)
     }
 
-    /// Drops the entries up to and including `last`, which are applied. Writes nothing: `last` is stored with the
-    /// region's data.
+    /// Drops the entries up to and including `last`, which are applied. Writes nothing: the apply worker has
+    /// stored `last` together with their effects.
     pub(super) fn truncate(&mut self, last: RaftTruncatedState) {
         assert!(last.index >= self.truncated.index, "the beginning moves back (invariant 1)");
         assert!(last.index <= self.durable, "an applied entry is not durable (invariant 5)");
@@ -215,6 +217,9 @@ impl ReplicaLog {
     ///
     /// They delete entries that this replica may have acknowledged. So [`super::snapshot`] has them written only once
     /// the snapshot is durable. No append may be in flight: [`super::ready`] holds a snapshot back until then.
+    ///
+    /// The commit index becomes that of `last`. If `state` has a higher one, pass it again to the `append` of the
+    /// entries that follow the snapshot.
     pub(super) fn restore(
         &mut self,
         last: RaftTruncatedState,
@@ -227,7 +232,6 @@ impl ReplicaLog {
         self.cache.clear();
         let state = state.unwrap_or(&self.hard_state).clone();
         assert!(last.term <= state.term, "the snapshot is of a future term (invariant 2)");
-        // `state` may have a higher commit index. That is for the `append` of the entries which follow the snapshot.
         self.set_hard_state(HardState { commit: last.index, ..state });
         vec![LogOperation::Clean(self.region_id.get()), self.state_operation()]
     }
@@ -242,7 +246,7 @@ impl ReplicaLog {
         );
     }
 
-    /// Returns the entries in `low..high` that fit in `bytes_max`, but at least one. Stops the store if the disk fails.
+    /// Returns the entries in `low..high` that fit in `bytes_max`; the first always does. A disk error is fatal.
     pub(super) fn entries(&self, low: u64, high: u64, bytes_max: usize) -> Vec<Entry> {
         let is_inside = self.truncated.index < low && low <= high && high <= self.last_index + 1;
         assert!(is_inside, "entries {low}..{high} are not in the log (invariant 1)");
