@@ -10,7 +10,7 @@
 //!    see ([`crate::txn::garbage`]).
 //!
 //! [`worker`] tracks the progress, driven by a task in [`crate::net::collector`]. Transactions, views and latches
-//! belong to [`crate::txn::executor`], which consults the safe point for every command.
+//! belong to [`crate::txn::executor`], which checks reads and locking commands against the safe point.
 //!
 //! **Invariant.** A store never collects above the safe point that it already enforces.
 

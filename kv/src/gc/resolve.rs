@@ -21,7 +21,7 @@ use crate::storage::RequestContext;
 use crate::txn::error::{Result, lock_info};
 use crate::txn::pessimistic_rollback::PessimisticRollback;
 use crate::txn::planted::planted;
-use crate::txn::resolve_lock::{Ends, ResolveLocks};
+use crate::txn::resolve_lock::{Outcomes, ResolveLocks};
 use crate::txn::scan_lock::ScanLock;
 use crate::txn::{TxnStore, WriteCommand};
 
@@ -67,7 +67,7 @@ struct Findings {
     pessimistic: BTreeMap<Ts, Vec<Key>>,
     /// The other locks, and how their transactions ended.
     keys: Vec<Key>,
-    ends: Ends,
+    outcomes: Outcomes,
 }
 
 /// Transactions whose status could not be fetched.
@@ -92,13 +92,13 @@ async fn classify_locks(
         if failed.transactions.contains(&lock.start_ts) {
             continue;
         }
-        let end = match findings.ends.get(&lock.start_ts) {
-            Some(end) => Ok(*end),
-            None => end_of(&lock, up_to, client).await,
+        let outcome = match findings.outcomes.get(&lock.start_ts) {
+            Some(known) => Ok(*known),
+            None => outcome_of(&lock, up_to, client).await,
         };
-        match end {
-            Ok(end) => {
-                findings.ends.insert(lock.start_ts, end);
+        match outcome {
+            Ok(outcome) => {
+                findings.outcomes.insert(lock.start_ts, outcome);
                 findings.keys.push(key);
             }
             Err(error) => {
@@ -120,7 +120,8 @@ impl Findings {
             write(store, context, &command).await?;
         }
         if !self.keys.is_empty() {
-            write(store, context, &ResolveLocks { keys: self.keys, ends: self.ends }).await?;
+            write(store, context, &ResolveLocks { keys: self.keys, outcomes: self.outcomes })
+                .await?;
         }
         Ok(())
     }
@@ -136,11 +137,11 @@ async fn write<C: WriteCommand>(
 }
 
 /// Returns the commit timestamp of a lock's transaction, or 0 if it is rolled back.
-async fn end_of(lock: &Lock, up_to: Ts, client: &dyn TxnStatusClient) -> Result<Ts> {
+async fn outcome_of(lock: &Lock, up_to: Ts, client: &dyn TxnStatusClient) -> Result<Ts> {
     planted!(ResolveUnasked, return Ok(Ts::ZERO));
     let reason = match txn_status(client, &lock_info(&Bytes::new(), lock), up_to, Ts::MAX).await {
         Ok(TxnStatus::Ended(commit_ts)) => return Ok(commit_ts),
-        Ok(_) => format!("the transaction that began at {} does not end", lock.start_ts),
+        Ok(_) => format!("the transaction that began at {} is still undecided", lock.start_ts),
         Err(error) => error.to_string(),
     };
     Err(Error::Refused(Refusal::Admin(format!("locks cannot be resolved: {reason}"))).into())

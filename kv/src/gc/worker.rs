@@ -24,7 +24,8 @@ use super::resolve::resolve_region;
 use crate::storage::RequestContext;
 use crate::txn::TxnStore;
 
-/// All ranges are reported again after this long, because a new scheduler leader may have missed them.
+/// After this long, regions are checked and reported as free of locks again: a new scheduler leader may have missed the
+/// first reports.
 const REPORT_AGAIN: Duration = Duration::from_secs(60);
 
 /// The parts of the store that a [`GcWorker`] uses.
@@ -65,9 +66,11 @@ struct Progress {
     /// How far each region is collected.
     collected: ByRegion,
     collecting_to: u64,
+    /// How many regions there are to collect, and how many of them are not done yet.
     regions: u64,
     regions_left: u64,
-    dropped: u64,
+    records_dropped: u64,
+    /// The last error of the latest pass; empty if it had none.
     obstacle: String,
 }
 
@@ -82,13 +85,13 @@ impl GcWorker {
         ReportRequest {
             header: None,
             store_id: self.deps.store_id.get(),
-            kept: self.enforced(),
+            enforced: self.enforced(),
             resolved_to: progress.resolving_to,
             free_of_locks: std::mem::take(&mut progress.free),
             collecting_to: progress.collecting_to,
             regions: progress.regions,
             regions_left: progress.regions_left,
-            records_dropped: progress.dropped,
+            records_dropped: progress.records_dropped,
             obstacle: progress.obstacle.clone(),
         }
     }
@@ -195,7 +198,7 @@ impl GcWorker {
                     total += dropped;
                     let mut progress = self.progress();
                     progress.collected.insert(id_and_version(&region), up_to);
-                    progress.dropped += dropped;
+                    progress.records_dropped += dropped;
                     progress.regions_left -= 1;
                     if progress.regions_left == 0 {
                         (self.deps.on_progress)();

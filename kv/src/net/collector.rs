@@ -114,7 +114,7 @@ impl Collector {
             let request = ReportRequest { header: self.scheduler.header(), ..self.part.report() };
             let asked_at = SystemClock.monotonic();
             let pause = match self.exchange(&request, asked_at).await {
-                Ok(()) if self.part.enforced() == request.kept => self.poll_interval,
+                Ok(()) if self.part.enforced() == request.enforced => self.poll_interval,
                 Ok(()) => SOON,
                 Err(failure) => {
                     debug!(self.logger, "could not poll the scheduler for GC work"; "reason" => %failure);

@@ -1,18 +1,19 @@
 //! Runs transaction commands over a [`Storage`]. Commands only compute; the executor does all waiting and writing.
 //!
-//! `max_ts` is at least the timestamp of every read that this store has served. Async and one-phase commits commit
-//! above it, and *publish* their locks in memory while they are being written ([`Concurrency`]).
+//! Reads raise the store's `max_ts` to their timestamp, except stale reads and those of the newest version. Async and
+//! one-phase commits commit above it, and *publish* their locks in memory while they are being written
+//! ([`Concurrency`]).
 //!
 //! # A read
 //!
-//! 1. Reject a timestamp that the scheduler cannot have issued ([`Horizon`]). Raise `max_ts` and check the in-memory
+//! 1. Reject a timestamp that the scheduler cannot have issued ([`Horizon`]). Raise `max_ts` and check the published
 //!    locks, so that no commit slips in below the read.
 //! 2. Take a view, then check that garbage collection cannot have removed the versions it needs ([`SafePoints`]).
 //! 3. Read: single keys and small batches on the caller's thread ([`TxnStore::read`]), everything else on the read pool
 //!    ([`TxnStore::read_long`]).
 //!
 //! If the client allows it, any replica serves Get, BatchGet and Scan. Async commits are decided at the leader, so the
-//! replica contacts it first. The leader raises `max_ts` and waits for its in-memory locks to reach the log
+//! replica contacts it first. The leader raises `max_ts` and waits for its published locks to reach the log
 //! ([`Storage::async_snapshot_at`]). A stale read at a resolved timestamp needs no leader ([`ResolvedTs`]).
 //!
 //! # A write
@@ -26,7 +27,7 @@
 //!      ([`super::timestamps::freshness`]).
 //!    * New values are rejected while a disk is nearly full ([`crate::storage::room`]).
 //! 4. Write the batch with the view's term, so that it is rejected if the leader has changed in between. The latches,
-//!    in-memory locks and admission are held until the write completes, even if the caller is cancelled. Then wake the
+//!    published locks and admission are held until the write completes, even if the caller is cancelled. Then wake the
 //!    requests that wait for the keys it has released, and return the answer.
 //!
 //! A command with an empty batch skips the write. The same holds for one that only takes or releases pessimistic locks,
@@ -305,7 +306,7 @@ impl TxnStore {
             None => command.behind_writers(&self.waits),
         };
         let decided = self.decide(context, &*in_order, permit).await?;
-        let Decided { effect, term, latch, memory_locks, admission, permit } = decided;
+        let Decided { effect, term, latch, leader_locks, admission, permit } = decided;
         let Effect { batch, answer, published, released } = effect;
         let (key, locks) = match answer {
             PessimisticLocked::Done(answer) => {
@@ -318,9 +319,9 @@ impl TxnStore {
                     return Err(command.retry_error(key, turn.released_by())?);
                 }
                 let effect = Effect { batch, answer, published, released };
-                let decided = Decided { effect, term, latch, memory_locks, admission, permit };
+                let decided = Decided { effect, term, latch, leader_locks, admission, permit };
                 let results = self.finish(context, decided).await?;
-                // The next waiter stays asleep only if the key is now certainly locked, and not shared.
+                // Dropping the turn wakes the next waiter. That is pointless if the key is now locked exclusively.
                 let is_taken = !command.lock_only_if_exists && !command.is_shared();
                 if let Some(turn) = turn.filter(|_| is_taken) {
                     turn.end_with_holder(command.start_ts);
@@ -347,7 +348,7 @@ impl TxnStore {
             None => wait,
         };
         drop(latch);
-        // Another transaction took the key first. Passing the turn on would wake the other waiters for nothing.
+        // If the request was woken for this key, another transaction has taken it first. Do not wake the next waiter.
         if let Some(turn) = turn.filter(|turn| turn.key() == Some(&key)) {
             turn.end_with_holder(holder);
         }
@@ -446,15 +447,15 @@ impl TxnStore {
                 (permit, ()) = permit.release_while(self.refresh_max_ts(leader_term)).await;
                 continue;
             }
-            let memory_locks =
+            let leader_locks =
                 self.leader_locks.load(&keys, &view, command.may_stay_in_memory())?;
-            let view = memory_locks.added_to(view);
+            let view = leader_locks.added_to(view);
             let effect = command.run(&view, &self.concurrency)?;
             // Check disk space last: a retry of a completed command writes nothing, and must succeed again.
             if command.adds_data() && !effect.batch.is_empty() {
                 self.storage.check_disk_space(context)?;
             }
-            return Ok(Decided { effect, term: view.term, latch, memory_locks, admission, permit });
+            return Ok(Decided { effect, term: view.term, latch, leader_locks, admission, permit });
         }
     }
 
@@ -480,18 +481,18 @@ impl TxnStore {
 
     /// Step 4 of a write: writes the batch, then releases everything the command holds.
     async fn finish<A>(&self, context: &RequestContext, decided: Decided<A>) -> Result<A> {
-        let Decided { effect, term, latch, memory_locks, admission, permit } = decided;
+        let Decided { effect, term, latch, leader_locks, admission, permit } = decided;
         let Effect { batch, answer, published, released } = effect;
         // Pessimistic locks that stay in the leader's memory need no write.
         if self.leader_locks.keep_in_memory(
-            &memory_locks,
+            &leader_locks,
             &batch,
             &self.concurrency,
             &self.safe_points,
         ) {
             return Ok(answer);
         }
-        let (batch, replaced) = self.leader_locks.release(&memory_locks, batch);
+        let (batch, replaced) = self.leader_locks.release(&leader_locks, batch);
         let wake = WakeOnDrop { waits: Arc::clone(&self.waits), released };
         let mut latch = Some(latch);
         planted!(LatchReleasedEarly if published.is_none(), drop(latch.take()));
@@ -502,7 +503,7 @@ impl TxnStore {
             _wake: wake,
         };
         if !batch.is_empty() {
-            // The write goes on if this future is dropped, so the guards must travel with the permit.
+            // The storage holds the permit until the write ends, even if this future is dropped. So it gets the guards.
             self.write_batch(context, batch, term, permit.holding(guards)).await?;
             self.leader_locks.forget(&replaced);
         }
@@ -604,12 +605,12 @@ struct Decided<A> {
     effect: Effect<A>,
     term: Term,
     latch: Latch,
-    memory_locks: MemoryLocks,
+    leader_locks: MemoryLocks,
     admission: Option<Admission>,
     permit: Permit,
 }
 
-/// Held until a write completes. Fields drop in order: the in-memory locks must be gone before the next latch holder
+/// Held until a write completes. Fields drop in order: the published locks must be gone before the next latch holder
 /// publishes its own, and waiters are woken last.
 struct WriteGuards {
     _published: Option<Published>,

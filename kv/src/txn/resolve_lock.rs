@@ -22,13 +22,13 @@ const LOCKS_IN_A_COMMAND: usize = 256;
 const LOCKS_IN_A_SEARCH: usize = 4_096;
 
 /// Maps each transaction's start timestamp to its commit timestamp, or to 0 if it was rolled back.
-pub type Ends = BTreeMap<Ts, Ts>;
+pub type Outcomes = BTreeMap<Ts, Ts>;
 
-/// Resolves those locks on `keys` that belong to the transactions in `ends`.
+/// Resolves those locks on `keys` that belong to the transactions in `outcomes`.
 #[derive(Clone, Debug)]
 pub struct ResolveLocks {
     pub keys: Vec<Key>,
-    pub ends: Ends,
+    pub outcomes: Outcomes,
 }
 
 impl WriteCommand for ResolveLocks {
@@ -46,7 +46,7 @@ impl WriteCommand for ResolveLocks {
         let mut mvcc = Mvcc::new(Reader::of_keys(&*view.view, &self.keys));
         for key in BTreeSet::from_iter(&self.keys) {
             for Lock { start_ts, .. } in mvcc.reader.locks(key)? {
-                if let Some(commit_ts) = self.ends.get(&start_ts) {
+                if let Some(commit_ts) = self.outcomes.get(&start_ts) {
                     end(&mut mvcc, key, start_ts, *commit_ts)?;
                 }
             }
@@ -101,13 +101,13 @@ impl WriteCommand for ResolveLite {
 /// Searches a region for locks of some transactions.
 #[derive(Clone, Debug)]
 pub struct ResolveRegion {
-    ends: Ends,
+    outcomes: Outcomes,
     search: LockSearch,
 }
 
 impl ResolveRegion {
-    pub fn new(ends: Ends) -> ResolveRegion {
-        ResolveRegion { ends, search: LockSearch::default() }
+    pub fn new(outcomes: Outcomes) -> ResolveRegion {
+        ResolveRegion { outcomes, search: LockSearch::default() }
     }
 }
 
@@ -115,9 +115,9 @@ impl Steps for ResolveRegion {
     type Command = ResolveLocks;
 
     fn next(&mut self, view: &RegionView) -> Result<Option<ResolveLocks>> {
-        let ends = &self.ends;
-        let keys = self.search.next_keys(view, |lock| ends.contains_key(&lock.start_ts))?;
-        Ok(keys.map(|keys| ResolveLocks { keys, ends: self.ends.clone() }))
+        let outcomes = &self.outcomes;
+        let keys = self.search.next_keys(view, |lock| outcomes.contains_key(&lock.start_ts))?;
+        Ok(keys.map(|keys| ResolveLocks { keys, outcomes: self.outcomes.clone() }))
     }
 }
 

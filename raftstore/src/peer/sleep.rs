@@ -54,7 +54,7 @@ pub(super) struct Sleep {
     is_due: bool,
     /// Leader: the hibernate request sent since the last heartbeat.
     asked: Option<SleepRequest>,
-    /// Follower: a hibernate request and its sender, to be handled at the end of the round.
+    /// Follower: a hibernate request and its sender, for [`Peer::try_sleep`] to handle.
     asked_by: Option<(metapb::Peer, SleepPoint)>,
     /// How many sweeps have found the replica asleep.
     sweeps: u32,
@@ -151,7 +151,7 @@ impl Peer {
     /// Advances the hibernation handshake. Runs last in a round, because a raft message sent afterwards would wake its
     /// receiver again.
     pub(super) fn try_sleep(&mut self, effects: &mut Effects) {
-        // Leader: check again, since a request may have arrived after the tick.
+        // Leader: check again, since a read or write may have arrived after the tick.
         if std::mem::take(&mut self.sleep.is_due) && self.is_group_quiescent() {
             self.ask_members(effects);
         }
@@ -170,7 +170,7 @@ impl Peer {
 
     fn ask_members(&mut self, effects: &mut Effects) {
         let raft = &self.raft_group.raft;
-        // The tick keeps a late response to an earlier request from counting for this one.
+        // `asked_at_tick` tells requests apart, so that a late response to an earlier one is ignored.
         let point = SleepPoint {
             term: raft.term,
             index: raft.raft_log.last_index(),
@@ -187,7 +187,7 @@ impl Peer {
         }
     }
 
-    /// Records a hibernate request, to be handled at the end of the round.
+    /// Records a hibernate request for [`Peer::try_sleep`].
     pub(super) fn note_sleep_request(&mut self, from: metapb::Peer, point: SleepPoint) {
         self.sleep.asked_by = Some((from, point));
     }
@@ -244,12 +244,10 @@ impl Peer {
     fn is_group_quiescent(&self) -> bool {
         let raft = &self.raft_group.raft;
         let last = raft.raft_log.last_index();
-        let timeout = self.environment.config.election_ticks as u64;
-        let is_ready = |peer: &metapb::Peer| {
+        let may_sleep = |peer: &metapb::Peer| {
             let is_caught_up =
                 raft.prs().get(peer.id).is_some_and(|progress| progress.matched == last);
-            let last_tick = self.heard.get(&peer.peer_id());
-            let is_alive = last_tick.is_some_and(|tick| tick + timeout >= self.ticks);
+            let is_alive = self.has_heard_lately(peer.peer_id());
             peer.role() == PeerRole::Voter && is_caught_up && (peer.id == self.peer.id || is_alive)
         };
         self.is_leader()
@@ -261,7 +259,7 @@ impl Peer {
             // Stay awake to tell the scheduler that a follower has recovered, and to compact the log.
             && self.reported_unhealthy.is_empty()
             && self.due_compaction().is_none()
-            && self.region().peers.iter().all(is_ready)
+            && self.region().peers.iter().all(may_sleep)
     }
 
     fn is_alone(&self) -> bool {

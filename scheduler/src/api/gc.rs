@@ -83,7 +83,7 @@ fn store(id: StoreId, standing: &StoreProgress, now: Moment) -> Value {
     let report = &standing.report;
     json!({
         "store_id": id.get(),
-        "keeps": report.kept,
+        "keeps": report.enforced,
         "collecting_to": report.collecting_to,
         "regions": report.regions,
         "regions_left": report.regions_left,

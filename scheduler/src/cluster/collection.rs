@@ -379,7 +379,9 @@ impl Cluster {
         }
         if round.phase() == Phase::Announce {
             let has_acknowledged = |id: StoreId| {
-                round.stores().any(|(known, it)| known == id && it.report.kept >= round.target())
+                round
+                    .stores()
+                    .any(|(known, it)| known == id && it.report.enforced >= round.target())
             };
             let silent =
                 self.stores.iter().find(|it| !it.is_tombstone() && !has_acknowledged(it.id()));

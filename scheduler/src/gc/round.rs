@@ -48,7 +48,7 @@ impl Phase {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Report {
     /// The safe point that the store enforces.
-    pub kept: u64,
+    pub enforced: u64,
     /// The timestamp up to which `free` has no locks.
     pub resolved_to: u64,
     /// Lock-free ranges, as start and end keys.
@@ -173,7 +173,7 @@ impl Round {
     /// Moves on to resolving once all `members` have acknowledged the safe point or their leases have expired.
     pub fn tick(&mut self, members: &[StoreId], now: Moment) {
         let has_acknowledged =
-            |id: &StoreId| self.stores.get(id).is_some_and(|it| it.report.kept >= self.target);
+            |id: &StoreId| self.stores.get(id).is_some_and(|it| it.report.enforced >= self.target);
         let is_over = now.since(self.began) >= LEASE_OVER;
         if self.phase == Phase::Announce && (is_over || members.iter().all(has_acknowledged)) {
             self.phase = Phase::Resolve;
@@ -232,25 +232,25 @@ mod tests {
         Moment { monotonic: Duration::from_secs(seconds), wall_ms: seconds * 1_000 }
     }
 
-    fn kept(kept: u64) -> Report {
-        Report { kept, ..Report::default() }
+    fn enforced(enforced: u64) -> Report {
+        Report { enforced, ..Report::default() }
     }
 
     fn free(to: u64, start: &'static str, end: &'static str) -> Report {
         let range = (Bytes::from(start), Bytes::from(end));
-        Report { kept: to, resolved_to: to, free: vec![range], ..Report::default() }
+        Report { enforced: to, resolved_to: to, free: vec![range], ..Report::default() }
     }
 
     #[test]
     fn nothing_is_resolved_before_all_have_heard_and_nothing_collected_before_all_is_resolved() {
         let mut round = Round::new(at(0));
         round.begin(70, at(1));
-        assert_eq!(round.report(STORES[0], kept(70), at(2)), None);
+        assert_eq!(round.report(STORES[0], enforced(70), at(2)), None);
         round.tick(&STORES, at(2));
         assert_eq!(round.order(70, 0).resolve_to, 0, "the other has not heard");
         // Ranges resolved before the other store acknowledged do not count.
         assert_eq!(round.report(STORES[0], free(70, "", ""), at(3)), None);
-        round.report(STORES[1], kept(70), at(3));
+        round.report(STORES[1], enforced(70), at(3));
         round.tick(&STORES, at(3));
         assert_eq!(round.order(70, 0).resolve_to, 70);
         assert_eq!(round.report(STORES[0], free(70, "", "m"), at(4)), None);
@@ -265,7 +265,7 @@ mod tests {
     fn a_silent_store_is_waited_for_until_its_lease_is_over_on_any_clock() {
         let mut round = Round::new(at(0));
         round.begin(70, at(100));
-        round.report(STORES[0], kept(70), at(101));
+        round.report(STORES[0], enforced(70), at(101));
         round.tick(&STORES, at(400));
         assert_eq!(round.phase(), Phase::Announce);
         round.tick(&STORES, at(438));
@@ -276,10 +276,10 @@ mod tests {
     fn a_round_ends_when_all_reporting_stores_are_done_and_the_next_one_goes_further() {
         let mut round = Round::new(at(0));
         round.begin(70, at(1));
-        round.report(STORES[0], kept(70), at(1));
+        round.report(STORES[0], enforced(70), at(1));
         round.tick(&STORES[..1], at(1));
         round.report(STORES[0], free(70, "", ""), at(2));
-        let left = Report { collecting_to: 70, regions_left: 3, ..kept(70) };
+        let left = Report { collecting_to: 70, regions_left: 3, ..enforced(70) };
         round.report(STORES[0], left.clone(), at(3));
         assert_eq!(round.phase(), Phase::Collect);
         round.report(STORES[0], Report { regions_left: 0, ..left }, at(9));
@@ -291,7 +291,7 @@ mod tests {
         round.begin(71, at(10));
         assert_eq!(round.phase(), Phase::Announce);
         assert_eq!(round.order(71, 70).collect_to, 70, "the last one goes on meanwhile");
-        round.report(STORES[0], kept(71), at(11));
+        round.report(STORES[0], enforced(71), at(11));
         round.tick(&STORES[..1], at(11));
         let half = round.report(STORES[0], free(71, "", "m"), at(12));
         assert_eq!(half, None, "where the last one found no locks there may be newer ones");
@@ -314,10 +314,10 @@ mod tests {
     fn a_store_that_has_fallen_silent_keeps_no_round_from_its_end() {
         let mut round = Round::new(at(0));
         round.begin(70, at(1));
-        STORES.iter().for_each(|store| assert_eq!(round.report(*store, kept(70), at(1)), None));
+        STORES.iter().for_each(|store| assert_eq!(round.report(*store, enforced(70), at(1)), None));
         round.tick(&STORES, at(1));
         round.report(STORES[0], free(70, "", ""), at(2));
-        let done = Report { collecting_to: 70, ..kept(70) };
+        let done = Report { collecting_to: 70, ..enforced(70) };
         round.report(STORES[0], done.clone(), at(50));
         assert_eq!(round.phase(), Phase::Collect, "the other may just be slow");
         round.report(STORES[0], done, at(70));

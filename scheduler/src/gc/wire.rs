@@ -10,7 +10,7 @@ impl From<ReportRequest> for Report {
     fn from(request: ReportRequest) -> Report {
         let free = request.free_of_locks.into_iter();
         Report {
-            kept: request.kept,
+            enforced: request.enforced,
             resolved_to: request.resolved_to,
             free: free.map(|range| (range.start_key, range.end_key)).collect(),
             collecting_to: request.collecting_to,

@@ -39,7 +39,7 @@ use crate::txn::lock_waits::Turn;
 use crate::txn::pessimistic_lock::{KeyLocked, PessimisticLock};
 use crate::txn::pessimistic_rollback::{PessimisticRollback, PessimisticRollbackRegion};
 use crate::txn::prewrite::{Prewrite, Prewritten};
-use crate::txn::resolve_lock::{Ends, ResolveLite, ResolveRegion};
+use crate::txn::resolve_lock::{Outcomes, ResolveLite, ResolveRegion};
 use crate::txn::rollback::{Cleanup, Rollback};
 use crate::txn::scan_lock::ScanLock;
 use crate::txn::{Steps, TxnStore, WriteCommand};
@@ -397,14 +397,14 @@ impl TxnCalls {
             (Ts::from(request.start_version), Ts::from(request.commit_version));
         let done = if request.keys.is_empty() {
             let many = request.txn_infos.iter();
-            let mut ends: Ends =
+            let mut outcomes: Outcomes =
                 many.map(|info| (Ts::from(info.txn), Ts::from(info.status))).collect();
-            if ends.is_empty() {
-                ends.insert(start_ts, commit_ts);
+            if outcomes.is_empty() {
+                outcomes.insert(start_ts, commit_ts);
             }
-            let search = ResolveRegion::new(ends.clone());
+            let search = ResolveRegion::new(outcomes.clone());
             let steps = InScope { search, caller, keys_of: |it| &mut it.keys };
-            self.walk(&call, steps, |lock| ends.contains_key(&lock.start_ts)).await
+            self.walk(&call, steps, |lock| outcomes.contains_key(&lock.start_ts)).await
         } else {
             let keys = self.store.keys().keys(&request.keys);
             let command = keys.map(|keys| ResolveLite { keys, start_ts, commit_ts });

@@ -73,7 +73,7 @@ impl World {
             let free = vec![(Bytes::new(), Bytes::new())];
             for store in [1, 2] {
                 let report = Report {
-                    kept: order.safe_point,
+                    enforced: order.safe_point,
                     resolved_to: order.resolve_to,
                     free: free.clone(),
                     collecting_to: order.collect_to,
@@ -257,7 +257,7 @@ fn a_store_that_was_removed_keeps_no_round_waiting() {
     world.decide(|_, _| Ok(Decision { answer: (), changes: vec![Change::Store(gone)] }));
     world.decide(|cluster, now| cluster.raise_safe_point(None, 50, now));
     world.tick();
-    world.report(1, Report { kept: 50, ..Report::default() });
+    world.report(1, Report { enforced: 50, ..Report::default() });
     world.tick();
     assert_eq!(world.order().resolve_to, 50);
 }

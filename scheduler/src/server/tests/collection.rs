@@ -170,16 +170,25 @@ async fn a_store_is_led_through_a_round() {
 
     let heard = report(&served, ReportRequest::default()).await;
     assert_eq!((heard.safe_point, heard.resolve_to), (77, 0));
-    let kept = ReportRequest { kept: 77, ..ReportRequest::default() };
-    report_until(&served, kept.clone(), |order| order.resolve_to == 77).await;
-    let free =
-        ReportRequest { resolved_to: 77, free_of_locks: vec![KeyRange::default()], ..kept.clone() };
+    let enforced = ReportRequest { enforced: 77, ..ReportRequest::default() };
+    report_until(&served, enforced.clone(), |order| order.resolve_to == 77).await;
+    let free = ReportRequest {
+        resolved_to: 77,
+        free_of_locks: vec![KeyRange::default()],
+        ..enforced.clone()
+    };
     let order = report(&served, free).await;
     assert_eq!((order.resolve_to, order.collect_to), (0, 77));
     let obstacle = "a region has no leader".to_string();
     let (collecting_to, regions, regions_left, records_dropped) = (77, 5, 3, 9);
-    let busy =
-        ReportRequest { collecting_to, regions, regions_left, records_dropped, obstacle, ..kept };
+    let busy = ReportRequest {
+        collecting_to,
+        regions,
+        regions_left,
+        records_dropped,
+        obstacle,
+        ..enforced
+    };
     report(&served, busy.clone()).await;
     let status = get(&served, "/gc/status").await;
     assert_eq!((&status["phase"], &status["last_round"]), (&json!("collecting"), &Value::Null));

@@ -238,7 +238,7 @@ fn a_store_tells_what_it_has_done_of_a_round_once_and_again_if_that_was_lost() {
     let paced = round.paced.load(Ordering::Relaxed);
     assert!(paced > size as u64, "what is read and what is written both take time from others");
     let report = round.part.report();
-    assert_eq!((report.kept, report.collecting_to, report.records_dropped), (50, 50, 250));
+    assert_eq!((report.enforced, report.collecting_to, report.records_dropped), (50, 50, 250));
     assert_eq!((report.regions, report.regions_left), (1, 0));
     assert!(!round.part.on_response(order, Duration::ZERO, None), "it is the same work");
     assert_eq!(round.pass(&mut world), (0, false));
