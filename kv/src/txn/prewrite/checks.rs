@@ -59,7 +59,8 @@ impl Prewrite {
     fn check_optimistic(&self, mvcc: &mut Mvcc<'_>, mutation: &Mutation) -> Result<Checked> {
         let (key, start_ts, wanted) =
             (&mutation.key, self.start_ts, self.bare_lock(LockKind::Lock));
-        match mvcc.reader.lock_of(key, start_ts)? {
+        let (own, others) = mvcc.reader.own_and_other_locks(key, start_ts)?;
+        match own {
             Some(lock) if lock.is_pessimistic() => {
                 return Err(Error::LockKindMismatch {
                     key: key.user_key()?,
@@ -67,7 +68,7 @@ impl Prewrite {
                     found: lock.kind,
                 });
             }
-            Some(lock) => return self.check_own(&mut mvcc.reader, mutation, lock),
+            Some(lock) => return self.check_own(&mut mvcc.reader, mutation, lock, &others),
             None => {}
         }
         let checked = mvcc.check_lock(key, &wanted);
@@ -86,7 +87,9 @@ impl Prewrite {
         planted!(OnePhaseIgnoresLock if own.is_none() && self.way == CommitMode::OnePhase,
             let others = Vec::new());
         let reserved = match own {
-            Some(lock) if !lock.is_pessimistic() => return self.check_own(reader, mutation, lock),
+            Some(lock) if !lock.is_pessimistic() => {
+                return self.check_own(reader, mutation, lock, &others);
+            }
             Some(lock) => Some(self.check_reserved(mutation, lock, &others)?),
             None if others.is_empty() => None,
             None => return Err(self.in_the_way(mutation, others)?),
@@ -133,6 +136,7 @@ impl Prewrite {
         reader: &mut Reader<'_>,
         mutation: &Mutation,
         lock: Lock,
+        others: &[Lock],
     ) -> Result<Checked> {
         let is_later = self.generation() > lock.generation;
         planted!(GenerationIgnored, let is_later = self.generation() != lock.generation);
@@ -149,13 +153,16 @@ impl Prewrite {
                 return Err(Error::AlreadyExists { key: mutation.key.user_key()? });
             }
         }
-        Ok(match mutation.change {
+        match mutation.change {
+            Change::Put(_) | Change::Insert(_) | Change::Delete if !others.is_empty() => {
+                Err(Error::StillShared { key: mutation.key.user_key()? })
+            }
             Change::Put(_) | Change::Insert(_) | Change::Delete => {
-                Checked::Free { reserved: Some(lock), is_newest_seen: false }
+                Ok(Checked::Free { reserved: Some(lock), is_newest_seen: false })
             }
             // Merely locking a key must not undo an earlier write to it.
-            _ => Checked::Own(lock),
-        })
+            _ => Ok(Checked::Own(lock)),
+        }
     }
 
     /// Returns the error for other transactions' locks, which a pessimistic transaction has met.
