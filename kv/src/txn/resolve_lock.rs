@@ -10,7 +10,7 @@ use std::sync::Arc;
 use skerry_proto::types::Ts;
 use skerry_raftstore::engine::{ColumnFamily, KeyRange};
 
-use super::error::Result;
+use super::error::{Error, Result};
 use super::timestamps::concurrency::Concurrency;
 use super::{Effect, Steps, WriteCommand, range_in};
 use crate::mvcc::{Key, Lock, Mvcc, Reader, Retention};
@@ -57,10 +57,19 @@ impl WriteCommand for ResolveLocks {
 
 /// Commits transaction `start_ts` at `key`, or rolls it back if `commit_ts` is 0.
 fn end(mvcc: &mut Mvcc<'_>, key: &Key, start_ts: Ts, commit_ts: Ts) -> Result<()> {
-    match commit_ts {
-        Ts::ZERO => mvcc.roll_back(key, start_ts, Retention::Replaceable),
-        _ => mvcc.commit(key, start_ts, commit_ts),
+    if commit_ts != Ts::ZERO {
+        return mvcc.commit(key, start_ts, commit_ts);
     }
+    let result = mvcc.roll_back(key, start_ts, Retention::Replaceable);
+    // Older versions let a faulty client lock a key again after its commit. The commit stands, but the lock must go,
+    // or it would block readers and garbage collection forever.
+    if let Err(Error::Committed { .. }) = result
+        && let Some(lock) = mvcc.reader.lock_of(key, start_ts)?
+    {
+        mvcc.changes.delete_lock(key, &lock);
+        return Ok(());
+    }
+    result
 }
 
 /// Resolves one transaction at the keys that the client names. Unlike a search, it knows that the transaction meant to

@@ -3,7 +3,7 @@
 use skerry_proto::kvrpcpb::{Action, CheckTxnStatusRequest};
 
 use super::*;
-use crate::mvcc::tests::drawing::locks;
+use crate::mvcc::tests::drawing::{locks, records};
 use crate::mvcc::{Changes, Lock, LockKind, Record, RecordKind};
 
 /// A prewrite with defaults for all other fields.
@@ -142,6 +142,10 @@ fn a_lock_beside_its_own_commit_does_not_roll_the_transaction_back() {
     let check = CheckSecondaryLocks { keys: vec![key("k")], start_ts };
     let (status, _) = with_stray(LockKind::Pessimistic).write(&check).unwrap();
     assert_eq!(status, SecondaryLocks::Committed(commit_ts));
+
+    let world = with_stray(LockKind::Delete);
+    world.write(&ResolveLite { keys: vec![key("k")], start_ts, commit_ts: Ts::ZERO }).unwrap();
+    assert_eq!((locks(&world.engine).len(), records(&world.engine).len()), (0, 1));
 }
 
 /// Clients recognize a rollback by a zero TTL and a zero commit timestamp.
