@@ -9,7 +9,7 @@ use std::sync::Arc;
 use skerry_proto::kvrpcpb::CheckSecondaryLocksResponse;
 use skerry_proto::types::Ts;
 
-use super::error::{Error, Result, lock_infos};
+use super::error::{Result, lock_infos};
 use super::timestamps::concurrency::Concurrency;
 use super::{Effect, WriteCommand};
 use crate::mvcc::{Key, Lock, Mvcc, Reader, Retention, State};
@@ -64,25 +64,18 @@ impl WriteCommand for CheckSecondaryLocks {
         let mut mvcc = Mvcc::new(Reader::of_keys(&*view.view, &self.keys));
         let mut locks = Vec::with_capacity(self.keys.len());
         for key in &self.keys {
-            let answer = match mvcc.state(key, self.start_ts)? {
-                State::Prewritten(lock) => {
-                    locks.push((key.clone(), *lock));
-                    continue;
-                }
-                State::Committed(commit_ts) => SecondaryLocks::Committed(commit_ts),
+            // The record comes first: older versions let a faulty client lock a key again after its commit.
+            if let State::Committed(commit_ts) = mvcc.recorded_state(key, self.start_ts)? {
+                return Effect::of(mvcc, SecondaryLocks::Committed(commit_ts));
+            }
+            match mvcc.reader.lock_of(key, self.start_ts)? {
+                Some(lock) if !lock.is_pessimistic() => locks.push((key.clone(), lock)),
                 // The key was never prewritten. The rollback makes sure that it never is.
-                State::Reserved(_) | State::Absent | State::RolledBack => {
-                    match mvcc.roll_back(key, self.start_ts, Retention::Protected) {
-                        Ok(()) => SecondaryLocks::RolledBack,
-                        // Older versions let a faulty client reserve a key again after its commit.
-                        Err(Error::Committed { commit_ts, .. }) => {
-                            SecondaryLocks::Committed(commit_ts)
-                        }
-                        Err(error) => return Err(error),
-                    }
+                _ => {
+                    mvcc.roll_back(key, self.start_ts, Retention::Protected)?;
+                    return Effect::of(mvcc, SecondaryLocks::RolledBack);
                 }
-            };
-            return Effect::of(mvcc, answer);
+            }
         }
         Effect::of(mvcc, SecondaryLocks::Locked(locks))
     }

@@ -140,8 +140,10 @@ fn a_lock_beside_its_own_commit_does_not_roll_the_transaction_back() {
     assert_eq!((status, locks(&world.engine)), (TxnStatus::Committed(commit_ts), Vec::new()));
 
     let check = CheckSecondaryLocks { keys: vec![key("k")], start_ts };
-    let (status, _) = with_stray(LockKind::Pessimistic).write(&check).unwrap();
-    assert_eq!(status, SecondaryLocks::Committed(commit_ts));
+    for kind in [LockKind::Pessimistic, LockKind::Delete] {
+        let (status, _) = with_stray(kind).write(&check).unwrap();
+        assert_eq!(status, SecondaryLocks::Committed(commit_ts), "{kind:?}");
+    }
 
     let world = with_stray(LockKind::Delete);
     world.write(&ResolveLite { keys: vec![key("k")], start_ts, commit_ts: Ts::ZERO }).unwrap();
