@@ -217,14 +217,20 @@ mod tests {
         }
     }
 
+    /// The bytes are spelled out, because disks hold them. Older versions wrote the holders in any order.
     #[test]
-    fn the_holders_of_a_shared_lock_come_back_oldest_first() {
+    fn a_stored_shared_lock_comes_back_with_its_oldest_holder_first() {
         let holder = |ts: u64| Lock {
             is_shared: true,
             ..Lock::new(LockKind::Lock, Bytes::from_static(b"k"), Ts::from(ts), 3)
         };
-        let bytes = holder(7).encode_with(&[holder(9), holder(5)]);
+        let number = u64::to_be_bytes;
+        let stored =
+            |ts| [&b"\x01L"[..], &number(ts), &number(3), &number(0), b"\0\0\0\x01k"].concat();
+        let other = |ts| [vec![0, 0, 0, 31], stored(ts)].concat();
+        let bytes = [stored(7), vec![b's'], number(2).to_vec(), other(9), other(5)].concat();
         assert_eq!(Lock::decode_all(&bytes).unwrap(), [5, 7, 9].map(holder));
+        assert_eq!(holder(7).encode_with(&[holder(9), holder(5)]), bytes);
     }
 
     #[test]
