@@ -13,6 +13,7 @@ use skerry_proto::kvrpcpb::*;
 use skerry_proto::metapb::{Peer, Region, RegionEpoch};
 use skerry_proto::types::{StoreId, Ts};
 
+use crate::backoff::Backoff;
 use crate::carrier::BoxFuture;
 use crate::locks::{TxnStatus, txn_status};
 use crate::message::{Request, Response};
@@ -269,14 +270,22 @@ fn an_expired_async_commit_is_decided_by_its_secondary_keys() {
 fn a_refused_resolution_is_no_error_of_the_blocked_transaction() {
     let error = Some(KeyError { abort: "it has committed".into(), ..Default::default() });
     let refusal = ResolveLockResponse { error, ..Default::default() };
-    let (client, script) =
-        scripted([Ok(Response::Status(Box::default())), Ok(Response::Resolve(refusal.into()))]);
+    let (client, script) = scripted([]);
     let locks = [LockInfo { key: "a".into(), primary_lock: "z".into(), ..Default::default() }];
-    let resolutions = block_on(client.resolve(&locks, Ts::ZERO)).expect("the caller looks again");
-    assert_eq!(resolutions[0].status, TxnStatus::Alive);
-    let reason = resolutions[0].describe();
-    assert!(reason.ends_with("cannot be resolved: it has committed"));
-    assert_eq!(script.steps(), ["kv_check_txn_status", "kv_resolve_lock"]);
+    let mut backoff = Backoff::new(&client);
+    let mut wait_at = |now| {
+        let responses =
+            [Response::Status(Box::default()), Response::Resolve(refusal.clone().into())];
+        *script.state() = State { now, responses: responses.map(Ok).into(), ..State::default() };
+        let result = block_on(client.wait_for(&locks, Ts::ZERO, &mut backoff));
+        assert_eq!(script.steps(), ["kv_check_txn_status", "kv_resolve_lock"]);
+        result
+    };
+    assert_eq!(wait_at(Duration::from_secs(1)), Ok(Vec::new()), "the caller looks again");
+    let Err(Error::Busy(reason)) = wait_at(Options::default().timeout) else {
+        panic!("time is up")
+    };
+    assert!(reason.ends_with("cannot be resolved: it has committed"), "{reason}");
 }
 
 #[test]
