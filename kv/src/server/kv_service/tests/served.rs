@@ -1,16 +1,20 @@
 //! Tests the service over a real port: message size limits for clients and stores, and shutdown.
 
-use futures_util::FutureExt as _;
+use std::pin::pin;
+
+use futures_util::{FutureExt as _, StreamExt as _};
 use skerry_proto::metapb::Peer;
 use skerry_proto::raft_serverpb::RaftMessage;
 use skerry_proto::tikvpb::tikv_client::TikvClient;
 use skerry_raftstore::config::ByteSize;
+use skerry_security::Security;
 use tokio::io::AsyncWriteExt as _;
 use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tonic::codec::CompressionEncoding;
 use tonic::transport::Channel;
+use tonic::transport::server::Connected as _;
 
 use super::*;
 use crate::config::ServerConfig;
@@ -21,7 +25,9 @@ use crate::net::stage::{
     CLUSTER, StoppedTime, empty_store, port, silence, unreachable_scheduler, until,
 };
 use crate::server::Services;
+use crate::server::admission::FREE_BYTES;
 use crate::server::deadlocks::DeadlockService;
+use crate::server::hot_calls::HotCalls;
 use crate::server::repair::RepairService;
 use crate::storage::{Room, Storage as _};
 
@@ -168,4 +174,29 @@ async fn a_hot_call_is_answered_alike_on_both_ways() {
     }
     assert!(answers[0].0.not_found && answers[0].1.region_error.is_some(), "{answers:?}");
     assert_eq!(answers[0], answers[1]);
+}
+
+/// The test above would also pass if every call went through the router. Here there is none.
+#[tokio::test]
+async fn a_usual_client_takes_the_short_way_for_small_hot_calls() {
+    let world = World::new();
+    let (listener, address) = port().await;
+    // Only an accepted connection has a peer.
+    let mut socket = TcpStream::connect(address).await.expect("it listens");
+    socket.write_all(GREETING).await.expect("it is sent");
+    let accepted = pin!(Security::default().accept(listener)).next().await.expect("it is open");
+    let peer = accepted.expect("a connection").connect_info();
+    let calls = HotCalls::new(world.service.clone(), Metrics::new(None), &ServerConfig::default());
+    let mut client = TikvClient::new(tower::service_fn(|request| {
+        let no_router = |_| Status::unimplemented("for the router").into_http();
+        calls
+            .serve(&peer, request)
+            .map(move |served| Ok::<_, Status>(served.unwrap_or_else(no_router)))
+    }));
+    assert!(client.raw_get(get("k")).await.expect("it is served").into_inner().not_found);
+    let mut long = get("k");
+    long.get_mut().key = vec![b'k'; FREE_BYTES].into();
+    assert_eq!(client.raw_get(long).await.expect_err("it is long").message(), "for the router");
+    let rare = client.raw_delete_range(RawDeleteRangeRequest::default()).await;
+    assert_eq!(rare.expect_err("it is not listed").message(), "for the router");
 }
