@@ -3,9 +3,11 @@
 use std::net::SocketAddr;
 
 use skerry_client::{Client, Error, Transaction};
-use skerry_proto::kvrpcpb::{PessimisticRollbackRequest, ScanLockRequest};
+use skerry_proto::kvrpcpb::{
+    PessimisticRollbackRequest, ScanLockRequest, UnsafeDestroyRangeRequest,
+};
 use skerry_tests::chaos::Cluster;
-use skerry_tests::client::{ApiVersion, Leader, cut};
+use skerry_tests::client::{ApiVersion, Leader, cut, http, store};
 use skerry_tests::process::ctl;
 use skerry_tests::wait::until_async;
 
@@ -104,4 +106,22 @@ async fn searches_of_a_region_find_locks_in_memory() {
     let scan = ScanLockRequest { context: Some(context), max_version, ..Default::default() };
     let locks = store.kv_scan_lock(scan).await.expect("an answer").into_inner().locks;
     assert_eq!(locks.iter().map(|lock| &lock.key).collect::<Vec<_>>(), ["b", "primary of b"]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_destroyed_range_keeps_no_locks_in_memory() {
+    let (cluster, client) = start().await;
+    let _transaction = holding(&client, "b").await;
+    let addresses = cluster.launch(leading(&cluster, "b").await).addresses();
+    let is_empty = || {
+        let (_, page) = http(addresses.status, "GET", "/metrics");
+        let bytes = page.lines().find_map(|line| line.strip_prefix("skerry_leader_locks_bytes "));
+        bytes.expect("it is a metric") == "0"
+    };
+    assert!(!is_empty());
+    let request =
+        UnsafeDestroyRangeRequest { context: None, start_key: "a".into(), end_key: "z".into() };
+    let answer = store(addresses.store).unsafe_destroy_range(request).await.expect("an answer");
+    assert_eq!(answer.into_inner().error, "");
+    assert!(is_empty());
 }
