@@ -1,10 +1,10 @@
 //! A command's changes to locks, records and values, as one engine batch. They go into three column families:
 //!
-//! | family    | indexed by            | holds                                                                       |
-//! | --------- | --------------------- | --------------------------------------------------------------------------- |
-//! | `lock`    | key                   | a [`Lock`]: start timestamp, primary key, put or delete, a short value      |
-//! | `write`   | key, commit timestamp | a record ([`Record`]): start timestamp, put, delete or rollback, short value |
-//! | `default` | key, start timestamp  | a value that is too long for its lock and record                            |
+//! | family    | indexed by            | holds                                                                  |
+//! | --------- | --------------------- | ---------------------------------------------------------------------- |
+//! | `lock`    | key                   | a [`Lock`]: start timestamp, primary key, put or delete, a short value |
+//! | `write`   | key, commit timestamp | a [`Record`]: start timestamp, put, delete or rollback, a short value  |
+//! | `default` | key, start timestamp  | a value that is too long for its lock and record                       |
 //!
 //! The shared locks of a key are one entry, so changes to them are merged with the stored entry at the end.
 //!
