@@ -192,7 +192,8 @@ impl<'a> Stage<'a> {
         let mut script = format!("{before}\n{command}");
         if verb == "bench" && !is_asked {
             script.push_str(SHORT);
-            if !command.contains("--scheduler-addr") {
+            // `--separate` starts servers of its own.
+            if !command.contains("--scheduler-addr") && !command.contains("--separate") {
                 script.push_str(&format!(" --scheduler-addr {USUAL_SCHEDULER}"));
             }
         }

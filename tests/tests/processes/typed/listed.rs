@@ -25,10 +25,6 @@ const SILENT: &str = "the store must have been silent for 20 seconds";
 
 pub(super) const LISTED: &[(&str, Care)] = &[
     ("skerry bench scenario failover --regions 1000", Understood("takes minutes")),
-    (
-        "skerry bench put --separate --api batch --clients 256",
-        Understood("tests/tests/processes/bench_command.rs runs one"),
-    ),
     ("skerry bench put get --target etcd", Understood(PEER)),
     ("skerry bench --target redis", Understood(PEER)),
     (
