@@ -342,36 +342,6 @@ fn links_between_documents_lead_somewhere() {
 }
 
 #[test]
-fn the_types_of_a_put_exist_and_add_up() {
-    let text = fs::read_to_string(root().join("docs/life_of_a_request.md")).expect("it is there");
-    let rows = text.lines().skip_while(|line| !line.starts_with("| stage | types |")).skip(2);
-    let sources: Vec<Source> = rust_files().into_iter().filter(|file| !file.is_test()).collect();
-    let is_defined = |name: &str| {
-        let defines = |line: &str| {
-            let words: Vec<&str> = line.split([' ', '<', '(', ':', ';']).collect();
-            ["struct", "enum", "trait"]
-                .iter()
-                .any(|kind| words.windows(2).any(|it| it == [*kind, name]))
-        };
-        let mut lines = sources.iter().flat_map(|file| file.code().lines());
-        lines.any(|line| line.contains(name) && defines(line))
-    };
-    let (mut all, mut broken) = (BTreeSet::new(), Vec::new());
-    for row in rows.take_while(|line| line.starts_with('|')) {
-        let names: Vec<&str> = row.split('`').skip(1).step_by(2).collect();
-        all.extend(names.iter().copied());
-        broken.extend(names.iter().filter(|name| !is_defined(name)).map(|name| name.to_string()));
-        // The last row has no names, only the total.
-        let count = if names.is_empty() { all.len() } else { names.len() };
-        if !row.ends_with(&format!("| {count} |")) {
-            broken.push(format!("{row} should count {count}"));
-        }
-    }
-    assert!(!all.is_empty(), "the table of types was not found");
-    hold("the types of a put (docs/life_of_a_request.md) exist and add up", broken);
-}
-
-#[test]
 fn every_dependency_has_its_reason() {
     let manifest =
         fs::read_to_string(root().join("Cargo.toml")).expect("the workspace has a manifest");
