@@ -27,7 +27,7 @@
 //! | `t` | limit of timestamps in milliseconds, 8 bytes | ahead of use, about once a second |
 //! | `w` id | weights and limits of a store, as JSON | when an operator sets one |
 //!
-//! Only a group writes the following rows, so an older version can still open the directory of a single scheduler:
+//! Only a group writes the following rows:
 //!
 //! | key | value | written |
 //! | --- | --- | --- |

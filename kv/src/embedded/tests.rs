@@ -16,7 +16,6 @@ use super::*;
 mod garbage;
 mod locking;
 mod scans;
-mod standalone;
 
 fn home() -> TempDir {
     tempfile::tempdir().expect("a temporary directory can be made")
@@ -375,4 +374,18 @@ fn of_many_updates_and_removals_at_once_each_sees_what_is_there() {
         });
         assert_eq!(removed, 1, "in round {round} one of them has removed it");
     }
+}
+
+#[test]
+fn a_missing_store_is_refused_until_it_is_put_back() {
+    let home = home();
+    let db = open(&home);
+    db.put("raw", "old").and_then(|()| db.close()).unwrap();
+    let (store, aside) = (home.path().join("db/store-1"), home.path().join("aside"));
+    std::fs::rename(&store, &aside).unwrap();
+    assert!(
+        matches!(Db::open(home.path().join("db")), Err(Error::Open(text)) if text.contains("put the original back"))
+    );
+    std::fs::remove_dir_all(&store).and_then(|()| std::fs::rename(&aside, &store)).unwrap();
+    assert_eq!(open(&home).get("raw"), Ok(value("old")));
 }

@@ -4,14 +4,11 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use skerry_raftstore::engine::directory::{DataDirectory, LogKind, Purpose};
+use skerry_raftstore::engine::directory::{DataDirectory, Purpose};
 use skerry_raftstore::engine::log::LogEngine;
 use skerry_raftstore::engine::rocks::{RawExpiry, RocksEngine};
-use skerry_raftstore::engine::{ColumnFamily, Durability, Engine, KeyRange, WriteBatch};
-use skerry_raftstore::keys;
-use skerry_raftstore::store::bootstrap::adopt_regions;
 use skerry_raftstore::time::{SystemClock, side_by_side};
-use slog::{Logger, info, warn};
+use slog::{Logger, info};
 
 use super::{Link, VIEWS_TIMEOUT, limits};
 use crate::config::Config;
@@ -30,9 +27,6 @@ impl Opened {
     /// Opens or creates the store at `path`. Any error aborts startup. Blocks on the disk.
     pub fn open(config: &Config, link: &Link, path: &Path, logger: &Logger) -> Result<Opened> {
         let directory = DataDirectory::open(path, Purpose::replicated_store(&config.raft_engine))?;
-        if directory.manifest().log == LogKind::None {
-            convert_standalone(config, &directory, logger)?;
-        }
         let open_log = || directory.open_log(&config.raft_engine, &config.rocksdb);
         // In parallel: a new engine syncs many files, and an existing one replays its logs.
         let (log, engine) =
@@ -49,25 +43,6 @@ impl Opened {
     pub(super) fn close(self) -> Result<()> {
         Ok(self.engine.close(VIEWS_TIMEOUT)?)
     }
-}
-
-/// Converts the directory of a standalone store, which earlier versions wrote without a raft log.
-fn convert_standalone(config: &Config, directory: &DataDirectory, logger: &Logger) -> Result<()> {
-    let engine = open_engine(config, directory, logger)?;
-    directory.add_log(&config.raft_engine, &config.rocksdb, |log| {
-        if directory.manifest().identity.store_id.is_some() {
-            return adopt_regions(&engine, log);
-        }
-        // The first start was interrupted: these regions belong to a store id that was never saved.
-        let ((start, end), mut batch) = (keys::region_states(), WriteBatch::new());
-        batch.delete_range(ColumnFamily::Raft, KeyRange { start, end });
-        engine.write(batch, Durability::Synced)
-    })?;
-    warn!(
-        logger,
-        "this standalone store is now an ordinary one, and other stores may join its cluster"
-    );
-    Ok(engine.close(VIEWS_TIMEOUT)?)
 }
 
 fn open_engine(config: &Config, directory: &DataDirectory, logger: &Logger) -> Result<RocksEngine> {

@@ -60,7 +60,7 @@ pub enum Kind {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Mode {
-    /// Writes go directly to the data engine: a scheduler, or a store of an earlier version.
+    /// Writes go directly to the data engine: a single scheduler.
     Standalone,
     /// Writes go through a raft log first.
     Replicated,
@@ -230,19 +230,14 @@ impl DataDirectory {
         migrate::open(self, &migrate::Opener { raft_engine, rocks }, &mut |_| Ok(()))
     }
 
-    /// Adds a raft log to a directory that has none. `fill` must write the initial state of all regions durably.
-    /// Replacing the manifest is the commit point: after a crash before it, the next call starts over.
-    pub fn add_log(
-        &self,
-        raft_engine: &RaftEngineConfig,
-        rocks: &RocksConfig,
-        fill: impl FnOnce(&dyn LogEngine) -> Result<()>,
-    ) -> Result<()> {
+    /// Adds an empty raft log to the directory of a single scheduler. Replacing the manifest is the commit point: after
+    /// a crash before it, the next call starts over.
+    pub fn add_log(&self, raft_engine: &RaftEngineConfig, rocks: &RocksConfig) -> Result<()> {
         let (manifest, log) = (self.manifest(), LogKind::wanted(raft_engine));
         assert_eq!(manifest.log, LogKind::None, "an existing log must not be replaced");
         let leftover = self.path.join("raft");
         files::remove_directory(&leftover).map_err(|error| failed(&leftover, error))?;
-        fill(&*migrate::Opener { raft_engine, rocks }.open(self, log)?)?;
+        migrate::Opener { raft_engine, rocks }.open(self, log)?;
         owner::write(&self.path, &manifest.identity)?;
         self.replace_manifest(Manifest { mode: Mode::Replicated, log, ..manifest })
     }
@@ -346,6 +341,9 @@ fn check_purpose(path: &Path, manifest: &Manifest, purpose: Purpose) -> Result<(
             path,
             format!("it belongs to {is}, not to {wanted}; choose another --data-dir"),
         ));
+    }
+    if purpose.log != LogKind::None && manifest.log == LogKind::None {
+        return Err(mismatch(path, "it has no raft log; choose another --data-dir".to_string()));
     }
     Ok(())
 }

@@ -14,10 +14,9 @@
 use bytes::Bytes;
 use prost::Message as _;
 use skerry_proto::metapb;
-use skerry_proto::raft_serverpb::RegionLocalState;
 
 use crate::engine::log::{LogEngine, LogOperation};
-use crate::engine::{ColumnFamily, Durability, Engine, KeyRange, WriteBatch};
+use crate::engine::{ColumnFamily, Durability, Engine, WriteBatch};
 use crate::keys;
 use crate::state::{INITIAL_INDEX, initial_hard_state, local_state, put_new_region};
 use crate::{Error, Result};
@@ -28,25 +27,6 @@ const MARK: Bytes = Bytes::from_static(keys::PREPARED_FIRST_REGION);
 /// Writes `region` as initialised and empty, without the marker. Each of its stores must do the same.
 pub fn bootstrap(engine: &dyn Engine, log: &dyn LogEngine, region: &metapb::Region) -> Result<()> {
     write(engine, log, region, WriteBatch::new())
-}
-
-/// Makes a raft group of each region of a store that was written without raft. The data stays where it is. Safe to
-/// repeat until the store is first opened.
-pub fn adopt_regions(engine: &dyn Engine, log: &dyn LogEngine) -> Result<()> {
-    let (start, end) = keys::region_states();
-    let view = engine.view();
-    let mut cursor = view.cursor(RAFT, &KeyRange { start, end })?;
-    let mut is_valid = cursor.seek_to_first()?;
-    while is_valid {
-        let region = RegionLocalState::decode(cursor.value()).ok().and_then(|state| state.region);
-        let region = region.ok_or_else(|| Error::Damaged {
-            what: "the store's list of regions".to_string(),
-            reason: "an entry cannot be decoded".to_string(),
-        })?;
-        bootstrap(engine, log, &region)?;
-        is_valid = cursor.next()?;
-    }
-    Ok(())
 }
 
 /// Writes this store's candidate for the first region, with the marker.

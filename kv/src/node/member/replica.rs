@@ -53,7 +53,7 @@ pub(super) fn open_log(directory: &DataDirectory) -> Result<Arc<dyn LogEngine>> 
         ..RaftEngineConfig::default()
     };
     if directory.manifest().log == LogKind::None {
-        directory.add_log(&small, &RocksConfig::small(), |_| Ok(()))?;
+        directory.add_log(&small, &RocksConfig::small())?;
     }
     Ok(directory.open_log(&small, &RocksConfig::small())?)
 }

@@ -356,3 +356,11 @@ fn files_that_cannot_be_looked_at_are_not_damaged() {
         assert!(matches!(opened, Err(Error::DirectoryUnusable { .. })), "{name}: {opened:?}");
     }
 }
+
+#[test]
+fn a_store_refuses_a_directory_without_a_raft_log() {
+    let root = tempfile::tempdir().expect("a temporary directory can be made");
+    used(root.path(), STORE);
+    let refused = refusal(root.path(), Purpose::replicated_store(&with_log(true)));
+    assert!(refused.contains("it has no raft log"), "{refused}");
+}

@@ -68,7 +68,6 @@ pub(super) const LISTED: &[(&str, Care)] = &[
     ("curl -fLO https://github.com/OWNER/skerry/releases ...", Left(RELEASE)),
     ("use std::net::TcpListener; ...", Left(CONTAINER)),
     ("import socket ...", Left(CONTAINER)),
-    ("--standalone", Left("a flag of earlier versions")),
     ("--release", Left("a flag of cargo")),
     ("--force", Left("a flag of benches/src/bin/bench-compare.rs")),
     ("pip install tikv-client", Left("tests/src/python.rs installs that package")),
