@@ -44,7 +44,7 @@ pub(crate) const CALLS: &[(&str, Access, &[&str])] = &[
     ]),
     ("tikvpb.Tikv", UnlimitedClient, &["MvccGetByStartTs", "GetLockWaitInfo", "GetLockWaitHistory", "Export"]),
     ("tikvpb.Tikv", Admin, &["UnsafeDestroyRange", "KvGC", "Cut"]),
-    ("tikvpb.Tikv", Node, &["BatchRaft", "Snapshot", "CheckLeader"]),
+    ("tikvpb.Tikv", Node, &["Snapshot", "CheckLeader"]),
     ("pdpb.PD", Any, &[
         "GetRegion", "GetPrevRegion", "GetRegionByID", "ScanRegions", "BatchScanRegions", "QueryRegion", "GetStore",
         "GetAllStores", "GetMembers", "GetClusterInfo", "GetClusterConfig", "IsBootstrapped", "GetOperator",

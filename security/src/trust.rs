@@ -123,8 +123,7 @@ impl Trust {
         config.alpn_protocols = match protocol {
             Protocol::Http1 => Vec::new(),
             Protocol::Http2 => vec![ALPN_HTTP2.into()],
-            // A server of an earlier version would fail the handshake if it knew none of these.
-            Protocol::Raft => vec![ALPN_RAFT.into(), ALPN_HTTP2.into()],
+            Protocol::Raft => vec![ALPN_RAFT.into()],
         };
         Arc::new(config)
     }

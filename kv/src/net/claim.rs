@@ -18,17 +18,16 @@ use skerry_proto::metapb;
 use skerry_proto::pdpb::ErrorType;
 use skerry_proto::raft_serverpb::RaftMessage;
 use skerry_proto::tikvpb::BatchRaftMessage;
-use skerry_proto::tikvpb::tikv_client::TikvClient;
 use skerry_proto::types::StoreId;
 use skerry_security::Dialer;
-use tonic::Request;
-use tonic::transport::Endpoint;
+use tokio::io::AsyncWriteExt as _;
+use tokio::time::{sleep, timeout};
 
+use super::line::{self, ANSWER_INTERVAL, Answer};
 use super::scheduler_client::{Failure, SchedulerClient};
-use super::transport::CLUSTER_HEADER;
 use crate::error::{Error, Result};
 
-/// Timeout for probing the previous address.
+/// Timeout for each answer from the previous address.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Checks that this store is not a copy, then registers `store`.
@@ -80,21 +79,21 @@ fn advice(failure: &Failure, has_moved: bool) -> &'static str {
 }
 
 /// Whether store `id` accepts raft messages at `address`. Probes with an empty message without a sender.
-async fn is_running(dialer: &Dialer, cluster_id: u64, id: u64, address: &str) -> bool {
-    let Ok(endpoint) = Endpoint::from_shared(format!("http://{address}")) else { return false };
-    let Ok(channel) = dialer.channel(&endpoint.connect_timeout(ANSWER_TIMEOUT)).await else {
-        return false;
-    };
+pub(super) async fn is_running(dialer: &Dialer, cluster_id: u64, id: u64, address: &str) -> bool {
+    let opened = timeout(ANSWER_TIMEOUT, line::open(dialer, address, cluster_id, "")).await;
+    let Ok(Ok((mut line, Some(Answer::Ok)))) = opened else { return false };
+    // Every store of the cluster accepts the greeting. Only this one accepts the message, and says so after a pause.
+    sleep(ANSWER_INTERVAL).await;
     let to_peer = Some(metapb::Peer { store_id: id, ..metapb::Peer::default() });
-    let batch = BatchRaftMessage {
-        msgs: vec![RaftMessage { to_peer, ..RaftMessage::default() }],
-        ..BatchRaftMessage::default()
+    let msgs = vec![RaftMessage { to_peer, ..RaftMessage::default() }];
+    let mut frame = Vec::new();
+    line::encode(&BatchRaftMessage { msgs, ..BatchRaftMessage::default() }, &mut frame);
+    let probe = async {
+        line.write_all(&frame).await.ok()?;
+        line.flush().await.ok()?;
+        Answer::read(&mut line).await
     };
-    let mut request = Request::new(tokio_stream::once(batch));
-    request.metadata_mut().insert(CLUSTER_HEADER, cluster_id.into());
-    let mut client = TikvClient::new(channel);
-    let answer = tokio::time::timeout(ANSWER_TIMEOUT, client.batch_raft(request)).await;
-    matches!(answer, Ok(Ok(_)))
+    timeout(ANSWER_TIMEOUT, probe).await == Ok(Some(Answer::Ok))
 }
 
 #[cfg(test)]

@@ -1,8 +1,7 @@
 //! Receives raft messages and snapshots from other stores.
 //!
-//! Messages arrive on a raft line (`lines`), or on a gRPC stream from a store of the version before. Snapshots arrive
-//! on gRPC streams. Each connection names its sender's store id and address, so the sender can be reached while the
-//! scheduler is down.
+//! Messages arrive on a raft line (`lines`), snapshots on gRPC streams. Each connection names its sender's store id and
+//! address, so the sender can be reached while the scheduler is down.
 //!
 //! A connection from another cluster is rejected. A message for another store closes its connection and is counted. All
 //! other messages go to the region's worker, which validates them before raft sees them. An overloaded store drops
@@ -66,24 +65,6 @@ impl RaftInlet {
         self.misdirected.load(Ordering::Relaxed)
     }
 
-    /// Receives messages until the sender closes the stream or this store stops.
-    pub async fn batch_raft(
-        &self,
-        request: Request<Streaming<BatchRaftMessage>>,
-    ) -> Result<Response<Done>, Status> {
-        self.check_headers(request.metadata())?;
-        let (mut stream, mut stopping) = (request.into_inner(), self.stopping.clone());
-        loop {
-            let batch = tokio::select! {
-                batch = stream.message() => batch?,
-                // An error means that the node is gone.
-                _ = stopping.wait_for(|stopping| *stopping) => None,
-            };
-            let Some(batch) = batch else { return Ok(Response::new(Done {})) };
-            self.deliver(batch).map_err(Status::failed_precondition)?;
-        }
-    }
-
     /// Hands a batch to the store. Fails if the sender has a stale address, which it then resolves again.
     fn deliver(&self, batch: BatchRaftMessage) -> Result<(), String> {
         let is_misdirected =
@@ -140,7 +121,7 @@ impl RaftInlet {
             Some(other) => {
                 format!("this store belongs to cluster {}, not {other}", self.cluster_id)
             }
-            None => format!("raft messages must name their cluster in the header {CLUSTER_HEADER}"),
+            None => "raft messages must name their cluster".to_string(),
         };
         warn!(self.logger, "a stream of raft messages is refused"; "reason" => &reason);
         Err(reason)

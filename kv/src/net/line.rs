@@ -21,9 +21,10 @@ use std::time::Duration;
 use bytes::{Buf as _, BytesMut};
 use prost::Message as _;
 use skerry_proto::tikvpb::BatchRaftMessage;
-use tokio::io::{AsyncBufRead, AsyncBufReadExt as _, AsyncReadExt as _};
+use skerry_security::{Connection, Dialer};
+use tokio::io::{AsyncBufRead, AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 
-/// The first line of a sender. As long as HTTP/2's preface, so that an earlier version of Skerry rejects it at once.
+/// The first line of a sender.
 pub(super) const PREFACE: &str = "skerry raft messages v1";
 /// The least time between two [`Answer::Ok`].
 pub(super) const ANSWER_INTERVAL: Duration = Duration::from_secs(1);
@@ -38,7 +39,7 @@ const READ_BYTES: usize = 64 << 10;
 
 /// What a receiver says.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Answer {
+pub(crate) enum Answer {
     Ok,
     Stopping,
     Refused(String),
@@ -54,13 +55,27 @@ impl Answer {
     }
 
     /// Returns `None` if the connection ends or has anything else.
-    pub(super) async fn read(from: &mut (impl AsyncBufRead + Unpin)) -> Option<Answer> {
+    pub(crate) async fn read(from: &mut (impl AsyncBufRead + Unpin)) -> Option<Answer> {
         match read_text(from).await?.as_str() {
             "ok" => Some(Answer::Ok),
             "stopping" => Some(Answer::Stopping),
             text => text.strip_prefix("refused: ").map(|it| Answer::Refused(it.to_string())),
         }
     }
+}
+
+/// Connects to `address` and greets it. Returns the line, and the answer if the other end has understood.
+pub(crate) async fn open(
+    dialer: &Dialer,
+    address: &str,
+    cluster_id: u64,
+    sender: &str,
+) -> std::io::Result<(BufReader<Connection>, Option<Answer>)> {
+    let mut line = BufReader::new(dialer.raft(address).await?);
+    line.write_all(format!("{PREFACE}\n{cluster_id} {sender}\n").as_bytes()).await?;
+    line.flush().await?;
+    let answer = Answer::read(&mut line).await;
+    Ok((line, answer))
 }
 
 /// Reads a line of text, and returns it without its end.
@@ -71,7 +86,7 @@ pub(super) async fn read_text(from: &mut (impl AsyncBufRead + Unpin)) -> Option<
 }
 
 /// Replaces the contents of `frame` with a batch and its header.
-pub(super) fn encode(batch: &BatchRaftMessage, frame: &mut Vec<u8>) {
+pub(crate) fn encode(batch: &BatchRaftMessage, frame: &mut Vec<u8>) {
     let length = u32::try_from(batch.encoded_len()).expect("an entry is far smaller than 4 GiB");
     frame.clear();
     frame.reserve(HEADER_BYTES + length as usize);

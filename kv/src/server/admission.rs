@@ -12,7 +12,7 @@
 //! 4. the reservation is released when the message is consumed and the response is ready or, on a stream, when the next
 //!    message starts.
 //!
-//! Streams between stores are exempt: see `BETWEEN_STORES`. A `BatchCommands` stream reads the next message while
+//! Snapshots are exempt: see `SNAPSHOT`. A `BatchCommands` stream reads the next message while
 //! earlier commands still run, so it takes over the reservation ([`Reservation::take`]) and holds it until they finish.
 //!
 //! **Invariant.** The total length of large messages in the server never exceeds the budget, except that a message
@@ -46,9 +46,9 @@ pub const COMPRESSION_FACTOR: usize = 8;
 /// How long a message may wait for memory. Clients that set a deadline give up sooner.
 const WAIT_MAX: Duration = Duration::from_secs(10);
 
-/// Calls between stores bound their own memory and bypass admission. Client writes hold their reservations until they
-/// are replicated, so making raft wait for the same budget would deadlock.
-pub(super) const BETWEEN_STORES: [&str; 2] = ["/tikvpb.Tikv/BatchRaft", "/tikvpb.Tikv/Snapshot"];
+/// Snapshots bound their own memory and bypass admission. Client writes hold their reservations until they are
+/// replicated, so making raft wait for the same budget would deadlock.
+pub(super) const SNAPSHOT: &str = "/tikvpb.Tikv/Snapshot";
 
 /// The stream whose messages are served concurrently. It gets its [`Reservation`] from the request's extensions.
 const BATCH_COMMANDS: &str = "/tikvpb.Tikv/BatchCommands";
@@ -106,7 +106,7 @@ where
     }
 
     fn call(&mut self, request: Request<Body>) -> Self::Future {
-        if BETWEEN_STORES.contains(&request.uri().path()) {
+        if request.uri().path() == SNAPSHOT {
             return Box::pin(self.inner.call(request));
         }
         let room = Reservation::default();
@@ -439,7 +439,7 @@ mod tests {
         let mut second = service.call(request("/tikvpb.Tikv/RawPut", long));
         assert!((&mut second).now_or_never().is_none());
         assert_eq!(read(), HEADER_BYTES - 1, "the first is served still");
-        for (path, length) in BETWEEN_STORES.map(|path| (path, long)).into_iter().chain([("/x", 9)])
+        for (path, length) in [(SNAPSHOT, long), ("/x", 9)]
         {
             let mut passes = service.call(request(path, length));
             assert!((&mut passes).now_or_never().is_none());

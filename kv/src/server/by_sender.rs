@@ -1,7 +1,7 @@
 //! Separate message size limits for clients and stores.
 //!
 //! Both call the same service, `tikvpb.Tikv`. The user sets the limit for clients (`server.request-size-max`), but
-//! replication must work with any value. So calls from stores are routed, by path, to a copy of the service with its
+//! replication must work with any value. So snapshots are routed, by path, to a copy of the service with its
 //! own limit.
 
 use std::convert::Infallible;
@@ -12,7 +12,7 @@ use skerry_proto::tikvpb::tikv_server::TikvServer;
 use tonic::server::NamedService;
 use tower::Service;
 
-use super::admission::BETWEEN_STORES;
+use super::admission::SNAPSHOT;
 use super::kv_service::KvService;
 
 /// Routes each call to the service for clients or for stores.
@@ -40,7 +40,7 @@ where
     }
 
     fn call(&mut self, request: Request<B>) -> Self::Future {
-        match BETWEEN_STORES.contains(&request.uri().path()) {
+        match request.uri().path() == SNAPSHOT {
             true => self.stores.call(request),
             false => self.clients.call(request),
         }

@@ -22,7 +22,7 @@ use skerry_proto::kvrpcpb::*;
 use skerry_proto::metapb::Region;
 use skerry_proto::raft_serverpb::{Done, SnapshotChunk};
 use skerry_proto::tikvpb::tikv_server::Tikv;
-use skerry_proto::tikvpb::{BatchCommandsRequest, BatchCommandsResponse, BatchRaftMessage};
+use skerry_proto::tikvpb::{BatchCommandsRequest, BatchCommandsResponse};
 use skerry_security::Peer;
 use tonic::codegen::BoxStream;
 use tonic::{Request, Response, Status, Streaming};
@@ -91,10 +91,6 @@ type Reply<T> = Result<Response<T>, Status>;
 
 #[tonic::async_trait]
 impl Tikv for KvService {
-    async fn batch_raft(&self, request: Request<Streaming<BatchRaftMessage>>) -> Reply<Done> {
-        self.inlet()?.batch_raft(request).await
-    }
-
     async fn snapshot(&self, request: Request<Streaming<SnapshotChunk>>) -> Reply<Done> {
         self.inlet()?.snapshot(request).await
     }

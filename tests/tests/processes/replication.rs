@@ -1,17 +1,19 @@
 //! Replicated clusters of real processes: they start, keep acknowledged writes, and refuse messages meant for others.
 //! Stores are killed in `chaos.rs`.
 
+use std::io::Write as _;
+use std::net::TcpStream;
 use std::time::Duration;
 
 use bytes::Bytes;
+use prost::Message as _;
 use skerry_proto::raft_serverpb::RaftMessage;
 use skerry_proto::tikvpb::BatchRaftMessage;
 use skerry_tests::chaos::{Cluster, RoutingClient, SettledClient};
 use skerry_tests::checker::{Action, Ending};
-use skerry_tests::client::{ApiVersion, RawClient, http, store};
+use skerry_tests::client::{ApiVersion, RawClient, http};
 use skerry_tests::process::{Ground, Launch};
 use skerry_tests::wait::{let_pass_async, until_async};
-use tonic::{Code, Request};
 
 fn status(launch: &Launch) -> serde_json::Value {
     let (code, body) = http(launch.addresses().status, "GET", "/status");
@@ -179,23 +181,20 @@ async fn raft_messages_of_strangers_are_refused() {
     let ground = Ground::new();
     let launch = ground.replicated_playground();
     let process = launch.start();
-    let mut service = store(launch.addresses().store);
     let message = RaftMessage { region_id: 2, message: Bytes::from("x"), ..Default::default() };
-    let batch = BatchRaftMessage { msgs: vec![message], ..Default::default() };
-    // No cluster id.
-    let refused = service.batch_raft(tokio_stream::once(batch.clone())).await;
-    assert_eq!(refused.expect_err("no cluster is named").code(), Code::FailedPrecondition);
-    // Another cluster's id.
-    let mut request = Request::new(tokio_stream::once(batch.clone()));
-    request.metadata_mut().insert("skerry-cluster-id", 7_u64.into());
-    let refused = service.batch_raft(request).await;
-    assert_eq!(refused.expect_err("another cluster is named").code(), Code::FailedPrecondition);
-    // For another store: counted, and the stream is ended, so that its sender looks for the right one.
-    let cluster_id = status(&launch)["cluster_id"].as_u64().expect("a number");
-    let mut request = Request::new(tokio_stream::once(batch));
-    request.metadata_mut().insert("skerry-cluster-id", cluster_id.into());
-    let refused = service.batch_raft(request).await;
-    assert_eq!(refused.expect_err("it is for another store").code(), Code::FailedPrecondition);
+    let batch = BatchRaftMessage { msgs: vec![message], ..Default::default() }.encode_to_vec();
+    let header = [batch.len() as u32, crc32c::crc32c(&batch)].map(u32::to_be_bytes).concat();
+    let answers = |cluster: String| {
+        let greeting = format!("skerry raft messages v1\n{cluster} 1 a:1\n");
+        let mut line = TcpStream::connect(launch.addresses().store).expect("it listens");
+        line.write_all(&[greeting.as_bytes(), &header, &batch].concat()).expect("it reads");
+        std::io::read_to_string(line).expect("it is closed in order")
+    };
+    assert!(answers(String::new()).starts_with("refused: raft messages must name their cluster"));
+    assert!(answers("7".to_string()).starts_with("refused: this store belongs to cluster"));
+    // For another store: counted, and the line is ended, so that its sender looks for the right one.
+    let own_cluster = answers(status(&launch)["cluster_id"].to_string());
+    assert!(own_cluster.starts_with("ok\nrefused: this is s"), "{own_cluster}");
     let (_, metrics) = http(launch.addresses().status, "GET", "/metrics");
     let counted = metrics.lines().find(|line| line.starts_with("skerry_raft_misdirected"));
     assert!(counted.is_some_and(|line| line.ends_with(" 1")), "{counted:?}");

@@ -5,7 +5,7 @@ use skerry_proto::metapb::{Peer, Region};
 use skerry_proto::tikvpb::tikv_client::TikvClient;
 use skerry_proto::tikvpb::tikv_server::{Tikv, TikvServer};
 use skerry_raftstore::store::threads::RunningStore;
-use skerry_security::Security;
+use skerry_security::{Dialer, Security};
 use tempfile::TempDir;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
@@ -17,6 +17,7 @@ use tonic::transport::{Channel, Server};
 use super::super::stage::{CLUSTER, empty_store, port, silence, unreachable_scheduler, until};
 use super::*;
 use crate::error::Error;
+use crate::net::claim::is_running;
 use crate::net::line::{self, PREFACE};
 
 const OWN: StoreId = StoreId::new(1);
@@ -26,13 +27,6 @@ struct Door(RaftInlet);
 
 #[tonic::async_trait]
 impl Tikv for Door {
-    async fn batch_raft(
-        &self,
-        request: Request<Streaming<BatchRaftMessage>>,
-    ) -> Result<Response<Done>, Status> {
-        self.0.batch_raft(request).await
-    }
-
     async fn snapshot(
         &self,
         request: Request<Streaming<SnapshotChunk>>,
@@ -114,11 +108,10 @@ fn batch(disk_room: DiskRoom) -> BatchRaftMessage {
 
 #[tokio::test]
 async fn a_store_that_speaks_is_found_without_the_scheduler_and_its_full_disk_is_minded() {
-    let mut world = World::new().await;
+    let world = World::new().await;
     world.resolver.learn(OTHER, "127.0.0.1:1");
     for (room, is_enough) in [(DiskRoom::Full, false), (DiskRoom::Enough, true)] {
-        let request = from_other_store(tokio_stream::once(batch(room)));
-        world.client.batch_raft(request).await.expect("it is taken");
+        world.answers_to(&line_with(CLUSTER, &batch(room))).await;
         assert_eq!(world.has_room(), is_enough, "{room:?}");
     }
     let address = world.resolver.address(OTHER).await.expect("it has said so itself");
@@ -139,27 +132,33 @@ async fn a_store_whose_disk_is_full_to_the_last_takes_no_snapshot() {
     world.store.stop();
 }
 
-/// Other stores keep their streams for ever.
 #[tokio::test]
 async fn a_store_that_stops_ends_all_incoming_streams() {
-    let World { store, stop, mut client, _home, .. } = World::new().await;
-    let (batches, speaking) = mpsc::channel(1);
-    batches.try_send(batch(DiskRoom::Enough)).expect("there is room");
+    let World { store, stop, mut client, resolver, _home, .. } = World::new().await;
+    resolver.learn(OTHER, "127.0.0.1:1");
     let (_chunks, sending) = mpsc::channel(1);
-    let mut other = client.clone();
-    let speaks = client.batch_raft(from_other_store(ReceiverStream::new(speaking)));
-    let sends = other.snapshot(from_other_store(ReceiverStream::new(sending)));
+    let sends = client.snapshot(from_other_store(ReceiverStream::new(sending)));
     let stops = async {
-        // Both streams are accepted before the store stops.
-        let _ = batches.reserve().await.expect("the first was taken");
+        // The stream is accepted before the store stops.
+        while resolver.address(OTHER).await.expect("it is known") != "127.0.0.1:88" {
+            tokio::task::yield_now().await;
+        }
         stop.send_replace(true);
     };
-    let all = async { tokio::join!(speaks, sends, stops) };
-    let ended = tokio::time::timeout(std::time::Duration::from_secs(10), all).await;
-    let (spoken, sent, ()) = ended.expect("neither is waited for");
-    spoken.expect("a stop is a good end");
+    let both = async { tokio::join!(sends, stops) };
+    let ended = tokio::time::timeout(std::time::Duration::from_secs(10), both).await;
+    let (sent, ()) = ended.expect("it is not waited for");
     assert_eq!(sent.expect_err("it was not whole").code(), Code::Unavailable);
     store.stop();
+}
+
+#[tokio::test]
+async fn a_store_is_found_running_only_by_its_own_id_and_cluster() {
+    let (world, dialer) = (World::new().await, Dialer::default());
+    let probe = |cluster_id, id: StoreId| is_running(&dialer, cluster_id, id.get(), &world.address);
+    let found = tokio::join!(probe(CLUSTER, OWN), probe(CLUSTER, OTHER), probe(CLUSTER + 1, OWN));
+    assert_eq!(found, (true, false, false));
+    world.store.stop();
 }
 
 /// The bytes of a raft line from the other store's new address, with one batch.

@@ -85,7 +85,7 @@ impl Queue {
         }
     }
 
-    /// Takes as many messages as fit in a batch.
+    #[cfg(test)]
     pub(super) fn take_batch(&self) -> BatchRaftMessage {
         self.lock().waiting.take_batch()
     }
@@ -160,6 +160,7 @@ impl Waiting {
         Ok(())
     }
 
+    /// Takes as many messages as fit in a batch.
     fn take_batch(&mut self) -> BatchRaftMessage {
         let (mut count, mut bytes) = (0, 0);
         while count < BATCH_MESSAGES_MAX

@@ -1,20 +1,18 @@
 //! Tests how messages to other stores are queued and delivered, and how losses are reported to raft. The tests control
-//! the receivers and, where it matters, time. The receivers here know only gRPC, like those of the version before.
+//! the receivers and, where it matters, time.
 
 use futures_util::FutureExt as _;
 use skerry_proto::metapb::{self, DiskRoom};
-use skerry_proto::raft_serverpb::Done;
 use skerry_proto::tikvpb::BatchRaftMessage;
-use skerry_proto::tikvpb::tikv_server::{Tikv, TikvServer};
+use tokio::io::AsyncWriteExt as _;
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::sync::mpsc;
-use tonic::transport::Server;
-use tonic::transport::server::TcpIncoming;
-use tonic::{Response, Status, Streaming};
 
+use self::lines::Receiver;
 use super::queue::{BATCH_BYTES_MAX, BATCH_MESSAGES_MAX};
 use super::*;
 use crate::net::SchedulerClient;
+use crate::net::line::Answer;
 use crate::net::stage::{
     CLUSTER, StandIn, StoppedTime, empty_store, port, silence, unreachable_scheduler, until,
 };
@@ -120,42 +118,27 @@ fn a_batch_holds_so_many_messages_and_so_many_bytes_but_always_one() {
     assert_eq!(cut(messages(2, 1, 2, BATCH_BYTES_MAX + 1)), [1, 1]);
 }
 
-/// A region whose messages end the stream on which they come.
+/// A region whose messages end the line on which they come.
 const GOODBYE: u64 = 666;
 
-/// The receiving store. Forwards batches to the test.
-struct Ear {
-    received: mpsc::Sender<(String, BatchRaftMessage)>,
-}
-
-#[tonic::async_trait]
-impl Tikv for Ear {
-    async fn batch_raft(
-        &self,
-        request: Request<Streaming<BatchRaftMessage>>,
-    ) -> Result<Response<Done>, Status> {
-        let named = |header: &str| {
-            let value = request.metadata().get(header).and_then(|value| value.to_str().ok());
-            value.unwrap_or_default().to_string()
-        };
-        let from = format!("{} of {}", named(SENDER_HEADER), named(CLUSTER_HEADER));
-        let mut stream = request.into_inner();
-        while let Some(batch) = stream.message().await? {
-            if batch.msgs.iter().any(|message| message.region_id == GOODBYE) {
-                return Err(Status::internal("goodbye"));
-            }
-            self.received.send((from.clone(), batch)).await.expect("the test listens");
-        }
-        Ok(Response::new(Done {}))
-    }
-}
-
-type Received = mpsc::Receiver<(String, BatchRaftMessage)>;
-
-fn listen(listener: TcpListener) -> Received {
+/// Plays the receiving store, and forwards its batches to the test.
+fn listen(listener: TcpListener) -> mpsc::Receiver<BatchRaftMessage> {
     let (received, batches) = mpsc::channel(1_000);
-    let service = Server::builder().add_service(TikvServer::new(Ear { received }));
-    tokio::spawn(service.serve_with_incoming(TcpIncoming::from(listener)));
+    tokio::spawn(async move {
+        loop {
+            let mut line = Receiver::accept(&listener, Answer::Ok).await;
+            loop {
+                let batch = line.batch().await;
+                if batch.msgs.iter().any(|message| message.region_id == GOODBYE) {
+                    break;
+                }
+                line.socket.write_all(b"ok\n").await.expect("it is open");
+                if !batch.msgs.is_empty() {
+                    received.send(batch).await.expect("the test listens");
+                }
+            }
+        }
+    });
     batches
 }
 
@@ -171,8 +154,7 @@ async fn messages_arrive_in_their_order_with_the_name_of_their_sender_and_the_ro
     sent.iter().for_each(|region| transport.send(messages(1, *region, 2, 0)));
     let mut arrived = Vec::new();
     while arrived.len() < sent.len() {
-        let (from, batch) = received.recv().await.expect("the line is open");
-        assert!(from.contains("a:1") && from.ends_with(&format!(" of {CLUSTER}")), "{from}");
+        let batch = received.recv().await.expect("the greeting is right");
         assert_eq!(batch.disk_room(), DiskRoom::Full);
         arrived.extend(batch.msgs.iter().map(|message| message.region_id));
     }
@@ -258,21 +240,16 @@ async fn messages_wait_for_no_machine_that_is_gone() {
 /// Stores have changed their ports, and another one answers where this one was.
 #[tokio::test]
 async fn a_line_that_leads_to_the_wrong_store_is_led_to_the_right_one() {
-    struct Stranger;
-    #[tonic::async_trait]
-    impl Tikv for Stranger {
-        async fn batch_raft(
-            &self,
-            _: Request<Streaming<BatchRaftMessage>>,
-        ) -> Result<Response<Done>, Status> {
-            Err(Status::failed_precondition("this is another store"))
-        }
-    }
     let scheduler = StandIn::default();
     let (transport, _) = transport_by(scheduler.client().await);
     let (listener, before) = port().await;
-    let service = Server::builder().add_service(TikvServer::new(Stranger));
-    tokio::spawn(service.serve_with_incoming(TcpIncoming::from(listener)));
+    tokio::spawn(async move {
+        loop {
+            let mut stranger = Receiver::accept(&listener, Answer::Ok).await;
+            stranger.batch().await;
+            stranger.socket.write_all(b"refused: this is s3\n").await.expect("it is open");
+        }
+    });
     transport.shared.resolver.learn(OTHER, &before);
     let (listener, address) = port().await;
     let mut received = listen(listener);

@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use skerry_proto::memberpb::Seat;
 use skerry_proto::raft_serverpb::{Done, SnapshotChunk};
-use skerry_proto::tikvpb::BatchRaftMessage;
 use skerry_proto::tikvpb::tikv_server::Tikv;
 use skerry_proto::types::StoreId;
 use skerry_raftstore::config::{ByteSize, RaftEngineConfig, RocksConfig};
@@ -161,13 +160,6 @@ impl SchedulerClient for Reports {
 
 #[tonic::async_trait]
 impl Tikv for Member {
-    async fn batch_raft(
-        &self,
-        request: Request<Streaming<BatchRaftMessage>>,
-    ) -> tonic::Result<Response<Done>> {
-        self.replica.get().ok_or_else(no_member)?.inlet.batch_raft(request).await
-    }
-
     async fn snapshot(
         &self,
         request: Request<Streaming<SnapshotChunk>>,

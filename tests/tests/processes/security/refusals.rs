@@ -114,7 +114,7 @@ async fn twelve_bad_peers_are_refused_and_counted_at_eight_doors() {
     let skerry_tests::process::Addresses { scheduler, store, status } = processes[0].addresses();
     let doors = [
         (store, "/tikvpb.Tikv/UnsafeDestroyRange", status),
-        (store, "/tikvpb.Tikv/BatchRaft", status),
+        (store, "/tikvpb.Tikv/CheckLeader", status),
         (store, "/tikvpb.Tikv/Snapshot", status),
         (store, RAFT_LINE, status),
         (scheduler, RAFT_LINE, scheduler),

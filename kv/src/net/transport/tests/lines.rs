@@ -1,19 +1,19 @@
 //! The sending end of raft lines, against a receiver that the test plays by hand.
 
 use bytes::BytesMut;
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, BufReader};
+use tokio::io::{AsyncReadExt as _, BufReader};
 
 use super::*;
-use crate::net::line::{self, Answer, PREFACE, read_text};
+use crate::net::line::{self, PREFACE, read_text};
 
-struct Receiver {
-    socket: BufReader<TcpStream>,
+pub(super) struct Receiver {
+    pub(super) socket: BufReader<TcpStream>,
     received: BytesMut,
 }
 
 impl Receiver {
     /// Accepts a line, checks its greeting, and answers it.
-    async fn accept(listener: &TcpListener, answer: Answer) -> Receiver {
+    pub(super) async fn accept(listener: &TcpListener, answer: Answer) -> Receiver {
         let mut socket = BufReader::new(listener.accept().await.expect("it comes").0);
         assert_eq!(read_text(&mut socket).await.as_deref(), Some(PREFACE));
         assert_eq!(read_text(&mut socket).await, Some(format!("{CLUSTER} 1 a:1")));
@@ -21,7 +21,7 @@ impl Receiver {
         Receiver { socket, received: BytesMut::new() }
     }
 
-    async fn batch(&mut self) -> BatchRaftMessage {
+    pub(super) async fn batch(&mut self) -> BatchRaftMessage {
         loop {
             if let Some(batch) = line::decode(&mut self.received, usize::MAX).expect("it is valid")
             {
@@ -86,7 +86,7 @@ async fn a_silent_receiver_is_pinged_and_then_given_up() {
 }
 
 #[tokio::test]
-async fn a_refusal_loses_the_messages_and_is_no_reason_to_try_grpc() {
+async fn a_refusal_loses_the_messages_and_the_line_is_opened_again() {
     let ((transport, losses), (listener, address)) = (transport(), port().await);
     transport.shared.resolver.learn(OTHER, &address);
     transport.send(messages(3, 1, 2, 0));

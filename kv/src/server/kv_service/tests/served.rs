@@ -5,9 +5,10 @@ use std::pin::pin;
 use futures_util::{FutureExt as _, StreamExt as _};
 use skerry_proto::metapb::Peer;
 use skerry_proto::raft_serverpb::RaftMessage;
+use skerry_proto::tikvpb::BatchRaftMessage;
 use skerry_proto::tikvpb::tikv_client::TikvClient;
 use skerry_raftstore::config::ByteSize;
-use skerry_security::Security;
+use skerry_security::{Dialer, Security};
 use tokio::io::AsyncWriteExt as _;
 use tokio::net::TcpStream;
 use tokio::sync::watch;
@@ -20,6 +21,7 @@ use super::*;
 use crate::config::ServerConfig;
 use crate::metrics::Metrics;
 use crate::net::inlet::RaftInlet;
+use crate::net::line::{self, Answer};
 use crate::net::resolver::Resolver;
 use crate::net::stage::{
     CLUSTER, StoppedTime, empty_store, port, silence, unreachable_scheduler, until,
@@ -62,7 +64,7 @@ fn is_at_work(world: &World) -> bool {
     world.storage.permits().acquire(1).now_or_never().is_none()
 }
 
-/// A raft message holds a client's whole write, plus overhead.
+/// A raft message holds a client's whole write, plus overhead, and a snapshot comes in chunks of a mebibyte.
 #[tokio::test]
 async fn other_stores_may_send_more_at_once_than_clients() {
     let world = World::new();
@@ -74,19 +76,30 @@ async fn other_stores_may_send_more_at_once_than_clients() {
     let inlet = RaftInlet::new(CLUSTER, own, handle, resolver, Room::new(own), stopping, silence());
     let service = world.service_in(|store| store.inlet = Some(inlet));
     let config = ServerConfig { request_size_max: ByteSize(1 << 10), ..ServerConfig::default() };
-    let Served { mut client, stop: _stop, serving: _serving, .. } = serve(service, config).await;
+    let Served { address, mut client, stop: _stop, serving: _serving } = serve(service, config).await;
 
     let mut long = put("k", "").into_inner();
     long.value = vec![0; 2 << 10].into();
     let refused = client.raw_put(long).await.expect_err("the configuration says so");
     assert_eq!(refused.code(), Code::OutOfRange);
-    let to_peer = Some(Peer { store_id: 1, ..Default::default() });
-    let message = vec![0; 5 << 20].into();
-    let msgs = vec![RaftMessage { to_peer, message, ..Default::default() }];
-    let batch = BatchRaftMessage { msgs, ..Default::default() };
-    let mut request = Request::new(tokio_stream::once(batch));
+
+    let chunk = SnapshotChunk { data: vec![0; 5 << 20].into(), ..Default::default() };
+    let mut request = Request::new(tokio_stream::once(chunk));
     request.metadata_mut().insert("skerry-cluster-id", CLUSTER.into());
-    client.batch_raft(request).await.expect("replication goes on whatever clients may send");
+    let refused = client.snapshot(request).await.expect_err("it names no region");
+    assert_eq!(refused.code(), Code::InvalidArgument, "it is looked at");
+
+    let to_peer = Some(Peer { store_id: 2, ..Default::default() });
+    let msgs = vec![RaftMessage { to_peer, message: vec![0; 5 << 20].into(), ..Default::default() }];
+    let (dialer, mut frame) = (Dialer::default(), Vec::new());
+    line::encode(&BatchRaftMessage { msgs, ..Default::default() }, &mut frame);
+    let (mut line, _) = line::open(&dialer, &address, CLUSTER, "").await.expect("it listens");
+    line.write_all(&frame).await.and(line.flush().await).expect("it reads");
+    let mut answer = Some(Answer::Ok);
+    while answer == Some(Answer::Ok) {
+        answer = Answer::read(&mut line).await;
+    }
+    assert_eq!(answer, Some(Answer::Refused("this is s1".to_string())), "it is looked at");
     store.stop();
 }
 
