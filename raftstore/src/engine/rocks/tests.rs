@@ -47,14 +47,21 @@ fn files(directory: &Path, ending: &str) -> BTreeSet<PathBuf> {
 
 /// Copies the files as a crash would leave them if all were synced.
 fn copy(from: &Path) -> TempDir {
-    let to = tempfile::tempdir().expect("temporary directory");
-    for path in files(from, "") {
-        let name = path.file_name().expect("a file has a name");
-        if name != "LOCK" {
-            fs::copy(&path, to.path().join(name)).expect("copy");
+    let listed = || {
+        let paths = files(from, "").into_iter().filter(|path| !path.ends_with("LOCK"));
+        Vec::from_iter(paths.map(|path| (fs::metadata(&path).map(|it| it.len()).ok(), path)))
+    };
+    // An open engine flushes and compacts meanwhile. A copy is of one moment only if no file has changed.
+    loop {
+        let (before, to) = (listed(), tempfile::tempdir().expect("temporary directory"));
+        let copied = before.iter().try_for_each(|(_, path)| {
+            fs::copy(path, to.path().join(path.file_name().expect("a file has a name"))).map(drop)
+        });
+        if listed() == before {
+            copied.expect("copy");
+            return to;
         }
     }
-    to
 }
 
 // Ranges and files.
