@@ -217,7 +217,7 @@ mod tests {
         }
     }
 
-    /// The bytes are spelled out, because disks hold them. Older versions wrote the holders in any order.
+    /// The bytes are spelled out, because disks hold them. The holders may be stored in any order.
     #[test]
     fn a_stored_shared_lock_comes_back_with_its_oldest_holder_first() {
         let holder = |ts: u64| Lock {

@@ -64,7 +64,7 @@ impl WriteCommand for CheckSecondaryLocks {
         let mut mvcc = Mvcc::new(Reader::of_keys(&*view.view, &self.keys));
         let mut locks = Vec::with_capacity(self.keys.len());
         for key in &self.keys {
-            // The record comes first: older versions let a faulty client lock a key again after its commit.
+            // The record comes first: if a lock stands beside its own commit, the commit counts.
             if let State::Committed(commit_ts) = mvcc.recorded_state(key, self.start_ts)? {
                 return Effect::of(mvcc, SecondaryLocks::Committed(commit_ts));
             }

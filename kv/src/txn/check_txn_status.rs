@@ -151,7 +151,7 @@ impl CheckTxnStatus {
             return Ok(TxnStatus::Alive { lock: Box::new(lock), is_pushed: false });
         }
         if lock.is_expired(self.current_ts) {
-            // Older versions let a faulty client lock a key again after its commit. The commit stands.
+            // No lock should stand beside its own commit. If one does, the commit counts.
             if let State::Committed(commit_ts) =
                 mvcc.recorded_state(&self.primary, self.start_ts)?
             {

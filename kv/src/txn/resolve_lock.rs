@@ -61,7 +61,7 @@ fn end(mvcc: &mut Mvcc<'_>, key: &Key, start_ts: Ts, commit_ts: Ts) -> Result<()
         return mvcc.commit(key, start_ts, commit_ts);
     }
     let result = mvcc.roll_back(key, start_ts, Retention::Replaceable);
-    // Older versions let a faulty client lock a key again after its commit. The commit stands, but the lock must go,
+    // No lock should stand beside its own commit. If one does, the commit counts, but the lock must go,
     // or it would block readers and garbage collection forever.
     if let Err(Error::Committed { .. }) = result
         && let Some(lock) = mvcc.reader.lock_of(key, start_ts)?

@@ -123,7 +123,7 @@ fn a_status_check_follows_the_options_of_its_request() {
     assert_eq!(lock.min_commit_ts, reader.next(), "the reader goes on before it");
 }
 
-/// Older versions let a faulty client lock a key again after its commit.
+/// No command should leave such a lock. But one that did would block readers and garbage collection forever.
 #[test]
 fn a_lock_beside_its_own_commit_does_not_roll_the_transaction_back() {
     let (start_ts, commit_ts) = (Ts::from(10), Ts::from(11));
