@@ -1,7 +1,11 @@
 //! Bugs that a test plants, to show that the simulator would find them.
 //!
 //! Each is one `planted!` line where the real mistake would be made. **Skip those lines when reading**: the code around
-//! them is complete and correct, and in production each costs one comparison.
+//! them is complete and correct.
+//!
+//! The bugs and their switches are compiled only with the cargo feature `planted-bugs`, which the simulator asks for.
+//! So a build of the whole workspace has them, and neither a release nor an application that uses the library does.
+//! `.ci/lint` checks that, and `packaging/dist` refuses a program that has them.
 //!
 //! ```text
 //! planted!(CacheKept, return);                                        runs a statement
@@ -10,34 +14,18 @@
 //! ```
 //!
 //! The stores, the scheduler and the transaction executor each have a list of bugs and a thread-local switch, which
-//! [`plant`] sets. That suffices because the simulator runs a seed on one thread; a store with its own threads never
+//! `plant` sets. That suffices because the simulator runs a seed on one thread; a store with its own threads never
 //! sees a bug. The macros are exported because `tests/tests/interleavings.rs` compiles some sites in another crate.
-//! `docs/testing.md` lists which check caught which bug.
+//! `tests/tests/simulation/planted.rs` has the seed that finds each bug.
 
-use std::cell::Cell;
-use std::thread::LocalKey;
+#[cfg(feature = "planted-bugs")]
+pub use self::switch::{Guard, plant};
 
-type Switch<Bug> = &'static LocalKey<Cell<Option<Bug>>>;
-
-/// Sets this thread's `switch` until the guard is dropped. `None` suspends a bug.
-pub fn plant<Bug: 'static>(switch: Switch<Bug>, bug: Option<Bug>) -> Guard<Bug> {
-    Guard { switch, previous: switch.replace(bug) }
-}
-
-/// Restores a switch's previous value. Drop guards on their own thread, newest first.
-#[must_use]
-pub struct Guard<Bug: 'static> {
-    switch: Switch<Bug>,
-    previous: Option<Bug>,
-}
-
-impl<Bug: 'static> Drop for Guard<Bug> {
-    fn drop(&mut self) {
-        self.switch.set(self.previous.take());
-    }
-}
+#[cfg(feature = "planted-bugs")]
+mod switch;
 
 /// The expansion of every crate's `planted!`.
+#[cfg(feature = "planted-bugs")]
 #[macro_export]
 macro_rules! planted_site {
     ($switch:expr, $bugs:ty, $bug:ident $(if $condition:expr)?, let $name:ident = $wrong:expr) => {
@@ -51,12 +39,20 @@ macro_rules! planted_site {
     };
 }
 
-thread_local! {
-    /// The bug that is planted on this thread.
-    pub static SWITCH: Cell<Option<Planted>> = const { Cell::new(None) };
+/// Without the feature, a site is nothing at all.
+#[cfg(not(feature = "planted-bugs"))]
+#[macro_export]
+macro_rules! planted_site {
+    ($($site:tt)+) => {};
 }
 
-/// Marks the site of a [`Planted`] bug. Imported as `planted!`.
+#[cfg(feature = "planted-bugs")]
+thread_local! {
+    /// The bug that is planted on this thread.
+    pub static SWITCH: std::cell::Cell<Option<Planted>> = const { std::cell::Cell::new(None) };
+}
+
+/// Marks the site of a planted bug. Imported as `planted!`.
 #[macro_export]
 macro_rules! planted_in_store {
     ($($site:tt)+) => {
@@ -66,6 +62,7 @@ macro_rules! planted_in_store {
 pub use planted_in_store as planted;
 
 /// A bug that a test can turn on.
+#[cfg(feature = "planted-bugs")]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Planted {
     /// The log writer writes and does not sync.
@@ -138,49 +135,4 @@ pub enum Planted {
     MergedSnapshotRefused,
     /// The snapshot of a merged region is stored without the tombstone of the source.
     SourceSurvivesSnapshot,
-}
-
-impl Planted {
-    /// The bugs that need merges.
-    pub const OF_MERGES: [Planted; 10] = [
-        Planted::AbsorbBeforeAll,
-        Planted::AbsorbAtAnyEpoch,
-        Planted::ThawUnasked,
-        Planted::FreezeForgotten,
-        Planted::FrozenTakesWrites,
-        Planted::FrozenServesReads,
-        Planted::MergedVersionTooLow,
-        Planted::SourceDroppedEarly,
-        Planted::MergedSnapshotRefused,
-        Planted::SourceSurvivesSnapshot,
-    ];
-
-    /// All others.
-    pub const ALL: [Planted; 25] = [
-        Planted::SkipFsync,
-        Planted::AcknowledgeBeforePersist,
-        Planted::VoteNotPersisted,
-        Planted::IgnoreEpochAtApply,
-        Planted::StaleLease,
-        Planted::ReusedReadContext,
-        Planted::ApplyTwice,
-        Planted::TruncatePastDurable,
-        Planted::SnapshotOverRegion,
-        Planted::TombstoneForgotten,
-        Planted::ConfChangeTwice,
-        Planted::ChildForgetsVote,
-        Planted::AnswersAtStepDown,
-        Planted::JointLeftEarly,
-        Planted::TicksMadeUp,
-        Planted::VoteAfterRestart,
-        Planted::ReadFloorIgnored,
-        Planted::SnapshotUnchecked,
-        Planted::WokenImpatient,
-        Planted::SilenceOverheard,
-        Planted::CommitForgotten,
-        Planted::HangOverlooked,
-        Planted::LogKept,
-        Planted::CacheKept,
-        Planted::NoteForgotten,
-    ];
 }

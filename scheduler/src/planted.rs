@@ -1,15 +1,15 @@
 //! Bugs that a test plants, to show that the simulator would find them.
 //!
-//! [`skerry_raftstore::planted`] explains the mechanism. `docs/testing.md` lists which check catches which bug.
+//! [`skerry_raftstore::planted`] explains the mechanism.
+//! `tests/tests/simulation/planted.rs` has the seed that finds each bug.
 
-use std::cell::Cell;
-
+#[cfg(feature = "planted-bugs")]
 thread_local! {
     /// The bug that is planted on this thread.
-    pub static SWITCH: Cell<Option<Planted>> = const { Cell::new(None) };
+    pub static SWITCH: std::cell::Cell<Option<Planted>> = const { std::cell::Cell::new(None) };
 }
 
-/// Marks the site of a [`Planted`] bug. Imported as `planted!`.
+/// Marks the site of a planted bug. Imported as `planted!`.
 #[macro_export]
 macro_rules! planted_in_scheduler {
     ($($site:tt)+) => {
@@ -18,6 +18,7 @@ macro_rules! planted_in_scheduler {
 }
 pub use planted_in_scheduler as planted;
 
+#[cfg(feature = "planted-bugs")]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Planted {
     /// A heartbeat is accepted despite a newer record of the region.
@@ -72,39 +73,4 @@ pub enum Planted {
     FormatIgnored,
     /// A lost majority is recovered from the replica that is furthest behind.
     OldestReplicaChosen,
-}
-
-impl Planted {
-    /// The bugs that need several members.
-    pub const OF_MEMBERS: [Planted; 9] = [
-        Planted::TenureSurvives,
-        Planted::ConfirmedFirst,
-        Planted::OpenedEarly,
-        Planted::LimitOfOldTerm,
-        Planted::HintCountsAsReport,
-        Planted::MemberIdReused,
-        Planted::VoteBeforeData,
-        Planted::FoundedTwice,
-        Planted::WallClockBelieved,
-    ];
-
-    /// The bugs of a single scheduler.
-    pub const ALL: [Planted; 16] = [
-        Planted::StaleHeartbeat,
-        Planted::OldTermBelieved,
-        Planted::PromoteBeforeData,
-        Planted::LearnerPromotedUnseen,
-        Planted::DeadReplicaDropped,
-        Planted::TwoRemovals,
-        Planted::ForeignChangeIgnored,
-        Planted::CancelledGoesOn,
-        Planted::DoneStays,
-        Planted::JointNeverLeft,
-        Planted::BalanceUnprepared,
-        Planted::BuriedEarly,
-        Planted::IdBoundNotSaved,
-        Planted::BeyondWindow,
-        Planted::WindowForgotten,
-        Planted::FormatIgnored,
-    ];
 }

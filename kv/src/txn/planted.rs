@@ -1,15 +1,15 @@
 //! Transaction bugs that tests plant, to show that the simulator would find them.
 //!
-//! [`skerry_raftstore::planted`] explains the mechanism. `docs/testing.md` lists which check catches which bug.
+//! [`skerry_raftstore::planted`] explains the mechanism.
+//! `tests/tests/simulation/planted.rs` has the seed that finds each bug.
 
-use std::cell::Cell;
-
+#[cfg(feature = "planted-bugs")]
 thread_local! {
     /// The bug that is planted on this thread.
-    pub static SWITCH: Cell<Option<Planted>> = const { Cell::new(None) };
+    pub static SWITCH: std::cell::Cell<Option<Planted>> = const { std::cell::Cell::new(None) };
 }
 
-/// Marks the site of a [`Planted`] bug. Imported as `planted!`.
+/// Marks the site of a planted bug. Imported as `planted!`.
 #[macro_export]
 macro_rules! planted_in_txn {
     ($($site:tt)+) => {
@@ -18,6 +18,7 @@ macro_rules! planted_in_txn {
 }
 pub use planted_in_txn as planted;
 
+#[cfg(feature = "planted-bugs")]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Planted {
     /// A rollback removes the lock but leaves no record.
@@ -63,30 +64,4 @@ pub enum Planted {
     ResolvedAcrossMerge,
     /// A lock in a leader's memory counts unchecked when that store leads again.
     LeaderLockOutlivesTerm,
-}
-
-impl Planted {
-    pub const ALL: [Planted; 21] = [
-        Planted::RollbackForgotten,
-        Planted::RollbackUnprotected,
-        Planted::MaxTsNotRaised,
-        Planted::CommitAtRead,
-        Planted::HorizonForgotten,
-        Planted::MaxTsNotFresh,
-        Planted::OnePhaseIgnoresLock,
-        Planted::LatchReleasedEarly,
-        Planted::StaleTerm,
-        Planted::DeadlockEdgeForgotten,
-        Planted::DetectorEdgeForgotten,
-        Planted::ResolveUnasked,
-        Planted::CollectAboveSafePoint,
-        Planted::GenerationIgnored,
-        Planted::SharersForgotten,
-        Planted::ResolvedPastLocks,
-        Planted::ResolvedUnconfirmed,
-        Planted::ResolvedUnapplied,
-        Planted::ExportIgnoresLocks,
-        Planted::ResolvedAcrossMerge,
-        Planted::LeaderLockOutlivesTerm,
-    ];
 }

@@ -44,6 +44,7 @@ mod answers;
 mod applier;
 mod decode;
 mod merge;
+#[cfg(feature = "planted-bugs")]
 mod planted;
 mod tail;
 

@@ -67,6 +67,7 @@ mod log_size;
 mod measure;
 mod membership;
 mod merge;
+#[cfg(feature = "planted-bugs")]
 mod planted;
 mod propose;
 mod read;

@@ -14,7 +14,6 @@
 
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
 
 use crossbeam_channel::{Sender, bounded};
 use skerry_proto::raft_serverpb::RaftMessage;
@@ -56,6 +55,7 @@ mod neighbours;
 mod notes;
 mod offered;
 mod outbox;
+#[cfg(feature = "planted-bugs")]
 mod planted;
 mod queues;
 pub mod recover;
@@ -91,7 +91,8 @@ pub struct Store {
     actor: StoreActor,
     background: Background,
     /// Used only by the planted bug `TicksMadeUp`.
-    ticked_at: Duration,
+    #[cfg(feature = "planted-bugs")]
+    ticked_at: std::time::Duration,
     /// Dropped to stop the tick thread, if threads are started.
     stop_ticking: Sender<()>,
 }
@@ -137,6 +138,7 @@ impl Store {
             appliers: queues.appliers.iter().map(|_| ApplyWorker::new(&environment)).collect(),
             actor: StoreActor::new(&environment),
             background: Background::new(&environment),
+            #[cfg(feature = "planted-bugs")]
             ticked_at: environment.clock.monotonic(),
             handle: StoreHandle { queues },
             outbox,

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::mpsc::{Receiver, sync_channel};
+use std::time::Duration;
 
 use skerry_proto::eraftpb::ConfChangeType;
 use skerry_proto::metapb::{self, PeerRole};

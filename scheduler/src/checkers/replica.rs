@@ -30,6 +30,7 @@ use crate::planted::planted;
 use crate::region_tree::RegionRecord;
 use crate::stores::StoreRecord;
 
+#[cfg(feature = "planted-bugs")]
 mod planted;
 
 /// The name of the operator that replaces a dead replica.

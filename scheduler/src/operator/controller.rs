@@ -14,6 +14,7 @@ use crate::moment::Moment;
 use crate::planted::planted;
 use crate::region_tree::{RegionRecord, RegionTree};
 
+#[cfg(feature = "planted-bugs")]
 mod planted;
 
 /// How many ended operators are remembered.
