@@ -1,5 +1,5 @@
 //! Compiles `proto/**/*.proto` into Rust at build time: protox parses (no protoc binary is needed),
-//! and tonic-prost-build generates one Rust file per package into `OUT_DIR`.
+//! and prost-build generates one Rust file per package into `OUT_DIR`. [`Services`] adds the gRPC clients and servers.
 //!
 //! It also writes the protobuf descriptors of all files (`descriptors.bin`), which a test compares with the wire
 //! definition that clients use.
@@ -7,6 +7,9 @@
 use std::error::Error;
 use std::path::{Path, PathBuf};
 use std::{env, fs, io};
+
+use heck::ToSnakeCase as _;
+use prost_build::{Method, Service, ServiceGenerator};
 
 /// Directory of the sources, relative to the package.
 const PROTO_DIRECTORY: &str = "proto";
@@ -44,23 +47,117 @@ fn find_proto_files(directory: &Path, files: &mut Vec<PathBuf>) -> io::Result<()
     Ok(())
 }
 
-/// Generates messages always, and services behind the crate's feature `services`.
-fn generate(descriptors: prost_types::FileDescriptorSet) -> Result<(), Box<dyn Error>> {
-    const SERVICES_ONLY: &str = "#[cfg(feature = \"services\")]";
-    tonic_prost_build::configure()
+fn generate(descriptors: prost_types::FileDescriptorSet) -> io::Result<()> {
+    prost_build::Config::new()
         // A value or a raft entry is passed on without being copied.
-        .bytes(".")
+        .bytes(["."])
         // Encoding a map must not depend on a hash seed: equal messages are equal bytes.
-        .btree_map(".")
+        .btree_map(["."])
         // Scans return many pairs. The error is rarely set, and is ten times the size of the rest.
         .boxed(".kvrpcpb.KvPair.error")
         // A frame may hold a million commands of two bytes each; unboxed, each would take the room of the largest.
         .boxed(".tikvpb.BatchCommandsRequest.Request.cmd")
-        // Unimplemented methods return UNIMPLEMENTED, as clients expect.
-        .generate_default_stubs(true)
-        .client_mod_attribute(".", SERVICES_ONLY)
-        .server_mod_attribute(".", SERVICES_ONLY)
-        .emit_rerun_if_changed(false)
-        .compile_fds(descriptors)?;
-    Ok(())
+        .service_generator(Box::new(Services))
+        .compile_fds(descriptors)
+}
+
+/// Generates the trait, the server and the client of each service, behind the crate's feature `services`. They have
+/// the names that tonic would give them; `src/grpc.rs` has their logic, and says why they are not tonic's.
+struct Services;
+
+impl ServiceGenerator for Services {
+    fn generate(&mut self, service: Service, code: &mut String) {
+        let Service { name, package, proto_name, methods, comments, .. } = service;
+        let (module, full_name) = (name.to_snake_case(), format!("{package}.{proto_name}"));
+        let [mut handlers, mut routes, mut calls, mut about] = [const { String::new() }; 4];
+        comments.append_with_indent(0, &mut about);
+        for method in &methods {
+            let path = format!("/{full_name}/{}", method.proto_name);
+            let [handler, route, call] = method_code(method, &path);
+            method.comments.append_with_indent(0, &mut handlers);
+            method.comments.append_with_indent(0, &mut calls);
+            handlers.push_str(&handler);
+            routes.push_str(&route);
+            calls.push_str(&call);
+        }
+        code.push_str(&format!(
+            r#"
+#[cfg(feature = "services")]
+pub mod {module}_server {{
+    {about}
+    #[tonic::async_trait]
+    pub trait {name}: Send + Sync + 'static {{ {handlers} }}
+
+    pub type {name}Server = crate::grpc::Server<dyn {name}>;
+
+    impl {name}Server {{
+        pub fn new(handler: impl {name}) -> Self {{ Self::from_arc(std::sync::Arc::new(handler)) }}
+    }}
+
+    impl crate::grpc::Methods for dyn {name} {{
+        const NAME: &'static str = "{full_name}";
+
+        fn route(self: std::sync::Arc<Self>, call: crate::grpc::Call) -> crate::grpc::Responding {{
+            match call.path() {{ {routes} _ => call.unimplemented() }}
+        }}
+    }}
+}}
+
+#[cfg(feature = "services")]
+pub mod {module}_client {{
+    pub type {name}Client = crate::grpc::Client<dyn super::{module}_server::{name}>;
+
+    impl {name}Client {{ {calls} }}
+}}
+"#
+        ));
+    }
+}
+
+/// Returns a method's code: its default in the trait, its arm in the server, and its method in the client.
+fn method_code(method: &Method, path: &str) -> [String; 3] {
+    let name = &method.name;
+    let (input, output) =
+        (format!("super::{}", method.input_type), format!("super::{}", method.output_type));
+    let kind = match (method.client_streaming, method.server_streaming) {
+        (false, false) => "unary",
+        (true, false) => "client_streaming",
+        (false, true) => "server_streaming",
+        (true, true) => "streaming",
+    };
+    let (received, given, sent, convert) = match method.client_streaming {
+        false => (input.clone(), format!("IntoRequest<{input}>"), input, "into_request()"),
+        true => (
+            format!("tonic::Streaming<{input}>"),
+            format!("IntoStreamingRequest<Message = {input}>"),
+            format!("crate::grpc::Messages<{input}>"),
+            "into_streaming_request().map(|messages| Box::pin(messages) as _)",
+        ),
+    };
+    let (replied, returned) = match method.server_streaming {
+        false => (output.clone(), output),
+        true => {
+            (format!("tonic::codegen::BoxStream<{output}>"), format!("tonic::Streaming<{output}>"))
+        }
+    };
+    let handler = format!(
+        r#"async fn {name}(&self, _request: tonic::Request<{received}>) -> tonic::Result<tonic::Response<{replied}>> {{
+            Err(tonic::Status::unimplemented("Not yet implemented"))
+        }}
+"#
+    );
+    let route =
+        format!("{path:?} => call.{kind}(self, |handler, request| handler.{name}(request)),\n");
+    // The inner function is not generic, so that it is compiled here and not in the caller's crate.
+    let call = format!(
+        "pub fn {name}(&mut self, request: impl tonic::{given}) -> crate::grpc::Reply<'_, {returned}> {{
+            fn call(caller: &mut crate::grpc::Caller, request: tonic::Request<{sent}>)
+            -> crate::grpc::Reply<'_, {returned}> {{
+                caller.{kind}({path:?}, request)
+            }}
+            call(&mut self.caller, request.{convert})
+        }}
+"
+    );
+    [handler, route, call]
 }

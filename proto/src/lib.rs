@@ -18,6 +18,8 @@
 
 pub mod codec;
 pub mod error;
+#[cfg(feature = "services")]
+pub mod grpc;
 pub mod redaction;
 pub mod region;
 mod sum;

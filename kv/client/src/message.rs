@@ -8,7 +8,6 @@ use skerry_proto::tikvpb::batch_commands_request::request::Cmd as StreamedReques
 use skerry_proto::tikvpb::batch_commands_response::response::Cmd as StreamedResponse;
 use skerry_proto::tikvpb::tikv_client::TikvClient;
 use skerry_proto::tikvpb::tikv_server::Tikv;
-use tonic::transport::Channel;
 use tonic::{Code, Status};
 
 use crate::error::{Error, Result};
@@ -82,7 +81,7 @@ macro_rules! messages {
             }
 
             /// Sends the request as a gRPC call of its own.
-            pub(crate) async fn call(self, mut store: TikvClient<Channel>) -> Result<Response, Status> {
+            pub(crate) async fn call(self, mut store: TikvClient) -> Result<Response, Status> {
                 Ok(match self {
                     $(Request::$name(request) => Response::$name(store.$method(*request).await?.into_inner().into()),)*
                 })

@@ -19,7 +19,7 @@ use skerry_raftstore::time::{Clock, SystemClock};
 use slog::{Logger, debug};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::transport::{Channel, Endpoint};
+use tonic::transport::Endpoint;
 
 use super::resolver::Resolver;
 use super::scheduler_client::SchedulerClient;
@@ -106,7 +106,7 @@ impl StreamTask {
         }
     }
 
-    async fn connect(&self) -> Result<DeadlockClient<Channel>, String> {
+    async fn connect(&self) -> Result<DeadlockClient, String> {
         let found = self.scheduler.region(b"").await.map_err(|failure| failure.to_string())?;
         let leader = found.leader.ok_or("the first region has no leader")?.store();
         // Refresh the address, in case the store has moved.

@@ -22,7 +22,9 @@ use bytes::{Buf as _, BytesMut};
 use prost::Message as _;
 use skerry_proto::tikvpb::BatchRaftMessage;
 use skerry_security::{Connection, Dialer};
-use tokio::io::{AsyncBufRead, AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
+use tokio::io::{
+    AsyncBufRead, AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader,
+};
 
 /// The first line of a sender.
 pub(super) const PREFACE: &str = "skerry raft messages v1";

@@ -23,7 +23,6 @@ use skerry_raftstore::{Error, Result};
 use slog::{Logger, info, warn};
 use tokio::task::block_in_place;
 use tokio::time::{sleep, timeout};
-use tonic::transport::Channel;
 
 use super::scheduler_client::SchedulerClient;
 use crate::raw::value::now_seconds;
@@ -56,7 +55,7 @@ pub struct Scrubber {
 #[derive(Default)]
 struct Pass {
     /// `None` for a store that has failed to answer. It is not asked again in this pass.
-    stores: BTreeMap<StoreId, Option<RepairClient<Channel>>>,
+    stores: BTreeMap<StoreId, Option<RepairClient>>,
     bytes: u64,
     compared: u64,
     not_compared: u64,
@@ -170,7 +169,7 @@ impl Scrubber {
         Some(digest).filter(|digest| digest.applied_index > 0)
     }
 
-    async fn connect(&self, store: StoreId) -> Option<RepairClient<Channel>> {
+    async fn connect(&self, store: StoreId) -> Option<RepairClient> {
         let address = self.scheduler.store(store).await.ok()?.address;
         Some(RepairClient::new(self.scheduler.dialer().lazy(&endpoint(&address).ok()?)))
     }

@@ -30,7 +30,7 @@ use skerry_security::Dialer;
 use slog::Logger;
 use tokio::runtime::Handle;
 use tokio::task::AbortHandle;
-use tonic::transport::{Channel, Endpoint};
+use tonic::transport::Endpoint;
 use tonic::{Request, Status};
 
 use self::connection::ConnectionTask;
@@ -205,7 +205,7 @@ impl Shared {
     pub(super) async fn connect(
         &self,
         store_id: StoreId,
-    ) -> std::result::Result<TikvClient<Channel>, String> {
+    ) -> std::result::Result<TikvClient, String> {
         let address = self.address(store_id).await?;
         let endpoint = Endpoint::from_shared(format!("http://{address}"));
         let endpoint = endpoint

@@ -439,8 +439,7 @@ mod tests {
         let mut second = service.call(request("/tikvpb.Tikv/RawPut", long));
         assert!((&mut second).now_or_never().is_none());
         assert_eq!(read(), HEADER_BYTES - 1, "the first is served still");
-        for (path, length) in [(SNAPSHOT, long), ("/x", 9)]
-        {
+        for (path, length) in [(SNAPSHOT, long), ("/x", 9)] {
             let mut passes = service.call(request(path, length));
             assert!((&mut passes).now_or_never().is_none());
             assert_eq!(read(), HEADER_BYTES + length, "{path}");

@@ -7,39 +7,37 @@
 use std::convert::Infallible;
 use std::task::{Context, Poll};
 
-use axum::http::Request;
+use axum::http::{Request, Response};
+use skerry_proto::grpc::Responding;
 use skerry_proto::tikvpb::tikv_server::TikvServer;
+use tonic::body::Body;
 use tonic::server::NamedService;
 use tower::Service;
 
 use super::admission::SNAPSHOT;
-use super::kv_service::KvService;
 
 /// Routes each call to the service for clients or for stores.
 #[derive(Clone)]
 pub(super) struct BySender {
-    pub(super) clients: TikvServer<KvService>,
-    pub(super) stores: TikvServer<KvService>,
+    pub(super) clients: TikvServer,
+    pub(super) stores: TikvServer,
 }
 
 impl NamedService for BySender {
-    const NAME: &'static str = <TikvServer<KvService> as NamedService>::NAME;
+    const NAME: &'static str = TikvServer::NAME;
 }
 
-impl<B> Service<Request<B>> for BySender
-where
-    TikvServer<KvService>: Service<Request<B>, Error = Infallible>,
-{
-    type Response = <TikvServer<KvService> as Service<Request<B>>>::Response;
+impl Service<Request<Body>> for BySender {
+    type Response = Response<Body>;
     type Error = Infallible;
-    type Future = <TikvServer<KvService> as Service<Request<B>>>::Future;
+    type Future = Responding;
 
-    fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
         // Both are always ready.
-        self.clients.poll_ready(context)
+        Poll::Ready(Ok(()))
     }
 
-    fn call(&mut self, request: Request<B>) -> Self::Future {
+    fn call(&mut self, request: Request<Body>) -> Self::Future {
         match request.uri().path() == SNAPSHOT {
             true => self.stores.call(request),
             false => self.clients.call(request),

@@ -107,14 +107,14 @@ mod tests {
     use skerry_proto::deadlock::deadlock_client::DeadlockClient;
     use skerry_proto::deadlock::deadlock_server::DeadlockServer;
     use tonic::Code;
+    use tonic::transport::Server;
     use tonic::transport::server::TcpIncoming;
-    use tonic::transport::{Channel, Server};
 
     use super::*;
     use crate::net::stage::port;
 
     /// Serves a store that is the detector while `leads` is true. Returns a client and the stop signal.
-    async fn served(leads: &Arc<AtomicBool>) -> (DeadlockClient<Channel>, watch::Sender<bool>) {
+    async fn served(leads: &Arc<AtomicBool>) -> (DeadlockClient, watch::Sender<bool>) {
         let (listener, address) = port().await;
         let (stop, stopping) = watch::channel(false);
         let leads = Arc::clone(leads);

@@ -105,7 +105,6 @@ pub async fn serve(
     let request_size_max = config.request_size_max.length();
     let mut clients = TikvServer::new(service.clone())
         .max_decoding_message_size(request_size_max)
-        .max_encoding_message_size(usize::MAX)
         .accept_compressed(CompressionEncoding::Gzip);
     if config.answer_compression == AnswerCompression::Gzip {
         clients = clients.send_compressed(CompressionEncoding::Gzip);

@@ -82,13 +82,13 @@ mod tests {
     use skerry_proto::health::health_server::HealthServer;
     use tokio::net::TcpListener;
     use tonic::Code;
+    use tonic::transport::Server;
     use tonic::transport::server::TcpIncoming;
-    use tonic::transport::{Channel, Server};
 
     use super::*;
 
     /// Serves a probe. The returned sender stops it.
-    async fn served() -> (HealthClient<Channel>, watch::Sender<bool>, tokio::task::JoinHandle<()>) {
+    async fn served() -> (HealthClient, watch::Sender<bool>, tokio::task::JoinHandle<()>) {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
         let address = listener.local_addr().expect("it is bound");
         let (stop, mut stopped) = watch::channel(false);

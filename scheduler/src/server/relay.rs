@@ -77,7 +77,7 @@ impl Relay {
     }
 }
 
-fn client(channel: Channel) -> PdClient<Channel> {
+fn client(channel: Channel) -> PdClient {
     PdClient::new(channel).max_decoding_message_size(usize::MAX)
 }
 

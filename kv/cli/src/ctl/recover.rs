@@ -14,7 +14,6 @@ use skerry_proto::repairpb::{Inventory, Order, RebuildRequest, Receiver};
 use skerry_proto::types::StoreId;
 use skerry_raftstore::engine::KeyRange;
 use skerry_scheduler::majority::{Plan, Survey, Survivor};
-use tonic::transport::Channel;
 
 use super::http::Http;
 use super::{Answer, escape_briefly, table, titled};
@@ -46,7 +45,7 @@ pub(super) struct Arguments {
 /// The stores that are left.
 struct Stores<'a> {
     scheduler: &'a SchedulerClient,
-    clients: BTreeMap<StoreId, (Receiver, RepairClient<Channel>)>,
+    clients: BTreeMap<StoreId, (Receiver, RepairClient)>,
 }
 
 pub(super) async fn run(

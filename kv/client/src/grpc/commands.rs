@@ -7,12 +7,11 @@ use skerry_proto::tikvpb::tikv_client::TikvClient;
 use skerry_proto::tikvpb::{BatchCommandsRequest, BatchCommandsResponse};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
-use tonic::transport::Channel;
 
 use super::stream::{Caller, Opening, Protocol};
 use crate::message::Response;
 
-pub(super) struct Commands(pub(super) TikvClient<Channel>);
+pub(super) struct Commands(pub(super) TikvClient);
 
 impl Protocol for Commands {
     type Request = request::Cmd;

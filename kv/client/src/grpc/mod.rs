@@ -14,7 +14,7 @@ use skerry_proto::tikvpb::tikv_client::TikvClient;
 use skerry_proto::types::{KeyspaceId, StoreId, Ts};
 use skerry_security::Dialer;
 use tokio::runtime::Handle;
-use tonic::transport::{Channel, Endpoint};
+use tonic::transport::Endpoint;
 use tonic::{Code, Status};
 
 use self::commands::Commands;
@@ -103,7 +103,7 @@ struct Pool {
     address: String,
     /// The [`Dialer::generation`] of the certificates in use.
     generation: u64,
-    connections: Vec<(TikvClient<Channel>, Option<SharedStream<Commands>>)>,
+    connections: Vec<(TikvClient, Option<SharedStream<Commands>>)>,
     next: AtomicUsize,
     has_failed: AtomicBool,
 }
@@ -119,7 +119,7 @@ impl Grpc {
     }
 
     /// Returns a connection to a store, for calls that are not about one region.
-    pub async fn store(&self, store: StoreId) -> Result<TikvClient<Channel>> {
+    pub async fn store(&self, store: StoreId) -> Result<TikvClient> {
         Ok(self.pool(store).await?.connections[0].0.clone())
     }
 

@@ -171,7 +171,7 @@ impl SchedulerClient {
     }
 
     /// Returns the connection to the address that responded last, for streams.
-    pub fn connection(&self) -> PdClient<Channel> {
+    pub fn connection(&self) -> PdClient {
         PdClient::new(self.endpoints()[self.current.load(Ordering::Relaxed)].1.clone())
     }
 

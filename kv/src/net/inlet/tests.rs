@@ -12,7 +12,7 @@ use tokio::net::TcpStream;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Code;
-use tonic::transport::{Channel, Server};
+use tonic::transport::Server;
 
 use super::super::stage::{CLUSTER, empty_store, port, silence, unreachable_scheduler, until};
 use super::*;
@@ -41,7 +41,7 @@ struct World {
     resolver: Arc<Resolver>,
     room: Arc<Room>,
     stop: watch::Sender<bool>,
-    client: TikvClient<Channel>,
+    client: TikvClient,
     address: String,
     _home: TempDir,
 }

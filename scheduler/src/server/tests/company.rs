@@ -12,7 +12,6 @@ use skerry_proto::meta_storagepb::meta_storage_client::MetaStorageClient;
 use skerry_proto::meta_storagepb::{GetRequest, WatchRequest};
 use skerry_proto::pdpb::{GetGcStateRequest, GetMembersRequest};
 use tonic::Code;
-use tonic::transport::Channel;
 
 use super::harness::Served;
 
@@ -38,7 +37,7 @@ async fn a_transactional_client_finds_the_member_and_an_etcd_without_keys() {
 
 const SAVED_SAFE_POINT: &str = "/tidb/store/gcworker/saved_safe_point";
 
-async fn read(etcd: &mut KvClient<Channel>, key: &'static str) -> RangeResponse {
+async fn read(etcd: &mut KvClient, key: &'static str) -> RangeResponse {
     let asked = RangeRequest { key: key.into(), ..RangeRequest::default() };
     etcd.range(asked).await.expect("an answer").into_inner()
 }

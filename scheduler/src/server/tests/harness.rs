@@ -16,7 +16,6 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinHandle;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
-use tonic::transport::Channel;
 use tonic::transport::server::TcpIncoming;
 
 use crate::Result;
@@ -103,11 +102,11 @@ impl Served {
     }
 
     /// A client on a connection of its own.
-    pub(super) async fn client(&self) -> PdClient<Channel> {
+    pub(super) async fn client(&self) -> PdClient {
         PdClient::connect(self.url()).await.expect("connect")
     }
 
-    pub(super) async fn keyspace_client(&self) -> KeyspaceClient<Channel> {
+    pub(super) async fn keyspace_client(&self) -> KeyspaceClient {
         KeyspaceClient::connect(self.url()).await.expect("connect")
     }
 

@@ -14,8 +14,8 @@ use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tonic::codec::CompressionEncoding;
-use tonic::transport::Channel;
-use tonic::transport::server::Connected as _;
+use tonic::transport::Server;
+use tonic::transport::server::{Connected as _, TcpIncoming};
 
 use super::*;
 use crate::config::ServerConfig;
@@ -36,7 +36,7 @@ use crate::storage::{Room, Storage as _};
 /// A server that was started, with its first client.
 struct Served {
     address: String,
-    client: TikvClient<Channel>,
+    client: TikvClient,
     stop: watch::Sender<bool>,
     serving: JoinHandle<()>,
 }
@@ -76,7 +76,8 @@ async fn other_stores_may_send_more_at_once_than_clients() {
     let inlet = RaftInlet::new(CLUSTER, own, handle, resolver, Room::new(own), stopping, silence());
     let service = world.service_in(|store| store.inlet = Some(inlet));
     let config = ServerConfig { request_size_max: ByteSize(1 << 10), ..ServerConfig::default() };
-    let Served { address, mut client, stop: _stop, serving: _serving } = serve(service, config).await;
+    let Served { address, mut client, stop: _stop, serving: _serving } =
+        serve(service, config).await;
 
     let mut long = put("k", "").into_inner();
     long.value = vec![0; 2 << 10].into();
@@ -90,7 +91,8 @@ async fn other_stores_may_send_more_at_once_than_clients() {
     assert_eq!(refused.code(), Code::InvalidArgument, "it is looked at");
 
     let to_peer = Some(Peer { store_id: 2, ..Default::default() });
-    let msgs = vec![RaftMessage { to_peer, message: vec![0; 5 << 20].into(), ..Default::default() }];
+    let msgs =
+        vec![RaftMessage { to_peer, message: vec![0; 5 << 20].into(), ..Default::default() }];
     let (dialer, mut frame) = (Dialer::default(), Vec::new());
     line::encode(&BatchRaftMessage { msgs, ..Default::default() }, &mut frame);
     let (mut line, _) = line::open(&dialer, &address, CLUSTER, "").await.expect("it listens");
@@ -200,12 +202,15 @@ async fn a_usual_client_takes_the_short_way_for_small_hot_calls() {
     let accepted = pin!(Security::default().accept(listener)).next().await.expect("it is open");
     let peer = accepted.expect("a connection").connect_info();
     let calls = HotCalls::new(world.service.clone(), Metrics::new(None), &ServerConfig::default());
-    let mut client = TikvClient::new(tower::service_fn(|request| {
+    let calls = Arc::new(calls);
+    let serve = tower::service_fn(move |request| {
+        let (calls, peer) = (Arc::clone(&calls), peer.clone());
         let no_router = |_| Status::unimplemented("for the router").into_http();
-        calls
-            .serve(&peer, request)
-            .map(move |served| Ok::<_, Status>(served.unwrap_or_else(no_router)))
-    }));
+        async move { Ok::<_, Status>(calls.serve(&peer, request).await.unwrap_or_else(no_router)) }
+    });
+    let (listener, address) = port().await;
+    tokio::spawn(Server::builder().serve_with_incoming(serve, TcpIncoming::from(listener)));
+    let mut client = TikvClient::connect(format!("http://{address}")).await.expect("it listens");
     assert!(client.raw_get(get("k")).await.expect("it is served").into_inner().not_found);
     let mut long = get("k");
     long.get_mut().key = vec![b'k'; FREE_BYTES].into();
