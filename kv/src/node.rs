@@ -20,6 +20,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use skerry_client::grpc::{Grpc, Transport};
 use skerry_client::{Client, Options};
 use skerry_proto::pdpb::{RegionHeartbeatRequest, StoreStats};
@@ -195,33 +196,38 @@ impl Node {
     /// Starts a store on the opened engines. On return, it serves clients and the scheduler knows of it. `wanted` is
     /// the API version the operator asked for; an existing store keeps its own. If `halted` becomes true during
     /// startup, stops the store again and returns `None`.
-    pub async fn start(
+    ///
+    /// Boxed, because the body of an `async fn` is compiled again in each crate that awaits it, and this one holds the
+    /// whole server.
+    pub fn start(
         config: Config,
         wanted: Option<ApiVersion>,
         opened: Opened,
         link: Link,
         halted: watch::Receiver<bool>,
         logger: Logger,
-    ) -> Result<Option<Node>> {
-        let serving = Node::serve(config, wanted, opened, link, &halted, logger);
-        let Some((mut node, mut startup)) = serving.await? else { return Ok(None) };
-        let begun = unless_halted(&halted, node.start_heartbeats(&mut startup)).await;
-        let is_halted = begun.is_none() || *halted.borrow();
-        let address = std::mem::take(&mut startup.config.server.addr);
-        // Release its references to the store before a possible shutdown.
-        drop(startup);
-        match begun.unwrap_or(Ok(())) {
-            Ok(()) if is_halted => node.stop().await.map(|()| None),
-            Ok(()) => {
-                info!(node.logger, "store serves"; "store_id" => node.store_id(),
+    ) -> BoxFuture<'static, Result<Option<Node>>> {
+        Box::pin(async move {
+            let serving = Node::serve(config, wanted, opened, link, &halted, logger);
+            let Some((mut node, mut startup)) = serving.await? else { return Ok(None) };
+            let begun = unless_halted(&halted, node.start_heartbeats(&mut startup)).await;
+            let is_halted = begun.is_none() || *halted.borrow();
+            let address = std::mem::take(&mut startup.config.server.addr);
+            // Release its references to the store before a possible shutdown.
+            drop(startup);
+            match begun.unwrap_or(Ok(())) {
+                Ok(()) if is_halted => node.stop().await.map(|()| None),
+                Ok(()) => {
+                    info!(node.logger, "store serves"; "store_id" => node.store_id(),
                     "address" => address, "api" => %node.identity.api_version);
-                Ok(Some(node))
+                    Ok(Some(node))
+                }
+                Err(error) => {
+                    node.stop().await?;
+                    Err(error)
+                }
             }
-            Err(error) => {
-                node.stop().await?;
-                Err(error)
-            }
-        }
+        })
     }
 
     /// Steps 3 to 5.
@@ -429,34 +435,36 @@ impl Node {
 
     /// Stops the store after finishing accepted requests. If other stores keep running, transfers leadership to them
     /// first.
-    pub async fn stop(mut self) -> Result<()> {
-        self.announce_shutdown().await;
-        if !self.replicas.transport.expects_shutdown() {
-            let (store, reporter) = (self.replicas.handle(), &self.replicas.reporter);
-            hand_over::hand_over(&store, reporter, &self.logger).await;
-        }
-        self.expect_shutdown();
-        self.stopping.send_replace(true);
-        for server in self.servers {
-            // A server error would already have terminated the process.
-            let _ = server.await;
-        }
-        for task in self.tasks {
-            abort_and_join(task).await;
-        }
-        // The monitor releases the engines after at most one more reclaim step.
-        let _ = self.disk_monitor.await;
-        drop(self.service);
-        // The metric sources hold components that are about to close.
-        self.metrics.forget_sources();
-        // Joining threads and writing files blocks, and nothing else is left to run here.
-        tokio::task::block_in_place(|| {
-            self.raw.stop();
-            self.replicas.stop();
-            self.engine.close(VIEWS_TIMEOUT)
-        })?;
-        info!(self.logger, "store has stopped"; "store_id" => self.identity.store_id.get());
-        Ok(())
+    pub fn stop(mut self) -> BoxFuture<'static, Result<()>> {
+        Box::pin(async move {
+            self.announce_shutdown().await;
+            if !self.replicas.transport.expects_shutdown() {
+                let (store, reporter) = (self.replicas.handle(), &self.replicas.reporter);
+                hand_over::hand_over(&store, reporter, &self.logger).await;
+            }
+            self.expect_shutdown();
+            self.stopping.send_replace(true);
+            for server in self.servers {
+                // A server error would already have terminated the process.
+                let _ = server.await;
+            }
+            for task in self.tasks {
+                abort_and_join(task).await;
+            }
+            // The monitor releases the engines after at most one more reclaim step.
+            let _ = self.disk_monitor.await;
+            drop(self.service);
+            // The metric sources hold components that are about to close.
+            self.metrics.forget_sources();
+            // Joining threads and writing files blocks, and nothing else is left to run here.
+            tokio::task::block_in_place(|| {
+                self.raw.stop();
+                self.replicas.stop();
+                self.engine.close(VIEWS_TIMEOUT)
+            })?;
+            info!(self.logger, "store has stopped"; "store_id" => self.identity.store_id.get());
+            Ok(())
+        })
     }
 }
 

@@ -92,11 +92,11 @@ pub(super) fn run(arguments: Arguments) -> Result<()> {
 async fn serve_with_backups(
     opened: Opened,
     listener: TcpListener,
-    stop: impl Future<Output = bool>,
+    stop: impl Future<Output = bool> + Send,
 ) -> skerry_kv::Result<()> {
     let backups = schedule::keep(opened.leader_keys(), opened.address(), opened.logger());
     tokio::select! {
-        served = opened.serve(listener, stop) => served,
+        served = opened.serve(listener, Box::pin(stop)) => served,
         never = backups => match never {},
     }
 }

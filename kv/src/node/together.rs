@@ -8,6 +8,7 @@
 
 use std::path::PathBuf;
 
+use futures_util::future::BoxFuture;
 use skerry_proto::metapb::PeerRole;
 use skerry_proto::pdpb;
 use skerry_raftstore::time::fatal;
@@ -57,27 +58,30 @@ pub async fn open(members: Vec<Member>) -> Result<Vec<(Member, Opened)>> {
 }
 
 /// Starts all stores, unless halted. Started stores are added to `nodes` even if another one fails.
-pub async fn start(
+pub fn start<'a>(
     members: Vec<(Member, Opened)>,
-    options: &StartOptions,
-    nodes: &mut Vec<Node>,
-) -> Result<()> {
-    // Ids are drawn in order and before any region's, so that `store-2` is the directory of store 2.
-    for (Member { config, link, logger, .. }, Opened { directory, .. }) in &members {
-        membership::establish(directory, &link.scheduler(config)?, options.wanted, logger).await?;
-    }
-    let start = |(member, opened): (Member, Opened)| {
-        let StartOptions { wanted, halted } = options.clone();
-        let Member { config, link, logger, .. } = member;
-        tokio::spawn(Node::start(config, wanted, opened, link, halted, logger))
-    };
-    let mut members = members.into_iter();
-    let first: Vec<_> = members.by_ref().take(1).map(start).collect();
-    let mut failure = keep(all(first).await, nodes);
-    if failure.is_ok() {
-        failure = keep(all(members.map(start).collect()).await, nodes);
-    }
-    failure
+    options: &'a StartOptions,
+    nodes: &'a mut Vec<Node>,
+) -> BoxFuture<'a, Result<()>> {
+    Box::pin(async move {
+        // Ids are drawn in order and before any region's, so that `store-2` is the directory of store 2.
+        for (Member { config, link, logger, .. }, Opened { directory, .. }) in &members {
+            membership::establish(directory, &link.scheduler(config)?, options.wanted, logger)
+                .await?;
+        }
+        let start = |(member, opened): (Member, Opened)| {
+            let StartOptions { wanted, halted } = options.clone();
+            let Member { config, link, logger, .. } = member;
+            tokio::spawn(Node::start(config, wanted, opened, link, halted, logger))
+        };
+        let mut members = members.into_iter();
+        let first: Vec<_> = members.by_ref().take(1).map(start).collect();
+        let mut failure = keep(all(first).await, nodes);
+        if failure.is_ok() {
+            failure = keep(all(members.map(start).collect()).await, nodes);
+        }
+        failure
+    })
 }
 
 /// Describes what the cluster still lacks for every region to have a leader and `replicas` replicas, if anything.

@@ -19,6 +19,7 @@ use std::path::Path;
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use skerry_proto::memberpb::Seat;
 use skerry_proto::memberpb::members_server::MembersServer;
 use skerry_proto::tikvpb::tikv_server::TikvServer;
@@ -158,35 +159,40 @@ impl Opened {
     }
 
     /// Serves until `stop` resolves, then closes the engine. A leader first hands over if `stop` returns true.
-    pub async fn serve(
+    /// Boxed for the same reason as [`crate::node::Node::start`].
+    pub fn serve(
         self,
         listener: TcpListener,
-        stop: impl Future<Output = bool>,
-    ) -> Result<()> {
-        let Opened(member, stage) = self;
-        info!(member.logger, "scheduler serves"; "advertised" => member.config.advertised());
-        let raft = TikvServer::from_arc(member.clone()).max_decoding_message_size(RAFT_BYTES_MAX);
-        let routes = Routes::new(MembersServer::from_arc(member.clone())).add_service(raft);
-        let shutdown = async {
-            if stop.await {
-                member.hand_over().await;
-            }
-            member.replica.get().into_iter().for_each(Replica::expect_shutdown);
-        };
-        let serving = async {
-            let inlet = || member.replica.get().map(|replica| replica.inlet.clone());
-            let incoming = divert_lines(member.security.accept(listener), RAFT_BYTES_MAX, inlet);
-            let served = member.gateway.serve(incoming, routes, shutdown).await;
-            member.has_served.send_replace(true);
-            Ok(served?)
-        };
-        let result = tokio::try_join!(member.run(stage), serving);
-        block_in_place(|| {
-            member.replica.get().into_iter().for_each(Replica::stop);
-            member.engine.close(VIEWS_TIMEOUT)
-        })?;
-        info!(member.logger, "scheduler has stopped");
-        result.map(drop)
+        stop: BoxFuture<'_, bool>,
+    ) -> BoxFuture<'_, Result<()>> {
+        Box::pin(async move {
+            let Opened(member, stage) = self;
+            info!(member.logger, "scheduler serves"; "advertised" => member.config.advertised());
+            let raft =
+                TikvServer::from_arc(member.clone()).max_decoding_message_size(RAFT_BYTES_MAX);
+            let routes = Routes::new(MembersServer::from_arc(member.clone())).add_service(raft);
+            let shutdown = async {
+                if stop.await {
+                    member.hand_over().await;
+                }
+                member.replica.get().into_iter().for_each(Replica::expect_shutdown);
+            };
+            let serving = async {
+                let inlet = || member.replica.get().map(|replica| replica.inlet.clone());
+                let incoming =
+                    divert_lines(member.security.accept(listener), RAFT_BYTES_MAX, inlet);
+                let served = member.gateway.serve(incoming, routes, shutdown).await;
+                member.has_served.send_replace(true);
+                Ok(served?)
+            };
+            let result = tokio::try_join!(member.run(stage), serving);
+            block_in_place(|| {
+                member.replica.get().into_iter().for_each(Replica::stop);
+                member.engine.close(VIEWS_TIMEOUT)
+            })?;
+            info!(member.logger, "scheduler has stopped");
+            result.map(drop)
+        })
     }
 }
 
