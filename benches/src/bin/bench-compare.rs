@@ -1,4 +1,4 @@
-//! The command behind `make bench-compare` and `make bench-page`.
+//! The command behind `make bench WHAT=compare` and `make bench WHAT=page`.
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -89,6 +89,7 @@ fn measure(arguments: Run) -> Result<()> {
     }
     let options = Options {
         skerry,
+        driver: program.with_file_name("skerry-peers"),
         before: arguments.before,
         scratch: arguments.scratch.unwrap_or_else(std::env::temp_dir),
         results: arguments.results.unwrap_or(usual),

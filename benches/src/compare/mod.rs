@@ -1,4 +1,4 @@
-//! `make bench-compare`: compares Skerry with its peers, etcd and Redis, in one run on this machine.
+//! `make bench WHAT=compare`: compares Skerry with its peers, etcd and Redis, in one run on this machine.
 //!
 //! 1. A busy machine is refused ([`machine`]), because its results would be unreliable.
 //! 2. Each round runs every job of the [`plan`] once on fresh servers, alternating between the systems. The bare disk
@@ -8,7 +8,7 @@
 //! 4. The [`results`] are saved after each step. The file name ends in `.partial` until the run completes, so it never
 //!    replaces a complete run. Only complete runs feed the page ([`crate::page`]).
 //!
-//! All load comes from `skerry bench` subprocesses. An interrupt is forwarded to the running one, which stops its
+//! All load comes from `skerry-peers` subprocesses. An interrupt is forwarded to the running one, which stops its
 //! servers. Only that job is lost: the round still takes its final references, and the results so far are kept. If this
 //! process is killed, the subprocess dies with it (`skerry guarded`).
 
@@ -47,6 +47,8 @@ const STOP_TIME_MAX: Duration = Duration::from_secs(20);
 pub struct Options {
     /// The binary `skerry`.
     pub skerry: PathBuf,
+    /// The binary `skerry-peers`, which generates the load for all systems.
+    pub driver: PathBuf,
     /// An earlier build, to measure beside it.
     pub before: Option<PathBuf>,
     /// Where servers and references keep their data.
@@ -246,21 +248,22 @@ fn load(options: &Options, job: &Job, more: &[&str]) -> Result<Vec<Sample>> {
 /// Runs `skerry bench` and returns its JSON output.
 fn run_bench(options: &Options, job: &Job, words: &[&str]) -> Result<Value> {
     say(&format!("{} on {}", job.name, job.system));
-    let failed = |error: std::io::Error| format!("{}: {error}", options.skerry.display());
+    let failed = |error: std::io::Error| format!("{}: {error}", options.driver.display());
     // Use files: pipes could fill up, since they are not read until the child exits.
     let file = || tempfile::tempfile_in(&options.scratch).map_err(failed);
     let (mut stdout, mut stderr) = (file()?, file()?);
-    let mut child = Command::new(&options.skerry)
+    let mut child = Command::new(&options.driver)
         .arg("guarded")
         .arg(std::process::id().to_string())
         .arg("--")
-        .arg(&options.skerry)
+        .arg(&options.driver)
         .arg("bench")
         .args(words)
         .args(match &options.before {
             Some(program) if job.system == plan::BEFORE => {
                 ["--program".as_ref(), program.as_os_str()]
             }
+            _ if job.system == "skerry" => ["--program".as_ref(), options.skerry.as_os_str()],
             _ => ["--target", job.system].map(OsStr::new),
         })
         .args(["--json", "--scratch"])

@@ -23,7 +23,7 @@ const BUSY_FROM: f64 = 0.75;
 const CLIENT_FROM: f64 = 1.0 / 3.0;
 
 /// The placeholder used until a run is recorded.
-const NOTHING: &str = "No run is recorded yet: `make bench-compare` makes one.\n";
+const NOTHING: &str = "No run is recorded yet: `make bench WHAT=compare` makes one.\n";
 
 /// Returns each generated file as (path from the root, contents).
 pub fn made(root: &Path) -> Result<Vec<(String, String)>> {
@@ -283,7 +283,7 @@ mod tests {
         let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("it lies in the root");
         for (path, text) in made(root).expect("it can be made") {
             let there = std::fs::read_to_string(root.join(&path)).unwrap_or_default();
-            assert!(there == text, "{path} is not what `make bench-page` makes");
+            assert!(there == text, "{path} is not what `make bench WHAT=page` makes");
         }
     }
 

@@ -1,4 +1,4 @@
-//! `skerry bench`: measures a cluster through its client protocol, and etcd or Redis for comparison.
+//! `skerry bench`: measures a cluster through its client protocol, and etcd or Redis for comparison ([`peers`]).
 //!
 //! 1. Without `--scheduler-addr`, servers are started for the run and stopped afterwards: a playground, separate
 //!    processes with `--separate`, or another system with `--target` ([`servers`]).
@@ -13,8 +13,8 @@
 //! The run ends early on an interrupt or if one of its servers exits; the results so far are printed and marked as
 //! partial. If this process is killed, the kernel kills the servers ([`super::guarded`]).
 //!
-//! What it does not do: interpret results. Rates from a shared machine mean little alone; `make bench-compare` adds
-//! other systems and baselines from the same run (`docs/benchmarks.md`).
+//! What it does not do: interpret results. Rates from a shared machine mean little alone; `make bench WHAT=compare`
+//! adds other systems and baselines from the same run (`docs/benchmarks.md`).
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -38,19 +38,17 @@ use super::text::table;
 use super::{SCHEDULER_VARIABLE, StopSignals, say, schedulers};
 use crate::cluster::Api;
 use crate::error::{Error, Result};
-use crate::security;
+use crate::{peers, security};
 
 mod bank;
-mod etcd;
 pub(super) mod keys;
 mod record;
-mod redis;
 mod regions;
 mod removal;
 mod run;
 mod scenario;
 mod servers;
-mod target;
+pub(super) mod target;
 mod vitals;
 mod workload;
 
@@ -88,7 +86,7 @@ struct LoadArguments {
     #[arg(value_enum, default_values = ["put", "get", "scan"])]
     workloads: Vec<Workload>,
     /// The system to measure; etcd and Redis are started for the run
-    #[arg(long, value_enum, default_value = "skerry")]
+    #[arg(long, value_enum, default_value = "skerry", hide = peers::installed().is_err())]
     target: System,
     /// The schedulers of a running cluster, separated by commas; default: SKERRY_SCHEDULER_ADDR, unless other flags ask
     /// to start servers. With neither, servers are started
@@ -106,7 +104,7 @@ struct LoadArguments {
     /// Run each store and the scheduler in its own process
     #[arg(long)]
     separate: bool,
-    /// Stores (or etcd members) to start; default: 3
+    /// Stores to start; default: 3
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u16).range(1..=9))]
     stores: Option<u16>,
     /// Split the keys into this many regions first
@@ -297,6 +295,7 @@ impl LoadArguments {
         let refused = |reason: String| Err(Error(reason));
         let name = self.target.name();
         if self.target != System::Skerry {
+            peers::installed()?;
             let is_own = self.regions.is_some() || self.separate || self.replica_read;
             if self.scheduler_addr.is_some() || is_own {
                 let flags = "--scheduler-addr, --regions, --separate and --replica-read";

@@ -1,10 +1,10 @@
 //! The error of a command. Nothing handles it: it is printed, and the program exits with code 1.
 
-pub(crate) type Result<T> = std::result::Result<T, Error>;
+pub type Result<T> = std::result::Result<T, Error>;
 
 /// A sentence for the terminal.
 #[derive(Debug)]
-pub(crate) struct Error(pub(crate) String);
+pub struct Error(pub String);
 
 impl<E: std::error::Error> From<E> for Error {
     fn from(error: E) -> Error {

@@ -41,6 +41,7 @@ mod http;
 mod manual;
 mod monitoring;
 mod node;
+pub mod peers;
 mod playground;
 mod progress;
 mod ready_file;

@@ -34,6 +34,7 @@ use super::target::{ClientOptions, System, Target};
 use super::{RunParams, read, regions, start};
 use crate::cluster::Api;
 use crate::error::{Error, Result};
+use crate::peers;
 use crate::text::table;
 
 mod clients;
@@ -58,7 +59,7 @@ pub(super) struct Arguments {
     #[arg(value_enum)]
     name: Name,
     /// The system to measure; etcd supports only `failover`, Redis no scenario
-    #[arg(long, value_enum, default_value = "skerry")]
+    #[arg(long, value_enum, default_value = "skerry", hide = peers::installed().is_err())]
     target: System,
     /// Split the keys into this many regions
     #[arg(long, default_value_t = 1, value_name = "COUNT", value_parser = clap::value_parser!(u64).range(1..=100_000))]
@@ -242,6 +243,9 @@ pub(super) async fn run(arguments: Arguments) -> Result<()> {
     {
         let (name, target) = (arguments.name.name(), arguments.target.name());
         return Err(Error(format!("{name} is not measured on {target}")));
+    }
+    if arguments.target != System::Skerry {
+        peers::installed()?;
     }
     if arguments.tls && arguments.target != System::Skerry {
         return Err(Error("--tls applies only to Skerry".to_string()));

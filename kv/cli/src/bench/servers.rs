@@ -22,11 +22,11 @@ use skerry_raftstore::time::{Clock, SystemClock};
 use tempfile::TempDir;
 use tokio::net::TcpStream;
 
+use super::System;
 use super::vitals::ResourceUsage;
-use super::{System, etcd};
 use crate::error::{Error, Result};
-use crate::guarded;
 use crate::security::{self, dialer};
+use crate::{guarded, peers};
 
 mod commands;
 
@@ -245,7 +245,10 @@ impl Servers {
                     .err()
                     .map(|error| error.to_string())
             }
-            System::Etcd => etcd::leader(&self.addresses()).await.err().map(|e| e.to_string()),
+            System::Etcd => {
+                let leader = async { peers::installed()?.etcd_leader(&self.addresses()).await };
+                leader.await.err().map(|error| error.to_string())
+            }
             System::Redis => {
                 let address = self.addresses().remove(0);
                 let refused = TcpStream::connect(&address).await.err();

@@ -5,10 +5,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use clap::ValueEnum;
 
-use super::etcd::Etcd;
-use super::redis::Redis;
 use crate::cluster::{Api, Cluster};
 use crate::error::{Error, Result};
+use crate::peers::{self, Peer};
 
 /// The system under test.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -28,24 +27,23 @@ impl System {
 }
 
 #[derive(Clone, Copy, Debug)]
-pub(super) struct ClientOptions {
+pub struct ClientOptions {
     pub(super) api: Api,
     /// Connections to each server that all clients share.
-    pub(super) connections: usize,
+    pub connections: usize,
     /// For Redis, which gets one connection per client.
-    pub(super) clients: usize,
-    pub(super) patience: Duration,
+    pub clients: usize,
+    pub patience: Duration,
     /// Spreads Skerry's gets over all replicas.
     pub(super) replica_read: bool,
-    /// How long an attempt at etcd may take ([`super::etcd`] says why).
-    pub(super) attempt: Duration,
+    /// How long an attempt at etcd may take (its client says why).
+    pub attempt: Duration,
 }
 
 /// A system with its clients.
 pub(super) enum Target {
     Skerry(Box<Cluster>),
-    Etcd(Etcd),
-    Redis(Redis),
+    Peer(Box<dyn Peer>),
 }
 
 impl Target {
@@ -54,7 +52,7 @@ impl Target {
         addresses: &[String],
         options: ClientOptions,
     ) -> Result<Target> {
-        let ClientOptions { api, connections, clients, patience, replica_read, attempt } = options;
+        let ClientOptions { api, connections, patience, replica_read, .. } = options;
         if system != System::Skerry && api == Api::Batch {
             return Err(Error(format!("{} has no batch commands", system.name())));
         }
@@ -63,8 +61,8 @@ impl Target {
                 let cluster = Cluster::connect(addresses, api, connections, patience).await?;
                 Target::Skerry(Box::new(cluster.reading_anywhere(replica_read)))
             }
-            System::Etcd => Target::Etcd(Etcd::connect(addresses, connections, patience, attempt)?),
-            System::Redis => Target::Redis(Redis::connect(&addresses[0], clients, patience)?),
+            System::Etcd => Target::Peer(peers::installed()?.etcd(addresses, options)?),
+            System::Redis => Target::Peer(peers::installed()?.redis(&addresses[0], options)?),
         })
     }
 
@@ -79,24 +77,21 @@ impl Target {
     pub(super) async fn get(&self, client: usize, key: &[u8]) -> Result<Option<Bytes>> {
         match self {
             Target::Skerry(cluster) => Ok(cluster.get(key).await?.map(Bytes::from)),
-            Target::Etcd(etcd) => etcd.get(key).await,
-            Target::Redis(redis) => redis.get(client, key).await,
+            Target::Peer(peer) => peer.get(client, key).await,
         }
     }
 
     pub(super) async fn put(&self, client: usize, key: &[u8], value: Bytes) -> Result<()> {
         match self {
             Target::Skerry(cluster) => Ok(cluster.put(key, value).await?),
-            Target::Etcd(etcd) => etcd.put(key, value).await,
-            Target::Redis(redis) => redis.put(client, key, &value).await,
+            Target::Peer(peer) => peer.put(client, key, value).await,
         }
     }
 
     pub(super) async fn scan(&self, key: &[u8], limit: u32) -> Result<usize> {
         match self {
             Target::Skerry(cluster) => Ok(cluster.scan(key, "", limit as usize).await?.len()),
-            Target::Etcd(etcd) => etcd.scan(key, limit).await,
-            Target::Redis(_) => Err(Error("Redis does not keep keys in order".to_string())),
+            Target::Peer(peer) => peer.scan(key, limit).await,
         }
     }
 
@@ -104,8 +99,7 @@ impl Target {
     pub(super) async fn put_many(&self, client: usize, pairs: Vec<(Vec<u8>, Bytes)>) -> Result<()> {
         match self {
             Target::Skerry(cluster) => Ok(cluster.put_many(pairs).await?),
-            Target::Etcd(etcd) => etcd.put_many(pairs).await,
-            Target::Redis(redis) => redis.put_many(client, &pairs).await,
+            Target::Peer(peer) => peer.put_many(client, pairs).await,
         }
     }
 
@@ -113,8 +107,7 @@ impl Target {
     pub(super) async fn get_many(&self, client: usize, keys: Vec<Vec<u8>>) -> Result<usize> {
         match self {
             Target::Skerry(cluster) => Ok(cluster.get_many(keys).await?.len()),
-            Target::Etcd(etcd) => etcd.get_many(keys).await,
-            Target::Redis(redis) => redis.get_many(client, &keys).await,
+            Target::Peer(peer) => peer.get_many(client, keys).await,
         }
     }
 
@@ -122,8 +115,7 @@ impl Target {
     pub(super) fn repeated(&self) -> u64 {
         match self {
             Target::Skerry(cluster) => cluster.retries(),
-            Target::Etcd(etcd) => etcd.repeated(),
-            Target::Redis(_) => 0,
+            Target::Peer(peer) => peer.repeated(),
         }
     }
 
@@ -131,7 +123,7 @@ impl Target {
     pub(super) fn regions(&self) -> usize {
         match self {
             Target::Skerry(cluster) => cluster.regions().count(),
-            Target::Etcd(_) | Target::Redis(_) => 1,
+            Target::Peer(_) => 1,
         }
     }
 }

@@ -10,11 +10,11 @@ use skerry_raftstore::time::{Clock, SystemClock};
 
 use super::clients::{Background, put_everywhere};
 use super::{Report, Scene};
-use crate::bench::etcd;
 use crate::bench::keys::key_at;
 use crate::bench::target::System;
 use crate::cluster::Cluster;
 use crate::error::{Error, Result};
+use crate::peers;
 use crate::security::dialer;
 
 /// High enough to list all regions.
@@ -55,7 +55,7 @@ pub(super) async fn play(scene: &mut Scene<'_>, report: &mut Report) -> Result<(
 async fn leading(scene: &Scene<'_>) -> Result<String> {
     let addresses = scene.servers.addresses();
     if scene.arguments.target == System::Etcd {
-        let place = etcd::leader(&addresses).await?;
+        let place = peers::installed()?.etcd_leader(&addresses).await?;
         return Ok(scene.servers.stores().swap_remove(place));
     }
     let address = leading_store(&addresses, scene.target.own()?).await?.1;

@@ -12,14 +12,13 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
+use skerry_cli::peers::{Error, Peer, Result};
 use skerry_raftstore::time::{Clock, SystemClock};
 use tonic::client::Grpc;
 use tonic::codegen::http::uri::PathAndQuery;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Request, Status};
 use tonic_prost::ProstCodec;
-
-use crate::error::{Error, Result};
 
 /// Delay between attempts.
 const PAUSE: Duration = Duration::from_millis(2);
@@ -131,51 +130,6 @@ impl Etcd {
         Ok(Etcd { channels, next, patience, attempt, repeated })
     }
 
-    /// Retries so far.
-    pub(super) fn repeated(&self) -> u64 {
-        self.repeated.load(Ordering::Relaxed)
-    }
-
-    pub(super) async fn put(&self, key: &[u8], value: Bytes) -> Result<()> {
-        let request = PutRequest { key: Bytes::copy_from_slice(key), value };
-        self.with_retries::<_, Nothing>(PUT, request).await.map(drop)
-    }
-
-    /// A linearizable read of one key.
-    pub(super) async fn get(&self, key: &[u8]) -> Result<Option<Bytes>> {
-        let key = Bytes::copy_from_slice(key);
-        let request = RangeRequest { key, ..RangeRequest::default() };
-        let answer: RangeResponse = self.with_retries(RANGE, request).await?;
-        Ok(answer.pairs.into_iter().next().map(|pair| pair.value))
-    }
-
-    /// A linearizable read of up to `limit` pairs, starting at `key`.
-    pub(super) async fn scan(&self, key: &[u8], limit: u32) -> Result<usize> {
-        let (key, range_end) = (Bytes::copy_from_slice(key), Bytes::from_static(&[0]));
-        let request = RangeRequest { key, range_end, limit: limit.into() };
-        let answer: RangeResponse = self.with_retries(RANGE, request).await?;
-        Ok(answer.pairs.len())
-    }
-
-    /// Writes many pairs with one transaction.
-    pub(super) async fn put_many(&self, pairs: Vec<(Vec<u8>, Bytes)>) -> Result<()> {
-        let put = |(key, value): (Vec<u8>, Bytes)| PutRequest { key: key.into(), value };
-        let puts = pairs.into_iter().map(|pair| OneOperation { range: None, put: Some(put(pair)) });
-        let request = TransactionRequest { success: puts.collect() };
-        self.with_retries::<_, Nothing>(TRANSACTION, request).await.map(drop)
-    }
-
-    /// A linearizable read of many keys in one transaction. Returns how many exist.
-    pub(super) async fn get_many(&self, keys: Vec<Vec<u8>>) -> Result<usize> {
-        let range = |key: Vec<u8>| RangeRequest { key: key.into(), ..RangeRequest::default() };
-        let ranges =
-            keys.into_iter().map(|key| OneOperation { range: Some(range(key)), put: None });
-        let request = TransactionRequest { success: ranges.collect() };
-        let answer: TransactionResponse = self.with_retries(TRANSACTION, request).await?;
-        let found = answer.answers.into_iter().filter_map(|answer| answer.range);
-        Ok(found.map(|found| found.pairs.len()).sum())
-    }
-
     /// Retries a call until a member responds or time runs out.
     async fn with_retries<Q, A>(&self, path: &'static str, request: Q) -> Result<A>
     where
@@ -204,6 +158,53 @@ impl Etcd {
     }
 }
 
+#[tonic::async_trait]
+impl Peer for Etcd {
+    fn repeated(&self) -> u64 {
+        self.repeated.load(Ordering::Relaxed)
+    }
+
+    async fn put(&self, _: usize, key: &[u8], value: Bytes) -> Result<()> {
+        let request = PutRequest { key: Bytes::copy_from_slice(key), value };
+        self.with_retries::<_, Nothing>(PUT, request).await.map(drop)
+    }
+
+    /// A linearizable read of one key.
+    async fn get(&self, _: usize, key: &[u8]) -> Result<Option<Bytes>> {
+        let key = Bytes::copy_from_slice(key);
+        let request = RangeRequest { key, ..RangeRequest::default() };
+        let answer: RangeResponse = self.with_retries(RANGE, request).await?;
+        Ok(answer.pairs.into_iter().next().map(|pair| pair.value))
+    }
+
+    /// A linearizable read of up to `limit` pairs, starting at `key`.
+    async fn scan(&self, key: &[u8], limit: u32) -> Result<usize> {
+        let (key, range_end) = (Bytes::copy_from_slice(key), Bytes::from_static(&[0]));
+        let request = RangeRequest { key, range_end, limit: limit.into() };
+        let answer: RangeResponse = self.with_retries(RANGE, request).await?;
+        Ok(answer.pairs.len())
+    }
+
+    /// Writes many pairs with one transaction.
+    async fn put_many(&self, _: usize, pairs: Vec<(Vec<u8>, Bytes)>) -> Result<()> {
+        let put = |(key, value): (Vec<u8>, Bytes)| PutRequest { key: key.into(), value };
+        let puts = pairs.into_iter().map(|pair| OneOperation { range: None, put: Some(put(pair)) });
+        let request = TransactionRequest { success: puts.collect() };
+        self.with_retries::<_, Nothing>(TRANSACTION, request).await.map(drop)
+    }
+
+    /// A linearizable read of many keys in one transaction. Returns how many exist.
+    async fn get_many(&self, _: usize, keys: Vec<Vec<u8>>) -> Result<usize> {
+        let range = |key: Vec<u8>| RangeRequest { key: key.into(), ..RangeRequest::default() };
+        let ranges =
+            keys.into_iter().map(|key| OneOperation { range: Some(range(key)), put: None });
+        let request = TransactionRequest { success: ranges.collect() };
+        let answer: TransactionResponse = self.with_retries(TRANSACTION, request).await?;
+        let found = answer.answers.into_iter().filter_map(|answer| answer.range);
+        Ok(found.map(|found| found.pairs.len()).sum())
+    }
+}
+
 fn channel(member: &str) -> Result<Channel> {
     let endpoint = Endpoint::from_shared(format!("http://{member}"))
         .map_err(|error| Error(format!("{member} is not a valid address: {error}")))?;
@@ -227,7 +228,6 @@ where
     Ok(answer.into_inner())
 }
 
-/// Returns the leader's index in `members`. Fails unless all members respond and agree.
 pub(super) async fn leader(members: &[String]) -> Result<usize> {
     let (mut ids, mut named) = (Vec::new(), Vec::new());
     for member in members {

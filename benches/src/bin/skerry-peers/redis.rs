@@ -12,9 +12,8 @@ use redis::{
     AsyncConnectionConfig, Client, Cmd, FromRedisValue, IntoConnectionInfo, RedisConnectionInfo,
     RedisError,
 };
+use skerry_cli::peers::{Error, Peer, Result};
 use tokio::sync::Mutex;
-
-use crate::error::{Error, Result};
 
 pub(super) struct Redis {
     server: Client,
@@ -35,27 +34,6 @@ impl Redis {
         let server = Client::open(place).map_err(wrong)?;
         let connections = (0..clients).map(|_| Mutex::new(None)).collect();
         Ok(Redis { server, address: address.to_string(), connections, patience })
-    }
-
-    pub(super) async fn put(&self, client: usize, key: &[u8], value: &[u8]) -> Result<()> {
-        self.ask(client, &Cmd::set(key, value)).await
-    }
-
-    pub(super) async fn get(&self, client: usize, key: &[u8]) -> Result<Option<Bytes>> {
-        self.ask(client, &Cmd::get(key)).await
-    }
-
-    /// Writes many pairs with one command.
-    pub(super) async fn put_many(&self, client: usize, pairs: &[(Vec<u8>, Bytes)]) -> Result<()> {
-        let pairs: Vec<(&[u8], &[u8])> =
-            pairs.iter().map(|(key, value)| (&key[..], &value[..])).collect();
-        self.ask(client, &Cmd::mset(&pairs)).await
-    }
-
-    /// Reads many keys with one command. Returns how many exist.
-    pub(super) async fn get_many(&self, client: usize, keys: &[Vec<u8>]) -> Result<usize> {
-        let values: Vec<Option<Bytes>> = self.ask(client, &Cmd::mget(keys)).await?;
-        Ok(values.iter().flatten().count())
     }
 
     async fn ask<A: FromRedisValue>(&self, client: usize, command: &Cmd) -> Result<A> {
@@ -93,6 +71,36 @@ impl Redis {
         let settings = AsyncConnectionConfig::new().set_connection_timeout(None);
         let settings = settings.set_response_timeout(None);
         self.server.get_multiplexed_async_connection_with_config(&settings).await
+    }
+}
+
+#[tonic::async_trait]
+impl Peer for Redis {
+    async fn put(&self, client: usize, key: &[u8], value: Bytes) -> Result<()> {
+        self.ask(client, &Cmd::set(key, &value[..])).await
+    }
+
+    async fn get(&self, client: usize, key: &[u8]) -> Result<Option<Bytes>> {
+        self.ask(client, &Cmd::get(key)).await
+    }
+
+    async fn scan(&self, _: &[u8], _: u32) -> Result<usize> {
+        Err(Error("Redis does not keep keys in order".to_string()))
+    }
+
+    async fn put_many(&self, client: usize, pairs: Vec<(Vec<u8>, Bytes)>) -> Result<()> {
+        let pairs: Vec<(&[u8], &[u8])> =
+            pairs.iter().map(|(key, value)| (&key[..], &value[..])).collect();
+        self.ask(client, &Cmd::mset(&pairs)).await
+    }
+
+    async fn get_many(&self, client: usize, keys: Vec<Vec<u8>>) -> Result<usize> {
+        let values: Vec<Option<Bytes>> = self.ask(client, &Cmd::mget(&keys)).await?;
+        Ok(values.iter().flatten().count())
+    }
+
+    fn repeated(&self) -> u64 {
+        0
     }
 }
 
@@ -135,34 +143,34 @@ mod tests {
     async fn one_key_and_many_are_read_and_written() {
         let found = &b"*3\r\n$1\r\na\r\n$-1\r\n$0\r\n\r\n"[..];
         let client = client_of(vec![vec![b"+OK\r\n", b"$-1\r\n", b"+OK\r\n", found]]).await;
-        client.put(0, b"k", b"v").await.expect("written");
+        client.put(0, b"k", "v".into()).await.expect("written");
         assert_eq!(client.get(0, b"k").await.expect("read"), None);
         let pair = |key: &[u8]| (key.to_vec(), Bytes::from_static(b"v"));
-        client.put_many(0, &[pair(b"a"), pair(b"b")]).await.expect("written");
-        let keys = [b"a".to_vec(), b"b".to_vec(), b"c".to_vec()];
-        assert_eq!(client.get_many(0, &keys).await.expect("read"), 2);
+        client.put_many(0, vec![pair(b"a"), pair(b"b")]).await.expect("written");
+        let keys = vec![b"a".to_vec(), b"b".to_vec(), b"c".to_vec()];
+        assert_eq!(client.get_many(0, keys).await.expect("read"), 2);
     }
 
     #[tokio::test]
     async fn a_refusal_is_told_and_leaves_the_connection_as_it_was() {
         let client = client_of(vec![vec![b"-OOM no memory\r\n", b"+OK\r\n"]]).await;
-        let refused = error_of(client.put(0, b"k", b"v").await);
+        let refused = error_of(client.put(0, b"k", "v".into()).await);
         assert!(refused.contains("redis refuses: ") && refused.contains("no memory"), "{refused}");
-        client.put(0, b"k", b"v").await.expect("on the same connection");
+        client.put(0, b"k", "v".into()).await.expect("on the same connection");
     }
 
     #[tokio::test]
     async fn a_connection_that_breaks_is_told_and_made_anew() {
         let client = client_of(vec![vec![], vec![b"+OK\r\n"]]).await;
-        let lost = error_of(client.put(0, b"k", b"v").await);
+        let lost = error_of(client.put(0, b"k", "v".into()).await);
         assert!(lost.contains("does not answer"), "{lost}");
-        client.put(0, b"k", b"v").await.expect("on the next connection");
+        client.put(0, b"k", "v".into()).await.expect("on the next connection");
     }
 
     #[tokio::test]
     async fn a_server_that_is_silent_or_absent_is_named() {
         let client = client_of(vec![vec![b""]]).await;
-        let silent = error_of(client.put(0, b"k", b"v").await);
+        let silent = error_of(client.put(0, b"k", "v".into()).await);
         let address = &client.address;
         assert!(silent.contains(address) && silent.contains("no answer in time"), "{silent}");
         let unreachable = Redis::connect("127.0.0.1:1", 1, PATIENCE).expect("an address");
