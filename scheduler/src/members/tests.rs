@@ -1,4 +1,4 @@
-//! The pure rules of a group. `tests/src/sim/members/` runs them together, under faults.
+//! The pure rules of a group. `tests/sim/src/members/` runs them together, under faults.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

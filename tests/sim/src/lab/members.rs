@@ -1,0 +1,170 @@
+//! The scheduler's actions on regions: adding and removing peers, transferring leadership, and splitting. Each is
+//! retried until it has taken effect.
+//!
+//! A replica joins as a learner and is promoted when it has caught up; a leader hands over before it is removed. The
+//! course does neither, but our stores require both.
+
+use bytes::Bytes;
+use skerry_proto::eraftpb::ConfChangeType;
+use skerry_proto::metapb::{Peer, PeerRole};
+use skerry_proto::raft_cmdpb::TransferLeaderRequest;
+use skerry_proto::raft_cmdpb::admin_request::Command;
+use skerry_raftstore::message::RequestContext;
+use skerry_raftstore::peer::PeerStatus;
+
+use super::Lab;
+use super::inspect::SOON;
+use crate::scheduler::one;
+use crate::script::{ScriptCommand, ScriptRequest, ScriptResponse};
+use crate::trace::{MILLISECOND, SECOND};
+
+impl Lab {
+    /// Makes a store lead a region.
+    pub async fn must_transfer_leader(&self, region_id: u64, store: usize) {
+        let end = self.now() + SOON;
+        while self.leader_of(region_id).is_none_or(|(leader, _)| leader != store) {
+            assert!(self.now() < end, "store {store} does not lead\n{}", self.picture());
+            self.transfer_leader(region_id, store).await;
+            self.pause(200 * MILLISECOND).await;
+        }
+    }
+
+    /// Asks the leader once to hand over to a store.
+    pub async fn transfer_leader(&self, region_id: u64, store: usize) -> Option<ScriptResponse> {
+        let (_, status) = self.leader_of(region_id)?;
+        let peer = status.region.peer_on_store(self.store_id(store)).copied();
+        let request = TransferLeaderRequest { peer, peers: Vec::new() };
+        self.administer(region_id, Command::TransferLeader(request)).await
+    }
+
+    /// Adds a voter on a store and returns it.
+    pub async fn must_add_peer(&self, region_id: u64, store: usize) -> Peer {
+        let learner = self.new_learner(store);
+        let patience = 3 * SOON;
+        let end = self.now() + patience;
+        loop {
+            let role = self.role_of(region_id, learner);
+            let kind = match role {
+                Some(PeerRole::Voter) => return learner,
+                Some(_) => ConfChangeType::AddNode,
+                None => ConfChangeType::AddLearnerNode,
+            };
+            assert!(self.now() < end, "{learner} does not vote\n{}", self.picture());
+            self.change_peer(region_id, kind, learner).await;
+            self.pause(50 * MILLISECOND).await;
+        }
+    }
+
+    /// Allocates a learner for a store that has no replica of the region.
+    pub fn new_learner(&self, store: usize) -> Peer {
+        let store = self.store_id(store);
+        self.world.borrow_mut().new_learner(store)
+    }
+
+    /// Removes a store's replica, transferring its leadership first if necessary.
+    pub async fn must_remove_peer(&self, region_id: u64, store: usize) {
+        let end = self.now() + 3 * SOON;
+        while let Some(peer) = self.peer_on(region_id, store).await {
+            assert!(self.now() < end, "{peer} stays\n{}", self.picture());
+            match self.leader_of(region_id) {
+                Some((leader, status)) if leader == store => self.hand_over(&status).await,
+                _ => {
+                    self.change_peer(region_id, ConfChangeType::RemoveNode, peer).await;
+                }
+            }
+            self.pause(50 * MILLISECOND).await;
+        }
+    }
+
+    /// A leader hands over to any other voter.
+    pub async fn hand_over(&self, leader: &PeerStatus) {
+        let is_heir = |peer: &&Peer| peer.id != leader.peer.id && !peer.is_learner();
+        let heirs: Vec<Peer> = leader.region.peers.iter().filter(is_heir).copied().collect();
+        if let Some(heir) = self.pick(&heirs) {
+            self.transfer_leader(leader.region.id, self.number_of(heir.store_id)).await;
+        }
+    }
+
+    /// Splits the region that contains `key` at that key.
+    pub async fn must_split(&self, key: &'static str) {
+        let end = self.now() + SOON;
+        loop {
+            let region = self.region_of(key.as_bytes()).await;
+            if region.start_key == key.as_bytes() {
+                return;
+            }
+            assert!(self.now() < end, "no cut at {key}\n{}", self.picture());
+            let command = self.world.borrow_mut().split_command(&region, Bytes::from(key));
+            if let Some(command) = command {
+                self.administer(region.id, command).await;
+            }
+            self.pause(100 * MILLISECOND).await;
+        }
+    }
+
+    /// Promotes all remaining learners.
+    pub async fn promote_learners(&self) {
+        // The learners of a region without a leader would be missed.
+        self.until("all keys are led", 3 * SOON, Lab::leads_all_keys).await;
+        let end = self.now() + 3 * SOON;
+        while let Some((region_id, learner)) = self.any_learner() {
+            assert!(self.now() < end, "{learner} stays a learner\n{}", self.picture());
+            self.change_peer(region_id, ConfChangeType::AddNode, learner).await;
+            self.pause(50 * MILLISECOND).await;
+        }
+    }
+
+    fn leads_all_keys(&self) -> bool {
+        let mut reached = Some(Bytes::new());
+        for region in self.regions() {
+            if reached.as_ref() == Some(&region.start_key) {
+                reached = Some(region.end_key.clone()).filter(|end| !end.is_empty());
+            }
+        }
+        reached.is_none()
+    }
+
+    fn any_learner(&self) -> Option<(u64, Peer)> {
+        self.regions().iter().find_map(|region| {
+            let learner = region.peers.iter().find(|peer| peer.is_learner());
+            learner.map(|learner| (region.id, *learner))
+        })
+    }
+
+    /// Asks the leader once to change one peer.
+    pub async fn change_peer(
+        &self,
+        region_id: u64,
+        kind: ConfChangeType,
+        peer: Peer,
+    ) -> Option<ScriptResponse> {
+        self.administer(region_id, Command::ChangePeerV2(one(kind, peer))).await
+    }
+
+    /// Asks the leader of a region once, with the epoch that it shows.
+    pub async fn administer(&self, region_id: u64, command: Command) -> Option<ScriptResponse> {
+        let Some((leader, status)) = self.leader_of(region_id) else {
+            self.pause(SECOND / 10).await;
+            return None;
+        };
+        let context = RequestContext {
+            region_id: status.region.region_id(),
+            epoch: status.region.epoch(),
+            ..RequestContext::default()
+        };
+        let store = self.store_id(leader);
+        self.ask(ScriptRequest { store, context, wish: ScriptCommand::Admin(command) }).await
+    }
+
+    /// The replica that a region has on a store, once the region is led.
+    pub async fn peer_on(&self, region_id: u64, store: usize) -> Option<Peer> {
+        self.until("a region is led", 3 * SOON, |lab| lab.leader_of(region_id).is_some()).await;
+        let (_, status) = self.leader_of(region_id).expect("looked at just now");
+        status.region.peer_on_store(self.store_id(store)).copied()
+    }
+
+    fn role_of(&self, region_id: u64, peer: Peer) -> Option<PeerRole> {
+        let (_, status) = self.leader_of(region_id)?;
+        status.region.peer_by_id(peer.peer_id()).map(Peer::role)
+    }
+}

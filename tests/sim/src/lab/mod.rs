@@ -1,0 +1,235 @@
+//! A laboratory: a cluster in the simulator that a test drives, as the TinyKV course drives its cluster, but in
+//! virtual time and from one seed.
+//!
+//! # How
+//!
+//! 1. [`run`] starts stores, each with a replica of the first region, and calls the test's script with a [`Lab`].
+//! 2. A script is an `async` function. Simulated time advances only while it awaits (an answer, a pause, a condition).
+//!    [`Lab::spawn`] runs another script concurrently ([`tasks`]).
+//! 3. [`requests`] acts as a client: it looks up the region, asks its leader and retries. [`members`] acts as a
+//!    scheduler: peers, leaders, splits. [`inspect`] reads a store's state directly.
+//! 4. After the script everything heals, replicas must converge, and the history of the shared clients must be
+//!    linearizable. The simulator's invariants are checked after every step.
+//!
+//! # Where it differs from the course's harness
+//!
+//! * A crash is a crash: [`Lab::power_off`] loses unsynced writes; the course stops a store cleanly.
+//! * [`Lab::separate`] and [`Lab::make_unreliable`] replace the previous setting; the course's filters add up.
+//! * Messages are also delayed, duplicated and reordered; snapshots are also slow, damaged and lost.
+//! * Clients that share keys run alongside those that own their keys.
+//! * Deadlines are in virtual time, so a slow machine fails no test.
+//!
+//! Stores are numbered from 1 as in the course; the simulator's nodes from 0.
+
+use std::cell::{Ref, RefCell};
+use std::rc::Rc;
+
+use skerry_proto::types::StoreId;
+use skerry_raftstore::config::RaftConfig;
+use skerry_raftstore::planted::Planted;
+
+use crate::number_from_environment;
+use crate::trace::Moment;
+use crate::world::World;
+use crate::{Failure, Settings, Summary};
+
+pub mod inspect;
+pub mod members;
+pub mod requests;
+pub mod tasks;
+
+/// Milliseconds of a tick, as in the course.
+const TICK_MS: u64 = 50;
+
+/// The parameters of a lab.
+#[derive(Clone, Debug)]
+pub struct Setup {
+    /// How many stores, each with a replica.
+    pub stores: usize,
+    /// How many clients share keys; they begin with [`Lab::set_busy`].
+    pub shared_clients: usize,
+    /// Settings of replication.
+    pub config: RaftConfig,
+    /// A bug in every store.
+    pub planted: Option<Planted>,
+}
+
+impl Setup {
+    /// A setup with no shared clients and the course's tick length.
+    pub fn of(stores: usize) -> Setup {
+        let config = RaftConfig {
+            tick_ms: TICK_MS,
+            log_gc_ticks: 4,
+            // Short enough that stale peers notice, and the scheduler gets reports, within a test.
+            stale_peer_ticks: 40,
+            report_ticks: 20,
+            // Files of snapshots must be gone by the end.
+            snapshot_collect_ticks: 10,
+            snapshot_keep_ticks: 40,
+            ..RaftConfig::default()
+        };
+        Setup { stores, shared_clients: 0, config, planted: None }
+    }
+
+    /// The minimum election timeout.
+    pub fn election_timeout(&self) -> Moment {
+        self.config.election_ticks as u64 * self.config.tick_ms * crate::trace::MILLISECOND
+    }
+}
+
+/// A handle on the cluster. Clones share it.
+#[derive(Clone)]
+pub struct Lab {
+    world: Rc<RefCell<World>>,
+    tasks: tasks::Tasks,
+}
+
+/// Runs a script with seed 1, or `LAB_SEED`, or all seeds up to `LAB_SEEDS`, and returns each run's summary.
+/// `LAB_TELLS=1` prints their story.
+pub fn run(setup: &Setup, script: impl AsyncFn(Lab)) -> Vec<Summary> {
+    let seeds = match number_from_environment("LAB_SEEDS") {
+        Some(last) => 1..=last,
+        None => {
+            let seed = number_from_environment("LAB_SEED").unwrap_or(1);
+            seed..=seed
+        }
+    };
+    seeds.map(|seed| run_seed(setup, seed, &script)).collect()
+}
+
+/// Runs a script from a seed.
+fn run_seed(setup: &Setup, seed: u64, script: impl AsyncFn(Lab)) -> Summary {
+    let settings = Settings {
+        stores: setup.stores,
+        clients: setup.shared_clients,
+        dangerous: 0,
+        tells: number_from_environment("LAB_TELLS").is_some(),
+        planted: setup.planted,
+        ..Settings::of_seed(seed)
+    };
+    let _planted = settings.plant();
+    let world = must(World::scripted(settings, setup.config.clone()));
+    let lab = Lab { world: Rc::new(RefCell::new(world)), tasks: tasks::Tasks::default() };
+    lab.drive(script(lab.clone()));
+    let mut world = lab.world.borrow_mut();
+    must(world.finish())
+}
+
+/// On failure, panics with the command that replays it.
+fn must<T>(outcome: Result<T, Failure>) -> T {
+    outcome.unwrap_or_else(|failure| {
+        let seed = failure.seed;
+        let replay = format!("LAB_TELLS=1 LAB_SEED={seed} make test FILTER=<this test>");
+        panic!("{failure}\nto replay it with its story: {replay}")
+    })
+}
+
+impl Lab {
+    /// What time it is in the simulated world.
+    pub fn now(&self) -> Moment {
+        self.world.borrow().now()
+    }
+
+    /// All stores, by number.
+    pub fn stores(&self) -> std::ops::RangeInclusive<usize> {
+        1..=self.world.borrow().stores()
+    }
+
+    /// A number from `low` to `high`, both included, that the seed decides.
+    pub fn between(&self, low: u64, high: u64) -> u64 {
+        self.world.borrow_mut().chance().between(low, high)
+    }
+
+    /// True half of the time.
+    pub fn coin(&self) -> bool {
+        self.world.borrow_mut().chance().percent(50)
+    }
+
+    /// Picks a random element.
+    pub fn pick<T: Clone>(&self, things: &[T]) -> Option<T> {
+        self.world.borrow_mut().chance().pick(things)
+    }
+
+    /// A line of the story.
+    pub fn tell(&self, what: impl FnOnce() -> String) {
+        self.world.borrow().tell(what);
+    }
+
+    /// Starts or stops the clients that share keys.
+    pub fn set_busy(&self, is_busy: bool) {
+        self.world.borrow_mut().set_busy(is_busy);
+    }
+
+    /// Partitions these stores from all others. Replaces the previous partition.
+    pub fn separate(&self, side: &[usize]) {
+        let mut world = self.world.borrow_mut();
+        let is_left: Vec<bool> = (1..=world.stores()).map(|store| side.contains(&store)).collect();
+        world.count("fault: partition");
+        world.network().separate(&is_left);
+    }
+
+    /// Heals the partition.
+    pub fn reunite(&self) {
+        self.world.borrow_mut().network().heal();
+    }
+
+    /// From now on messages are dropped, duplicated, delayed and reordered.
+    pub fn make_unreliable(&self) {
+        let mut world = self.world.borrow_mut();
+        world.count("fault: bad network");
+        world.network().make_unreliable();
+    }
+
+    /// From now on every message arrives.
+    pub fn make_reliable(&self) {
+        self.world.borrow_mut().network().mend();
+    }
+
+    /// Cuts a store's power. It may lose unsynced writes.
+    pub fn power_off(&self, store: usize) {
+        let mut world = self.world.borrow_mut();
+        world.count("fault: power loss");
+        world.power_off(store - 1);
+    }
+
+    /// Restarts a store from its disk.
+    pub fn power_on(&self, store: usize) {
+        must(self.world.borrow_mut().power_on(store - 1));
+    }
+
+    /// Makes a store lose power in mid-turn, after `writes` more writes. It restarts by itself.
+    pub fn power_off_at_write(&self, store: usize, writes: u64) {
+        let mut world = self.world.borrow_mut();
+        world.count("fault: power loss at a write");
+        world.power_off_at_write(store - 1, writes);
+    }
+
+    /// The id of a store.
+    pub fn store_id(&self, store: usize) -> StoreId {
+        self.world.borrow().store_id(store - 1)
+    }
+
+    /// The number of a store.
+    pub fn number_of(&self, store: u64) -> usize {
+        self.world.borrow().number_of(StoreId::new(store)) + 1
+    }
+
+    /// Whether a store runs.
+    pub fn is_on(&self, store: usize) -> bool {
+        self.world.borrow().is_on(store - 1)
+    }
+
+    /// Counts something that a script did.
+    pub fn count(&self, what: &'static str) {
+        self.world.borrow_mut().count(what);
+    }
+
+    /// How often something has happened so far.
+    pub fn count_of(&self, what: &str) -> u64 {
+        self.world.borrow().count_of(what)
+    }
+
+    fn world(&self) -> Ref<'_, World> {
+        self.world.borrow()
+    }
+}

@@ -1,0 +1,186 @@
+//! Client requests: look up the region of a key, ask its leader, and retry until it succeeds.
+//!
+//! Each key here has a single writer, so a write of unknown outcome may be retried. Keys with several writers belong to
+//! the simulator's own clients, whose history is checked.
+
+use bytes::Bytes;
+use skerry_proto::metapb::{Peer, Region};
+use skerry_proto::region::is_before_end;
+use skerry_raftstore::engine::{ColumnFamily, KeyRange, WriteBatch};
+use skerry_raftstore::keys::{data_key, region_key};
+use skerry_raftstore::message::{Consistency, RegionView, RequestContext};
+use skerry_raftstore::reply::Refusal;
+
+use super::Lab;
+use crate::script::{ScriptCommand, ScriptRequest, ScriptResponse};
+use crate::trace::{MILLISECOND, Moment, SECOND};
+
+/// How long a client waits for one answer.
+const PATIENCE: Moment = SECOND;
+
+/// How long a client retries before the test fails. Long enough to outlast partitions and crashes.
+const PERSISTENCE: Moment = 60 * SECOND;
+
+/// The family that [`Lab::put`] and its like use.
+const FAMILY: ColumnFamily = ColumnFamily::Raw;
+
+/// A pair as a scan finds it.
+pub type Pair = (Bytes, Bytes);
+
+impl Lab {
+    /// Sets a key.
+    pub async fn put(&self, key: impl Into<Bytes>, value: impl Into<Bytes>) {
+        self.put_in(FAMILY, key, value).await;
+    }
+
+    /// Sets a key of a family.
+    pub async fn put_in(
+        &self,
+        family: ColumnFamily,
+        key: impl Into<Bytes>,
+        value: impl Into<Bytes>,
+    ) {
+        let key = key.into();
+        let mut batch = WriteBatch::new();
+        batch.put(family, data_key(&key), value);
+        self.ask_until_done(&key, ScriptCommand::Write(batch)).await;
+    }
+
+    /// Removes a key.
+    pub async fn delete(&self, key: impl Into<Bytes>) {
+        self.delete_in(FAMILY, key).await;
+    }
+
+    /// Removes a key of a family.
+    pub async fn delete_in(&self, family: ColumnFamily, key: impl Into<Bytes>) {
+        let key = key.into();
+        let mut batch = WriteBatch::new();
+        batch.delete(family, data_key(&key));
+        self.ask_until_done(&key, ScriptCommand::Write(batch)).await;
+    }
+
+    /// Reads a key, through the leader of its region.
+    pub async fn get(&self, key: &[u8]) -> Option<Bytes> {
+        self.get_in(FAMILY, key).await
+    }
+
+    /// Reads a key of a family.
+    pub async fn get_in(&self, family: ColumnFamily, key: &[u8]) -> Option<Bytes> {
+        let view = self.view(key, Consistency::Leader).await;
+        view.view.get(family, &data_key(key)).expect("memory is read")
+    }
+
+    /// The pairs from `start` up to `end`, region after region.
+    pub async fn scan(&self, start: &[u8], end: &[u8]) -> Vec<Pair> {
+        let mut pairs = Vec::new();
+        let mut next = Bytes::copy_from_slice(start);
+        loop {
+            // Every replica must give the same answer.
+            let from = if self.coin() { Consistency::Leader } else { Consistency::Replica };
+            let view = self.view(&next, from).await;
+            let region_end = &view.region.end_key;
+            if region_end == end || is_before_end(end, region_end) {
+                pairs.extend(pairs_of(&view, &next, end));
+                return pairs;
+            }
+            pairs.extend(pairs_of(&view, &next, region_end));
+            next = region_end.clone();
+        }
+    }
+
+    /// A view of the region of a key.
+    pub async fn view(&self, key: &[u8], consistency: Consistency) -> RegionView {
+        match self.ask_until_done(key, ScriptCommand::Read(consistency)).await {
+            ScriptResponse::View(view) => view,
+            other => panic!("a read was answered by {other:?}"),
+        }
+    }
+
+    /// Sends a command to the region of a key, retrying until it succeeds.
+    pub async fn ask_until_done(&self, key: &[u8], wish: ScriptCommand) -> ScriptResponse {
+        let end = self.now() + PERSISTENCE;
+        let mut route = None;
+        let mut last = String::from("no request was sent");
+        while self.now() < end {
+            let known: Option<Route> = route.take().or_else(|| self.world().look_up(key));
+            let answer = match known {
+                Some(known) => self.ask_route(&known, wish.clone()).await.map(|told| (known, told)),
+                None => None,
+            };
+            match answer {
+                Some((known, ScriptResponse::Refused(refusal))) => {
+                    last = refusal.to_string();
+                    route = after(known, refusal, key);
+                }
+                Some((_, ScriptResponse::Unknown)) => last = "the outcome is unknown".to_string(),
+                Some((_, ScriptResponse::View(view))) if !view.region.contains_key(key) => {
+                    last = "a view of another region".to_string();
+                }
+                Some((_, told)) => return told,
+                None => last = "no answer".to_string(),
+            }
+            self.pause(self.between(5, 50) * MILLISECOND).await;
+        }
+        let key = key.escape_ascii();
+        panic!(
+            "not done in {} s: {wish:?} of {key}: {last}\n{}",
+            PERSISTENCE / SECOND,
+            self.picture()
+        );
+    }
+
+    /// Sends to the route's leader, or to any replica if the leader is unknown or not needed.
+    async fn ask_route(
+        &self,
+        (region, leader): &Route,
+        wish: ScriptCommand,
+    ) -> Option<ScriptResponse> {
+        let is_for_any_replica = matches!(wish, ScriptCommand::Read(Consistency::Replica));
+        let leader = leader.filter(|_| !is_for_any_replica);
+        let peer = leader.or_else(|| self.pick(&region.peers))?;
+        let context = RequestContext::of(region);
+        self.ask(ScriptRequest { store: peer.store(), context, wish }).await
+    }
+
+    /// Sends one request. Returns `None` on a timeout.
+    pub async fn ask(&self, errand: ScriptRequest) -> Option<ScriptResponse> {
+        let ticket = self.world.borrow_mut().ask_store(errand);
+        let end = self.now() + PATIENCE;
+        loop {
+            let told = self.world.borrow_mut().take_answer(ticket);
+            if told.is_some() || self.now() >= end {
+                return told;
+            }
+            self.pause(MILLISECOND).await;
+        }
+    }
+}
+
+/// A region as a client knows it, and its leader.
+type Route = (Region, Option<Peer>);
+
+/// Returns the route that a refusal suggests, or `None` to ask the scheduler.
+fn after((region, _): Route, refusal: Refusal, key: &[u8]) -> Option<Route> {
+    match refusal {
+        Refusal::NotLeader { leader: Some(leader), .. } => Some((region, Some(leader))),
+        Refusal::EpochNotMatch(regions) => {
+            let newer = regions.into_iter().find(|newer| newer.contains_key(key))?;
+            Some((Region::clone(&newer), None))
+        }
+        _ => None,
+    }
+}
+
+/// Returns the view's pairs from `start` up to `end`.
+fn pairs_of(view: &RegionView, start: &[u8], end: &[u8]) -> Vec<Pair> {
+    let range = KeyRange::new(data_key(start), data_key(end));
+    let mut cursor = view.view.cursor(FAMILY, &range).expect("memory is read");
+    let mut stands = cursor.seek_to_first().expect("memory is read");
+    let mut pairs = Vec::new();
+    while stands {
+        let key = region_key(cursor.key()).expect("data has the data prefix");
+        pairs.push((Bytes::copy_from_slice(key), Bytes::copy_from_slice(cursor.value())));
+        stands = cursor.next().expect("memory is read");
+    }
+    pairs
+}

@@ -1,0 +1,207 @@
+//! The simulator: a whole cluster in one thread, in virtual time, from one seed.
+//!
+//! # What a seed is
+//!
+//! A seed decides everything: the cluster's settings, the order in which actors run, the fate of every message, the
+//! faults and the clients' requests. The same seed gives the same run, down to the last byte written. Runs are compared
+//! by [`Summary::trace`], a hash of every delivered message, every write and every answer.
+//!
+//! # To replay
+//!
+//! `make sim SEED=7` runs one seed and prints its *story*, a line per notable event: time, component, event.
+//! `make sim SEEDS=500` runs many. A failure prints the command that replays it.
+//!
+//! # How
+//!
+//! ```text
+//!              clients ── requests ──► nodes: Store over memory engines ◄── ticks, turns
+//!     history ◄───┘  ◄── answers ────    │  ▲                    ▲
+//!                                        ▼  │ delay, loss, order │ crash, pause, drift
+//!   scheduler ◄── reports, steps ──►   network                 faults
+//! ```
+//!
+//! 1. `queue` holds future events. [`world`] takes the next one, advances the clock to it and handles it: nothing
+//!    runs between events, and nothing waits.
+//! 2. [`node`] is a store with its disk and its clock; `handling` runs its actors and delivers their output. The
+//!    actors are production code; only the disk, the clock and the network are simulated.
+//! 3. [`faults`] draws faults, `mishaps` injects them, and `plots` coordinates those that involve several stores.
+//! 4. [`invariants`] are checked after every step.
+//! 5. At the end everything heals, clients must make progress, replicas must converge (`settle`), and the clients'
+//!    history must be linearizable ([`crate::checker`]).
+//!
+//! A *life* of a store or client lasts from one start to the next crash. Events for an earlier life are dropped.
+//!
+//! In some runs a single fault lasts for minutes or an hour ([`lasting`]).
+//!
+//! In some runs clients commit transactions over several keys instead ([`transactions`]), and their history must
+//! satisfy snapshot isolation ([`crate::checker::isolation`]).
+//!
+//! In some runs regions are merged (`merges`), and in some a majority is lost for good (`recovery`).
+//!
+//! In some runs the nodes are schedulers that form a group ([`members`]).
+//!
+//! A test may drive a world itself instead of leaving it to a seed ([`script`]): the labs do.
+//!
+//! What it does not do: it has no threads, so it finds no data races, and its disks never lose synced data.
+
+use std::collections::BTreeMap;
+use std::fmt;
+
+use skerry_kv::txn::planted::Planted as TxnPlanted;
+use skerry_raftstore::planted::{Planted, plant};
+
+use self::checker::{Checked, isolation};
+use self::trace::{Moment, SECOND};
+use self::world::World;
+
+pub mod chance;
+pub mod checker;
+pub mod clients;
+pub mod disk;
+pub mod faults;
+mod handling;
+pub mod invariants;
+pub mod lab;
+pub mod lasting;
+mod line;
+pub mod members;
+mod merges;
+mod mishaps;
+pub mod network;
+pub mod node;
+mod plots;
+mod queue;
+mod recovery;
+pub mod scheduler;
+pub mod script;
+mod settle;
+mod snapshots;
+pub mod trace;
+pub mod transactions;
+mod versions;
+pub mod world;
+
+/// The parameters of a run.
+#[derive(Clone, Debug)]
+pub struct Settings {
+    /// Decides everything else.
+    pub seed: u64,
+    pub stores: usize,
+    pub clients: usize,
+    /// How long faults are injected.
+    pub dangerous: Moment,
+    /// Whether the story is printed.
+    pub tells: bool,
+    /// Whether the scheduler places replicas. Otherwise the random operator does, as long as faults are injected.
+    pub governed: bool,
+    /// Whether clients run transactions; else they read and write single keys.
+    pub transactions: bool,
+    /// Whether one of those also makes backups, and reads them back.
+    pub backups: bool,
+    /// Whether leaders keep pessimistic locks in memory.
+    pub leader_locks: bool,
+    /// Whether regions are also merged. If the scheduler governs, the cluster is upgraded first, and replicas are
+    /// damaged.
+    pub merges: bool,
+    /// Whether the faults end with the loss of a majority, which is then recovered.
+    pub recovers: bool,
+    /// Whether there is one long fault instead of many short ones.
+    pub lasting: bool,
+    /// Whether the nodes are the members of a scheduler group instead of stores.
+    pub members: bool,
+    /// A bug in every store, to show that it is found.
+    pub planted: Option<Planted>,
+    /// A bug in the scheduler, likewise.
+    pub planted_above: Option<skerry_scheduler::planted::Planted>,
+    /// A bug in the executor of every store.
+    pub planted_txn: Option<TxnPlanted>,
+}
+
+impl Settings {
+    /// Plants the run's bugs on this thread until the result is dropped. A [`World`] does not hold the guards, because
+    /// a lab's unfinished tasks keep their world alive.
+    #[must_use]
+    pub(crate) fn plant(&self) -> impl Sized + use<> {
+        (
+            plant(&skerry_raftstore::planted::SWITCH, self.planted),
+            plant(&skerry_scheduler::planted::SWITCH, self.planted_above),
+            plant(&skerry_kv::txn::planted::SWITCH, self.planted_txn),
+        )
+    }
+
+    /// The settings that `make sim` uses.
+    pub fn of_seed(seed: u64) -> Settings {
+        Settings {
+            seed,
+            stores: 5,
+            clients: 8,
+            dangerous: 60 * SECOND,
+            tells: false,
+            governed: false,
+            transactions: false,
+            backups: false,
+            leader_locks: false,
+            merges: false,
+            recovers: false,
+            lasting: false,
+            members: false,
+            planted: None,
+            planted_above: None,
+            planted_txn: None,
+        }
+    }
+}
+
+/// The statistics of a successful run.
+#[derive(Clone, Debug)]
+pub struct Summary {
+    pub seed: u64,
+    /// How long it took in the simulated world.
+    pub simulated: Moment,
+    /// The number of events.
+    pub steps: u64,
+    /// A hash of everything that happened.
+    pub trace: u64,
+    /// The number of faults injected.
+    pub faults: u64,
+    /// Event counts, by name.
+    pub counts: BTreeMap<&'static str, u64>,
+    /// Statistics of the linearizability check.
+    pub checked: Checked,
+    /// Statistics of the isolation check.
+    pub isolated: isolation::Checked,
+}
+
+/// A violation that a run found.
+#[derive(Clone, Debug)]
+pub struct Failure {
+    pub seed: u64,
+    /// When, in the simulated world.
+    pub at: Moment,
+    pub what: String,
+}
+
+impl fmt::Display for Failure {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Failure { seed, at, what } = self;
+        write!(formatter, "seed {seed} after {}.{:06} s: {what}", at / SECOND, at % SECOND)
+    }
+}
+
+/// Runs one seed.
+pub fn run(settings: Settings) -> Result<Summary, Failure> {
+    let _planted = settings.plant();
+    if settings.members { members::run(&settings) } else { World::new(settings).run() }
+}
+
+/// Returns an environment variable, unless it is unset or empty.
+#[allow(clippy::disallowed_methods)] // Tests read the environment here and nowhere else.
+pub fn text_from_environment(name: &str) -> Option<String> {
+    std::env::var(name).ok().filter(|text| !text.is_empty())
+}
+
+/// The same, as a number.
+pub fn number_from_environment(name: &str) -> Option<u64> {
+    let text = text_from_environment(name)?;
+    Some(text.parse().unwrap_or_else(|_| panic!("{name}={text} is not a number")))
+}

@@ -1,0 +1,242 @@
+//! The clients of a simulated group, and the checks of what they are told.
+//!
+//! Timestamps, ids, a setting and a barrier all serve as counters. A request that takes the next value must get one
+//! that is new, and above all that were returned before it began. A read must return at least those.
+
+use std::cell::{Cell, RefCell};
+use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use skerry_proto::eraftpb::ConfChangeType;
+use skerry_proto::metapb::{self, Peer, Region};
+use skerry_proto::pdpb::RegionHeartbeatRequest;
+use skerry_proto::raft_cmdpb::admin_request::Command;
+use skerry_proto::types::{ClusterId, Ts};
+use skerry_raftstore::effects::RegionReport;
+use skerry_scheduler::cluster::{Cluster, Decision};
+use skerry_scheduler::gc::{Barrier, BarrierName};
+use skerry_scheduler::members::group::EPOCH;
+use skerry_scheduler::moment::Moment as Reading;
+use skerry_scheduler::persist::Change;
+use skerry_scheduler::server::Tenure;
+
+use crate::chance::Chance;
+use crate::invariants::{
+    BALANCE_KNOWS, Broken, ID_ONCE, STATE_KEPT, TIME_IS_SANE, VOTES_HAVE_DATA, hold,
+};
+use crate::trace::{MILLISECOND, Moment, Trace};
+
+/// The true wall time when a run begins.
+pub(super) const EPOCH_MS: u64 = 1_700_000_000_000;
+/// Each failover may skip a window of timestamps. A wrong clock is off by far more than all of them.
+const LEAD_MAX_MS: u64 = 600_000;
+const BARRIER: &str = "backup";
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Counter {
+    Timestamp,
+    Id,
+    Setting,
+    Barrier,
+    /// Clients try to raise it far, and the barrier must stop it.
+    SafePoint,
+}
+
+/// Everything that has been answered, shared by the whole run.
+pub(super) struct Ledger {
+    pub(super) now: Arc<AtomicU64>,
+    pub(super) trace: RefCell<Trace>,
+    /// When the last timestamp was returned.
+    pub(super) served_at: Cell<Moment>,
+    highest: RefCell<BTreeMap<Counter, u64>>,
+    taken: RefCell<BTreeSet<(Counter, u64)>>,
+    /// All member ids so far, and the member whose tenure was opened last.
+    members: RefCell<BTreeSet<u64>>,
+    leader: Cell<u64>,
+    broken: RefCell<Option<Broken>>,
+}
+
+fn region() -> Region {
+    let peers = vec![Peer { id: 3, store_id: 1, ..Peer::default() }];
+    Region { id: 2, region_epoch: Some(EPOCH), peers, ..Region::default() }
+}
+
+/// The rows of the single scheduler that becomes the group.
+pub(super) fn first_rows() -> Vec<Change> {
+    vec![
+        Change::ClusterId(ClusterId::new(7)),
+        Change::Cluster(metapb::Cluster { id: 7, max_peer_count: 1 }),
+        Change::Store(metapb::Store { id: 1, ..Default::default() }),
+        Change::Region(region()),
+        Change::Barrier(BarrierName::of(BARRIER), Barrier { ts: 1, expires_ms: None }),
+    ]
+}
+
+/// Begins a random request now. It is served when the returned future is polled.
+pub(super) fn request(
+    tenure: Arc<Tenure>,
+    ledger: Rc<Ledger>,
+    chance: &mut Chance,
+) -> impl Future<Output = ()> + use<> {
+    let others = [Counter::Id, Counter::Setting, Counter::Barrier, Counter::SafePoint];
+    let counter =
+        if chance.percent(70) { Counter::Timestamp } else { others[chance.place(others.len())] };
+    let is_read = matches!(counter, Counter::Setting | Counter::Barrier) && chance.percent(50);
+    let floor = ledger.highest.borrow().get(&counter).copied().unwrap_or(0);
+    async move {
+        let Ok(value) = serve(&tenure, counter, is_read).await else { return };
+        let may_repeat = is_read || counter == Counter::SafePoint;
+        let is_new =
+            may_repeat || value > floor && ledger.taken.borrow_mut().insert((counter, value));
+        ledger.check(value >= floor && is_new, STATE_KEPT, || {
+            format!("{counter:?} {value} after {floor}")
+        });
+        ledger
+            .highest
+            .borrow_mut()
+            .entry(counter)
+            .and_modify(|it| *it = value.max(*it))
+            .or_insert(value);
+        ledger.trace.borrow_mut().mix(ledger.time(), counter as u64, value);
+        if counter == Counter::SafePoint {
+            ledger.check(value <= read(&tenure.cluster(), Counter::Barrier), STATE_KEPT, || {
+                "the safe point has passed the barrier".to_string()
+            });
+        } else if counter == Counter::Timestamp {
+            let lead = Ts::from(value)
+                .physical_ms()
+                .saturating_sub(EPOCH_MS + ledger.time() / MILLISECOND);
+            ledger.check(lead < LEAD_MAX_MS, TIME_IS_SANE, || {
+                format!("timestamps are {lead} ms ahead")
+            });
+            ledger.served_at.set(ledger.time());
+            ledger.trace.borrow_mut().count("timestamp");
+        }
+    }
+}
+
+/// Serves a request as the gateway does.
+async fn serve(
+    tenure: &Arc<Tenure>,
+    counter: Counter,
+    is_read: bool,
+) -> skerry_scheduler::Result<u64> {
+    if counter == Counter::Timestamp {
+        return Ok(tenure.timestamps(&[1]).await?[0].get());
+    }
+    tenure.confirm().await?;
+    if is_read {
+        return Ok(read(&tenure.cluster(), counter));
+    }
+    tenure.decide(|cluster, now| advance(cluster, counter, now)).await
+}
+
+fn read(cluster: &Cluster, counter: Counter) -> u64 {
+    if counter == Counter::Setting {
+        return cluster.schedule().current().store_limit.into();
+    }
+    let marks = cluster.marks().expect("the first rows are kept");
+    marks.barrier(&BarrierName::of(BARRIER), 0).expect("the barrier is kept").ts
+}
+
+fn advance(
+    cluster: &mut Cluster,
+    counter: Counter,
+    now: Reading,
+) -> skerry_scheduler::Result<Decision<u64>> {
+    let next = read(cluster, counter) + 1;
+    let changes = match counter {
+        Counter::Setting => {
+            cluster
+                .change_settings(&[("store-limit".to_string(), next.into())].into_iter().collect())?
+                .changes
+        }
+        Counter::Barrier => {
+            cluster.update_service_safe_point(None, BARRIER, i64::MAX, next, now)?.changes
+        }
+        Counter::SafePoint => return cluster.raise_safe_point(None, 1_000_000, now),
+        Counter::Id | Counter::Timestamp => return cluster.allocate_ids(1),
+    };
+    Ok(Decision { answer: next, changes })
+}
+
+impl Ledger {
+    pub(super) fn new(tells: bool) -> Rc<Ledger> {
+        let (now, served_at, highest, taken, leader, broken) = Default::default();
+        let (trace, members) = (RefCell::new(Trace::new(tells)), RefCell::new([1].into()));
+        Rc::new(Ledger { now, trace, served_at, highest, taken, members, leader, broken })
+    }
+
+    pub(super) fn time(&self) -> Moment {
+        self.now.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn set_time(&self, now: Moment) {
+        self.now.store(now, Ordering::Relaxed);
+    }
+
+    pub(super) fn event(&self, name: &'static str, subject: impl std::fmt::Display) {
+        self.trace.borrow_mut().count(name);
+        self.trace.borrow().tell(self.time(), subject, || name.to_string());
+    }
+
+    /// Takes the first violation, if any.
+    pub(super) fn verdict(&self) -> Result<(), Broken> {
+        self.broken.take().map_or(Ok(()), Err)
+    }
+
+    pub(super) fn seated(&self, member: u64) -> Result<(), Broken> {
+        self.event("member joins", format_args!("m{member}"));
+        hold(self.members.borrow_mut().insert(member), ID_ONCE, || format!("member {member}"))
+    }
+
+    /// Checks a new tenure, and lets the store report to it.
+    pub(super) fn opened(&self, tenure: &Tenure) {
+        let member = tenure.group().expect("it is a member").0.member_id;
+        let is_failover = ![0, member].contains(&self.leader.replace(member));
+        self.event(
+            if is_failover { "failover" } else { "same leader again" },
+            format_args!("m{member}"),
+        );
+        let mut cluster = tenure.cluster();
+        let record = cluster.region_by_key(b"").ok().flatten().expect("the first rows are kept");
+        self.check(record.leader.is_none(), BALANCE_KNOWS, || {
+            "a region counts as reported".to_string()
+        });
+        if record.likely_leader().is_some() {
+            self.trace.borrow_mut().count("last leader known");
+        }
+        let report = RegionHeartbeatRequest {
+            leader: Some(region().peers[0]),
+            region: Some(region()),
+            ..Default::default()
+        };
+        cluster.region_heartbeat(report, tenure.now()).expect("the store is registered");
+    }
+
+    /// Checks a step of the roster before raftstore, which would also refuse an early vote.
+    pub(super) fn stepping(&self, report: &RegionReport, step: &Command) {
+        let Command::ChangePeerV2(request) = step else {
+            return self.event("transfer by the roster", &report.region);
+        };
+        self.event("change of members", &report.region);
+        for peer in request
+            .changes
+            .iter()
+            .filter(|change| change.change_type() == ConfChangeType::AddNode)
+            .flat_map(|change| change.peer)
+        {
+            self.check(!report.pending.contains(&peer.peer_id()), VOTES_HAVE_DATA, || {
+                peer.to_string()
+            });
+        }
+    }
+
+    fn check(&self, condition: bool, invariant: &'static str, what: impl FnOnce() -> String) {
+        if let Err(broken) = hold(condition, invariant, what) {
+            self.broken.borrow_mut().get_or_insert(broken);
+        }
+    }
+}

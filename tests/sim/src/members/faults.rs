@@ -1,0 +1,127 @@
+//! The faults of a simulated group, and the commands of its operator. Most aim at the leader.
+
+use std::sync::atomic::Ordering;
+
+use skerry_proto::types::StoreId;
+
+use super::machine::Stage;
+use super::{MACHINES, Members, STEP};
+use crate::network::Shape;
+use crate::node::Node;
+use crate::trace::{MILLISECOND, Moment, SECOND};
+
+/// The mean time between faults.
+const BETWEEN: Moment = SECOND;
+/// Only this machine's clock is ever wrong: a majority of wrong clocks cannot be outvoted.
+const BAD_CLOCK: usize = 1;
+
+impl Members {
+    pub(super) fn inject_fault(&mut self) {
+        if (self.now..self.now + STEP).contains(&self.network_until) {
+            self.network.heal();
+            self.network.mend();
+        }
+        if self.chance.below(BETWEEN) >= STEP {
+            return;
+        }
+        let any = self.chance.place(MACHINES);
+        let victim = self.leader().filter(|_| self.chance.percent(70)).unwrap_or(any);
+        let until = self.now + self.chance.between(100 * MILLISECOND, 3 * SECOND);
+        let name = match self.chance.below(10) {
+            _ if !self.machines[victim].is_awake() => None,
+            0..5 => self.hit_machine(victim, until),
+            5..7 => Some(self.hit_network(victim, until)),
+            _ => self.operate(victim),
+        };
+        name.into_iter().for_each(|name| self.ledger.event(name, victim));
+    }
+
+    fn hit_machine(&mut self, victim: usize, until: Moment) -> Option<&'static str> {
+        let is_whole = self.is_whole();
+        let (machine, chance) = (&mut self.machines[victim], &mut self.chance);
+        Some(match chance.below(12) {
+            0..3 => {
+                machine.lose_power(until, chance);
+                "fault: power loss"
+            }
+            3..5 => {
+                machine.node.paused_until = until;
+                "fault: pause"
+            }
+            5..7 if machine.group().is_some() => {
+                let actor = chance.place(machine.node.stalled.len());
+                machine.node.stalled[actor] = until + SECOND;
+                "fault: stall"
+            }
+            7 => {
+                machine.tasks_stalled_until = until;
+                machine.node.drift(self.now, chance);
+                "fault: tenure stalls"
+            }
+            8 => {
+                let running = self.machines.iter_mut().filter(|machine| machine.is_awake());
+                running.for_each(|machine| machine.lose_power(until, chance));
+                "fault: blackout"
+            }
+            9 if is_whole => {
+                self.machines[BAD_CLOCK].wall.ahead_ms.fetch_xor(3_600_000, Ordering::Relaxed);
+                "fault: clock leap"
+            }
+            10.. if is_whole => {
+                machine.lose_power(until, chance);
+                machine.node = Node::new(victim, StoreId::default());
+                "fault: wipe"
+            }
+            _ => return None,
+        })
+    }
+
+    fn hit_network(&mut self, victim: usize, until: Moment) -> &'static str {
+        self.network_until = until;
+        match self.chance.below(4) {
+            0 => self.network.spoil(),
+            1 => self.network.cut(Shape::ALL[self.chance.place(Shape::ALL.len())]),
+            _ => self
+                .network
+                .separate(&std::array::from_fn::<_, MACHINES, _>(|number| number == victim)),
+        }
+        "fault: network"
+    }
+
+    /// Transfers leadership, changes a priority, or removes the leader of more than three.
+    fn operate(&mut self, leader: usize) -> Option<&'static str> {
+        let (tenure, group) =
+            (self.machines[leader].tenure()?, self.machines[leader].group()?.clone());
+        let (report, roster) = (group.report()?, tenure.cluster().roster().clone());
+        if self.chance.percent(60) {
+            let transfer = roster.transfer(&report, |_| true)?;
+            self.machines[leader].spawn(async move { drop(group.change(&report, transfer).await) });
+            return Some("operator: transfer");
+        }
+        let removes = self.is_whole()
+            && report.region.peers.iter().filter(|peer| !peer.is_learner()).count() > 3;
+        self.machines[leader].spawn(async move {
+            let edited =
+                tenure.edit_roster(|roster, report| match removes && roster.members.len() > 3 {
+                    true => roster.remove(group.member_id, report),
+                    false => roster.member(group.member_id).map(|member| member.priority -= 1),
+                });
+            let _ = edited.await;
+        });
+        Some(if removes { "operator: remove the leader" } else { "operator: priority" })
+    }
+
+    pub(super) fn heal(&mut self) {
+        self.network.heal();
+        self.network.mend();
+        for machine in &mut self.machines {
+            (machine.node.paused_until, machine.tasks_stalled_until) = (0, 0);
+            machine.node.stalled.fill(0);
+            if let Stage::Down { until } = &mut machine.stage
+                && *until != Moment::MAX
+            {
+                *until = self.now;
+            }
+        }
+    }
+}

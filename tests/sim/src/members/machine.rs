@@ -1,0 +1,288 @@
+//! One machine of a simulated group: the counterpart of `kv/src/node/member/`, without threads or sockets.
+
+use std::cell::{Cell, RefCell};
+use std::future::poll_fn;
+use std::pin::Pin;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::task::{Context, Poll, Waker};
+use std::time::Duration;
+
+use skerry_proto::memberpb::{Greeting, Seat};
+use skerry_proto::metapb::Region;
+use skerry_proto::raft_serverpb::RaftMessage;
+use skerry_proto::types::StoreId;
+use skerry_raftstore::config::RaftConfig;
+use skerry_raftstore::engine::Durability;
+use skerry_raftstore::time::Clock;
+use skerry_scheduler::config::SchedulerConfig;
+use skerry_scheduler::members::clock::MedianClock;
+use skerry_scheduler::members::founding::Known;
+use skerry_scheduler::members::group::LastReport;
+use skerry_scheduler::members::{Group, seat};
+use skerry_scheduler::persist::{Layout, Storage};
+use skerry_scheduler::server::Tenure;
+
+use super::clients::{EPOCH_MS, Ledger, first_rows};
+use crate::chance::Chance;
+use crate::invariants::{Broken, hold_store_alive};
+use crate::node::Node;
+use crate::trace::{MILLISECOND, Moment};
+
+pub(super) enum Stage {
+    Down { until: Moment },
+    Empty,
+    Single,
+    Member(Group, LastReport),
+}
+
+/// The response to a request to join.
+#[derive(Default)]
+pub(super) struct Offer {
+    pub(super) is_open: Cell<bool>,
+    pub(super) seat: Cell<Option<Seat>>,
+}
+
+/// The true time, with a wall clock that may be ahead. Raft has the node's drifting clock instead.
+pub(super) struct WallClock {
+    now: Arc<AtomicU64>,
+    pub(super) ahead_ms: AtomicU64,
+}
+
+impl Clock for WallClock {
+    fn monotonic(&self) -> Duration {
+        Duration::from_micros(self.now.load(Ordering::Relaxed))
+    }
+
+    fn wall_ms(&self) -> u64 {
+        EPOCH_MS + self.monotonic().as_millis() as u64 + self.ahead_ms.load(Ordering::Relaxed)
+    }
+}
+
+type Slot = Rc<RefCell<Option<Arc<Tenure>>>>;
+
+pub(super) struct Machine {
+    pub(super) node: Node,
+    pub(super) stage: Stage,
+    pub(super) known: Known,
+    pub(super) offer: Rc<Offer>,
+    pub(super) wall: Arc<WallClock>,
+    /// Until when the tenure's tasks do not run, although raft does.
+    pub(super) tasks_stalled_until: Moment,
+    clock: Arc<MedianClock>,
+    process: u64,
+    tenure: Slot,
+    tasks: Vec<Pin<Box<dyn Future<Output = ()>>>>,
+    next_tick: Moment,
+    ledger: Rc<Ledger>,
+}
+
+impl Machine {
+    pub(super) fn new(number: usize, starts: Moment, ledger: Rc<Ledger>) -> Machine {
+        // Too close to be outvoted, but a successor's clock may be behind the last timestamp.
+        let ahead_ms = (number as u64 * 450).into();
+        let wall = Arc::new(WallClock { now: ledger.now.clone(), ahead_ms });
+        let (known, offer, tenure, tasks) = Default::default();
+        let (node, stage) = (Node::new(number, StoreId::default()), Stage::Down { until: starts });
+        Machine {
+            node,
+            stage,
+            known,
+            offer,
+            clock: MedianClock::new(wall.clone()),
+            wall,
+            tasks_stalled_until: 0,
+            process: 0,
+            tenure,
+            tasks,
+            next_tick: 0,
+            ledger,
+        }
+    }
+
+    pub(super) fn is_awake(&self) -> bool {
+        !matches!(self.stage, Stage::Down { .. }) && self.node.paused_until <= self.ledger.time()
+    }
+
+    pub(super) fn group(&self) -> Option<&Group> {
+        if let Stage::Member(group, _) = &self.stage { Some(group) } else { None }
+    }
+
+    pub(super) fn region(&self) -> Option<Arc<Region>> {
+        self.node.store.as_ref()?.handle().regions().pop()
+    }
+
+    pub(super) fn tenure(&self) -> Option<Arc<Tenure>> {
+        self.tenure.borrow().clone()
+    }
+
+    pub(super) fn spawn(&mut self, task: impl Future<Output = ()> + 'static) {
+        self.tasks.push(Box::pin(task));
+    }
+
+    pub(super) fn greeting(&self) -> Greeting {
+        let member_id = self.group().map_or(0, |group| group.member_id);
+        Greeting {
+            process: self.process,
+            address: self.node.number.to_string(),
+            seat: (!matches!(self.stage, Stage::Empty))
+                .then(|| Seat { member_id, ..Seat::default() }),
+            known: self.known.first_hand(),
+            leads: matches!(self.stage, Stage::Single) || self.tenure().is_some(),
+            wall_ms: self.wall.wall_ms(),
+            ..Greeting::default()
+        }
+    }
+
+    pub(super) fn heard(&mut self, greeting: &Greeting) {
+        self.known.learn(greeting);
+        if let Some(seat) = greeting.seat
+            && self.group().is_some()
+        {
+            self.clock.on_greeting(seat.member_id, greeting.wall_ms);
+            self.clock.keep_only(
+                &Layout::Group.roster(&*self.node.disk().engine()).expect("memory is read"),
+            );
+        }
+    }
+
+    pub(super) fn found(&mut self) {
+        Storage::new(self.node.disk().engine())
+            .write(&first_rows(), Durability::Synced)
+            .expect("the disk works");
+        self.stage = Stage::Single;
+    }
+
+    /// Converts a single scheduler, and often loses power at one of the three writes.
+    pub(super) fn become_group(&mut self, chance: &mut Chance) {
+        let disk = self.node.disk();
+        disk.pull_plug_after(chance.between(1, 5));
+        if seat::become_group(&*disk.engine(), &*disk.log(), &self.greeting()).is_err() {
+            self.ledger.event("fault: power loss in the conversion", self.node.number);
+        }
+        self.lose_power(self.ledger.time(), chance);
+    }
+
+    pub(super) fn lose_power(&mut self, until: Moment, chance: &mut Chance) {
+        self.offer.is_open.set(false);
+        (self.tasks, self.tenure, self.offer) = Default::default();
+        // Stopping answers the pending writes. They hold their tenure, which holds the store.
+        self.node.store.take().into_iter().for_each(|store| store.stop());
+        self.stage = Stage::Down { until };
+        self.node.lose_power(chance);
+    }
+
+    /// Runs for one step, and returns the raft messages to send.
+    pub(super) fn step(
+        &mut self,
+        config: &RaftConfig,
+        chance: &mut Chance,
+    ) -> Result<Vec<RaftMessage>, Broken> {
+        let now = self.ledger.time();
+        match (&self.stage, self.offer.seat.take()) {
+            (Stage::Down { until }, _) if *until <= now => self.start(config, chance),
+            (Stage::Empty, Some(seat)) => {
+                self.ledger.seated(seat.member_id)?;
+                seat::save(&*self.node.disk().engine(), seat).expect("the disk works");
+                self.start(config, chance);
+            }
+            _ => {}
+        }
+        if !self.node.is_awake(now) {
+            // Only strict timestamps promise to survive a clock that stops with its machine.
+            if !config.lease_reads {
+                self.node.skip_clock(now);
+            }
+            return Ok(Vec::new());
+        }
+        self.node.move_clock(now);
+        if self.tasks_stalled_until <= now {
+            self.tasks.retain_mut(|task| {
+                task.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending()
+            });
+        }
+        let turned = self.turn_actors(config, chance);
+        hold_store_alive(&self.node, turned)?;
+        let (Some(store), Stage::Member(_, last)) = (&mut self.node.store, &self.stage) else {
+            unreachable!("it is awake")
+        };
+        if let Some(report) = store.take_reports().pop() {
+            *last.lock().expect("no holder panics") = Some(report);
+        }
+        Ok(store.take_sent())
+    }
+
+    fn turn_actors(
+        &mut self,
+        config: &RaftConfig,
+        chance: &mut Chance,
+    ) -> skerry_raftstore::Result<()> {
+        let (now, tick) = (self.ledger.time(), self.node.tick_length(config.tick_ms));
+        let store = self.node.store.as_mut().expect("it is awake");
+        if self.next_tick <= now {
+            self.next_tick = now + tick;
+            store.tick();
+        }
+        for actor in 0..store.actors() {
+            if store.has_work(actor) && self.node.stalled[actor] <= now && chance.percent(80) {
+                store.turn(actor)?;
+            }
+        }
+        Ok(())
+    }
+
+    fn start(&mut self, config: &RaftConfig, chance: &mut Chance) {
+        (self.process, self.clock) = (chance.draw(), MedianClock::new(self.wall.clone()));
+        self.known = Known::new(["0", "1", "2"].map(String::from));
+        let engine = self.node.disk().engine();
+        let seat = seat::read(&*engine).expect("memory is read");
+        self.offer.is_open.set(seat.is_none());
+        let Some(Seat { member_id, .. }) = seat else {
+            let is_empty = Storage::new(engine).load().expect("the rows are whole").is_empty();
+            self.stage = if is_empty { Stage::Empty } else { Stage::Single };
+            return;
+        };
+        self.node.id = StoreId::new(member_id);
+        assert!(self.node.start(config, chance.draw(), self.ledger.time(), chance));
+        let (store, last) =
+            (self.node.store.as_ref().expect("it has started"), LastReport::default());
+        let group = Group::new(member_id, store.handle().clone(), last.clone());
+        self.spawn(lead(
+            group.clone(),
+            self.clock.clone(),
+            self.tenure.clone(),
+            self.ledger.clone(),
+        ));
+        self.stage = Stage::Member(group, last);
+    }
+}
+
+/// Opens a tenure whenever raft allows it, and does its periodic work.
+async fn lead(group: Group, clock: Arc<MedianClock>, slot: Slot, ledger: Rc<Ledger>) {
+    let config = SchedulerConfig { id_batch: 5, ..SchedulerConfig::default() };
+    let logger = slog::Logger::root(slog::Discard, slog::o!());
+    let pause = |time: Moment| {
+        let (ledger, end) = (&ledger, ledger.time() + time);
+        poll_fn(move |_| if ledger.time() >= end { Poll::Ready(()) } else { Poll::Pending })
+    };
+    loop {
+        pause(4 * MILLISECOND).await;
+        let Ok(tenure) = Tenure::open(&group, &config, &clock, &logger).await else { continue };
+        ledger.opened(&tenure);
+        slot.replace(Some(tenure.clone()));
+        loop {
+            pause(100 * MILLISECOND).await;
+            if tenure.is_over() {
+                break;
+            }
+            let _ = (tenure.renew_limit().await, tenure.save_regions().await);
+            if let Some((report, step)) = tenure.next_group_step(|_| false) {
+                ledger.stepping(&report, &step);
+                let _ = group.change(&report, step).await;
+            }
+        }
+        slot.replace(None);
+        tenure.close().await;
+    }
+}

@@ -1,0 +1,61 @@
+//! The scheduler's side of garbage collection in runs with transactions: the real rounds and marks, driven by the world
+//! as the server drives them in production.
+
+use skerry_proto::gcpb::{ReportRequest, ReportResponse};
+
+use super::*;
+
+impl Scheduler {
+    /// Continues the round, or begins one if the safe point was raised.
+    pub(crate) fn tend_collection(&mut self, now: Moment) {
+        let reading = self.by_the_clock(now);
+        let is_due = self.cluster.collection_is_due(reading);
+        let drawn = if is_due { self.allocate(1, now) } else { None };
+        self.decide(|cluster| cluster.collection_tick(drawn, reading));
+    }
+
+    /// Raises the txn safe point to `wanted`. Does nothing if it is already higher.
+    pub(crate) fn raise_txn_safe_point(&mut self, wanted: Ts, now: Moment) {
+        let raised =
+            self.cluster.advance_txn_safe_point(None, wanted.get(), self.by_the_clock(now));
+        if let Ok(Decision { changes, .. }) = raised {
+            self.install(changes);
+        }
+    }
+
+    /// Sets the barrier of backups, or removes it after 0 seconds. Returns whether all versions from `ts` on exist.
+    pub(crate) fn set_barrier(&mut self, ts: Ts, seconds: i64, now: Moment) -> bool {
+        let now = self.by_the_clock(now);
+        let decided =
+            self.cluster.update_service_safe_point(None, "backup", seconds, ts.get(), now);
+        let Decision { answer, changes } = decided.expect("the cluster is bootstrapped");
+        self.install(changes);
+        answer.ts <= ts.get()
+    }
+
+    /// Handles a store's progress report and returns its next order.
+    pub(crate) fn collection_report(
+        &mut self,
+        request: ReportRequest,
+        now: Moment,
+    ) -> Option<ReportResponse> {
+        let store = StoreId::new(request.store_id);
+        let reading = self.by_the_clock(now);
+        let Decision { changes, .. } =
+            self.cluster.collection_report(store, request.into(), reading).ok()?;
+        self.install(changes);
+        self.cluster.collection_order().ok().map(ReportResponse::from)
+    }
+
+    /// Versions below it may be gone.
+    pub(crate) fn safe_point(&self) -> Ts {
+        Ts::from(self.cluster.safe_point().expect("the cluster is bootstrapped"))
+    }
+
+    /// Returns the safe point of the last round finished since the scheduler started.
+    pub(crate) fn finished_round(&self) -> Ts {
+        let look = self.cluster.gc_status(Reading::default());
+        let last = look.expect("the cluster is bootstrapped").last;
+        last.map_or(Ts::ZERO, |finished| Ts::from(finished.safe_point))
+    }
+}

@@ -1,0 +1,303 @@
+//! Runs that the scheduler governs: its checkers and balancers decide where replicas are, while stores and the
+//! scheduler itself come and go. The operator only splits regions.
+//!
+//! 1. Ten times a second the scheduler ticks ([`Cluster::tick`]) and sends its decisions to leaders; in between it
+//!    responds to reports. Stores send a heartbeat about once a second, unless they are paused.
+//! 2. Stores count as down after seconds. Occasionally one stays away for longer, and comes back with replicas that
+//!    have been replaced.
+//! 3. Occasionally the scheduler loses power. Synced state survives; region records may be lost. It issues timestamps
+//!    from a clock that jumps.
+//! 4. In a third of the seeds replicas and leaders are shuffled as well.
+//! 5. In half of the seeds a store leaves and another joins ([`super::turnover`]).
+//! 6. Once everything has healed, the scheduler finishes its operators and goes idle.
+//!
+//! [`SchedulerInvariants`](super::super::invariants::scheduler::SchedulerInvariants) checks it throughout.
+
+use std::sync::Arc;
+
+use skerry_raftstore::engine::Durability;
+use skerry_raftstore::planted::plant;
+use skerry_scheduler::Error;
+use skerry_scheduler::balance::Name;
+use skerry_scheduler::persist::Change;
+
+use super::*;
+use crate::invariants::Broken;
+use crate::node::Node;
+use crate::queue::Event;
+use crate::trace::{MILLISECOND, SECOND};
+use crate::world::World;
+
+/// The scheduler's tick interval.
+const INTERVAL: Moment = 100 * MILLISECOND;
+
+/// The percentage of ticks in which a store sends a heartbeat.
+const BEATS: u64 = 15;
+
+/// Scheduler crashes, failovers and long store outages, per thousand ticks.
+const CRASHES: u64 = 8;
+const FAILOVERS: u64 = 4;
+const LOSSES: u64 = 8;
+
+/// The percentage of reports that are delayed.
+const SLOW_REPORTS: u64 = 5;
+
+/// The percentage of ticks in which the timestamp limit is saved although no request waits for it.
+const LIMITS_SAVED: u64 = 20;
+
+/// The percentage of ticks in which the scheduler's clock jumps, and its maximum skew in milliseconds. It may also jump
+/// during a power loss.
+const CLOCK_JUMPS: u64 = 5;
+const CLOCK_JUMP_MAX: u64 = 20_000;
+
+/// Silence after which a store counts as down.
+pub(super) const STORE_DOWN: Duration = Duration::from_secs(6);
+
+/// How far timestamps are saved ahead.
+const WINDOW_MS: u64 = 3_000;
+
+pub(super) fn config(is_governing: bool) -> SchedulerConfig {
+    if !is_governing {
+        return SchedulerConfig::default();
+    }
+    SchedulerConfig {
+        store_disconnected_ms: 3_000,
+        store_down_ms: u64::try_from(STORE_DOWN.as_millis()).expect("seconds"),
+        id_batch: 50,
+        split_merge_interval_ms: 2_000,
+        ..SchedulerConfig::default()
+    }
+}
+
+impl Scheduler {
+    /// Begins to govern.
+    fn take_office(&mut self, seed: u64) {
+        self.turnover = Turnover::of_seed(seed);
+        if seed.is_multiple_of(3) {
+            for name in [Name::ShuffleLeader, Name::ShuffleRegion] {
+                self.decide(|cluster| cluster.add_balancer(name, None));
+            }
+        }
+    }
+
+    /// Removes the shuffling balancers, which would never go idle. Nor would merges, since stores split at a few keys.
+    fn calm(&mut self) {
+        let no_merges = [("merge-schedule-limit".to_string(), 0.into())].into_iter().collect();
+        if let Ok(Decision { changes, .. }) = self.cluster.change_settings(&no_merges)
+            && !changes.is_empty()
+        {
+            self.install(changes);
+        }
+        for name in [Name::ShuffleLeader, Name::ShuffleRegion] {
+            if let Ok(Decision { changes, .. }) = self.cluster.remove_balancer(name, None) {
+                self.install(changes);
+            }
+        }
+    }
+
+    /// Whether the scheduler is down.
+    pub(crate) fn is_away(&self, now: Moment) -> bool {
+        now < self.away_until
+    }
+
+    /// Makes the scheduler unavailable until `end`, without losing state.
+    pub(crate) fn leave_until(&mut self, end: Moment) {
+        self.away_until = end;
+    }
+
+    /// How many operators run.
+    pub(crate) fn running(&self) -> usize {
+        self.cluster.operators().expect("the cluster is bootstrapped").count()
+    }
+
+    /// Handles the heartbeat of a store, which learns the cluster's format. Those of tombstoned stores are ignored.
+    fn hear_store(&mut self, node: &mut Node, now: Moment) {
+        let replicas = node.store.as_ref().map_or(0, |store| store.inspect().len());
+        let (region_count, format) = (u32::try_from(replicas).expect("a few"), node.formats.1);
+        let stats =
+            StoreStats { store_id: node.id.get(), region_count, format, ..StoreStats::default() };
+        match self.cluster.store_heartbeat(stats, reading(now)) {
+            Ok(reply) => node.formats.1 = reply.format,
+            Err(Error::StoreTombstone(_)) => {}
+            Err(error) => panic!("all stores have registered: {error}"),
+        }
+    }
+
+    /// Loses power, and is away for a while. Returns its former state.
+    pub(crate) fn crash(&mut self, now: Moment, lasts: Moment) -> Cluster {
+        let surviving = self.chance.below(self.engine.unsynced_batches() as u64 + 1) as usize;
+        self.engine = Arc::new(self.engine.crash(surviving));
+        self.away_until = now + lasts;
+        if self.chance.percent(50) {
+            self.skew_ms = self.chance.below(CLOCK_JUMP_MAX);
+        }
+        let rows = self.storage().load().expect("memory is read");
+        let limit = rows.iter().find_map(|row| match row {
+            Change::TimestampLimit(limit) => Some(*limit),
+            _ => None,
+        });
+        let begins = reading(self.away_until);
+        self.oracle = Oracle::restore(limit.unwrap_or(0), WINDOW_MS, begins);
+        let config = config(self.is_governing);
+        // `StaleHeartbeat` is a bug of heartbeats, but stored regions pass through the same check.
+        let suspended = plant(&skerry_scheduler::planted::SWITCH, None);
+        let restored = Cluster::restore(ClusterId::new(1), &config, rows, begins);
+        drop(suspended);
+        self.overseer.restarted();
+        std::mem::replace(&mut self.cluster, restored)
+    }
+
+    /// Ticks, and returns the steps to send to leaders without waiting for their reports.
+    fn tick(&mut self, now: Moment) -> Vec<Step> {
+        let saved = self.cluster.take_region_changes();
+        if !saved.is_empty() {
+            self.storage().write(&saved, Durability::Buffered).expect("memory takes everything");
+        }
+        self.stamp(now);
+        self.decide(|cluster| cluster.tick(reading(now)));
+        self.overseer.looks_at(&self.cluster);
+        let mut steps = Vec::new();
+        for store in self.stores.clone() {
+            for region in self.cluster.take_queued_steps(store, usize::MAX) {
+                steps.extend(self.answer(region, now));
+            }
+        }
+        steps
+    }
+
+    /// Allocates some timestamps. Sometimes saves the limit or makes the clock jump first.
+    fn stamp(&mut self, now: Moment) {
+        if self.chance.percent(LIMITS_SAVED) {
+            self.save_limit(now);
+        }
+        if self.chance.percent(CLOCK_JUMPS) {
+            self.jump();
+        }
+        let count = self.chance.between(1, 1_000) as u32;
+        self.give(count, now);
+    }
+
+    /// Allocates `count` timestamps and returns the last. Saves the limit, so that a failed attempt can succeed soon.
+    pub(super) fn allocate(&mut self, count: u32, now: Moment) -> Option<Ts> {
+        let granted = self.give(count, now);
+        self.save_limit(now);
+        granted
+    }
+
+    fn give(&mut self, count: u32, now: Moment) -> Option<Ts> {
+        match self.oracle.allocate(count, self.by_the_clock(now)) {
+            Allocation::Granted(last) => {
+                self.overseer.stamped(last, count);
+                Some(last)
+            }
+            Allocation::NeedsWindow | Allocation::NeedsTime => None,
+        }
+    }
+
+    /// Saves a new timestamp limit if the oracle wants one.
+    fn save_limit(&mut self, now: Moment) {
+        let now = self.by_the_clock(now);
+        if let Some(limit) = self.oracle.wanted_limit(now) {
+            let row = vec![Change::TimestampLimit(limit)];
+            self.storage().write(&row, Durability::Synced).expect("memory takes everything");
+            self.cluster.install(row, now);
+            self.oracle.saved(limit);
+        }
+    }
+
+    pub(super) fn by_the_clock(&self, now: Moment) -> Reading {
+        Reading { wall_ms: now / MILLISECOND + self.skew_ms, ..reading(now) }
+    }
+
+    /// Gives the wall clock a new random skew.
+    pub(crate) fn jump(&mut self) {
+        self.skew_ms = self.chance.below(CLOCK_JUMP_MAX);
+    }
+
+    /// Sometimes splits a region. This is all the operator does in governed runs.
+    pub(super) fn cut_one(&mut self) -> Option<Step> {
+        let regions = self.regions();
+        let record = self.chance.pick(&regions)?;
+        if regions.len() >= REGIONS_MAX || !self.chance.percent(30) {
+            return None;
+        }
+        let (region, leader) = (record.region.clone(), record.leader?);
+        let command = self.split(&region)?;
+        Some(Step { region, leader, command })
+    }
+}
+
+impl World {
+    /// The scheduler governs from now on.
+    pub(crate) fn begin_to_govern(&mut self) {
+        self.scheduler.take_office(self.settings.seed);
+        if self.settings.merges {
+            self.nodes.iter_mut().for_each(|node| node.formats.0 = skerry_raftstore::format::FIRST);
+        }
+        self.queue.plan(SECOND / 2, Event::Govern);
+    }
+
+    /// Runs every [`INTERVAL`]: injects faults, sends store heartbeats and ticks the scheduler.
+    pub(crate) fn govern(&mut self) -> Result<(), Broken> {
+        self.queue.plan(self.now + INTERVAL, Event::Govern);
+        if self.is_dangerous {
+            self.disturb();
+        } else {
+            self.scheduler.calm();
+        }
+        if self.scheduler.is_away(self.now) {
+            return Ok(());
+        }
+        if self.is_dangerous {
+            self.turn_over();
+        }
+        if self.is_dangerous && self.settings.merges {
+            self.upgrade();
+            self.damage();
+        }
+        for number in 0..self.nodes.len() {
+            let is_heard =
+                self.nodes[number].is_awake(self.now) && self.network.reaches_scheduler(number);
+            if is_heard && self.chance.percent(BEATS) {
+                self.scheduler.hear_store(&mut self.nodes[number], self.now);
+            }
+        }
+        for step in self.scheduler.tick(self.now) {
+            self.trace.count("step by the scheduler, unasked");
+            self.plan_step(step);
+        }
+        for step in self.scheduler.tick_deposed(self.now).unwrap_or_default() {
+            self.trace.count("step by a deposed scheduler");
+            self.plan_step(step);
+        }
+        self.check_buried_store()?;
+        self.scheduler.overseer.verdict()
+    }
+
+    /// Injects the extra faults of governed runs.
+    fn disturb(&mut self) {
+        if self.chance.below(1_000) < CRASHES && !self.scheduler.is_away(self.now) {
+            let lasts = self.chance.between(100 * MILLISECOND, 3 * SECOND);
+            self.scheduler.crash(self.now, lasts);
+            self.trace.count("fault: scheduler crash");
+            self.trace.tell(self.now, "scheduler", || "loses power".to_string());
+        }
+        if self.chance.below(1_000) < FAILOVERS && !self.scheduler.is_away(self.now) {
+            self.scheduler.depose(self.now, self.now + self.chance.between(SECOND, 2 * SECOND));
+            self.trace.count("fault: scheduler deposed");
+        }
+        let all_live = self.nodes.iter().all(|node| node.is_awake(self.now));
+        if self.chance.below(1_000) < LOSSES && all_live {
+            let node = self.chance.place(self.nodes.len());
+            let lasts = self.chance.between(8 * SECOND, 15 * SECOND);
+            self.lose_power_until(node, self.now + lasts);
+            self.trace.count("fault: store loss");
+        }
+    }
+
+    /// Returns the extra delay of a report.
+    pub(crate) fn report_delay(&mut self) -> Moment {
+        let is_slow = self.settings.governed && self.chance.percent(SLOW_REPORTS);
+        if is_slow { self.chance.below(3 * SECOND) } else { 0 }
+    }
+}

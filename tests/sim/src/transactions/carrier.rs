@@ -1,0 +1,168 @@
+//! The simulated network as a [`Carrier`] of the shipped client.
+//!
+//! A carrier must be `Send`, and the simulator's mailbox is not. So the carrier only queues jobs, and
+//! [`SimCarrier::drive`] runs them beside the client's own future. Dropping that future kills the client with all its
+//! background tasks.
+
+use std::cell::RefCell;
+use std::future::poll_fn;
+use std::pin::{Pin, pin};
+use std::rc::Rc;
+use std::sync::{Mutex, MutexGuard};
+use std::task::Poll;
+use std::time::Duration;
+
+use futures_util::future::{Either, select};
+use skerry_client::carrier::BoxFuture;
+use skerry_client::message::{Request, Response};
+use skerry_client::{Carrier, Error, Result};
+use skerry_proto::kvrpcpb::PrewriteRequest;
+use skerry_proto::metapb::{Peer, Region};
+use skerry_proto::types::{StoreId, Ts};
+use skerry_raftstore::time::splitmix64;
+use tokio::sync::oneshot;
+
+use super::client::Shared;
+use super::dialect::{self, Dialect};
+use super::mailbox::{Effect, Outbox, Slot};
+use super::server::Message;
+use crate::trace::Moment;
+
+type Task = Pin<Box<dyn Future<Output = ()>>>;
+
+/// The part of a carrier that is not `Send`: a client's connection to the world.
+pub(super) struct Link {
+    pub(super) outbox: Outbox,
+    pub(super) shared: Rc<Shared>,
+    /// That of the running transaction.
+    pub(super) dialect: RefCell<Dialect>,
+}
+
+#[derive(Default)]
+pub(super) struct SimCarrier(Mutex<State>);
+
+#[derive(Default)]
+struct State {
+    now: Moment,
+    jobs: Vec<Box<dyn FnOnce(Rc<Link>) -> Task + Send>>,
+}
+
+impl SimCarrier {
+    /// Runs `main` and the carrier's jobs, forever.
+    pub(super) async fn drive(&self, main: Task, link: Rc<Link>) {
+        let mut tasks = vec![main];
+        let poll_all = poll_fn(|context| {
+            self.state().now = link.shared.time.get();
+            loop {
+                let before = tasks.len();
+                tasks.retain_mut(|task| task.as_mut().poll(context).is_pending());
+                let jobs = std::mem::take(&mut self.state().jobs);
+                // Only a finished job can have unblocked another task.
+                if tasks.len() == before && jobs.is_empty() {
+                    return Poll::Pending;
+                }
+                tasks.extend(jobs.into_iter().map(|job| job(link.clone())));
+            }
+        });
+        poll_all.await
+    }
+
+    fn run<T: Send + 'static>(
+        &self,
+        job: impl AsyncFnOnce(&Link) -> T + Send + 'static,
+    ) -> BoxFuture<'static, T> {
+        let (mut sender, receiver) = oneshot::channel();
+        let task = |link: Rc<Link>| -> Task {
+            Box::pin(async move {
+                // A job that the client has given up on must not change the dialect of a later transaction.
+                let output = match select(pin!(sender.closed()), pin!(job(&link))).await {
+                    Either::Left(_) => return,
+                    Either::Right((output, _)) => output,
+                };
+                let _ = sender.send(output);
+            })
+        };
+        self.state().jobs.push(Box::new(task));
+        Box::pin(async { receiver.await.expect("jobs die only with their client") })
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.0.lock().expect("no holder panics")
+    }
+}
+
+impl Carrier for SimCarrier {
+    fn send(&self, _: StoreId, request: Request) -> BoxFuture<'_, Result<Response>> {
+        self.run(async move |link| link.exchange(request).await)
+    }
+
+    fn region<'a>(&'a self, boundary: &'a [u8]) -> BoxFuture<'a, Result<(Region, Option<Peer>)>> {
+        let boundary = boundary.to_vec();
+        self.run(async move |link| {
+            let slot = Slot::new();
+            link.outbox.push(Effect::LookUp(boundary, slot.clone()));
+            slot.take().await.ok_or(Error::Busy("no region is known".to_string()))
+        })
+    }
+
+    fn timestamp(&self) -> BoxFuture<'_, Result<Ts>> {
+        self.run(async |link| Ok(link.outbox.stamp().await))
+    }
+
+    fn now(&self) -> Duration {
+        Duration::from_micros(self.state().now)
+    }
+
+    fn sleep(&self, time: Duration) -> BoxFuture<'_, ()> {
+        self.run(async move |link| link.outbox.pause(time.as_micros() as Moment).await)
+    }
+
+    fn spawn(&self, task: BoxFuture<'static, ()>) {
+        self.state().jobs.push(Box::new(|_| task));
+    }
+}
+
+impl Link {
+    /// Sends a request in the dialect of the running transaction.
+    async fn exchange(&self, mut request: Request) -> Result<Response> {
+        if !self.dialect.borrow_mut().rewrite(&mut request) {
+            return Ok(Response::Resolve(Box::default()));
+        }
+        self.count(request.name());
+        let rare_form = self.dialect.borrow().rare_form(&request);
+        rare_form.into_iter().for_each(|event| self.count(event));
+        if let Request::Prewrite(prewrite) = &request
+            && prewrite.try_one_pc
+        {
+            self.shared.one_phase.borrow_mut().insert(prewrite.start_version.into());
+        }
+        let Dialect { flushes, gets_singly, .. } = *self.dialect.borrow();
+        let mut response = match &request {
+            Request::Prewrite(prewrite) if flushes => self.flush(prewrite).await?,
+            Request::BatchGet(get) if gets_singly && get.keys.len() == 1 => {
+                self.outbox.send(Message::Get(get.clone())).await?
+            }
+            _ => self.outbox.send(Message::Plain(request.clone())).await?,
+        };
+        self.inspect(&request, &mut response);
+        if let (Request::Status(request), Response::Status(status)) = (&request, &response) {
+            self.probe_rollback(request, status).await;
+        }
+        self.dialect.borrow_mut().translate(&request, &mut response);
+        Ok(response)
+    }
+
+    /// Flushes drafts, and then the real values. Sometimes the drafts follow once more, as a delayed duplicate would.
+    async fn flush(&self, prewrite: &PrewriteRequest) -> Result<Response> {
+        let repeats = splitmix64(prewrite.start_version).is_multiple_of(3);
+        for generation in [1, 2].into_iter().chain(repeats.then_some(1)) {
+            let flush = Box::new(dialect::flush(prewrite, generation));
+            match self.outbox.send(Message::Flush(flush)).await? {
+                Response::Prewrite(it) if it.region_error.is_none() && it.errors.is_empty() => {}
+                refused => return Ok(refused),
+            }
+        }
+        self.count("txn: flushed again");
+        Ok(Response::Prewrite(Box::default()))
+    }
+}

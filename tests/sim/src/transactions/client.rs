@@ -1,0 +1,250 @@
+//! A simulated application: the shipped client (`kv/client`), and a history of what its transactions read and wrote.
+//!
+//! Besides snapshot isolation, the run checks what each commit returned: after `Ok` the transaction must be committed,
+//! and after any error but `Unknown` it must not be.
+//!
+//! The client may die at any `await`: its future is dropped, and requests in flight still arrive.
+
+use std::cell::{Cell, OnceCell, RefCell};
+use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
+
+use bytes::Bytes;
+use skerry_backup::Repository;
+use skerry_client::{Error, Options, Result, Scan, Transaction};
+use skerry_proto::kvrpcpb::BatchRollbackRequest;
+use skerry_proto::types::Ts;
+use tokio_stream::StreamExt;
+
+use super::carrier::Link;
+use super::dialect::Dialect;
+use super::mailbox::{Effect, Rpc, Slot};
+use super::server::{Message, context_of};
+use crate::chance::Chance;
+use crate::checker::isolation::{self, Read, Write};
+use crate::trace::Moment;
+
+/// State shared by all clients of a run.
+#[derive(Default)]
+pub(super) struct Shared {
+    /// Everything they did.
+    pub(super) history: RefCell<Vec<isolation::Transaction>>,
+    /// Transactions whose clients died while running them.
+    pub(super) dead: RefCell<BTreeSet<Ts>>,
+    /// The history's logical clock.
+    pub(super) now: Cell<u64>,
+    /// The simulated time.
+    pub(super) time: Cell<Moment>,
+    /// Whether its client reported each transaction as committed. Unknown outcomes are left out.
+    pub(super) reported: RefCell<BTreeMap<Ts, bool>>,
+    /// Transactions that have asked for a one-phase commit.
+    pub(super) one_phase: RefCell<BTreeSet<Ts>>,
+    /// Whether new transactions begin.
+    pub(super) is_busy: Cell<bool>,
+    /// Versions below it may be gone.
+    pub(super) safe_point: Cell<Ts>,
+    /// The backups so far. They outlive the client that makes them.
+    pub(super) repository: OnceCell<Repository>,
+    /// The first violation that a client has seen.
+    pub(super) wrong: RefCell<Option<String>>,
+}
+
+/// What the world knows of a client, across its restarts.
+#[derive(Default)]
+pub(super) struct Progress {
+    /// The start timestamp of the running transaction; 0 between transactions.
+    pub(super) current: Cell<Ts>,
+    /// The number of transactions with a known outcome.
+    pub(super) ended: Cell<u64>,
+    /// How often the last client has read everything.
+    pub(super) closings: Cell<u64>,
+    /// A counter that makes values unique.
+    pub(super) values: Cell<u64>,
+}
+
+/// One life of a client.
+pub(super) struct App {
+    pub(super) number: usize,
+    pub(super) chance: Chance,
+    pub(super) client: skerry_client::Client,
+    pub(super) link: Rc<Link>,
+    pub(super) progress: Rc<Progress>,
+}
+
+/// A transaction that records itself in the history.
+pub(super) struct Txn {
+    inner: Transaction,
+    link: Rc<Link>,
+    /// Its index in the history.
+    place: usize,
+    writes: BTreeMap<Bytes, Option<Bytes>>,
+    /// Whether it locks the keys that it reads in order to write them.
+    pub(super) is_pessimistic: bool,
+}
+
+impl App {
+    pub(super) async fn begin(&mut self, options: Options, dialect: Dialect) -> Result<Txn> {
+        let shared = &self.link.shared;
+        let began = shared.now.get();
+        let inner = self.client.with_options(options).begin().await?;
+        let start_ts = inner.start_ts();
+        self.progress.current.set(start_ts);
+        self.link.dialect.replace(Dialect { start_ts, ..dialect });
+        let mut history = shared.history.borrow_mut();
+        history.push(isolation::Transaction {
+            client: self.number,
+            began,
+            ended: u64::MAX,
+            start_ts,
+            reads: Vec::new(),
+            writes: Vec::new(),
+            commit_ts: None,
+        });
+        let (link, place) = (self.link.clone(), history.len() - 1);
+        Ok(Txn { inner, link, place, writes: BTreeMap::new(), is_pessimistic: false })
+    }
+
+    /// Commits `txn` if its `work` has succeeded and written something, and otherwise rolls it back.
+    pub(super) async fn end(&mut self, txn: Txn, work: Result<()>) -> Result<()> {
+        let (link, start_ts, place) = (&self.link, txn.start_ts(), txn.place);
+        let commits = work.is_ok() && !txn.writes.is_empty();
+        let written: Vec<Bytes> = txn.writes.keys().cloned().collect();
+        let result = match commits {
+            true => txn.commit().await,
+            false => {
+                txn.inner.rollback().await;
+                work
+            }
+        };
+        link.trace(format!("{start_ts} ends: {result:?}"));
+        match &result {
+            Ok(()) if commits => {
+                link.shared.history.borrow_mut()[place].ended = link.shared.now.get();
+                link.count("txn: committed");
+            }
+            Ok(()) => {}
+            Err(Error::Unknown(_)) => link.count("txn: of unknown outcome"),
+            Err(Error::Conflict(_)) => link.count("txn: conflict"),
+            Err(Error::Busy(_)) => link.count("txn: busy"),
+            Err(Error::TooOld(_)) if commits => link.count("txn: too old to lock"),
+            Err(Error::TooOld(_)) => link.count("txn: too old to read"),
+            Err(error) => link.report_violation(format!("{start_ts} fails: {error}")),
+        }
+        if matches!(result, Err(Error::Conflict(_))) && link.dialect.borrow().rolls_back_all {
+            written.into_iter().for_each(|key| self.roll_back(start_ts, key));
+        }
+        if !matches!(result, Err(Error::Unknown(_))) {
+            link.shared.reported.borrow_mut().insert(start_ts, commits && result.is_ok());
+            self.progress.ended.update(|ended| ended + 1);
+        }
+        self.progress.current.set(Ts::ZERO);
+        result
+    }
+
+    /// Sends a rollback of one key along the cached route, and does not wait for the response.
+    fn roll_back(&self, start_ts: Ts, key: Bytes) {
+        let Some(route) = self.client.regions().find(&self.client.txn_keys().boundary(&key)) else {
+            return;
+        };
+        let request = BatchRollbackRequest {
+            context: Some(context_of(&route.region, route.peer)),
+            keys: vec![key],
+            start_version: start_ts.get(),
+        };
+        let rpc = Rpc { message: Message::Plain(request.into()), response: Slot::new() };
+        self.link.outbox.push(Effect::Send(rpc));
+    }
+
+    /// Sleeps for up to `span_max`.
+    pub(super) async fn pause(&mut self, span_max: Moment) {
+        self.link.outbox.pause(self.chance.below(span_max)).await;
+    }
+}
+
+impl Link {
+    pub(super) fn count(&self, event: &'static str) {
+        self.outbox.push(Effect::Count(event));
+    }
+
+    /// Adds a line to the run's story.
+    pub(super) fn trace(&self, line: String) {
+        self.outbox.push(Effect::Trace(line));
+    }
+
+    /// Fails the run. Only the first violation is kept.
+    pub(super) fn report_violation(&self, violation: String) {
+        self.shared.wrong.borrow_mut().get_or_insert(violation);
+    }
+}
+
+impl Txn {
+    pub(super) fn start_ts(&self) -> Ts {
+        self.inner.start_ts()
+    }
+
+    /// Reads a key at the start of the transaction.
+    pub(super) async fn get(&self, key: &Bytes) -> Result<Option<Bytes>> {
+        let found = self.inner.get(key).await?;
+        Ok(self.record_read(key, self.start_ts(), found))
+    }
+
+    /// Reads a key, and keeps the result out of the history.
+    pub(super) async fn get_unrecorded(&self, key: &Bytes) -> Result<()> {
+        self.inner.get(key).await.map(drop)
+    }
+
+    /// Locks a key, and returns its newest value.
+    pub(super) async fn lock(&mut self, key: &Bytes) -> Result<Option<Bytes>> {
+        let found = self.inner.get_for_update(key).await?;
+        let at = self.link.dialect.borrow().locked_at[key];
+        Ok(self.record_read(key, at, found))
+    }
+
+    /// Scans everything. One of `keys` that the scan misses is recorded as read and absent.
+    pub(super) async fn scan(&self, keys: &[Bytes], reverse: bool) -> Result<()> {
+        let stream = self.inner.stream(&Scan { reverse, ..Scan::default() });
+        let pairs = stream.collect::<Result<Vec<_>>>().await?;
+        if !pairs.is_sorted_by(|one, next| if reverse { one.0 > next.0 } else { one.0 < next.0 }) {
+            self.link.report_violation(format!("a scan is out of order: {pairs:?}"));
+        }
+        let mut pairs = BTreeMap::from_iter(pairs);
+        for key in keys {
+            self.record_read(key, self.start_ts(), pairs.remove(&key[..]));
+        }
+        Ok(())
+    }
+
+    pub(super) fn put(&mut self, key: &Bytes, value: Bytes) {
+        self.inner.put(key, value.clone()).expect("the key is not empty");
+        self.writes.insert(key.clone(), Some(value));
+    }
+
+    pub(super) fn delete(&mut self, key: &Bytes) {
+        self.inner.delete(key).expect("the key is not empty");
+        self.writes.insert(key.clone(), None);
+    }
+
+    /// Makes the commit fail if another transaction has written `key`, without changing it.
+    pub(super) fn hold(&mut self, key: &Bytes) {
+        self.inner.delete(key).expect("the key is not empty");
+        self.link.dialect.borrow_mut().held = Some(key.clone());
+    }
+
+    fn record_read(&self, key: &Bytes, at: Ts, found: Option<Vec<u8>>) -> Option<Bytes> {
+        let found = found.map(Bytes::from);
+        let read = Read { key: key.clone(), at, found: found.clone() };
+        self.link.shared.history.borrow_mut()[self.place].reads.push(read);
+        found
+    }
+
+    async fn commit(self) -> Result<()> {
+        let write = |(key, value)| Write {
+            since: self.link.dialect.borrow().unchanged_since(&key),
+            key,
+            value,
+        };
+        let writes = self.writes.into_iter().map(write).collect();
+        self.link.shared.history.borrow_mut()[self.place].writes = writes;
+        self.inner.commit().await
+    }
+}

@@ -1,0 +1,259 @@
+//! Turns the shipped client's requests into those of other clients, so that seeds cover more of the protocol.
+//!
+//! The shipped client routes, retries, commits and resolves locks for every simulated transaction. But it uses only a
+//! part of the protocol. Each field of a [`Dialect`] adds a form that TiDB's client sends, by rewriting requests on
+//! their way out and responses on their way back. The default only asks for commit timestamps.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use skerry_client::message::{Request, Response};
+use skerry_proto::kvrpcpb::prewrite_request::{ForUpdateTsConstraint, PessimisticAction};
+use skerry_proto::kvrpcpb::*;
+use skerry_proto::types::Ts;
+
+use crate::chance::Chance;
+
+/// How one transaction speaks.
+#[derive(Default)]
+pub(super) struct Dialect {
+    pub(super) start_ts: Ts,
+    /// Replaces the three seconds that locks live, so that rollbacks race with a live transaction.
+    pub(super) ttl_ms: Option<u64>,
+    /// Bounds the timestamp of an async or one-phase commit, counted from the start. Above it, a store falls back.
+    pub(super) commit_within_ms: Option<u64>,
+    /// Never asks for a one-phase commit, so that transactions in a single region commit asynchronously too.
+    pub(super) skips_one_phase: bool,
+    /// Replaces the time for which a lock request waits at the store.
+    pub(super) wait_ms: Option<u64>,
+    /// Locks keys even if they have a newer version.
+    pub(super) forces_locks: bool,
+    /// Has a prewrite check the timestamp of each pessimistic lock.
+    pub(super) checks_lock_ts: bool,
+    /// Prewrites unlocked keys of a pessimistic transaction like index entries: as of its latest statement.
+    pub(super) skips_constraints: bool,
+    /// After a conflict, also rolls back the keys that it has not locked. Those records replace older rollbacks.
+    pub(super) rolls_back_all: bool,
+    /// Prewrites by flushes, as a pipelined transaction does.
+    pub(super) flushes: bool,
+    /// Reads single keys by Get instead of BatchGet.
+    pub(super) gets_singly: bool,
+    /// Resolves all locks of a transaction in the region, instead of naming keys.
+    pub(super) resolves_regions: bool,
+    /// Reads through the locks of committed transactions, instead of resolving them.
+    pub(super) reads_through: bool,
+    /// Reads at a timestamp this far in the future.
+    pub(super) reads_ahead_ms: u64,
+    /// Keys that the next lock request takes too.
+    pub(super) also_lock: Vec<Bytes>,
+    /// A key whose lock is shared with other transactions.
+    pub(super) shared: Option<Bytes>,
+    /// A key that is prewritten without a change.
+    pub(super) held: Option<Bytes>,
+
+    /// The timestamp of the latest statement or lock; 0 without one.
+    pub(super) for_update_ts: Ts,
+    /// The timestamp as of which each key was locked.
+    pub(super) locked_at: BTreeMap<Bytes, Ts>,
+    /// The transactions whose locks a prewrite has met with no time to live. They are rolled back without waiting.
+    pub(super) doomed: Vec<u64>,
+    /// The transactions that reads see through.
+    pub(super) committed: Vec<u64>,
+}
+
+impl Dialect {
+    /// Chooses among the forms that suit every workload.
+    pub(super) fn random(chance: &mut Chance) -> Dialect {
+        let forces_locks = chance.percent(30);
+        Dialect {
+            ttl_ms: chance.pick(&[30, 200, 1_000, 2_500]),
+            commit_within_ms: chance.percent(20).then(|| chance.below(80)),
+            skips_one_phase: chance.percent(40),
+            wait_ms: Some(chance.between(20, 600)),
+            forces_locks,
+            // A delayed forced request may take a lost lock again, over versions that the client has not seen.
+            checks_lock_ts: forces_locks || chance.percent(50),
+            skips_constraints: true,
+            rolls_back_all: true,
+            gets_singly: chance.percent(70),
+            resolves_regions: chance.percent(25),
+            reads_through: chance.percent(25),
+            ..Dialect::default()
+        }
+    }
+
+    /// Returns the timestamp after which no other transaction may have written a key that this one commits.
+    pub(super) fn unchanged_since(&self, key: &Bytes) -> Ts {
+        match self.locked_at.get(key) {
+            Some(at) => *at,
+            None if self.skips_constraints && !self.locked_at.is_empty() => self.for_update_ts,
+            None => self.start_ts,
+        }
+    }
+
+    /// Rewrites a request. Returns `false` if it is not sent, and counts as successful.
+    pub(super) fn rewrite(&mut self, request: &mut Request) -> bool {
+        match request {
+            Request::BatchGet(get) => {
+                get.version += Ts::compose(self.reads_ahead_ms, 0).get();
+                // For the invariants. A value that is read through a lock has no commit timestamp.
+                get.need_commit_ts = self.committed.is_empty();
+                request.context().committed_locks = self.committed.clone();
+            }
+            Request::Scan(_) => request.context().committed_locks = self.committed.clone(),
+            Request::Lock(lock) => self.rewrite_lock(lock),
+            Request::Unlock(unlock) if unlock.start_version == self.start_ts.get() => {
+                unlock.for_update_ts = unlock.for_update_ts.max(self.for_update_ts.get());
+            }
+            Request::Prewrite(prewrite) => self.rewrite_prewrite(prewrite),
+            Request::Status(status) => {
+                status.rollback_if_not_exist |= self.doomed.contains(&status.lock_ts);
+            }
+            Request::Resolve(resolve) => {
+                // A read needs no resolution now. A write would, so only the first is left out.
+                if self.committed.contains(&resolve.start_version) && self.reads_through {
+                    self.reads_through = false;
+                    return false;
+                }
+                if self.resolves_regions {
+                    resolve.keys.clear();
+                }
+            }
+            _ => {}
+        }
+        true
+    }
+
+    fn rewrite_lock(&mut self, request: &mut PessimisticLockRequest) {
+        self.for_update_ts = self.for_update_ts.max(request.for_update_ts.into());
+        request.for_update_ts = self.for_update_ts.get();
+        request.min_commit_ts = self.for_update_ts.next().get();
+        request.lock_ttl = self.ttl_ms.unwrap_or(request.lock_ttl);
+        request.wait_timeout = self.wait_ms.map_or(request.wait_timeout, |wait| wait as i64);
+        let own = &mut request.mutations[0];
+        if self.shared.as_ref() == Some(&own.key) {
+            own.op = Op::SharedPessimisticLock.into();
+        }
+        let (own, others) = (own.clone(), std::mem::take(&mut self.also_lock));
+        if self.forces_locks {
+            request.wake_up_mode = PessimisticLockWakeUpMode::WakeUpModeForceLock.into();
+        } else {
+            // The client takes the last value for its own. If the keys are in several regions, it retries without them.
+            request
+                .mutations
+                .splice(..0, others.into_iter().map(|key| Mutation { key, ..own.clone() }));
+        }
+    }
+
+    fn rewrite_prewrite(&self, request: &mut PrewriteRequest) {
+        request.try_one_pc &= !self.skips_one_phase;
+        request.lock_ttl = self.ttl_ms.unwrap_or(request.lock_ttl);
+        if let Some(within_ms) = self.commit_within_ms {
+            request.max_commit_ts = Ts::compose(self.start_ts.physical_ms() + within_ms, 0).get();
+        }
+        if request.for_update_ts != 0 {
+            request.for_update_ts = self.for_update_ts.get();
+            request.min_commit_ts = request.min_commit_ts.max(self.for_update_ts.next().get());
+        }
+        for (index, mutation) in request.mutations.iter_mut().enumerate() {
+            let key = Some(&mutation.key);
+            match self.locked_at.get(&mutation.key) {
+                Some(at) if self.checks_lock_ts => {
+                    let (index, expected_for_update_ts) = (index as u32, at.get());
+                    let constraint = ForUpdateTsConstraint { index, expected_for_update_ts };
+                    request.for_update_ts_constraints.push(constraint);
+                }
+                None if self.skips_constraints && request.for_update_ts != 0 => {
+                    request.pessimistic_actions[index] =
+                        PessimisticAction::SkipPessimisticCheck.into();
+                }
+                _ => {}
+            }
+            if key == self.shared.as_ref() {
+                mutation.op = Op::SharedLock.into();
+            } else if key == self.held.as_ref() {
+                mutation.op = Op::Lock.into();
+            }
+        }
+    }
+
+    /// Returns the event that a rewritten request counts as, if the form that it has got is rare.
+    pub(super) fn rare_form(&self, request: &Request) -> Option<&'static str> {
+        let is_read = matches!(request, Request::BatchGet(_) | Request::Scan(_));
+        match request {
+            Request::Status(status) if self.doomed.contains(&status.lock_ts) => {
+                Some("txn: lock without time to live checked")
+            }
+            _ => (is_read && !self.committed.is_empty())
+                .then_some("txn: read names a committed lock"),
+        }
+    }
+
+    /// Learns from the response to a rewritten request, and gives it the form that the client expects.
+    pub(super) fn translate(&mut self, request: &Request, response: &mut Response) {
+        match (request, response) {
+            (Request::Lock(request), Response::Lock(response))
+                if response.region_error.is_none() && response.errors.is_empty() =>
+            {
+                let mut at = Ts::from(request.for_update_ts);
+                if let Some(forced) = response.results.pop() {
+                    at = at.max(forced.locked_with_conflict_ts.into());
+                    response.values.push(forced.value);
+                    response.not_founds.push(!forced.existence);
+                }
+                response.not_founds.drain(..request.mutations.len() - 1);
+                let own = request.mutations.last().expect("a request has a key");
+                self.locked_at.insert(own.key.clone(), at);
+                self.for_update_ts = self.for_update_ts.max(at);
+            }
+            (_, Response::Prewrite(response)) if self.skips_constraints => {
+                let locks = response.errors.iter().flat_map(|error| &error.locked);
+                self.doomed.extend(locks.filter(|it| it.lock_ttl == 0).map(|it| it.lock_version));
+            }
+            (Request::Status(request), Response::Status(response))
+                if self.reads_through
+                    && (1..=request.caller_start_ts).contains(&response.commit_version) =>
+            {
+                self.committed.push(request.lock_ts);
+            }
+            _ => {}
+        }
+    }
+}
+
+/// Returns the Get that stands for a BatchGet of one key.
+pub(super) fn single_get(request: &BatchGetRequest) -> GetRequest {
+    let BatchGetRequest { context, keys, version, need_commit_ts } = request.clone();
+    GetRequest { context, key: keys[0].clone(), version, need_commit_ts }
+}
+
+/// Returns the response of that BatchGet.
+pub(super) fn as_batch(key: Bytes, response: GetResponse) -> BatchGetResponse {
+    let GetResponse { region_error, error, value, not_found, commit_ts, .. } = response;
+    let is_found = !not_found && region_error.is_none() && error.is_none();
+    let pairs = is_found.then(|| KvPair { key, value, commit_ts, ..Default::default() });
+    BatchGetResponse {
+        region_error,
+        error,
+        pairs: pairs.into_iter().collect(),
+        ..Default::default()
+    }
+}
+
+/// Returns a flush that stands for a prewrite. The first generation has drafts, which no read may ever see.
+pub(super) fn flush(request: &PrewriteRequest, generation: u64) -> FlushRequest {
+    let mut mutations = request.mutations.clone();
+    for mutation in mutations.iter_mut().filter(|it| generation == 1 && it.op() != Op::Lock) {
+        (mutation.op, mutation.value) = (Op::Put.into(), format!("0 draft {:300}", "").into());
+    }
+    FlushRequest {
+        context: request.context.clone(),
+        mutations,
+        primary_key: request.primary_lock.clone(),
+        start_ts: request.start_version,
+        min_commit_ts: request.min_commit_ts,
+        lock_ttl: request.lock_ttl,
+        generation,
+        ..Default::default()
+    }
+}

@@ -1,0 +1,109 @@
+//! The interface between a transactional client and the world: effects go out, and results fill slots.
+//!
+//! A client is a future that awaits only [`Slot`]s. There are no wakers: the world polls a client after it has filled
+//! one of its slots, and at no other time.
+
+use std::cell::RefCell;
+use std::future::poll_fn;
+use std::rc::Rc;
+use std::task::Poll;
+
+use skerry_client::Result;
+use skerry_client::message::Response;
+use skerry_proto::metapb::{Peer, Region};
+use skerry_proto::types::Ts;
+
+use super::server::Message;
+use crate::trace::Moment;
+
+/// A one-shot cell for a future value.
+pub(crate) struct Slot<T>(Rc<RefCell<Option<T>>>);
+
+impl<T> Clone for Slot<T> {
+    fn clone(&self) -> Slot<T> {
+        Slot(self.0.clone())
+    }
+}
+
+impl<T> Slot<T> {
+    pub(super) fn new() -> Slot<T> {
+        Slot(Rc::default())
+    }
+
+    /// Stores the value, unless the slot already has one.
+    pub(super) fn fill(&self, thing: T) {
+        self.0.borrow_mut().get_or_insert(thing);
+    }
+
+    /// Waits for the value.
+    pub(super) async fn take(self) -> T {
+        poll_fn(|_| match self.0.borrow_mut().take() {
+            Some(thing) => Poll::Ready(thing),
+            None => Poll::Pending,
+        })
+        .await
+    }
+}
+
+/// A closure that runs when a result reaches its client.
+pub(crate) type Delivery = Box<dyn FnOnce()>;
+
+/// A request on its way to a store.
+pub(crate) struct Rpc {
+    pub(super) message: Message,
+    /// Filled by the response, or by a broken connection.
+    pub(super) response: Slot<Result<Response>>,
+}
+
+/// An action that a client asks the world to perform.
+pub(super) enum Effect {
+    /// Sleep.
+    Pause(Moment, Slot<()>),
+    /// Get a timestamp.
+    Stamp(Slot<Ts>),
+    /// Look up the region and leader of a key, encoded like a region boundary.
+    LookUp(Vec<u8>, Slot<Option<(Region, Option<Peer>)>>),
+    /// Keep versions from a timestamp on for some seconds. Yields whether they are kept, unless the scheduler is away.
+    Barrier(Ts, i64, Slot<Option<bool>>),
+    /// Send a request.
+    Send(Rpc),
+    /// Add a line to the story.
+    Trace(String),
+    /// Count an event.
+    Count(&'static str),
+}
+
+/// A client's pending effects.
+#[derive(Clone, Default)]
+pub(super) struct Outbox(Rc<RefCell<Vec<Effect>>>);
+
+impl Outbox {
+    pub(super) fn push(&self, effect: Effect) {
+        self.0.borrow_mut().push(effect);
+    }
+
+    pub(super) fn take(&self) -> Vec<Effect> {
+        std::mem::take(&mut self.0.borrow_mut())
+    }
+
+    /// Does nothing for a while.
+    pub(super) async fn pause(&self, span: Moment) {
+        let slot = Slot::new();
+        self.push(Effect::Pause(span, slot.clone()));
+        slot.take().await;
+    }
+
+    /// A new timestamp.
+    pub(super) async fn stamp(&self) -> Ts {
+        let slot = Slot::new();
+        self.push(Effect::Stamp(slot.clone()));
+        slot.take().await
+    }
+
+    /// Sends a request, and waits for its response.
+    pub(super) async fn send(&self, message: Message) -> Result<Response> {
+        let response = Slot::new();
+        self.push(Effect::Send(Rpc { message, response: response.clone() }));
+        response.take().await
+    }
+}

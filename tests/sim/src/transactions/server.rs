@@ -1,0 +1,585 @@
+//! The transactional half of a store: the production handlers and executor over the simulated store's queues.
+//!
+//! ```text
+//!    request ──► KvService ──► TxnStore ──► Gate ──► ReplicatedStorage ──► Store
+//!                                 │           └ delays a view, like a preempted thread
+//!                                 └──► Stamps: timestamps from the scheduler
+//! ```
+//!
+//! 1. A request becomes a task: a future like those that tokio runs in production.
+//! 2. `Server::poll` polls woken tasks in order of arrival until all are blocked. Their requests (timestamps,
+//!    timers, questions to other stores) are handed to the world.
+//! 3. A view is delivered a little after it was taken, because a production thread may be preempted between a command's
+//!    reads and its writes.
+//!
+//! A task is dropped when its deadline passes, as in the gRPC service. Power loss drops all tasks.
+
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
+use std::future::Future;
+use std::pin::Pin;
+use std::rc::Rc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
+use std::task::{Context, Poll, Wake, Waker};
+use std::time::Duration;
+
+use bytes::Bytes;
+use skerry_client::message::{Request, Response};
+use skerry_kv::gc::worker::{GcDeps, GcWorker};
+use skerry_kv::mvcc::{Key, Reader};
+use skerry_kv::raw::{RawLimits, RawStore};
+use skerry_kv::server::kv_service::{KvService, StoreContext, Timer};
+use skerry_kv::storage::answer::Sender;
+use skerry_kv::storage::{
+    Answer, ApiVersion, Permit, Permits, ReadPool, RegionView, ReplicatedStorage, RequestContext,
+    Room, Storage,
+};
+use skerry_kv::txn::SafePoints;
+use skerry_kv::txn::lock_waits::Edge;
+use skerry_kv::txn::resolved::ResolvedTs;
+use skerry_kv::txn::{Timestamps, TxnLimits, TxnStore};
+use skerry_proto::kvrpcpb::{self, BatchGetRequest, FlushRequest, FlushResponse, PrewriteResponse};
+use skerry_proto::metapb::{Peer, Region};
+use skerry_proto::tikvpb::tikv_server::Tikv;
+use skerry_proto::types::{StoreId, Ts};
+use skerry_raftstore::engine::memory::MemoryEngine;
+use skerry_raftstore::engine::{ColumnFamily, View, WriteBatch};
+use skerry_raftstore::store::Store;
+use skerry_raftstore::time::Clock;
+use tokio::sync::oneshot;
+
+use super::deadlocks::{Deadlocks, Outgoing};
+use super::garbage::{Question, Questions};
+use super::mailbox::{Delivery, Slot};
+use super::{dialect, observe};
+use crate::trace::{MILLISECOND, Moment};
+
+/// The number of write permits: enough that writes only occasionally wait.
+const WRITES_MAX: usize = 8;
+
+/// Room for about five leader locks, so that it sometimes runs out.
+const LEADER_LOCKS_BYTES: usize = 1 << 10;
+
+/// The longest that a view is delayed, except by a hang.
+pub(super) const VIEW_DELAY_MAX: Moment = 3 * MILLISECOND;
+
+/// The pause between two steps of garbage collection.
+const BREATH: Moment = MILLISECOND / 2;
+
+/// A task's future. It yields the closure that delivers its result.
+pub(super) type TaskFuture = Pin<Box<dyn Future<Output = Delivery>>>;
+
+/// Timers that the service has set, and that the world does not know yet.
+type Sleeps = Arc<Mutex<Vec<(Moment, oneshot::Sender<()>)>>>;
+
+/// A request to a store. The last two come from a [dialect](super::dialect).
+#[derive(Clone)]
+pub(crate) enum Message {
+    Plain(Request),
+    /// Sent as a Get.
+    Get(Box<BatchGetRequest>),
+    /// Its response is that of a prewrite.
+    Flush(Box<FlushRequest>),
+}
+
+impl Message {
+    pub(super) fn name(&self) -> &'static str {
+        match self {
+            Message::Plain(request) => request.name().trim_start_matches("kv_"),
+            Message::Get(_) => "get",
+            Message::Flush(_) => "flush",
+        }
+    }
+
+    pub(super) fn context(&mut self) -> &kvrpcpb::Context {
+        match self {
+            Message::Plain(request) => request.context(),
+            Message::Get(request) => request.context.get_or_insert_default(),
+            Message::Flush(request) => request.context.get_or_insert_default(),
+        }
+    }
+
+    /// How long it may wait for locks, in addition to the usual timeouts.
+    pub(super) fn waits(&self) -> Moment {
+        match self {
+            Message::Plain(Request::Lock(request)) => request.wait_timeout as Moment * MILLISECOND,
+            _ => 0,
+        }
+    }
+}
+
+/// Addresses a request to a replica.
+pub(super) fn context_of(region: &Region, peer: Peer) -> kvrpcpb::Context {
+    let (region_id, region_epoch) = (region.id, region.region_epoch);
+    kvrpcpb::Context { region_id, region_epoch, peer: Some(peer), ..Default::default() }
+}
+
+pub struct Server {
+    service: KvService,
+    sleeps: Sleeps,
+    store: Arc<TxnStore>,
+    storage: Arc<ReplicatedStorage>,
+    gate: Arc<Gate>,
+    stamps: Arc<Stamps>,
+    questions: Arc<Questions>,
+    reads: Arc<ReadPool>,
+    /// Its part in finding deadlocks over several stores.
+    pub(super) deadlocks: Deadlocks,
+    /// The GC worker, the regions that this store leads, and whether a GC pass is running.
+    part: Rc<GcWorker>,
+    led: Arc<Mutex<Vec<Arc<Region>>>>,
+    is_working: Rc<Cell<bool>>,
+    tasks: BTreeMap<u64, Task>,
+    /// Numbers the tasks; never used twice.
+    next_task: u64,
+    side: Rc<RefCell<SideChannel>>,
+    /// The lock waits as of the last poll, by a number that is never used twice.
+    waits: BTreeMap<u64, Wait>,
+    next_wait: u64,
+    /// Whether a poll is scheduled.
+    pub(super) is_due: bool,
+    /// No task runs until `hangs_until`, except that before `drowsy_until` only those that wait for a view are blocked.
+    pub(super) hangs_until: Moment,
+    pub(super) drowsy_until: Moment,
+}
+
+struct Task {
+    going: TaskFuture,
+    woken: Arc<Woken>,
+    client: Client,
+}
+
+/// The number and life of the client that a task serves; `None` for internal tasks.
+pub(super) type Client = Option<(usize, u64)>;
+
+/// The tasks' side channel to the world: timers and observations.
+#[derive(Default)]
+pub(super) struct SideChannel {
+    pub(super) pauses: Vec<(Moment, Slot<()>)>,
+    pub(super) observed: Vec<Observation>,
+    /// Whether this poll has delivered a view that a hang had held.
+    hang_has_ended: bool,
+}
+
+/// A lock request that waits.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Wait {
+    /// The transaction that waits.
+    pub waiter: Ts,
+    pub key: Key,
+    /// The transaction that holds the lock.
+    pub holder: Ts,
+    /// It began together with the delivery of a view that a hang had held, which may be of an earlier term.
+    pub follows_hang: bool,
+}
+
+/// An executor event that the invariants check.
+pub(super) enum Observation {
+    /// A plain read: the key, the read timestamp, and the commit timestamp of the version found.
+    Read(Key, Ts, Option<Ts>),
+    /// That read was served by a follower alone.
+    ReadAtFollower,
+    /// A transaction's start and commit timestamps. The latter is 0 for a rollback.
+    Ended(Ts, Ts),
+    /// A request began to wait for a lock.
+    Waits(Wait),
+}
+
+/// The output of a poll.
+pub(super) struct Polled {
+    pub(super) ended: Vec<(Client, Delivery)>,
+    pub(super) pauses: Vec<(Moment, Slot<()>)>,
+    pub(super) observed: Vec<Observation>,
+    pub(super) stamps: Vec<Sender<Ts>>,
+    pub(super) questions: Vec<Question>,
+    pub(super) outgoing: Outgoing,
+}
+
+impl Server {
+    /// The executor over a store that has just started.
+    pub fn new(
+        id: StoreId,
+        store: &Store,
+        clock: Arc<dyn Clock>,
+        has_leader_locks: bool,
+    ) -> Server {
+        let permits = Permits::new(WRITES_MAX, 1 << 20);
+        let storage = ReplicatedStorage::new(id, store.handle().clone(), permits, Room::new(id));
+        let gate = Arc::new(Gate { inner: storage.clone(), held: Mutex::default() });
+        let stamps = Arc::new(Stamps { clock: clock.clone(), asked: Mutex::default() });
+        let limits =
+            RawLimits { read_threads: 0, pending_reads_max: WRITES_MAX, ..RawLimits::default() };
+        let raw = RawStore::new(gate.clone(), ApiVersion::V1, clock.clone(), limits);
+        let reads = raw.read_pool().clone();
+        let limits = TxnLimits {
+            key_bytes_max: 100,
+            reply_bytes_max: 1 << 20,
+            lock_wait: Duration::from_secs(60),
+        };
+        let executor =
+            TxnStore::new(gate.clone(), ApiVersion::V1, limits, stamps.clone(), reads.clone());
+        let (deadlocks, reporter) = Deadlocks::new(clock.clone());
+        let executor = executor
+            .with_safe_points(SafePoints::new(clock.clone()))
+            .with_leader_locks(if has_leader_locks { LEADER_LOCKS_BYTES } else { 0 })
+            .with_resolved_ts(id, store.handle().stored())
+            .with_deadlock_watcher(Arc::new(reporter));
+        let (store, questions) = (Arc::new(executor), Questions::new());
+        let led: Arc<Mutex<Vec<Arc<Region>>>> = Arc::default();
+        let looked_at = led.clone();
+        let part = GcWorker::new(GcDeps {
+            store_id: id,
+            txn: store.clone(),
+            led_regions: Box::new(move || looked_at.lock().expect("no holder panics").clone()),
+            client: questions.clone(),
+            // No notification is needed: the store reports often.
+            on_progress: Box::new(|| {}),
+        });
+        let (service, sleeps) = service(id, raw, &store, gate.clone());
+        Server {
+            service,
+            sleeps,
+            store,
+            storage,
+            gate,
+            stamps,
+            questions,
+            reads,
+            deadlocks,
+            part: Rc::new(part),
+            led,
+            is_working: Rc::default(),
+            tasks: BTreeMap::new(),
+            next_task: 0,
+            side: Rc::default(),
+            waits: BTreeMap::new(),
+            next_wait: 0,
+            is_due: false,
+            hangs_until: 0,
+            drowsy_until: 0,
+        }
+    }
+
+    /// Returns the future that serves a request through the gRPC handlers.
+    pub(super) fn serve(
+        &self,
+        message: Message,
+    ) -> impl Future<Output = skerry_client::Result<Response>> + use<> {
+        let (service, side) = (self.service.clone(), self.side.clone());
+        let lost = |status: tonic::Status| skerry_client::Error::Unknown(status.to_string());
+        async move {
+            let (request, mut response) = match message {
+                Message::Plain(request) => (request.clone(), request.serve(&service).await?),
+                Message::Get(request) => {
+                    let get = tonic::Request::new(dialect::single_get(&request));
+                    let response = service.kv_get(get).await.map_err(lost)?.into_inner();
+                    let response = dialect::as_batch(request.keys[0].clone(), response);
+                    (Request::BatchGet(request), Response::BatchGet(response.into()))
+                }
+                Message::Flush(request) => {
+                    let response = service.kv_flush(tonic::Request::new(*request)).await;
+                    let FlushResponse { region_error, errors } =
+                        response.map_err(lost)?.into_inner();
+                    let response = PrewriteResponse { region_error, errors, ..Default::default() };
+                    return Ok(Response::Prewrite(response.into()));
+                }
+            };
+            side.borrow_mut().observed.extend(observe::promises(&request, &mut response));
+            Ok(response)
+        }
+    }
+
+    pub(super) fn store(&self) -> Arc<TxnStore> {
+        self.store.clone()
+    }
+
+    pub(super) fn resolved(&self) -> &ResolvedTs {
+        self.store.resolved().expect("it was made with them")
+    }
+
+    pub(super) fn side(&self) -> Rc<RefCell<SideChannel>> {
+        self.side.clone()
+    }
+
+    pub(super) fn part(&self) -> &GcWorker {
+        &self.part
+    }
+
+    /// Updates the regions that this store leads, and starts a GC pass unless one is running.
+    pub(super) fn work(&mut self, led: Vec<Arc<Region>>) {
+        *self.led.lock().expect("no holder panics") = led;
+        if self.is_working.replace(true) {
+            return;
+        }
+        let (part, side, is_working) =
+            (self.part.clone(), self.side.clone(), self.is_working.clone());
+        let task = async move {
+            part.pass(|_| pause(&side, BREATH)).await;
+            is_working.set(false);
+            Box::new(|| {}) as Delivery
+        };
+        self.begin(None, Box::pin(task));
+    }
+
+    /// Returns the transaction that holds the lock on a key, in `view` or in memory.
+    pub(super) fn holder_of(&self, view: &dyn View, key: &Key) -> Option<Ts> {
+        let stored = Reader::of_key(view, key).locks(key).expect("memory is read");
+        stored.first().map(|lock| lock.start_ts).or(self.store.leader_locks().holder(key))
+    }
+
+    /// Starts to replicate the leader locks of a region that is about to be led elsewhere.
+    pub(super) fn hand_over_locks(&mut self, region: Region, id: StoreId) {
+        let store = self.store.clone();
+        let task = async move {
+            // The transfer may overtake it.
+            let _ = store.hand_over_locks(&region, id).await;
+            Box::new(|| {}) as Delivery
+        };
+        self.begin(None, Box::pin(task));
+    }
+
+    /// Requests that were dropped without an answer.
+    pub(super) fn unanswered(&self) -> u64 {
+        self.storage.unanswered()
+    }
+
+    /// The highest read timestamp so far.
+    pub(super) fn max_ts(&self) -> Ts {
+        self.store.max_ts()
+    }
+
+    /// All lock requests that wait here, by their numbers.
+    pub(super) fn waits(&self) -> &BTreeMap<u64, Wait> {
+        &self.waits
+    }
+
+    /// Brings `waits` up to date with the executor's queues. A wait keeps the holder with which it began. That may not
+    /// be the present one: a delayed view can be from before a change of leader.
+    fn track_waits(&mut self) {
+        let follows_hang = std::mem::take(&mut self.side.borrow_mut().hang_has_ended);
+        let edges = self.store.lock_waits();
+        let is_same = |wait: &Wait, edge: &Edge| wait.waiter == edge.waiter && wait.key == edge.key;
+        self.waits.retain(|_, wait| edges.iter().any(|edge| is_same(wait, edge)));
+        for edge in edges {
+            if !self.waits.values().any(|wait| is_same(wait, &edge)) {
+                let wait =
+                    Wait { waiter: edge.waiter, key: edge.key, holder: edge.holder, follows_hang };
+                self.side.borrow_mut().observed.push(Observation::Waits(wait.clone()));
+                self.next_wait += 1;
+                self.waits.insert(self.next_wait, wait);
+            }
+        }
+    }
+
+    /// Spawns a task and returns its number.
+    pub(super) fn begin(&mut self, client: Client, going: TaskFuture) -> u64 {
+        self.next_task += 1;
+        let woken = Arc::new(Woken(AtomicBool::new(true)));
+        self.tasks.insert(self.next_task, Task { going, woken, client });
+        self.next_task
+    }
+
+    /// Drops a task that has not ended by its deadline.
+    pub(super) fn abandon(&mut self, task: u64) {
+        self.tasks.remove(&task);
+        self.track_waits();
+    }
+
+    /// Whether a poll has work to do.
+    pub(super) fn has_woken(&self) -> bool {
+        let is_woken = |task: &Task| task.woken.0.load(Ordering::Relaxed);
+        !self.gate.lock().is_empty()
+            || self.deadlocks.has_messages()
+            || self.tasks.values().any(is_woken)
+    }
+
+    /// Returns the earliest time at which tasks can run.
+    pub(super) fn stands_until(&self, now: Moment) -> Moment {
+        if now < self.drowsy_until { now } else { now.max(self.hangs_until) }
+    }
+
+    /// Polls tasks until all are blocked. `gap` draws how long a view is delayed.
+    pub(super) fn poll(&mut self, mut gap: impl FnMut() -> Moment) -> Polled {
+        let mut ended = Vec::new();
+        loop {
+            let held = std::mem::take(&mut *self.gate.lock());
+            for (answer, reply) in held {
+                self.hold_back(answer, reply, gap());
+            }
+            let sleeps = std::mem::take(&mut *self.sleeps.lock().expect("no holder panics"));
+            for (span, sender) in sleeps {
+                let side = self.side.clone();
+                let task = async move {
+                    pause(&side, span).await;
+                    let _ = sender.send(());
+                    Box::new(|| {}) as Delivery
+                };
+                self.begin(None, Box::pin(task));
+            }
+            let woken = |task: &Task| task.woken.0.swap(false, Ordering::Relaxed);
+            let numbers: Vec<u64> =
+                self.tasks.iter().filter(|(_, task)| woken(task)).map(|(id, _)| *id).collect();
+            if numbers.is_empty() && !self.reads.turn() {
+                break;
+            }
+            for number in numbers {
+                let Some(task) = self.tasks.get_mut(&number) else { continue };
+                let waker = Waker::from(task.woken.clone());
+                let poll = task.going.as_mut().poll(&mut Context::from_waker(&waker));
+                if let Poll::Ready(delivery) = poll {
+                    ended.extend(self.tasks.remove(&number).map(|task| (task.client, delivery)));
+                }
+            }
+        }
+        self.track_waits();
+        let (pauses, observed) = {
+            let mut side = self.side.borrow_mut();
+            (std::mem::take(&mut side.pauses), std::mem::take(&mut side.observed))
+        };
+        let stamps = std::mem::take(&mut *self.stamps.lock());
+        let (questions, outgoing) = (self.questions.take(), self.deadlocks.take());
+        Polled { ended, pauses, observed, stamps, questions, outgoing }
+    }
+
+    /// Fires a timer. Its task resumes at the next poll.
+    pub(super) fn ring(&mut self, bell: Slot<()>) {
+        bell.fill(());
+        // Slots have no wakers, so wake every task.
+        self.tasks.values().for_each(|task| task.woken.0.store(true, Ordering::Relaxed));
+    }
+
+    /// Delivers a view after a delay of `gap`.
+    fn hold_back(&mut self, answer: Answer<RegionView>, reply: Sender<RegionView>, gap: Moment) {
+        let side = self.side.clone();
+        let task = async move {
+            let view = answer.await;
+            if gap > 0 {
+                pause(&side, gap).await;
+                side.borrow_mut().hang_has_ended |= gap > VIEW_DELAY_MAX;
+            }
+            let _ = reply.send(view);
+            Box::new(|| {}) as Delivery
+        };
+        self.begin(None, Box::pin(task));
+    }
+}
+
+/// Creates the store's gRPC handlers, on simulated time. Only those of transactions are called.
+fn service(
+    id: StoreId,
+    raw: RawStore,
+    txn: &Arc<TxnStore>,
+    storage: Arc<Gate>,
+) -> (KvService, Sleeps) {
+    let sleeps = Sleeps::default();
+    let queue = sleeps.clone();
+    let timer: Timer = Arc::new(move |time| {
+        let (span, (sender, receiver)) = (time.as_micros() as Moment, oneshot::channel());
+        // The world drops a task at its own deadline, so a later timer could never fire.
+        if span >= super::DEADLINE {
+            return Box::pin(std::future::pending());
+        }
+        queue.lock().expect("no holder panics").push((span, sender));
+        Box::pin(async { receiver.await.expect("timers die only with their store") })
+    });
+    let context = StoreContext {
+        timer: Some(timer),
+        ..StoreContext::bare(id, Arc::new(MemoryEngine::new()), storage)
+    };
+    (KvService::new(Arc::new(raw), txn.clone(), context), sleeps)
+}
+
+/// Does nothing for a while.
+async fn pause(side: &Rc<RefCell<SideChannel>>, span: Moment) {
+    let slot = Slot::new();
+    side.borrow_mut().pauses.push((span, slot.clone()));
+    slot.take().await;
+}
+
+/// A waker that marks its task as runnable.
+struct Woken(AtomicBool);
+
+impl Wake for Woken {
+    fn wake(self: Arc<Self>) {
+        self.0.store(true, Ordering::Relaxed);
+    }
+}
+
+/// A pending view and the reply to forward it to.
+type HeldView = (Answer<RegionView>, Sender<RegionView>);
+
+/// Storage whose views come a little after they were taken.
+struct Gate {
+    inner: Arc<ReplicatedStorage>,
+    held: Mutex<Vec<HeldView>>,
+}
+
+impl Gate {
+    fn lock(&self) -> std::sync::MutexGuard<'_, Vec<HeldView>> {
+        self.held.lock().expect("no holder panics")
+    }
+}
+
+impl Storage for Gate {
+    fn permits(&self) -> &Arc<Permits> {
+        self.inner.permits()
+    }
+
+    fn async_get(
+        &self,
+        context: &RequestContext,
+        family: ColumnFamily,
+        key: &[u8],
+    ) -> Answer<Option<Bytes>> {
+        self.inner.async_get(context, family, key)
+    }
+
+    fn async_snapshot(&self, context: &RequestContext) -> Answer<RegionView> {
+        let (reply, answer) = Answer::channel();
+        self.lock().push((self.inner.async_snapshot(context), reply));
+        answer
+    }
+
+    fn async_write(
+        &self,
+        context: &RequestContext,
+        batch: WriteBatch,
+        permit: Permit,
+    ) -> Answer<()> {
+        self.inner.async_write(context, batch, permit)
+    }
+
+    fn regions(&self) -> Vec<Arc<Region>> {
+        self.inner.regions()
+    }
+}
+
+/// Timestamps that the executor has asked the scheduler for.
+struct Stamps {
+    clock: Arc<dyn Clock>,
+    asked: Mutex<Vec<Sender<Ts>>>,
+}
+
+impl Stamps {
+    fn lock(&self) -> std::sync::MutexGuard<'_, Vec<Sender<Ts>>> {
+        self.asked.lock().expect("no holder panics")
+    }
+}
+
+impl Timestamps for Stamps {
+    fn newest(&self) -> Pin<Box<dyn Future<Output = Ts> + Send + '_>> {
+        let (reply, answer) = Answer::channel();
+        self.lock().push(reply);
+        Box::pin(async {
+            match answer.await {
+                Ok(ts) => ts,
+                Err(_) => std::future::pending().await,
+            }
+        })
+    }
+
+    fn passed(&self) -> Duration {
+        self.clock.monotonic()
+    }
+}
