@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Builds the etcd that `make bench-compare` measures, as FOLDER/etcd. Distributions ship versions that are years old
+# Builds the etcd that `make bench WHAT=compare` measures, as FOLDER/etcd. Distributions ship versions that are years old
 # and much slower. Needs Go.
 set -euo pipefail
 

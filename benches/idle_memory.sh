@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Prints the resident memory of an idle `skerry playground`, after start and after a minute of idling.
-# Run through `make memory`, which builds the binary first.
+# Run through `make bench WHAT=memory`, which builds the binary first.
 set -euo pipefail
 skerry=${SKERRY:-target/debug/skerry}
 seconds=${SECONDS_IDLE:-60}

@@ -4,7 +4,7 @@
 //! For each region count the store is created, stopped and restarted; the restart is measured. Per-region figures
 //! subtract those of a one-region store in the same run.
 //!
-//! Options: `make bench-regions ARGS="regions=1000,10000 seconds=10"`.
+//! Options: `make bench WHAT=regions ARGS="regions=1000,10000 seconds=10"`.
 
 use std::time::Duration;
 

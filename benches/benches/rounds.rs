@@ -5,7 +5,7 @@
 //! In each round, each of 256 clients puts one pair into a uniformly chosen region, and the stores run until all puts
 //! complete. With one region a round's puts share an entry; with a thousand, few do. Disk waits are not counted.
 //!
-//! Options: `make bench-rounds ARGS="regions=1,1000 clients=256 rounds=200 engines=real"`.
+//! Options: `make bench WHAT=rounds ARGS="regions=1,1000 clients=256 rounds=200 engines=real"`.
 
 use std::collections::BTreeMap;
 use std::path::Path;

@@ -7,7 +7,7 @@
 //! 2. *Timestamps*: a scheduler server in this process, called over sockets. Clients keep fixed-size requests in flight
 //!    on a few connections; a real client batches its callers' requests like this. CPU time includes both sides.
 //!
-//! Options: `make bench-scheduler ARGS="regions=100000 seconds=5"`.
+//! Options: `make bench WHAT=scheduler ARGS="regions=100000 seconds=5"`.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -9,7 +9,7 @@
 //! A second table has each row's profile ([`skerry_benches::profile`]) and the share of time that one log writer spends
 //! syncing, estimated from the reference. If neither CPUs nor syncs are saturated, threads are waiting for each other.
 //!
-//! Options: `make bench-store ARGS="regions=1,64 clients=64 values=100 seconds=3 stores=3 logs=raft-engine"`.
+//! Options: `make bench WHAT=store ARGS="regions=1,64 clients=64 values=100 seconds=3 stores=3 logs=raft-engine"`.
 
 use std::sync::atomic::Ordering;
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};

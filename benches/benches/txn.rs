@@ -2,8 +2,8 @@
 //! gets.
 //!
 //! This runs the production code without the network: the transactional and raw APIs over replicated storage, on the
-//! stores of `make bench-store`. Clients are closed loops on one thread. Each transaction writes a fresh random key in
-//! each region it touches.
+//! stores of `make bench WHAT=store`. Clients are closed loops on one thread. Each transaction writes a fresh random
+//! key in each region it touches.
 //!
 //! Absolute figures on a shared machine mean little. So every case runs briefly in each of several rounds, and the
 //! result is the median of its ratio to the same round's reference:
@@ -19,7 +19,7 @@
 //!
 //! A second table breaks down each line's CPU time by thread, over all rounds.
 //!
-//! Options: `make bench-txn ARGS="clients=64 seconds=1 rounds=5 keys=100000"`. `only=raw,1pc` selects lines, for
+//! Options: `make bench WHAT=txn ARGS="clients=64 seconds=1 rounds=5 keys=100000"`. `only=raw,1pc` selects lines, for
 //! profiling.
 
 use std::cell::{Cell, RefCell};

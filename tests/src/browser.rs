@@ -14,7 +14,7 @@ use rustix::process::{Pid, Signal, geteuid, kill_process_group};
 use serde_json::{Value, json};
 use skerry_raftstore::time::spawn;
 
-use crate::process::{Ground, target_directory};
+use crate::process::{Ground, install_lock, target_directory};
 use crate::wait::{PATIENCE, poll};
 
 const AXE: &str = "axe-core@4.14.1";
@@ -214,8 +214,7 @@ impl Drop for Browser {
 
 /// Returns the source of axe-core, which npm installs below the target directory at first use.
 fn axe() -> Result<String, String> {
-    static INSTALLING: std::sync::Mutex<()> = std::sync::Mutex::new(());
-    let _alone = INSTALLING.lock();
+    let _alone = install_lock(AXE);
     let home = target_directory().join(AXE);
     let source = home.join("node_modules/axe-core/axe.min.js");
     if !source.exists() {

@@ -78,17 +78,17 @@ pub fn channel(address: impl fmt::Display) -> Channel {
 }
 
 /// The scheduler's service at `address`.
-pub fn scheduler(address: SocketAddr) -> PdClient<Channel> {
+pub fn scheduler(address: SocketAddr) -> PdClient {
     PdClient::new(channel(address)).max_decoding_message_size(usize::MAX)
 }
 
 /// The store's service at `address`.
-pub fn store(address: impl fmt::Display) -> TikvClient<Channel> {
+pub fn store(address: impl fmt::Display) -> TikvClient {
     TikvClient::new(channel(address)).max_decoding_message_size(usize::MAX)
 }
 
 /// Fetches the cluster id, which every other request to the scheduler carries.
-pub async fn cluster_id(scheduler: &mut PdClient<Channel>) -> Answer<u64> {
+pub async fn cluster_id(scheduler: &mut PdClient) -> Answer<u64> {
     let members = scheduler.get_members(GetMembersRequest::default()).await?.into_inner();
     Ok(members.header.unwrap_or_default().cluster_id)
 }
@@ -97,7 +97,7 @@ pub async fn cluster_id(scheduler: &mut PdClient<Channel>) -> Answer<u64> {
 #[derive(Clone, Debug)]
 pub struct Leader {
     /// Its bare service.
-    pub store: TikvClient<Channel>,
+    pub store: TikvClient,
     /// The region as the scheduler knows it.
     pub context: kvrpcpb::Context,
 }
@@ -148,7 +148,7 @@ pub async fn cut(address: SocketAddr, keys: &[&str]) -> Answer<()> {
 /// Raw pairs of one region: every key in use of an API V1 cluster, or the keyspace DEFAULT of a V2 one.
 #[derive(Clone, Debug)]
 pub struct RawClient {
-    store: TikvClient<Channel>,
+    store: TikvClient,
     context: kvrpcpb::Context,
     prefix: &'static [u8],
 }
@@ -184,7 +184,7 @@ impl RawClient {
     }
 
     /// The bare service, for requests made by hand.
-    pub fn store(&self) -> TikvClient<Channel> {
+    pub fn store(&self) -> TikvClient {
         self.store.clone()
     }
 

@@ -10,7 +10,6 @@ use skerry_proto::tikvpb::tikv_client::TikvClient;
 use skerry_proto::tikvpb::{BatchCommandsRequest, BatchCommandsResponse};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::transport::Channel;
 use tonic::{Status, Streaming};
 
 /// The capacity of the outgoing frame queue.
@@ -26,7 +25,7 @@ pub struct CommandStream {
 pub type Answers = Vec<(u64, Option<Answer>)>;
 
 impl CommandStream {
-    pub async fn open(mut store: TikvClient<Channel>) -> Result<CommandStream, Status> {
+    pub async fn open(mut store: TikvClient) -> Result<CommandStream, Status> {
         let (frames, outbound) = mpsc::channel(FRAMES_WAITING_MAX);
         let answers = store.batch_commands(ReceiverStream::new(outbound)).await?.into_inner();
         Ok(CommandStream { frames, answers, next_id: 1 })

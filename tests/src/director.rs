@@ -21,8 +21,8 @@ use tokio::runtime::{Builder, Runtime};
 use tokio::sync::{mpsc, watch};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::codegen::BoxStream;
+use tonic::transport::Server;
 use tonic::transport::server::TcpIncoming;
-use tonic::transport::{Channel, Server};
 use tonic::{Request, Response, Status, Streaming};
 
 use crate::client;
@@ -90,7 +90,7 @@ impl Drop for Director {
 
 #[derive(Clone)]
 struct Service {
-    real: PdClient<Channel>,
+    real: PdClient,
     wanted: watch::Receiver<Option<BTreeSet<u64>>>,
     orders: Orders,
 }

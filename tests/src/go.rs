@@ -3,16 +3,14 @@
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use crate::process::target_directory;
+use crate::process::{install_lock, target_directory};
 
-/// The compiler, if there is one: nothing else of the project needs it.
-pub fn compiler() -> Option<&'static str> {
-    let places = ["go", "/usr/local/go/bin/go"];
-    places.into_iter().find(|go| Command::new(go).arg("version").output().is_ok())
-}
-
-/// Compiles `tests/clients/go`. Returns the program's path, or the compiler's error.
-pub fn with_client(compiler: &str) -> Result<PathBuf, String> {
+/// Compiles `tests/clients/go`. Returns the program's path, or why there is none.
+pub fn with_client() -> Result<PathBuf, String> {
+    let runs = |go: &&str| Command::new(go).arg("version").output().is_ok();
+    let compiler =
+        ["go", "/usr/local/go/bin/go"].into_iter().find(runs).ok_or("Go is not installed")?;
+    let _alone = install_lock("go-client");
     let program = target_directory().join("go-client");
     let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("clients/go");
     // Go itself sees whether anything has changed.

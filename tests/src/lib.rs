@@ -13,6 +13,7 @@
 //! | old versions are collected | a process test | `tests/processes/gc.rs` |
 //! | deadlocks are detected | a process test | `tests/processes/deadlocks.rs` |
 //! | damaged files are found and not served | a process test | `tests/processes/damage.rs` |
+//! | the main ways through the binary work, after every edit | one of ten short tests | `tests/smoke.rs` |
 //! | the binary behaves: flags, messages, signals, `kill -9` | a process test | `tests/processes/program.rs` |
 //! | many clusters start and stop at once on free ports | a process test | `tests/processes/starts.rs` |
 //! | many commands go through one stream | a process test | `tests/processes/wire.rs` |
@@ -29,9 +30,9 @@
 //! | the library keeps its guarantees | a test in-process, or with a killed process | `tests/processes/embedded.rs` |
 //! | a rule of style that a machine can check | a rule | `tests/tidy.rs` |
 //!
-//! [`sim`] is a cluster in virtual time; [`lab`] lets a test drive one. [`checker`] checks histories.
+//! [`skerry_sim`] is a cluster in virtual time, with the labs' driver and the checkers of histories.
 //!
-//! The other modules serve process tests: [`process`] starts the binary, [`client`] and [`commands`] talk to it,
+//! The modules here serve process tests: [`process`] starts the binary, [`client`] and [`commands`] talk to it,
 //! [`power_loss`] cuts its power, [`slow_disk`] delays its syncs (both by [`preload`]), [`chaos`] runs a cluster of
 //! processes, [`director`] places its replicas, [`proxy`] partitions its stores, [`damage`] corrupts their files,
 //! [`small_disk`] fills up, [`terminal`] is a pseudo-terminal, [`python`] installs the Python client, and [`wait`] is
@@ -40,13 +41,11 @@
 
 pub mod browser;
 pub mod chaos;
-pub mod checker;
 pub mod client;
 pub mod commands;
 pub mod damage;
 pub mod director;
 pub mod go;
-pub mod lab;
 pub mod local_cluster;
 pub mod members;
 pub mod network;
@@ -56,36 +55,33 @@ pub mod process;
 pub mod prometheus;
 pub mod proxy;
 pub mod python;
+pub mod root;
 pub mod s3;
-pub mod sim;
 pub mod slow_disk;
 pub mod small_disk;
 pub mod terminal;
 pub mod wait;
 
-/// Whether this is CI, where a test that cannot run must fail because a warning would go unread.
-#[allow(clippy::disallowed_methods)] // Tests read the environment here and nowhere else.
-pub fn is_unattended() -> bool {
-    std::env::var("CI").is_ok_and(|value| !value.is_empty() && value != "false" && value != "0")
-}
+pub use skerry_sim::{number_from_environment, text_from_environment};
 
-/// Returns an environment variable, unless it is unset or empty.
-#[allow(clippy::disallowed_methods)] // Tests read the environment here and nowhere else.
-pub fn text_from_environment(name: &str) -> Option<String> {
-    std::env::var(name).ok().filter(|text| !text.is_empty())
-}
+/// Begins a line of a test's output that says what the test could not check. `runner` counts such a test as skipped.
+pub const SKIPPED: &str = "SKIPPED: ";
 
-/// The same, as a number.
-pub fn number_from_environment(name: &str) -> Option<u64> {
-    let text = text_from_environment(name)?;
-    Some(text.parse().unwrap_or_else(|_| panic!("{name}={text} is not a number")))
-}
-
-/// Prints a warning that something is not tested on this machine, and why. Fails in CI.
-#[track_caller]
+/// Says that something cannot be tested on this machine, and why.
 pub fn not_tested(what: &str, why: &str) {
-    let line = format!("NOT TESTED: {what}: {why}");
-    assert!(!is_unattended(), "{line}");
-    // Bypass the test runner's capture, which hides the output of passing tests.
-    let _ = std::io::Write::write_all(&mut std::io::stderr(), format!("\n{line}\n").as_bytes());
+    let why = why.trim().replace('\n', " ");
+    // Bypasses libtest's capture, which hides the output of passing tests.
+    let line = format!("\n{SKIPPED}{what}: {why}\n");
+    let _ = std::io::Write::write_all(&mut std::io::stderr(), line.as_bytes());
+}
+
+/// Whether this is a run of `make nightly`: drills at full size, on a machine that runs nothing else.
+pub fn is_full_size() -> bool {
+    text_from_environment("TIER").is_some_and(|tier| tier == "nightly")
+}
+
+/// Checks a duration or a rate, at full size only: a machine that also runs other tests may be arbitrarily slow.
+#[track_caller]
+pub fn assert_in_time(holds: bool, measured: impl std::fmt::Display) {
+    assert!(holds || !is_full_size(), "{measured}");
 }

@@ -15,34 +15,36 @@
 //! What this does not do: it speaks no protocol (`client.rs` does), and it never uses a timer to guess that a process
 //! is ready.
 
+use std::collections::VecDeque;
 use std::ffi::OsString;
+use std::fs::File;
 use std::io::{BufRead, BufReader, Read};
 use std::net::{SocketAddr, TcpListener};
+use std::ops::Range;
 use std::os::unix::process::ExitStatusExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
-use std::sync::atomic::{AtomicU16, Ordering};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, sync_channel};
 use std::sync::{Arc, Condvar, Mutex, PoisonError};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
 use rustix::process::{Pid, Signal, kill_process};
-use skerry_raftstore::time::spawn;
+use skerry_raftstore::time::{cores, spawn};
 use tempfile::TempDir;
 
 use crate::wait::{self, PATIENCE, Stopwatch};
 
-/// Process tests that run at the same time in one test binary.
-const TURNS: usize = 2;
 /// The most stores that a playground may have. This many consecutive ports are reserved for it.
 const STORES_MAX: u16 = 4;
 /// Lines of stdout that wait for a reader; the binary prints a handful.
 const STDOUT_LINES: usize = 256;
-/// The first port that tests use, above those of common services.
-const FIRST_PORT: u16 = 20_300;
-/// How many ports tests choose from: up to 32,300, below the ephemeral range.
-const PORTS: u16 = 12_000;
+/// The ports of tests: below those that `skerry demo`, `skerry bench` and the kernel choose from.
+const PORTS: Range<u16> = 4_000..10_000;
+/// A test process reserves this many ports at once, by listening on the first of them.
+const BLOCK: u16 = 50;
+/// A process that runs many tests gives its oldest block back beyond this many.
+const BLOCKS_MAX: usize = 20;
 
 /// Runs `skerry ctl` with these space-separated arguments against the scheduler at `address`.
 #[track_caller]
@@ -61,11 +63,7 @@ pub fn built(program: &str) -> PathBuf {
     let test = std::env::current_exe().expect("a running test knows its own path");
     let folder = test.parent().and_then(Path::parent).expect("tests lie in the folder deps/");
     let binary = folder.join(program);
-    assert!(
-        binary.exists(),
-        "{} is missing: run `cargo build --workspace --all-targets` first",
-        binary.display()
-    );
+    assert!(binary.exists(), "{} is missing: `make verify` builds it", binary.display());
     binary
 }
 
@@ -75,34 +73,45 @@ pub fn target_directory() -> PathBuf {
     folder.expect("the binary lies two folders below")
 }
 
-/// Returns a free port on 127.0.0.1 that this test binary has not used yet.
+/// Returns a free port on 127.0.0.1 that no other test gets, in this process or another.
 pub fn free_port() -> u16 {
-    static NEXT: AtomicU16 = AtomicU16::new(0);
-    // Test binaries that run at the same time start their search far from each other.
-    let start = (std::process::id().wrapping_mul(613) % u32::from(PORTS)) as u16;
-    for _ in 0..PORTS {
-        let step = NEXT.fetch_add(1, Ordering::Relaxed);
-        let port = FIRST_PORT + (start.wrapping_add(step)) % PORTS;
-        if TcpListener::bind(("127.0.0.1", port)).is_ok() {
-            return port;
-        }
-    }
-    panic!("no port from {FIRST_PORT} on is free");
+    free_ports(1)
 }
 
-/// Returns the first of `count` consecutive free ports.
+/// Returns the first of `count` consecutive such ports.
 pub fn free_ports(count: u16) -> u16 {
-    for _ in 0..PORTS {
-        let first = free_port();
-        // This reserves the following ports too.
-        if (1..count).all(|step| free_port() == first + step) {
+    /// The listeners on this process's blocks, and the unused ports of the newest.
+    static RESERVED: Mutex<(VecDeque<TcpListener>, Range<u16>)> =
+        Mutex::new((VecDeque::new(), 0..0));
+    let (blocks, unused) = &mut *RESERVED.lock().unwrap_or_else(PoisonError::into_inner);
+    let bind = |port| TcpListener::bind(("127.0.0.1", port)).ok();
+    loop {
+        if unused.len() < count.into() {
+            // A block that another test has just given back may still have its clients.
+            let firsts = PORTS.step_by(BLOCK.into());
+            let start = std::process::id() as usize + usize::from(unused.end / BLOCK);
+            let mut firsts = firsts.clone().cycle().skip(start % firsts.len()).take(firsts.len());
+            let block = firsts.find_map(|first| Some((first, bind(first)?)));
+            let (first, listener) = block.expect("a block of ports is free");
+            *unused = first + 1..first + BLOCK;
+            blocks.push_front(listener);
+            blocks.truncate(BLOCKS_MAX);
+        }
+        let first = unused.start;
+        unused.start += count;
+        if (first..unused.start).all(|port| bind(port).is_some()) {
             return first;
         }
     }
-    panic!("no {count} ports in a row are free");
 }
 
-/// A semaphore that limits concurrent process tests.
+/// Waits while another process holds the lock of this name. For what tests install below the target directory.
+pub fn install_lock(name: &str) -> File {
+    let file = File::create(target_directory().join(format!("{name}.lock")));
+    file.and_then(|file| file.lock().map(|()| file)).expect("the target directory is ours")
+}
+
+/// A semaphore that limits concurrent process tests, if `cargo test` runs them in one process.
 struct Turns {
     taken: Mutex<usize>,
     given_back: Condvar,
@@ -117,7 +126,7 @@ impl Turn {
     fn take() -> Turn {
         // A failed test poisons nothing: the count stays true whatever else happened.
         let mut taken = ALL_TURNS.taken.lock().unwrap_or_else(PoisonError::into_inner);
-        while *taken >= TURNS {
+        while *taken >= cores() {
             taken = ALL_TURNS.given_back.wait(taken).unwrap_or_else(PoisonError::into_inner);
         }
         *taken += 1;
@@ -268,10 +277,11 @@ pub struct Launch {
 }
 
 impl Launch {
-    /// `skerry VERB` with no flags. Addresses are allocated but not passed.
+    /// `skerry VERB` with no flags. It has no addresses until [`Launch::at`].
     pub fn of(verb: &str) -> Launch {
         let arguments = vec![OsString::from(verb)];
-        let addresses = Addresses::free();
+        let none = SocketAddr::from(([127, 0, 0, 1], 0));
+        let addresses = Addresses { scheduler: none, store: none, status: none };
         Launch { namespace: None, program: None, arguments, environment: Vec::new(), addresses }
     }
 

@@ -1,23 +1,14 @@
 //! A real Prometheus, with the configuration and the alert rules that `skerry monitoring` prints.
-//!
-//! It is the one on `PATH`, or else Debian's, unpacked below the target directory: installing that package would start
-//! a service.
 
 use std::net::SocketAddr;
-use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
-use std::sync::OnceLock;
 use std::time::Duration;
 
 use serde_json::Value;
 use tempfile::TempDir;
 
-use crate::process::{Launch, free_port, target_directory};
+use crate::process::{Launch, free_port};
 use crate::wait::{self, PATIENCE, Stopwatch};
-
-/// Fetches the package into the current directory. A new machine has no package lists yet.
-const UNPACK: &str = "{ apt-get download prometheus || { apt-get update && apt-get download prometheus; }; } \
-    && dpkg-deb --fsys-tarfile prometheus_*.deb | tar -x --strip-components=3 ./usr/bin/prometheus";
 
 /// Longer than any rule waits or remembers.
 const REAL_PATIENCE: Duration = Duration::from_secs(25 * 60);
@@ -42,9 +33,10 @@ pub struct Prometheus {
 impl Prometheus {
     /// Returns once it has scraped every target. Prints the reason and returns `None` if there is no Prometheus here.
     pub fn start(targets: &[SocketAddr], pace: Pace) -> Option<Prometheus> {
-        static PROGRAM: OnceLock<Result<PathBuf, String>> = OnceLock::new();
-        let program = PROGRAM.get_or_init(program).as_ref();
-        let program = program.map_err(|why| crate::not_tested("board and alerts", why)).ok()?;
+        if Command::new("prometheus").arg("--version").output().is_err() {
+            crate::not_tested("board and alerts", "prometheus is not installed");
+            return None;
+        }
         // Not a `Ground`: only a few exist at a time, and the caller holds one.
         let (home, port) = (tempfile::tempdir().expect("a folder can be made"), free_port());
         let file = |name, text| std::fs::write(home.path().join(name), text).expect("it is ours");
@@ -52,7 +44,7 @@ impl Prometheus {
         let [configuration, rules]: [String; 2] = ["prometheus", "alerts"].map(printed).map(adapt);
         file("prometheus.yml", configuration);
         file("skerry-alerts.yml", rules);
-        let process = Command::new(program)
+        let process = Command::new("prometheus")
             .current_dir(&home)
             .args(["--config.file=prometheus.yml", "--storage.tsdb.path=data"])
             .args([&format!("--web.listen-address=127.0.0.1:{port}"), "--log.level=error"])
@@ -129,22 +121,4 @@ fn adapted(line: &str, targets: &[SocketAddr], pace: Pace) -> String {
         _ => line.replace("[5m]", "[10s]"),
     };
     line + "\n"
-}
-
-fn program() -> Result<PathBuf, String> {
-    let unpacked = target_directory().join("prometheus");
-    let runs = |program: &PathBuf| Command::new(program).arg("--version").output().is_ok();
-    if let Some(program) = [PathBuf::from("prometheus"), unpacked.clone()].into_iter().find(runs) {
-        return Ok(program);
-    }
-    // In a folder of its own, so that an interrupted download is never taken for the program.
-    let folder = tempfile::tempdir_in(target_directory()).map_err(|error| error.to_string())?;
-    let output = Command::new("sh").args(["-c", UNPACK]).current_dir(&folder).output();
-    let output = output.map_err(|error| error.to_string())?;
-    if !output.status.success() {
-        let said = String::from_utf8_lossy(&output.stderr);
-        return Err(format!("prometheus is not on PATH, and Debian's cannot be had: {said}"));
-    }
-    std::fs::rename(folder.path().join("prometheus"), &unpacked).map_err(|it| it.to_string())?;
-    Ok(unpacked)
 }

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::process::Command;
 
-use crate::process::target_directory;
+use crate::process::{install_lock, target_directory};
 
 /// The package and the only Python it has current wheels for (Linux x86-64 and macOS); older releases of
 /// it have none for any Python that is still maintained.
@@ -22,6 +22,7 @@ fn python() -> Option<PathBuf> {
 
 /// Returns the interpreter of a virtual environment with the package, creating the environment if necessary.
 pub fn with_client() -> Result<PathBuf, String> {
+    let _alone = install_lock("python-client");
     let home = target_directory().join("python-client");
     let interpreter = home.join("bin").join("python");
     // Written last, so that an interrupted setup is redone.

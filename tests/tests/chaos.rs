@@ -1,17 +1,17 @@
 //! Store processes are repeatedly killed, frozen, partitioned and restarted while clients work: no acknowledged write
 //! is lost, every history is linearizable, and writes resume soon.
 //!
-//! `make test` runs this for half a minute; `make chaos` for ten, and keeps what it counted in `docs/results/`.
+//! `make verify` runs this for half a minute, `make nightly` for ten minutes.
 
 use std::time::Duration;
 
 use skerry_raftstore::time::splitmix64;
 use skerry_tests::chaos::{Cluster, Ledger, Load};
 use skerry_tests::wait::{Stopwatch, let_pass_async, until_async};
-use skerry_tests::{number_from_environment, text_from_environment};
+use skerry_tests::{
+    assert_in_time, is_full_size, not_tested, number_from_environment, text_from_environment,
+};
 
-/// The default duration.
-const SECONDS: u64 = 30;
 const CLIENTS: usize = 8;
 /// How soon after its leader has died a region must take writes again, at the default configuration.
 const PAUSE_MAX: Duration = Duration::from_secs(3);
@@ -114,9 +114,14 @@ fn cut_lines(cluster: &Cluster, leader: usize, mishap: Mishap, draw: u64) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn killed_stores_lose_nothing_and_every_history_has_an_order() {
-    let seconds = number_from_environment("CHAOS_SECONDS").unwrap_or(SECONDS);
+    let has_network = text_from_environment("CHAOS_NETWORK").is_some();
+    if has_network && !skerry_tests::root::goes_on_as_root() {
+        return;
+    }
+    let seconds =
+        number_from_environment("CHAOS_SECONDS").unwrap_or(if is_full_size() { 600 } else { 30 });
     let seed = number_from_environment("CHAOS_SEED").unwrap_or(2026);
-    let mut cluster = match text_from_environment("CHAOS_NETWORK").is_some() {
+    let mut cluster = match has_network {
         true => Cluster::start_in_network(3, &[]).await.expect("this machine has namespaces"),
         false => Cluster::start_with_proxies(3, &[]).await,
     };
@@ -161,8 +166,8 @@ async fn killed_stores_lose_nothing_and_every_history_has_an_order() {
         pauses.last().copied().unwrap_or_default(),
         pauses.len()
     );
-    assert!(checked.done > 20 * seconds as usize, "too few operations to mean anything");
-    assert!(pauses.last().is_none_or(|longest| *longest < PAUSE_MAX), "{pauses:?}");
+    assert_in_time(checked.done > 20 * seconds as usize, "too few operations to mean anything");
+    assert_in_time(pauses.last().is_none_or(|longest| *longest < PAUSE_MAX), format!("{pauses:?}"));
 }
 
 /// Checks that partitions really affect the stores' traffic: an isolated leader is replaced.
@@ -190,10 +195,11 @@ async fn a_leader_that_is_cut_off_is_succeeded() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_leader_to_which_no_packet_finds_its_way_is_succeeded() {
+    if !skerry_tests::root::goes_on_as_root() {
+        return;
+    }
     match Cluster::start_in_network(3, &[]).await {
         Ok(cluster) => assert_succeeded(cluster).await,
-        Err(reason) => {
-            println!("not tried, because this machine has no network namespaces: {reason}")
-        }
+        Err(reason) => not_tested("network namespaces", &reason),
     }
 }

@@ -1,6 +1,6 @@
 //! Drills: one part of a cluster of real processes stays down, hangs or is slow, and the rest must keep serving.
 //!
-//! `make drills` runs them at full size and with the default settings; `make test` in a short form. Each prints its
+//! `make nightly` runs them at full size and with the default settings; `make verify` in a short form. Each prints its
 //! measurements in a line that begins with `drill:`.
 //!
 //! | fault | accepted |
@@ -14,14 +14,14 @@
 //! | the scheduler's data is lost | a new one recovers from the stores |
 //! | the leader of three schedulers is killed; hands over | timestamps after 1 s in the median, 2 s at most; 50 ms |
 //! | one of three nodes is killed, frozen, cut off or wiped | nothing is lost, and nothing is done by hand |
-//! | the cause of each alert; an hour of peace | Prometheus raises that alert; none |
+//! | the cause of each alert; half an hour of peace | Prometheus raises that alert; none |
 //! | rolling restarts, ten rounds | no failed write, 99.9 % under 200 ms, the longest 1 s |
 //!
 //! Times are checked at full size only: a machine that also runs the other tests may be arbitrarily slow.
 
 use std::time::Duration;
 
-use skerry_tests::text_from_environment;
+use skerry_tests::{assert_in_time, is_full_size};
 
 mod drills {
     mod alerts;
@@ -35,14 +35,9 @@ mod drills {
     mod scheduler_lost;
 }
 
-/// Whether this is a full run rather than a smoke test.
-fn is_full_size() -> bool {
-    text_from_environment("DRILLS").is_some()
-}
-
 /// Prints a duration, and at full size fails if it exceeds the limit.
 #[track_caller]
 fn accept(what: &str, took: Duration, accepted: Duration) {
     println!("drill: {what}: {took:.2?}, accepted {accepted:?}");
-    assert!(took <= accepted || !is_full_size(), "{what}: {took:?}");
+    assert_in_time(took <= accepted, format!("{what}: {took:?}"));
 }

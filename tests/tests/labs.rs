@@ -4,7 +4,7 @@
 //! RocksDB, through the gRPC service as a client calls it, with values written and read beneath the service
 //! where the course's test does so. Projects 2A, 3A and half of 2C are the raft crate, in the modules below; where
 //! our stores configure it differently, a second test covers their behaviour. Projects 2B, 2C and 3B are stores in the
-//! simulator, driven by scripts (`tests/src/lab/mod.rs`); 3C is the scheduler's `Cluster` alone. Project 4 is the
+//! simulator, driven by scripts (`tests/sim/src/lab/mod.rs`); 3C is the scheduler's `Cluster` alone. Project 4 is the
 //! transaction commands, on an in-memory engine (`txn`); `kv` has the course's unnumbered tests.
 //!
 //! `lab-tests.tsv` maps the names.
@@ -56,7 +56,7 @@ mod txn_4c;
 
 use skerry_raftstore::store::threads::RunningStore;
 use skerry_tests::local_cluster::single_store;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::path::Path;
 use std::pin::Pin;
 use std::process::Command;
@@ -412,46 +412,34 @@ fn due() -> BTreeSet<&'static str> {
     columns.map(|row| row[2]).collect()
 }
 
-/// Runs this test binary with these arguments and returns its output.
-fn runner(arguments: &[&str]) -> String {
+/// Returns the tests that this program lists with these arguments, without their modules.
+fn listed(arguments: &[&str]) -> BTreeSet<String> {
     let this = std::env::current_exe().expect("a running test knows its own path");
     let run = Command::new(this).args(arguments).output().expect("a test binary runs");
-    String::from_utf8(run.stdout).expect("names are UTF-8")
-}
-
-/// The last part of a test's path.
-fn name_of(path: &str) -> &str {
-    path.rsplit("::").next().expect("a split has a part")
+    let text = String::from_utf8(run.stdout).expect("names are UTF-8");
+    let paths = text.lines().filter_map(|line| line.strip_suffix(": test"));
+    paths.filter_map(|path| path.rsplit("::").next()).map(String::from).collect()
 }
 
 #[test]
 fn every_lab_is_named_as_in_the_table() {
-    let listed = runner(&["--list"]);
-    let here = listed.lines().filter_map(|line| line.strip_suffix(": test")).map(name_of);
+    let here = listed(&["--list"]);
     let known: BTreeSet<&str> =
         LAB_TESTS.lines().filter_map(|row| row.split('\t').nth(2)).collect();
-    let strangers: Vec<_> =
-        here.filter(|name| name.starts_with("test_") && !known.contains(name)).collect();
+    let strangers: Vec<_> = here
+        .iter()
+        .filter(|name| name.starts_with("test_") && !known.contains(name.as_str()))
+        .collect();
     assert!(strangers.is_empty(), "named like a lab but not in the table: {strangers:?}");
 }
 
-/// Runs the labs again in a child process, and checks in its output that every due lab has passed. This catches missing
-/// and ignored labs as well as failing ones.
+/// A lab that is there and not ignored runs with all others, and a failure is theirs to report.
 #[test]
-fn every_lab_of_a_landed_project_has_run_and_passed() {
+fn every_lab_of_the_table_is_here_and_not_ignored() {
     let due = due();
     assert!(due.len() >= 221, "the table of labs was not understood: {due:?}");
-    // Skip the tests that spawn a child themselves, and those that are not in the table.
-    let said = runner(&["test_", "--skip", "every_lab"]);
-    let lines = said.lines().filter_map(|line| line.strip_prefix("test "));
-    let verdicts: BTreeMap<&str, &str> = lines
-        .filter_map(|line| line.split_once(" ... "))
-        .map(|(path, verdict)| (name_of(path), verdict))
-        .collect();
-    let wrong: Vec<_> = due
-        .iter()
-        .map(|name| (name, verdicts.get(name).copied().unwrap_or("has not run")))
-        .filter(|(_, verdict)| *verdict != "ok")
-        .collect();
-    assert!(wrong.is_empty(), "labs that are due: {wrong:?}\n{said}");
+    let (all, ignored) = (listed(&["--list"]), listed(&["--list", "--ignored"]));
+    let wrong: Vec<_> =
+        due.iter().filter(|name| !all.contains(**name) || ignored.contains(**name)).collect();
+    assert!(wrong.is_empty(), "labs that are missing or ignored: {wrong:?}");
 }

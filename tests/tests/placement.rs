@@ -1,8 +1,8 @@
 //! Replica placement in a real cluster of a scheduler and four stores, under continuous writes: a store is killed,
 //! comes back, loses its disk; a new store is filled; one is drained; the scheduler itself is killed repeatedly.
 //!
-//! `make test` runs small clusters, `make placement` large ones: `PLACEMENT=full` sets the sizes. Measurements are
-//! printed in lines that begin with `placement:`.
+//! `make verify` runs small clusters, `make nightly` large ones. Measurements are printed in lines that begin with
+//! `placement:`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -26,7 +26,7 @@ use skerry_tests::chaos::{
 };
 use skerry_tests::process::ctl;
 use skerry_tests::wait::{Stopwatch, let_pass_async, until_async};
-use skerry_tests::{client, text_from_environment};
+use skerry_tests::{client, is_full_size};
 
 /// Stores of every cluster here; regions have a replica on three of them.
 const STORES: usize = 4;
@@ -63,7 +63,7 @@ struct Size {
 
 impl Size {
     fn wanted() -> Size {
-        let is_full = text_from_environment("PLACEMENT").is_some_and(|text| text == "full");
+        let is_full = is_full_size();
         match is_full {
             true => Size {
                 regions: 200,

@@ -8,7 +8,7 @@
 //! * a counter counts every step that was acknowledged, and at most those that may have happened;
 //! * a raw key holds the last acknowledged put, or one of unknown outcome.
 //!
-//! `make soak` runs ten rounds of it, and keeps what it counted in `docs/results/`; `make test` does not.
+//! Only `make nightly` runs it.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -24,8 +24,8 @@ use skerry_tests::wait::{Stopwatch, let_pass_async};
 mod stories;
 
 /// The default number of rounds, and the length of each.
-const ROUNDS: u64 = 1;
-const SECONDS: u64 = 15;
+const ROUNDS: u64 = 10;
+const SECONDS: u64 = 60;
 /// Between two moves of a leader.
 const SHUFFLE: Duration = Duration::from_secs(1);
 /// A store is killed after this many moves.
@@ -102,7 +102,7 @@ fn count(scheduler: SocketAddr) -> u64 {
     regions["count"].as_u64().expect("a number")
 }
 
-#[ignore = "minutes long: `make soak` runs it"]
+#[ignore = "nightly"]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn clients_find_what_they_may_rely_on_in_a_storm() {
     let rounds = number_from_environment("SOAK_ROUNDS").unwrap_or(ROUNDS);

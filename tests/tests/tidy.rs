@@ -207,7 +207,8 @@ fn every_file_is_reached_by_a_mod() {
 }
 
 /// Folders that may speak to the network.
-const EDGE: [&str; 11] = [
+const EDGE: [&str; 12] = [
+    "proto/src/grpc.rs",
     "security/",
     "kv/src/server/",
     "kv/src/net/",
@@ -403,6 +404,49 @@ fn every_golden_script_is_reached_by_a_test() {
         }
     }
     hold("a golden script is run by a test", broken);
+}
+
+#[test]
+fn every_planted_bug_is_looked_for() {
+    let table =
+        fs::read_to_string(root().join("tests/tests/simulation/planted.rs")).expect("it is there");
+    let mut broken = Vec::new();
+    for file in rust_files().iter().filter(|file| !file.is_test()) {
+        for (line, text) in file.statements() {
+            let site = text.trim_start().strip_prefix("planted!(");
+            let bug = site.and_then(|rest| rest.split([' ', ',']).next());
+            if bug.is_some_and(|bug| !table.contains(&format!("({bug}),"))) {
+                broken.push(format!("{}:{line}", file.path));
+            }
+        }
+    }
+    hold("a planted bug has a row in tests/tests/simulation/planted.rs", broken);
+}
+
+#[test]
+fn every_test_is_in_a_tier() {
+    let tiers = fs::read_to_string(root().join("tests/run")).expect("it is there");
+    let words: BTreeSet<&str> = tiers.split([' ', '/', ';', ')', '\n']).collect();
+    let mut broken = Vec::new();
+    for file in rust_files() {
+        let in_tests =
+            file.path.split_once("/tests/").filter(|(package, _)| !package.contains("/src"));
+        let program = in_tests.and_then(|(_, rest)| rest.split(['/', '.']).next());
+        if program.is_some_and(|program| !words.contains(program)) {
+            broken.push(format!("{} is in no program that tests/run names", file.path));
+        }
+        // Only these are run although they are ignored: by `make nightly`, or by another test.
+        let is_run = |reason: &str| {
+            reason.starts_with(" = \"ends its process")
+                || reason.starts_with(" = \"nightly") && program.is_some()
+        };
+        let reasons =
+            file.text.lines().filter_map(|line| line.trim_start().strip_prefix("#[ignore"));
+        broken.extend(
+            reasons.filter(|it| !is_run(it)).map(|it| format!("{}: #[ignore{it}", file.path)),
+        );
+    }
+    hold("a test belongs to a tier (docs/testing.md)", broken);
 }
 
 #[test]

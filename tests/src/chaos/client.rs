@@ -12,22 +12,22 @@ use skerry_proto::pdpb::{GetRegionRequest, GetStoreRequest, RequestHeader};
 use skerry_proto::tikvpb::tikv_client::TikvClient;
 use skerry_proto::{errorpb, kvrpcpb, metapb};
 use tonic::Status;
-use tonic::transport::{Channel, Endpoint};
+use tonic::transport::Endpoint;
 
-use crate::checker::{Action, Ending};
 use crate::client;
+use skerry_sim::checker::{Action, Ending};
 
 /// How long one attempt may take.
 const ATTEMPT: Duration = Duration::from_secs(2);
 
 /// For API V1 clusters.
 pub struct RoutingClient {
-    scheduler: PdClient<Channel>,
+    scheduler: PdClient,
     /// 0 until fetched from the scheduler.
     cluster_id: u64,
-    stores: BTreeMap<u64, TikvClient<Channel>>,
+    stores: BTreeMap<u64, TikvClient>,
     /// Where the last attempt went; forgotten when it failed.
-    route: Option<(TikvClient<Channel>, kvrpcpb::Context)>,
+    route: Option<(TikvClient, kvrpcpb::Context)>,
 }
 
 /// The outcome of a failed attempt.
@@ -63,7 +63,7 @@ impl RoutingClient {
     }
 
     /// The store that leads the key's region, as far as the scheduler knows.
-    async fn find(&mut self, key: &Bytes) -> Option<(TikvClient<Channel>, kvrpcpb::Context)> {
+    async fn find(&mut self, key: &Bytes) -> Option<(TikvClient, kvrpcpb::Context)> {
         if self.route.is_none() {
             let found = tokio::time::timeout(ATTEMPT, self.look_up(key)).await.ok()?;
             self.route = Some(found.ok()??);
@@ -74,7 +74,7 @@ impl RoutingClient {
     async fn look_up(
         &mut self,
         key: &Bytes,
-    ) -> Result<Option<(TikvClient<Channel>, kvrpcpb::Context)>, Status> {
+    ) -> Result<Option<(TikvClient, kvrpcpb::Context)>, Status> {
         if self.cluster_id == 0 {
             let id = client::cluster_id(&mut self.scheduler).await;
             self.cluster_id = id.map_err(|failure| Status::unavailable(failure.to_string()))?;
@@ -105,7 +105,7 @@ impl RoutingClient {
 }
 
 pub(super) async fn ask(
-    mut store: TikvClient<Channel>,
+    mut store: TikvClient,
     context: kvrpcpb::Context,
     key: Bytes,
     action: &Action,

@@ -8,9 +8,9 @@ use skerry_proto::kvrpcpb::{Context, RawBatchGetRequest};
 use skerry_raftstore::time::splitmix64;
 
 use super::{Cluster, RoutingClient};
-use crate::checker::{Action, Ending};
 use crate::client;
 use crate::wait::until_async;
+use skerry_sim::checker::{Action, Ending};
 
 /// For API V1 clusters.
 #[derive(Debug, Default)]

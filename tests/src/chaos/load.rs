@@ -10,8 +10,8 @@ use skerry_raftstore::time::splitmix64;
 use tokio::task::JoinHandle;
 
 use super::client::RoutingClient;
-use crate::checker::{Action, Checked, Ending, History};
 use crate::wait::{Stopwatch, let_pass_async};
+use skerry_sim::checker::{Action, Checked, Ending, History};
 
 /// Few enough that clients contend on each.
 const KEYS: u64 = 24;

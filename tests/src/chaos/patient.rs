@@ -19,7 +19,7 @@ use skerry_proto::pdpb::{
 };
 use skerry_proto::tikvpb::tikv_client::TikvClient;
 use skerry_proto::{errorpb, kvrpcpb, metapb};
-use tonic::transport::{Channel, Endpoint};
+use tonic::transport::Endpoint;
 use tonic::{Code, Status};
 
 use crate::client;
@@ -36,10 +36,10 @@ const LAST_PAUSE: Duration = Duration::from_millis(200);
 
 /// For API V1 clusters.
 pub struct PatientClient {
-    scheduler: PdClient<Channel>,
+    scheduler: PdClient,
     /// 0 until fetched from the scheduler.
     cluster_id: u64,
-    stores: BTreeMap<u64, TikvClient<Channel>>,
+    stores: BTreeMap<u64, TikvClient>,
     /// By end key. The flag sorts an empty end key last.
     routes: BTreeMap<(bool, Bytes), Route>,
     repeated: u64,
@@ -79,7 +79,7 @@ impl PatientClient {
 
     /// Writes a pair, or returns the error that a standard client would.
     pub async fn put(&mut self, key: &Bytes, value: &Bytes) -> Result<(), String> {
-        self.attempt(key, |mut store: TikvClient<Channel>, context| {
+        self.attempt(key, |mut store: TikvClient, context| {
             let (key, value) = (key.clone(), value.clone());
             let request = kvrpcpb::RawPutRequest { context, key, value, ..Default::default() };
             async move {
@@ -92,7 +92,7 @@ impl PatientClient {
 
     /// Reads a key.
     pub async fn get(&mut self, key: &Bytes) -> Result<Option<Bytes>, String> {
-        self.attempt(key, |mut store: TikvClient<Channel>, context| {
+        self.attempt(key, |mut store: TikvClient, context| {
             let request =
                 kvrpcpb::RawGetRequest { context, key: key.clone(), ..Default::default() };
             async move {
@@ -107,7 +107,7 @@ impl PatientClient {
     async fn attempt<T, F>(
         &mut self,
         key: &Bytes,
-        ask: impl Fn(TikvClient<Channel>, Option<kvrpcpb::Context>) -> F,
+        ask: impl Fn(TikvClient, Option<kvrpcpb::Context>) -> F,
     ) -> Result<T, String>
     where
         F: Future<Output = Result<T, Miss>>,
@@ -174,7 +174,7 @@ impl PatientClient {
         (route.start <= *key).then_some(route)
     }
 
-    async fn target(&mut self, key: &Bytes) -> Option<(TikvClient<Channel>, kvrpcpb::Context)> {
+    async fn target(&mut self, key: &Bytes) -> Option<(TikvClient, kvrpcpb::Context)> {
         if self.route(key).is_none() {
             let found = tokio::time::timeout(LOOK_UP, self.look_up_all(key)).await;
             found.ok()?.ok()?;
@@ -228,7 +228,7 @@ impl PatientClient {
         self.routes.insert((end.is_empty(), end), route);
     }
 
-    async fn connect(&mut self, store_id: u64) -> Result<TikvClient<Channel>, Status> {
+    async fn connect(&mut self, store_id: u64) -> Result<TikvClient, Status> {
         let request = GetStoreRequest { header: self.header().await?, store_id };
         let store = self.scheduler.get_store(request).await?.into_inner().store;
         let address = store.unwrap_or_default().address;

@@ -7,18 +7,18 @@ use bytes::Bytes;
 use skerry_proto::kvrpcpb;
 use skerry_proto::pdpb::{GetRegionRequest, GetStoreRequest, RequestHeader};
 use skerry_proto::tikvpb::tikv_client::TikvClient;
-use tonic::transport::{Channel, Endpoint};
+use tonic::transport::Endpoint;
 
 use super::client::ask;
-use crate::checker::{Action, Ending};
 use crate::client;
+use skerry_sim::checker::{Action, Ending};
 
 /// How long one replica may take.
 const ATTEMPT: Duration = Duration::from_secs(3);
 
 pub struct SettledClient {
     /// The replica that last served a request comes first.
-    replicas: Vec<(TikvClient<Channel>, kvrpcpb::Context)>,
+    replicas: Vec<(TikvClient, kvrpcpb::Context)>,
 }
 
 impl SettledClient {

@@ -9,8 +9,8 @@ use bytes::Bytes;
 use tokio::task::JoinHandle;
 
 use super::settled::SettledClient;
-use crate::checker::{Action, Ending};
 use crate::wait::{Stopwatch, let_pass_async, until_async};
+use skerry_sim::checker::{Action, Ending};
 
 const KEY: &str = "steady";
 /// Between two attempts.

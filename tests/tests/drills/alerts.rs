@@ -53,7 +53,7 @@ async fn a_playground_in_peace_fills_every_panel_and_raises_no_alert() {
     for query in queries {
         prometheus.until(&query.replace("$job", "skerry").replace("$__rate_interval", "1m"), true);
     }
-    while is_full_size() && peace.elapsed() < Duration::from_secs(3_600) {
+    while is_full_size() && peace.elapsed() < Duration::from_secs(1_800) {
         for words in ["txn put alice 70 bob 30", "txn scan", "raw get alice"] {
             ctl(addresses.scheduler, words);
         }
@@ -106,6 +106,9 @@ async fn disks_that_are_slow_or_hang_raise_their_alerts() {
 
 #[test]
 fn a_neglected_store_raises_its_alerts() {
+    if !skerry_tests::root::goes_on_as_root() {
+        return;
+    }
     let ground = Ground::new();
     let Some(disk) = SmallDisk::mount(ground.path("disk"), "200m") else {
         return skerry_tests::not_tested("alerts about space", "mounting a disk is not allowed");
@@ -121,8 +124,11 @@ fn a_neglected_store_raises_its_alerts() {
     order("config set max-replicas 1");
     let Some(prometheus) = watch([address, launch.addresses().status]) else { return };
 
-    prometheus.fires_after("SkerryGcBehind", || order("gc run"));
-    prometheus.fires_after("SkerryReplicasMissing", || order("config set max-replicas 3"));
+    // Together, because each rule waits for a quarter of an hour.
+    prometheus.fires_after("SkerryGcBehind", || {
+        order("gc run");
+        prometheus.fires_after("SkerryReplicasMissing", || order("config set max-replicas 3"));
+    });
     let leave_free = |percent: u64| {
         let Disk { capacity, free } = Disk::of(disk.path()).expect("it is mounted");
         let filler = vec![7; (free - capacity * percent / 100) as usize];

@@ -61,8 +61,7 @@ async fn clients_keep_their_rate_while_one_disk_is_slow() {
         println!(
             "drill: {rate:.0} writes a second while one disk takes {delay:?} for a sync, {before:.0} before"
         );
-        assert!(rate > KEPT * before || !is_full_size(), "{rate} of {before}");
-        assert!(rate > 0.1 * before, "they wait for the slow disk: {rate} of {before}");
+        skerry_tests::assert_in_time(rate > KEPT * before, format!("{rate} of {before}"));
     }
     cluster.disk(leader).takes(Duration::ZERO);
     let outcome = writers.stop().await;

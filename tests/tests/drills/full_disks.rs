@@ -1,7 +1,7 @@
 //! Drill: disks fill up. No process dies, every request is answered, and writes resume after data is deleted.
 //!
 //! Three stores have small disks of their own, one of them smaller than the others, and clients write until they are
-//! refused: the smallest disk must stop them, whichever store leads. In `make test` the disks have a few hundred
+//! refused: the smallest disk must stop them, whichever store leads. In `make verify` the disks have a few hundred
 //! megabytes; `DRILL_DISK_MIB=700` sets their size, `DRILL_ROUNDS=5` how often they are filled and emptied.
 
 use std::net::SocketAddr;
@@ -239,10 +239,13 @@ impl Cluster {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn clients_fill_three_disks_and_every_store_lives_on() {
+    if !skerry_tests::root::goes_on_as_root() {
+        return;
+    }
     let large = number_from_environment("DRILL_DISK_MIB").unwrap_or(DISK_MIB);
     let rounds = number_from_environment("DRILL_ROUNDS").unwrap_or(1);
     let Some(mut cluster) = Cluster::start(Ground::new(), [large, large * 3 / 4, large]) else {
-        not_tested("full disks of stores", "mounting small file systems needs root");
+        not_tested("full disks of stores", "mounting is not allowed");
         return;
     };
     let address = cluster.address();
@@ -274,11 +277,14 @@ async fn clients_fill_three_disks_and_every_store_lives_on() {
 /// Another program, not a client, takes all the free space, and the stores are killed.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_store_and_a_scheduler_start_on_disks_without_a_free_byte() {
+    if !skerry_tests::root::goes_on_as_root() {
+        return;
+    }
     let ground = Ground::new();
     let disks =
         ["scheduler-disk", "store-disk"].map(|name| SmallDisk::mount(ground.path(name), "96m"));
     let [Some(first), Some(second)] = disks else {
-        not_tested("starts on full disks", "mounting small file systems needs root");
+        not_tested("starts on full disks", "mounting is not allowed");
         return;
     };
     let scheduler = ground.scheduler().with("--data-dir", first.path().join("data"));

@@ -51,14 +51,14 @@ impl Clients {
             _runtime: runtime,
         };
         let script = concat!(env!("CARGO_MANIFEST_DIR"), "/python/forever.py");
-        let go = go::compiler().ok_or("Go is not installed".to_string()).and_then(go::with_client);
+        let go = go::with_client();
         for (name, program, arguments) in [
             ("Go (limit 3 s)", go, [&address, "forever"]),
             ("Python (limit 2 s)", python::with_client(), [script, &address]),
         ] {
             match program {
                 Ok(program) => clients.watch(name, Command::new(program).args(arguments)),
-                Err(reason) => println!("NOT TESTED: {name}: {reason}"),
+                Err(reason) => skerry_tests::not_tested(name, &reason),
             }
         }
         clients

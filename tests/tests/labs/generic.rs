@@ -17,10 +17,10 @@ use bytes::Bytes;
 use skerry_proto::eraftpb::ConfChangeType;
 use skerry_raftstore::config::{ByteSize, RaftConfig};
 use skerry_raftstore::planted::Planted;
-use skerry_tests::lab::inspect::SOON;
-use skerry_tests::lab::{Lab, Setup, run};
-use skerry_tests::sim::Summary;
-use skerry_tests::sim::trace::{MILLISECOND, Moment, SECOND};
+use skerry_sim::Summary;
+use skerry_sim::lab::inspect::SOON;
+use skerry_sim::lab::{Lab, Setup, run};
+use skerry_sim::trace::{MILLISECOND, Moment, SECOND};
 
 /// Rounds, as in the course.
 const ROUNDS: usize = 3;

@@ -31,10 +31,10 @@ use skerry_raftstore::reply::Refusal;
 use skerry_raftstore::store::bootstrap::{bootstrap, withdraw};
 use skerry_raftstore::store::{Store, StoreParts};
 use skerry_raftstore::time::ManualClock;
-use skerry_tests::lab::inspect::SOON;
-use skerry_tests::lab::{Lab, Setup, run};
-use skerry_tests::sim::script::{ScriptCommand, ScriptRequest, ScriptResponse};
-use skerry_tests::sim::trace::MILLISECOND;
+use skerry_sim::lab::inspect::SOON;
+use skerry_sim::lab::{Lab, Setup, run};
+use skerry_sim::script::{ScriptCommand, ScriptRequest, ScriptResponse};
+use skerry_sim::trace::MILLISECOND;
 
 /// A region of these keys with a replica on store 1.
 pub(crate) fn region(start: &'static str, end: &'static str) -> Region {

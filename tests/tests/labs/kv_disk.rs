@@ -22,8 +22,8 @@ use skerry_raftstore::keys::{apply_state, data_key, region_key, region_state};
 use skerry_raftstore::snapshot::{
     Activity, CHUNK_BYTES_MAX, Limits, Manager, Side, SnapshotId, build, copy, install,
 };
-use skerry_tests::lab::inspect::SOON;
-use skerry_tests::lab::{Setup, run};
+use skerry_sim::lab::inspect::SOON;
+use skerry_sim::lab::{Setup, run};
 
 use super::kv::region;
 

@@ -15,7 +15,6 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
-use tonic::transport::Channel;
 
 use crate::scheduler_3c::{new_store, region, report};
 
@@ -33,7 +32,7 @@ type Reports = mpsc::Sender<RegionHeartbeatRequest>;
 /// A client of the scheduler, in a cluster that has an id.
 #[derive(Clone)]
 struct Caller {
-    client: PdClient<Channel>,
+    client: PdClient,
     cluster_id: u64,
 }
 

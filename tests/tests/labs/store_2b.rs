@@ -1,7 +1,7 @@
 //! Project 2B: puts, gets, deletes and scans over replicated stores.
 
 use skerry_raftstore::planted::Planted;
-use skerry_tests::lab::{Setup, run};
+use skerry_sim::lab::{Setup, run};
 
 use super::generic::Generic;
 

@@ -3,9 +3,9 @@
 use skerry_raftstore::config::RaftConfig;
 use skerry_raftstore::engine::ColumnFamily;
 use skerry_raftstore::planted::Planted;
-use skerry_tests::lab::inspect::SOON;
-use skerry_tests::lab::{Lab, Setup, run};
-use skerry_tests::sim::trace::MILLISECOND;
+use skerry_sim::lab::inspect::SOON;
+use skerry_sim::lab::{Lab, Setup, run};
+use skerry_sim::trace::MILLISECOND;
 
 use super::generic::Generic;
 

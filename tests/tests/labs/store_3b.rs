@@ -12,10 +12,10 @@ use skerry_raftstore::keys::data_key;
 use skerry_raftstore::message::{Consistency, RequestContext};
 use skerry_raftstore::planted::Planted;
 use skerry_raftstore::reply::Refusal;
-use skerry_tests::lab::inspect::SOON;
-use skerry_tests::lab::{Lab, Setup, run};
-use skerry_tests::sim::script::{ScriptCommand, ScriptRequest, ScriptResponse};
-use skerry_tests::sim::trace::{MILLISECOND, SECOND};
+use skerry_sim::lab::inspect::SOON;
+use skerry_sim::lab::{Lab, Setup, run};
+use skerry_sim::script::{ScriptCommand, ScriptRequest, ScriptResponse};
+use skerry_sim::trace::{MILLISECOND, SECOND};
 
 use super::generic::Generic;
 

@@ -15,7 +15,7 @@ use skerry_raftstore::engine::{ColumnFamily, WriteBatch};
 use skerry_raftstore::keys::data_key;
 use skerry_raftstore::message::{Command, CommandKind, Consistency, RegionView, RequestContext};
 use skerry_raftstore::reply::{Outcome, Reply};
-use skerry_tests::checker::{Action, Checked, Ending, History};
+use skerry_sim::checker::{Action, Checked, Ending, History};
 use skerry_tests::local_cluster::{Layout, LocalCluster};
 use skerry_tests::wait;
 

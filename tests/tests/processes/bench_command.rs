@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use rustix::process::Signal;
 use serde_json::Value;
-use skerry_tests::process::{Ended, Ground, Launch, Process};
-use skerry_tests::wait;
+use skerry_tests::process::{Ended, Ground, Launch, Process, built};
+use skerry_tests::{not_tested, wait};
 
 /// A small benchmark with these arguments.
 fn bench(words: &[&str]) -> Launch {
@@ -200,7 +200,8 @@ fn what_is_no_bank_is_refused() {
     }
     let ended = bench(&["bank", "--no-load"]).run_to_end();
     ended.assert_refused(&["there is no account", "--no-load"]);
-    let ended = bench(&["bank"]).with("--target", "etcd").run_to_end();
+    let ended =
+        bench(&["bank"]).program(&built("skerry-peers")).with("--target", "etcd").run_to_end();
     ended.assert_refused(&["bank is not measured on etcd"]);
 }
 
@@ -412,11 +413,11 @@ fn requests_that_cannot_be_made_are_refused() {
     }
 }
 
-/// Whether a program that we compare against is installed. If not, prints a note: none of our figures depends on it.
+/// Whether a program that we compare against is installed. If not, says so.
 fn is_there(program: &str) -> bool {
     let found = Command::new(program).arg("--version").output().is_ok();
     if !found {
-        eprintln!("\nnot tested here: {program} is not installed");
+        not_tested("a peer", &format!("{program} is not installed"));
     }
     found
 }
@@ -430,8 +431,11 @@ fn peers_do_the_same_work() {
         if !is_there(program) {
             continue;
         }
-        let ended =
-            bench(workloads).with("--target", peer).with("--operations", "100").run_to_end();
+        let ended = bench(workloads)
+            .program(&built("skerry-peers"))
+            .with("--target", peer)
+            .with("--operations", "100")
+            .run_to_end();
         ended.assert_clean();
         let results = results(&ended);
         assert_eq!(results["target"], peer);
@@ -452,6 +456,7 @@ fn peers_take_requests_of_many_keys() {
         }
         // More puts than etcd allows in a transaction by default.
         let ended = bench(&["put", "get", "ycsb-f"])
+            .program(&built("skerry-peers"))
             .with("--target", peer)
             .with("--batch-size", "200")
             .with("--operations", "20")
@@ -470,6 +475,7 @@ fn a_server_that_dies_in_the_middle_ends_the_run_and_what_was_measured_is_kept()
         return;
     }
     let process = bench(&["put", "get", "--no-load"])
+        .program(&built("skerry-peers"))
         .with("--target", "redis")
         .with("--seconds", "600")
         .start_until("ops/s");
@@ -489,7 +495,10 @@ fn a_server_that_dies_in_the_middle_ends_the_run_and_what_was_measured_is_kept()
 #[test]
 fn a_peer_that_is_not_installed_is_named_with_its_package() {
     for (peer, package) in [("etcd", "etcd-server"), ("redis", "redis-server")] {
-        let launch = bench(&["put"]).with("--target", peer).environment([("PATH", "/nowhere")]);
+        let launch = bench(&["put"])
+            .program(&built("skerry-peers"))
+            .with("--target", peer)
+            .environment([("PATH", "/nowhere")]);
         launch
             .run_to_end()
             .assert_refused(&["cannot be run", &format!("apt-get install {package}")]);
@@ -497,10 +506,21 @@ fn a_peer_that_is_not_installed_is_named_with_its_package() {
 }
 
 #[test]
+fn the_program_itself_has_no_clients_for_peers() {
+    for launch in [bench(&["put"]), scenario(&["failover"])] {
+        launch.with("--target", "etcd").run_to_end().assert_refused(&["skerry-peers has them"]);
+    }
+}
+
+#[test]
 fn what_a_peer_cannot_do_is_refused_before_anything_is_started() {
-    let redis = bench(&["scan"]).with("--target", "redis").run_to_end();
+    let redis =
+        bench(&["scan"]).program(&built("skerry-peers")).with("--target", "redis").run_to_end();
     redis.assert_refused(&["nothing to scan"]);
-    let etcd = bench(&["txn-one-region"]).with("--target", "etcd").run_to_end();
+    let etcd = bench(&["txn-one-region"])
+        .program(&built("skerry-peers"))
+        .with("--target", "etcd")
+        .run_to_end();
     etcd.assert_refused(&["txn-one-region is not measured on etcd"]);
 }
 
@@ -647,6 +667,7 @@ fn an_interrupt_ends_a_scenario_and_its_servers() {
 
 #[test]
 fn a_scenario_that_a_peer_has_no_part_in_is_refused() {
-    let ended = scenario(&["split"]).with("--target", "etcd").run_to_end();
+    let ended =
+        scenario(&["split"]).program(&built("skerry-peers")).with("--target", "etcd").run_to_end();
     ended.assert_refused(&["split is not measured on etcd"]);
 }

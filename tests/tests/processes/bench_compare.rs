@@ -1,4 +1,4 @@
-//! `make bench-compare` with one small job: complete and partial results are kept, and nothing is left running.
+//! `make bench WHAT=compare` with one small job: complete and partial results are kept, and nothing is left running.
 
 use std::fs::{File, Permissions};
 use std::os::unix::fs::PermissionsExt as _;
@@ -190,8 +190,7 @@ fn a_place_where_a_sync_costs_nothing_is_refused() {
     let memory = Path::new("/dev/shm");
     let mounts = std::fs::read_to_string("/proc/mounts").unwrap_or_default();
     if !mounts.lines().any(|line| line.contains(" /dev/shm tmpfs ")) {
-        eprintln!("\nnot tested here: there is no file system in memory");
-        return;
+        return skerry_tests::not_tested("a disk in memory", "/dev/shm is no tmpfs");
     }
     let ground = Ground::new();
     let ended = Run::call(&ground, |command| {

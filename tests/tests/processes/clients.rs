@@ -434,10 +434,7 @@ async fn a_client_outlives_a_restart_of_the_cluster() {
 
 #[test]
 fn the_go_client_of_today_finds_what_it_expects() {
-    let Some(compiler) = go::compiler() else {
-        return println!("NOT TESTED: the Go client: Go is not installed");
-    };
-    let program = match go::with_client(compiler) {
+    let program = match go::with_client() {
         Ok(program) => program,
         Err(reason) => return not_tested("the Go client", &reason),
     };

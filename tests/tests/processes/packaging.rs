@@ -28,7 +28,12 @@ fn version() -> &'static str {
 
 #[test]
 fn what_workflows_call_is_there_and_runs() {
-    let workflows = [".github/workflows/verify.yml", ".github/workflows/release.yml", "action.yml"];
+    let workflows = [
+        ".github/workflows/verify.yml",
+        ".github/workflows/nightly.yml",
+        ".github/workflows/release.yml",
+        "action.yml",
+    ];
     let makefile = text("Makefile");
     let mut called = 0;
     for workflow in workflows {
@@ -56,6 +61,19 @@ fn what_workflows_call_is_there_and_runs() {
         }
     }
     assert!(called >= 7, "the workflows were not understood: {called} calls");
+}
+
+#[test]
+fn each_part_of_a_tier_has_a_job() {
+    let tiers = text("tests/run");
+    for (tier, left_out) in [("verify", ""), ("nightly", "upgrade")] {
+        let (_, rest) =
+            tiers.split_once(&format!("{}=(", tier.to_uppercase())).expect("it is listed");
+        let parts = rest.split(')').next().unwrap_or_default().split(' ');
+        let jobs = Vec::from_iter(parts.filter(|part| *part != left_out)).join(", ");
+        let workflow = text(&format!(".github/workflows/{tier}.yml"));
+        assert!(workflow.contains(&format!("part: [{jobs}]")), "{tier}.yml does not run {jobs}");
+    }
 }
 
 #[test]

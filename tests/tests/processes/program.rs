@@ -50,8 +50,9 @@ fn the_ready_line_is_followed_by_three_commands_that_work_when_pasted() {
 fn one_switch_moves_all_ports_together() {
     let _ground = Ground::new();
     // Other listeners hold the three ports that the flags name.
-    let base = Addresses::free();
-    let offset = 7;
+    let (first, offset) = (skerry_tests::process::free_ports(6), 3);
+    let at = |step| SocketAddr::from(([127, 0, 0, 1], first + step));
+    let base = Addresses { scheduler: at(0), store: at(1), status: at(2) };
     let moved = |address: SocketAddr| SocketAddr::new(address.ip(), address.port() + offset);
     let addresses = Addresses {
         scheduler: moved(base.scheduler),

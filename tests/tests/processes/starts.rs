@@ -1,7 +1,7 @@
 //! Starting and stopping clusters as users' test suites do: on free ports, many times, several at once.
 //!
-//! A dozen starts are in `make test`; `SKERRY_STARTS=100` makes it a hundred. With `--nocapture` the test says how long
-//! it took until a cluster was ready, and until its first write was answered.
+//! A dozen starts are in `make verify`; `SKERRY_STARTS=100` makes it a hundred. With `--nocapture` the test says how
+//! long it took until a cluster was ready, and until its first write was answered.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;

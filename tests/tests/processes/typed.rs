@@ -9,7 +9,7 @@
 //! 5. Python and Rust snippets run as written.
 //! 6. `typed/listed.rs` lists commands that cannot run, with the reason, and those that need setup.
 //!
-//! `make test FILTER="type_works --nocapture"` prints what was done with each.
+//! `make verify FILTER="type_works --nocapture"` prints what was done with each.
 
 mod listed;
 mod told;
@@ -340,7 +340,18 @@ fn with_variables(command: &str) -> String {
 fn is_read(name: &str) -> bool {
     let pattern = format!("\"{name}\"|[$][({{]?{name}\\b");
     let mut search = Command::new("git");
-    search.args(["grep", "--untracked", "-qE", &pattern, "--", "Makefile", ".ci", "*.rs", "*.sh"]);
+    search.args([
+        "grep",
+        "--untracked",
+        "-qE",
+        &pattern,
+        "--",
+        "Makefile",
+        ".ci",
+        "*/run",
+        "*.rs",
+        "*.sh",
+    ]);
     search.current_dir(told::root()).status().expect("git searches").success()
 }
 

@@ -7,8 +7,8 @@ use std::time::Duration;
 use skerry_raftstore::format;
 use skerry_tests::chaos::{Cluster, Placement, WriteLoad, Writers, cut};
 use skerry_tests::process::{Ground, binary, ctl};
-use skerry_tests::text_from_environment;
 use skerry_tests::wait::{self, until_async};
+use skerry_tests::{not_tested, text_from_environment};
 
 const LOAD: WriteLoad =
     WriteLoad { clients: 4, keys: 200, value_size: 200, pause: Duration::from_millis(2) };
@@ -54,10 +54,14 @@ async fn roll(cluster: &mut Cluster, program: &Path, writers: &Writers) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs the program of the last format: SKERRY_BEFORE=path"]
+#[ignore = "nightly"]
 async fn a_cluster_under_load_is_upgraded_and_goes_back_without_a_failed_operation() {
-    let before =
-        PathBuf::from(text_from_environment("SKERRY_BEFORE").expect("SKERRY_BEFORE is set"));
+    let Some(before) = text_from_environment("SKERRY_BEFORE").map(PathBuf::from) else {
+        return not_tested(
+            "an upgrade",
+            "SKERRY_BEFORE does not name a program of the last format",
+        );
+    };
     let mut cluster = Cluster::start_as(&before, 3).await;
     let scheduler = cluster.scheduler();
     cut(scheduler, 16);

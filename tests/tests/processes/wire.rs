@@ -9,7 +9,6 @@ use skerry_proto::tikvpb::tikv_client::TikvClient;
 use skerry_tests::client::{self, ApiVersion, RawClient};
 use skerry_tests::process::{Ground, Launch, Process};
 use skerry_tests::wait::until_async;
-use tonic::transport::Channel;
 
 mod store_calls;
 mod streams;
@@ -51,7 +50,7 @@ impl Cluster {
     }
 
     /// The service of a store.
-    async fn store(&self, store_id: u64) -> TikvClient<Channel> {
+    async fn store(&self, store_id: u64) -> TikvClient {
         let mut scheduler = client::scheduler(self.process.addresses().scheduler);
         let question = GetStoreRequest { header: self.header().await, store_id };
         let found = scheduler.get_store(question).await.expect("an answer").into_inner();

@@ -645,7 +645,9 @@ fn restlessness(world: &mut World) -> Vec<String> {
     if !world.cluster.is_bootstrapped() {
         return Vec::new();
     }
-    world.hours(23);
+    // A day for each script takes a minute without optimisation, so the quick tier looks at the second hour instead.
+    let is_quick = std::env::var_os("TIER").is_none_or(|tier| tier == "test");
+    world.hours(if is_quick { 1 } else { 23 });
     let since = world.now();
     world.hours(1);
     let running = world.cluster.operators().expect("bootstrapped").map(ToString::to_string);

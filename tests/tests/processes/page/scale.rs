@@ -1,6 +1,6 @@
 //! The page with very many regions. A real scheduler gets the heartbeats of ten imaginary stores.
 //!
-//! The test checks that the page can be used. `make bench-browser` also prints the browser's processor time for an
+//! The test checks that the page can be used. `make bench WHAT=browser` also prints the browser's processor time for an
 //! update and for a step of zoom, which includes parsing, layout and painting.
 
 use std::net::SocketAddr;

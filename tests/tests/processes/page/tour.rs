@@ -1,6 +1,6 @@
 //! Types `docs/tour.md` into a shell, block by block, and checks that the page shows what the text promises.
 //!
-//! The test differs from a reader in its ports and its [`QUICK`] timeouts. With `PICTURES=1` (`make pictures`) it takes
+//! The test differs from a reader in its ports and its [`QUICK`] timeouts. With `PICTURES=1` it takes
 //! the tour's pictures, and the whole page at three widths in light and dark, below the target directory.
 
 use std::collections::VecDeque;

@@ -85,10 +85,7 @@ async fn the_rust_client_needs_only_the_role_client() {
 
 #[test]
 fn the_go_client_needs_an_admin_only_to_collect_garbage() {
-    let Some(compiler) = go::compiler() else {
-        return println!("NOT TESTED: the Go client: Go is not installed");
-    };
-    let program = match go::with_client(compiler) {
+    let program = match go::with_client() {
         Ok(program) => program,
         Err(reason) => return not_tested("the Go client", &reason),
     };

@@ -15,7 +15,6 @@ pub(super) enum Care {
 
 use Care::{After, Left, Understood};
 
-const PEER: &str = "needs etcd or Redis";
 const RELEASE: &str = "downloads a release; tests/tests/processes/packaging.rs has what it runs";
 const CONTAINER: &str = "needs Docker";
 const GROUP: &str = "needs three schedulers; tests/tests/processes/members.rs runs it";
@@ -25,8 +24,6 @@ const SILENT: &str = "the store must have been silent for 20 seconds";
 
 pub(super) const LISTED: &[(&str, Care)] = &[
     ("skerry bench scenario failover --regions 1000", Understood("takes minutes")),
-    ("skerry bench put get --target etcd", Understood(PEER)),
-    ("skerry bench --target redis", Understood(PEER)),
     (
         "target/debug/skerry demo ...",
         Understood("tests/tests/processes/demo.rs runs it, half a minute"),
@@ -68,6 +65,7 @@ pub(super) const LISTED: &[(&str, Care)] = &[
     ("curl -fLO https://github.com/OWNER/skerry/releases ...", Left(RELEASE)),
     ("use std::net::TcpListener; ...", Left(CONTAINER)),
     ("import socket ...", Left(CONTAINER)),
+    ("--timings", Left("a flag of cargo")),
     ("--release", Left("a flag of cargo")),
     ("--force", Left("a flag of benches/src/bin/bench-compare.rs")),
     ("pip install tikv-client", Left("tests/src/python.rs installs that package")),

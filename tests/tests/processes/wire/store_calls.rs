@@ -62,7 +62,7 @@ impl Cluster {
     /// Reads a key at the store of `context`.
     async fn read_at(
         &self,
-        store: &mut TikvClient<Channel>,
+        store: &mut TikvClient,
         context: Context,
         key: &'static str,
         version: u64,

@@ -36,7 +36,7 @@ const NOT_PROVOKED: [(&str, &str); 12] = [
 
 /// Sends requests, and keeps the texts of their responses.
 pub(super) struct Provoker {
-    store: TikvClient<Channel>,
+    store: TikvClient,
     context: Context,
     /// The names of the errors so far.
     provoked: BTreeSet<&'static str>,

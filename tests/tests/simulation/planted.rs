@@ -1,0 +1,177 @@
+//! Every planted bug, with the seeds that find it and the one that did so last.
+//!
+//! Any change to the code changes what a seed does. So if the last known seed finds nothing, the first 200 are tried,
+//! and the output names the one to note here. `PLANTED=StaleLease` looks for a single bug.
+
+use skerry_sim::Settings;
+use skerry_tests::text_from_environment;
+
+use self::Bug::{Executor, Scheduler, Store};
+use crate::kind::run;
+use crate::{BACKUP, GOVERNED, LASTING, LEADER_LOCK, MEMBER, RAFT, RECOVERY, TRANSACTIONAL};
+
+/// Within this many seeds each bug must be found.
+const SEEDS_MAX: u64 = 200;
+
+#[derive(Clone, Copy, Debug)]
+enum Bug {
+    Store(skerry_raftstore::planted::Planted),
+    Scheduler(skerry_scheduler::planted::Planted),
+    Executor(skerry_kv::txn::planted::Planted),
+}
+
+type Seeds = fn(u64) -> Settings;
+
+const RAFT_WITH_MERGES: Seeds = |seed| Settings { merges: true, ..(RAFT.settings)(seed) };
+const GOVERNED_WITH_MERGES: Seeds = |seed| Settings { merges: true, ..(GOVERNED.settings)(seed) };
+const TRANSACTIONAL_WITH_MERGES: Seeds =
+    |seed| Settings { merges: true, ..(TRANSACTIONAL.settings)(seed) };
+
+impl Bug {
+    fn planted_in(self, settings: Settings) -> Settings {
+        match self {
+            Store(bug) => Settings { planted: Some(bug), ..settings },
+            Scheduler(bug) => Settings { planted_above: Some(bug), ..settings },
+            Executor(bug) => Settings { planted_txn: Some(bug), ..settings },
+        }
+    }
+}
+
+fn find_all(bugs: &[(Bug, Seeds, u64)]) {
+    let named = text_from_environment("PLANTED").unwrap_or_default();
+    let mut missed = Vec::new();
+    for &(bug, settings, known) in bugs.iter().filter(|row| format!("{:?}", row.0).contains(&named))
+    {
+        let mut seeds = std::iter::once(known).chain((1..=SEEDS_MAX).filter(|seed| *seed != known));
+        match seeds.find_map(|seed| Some((seed, run(bug.planted_in(settings(seed))).err()?))) {
+            Some((seed, what)) if seed == known => println!("{bug:?}: {what}"),
+            Some((seed, what)) => println!("{bug:?}: now seed {seed}, no longer {known}: {what}"),
+            None => missed.push(bug),
+        }
+    }
+    assert!(missed.is_empty(), "not found in {SEEDS_MAX} seeds: {missed:?}");
+}
+
+#[test]
+#[ignore = "nightly"]
+fn bugs_planted_in_stores_are_found() {
+    use skerry_raftstore::planted::Planted::*;
+    find_all(&[
+        (Store(SkipFsync), RAFT.settings, 1),
+        (Store(AcknowledgeBeforePersist), RAFT.settings, 1),
+        (Store(VoteNotPersisted), RAFT.settings, 1),
+        (Store(IgnoreEpochAtApply), RAFT.settings, 7),
+        (Store(StaleLease), RAFT.settings, 5),
+        (Store(ReusedReadContext), RAFT.settings, 3),
+        (Store(ApplyTwice), RAFT.settings, 1),
+        (Store(TruncatePastDurable), RAFT.settings, 1),
+        (Store(SnapshotOverRegion), RAFT.settings, 7),
+        (Store(TombstoneForgotten), RAFT.settings, 1),
+        (Store(ConfChangeTwice), RAFT.settings, 1),
+        (Store(ChildForgetsVote), RAFT.settings, 5),
+        (Store(AnswersAtStepDown), RAFT.settings, 10),
+        (Store(JointLeftEarly), RAFT.settings, 1),
+        (Store(TicksMadeUp), RAFT.settings, 5),
+        (Store(VoteAfterRestart), RAFT.settings, 5),
+        (Store(ReadFloorIgnored), RAFT.settings, 2),
+        (Store(SnapshotUnchecked), RAFT.settings, 26),
+        (Store(WokenImpatient), RAFT.settings, 1),
+        (Store(SilenceOverheard), RAFT.settings, 1),
+        (Store(CommitForgotten), RAFT.settings, 1),
+        (Store(HangOverlooked), RAFT.settings, 49),
+        (Store(NoteForgotten), RAFT.settings, 1),
+        (Store(LogKept), LASTING.settings, 1),
+        (Store(CacheKept), LASTING.settings, 1),
+        (Store(HangOverlooked), LASTING.settings, 5),
+    ]);
+}
+
+#[test]
+#[ignore = "nightly"]
+fn bugs_planted_in_merges_and_recoveries_are_found() {
+    use skerry_raftstore::planted::Planted::*;
+    use skerry_scheduler::planted::Planted::*;
+    find_all(&[
+        (Store(AbsorbBeforeAll), RAFT_WITH_MERGES, 1),
+        (Store(AbsorbAtAnyEpoch), RAFT_WITH_MERGES, 24),
+        (Store(ThawUnasked), RAFT_WITH_MERGES, 10),
+        (Store(FreezeForgotten), RAFT_WITH_MERGES, 1),
+        (Store(FrozenTakesWrites), RAFT_WITH_MERGES, 3),
+        (Store(FrozenServesReads), RAFT_WITH_MERGES, 1),
+        (Store(MergedVersionTooLow), RAFT_WITH_MERGES, 1),
+        (Store(SourceDroppedEarly), RAFT_WITH_MERGES, 2),
+        (Store(MergedSnapshotRefused), RAFT_WITH_MERGES, 19),
+        (Store(SourceSurvivesSnapshot), RAFT_WITH_MERGES, 10),
+        (Scheduler(OldestReplicaChosen), RECOVERY.settings, 11),
+    ]);
+}
+
+#[test]
+#[ignore = "nightly"]
+fn bugs_planted_in_the_scheduler_are_found() {
+    use skerry_scheduler::planted::Planted::*;
+    find_all(&[
+        (Scheduler(StaleHeartbeat), GOVERNED.settings, 1),
+        (Scheduler(OldTermBelieved), GOVERNED.settings, 1),
+        (Scheduler(PromoteBeforeData), GOVERNED.settings, 1),
+        (Scheduler(LearnerPromotedUnseen), GOVERNED.settings, 1),
+        (Scheduler(DeadReplicaDropped), GOVERNED.settings, 1),
+        (Scheduler(TwoRemovals), GOVERNED.settings, 10),
+        (Scheduler(ForeignChangeIgnored), GOVERNED.settings, 6),
+        (Scheduler(CancelledGoesOn), GOVERNED.settings, 1),
+        (Scheduler(DoneStays), GOVERNED.settings, 1),
+        (Scheduler(JointNeverLeft), GOVERNED.settings, 3),
+        (Scheduler(BalanceUnprepared), GOVERNED.settings, 1),
+        (Scheduler(BuriedEarly), GOVERNED.settings, 2),
+        (Scheduler(IdBoundNotSaved), GOVERNED.settings, 1),
+        (Scheduler(BeyondWindow), GOVERNED.settings, 4),
+        (Scheduler(WindowForgotten), GOVERNED.settings, 1),
+        (Scheduler(FormatIgnored), GOVERNED_WITH_MERGES, 2),
+    ]);
+}
+
+#[test]
+#[ignore = "nightly"]
+fn bugs_planted_in_members_are_found() {
+    use skerry_scheduler::planted::Planted::*;
+    find_all(&[
+        (Scheduler(TenureSurvives), MEMBER.settings, 1),
+        (Scheduler(ConfirmedFirst), MEMBER.settings, 1),
+        (Scheduler(OpenedEarly), MEMBER.settings, 1),
+        (Scheduler(LimitOfOldTerm), MEMBER.settings, 1),
+        (Scheduler(HintCountsAsReport), MEMBER.settings, 1),
+        (Scheduler(MemberIdReused), MEMBER.settings, 1),
+        (Scheduler(VoteBeforeData), MEMBER.settings, 1),
+        (Scheduler(FoundedTwice), MEMBER.settings, 1),
+        (Scheduler(WallClockBelieved), MEMBER.settings, 1),
+    ]);
+}
+
+#[test]
+#[ignore = "nightly"]
+fn bugs_planted_in_executors_are_found() {
+    use skerry_kv::txn::planted::Planted::*;
+    find_all(&[
+        (Executor(RollbackForgotten), TRANSACTIONAL.settings, 1),
+        (Executor(RollbackUnprotected), TRANSACTIONAL.settings, 1),
+        (Executor(MaxTsNotRaised), TRANSACTIONAL.settings, 1),
+        (Executor(CommitAtRead), TRANSACTIONAL.settings, 2),
+        (Executor(HorizonForgotten), TRANSACTIONAL.settings, 1),
+        (Executor(MaxTsNotFresh), TRANSACTIONAL.settings, 110),
+        (Executor(OnePhaseIgnoresLock), TRANSACTIONAL.settings, 1),
+        (Executor(LatchReleasedEarly), TRANSACTIONAL.settings, 1),
+        (Executor(StaleTerm), TRANSACTIONAL.settings, 6),
+        (Executor(DeadlockEdgeForgotten), TRANSACTIONAL.settings, 6),
+        (Executor(DetectorEdgeForgotten), TRANSACTIONAL.settings, 10),
+        (Executor(ResolveUnasked), TRANSACTIONAL.settings, 3),
+        (Executor(CollectAboveSafePoint), TRANSACTIONAL.settings, 1),
+        (Executor(GenerationIgnored), TRANSACTIONAL.settings, 3),
+        (Executor(SharersForgotten), TRANSACTIONAL.settings, 3),
+        (Executor(ResolvedPastLocks), TRANSACTIONAL.settings, 3),
+        (Executor(ResolvedUnconfirmed), TRANSACTIONAL.settings, 72),
+        (Executor(ResolvedUnapplied), TRANSACTIONAL.settings, 3),
+        (Executor(ExportIgnoresLocks), BACKUP.settings, 3),
+        (Executor(ResolvedAcrossMerge), TRANSACTIONAL_WITH_MERGES, 3),
+        (Executor(LeaderLockOutlivesTerm), LEADER_LOCK.settings, 15),
+    ]);
+}

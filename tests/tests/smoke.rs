@@ -1,0 +1,168 @@
+//! The main ways through the real program, a few seconds each: the only process tests of `make test`.
+//!
+//! They need nothing but the program. `processes/` has each subject in depth.
+
+use std::net::SocketAddr;
+
+use skerry_tests::process::{Addresses, Ground, Launch, binary, ctl};
+use skerry_tests::wait::{PATIENCE, until};
+use tikv_client::{Config, RawClient, TransactionClient};
+
+/// Runs a `ctl` command that must succeed, and returns its output.
+#[track_caller]
+fn said(scheduler: SocketAddr, words: &str) -> String {
+    let ended = ctl(scheduler, words);
+    ended.assert_clean();
+    ended.stdout
+}
+
+fn patient() -> Config {
+    Config::default().with_timeout(PATIENCE)
+}
+
+#[test]
+fn a_playground_is_healthy_and_keeps_raw_and_transactional_keys_apart() {
+    let ground = Ground::new();
+    let playground = ground.replicated_playground().start();
+    let scheduler = playground.addresses().scheduler;
+    said(scheduler, "raw put hello raw");
+    said(scheduler, "txn put hello committed");
+    assert_eq!(said(scheduler, "raw get hello"), "raw");
+    assert_eq!(said(scheduler, "txn get hello"), "committed");
+    said(scheduler, "health");
+    playground.stop().assert_clean();
+}
+
+#[test]
+fn acknowledged_writes_survive_a_kill() {
+    let ground = Ground::new();
+    let launch = ground.replicated_playground();
+    let (playground, scheduler) = (launch.start(), launch.addresses().scheduler);
+    said(scheduler, "raw put raw 1");
+    said(scheduler, "txn put alice 70 bob 30");
+    playground.kill();
+    let _playground = launch.start();
+    assert_eq!(said(scheduler, "raw get raw"), "1");
+    assert_eq!(said(scheduler, "txn scan"), "alice\t70\nbob\t30");
+}
+
+#[tokio::test]
+async fn the_official_rust_client_reads_and_writes_raw_pairs() {
+    let ground = Ground::new();
+    let playground = ground.replicated_playground().start();
+    let schedulers = vec![playground.addresses().scheduler.to_string()];
+    let client = RawClient::new_with_config(schedulers, patient()).await.expect("a cluster");
+    let pairs = ["a", "b", "c"].map(|key| (key.to_string(), key.to_uppercase()));
+    client.batch_put(pairs).await.expect("a put");
+    client.delete("b".to_string()).await.expect("a delete");
+    let found = client.scan("a".to_string().."z".to_string(), 10).await.expect("a scan");
+    assert_eq!(Vec::from_iter(found.iter().map(|pair| &pair.1[..])), [b"A", b"C"]);
+}
+
+#[tokio::test]
+async fn of_two_transactions_of_the_official_rust_client_on_one_key_the_first_wins() {
+    let ground = Ground::new();
+    let playground = ground.replicated_playground().start();
+    let scheduler = playground.addresses().scheduler;
+    let client = TransactionClient::new_with_config(vec![scheduler.to_string()], patient());
+    let client = client.await.expect("a cluster");
+    let mut first = client.begin_optimistic().await.expect("a timestamp");
+    let mut second = client.begin_optimistic().await.expect("a timestamp");
+    first.put("k".to_string(), "first").await.expect("it is buffered");
+    second.put("k".to_string(), "second").await.expect("it is buffered");
+    first.commit().await.expect("a commit");
+    second.commit().await.expect_err("a write conflict");
+    second.rollback().await.expect("a rollback");
+    assert_eq!(said(scheduler, "txn get k"), "first");
+}
+
+#[test]
+fn three_nodes_with_tls_serve_on_when_one_is_killed() {
+    let ground = Ground::new();
+    let certs = ground.path("certs");
+    Launch::of("cert").argument("create").with("--dir", &certs).run_to_end().assert_clean();
+    let all = [(); 3].map(|()| Addresses::free());
+    let quick = ground.file("quick.toml", "[server]\nstore-heartbeat-interval-ms = 200\n");
+    let start = |ports: Addresses| {
+        Launch::of("node")
+            .with("--join", all.map(|it| it.scheduler.to_string()).join(","))
+            .with("--addr", ports.scheduler.to_string())
+            .with("--store-addr", ports.store.to_string())
+            .with("--status-addr", ports.status.to_string())
+            .with("--data-dir", ground.path(&ports.store.port().to_string()))
+            .with("--config", &quick)
+            .with("--certs", &certs)
+            .start_until("")
+    };
+    let [first, _second, _third] = all.map(start);
+    let secure = |node: usize, words: &str| {
+        ctl(all[node].scheduler, &format!("--certs {} {words}", certs.display()))
+    };
+    secure(0, "ready --replicas 3 --wait 50").assert_clean();
+    until("all three schedulers vote", || {
+        let members = secure(0, "scheduler members").stdout;
+        (members.matches("voter").count() == 2).then_some(())
+    });
+    secure(0, "txn put before 1").assert_clean();
+    assert!(!ctl(all[0].scheduler, "raw get before").status.success(), "it needs a certificate");
+    first.kill();
+    until("the others take a write", || {
+        secure(1, "txn put after 2").status.success().then_some(())
+    });
+    assert_eq!(secure(2, "txn scan").stdout, "after\t2\nbefore\t1");
+}
+
+#[test]
+fn a_backup_is_restored_into_an_empty_cluster() {
+    let ground = Ground::new();
+    let start = |name| ground.playground().with("--data-dir", ground.path(name)).start();
+    let (old, new, place) = (start("old"), start("new"), ground.path("backups"));
+    let (from, to) = (old.addresses().scheduler, new.addresses().scheduler);
+    said(from, "raw put raw 1");
+    said(from, "txn put alice 70 bob 30");
+    said(from, &format!("backup create {}", place.display()));
+    said(from, "txn put alice 0");
+    said(to, &format!("backup restore {}", place.display()));
+    assert_eq!(said(to, "raw get raw"), "1");
+    assert_eq!(said(to, "txn scan"), "alice\t70\nbob\t30");
+}
+
+#[test]
+fn a_scheduler_and_a_store_in_their_own_processes_form_a_cluster() {
+    let ground = Ground::new();
+    let scheduler = ground.scheduler().start();
+    let address = scheduler.addresses().scheduler;
+    let store = ground.server(address).start();
+    said(address, "raw put hello world");
+    let (status, metrics) = skerry_tests::client::http(store.addresses().status, "GET", "/metrics");
+    assert!(status == 200 && metrics.contains("RawPut"), "{metrics}");
+    store.stop().assert_clean();
+    scheduler.stop().assert_clean();
+}
+
+#[test]
+fn a_data_directory_in_use_is_refused() {
+    let ground = Ground::new();
+    let _first = ground.playground().start();
+    ground.playground().run_to_end().assert_refused(&["in use"]);
+}
+
+#[test]
+fn a_benchmark_starts_its_own_cluster() {
+    let launch = Launch::of("bench").argument("put").argument("get").argument("--json");
+    let ended = launch.with("--keys", "100").with("--operations", "200").run_to_end();
+    ended.assert_clean();
+    let report: serde_json::Value = serde_json::from_str(&ended.stdout).expect("JSON");
+    let done = |workload: usize| report["results"][workload]["operations"].as_u64();
+    assert_eq!([done(0), done(1)], [Some(200); 2], "{report}");
+}
+
+/// The program of the workspace has them, so this also shows that the check can see them.
+#[test]
+fn a_program_with_planted_bugs_is_not_released() {
+    let mut dist =
+        std::process::Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../packaging/dist"));
+    let refused = dist.arg("--program").env("SKERRY_PROGRAM", binary()).output().expect("it runs");
+    let reason = String::from_utf8_lossy(&refused.stderr);
+    assert!(!refused.status.success() && reason.contains("has planted bugs"), "{refused:?}");
+}
