@@ -1,4 +1,4 @@
-# Every push and every pull request runs what a developer runs: .ci/run, which installs what it needs.
+# Every push and every pull request runs `make verify`, each part in a job of its own.
 name: verify
 
 on:
@@ -15,8 +15,15 @@ concurrency:
 
 jobs:
   verify:
+    strategy:
+      fail-fast: false
+      matrix:
+        part: [lint, test, seeds, processes, drills]
     runs-on: ubuntu-24.04
-    timeout-minutes: 150
+    timeout-minutes: 45
     steps:
       - uses: actions/checkout@v6
-      - run: .ci/run
+      - uses: ./.github/actions/prepare
+        with:
+          cache: ${{ matrix.part }}
+      - run: .ci/run verify PART=${{ matrix.part }}

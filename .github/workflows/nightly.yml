@@ -1,0 +1,30 @@
+# Every night runs `make nightly`, each part in a job of its own. The part `upgrade` joins them once there is a release
+# to upgrade from.
+name: nightly
+
+on:
+  schedule:
+    - cron: '17 2 * * *'
+  workflow_dispatch:
+
+permissions:
+  contents: read
+
+jobs:
+  nightly:
+    strategy:
+      fail-fast: false
+      matrix:
+        part: [planted, seeds, drills, alerts, placement, chaos, network, soak, audit]
+    runs-on: ubuntu-24.04
+    timeout-minutes: 60
+    steps:
+      - uses: actions/checkout@v6
+      - uses: ./.github/actions/prepare
+        with:
+          cache: processes
+      - if: matrix.part == 'audit'
+        run: |
+          git clone --depth 1 https://github.com/rustsec/advisory-db "$RUNNER_TEMP/advisory-db"
+          echo "ADVISORY_DB=$RUNNER_TEMP/advisory-db" >>"$GITHUB_ENV"
+      - run: .ci/run nightly PART=${{ matrix.part }}
