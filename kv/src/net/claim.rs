@@ -81,7 +81,12 @@ fn advice(failure: &Failure, has_moved: bool) -> &'static str {
 /// Whether store `id` accepts raft messages at `address`. Probes with an empty message without a sender.
 pub(super) async fn is_running(dialer: &Dialer, cluster_id: u64, id: u64, address: &str) -> bool {
     let opened = timeout(ANSWER_TIMEOUT, line::open(dialer, address, cluster_id, "")).await;
-    let Ok(Ok((mut line, Some(Answer::Ok)))) = opened else { return false };
+    let mut line = match opened {
+        Ok(Ok((line, Some(Answer::Ok)))) => line,
+        // A store that stops does not say which one it is, and may still send messages.
+        Ok(Ok((_, answer))) => return answer == Some(Answer::Stopping),
+        _ => return false,
+    };
     // Every store of the cluster accepts the greeting. Only this one accepts the message, and says so after a pause.
     sleep(ANSWER_INTERVAL).await;
     let to_peer = Some(metapb::Peer { store_id: id, ..metapb::Peer::default() });
@@ -93,7 +98,7 @@ pub(super) async fn is_running(dialer: &Dialer, cluster_id: u64, id: u64, addres
         line.flush().await.ok()?;
         Answer::read(&mut line).await
     };
-    timeout(ANSWER_TIMEOUT, probe).await == Ok(Some(Answer::Ok))
+    matches!(timeout(ANSWER_TIMEOUT, probe).await, Ok(Some(Answer::Ok | Answer::Stopping)))
 }
 
 #[cfg(test)]

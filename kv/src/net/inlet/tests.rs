@@ -158,6 +158,8 @@ async fn a_store_is_found_running_only_by_its_own_id_and_cluster() {
     let probe = |cluster_id, id: StoreId| is_running(&dialer, cluster_id, id.get(), &world.address);
     let found = tokio::join!(probe(CLUSTER, OWN), probe(CLUSTER, OTHER), probe(CLUSTER + 1, OWN));
     assert_eq!(found, (true, false, false));
+    world.stop.send_replace(true);
+    assert!(probe(CLUSTER, OWN).await, "it has not ended yet");
     world.store.stop();
 }
 
