@@ -39,8 +39,8 @@ nightly: setup ## Run what takes hours: planted bugs, new seeds, full drills, so
 sim: setup ## Run seeds of the simulator (SEEDS=500 KIND=governed), or replay one with its story (SEED=7)
 	@tests/run sim $(SEED_TESTS)
 
-lint: ## Check formatting, clippy, scripts and workflows, without changing anything
-	@$(MAKE) --no-print-directory verify PART=lint
+lint: setup ## Check formatting, clippy, scripts and workflows, without changing anything
+	@tests/run verify lint
 
 fmt: setup ## Format the code
 	@cargo fmt --all

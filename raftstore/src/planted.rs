@@ -5,7 +5,7 @@
 //!
 //! The bugs and their switches are compiled only with the cargo feature `planted-bugs`, which the simulator asks for.
 //! So a build of the whole workspace has them, and neither a release nor an application that uses the library does.
-//! `.ci/lint` checks that, and `packaging/dist` refuses a program that has them.
+//! `make lint` checks that, and `packaging/dist` refuses a program that has them.
 //!
 //! ```text
 //! planted!(CacheKept, return);                                        runs a statement

@@ -166,7 +166,8 @@ async fn killed_stores_lose_nothing_and_every_history_has_an_order() {
         pauses.last().copied().unwrap_or_default(),
         pauses.len()
     );
-    assert_in_time(checked.done > 20 * seconds as usize, "too few operations to mean anything");
+    assert!(checked.done > 50 * happened.len(), "too few operations to mean anything");
+    assert_in_time(checked.done > 20 * seconds as usize, "too few operations for this time");
     assert_in_time(pauses.last().is_none_or(|longest| *longest < PAUSE_MAX), format!("{pauses:?}"));
 }
 

@@ -36,6 +36,9 @@ const TIME_MAX: &str = "40m";
 struct Arguments {
     /// Run only the tests whose full name, PROGRAM::TEST, contains one of these
     filters: Vec<String>,
+    /// The same, for a part of a tier; the filters narrow it further
+    #[arg(long)]
+    only: Vec<String>,
     /// Leave out the tests whose full name contains this
     #[arg(long)]
     skip: Vec<String>,
@@ -83,7 +86,8 @@ struct Totals {
 impl Arguments {
     fn selects(&self, name: &str) -> bool {
         let is_in = |words: &[String]| words.iter().any(|word| name.contains(word));
-        (self.filters.is_empty() || is_in(&self.filters)) && !is_in(&self.skip)
+        let is_wanted = |words: &[String]| words.is_empty() || is_in(words);
+        is_wanted(&self.only) && is_wanted(&self.filters) && !is_in(&self.skip)
     }
 
     /// Returns the jobs of a test program.
@@ -245,7 +249,8 @@ fn main() -> ExitCode {
     println!();
     skipped.iter().for_each(|line| println!("skipped: {line}"));
     failed.iter().for_each(|name| println!("FAILED: {name}"));
-    let is_skip_fatal = !skipped.is_empty() && text_from_environment("CI").is_some();
+    let is_ci = text_from_environment("CI").is_some_and(|value| value != "false" && value != "0");
+    let is_skip_fatal = is_ci && !skipped.is_empty();
     if is_skip_fatal {
         println!("With CI set, nothing may be skipped.");
     }
@@ -292,6 +297,14 @@ mod tests {
         );
         assert_eq!(totals(Kind::Check, &["a"], true, ""), failed(1, ""));
         assert_eq!(totals(Kind::Check, &["a"], false, ""), failed(0, "p"));
+    }
+
+    #[test]
+    fn filters_narrow_a_part() {
+        let arguments =
+            Arguments::parse_from("runner --only drills:: --skip full disks".split(' '));
+        let names = ["drills::disks", "drills::nodes", "drills::full_disks", "processes::disks"];
+        assert_eq!(names.map(|name| arguments.selects(name)), [true, false, false, false]);
     }
 
     #[test]

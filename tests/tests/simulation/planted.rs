@@ -38,7 +38,9 @@ impl Bug {
 }
 
 fn find_all(bugs: &[(Bug, Seeds, u64)]) {
-    let named = text_from_environment("PLANTED").unwrap_or_default();
+    let named =
+        text_from_environment("PLANTED").map(|name| format!("({name})")).unwrap_or_default();
+    assert!(include_str!("planted.rs").contains(&format!("{named},")), "there is no bug {named}");
     let mut missed = Vec::new();
     for &(bug, settings, known) in bugs.iter().filter(|row| format!("{:?}", row.0).contains(&named))
     {
