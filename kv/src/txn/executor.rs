@@ -494,8 +494,8 @@ impl TxnStore {
         }
         let (batch, replaced) = self.leader_locks.release(&leader_locks, batch);
         let wake = WakeOnDrop { waits: Arc::clone(&self.waits), released };
-        let mut latch = Some(latch);
-        planted!(LatchReleasedEarly if published.is_none(), drop(latch.take()));
+        let latch = Some(latch);
+        planted!(LatchReleasedEarly if published.is_none(), let latch = latch.and(None));
         let guards = WriteGuards {
             _published: published,
             _latch: latch,

@@ -202,9 +202,9 @@ impl WaitQueues {
         let mut reached: BTreeMap<Ts, Edge> = BTreeMap::new();
         let mut next = VecDeque::from([from]);
         while let Some(waiter) = next.pop_front() {
-            for (place, (key, tag)) in self.places.range((waiter, 0)..=(waiter, u64::MAX)) {
+            for (_place, (key, tag)) in self.places.range((waiter, 0)..=(waiter, u64::MAX)) {
                 let queue = &self.by_key[key];
-                planted!(DeadlockEdgeForgotten if queue.waiters.keys().next() != Some(place), continue);
+                planted!(DeadlockEdgeForgotten if queue.waiters.keys().next() != Some(_place), continue);
                 let holder = queue.holder;
                 if holder == from || reached.contains_key(&holder) {
                     continue;

@@ -23,7 +23,7 @@ use skerry_proto::types::Ts;
 
 use super::super::error::{AssertionFailed, Error, Reason, Result};
 use super::super::planted::planted;
-use super::{Change, CommitMode, Mutation, Prewrite};
+use super::{Change, Mutation, Prewrite};
 use crate::mvcc::{Key, Lock, LockKind, Mvcc, Reader, Record, RecordKind, State};
 
 /// The result for a key that passed the checks.
@@ -73,7 +73,7 @@ impl Prewrite {
         }
         let checked = mvcc.check_lock(key, &wanted);
         planted!(OnePhaseIgnoresLock
-            if matches!(checked, Err(Error::Locked { .. })) && self.way == CommitMode::OnePhase,
+            if matches!(checked, Err(Error::Locked { .. })) && self.way == super::CommitMode::OnePhase,
             let checked = self.check_unchanged(&mut mvcc.reader, mutation).map(drop));
         checked?;
         let has_demands = mutation.change.must_not_exist() || mutation.assertion != Assertion::None;
@@ -84,7 +84,7 @@ impl Prewrite {
     fn check_pessimistic(&self, mvcc: &mut Mvcc<'_>, mutation: &Mutation) -> Result<Checked> {
         let reader = &mut mvcc.reader;
         let (own, others) = reader.own_and_other_locks(&mutation.key, self.start_ts)?;
-        planted!(OnePhaseIgnoresLock if own.is_none() && self.way == CommitMode::OnePhase,
+        planted!(OnePhaseIgnoresLock if own.is_none() && self.way == super::CommitMode::OnePhase,
             let others = Vec::new());
         let reserved = match own {
             Some(lock) if !lock.is_pessimistic() => {
