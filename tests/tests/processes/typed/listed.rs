@@ -65,7 +65,6 @@ pub(super) const LISTED: &[(&str, Care)] = &[
     ("curl -fLO https://github.com/OWNER/skerry/releases ...", Left(RELEASE)),
     ("use std::net::TcpListener; ...", Left(CONTAINER)),
     ("import socket ...", Left(CONTAINER)),
-    ("--timings", Left("a flag of cargo")),
     ("--release", Left("a flag of cargo")),
     ("--force", Left("a flag of benches/src/bin/bench-compare.rs")),
     ("pip install tikv-client", Left("tests/src/python.rs installs that package")),
