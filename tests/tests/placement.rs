@@ -88,11 +88,13 @@ impl Size {
         }
     }
 
+    /// The stores share a disk with other tests, and measure it at different moments. So its fullness must not count.
     fn configuration(self) -> String {
         let (disconnected, down) = (self.down_ms / 2, self.down_ms);
         format!(
             "[server]\nstore-heartbeat-interval-ms = 300\nregion-heartbeat-interval-ms = 2000\n\
-             [scheduler]\nstore-disconnected-ms = {disconnected}\nstore-down-ms = {down}\n"
+             [scheduler]\nstore-disconnected-ms = {disconnected}\nstore-down-ms = {down}\n\
+             high-space-percent = 100\nlow-space-percent = 100\n"
         )
     }
 }

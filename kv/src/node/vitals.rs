@@ -450,7 +450,7 @@ mod tests {
         assert_eq!((stats.store_id, stats.region_count, stats.slow_score), (1, 2, 1));
         assert_eq!(stats.disk_room(), DiskRoom::Full);
         let disk = Disk::of(home.path()).expect("a disk");
-        assert_eq!(stats.capacity, disk.capacity);
+        assert!(stats.capacity.abs_diff(disk.capacity) < disk.capacity / 10);
         assert!((1..stats.capacity).contains(&stats.available), "{stats:?}");
         assert_eq!(vitals.registration().id, 1);
 

@@ -35,7 +35,12 @@ impl Disk {
     pub fn of(path: &Path) -> io::Result<Disk> {
         let found = statvfs(path)?;
         let bytes = |blocks: u64| blocks.saturating_mul(found.f_frsize);
-        Ok(Disk { capacity: bytes(found.f_blocks), free: bytes(found.f_bavail) })
+        // Like `df`, leave out reserved blocks. Counted as used, they make an empty disk look full.
+        let reserved = found.f_bfree.saturating_sub(found.f_bavail);
+        Ok(Disk {
+            capacity: bytes(found.f_blocks.saturating_sub(reserved)),
+            free: bytes(found.f_bavail),
+        })
     }
 }
 
