@@ -5,6 +5,7 @@
 
 use std::fs::{self, DirBuilder, OpenOptions};
 use std::io::Write;
+use std::net::IpAddr;
 use std::ops::Range;
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
@@ -16,6 +17,7 @@ use rcgen::{
     RevokedCertParams, SerialNumber, date_time_ymd,
 };
 use rustls::pki_types::{CertificateDer, CertificateRevocationListDer};
+use x509_parser::extensions::GeneralName;
 
 use crate::trust::{all_in, parsed};
 use crate::{Error, Result, now_s};
@@ -68,6 +70,26 @@ impl Folder {
 
     pub fn key(&self, holder: &str) -> PathBuf {
         self.0.join(format!("{holder}.key"))
+    }
+
+    /// Returns the hosts that the node's certificate names, or none if there is no such file.
+    pub fn hosts(&self) -> Result<Vec<String>> {
+        let path = self.cert(NODE.file);
+        if !path.exists() {
+            return Ok(Vec::new());
+        }
+        let der = certificate(&path)?;
+        let own = parsed(&der).ok_or_else(|| Error(format!("{} is malformed", path.display())))?;
+        let host = |name: &GeneralName<'_>| match *name {
+            GeneralName::DNSName(name) => Some(name.to_string()),
+            GeneralName::IPAddress(bytes) => {
+                let v4 = <[u8; 4]>::try_from(bytes).map(IpAddr::from);
+                Some(v4.or(<[u8; 16]>::try_from(bytes).map(IpAddr::from)).ok()?.to_string())
+            }
+            _ => None,
+        };
+        let names = own.subject_alternative_name().ok().flatten();
+        Ok(names.iter().flat_map(|it| &it.value.general_names).filter_map(host).collect())
     }
 
     /// The folder with the authority's key.

@@ -20,7 +20,8 @@ use crate::{Result, locked};
 
 pub(crate) struct Credentials {
     config: SecurityConfig,
-    pub(crate) is_node: bool,
+    /// The hosts that a node advertises. `None` for a client.
+    pub(crate) node_hosts: Option<Vec<String>>,
     current: Mutex<Arc<Trust>>,
     /// The last failure to reload, and how often in a row it was seen.
     failure: Mutex<(String, u32)>,
@@ -39,19 +40,15 @@ pub(crate) struct Standing {
 }
 
 impl Credentials {
-    pub(crate) fn of_node(config: &SecurityConfig, counters: Arc<Counters>) -> Result<Arc<Self>> {
-        Credentials::open(config, true, counters)
-    }
-
     pub(crate) fn open(
         config: &SecurityConfig,
-        is_node: bool,
+        node_hosts: Option<Vec<String>>,
         counters: Arc<Counters>,
     ) -> Result<Arc<Credentials>> {
-        let trust = load(Files::read(config)?, config, is_node)?;
+        let trust = load(Files::read(config)?, config, node_hosts.as_deref())?;
         Ok(Arc::new(Credentials {
             config: config.clone(),
-            is_node,
+            node_hosts,
             current: Mutex::new(trust),
             failure: Mutex::default(),
             standings: Mutex::default(),
@@ -101,7 +98,7 @@ impl Credentials {
         if files == old.files {
             return Ok(());
         }
-        let new = load(files, &self.config, self.is_node)?;
+        let new = load(files, &self.config, self.node_hosts.as_deref())?;
         *locked(&self.current) = new.clone();
         if !new.files.trust_the_same(&old.files) {
             let open: Vec<_> = locked(&self.standings).iter().filter_map(Weak::upgrade).collect();
@@ -144,10 +141,14 @@ impl Credentials {
     }
 }
 
-fn load(files: Files, config: &SecurityConfig, is_node: bool) -> Result<Arc<Trust>> {
+fn load(
+    files: Files,
+    config: &SecurityConfig,
+    node_hosts: Option<&[String]>,
+) -> Result<Arc<Trust>> {
     let trust = Trust::new(files, config)?;
-    if is_node {
-        trust.check_as_node(&config.cert_path)?;
+    if let Some(hosts) = node_hosts {
+        trust.check_as_node(&config.cert_path, hosts)?;
     }
     Ok(Arc::new(trust))
 }

@@ -57,7 +57,7 @@ impl Dialer {
 
     pub(crate) fn of(config: &SecurityConfig) -> Result<Dialer> {
         let counters = Arc::new(Counters::new(Logger::root(Discard, o!())));
-        Ok(Dialer(Some(Credentials::open(config, false, counters)?)))
+        Ok(Dialer(Some(Credentials::open(config, None, counters)?)))
     }
 
     pub fn is_tls(&self) -> bool {
@@ -122,7 +122,7 @@ impl Dialer {
         credentials.watch();
         let trust = credentials.current();
         let (stream, name) = shake_hands(trust.dialing(protocol), address).await?;
-        if !credentials.is_node {
+        if credentials.node_hosts.is_none() {
             return Ok(Connection::new(Box::new(stream), protocol, None, None));
         }
         let (socket, session) = stream.get_ref();

@@ -69,16 +69,17 @@ struct Shared {
 
 impl Default for Security {
     fn default() -> Security {
-        Security::open(&SecurityConfig::default(), Logger::root(Discard, o!()))
+        Security::open(&SecurityConfig::default(), &[], Logger::root(Discard, o!()))
             .expect("the default names no file")
     }
 }
 
 impl Security {
-    /// Reads the files of `config`, and checks that other nodes would accept this one.
-    pub fn open(config: &SecurityConfig, logger: Logger) -> Result<Security> {
+    /// Reads the files of `config`, and checks that other nodes would accept this one at `hosts`.
+    pub fn open(config: &SecurityConfig, hosts: &[String], logger: Logger) -> Result<Security> {
         let counters = Arc::new(Counters::new(logger));
-        let credentials = config.tls().map(|_| Credentials::of_node(config, counters.clone()));
+        let credentials =
+            config.tls().map(|_| Credentials::open(config, Some(hosts.to_vec()), counters.clone()));
         Ok(Security(Arc::new(Shared {
             config: config.clone(),
             credentials: credentials.transpose()?,

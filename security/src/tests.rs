@@ -32,7 +32,7 @@ impl Site {
     }
 
     fn open(&self) -> Result<Security> {
-        Security::open(&self.config, Logger::root(Discard, o!()))
+        Security::open(&self.config, &[], Logger::root(Discard, o!()))
     }
 
     fn dialer(&self, holder: &str) -> Dialer {

@@ -5,12 +5,14 @@
 use std::sync::Arc;
 
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerifier};
+use rustls::client::verify_server_name;
 use rustls::client::{Resumption, WebPkiServerVerifier};
 use rustls::crypto::{CryptoProvider, ring};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{
     CertificateDer, CertificateRevocationListDer, PrivateKeyDer, ServerName, UnixTime,
 };
+use rustls::server::ParsedCertificate;
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use rustls::server::{NoServerSessionStorage, WebPkiClientVerifier};
 use rustls::{
@@ -128,8 +130,8 @@ impl Trust {
         Arc::new(config)
     }
 
-    /// Checks that other nodes with the same files would accept this one, in both directions.
-    pub(crate) fn check_as_node(&self, path: &str) -> Result<()> {
+    /// Checks that other nodes with the same files would accept this one, in both directions. They dial it at `hosts`.
+    pub(crate) fn check_as_node(&self, path: &str, hosts: &[String]) -> Result<()> {
         let unusable = |reason: &str| Error(format!("{path} cannot be used for a node: {reason}"));
         let own = parsed(&self.own[0]).ok_or_else(|| unusable("it is malformed"))?;
         let usage = own.extended_key_usage().ok().flatten();
@@ -145,6 +147,16 @@ impl Trust {
             UnixTime::now(),
         );
         checked.map_err(|error| unusable(&explained(&error).1))?;
+        let leaf =
+            ParsedCertificate::try_from(&self.own[0]).map_err(|_| unusable("it is malformed"))?;
+        let names = |host: &str| {
+            ServerName::try_from(host).is_ok_and(|name| verify_server_name(&leaf, &name).is_ok())
+        };
+        if let Some(host) = hosts.iter().find(|host| !names(host)) {
+            return Err(unusable(&format!(
+                "it does not name this node's host {host}; `skerry cert create {host}` adds it"
+            )));
+        }
         match self.roles(&self.own[0]) {
             Ok((_, roles)) if roles.node => Ok(()),
             _ => Err(unusable(&format!(

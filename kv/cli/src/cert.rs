@@ -1,5 +1,6 @@
 //! `skerry cert`: creates and revokes certificates, and prints the lines that servers and clients need.
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand};
@@ -30,9 +31,12 @@ pub(super) struct Arguments {
 enum Command {
     /// Create an authority and a certificate for each role; if the authority exists, renew the certificates
     Create {
-        /// Every name and address by which a store or scheduler is reached; loopback is always included
+        /// Every name and address by which a store or scheduler is reached; loopback and earlier hosts are included
         #[arg(value_name = "HOST", value_delimiter = ',')]
         hosts: Vec<String>,
+        /// Leave out these earlier hosts
+        #[arg(long, value_name = "HOST", value_delimiter = ',')]
+        remove: Vec<String>,
     },
     /// Issue the certificate of one more client or admin; the servers' configuration gives it a role
     Issue {
@@ -49,10 +53,15 @@ enum Command {
 pub(super) fn run(Arguments { dir, days, command }: Arguments) -> Result<()> {
     let (folder, shown) = (Folder::at(&dir), quoted(&dir.display().to_string()));
     let text = match command {
-        Command::Create { hosts } => {
+        Command::Create { hosts, remove } => {
             let hosts: Vec<&str> = hosts.iter().map(String::as_str).collect();
-            create(&dir, &hosts, days)?;
-            let host = hosts.first().map_or("127.0.0.1".to_string(), |host| bare_host(host));
+            issue_roles(&folder, &hosts, &remove, days)?;
+            let hosts = folder.hosts()?;
+            say(&format!("The node's certificate names {}.\n", hosts.join(", ")));
+            let host = hosts
+                .first()
+                .filter(|host| *host != "localhost")
+                .map_or("127.0.0.1".to_string(), |host| bare_host(host));
             let host = if host.contains(':') { format!("[{host}]") } else { host };
             created(&folder, &shown, &format!("{host}{SCHEDULER_PORT}"), days)
         }
@@ -81,15 +90,20 @@ pub(super) fn run(Arguments { dir, days, command }: Arguments) -> Result<()> {
 
 /// Issues the certificates of all roles. A host may have a port.
 pub(crate) fn create(path: &Path, hosts: &[&str], days: u64) -> Result<Folder> {
-    let mut hosts: Vec<String> = hosts.iter().map(|host| bare_host(host)).collect();
-    hosts.dedup();
     let folder = Folder::at(path);
-    Authority::open_or_create(&folder)?.issue_roles(&hosts, days)?;
-    Ok(folder)
+    issue_roles(&folder, hosts, &[], days).map(|()| folder)
+}
+
+/// Earlier hosts stay unless they are `removed`: running nodes share the certificate, and would be unreachable.
+fn issue_roles(folder: &Folder, added: &[&str], removed: &[String], days: u64) -> Result<()> {
+    let mut seen = BTreeSet::from_iter(removed.iter().map(|host| bare_host(host)));
+    let all = added.iter().map(|host| bare_host(host)).chain(folder.hosts()?);
+    let hosts = Vec::from_iter(all.filter(|host| seen.insert(host.clone())));
+    Ok(Authority::open_or_create(folder)?.issue_roles(&hosts, days)?)
 }
 
 /// Returns the host as a certificate has it: without scheme, port and brackets.
-fn bare_host(address: &str) -> String {
+pub(crate) fn bare_host(address: &str) -> String {
     let address = plain(address);
     let is_bare = address.parse::<std::net::IpAddr>().is_ok() || address.ends_with(']');
     let host = if is_bare { &address } else { host_of(&address) };

@@ -79,7 +79,11 @@ pub(super) fn run(arguments: Arguments) -> Result<()> {
         let (mut config, listener) = bind(&arguments, loaded).await?;
         let name = format!("node-{}", port_of(&config.scheduler.addr));
         let data = arguments.data_dir.unwrap_or_else(|| data_directory(&config.storage, &name));
-        let security = security::open(&config, &logger)?;
+        let security = security::open(
+            &config,
+            &[config.scheduler.advertised(), config.server.advertised()],
+            &logger,
+        )?;
         // Bound for the check, which must precede the directory; each attempt to start the store binds them again.
         let Listeners { store, status, .. } =
             Listeners::bind(&mut config.clone(), PORT_FLAGS, &security).await?;

@@ -130,7 +130,7 @@ struct Place {
 async fn play(mut plan: Plan, place: &Place, logger: Logger) -> Result<()> {
     let mut signals = StopSignals::catch()?;
     signals.temporary = place.is_ephemeral.then(|| place.data.clone());
-    let security = security::open(plan.first(), &logger)?;
+    let security = security::open(plan.first(), &[plan.first().server.advertised()], &logger)?;
     let (ports, members) = bind(&mut plan, &place.data, &security, &logger).await?;
     let opening = spawn_blocking({
         let (configs, data, logger) = (plan.schedulers.clone(), place.data.clone(), logger.clone());

@@ -69,7 +69,7 @@ pub(super) fn run(arguments: Arguments) -> Result<()> {
     serve(&config.clone(), async |logger| {
         let mut signals = StopSignals::catch()?;
         let listener = bind(&mut config.scheduler, "--addr").await?;
-        let security = security::open(&config, &logger)?;
+        let security = security::open(&config, &[config.scheduler.advertised()], &logger)?;
         check_doors([&listener], &directory, &config, &logger)?;
         if !arguments.recover.is_empty() {
             let lost = arguments.lost.iter().copied().collect();

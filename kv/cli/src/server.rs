@@ -65,7 +65,7 @@ pub(super) fn run(arguments: Arguments) -> Result<()> {
     serve(&config.clone(), async |logger| {
         let mut signals = StopSignals::catch()?;
         let flags = PortFlags { store: "--addr", status: "--status-addr" };
-        let security = security::open(&config, &logger)?;
+        let security = security::open(&config, &[config.server.advertised()], &logger)?;
         let ports = Listeners::bind(&mut config, flags, &security).await?;
         check_doors([&ports.store, &ports.status], &directory, &config, &logger)?;
         let link = Link::Ports(ports);
