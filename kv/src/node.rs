@@ -533,7 +533,8 @@ fn transactions(
 ) -> TxnStore {
     let (version, limits) = (identity.api_version, config.storage.txn_limits());
     let reads = Arc::clone(raw.read_pool());
-    let store = TxnStore::new(replicas.storage.clone(), version, limits, timestamps, reads);
+    let store = TxnStore::new(replicas.storage.clone(), version, limits, timestamps.clone(), reads);
+    let store = store.with_deletion_log(timestamps);
     let store = store.with_resolved_ts(identity.store_id, replicas.handle().stored());
     let store = store.with_leader_locks(config.storage.leader_locks_size_max.length());
     replicas.handle().guard_reads(store.concurrency().clone());

@@ -11,6 +11,7 @@ use std::fmt;
 
 use prost::bytes::Bytes;
 
+use crate::gcpb::RangeDeletion;
 use crate::metapb::{Peer, PeerRole, Region, RegionEpoch};
 use crate::redaction::Redacted;
 use crate::types::{PeerId, RegionId, StoreId};
@@ -212,6 +213,16 @@ impl fmt::Display for Peer {
     }
 }
 
+impl RangeDeletion {
+    pub fn new(range: KeyBounds<'_>, ts: u64) -> RangeDeletion {
+        let [start_key, end_key] = [range.start, range.end].map(Bytes::copy_from_slice);
+        RangeDeletion { start_key, end_key, ts }
+    }
+
+    pub fn bounds(&self) -> KeyBounds<'_> {
+        KeyBounds::new(&self.start_key, &self.end_key)
+    }
+}
 #[cfg(test)]
 mod tests {
     use std::collections::BTreeMap;

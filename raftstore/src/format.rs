@@ -10,5 +10,8 @@ pub const FIRST: u32 = 1;
 /// Adds region merges: their log entries, and their steps in region states and snapshots.
 pub const MERGES: u32 = 2;
 
+/// Adds the scheduler's records of range deletions, and of timestamps that were ahead of the clock.
+pub const HISTORY: u32 = 3;
+
 /// The newest format that this program reads.
-pub const NEWEST: u32 = MERGES;
+pub const NEWEST: u32 = HISTORY;

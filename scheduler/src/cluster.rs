@@ -40,6 +40,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use skerry_proto::gcpb::RangeDeletion;
 use skerry_proto::metapb::{self, NodeState, Peer, Region};
 use skerry_proto::pdpb::{RegionHeartbeatRequest, SplitId, StoreStats};
 use skerry_proto::region::KeyBounds;
@@ -72,6 +73,7 @@ pub mod explain;
 pub mod failover;
 pub mod keyspaces;
 mod patrol;
+pub(crate) mod range_deletions;
 mod resolved;
 mod rules;
 pub mod scatter;
@@ -151,6 +153,8 @@ pub struct Cluster {
     timestamps_ms: u64,
     collection: Collection,
     gc_schedule: GcSchedule,
+    /// By timestamp.
+    range_deletions: BTreeMap<u64, RangeDeletion>,
     keyspaces: Keyspaces,
     etcd_keys: EtcdKeys,
     /// Empty for a scheduler that has always been the only one.
@@ -197,6 +201,7 @@ impl Cluster {
             timestamps_ms: 0,
             collection: Collection::new(now),
             gc_schedule: config.gc_schedule(),
+            range_deletions: BTreeMap::new(),
             keyspaces: Keyspaces::default(),
             etcd_keys: EtcdKeys::default(),
             roster: Roster::default(),
@@ -204,6 +209,9 @@ impl Cluster {
         };
         cluster.install(rows, now);
         cluster.ids.skip_to_bound();
+        if cluster.format < format::HISTORY {
+            cluster.install(vec![range_deletions::unknown_before(cluster.timestamps_ms)], now);
+        }
         cluster
     }
 
@@ -253,6 +261,8 @@ impl Cluster {
                     self.collection.marks.install_barrier(name, barrier);
                 }
                 Change::BarrierGone(name) => self.collection.marks.remove_barrier(&name),
+                Change::RangeDeletion(it) => drop(self.range_deletions.insert(it.ts, it)),
+                Change::RangeDeletionGone(ts) => drop(self.range_deletions.remove(&ts)),
                 Change::Keyspace(keyspace) => self.keyspaces.install(keyspace),
                 Change::EtcdKey(pair) => self.etcd_keys.install(pair),
                 Change::EtcdKeyGone(key) => self.etcd_keys.remove(&key),

@@ -16,6 +16,7 @@
 //! | `c` `r` | all placement rules by group, as JSON | when one is changed |
 //! | `c` `s` | settings that an operator has changed, by name, as JSON | when one is changed or taken back |
 //! | `c` `t` | txn safe point, 8 bytes | when it rises |
+//! | `d` timestamp | `gcpb.RangeDeletion` | before a store deletes the range |
 //! | `e` key | a pair that a client keeps at etcd, as `etcdserverpb.KeyValue` | when it is put |
 //! | `f` id | nothing: this store was removed for good, and is not listed any more | when its tombstone is forgotten |
 //! | `g` | gc safe point, 8 bytes; the other is at least as high | when it rises |
@@ -46,6 +47,7 @@
 
 use crate::cluster::failover::Temporary;
 use crate::members::Roster;
+use skerry_proto::gcpb::RangeDeletion;
 use skerry_raftstore::{format, keys};
 use std::sync::Arc;
 
@@ -109,6 +111,10 @@ pub enum Change {
     Barrier(BarrierName, Barrier),
     /// A GC barrier is removed.
     BarrierGone(BarrierName),
+    /// A range is about to be deleted with all its versions.
+    RangeDeletion(RangeDeletion),
+    /// The deletion of this timestamp is no longer listed.
+    RangeDeletionGone(u64),
     /// A keyspace exists.
     Keyspace(KeyspaceMeta),
     /// An etcd pair is written.
@@ -251,6 +257,8 @@ fn encode(change: &Change) -> (Vec<u8>, Option<Vec<u8>>) {
         Change::KeyspacePoints(id, points) => (row(b'p', u64::from(*id)), Some(json(points))),
         Change::Barrier(name, barrier) => (barrier_row(name), Some(json(barrier))),
         Change::BarrierGone(name) => (barrier_row(name), None),
+        Change::RangeDeletion(it) => (row(b'd', it.ts), Some(it.encode_to_vec())),
+        Change::RangeDeletionGone(ts) => (row(b'd', *ts), None),
         Change::EtcdKey(pair) => (etcd_row(&pair.key), Some(pair.encode_to_vec())),
         Change::EtcdKeyGone(key) => (etcd_row(key), None),
         Change::EtcdRevision(revision) => (b"ce".to_vec(), number(revision.cast_unsigned())),
@@ -311,6 +319,7 @@ fn decode(key: &[u8], value: &[u8]) -> Result<Change> {
         [b'v', id @ ..] => number(id)
             .zip(number(value))
             .map(|(id, ms)| Change::SilentSince(StoreId::new(id), Some(ms))),
+        [b'd', ..] => message(value).map(Change::RangeDeletion),
         [b'k', ..] => message(value).map(Change::Keyspace),
         [b'p', id @ ..] => {
             let id = number(id).and_then(|id| u32::try_from(id).ok());

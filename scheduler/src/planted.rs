@@ -73,4 +73,6 @@ pub enum Planted {
     FormatIgnored,
     /// A lost majority is recovered from the replica that is furthest behind.
     OldestReplicaChosen,
+    /// A range deletion is not recorded.
+    RangeDeletionForgotten,
 }

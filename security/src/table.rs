@@ -71,7 +71,8 @@ pub(crate) const CALLS: &[(&str, Access, &[&str])] = &[
     ("deadlock.Deadlock", Node, &["Detect", "GetWaitForEntries"]),
     ("repairpb.Repair", Node, &["Digest"]),
     ("repairpb.Repair", Admin, &["ListReplicas", "Rebuild"]),
-    ("gcpb.Gc", Node, &["Report"]),
+    ("gcpb.Gc", Node, &["Report", "RecordRangeDeletion"]),
+    ("gcpb.Gc", Client, &["ListRangeDeletions"]),
     ("memberpb.Members", Node, &["Hello", "Join"]),
 ];
 

@@ -5,12 +5,15 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
+use skerry_proto::region::KeyBounds;
 use skerry_proto::types::Ts;
 use skerry_raftstore::time::{Clock as _, SystemClock};
 use slog::{Logger, warn};
 
 use super::scheduler_client::SchedulerClient;
 use crate::net::patiently;
+use crate::txn::delete_range::DeletionLog;
 use crate::txn::{Timestamps, TxnStore};
 
 /// The pause after a rejection or an empty response.
@@ -53,6 +56,14 @@ impl Timestamps for PatientTimestamps {
 
     fn passed(&self) -> Duration {
         SystemClock.monotonic()
+    }
+}
+
+impl DeletionLog for PatientTimestamps {
+    fn record<'a>(&'a self, range: KeyBounds<'a>) -> BoxFuture<'a, crate::Result<()>> {
+        Box::pin(async move {
+            Ok(patiently(&self.logger, || self.scheduler.record_range_deletion(range)).await?)
+        })
     }
 }
 

@@ -45,6 +45,8 @@ pub struct Cuts {
     /// Whether any cut holds writes. Lets all other writes skip the mutex.
     is_holding: AtomicBool,
     cuts: Mutex<BTreeMap<u64, Cut>>,
+    /// Has a further reference for each result of [`Cuts::exclude`].
+    exclusions: Arc<()>,
 }
 
 struct Cut {
@@ -88,6 +90,11 @@ impl Cuts {
 
     pub fn release(&self, id: u64) {
         self.change(|cuts| drop(cuts.remove(&id)));
+    }
+
+    /// If there is no cut, lets none get its views until the result is dropped.
+    pub fn exclude(&self) -> Option<impl Send + use<>> {
+        self.change(|cuts| cuts.is_empty().then(|| self.exclusions.clone()))
     }
 
     pub fn release_all(&self) {
@@ -135,6 +142,9 @@ impl RawStore {
 
     /// Step 2.
     pub fn hold_for_cut(&self, id: u64) -> Result<()> {
+        if Arc::strong_count(&self.cuts.exclusions) > 1 {
+            return Err(Error::NoCut);
+        }
         self.with_cut(id, |stage| {
             let Stage::Prepared(led) = stage else { return None };
             *stage = Stage::Holding(std::mem::take(led), Vec::new());

@@ -422,11 +422,7 @@ impl Tikv for KvService {
         &self,
         request: Request<UnsafeDestroyRangeRequest>,
     ) -> Reply<UnsafeDestroyRangeResponse> {
-        // Dropping whole files also takes them from older views, so a backup must take its cut again.
-        self.raw.cuts().release_all();
-        let reply = self.home.unsafe_destroy_range(request).await;
-        self.raw.cuts().release_all();
-        reply
+        self.home.unsafe_destroy_range(request, self.raw.cuts()).await
     }
 
     async fn export(&self, request: Request<ExportRequest>) -> Reply<ExportResponse> {

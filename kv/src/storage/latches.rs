@@ -74,6 +74,11 @@ impl Latches {
         held(self.enqueue(Wanted::Range(range))).await
     }
 
+    /// Whether any range is latched or waited for.
+    pub fn has_ranges(&self) -> bool {
+        !self.lock().ranges.is_empty()
+    }
+
     /// How many keys are latched or waited for.
     pub fn key_count(&self) -> usize {
         self.lock().by_key.len()

@@ -5,8 +5,12 @@
 //! read again; SurrealDB sends it in the middle of its work. The store therefore first waits until the affected
 //! replicas ([`UnsafeDestroyRange::overlaps`]) have all acknowledged writes: one applied later would reappear after a
 //! leader change. Raw pairs in the range are removed too, as in TiKV, which stores both kinds together.
+//!
+//! Both also change what a read of the past finds. So the scheduler first gives them a timestamp ([`DeletionLog`]), by
+//! which backups and exports know what they have missed. `scheduler/src/cluster/range_deletions.rs` has the steps.
 
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use skerry_proto::metapb::Region;
 use skerry_proto::region::KeyBounds;
 use skerry_raftstore::engine::{ColumnFamily, KeyRange, WriteBatch};
@@ -16,6 +20,13 @@ use super::error::{Error, Result};
 use super::{encode_bound, range_in, range_of};
 use crate::mvcc::Changes;
 use crate::storage::{ApiVersion, RegionView, check_key};
+
+/// The scheduler's record of range deletions.
+pub trait DeletionLog: Send + Sync {
+    /// Records that the keys between two region boundaries are about to be deleted. Waits while the scheduler is
+    /// unreachable.
+    fn record<'a>(&'a self, range: KeyBounds<'a>) -> BoxFuture<'a, crate::Result<()>>;
+}
 
 /// Removes a range within one region. Needs the latches of the whole range: otherwise a commit in flight could write a
 /// record whose value was just deleted, and every read of that record would fail.

@@ -54,7 +54,7 @@ use skerry_proto::types::{StoreId, Term, Ts};
 use skerry_raftstore::engine::WriteBatch;
 use skerry_raftstore::stored::StoredReplicas;
 
-use super::delete_range::DeleteRange;
+use super::delete_range::DeletionLog;
 use super::error::{Error, Result};
 use super::form::TxnKeys;
 use super::history;
@@ -75,6 +75,7 @@ use crate::storage::{
 use crate::txn::{Admission, SafePoints};
 
 mod leader_locks;
+mod range_deletions;
 
 /// Permit size for one step of a region-wide command: roughly the size of its keys and records.
 const STEP_BYTES: usize = 64 << 10;
@@ -86,6 +87,9 @@ pub struct TxnStore {
     reply_bytes_max: usize,
     lock_wait: Duration,
     latches: Arc<Latches>,
+    /// Held by range deletions, from before they get their timestamp until they are applied.
+    deletions: Arc<Latches>,
+    deletion_log: Option<Arc<dyn DeletionLog>>,
     concurrency: Arc<Concurrency>,
     leader_locks: LeaderLocks,
     horizon: Horizon,
@@ -137,6 +141,8 @@ impl TxnStore {
             reply_bytes_max: limits.reply_bytes_max,
             lock_wait: limits.lock_wait,
             latches: Latches::new(),
+            deletions: Latches::new(),
+            deletion_log: None,
             concurrency: Concurrency::new(),
             leader_locks: LeaderLocks::default(),
             horizon: Horizon::new(timestamps),
@@ -391,25 +397,6 @@ impl TxnStore {
         self.on_read_pool(look).await
     }
 
-    /// Removes a range of the region.
-    pub async fn delete_range(
-        &self,
-        context: &RequestContext,
-        command: &DeleteRange,
-        permit: Permit,
-    ) -> Result<()> {
-        // The first view only clamps the range to the region, to know what to latch.
-        let Some(range) = command.range(&self.view(context).await?)? else { return Ok(()) };
-        // Without the latches, a concurrent commit could write a record whose value has just been deleted.
-        let permit = permit.holding(self.latches.acquire_range(range.clone()).await);
-        // The region or its term may have changed during the wait.
-        let view = self.view(context).await?;
-        let (batch, term) = (command.run(&view)?, view.term);
-        drop(view);
-        self.leader_locks.drop_range(&range);
-        self.write_batch(context, batch, term, permit).await
-    }
-
     /// Steps 1 to 3 of a write: takes the latches and computes the command's effect.
     async fn decide<C: WriteCommand>(
         &self,
@@ -546,6 +533,12 @@ impl TxnStore {
         // Nothing can still commit at or below a resolved timestamp, so such a read skips the checks below.
         if let Some(view) = self.resolved_view(context, command)? {
             return Ok(view);
+        }
+        // A range deletion in flight may have a timestamp below this read.
+        if self.deletions.has_ranges()
+            && let Some(range) = command.scans()
+        {
+            drop(self.deletions.acquire_range(range).await);
         }
         // Check memory before taking the view. A lock moves from memory to the engine, so the other order could miss it
         // in both.

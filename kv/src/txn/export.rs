@@ -50,6 +50,11 @@ impl ReadCommand for Export {
         self.since.or(Some(self.rules.ts))
     }
 
+    fn scans(&self) -> Option<KeyRange> {
+        let (start, end) = data_range(&self.start, &self.end);
+        Some(KeyRange { start, end })
+    }
+
     fn raises_to(&self) -> Ts {
         self.rules.ts
     }

@@ -101,6 +101,11 @@ pub trait ReadCommand {
         None
     }
 
+    /// The data keys that the command scans. It waits for the range deletions in flight there.
+    fn scans(&self) -> Option<KeyRange> {
+        None
+    }
+
     /// The timestamp to raise `max_ts` to, so that no change the command has missed can commit at or below it.
     fn raises_to(&self) -> Ts;
 

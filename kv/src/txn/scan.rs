@@ -101,6 +101,10 @@ impl ReadCommand for Scan {
         Some(self.rules.ts)
     }
 
+    fn scans(&self) -> Option<KeyRange> {
+        Some(range_of(&self.start, &self.end))
+    }
+
     fn raises_to(&self) -> Ts {
         self.rules.ts
     }

@@ -9,7 +9,9 @@
 //! **Invariant.** No store that is registered, or registers later, reads less than the cluster's format.
 
 use serde_json::{Map, Value};
+use skerry_proto::gcpb::RangeDeletion;
 use skerry_proto::metapb::Store;
+use skerry_proto::region::KeyBounds;
 use skerry_raftstore::format;
 
 use super::{Cluster, Decision, invalid};
@@ -42,7 +44,14 @@ impl Cluster {
             return Err(invalid(format!("these stores still run an older release: {stores}")));
         }
         let change = (self.format < format::NEWEST).then_some(Change::Format(format::NEWEST));
-        Ok(Decision { answer: format::NEWEST, changes: Vec::from_iter(change) })
+        // Until now, range deletions were recorded only in memory.
+        let newest = self.range_deletions.keys().last().filter(|_| self.format < format::HISTORY);
+        let unsaved =
+            newest.map(|ts| Change::RangeDeletion(RangeDeletion::new(KeyBounds::ALL, *ts)));
+        Ok(Decision {
+            answer: format::NEWEST,
+            changes: change.into_iter().chain(unsaved).collect(),
+        })
     }
 
     pub(super) fn check_format(&self, store: &Store) -> Result<()> {

@@ -14,9 +14,11 @@ use skerry_proto::metapb::{Peer, Region};
 use skerry_raftstore::Error as EngineError;
 use skerry_raftstore::engine::log::LogEngine;
 use skerry_raftstore::engine::{ColumnFamily, Durability, Engine, KeyRange, WriteBatch};
+use skerry_raftstore::format;
 use skerry_raftstore::store::bootstrap::bootstrap;
 
 use super::group::{EPOCH, REGION};
+use crate::cluster::range_deletions::unknown_before;
 use crate::persist::{self, Change, Layout};
 use crate::recover::TIME_UNSEEN_MS;
 use crate::{Error, Result};
@@ -104,6 +106,9 @@ impl Recovery {
             Change::IdBound(id_bound),
             Change::TimestampLimit(limit_ms),
         ]);
+        if rows.iter().any(|row| matches!(row, Change::Format(format::HISTORY..))) {
+            rows.push(unknown_before(limit_ms));
+        }
         Ok(Recovery { dropped, limit_ms, id_bound, rows })
     }
 

@@ -5,10 +5,16 @@
 
 use std::sync::Arc;
 
+use skerry_proto::codec::decode_bytes;
 use skerry_proto::gcpb::gc_server::Gc;
-use skerry_proto::gcpb::{ReportRequest, ReportResponse};
+use skerry_proto::gcpb::{
+    ListRangeDeletionsRequest, ListRangeDeletionsResponse, RangeDeletion,
+    RecordRangeDeletionRequest, RecordRangeDeletionResponse, ReportRequest, ReportResponse,
+};
 use skerry_proto::pdpb::*;
+use skerry_proto::region::KeyBounds;
 use skerry_proto::types::StoreId;
+use skerry_security::Peer;
 use tonic::Request;
 
 use super::Tenure;
@@ -312,6 +318,41 @@ impl GcService {
 
 #[tonic::async_trait]
 impl Gc for GcService {
+    async fn record_range_deletion(
+        &self,
+        request: Request<RecordRangeDeletionRequest>,
+    ) -> Reply<RecordRangeDeletionResponse> {
+        let RecordRangeDeletionRequest { header, start_key, end_key } = request.into_inner();
+        admit(&self.tenure, header.as_ref())?;
+        let recorded = async {
+            let ts = self.tenure.timestamps(&[1]).await?[0].get();
+            let deletion = RangeDeletion { start_key, end_key, ts };
+            self.tenure.decide(|cluster, _| cluster.record_range_deletion(deletion)).await
+        };
+        reply(&self.tenure, recorded.await, |header, _| RecordRangeDeletionResponse { header })
+    }
+
+    async fn list_range_deletions(
+        &self,
+        request: Request<ListRangeDeletionsRequest>,
+    ) -> Reply<ListRangeDeletionsResponse> {
+        let ListRangeDeletionsRequest { header, start_key, end_key, after_ts } = request.get_ref();
+        admit(&self.tenure, header.as_ref())?;
+        // A boundary that is no encoded key counts as no bound.
+        let key = |boundary| decode_bytes(boundary).map(|(key, _)| key).unwrap_or_default();
+        if let Some(peer) = request.extensions().get::<Peer>()
+            && peer.scope().is_some_and(|scope| !scope.has_range(&key(start_key), &key(end_key)))
+        {
+            return Err(peer.refuse_keys());
+        }
+        let found =
+            self.tenure.cluster().range_deletions(KeyBounds::new(start_key, end_key), *after_ts);
+        reply(&self.tenure, found, |header, found| ListRangeDeletionsResponse {
+            header,
+            deletions: found.unwrap_or_default(),
+        })
+    }
+
     async fn report(&self, request: Request<ReportRequest>) -> Reply<ReportResponse> {
         let tenure = &self.tenure;
         let request = request.into_inner();

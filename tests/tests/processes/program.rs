@@ -399,7 +399,7 @@ async fn a_store_knows_the_time_when_its_scheduler_is_gone() {
             let count = format!("skerry_scheduler_requests_total{{kind=\"{kind}\",result=\"ok\"}}");
             metrics.lines().any(|line| line.starts_with(&count))
         };
-        (has_asked("tso") && has_asked("report_collection")).then_some(())
+        (has_asked("tso") && has_asked("gc_report")).then_some(())
     });
     let given = timestamps(address, 1).await[0].unsigned_abs();
     scheduler.kill();

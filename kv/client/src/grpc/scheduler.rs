@@ -15,6 +15,7 @@ use skerry_proto::gcpb::gc_client::GcClient;
 use skerry_proto::health::HealthCheckRequest;
 use skerry_proto::health::health_client::HealthClient;
 use skerry_proto::pdpb::pd_client::PdClient;
+use skerry_proto::region::KeyBounds;
 use skerry_proto::types::{StoreId, Ts};
 use skerry_proto::{gcpb, metapb, pdpb};
 use skerry_security::Dialer;
@@ -85,6 +86,24 @@ macro_rules! call {
             Ok((response.header.clone(), response))
         };
         $self.exchange(stringify!($method), call).await
+    }};
+}
+
+/// Calls a method of `gcpb.Gc`. Yields `None` if the scheduler lacks it, as a PD does.
+macro_rules! call_gc {
+    ($self:ident.$method:ident($request:ident)) => {{
+        let call = |channel| async move {
+            let mut client = GcClient::new(channel).max_decoding_message_size(usize::MAX);
+            match client.$method($request.clone()).await.map(|it| it.into_inner()) {
+                Ok(response) => Ok((response.header.clone(), Some(response))),
+                Err(status) if status.code() == Code::Unimplemented => {
+                    let cluster_id = $self.cluster_id.load(Ordering::SeqCst);
+                    Ok((Some(pdpb::ResponseHeader { cluster_id, error: None }), None))
+                }
+                Err(status) => Err(status),
+            }
+        };
+        $self.exchange(concat!("gc_", stringify!($method)), call).await
     }};
 }
 
@@ -246,6 +265,22 @@ impl SchedulerClient {
         Ok(response.min_safe_point)
     }
 
+    /// Returns the parts of `range` that may have been deleted with all their versions after `after_ts`.
+    pub async fn range_deletions(
+        &self,
+        range: KeyBounds<'_>,
+        after_ts: u64,
+    ) -> Outcome<Vec<gcpb::RangeDeletion>> {
+        let [start_key, end_key] = [range.start, range.end].map(Bytes::copy_from_slice);
+        let request = &gcpb::ListRangeDeletionsRequest {
+            header: self.header(),
+            start_key,
+            end_key,
+            after_ts,
+        };
+        Ok(call_gc!(self.list_range_deletions(request))?.unwrap_or_default().deletions)
+    }
+
     /// Makes one call, at each address until one responds. `call` returns the response's header and its content.
     async fn exchange<T, F>(&self, name: &'static str, call: impl Fn(Channel) -> F) -> Outcome<T>
     where
@@ -396,19 +431,15 @@ impl SchedulerClient {
         &self,
         request: &gcpb::ReportRequest,
     ) -> Outcome<Option<gcpb::ReportResponse>> {
-        let call = |channel| async move {
-            match GcClient::new(channel).report(request.clone()).await {
-                Ok(response) => {
-                    Ok((response.get_ref().header.clone(), Some(response.into_inner())))
-                }
-                Err(status) if status.code() == Code::Unimplemented => {
-                    let cluster_id = self.cluster_id.load(Ordering::SeqCst);
-                    Ok((Some(pdpb::ResponseHeader { cluster_id, error: None }), None))
-                }
-                Err(status) => Err(status),
-            }
-        };
-        self.exchange("report_collection", call).await
+        call_gc!(self.report(request))
+    }
+
+    /// Announces that this store is about to delete `range` with all its versions.
+    pub async fn record_range_deletion(&self, range: KeyBounds<'_>) -> Outcome<()> {
+        let [start_key, end_key] = [range.start, range.end].map(Bytes::copy_from_slice);
+        let request =
+            &gcpb::RecordRangeDeletionRequest { header: self.header(), start_key, end_key };
+        call_gc!(self.record_range_deletion(request)).map(drop)
     }
 }
 

@@ -29,6 +29,7 @@ use crate::error::{Error, Result};
 use crate::metrics::Metrics;
 use crate::net::inlet::RaftInlet;
 use crate::net::reporter::Reporter;
+use crate::raw::cut::Cuts;
 use crate::slow_score::slow_score;
 use crate::storage::{ApiVersion, RequestContext, Storage};
 use crate::txn::TxnStore;
@@ -144,6 +145,7 @@ impl StoreCalls {
     pub(super) async fn unsafe_destroy_range(
         &self,
         request: Request<UnsafeDestroyRangeRequest>,
+        cuts: &Cuts,
     ) -> Reply<UnsafeDestroyRangeResponse> {
         let (call, request) = Call::open(&self.setup, request)?;
         let UnsafeDestroyRangeRequest { start_key: start, end_key: end, .. } = request;
@@ -151,16 +153,24 @@ impl StoreCalls {
         let destroy = async {
             let ranges = command.ranges(self.txn.keys().version)?;
             self.catch_up(&command).await;
-            for (_, range) in ranges.iter().filter(|(family, _)| *family == ColumnFamily::Lock) {
-                self.txn.leader_locks().drop_range(range);
-            }
+            let (_, locks) = ranges
+                .iter()
+                .find(|(family, _)| *family == ColumnFamily::Lock)
+                .expect("they are among the ranges");
+            let latches = self.txn.begin_deletion(locks).await?;
+            // Dropping whole files also takes them from older views. While a backup has some, tombstones must do.
+            let no_cuts = cuts.exclude();
             let engine = Arc::clone(&self.engine);
             let destroyed = tokio::task::spawn_blocking(move || {
                 crate::scrub::note_destruction(&*engine)?;
-                for (family, range) in ranges {
-                    engine.destroy_range(family, &range)?;
+                let (_latches, mut tombstones) = (latches, WriteBatch::new());
+                for (family, range) in ranges.into_iter().filter(|(_, range)| !range.is_empty()) {
+                    match family == ColumnFamily::Raw && no_cuts.is_none() {
+                        true => tombstones.delete_range(family, range),
+                        false => engine.destroy_range(family, &range)?,
+                    }
                 }
-                engine.write(WriteBatch::new(), Durability::Synced)
+                engine.write(tombstones, Durability::Synced)
             });
             let unknown = |_| Error::Unknown("the store stopped meanwhile".to_string());
             Ok(destroyed.await.map_err(unknown)?.map_err(Error::from)?)

@@ -36,6 +36,7 @@ use crate::mvcc::{Lock, ReadRules};
 use crate::storage::tests::LocalStorage;
 use crate::storage::tests::Writer;
 use crate::storage::tests::two_regions;
+use crate::txn::delete_range::DeleteRange;
 
 mod collecting;
 mod in_memory;

@@ -1,0 +1,50 @@
+//! The executor's part in [range deletions](crate::txn::delete_range).
+
+use std::sync::Arc;
+
+use skerry_proto::region::KeyBounds;
+use skerry_raftstore::engine::KeyRange;
+use skerry_raftstore::keys::region_key;
+
+use super::TxnStore;
+use crate::storage::{Latch, Permit, RequestContext};
+use crate::txn::Result;
+use crate::txn::delete_range::{DeleteRange, DeletionLog};
+
+impl TxnStore {
+    /// Records every range deletion in `log` before it is carried out.
+    pub fn with_deletion_log(self, log: Arc<dyn DeletionLog>) -> TxnStore {
+        TxnStore { deletion_log: Some(log), ..self }
+    }
+
+    /// Removes a range of the region.
+    pub async fn delete_range(
+        &self,
+        context: &RequestContext,
+        command: &DeleteRange,
+        permit: Permit,
+    ) -> Result<()> {
+        // The term is from before the timestamp. So no other leader can serve a later scan before this write.
+        let view = self.view(context).await?;
+        let Some(range) = command.range(&view)? else { return Ok(()) };
+        let (batch, term) = (command.run(&view)?, view.term);
+        drop(view);
+        let permit = permit.holding(self.begin_deletion(&range).await?);
+        self.write_batch(context, batch, term, permit).await
+    }
+
+    /// Gives the deletion of these data keys a timestamp. Their writes and scans wait until the result is dropped.
+    pub async fn begin_deletion(&self, range: &KeyRange) -> Result<[Latch; 2]> {
+        // Without these latches, a concurrent commit could write a record whose value has just been deleted.
+        let writes = self.latches.acquire_range(range.clone()).await;
+        let scans = self.deletions.acquire_range(range.clone()).await;
+        if let Some(log) = self.deletion_log.as_ref().filter(|_| !range.is_empty()) {
+            // The end of all data is no data key.
+            let [start, end] =
+                [&range.start, &range.end].map(|key| region_key(key).unwrap_or_default());
+            log.record(KeyBounds::new(start, end)).await?;
+        }
+        self.leader_locks.drop_range(range);
+        Ok([writes, scans])
+    }
+}
