@@ -69,6 +69,8 @@ field pdpb.StoreHeartbeatResponse 100 format uint32
 field pdpb.StoreStats 102 format uint32
 field pdpb.StoreStats 103 split_size uint64
 field pdpb.StoreStats 104 split_keys uint64
+field pdpb.StoreStats 105 key_size_max uint64
+field pdpb.StoreStats 106 entry_size_max uint64
 field pdpb.RegionHeartbeatRequest 100 is_size_bound bool
 ";
 

@@ -1,15 +1,16 @@
 //! Makes a backup while clients work.
 //!
-//! 1. Begin with an interrupted backup, with the previous one, or with nothing (`draft`).
+//! 1. Begin with an interrupted backup, with the previous one, or with nothing (`draft`). Check the files taken over.
 //! 2. Set a barrier, so that garbage collection keeps the versions that are still to be read. It expires soon unless it
 //!    is renewed, so a backup that dies leaves nothing behind for long.
 //! 3. Take a cut of the raw pairs, and with it the backup's timestamp (`cut`).
 //! 4. Bring every piece up to that timestamp (`export`). Raw pieces go first, because stores must keep their views.
 //! 5. Write the manifest.
 //!
-//! If the cluster fails in step 4, the backup goes back to step 3 and keeps the pieces that it has.
+//! If the cluster fails in step 4, the backup goes back to step 3 and keeps the pieces that it has. It does the same
+//! if a range is deleted before it was read, and then reads that range first.
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
 use std::pin::pin;
 use std::time::Duration;
 
@@ -19,6 +20,8 @@ use futures_util::stream::{self, StreamExt as _};
 use skerry_client::Client;
 use skerry_proto::backuppb::Space;
 use skerry_proto::backuppb::cut_request::Step;
+use skerry_proto::gcpb::RangeDeletion;
+use skerry_proto::region::KeyBounds;
 use skerry_proto::types::Ts;
 
 use crate::cut::Cut;
@@ -28,12 +31,15 @@ use crate::export::{Exporter, Task};
 use crate::manifest::{About, File, Manifest, is_raw, spaces};
 use crate::meter::Meter;
 use crate::moment::Moment;
+use crate::range::describe;
 use crate::repository::{Repository, sha256};
 
 /// Pieces that are read at once. Each holds a file in memory.
 const PARALLEL: usize = 4;
 /// How often a backup takes a new cut before it gives up.
 const ATTEMPTS_MAX: usize = 5;
+/// The same if the cause is a range deletion, which costs no timeout.
+const DELETIONS_MAX: usize = 30;
 /// How long the barrier of a running backup lasts, and how often it and the cut are renewed.
 const BARRIER_LIFE: Duration = Duration::from_secs(600);
 const RENEW_INTERVAL: Duration = Duration::from_secs(10);
@@ -57,6 +63,13 @@ pub trait Cluster {
         time: Duration,
     ) -> LocalBoxFuture<'_, Result<bool>>;
 
+    /// Returns the parts of `range` that may have been deleted with all their versions after `ts`.
+    fn range_deletions<'a>(
+        &'a self,
+        range: KeyBounds<'a>,
+        ts: u64,
+    ) -> LocalBoxFuture<'a, Result<Vec<RangeDeletion>>>;
+
     fn about(&self) -> LocalBoxFuture<'_, Result<About>>;
 }
 
@@ -68,6 +81,8 @@ pub struct Options {
     pub next_within: Duration,
     /// Whether the cluster makes it by itself, and will try again and again.
     pub is_scheduled: bool,
+    /// Within this many backups, each old file is read once and compared with its checksum.
+    pub verified_within: u64,
 }
 
 #[derive(Debug)]
@@ -88,7 +103,7 @@ pub async fn create(
     options: Options,
     meter: &Meter<'_>,
 ) -> Result<Created> {
-    let (number, previous) = follow(repository, cluster.id(), options.is_full).await?;
+    let (number, previous) = follow(repository, cluster.id()).await?;
     let previous_ts = previous.as_ref().map(|previous| previous.ts);
     let (draft_of, unfinished) =
         ((number, cluster.id(), options.is_full), repository.unfinished().await?);
@@ -96,7 +111,9 @@ pub async fn create(
     let is_resumed = unfinished.is_some();
     let mut draft = match (unfinished, previous) {
         (Some(unfinished), _) => Draft::resumed(unfinished),
-        (None, Some(previous)) if !options.is_full => Draft::after(previous),
+        (None, Some(previous)) if !options.is_full && previous.number + 1 == number => {
+            Draft::after(previous)
+        }
         _ => Draft::empty(number, cluster.id(), options.is_full),
     };
     // A backup by hand must not remove the barrier of the schedule.
@@ -104,7 +121,16 @@ pub async fn create(
     let barrier = format!("{kind}-{}", &sha256(repository.location().as_bytes())[..8]);
     // If this backup fails, its barrier must still last until the next.
     let barrier_life = BARRIER_LIFE.max(options.next_within);
-    let mut run = Run { cluster, repository, meter, barrier, barrier_life, kept_from: 0 };
+    let mut run = Run {
+        cluster,
+        repository,
+        meter,
+        barrier,
+        barrier_life,
+        kept_from: 0,
+        deleted: RefCell::default(),
+    };
+    draft.drop_damaged(repository, options.verified_within, meter).await?;
     run.hold_versions(&mut draft, options.is_scheduled).await?;
     let cut = run.read_all(&mut draft).await?;
 
@@ -121,20 +147,10 @@ pub async fn create(
     Ok(Created { manifest, is_resumed, new_bytes, raw_pause: cut.pause })
 }
 
-/// Returns the number of the next backup, and the manifest before it. A full backup can do without that manifest.
-async fn follow(
-    repository: &Repository,
-    cluster_id: u64,
-    is_full: bool,
-) -> Result<(u64, Option<Manifest>)> {
+/// Returns the number of the next backup, and the newest manifest that is not damaged.
+async fn follow(repository: &Repository, cluster_id: u64) -> Result<(u64, Option<Manifest>)> {
     let Some(&last) = repository.numbers().await?.last() else { return Ok((1, None)) };
-    let previous = match repository.manifest(last).await {
-        Err(Error::Damaged { .. }) if is_full => None,
-        Err(error @ Error::Damaged { .. }) => {
-            return Err(Error::Refused(format!("{error}; a backup with --full does not need it")));
-        }
-        other => other?,
-    };
+    let previous = repository.newest_whole(last).await?;
     match previous.as_ref().map(|previous| previous.cluster_id) {
         Some(other) if other != cluster_id => Err(Error::Refused(format!(
             "{} holds backups of cluster {other}, and this is cluster {cluster_id}; choose another place",
@@ -153,6 +169,8 @@ struct Run<'a> {
     barrier: String,
     barrier_life: Duration,
     kept_from: u64,
+    /// The deletions that came between a cut and the reading of their range.
+    deleted: RefCell<Vec<RangeDeletion>>,
 }
 
 impl Run<'_> {
@@ -197,7 +215,9 @@ impl Run<'_> {
             // If the repository itself has failed, its first error is the one to report.
             let _ = self.repository.save_unfinished(&draft.unfinished()).await;
             attempts += 1;
-            if !error.is_temporary() || attempts == ATTEMPTS_MAX {
+            let attempts_max =
+                if let Error::Deleted(_) = error { DELETIONS_MAX } else { ATTEMPTS_MAX };
+            if !error.is_temporary() || attempts >= attempts_max {
                 return Err(error);
             }
         }
@@ -206,6 +226,16 @@ impl Run<'_> {
     async fn read_at(&self, cut: &Cut, draft: &mut Draft, is_pinned: &Cell<bool>) -> Result<()> {
         let boundaries: Vec<Bytes> =
             cut.regions.iter().map(|(it, _)| it.start_key.clone()).collect();
+        // A range that was deleted once may be deleted often, and is only safe to read just after the cut.
+
+        let was_deleted = |task: &Task| {
+            self.deleted.borrow().iter().any(|it| it.bounds().overlaps(&task.bounds()))
+        };
+        let (first, rest) =
+            draft.tasks(Space::Transactional, &boundaries).into_iter().partition(was_deleted);
+        if !self.deleted.borrow().is_empty() {
+            self.run_tasks("reading deleted ranges", first, cut, draft).await?;
+        }
         let raw =
             spaces(self.cluster.client().keyspace().is_some()).iter().filter(|it| is_raw(**it));
         // The two rare spaces are almost always empty, and not worth a piece for each region.
@@ -214,8 +244,7 @@ impl Run<'_> {
         self.run_tasks("reading raw pairs", tasks, cut, draft).await?;
         is_pinned.set(false);
         cut.send_step(self.cluster.client(), Step::Release).await;
-        let tasks = draft.tasks(Space::Transactional, &boundaries);
-        self.run_tasks("reading transactional pairs", tasks, cut, draft).await
+        self.run_tasks("reading transactional pairs", rest, cut, draft).await
     }
 
     async fn run_tasks(
@@ -226,20 +255,29 @@ impl Run<'_> {
         draft: &mut Draft,
     ) -> Result<()> {
         let (client, repository, meter) = (self.cluster.client(), self.repository, self.meter);
-        let exporter = Exporter { client, repository, meter, cut };
+        let exporter = Exporter { cluster: self.cluster, repository, meter, cut };
+        let known = self.deleted.borrow().len();
         meter.begin(stage, tasks.len());
         let mut results =
             stream::iter(tasks).map(|task| exporter.run(task)).buffer_unordered(PARALLEL);
         let mut saved_at = client.carrier().now();
         while let Some(exported) = results.next().await {
-            draft.record(exported?);
+            match exported? {
+                Ok(exported) => draft.record(exported),
+                Err(deletion) => self.deleted.borrow_mut().push(deletion),
+            }
             meter.step();
             if client.carrier().now() >= saved_at + SAVE_INTERVAL {
                 repository.save_unfinished(&draft.unfinished()).await?;
                 saved_at = client.carrier().now();
             }
         }
-        Ok(())
+        let Some(deletion) = self.deleted.borrow().get(known).cloned() else { return Ok(()) };
+        Err(Error::Deleted(describe(
+            Space::Transactional,
+            deletion.bounds(),
+            &self.cluster.about().await?,
+        )))
     }
 
     /// Keeps the barrier and the cut alive. Failures are ignored: if either lapses, a store refuses the next read.

@@ -10,8 +10,12 @@ use bytes::Bytes;
 use skerry_proto::backuppb::Space;
 use skerry_proto::region::is_before_end;
 
+use crate::error::Result;
 use crate::export::{Exported, Past, Task};
-use crate::manifest::{About, FORMAT, Manifest, Piece, is_raw};
+use crate::manifest::{About, FORMAT, Gap, Manifest, Piece, is_raw};
+use crate::meter::Meter;
+use crate::repository::Repository;
+use crate::verify::verify_in_turn;
 
 pub(crate) struct Draft {
     number: u64,
@@ -21,6 +25,9 @@ pub(crate) struct Draft {
     /// By space and start.
     pieces: BTreeMap<(Space, Bytes), Piece>,
     retired: Vec<Piece>,
+    gaps: Vec<Gap>,
+    damaged: Vec<String>,
+    verified_to: String,
 }
 
 impl Draft {
@@ -32,15 +39,49 @@ impl Draft {
     /// Returns the draft of the backup after `previous`.
     pub(crate) fn after(previous: Manifest) -> Draft {
         let (number, since) = (previous.number + 1, Some(previous.ts));
-        Draft::resumed(Manifest { number, since, is_full: false, retired: Vec::new(), ..previous })
+        let Manifest { cluster_id, pieces, verified_to, .. } = previous;
+        Draft::resumed(Manifest {
+            number,
+            cluster_id,
+            since,
+            pieces,
+            verified_to,
+            ..Manifest::default()
+        })
     }
 
     pub(crate) fn resumed(unfinished: Manifest) -> Draft {
         let Manifest { number, cluster_id, since, is_full, pieces, retired, .. } = unfinished;
-        let mut draft =
-            Draft { number, cluster_id, since, is_full, pieces: BTreeMap::new(), retired };
+        let Manifest { gaps, damaged, verified_to, .. } = unfinished;
+        let mut draft = Draft {
+            number,
+            cluster_id,
+            since,
+            is_full,
+            pieces: BTreeMap::new(),
+            retired,
+            gaps,
+            damaged,
+            verified_to,
+        };
         draft.insert(pieces);
         draft
+    }
+
+    /// Gives up the pieces that have a damaged file, so that their ranges are read anew. See [`verify_in_turn`].
+    pub(crate) async fn drop_damaged(
+        &mut self,
+        repository: &Repository,
+        parts: u64,
+        meter: &Meter<'_>,
+    ) -> Result<()> {
+        let files = self.pieces.values().chain(&self.retired).flat_map(Piece::files).collect();
+        let damaged =
+            verify_in_turn(repository, files, parts, &mut self.verified_to, meter).await?;
+        self.pieces.retain(|_, piece| piece.files().all(|file| !damaged.contains(&file.name)));
+        self.since = self.since.filter(|_| damaged.is_empty());
+        self.damaged.extend(damaged);
+        Ok(())
     }
 
     /// Returns the oldest timestamp after which versions are still to be read.
@@ -77,12 +118,13 @@ impl Draft {
         tasks
     }
 
-    pub(crate) fn record(&mut self, Exported { pieces, past }: Exported) {
+    pub(crate) fn record(&mut self, Exported { pieces, past, gaps }: Exported) {
         // The first new piece has the start of the old one, and so replaces it.
         self.insert(pieces);
+        self.gaps.extend(gaps);
         match past {
             Past::Kept => {}
-            Past::Retired(piece) => self.retired.push(piece),
+            Past::Retired(pieces) => self.retired.extend(pieces),
             Past::Lost => self.since = None,
         }
     }
@@ -97,6 +139,9 @@ impl Draft {
             is_full: self.is_full,
             pieces: self.pieces.values().cloned().collect(),
             retired: self.retired.clone(),
+            gaps: self.gaps.clone(),
+            damaged: self.damaged.clone(),
+            verified_to: self.verified_to.clone(),
             ..Manifest::default()
         }
     }
@@ -110,6 +155,18 @@ impl Draft {
         manifest
             .retired
             .retain(|it| since.is_some_and(|since| !is_raw(it.space) || it.from <= since));
+        // One deletion is found piece by piece.
+        manifest.gaps.retain(|_| since.is_some());
+        manifest.gaps.sort();
+        manifest.gaps.dedup_by(|next, kept| {
+            let joins = (kept.after, kept.before, &kept.end)
+                == (next.after, next.before, &next.start)
+                && !kept.end.is_empty();
+            if joins {
+                kept.end = next.end.clone();
+            }
+            joins
+        });
         // Join empty neighbours, or the pieces of deleted data would stay for ever.
         manifest.pieces.iter_mut().for_each(|piece| piece.from = piece.from.max(earliest));
         manifest.pieces.dedup_by(|next, kept| {

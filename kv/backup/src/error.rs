@@ -16,6 +16,10 @@ pub enum Error {
     #[error("{file} is damaged: {reason}")]
     Damaged { file: String, reason: String },
 
+    /// These keys were deleted with all their versions before they could be read.
+    #[error("a range deletion has removed {0} while they were being read; try again")]
+    Deleted(String),
+
     /// The command cannot be carried out as given.
     #[error("{0}")]
     Refused(String),
@@ -25,6 +29,6 @@ impl Error {
     /// Whether the cluster may serve the same request a little later.
     pub fn is_temporary(&self) -> bool {
         use skerry_client::Error::{Busy, Conflict, Unknown};
-        matches!(self, Error::Cluster(Busy(_) | Conflict(_) | Unknown(_)))
+        matches!(self, Error::Cluster(Busy(_) | Conflict(_) | Unknown(_)) | Error::Deleted(_))
     }
 }

@@ -24,14 +24,15 @@ pub struct Expired {
     pub oldest: u64,
 }
 
-/// Deletes the backups before timestamp `keep_from`, but never the newest one.
-pub async fn expire(repository: &Repository, keep_from: u64) -> Result<Expired> {
-    let oldest = match backup_for(repository, keep_from).await? {
-        Some(oldest) => oldest,
-        None => repository.find(None).await?,
+/// Deletes the backups before timestamp `keep_from`. The newest `count` stay whatever their timestamps, and at least one.
+pub async fn expire(repository: &Repository, keep_from: u64, count: u64) -> Result<Expired> {
+    let numbers = repository.numbers().await?;
+    let by_count = numbers.last().map_or(0, |last| last.saturating_sub(count.max(1) - 1));
+    let by_time = backup_for(repository, keep_from).await?.map_or(u64::MAX, |it| it.number);
+    let Some(oldest) = repository.newest_whole(by_count.min(by_time)).await? else {
+        return Ok(Expired { oldest: numbers.first().copied().unwrap_or(0), ..Expired::default() });
     };
     let mut expired = Expired { oldest: oldest.number, ..Expired::default() };
-    let numbers = repository.numbers().await?;
     repository.note_oldest(oldest.number).await?;
     for number in numbers.into_iter().filter(|it| *it < oldest.number) {
         repository.delete_manifest(number).await?;
@@ -39,11 +40,11 @@ pub async fn expire(repository: &Repository, keep_from: u64) -> Result<Expired> 
     }
     let needed: BTreeSet<&str> = oldest.files().map(|file| file.name.as_str()).collect();
     let mut spare = repository.data_files().await?;
-    spare.retain(|name| {
+    spare.retain(|name, _| {
         File::written_at(name).is_some_and(|ts| ts <= oldest.ts) && !needed.contains(name.as_str())
     });
     expired.files = spare.len();
-    let deletions = stream::iter(&spare).map(|name| repository.delete_data_file(name));
+    let deletions = stream::iter(spare.keys()).map(|name| repository.delete_data_file(name));
     deletions.buffer_unordered(PARALLEL).try_collect::<()>().await?;
     Ok(expired)
 }

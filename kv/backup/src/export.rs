@@ -1,12 +1,15 @@
 //! Brings one piece of a backup up to the backup's timestamp: reads its range from the stores, and writes its files.
 
 use bytes::Bytes;
-use skerry_client::Client;
+use skerry_proto::gcpb::RangeDeletion;
+use skerry_proto::region::KeyBounds;
+
 use skerry_proto::backuppb::{ExportRequest, ExportResponse, Record, Space, Sum};
 
+use crate::create::Cluster;
 use crate::cut::Cut;
 use crate::error::{Error, Result};
-use crate::manifest::{File, Piece, is_raw};
+use crate::manifest::{File, Gap, Piece, is_raw};
 use crate::meter::Meter;
 use crate::repository::{Repository, size_of_record};
 
@@ -22,24 +25,34 @@ pub(crate) enum Task {
     Update(Piece),
 }
 
+impl Task {
+    pub(crate) fn bounds(&self) -> KeyBounds<'_> {
+        match self {
+            Task::Read(_, start, end) => KeyBounds::new(start, end),
+            Task::Update(piece) => piece.bounds(),
+        }
+    }
+}
+
 /// The result of a [`Task`].
 pub(crate) struct Exported {
     /// They cover the task's range.
     pub(crate) pieces: Vec<Piece>,
     pub(crate) past: Past,
+    pub(crate) gaps: Vec<Gap>,
 }
 
 /// How the moments before the backup's timestamp can be restored in a task's range.
 pub(crate) enum Past {
     /// From the new pieces, as far back as before.
     Kept,
-    Retired(Piece),
+    Retired(Vec<Piece>),
     /// Not at all: their versions were collected.
     Lost,
 }
 
 pub(crate) struct Exporter<'a> {
-    pub(crate) client: &'a Client,
+    pub(crate) cluster: &'a dyn Cluster,
     pub(crate) repository: &'a Repository,
     pub(crate) meter: &'a Meter<'a>,
     pub(crate) cut: &'a Cut,
@@ -55,38 +68,89 @@ struct Pages {
 }
 
 impl Exporter<'_> {
-    pub(crate) async fn run(&self, task: Task) -> Result<Exported> {
-        let (space, start, end, past) = match task {
-            Task::Read(space, start, end) => (space, start, end, Past::Kept),
-            Task::Update(piece) => {
-                let (space, start, end) = (piece.space, piece.start.clone(), piece.end.clone());
-                let updated = match is_raw(space) {
-                    true => self.compare(piece).await,
-                    false => self.add_layer(piece).await,
-                };
-                match updated {
-                    Ok((piece, true)) => {
-                        return Ok(Exported { pieces: vec![piece], past: Past::Kept });
-                    }
-                    Ok((piece, false)) => (space, start, end, Past::Retired(piece)),
-                    Err(Error::Cluster(skerry_client::Error::TooOld(_))) => {
-                        (space, start, end, Past::Lost)
-                    }
-                    Err(error) => return Err(error),
-                }
-            }
+    /// Carries out a task, unless a range deletion after the backup's timestamp may have taken some of its keys.
+    pub(crate) async fn run(&self, task: Task) -> Result<Result<Exported, RangeDeletion>> {
+        let (space, after) = match &task {
+            Task::Read(space, ..) => (*space, self.cut.ts),
+            Task::Update(piece) => (piece.space, piece.until),
         };
-        Ok(Exported { pieces: self.read(space, start, end).await?, past })
+        let [start, end] = [task.bounds().start, task.bounds().end].map(Bytes::copy_from_slice);
+        let read = async |past| {
+            let pieces = self.read(space, start.clone(), end.clone(), self.cut.ts).await?;
+            Ok(Exported { pieces, past, gaps: Vec::new() })
+        };
+        let exported = match task {
+            Task::Read(..) => read(Past::Kept).await,
+            Task::Update(piece) if is_raw(space) => match self.compare(piece).await? {
+                (piece, true) => {
+                    Ok(Exported { pieces: vec![piece], past: Past::Kept, gaps: Vec::new() })
+                }
+                (piece, false) => read(Past::Retired(vec![piece])).await,
+            },
+            Task::Update(piece) => match self.update(piece).await {
+                Err(Error::Cluster(skerry_client::Error::TooOld(_))) => read(Past::Lost).await,
+                updated => updated,
+            },
+        };
+        if is_raw(space) {
+            return exported.map(Ok);
+        }
+        // Only now, because a deletion may begin at any time during the read.
+        let deletions = self.cluster.range_deletions(KeyBounds::new(&start, &end), after).await?;
+        if let Some(later) = deletions.iter().find(|deletion| deletion.ts > self.cut.ts) {
+            return Ok(Err(later.clone()));
+        }
+        let mut exported = exported?;
+        if !deletions.is_empty() {
+            let gap = |it: RangeDeletion| Gap {
+                after,
+                before: it.ts,
+                start: it.start_key,
+                end: it.end_key,
+            };
+            exported.gaps = deletions.into_iter().map(gap).collect();
+        }
+        Ok(Ok(exported))
     }
 
-    /// Reads a range in full, into pieces of one file each.
-    async fn read(&self, space: Space, start: Bytes, end: Bytes) -> Result<Vec<Piece>> {
+    /// Brings a transactional piece up to date. If keys have vanished from its past, all of it gets a gap.
+    async fn update(&self, old: Piece) -> Result<Exported> {
+        let (mut pieces, mut retired, mut gaps) = (Vec::new(), Vec::new(), Vec::new());
+        let (raised, is_intact) = self.add_layer(old.clone()).await?;
+        let mut raised = vec![raised];
+        if !is_intact {
+            // The old layers would bring deleted keys back. Later moments build on what the deletion has left of them.
+            raised.clear();
+            let (start, end, from) = (old.start.clone(), old.end.clone(), old.until + 1);
+            for left in self.read(old.space, start.clone(), end.clone(), old.until).await? {
+                raised.push(self.add_layer(Piece { from, ..left }).await?.0);
+            }
+            gaps.push(Gap { after: old.until, before: self.cut.ts, start, end });
+            retired.push(Piece { until: from, ..old });
+        }
+        for piece in raised {
+            if is_worn(&piece) {
+                pieces.extend(
+                    self.read(piece.space, piece.start.clone(), piece.end.clone(), self.cut.ts)
+                        .await?,
+                );
+                retired.push(piece);
+            } else {
+                pieces.push(piece);
+            }
+        }
+        Ok(Exported { pieces, past: Past::Retired(retired), gaps })
+    }
+
+    /// Reads a range in full as of `ts`, into pieces of one file each.
+    async fn read(&self, space: Space, start: Bytes, end: Bytes, ts: u64) -> Result<Vec<Piece>> {
         let (mut pages, mut pieces) = (self.pages(space, start, end), Vec::new());
+        pages.request.ts = ts;
         while !pages.is_done {
             let start = pages.request.start.clone();
             let file = self.next_file(&mut pages).await?;
             let Sum { pairs, hash } = std::mem::take(&mut pages.sum);
-            let (end, from, until) = (pages.request.start.clone(), self.cut.ts, self.cut.ts);
+            let (end, from, until) = (pages.request.start.clone(), ts, ts);
             let layers = vec![Vec::from_iter(file)];
             pieces.push(Piece { space, start, end, from, until, pairs, hash, layers });
         }
@@ -104,7 +168,7 @@ impl Exporter<'_> {
         Ok((Piece { until: self.cut.ts, ..piece }, is_unchanged))
     }
 
-    /// Adds the new versions to a transactional piece. Also returns whether later backups can build on it.
+    /// Adds the new versions to a transactional piece. Also returns whether its older layers are still true.
     async fn add_layer(&self, mut piece: Piece) -> Result<(Piece, bool)> {
         let mut pages = self.pages(piece.space, piece.start.clone(), piece.end.clone());
         pages.request.since_ts = piece.until;
@@ -116,8 +180,7 @@ impl Exporter<'_> {
         let is_intact = pages.sum_since == piece.sum();
         piece.layers.extend(Some(layer).filter(|layer| !layer.is_empty()));
         (piece.until, piece.pairs, piece.hash) = (self.cut.ts, pages.sum.pairs, pages.sum.hash);
-        let is_usable = is_intact && !is_worn(&piece);
-        Ok((piece, is_usable))
+        Ok((piece, is_intact))
     }
 
     fn pages(&self, space: Space, start: Bytes, end: Bytes) -> Pages {
@@ -143,8 +206,10 @@ impl Exporter<'_> {
     async fn next_page(&self, pages: &mut Pages) -> Result<Vec<Record>> {
         let request = pages.request.clone();
         let page = match is_raw(request.space()) {
-            true => self.client.export_cut(self.cut.store_at(&request.start), request).await?,
-            false => self.client.export_versions(request).await?,
+            true => {
+                self.cluster.client().export_cut(self.cut.store_at(&request.start), request).await?
+            }
+            false => self.cluster.client().export_versions(request).await?,
         };
         let ExportResponse { records, next, resume_ts, sum, sum_since, read_bytes, .. } = page;
         pages.sum += sum.unwrap_or_default();

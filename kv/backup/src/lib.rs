@@ -24,6 +24,9 @@
 //! When a stack has grown too high, it is read anew. The old stack stays in that one manifest as a *retired* piece, so
 //! that backup 3 can still restore the moment 25. Raw pairs have no versions: a changed raw piece is always read anew.
 //!
+//! A range deletion takes versions away before a backup has read them. The manifest then has a *gap*: that range cannot
+//! be restored between the previous backup and the deletion. If the piece's layers hold deleted keys, it is retired.
+//!
 //! # The files of this crate
 //!
 //! | file | what it does |
@@ -32,7 +35,7 @@
 //! | [`moment`], [`restore`] | read the pairs of one moment; write them to a cluster |
 //! | [`verify`], [`expire`] | check and delete backups, without a cluster |
 //! | [`import`], [`plain`] | copy from another cluster; from and to lines of JSON |
-//! | [`manifest`], [`repository`], [`target`], [`meter`] | what these share |
+//! | [`manifest`], [`repository`], [`encryption`], [`range`], [`target`], [`meter`] | what these share |
 //!
 //! # Invariants
 //!
@@ -40,13 +43,15 @@
 //! 2. A manifest names every file that it needs, so no backup depends on another one's manifest.
 //! 3. A backup takes over files only from the backup before it. [`expire`] relies on that.
 //! 4. Nothing is read from a file before its checksum has been compared.
+//! 5. A backup has no gap at its own timestamp, and every file that it names was there when it began.
 //!
 //! What it does not do: it has no clock, thread or socket of its own, so it also runs in the simulator. It does not
-//! encrypt, and does not read the formats of TiKV's `br`.
+//! read the formats of TiKV's `br`.
 
 pub mod create;
 mod cut;
 mod draft;
+pub mod encryption;
 mod error;
 pub mod expire;
 mod export;
@@ -55,6 +60,7 @@ pub mod manifest;
 pub mod meter;
 pub mod moment;
 pub mod plain;
+pub mod range;
 pub mod repository;
 pub mod restore;
 pub mod target;

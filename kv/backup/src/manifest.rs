@@ -8,10 +8,13 @@ use serde::{Deserialize, Serialize};
 use skerry_proto::backuppb::{Space, Sum};
 use skerry_proto::region::KeyBounds;
 
-/// The number of this format. A manifest with another one is refused.
-pub const FORMAT: u32 = 1;
+use crate::range::Keyspace;
+
+/// The number of this format. A manifest with a higher one is refused.
+pub const FORMAT: u32 = 2;
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
 pub struct Manifest {
     pub format: u32,
     /// Backups are numbered from 1, without gaps.
@@ -28,13 +31,39 @@ pub struct Manifest {
     pub pieces: Vec<Piece>,
     /// Pieces that were replaced after `since`. Only earlier moments than `ts` need them.
     pub retired: Vec<Piece>,
+    /// The exceptions to `since`.
+    pub gaps: Vec<Gap>,
+    /// The names of the files that this backup could not take over. It has read their keys anew.
+    pub damaged: Vec<String>,
+    /// The checksum of the last old file that it verified. The next backup goes on from there.
+    pub verified_to: String,
+}
+
+/// Transactional keys that a range deletion has made unknown between two timestamps, though not at either.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Gap {
+    pub after: u64,
+    pub before: u64,
+    #[serde(with = "in_base64")]
+    pub start: Bytes,
+    #[serde(with = "in_base64")]
+    pub end: Bytes,
+}
+
+/// A keyspace's state and configuration, as the scheduler's JSON has them.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct KeyspaceSettings {
+    pub state: String,
+    pub config: BTreeMap<String, String>,
 }
 
 /// What a backup records about its cluster besides the data.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
 pub struct About {
     /// The ids of its keyspaces by name. A cluster of API V1 has none.
     pub keyspaces: BTreeMap<String, u32>,
+    pub keyspace_settings: BTreeMap<String, KeyspaceSettings>,
     /// How far its timestamps were ahead of the clock of the machine that made the backup.
     pub clock_lead_ms: u64,
     /// The scheduler's settings and placement rules, for people to read.
@@ -92,6 +121,25 @@ impl Manifest {
     }
 }
 
+impl About {
+    /// Returns the keyspaces with their names, or the one without id and name of API V1.
+    pub fn all_keyspaces(&self) -> Vec<(Keyspace, Option<&str>)> {
+        let named =
+            self.keyspaces.iter().map(|(name, id)| ((*id).try_into().ok(), Some(&name[..])));
+        named.chain(self.keyspaces.is_empty().then_some((None, None))).collect()
+    }
+}
+
+impl Gap {
+    pub fn bounds(&self) -> KeyBounds<'_> {
+        KeyBounds::new(&self.start, &self.end)
+    }
+
+    pub fn contains(&self, ts: u64) -> bool {
+        self.after < ts && ts < self.before
+    }
+}
+
 impl Piece {
     pub fn bounds(&self) -> KeyBounds<'_> {
         KeyBounds::new(&self.start, &self.end)
@@ -107,6 +155,10 @@ impl Piece {
 }
 
 impl File {
+    pub(crate) fn checksum(&self) -> &str {
+        self.name.split_once('-').unwrap_or_default().1
+    }
+
     /// Returns the timestamp of the backup that wrote the file of this name.
     pub fn written_at(name: &str) -> Option<u64> {
         name.split_once('-')?.0.parse().ok()

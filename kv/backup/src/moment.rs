@@ -7,9 +7,10 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use skerry_proto::backuppb::Record;
+use skerry_proto::codec::encode_bytes;
 
 use crate::error::{Error, Result};
-use crate::manifest::{Manifest, Piece, first_flaw, is_raw, spaces};
+use crate::manifest::{Gap, Manifest, Piece, first_flaw, is_raw, spaces};
 use crate::repository::Repository;
 
 pub struct Moment<'a> {
@@ -45,6 +46,11 @@ impl<'a> Moment<'a> {
         Ok(Moment { repository, manifest, ts, pieces })
     }
 
+    /// Returns the ranges that are unknown at this moment. [`Moment::read`] leaves them out.
+    pub fn gaps(&self) -> impl Iterator<Item = &'a Gap> {
+        self.manifest.gaps.iter().filter(|gap| gap.contains(self.ts))
+    }
+
     /// Passes the pairs of one of the pieces to `take`, a file's worth at a time and in no particular order.
     pub async fn read(
         &self,
@@ -62,8 +68,11 @@ impl<'a> Moment<'a> {
             }
         }
         let (mut last_key, mut pairs) = (None, 0);
+        let gaps = self.gaps().map(Gap::bounds).filter(|gap| gap.overlaps(&piece.bounds()));
+        let gaps = Vec::from_iter(gaps.filter(|_| !is_raw(piece.space)));
+        let is_known = |key: &[u8]| gaps.iter().all(|gap| !gap.contains(&encode_bytes(key)));
         let mut without_deletes = async |mut records: Vec<Record>| {
-            records.retain(|record| !record.is_delete);
+            records.retain(|record| !record.is_delete && is_known(&record.key));
             pairs += records.len() as u64;
             take(records).await
         };

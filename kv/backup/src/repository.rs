@@ -3,6 +3,8 @@
 //! Object stores may list a new object late, but return it at once when asked by name. So backups are found by asking
 //! for the neighbours of known numbers: those that are listed, and the oldest that an expiry has left.
 
+use std::borrow::Cow;
+use std::collections::BTreeMap;
 use std::io::Read as _;
 use std::os::unix::fs::DirBuilderExt as _;
 use std::sync::Arc;
@@ -18,6 +20,7 @@ use prost::Message as _;
 use skerry_proto::backuppb::{Record, Records};
 use url::Url;
 
+use crate::encryption::Key;
 use crate::error::{Error, Result};
 use crate::manifest::{FORMAT, File, Manifest};
 
@@ -26,16 +29,23 @@ const DATA: &str = "data";
 const UNFINISHED: &str = "unfinished";
 const OLDEST: &str = "oldest";
 
+/// Begins the first line of an encrypted manifest.
+const KEY_LINE: &str = "encrypted with key ";
+
 /// Variables of the environment that configure an object store begin with one of these.
 const VARIABLE_PREFIXES: [&str; 3] = ["AWS_", "AZURE_", "GOOGLE_"];
 
 /// The length of a manifest's last line: 64 hexadecimal digits and a newline.
 const CHECKSUM_LINE_BYTES: usize = 65;
 
+/// The sizes of files by name.
+pub type Listing = BTreeMap<String, u64>;
+
 #[derive(Clone)]
 pub struct Repository {
     pub(crate) store: Arc<dyn ObjectStore>,
     location: String,
+    key: Option<Arc<Key>>,
 }
 
 impl Repository {
@@ -66,7 +76,7 @@ impl Repository {
                 Arc::new(PrefixStore::new(store, prefix))
             }
         };
-        Ok(Repository { store, location: location.trim_end_matches('/').to_string() })
+        Ok(Repository { store, location: location.trim_end_matches('/').to_string(), key: None })
     }
 
     /// Like [`Repository::open`], but creates a missing folder. Only its owner may read it.
@@ -80,7 +90,12 @@ impl Repository {
 
     /// Returns an empty repository for tests and the simulator.
     pub fn in_memory() -> Repository {
-        Repository { store: Arc::new(InMemory::new()), location: "memory".to_string() }
+        Repository { store: Arc::new(InMemory::new()), location: "memory".to_string(), key: None }
+    }
+
+    /// Encrypts all that is written, and refuses backups that have another key or none.
+    pub fn with_key(self, key: Option<Key>) -> Repository {
+        Repository { key: key.map(Arc::new), ..self }
     }
 
     pub fn location(&self) -> &str {
@@ -90,7 +105,7 @@ impl Repository {
     /// Returns the numbers of the backups, in order. Some may have been deleted a moment ago.
     pub async fn numbers(&self) -> Result<Vec<u64>> {
         let names = self.list(MANIFESTS).await?;
-        let mut known: Vec<u64> = names.iter().filter_map(|name| name.parse().ok()).collect();
+        let mut known: Vec<u64> = names.keys().filter_map(|name| name.parse().ok()).collect();
         let noted = self.get(&OLDEST.into()).await?;
         if let Some(oldest) = noted.and_then(|it| std::str::from_utf8(&it).ok()?.parse().ok())
             && !known.contains(&oldest)
@@ -128,6 +143,16 @@ impl Repository {
         }
     }
 
+    /// Returns the newest manifest that is not damaged, of backup `number` or an earlier one.
+    pub async fn newest_whole(&self, number: u64) -> Result<Option<Manifest>> {
+        for number in self.numbers().await?.into_iter().rev().filter(|it| *it <= number) {
+            if let Some(manifest) = self.whole_manifest(number).await? {
+                return Ok(Some(manifest));
+            }
+        }
+        Ok(None)
+    }
+
     /// Returns the manifest of the newest backup, if there is any.
     pub async fn newest(&self) -> Result<Option<Manifest>> {
         match self.numbers().await?.last() {
@@ -147,7 +172,7 @@ impl Repository {
 
     /// Completes a backup. Fails if another one has taken its number.
     pub(crate) async fn publish(&self, manifest: &Manifest) -> Result<()> {
-        let (path, content) = (manifest_path(manifest.number), sealed(manifest));
+        let (path, content) = (manifest_path(manifest.number), self.sealed(manifest)?);
         let overtaken =
             || Error::Refused(format!("another backup to {} was faster", self.location));
         // The number may have been taken and have expired since, and with it this backup's files.
@@ -177,13 +202,14 @@ impl Repository {
     }
 
     pub(crate) async fn save_unfinished(&self, manifest: &Manifest) -> Result<()> {
-        self.put(&UNFINISHED.into(), sealed(manifest)).await
+        self.put(&UNFINISHED.into(), self.sealed(manifest)?).await
     }
 
     /// Writes a data file for the backup at `ts`.
     pub(crate) async fn write(&self, ts: u64, records: Vec<Record>) -> Result<File> {
         let bytes = records.iter().map(size_of_record).sum();
         let content = lz4_flex::block::compress_prepend_size(&Records { records }.encode_to_vec());
+        let content = self.encrypted(content)?;
         let (name, stored_bytes) = (format!("{ts}-{}", sha256(&content)), content.len() as u64);
         self.put(&data_path(&name), content.into()).await?;
         Ok(File { name, bytes, stored_bytes })
@@ -192,7 +218,7 @@ impl Repository {
     /// Returns the records of a data file.
     pub async fn read(&self, file: &File) -> Result<Vec<Record>> {
         let (path, content) = (data_path(&file.name), self.checked(file).await?);
-        let plain = lz4_flex::block::decompress_size_prepended(&content);
+        let plain = lz4_flex::block::decompress_size_prepended(&self.decrypted(&path, &content)?);
         let plain = plain.map_err(|error| self.damaged(&path, &error.to_string()))?;
         let records = Records::decode(Bytes::from(plain));
         Ok(records.map_err(|error| self.damaged(&path, &error.to_string()))?.records)
@@ -208,11 +234,22 @@ impl Repository {
         }
     }
 
-    pub(crate) async fn data_files(&self) -> Result<Vec<String>> {
+    pub async fn data_files(&self) -> Result<Listing> {
         self.list(DATA).await
     }
 
-    pub(crate) async fn delete_data_file(&self, name: &str) -> Result<()> {
+    /// Whether a data file is there in its full size. A listing of [`Repository::data_files`] saves the request.
+    pub async fn has(&self, file: &File, listing: &Listing) -> Result<bool> {
+        if let Some(bytes) = listing.get(&file.name) {
+            return Ok(*bytes == file.stored_bytes);
+        }
+        match self.checked(file).await {
+            Err(Error::Damaged { .. }) => Ok(false),
+            other => other.map(|_| true),
+        }
+    }
+
+    pub async fn delete_data_file(&self, name: &str) -> Result<()> {
         self.delete(&data_path(name)).await
     }
 
@@ -236,6 +273,7 @@ impl Repository {
         if checksum != format!("{}\n", sha256(json)).as_bytes() {
             return Err(self.damaged(path, "its checksum is wrong"));
         }
+        let json = &self.opened(path, json)?;
         // The format first: the other fields of a later one may not parse.
         #[derive(serde::Deserialize)]
         struct Head {
@@ -243,20 +281,66 @@ impl Repository {
         }
         let damaged = |error: serde_json::Error| self.damaged(path, &error.to_string());
         let Head { format } = serde_json::from_slice(json).map_err(damaged)?;
-        if format != FORMAT {
+        if format > FORMAT {
             return Err(Error::Refused(format!(
                 "{}/{path} has format {format}, and this skerry knows only {FORMAT}; use the version that wrote it",
                 self.location
             )));
         }
-        serde_json::from_slice(json).map(Some).map_err(damaged)
+        let manifest: Manifest = serde_json::from_slice(json).map_err(damaged)?;
+        // The first format has no gaps, so only its own moment is certain.
+        Ok(Some(Manifest { since: manifest.since.filter(|_| format > 1), ..manifest }))
     }
 
-    async fn list(&self, folder: &str) -> Result<Vec<String>> {
+    /// Returns the manifest as a line of JSON, or as the key's name and that line encrypted. Its checksum follows.
+    fn sealed(&self, manifest: &Manifest) -> Result<Bytes> {
+        let json = serde_json::to_string(manifest).expect("its maps have text as keys") + "\n";
+        let head = self.key.as_ref().map(|key| format!("{KEY_LINE}{}\n", key.fingerprint()));
+        let body = [head.unwrap_or_default().into(), self.encrypted(json.into())?].concat();
+        Ok([&body, sha256(&body).as_bytes(), b"\n"].concat().into())
+    }
+
+    /// Returns the JSON of a manifest. A wrong key must not pass for damage, which a backup would try to repair.
+    fn opened<'a>(&self, path: &Path, body: &'a [u8]) -> Result<Cow<'a, [u8]>> {
+        let mut lines = body.splitn(2, |byte| *byte == b'\n');
+        let needed =
+            lines.next().and_then(|line| str::from_utf8(line).ok()?.strip_prefix(KEY_LINE));
+        let reason = match (needed, self.key.as_deref().map(Key::fingerprint)) {
+            (None, None) => return Ok(body.into()),
+            (needed, given) if needed == given => {
+                return self.decrypted(path, lines.next().unwrap_or_default());
+            }
+            (Some(needed), Some(given)) => {
+                format!("encrypted with key {needed}, and --key-file has key {given}")
+            }
+            (Some(needed), None) => {
+                format!("encrypted with key {needed}; name its file with --key-file")
+            }
+            (None, Some(_)) => {
+                "not encrypted; leave out --key-file, or choose another place".to_string()
+            }
+        };
+        Err(Error::Refused(format!("the backups in {} are {reason}", self.location)))
+    }
+
+    fn encrypted(&self, plain: Vec<u8>) -> Result<Vec<u8>> {
+        let Some(key) = &self.key else { return Ok(plain) };
+        key.encrypt(&plain).map_err(|error| Error::Refused(format!("cannot encrypt: {error}")))
+    }
+
+    fn decrypted<'a>(&self, path: &Path, content: &'a [u8]) -> Result<Cow<'a, [u8]>> {
+        let Some(key) = &self.key else { return Ok(content.into()) };
+        key.decrypt(content).map(Cow::Owned).map_err(|error| self.damaged(path, &error.to_string()))
+    }
+
+    async fn list(&self, folder: &str) -> Result<Listing> {
         let folder = Path::from(folder);
         let listed: Result<Vec<_>, _> = self.store.list(Some(&folder)).try_collect().await;
         let listed = listed.map_err(|error| self.failed("list", &folder, &error))?;
-        Ok(listed.iter().filter_map(|it| it.location.filename()).map(String::from).collect())
+        Ok(listed
+            .iter()
+            .filter_map(|it| Some((it.location.filename()?.to_string(), it.size)))
+            .collect())
     }
 
     async fn get(&self, path: &Path) -> Result<Option<Bytes>> {
@@ -347,12 +431,6 @@ fn manifest_path(number: u64) -> Path {
 
 fn data_path(name: &str) -> Path {
     format!("{DATA}/{name}").into()
-}
-
-/// Returns the manifest as a line of JSON, followed by a line with its checksum.
-fn sealed(manifest: &Manifest) -> Bytes {
-    let json = serde_json::to_string(manifest).expect("its maps have text as keys") + "\n";
-    format!("{json}{}\n", sha256(json.as_bytes())).into()
 }
 
 pub(crate) fn sha256(content: &[u8]) -> String {

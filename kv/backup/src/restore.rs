@@ -1,92 +1,168 @@
 //! Writes one moment of a backup to a cluster.
 //!
-//! All files that it needs are checked first, so a damaged backup changes nothing. The writing is not atomic: a restore
+//! All pairs are read once without writing, so a damaged backup changes nothing. The writing is not atomic: a restore
 //! that is interrupted is simply run again, over what it has written.
 
-use std::cell::Cell;
-use std::collections::BTreeMap;
+use std::cell::{Cell, RefCell};
+use std::collections::{BTreeMap, BTreeSet};
 
 use futures_util::stream::{self, StreamExt as _, TryStreamExt as _};
-use skerry_client::keys::KeyForm;
-use skerry_proto::backuppb::Record;
-use skerry_proto::codec::KeyMode;
+use skerry_proto::backuppb::{Record, Space};
 use skerry_proto::region::KeyBounds;
-use skerry_proto::types::KeyspaceId;
 
-use crate::error::Result;
-use crate::manifest::{Piece, is_raw};
+use crate::error::{Error, Result};
+use crate::manifest::{Gap, Piece};
 use crate::meter::Meter;
 use crate::moment::Moment;
+use crate::range::{Keyspace, boundaries};
 use crate::target::{Keys, Pair, Target};
-use crate::verify::damaged_among;
 
 /// Pieces that are written at once.
 const PARALLEL: usize = 8;
 /// The mode and keyspace before a key of API V2.
-const PREFIX_BYTES: usize = 4;
-
-/// A keyspace of a backup; `None` in a backup of API V1.
-pub type Keyspace = Option<KeyspaceId>;
+pub const PREFIX_BYTES: usize = 4;
 
 /// The part of a moment that is to be restored.
 pub struct Restore<'a> {
     moment: &'a Moment<'a>,
+    /// `None` for all.
+    keyspaces: Option<&'a [Keyspace]>,
+    keys: &'a Keys,
     pieces: Vec<&'a Piece>,
 }
 
+/// What a restore would write to one keyspace.
+#[derive(Debug, Default)]
+pub struct Contents {
+    pub spaces: BTreeSet<Space>,
+    /// The longest key, and the largest key with its value.
+    pub key_bytes_max: usize,
+    pub pair_bytes_max: usize,
+}
+
+#[derive(Debug, Default)]
+pub struct Checked<'a> {
+    pub contents: BTreeMap<Keyspace, Contents>,
+    /// These pieces will be left out.
+    pub damaged: Vec<(&'a Piece, Error)>,
+}
+
 impl<'a> Restore<'a> {
-    /// Selects the pieces that can hold `keys` of `keyspaces`, or with `None` all pieces, and checks their files.
-    pub async fn prepare(
+    /// Selects `keys` of `keyspaces`, or with `None` of all.
+    pub fn new(
         moment: &'a Moment<'a>,
-        keyspaces: Option<&[Keyspace]>,
-        keys: &Keys,
-        meter: &Meter<'_>,
-    ) -> Result<Restore<'a>> {
-        let is_needed = |piece: &&Piece| {
-            let is_wanted = |all: &[Keyspace]| all.iter().any(|it| overlaps(piece, *it, keys));
-            piece.files().next().is_some() && keyspaces.is_none_or(is_wanted)
-        };
-        let pieces: Vec<&Piece> = moment.pieces.iter().copied().filter(is_needed).collect();
-        let files = pieces.iter().flat_map(|piece| piece.files()).collect();
-        match damaged_among(moment.repository, files, meter).await?.into_iter().next() {
-            Some(damaged) => Err(damaged),
-            None => Ok(Restore { moment, pieces }),
+        keyspaces: Option<&'a [Keyspace]>,
+        keys: &'a Keys,
+    ) -> Restore<'a> {
+        let none = Restore { moment, keyspaces, keys, pieces: Vec::new() };
+        let is_needed =
+            |it: &&Piece| it.files().next().is_some() && none.touches(it.space, it.bounds());
+        Restore { pieces: moment.pieces.iter().copied().filter(is_needed).collect(), ..none }
+    }
+
+    /// Returns the gaps in the selected keys at `ts`.
+    pub fn gaps_at(&self, ts: u64) -> impl Iterator<Item = &'a Gap> {
+        let all = self.moment.manifest.gaps.iter();
+        all.filter(move |gap| gap.contains(ts) && self.touches(Space::Transactional, gap.bounds()))
+    }
+
+    /// Returns the nearest timestamps before and after the moment at which the selected keys have no gap.
+    pub fn nearest(&self) -> [u64; 2] {
+        let (mut earlier, mut later) = (self.moment.ts, self.moment.ts);
+        while let Some(ts) = self.gaps_at(earlier).map(|gap| gap.after).min() {
+            earlier = ts;
         }
+        while let Some(ts) = self.gaps_at(later).map(|gap| gap.before).max() {
+            later = ts;
+        }
+        [earlier, later]
     }
 
-    /// Whether there may be raw, or transactional, pairs to write.
-    pub fn has(&self, are_raw: bool) -> bool {
-        self.pieces.iter().any(|piece| is_raw(piece.space) == are_raw)
+    /// Reads all that [`Restore::run`] will write, and drops the pieces that are damaged.
+    pub async fn check(&mut self, meter: &Meter<'_>) -> Result<Checked<'a>> {
+        let checked = RefCell::new(Checked::default());
+        let check = async |piece: &'a Piece| {
+            let note = async |keyspace, pairs: Vec<Pair>| {
+                let mut checked = checked.borrow_mut();
+                let contents = checked.contents.entry(keyspace).or_default();
+                contents.spaces.insert(piece.space);
+                for Pair { key, value, .. } in pairs {
+                    let key_bytes = self.keys.renamed(&key).len();
+                    contents.key_bytes_max = contents.key_bytes_max.max(key_bytes);
+                    contents.pair_bytes_max = contents.pair_bytes_max.max(key_bytes + value.len());
+                }
+                Ok(())
+            };
+            match self.read(piece, note).await {
+                Err(error @ Error::Damaged { .. }) => {
+                    checked.borrow_mut().damaged.push((piece, error))
+                }
+                other => other?,
+            }
+            meter.count(piece.files().map(|file| file.stored_bytes).sum());
+            Ok(())
+        };
+        self.for_each_piece("checking files", meter, check).await?;
+        let mut checked = checked.into_inner();
+        let place = |piece: &'a Piece| (piece.space, &piece.start);
+        checked.damaged.sort_by_key(|(piece, _)| place(piece));
+        self.pieces.retain(|piece| {
+            checked.damaged.binary_search_by_key(&place(piece), |it| place(it.0)).is_err()
+        });
+        Ok(checked)
     }
 
-    /// Writes the pairs of each keyspace to its target. Returns how many it wrote, and how many had no target.
+    /// Writes the pairs of each keyspace that has a target. Returns how many it wrote.
     pub async fn run(
         &self,
         targets: &BTreeMap<Keyspace, Target<'_>>,
         meter: &Meter<'_>,
-    ) -> Result<(u64, u64)> {
-        meter.begin("writing pairs", self.pieces.len());
-        let (written, skipped) = (Cell::new(0), Cell::new(0));
-        let restore = async |piece: &Piece| -> Result<()> {
-            let write = async |records: Vec<Record>| {
-                for (keyspace, mut pairs) in self.by_keyspace(piece, records) {
-                    let Some(target) = targets.get(&keyspace) else {
-                        skipped.set(skipped.get() + pairs.len() as u64);
-                        continue;
-                    };
-                    pairs.retain(|pair| target.keys.contains(&pair.key));
-                    let count = target.write(pairs, meter).await?;
-                    written.set(written.get() + count);
+    ) -> Result<u64> {
+        let written = Cell::new(0);
+        let write = async |keyspace, pairs| {
+            let Some(target) = targets.get(&keyspace) else { return Ok(()) };
+            target.write(pairs, meter).await.map(|count| written.set(written.get() + count))
+        };
+        self.for_each_piece("writing pairs", meter, async |piece| self.read(piece, &write).await)
+            .await?;
+        Ok(written.get())
+    }
+
+    async fn for_each_piece(
+        &self,
+        stage: &'static str,
+        meter: &Meter<'_>,
+        work: impl AsyncFn(&'a Piece) -> Result<()>,
+    ) -> Result<()> {
+        meter.begin(stage, self.pieces.len());
+        let pieces = stream::iter(&self.pieces).map(|piece| work(piece));
+        pieces.buffer_unordered(PARALLEL).map_ok(|()| meter.step()).try_collect().await
+    }
+
+    /// Passes the selected pairs of a piece to `take`, some at a time.
+    async fn read(
+        &self,
+        piece: &Piece,
+        take: impl AsyncFn(Keyspace, Vec<Pair>) -> Result<()>,
+    ) -> Result<()> {
+        let take = async |records| {
+            for (keyspace, mut pairs) in self.by_keyspace(piece, records) {
+                pairs.retain(|pair| self.keys.contains(&pair.key));
+                if !pairs.is_empty() && self.keyspaces.is_none_or(|all| all.contains(&keyspace)) {
+                    take(keyspace, pairs).await?;
                 }
-                Ok(())
-            };
-            self.moment.read(piece, write).await?;
-            meter.step();
+            }
             Ok(())
         };
-        let pieces = stream::iter(&self.pieces).map(|piece| restore(piece));
-        pieces.buffer_unordered(PARALLEL).try_collect::<()>().await?;
-        Ok((written.get(), skipped.get()))
+        self.moment.read(piece, take).await
+    }
+
+    fn touches(&self, space: Space, range: KeyBounds<'_>) -> bool {
+        let touches = |keyspace: &Keyspace| {
+            let [start, end] = boundaries(space, *keyspace, self.keys);
+            range.overlaps(&KeyBounds::new(&start, &end))
+        };
+        self.keyspaces.is_none_or(|all| all.iter().any(touches))
     }
 
     fn by_keyspace(&self, piece: &Piece, records: Vec<Record>) -> BTreeMap<Keyspace, Vec<Pair>> {
@@ -105,13 +181,4 @@ impl<'a> Restore<'a> {
         }
         pairs
     }
-}
-
-fn overlaps(piece: &Piece, keyspace: Keyspace, keys: &Keys) -> bool {
-    let mode = if is_raw(piece.space) { KeyMode::Raw } else { KeyMode::Transactional };
-    let form = KeyForm::new(mode, keyspace);
-    let boundary =
-        |wire: &[u8]| if wire.is_empty() { Vec::new() } else { form.boundary(wire).into_owned() };
-    let (start, end) = (boundary(&form.wire(&keys.start)), boundary(&form.wire_end(&keys.end)));
-    piece.bounds().overlaps(&KeyBounds::new(&start, &end))
 }

@@ -51,7 +51,9 @@ fn publish(
     ts: u64,
     all: Vec<(Piece, Past)>,
 ) -> Manifest {
-    all.into_iter().for_each(|(piece, past)| draft.record(Exported { pieces: vec![piece], past }));
+    all.into_iter().for_each(|(piece, past)| {
+        draft.record(Exported { pieces: vec![piece], past, gaps: Vec::new() })
+    });
     let about = About { keyspaces: [("DEFAULT".to_string(), 0)].into(), ..About::default() };
     let manifest = draft.finish(ts, about);
     block_on(repository.publish(&manifest)).expect("the number is free");
@@ -75,11 +77,14 @@ fn example() -> Repository {
 
     let old_a = raised(&a, 30, vec![file(at, 30, "a@27=4 b@24=5")], 2);
     let all = vec![
-        (piece(txn, ("", "m"), 30, file(at, 30, "a@27=4 b@24=5 c@1=6"), 3), Past::Retired(old_a)),
+        (
+            piece(txn, ("", "m"), 30, file(at, 30, "a@27=4 b@24=5 c@1=6"), 3),
+            Past::Retired(vec![old_a]),
+        ),
         (raised(&m, 30, vec![file(at, 30, "n@26=1")], 2), Past::Kept),
         (
             piece(raw, ("", ""), 30, file(at, 30, "r@0=2"), 1),
-            Past::Retired(raised(&r, 30, vec![], 1)),
+            Past::Retired(vec![raised(&r, 30, vec![], 1)]),
         ),
     ];
     publish(at, Draft::after(second), 30, all);
@@ -154,7 +159,7 @@ fn expiry_deletes_only_what_no_later_backup_needs() {
     let repository = example();
     let (_interrupted, under_way) =
         (file(&repository, 25, "x@1=1"), file(&repository, 35, "y@1=1"));
-    let expired = |ts| block_on(expire(&repository, ts)).unwrap();
+    let expired = |ts| block_on(expire(&repository, ts, 1)).unwrap();
     assert_eq!(expired(15), Expired { backups: 1, files: 0, oldest: 2 });
     assert_eq!(pairs_at(&repository, 15), "a=2 b=1 m=1 r=1");
     assert_eq!(expired(99), Expired { backups: 1, files: 1, oldest: 3 }, "the newest stays");
@@ -167,7 +172,7 @@ fn a_lost_manifest_takes_no_other_backup_with_it() {
     let repository = example();
     block_on(repository.delete_manifest(2)).unwrap();
     assert_eq!(
-        block_on(expire(&repository, 5)).unwrap(),
+        block_on(expire(&repository, 5, 1)).unwrap(),
         Expired { backups: 0, files: 0, oldest: 1 }
     );
     assert_eq!(pairs_at(&repository, 10), "a=1 b=1 m=1 r=1");
@@ -177,7 +182,7 @@ fn a_lost_manifest_takes_no_other_backup_with_it() {
 fn a_slow_backup_cannot_take_a_number_that_has_expired() {
     let repository = example();
     let second = block_on(repository.find(Some(2))).unwrap();
-    block_on(expire(&repository, 30)).unwrap();
+    block_on(expire(&repository, 30, 1)).unwrap();
     let refused = block_on(repository.publish(&second)).unwrap_err();
     assert_eq!(refused.to_string(), "another backup to memory was faster");
 }

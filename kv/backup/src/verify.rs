@@ -12,6 +12,8 @@ use crate::repository::Repository;
 
 /// Files that are read at once.
 const PARALLEL: usize = 8;
+/// Every backup verifies at least this much of the old files.
+const SHARE_BYTES_MIN: u64 = if cfg!(test) { 1 } else { 16 << 20 };
 
 #[derive(Debug, Default)]
 pub struct Verified {
@@ -52,23 +54,54 @@ pub async fn verify(
     }
     verified.files = files.len();
     verified.stored_bytes = files.iter().map(|file| file.stored_bytes).sum();
-    verified.damaged.extend(damaged_among(repository, files.iter().collect(), meter).await?);
+    let damaged = damaged_among(repository, files.iter().collect(), meter).await?;
+    verified.damaged.extend(damaged.into_iter().map(|(_, error)| error));
     Ok(verified)
 }
 
-/// Returns an error for each of `files` that is missing or changed.
-pub(crate) async fn damaged_among(
+/// Checks the files that a backup is about to take over: that all are there, and the checksums of one in `parts`.
+/// Those take turns, in the order of their checksums after `verified_to`. Returns the names of the damaged ones.
+pub(crate) async fn verify_in_turn(
+    repository: &Repository,
+    mut files: Vec<&File>,
+    parts: u64,
+    verified_to: &mut String,
+    meter: &Meter<'_>,
+) -> Result<BTreeSet<String>> {
+    files.sort_by_key(|file| (file.checksum() <= verified_to.as_str(), file.checksum()));
+    let all: u64 = files.iter().map(|file| file.stored_bytes).sum();
+    let mut budget = SHARE_BYTES_MIN.max(all.div_ceil(parts.max(1)));
+    let (listing, mut share, mut damaged) =
+        (repository.data_files().await?, Vec::new(), BTreeSet::new());
+    for file in files {
+        if budget > 0 {
+            budget = budget.saturating_sub(file.stored_bytes);
+            *verified_to = file.checksum().to_string();
+            share.push(file);
+        } else if !repository.has(file, &listing).await? {
+            damaged.insert(file.name.clone());
+        }
+    }
+    damaged
+        .extend(damaged_among(repository, share, meter).await?.into_iter().map(|(name, _)| name));
+    Ok(damaged)
+}
+
+/// Returns the name and an error for each of `files` that is missing or changed.
+async fn damaged_among(
     repository: &Repository,
     files: Vec<&File>,
     meter: &Meter<'_>,
-) -> Result<Vec<Error>> {
+) -> Result<Vec<(String, Error)>> {
     meter.begin("checking files", files.len());
-    let mut checks = stream::iter(files).map(|file| repository.checked(file)).buffered(PARALLEL);
+    let mut checks = stream::iter(files)
+        .map(async |file| (file, repository.checked(file).await))
+        .buffered(PARALLEL);
     let mut damaged = Vec::new();
-    while let Some(checked) = checks.next().await {
+    while let Some((file, checked)) = checks.next().await {
         match checked {
             Ok(content) => meter.count(content.len() as u64),
-            Err(error @ Error::Damaged { .. }) => damaged.push(error),
+            Err(error @ Error::Damaged { .. }) => damaged.push((file.name.clone(), error)),
             Err(error) => return Err(error),
         }
         meter.step();

@@ -1,6 +1,5 @@
 //! A running cluster as `skerry-backup` needs it. `ctl backup` and the [`schedule`] of a scheduler both use it.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -10,6 +9,8 @@ use skerry_backup::create::Cluster;
 use skerry_backup::manifest::About;
 use skerry_client::grpc::{SchedulerClient, Transport};
 use skerry_client::{Client, Options};
+use skerry_proto::gcpb::RangeDeletion;
+use skerry_proto::region::KeyBounds;
 use skerry_proto::types::{KeyspaceId, Ts};
 use skerry_raftstore::time::{Clock, SystemClock};
 use skerry_security::Dialer;
@@ -42,15 +43,19 @@ impl Connected {
         Ok(Connected { client: client.with_options(options), scheduler, http, id })
     }
 
-    /// Returns the ids of the keyspaces by name. A cluster of API V1 has none.
-    pub(crate) async fn keyspaces(&self) -> Result<BTreeMap<String, u32>> {
+    /// Describes only the keyspaces. A cluster of API V1 has none.
+    pub(crate) async fn keyspaces(&self) -> Result<About> {
+        let mut about = About::default();
         if self.client.keyspace().is_none() {
-            return Ok(BTreeMap::new());
+            return Ok(about);
         }
         let listed = self.http.keyspaces("GET", "", None).await?;
-        let all = listed["keyspaces"].as_array().into_iter().flatten();
-        let named = all.map(|it| it["name"].as_str().map(String::from).zip(keyspace_id(it)));
-        Ok(named.flatten().map(|(name, id)| (name, id.get())).collect())
+        for it in listed["keyspaces"].as_array().into_iter().flatten() {
+            let Some((name, id)) = it["name"].as_str().zip(keyspace_id(it)) else { continue };
+            about.keyspaces.insert(name.to_string(), id.get());
+            about.keyspace_settings.insert(name.to_string(), serde_json::from_value(it.clone())?);
+        }
+        Ok(about)
     }
 
     /// Returns a client of the keyspace with this name.
@@ -68,7 +73,7 @@ impl Connected {
         if self.client.keyspace().is_none() {
             return Err(Error(format!("this cluster has API V1, and so no keyspace {name}")));
         }
-        if !self.keyspaces().await?.contains_key(name) {
+        if !self.keyspaces().await?.keyspaces.contains_key(name) {
             self.http.keyspaces("POST", "", Some(&json!({ "name": name }))).await?;
         }
         self.in_keyspace(name).await
@@ -80,8 +85,9 @@ impl Connected {
         let now = self.client.timestamp().await?;
         Ok(About {
             clock_lead_ms: now.physical_ms().saturating_sub(SystemClock.wall_ms()),
-            keyspaces: self.keyspaces().await?,
+
             settings: json!({ "config": config, "rules": rules }),
+            ..self.keyspaces().await?
         })
     }
 }
@@ -105,6 +111,20 @@ impl Cluster for Connected {
             let seconds = i64::try_from(time.as_secs()).unwrap_or(i64::MAX);
             let lowest = self.scheduler.set_barrier(&name, ts, seconds).await;
             Ok(lowest.map_err(skerry_client::Error::from)? <= ts)
+        })
+    }
+
+    fn range_deletions<'a>(
+        &'a self,
+        range: KeyBounds<'a>,
+        ts: u64,
+    ) -> LocalBoxFuture<'a, skerry_backup::Result<Vec<RangeDeletion>>> {
+        Box::pin(async move {
+            Ok(self
+                .scheduler
+                .range_deletions(range, ts)
+                .await
+                .map_err(skerry_client::Error::from)?)
         })
     }
 

@@ -52,7 +52,8 @@ impl KeyForm {
         }
     }
 
-    pub(crate) fn user(&self, wire: &[u8]) -> Vec<u8> {
+    /// Converts a wire key to the key of the application.
+    pub fn user(&self, wire: &[u8]) -> Vec<u8> {
         wire.strip_prefix(self.prefix()).unwrap_or(wire).to_vec()
     }
 
@@ -63,7 +64,7 @@ impl KeyForm {
 
     /// Returns the smallest wire key at or after a boundary. The boundary need not be an encoded key: with API V1,
     /// regions also split at raw keys.
-    pub(crate) fn first_key_from(&self, boundary: &[u8]) -> Bytes {
+    pub fn first_key_from(&self, boundary: &[u8]) -> Bytes {
         if !self.is_encoded {
             return Bytes::copy_from_slice(boundary);
         }

@@ -45,6 +45,7 @@ pub(super) struct StoreVitals {
     opened: Weak<DataDirectory>,
     /// The bytes and keys that the parts of a split get.
     split_sizes: (u64, u64),
+    entry_size_max: u64,
 }
 
 impl StoreVitals {
@@ -67,6 +68,7 @@ impl StoreVitals {
             directory: directory.path().to_path_buf(),
             opened: Arc::downgrade(directory),
             split_sizes: (config.raftstore.split_size.bytes(), config.raftstore.split_keys),
+            entry_size_max: config.storage.entry_size_max.bytes(),
         })
     }
 }
@@ -238,6 +240,8 @@ impl StoreVitals {
             format: self.format(),
             split_size: self.split_sizes.0,
             split_keys: self.split_sizes.1,
+            key_size_max: self.txn.keys().key_bytes_max as u64,
+            entry_size_max: self.entry_size_max,
             ..Default::default()
         }
     }

@@ -10,6 +10,7 @@
 
 use std::convert::Infallible;
 use std::panic::AssertUnwindSafe;
+use std::path::PathBuf;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -17,6 +18,7 @@ use futures_util::FutureExt as _;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use skerry_backup::create::{Options, create};
+use skerry_backup::encryption::Key;
 use skerry_backup::expire::expire;
 use skerry_backup::{Meter, Repository};
 use skerry_client::grpc::SchedulerClient;
@@ -40,10 +42,14 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(60);
 const LATE_AFTER: Duration = Duration::from_secs(3_600);
 /// Old versions are kept for this many intervals, so that a late backup is still incremental.
 const INTERVALS_KEPT: u32 = 3;
+/// Each old file is verified once in this time.
+const VERIFIED_WITHIN_SECONDS: u64 = 7 * 86_400;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Schedule {
     pub(crate) url: String,
+    /// The file with the key, on every scheduler's machine.
+    pub(crate) key_file: Option<PathBuf>,
     pub(crate) interval_seconds: u64,
     /// `None` keeps all backups.
     pub(crate) keep_seconds: Option<u64>,
@@ -129,15 +135,20 @@ impl Schedule {
     }
 
     async fn back_up(&self, cluster: &Connected, status: &mut Status) -> Result<()> {
-        let repository = Repository::open_or_create(&self.url)?;
+        let key = self.key_file.as_deref().map(Key::read).transpose()?;
+        let repository = Repository::open_or_create(&self.url)?.with_key(key);
         let meter = Meter::silent().limited(cluster.client.carrier(), self.bytes_per_second);
         let interval = Duration::from_secs(self.interval_seconds);
         let next_within = interval.saturating_mul(INTERVALS_KEPT);
-        let options = Options { is_full: false, next_within, is_scheduled: true };
+        let verified_within = VERIFIED_WITHIN_SECONDS / self.interval_seconds;
+        let options = Options { is_full: false, next_within, is_scheduled: true, verified_within };
         let manifest = create(cluster, &repository, options, &meter).await?.manifest;
         status.last_backup = Some((manifest.number, manifest.ts));
         if let Some(keep) = self.keep_seconds.map(Duration::from_secs) {
-            expire(&repository, ts_before(Ts::from(manifest.ts).physical_ms(), keep)).await?;
+            // By count as well as by time, so that no clock can make it delete more.
+            let count = keep.as_secs().div_ceil(self.interval_seconds);
+            expire(&repository, ts_before(Ts::from(manifest.ts).physical_ms(), keep), count)
+                .await?;
         }
         Ok(())
     }
@@ -211,6 +222,7 @@ mod tests {
         let url = "s3://bucket".to_string();
         let schedule = Schedule {
             url,
+            key_file: None,
             interval_seconds: 300,
             keep_seconds: None,
             bytes_per_second: 0,

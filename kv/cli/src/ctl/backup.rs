@@ -1,17 +1,24 @@
 //! `skerry ctl backup`: makes, lists, checks and deletes backups, and sets their schedule. Only some of these commands
 //! need a cluster.
 
+use std::collections::BTreeSet;
+use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use humantime::{format_duration, parse_duration};
 use serde_json::{Value, json};
 use skerry_backup::create::{Created, Options, create};
+use skerry_backup::encryption::Key;
 use skerry_backup::expire::{Expired, expire};
+use skerry_backup::manifest::Gap;
+use skerry_backup::range::describe;
 use skerry_backup::repository::folder_of;
 use skerry_backup::verify::verify;
 use skerry_backup::{Manifest, Repository};
 use skerry_client::grpc::SchedulerClient;
+use skerry_proto::backuppb::Space;
+use skerry_proto::types::Ts;
 use skerry_raftstore::time::{Clock, SystemClock};
 
 use super::gauge::{MIB, size, with_gauge};
@@ -22,6 +29,9 @@ use crate::error::{Error, Result};
 use crate::security::dialer;
 
 mod restore;
+
+/// Each old file is verified once in this many backups by hand.
+const VERIFIED_WITHIN: u64 = 7;
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Command {
@@ -60,7 +70,7 @@ pub(super) enum Command {
     Expire {
         #[command(flatten)]
         place: Place,
-        /// Keep the backups of this last time, such as 7d
+        /// Keep the backups of this time before the newest, such as 7d
         #[arg(long, value_name = "TIME", value_parser = parse_duration)]
         keep: Duration,
     },
@@ -81,12 +91,30 @@ pub(super) enum Command {
     Status,
     /// End the cluster's schedule; the backups stay
     Stop,
+    /// Create a key for encrypted backups
+    Keygen {
+        /// The file to create
+        file: PathBuf,
+    },
 }
 
 #[derive(Debug, Args)]
 pub(super) struct Place {
     /// A folder, or s3://BUCKET/PATH, gs://BUCKET/PATH or az://CONTAINER/PATH
     url: String,
+    /// The backups are encrypted with the key in this file, from `backup keygen` or `age-keygen`
+    #[arg(long, value_name = "FILE", env = "SKERRY_BACKUP_KEY_FILE")]
+    key_file: Option<PathBuf>,
+}
+
+impl Place {
+    fn key(&self) -> Result<Option<Key>> {
+        Ok(self.key_file.as_deref().map(Key::read).transpose()?)
+    }
+
+    fn open(&self) -> Result<Repository> {
+        Ok(Repository::open(&self.url)?.with_key(self.key()?))
+    }
 }
 
 #[derive(Debug, Args)]
@@ -107,21 +135,24 @@ pub(super) async fn run(command: Command, schedulers: &[String], is_json: bool) 
     match command {
         Command::Create { place, rate, next_within, full } => {
             let next_within = next_within.unwrap_or_default();
-            let options = Options { is_full: full, next_within, is_scheduled: false };
+            let options = Options { is_full: full, next_within, is_scheduled: false, verified_within: VERIFIED_WITHIN };
             make(&Connected::to(schedulers, dialer()).await?, place, rate, options, is_json).await
         }
         Command::Restore(arguments) => restore::run(*arguments, schedulers, is_json).await,
-        Command::List(place) => list(&Repository::open(&place.url)?).await,
+        Command::List(place) => list(&place.open()?).await,
         Command::Describe { place, number } => {
-            Ok(described(&Repository::open(&place.url)?.find(number).await?))
+            Ok(described(&place.open()?.find(number).await?))
         }
         Command::Verify { place, number } => {
-            check(&Repository::open(&place.url)?, number, is_json).await
+            check(&place.open()?, number, is_json).await
         }
         Command::Expire { place, keep } => {
-            let (repository, now_ms) = (Repository::open(&place.url)?, SystemClock.wall_ms());
+            let repository = place.open()?;
+// Either clock may be wrong, so take the one that deletes less.
+let newest = Ts::from(repository.find(None).await?.ts);
+let now_ms = SystemClock.wall_ms().min(newest.physical_ms());
             let Expired { backups, files, oldest } =
-                expire(&repository, ts_before(now_ms, keep)).await?;
+                expire(&repository, ts_before(now_ms, keep), 1).await?;
             Ok(Answer {
                 text: format!(
                     "deleted {backups} backups and {files} files; the oldest is now backup {oldest}\n"
@@ -135,7 +166,8 @@ pub(super) async fn run(command: Command, schedulers: &[String], is_json: bool) 
             Schedule::set(&scheduler, Some(&schedule)).await?;
             status(&scheduler).await
         }
-        Command::Status => status(&scheduler().await?).await,
+        Command::Keygen { file } => Ok(passed_through(format!("wrote key {} to {}; keep a copy elsewhere, because its backups are lost without it", Key::create(&file)?.fingerprint(), file.display()).into())),
+Command::Status => status(&scheduler().await?).await,
         Command::Stop => {
             Schedule::set(&scheduler().await?, None).await?;
             Ok(passed_through("the cluster makes no more backups".into()))
@@ -150,7 +182,8 @@ async fn make(
     options: Options,
     is_json: bool,
 ) -> Result<Answer> {
-    let (repository, began) = (Repository::open_or_create(&place.url)?, SystemClock.monotonic());
+    let (repository, began) =
+        (Repository::open_or_create(&place.url)?.with_key(place.key()?), SystemClock.monotonic());
     let created = with_gauge(is_json, async |meter| {
         let meter = meter.limited(cluster.client.carrier(), rate.bytes_per_second());
         create(cluster, &repository, options, &meter).await
@@ -164,9 +197,14 @@ async fn make(
         if is_resumed { "Resumed an interrupted backup, and added" } else { "Added" },
         size(new_bytes),
     );
-    if manifest.since.is_none() && manifest.number > 1 && !options.is_full {
-        text += "The versions since the previous backup had been collected, so transactional pairs were read in full. \
-                 --next-within prevents that.\n";
+    if !manifest.damaged.is_empty() {
+        text += &format!(
+            "{} files of earlier backups are damaged, so their keys were read anew. `backup list` shows which backups need them.\n",
+            manifest.damaged.len()
+        );
+    } else if manifest.since.is_none() && manifest.number > 1 && !options.is_full {
+        text += "The versions since the previous backup had been collected, or its manifest is damaged, so \
+                 transactional pairs were read in full. --next-within keeps the versions.\n";
     }
     (json["new_bytes"], json["raw_pause_ms"]) = (new_bytes.into(), pause_ms.into());
     (json["seconds"], json["resumed"]) = (seconds.into(), is_resumed.into());
@@ -177,13 +215,31 @@ fn stored_bytes(manifest: &Manifest) -> u64 {
     manifest.files().map(|file| file.stored_bytes).sum()
 }
 
+fn keys_of(gap: &Gap, manifest: &Manifest) -> String {
+    describe(Space::Transactional, gap.bounds(), &manifest.cluster)
+}
+
+/// Joins the first few texts, and counts the rest.
+fn some_of(texts: impl Iterator<Item = String>) -> String {
+    let mut texts = Vec::from_iter(texts);
+    texts.dedup();
+    if texts.len() > 6 {
+        let rest = texts.split_off(5);
+        texts.push(format!("and {} more", rest.len()));
+    }
+    texts.join("; ")
+}
+
 fn in_json(manifest: &Manifest) -> Value {
+    let gaps = manifest.gaps.iter().map(|gap| json!({ "keys": keys_of(gap, manifest), "after_ts": gap.after, "before_ts": gap.before }));
     json!({
         "number": manifest.number,
         "cluster_id": manifest.cluster_id,
         "ts": manifest.ts,
         "time": time_of(manifest.ts),
         "earliest_ts": manifest.earliest(),
+        "gaps": gaps.collect::<Value>(),
+        "repaired_files": manifest.damaged,
         "transactional_pairs": manifest.pairs(false),
         "raw_pairs": manifest.pairs(true),
         "files": manifest.files().count(),
@@ -192,8 +248,10 @@ fn in_json(manifest: &Manifest) -> Value {
 }
 
 fn restorable(manifest: &Manifest) -> String {
-    let since = manifest.since.map(time_of);
-    since.map_or("that moment only".to_string(), |since| format!("any moment since {since}"))
+    let Some(since) = manifest.since.map(time_of) else { return "that moment only".to_string() };
+    let gap =
+        |gap: &Gap| format!("but not {} until {}", keys_of(gap, manifest), time_of(gap.before));
+    some_of([format!("any moment since {since}")].into_iter().chain(manifest.gaps.iter().map(gap)))
 }
 
 fn described(manifest: &Manifest) -> Answer {
@@ -214,9 +272,11 @@ fn described(manifest: &Manifest) -> Answer {
 }
 
 async fn list(repository: &Repository) -> Result<Answer> {
-    let (mut rows, mut all) =
-        (vec![titled(&["backup", "taken", "pairs", "size", "restores"])], Vec::new());
-    for number in repository.numbers().await? {
+    let (mut rows, mut all) = (Vec::new(), Vec::new());
+    let (numbers, mut damaged) = (repository.numbers().await?, BTreeSet::new());
+    let listing = repository.data_files().await?;
+    // The newest first: a backup names the damage that it has found in earlier ones.
+    for number in numbers.into_iter().rev() {
         let manifest = match repository.manifest(number).await {
             Err(error @ skerry_backup::Error::Damaged { .. }) => {
                 rows.push(titled(&[&number.to_string(), "DAMAGED"]));
@@ -226,15 +286,29 @@ async fn list(repository: &Repository) -> Result<Answer> {
             other => other?,
         };
         let Some(manifest) = manifest else { continue };
+        damaged.extend(manifest.damaged.iter().cloned());
+        for file in manifest.files() {
+            if !damaged.contains(&file.name) && !repository.has(file, &listing).await? {
+                damaged.insert(file.name.clone());
+            }
+        }
+        let lost = manifest.files().filter(|file| damaged.contains(&file.name)).count();
+        let error =
+            (lost > 0).then(|| format!("DAMAGED: {lost} of its files are missing or corrupt"));
+        let mut json = in_json(&manifest);
+        json["error"] = json!(error);
         rows.push(vec![
             number.to_string(),
             time_of(manifest.ts),
             (manifest.pairs(false) + manifest.pairs(true)).to_string(),
             size(stored_bytes(&manifest)),
-            restorable(&manifest),
+            error.unwrap_or_else(|| restorable(&manifest)),
         ]);
-        all.push(in_json(&manifest));
+        all.push(json);
     }
+    rows.push(titled(&["backup", "taken", "pairs", "size", "restores"]));
+    rows.reverse();
+    all.reverse();
     Ok(Answer { text: table(&rows), json: all.into() })
 }
 
@@ -272,6 +346,7 @@ fn schedule_of(
     let (interval_seconds, keep_seconds) = (interval.as_secs(), keep.map(|keep| keep.as_secs()));
     Ok(Schedule {
         url,
+        key_file: place.key_file.map(std::path::absolute).transpose()?,
         interval_seconds,
         keep_seconds,
         bytes_per_second: rate.bytes_per_second(),
@@ -289,6 +364,7 @@ async fn status(scheduler: &SchedulerClient) -> Result<Answer> {
     let due_ms = schedule.due_ms(status.as_ref());
     let rows = [
         ("to", Some(schedule.url.clone())),
+        ("key file", schedule.key_file.as_ref().map(|it| it.display().to_string())),
         ("every", Some(length(schedule.interval_seconds))),
         ("kept for", Some(schedule.keep_seconds.map_or("ever".to_string(), length))),
         ("last", last.map(|(number, ts)| format!("backup {number}, taken {}", time_of(ts)))),

@@ -11,14 +11,17 @@ use skerry_backup::Meter;
 use skerry_backup::import::{self, Running, Source};
 use skerry_backup::manifest::is_raw;
 use skerry_backup::plain::{self, PlainFile};
+use skerry_backup::range::{boundaries, describe};
 use skerry_backup::target::{Keys, Target};
 use skerry_client::Client;
+use skerry_proto::backuppb::Space;
+use skerry_proto::region::KeyBounds;
 use skerry_security::Dialer;
 
 use super::Answer;
 use super::gauge::with_gauge;
 use super::selection::{Destination, Selection};
-use crate::backup::{Connected, now_seconds};
+use crate::backup::{Connected, now_seconds, time_of};
 use crate::error::{Error, Result};
 use crate::security::dialer;
 
@@ -114,7 +117,7 @@ pub(super) async fn import(
                 Some(name) => from.in_keyspace(name).await?,
                 None => from.client.in_keyspace(None),
             };
-            reading(&from, client, &kinds, async |source| {
+            reading(&from, client, &kinds, &keys, async |source| {
                 copy(source, [kinds.txn, kinds.raw]).await
             })
             .await?
@@ -162,7 +165,7 @@ pub(super) async fn export(
         });
         Ok(written.await?)
     };
-    let pairs = reading(&cluster, client, &kinds, write).await?;
+    let pairs = reading(&cluster, client, &kinds, &selection.keys(), write).await?;
     partial.as_file().sync_all().map_err(failed)?;
     partial.persist_noclobber(&file).map_err(|error| failed(error.error))?;
     let text = format!("wrote {pairs} pairs to {}\n", file.display());
@@ -173,11 +176,13 @@ fn limited<'a>(meter: Meter<'a>, cluster: &'a Connected, selection: &Selection) 
     meter.limited(cluster.client.carrier(), selection.bytes_per_second())
 }
 
-/// Runs `work` on the pairs that `client` sees, and keeps their snapshot from being collected meanwhile.
+/// Runs `work` on the pairs that `client` sees, and keeps their snapshot from being collected meanwhile. Fails if
+/// a range deletion has taken some of `keys` from the snapshot.
 async fn reading(
     cluster: &Connected,
     client: Client,
     kinds: &Kinds,
+    keys: &Keys,
     work: impl AsyncFnOnce(&dyn Source) -> Result<u64>,
 ) -> Result<u64> {
     let snapshot = if kinds.txn { Some(client.begin().await?) } else { None };
@@ -199,6 +204,14 @@ async fn reading(
         result = work(&source) => result,
         never = renew => never,
     };
+    let [start, end] = boundaries(Space::Transactional, source.client.keyspace(), keys);
+    let deletions = cluster.scheduler.range_deletions(KeyBounds::new(&start, &end), ts).await;
     set_barrier(0).await;
-    result
+    let pairs = result?;
+    let Some(deletion) = deletions?.pop() else { return Ok(pairs) };
+    let keys = describe(Space::Transactional, deletion.bounds(), &cluster.keyspaces().await?);
+    Err(Error(format!(
+        "a range deletion has removed {keys} while they were being read; only moments from {} on can be copied, so try again",
+        time_of(deletion.ts)
+    )))
 }

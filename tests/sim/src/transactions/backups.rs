@@ -17,6 +17,8 @@ use skerry_backup::expire::expire;
 use skerry_backup::manifest::About;
 use skerry_backup::{Error, Manifest, Meter, Moment, Repository, Result};
 use skerry_proto::backuppb::Record;
+use skerry_proto::gcpb::RangeDeletion;
+use skerry_proto::region::KeyBounds;
 use skerry_proto::types::Ts;
 
 use super::client::App;
@@ -50,6 +52,14 @@ impl Cluster for Simulated {
         Box::pin(async move { slot.take().await.ok_or_else(away) })
     }
 
+    fn range_deletions<'a>(
+        &'a self,
+        _: KeyBounds<'a>,
+        _: u64,
+    ) -> LocalBoxFuture<'a, Result<Vec<RangeDeletion>>> {
+        Box::pin(async { Ok(Vec::new()) })
+    }
+
     fn about(&self) -> LocalBoxFuture<'_, Result<About>> {
         Box::pin(async { Ok(About::default()) })
     }
@@ -67,7 +77,7 @@ pub(super) async fn back_up(app: &mut App, profile: &Profile) {
         let created = create(&cluster, &repository, options, &Meter::silent()).await?;
         count(app, &created);
         let manifest = created.manifest;
-        if app.chance.percent(20) && expire(&repository, manifest.earliest()).await?.files > 0 {
+        if app.chance.percent(20) && expire(&repository, manifest.earliest(), 1).await?.files > 0 {
             app.link.count("backup: expired");
         }
         let mut reads = Vec::new();

@@ -6,14 +6,17 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use clap::Args;
 use serde_json::json;
+use skerry_backup::manifest::{Gap, KeyspaceSettings, is_raw};
 use skerry_backup::moment::backup_for;
-use skerry_backup::restore::{Keyspace, Restore};
+use skerry_backup::range::{Keyspace, describe};
+use skerry_backup::restore::{Checked, Contents, PREFIX_BYTES, Restore};
 use skerry_backup::target::{Keys, Target};
 use skerry_backup::{Manifest, Meter, Moment, Repository};
-use skerry_proto::types::Ts;
+use skerry_proto::backuppb::Space;
+use skerry_proto::types::{StoreId, Ts};
 use skerry_raftstore::time::{Clock, SystemClock};
 
-use super::Place;
+use super::{Place, keys_of, some_of};
 use crate::backup::{Connected, now_seconds, time_of, ts_before};
 use crate::ctl::Answer;
 use crate::ctl::gauge::with_gauge;
@@ -23,6 +26,9 @@ use crate::security::dialer;
 
 /// A scheduler's timestamps lead its clock by up to a window, which is 3 seconds by default.
 const LEAD_MS_MAX: u64 = 5_000;
+
+/// The states that a keyspace goes through.
+const STATES: [&str; 4] = ["ENABLED", "DISABLED", "ARCHIVED", "TOMBSTONE"];
 
 #[derive(Debug, Args)]
 pub(in crate::ctl) struct Arguments {
@@ -38,6 +44,20 @@ pub(in crate::ctl) struct Arguments {
     selection: Selection,
     #[command(flatten)]
     destination: Destination,
+    /// Leave out the keys of missing and corrupt files, and list their ranges
+    #[arg(long, alias = "skip-corrupt")]
+    skip_damaged: bool,
+    /// Leave out the keys that a range deletion has made unknown at that moment, and list their ranges
+    #[arg(long)]
+    skip_deleted: bool,
+}
+
+/// What a restore has done.
+#[derive(Default)]
+struct Restored {
+    pairs: u64,
+    left_out: Vec<String>,
+    notes: Vec<String>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -63,12 +83,11 @@ pub(super) async fn run(
     schedulers: &[String],
     is_json: bool,
 ) -> Result<Answer> {
-    let Arguments { place, at, backup, selection, destination } = arguments;
-    let repository = Repository::open(&place.url)?;
-    let (manifest, ts) = match at {
+    let repository = arguments.place.open()?;
+    let (manifest, ts) = match arguments.at {
         Some(at) => find(&repository, at).await?,
         None => {
-            let manifest = repository.find(backup).await?;
+            let manifest = repository.find(arguments.backup).await?;
             let ts = manifest.ts;
             (manifest, ts)
         }
@@ -76,60 +95,202 @@ pub(super) async fn run(
     let (moment, began) = (Moment::new(&repository, &manifest, ts)?, SystemClock.monotonic());
     let cluster = Connected::to(schedulers, dialer()).await?;
     let written = with_gauge(is_json, async |meter| {
-        let meter = meter.limited(cluster.client.carrier(), selection.bytes_per_second());
-        restore(&cluster, &moment, &selection, &destination, &meter).await
+        let meter = meter.limited(cluster.client.carrier(), arguments.selection.bytes_per_second());
+        restore(&cluster, &moment, &arguments, &meter).await
     });
-    let (pairs, seconds) = (written.await?, (SystemClock.monotonic() - began).as_secs_f64());
+    let Restored { pairs, left_out, notes } = written.await?;
+    let seconds = (SystemClock.monotonic() - began).as_secs_f64();
     let mut text = format!("restored {pairs} pairs as of {} in {seconds:.1} s\n", time_of(ts));
-    if manifest.earliest() < ts && ts < manifest.ts && manifest.pairs(true) > 0 {
-        text += &format!(
-            "Raw pairs have no history, and are as of {}.\n",
-            time_of(manifest.earliest())
-        );
+    let raw_backup = manifest.number - u64::from(ts < manifest.ts);
+    let mut pieces = manifest.pieces.iter().chain(&manifest.retired);
+    if manifest.earliest() < ts
+        && ts < manifest.ts
+        && pieces.any(|it| is_raw(it.space) && it.pairs > 0)
+    {
+        let time = time_of(manifest.earliest());
+        text += &format!("Raw pairs have no history, and are as of {time}, backup {raw_backup}.\n");
     }
-    Ok(Answer {
-        text,
-        json: json!({ "pairs": pairs, "ts": ts, "backup": manifest.number, "seconds": seconds }),
-    })
+    text.extend(left_out.iter().map(|keys| format!("LEFT OUT: {keys}\n")));
+    text.extend(notes.iter().map(|note| format!("{note}\n")));
+    let json = json!({
+        "pairs": pairs, "ts": ts, "backup": manifest.number, "raw_backup": raw_backup, "seconds": seconds,
+        "left_out": left_out, "notes": notes,
+    });
+    Ok(Answer { text, json })
 }
 
-/// Returns how many pairs it wrote.
 async fn restore(
     cluster: &Connected,
     moment: &Moment<'_>,
-    selection: &Selection,
-    destination: &Destination,
+    arguments: &Arguments,
     meter: &Meter<'_>,
-) -> Result<u64> {
+) -> Result<Restored> {
+    let Arguments { selection, destination, .. } = arguments;
     let (manifest, keys) = (moment.manifest, selection.keys_into(destination));
     let names =
         target_names(manifest, selection, destination, cluster.client.keyspace().is_some())?;
     let is_whole = keys == Keys::default() && selection.keyspace.is_none();
     let keyspaces = Vec::from_iter(names.keys().copied());
-    let restore = Restore::prepare(moment, (!is_whole).then_some(&keyspaces), &keys, meter).await?;
-    let mut targets = BTreeMap::new();
-    for (keyspace, name) in &names {
-        let target = Target::new(&cluster.writing_to(name.as_deref()).await?, &keys, now_seconds);
-        for are_raw in [false, true] {
-            if restore.has(are_raw) && !destination.overwrite {
-                target.check_empty(are_raw).await?;
+    let mut restore = Restore::new(moment, (!is_whole).then_some(&keyspaces), &keys);
+    let mut restored = Restored::default();
+    let contents =
+        check_backup(&mut restore, moment, arguments, &mut restored.left_out, meter).await?;
+
+    let existing = cluster.keyspaces().await?;
+    for (keyspace, (_, name)) in &names {
+        let Some(contents) = contents.get(keyspace) else { continue };
+        check_fit(cluster, contents).await?;
+        if !destination.overwrite && name.is_none_or(|name| existing.keyspaces.contains_key(name)) {
+            let target = Target::new(&cluster.writing_to(*name).await?, &keys, now_seconds);
+            for space in &contents.spaces {
+                target.check_empty(is_raw(*space)).await?;
             }
         }
-        targets.insert(*keyspace, target);
     }
-    if is_whole && cluster.id != manifest.cluster_id {
+
+    // Up to here, nothing has changed.
+    let is_successor = is_whole && cluster.id != manifest.cluster_id;
+    if is_successor {
         succeed(cluster, manifest).await?;
     }
-    match restore.run(&targets, meter).await {
-        Err(error) => Err(Error(format!(
-            "{error}; a part is restored, so run the same command again with --overwrite"
-        ))),
-        // Stores take any keyspace id that a client makes up.
-        Ok((written, skipped @ 1..)) if is_whole => Err(Error(format!(
-            "restored {written} pairs, but not {skipped} others: they belong to no keyspace that the old cluster knew"
-        ))),
-        Ok((written, _)) => Ok(written),
+    let mut targets = BTreeMap::new();
+    for (keyspace, (source, name)) in names {
+        let settings = source.and_then(|it| manifest.cluster.keyspace_settings.get(it));
+        if let Some((name, settings)) = name.zip(settings) {
+            // The user who names an archived keyspace wants its pairs, and could never enable it.
+            let is_archived = !STATES[..2].contains(&&*settings.state);
+            let is_revived =
+                destination.into_keyspace.is_some() || is_archived && selection.keyspace.is_some();
+            let state = if is_revived { STATES[0] } else { &settings.state };
+            let wanted =
+                KeyspaceSettings { state: state.to_string(), config: settings.config.clone() };
+            let found = existing.keyspace_settings.get(name);
+            restored
+                .notes
+                .extend(restore_keyspace(cluster, name, wanted, found, is_successor).await?);
+            if is_archived && !is_revived {
+                restored.notes.push(format!(
+                    "Keyspace {name} was {state}, so only --keyspace restores its pairs."
+                ));
+                continue;
+            }
+        }
+        targets.insert(keyspace, Target::new(&cluster.writing_to(name).await?, &keys, now_seconds));
     }
+    restored.pairs = restore.run(&targets, meter).await.map_err(|error| {
+        Error(format!(
+            "{error}; a part is restored, so run the command again with --overwrite --at {}",
+            moment.ts
+        ))
+    })?;
+    Ok(restored)
+}
+
+/// Checks that the backup has all the selected keys, or lists in `left_out` those that may be skipped.
+async fn check_backup(
+    restore: &mut Restore<'_>,
+    moment: &Moment<'_>,
+    arguments: &Arguments,
+    left_out: &mut Vec<String>,
+    meter: &Meter<'_>,
+) -> Result<BTreeMap<Keyspace, Contents>> {
+    let about = &moment.manifest.cluster;
+    let deleted = |gap: &Gap| {
+        format!(
+            "{}, which a range deletion had removed by {}",
+            keys_of(gap, moment.manifest),
+            time_of(gap.before)
+        )
+    };
+    left_out.extend(restore.gaps_at(moment.ts).map(deleted));
+    if !left_out.is_empty() && !arguments.skip_deleted {
+        let [earlier, later] = restore.nearest().map(|ts| format!("--at {ts} ({})", time_of(ts)));
+        return Err(Error(format!(
+            "at that moment no backup has {}. The nearest moments are {earlier} and {later}; or add --skip-deleted",
+            some_of(left_out.drain(..))
+        )));
+    }
+    let Checked { contents, damaged } = restore.check(meter).await?;
+    let mut damaged = Vec::from_iter(damaged.iter().map(|(piece, error)| {
+        format!("{}, because {error}", describe(piece.space, piece.bounds(), about))
+    }));
+    // Stores take any keyspace id that a client makes up.
+    let unknown = contents
+        .keys()
+        .flatten()
+        .map(|id| id.get())
+        .filter(|id| !about.keyspaces.values().any(|it| it == id));
+    damaged.extend(unknown.map(|id| {
+        format!("the keys of keyspace id {id}, because the old cluster had no such keyspace")
+    }));
+    if !damaged.is_empty() && !arguments.skip_damaged {
+        let damaged = some_of(damaged.into_iter());
+        return Err(Error(format!(
+            "cannot restore {damaged}. Nothing was written; --skip-damaged restores the rest"
+        )));
+    }
+    left_out.extend(damaged);
+    Ok(contents)
+}
+
+/// Checks that every store would take these pairs.
+async fn check_fit(cluster: &Connected, contents: &Contents) -> Result<()> {
+    let has_keyspaces = cluster.client.keyspace().is_some();
+    if has_keyspaces
+        && [Space::RawLock, Space::RawWrite].iter().any(|it| contents.spaces.contains(it))
+    {
+        let reason = "the backup has raw pairs in the column families lock or write, which only API version 1 has";
+        return Err(Error(reason.to_string()));
+    }
+    let key_bytes = contents.key_bytes_max + if has_keyspaces { PREFIX_BYTES } else { 0 };
+    for store in cluster.scheduler.stores().await? {
+        let stats = cluster
+            .scheduler
+            .store_and_stats(StoreId::new(store.id))
+            .await?
+            .stats
+            .unwrap_or_default();
+        let limits = [
+            ("key", key_bytes, stats.key_size_max),
+            ("entry", contents.pair_bytes_max, stats.entry_size_max),
+        ];
+        // A limit of 0 has not been reported.
+        if let Some((name, bytes, limit)) =
+            limits.into_iter().find(|(_, bytes, limit)| (1..*bytes as u64).contains(limit))
+        {
+            return Err(Error(format!(
+                "the backup needs a storage.{name}-size-max of {bytes} bytes or more, and store {} has {limit}",
+                store.id
+            )));
+        }
+    }
+    Ok(())
+}
+
+/// Creates a keyspace as it was. One that is `found` may be in use, so it keeps its state, and gets the old
+/// configuration only in a successor. Returns a note if it then differs.
+async fn restore_keyspace(
+    cluster: &Connected,
+    name: &str,
+    wanted: KeyspaceSettings,
+    found: Option<&KeyspaceSettings>,
+    is_successor: bool,
+) -> Result<Option<String>> {
+    let (http, KeyspaceSettings { state, config }) = (&cluster.http, wanted);
+    let Some(found) = found else {
+        http.keyspaces("POST", "", Some(&json!({ "name": name, "config": config }))).await?;
+        for state in &STATES[..=STATES.iter().position(|it| *it == state).unwrap_or(0)] {
+            http.keyspaces("PUT", &format!("/{name}/state"), Some(&json!({ "state": state })))
+                .await?;
+        }
+        return Ok(None);
+    };
+    if is_successor {
+        http.keyspaces("PATCH", &format!("/{name}/config"), Some(&json!({ "config": config })))
+            .await?;
+    }
+    Ok((found.state != state)
+        .then(|| format!("Keyspace {name} stays {}, and not {state}.", found.state)))
 }
 
 /// Returns the backup that holds a moment, and the moment's timestamp.
@@ -152,24 +313,22 @@ async fn find(repository: &Repository, at: At) -> Result<(Manifest, u64)> {
     Ok((manifest, ts))
 }
 
-/// Returns the keyspaces to restore, each with the name of the one that it is written to.
-fn target_names(
-    manifest: &Manifest,
+/// The name of a keyspace in the backup, and of the one that it is written to.
+type Names<'a> = (Option<&'a str>, Option<&'a str>);
+
+/// Returns the keyspaces to restore.
+fn target_names<'a>(
+    manifest: &'a Manifest,
     selection: &Selection,
-    destination: &Destination,
+    destination: &'a Destination,
     target_has_keyspaces: bool,
-) -> Result<BTreeMap<Keyspace, Option<String>>> {
-    let mut sources: Vec<(Keyspace, Option<String>)> = match manifest.has_keyspaces() {
-        true => manifest
-            .cluster
-            .keyspaces
-            .iter()
-            .map(|(name, id)| ((*id).try_into().ok(), Some(name.clone())))
-            .collect(),
-        false => vec![(None, None)],
-    };
+) -> Result<BTreeMap<Keyspace, Names<'a>>> {
+    if let Some(name) = destination.into_keyspace.as_ref().filter(|_| !target_has_keyspaces) {
+        return Err(Error(format!("this cluster has API V1, and so no keyspace {name}")));
+    }
+    let mut sources = manifest.cluster.all_keyspaces();
     if let Some(wanted) = &selection.keyspace {
-        sources.retain(|(_, name)| name.as_ref() == Some(wanted));
+        sources.retain(|(_, name)| *name == Some(wanted));
         if sources.is_empty() {
             return Err(Error(format!("backup {} has no keyspace {wanted}", manifest.number)));
         }
@@ -177,10 +336,10 @@ fn target_names(
     if sources.len() > 1 && (destination.into_keyspace.is_some() || !target_has_keyspaces) {
         return Err(Error("the backup has several keyspaces, and there is one place for them; choose one with --keyspace".to_string()));
     }
-    let renamed = |name: Option<String>| {
-        destination.into_keyspace.clone().or(name.filter(|_| target_has_keyspaces))
+    let renamed = |name: Option<&'a str>| {
+        destination.into_keyspace.as_deref().or(name.filter(|_| target_has_keyspaces))
     };
-    Ok(sources.into_iter().map(|(keyspace, name)| (keyspace, renamed(name))).collect())
+    Ok(sources.into_iter().map(|(keyspace, name)| (keyspace, (name, renamed(name)))).collect())
 }
 
 /// Makes a cluster the successor of the one that was backed up: its timestamps go on above all that clients of the old

@@ -1,0 +1,67 @@
+//! The key of encrypted backups. Keys and files have the format of [age](https://age-encryption.org), so its tools
+//! can make the one and open the other.
+
+use std::io::{self, Read as _, Write as _};
+use std::os::unix::fs::OpenOptionsExt as _;
+use std::path::Path;
+
+use age::secrecy::ExposeSecret as _;
+use age::{Decryptor, Encryptor, IdentityFile};
+
+use crate::error::{Error, Result};
+use crate::repository::sha256;
+
+pub struct Key {
+    /// The content of its file.
+    text: Vec<u8>,
+    fingerprint: String,
+}
+
+impl Key {
+    /// Writes a new key to a file that only its owner may read. Never replaces one.
+    pub fn create(path: &Path) -> Result<Key> {
+        let write = || {
+            let mut file =
+                std::fs::File::options().write(true).create_new(true).mode(0o600).open(path)?;
+            writeln!(file, "{}", age::pq::Identity::generate().to_string().expose_secret())?;
+            file.sync_all()
+        };
+        write()
+            .map_err(|error| Error::Storage(format!("cannot write {}: {error}", path.display())))?;
+        Key::read(path)
+    }
+
+    pub fn read(path: &Path) -> Result<Key> {
+        let read = || -> Result<Key, Box<dyn std::error::Error>> {
+            let (text, mut public) = (std::fs::read(path)?, Vec::new());
+            IdentityFile::from_buffer(&text[..])?.write_recipients_file(&mut public)?;
+            Ok(Key { text, fingerprint: sha256(&public)[..16].to_string() })
+        };
+        read().map_err(|error| {
+            Error::Refused(format!("cannot read a key from {}: {error}", path.display()))
+        })
+    }
+
+    /// Names the key in manifests and messages. The public key itself would let a reader of backups forge one.
+    pub fn fingerprint(&self) -> &str {
+        &self.fingerprint
+    }
+
+    pub(crate) fn encrypt(&self, plain: &[u8]) -> io::Result<Vec<u8>> {
+        let recipients =
+            IdentityFile::from_buffer(&self.text[..])?.to_recipients().map_err(io::Error::other)?;
+        let encryptor = Encryptor::with_recipients(recipients.iter().map(|it| &**it as _));
+        let mut writer = encryptor.map_err(io::Error::other)?.wrap_output(Vec::new())?;
+        writer.write_all(plain)?;
+        writer.finish()
+    }
+
+    pub(crate) fn decrypt(&self, content: &[u8]) -> Result<Vec<u8>, age::DecryptError> {
+        let (identities, mut plain) =
+            (IdentityFile::from_buffer(&self.text[..])?.into_identities()?, Vec::new());
+        let mut reader =
+            Decryptor::new_buffered(content)?.decrypt(identities.iter().map(|it| &**it as _))?;
+        reader.read_to_end(&mut plain)?;
+        Ok(plain)
+    }
+}
