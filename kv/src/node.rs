@@ -23,6 +23,7 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 use skerry_client::grpc::{Grpc, Transport};
 use skerry_client::{Client, Options};
+use skerry_proto::metapb;
 use skerry_proto::pdpb::{RegionHeartbeatRequest, StoreStats};
 use skerry_proto::repairpb::Receiver;
 use skerry_proto::types::KeyspaceId;
@@ -43,7 +44,7 @@ use crate::config::{Config, ServerConfig};
 use crate::error::{Error, Result};
 use crate::metrics::Metrics;
 use crate::metrics::requests::SlowLog;
-use crate::net::claim::claim;
+use crate::net::claim::{check_old_copy, claim};
 use crate::net::collector::{Collector, CollectorParts, Leads};
 use crate::net::deadlocks;
 use crate::net::heartbeats::{Heartbeats, Intervals, Vitals};
@@ -62,6 +63,7 @@ use crate::txn::TxnStore;
 
 pub mod damage;
 mod disk;
+mod generation;
 mod hand_over;
 mod identity;
 pub(crate) mod in_process;
@@ -70,6 +72,7 @@ pub mod member;
 pub(crate) mod membership;
 pub mod opened;
 mod replicas;
+mod report;
 pub mod scheduler;
 pub mod together;
 mod vitals;
@@ -259,12 +262,8 @@ impl Node {
         let (engine, log, directory) = (opened.engine, opened.log, Arc::new(opened.directory));
         config.storage.api_version = identity.api_version.number();
         let (version, limits) = (identity.api_version, config.storage.raw_limits());
-        let raw = Arc::new(RawStore::new(
-            replicas.storage.clone(),
-            version,
-            Arc::new(SystemClock),
-            limits,
-        ));
+        let clock = replicas.sources.clock.clone();
+        let raw = Arc::new(RawStore::new(replicas.storage.clone(), version, clock, limits));
         let monitor =
             DiskMonitor::new(directory.path(), Limits::of_store(&config.storage), logger.clone());
         let clearable = Clearable { engine: Arc::clone(&engine), log };
@@ -298,6 +297,7 @@ impl Node {
         if let Link::Ports(listeners) = link {
             node.start_servers(&config, listeners, &vitals);
             node.start_scrubbing(&config);
+            node.tasks.push(tokio::spawn(node.replicas.sources.generation.clone().run()));
         }
         Ok(Some((node, Startup { config, scheduler, vitals, reports: Some(reports) })))
     }
@@ -371,6 +371,8 @@ impl Node {
     fn start_scrubbing(&mut self, config: &Config) {
         let scrubber = Scrubber {
             own: self.receiver(),
+            clock: self.replicas.sources.clock.clone(),
+            inconsistent: self.replicas.sources.inconsistent.clone(),
             store: self.replicas.handle(),
             scheduler: self.scheduler(),
             interval: Duration::from_secs(config.storage.scrub_interval_s.into()),
@@ -402,7 +404,10 @@ impl Node {
         let Startup { config, scheduler, vitals, reports } = startup;
         match scheduler.put_store(vitals.registration()).await {
             Ok(()) | Err(Failure::Unreachable(_)) => {}
-            Err(failure) => return Err(Error::from(failure)),
+            Err(failure) => {
+                check_old_copy(&failure)?;
+                return Err(Error::from(failure));
+            }
         }
         let intervals = Intervals {
             store: milliseconds(config.server.store_heartbeat_interval_ms),
@@ -501,7 +506,7 @@ async fn join(
     wanted: Option<ApiVersion>,
     logger: &Logger,
 ) -> Result<StoreIdentity> {
-    let Opened { directory, engine, log } = opened;
+    let Opened { directory, engine, log, sources } = opened;
     let saved =
         std::fs::read_to_string(directory.path().join(vitals::SCHEDULERS_FILE)).unwrap_or_default();
     // The list begins with the configured addresses. If those have changed, it may lead to another copy of the cluster.
@@ -513,7 +518,11 @@ async fn join(
     let store = vitals::store_record(&identity, &config.server, directory.path());
     membership::found(&identity, &**engine, &**log, scheduler, store.clone(), logger).await?;
     if let Link::Ports(_) = link {
-        claim(identity.cluster_id, store, scheduler).await?;
+        let store = metapb::Store { generation: sources.generation.get().0, ..store };
+        if claim(identity.cluster_id, store, scheduler).await? {
+            // So that a copy of the stopped store is old before this one votes.
+            sources.generation.advance();
+        }
     } else if !membership::has_regions(&**engine)? {
         let path = directory.path().display();
         return Err(Error::Startup(format!(

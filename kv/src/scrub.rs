@@ -106,11 +106,16 @@ fn has_just_destroyed(view: &dyn View) -> Result<bool> {
 /// Whether the first replica of each round is the odd one out, as the module documentation describes it. Needs at least
 /// two others: of two replicas that differ, either may be wrong.
 pub fn is_outvoted(rounds: &[Vec<DigestResponse>]) -> bool {
-    let Some([own, other, _, ..]) = rounds.first().map(Vec::as_slice) else { return false };
+    differs(rounds)
+        && rounds[0].len() > 2
+        && rounds[0][2..].iter().all(|it| it.hash == rounds[0][1].hash)
+}
+
+/// Whether the first replica of each round differs from the second for another reason than lag.
+pub fn differs(rounds: &[Vec<DigestResponse>]) -> bool {
+    let Some([own, other, ..]) = rounds.first().map(Vec::as_slice) else { return false };
     let stands_still = |round: &Vec<DigestResponse>| {
-        round.len() == rounds[0].len()
-            && round[0].hash == own.hash
-            && round[1..].iter().all(|it| it.hash == other.hash)
+        round.iter().map(|it| it.hash).eq(rounds[0].iter().map(|it| it.hash))
     };
     let has_caught_up = |pair: &[Vec<DigestResponse>]| {
         let [before, after] =

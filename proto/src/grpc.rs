@@ -385,3 +385,6 @@ impl Call {
         Box::pin(async move { Ok(grpc.streaming(service_fn(handle), self.request).await) })
     }
 }
+
+/// Names the store that opens a stream of region heartbeats. When the stream breaks, that store has probably died.
+pub const STORE_HEADER: &str = "skerry-store-id";

@@ -71,6 +71,12 @@ pub mod activitypb {
     include!(concat!(env!("OUT_DIR"), "/activitypb.rs"));
 }
 
+/// What nodes report about themselves.
+#[allow(missing_docs, clippy::all, reason = "generated; see proto/nodepb.proto")]
+pub mod nodepb {
+    include!(concat!(env!("OUT_DIR"), "/nodepb.rs"));
+}
+
 /// What a backup reads from stores, and what its files hold. Specific to Skerry.
 #[allow(missing_docs, clippy::all, reason = "generated; see proto/backuppb.proto")]
 pub mod backuppb {

@@ -71,12 +71,16 @@ field pdpb.StoreStats 103 split_size uint64
 field pdpb.StoreStats 104 split_keys uint64
 field pdpb.StoreStats 105 key_size_max uint64
 field pdpb.StoreStats 106 entry_size_max uint64
+field pdpb.StoreStats 107 report nodepb.StoreReport
+field pdpb.StoreHeartbeatResponse 101 now_ms optional uint64
+field pdpb.StoreHeartbeatResponse 102 watermark nodepb.Watermark
+field metapb.Store 101 generation uint64
 field pdpb.RegionHeartbeatRequest 100 is_size_bound bool
 ";
 
 /// Packages absent from the public definition. Servers that lack them return UNIMPLEMENTED.
-const OWN_PACKAGES: [&str; 6] =
-    ["activitypb", "backuppb", "gcpb", "memberpb", "mergepb", "repairpb"];
+const OWN_PACKAGES: [&str; 7] =
+    ["activitypb", "backuppb", "gcpb", "memberpb", "mergepb", "nodepb", "repairpb"];
 
 /// One line of the table, or its equivalent from our descriptors.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]

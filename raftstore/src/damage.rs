@@ -12,6 +12,9 @@ use std::sync::OnceLock;
 use crate::Error;
 use crate::time::fatal;
 
+/// In the text of the error of a replica that has what its region's leader has lost. It must never be given up.
+pub const DIVERGED: &str = "its leader lacks committed entries";
+
 type Alarm = Box<dyn Fn(&Error) + Send + Sync>;
 
 static ALARM: OnceLock<Alarm> = OnceLock::new();

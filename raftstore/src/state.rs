@@ -131,7 +131,7 @@ pub fn conf_state(region: &metapb::Region) -> ConfState {
 /// The error for a corrupt raft log.
 pub(crate) fn damaged(region_id: RegionId, reason: String) -> Error {
     let reason = format!(
-        "{reason}; put its files back from a copy, or let the cluster replace this store by a new one"
+        "{reason}; put its current files back, or empty the data directory and let it join anew"
     );
     Error::Damaged { what: format!("the raft log of {region_id}"), reason }
 }

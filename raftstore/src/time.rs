@@ -8,6 +8,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+mod cluster_clock;
+
+pub use cluster_clock::{CLOCK_TOLERANCE_MS, ClusterClock};
+
 /// The store's source of monotonic and wall-clock time.
 pub trait Clock: Send + Sync {
     /// Never goes back, and keeps running while the machine is suspended. Comparable only with readings of this clock.

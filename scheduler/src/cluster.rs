@@ -64,6 +64,7 @@ use crate::stores::{Liveness, StoreRecord, StoreTimeouts, Stores};
 use crate::waiting::RepairQueue;
 use crate::{Error, Result};
 
+pub mod alarms;
 mod batch_scan;
 pub mod collection;
 pub mod control;
@@ -72,6 +73,7 @@ pub mod etcd;
 pub mod explain;
 pub mod failover;
 pub mod keyspaces;
+pub mod old_copy;
 mod patrol;
 pub(crate) mod range_deletions;
 mod resolved;
@@ -80,6 +82,7 @@ pub mod scatter;
 pub mod steps;
 pub mod store_life;
 pub mod summaries;
+mod timestamp_lead;
 pub mod upgrade;
 
 pub use self::patrol::StuckRepairs;
@@ -151,6 +154,9 @@ pub struct Cluster {
     unsaved: BTreeSet<RegionId>,
     /// The oracle's limit (see `tso.rs`), in Unix milliseconds. All timestamps are below it.
     timestamps_ms: u64,
+    /// The limit that was read from the disk, until that has turned out to be an [old copy](old_copy).
+    loaded_limit_ms: Option<u64>,
+    timestamp_lead: Option<[u64; 2]>,
     collection: Collection,
     gc_schedule: GcSchedule,
     /// By timestamp.
@@ -199,6 +205,8 @@ impl Cluster {
             groups: scatter::Groups::default(),
             unsaved: BTreeSet::new(),
             timestamps_ms: 0,
+            loaded_limit_ms: None,
+            timestamp_lead: None,
             collection: Collection::new(now),
             gc_schedule: config.gc_schedule(),
             range_deletions: BTreeMap::new(),
@@ -209,6 +217,7 @@ impl Cluster {
         };
         cluster.install(rows, now);
         cluster.ids.skip_to_bound();
+        cluster.loaded_limit_ms = Some(cluster.timestamps_ms);
         if cluster.format < format::HISTORY {
             cluster.install(vec![range_deletions::unknown_before(cluster.timestamps_ms)], now);
         }
@@ -229,8 +238,9 @@ impl Cluster {
                     self.patrol.unsettle();
                 }
                 Change::Store(store) => {
-                    self.stores.install(store, now);
-                    self.patrol.unsettle();
+                    if self.stores.install(store, now) {
+                        self.patrol.unsettle();
+                    }
                 }
                 Change::StoreGone(id) => self.stores.remove(id),
                 Change::StoreForgotten(id) => self.stores.forget(id),
@@ -252,6 +262,7 @@ impl Cluster {
                 Change::RegionGone(id) => self.regions.remove(id),
                 Change::IdBound(bound) => self.ids.reserved(bound),
                 Change::TimestampLimit(limit_ms) => self.timestamps_ms = limit_ms,
+                Change::TimestampLead(period) => self.timestamp_lead = Some(period),
                 Change::SafePoint(gc) => self.collection.marks.install_gc(gc),
                 Change::TxnSafePoint(txn) => self.collection.marks.install_txn(txn),
                 Change::KeyspacePoints(id, points) => {
@@ -424,6 +435,7 @@ impl Cluster {
         let store = store.ok_or_else(|| invalid("no store"))?;
         self.stores.expect_not_forgotten(StoreId::new(store.id))?;
         self.check_format(&store)?;
+        self.check_generation(&store)?;
         if let Some(changes) = self.succession(&store, now)? {
             return Ok(Decision { answer: (), changes });
         }
@@ -454,7 +466,7 @@ impl Cluster {
         self.wake(now);
         let (id, patience) = (StoreId::new(stats.store_id), self.patience());
         let before = self.stores.registered(id)?.liveness(now, patience);
-        let record = self.stores.heartbeat(stats, now)?;
+        let record = self.stores.heartbeat(stats, self.regions.on(id).leaders.iter(), now)?;
         let is_up = record.liveness(now, patience) == Liveness::Up;
         let (state, has_come_up) = (record.store.node_state(), is_up && before != Liveness::Up);
         if has_come_up {
@@ -468,6 +480,11 @@ impl Cluster {
             format: self.format,
             has_come_up,
         })
+    }
+
+    /// Counts a store's stream of region heartbeats as it opens (1) or ends (-1).
+    pub fn count_stream(&mut self, store: StoreId, change: i32) {
+        self.stores.count_stream(store, change);
     }
 
     /// The lowest version among the stores; empty if there is none.

@@ -110,6 +110,18 @@ pub enum Error {
     #[error("this scheduler is not leader")]
     NotLeader,
 
+    /// Caller: try again.
+    #[error(
+        "this scheduler has just started, and waits for another machine of the cluster to confirm its clock"
+    )]
+    TimeUnknown,
+
+    /// Operator of the store: it may have forgotten votes and writes.
+    #[error(
+        "it is an old copy: store {store} has reached generation {known}, and this directory has {found}"
+    )]
+    OldCopy { store: u64, known: u64, found: u64 },
+
     /// Caller: check whether the change was made.
     #[error("the scheduler's leader changed during the request, so its outcome is unknown")]
     OutcomeUnknown,
@@ -156,7 +168,8 @@ impl Error {
                 return None;
             }
             Error::WrongCluster { .. } | Error::Malformed(_) => return None,
-            Error::NotLeader | Error::OutcomeUnknown => return None,
+            Error::NotLeader | Error::OutcomeUnknown | Error::TimeUnknown => return None,
+            Error::OldCopy { .. } => ErrorType::DataCompacted,
             Error::NotBootstrapped => ErrorType::NotBootstrapped,
             Error::AlreadyBootstrapped => ErrorType::AlreadyBootstrapped,
             Error::StoreTombstone(_) => ErrorType::StoreTombstone,

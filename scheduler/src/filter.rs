@@ -261,7 +261,8 @@ pub fn leader_target(
     if !record.is_well(peer) {
         return Err(Reason::Unwell);
     }
-    picture.stores.get(store).map_or(Ok(()), keeps_up)
+    picture.stores.get(store).map_or(Ok(()), keeps_up)?;
+    if picture.is_silent(store) { Err(Reason::Disconnected) } else { Ok(()) }
 }
 
 /// Checks that the rules rank `store` at least as high as the current leader's store. An eviction overrides a leader

@@ -48,6 +48,16 @@ impl IdAllocator {
         self.durable = bound;
     }
 
+    pub fn bound(&self) -> u64 {
+        self.durable
+    }
+
+    /// Skips all ids up to `id`, and returns the bound to be made durable.
+    pub fn skip_to(&mut self, id: u64) -> u64 {
+        self.last = self.last.max(self.durable).max(id);
+        self.last
+    }
+
     /// Skips the rest of the last batch. Called once after a restart, when the bound has been loaded.
     pub fn skip_to_bound(&mut self) {
         self.last = self.last.max(self.durable);

@@ -31,6 +31,7 @@
 
 pub mod activity;
 pub mod api;
+pub mod backups;
 pub mod balance;
 pub mod checkers;
 pub mod cluster;
@@ -40,6 +41,7 @@ pub mod error;
 pub mod etcd_keys;
 pub mod filter;
 pub mod gc;
+pub mod health;
 mod hex;
 pub mod ids;
 pub mod keyspace;

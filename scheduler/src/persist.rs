@@ -12,6 +12,7 @@
 //! | `c` `e` | revision of the keys under `e`, 8 bytes | with each change of them |
 //! | `c` `f` | the data format in use, 8 bytes; missing for the first | at bootstrap, and at the end of an upgrade |
 //! | `c` `i` | cluster id, 8 bytes | once, when the scheduler first starts |
+//! | `c` `l` | the last period in which timestamps led the clock, as JSON | with `t`, while they do |
 //! | `c` `m` | `metapb.Cluster` | at bootstrap: there is a cluster as soon as this key exists |
 //! | `c` `r` | all placement rules by group, as JSON | when one is changed |
 //! | `c` `s` | settings that an operator has changed, by name, as JSON | when one is changed or taken back |
@@ -101,6 +102,8 @@ pub enum Change {
     IdBound(u64),
     /// Timestamps below this many milliseconds may be used.
     TimestampLimit(u64),
+    /// From one Unix millisecond to another, timestamps were ahead of the cluster's time.
+    TimestampLead([u64; 2]),
     /// Versions that no read at or above this timestamp sees may be collected.
     SafePoint(u64),
     /// Transactions that began at or below this timestamp are over.
@@ -252,6 +255,7 @@ fn encode(change: &Change) -> (Vec<u8>, Option<Vec<u8>>) {
         Change::RegionGone(id) => (row(b'r', id.get()), None),
         Change::IdBound(bound) => (b"i".to_vec(), number(*bound)),
         Change::TimestampLimit(limit_ms) => (b"t".to_vec(), number(*limit_ms)),
+        Change::TimestampLead(period) => (b"cl".to_vec(), Some(json(period))),
         Change::SafePoint(safe_point) => (b"g".to_vec(), number(*safe_point)),
         Change::TxnSafePoint(safe_point) => (b"ct".to_vec(), number(*safe_point)),
         Change::KeyspacePoints(id, points) => (row(b'p', u64::from(*id)), Some(json(points))),
@@ -285,6 +289,7 @@ fn decode(key: &[u8], value: &[u8]) -> Result<Change> {
             );
         }
         b"cf" => number(value).and_then(|format| format.try_into().ok()).map(Change::Format),
+        b"cl" => serde_json::from_slice(value).ok().map(Change::TimestampLead),
         b"cm" => message(value).map(Change::Cluster),
         b"cr" => {
             let book: Option<Book> = serde_json::from_slice(value).ok();

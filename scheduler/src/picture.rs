@@ -108,6 +108,11 @@ impl<'a> Picture<'a> {
         self.liveness(id) == Liveness::Up
     }
 
+    /// See [`StoreRecord::is_silent`].
+    pub fn is_silent(&self, id: StoreId) -> bool {
+        self.stores.get(id).is_none_or(|it| it.is_silent(self.now, self.patience))
+    }
+
     /// The store's self-reported slow score; see [`SLOW`].
     pub fn slow_score(&self, id: StoreId) -> u64 {
         self.stores.get(id).map_or(0, StoreRecord::slow_score)
@@ -261,6 +266,9 @@ impl<'a> Picture<'a> {
         };
         let (store, has_begun) = (peer.store(), step.is_waiting(record));
         match self.liveness(store) {
+            Liveness::Up if matches!(step, Step::Transfer(_)) && self.is_silent(store) => {
+                return Some(format!("{store} does not respond"));
+            }
             Liveness::Up => {}
             // The store may come back, and keeps the data it has received.
             Liveness::Disconnected if has_begun => {}

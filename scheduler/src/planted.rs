@@ -75,4 +75,8 @@ pub enum Planted {
     OldestReplicaChosen,
     /// A range deletion is not recorded.
     RangeDeletionForgotten,
+    /// A scheduler goes on from an old copy of its disk as if it were current.
+    OldCopyBelieved,
+    /// A region counts as led for as long as its last leader's store sends heartbeats.
+    LostLeaderOverlooked,
 }

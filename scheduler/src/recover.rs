@@ -132,13 +132,12 @@ fn keyspaces(witnesses: &[Witness], now_ms: u64) -> Vec<KeyspaceMeta> {
         is_split.then_some(id.get())
     };
     let ids: BTreeSet<u32> = boundaries.iter().copied().filter_map(starting_at).collect();
-    let record = |id| KeyspaceMeta {
-        id: Some(id),
-        name: format!("recovered-{id}"),
-        state: KeyspaceState::Disabled.into(),
-        ..default_keyspace(now_ms)
-    };
-    ids.into_iter().filter(|id| *id != DEFAULT_ID).map(record).collect()
+    ids.into_iter().filter(|id| *id != DEFAULT_ID).map(|id| lost_keyspace(id, now_ms)).collect()
+}
+
+pub(crate) fn lost_keyspace(id: u32, now_ms: u64) -> KeyspaceMeta {
+    let (name, state) = (format!("recovered-{id}"), KeyspaceState::Disabled.into());
+    KeyspaceMeta { id: Some(id), name, state, ..default_keyspace(now_ms) }
 }
 
 /// Writes the rows. Fails unless the storage is empty.

@@ -5,11 +5,14 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use skerry_proto::metapb::{self, NodeState, StoreState};
+use skerry_proto::nodepb::StoreReport;
 use skerry_proto::pdpb::StoreStats;
-use skerry_proto::types::StoreId;
+use skerry_proto::types::{RegionId, StoreId};
 
 use crate::moment::Moment;
 use crate::{Error, Result};
+
+const ELECTION_TIME: Duration = Duration::from_secs(5);
 
 /// One store.
 #[derive(Clone, Debug)]
@@ -28,6 +31,13 @@ pub struct StoreRecord {
     pub intake: Intake,
     /// The highest resolved timestamp that it has reported since the scheduler started.
     pub resolved_ts: u64,
+    /// From the last heartbeat, without the list of leaders.
+    pub report: StoreReport,
+    /// Regions that it last reported as their leader but does not lead, and since when. Stepping down is not reported.
+    unled: BTreeMap<RegionId, Moment>,
+    /// Its open streams of region heartbeats, and whether the last has ended since its last heartbeat.
+    streams: i32,
+    has_hung_up: bool,
 }
 
 /// The outcome of replicas recently added to a store. This is the only way to detect a store that sends heartbeats but
@@ -153,9 +163,18 @@ impl StoreRecord {
         self.heartbeat.as_ref().is_some_and(|heartbeat| heartbeat.stats.is_stopping)
     }
 
-    /// Whether the store seems unresponsive. Placement waits until it is disconnected.
+    /// Whether the store seems unresponsive. It gets no leaders then; all else waits until it is disconnected.
     pub fn is_silent(&self, now: Moment, patience: StoreTimeouts) -> bool {
-        self.has_stopped() || self.silence(now) > patience.disconnected / 2
+        self.has_stopped() || self.has_hung_up || self.silence(now) > patience.disconnected / 2
+    }
+
+    /// Returns the regions that it has stopped leading for longer than a successor needs to report.
+    pub fn lost_leaders(&self) -> impl Iterator<Item = RegionId> {
+        let last = self.heartbeat.as_ref().map_or(self.known_since, |heartbeat| heartbeat.at);
+        self.unled
+            .iter()
+            .filter(move |(_, since)| last.since(**since) > ELECTION_TIME)
+            .map(|(id, _)| *id)
     }
 
     /// The value of a label, if it has one.
@@ -247,10 +266,17 @@ impl Stores {
         self.records.entry(id).and_modify(|record| record.silent_since_ms = since_ms);
     }
 
-    /// Adds or replaces a durable record.
-    pub fn install(&mut self, store: metapb::Store, now: Moment) {
+    /// Adds or replaces a durable record. Returns whether more than its generation has changed.
+    pub fn install(&mut self, store: metapb::Store, now: Moment) -> bool {
         match self.records.get_mut(&StoreId::new(store.id)) {
-            Some(record) => record.store = store,
+            Some(record) => {
+                if store.generation == 0 {
+                    // An operator has accepted an old copy, which counts from the start again.
+                    record.report.generation = 0;
+                }
+                record.store.generation = store.generation;
+                std::mem::replace(&mut record.store, store) != record.store
+            }
             None => {
                 let tuning = StoreTuning::default();
                 let record = StoreRecord {
@@ -262,8 +288,13 @@ impl Stores {
                     paused: Duration::ZERO,
                     intake: Intake::default(),
                     resolved_ts: 0,
+                    report: StoreReport::default(),
+                    unled: BTreeMap::new(),
+                    streams: 0,
+                    has_hung_up: false,
                 };
                 self.records.insert(record.id(), record);
+                true
             }
         }
     }
@@ -300,14 +331,33 @@ impl Stores {
         Ok(())
     }
 
-    /// Records a heartbeat and returns the store.
-    pub fn heartbeat(&mut self, stats: StoreStats, at: Moment) -> Result<&StoreRecord> {
+    /// Records a heartbeat and returns the store. `leaders` are the regions that it is believed to lead.
+    pub fn heartbeat(
+        &mut self,
+        mut stats: StoreStats,
+        leaders: impl Iterator<Item = RegionId>,
+        at: Moment,
+    ) -> Result<&StoreRecord> {
         let id = StoreId::new(stats.store_id);
         self.registered(id)?;
         let record = self.records.get_mut(&id).expect("checked a line above");
+        if let Some(mut report) = stats.report.take() {
+            let led = BTreeSet::from_iter(std::mem::take(&mut report.led_regions));
+            let unled = leaders.filter(|id| !led.contains(&id.get()));
+            record.unled = unled.map(|id| (id, *record.unled.get(&id).unwrap_or(&at))).collect();
+            record.report = report;
+        }
+        record.has_hung_up = false;
         record.heartbeat = Some(Heartbeat { stats, at });
         (record.paused, record.intake.arrived_mib) = (Duration::ZERO, 0);
         Ok(record)
+    }
+
+    pub fn count_stream(&mut self, id: StoreId, change: i32) {
+        if let Some(record) = self.records.get_mut(&id) {
+            record.streams += change;
+            record.has_hung_up = record.streams <= 0;
+        }
     }
 
     /// Excludes a pause of the scheduler from every store's silence.
@@ -460,7 +510,7 @@ mod tests {
         assert_eq!(liveness(&stores, 1_890), Liveness::Disconnected);
         assert_eq!(liveness(&stores, 1_891), Liveness::Down);
         let stats = StoreStats { store_id: 1, ..StoreStats::default() };
-        stores.heartbeat(stats, at(100)).expect("known");
+        stores.heartbeat(stats, std::iter::empty(), at(100)).expect("known");
         assert_eq!(liveness(&stores, 120), Liveness::Up);
         assert_eq!(liveness(&stores, 121), Liveness::Disconnected);
         assert_eq!(liveness(&stores, 1_901), Liveness::Down);

@@ -93,6 +93,12 @@ impl Credentials {
         *failure = (reason, times);
     }
 
+    /// Returns why the changed files are not in use.
+    pub(crate) fn reload_error(&self) -> Option<String> {
+        let (reason, times) = locked(&self.failure).clone();
+        (times >= 2 && !reason.is_empty()).then_some(reason)
+    }
+
     fn take_changes(&self) -> Result<()> {
         let (old, files) = (self.current(), Files::read(&self.config)?);
         if files == old.files {

@@ -108,6 +108,11 @@ impl Dialer {
         self.0.as_ref().map(|it| it.current()).map(|it| (it.own_expiry_s, it.authority_expiry_s))
     }
 
+    /// Returns why changed TLS files are not in use.
+    pub fn reload_error(&self) -> Option<String> {
+        self.0.as_ref()?.reload_error()
+    }
+
     /// Returns when the certificate of the server at `address` expires.
     pub async fn server_expiry_s(&self, address: &str) -> Option<u64> {
         let config = self.0.as_ref()?.current().dialing(Protocol::Http1);

@@ -61,6 +61,7 @@ pub mod slow_disk;
 pub mod small_disk;
 pub mod terminal;
 pub mod wait;
+pub mod wrong_clock;
 
 pub use skerry_sim::{number_from_environment, text_from_environment};
 

@@ -64,8 +64,10 @@ pub struct About {
     /// The ids of its keyspaces by name. A cluster of API V1 has none.
     pub keyspaces: BTreeMap<String, u32>,
     pub keyspace_settings: BTreeMap<String, KeyspaceSettings>,
-    /// How far its timestamps were ahead of the clock of the machine that made the backup.
+    /// How far its timestamps were ahead of its time.
     pub clock_lead_ms: u64,
+    /// The last period in which they were far ahead, in Unix milliseconds.
+    pub timestamp_lead: Option<[u64; 2]>,
     /// The scheduler's settings and placement rules, for people to read.
     pub settings: serde_json::Value,
 }

@@ -3,6 +3,8 @@
 //! Pairs are written as any client writes them, and get new timestamps. So the cluster can be in use, and have any
 //! number of stores. Writing a pair twice does no harm, so a write with an unknown outcome is repeated.
 
+use std::rc::Rc;
+
 use futures_util::TryStreamExt as _;
 use skerry_client::{Client, Options, Scan};
 use skerry_proto::backuppb::Space;
@@ -64,8 +66,8 @@ impl Keys {
     }
 }
 
-/// Returns the seconds since 1970. Expiry follows the clocks of stores, which timestamps may be far ahead of.
-pub type WallClock = fn() -> u64;
+/// Returns the seconds since 1970. Expiry follows the cluster's time, which timestamps may be far ahead of.
+pub type WallClock = Rc<dyn Fn() -> u64>;
 
 pub struct Target<'a> {
     pub(crate) client: Client,

@@ -13,7 +13,7 @@ use crate::export::{Exported, Past, Task};
 use crate::manifest::{About, File, Piece, first_flaw};
 use crate::moment::backup_for;
 use crate::target::Pair;
-use crate::verify::verify;
+use crate::verify::{verify, verify_in_turn};
 use crate::{Manifest, Meter, Moment, Repository, plain};
 
 /// Writes a file of versions such as `a@15=2`. Without a value, it is a delete.
@@ -135,7 +135,7 @@ fn every_moment_since_the_first_backup_can_be_read() {
 fn any_flipped_byte_is_found_and_its_file_named() {
     let repository = example();
     let files =
-        block_on(repository.data_files()).unwrap().into_iter().map(|it| format!("data/{it}"));
+        block_on(repository.data_files()).unwrap().into_keys().map(|it| format!("data/{it}"));
     for name in files.chain((1..=3).map(|number| format!("backups/00000{number}"))) {
         let (store, path) = (&repository.store, name.as_str().into());
         let whole = block_on(async { store.get(&path).await?.bytes().await }).unwrap();
@@ -255,4 +255,29 @@ fn a_location_with_a_secret_is_refused_without_showing_it() {
         let refused = Repository::open(location).err().expect("it would be stored").to_string();
         assert!(refused.contains("AWS_ACCESS_KEY_ID") && !refused.contains("secret"), "{refused}");
     }
+}
+
+#[test]
+fn a_missing_file_is_found_at_once_and_a_corrupt_one_in_its_turn() {
+    let at = &Repository::in_memory();
+    let mut files = ["a@1=1", "b@1=1", "c@1=1", "d@1=1"].map(|versions| file(at, 10, versions));
+    files.sort();
+    let zeros = vec![0; files[2].stored_bytes as usize];
+    block_on(at.store.put(&format!("data/{}", files[2].name).into(), zeros.into())).unwrap();
+    block_on(at.delete_data_file(&files[3].name)).unwrap();
+    let mut verified_to = String::new();
+    let found = [(); 7].map(|()| {
+        block_on(verify_in_turn(at, files.iter().collect(), 4, &mut verified_to, &Meter::silent()))
+            .unwrap()
+            .len()
+    });
+    assert_eq!(found, [1, 1, 2, 1, 1, 1, 2]);
+}
+
+#[test]
+fn expiry_keeps_a_number_of_backups_whatever_their_times() {
+    assert_eq!(
+        [9, 3, 2, 0].map(|count| block_on(expire(&example(), u64::MAX, count)).unwrap().oldest),
+        [1, 1, 2, 3]
+    );
 }

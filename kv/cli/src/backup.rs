@@ -1,5 +1,6 @@
 //! A running cluster as `skerry-backup` needs it. `ctl backup` and the [`schedule`] of a scheduler both use it.
 
+use std::rc::Rc;
 use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -7,12 +8,13 @@ use futures_util::future::LocalBoxFuture;
 use serde_json::json;
 use skerry_backup::create::Cluster;
 use skerry_backup::manifest::About;
+use skerry_backup::target::WallClock;
 use skerry_client::grpc::{SchedulerClient, Transport};
 use skerry_client::{Client, Options};
 use skerry_proto::gcpb::RangeDeletion;
 use skerry_proto::region::KeyBounds;
 use skerry_proto::types::{KeyspaceId, Ts};
-use skerry_raftstore::time::{Clock, SystemClock};
+use skerry_raftstore::time::{Clock, ClusterClock, SystemClock};
 use skerry_security::Dialer;
 
 use crate::error::{Error, Result};
@@ -30,6 +32,8 @@ pub(crate) struct Connected {
     pub(crate) scheduler: Arc<SchedulerClient>,
     pub(crate) http: Http,
     pub(crate) id: u64,
+    /// The cluster's time. This machine's clock may be wrong.
+    pub(crate) clock: Arc<ClusterClock>,
 }
 
 impl Connected {
@@ -40,7 +44,17 @@ impl Connected {
             Options { timeout: TIMEOUT, attempt_timeout: ATTEMPT_TIMEOUT, ..Options::default() };
         let client = Client::over_grpc(Arc::clone(&scheduler), Transport::CALLS).await?;
         let id = scheduler.cluster_id().await?;
-        Ok(Connected { client: client.with_options(options), scheduler, http, id })
+        let clock = Arc::new(ClusterClock::new(Arc::new(SystemClock)));
+        // A PD does not tell the time.
+        if let Some(now_ms) = http.get("/status").await?["now_ms"].as_u64() {
+            clock.set(now_ms);
+        }
+        Ok(Connected { client: client.with_options(options), scheduler, http, id, clock })
+    }
+
+    pub(crate) fn wall_clock(&self) -> WallClock {
+        let clock = self.clock.clone();
+        Rc::new(move || clock.wall_ms() / 1_000)
     }
 
     /// Describes only the keyspaces. A cluster of API V1 has none.
@@ -82,9 +96,11 @@ impl Connected {
     async fn describe(&self) -> Result<About> {
         let (config, rules) =
             (self.http.get("/config").await?, self.http.get("/config/rules").await?);
+        let status = self.http.get("/status").await?;
         let now = self.client.timestamp().await?;
         Ok(About {
-            clock_lead_ms: now.physical_ms().saturating_sub(SystemClock.wall_ms()),
+            clock_lead_ms: now.physical_ms().saturating_sub(self.clock.wall_ms()),
+            timestamp_lead: serde_json::from_value(status["timestamp_lead"].clone())?,
 
             settings: json!({ "config": config, "rules": rules }),
             ..self.keyspaces().await?
@@ -135,10 +151,6 @@ impl Cluster for Connected {
 
 fn keyspace_id(keyspace: &serde_json::Value) -> Option<KeyspaceId> {
     u32::try_from(keyspace["id"].as_u64()?).ok()?.try_into().ok()
-}
-
-pub(crate) fn now_seconds() -> u64 {
-    SystemClock.wall_ms() / 1_000
 }
 
 /// Formats a time as `2026-12-25T22:30:00.123Z`.

@@ -25,7 +25,6 @@ mod answering;
 mod backup;
 mod balancer;
 mod behind;
-mod expiry;
 mod gauge;
 mod gc;
 mod health;
@@ -106,6 +105,9 @@ enum Command {
     /// Report whether the cluster is healthy, also in the exit code
     #[command(visible_alias = "status")]
     Health,
+    /// Show and disarm the alarms, which say that something was lost
+    #[command(subcommand)]
+    Alarm(health::Alarm),
     /// Report whether the cluster serves clients, or wait until it does
     Ready(ready::Arguments),
     /// Watch the cluster: problems, stores, load and operators, as on the scheduler's page
@@ -165,9 +167,10 @@ pub(super) fn run(arguments: Arguments) -> Result<()> {
             Command::Recover(arguments) => recover::run(arguments, &http, &scheduler.await?).await,
             Command::Ready(arguments) => ready::run(arguments, &addresses).await,
             Command::Top(arguments) => top::run(arguments, &http, is_json).await,
+            Command::Alarm(command) => health::alarm(command, &http).await,
             Command::Health => {
                 let answer;
-                (answer, verdict) = health::health(&http, &scheduler.await?).await?;
+                (answer, verdict) = health::health(&http).await?;
                 Ok(answer)
             }
             Command::Raw(command) => {

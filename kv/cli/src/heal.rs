@@ -6,6 +6,7 @@
 //! 4. Only then are they deleted. If that is all of them, the store joins as a new one at the same address.
 //!
 //! If the regions cannot do without the replicas, the program exits with the damage as its reason, and deletes nothing.
+//! So it does if the *other* replicas have lost what this one has. It then raises an alarm at the scheduler.
 //!
 //! **Invariant.** The note outlives every step, so a process that is killed in the middle goes on where it was.
 
@@ -26,10 +27,11 @@ use skerry_kv::storage::ApiVersion;
 use skerry_kv::{Error, Result};
 use skerry_proto::types::StoreId;
 use skerry_raftstore::Error as StoreError;
-use skerry_raftstore::damage::{raise_alarm, set_alarm};
+use skerry_raftstore::damage::{DIVERGED, raise_alarm, set_alarm};
 use skerry_raftstore::engine::directory::{DataDirectory, Purpose, owner_of};
 use skerry_raftstore::engine::files::replace_file;
 use skerry_raftstore::time::{Clock as _, SystemClock};
+use skerry_scheduler::cluster::alarms::Alarm;
 use skerry_scheduler::cluster::damage::{DamagedReplica, Release, Request};
 use slog::{Logger, error, warn};
 use tokio::sync::watch;
@@ -117,6 +119,9 @@ impl Healer<'_> {
         let Some((cluster_id, store_id)) = owner_of(self.directory) else {
             return Err(Error::Startup(damage.to_string()));
         };
+        if damage.contains(DIVERGED) {
+            return Err(self.report_divergence(store_id, damage).await);
+        }
         let opened = match opened {
             Some(opened) if opened.is_healed(damage)? => return Ok(opened),
             opened => opened,
@@ -124,8 +129,12 @@ impl Healer<'_> {
         error!(self.logger, "this store has met damaged data, and tries to heal"; "reason" => damage);
         let (store_id, address) =
             (StoreId::new(store_id), self.config.server.advertised().to_string());
-        let whole =
-            Request { cluster_id, address, what: "its data directory".to_string(), replicas: None };
+        let what = if damage.contains("is an old copy") {
+            "its data directory, an old copy,"
+        } else {
+            "its data directory"
+        };
+        let whole = Request { cluster_id, address, what: what.to_string(), replicas: None };
         if let Some(opened) = opened
             && let Some(local) = opened.locate(damage)?
         {
@@ -148,6 +157,34 @@ impl Healer<'_> {
         DataDirectory::wipe(self.directory, Purpose::replicated_store(&self.config.raft_engine))?;
         warn!(self.logger, "gave up all replicas; this store joins as a new one"; "former id" => store_id.get());
         self.open()
+    }
+
+    /// Returns the reason to exit with.
+    async fn report_divergence(&self, store_id: u64, damage: &str) -> Error {
+        let region = damage.split_once(" is damaged").map_or("a region", |(region, _)| region);
+        let advice = format!(
+            "To keep these writes, stop the region's other stores, delete {}, start store {store_id} and run `skerry \
+             ctl recover --lost` with the others. To give them up, empty its data directory.",
+            self.directory.join(NOTE).display()
+        );
+        let alarm = Alarm {
+            name: format!("diverged-{store_id}"),
+            title: format!(
+                "The leader of {region} lacks acknowledged writes that store {store_id} has"
+            ),
+            advice: format!(
+                "Another store was probably started from an old copy, and this one has stopped. {advice}"
+            ),
+        };
+        let (http, body) = (Http::new(self.config.server.schedulers()), serde_json::json!(alarm));
+        let raise = async {
+            while http.post("/alarms", &body).await.is_err() {
+                tokio::time::sleep(PAUSE).await;
+            }
+        };
+        // Without the alarm, the cluster is still unhealthy for lack of this store.
+        let _ = tokio::time::timeout(PATIENCE, raise).await;
+        Error::Startup(format!("{damage}. {advice}"))
     }
 
     /// Step 3.
@@ -185,7 +222,9 @@ impl Healer<'_> {
 
 /// Whether no checksum shows this damage. Such a replica must not run again: it might vote, or answer wrongly.
 fn is_invisible(damage: &str) -> bool {
-    damage.starts_with(OUTVOTED) || damage.contains("has lost acknowledged entries")
+    damage.starts_with(OUTVOTED)
+        || damage.contains(DIVERGED)
+        || damage.contains("has lost acknowledged entries")
 }
 
 /// Step 1. Returns only if it has failed.

@@ -3,8 +3,10 @@
 //! It speaks HTTP/1.0, where a response ends when the connection closes, so no client library is needed.
 
 use std::io::ErrorKind;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
+use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use serde_json::Value;
 use skerry_security::{Connection, Dialer};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -14,6 +16,8 @@ use crate::security::dialer;
 
 const API: &str = "/pd/api/v1";
 const QUERY_TIMEOUT: Duration = Duration::from_secs(30);
+/// A query that has no answer after this time is also sent to the next scheduler.
+const NEXT_AFTER: Duration = Duration::from_secs(1);
 
 /// The body of a store's status page.
 pub(crate) async fn page(address: &str, path: &str) -> std::io::Result<String> {
@@ -29,12 +33,14 @@ pub(crate) async fn page(address: &str, path: &str) -> std::io::Result<String> {
 pub(crate) struct Http {
     addresses: Vec<String>,
     dialer: Dialer,
+    /// The index of the address that answered the last query.
+    preferred: AtomicUsize,
 }
 
 impl Http {
-    /// Requests go to the first address that accepts a connection.
+    /// A change goes to the first address that accepts a connection, a query to the first that answers it.
     pub(crate) fn new(addresses: Vec<String>) -> Http {
-        Http { addresses, dialer: dialer() }
+        Http { addresses, dialer: dialer(), preferred: 0.into() }
     }
 
     /// For a cluster with other certificates than this process uses.
@@ -70,7 +76,61 @@ impl Http {
     }
 
     async fn send(&self, method: &str, path: &str, body: Option<&Value>) -> Result<Value> {
-        let mut connection = self.connect().await?;
+        match method {
+            "GET" => self.query(path).await,
+            _ => parsed(&Http::exchange(self.connect().await?, method, path, body).await?),
+        }
+    }
+
+    /// Asks one scheduler after the other, without waiting long for one that is frozen or cut off from the leader.
+    async fn query(&self, path: &str) -> Result<Value> {
+        let ask = async |(index, address): (usize, &str)| {
+            let answer = async {
+                let answer =
+                    Http::exchange(self.dialer.http(address).await?, "GET", path, None).await?;
+                match answer.split(|byte| *byte == b' ').nth(1) {
+                    Some(b"503") => parsed(&answer).map(|_| answer),
+                    _ => Ok(answer),
+                }
+            };
+            answer
+                .await
+                .map(|answer| (index, answer))
+                .map_err(|error| format!("{address}: {error}"))
+        };
+        let (mut rest, mut asked, mut failures) =
+            (self.in_turn().into_iter(), FuturesUnordered::new(), Vec::new());
+        loop {
+            if let Some(next) = rest.next() {
+                asked.push(ask(next));
+            }
+            match tokio::time::timeout(NEXT_AFTER, asked.next()).await {
+                Ok(Some(Ok((index, answer)))) => {
+                    self.preferred.store(index, Ordering::Relaxed);
+                    return parsed(&answer);
+                }
+                Ok(Some(Err(failure))) => failures.push(failure),
+                Ok(None) => return Err(unreached(&failures)),
+                Err(_slow) => {}
+            }
+        }
+    }
+
+    /// Returns the addresses with their indexes, the preferred one first.
+    fn in_turn(&self) -> Vec<(usize, &str)> {
+        let mut all = Vec::from_iter(
+            self.addresses.iter().map(|it| it.trim_start_matches("http://")).enumerate(),
+        );
+        all.rotate_left(self.preferred.load(Ordering::Relaxed));
+        all
+    }
+
+    async fn exchange(
+        mut connection: Connection,
+        method: &str,
+        path: &str,
+        body: Option<&Value>,
+    ) -> Result<Vec<u8>> {
         let body = body.map(Value::to_string).unwrap_or_default();
         let length = body.len();
         let request = format!(
@@ -87,26 +147,27 @@ impl Http {
         let limit = if method == "GET" { QUERY_TIMEOUT } else { Duration::MAX };
         let answer =
             tokio::time::timeout(limit, exchange).await.unwrap_or(Err(ErrorKind::TimedOut.into()));
-        let answer = answer.map_err(|error| match error.kind() {
+        answer.map_err(|error| match error.kind() {
             // A store speaks HTTP/2 only.
             ErrorKind::ConnectionReset => no_scheduler(),
             _ => Error(format!("the scheduler does not answer: {error}")),
-        })?;
-        parsed(&answer)
+        })
     }
 
     async fn connect(&self) -> Result<Connection> {
         let mut failures = Vec::new();
-        for address in &self.addresses {
-            let host = address.trim_start_matches("http://");
-            match self.dialer.http(host).await {
+        for (_, address) in self.in_turn() {
+            match self.dialer.http(address).await {
                 Ok(connection) => return Ok(connection),
                 Err(error) => failures.push(format!("{address}: {error}")),
             }
         }
-        let reason = format!("no scheduler can be reached: {}", failures.join("; "));
-        Err(Error(reason))
+        Err(unreached(&failures))
     }
+}
+
+fn unreached(failures: &[String]) -> Error {
+    Error(format!("no scheduler can be reached: {}", failures.join("; ")))
 }
 
 fn no_scheduler() -> Error {

@@ -21,7 +21,7 @@ use crossbeam_channel::{Sender, bounded};
 use skerry_client::Client;
 use skerry_proto::types::{StoreId, Ts};
 use skerry_raftstore::config::ByteSize;
-use skerry_raftstore::time::{self, Clock, SystemClock};
+use skerry_raftstore::time::{self, Clock, ClusterClock, SystemClock};
 use skerry_scheduler::config::SchedulerConfig;
 use skerry_scheduler::server::Scheduler;
 use skerry_security::Security;
@@ -152,7 +152,12 @@ impl Plan {
         let problems: Vec<String> = stores.iter().flat_map(Config::problems).collect();
         match problems.first() {
             Some(problem) => Err(Error::Open(problem.clone())),
-            None => Ok(Plan { stores, clock: Arc::new(SystemClock), path: path.clone(), logger }),
+            None => Ok(Plan {
+                stores,
+                clock: Arc::new(ClusterClock::new(Arc::new(SystemClock))),
+                path: path.clone(),
+                logger,
+            }),
         }
     }
 }

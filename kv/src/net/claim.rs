@@ -7,7 +7,7 @@
 //! 2. if that address differs, probes it: if a store with this id still runs there, this one is a copy;
 //! 3. registers. The scheduler rejects an address that belongs to another store. This catches swapped directories, and
 //!    a new directory at the address of a store that is still needed. The scheduler's error then explains why that
-//!    store is needed and what to do if its disk is lost.
+//!    store is needed and what to do if its disk is lost. It also rejects an old copy of the directory.
 //!
 //! What it does not do: if the scheduler is unreachable, the store starts unchecked. Nor does it detect a copy whose
 //! original is not running: that is a move, which is safe if the original never comes back.
@@ -27,15 +27,18 @@ use super::line::{self, ANSWER_INTERVAL, Answer};
 use super::scheduler_client::{Failure, SchedulerClient};
 use crate::error::{Error, Result};
 
+/// The file in a data directory by which an old copy of it is recognised.
+pub const GENERATION_FILE: &str = "generation";
+
 /// Timeout for each answer from the previous address.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Checks that this store is not a copy, then registers `store`.
+/// Checks that this store is not a copy, then registers `store`. Returns whether the scheduler has answered.
 pub async fn claim(
     cluster_id: u64,
     store: metapb::Store,
     scheduler: &SchedulerClient,
-) -> Result<()> {
+) -> Result<bool> {
     let (id, address) = (store.id, store.address.clone());
     // If the scheduler does not know this id, there is no previous address to probe.
     let known = scheduler.store(StoreId::new(id)).await.map(|known| known.address);
@@ -50,8 +53,10 @@ pub async fn claim(
         )));
     }
     match scheduler.put_store(store).await {
-        Ok(()) | Err(Failure::Unreachable(_)) => Ok(()),
+        Ok(()) => Ok(true),
+        Err(Failure::Unreachable(_)) => Ok(false),
         Err(failure) => {
+            check_old_copy(&failure)?;
             let advice = advice(&failure, before.is_some());
             let reason =
                 format!("the scheduler refuses this store as store {id} at {address}: {failure}");
@@ -61,6 +66,23 @@ pub async fn claim(
             }
             Err(Error::Startup(format!("{reason}{advice}")))
         }
+    }
+}
+
+/// Fails with damage if the scheduler has refused this store's directory as an old copy.
+pub fn check_old_copy(failure: &Failure) -> skerry_raftstore::Result<()> {
+    match failure {
+        Failure::Refused(error) if error.r#type() == ErrorType::DataCompacted => {
+            Err(skerry_raftstore::Error::Damaged {
+                what: "the data directory".to_string(),
+                reason: format!(
+                    "{}. Put the current directory back; or, to go on without the writes since the copy, delete its \
+                     file `{GENERATION_FILE}`",
+                    error.message
+                ),
+            })
+        }
+        _ => Ok(()),
     }
 }
 
@@ -120,7 +142,7 @@ mod tests {
         let client = scheduler.client().await;
         let time = StoppedTime::now();
         tokio::select! {
-            claimed = claim(CLUSTER, store("here:1"), &client) => claimed.expect("the old address is silent"),
+            claimed = claim(CLUSTER, store("here:1"), &client) => assert!(claimed.expect("the old address is silent")),
             () = time.pass(Duration::from_secs(8)) => panic!("its regions lack a replica"),
         }
         assert_eq!(scheduler.knows().stores[&1].address, "here:1");

@@ -17,9 +17,12 @@ use std::time::Duration;
 
 use futures_util::future::OptionFuture;
 use skerry_proto::{metapb, pdpb};
+use skerry_raftstore::damage::raise_alarm;
+use skerry_raftstore::time::{Clock as _, SystemClock, fatal};
 use slog::{Logger, error, info, warn};
 use tokio::sync::mpsc;
 
+use super::claim::check_old_copy;
 use super::scheduler_client::{Failure, Outcome, RegionHeartbeats, SchedulerClient};
 
 /// The pause before a stream that has ended is reopened. Clients may be waiting to learn of new leaders.
@@ -38,8 +41,9 @@ pub trait Vitals: Send + Sync {
     fn registration(&self) -> metapb::Store;
     /// Saves the schedulers' addresses for the next start.
     fn save_schedulers(&self, _addresses: String) {}
-    /// Takes note of the data format that the cluster uses.
-    fn use_format(&self, _format: u32) {}
+    /// Takes note of the response to a store heartbeat, which took `delay`.
+    fn accepted(&self, _response: pdpb::StoreHeartbeatResponse, _delay: Duration) {}
+
     /// Handles the scheduler's response to a region heartbeat.
     fn instructed(&self, answer: pdpb::RegionHeartbeatResponse);
 }
@@ -159,10 +163,12 @@ impl Heartbeats {
         };
         if self.stream.as_ref().is_none_or(is_useless) {
             self.stream = None;
-            self.scheduler.put_store(self.vitals.registration()).await?;
+            let registration = self.vitals.registration();
+            let store_id = registration.id;
+            self.scheduler.put_store(registration).await?;
             let vitals = self.vitals.clone();
             let instructed = move |answer| vitals.instructed(answer);
-            self.stream = Some(RegionHeartbeats::open(&self.scheduler, instructed));
+            self.stream = Some(RegionHeartbeats::open(&self.scheduler, store_id, instructed));
             self.vitals.prompt_reports(true);
             self.until_regions = self.intervals.region;
         } else if self.until_regions.is_zero() {
@@ -170,13 +176,18 @@ impl Heartbeats {
             self.until_regions = self.intervals.region;
         }
         self.until_regions = self.until_regions.saturating_sub(self.intervals.store);
-        let format = self.scheduler.store_heartbeat(self.vitals.store_stats()).await?;
-        self.vitals.use_format(format);
+        let (stats, sent) = (self.vitals.store_stats(), SystemClock.monotonic());
+        let response = self.scheduler.store_heartbeat(stats).await?;
+        self.vitals.accepted(response, SystemClock.monotonic() - sent);
         Ok(())
     }
 
     /// Records a heartbeat's result, and drops the stream on failure. Logs only changes, since an outage may last days.
     fn note(&mut self, result: Outcome<()>) {
+        if let Some(Err(damage)) = result.as_ref().err().map(check_old_copy) {
+            raise_alarm(&damage);
+            fatal(&damage.to_string());
+        }
         let standing = match &result {
             Ok(()) => BeatResult::Accepted,
             Err(Failure::Unreachable(_)) => BeatResult::Unreachable,

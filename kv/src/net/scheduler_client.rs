@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 pub use skerry_client::grpc::scheduler::{Failure, Outcome, SchedulerClient};
+use skerry_proto::grpc::STORE_HEADER;
 use skerry_proto::pdpb;
 use slog::Logger;
 use tokio::sync::mpsc;
@@ -56,14 +57,16 @@ impl RegionHeartbeats {
     /// Opens the stream. `instructed` is called with each of the scheduler's responses.
     pub fn open(
         scheduler: &SchedulerClient,
+        store_id: u64,
         instructed: impl Fn(pdpb::RegionHeartbeatResponse) + Send + 'static,
     ) -> RegionHeartbeats {
         let (sender, receiver) = mpsc::channel(HEARTBEATS_WAITING_MAX);
+        let mut request = tonic::Request::new(ReceiverStream::new(receiver));
+        request.metadata_mut().insert(STORE_HEADER, store_id.into());
         let mut client = scheduler.connection();
         // PD sends its headers only with its first response, perhaps a minute later, so the caller must not wait.
         let stream = tokio::spawn(async move {
-            let mut responses =
-                client.region_heartbeat(ReceiverStream::new(receiver)).await?.into_inner();
+            let mut responses = client.region_heartbeat(request).await?.into_inner();
             while let Some(response) = responses.message().await? {
                 instructed(response);
             }

@@ -3,12 +3,12 @@
 //! 1. Reading makes the engines verify their checksums. Damage ends or restarts the store, as on any other read.
 //! 2. Each piece is compared with one other replica, and on a mismatch with all of them ([`crate::scrub`]).
 //! 3. A replica that the others outvote counts as damaged too. Checksums cannot show that: faulty memory or a bug may
-//!    have written wrong bytes with the right checksum.
+//!    have written wrong bytes with the right checksum. A difference without a majority is reported to the scheduler.
 //!
 //! Each store checks only itself, so none needs to believe another's verdict. Sleeping regions stay asleep.
 
-use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use skerry_client::grpc::endpoint;
@@ -18,7 +18,7 @@ use skerry_proto::repairpb::{DigestRequest, DigestResponse, Receiver};
 use skerry_proto::types::StoreId;
 use skerry_raftstore::damage::raise_alarm;
 use skerry_raftstore::store::threads::StoreHandle;
-use skerry_raftstore::time::{SystemClock, fatal};
+use skerry_raftstore::time::{Clock, fatal};
 use skerry_raftstore::{Error, Result};
 use slog::{Logger, info, warn};
 use tokio::task::block_in_place;
@@ -41,10 +41,15 @@ const EXPIRY_MARGIN_SECONDS: u64 = 3_600;
 /// The beginning of [`Error::Damaged`]'s `what` for an outvoted replica. The region's id follows.
 pub const OUTVOTED: &str = "the replica of region ";
 
+/// The regions in which this store's replica differs from others, while none is outvoted.
+pub type Inconsistent = Arc<Mutex<BTreeSet<u64>>>;
+
 /// The task that checks a store.
 pub struct Scrubber {
     pub own: Receiver,
     pub store: StoreHandle,
+    pub clock: Arc<dyn Clock>,
+    pub inconsistent: Inconsistent,
     pub scheduler: Arc<SchedulerClient>,
     /// The pause between passes; 0 disables them.
     pub interval: Duration,
@@ -59,6 +64,7 @@ struct Pass {
     bytes: u64,
     compared: u64,
     not_compared: u64,
+    inconsistent: BTreeSet<u64>,
 }
 
 impl Scrubber {
@@ -68,7 +74,8 @@ impl Scrubber {
         while !pause.is_zero() {
             sleep(std::mem::replace(&mut pause, self.interval)).await;
             let mut pass = Pass::default();
-            for region in self.store.regions() {
+            // Without the cluster's time, pairs that other stores have dropped would be compared.
+            for region in self.store.regions().into_iter().filter(|_| self.clock.wall_ms() > 0) {
                 match self.check(&region, &mut pass).await {
                     Ok(()) => {}
                     Err(error @ Error::Damaged { .. }) => {
@@ -78,6 +85,11 @@ impl Scrubber {
                     Err(error) => warn!(self.logger, "a replica could not be checked";
                         "region" => region.id, "reason" => %error),
                 }
+            }
+            self.inconsistent.lock().expect("no holder panics").clone_from(&pass.inconsistent);
+            if !pass.inconsistent.is_empty() {
+                warn!(self.logger, "replicas differ, and no majority agrees"; "regions" => ?pass.inconsistent);
+                continue;
             }
             info!(self.logger, "the background check has found no damage"; "bytes" => pass.bytes,
                 "pieces compared" => pass.compared, "not compared" => pass.not_compared);
@@ -95,7 +107,7 @@ impl Scrubber {
             pass.pace(bytes).await;
         }
         for mut request in
-            scrub::requests(region, now_seconds(&SystemClock) + EXPIRY_MARGIN_SECONDS)
+            scrub::requests(region, now_seconds(&*self.clock) + EXPIRY_MARGIN_SECONDS)
         {
             while request.start != request.end {
                 // The region has changed or left. The next pass gets to its keys.
@@ -129,7 +141,7 @@ impl Scrubber {
                 }
             }
             rounds.push(round);
-            let is_suspect = own.applied_index > 0 && scrub::is_outvoted(&rounds);
+            let is_suspect = own.applied_index > 0 && scrub::differs(&rounds);
             if is_suspect {
                 sleep(ROUND_PAUSE).await;
             }
@@ -139,6 +151,10 @@ impl Scrubber {
                 return Ok(());
             };
             own = piece.digest;
+        }
+        if !scrub::is_outvoted(&rounds) {
+            pass.inconsistent.insert(region.id);
+            return Ok(());
         }
         let reason =
             format!("its column family {} differs from that of the other replicas", request.family);

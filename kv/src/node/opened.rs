@@ -7,9 +7,10 @@ use std::sync::Arc;
 use skerry_raftstore::engine::directory::{DataDirectory, Purpose};
 use skerry_raftstore::engine::log::LogEngine;
 use skerry_raftstore::engine::rocks::{RawExpiry, RocksEngine};
-use skerry_raftstore::time::{SystemClock, side_by_side};
+use skerry_raftstore::time::side_by_side;
 use slog::{Logger, info};
 
+use super::report::ReportSources;
 use super::{Link, VIEWS_TIMEOUT, limits};
 use crate::config::Config;
 use crate::error::Result;
@@ -19,6 +20,7 @@ use crate::raw::value::expiry_of;
 pub struct Opened {
     pub(super) engine: Arc<RocksEngine>,
     pub(super) log: Arc<dyn LogEngine>,
+    pub(super) sources: ReportSources,
     /// Dropped last: the directory lock must outlive all writers.
     pub(super) directory: DataDirectory,
 }
@@ -27,16 +29,19 @@ impl Opened {
     /// Opens or creates the store at `path`. Any error aborts startup. Blocks on the disk.
     pub fn open(config: &Config, link: &Link, path: &Path, logger: &Logger) -> Result<Opened> {
         let directory = DataDirectory::open(path, Purpose::replicated_store(&config.raft_engine))?;
+        let sources = ReportSources::new(link, directory.path());
+        // The clock shows 0 until the scheduler has told the time, so no compaction drops a pair before.
+        let expiry = RawExpiry { clock: sources.clock.clone(), expiry_seconds: expiry_of };
         let open_log = || directory.open_log(&config.raft_engine, &config.rocksdb);
         // In parallel: a new engine syncs many files, and an existing one replays its logs.
         let (log, engine) =
-            side_by_side("open-log", open_log, || open_engine(config, &directory, logger));
+            side_by_side("open-log", open_log, || open_engine(config, &directory, expiry, logger));
         let engine = match link {
             // Exiting lets the other replicas take over.
             Link::Ports(_) => engine?.ending_when_damaged(),
             Link::InProcess(_) => engine?,
         };
-        Ok(Opened { engine: Arc::new(engine), log: log?, directory })
+        Ok(Opened { engine: Arc::new(engine), log: log?, sources, directory })
     }
 
     /// Closes a store that was never started. Blocks on the disk.
@@ -45,11 +50,16 @@ impl Opened {
     }
 }
 
-fn open_engine(config: &Config, directory: &DataDirectory, logger: &Logger) -> Result<RocksEngine> {
+fn open_engine(
+    config: &Config,
+    directory: &DataDirectory,
+    expiry: RawExpiry,
+    logger: &Logger,
+) -> Result<RocksEngine> {
     let allowed = limits::raise_open_files();
     let mut rocks = config.rocksdb.clone();
     rocks.open_files_max = limits::engine_files(allowed, rocks.open_files_max);
     info!(logger, "open files"; "allowed" => allowed, "engine_max" => rocks.open_files_max);
-    let expiry = RawExpiry { clock: Arc::new(SystemClock), expiry_seconds: expiry_of };
+
     Ok(RocksEngine::open(&directory.data_path(), &rocks, Some(expiry))?)
 }

@@ -18,6 +18,7 @@ use tokio::sync::{mpsc, watch};
 
 use super::identity::StoreIdentity;
 use super::opened::Opened;
+use super::report::ReportSources;
 use crate::config::Config;
 use crate::error::Result;
 use crate::metrics::Reading;
@@ -36,6 +37,7 @@ pub(super) struct Replicas {
     pub(super) reporter: Arc<Reporter>,
     pub(super) inlet: RaftInlet,
     pub(super) transport: Arc<RaftTransport>,
+    pub(super) sources: ReportSources,
     /// The log engine closes when dropped.
     _log: Arc<dyn LogEngine>,
 }
@@ -95,7 +97,16 @@ impl Replicas {
         let storage = ReplicatedStorage::new(store_id, handle.clone(), permits, room.clone());
         let (known, logger) = (room.clone(), logger.clone());
         let inlet = RaftInlet::new(cluster_id, store_id, handle, resolver, known, stopping, logger);
-        let replicas = Replicas { running, storage, room, reporter, inlet, transport, _log: log };
+        let replicas = Replicas {
+            running,
+            storage,
+            room,
+            reporter,
+            inlet,
+            transport,
+            sources: opened.sources.clone(),
+            _log: log,
+        };
         Ok((replicas, heartbeats))
     }
 

@@ -2,6 +2,7 @@
 
 use std::path::{Path, PathBuf, absolute};
 use std::sync::{Arc, Weak};
+use std::time::Duration;
 
 use serde_json::{Value, json};
 use skerry_proto::codec::{KeyMode, decode_bytes, keyspace_prefix};
@@ -18,6 +19,7 @@ use skerry_scheduler::keyspace::VERSION_LABEL;
 use super::PROTOCOL_VERSION;
 use super::identity::StoreIdentity;
 use super::replicas::Replicas;
+use super::report::ReportSources;
 use crate::config::{Config, ServerConfig};
 use crate::logging::{Escaped, Redacted};
 use crate::metrics::{self, Metrics, Reading};
@@ -39,6 +41,7 @@ pub(super) struct StoreVitals {
     storage: Arc<dyn Storage>,
     room: Arc<Room>,
     reporter: Arc<Reporter>,
+    sources: ReportSources,
     config: ServerConfig,
     directory: PathBuf,
     /// Holds the manifest. Weak, because a late heartbeat must not keep the directory locked.
@@ -64,6 +67,7 @@ impl StoreVitals {
             storage: replicas.storage.clone(),
             room: replicas.room.clone(),
             reporter: replicas.reporter.clone(),
+            sources: replicas.sources.clone(),
             config: config.server.clone(),
             directory: directory.path().to_path_buf(),
             opened: Arc::downgrade(directory),
@@ -190,7 +194,7 @@ impl StoreVitals {
             "start_timestamp": metrics::start_time_seconds(),
             "uptime_seconds": uptime.as_secs(),
             // A recovered scheduler resumes above these values.
-            "now_ms": SystemClock.wall_ms(),
+            "now_ms": self.sources.clock.wall_ms().max(self.sources.generation.get().1.timestamp_limit_ms),
             "newest_timestamp": self.txn.horizon().map(Ts::get),
             "gc_safe_point": self.txn.safe_points().enforced().get(),
             "regions": regions.collect::<Vec<_>>(),
@@ -250,7 +254,9 @@ impl StoreVitals {
 impl Vitals for StoreVitals {
     fn store_stats(&self) -> pdpb::StoreStats {
         let activity = Some(self.metrics.requests.take_activity());
-        self.reporter.take_flow().add_to(pdpb::StoreStats { activity, ..self.stats() })
+        let safe_point = self.txn.safe_points().enforced().get();
+        let report = self.store().map(|store| self.sources.report(&store, safe_point));
+        self.reporter.take_flow().add_to(pdpb::StoreStats { activity, report, ..self.stats() })
     }
 
     fn prompt_reports(&self, sleepers: bool) {
@@ -258,7 +264,10 @@ impl Vitals for StoreVitals {
     }
 
     fn registration(&self) -> metapb::Store {
-        store_record(&self.identity, &self.config, &self.directory)
+        metapb::Store {
+            generation: self.sources.generation.get().0,
+            ..store_record(&self.identity, &self.config, &self.directory)
+        }
     }
 
     fn save_schedulers(&self, addresses: String) {
@@ -269,7 +278,9 @@ impl Vitals for StoreVitals {
         }
     }
 
-    fn use_format(&self, format: u32) {
+    fn accepted(&self, response: pdpb::StoreHeartbeatResponse, delay: Duration) {
+        self.sources.hear(&response, delay);
+        let format = response.format;
         if let Some(directory) = self.opened.upgrade().filter(|_| format > self.format()) {
             // If this fails, the next heartbeat tries again. Until then the scheduler keeps the new format away.
             let _ = tokio::task::block_in_place(|| directory.raise_format(format));

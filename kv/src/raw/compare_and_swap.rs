@@ -12,7 +12,7 @@ use bytes::Bytes;
 use skerry_raftstore::engine::{ColumnFamily, WriteBatch};
 
 use super::RawStore;
-use super::value::StoredValue;
+use super::value::{StoredValue, check_time};
 use crate::error::Result;
 use crate::storage::{Permit, RequestContext, check_key};
 
@@ -64,7 +64,8 @@ impl RawStore {
         let now_seconds = self.now_seconds();
         let stored = view.view.get(ColumnFamily::Raw, &key)?;
         let value = stored.map(StoredValue::decode).transpose()?;
-        let previous = value.and_then(|value| value.live_at(now_seconds)).map(|value| value.user);
+        let previous =
+            value.map_or(Ok(None), |value| value.live_at(now_seconds))?.map(|value| value.user);
         if previous != request.expected {
             return Ok(Swapped { succeeded: false, previous });
         }
@@ -72,6 +73,7 @@ impl RawStore {
         match request.swap {
             Swap::Put { value, ttl_seconds } => {
                 self.storage.check_disk_space(context)?;
+                check_time(ttl_seconds > 0, now_seconds)?;
                 let value = StoredValue::new(value, ttl_seconds, now_seconds).encode();
                 batch.put(ColumnFamily::Raw, key, value);
             }

@@ -62,7 +62,7 @@ impl ExportJob {
     fn add(&self, page: &mut Page, data_key: &[u8], stored: &[u8]) -> Result<()> {
         page.count_read(data_key.len() + stored.len());
         let (value, expiry) = value::split(stored)?;
-        if !value::is_live(expiry, self.now_seconds) {
+        if !value::is_live(expiry, self.now_seconds)? {
             return Ok(());
         }
         page.sum += sum_of(data_key, stored);

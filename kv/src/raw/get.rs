@@ -69,7 +69,9 @@ impl RawStore {
         let stored = self.storage.async_get(context, ColumnFamily::Raw, &key).await?;
         let value = stored.map(StoredValue::decode).transpose()?;
         let now_seconds = self.now_seconds();
-        Ok(value.and_then(|value| value.live_at(now_seconds)).map(|value| (value, now_seconds)))
+        Ok(value
+            .map_or(Ok(None), |value| value.live_at(now_seconds))?
+            .map(|value| (value, now_seconds)))
     }
 }
 
@@ -110,7 +112,7 @@ impl ReadJob for BatchGet {
             count += 1;
             bytes += (data_key.len() + stored.as_ref().map_or(0, Bytes::len)) as u64;
             let value = stored.map(StoredValue::decode).transpose()?;
-            if let Some(value) = value.and_then(|value| value.live_at(self.now_seconds)) {
+            if let Some(value) = value.map_or(Ok(None), |value| value.live_at(self.now_seconds))? {
                 self.reply.push(key, value.user)?;
             }
         }

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use skerry_raftstore::engine::{ColumnFamily, WriteBatch};
 
 use super::RawStore;
-use super::value::StoredValue;
+use super::value::{StoredValue, check_time};
 use crate::error::{Error, Result};
 use crate::storage::{Permit, RequestContext};
 
@@ -51,6 +51,7 @@ impl RawStore {
         let mut keys = Vec::with_capacity(puts.len());
         for put in puts {
             let key = form.point(&put.key)?;
+            check_time(put.ttl_seconds > 0, now_seconds)?;
             let value = StoredValue::new(put.value, put.ttl_seconds, now_seconds).encode();
             keys.push(key.clone());
             batch.put(ColumnFamily::Raw, key, value);

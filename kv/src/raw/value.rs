@@ -17,7 +17,7 @@
 use bytes::Bytes;
 use skerry_raftstore::time::Clock;
 
-use crate::error::Result;
+use crate::error::{Error, Refusal, Result};
 
 /// Bytes after the user's value.
 const SUFFIX_BYTES: usize = 9;
@@ -57,8 +57,8 @@ impl StoredValue {
     }
 
     /// Returns the value unless it has expired at `now_seconds`.
-    pub fn live_at(self, now_seconds: u64) -> Option<StoredValue> {
-        is_live(self.expiry, now_seconds).then_some(self)
+    pub fn live_at(self, now_seconds: u64) -> Result<Option<StoredValue>> {
+        Ok(is_live(self.expiry, now_seconds)?.then_some(self))
     }
 
     /// Returns the seconds left at `now_seconds`, or 0 if the value never expires.
@@ -93,11 +93,22 @@ pub fn expiry_of(stored: &[u8]) -> Option<u64> {
 }
 
 /// Whether a pair with this expiry is still visible.
-pub fn is_live(expiry: Option<u64>, now_seconds: u64) -> bool {
-    expiry.is_none_or(|expiry| expiry > now_seconds)
+pub fn is_live(expiry: Option<u64>, now_seconds: u64) -> Result<bool> {
+    check_time(expiry.is_some(), now_seconds)?;
+    Ok(expiry.is_none_or(|expiry| expiry > now_seconds))
 }
 
-/// Returns the wall-clock time in seconds, against which expiry is measured.
+/// Refuses to handle an expiry on a store that does not know the time yet. Its machine's clock may be years off.
+pub fn check_time(has_expiry: bool, now_seconds: u64) -> Result<()> {
+    match has_expiry && now_seconds == 0 {
+        true => Err(Error::Refused(Refusal::Busy(
+            "a key with a TTL needs the cluster's time, and this store has not reached the scheduler yet",
+        ))),
+        false => Ok(()),
+    }
+}
+
+/// Returns the cluster's time in seconds, against which expiry is measured; 0 if it is not known.
 pub fn now_seconds(clock: &dyn Clock) -> u64 {
     clock.wall_ms() / 1_000
 }
@@ -126,9 +137,11 @@ mod tests {
         let value = StoredValue::new(Bytes::from_static(b"v"), 2, 100);
         assert_eq!(value.ttl_at(100), 2);
         assert_eq!(value.ttl_at(101), 1);
-        assert!(value.clone().live_at(101).is_some());
-        assert!(value.live_at(102).is_none());
-        assert!(StoredValue::new(Bytes::new(), u64::MAX, 100).live_at(u64::MAX - 1).is_some());
+        assert!(value.clone().live_at(101).unwrap().is_some());
+        assert!(value.live_at(102).unwrap().is_none());
+        assert!(
+            StoredValue::new(Bytes::new(), u64::MAX, 100).live_at(u64::MAX - 1).unwrap().is_some()
+        );
     }
 
     #[test]
@@ -161,8 +174,8 @@ mod tests {
         ) {
             let value = StoredValue::new(Bytes::new(), ttl, written);
             if expiry_of(&value.encode()).is_some_and(|expiry| expiry < now) {
-                prop_assert!(value.clone().live_at(now).is_none());
-                prop_assert!(value.live_at(u64::MAX).is_none());
+                prop_assert!(value.clone().live_at(now).unwrap().is_none());
+                prop_assert!(value.live_at(u64::MAX).unwrap().is_none());
             }
         }
 

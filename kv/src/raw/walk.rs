@@ -73,7 +73,7 @@ impl Walk {
             let (user, expiry) = value::split(cursor.value())?;
             pairs += 1;
             bytes += cursor.key().len() + cursor.value().len();
-            if value::is_live(expiry, now_seconds) && visit(cursor.key(), user)?.is_break() {
+            if value::is_live(expiry, now_seconds)? && visit(cursor.key(), user)?.is_break() {
                 break true;
             }
             if pairs >= SLICE_PAIRS || bytes >= SLICE_BYTES {

@@ -6,6 +6,9 @@
 //!
 //! **Invariant.** If the current leader's heartbeat has a commit index past the end of this replica's log, the replica
 //! has lost acknowledged entries. The store then stops with an error that names the region.
+//!
+//! **Invariant.** A leader that contradicts a committed entry was elected by replicas that have lost it. The store
+//! stops then too, before that leader overwrites what may be the last copy.
 
 use std::collections::BTreeMap;
 
@@ -18,10 +21,11 @@ use skerry_proto::types::PeerId;
 use slog::debug;
 
 use super::Peer;
-use crate::Result;
+use crate::damage::DIVERGED;
 use crate::effects::Effects;
 use crate::environment::Counters;
 use crate::state::damaged;
+use crate::{Error, Result};
 
 /// The most sender addresses to remember. A region has far fewer members.
 const ADDRESSES_MAX: usize = 32;
@@ -158,6 +162,7 @@ impl Peer {
             MsgReadIndexResp, MsgRequestPreVote, MsgRequestPreVoteResponse, MsgRequestVote,
             MsgRequestVoteResponse, MsgSnapshot, MsgTimeoutNow, MsgTransferLeader,
         };
+        self.check_leader_completeness(message)?;
         Ok(match message.get_msg_type() {
             // Dropping entries while the disk is behind bounds memory. The leader resends them.
             MsgAppend => {
@@ -183,6 +188,38 @@ impl Peer {
     /// Rejects an acknowledgement past the end of the leader's log: raft would try to replicate from there.
     fn has_sent(&self, message: &Message) -> bool {
         !self.is_leader() || message.index <= self.raft_group.raft.raft_log.last_index()
+    }
+
+    /// Fails if a leader of this or a later term has another entry in the place of a committed one.
+    fn check_leader_completeness(&self, message: &Message) -> Result<()> {
+        let (raft, snapshot) = (&self.raft_group.raft, message.get_snapshot().get_metadata());
+        let base = match message.get_msg_type() {
+            _ if message.term < raft.term => return Ok(()),
+            MessageType::MsgAppend if is_contiguous(message) => (message.index, message.log_term),
+            MessageType::MsgSnapshot => (snapshot.index, snapshot.term),
+            _ => return Ok(()),
+        };
+        // Logs that agree in an entry agree in all before it, so the last committed one decides.
+        let log = &raft.raft_log;
+        let entries =
+            [base].into_iter().chain(message.entries.iter().map(|it| (it.index, it.term)));
+        let Some((index, term)) = entries.take_while(|(index, _)| *index <= log.committed).last()
+        else {
+            return Ok(());
+        };
+        // Of a truncated entry, only an upper bound of its term is known.
+        let known = index.max(log.first_index() - 1);
+        match log.term(known) {
+            Ok(own) if term > own || term < own && known == index => Err(Error::Damaged {
+                what: format!("region {}", self.region_id().get()),
+                reason: format!(
+                    "{DIVERGED}: entry {index} is of term {term} there. Another node was probably started from an old \
+                     copy of its data directory, and this one may have the only copy of acknowledged writes. See \
+                     \"Old copies\" in docs/recovery.md"
+                ),
+            }),
+            _ => Ok(()),
+        }
     }
 
     fn check_heartbeat_commit(&self, message: &Message) -> Result<bool> {

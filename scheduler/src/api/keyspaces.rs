@@ -96,6 +96,7 @@ struct New {
 async fn create(State(api): State<Api>, body: Bytes) -> Answer<Shape> {
     let New { name, config } = parsed(&body)?;
     let config = config.unwrap_or_default();
+    api.tenure.wait_for_stores().await;
     let planned = api.tenure.cluster().plan_keyspace(&name)?;
     cut(&api, planned).await?;
     let event = move |cluster: &mut Cluster, now| cluster.create_keyspace(&name, config, now);

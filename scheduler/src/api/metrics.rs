@@ -3,22 +3,19 @@
 //!
 //! Counting faulty regions visits all regions, in chunks and on a blocking thread. Everything else comes from tallies.
 
-use std::collections::BTreeSet;
-
 use axum::extract::State;
 use axum::http::header;
 use axum::response::{IntoResponse, Response};
-use skerry_proto::region::KeyBounds;
-use skerry_proto::types::{StoreId, Ts};
+use skerry_proto::types::Ts;
 use skerry_raftstore::metrics::{Reading, process, render};
 
 use super::Api;
 use crate::Result;
 use crate::cluster::Cluster;
 use crate::cluster::summaries::{Fault, StoreSummary};
+use crate::health::{Condition, Facts, Level};
 use crate::moment::Moment;
 use crate::operator::Kind;
-use crate::region_tree::RegionRecord;
 use crate::region_tree::tally::Tally;
 use crate::stores::Liveness;
 
@@ -115,7 +112,10 @@ fn of_leader(api: &Api) -> Vec<Reading> {
     for of_cluster in [of_stores, of_operators, of_collection] {
         readings.extend(of_cluster(&tenure.cluster(), now).unwrap_or_default());
     }
-    readings.extend(of_regions(api, now).unwrap_or_default());
+    if let Ok(facts) = api.facts() {
+        readings.extend(of_regions(api, &facts).unwrap_or_default());
+        readings.extend(of_health(&facts));
+    }
     readings
 }
 
@@ -188,29 +188,41 @@ fn of_collection(cluster: &Cluster, now: Moment) -> Result<Vec<Reading>> {
     ])
 }
 
-fn of_regions(api: &Api, now: Moment) -> Result<Vec<Reading>> {
-    let (check, silent) = {
-        let cluster = api.tenure.cluster();
-        let silent = cluster.stores()?.filter(|store| store.is_silent(now, cluster.patience()));
-        (cluster.fault_check(now)?, silent.map(|store| store.id()).collect())
-    };
-    let regions = api.tenure.regions_in(KeyBounds::ALL, usize::MAX)?;
-    let faulty = |fault: &str, is_faulty: &dyn Fn(&RegionRecord) -> bool| {
-        let count = regions.iter().filter(|region| is_faulty(region)).count() as u64;
-        Reading::new("skerry_scheduler_faulty_regions", "Regions by fault.", count)
-            .with("fault", fault)
-    };
-    let mut readings = vec![
-        Reading::new("skerry_scheduler_regions", "Regions that are known.", regions.len() as u64),
-        faulty("no-leader", &|region| has_no_leader(region, &silent)),
-    ];
-    readings.extend(FAULTS.map(|(name, fault)| faulty(name, &|it| check.is_broken(fault, it))));
-    Ok(readings)
+fn of_health(facts: &Facts) -> Vec<Reading> {
+    let verdict = facts.verdict();
+    let help = "1 while `skerry ctl health` says that the cluster is healthy.";
+    let mut readings = vec![Reading::new("skerry_scheduler_healthy", help, verdict.healthy.into())];
+    let (name, help) = (
+        "skerry_scheduler_health_check",
+        "0 if the check finds nothing, 1 for a warning, 2 for a fault.",
+    );
+    readings.extend(verdict.checks().map(|(check, worst)| {
+        let number = worst.map_or(0, |level| if level == Level::Fault { 2 } else { 1 });
+        Reading::new(name, help, number).with("check", check)
+    }));
+    if let Some((_, Some(status))) = &facts.backups
+        && let Some(age) = status.age(facts.now.wall_ms)
+    {
+        let help = "The age of the last scheduled backup.";
+        readings.push(Reading::new("skerry_scheduler_backup_age_seconds", help, age.as_secs()));
+    }
+    readings
 }
 
-/// A leader that has lost its majority steps down without a report, so its last one may still name it.
-fn has_no_leader(region: &RegionRecord, silent: &BTreeSet<StoreId>) -> bool {
-    let alive = region.voters().filter(|peer| !silent.contains(&peer.store())).count();
-    region.leader.is_none_or(|leader| silent.contains(&leader.store()))
-        || 2 * alive <= region.voters().count()
+fn of_regions(api: &Api, facts: &Facts) -> Result<Vec<Reading>> {
+    let (check, regions) = (api.tenure.cluster().fault_check(facts.now)?, &facts.regions);
+    let faulty = |fault: &str, count: usize| {
+        Reading::new("skerry_scheduler_faulty_regions", "Regions by fault.", count as u64)
+            .with("fault", fault)
+    };
+    let leaderless = regions
+        .iter()
+        .filter(|(it, condition)| it.leader.is_none() || *condition == Condition::Leaderless);
+    let mut readings = vec![
+        Reading::new("skerry_scheduler_regions", "Regions that are known.", regions.len() as u64),
+        faulty("no-leader", leaderless.count()),
+    ];
+    let count = |fault| regions.iter().filter(|(it, _)| check.is_broken(fault, it)).count();
+    readings.extend(FAULTS.map(|(name, fault)| faulty(name, count(fault))));
+    Ok(readings)
 }

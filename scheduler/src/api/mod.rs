@@ -40,6 +40,7 @@ mod stores;
 mod text;
 mod timestamps;
 mod upgrade;
+mod verdict;
 
 use crate::server::gateway::is_grpc;
 use std::sync::Arc;
@@ -51,6 +52,7 @@ use axum::middleware::{Next, from_fn};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use serde_json::{Value, json};
+use skerry_security::Dialer;
 
 pub(crate) use self::metrics::page_of_follower as metrics_of_follower;
 pub(crate) use self::settings::overridden;
@@ -67,17 +69,20 @@ struct Api {
     tenure: Arc<Tenure>,
     /// The advertised address.
     address: Arc<str>,
+    /// Has this node's certificates.
+    dialer: Dialer,
 }
 
 /// A handler's result.
 type Answer<T> = Result<Json<T>, Refusal>;
 
 /// The router with its fallback, to which the gRPC services are added.
-pub(crate) fn router(tenure: Arc<Tenure>, address: &str) -> Router {
+pub(crate) fn router(tenure: Arc<Tenure>, address: &str, dialer: Dialer) -> Router {
     let paths = Router::new()
         .route("/ping", get(async || ()))
         .route("/version", get(version))
         .route("/status", get(status))
+        .route("/verdict", get(verdict::show))
         .route("/cluster", get(cluster))
         .route("/cluster/status", get(cluster_status))
         .merge(members::router())
@@ -109,7 +114,7 @@ pub(crate) fn router(tenure: Arc<Tenure>, address: &str) -> Router {
         // etcd's health path, for probes that know no other.
         .route("/health", get(async || axum::Json(json!({ "health": "true" }))))
         .fallback(unknown_path)
-        .with_state(Api { tenure, address: address.into() })
+        .with_state(Api { tenure, address: address.into(), dialer })
 }
 
 /// The router would answer HEAD wherever there is GET.
@@ -174,6 +179,8 @@ async fn version() -> Json<Value> {
 }
 
 async fn status(State(api): State<Api>) -> Json<Value> {
+    let (now_ms, timestamp_lead) =
+        (api.tenure.wait_for_time().await, api.tenure.cluster().timestamp_lead());
     let began_ms = api.tenure.cluster().began().wall_ms;
     Json(json!({
         "version": format!("v{COMPATIBLE_VERSION}"),
@@ -181,6 +188,8 @@ async fn status(State(api): State<Api>) -> Json<Value> {
         "build_ts": "",
         "git_hash": "",
         "start_timestamp": began_ms / 1_000,
+        "now_ms": now_ms,
+        "timestamp_lead": timestamp_lead,
     }))
 }
 

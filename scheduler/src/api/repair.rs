@@ -8,6 +8,7 @@ use slog::warn;
 
 use super::input::{parsed, store_id};
 use super::{Answer, Api, Json};
+use crate::cluster::alarms::Alarm;
 use crate::cluster::damage::{Release, Request};
 
 pub(super) fn router() -> Router<Api> {
@@ -15,6 +16,7 @@ pub(super) fn router() -> Router<Api> {
         .route("/store/{id}/lost", post(declare_lost))
         .route("/store/{id}/damage", post(release))
         .route("/stores/damage", get(damages))
+        .route("/alarms", get(alarms).post(raise_alarm).delete(disarm))
 }
 
 async fn declare_lost(State(api): State<Api>, Path(id): Path<String>) -> Answer<String> {
@@ -37,4 +39,18 @@ async fn release(State(api): State<Api>, Path(id): Path<String>, body: Bytes) ->
 
 async fn damages(State(api): State<Api>) -> Json<Vec<String>> {
     Json(api.tenure.cluster().damages(api.tenure.now()).map(ToString::to_string).collect())
+}
+
+async fn alarms(State(api): State<Api>) -> Json<Vec<Alarm>> {
+    Json(api.tenure.cluster().alarms())
+}
+
+async fn raise_alarm(State(api): State<Api>, body: Bytes) -> Answer<()> {
+    let alarm = parsed::<Alarm>(&body)?;
+    warn!(api.tenure.logger, "{}. {}", alarm.title, alarm.advice);
+    Ok(Json(api.tenure.decide(|cluster, _| Ok(cluster.raise_alarm(&alarm))).await?))
+}
+
+async fn disarm(State(api): State<Api>) -> Answer<Vec<Alarm>> {
+    Ok(Json(api.tenure.decide(|cluster, _| Ok(cluster.disarm())).await?))
 }

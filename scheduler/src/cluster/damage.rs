@@ -74,11 +74,13 @@ pub enum Release {
     Refused(String),
 }
 
-/// Damage that a store has given up replicas for.
+/// Damage that a store has asked to give up replicas for.
 #[derive(Clone, Debug)]
 pub struct Damage {
     request: Request,
     at: Moment,
+    /// Why the store keeps the replicas, and so cannot run.
+    pub refusal: Option<String>,
 }
 
 /// `store at 10.0.0.1:20160 has given up 2 replicas, because table 000012.sst is damaged`.
@@ -90,7 +92,15 @@ impl fmt::Display for Damage {
             Some([_]) => "1 replica".to_string(),
             Some(several) => format!("{} replicas", several.len()),
         };
-        write!(formatter, "store at {address} has given up {count}, because {what} is damaged")
+        match self.refusal {
+            None => write!(
+                formatter,
+                "store at {address} has given up {count}, because {what} is damaged"
+            ),
+            Some(_) => {
+                write!(formatter, "store at {address} cannot run, because {what} is damaged")
+            }
+        }
     }
 }
 
@@ -125,9 +135,15 @@ impl Cluster {
         }
         if let Some(answer) = self.hindrance(store, &members, now).filter(|_| !known.is_tombstone())
         {
+            if let Release::Waiting { reason, .. } | Release::Refused(reason) = &answer {
+                self.damages.insert(
+                    store,
+                    Damage { request: request.clone(), at: now, refusal: Some(reason.clone()) },
+                );
+            }
             return Ok(Decision { answer, changes: vec![] });
         }
-        self.damages.insert(store, Damage { request: request.clone(), at: now });
+        self.damages.insert(store, Damage { request: request.clone(), at: now, refusal: None });
         let (mut changes, is_whole) = (Vec::new(), request.replicas.is_none());
         if members.is_empty() {
             let gone = buried(&offline(&known.store, true));
@@ -188,9 +204,18 @@ impl Cluster {
         Some(Release::Waiting { left: members.len(), reason })
     }
 
-    /// The damage of the last day.
+    /// The damage of the last day. A refusal is over once the store runs again, or is removed.
     pub fn damages(&self, now: Moment) -> impl Iterator<Item = &Damage> {
-        self.damages.values().filter(move |damage| now.since(damage.at) < SHOWN_FOR)
+        let is_out = move |id: StoreId| {
+            self.stores
+                .get(id)
+                .is_some_and(|it| !it.is_tombstone() && it.is_silent(now, self.patience()))
+        };
+        let shown = self.damages.iter().filter(move |(id, damage)| match damage.refusal {
+            None => now.since(damage.at) < SHOWN_FOR,
+            Some(_) => is_out(**id),
+        });
+        shown.map(|(_, damage)| damage)
     }
 }
 

@@ -44,6 +44,11 @@ impl Cluster {
                 "keys have keyspaces only in a cluster of API version 2: storage.api-version";
             return Err(invalid(text));
         }
+        if self.may_lack_keyspaces() {
+            return Err(invalid(
+                "the scheduler may have forgotten keyspaces; see `skerry ctl health`",
+            ));
+        }
         if self.keyspaces.by_name(name).is_ok() {
             return Err(invalid(format!("there is a keyspace {name:?} already")));
         }

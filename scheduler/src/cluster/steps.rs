@@ -108,6 +108,9 @@ impl Cluster {
                 changes.extend(self.balance(now)?);
             }
         }
+        changes.extend(self.forgotten_keyspace(now));
+        // Before burials, whose rows must win.
+        changes.extend(self.generation_changes());
         changes.extend(self.bury_empty_stores(now));
         changes.extend(self.silence_changes(now));
         self.drop_unreachable_pushes(now);

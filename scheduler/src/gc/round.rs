@@ -85,6 +85,8 @@ pub struct StoreProgress {
     pub report: Report,
     /// When it came.
     pub at: Moment,
+    /// When it last had no region left to collect.
+    pub done_at: Moment,
 }
 
 /// A round that has ended.
@@ -186,7 +188,9 @@ impl Round {
     pub fn report(&mut self, store: StoreId, mut report: Report, now: Moment) -> Option<u64> {
         let free = std::mem::take(&mut report.free);
         let is_of_round = self.phase == Phase::Resolve && report.resolved_to == self.target;
-        self.stores.insert(store, StoreProgress { report, at: now });
+        let unfinished = self.stores.get(&store).filter(|_| report.regions_left > 0);
+        let done_at = unfinished.map_or(now, |it| it.done_at);
+        self.stores.insert(store, StoreProgress { report, at: now, done_at });
         if is_of_round {
             free.into_iter().for_each(|(start, end)| self.free.insert(start, &end));
             if self.free.is_everything() {

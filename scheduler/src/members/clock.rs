@@ -1,72 +1,187 @@
-//! The median of the members' wall clocks. Timestamps never go back, so a single leader whose clock is an hour ahead
-//! would move the cluster's time for good, expiring all locks and barriers.
+//! Decides the cluster's time. Timestamps never go back, and expired keys do not return, so one clock that is a year
+//! ahead must not count for a moment.
 //!
-//! Each reading of another member's clock is carried forward with the local monotonic clock. So a jump of the local
-//! wall clock is outvoted at once, without a message.
+//! 1. Every node ignores steps of its wall clock ([`ClusterClock`]). That leaves clocks that were wrong from the start.
+//! 2. Members report their clocks in greetings, and stores in heartbeats. Each *machine* has one vote.
+//! 3. A scheduler that has just started issues no timestamp until its time is *settled*: two machines agree, or no
+//!    further vote is to be expected. Without agreement it takes the earliest clock that is not behind the timestamps
+//!    issued so far.
+//! 4. From then on the time changes only if more machines agree on another, and at least two.
+//! 5. Stores take the time from the responses to their heartbeats.
+//!
+//! What it does not do: it sets no machine's clock. If all of them step together, the cluster follows only when most
+//! of its processes have been restarted.
 
-use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::time::Duration;
 
-use skerry_raftstore::time::Clock;
+use skerry_proto::memberpb::Greeting;
+use skerry_proto::nodepb::NodeReport;
+use skerry_raftstore::time::{CLOCK_TOLERANCE_MS, Clock, ClusterClock};
+use skerry_security::Dialer;
 
-use super::Roster;
 use crate::planted::planted;
 
-/// Smaller differences may be network delays, and are ignored.
-pub(super) const TOLERANCE_MS: u64 = 2_000;
+/// How long the first vote waits for the others.
+const VOTING_TIME: Duration = Duration::from_secs(2);
+/// A node that has not reported for this long has no vote.
+const VOTE_LIFE: Duration = Duration::from_secs(60);
+/// The saved limit of timestamps may be this far ahead of a right clock, as it is after a recovery.
+const LIMIT_LEAD_MS: u64 = 70_000;
 
-pub struct MedianClock {
-    own: Arc<dyn Clock>,
-    /// By member: its wall clock, and the local monotonic time of that reading.
-    others: Mutex<BTreeMap<u64, (u64, Duration)>>,
+/// A scheduler's clock. See the module docs.
+pub struct MajorityClock {
+    clock: ClusterClock,
+    address: String,
+    process: u64,
+    /// By the address of the node.
+    votes: Mutex<BTreeMap<String, Vote>>,
+    first_vote_at: OnceLock<Duration>,
+    is_settled: AtomicBool,
 }
 
-impl MedianClock {
-    pub fn new(own: Arc<dyn Clock>) -> Arc<MedianClock> {
-        Arc::new(MedianClock { own, others: Mutex::default() })
+struct Vote {
+    report: NodeReport,
+    at: Duration,
+    /// The offsets of its last two reports. A delay makes one too low, so the higher counts.
+    offsets: [i64; 2],
+}
+
+/// Returns what a node of this process has to report.
+pub fn node_report(process: u64, clock: &ClusterClock, dialer: &Dialer) -> NodeReport {
+    let (certificate_expiry_s, authority_expiry_s) = dialer.expiries_s().unwrap_or_default();
+    let (wall_ms, steady_ms, tls_error) =
+        (clock.machine_ms(), clock.steady_ms(), dialer.reload_error().unwrap_or_default());
+    NodeReport { process, wall_ms, steady_ms, certificate_expiry_s, authority_expiry_s, tls_error }
+}
+
+impl MajorityClock {
+    /// For the scheduler at `address`.
+    pub fn new(machine: Arc<dyn Clock>, address: &str, process: u64) -> Arc<MajorityClock> {
+        Arc::new(MajorityClock {
+            clock: ClusterClock::new(machine),
+            address: address.to_string(),
+            process,
+            votes: Mutex::default(),
+            first_vote_at: OnceLock::new(),
+            is_settled: false.into(),
+        })
     }
 
-    /// Records a reading of another member's clock.
-    pub fn on_greeting(&self, member: u64, wall_ms: u64) {
-        self.others().insert(member, (wall_ms, self.own.monotonic()));
+    pub fn own_report(&self, dialer: &Dialer) -> NodeReport {
+        node_report(self.process, &self.clock, dialer)
     }
 
-    /// Forgets former members, so that a machine that was wiped does not count twice.
-    pub fn keep_only(&self, roster: &Roster) {
-        self.others().retain(|member, _| !roster.has_removed(*member));
+    /// Returns the last report of the node at `address`, with its wall clock carried forward to now.
+    pub fn report_of(&self, address: &str) -> Option<NodeReport> {
+        let votes = self.votes();
+        let Vote { report, offsets: [last, before], .. } = votes.get(address)?;
+        let steady_ms = self.clock.at_offset(*last.max(before));
+        let wall_ms = steady_ms.saturating_add(report.wall_ms).saturating_sub(report.steady_ms);
+        Some(NodeReport { wall_ms, steady_ms, ..report.clone() })
     }
 
-    /// Whether the local clock has been compared with another.
-    pub fn is_compared(&self) -> bool {
-        !self.others().is_empty()
+    pub fn on_greeting(&self, greeting: &Greeting) {
+        let &Greeting { process, wall_ms, .. } = greeting;
+        let of_older_release =
+            || NodeReport { process, wall_ms, steady_ms: wall_ms, ..Default::default() };
+        self.on_report(&greeting.address, greeting.node.clone().unwrap_or_else(of_older_release));
     }
 
-    /// Whether a clock that shows `wall_ms` now is wrong.
-    pub fn disagrees_with(&self, wall_ms: u64) -> bool {
-        self.wall_ms().abs_diff(wall_ms) > TOLERANCE_MS
+    /// Steps 2 and 4.
+    pub fn on_report(&self, address: &str, report: NodeReport) {
+        let (mut votes, at, offset) =
+            (self.votes(), self.monotonic(), self.clock.offset_of(report.steady_ms));
+        let earlier = votes.get(address).filter(|vote| vote.report.process == report.process);
+        let offsets = [offset, earlier.map_or(offset, |vote| vote.offsets[0])];
+        votes.insert(address.to_string(), Vote { report, at, offsets });
+        votes.retain(|_, vote| at.saturating_sub(vote.at) < VOTE_LIFE);
+        self.first_vote_at.get_or_init(|| at);
+
+        let clocks = self.clocks(&votes);
+        let support = |wall_ms: u64| {
+            let agreeing =
+                clocks.iter().filter(|(it, _)| it.abs_diff(wall_ms) <= CLOCK_TOLERANCE_MS);
+            BTreeSet::from_iter(agreeing.map(|(_, machine)| machine)).len()
+        };
+        let reported = self.clock.at_offset(offsets[0].max(offsets[1]));
+        let (for_reported, for_current) = (support(reported), support(self.clock.wall_ms()));
+        if for_reported > for_current.max(1) {
+            self.clock.set(reported);
+        }
+        self.is_settled.fetch_or(for_reported.max(for_current) > 1, Ordering::SeqCst);
     }
 
-    fn others(&self) -> MutexGuard<'_, BTreeMap<u64, (u64, Duration)>> {
-        self.others.lock().expect("no holder panics")
+    /// Step 3, without agreement. `expected` are the addresses of all nodes that may vote.
+    pub fn settle(&self, expected: &[&str], timestamp_limit_ms: u64) {
+        let votes = self.votes();
+        let clocks = self.clocks(&votes);
+        let mut silent =
+            expected.iter().filter(|it| **it != self.address && !votes.contains_key(**it));
+        // This machine may be the first to boot after a power cut, and the one with the flat battery.
+        let is_alone = clocks.iter().all(|(_, machine)| *machine == clocks[0].1);
+        let is_over =
+            self.first_vote_at.get().is_some_and(|at| self.monotonic() >= *at + VOTING_TIME);
+        if self.is_settled()
+            || silent.any(|it| !is_over || is_alone && host(it) != host(&self.address))
+        {
+            return;
+        }
+        let possible = clocks
+            .iter()
+            .map(|(wall_ms, _)| *wall_ms)
+            .filter(|it| it + LIMIT_LEAD_MS >= timestamp_limit_ms);
+        self.clock.set(possible.min().unwrap_or(clocks[0].0));
+        self.is_settled.store(true, Ordering::SeqCst);
+    }
+
+    pub fn is_settled(&self) -> bool {
+        self.is_settled.load(Ordering::SeqCst)
+    }
+
+    /// Returns each node's time with its machine, this node first.
+    fn clocks<'a>(&'a self, votes: &'a BTreeMap<String, Vote>) -> Vec<(u64, Machine<'a>)> {
+        let machine = |address: &'a str, process| {
+            host(address).map_or(Machine::Process(process), Machine::Host)
+        };
+        let others = votes.iter().map(|(address, Vote { report, offsets: [last, before], .. })| {
+            (self.clock.at_offset(*last.max(before)), machine(address, report.process))
+        });
+        [(self.clock.steady_ms(), machine(&self.address, self.process))]
+            .into_iter()
+            .chain(others)
+            .collect()
+    }
+
+    fn votes(&self) -> MutexGuard<'_, BTreeMap<String, Vote>> {
+        self.votes.lock().expect("no holder panics")
     }
 }
 
-impl Clock for MedianClock {
+/// On loopback, processes stand in for machines.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+enum Machine<'a> {
+    Host(&'a str),
+    Process(u64),
+}
+
+/// Returns the host of an address, unless it is loopback.
+fn host(address: &str) -> Option<&str> {
+    let host = address.rsplit_once(':').map_or(address, |(host, _)| host).trim_matches(['[', ']']);
+    let is_loopback = host == "localhost" || host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback());
+    (!is_loopback).then_some(host)
+}
+
+impl Clock for MajorityClock {
     fn monotonic(&self) -> Duration {
-        self.own.monotonic()
+        self.clock.monotonic()
     }
 
     fn wall_ms(&self) -> u64 {
-        let (own, now) = (self.own.wall_ms(), self.own.monotonic());
-        planted!(WallClockBelieved, return own);
-        let carried = |(wall_ms, at): &(u64, Duration)| {
-            wall_ms.saturating_add(now.saturating_sub(*at).as_millis() as u64)
-        };
-        let mut all: Vec<u64> = self.others().values().map(carried).chain([own]).collect();
-        all.sort_unstable();
-        // Of two in the middle take the lower: timestamps recover from a clock that is behind.
-        let median = all[(all.len() - 1) / 2];
-        if median.abs_diff(own) > TOLERANCE_MS { median } else { own }
+        planted!(WallClockBelieved, return self.clock.machine_ms());
+        self.clock.wall_ms()
     }
 }

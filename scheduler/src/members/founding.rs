@@ -10,8 +10,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use skerry_proto::memberpb::Greeting;
+use skerry_raftstore::time::CLOCK_TOLERANCE_MS;
 
-use super::clock::TOLERANCE_MS;
 use crate::planted::planted;
 
 #[derive(Debug, PartialEq, Eq)]
@@ -84,7 +84,7 @@ impl Known {
         // The founder starts alone, so nothing would outvote its clock.
         let others = answers.values().filter(|answer| answer.address != own_address);
         let behind =
-            others.clone().filter(|it| own.wall_ms.saturating_sub(it.wall_ms) > TOLERANCE_MS);
+            others.clone().filter(|it| own.wall_ms.saturating_sub(it.wall_ms) > CLOCK_TOLERANCE_MS);
         if 2 * behind.count() > others.count() {
             return Verdict::Wait(
                 "this machine's clock is ahead of the others; set it".to_string(),

@@ -15,7 +15,7 @@ use skerry_raftstore::engine::memory::MemoryEngine;
 use skerry_raftstore::time::{Clock, ManualClock};
 
 use super::Roster;
-use super::clock::MedianClock;
+use super::clock::MajorityClock;
 use super::founding::{Known, Verdict};
 use crate::cluster::Cluster;
 use crate::config::SchedulerConfig;
@@ -130,16 +130,31 @@ fn a_clock_that_is_ahead_of_most_others_founds_nothing() {
 
 #[test]
 fn one_wrong_clock_is_outvoted() {
-    for (own, others, median) in [
-        (90_000, &[10_000][..], 10_000),
-        (0, &[10_000, 10_100], 10_000),
-        (10_000, &[10_100, 90_000], 10_000),
+    const RIGHT: u64 = 1_000_000;
+    const AHEAD: u64 = 9_000_000;
+    // The own clock, those that report, and the cluster's time: at once, and when the voting is over.
+    for (own, others, expected) in [
+        (RIGHT, &[][..], [None, None]),
+        (RIGHT, &[("b:1", RIGHT)], [Some(RIGHT); 2]),
+        (AHEAD, &[("a:2", AHEAD)], [None, None]),
+        (AHEAD, &[("a:2", AHEAD), ("b:1", RIGHT)], [None, Some(RIGHT)]),
+        (AHEAD, &[("a:2", AHEAD), ("b:1", RIGHT), ("c:1", RIGHT)], [Some(RIGHT); 2]),
+        (0, &[("b:1", RIGHT)], [None, Some(RIGHT)]),
+        (RIGHT, &[("b:1", 0), ("b:2", 0)], [None, Some(RIGHT)]),
+        // Reports that have waited in a queue, while this scheduler was paused.
+        (RIGHT, &[("b:1", RIGHT), ("c:1", RIGHT), ("b:1", 0), ("c:1", 0)], [Some(RIGHT); 2]),
     ] {
         let machine = ManualClock::at(own);
-        let clock = MedianClock::new(Arc::new(machine.clone()));
-        others.iter().zip(1..).for_each(|(wall_ms, member)| clock.on_greeting(member, *wall_ms));
-        machine.advance_ms(5_000);
-        assert_eq!(clock.wall_ms(), median + 5_000);
+        let clock = MajorityClock::new(Arc::new(machine.clone()), "a:1", 1);
+        for &(address, wall_ms) in others {
+            clock.on_greeting(&Greeting { wall_ms, ..greeting(address, 2) });
+        }
+        let found = [0, 5_000].map(|passed| {
+            machine.advance_ms(passed);
+            clock.settle(&["a:1", "a:2", "b:1", "c:1"], RIGHT);
+            clock.is_settled().then(|| clock.wall_ms() - passed)
+        });
+        assert_eq!(found, expected, "{own} {others:?}");
     }
 }
 

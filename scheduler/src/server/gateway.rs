@@ -13,7 +13,7 @@
 //! **Invariant.** A request is passed on only once, and only to a member: no header can choose the target.
 
 use std::convert::Infallible;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use axum::body::{Body, to_bytes};
@@ -85,6 +85,8 @@ pub struct Gateway {
     address: String,
     security: Security,
     leader: watch::Sender<Option<Leader>>,
+    /// The address of the member that was last known to lead.
+    leader_address: Mutex<String>,
     doubted: Notify,
     pub(super) stop: watch::Sender<bool>,
 }
@@ -92,14 +94,24 @@ pub struct Gateway {
 impl Gateway {
     pub fn new(config: SchedulerConfig, address: String, security: Security) -> Arc<Gateway> {
         let (leader, stop) = (watch::Sender::new(None), watch::Sender::new(false));
-        Arc::new(Gateway { config, address, security, leader, doubted: Notify::new(), stop })
+        Arc::new(Gateway {
+            config,
+            address,
+            security,
+            leader,
+            leader_address: Mutex::default(),
+            doubted: Notify::new(),
+            stop,
+        })
     }
 
     /// Serves requests from `tenure` until it ends or `until` resolves, and then closes it.
     pub async fn lead(&self, tenure: &Arc<Tenure>, until: impl Future<Output = ()>) {
         log_overridden(tenure);
-        self.leader
-            .send_replace(Some(Leader::Here(Arc::clone(tenure), routes(tenure, &self.address))));
+        self.leader.send_replace(Some(Leader::Here(
+            Arc::clone(tenure),
+            routes(tenure, &self.address, &self.security),
+        )));
         tokio::select! {
             () = tenure.run() => {}
             () = until => {}
@@ -111,7 +123,8 @@ impl Gateway {
     }
 
     /// Passes requests on to this member from now on, unless there is a tenure here.
-    pub fn follow(&self, member_id: u64, channel: Channel) {
+    pub fn follow(&self, member_id: u64, address: &str, channel: Channel) {
+        *self.leader_address.lock().expect("no holder panics") = address.to_string();
         self.leader.send_if_modified(|leader| match leader {
             Some(Leader::Here(..)) => false,
             Some(Leader::Elsewhere(known, _)) => {
@@ -280,7 +293,23 @@ impl Gateway {
                 }
             }
         };
-        self.at_leader(was_passed_on, is_repeatable, attempt).await
+        let result = self.at_leader(was_passed_on, is_repeatable, attempt).await;
+        result.map_err(|status| if is_repeatable { self.unreached(status) } else { status })
+    }
+
+    /// Explains why a request that is safe to repeat got no response from another member.
+    fn unreached(&self, status: Status) -> Status {
+        let is_own =
+            [no_leader(), outcome_unknown()].iter().any(|it| it.message() == status.message());
+        if !is_own || !matches!(*self.leader.borrow(), Some(Leader::Elsewhere(..))) {
+            return status;
+        }
+        Status::unavailable(format!(
+            "the scheduler at {} is not leader, and cannot reach the last leader, at {}; is a majority of the \
+             schedulers running and connected?",
+            self.address,
+            self.leader_address.lock().expect("no holder panics")
+        ))
     }
 
     /// Runs `attempt` until a leader has answered. It fails with UNAVAILABLE if it had no effect, and with UNKNOWN if

@@ -39,6 +39,7 @@ mod parts;
 mod placement;
 mod relay;
 mod reply;
+mod startup;
 mod streams;
 mod tenure;
 #[cfg(test)]
@@ -72,6 +73,7 @@ pub use self::guard::refusing_foreign_sites;
 pub(crate) use self::reply::COMPATIBLE_VERSION;
 use self::tenure::Home;
 pub use self::tenure::Tenure;
+use crate::members::clock::MajorityClock;
 
 use crate::config::SchedulerConfig;
 use crate::names::Pair;
@@ -108,6 +110,18 @@ impl Scheduler {
         };
         let tenure = Tenure::new(config, id, rows, Home::Single(storage), clock, logger);
         Ok(Scheduler { tenure: Arc::new(tenure) })
+    }
+
+    /// Like [`Scheduler::open`], for a scheduler whose clock the stores may outvote.
+    pub fn open_with_votes(
+        config: SchedulerConfig,
+        engine: Arc<dyn Engine>,
+        clock: Arc<MajorityClock>,
+        logger: Logger,
+    ) -> Result<Scheduler> {
+        let mut scheduler = Scheduler::open(config, engine, clock.clone(), logger)?;
+        Arc::get_mut(&mut scheduler.tenure).expect("it is new").majority_clock = Some(clock);
+        Ok(scheduler)
     }
 
     pub fn cluster_id(&self) -> ClusterId {
@@ -203,7 +217,7 @@ fn log_overridden(tenure: &Tenure) {
 }
 
 /// The services and the JSON interface, by path.
-fn routes(tenure: &Arc<Tenure>, address: &str) -> Routes {
+fn routes(tenure: &Arc<Tenure>, address: &str, security: &Security) -> Routes {
     let size = tenure.config.request_size_max.length();
     let placement = placement::Placement::new(Arc::clone(tenure), address.to_string());
     let placement = PdServer::new(placement)
@@ -213,7 +227,7 @@ fn routes(tenure: &Arc<Tenure>, address: &str) -> Routes {
         .max_decoding_message_size(size)
         .accept_compressed(CompressionEncoding::Gzip);
     let etcd_compat = etcd_compat::EtcdCompat::new(Arc::clone(tenure), address.to_string());
-    let api = api::router(Arc::clone(tenure), address);
+    let api = api::router(Arc::clone(tenure), address, security.dialer());
     let rounds =
         GcServer::new(gc::GcService::new(Arc::clone(tenure))).max_decoding_message_size(size);
     Routes::from(api)

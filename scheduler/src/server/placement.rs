@@ -4,6 +4,7 @@
 use super::relay::Batch;
 use std::sync::Arc;
 
+use skerry_proto::grpc::STORE_HEADER;
 use skerry_proto::metapb;
 use skerry_proto::pdpb::pd_server::Pd;
 use skerry_proto::pdpb::*;
@@ -110,6 +111,7 @@ impl Pd for Placement {
     async fn alloc_id(&self, request: Request<AllocIdRequest>) -> Reply<AllocIdResponse> {
         let request = request.into_inner();
         admit(&self.tenure, request.header.as_ref())?;
+        self.tenure.wait_for_stores().await;
         let wanted = u64::from(request.count);
         let last = self.tenure.decide(|cluster, _| cluster.allocate_ids(wanted)).await;
         let count = if request.count > 1 { request.count } else { 0 };
@@ -207,6 +209,10 @@ impl Pd for Placement {
         let (mut stats, now) = (request.stats.ok_or_else(missing)?, self.tenure.now());
         // The activity has users' keys, and any client can read the rest of a store's statistics.
         let activity = stats.activity.take();
+        if let Some(report) = &stats.report {
+            let examined = self.tenure.examine(StoreId::new(stats.store_id), report).await;
+            examined.map_err(|error| status(&error))?;
+        }
         let news = self.tenure.cluster().store_heartbeat(stats.clone(), now);
         if let Some(activity) = activity.filter(|_| news.is_ok()) {
             self.tenure.activity().record(&stats, activity, now);
@@ -214,12 +220,16 @@ impl Pd for Placement {
         if news.as_ref().is_ok_and(|news| news.has_come_up) {
             self.tenure.tick_now();
         }
+        let now_ms = self.tenure.wait_for_time().await.or(Some(0));
+        let watermark = Some(self.tenure.cluster().watermark());
         reply(&self.tenure, news, |header, news| match news {
             Some(news) => StoreHeartbeatResponse {
                 header,
                 cluster_version: news.cluster_version,
                 state: news.state.into(),
                 format: news.format,
+                now_ms,
+                watermark,
             },
             None => StoreHeartbeatResponse { header, ..StoreHeartbeatResponse::default() },
         })
@@ -303,7 +313,10 @@ impl Pd for Placement {
         &self,
         request: Request<Streaming<RegionHeartbeatRequest>>,
     ) -> Reply<BoxStream<RegionHeartbeatResponse>> {
-        let stream = heartbeats(Arc::clone(&self.tenure), request.into_inner());
+        let store =
+            request.metadata().get(STORE_HEADER).and_then(|id| id.to_str().ok()?.parse().ok());
+        let stream =
+            heartbeats(Arc::clone(&self.tenure), store.map(StoreId::new), request.into_inner());
         Ok(Response::new(Box::pin(stream)))
     }
 
@@ -313,6 +326,7 @@ impl Pd for Placement {
     ) -> Reply<AskBatchSplitResponse> {
         let request = request.into_inner();
         admit(&self.tenure, request.header.as_ref())?;
+        self.tenure.wait_for_stores().await;
         let count = request.split_count;
         let ids = self.tenure.decide(|cluster, _| cluster.ask_split(request.region, count)).await;
         reply(&self.tenure, ids, |header, ids| AskBatchSplitResponse {
@@ -534,6 +548,9 @@ pub(super) async fn give_timestamps(
     };
     let good = requests.iter().take_while(|request| check(request).is_ok());
     let counts: Vec<u32> = good.map(|request| request.count).collect();
+    if !tenure.knows_time() {
+        tenure.wait_for_time().await;
+    }
     let granted = tenure.timestamps(&counts).await.map_err(|error| status(&error))?;
     let answer = |(count, largest): (&u32, Ts)| {
         let (header, timestamp) = (header(&tenure), Some(to_wire(largest)));

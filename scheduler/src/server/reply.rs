@@ -46,7 +46,7 @@ pub(super) fn status(error: &Error) -> Status {
     let code = match error {
         Error::WrongCluster { .. } => Code::FailedPrecondition,
         Error::Malformed(_) => Code::InvalidArgument,
-        Error::NotLeader => Code::Unavailable,
+        Error::NotLeader | Error::TimeUnknown => Code::Unavailable,
         Error::OutcomeUnknown => Code::Unknown,
         _ => Code::Internal,
     };

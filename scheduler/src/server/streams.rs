@@ -133,10 +133,17 @@ impl<Q, A: Unpin> Stream for Answers<Q, A> {
 /// Spawns a task that reads a store's region heartbeats. Returns the response stream.
 pub(super) fn heartbeats(
     tenure: Arc<Tenure>,
+    store: Option<StoreId>,
     inbound: Streaming<RegionHeartbeatRequest>,
 ) -> impl Stream<Item = Result<RegionHeartbeatResponse, Status>> {
     let (sender, receiver) = mpsc::channel(HEARTBEAT_ANSWERS_MAX);
-    tokio::spawn(read_heartbeats(tenure, inbound, sender));
+    tokio::spawn(async move {
+        let count =
+            |change| store.into_iter().for_each(|id| tenure.cluster().count_stream(id, change));
+        count(1);
+        read_heartbeats(Arc::clone(&tenure), inbound, sender).await;
+        count(-1);
+    });
     ReceiverStream::new(receiver)
 }
 

@@ -30,7 +30,7 @@ use crate::activity::History;
 use crate::cluster::{Cluster, Decision};
 use crate::config::SchedulerConfig;
 use crate::members::Group;
-use crate::members::clock::MedianClock;
+use crate::members::clock::MajorityClock;
 use crate::moment::Moment;
 use crate::persist::{self, Change, Storage};
 use crate::planted::planted;
@@ -65,6 +65,8 @@ pub struct Tenure {
     /// Requests an early tick, after an event that regions may have been waiting for.
     look: Notify,
     clock: Arc<dyn Clock>,
+    /// The same clock, if other nodes have a vote on it. They have none in the library.
+    pub(crate) majority_clock: Option<Arc<MajorityClock>>,
     /// Guards the whole state. Held for a lookup or an insertion, never across an await, a write or a
     /// conversion of many regions.
     cluster: Mutex<Cluster>,
@@ -78,20 +80,16 @@ impl Tenure {
     pub async fn open(
         group: &Group,
         config: &SchedulerConfig,
-        clock: &Arc<MedianClock>,
+        clock: &Arc<MajorityClock>,
         logger: &Logger,
     ) -> Result<Arc<Tenure>> {
-        let peers = group.report().ok_or(Error::NotLeader)?.region.peers;
-        if peers.iter().filter(|peer| !peer.is_learner()).count() > 1 && !clock.is_compared() {
-            // This machine may have restarted with a wrong clock.
-            return Err(Error::NotLeader);
-        }
         let (term, rows) = group.read_as_leader().await?;
         let (id, home) = (
             persist::cluster_id(&rows).expect("a group has a cluster"),
             Home::Group(group.clone(), term),
         );
-        Ok(Arc::new(Tenure::new(config.clone(), id, rows, home, clock.clone(), logger.clone())))
+        let tenure = Tenure::new(config.clone(), id, rows, home, clock.clone(), logger.clone());
+        Ok(Arc::new(Tenure { majority_clock: Some(clock.clone()), ..tenure }))
     }
 
     /// Restores the state from `rows`.
@@ -119,6 +117,7 @@ impl Tenure {
             is_over: watch::Sender::new(false),
             news: watch::Sender::new(()),
             look: Notify::new(),
+            majority_clock: None,
             clock,
             cluster: Mutex::new(cluster),
             turn: Arc::new(Semaphore::new(1)),
@@ -251,6 +250,10 @@ impl Tenure {
     }
 
     async fn tick_collection(self: &Arc<Self>) -> Result<()> {
+        // Barriers expire by the clock.
+        if !self.knows_time() {
+            return Ok(());
+        }
         let is_due = self.cluster().collection_is_due(self.now());
         let drawn = if is_due { self.timestamps(&[1]).await?.pop() } else { None };
         self.decide(|cluster, now| cluster.collection_tick(drawn, now)).await

@@ -15,10 +15,10 @@ use skerry_raftstore::engine::Durability;
 use skerry_raftstore::time::fatal;
 
 use super::tenure::{Tenure, every};
-use crate::Result;
 use crate::persist::Change;
 use crate::planted::planted;
 use crate::tso::{Allocation, Oracle};
+use crate::{Error, Result};
 
 /// The wait when a millisecond's timestamps are used up; it has passed by then.
 const USED_UP_WAIT: Duration = Duration::from_millis(1);
@@ -27,6 +27,9 @@ impl Tenure {
     /// Allocates a run of timestamps for each of `counts` (1 to [`crate::tso::LOGICAL_MAX`]), and returns the largest
     /// of each run. Locks and reads the clock only once, unless it has to wait.
     pub async fn timestamps(self: &Arc<Self>, counts: &[u32]) -> Result<Vec<Ts>> {
+        if !self.knows_time() {
+            return Err(Error::TimeUnknown);
+        }
         let mut granted = Vec::with_capacity(counts.len());
         while let Some(obstacle) = self.allocate(&counts[granted.len()..], &mut granted) {
             match obstacle {
@@ -61,14 +64,18 @@ impl Tenure {
     /// Saves a higher limit if the oracle wants one.
     pub async fn renew_limit(self: &Arc<Self>) -> Result<()> {
         let turn = self.take(&self.limit_turn).await?;
+        if !self.knows_time() {
+            return Ok(());
+        }
         let Some(limit_ms) = self.oracle().wanted_limit(self.now()) else { return Ok(()) };
+        let mut changes =
+            self.cluster().note_timestamp_lead(limit_ms, self.config.tso_window_ms, self.now());
+        changes.push(Change::TimestampLimit(limit_ms));
         let saved = move |tenure: &Tenure, changes| {
             tenure.install(changes);
             tenure.oracle().saved(limit_ms);
         };
-        self.write(turn, vec![Change::TimestampLimit(limit_ms)], Durability::Synced, saved)
-            .await
-            .map(drop)
+        self.write(turn, changes, Durability::Synced, saved).await.map(drop)
     }
 
     /// Allocates until a request cannot be granted, and returns the reason.
@@ -84,7 +91,7 @@ impl Tenure {
         None
     }
 
-    fn oracle(&self) -> MutexGuard<'_, Oracle> {
+    pub(super) fn oracle(&self) -> MutexGuard<'_, Oracle> {
         self.oracle.lock().unwrap_or_else(|_| fatal("a call panicked while it took timestamps"))
     }
 }

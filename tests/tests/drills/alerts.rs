@@ -60,7 +60,8 @@ async fn a_playground_in_peace_fills_every_panel_and_raises_no_alert() {
         let_pass(Duration::from_secs(5));
     }
     // The quick rules take seconds for minutes, and a machine that runs other tests can be slow for that long.
-    let ignored = if is_full_size() { "" } else { ".*Slow|.*Hangs|SkerryDiskLow" };
+    let ignored =
+        if is_full_size() { "" } else { ".*Slow|.*Hangs|SkerryDiskLow|SkerryHealthWarning" };
     let fired =
         format!(r#"last_over_time(ALERTS{{alertstate="firing",alertname!~"{ignored}"}}[2h])"#);
     assert_eq!(prometheus.query(&fired), [] as [Value; 0]);
@@ -129,13 +130,19 @@ fn a_neglected_store_raises_its_alerts() {
         order("gc run");
         prometheus.fires_after("SkerryReplicasMissing", || order("config set max-replicas 3"));
     });
+    // The verdict has known of the barrier all along.
+    let alert = "SkerryHealthWarning";
+    prometheus
+        .until(&format!(r#"ALERTS{{alertname="{alert}",check="gc",alertstate="firing"}}"#), true);
     let leave_free = |percent: u64| {
         let Disk { capacity, free } = Disk::of(disk.path()).expect("it is mounted");
         let filler = vec![7; (free - capacity * percent / 100) as usize];
         std::fs::write(disk.path().join(format!("filler-{percent}")), filler).expect("it fits");
     };
     prometheus.fires_after("SkerryDiskLow", || leave_free(26));
-    prometheus.fires_after("SkerryDiskFull", || leave_free(15));
+    prometheus.fires_after("SkerryUnhealthy", || {
+        prometheus.fires_after("SkerryDiskFull", || leave_free(15));
+    });
     prometheus.fires_after("SkerryRestartsOften", || {
         for restarts in 1..=3 {
             store.take().expect("it runs").kill();

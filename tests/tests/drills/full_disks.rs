@@ -255,7 +255,7 @@ async fn clients_fill_three_disks_and_every_store_lives_on() {
         let (filled, pairs) = (watch.elapsed(), cluster.present.len());
         wait::until("a person is told", || {
             let health = ctl(address, "health");
-            let told = health.stdout.contains("is full, so its regions take deletes only");
+            let told = health.stdout.contains("has a full disk");
             (told && !health.status.success()).then_some(())
         });
         cluster.assert_kept().await;

@@ -4,6 +4,8 @@ mod load;
 mod mishaps;
 mod moments;
 mod moving;
+mod range_deletions;
+mod restorable;
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;

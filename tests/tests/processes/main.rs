@@ -17,6 +17,7 @@ mod demo;
 mod embedded;
 mod error_words;
 mod examples;
+mod faults;
 mod gc;
 mod habits;
 mod healing;

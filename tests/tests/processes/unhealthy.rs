@@ -59,7 +59,7 @@ fn missing_stores_are_named() {
     assert_eq!(state["state"], "Disconnected", "{listed}");
     assert!(state["data_dir"].as_str().is_some_and(|it| it.ends_with("three")), "{listed}");
     assert_eq!(ctl(address, "raw get apple").stdout, "red");
-    let first = format!("NOT healthy: store {} does not answer\n", ids[2]);
+    let first = format!("NOT healthy: store {} has stopped; 2 regions lack a replica\n", ids[2]);
     let degraded = wait::until("all regions have leaders again", || {
         let health = ctl(address, "health");
         health.stdout.starts_with(&first).then_some(health)
@@ -74,10 +74,11 @@ fn missing_stores_are_named() {
     let (low, high) = (ids[1].min(ids[2]), ids[1].max(ids[2]));
     let missing = format!("stores {low} and {high} do not answer");
     assert_eq!(ids.map(|id| answers(address, id)), [true, false, false]);
+    let silent = format!("store {} is silent", ids[1]);
     let sick = ctl(address, "health");
     sick.assert_failed(&["not healthy"]);
-    let first = format!("NOT healthy: 2 regions have no leader; {missing}\n");
-    assert!(sick.stdout.starts_with(&first), "{sick:?}");
+    let first = "NOT healthy: 2 regions have no leader; ";
+    assert!(sick.stdout.starts_with(first) && sick.stdout.contains(&silent), "{sick:?}");
     let told = json(address, "health");
     assert_eq!(told["healthy"], false, "{told}");
     assert_eq!(told["regions"]["no-leader"], 2, "{told}");

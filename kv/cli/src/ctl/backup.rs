@@ -16,15 +16,14 @@ use skerry_backup::range::describe;
 use skerry_backup::repository::folder_of;
 use skerry_backup::verify::verify;
 use skerry_backup::{Manifest, Repository};
-use skerry_client::grpc::SchedulerClient;
 use skerry_proto::backuppb::Space;
 use skerry_proto::types::Ts;
 use skerry_raftstore::time::{Clock, SystemClock};
+use skerry_scheduler::backups::Schedule;
 
 use super::gauge::{MIB, size, with_gauge};
 use super::{Answer, passed_through, table, titled};
-use crate::backup::schedule::Schedule;
-use crate::backup::{Connected, time_of, time_of_ms, ts_before};
+use crate::backup::{Connected, schedule, time_of, time_of_ms, ts_before};
 use crate::error::{Error, Result};
 use crate::security::dialer;
 
@@ -131,12 +130,12 @@ impl Rate {
 }
 
 pub(super) async fn run(command: Command, schedulers: &[String], is_json: bool) -> Result<Answer> {
-    let scheduler = async || SchedulerClient::connect_with(schedulers, dialer()).await;
+    let cluster = async || Connected::to(schedulers, dialer()).await;
     match command {
         Command::Create { place, rate, next_within, full } => {
             let next_within = next_within.unwrap_or_default();
             let options = Options { is_full: full, next_within, is_scheduled: false, verified_within: VERIFIED_WITHIN };
-            make(&Connected::to(schedulers, dialer()).await?, place, rate, options, is_json).await
+            make(&cluster().await?, place, rate, options, is_json).await
         }
         Command::Restore(arguments) => restore::run(*arguments, schedulers, is_json).await,
         Command::List(place) => list(&place.open()?).await,
@@ -161,15 +160,14 @@ let now_ms = SystemClock.wall_ms().min(newest.physical_ms());
             })
         }
         Command::Every { interval, place, rate, keep } => {
-            let (schedule, scheduler) =
-                (schedule_of(interval, place, &rate, keep)?, scheduler().await?);
-            Schedule::set(&scheduler, Some(&schedule)).await?;
-            status(&scheduler).await
-        }
+            let (schedule, cluster) = (schedule_of(interval, place, &rate, keep)?, cluster().await?);
+let schedule = Schedule { set_ms: cluster.clock.wall_ms(), ..schedule };
+schedule::set(&cluster.scheduler, Some(&schedule)).await?;
+status(&cluster).await}
         Command::Keygen { file } => Ok(passed_through(format!("wrote key {} to {}; keep a copy elsewhere, because its backups are lost without it", Key::create(&file)?.fingerprint(), file.display()).into())),
-Command::Status => status(&scheduler().await?).await,
+Command::Status => status(&cluster().await?).await,
         Command::Stop => {
-            Schedule::set(&scheduler().await?, None).await?;
+            schedule::set(&cluster().await?.scheduler, None).await?;
             Ok(passed_through("the cluster makes no more backups".into()))
         }
     }
@@ -350,29 +348,28 @@ fn schedule_of(
         interval_seconds,
         keep_seconds,
         bytes_per_second: rate.bytes_per_second(),
-        set_ms: SystemClock.wall_ms(),
+        set_ms: 0,
     })
 }
 
-async fn status(scheduler: &SchedulerClient) -> Result<Answer> {
-    let Some((schedule, status)) = Schedule::of(scheduler).await? else {
+async fn status(cluster: &Connected) -> Result<Answer> {
+    let Some((schedule, status)) = schedule::get(&cluster.scheduler).await? else {
         let text = "the cluster makes no backups; `skerry ctl backup every` sets a schedule\n";
         return Ok(Answer { text: text.to_string(), json: json!({ "schedule": null }) });
     };
     let length = |seconds| format_duration(Duration::from_secs(seconds)).to_string();
     let last = status.as_ref().and_then(|status| status.last_backup);
-    let due_ms = schedule.due_ms(status.as_ref());
+    let now_ms = cluster.clock.wall_ms();
+    let trouble = schedule.trouble(status.as_ref(), now_ms);
+    let due_ms = schedule.due_ms(status.as_ref(), now_ms);
     let rows = [
         ("to", Some(schedule.url.clone())),
         ("key file", schedule.key_file.as_ref().map(|it| it.display().to_string())),
         ("every", Some(length(schedule.interval_seconds))),
         ("kept for", Some(schedule.keep_seconds.map_or("ever".to_string(), length))),
         ("last", last.map(|(number, ts)| format!("backup {number}, taken {}", time_of(ts)))),
-        ("FAILED", schedule.trouble(status.as_ref(), SystemClock.wall_ms())),
-        (
-            "next",
-            Some(if due_ms <= SystemClock.wall_ms() { "now".into() } else { time_of_ms(due_ms) }),
-        ),
+        ("TROUBLE", trouble.map(|(_, title, advice)| format!("{title}. {advice}"))),
+        ("next", Some(if due_ms <= now_ms { "now".into() } else { time_of_ms(due_ms) })),
     ];
     let rows = rows.into_iter().filter_map(|(what, is)| Some(vec![what.to_string(), is?]));
     Ok(Answer {

@@ -63,14 +63,6 @@ async fn list(http: &Http) -> Result<Answer> {
     Ok(Answer { text: table(&rows), json: members })
 }
 
-/// Returns a sentence for each unhealthy member in the scheduler's `/health`.
-pub(super) fn problems(members: &Value) -> impl Iterator<Item = String> {
-    let unhealthy = each(members).filter(|member| member["health"] != true);
-    unhealthy.map(|member| {
-        format!("{} at {} is silent or behind", shown(&member["name"]), address(member))
-    })
-}
-
 /// Describes what is missing for a healthy group of `count` members, if anything.
 pub(crate) async fn missing_members(http: &Http, count: usize) -> Option<String> {
     let members = http.get("/health").await.unwrap_or_default();

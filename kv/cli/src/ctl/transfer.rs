@@ -21,7 +21,7 @@ use skerry_security::Dialer;
 use super::Answer;
 use super::gauge::with_gauge;
 use super::selection::{Destination, Selection};
-use crate::backup::{Connected, now_seconds, time_of};
+use crate::backup::{Connected, time_of};
 use crate::error::{Error, Result};
 use crate::security::dialer;
 
@@ -80,8 +80,11 @@ pub(super) async fn import(
             .into_keyspace
             .as_ref()
             .or(selection.keyspace.as_ref().filter(|_| cluster.client.keyspace().is_some()));
-        let target =
-            Target::new(&cluster.writing_to(name.map(String::as_str)).await?, &keys, now_seconds);
+        let target = Target::new(
+            &cluster.writing_to(name.map(String::as_str)).await?,
+            &keys,
+            cluster.wall_clock(),
+        );
         for are_raw in [false, true]
             .into_iter()
             .filter(|it| has_kind[usize::from(*it)] && !destination.overwrite)
@@ -186,8 +189,13 @@ async fn reading(
     work: impl AsyncFnOnce(&dyn Source) -> Result<u64>,
 ) -> Result<u64> {
     let snapshot = if kinds.txn { Some(client.begin().await?) } else { None };
-    let source =
-        Running { client, snapshot, with_raw: kinds.raw, with_ttls: !kinds.no_ttl, now_seconds };
+    let source = Running {
+        client,
+        snapshot,
+        with_raw: kinds.raw,
+        with_ttls: !kinds.no_ttl,
+        now_seconds: cluster.wall_clock(),
+    };
     let Some(ts) = source.snapshot.as_ref().map(|txn| txn.start_ts().get()) else {
         return work(&source).await;
     };

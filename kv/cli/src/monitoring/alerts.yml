@@ -36,6 +36,22 @@ groups:
           summary: The disk of {{ $labels.instance }} completes no writes.
           runbook: skerry monitoring explain SkerryDiskHangs
 
+      - alert: SkerryUnhealthy
+        expr: skerry_scheduler_health_check == 2
+        for: 2m
+        labels: { severity: warning }
+        annotations:
+          summary: The cluster is not healthy, by the check of {{ $labels.check }}.
+          runbook: skerry monitoring explain SkerryUnhealthy
+
+      - alert: SkerryHealthWarning
+        expr: skerry_scheduler_health_check == 1
+        for: 15m
+        labels: { severity: warning }
+        annotations:
+          summary: The health check of {{ $labels.check }} has a warning.
+          runbook: skerry monitoring explain SkerryHealthWarning
+
       - alert: SkerryStoreDown
         expr: skerry_scheduler_store_silent_seconds > 20
         for: 2m

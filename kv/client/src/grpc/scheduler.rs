@@ -393,10 +393,11 @@ impl SchedulerClient {
     }
 
     /// Reports that a store is alive, and how full it is.
-    /// Returns the data format that the cluster uses; 0 if the scheduler is too old to say.
-    pub async fn store_heartbeat(&self, stats: pdpb::StoreStats) -> Outcome<u32> {
-        let answer = call!(self.store_heartbeat(StoreHeartbeatRequest { stats: Some(stats) }));
-        answer.map(|answer| answer.format)
+    pub async fn store_heartbeat(
+        &self,
+        stats: pdpb::StoreStats,
+    ) -> Outcome<pdpb::StoreHeartbeatResponse> {
+        call!(self.store_heartbeat(StoreHeartbeatRequest { stats: Some(stats) }))
     }
 
     /// Reports the lowest resolved timestamp of a store's replicas.

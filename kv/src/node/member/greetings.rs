@@ -114,6 +114,7 @@ impl Member {
             known: peers.known.first_hand(),
             leads,
             wall_ms: SystemClock.wall_ms(),
+            node: Some(self.clock.own_report(&self.security.dialer())),
             is_slow: self.replica.get().is_some_and(Replica::is_slow),
         }
     }
@@ -144,13 +145,13 @@ impl Member {
         else {
             return;
         };
-        self.clock.on_greeting(member_id, greeting.wall_ms);
+        self.clock.on_greeting(greeting);
         replica.resolver.learn(StoreId::new(member_id), &greeting.address);
         if greeting.leads
             && let Some(channel) = peers.channel(&greeting.address)
         {
             peers.known.learn(greeting);
-            self.gateway.follow(member_id, channel);
+            self.gateway.follow(member_id, &greeting.address, channel);
         }
         if peers
             .greetings
@@ -229,9 +230,7 @@ impl Member {
                 "the scheduler at {address} was recovered without this one; remove {path} and start again with --join"
             )));
         }
-        Ok(self.clock.disagrees_with(answer.wall_ms).then_some(
-            "the clock of another scheduler is seconds off; the median of all clocks is used",
-        ))
+        Ok(None)
     }
 
     /// Learns the members' addresses from the local rows, and forgets those of former members.
@@ -241,7 +240,7 @@ impl Member {
             // This member has no rows yet, or was removed. It relies on the leader's greetings.
             return Ok(());
         }
-        self.clock.keep_only(&roster);
+
         let Peers { known, greetings, channels, .. } = &mut *self.peers();
         greetings.retain(|id, _| !roster.has_removed(*id));
         let mut addresses: Vec<String> = self

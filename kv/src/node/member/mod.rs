@@ -28,7 +28,7 @@ use skerry_raftstore::engine::directory::{DataDirectory, Identity, Purpose};
 use skerry_raftstore::engine::rocks::RocksEngine;
 use skerry_raftstore::time::{SystemClock, entropy};
 use skerry_scheduler::config::SchedulerConfig;
-use skerry_scheduler::members::clock::MedianClock;
+use skerry_scheduler::members::clock::MajorityClock;
 use skerry_scheduler::members::founding::Verdict;
 use skerry_scheduler::members::{Group, seat};
 use skerry_scheduler::persist::Storage;
@@ -44,6 +44,7 @@ use tonic::service::Routes;
 use self::greetings::Peers;
 use self::replica::{Replica, open_log};
 use super::disk::{DiskMonitor, Limits};
+use super::report::PROCESS;
 use super::{VIEWS_TIMEOUT, shutdown_signal};
 use crate::config::StorageConfig;
 use crate::error::Result;
@@ -64,7 +65,7 @@ pub struct Member {
     config: SchedulerConfig,
     security: Security,
     gateway: Arc<Gateway>,
-    clock: Arc<MedianClock>,
+    clock: Arc<MajorityClock>,
     /// Distinguishes this process from earlier ones at its address.
     process: u64,
     peers: Mutex<Peers>,
@@ -109,7 +110,7 @@ impl Opened {
                 config.advertised().to_string(),
                 security.clone(),
             ),
-            clock: MedianClock::new(Arc::new(SystemClock)),
+            clock: MajorityClock::new(Arc::new(SystemClock), config.advertised(), *PROCESS),
             process: entropy(),
             peers: Mutex::new(Peers::new(&config.join, security.dialer())),
             grow: Notify::new(),
@@ -132,12 +133,10 @@ impl Opened {
         Ok(Opened(member, stage))
     }
 
-    /// Returns a function that reads one of the scheduler's etcd keys, and finds nothing unless this member leads.
-    pub fn leader_keys(
-        &self,
-    ) -> impl Fn(&'static str) -> Option<bytes::Bytes> + Send + Sync + use<> {
+    /// Returns a function that gives this member's tenure while it leads.
+    pub fn tenure(&self) -> impl Fn() -> Option<Arc<Tenure>> + Send + Sync + use<> {
         let gateway = Arc::downgrade(&self.0.gateway);
-        move |key| gateway.upgrade()?.tenure()?.cluster().etcd_value(key)
+        move || gateway.upgrade()?.tenure()
     }
 
     /// Returns the address at which others reach this member.
@@ -265,9 +264,9 @@ impl Member {
 
     /// Opens the rows of a single scheduler. Founds a cluster if there are none.
     fn open_single(&self) -> Result<Stage> {
-        let (config, clock) = (self.config.clone(), Arc::new(SystemClock));
+        let (config, clock) = (self.config.clone(), self.clock.clone());
         let Scheduler { tenure } =
-            Scheduler::open(config, self.engine.clone(), clock, self.logger.clone())?;
+            Scheduler::open_with_votes(config, self.engine.clone(), clock, self.logger.clone())?;
         let generation = tenure.cluster().roster().generation;
         self.take_seat(Seat { cluster_id: tenure.id.get(), generation, member_id: 0 })?;
         Ok(Stage::Single(tenure))

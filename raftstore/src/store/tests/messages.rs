@@ -27,8 +27,29 @@ fn a_store_whose_leader_knows_of_more_than_it_has_ends_and_says_what_was_lost() 
     let store = &mut cluster.machine(follower).store;
     store.receive(RaftMessage { message, ..envelope });
     let error = turn_all(store).expect_err("it has lost what it had acknowledged").to_string();
-    for words in ["the raft log of r1", "lost acknowledged entries", "1000", "from a copy"] {
+    for words in ["the raft log of r1", "lost acknowledged entries", "1000", "join anew"] {
         assert!(error.contains(words), "{error}");
+    }
+}
+
+#[test]
+fn a_store_ends_if_a_new_leader_contradicts_a_committed_entry() {
+    // How far the sender's term and that of its entry are from the present one.
+    for (sender, entry, is_fatal) in [(1, 1, true), (1, -1, true), (1, 0, false), (-1, -1, false)] {
+        let mut cluster = Cluster::led(3, 3);
+        cluster.run(5);
+        let follower = if cluster.leader(1).0 == 1 { 2 } else { 1 };
+        let (envelope, mut append) = heartbeat_to(&cluster, follower);
+        let store = &mut cluster.machine(follower).store;
+        let own = store.inspect().remove(0);
+        append.set_msg_type(MessageType::MsgAppend);
+        [append.term, append.log_term] = [sender, entry].map(|it| own.term.wrapping_add_signed(it));
+        append.index = own.commit;
+        let message = append.write_to_bytes().expect("no required fields").into();
+        store.receive(RaftMessage { message, ..envelope });
+        let has_ended =
+            turn_all(store).is_err_and(|it| it.to_string().contains(crate::damage::DIVERGED));
+        assert_eq!(has_ended, is_fatal, "{sender} {entry}");
     }
 }
 

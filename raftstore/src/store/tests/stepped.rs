@@ -4,8 +4,8 @@
 //! real ones that are replayed, truncated, bit-flipped or misaddressed, and arbitrary invented ones. They take the same
 //! path as network messages. A second region on the same three stores shows that they still serve.
 //!
-//! **Invariant.** Nothing panics. The generator avoids the one documented fatal case: a heartbeat from the current
-//! leader that commits beyond the replica's log.
+//! **Invariant.** Nothing panics. The generator avoids the documented fatal cases: a heartbeat from the current
+//! leader that commits beyond the replica's log, and a leader that contradicts a committed entry.
 //!
 //! Entry contents are trusted, since a leader has validated them and every replica applies them alike. The generator
 //! therefore copies them from real messages.
@@ -17,6 +17,7 @@ use raft::eraftpb::{Entry, Message, MessageType};
 use skerry_proto::raft_serverpb::{ExtraMessage, ExtraMessageType};
 
 use super::*;
+use crate::engine::log::LogEngine;
 use crate::time::splitmix64;
 
 /// The fuzzed region, and the one that must be unaffected.
@@ -201,9 +202,23 @@ fn make(chance: &mut Chance, heard: &Heard, replica: &PeerStatus) -> RaftMessage
     envelope
 }
 
-/// The one message that must stop the process.
-fn stops(envelope: &RaftMessage, replica: &PeerStatus) -> bool {
+/// Whether the message may stop the process.
+fn stops(envelope: &RaftMessage, replica: &PeerStatus, log: &MemoryLog) -> bool {
     let Ok(message) = Message::parse_from_bytes(&envelope.message) else { return false };
+    let snapshot = message.get_snapshot().get_metadata();
+    let mut named = match message.get_msg_type() {
+        MessageType::MsgAppend => vec![(message.index, message.log_term)],
+        MessageType::MsgSnapshot => vec![(snapshot.index, snapshot.term)],
+        _ => Vec::new(),
+    };
+    if !named.is_empty() && message.term >= replica.term {
+        named.extend(message.entries.iter().map(|it| (it.index, it.term)));
+        let own =
+            |index| log.entry(replica.region.id, index).expect("memory is read").map(|it| it.term);
+        return named
+            .into_iter()
+            .any(|(index, term)| index <= replica.commit && Some(term) != own(index));
+    }
     message.get_msg_type() == MessageType::MsgHeartbeat
         && message.commit > replica.last
         && message.term == replica.term
@@ -228,7 +243,10 @@ fn run(seed: u64) -> (u64, u64) {
         let replica = present.or(last_seen.take()).expect("it began with one");
         let envelope = make(&mut chance, &heard, &replica);
         last_seen = Some(replica);
-        if all.iter().any(|it| it.region.id == envelope.region_id && stops(&envelope, it)) {
+        if all
+            .iter()
+            .any(|it| it.region.id == envelope.region_id && stops(&envelope, it, &machine.log))
+        {
             stops_seen += 1;
             continue;
         }

@@ -1,23 +1,11 @@
 //! The `ctl` lines that the page offers for copying. `tests/tests/processes/page/` parses every one that it sees.
 
-use serde::Serialize;
-
 use crate::balance::{BalancerStatus, Name};
 use crate::cluster::summaries::StoreSummary;
+use crate::health::{Command, command};
 use crate::region_tree::RegionRecord;
 use crate::server::members::Listed;
 use crate::stores::Liveness;
-
-#[derive(Debug, Serialize)]
-pub(super) struct Command {
-    purpose: String,
-    /// The arguments after `skerry ctl`. The reader adds the address at which it reaches the scheduler.
-    words: String,
-}
-
-pub(super) fn command(purpose: impl Into<String>, words: impl Into<String>) -> Command {
-    Command { purpose: purpose.into(), words: words.into() }
-}
 
 pub(super) fn of_store(summary: &StoreSummary, balancers: &[BalancerStatus]) -> Vec<Command> {
     let id = summary.record.store.id;

@@ -7,8 +7,8 @@
 //! | `/page/regions` | `regions` | a few numbers for each region, in the order of keys |
 //! | `/page/region/ID` | `regions` | one region's replicas and explanation |
 //!
-//! Every judgement is made here (`survey`, `findings`), and so is every `ctl` line (`commands`). The page and the
-//! terminal only draw them, so they cannot disagree.
+//! Every judgement is made by the scheduler ([`crate::health`]), and so is every `ctl` line (`commands`). The page and
+//! the terminal only draw them, so they cannot disagree.
 //!
 //! **Invariant.** No response contains a key unless the request has `?keys=show`.
 //!
@@ -16,10 +16,8 @@
 
 mod commands;
 pub(crate) mod files;
-mod findings;
 mod overview;
 mod regions;
-mod survey;
 
 use axum::Router;
 use axum::http::header;

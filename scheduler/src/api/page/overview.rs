@@ -10,91 +10,47 @@ use skerry_proto::metapb::DiskRoom;
 use skerry_proto::pdpb::StoreStats;
 use skerry_proto::types::Ts;
 
-use super::findings::findings;
-use super::survey::{Condition, Survey};
 use super::{commands, compact};
-use crate::Result;
 use crate::api::operators::{EndedShape, OperatorShape};
 use crate::api::{Api, Refusal};
 use crate::balance::BalancerStatus;
-use crate::cluster::StuckRepairs;
 use crate::cluster::collection::GcStatus;
 use crate::cluster::summaries::StoreSummary;
+use crate::health::{Condition, Facts, command};
 use crate::moment::Moment;
 use crate::operator::{Ended, Operator};
 use crate::region_tree::{Flow, RegionRecord};
 use crate::server::members::Listed;
-use crate::stores::{Liveness, StoreTimeouts, is_reserved_label};
+use crate::stores::is_reserved_label;
 
 /// The most running operators that are listed.
 const RUNNING_MAX: usize = 20;
 /// The most finished operators that are listed.
 const ENDED_MAX: usize = 5;
 
-/// The state of the cluster, copied so that it can be formatted without the mutex.
-pub(super) struct Facts {
-    now: Moment,
-    pub(super) patience: StoreTimeouts,
-    pub(super) replicas_wanted: usize,
-    pub(super) is_halted: bool,
-    /// Without tombstones.
-    pub(super) stores: Vec<StoreSummary>,
-    pub(super) members: Vec<Listed>,
-    pub(super) stuck: StuckRepairs,
-    /// One sentence per store that has lately given up damaged replicas.
-    pub(super) damages: Vec<String>,
-    regions: Vec<(Arc<RegionRecord>, Condition)>,
+/// What the page shows besides the [`Facts`], copied so that it can be formatted without the mutex.
+struct Work {
     /// Bytes per second, by store.
     loads: BTreeMap<u64, Flow>,
     running_count: usize,
     running: Vec<Operator>,
     ended: Vec<Ended>,
     balancers: Vec<BalancerStatus>,
-    collection: Option<GcStatus>,
 }
 
-impl Facts {
-    fn gather(api: &Api) -> Result<Facts> {
-        let (regions, members) = (Survey::regions(&api.tenure)?, api.tenure.members(&api.address));
-        let loads = loads(&regions);
-        let (cluster, now) = (api.tenure.cluster(), api.tenure.now());
+impl Work {
+    fn gather(api: &Api, facts: &Facts) -> Work {
+        let (loads, cluster) = (loads(&facts.regions), api.tenure.cluster());
         // These queries fail only before bootstrap, when there is nothing to list.
         let running = || cluster.operators().into_iter().flatten();
-        let mut stores = cluster.summaries(now).unwrap_or_default();
-        stores.retain(|summary| summary.liveness != Liveness::Tombstone);
-        Ok(Facts {
-            now,
-            patience: cluster.patience(),
-            replicas_wanted: cluster.settings().map_or(0, |it| it.max_peer_count as usize),
-            is_halted: cluster.schedule().current().halt_scheduling,
-            stores,
-            members,
-            stuck: cluster.stuck_repairs(now),
-            damages: cluster.damages(now).map(ToString::to_string).collect(),
-            regions,
+        let ended = cluster.ended_operators().into_iter().flatten();
+        Work {
             loads,
             running_count: running().count(),
             running: running().take(RUNNING_MAX).cloned().collect(),
-            ended: cluster
-                .ended_operators()
-                .into_iter()
-                .flatten()
-                .take(ENDED_MAX)
-                .cloned()
-                .collect(),
-            balancers: cluster.balancers(now).unwrap_or_default(),
-            collection: cluster.gc_status(now).ok(),
-        })
-    }
-
-    /// Returns the ids of the regions in this condition.
-    pub(super) fn ids(&self, wanted: Condition) -> impl Iterator<Item = u64> {
-        let found = self.regions.iter().filter(move |(_, condition)| *condition == wanted);
-        found.map(|(record, _)| record.region.id)
-    }
-
-    pub(super) fn is_silent(&self, summary: &StoreSummary) -> bool {
-        summary.record.is_silent(self.now, self.patience)
+            ended: ended.take(ENDED_MAX).cloned().collect(),
+            balancers: cluster.balancers(facts.now).unwrap_or_default(),
+        }
     }
 }
 
@@ -115,36 +71,37 @@ fn loads(regions: &[(Arc<RegionRecord>, Condition)]) -> BTreeMap<u64, Flow> {
     loads
 }
 
-pub(super) async fn overview(State(api): State<Api>) -> std::result::Result<Response, Refusal> {
+pub(super) async fn overview(State(api): State<Api>) -> Result<Response, Refusal> {
     compact(move || {
-        let facts = Facts::gather(&api)?;
-        let running = facts.running.iter().map(|it| OperatorShape::new(it, facts.now));
+        let facts = api.facts()?;
+        let work = Work::gather(&api, &facts);
+        let running = work.running.iter().map(|it| OperatorShape::new(it, facts.now));
         Ok(json!({
             // A string, because JavaScript would round the number.
             "cluster_id": api.tenure.id.get().to_string(),
             "version": env!("CARGO_PKG_VERSION"),
             "now_ms": facts.now.wall_ms,
-            "findings": findings(&facts),
+            "findings": facts.verdict().findings,
             "region_count": facts.regions.len(),
-            "stores": facts.stores.iter().map(|it| store(&facts, it)).collect::<Value>(),
+            "stores": facts.stores.iter().map(|it| store(&facts, &work, it)).collect::<Value>(),
             "operators": {
-                "count": facts.running_count,
+                "count": work.running_count,
                 "running": running.collect::<Vec<_>>(),
-                "ended": facts.ended.iter().map(EndedShape::new).collect::<Vec<_>>(),
+                "ended": work.ended.iter().map(EndedShape::new).collect::<Vec<_>>(),
             },
-            "balancers": facts.balancers.iter().map(balancer).collect::<Value>(),
-            "members": facts.members.iter().map(member).collect::<Value>(),
+            "balancers": work.balancers.iter().map(balancer).collect::<Value>(),
+            "members": api.tenure.members(&api.address).iter().map(member).collect::<Value>(),
             "collection": facts.collection.as_ref().map(|it| collection(it, facts.now)),
         }))
     })
     .await
 }
 
-fn store(facts: &Facts, summary: &StoreSummary) -> Value {
+fn store(facts: &Facts, work: &Work, summary: &StoreSummary) -> Value {
     let (record, is_silent, none) =
         (&summary.record, facts.is_silent(summary), StoreStats::default());
     let stats = record.heartbeat.as_ref().map_or(&none, |heartbeat| &heartbeat.stats);
-    let load = facts.loads.get(&record.store.id).filter(|_| !is_silent).copied();
+    let load = work.loads.get(&record.store.id).filter(|_| !is_silent).copied();
     let load = load.unwrap_or_default();
     let labels = record.store.labels.iter().filter(|label| !is_reserved_label(&label.key));
     json!({
@@ -162,7 +119,7 @@ fn store(facts: &Facts, summary: &StoreSummary) -> Value {
         "is_short": stats.disk_room() > DiskRoom::Enough,
         "read_bytes": load.bytes_read,
         "written_bytes": load.bytes_written,
-        "commands": commands::of_store(summary, &facts.balancers),
+        "commands": commands::of_store(summary, &work.balancers),
     })
 }
 
@@ -199,6 +156,6 @@ fn collection(status: &GcStatus, now: Moment) -> Value {
         "life_time_seconds": status.gc_schedule.life_time.as_secs(),
         "held_back_by": status.obstacle,
         "barriers": barriers.collect::<Value>(),
-        "command": commands::command("Start a round now", "gc run"),
+        "command": command("Start a round now", "gc run"),
     })
 }

@@ -9,11 +9,11 @@ use serde::Serialize;
 use serde_json::json;
 use skerry_proto::metapb::Peer;
 
-use super::survey::{Condition, Survey};
 use super::{commands, compact};
 use crate::Error;
 use crate::api::input::{Parameters, region_id};
 use crate::api::{Api, Refusal};
+use crate::health::{Condition, Survey};
 use crate::region_tree::HOT_RATE;
 
 /// One entry per region in each column, in the order of keys: about 20 bytes for a region.
@@ -41,7 +41,7 @@ pub(super) async fn all(State(api): State<Api>) -> Result<Response, Refusal> {
         let mut columns =
             Columns { conditions: Condition::ALL.into(), hot_rate: HOT_RATE, ..Columns::default() };
         let mut indexes = BTreeMap::new();
-        for (record, condition) in Survey::regions(&api.tenure)? {
+        for (record, condition) in api.surveyed_regions()? {
             let leader = record.likely_leader().filter(|_| condition != Condition::Leaderless);
             let mut stores: Vec<u64> = record.region.peers.iter().map(|it| it.store_id).collect();
             stores.sort_unstable();

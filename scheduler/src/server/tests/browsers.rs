@@ -90,7 +90,7 @@ async fn a_follower_checks_a_browser_and_the_leader_does_not_check_it_again() {
         "scheduler-2.internal:2379".into(),
         Security::default(),
     );
-    follower.follow(1, Channel::from_shared(served.url()).expect("a URL").connect_lazy());
+    follower.follow(1, "leader", Channel::from_shared(served.url()).expect("a URL").connect_lazy());
     tokio::spawn(async move {
         follower
             .serve(Security::default().accept(listener), Routes::default(), std::future::pending())

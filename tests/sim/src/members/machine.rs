@@ -17,11 +17,11 @@ use skerry_raftstore::config::RaftConfig;
 use skerry_raftstore::engine::Durability;
 use skerry_raftstore::time::Clock;
 use skerry_scheduler::config::SchedulerConfig;
-use skerry_scheduler::members::clock::MedianClock;
+use skerry_scheduler::members::clock::MajorityClock;
 use skerry_scheduler::members::founding::Known;
 use skerry_scheduler::members::group::LastReport;
 use skerry_scheduler::members::{Group, seat};
-use skerry_scheduler::persist::{Layout, Storage};
+use skerry_scheduler::persist::Storage;
 use skerry_scheduler::server::Tenure;
 
 use super::clients::{EPOCH_MS, Ledger, first_rows};
@@ -70,7 +70,7 @@ pub(super) struct Machine {
     pub(super) wall: Arc<WallClock>,
     /// Until when the tenure's tasks do not run, although raft does.
     pub(super) tasks_stalled_until: Moment,
-    clock: Arc<MedianClock>,
+    clock: Arc<MajorityClock>,
     process: u64,
     tenure: Slot,
     tasks: Vec<Pin<Box<dyn Future<Output = ()>>>>,
@@ -90,7 +90,7 @@ impl Machine {
             stage,
             known,
             offer,
-            clock: MedianClock::new(wall.clone()),
+            clock: MajorityClock::new(wall.clone(), &number.to_string(), 0),
             wall,
             tasks_stalled_until: 0,
             process: 0,
@@ -131,19 +131,15 @@ impl Machine {
             known: self.known.first_hand(),
             leads: matches!(self.stage, Stage::Single) || self.tenure().is_some(),
             wall_ms: self.wall.wall_ms(),
+            node: Some(self.clock.own_report(&Default::default())),
             ..Greeting::default()
         }
     }
 
     pub(super) fn heard(&mut self, greeting: &Greeting) {
         self.known.learn(greeting);
-        if let Some(seat) = greeting.seat
-            && self.group().is_some()
-        {
-            self.clock.on_greeting(seat.member_id, greeting.wall_ms);
-            self.clock.keep_only(
-                &Layout::Group.roster(&*self.node.disk().engine()).expect("memory is read"),
-            );
+        if greeting.seat.is_some() && self.group().is_some() {
+            self.clock.on_greeting(greeting);
         }
     }
 
@@ -233,7 +229,10 @@ impl Machine {
     }
 
     fn start(&mut self, config: &RaftConfig, chance: &mut Chance) {
-        (self.process, self.clock) = (chance.draw(), MedianClock::new(self.wall.clone()));
+        (self.process, self.clock) = (
+            chance.draw(),
+            MajorityClock::new(self.wall.clone(), &self.node.number.to_string(), 0),
+        );
         self.known = Known::new(["0", "1", "2"].map(String::from));
         let engine = self.node.disk().engine();
         let seat = seat::read(&*engine).expect("memory is read");
@@ -259,7 +258,7 @@ impl Machine {
 }
 
 /// Opens a tenure whenever raft allows it, and does its periodic work.
-async fn lead(group: Group, clock: Arc<MedianClock>, slot: Slot, ledger: Rc<Ledger>) {
+async fn lead(group: Group, clock: Arc<MajorityClock>, slot: Slot, ledger: Rc<Ledger>) {
     let config = SchedulerConfig { id_batch: 5, ..SchedulerConfig::default() };
     let logger = slog::Logger::root(slog::Discard, slog::o!());
     let pause = |time: Moment| {

@@ -164,3 +164,30 @@ async fn fifty_rotations_and_a_new_authority_fail_no_call() {
 }
 
 const RELOADS: &str = "skerry_certificate_reloads_total{result=\"ok\"}";
+
+#[test]
+fn earlier_hosts_stay_in_the_certificate_and_a_node_refuses_one_without_its_own() {
+    let ground = Ground::new();
+    let certs = Certs::create(&ground, "certs");
+    let create = |words: &str| {
+        let launch = Launch::of("cert").argument("create").with("--dir", certs.folder.path());
+        words.split(' ').fold(launch, Launch::argument).run_to_end().stdout
+    };
+    create("127.0.0.2 db1");
+    assert!(create("db4").contains("names db4, 127.0.0.2, db1, localhost"));
+    let launch = ground.scheduler();
+    let address = format!("127.0.0.2:{}", launch.addresses().scheduler.port());
+    let launch = certs.secure(launch, QUICK).with("--addr", &address);
+    let scheduler = launch.start();
+    create("--remove 127.0.0.2");
+    let health = Launch::of("ctl")
+        .with("--scheduler-addr", address)
+        .with("--certs", certs.folder.path())
+        .argument("health");
+    let reason = "does not name this node's host 127.0.0.2";
+    skerry_tests::wait::until("it says why it keeps the old files", || {
+        health.run_to_end().stdout.contains(reason).then_some(())
+    });
+    scheduler.kill();
+    assert!(launch.run_to_end().stderr.contains(reason));
+}

@@ -17,7 +17,7 @@ use skerry_proto::types::{StoreId, Ts};
 use skerry_raftstore::time::{Clock, SystemClock};
 
 use super::{Place, keys_of, some_of};
-use crate::backup::{Connected, now_seconds, time_of, ts_before};
+use crate::backup::{Connected, time_of, ts_before};
 use crate::ctl::Answer;
 use crate::ctl::gauge::with_gauge;
 use crate::ctl::selection::{Destination, Selection};
@@ -141,7 +141,8 @@ async fn restore(
         let Some(contents) = contents.get(keyspace) else { continue };
         check_fit(cluster, contents).await?;
         if !destination.overwrite && name.is_none_or(|name| existing.keyspaces.contains_key(name)) {
-            let target = Target::new(&cluster.writing_to(*name).await?, &keys, now_seconds);
+            let target =
+                Target::new(&cluster.writing_to(*name).await?, &keys, cluster.wall_clock());
             for space in &contents.spaces {
                 target.check_empty(is_raw(*space)).await?;
             }
@@ -175,7 +176,10 @@ async fn restore(
                 continue;
             }
         }
-        targets.insert(keyspace, Target::new(&cluster.writing_to(name).await?, &keys, now_seconds));
+        targets.insert(
+            keyspace,
+            Target::new(&cluster.writing_to(name).await?, &keys, cluster.wall_clock()),
+        );
     }
     restored.pairs = restore.run(&targets, meter).await.map_err(|error| {
         Error(format!(
@@ -300,6 +304,19 @@ async fn find(repository: &Repository, at: At) -> Result<(Manifest, u64)> {
         let newest = time_of(repository.find(None).await?.ts);
         return Err(Error(format!("{} is after the newest backup, of {newest}", time_of(ts))));
     };
+    if let At::Time(_) = at {
+        // A backup that was made under the wrong clock does not know of it, but later ones do.
+        let newest = repository.newest_whole(u64::MAX).await?.unwrap_or_default();
+        let [wanted_ms, taken_ms] = [ts, manifest.ts].map(|ts| Ts::from(ts).physical_ms());
+        let mut leads = [&manifest, &newest].into_iter().filter_map(|it| it.cluster.timestamp_lead);
+        if leads.any(|[start, end]| start <= taken_ms && wanted_ms <= end) {
+            return Err(Error(format!(
+                "around {} the cluster's timestamps were ahead of its clock, so a time names no moment; give a \
+                 timestamp, or --backup",
+                time_of(ts)
+            )));
+        }
+    }
     // Lists show times to the millisecond, and such a time means the moment that is shown.
     let is_shown =
         |it: &u64| at == At::Time(ts_before(Ts::from(*it).physical_ms(), Duration::ZERO));
@@ -345,7 +362,7 @@ fn target_names<'a>(
 /// Makes a cluster the successor of the one that was backed up: its timestamps go on above all that clients of the old
 /// one can have seen, even after the backup.
 async fn succeed(cluster: &Connected, manifest: &Manifest) -> Result<()> {
-    let old_clock_ms = SystemClock.wall_ms() + manifest.cluster.clock_lead_ms + LEAD_MS_MAX;
+    let old_clock_ms = cluster.clock.wall_ms() + manifest.cluster.clock_lead_ms + LEAD_MS_MAX;
     let floor = Ts::compose(old_clock_ms, 0).get().max(manifest.ts);
     let body = json!({ "tso": floor.to_string(), "force-use-larger": true });
     cluster.http.post("/admin/reset-ts", &body).await.map(drop)

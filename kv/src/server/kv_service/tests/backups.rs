@@ -130,3 +130,14 @@ async fn the_history_of_one_key_may_span_pages() {
         |page: &ExportResponse| [page.sum, page.sum_since].map(|it| it.expect("it is set").pairs);
     assert_eq!((pairs(&first), pairs(&second)), ([1, 0], [1, 1]), "each key counts once");
 }
+
+#[tokio::test]
+async fn no_cut_is_taken_while_files_are_dropped_and_none_are_dropped_under_a_cut() {
+    let world = World::new();
+    let dropping = world.service.raw.cuts().exclude().expect("there is no cut");
+    step(&world, Step::Prepare).await;
+    assert_ne!(step(&world, Step::Hold).await, CutResponse::default());
+    drop(dropping);
+    assert!(world.service.raw.cuts().exclude().is_none());
+    assert_eq!(step(&world, Step::Hold).await, CutResponse::default());
+}

@@ -134,3 +134,18 @@ fn no_range_is_removed_between_the_decision_of_a_commit_and_its_record() {
     assert_eq!(world.get("k", 25).unwrap(), None);
     assert!(world.get("k", 50).unwrap().is_some());
 }
+
+/// The deletion may have a lower timestamp than the export, which would then never hear of it.
+#[test]
+fn an_export_waits_for_a_range_deletion_in_flight() {
+    let mut world = World::new();
+    let (store, all) = (world.store.clone(), DeleteRange { start: "a".into(), end: Bytes::new() });
+    let deleting = begin(async move {
+        store.delete_range(&context(), &all, store.permits().acquire(1).await).await
+    });
+    let (store, export) = (world.store.clone(), crate::txn::export::Export::default());
+    let mut exporting = begin(async move { store.read(&context(), export).await });
+    assert!(poll(&mut exporting).is_none());
+    world.finish(deleting).unwrap();
+    poll(&mut exporting).expect("it has gone on").unwrap();
+}

@@ -1,0 +1,121 @@
+//! The cluster's time on one node. Keys expire by it, and timestamps follow it.
+//!
+//! It is carried forward on the monotonic clock, and follows the machine's wall clock only while the two agree. So a
+//! step of the wall clock has no effect, even before any other node has heard of it. A wall clock that was wrong from
+//! the start is outvoted (`scheduler/src/members/clock.rs`), and the result is [set](ClusterClock::set) here.
+//!
+//! Times are kept as *offsets*: Unix milliseconds minus the monotonic clock's reading.
+
+use std::sync::Arc;
+use std::sync::atomic::AtomicI64;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
+
+use super::Clock;
+
+/// Clocks that differ by no more than this agree. The difference may be a network delay.
+pub const CLOCK_TOLERANCE_MS: u64 = 2_000;
+
+/// Smaller corrections are not stored, so that readers on all cores share a cache line.
+const JITTER_MS: u64 = 50;
+
+const UNKNOWN: i64 = i64::MIN;
+
+pub struct ClusterClock {
+    machine: Arc<dyn Clock>,
+    /// The offset of the cluster's time.
+    cluster: AtomicI64,
+    /// The offset of the machine's clock at the start, or when it last agreed with the cluster.
+    steady: AtomicI64,
+}
+
+impl ClusterClock {
+    /// Begins at the machine's time.
+    pub fn new(machine: Arc<dyn Clock>) -> ClusterClock {
+        let clock = ClusterClock::unknown(machine);
+        clock.set(clock.steady_ms());
+        clock
+    }
+
+    /// Shows 0 until it is set.
+    pub fn unknown(machine: Arc<dyn Clock>) -> ClusterClock {
+        let clock = ClusterClock { machine, cluster: UNKNOWN.into(), steady: 0.into() };
+        clock.steady.store(clock.offset_of(clock.machine_ms()), Relaxed);
+        clock
+    }
+
+    pub fn set(&self, now_ms: u64) {
+        self.cluster.store(self.offset_of(now_ms), Relaxed);
+    }
+
+    /// The machine's wall clock as it is.
+    pub fn machine_ms(&self) -> u64 {
+        self.machine.wall_ms()
+    }
+
+    /// The machine's wall clock without the steps that have led away from the cluster's time.
+    pub fn steady_ms(&self) -> u64 {
+        self.wall_ms();
+        self.at_offset(self.steady.load(Relaxed))
+    }
+
+    /// Returns the offset of a clock that shows `wall_ms` now.
+    pub fn offset_of(&self, wall_ms: u64) -> i64 {
+        i64::try_from(wall_ms).unwrap_or(i64::MAX) - self.monotonic().as_millis() as i64
+    }
+
+    /// Returns what a clock with this offset shows now.
+    pub fn at_offset(&self, offset: i64) -> u64 {
+        (self.monotonic().as_millis() as u64).saturating_add_signed(offset)
+    }
+}
+
+impl Clock for ClusterClock {
+    fn monotonic(&self) -> Duration {
+        self.machine.monotonic()
+    }
+
+    fn wall_ms(&self) -> u64 {
+        let (cluster, machine_ms) = (self.cluster.load(Relaxed), self.machine_ms());
+        let machine = self.offset_of(machine_ms);
+        if machine.abs_diff(cluster) > CLOCK_TOLERANCE_MS {
+            return self.at_offset(cluster);
+        }
+        // Follow small corrections, or they would add up to a step.
+        if [cluster, self.steady.load(Relaxed)].iter().any(|it| it.abs_diff(machine) > JITTER_MS) {
+            let _ = self.cluster.compare_exchange(cluster, machine, Relaxed, Relaxed);
+            self.steady.store(machine, Relaxed);
+        }
+        machine_ms
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::time::ManualClock;
+
+    #[test]
+    fn steps_are_ignored_and_small_corrections_followed() {
+        let machine = ManualClock::at(100_000);
+        let clock = ClusterClock::new(Arc::new(machine.clone()));
+        for (wall_ms, shown) in
+            [(900_000, 100_000), (0, 100_010), (101_500, 101_500), (103_000, 103_000)]
+        {
+            machine.set_wall_ms(wall_ms);
+            assert_eq!((clock.wall_ms(), clock.steady_ms()), (shown, shown));
+            machine.advance_ms(10);
+        }
+    }
+
+    #[test]
+    fn a_clock_that_was_wrong_from_the_start_counts_again_once_it_is_right() {
+        let machine = ManualClock::at(900_000);
+        let clock = ClusterClock::unknown(Arc::new(machine.clone()));
+        assert_eq!(clock.wall_ms(), 0);
+        clock.set(100_000);
+        assert_eq!((clock.wall_ms(), clock.steady_ms()), (100_000, 900_000));
+        machine.set_wall_ms(100_000);
+        assert_eq!(clock.steady_ms(), 100_000);
+    }
+}

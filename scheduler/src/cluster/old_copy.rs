@@ -1,0 +1,121 @@
+//! Notices a data directory that was put back from an old copy, as when a virtual machine is rolled back. Such a
+//! directory is consistent in itself, so the scheduler and the stores remember how far the other had come.
+//!
+//! | the old copy is | evidence | then |
+//! | --- | --- | --- |
+//! | the scheduler's | a store has a higher id, or a later [`Watermark`] | the scheduler skips all ids and timestamps that it may have issued, and raises an [alarm](super::alarms) |
+//! | a store's | it registers with a lower *generation* than it has reported | it is refused before it votes, and heals as from [damage](super::damage) |
+//!
+//! Raft has evidence of its own, which also covers the members of a group (`raftstore/src/peer/step.rs`).
+//!
+//! **Invariant.** Both sides report only what is durable, so a crash is never taken for an old copy.
+//!
+//! What it does not do: it misses a copy from within the last heartbeats, and copies of all directories at once.
+
+use skerry_proto::codec::{KeyMode, keyspace_bounds};
+use skerry_proto::metapb::Store;
+use skerry_proto::nodepb::{StoreReport, Watermark};
+use skerry_proto::types::StoreId;
+
+use super::alarms::Alarm;
+use super::range_deletions::unknown_before;
+use super::{Cluster, Decision};
+use crate::moment::Moment;
+use crate::persist::Change;
+use crate::planted::planted;
+use crate::recover::{IDS_UNSEEN, lost_keyspace};
+use crate::{Error, Result};
+
+const ALARM: &str = "old-scheduler";
+
+/// Timestamps go on for a few heartbeats after the last watermark that a store has saved.
+const TIME_UNSEEN_MS: u64 = 10_000;
+
+/// A store's generation is saved when it has grown by this much, which takes a minute.
+const GENERATIONS_UNSAVED: u64 = 20;
+
+impl Cluster {
+    pub fn watermark(&self) -> Watermark {
+        let tenure = self.began.wall_ms ^ self.began.monotonic.as_nanos() as u64;
+        Watermark { tenure, timestamp_limit_ms: self.timestamps_ms, id_bound: self.ids.bound() }
+    }
+
+    /// Whether a store has seen more of this scheduler's state than the scheduler has.
+    pub fn is_old_copy(&self, report: &StoreReport) -> bool {
+        planted!(OldCopyBelieved, return false);
+        let (own, seen) = (self.watermark(), report.watermark.unwrap_or_default());
+        // The present limit may have passed that of an earlier tenure by now.
+        let limit_ms = self
+            .loaded_limit_ms
+            .map(|loaded| if seen.tenure == own.tenure { own.timestamp_limit_ms } else { loaded });
+        report.id_max.max(seen.id_bound) > own.id_bound
+            || limit_ms.is_some_and(|limit_ms| seen.timestamp_limit_ms > limit_ms)
+    }
+
+    /// For an old copy: the Unix millisecond above which timestamps must go on.
+    pub fn timestamp_floor_ms(&self, report: &StoreReport) -> u64 {
+        report.watermark.unwrap_or_default().timestamp_limit_ms + TIME_UNSEEN_MS
+    }
+
+    /// Makes an old copy safe to go on with, but for its timestamps. Returns the alarm, unless that is done already.
+    pub fn catch_up_with(
+        &mut self,
+        store: StoreId,
+        report: &StoreReport,
+    ) -> Result<Decision<Option<Alarm>>> {
+        if !self.is_old_copy(report) {
+            return Ok(Decision { answer: None, changes: vec![] });
+        }
+        self.loaded_limit_ms = None;
+        let alarm = Alarm {
+            name: ALARM.to_string(),
+            title: "The scheduler was started from an old copy of its data directory".to_string(),
+            advice: format!(
+                "Store {} has seen a later state. No key is lost, and ids and timestamps go on above the old ones. \
+                 Check settings, placement rules, removed stores and the backup schedule: changes since the copy are \
+                 lost. Newer keyspaces are disabled, and named recovered-ID.",
+                store.get()
+            ),
+        };
+        let mut changes = self.history_rows(vec![unknown_before(self.timestamp_floor_ms(report))]);
+        let id_max = report.id_max.max(report.watermark.unwrap_or_default().id_bound);
+        changes.push(Change::IdBound(self.ids.skip_to(id_max.saturating_add(IDS_UNSEEN))));
+        if report.safe_point > self.collection.marks.txn() {
+            changes.push(Change::TxnSafePoint(report.safe_point));
+        }
+        changes.extend(self.raise_alarm(&alarm).changes);
+        Ok(Decision { answer: Some(alarm), changes })
+    }
+
+    /// Whether there may be keyspaces that this scheduler has forgotten.
+    pub(super) fn may_lack_keyspaces(&self) -> bool {
+        self.has_keyspaces() && self.alarms().iter().any(|alarm| alarm.name == ALARM)
+    }
+
+    /// Returns the row of the next forgotten keyspace. Its regions were split off when it was created.
+    pub(super) fn forgotten_keyspace(&self, now: Moment) -> Option<Change> {
+        let id = self.keyspaces.next_id().ok().filter(|_| self.may_lack_keyspaces())?;
+        let (_, end) = keyspace_bounds(KeyMode::Transactional, id.try_into().ok()?);
+        (self.regions.by_key(&end)?.region.start_key == end)
+            .then(|| Change::Keyspace(lost_keyspace(id, now.wall_ms)))
+    }
+
+    /// Refuses a store whose directory is an old copy.
+    pub(super) fn check_generation(&self, store: &Store) -> Result<()> {
+        let record = self.stores.get(StoreId::new(store.id)).filter(|it| !it.is_tombstone());
+        let known = record.map_or(0, |it| it.store.generation.max(it.report.generation));
+        match (1..known).contains(&store.generation) {
+            true => Err(Error::OldCopy { store: store.id, known, found: store.generation }),
+            false => Ok(()),
+        }
+    }
+
+    /// Returns the rows of the stores whose generations are due to be saved.
+    pub(super) fn generation_changes(&self) -> impl Iterator<Item = Change> {
+        self.stores.iter().filter_map(|record| {
+            let (saved, generation) = (record.store.generation, record.report.generation);
+            let is_due = generation > if saved == 0 { 0 } else { saved + GENERATIONS_UNSAVED };
+            is_due.then(|| Change::Store(Store { generation, ..record.store.clone() }))
+        })
+    }
+}

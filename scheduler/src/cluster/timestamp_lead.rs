@@ -1,0 +1,30 @@
+//! Remembers when timestamps were ahead of the cluster's time, as they are after a start with a wrong clock. A time of
+//! day in that period does not tell a timestamp, so `restore --at` must refuse it.
+
+use skerry_raftstore::time::CLOCK_TOLERANCE_MS;
+
+use super::Cluster;
+use crate::moment::Moment;
+use crate::persist::Change;
+
+impl Cluster {
+    /// The start and the end of the last such period, in Unix milliseconds.
+    pub fn timestamp_lead(&self) -> Option<[u64; 2]> {
+        self.timestamp_lead
+    }
+
+    /// Returns the rows to save with a new limit of timestamps, which is normally one window ahead.
+    pub fn note_timestamp_lead(
+        &mut self,
+        limit_ms: u64,
+        window_ms: u64,
+        now: Moment,
+    ) -> Vec<Change> {
+        if limit_ms <= now.wall_ms + window_ms + CLOCK_TOLERANCE_MS {
+            return Vec::new();
+        }
+        let running = self.timestamp_lead.filter(|[_, end]| *end >= now.wall_ms);
+        let start = running.map_or(now.wall_ms, |[start, _]| start.min(now.wall_ms));
+        self.history_rows(vec![Change::TimestampLead([start, limit_ms])])
+    }
+}

@@ -1,0 +1,336 @@
+//! The checks behind the [verdict](super), and the advice that goes with each finding.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use skerry_proto::metapb::DiskRoom;
+use skerry_proto::types::Ts;
+
+use super::{Command, Condition, Facts, Finding, Level, command};
+use crate::backups::BARRIER_PREFIX;
+use crate::cluster::explain::short;
+use crate::cluster::summaries::StoreSummary;
+use crate::gc::Phase;
+use crate::stores::{Liveness, SLOW};
+
+/// The most regions that a finding names.
+const EXAMPLES_MAX: usize = 5;
+/// The time that leaders have to report to a new scheduler, and the parts of a split to any.
+const REPORT_TIME: Duration = Duration::from_secs(10);
+/// A clock that is further from the cluster's time is named.
+const CLOCK_OFFSET_MAX: Duration = Duration::from_secs(5);
+/// A recovery puts timestamps a minute ahead.
+const TIMESTAMP_LEAD_MAX: Duration = Duration::from_secs(120);
+const DAY: Duration = Duration::from_secs(86_400);
+/// A certificate with fewer days left gets a warning.
+pub const CERTIFICATE_DAYS_MIN: u64 = 30;
+
+type Check = (&'static str, fn(&Facts) -> Vec<Finding>);
+
+/// The most urgent first.
+pub(super) const CHECKS: [Check; 11] = [
+    ("alarms", alarms),
+    ("regions", |facts| {
+        [holes(facts), leaderless(facts), unreported(facts)].into_iter().flatten().collect()
+    }),
+    ("corruption", corruption),
+    ("stores", stores),
+    ("replicas", |facts| degraded(facts).into_iter().chain(stuck(facts)).collect()),
+    ("schedulers", schedulers),
+    ("clocks", clocks),
+    ("backups", |facts| Vec::from_iter(backups(facts))),
+    ("certificates", certificates),
+    ("gc", |facts| Vec::from_iter(collection(facts))),
+    ("scheduling", scheduling),
+];
+
+impl Finding {
+    fn new(level: Level, title: impl Into<String>, advice: impl Into<String>) -> Finding {
+        let (title, advice) = (title.into(), advice.into());
+        Finding { check: "", level, title, advice, regions: Vec::new(), command: None }
+    }
+
+    fn with(self, command: Command) -> Finding {
+        Finding { command: Some(command), ..self }
+    }
+
+    fn about(self, regions: impl Iterator<Item = u64>) -> Finding {
+        let regions: Vec<u64> = regions.take(EXAMPLES_MAX).collect();
+        let explain = |id| command("Explain the first", format!("operator explain {id}"));
+        Finding { command: regions.first().map(explain), regions, ..self }
+    }
+}
+
+fn alarms(facts: &Facts) -> Vec<Finding> {
+    let findings = facts.alarms.iter().map(|it| Finding::new(Level::Fault, &it.title, &it.advice));
+    findings.map(|it| it.with(command("When that is done", "alarm disarm"))).collect()
+}
+
+/// Looks for keys between two regions, before the first and after the last.
+fn holes(facts: &Facts) -> Option<Finding> {
+    let regions = || facts.regions.iter().map(|(record, _)| Some(record));
+    let mut beside = Vec::new();
+    for (left, right) in [None].into_iter().chain(regions()).zip(regions().chain([None])) {
+        let end = left.map_or(&[][..], |it| &it.region.end_key);
+        let start = right.map_or(&[][..], |it| &it.region.start_key);
+        if end != start
+            && left.iter().chain(&right).all(|it| facts.now.since(it.split_at) > REPORT_TIME)
+        {
+            beside.extend(left.or(right).map(|it| it.region.id));
+        }
+    }
+    let title =
+        counted(beside.len(), "range of keys has no region", "ranges of keys have no region")?;
+    let advice = "Clients cannot find these keys. Start the stores that had them; `skerry ctl recover` rebuilds what is lost.";
+    Some(Finding::new(Level::Fault, title, advice).about(beside.into_iter()))
+}
+
+fn corruption(facts: &Facts) -> Vec<Finding> {
+    let mut findings = Vec::from_iter(facts.damages.iter().map(|damage| {
+        let (level, advice) = match &damage.refusal {
+            None => (
+                Level::Warning,
+                "Its regions get new replicas by themselves. Check its disk and memory.".into(),
+            ),
+            Some(reason) => {
+                (Level::Fault, format!("It cannot heal: {reason}. Its log says what to do."))
+            }
+        };
+        Finding::new(level, format!("The {damage}"), advice)
+    }));
+    let regions = BTreeSet::from_iter(
+        facts.stores.iter().flat_map(|it| &it.record.report.inconsistent_regions),
+    );
+    if let Some(title) = counted(
+        regions.len(),
+        "region has replicas that disagree",
+        "regions have replicas that disagree",
+    ) {
+        let advice = "No majority shows which is right. Start the missing stores, or remove the replica that you distrust.";
+        findings
+            .push(Finding::new(Level::Fault, title, advice).about(regions.into_iter().copied()));
+    }
+    findings
+}
+
+fn schedulers(facts: &Facts) -> Vec<Finding> {
+    let advice = "Start it again, or check its network. The cluster stops when half of its schedulers are lost.";
+    let finding = |member| {
+        Finding::new(Level::Fault, format!("Scheduler {member} is silent or behind"), advice)
+    };
+    facts.silent_members.iter().map(finding).collect()
+}
+
+fn clocks(facts: &Facts) -> Vec<Finding> {
+    if !facts.knows_time {
+        let advice = "It issues no timestamps until then. Start a store on another machine, or declare those stores lost.";
+        return vec![Finding::new(
+            Level::Fault,
+            "The scheduler waits for a store to confirm its clock",
+            advice,
+        )];
+    }
+    let (mut findings, now_ms) = (Vec::new(), facts.now.wall_ms);
+    for (node, report) in &facts.nodes {
+        let offset = Duration::from_millis(report.wall_ms.abs_diff(now_ms));
+        if offset > CLOCK_OFFSET_MAX {
+            let way = if report.wall_ms > now_ms { "ahead" } else { "behind" };
+            let advice = format!(
+                "It differs by {} from the cluster's time, which is used instead. Set that clock. If it is right, \
+                 restart the schedulers and stores one by one.",
+                short(offset)
+            );
+            findings.push(Finding::new(
+                Level::Fault,
+                format!("The clock of {node} is {way}"),
+                advice,
+            ));
+        }
+    }
+    let lead = Duration::from_millis(facts.timestamp_limit_ms.saturating_sub(now_ms));
+    if lead > TIMESTAMP_LEAD_MAX {
+        let advice = format!(
+            "They lead by {}, so a scheduler has run with a wrong clock, or does now. Until the clock has caught up, \
+             locks and old versions stay twice as long, and `restore --at` needs a timestamp.",
+            short(lead)
+        );
+        findings.push(Finding::new(Level::Warning, "Timestamps are ahead of the clock", advice));
+    }
+    findings
+}
+
+fn backups(facts: &Facts) -> Option<Finding> {
+    let (schedule, status) = facts.backups.as_ref()?;
+    let (level, title, advice) = schedule.trouble(status.as_ref(), facts.now.wall_ms)?;
+    Some(Finding::new(level, title, advice).with(command("Show the schedule", "backup status")))
+}
+
+fn certificates(facts: &Facts) -> Vec<Finding> {
+    let mut findings = Vec::new();
+    if let Some((holder, days)) = facts.certificate_days().min_by_key(|(_, days)| *days)
+        && days < CERTIFICATE_DAYS_MIN
+    {
+        let level = if days == 0 { Level::Fault } else { Level::Warning };
+        let title = format!("The certificate of {holder} has {days} days left");
+        findings.push(Finding::new(
+            level,
+            title,
+            "Renew it, or no new connection is made. No node needs a restart.",
+        ));
+    }
+    for (node, report) in facts.nodes.iter().filter(|(_, report)| !report.tls_error.is_empty()) {
+        let advice =
+            format!("It keeps the old ones, but would not start again: {}.", report.tls_error);
+        findings.push(Finding::new(
+            Level::Warning,
+            format!("The new TLS files of {node} cannot be used"),
+            advice,
+        ));
+    }
+    findings
+}
+
+fn collection(facts: &Facts) -> Option<Finding> {
+    let (gc, now) = (facts.collection.as_ref()?, facts.now);
+    let patience = (3 * gc.gc_schedule.interval).max(3 * REPORT_TIME);
+    let is_stuck = matches!(gc.phase, Phase::Announce | Phase::Resolve) && gc.age > patience;
+    // Barriers are meant to hold the safe point, and a schedule's for as long as its interval.
+    let is_forgotten = gc.marks.barriers(now.wall_ms).any(|(name, barrier)| {
+        let age =
+            Duration::from_millis(now.wall_ms.saturating_sub(Ts::from(barrier.ts).physical_ms()));
+        age > DAY + gc.gc_schedule.life_time && !name.name.starts_with(BARRIER_PREFIX)
+    });
+    let title = match gc.stores.iter().find(|(_, it)| it.at.since(it.done_at) > 2 * patience) {
+        _ if is_stuck || is_forgotten => "The GC safe point stands still".to_string(),
+        behind => format!("Garbage collection on store {} does not finish", behind?.0.get()),
+    };
+    let cause = gc.obstacle.as_ref().map_or(String::new(), |obstacle| format!(": {obstacle}"));
+    Some(
+        Finding::new(Level::Warning, title, format!("Old versions pile up{cause}."))
+            .with(command("Show its progress", "gc status")),
+    )
+}
+
+fn scheduling(facts: &Facts) -> Vec<Finding> {
+    let advice = "No replica is repaired or moved until it is resumed.";
+    let resume = command("Resume it", "config set halt-scheduling false");
+    Vec::from_iter(
+        facts
+            .is_halted
+            .then(|| Finding::new(Level::Warning, "Scheduling is halted", advice).with(resume)),
+    )
+}
+
+fn stores(facts: &Facts) -> Vec<Finding> {
+    if facts.stores.is_empty() {
+        let advice =
+            "Start a store with this scheduler's address. The first one creates the cluster.";
+        return vec![Finding::new(Level::Fault, "No store has joined yet", advice)];
+    }
+    facts.stores.iter().filter_map(|store| of_store(facts, store)).collect()
+}
+
+fn of_store(facts: &Facts, summary: &StoreSummary) -> Option<Finding> {
+    let (record, id) = (&summary.record, summary.record.store.id);
+    let finding =
+        |level, state, advice: &str| Finding::new(level, format!("Store {id} {state}"), advice);
+    if summary.liveness == Liveness::Down {
+        let advice = match summary.replicas {
+            0 => "Its replicas were rebuilt on other stores. Start it again, or remove it.",
+            _ => {
+                "Its replicas are rebuilt on other stores, where there is room. Start it again, or remove it."
+            }
+        };
+        let remove = command("Remove it", format!("store offline {id}"));
+        return Some(finding(Level::Fault, "is down", advice).with(remove));
+    }
+    if facts.is_silent(summary) {
+        let state = if record.has_stopped() { "has stopped" } else { "is silent" };
+        let advice = format!(
+            "Start the store at {} again, or check its network. After {} of silence, its replicas are rebuilt on \
+             other stores.",
+            record.store.address,
+            short(facts.patience.down)
+        );
+        return Some(finding(Level::Fault, state, &advice));
+    }
+    match record.heartbeat.as_ref()?.stats.disk_room() {
+        DiskRoom::Full | DiskRoom::Exhausted => {
+            let advice = "Its regions accept only deletes. Free space on its disk, or add a store.";
+            Some(finding(Level::Fault, "has a full disk", advice))
+        }
+        DiskRoom::Short => {
+            let advice = "Free space on its disk, or add a store, before writes are refused.";
+            Some(finding(Level::Warning, "is low on disk space", advice))
+        }
+        DiskRoom::Enough => (record.slow_score() >= SLOW)
+            .then(|| finding(Level::Warning, "is slow", "Check its disk and its processor load.")),
+    }
+}
+
+fn leaderless(facts: &Facts) -> Option<Finding> {
+    let title = counted(
+        facts.ids(Condition::Leaderless).count(),
+        "region has no leader",
+        "regions have no leader",
+    )?;
+    let advice = "Their keys can be neither read nor written. A region elects a leader within seconds once most of its \
+        stores run.";
+    Some(Finding::new(Level::Fault, title, advice).about(facts.ids(Condition::Leaderless)))
+}
+
+fn degraded(facts: &Facts) -> Option<Finding> {
+    let title = counted(
+        facts.ids(Condition::Degraded).count(),
+        "region lacks a replica",
+        "regions lack a replica",
+    )?;
+    let (wanted, stores) = (facts.replicas_wanted, facts.stores.len());
+    let finding = if stores < wanted {
+        let advice = format!("{wanted} replicas are wanted, each on its own store. Add a store.");
+        Finding::new(Level::Warning, title, advice)
+    } else {
+        let advice = "They still serve clients, but a replica is missing or silent, so they tolerate fewer failures.";
+        Finding::new(Level::Fault, title, advice)
+    };
+    Some(finding.about(facts.ids(Condition::Degraded)))
+}
+
+fn stuck(facts: &Facts) -> Option<Finding> {
+    let (first, blocked) = facts.stuck.examples.first()?;
+    let title = match facts.stuck.count {
+        1 => "The repair of 1 region is stuck".to_string(),
+        count => format!("The repairs of {count} regions are stuck"),
+    };
+    let advice = format!(
+        "Region {} is waiting to {blocked}. Add a store that qualifies, or make one of these qualify.",
+        first.get()
+    );
+    let regions = facts.stuck.examples.iter().map(|(id, _)| id.get());
+    Some(Finding::new(Level::Warning, title, advice).about(regions))
+}
+
+fn unreported(facts: &Facts) -> Option<Finding> {
+    let title = counted(
+        facts.ids(Condition::Unreported).count(),
+        "region has not reported",
+        "regions have not reported",
+    )?;
+    let advice = "This is normal for some seconds after a scheduler has started or taken over.";
+    // A group remembers the last leaders, which clients can try meanwhile.
+    let has_hints = facts.regions.iter().all(|(record, _)| record.likely_leader().is_some());
+    let is_late = facts.regions.iter().any(|(record, it)| {
+        *it == Condition::Unreported && facts.now.since(record.split_at) > REPORT_TIME
+    });
+    let level = if has_hints && !is_late { Level::Warning } else { Level::Fault };
+    Some(Finding::new(level, title, advice).about(facts.ids(Condition::Unreported)))
+}
+
+/// Returns a title such as "2 regions have no leader", unless the count is 0.
+fn counted(count: usize, one: &str, several: &str) -> Option<String> {
+    match count {
+        0 => None,
+        1 => Some(format!("1 {one}")),
+        count => Some(format!("{count} {several}")),
+    }
+}

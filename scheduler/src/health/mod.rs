@@ -1,0 +1,167 @@
+//! The one verdict on a cluster's health. `ctl health`, the page, `/metrics` and the alerts all show it.
+//!
+//! 1. [`Facts`] are copied out of the cluster under its mutex. The server adds the regions, each with its
+//!    [`Condition`] (`survey`), and what it knows of members, clocks and certificates.
+//! 2. [`Facts::verdict`] turns them into findings, each with advice (`findings`).
+//!
+//! The cluster is *healthy* if no finding is a [fault](Level::Fault).
+//!
+//! **Invariant.** If the verdict has been healthy for a minute, every key can be read and written, and the newest
+//! scheduled backup could be restored when it was checked. *Checked by* the simulator. `docs/faults.md` lists what
+//! leaves no evidence.
+//!
+//! What it does not do: it probes nothing, and so does not know whether a client can reach the stores.
+
+mod findings;
+mod survey;
+#[cfg(test)]
+mod tests;
+
+use std::sync::Arc;
+
+use serde::Serialize;
+use skerry_proto::nodepb::NodeReport;
+
+pub use self::findings::CERTIFICATE_DAYS_MIN;
+pub use self::survey::{Condition, Survey};
+use crate::backups::{Schedule, Status};
+use crate::cluster::alarms::Alarm;
+use crate::cluster::collection::GcStatus;
+use crate::cluster::damage::Damage;
+use crate::cluster::summaries::StoreSummary;
+use crate::cluster::{Cluster, StuckRepairs};
+use crate::moment::Moment;
+use crate::region_tree::RegionRecord;
+use crate::stores::{Liveness, StoreTimeouts};
+
+#[derive(Debug, Serialize)]
+pub struct Verdict {
+    pub healthy: bool,
+    /// The worst first.
+    pub findings: Vec<Finding>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Level {
+    /// Data is unavailable or less safe than it should be.
+    Fault,
+    Warning,
+}
+
+#[derive(Debug, Serialize)]
+pub struct Finding {
+    /// The name of the check that found it.
+    pub check: &'static str,
+    pub level: Level,
+    /// Has no running time in it, because a screen reader announces every change.
+    pub title: String,
+    pub advice: String,
+    /// Some of the affected regions.
+    pub regions: Vec<u64>,
+    pub command: Option<Command>,
+}
+
+/// A `ctl` line for the operator to copy.
+#[derive(Debug, Serialize)]
+pub struct Command {
+    purpose: String,
+    /// The arguments after `skerry ctl`. The reader adds the address at which it reaches the scheduler.
+    words: String,
+}
+
+pub(crate) fn command(purpose: impl Into<String>, words: impl Into<String>) -> Command {
+    Command { purpose: purpose.into(), words: words.into() }
+}
+
+/// All that the verdict depends on.
+pub struct Facts {
+    /// In the order of keys.
+    pub regions: Vec<(Arc<RegionRecord>, Condition)>,
+    /// The members that do not answer their leader, such as `scheduler-2 at db2:2379`.
+    pub silent_members: Vec<String>,
+    /// The nodes that respond, such as `store 4 at db1:20160`, each with its report as of now.
+    pub nodes: Vec<(String, NodeReport)>,
+    pub knows_time: bool,
+    pub backups: Option<(Schedule, Option<Status>)>,
+    pub(crate) now: Moment,
+    /// Without tombstones.
+    pub(crate) stores: Vec<StoreSummary>,
+    pub(crate) collection: Option<GcStatus>,
+
+    patience: StoreTimeouts,
+    replicas_wanted: usize,
+    is_halted: bool,
+    timestamp_limit_ms: u64,
+    stuck: StuckRepairs,
+    damages: Vec<Damage>,
+    alarms: Vec<Alarm>,
+}
+
+impl Facts {
+    /// Copies what the cluster knows, which is nothing of members and nodes.
+    pub fn of(
+        cluster: &Cluster,
+        regions: Vec<(Arc<RegionRecord>, Condition)>,
+        now: Moment,
+    ) -> Facts {
+        // These queries fail only before bootstrap, when there is nothing to list.
+        let mut stores = cluster.summaries(now).unwrap_or_default();
+        stores.retain(|summary| summary.liveness != Liveness::Tombstone);
+        Facts {
+            regions,
+            silent_members: Vec::new(),
+            nodes: Vec::new(),
+            knows_time: true,
+            backups: cluster.backup_schedule(),
+            now,
+            stores,
+            collection: cluster.gc_status(now).ok(),
+
+            patience: cluster.patience(),
+            replicas_wanted: cluster.settings().map_or(0, |it| it.max_peer_count as usize),
+            is_halted: cluster.schedule().current().halt_scheduling,
+            timestamp_limit_ms: cluster.watermark().timestamp_limit_ms,
+            stuck: cluster.stuck_repairs(now),
+            damages: cluster.damages(now).cloned().collect(),
+            alarms: cluster.alarms(),
+        }
+    }
+
+    pub fn verdict(&self) -> Verdict {
+        let mut findings = Vec::new();
+        for (check, run) in findings::CHECKS {
+            findings.extend(run(self).into_iter().map(|finding| Finding { check, ..finding }));
+        }
+        findings.sort_by_key(|finding| finding.level);
+        Verdict { healthy: findings.iter().all(|it| it.level != Level::Fault), findings }
+    }
+
+    /// Returns the holder of each certificate, with its whole days left.
+    pub(crate) fn certificate_days(&self) -> impl Iterator<Item = (&str, u64)> {
+        let nodes = self.nodes.iter().filter(|(_, report)| report.certificate_expiry_s > 0);
+        let authority =
+            nodes.clone().map(|(_, report)| ("the authority", report.authority_expiry_s)).min();
+        let all =
+            nodes.map(|(node, report)| (&node[..], report.certificate_expiry_s)).chain(authority);
+        all.map(|(holder, end_s)| (holder, end_s.saturating_sub(self.now.wall_ms / 1_000) / 86_400))
+    }
+
+    /// Returns the ids of the regions in this condition.
+    pub(crate) fn ids(&self, wanted: Condition) -> impl Iterator<Item = u64> {
+        let found = self.regions.iter().filter(move |(_, condition)| *condition == wanted);
+        found.map(|(record, _)| record.region.id)
+    }
+
+    pub(crate) fn is_silent(&self, summary: &StoreSummary) -> bool {
+        summary.record.is_silent(self.now, self.patience)
+    }
+}
+
+impl Verdict {
+    /// Returns each check with the level of its worst finding.
+    pub fn checks(&self) -> impl Iterator<Item = (&'static str, Option<Level>)> {
+        let worst = |check| self.findings.iter().find(|it| it.check == check).map(|it| it.level);
+        findings::CHECKS.map(|(check, _)| (check, worst(check))).into_iter()
+    }
+}

@@ -1,0 +1,215 @@
+//! The verdict, and the evidence behind it, on a cluster of one store.
+
+use std::time::Duration;
+
+use skerry_proto::gcpb::RangeDeletion;
+use skerry_proto::metapb::{Peer, Region, RegionEpoch, Store};
+use skerry_proto::nodepb::{NodeReport, StoreReport, Watermark};
+use skerry_proto::pdpb::{RegionHeartbeatRequest, StoreStats};
+use skerry_proto::region::KeyBounds;
+use skerry_proto::types::{ClusterId, StoreId};
+use skerry_raftstore::format;
+
+use super::{Facts, Survey};
+use crate::cluster::Cluster;
+use crate::config::SchedulerConfig;
+use crate::gc::Report;
+use crate::moment::Moment;
+use crate::persist::Change;
+
+const STORE: StoreId = StoreId::new(1);
+
+fn at(seconds: u64) -> Moment {
+    Moment { monotonic: Duration::from_secs(seconds), wall_ms: 1_000 * seconds }
+}
+
+fn store(generation: u64) -> Store {
+    Store {
+        id: 1,
+        address: "a:1".into(),
+        generation,
+        newest_format: format::NEWEST,
+        ..Store::default()
+    }
+}
+
+/// Region 2 has the keys before `end`.
+fn cluster(end: &'static str) -> Cluster {
+    let settings = skerry_proto::metapb::Cluster { id: 7, max_peer_count: 1 };
+    let rows = vec![
+        Change::Cluster(settings),
+        Change::Format(format::NEWEST),
+        Change::Store(store(5)),
+        Change::IdBound(100),
+        Change::TimestampLimit(1_000),
+    ];
+    let mut cluster = Cluster::restore(ClusterId::new(7), &SchedulerConfig::default(), rows, at(0));
+    let (peer, region_epoch) = (
+        Peer { id: 3, store_id: 1, ..Peer::default() },
+        Some(RegionEpoch { conf_ver: 1, version: 1 }),
+    );
+    let region = Some(Region {
+        id: 2,
+        end_key: end.into(),
+        region_epoch,
+        peers: vec![peer],
+        ..Region::default()
+    });
+    cluster
+        .region_heartbeat(
+            RegionHeartbeatRequest { region, leader: Some(peer), ..Default::default() },
+            at(0),
+        )
+        .unwrap();
+    cluster
+}
+
+fn leading() -> StoreReport {
+    StoreReport { led_regions: vec![2], ..StoreReport::default() }
+}
+
+fn facts(cluster: &Cluster, seconds: u64) -> Facts {
+    let regions = cluster.scan(KeyBounds::ALL, 9).unwrap();
+    Facts::of(cluster, Survey::new(cluster, at(seconds)).unwrap().judge(regions), at(seconds))
+}
+
+fn titles(facts: &Facts) -> String {
+    Vec::from_iter(
+        facts.verdict().findings.iter().map(|it| format!("{:?}: {}", it.level, it.title)),
+    )
+    .join("; ")
+}
+
+/// Sends a heartbeat, and returns the findings.
+fn after(cluster: &mut Cluster, seconds: u64, report: StoreReport) -> String {
+    cluster
+        .store_heartbeat(
+            StoreStats { store_id: 1, report: Some(report), ..Default::default() },
+            at(seconds),
+        )
+        .unwrap();
+    titles(&facts(cluster, seconds))
+}
+
+#[test]
+fn a_hole_and_a_lost_leader_are_faults_once_a_report_is_overdue() {
+    for (end, report, title) in [
+        ("m", leading(), "Fault: 1 range of keys has no region"),
+        ("", StoreReport::default(), "Fault: 1 region has no leader"),
+    ] {
+        let mut cluster = cluster(end);
+        assert_eq!(
+            [1, 3, 12].map(|seconds| after(&mut cluster, seconds, report.clone())),
+            ["", "", title]
+        );
+    }
+}
+
+#[test]
+fn replicas_that_disagree_and_a_broken_stream_are_faults_at_once() {
+    let (cluster, differs) =
+        (&mut cluster(""), StoreReport { inconsistent_regions: vec![2], ..leading() });
+    assert_eq!(after(cluster, 1, differs), "Fault: 1 region has replicas that disagree");
+    assert_eq!(after(cluster, 1, leading()), "");
+    let healthy = [1, 1, -1, -1].map(|change| {
+        cluster.count_stream(STORE, change);
+        facts(cluster, 1).verdict().healthy
+    });
+    assert_eq!(healthy, [true, true, true, false]);
+}
+
+#[test]
+fn a_collection_or_a_safe_point_that_stands_still_is_a_warning() {
+    let cluster = &mut cluster("");
+    let mut unfinished_at = |seconds| {
+        let _ = cluster
+            .collection_report(STORE, Report { regions_left: 1, ..Report::default() }, at(seconds))
+            .unwrap();
+        after(cluster, seconds, leading())
+    };
+    assert_eq!(
+        [unfinished_at(1), unfinished_at(4_000)],
+        ["", "Warning: Garbage collection on store 1 does not finish"]
+    );
+    cluster.install(vec![Change::TxnSafePoint(9)], at(4_000));
+    let _ = cluster.collection_tick(None, at(4_000)).unwrap();
+    assert_eq!(after(cluster, 6_000, leading()), "Warning: The GC safe point stands still");
+}
+
+#[test]
+fn a_certificate_is_a_warning_a_month_before_its_end_and_a_fault_on_its_last_day() {
+    let found = [30, 29, 0].map(|days| {
+        let node = NodeReport {
+            certificate_expiry_s: days * 86_400 + 1,
+            authority_expiry_s: u64::MAX,
+            ..Default::default()
+        };
+        titles(&Facts { nodes: vec![("a".into(), node)], ..facts(&cluster(""), 0) })
+    });
+    assert_eq!(
+        found,
+        [
+            "",
+            "Warning: The certificate of a has 29 days left",
+            "Fault: The certificate of a has 0 days left"
+        ]
+    );
+}
+
+#[test]
+fn each_kind_of_evidence_shows_an_old_scheduler() {
+    let own = cluster("").watermark().tenure;
+    for (id_max, id_bound, tenure, timestamp_limit_ms, is_old) in [
+        (100, 100, 9, 1_000, false),
+        (101, 0, 9, 0, true),
+        (0, 101, 9, 0, true),
+        (0, 0, 9, 1_001, true),
+        (0, 0, own, 2_000, false),
+        (0, 0, own, 2_001, true),
+    ] {
+        let cluster = &mut cluster("");
+        cluster.install(vec![Change::TimestampLimit(2_000)], at(1));
+        let report = StoreReport {
+            id_max,
+            watermark: Some(Watermark { tenure, timestamp_limit_ms, id_bound }),
+            ..leading()
+        };
+        let changes = cluster.catch_up_with(STORE, &report).unwrap().changes;
+        cluster.install(changes, at(1));
+        let found = [
+            !facts(cluster, 1).verdict().healthy,
+            cluster.allocate_ids(1).unwrap().answer > 101,
+            !cluster.range_deletions(KeyBounds::ALL, 1).unwrap().is_empty(),
+        ];
+        assert_eq!((found, cluster.is_old_copy(&report)), ([is_old; 3], false), "{report:?}");
+    }
+}
+
+#[test]
+fn a_store_is_refused_below_the_generation_that_it_has_reported() {
+    let cluster = &mut cluster("");
+    after(cluster, 1, StoreReport { generation: 30, ..leading() });
+    assert_eq!(
+        [0, 29, 30].map(|it| cluster.put_store(Some(store(it)), at(1)).is_ok()),
+        [true, false, true]
+    );
+    assert!(cluster.tick(at(1)).unwrap().changes.contains(&Change::Store(store(30))));
+}
+
+#[test]
+fn range_deletions_that_are_dropped_stay_covered() {
+    let cluster = &mut cluster("");
+    let mut record = |safe_point, ts| {
+        let range = if ts == 1 { KeyBounds::new(b"a", b"b") } else { KeyBounds::new(b"x", b"y") };
+        cluster.install(vec![Change::SafePoint(safe_point)], at(0));
+        let changes = cluster.record_range_deletion(RangeDeletion::new(range, ts)).unwrap().changes;
+        cluster.install(changes, at(0));
+        let list = |end| cluster.range_deletions(KeyBounds::new(b"", end), 0).unwrap();
+        (ts >= 10_000).then(|| (list(b"").len(), list(b"b")[0].ts))
+    };
+    assert_eq!(
+        Vec::from_iter((1..=10_001).filter_map(|ts| record(0, ts))),
+        [(10_000, 1), (10_000, 2)]
+    );
+    assert_eq!(record(10_000, 10_002), Some((3, 10_000)));
+}

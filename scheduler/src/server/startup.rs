@@ -1,0 +1,84 @@
+//! A scheduler that has just started trusts neither its clock ([`crate::members::clock`]) nor its disk
+//! ([`crate::cluster::old_copy`]). Heartbeats bring the evidence on both, so timestamps and ids wait for them.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use skerry_proto::metapb::StoreState;
+use skerry_proto::nodepb::StoreReport;
+use skerry_proto::types::{StoreId, Ts};
+use skerry_raftstore::format;
+use slog::error;
+
+use super::Tenure;
+use crate::Result;
+
+/// The longest wait of a request. Stores look for a scheduler twice a second, and clients give up after two.
+const WAIT_MAX: Duration = Duration::from_millis(1_500);
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
+
+impl Tenure {
+    /// Whether the cluster's time is settled.
+    pub fn knows_time(&self) -> bool {
+        let Some(clock) = self.majority_clock.as_ref().filter(|it| !it.is_settled()) else {
+            return true;
+        };
+        let cluster = self.cluster();
+        let stores = cluster.stores().into_iter().flatten().map(|record| &record.store);
+        // Stores of older releases report no clock.
+        let stores = stores.filter(|store| {
+            store.state() == StoreState::Up && store.newest_format >= format::HISTORY
+        });
+        let members = cluster.roster().members.values().map(|member| &member.address[..]);
+        let expected = Vec::from_iter(stores.map(|store| &store.address[..]).chain(members));
+        clock.settle(&expected, cluster.watermark().timestamp_limit_ms);
+        clock.is_settled()
+    }
+
+    /// Waits a moment for the cluster's time.
+    pub(crate) async fn wait_for_time(&self) -> Option<u64> {
+        let end = self.now().monotonic + WAIT_MAX;
+        while !self.knows_time() && self.now().monotonic < end {
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+        self.knows_time().then(|| self.now().wall_ms)
+    }
+
+    /// Waits until all stores have reported, or have had the time to.
+    pub(crate) async fn wait_for_stores(&self) {
+        let must_wait = || {
+            let cluster = self.cluster();
+            self.now().since(cluster.began()) < WAIT_MAX
+                && cluster.stores().into_iter().flatten().any(|it| {
+                    it.store.generation > 0 && !it.is_tombstone() && it.heartbeat.is_none()
+                })
+        };
+        while self.majority_clock.is_some() && must_wait() {
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Checks the disk against a store's report, and only then counts its clock, which may let timestamps begin.
+    pub(super) async fn examine(
+        self: &Arc<Self>,
+        store: StoreId,
+        report: &StoreReport,
+    ) -> Result<()> {
+        if self.cluster().is_old_copy(report) {
+            let floor_ms = self.cluster().timestamp_floor_ms(report);
+            self.oracle().raise_above(Ts::compose(floor_ms, 0), self.now());
+            if let Some(alarm) =
+                self.decide(|cluster, _| cluster.catch_up_with(store, report)).await?
+            {
+                error!(self.logger, "{}. {}", alarm.title, alarm.advice);
+            }
+        }
+        if let (Some(clock), Some(node), Ok(record)) =
+            (&self.majority_clock, &report.node, self.cluster().store(store))
+            && !record.is_tombstone()
+        {
+            clock.on_report(&record.store.address, node.clone());
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,27 @@
+// Preloaded into a process: adds the seconds in the file $SKERRY_WRONG_CLOCK to the wall clock that Rust code reads.
+#define _GNU_SOURCE
+#include <fcntl.h>
+#include <stdint.h>
+#include <stdlib.h>
+#include <sys/auxv.h>
+#include <sys/mman.h>
+#include <sys/syscall.h>
+#include <time.h>
+#include <unistd.h>
+
+static const volatile int64_t *offset;
+// The program's own code. RocksDB waits for absolute times in the kernel, whose clock stays right.
+static uintptr_t program;
+
+__attribute__((constructor)) static void map_offset(void) {
+    int file = open(getenv("SKERRY_WRONG_CLOCK"), O_RDONLY | O_CLOEXEC);
+    offset = mmap(NULL, sizeof *offset, PROT_READ, MAP_SHARED, file, 0);
+    program = getauxval(AT_PHDR);
+}
+
+__attribute__((visibility("default"))) int clock_gettime(clockid_t clock, struct timespec *time) {
+    int result = syscall(SYS_clock_gettime, clock, time);
+    int is_program = (uintptr_t)__builtin_return_address(0) - program < 1u << 30;
+    if (offset && clock == CLOCK_REALTIME && is_program) time->tv_sec += *offset;
+    return result;
+}

@@ -1,0 +1,96 @@
+//! Range deletions between and during backups and exports: the result is a state that existed, or a refusal.
+
+use std::net::SocketAddr;
+
+use skerry_proto::kvrpcpb::{ApiVersion, DeleteRangeRequest, UnsafeDestroyRangeRequest};
+use skerry_tests::client::Leader;
+use skerry_tests::process::{Ground, ctl};
+use skerry_tests::wait::until;
+
+use super::{cluster, connect, contents, fill, json, parsed, place, run, started};
+
+async fn delete(at: SocketAddr, start: &'static str, end: &'static str, is_unsafe: bool) {
+    let Leader { mut store, context, .. } =
+        Leader::of(at, start.as_bytes(), ApiVersion::V1).await.expect("a leader");
+    let (context, start_key, end_key) = (Some(context), start.into(), end.into());
+    if is_unsafe {
+        let request = UnsafeDestroyRangeRequest { context, start_key, end_key };
+        assert_eq!(
+            store.unsafe_destroy_range(request).await.expect("it runs").into_inner(),
+            Default::default()
+        );
+    } else {
+        let request = DeleteRangeRequest { context, start_key, end_key, ..Default::default() };
+        assert_eq!(
+            store.kv_delete_range(request).await.expect("it runs").into_inner(),
+            Default::default()
+        );
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn only_the_range_and_the_moments_that_a_deletion_took_are_refused() {
+    // If all deleted keys are newer than the first backup, the stores' data shows nothing.
+    for (is_unsafe, old_keys) in [(false, "a/1 100 b 100"), (true, "b 100")] {
+        let ground = Ground::new();
+        let (launch, folder) = (ground.playground(), place(&ground, "backups"));
+        let (process, at) = started(launch.clone());
+        run(at, &format!("txn put {old_keys}"));
+        let first = json(at, &format!("backup create {folder}"))["ts"].to_string();
+        run(at, "txn put a/1 30 b 170");
+        let before = json(at, "tso")["ts"].to_string();
+        delete(at, "a/", "a0", is_unsafe).await;
+        run(at, "txn put a/2 1");
+        let after = json(at, "tso")["ts"].to_string();
+        run(at, "txn put a/2 2");
+        process.kill();
+        let (_process, range) = (launch.start(), r#"the transactional keys from "a/" before "a0""#);
+        assert!(run(at, &format!("backup create {folder}")).contains(range));
+
+        let (_other, to) = cluster(&ground, "other");
+        let restore = |ts: &str, words: &str| {
+            ctl(to, &format!("backup restore {folder} --at {ts} --into-prefix {words}"))
+        };
+        let refused = restore(&before, "0:");
+        refused.assert_failed(&[range, &first]);
+        let nearest = refused
+            .stderr
+            .rsplit("--at ")
+            .next()
+            .and_then(|it| it.split(' ').next())
+            .expect("it is named");
+        restore(&before, "1:b --prefix b").assert_clean();
+        assert!(restore(&before, "2: --skip-deleted").stdout.contains(range));
+        restore(nearest, "3:").assert_clean();
+        restore(&after, "4:").assert_clean();
+        assert_eq!(
+            contents(&connect(to).await).await,
+            "1:b=170 2:b=170 3:b=170 4:a/2=1 4:b=170 | "
+        );
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_deletion_during_a_backup_moves_its_timestamp_and_fails_an_export() {
+    let ground = Ground::new();
+    let ((_process, at), file) = (cluster(&ground, "data"), place(&ground, "pairs"));
+    fill(&connect(at).await, 26 * 400).await;
+    let slowly = |words: String| {
+        tokio::task::spawn_blocking(move || ctl(at, &format!("--json {words} --rate 1")))
+    };
+    let has_barrier =
+        |name| until("it has begun", || run(at, "gc status").contains(name).then_some(()));
+    let backup = slowly(format!("backup create {}", place(&ground, "backups")));
+    has_barrier("backup-");
+    let export = slowly(format!("export {file}"));
+    has_barrier("copy-");
+    let before = json(at, "tso")["ts"].as_u64();
+    delete(at, "b", "q", false).await;
+    let backup = parsed(backup.await.expect("it ends"));
+    assert!(
+        backup["ts"].as_u64() > before && backup["transactional_pairs"] == 11 * 400,
+        "{backup}"
+    );
+    export.await.expect("it ends").assert_failed(&[r#"from "b" before "q""#]);
+    assert!(!ground.path("pairs").exists());
+}

@@ -1,0 +1,125 @@
+//! A backup that is listed can be restored: lost files, encryption, keyspaces, and the checks before the first write.
+
+use std::fs;
+use std::path::PathBuf;
+
+use serde_json::Value;
+use skerry_tests::client::{self, http, http_with_body};
+use skerry_tests::process::{Ground, ctl};
+use skerry_tests::wait::until;
+
+use super::{cluster, connect, contents, json, place, run, started};
+
+/// Returns the files in a folder that have this text.
+fn files_with(folder: &str, text: &str) -> Vec<PathBuf> {
+    let all =
+        fs::read_dir(folder).expect("it is there").map(|entry| entry.expect("it is listed").path());
+    all.filter(|path| String::from_utf8_lossy(&fs::read(path).expect("a file")).contains(text))
+        .collect()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_lost_file_is_skipped_by_a_restore_and_replaced_by_the_next_backup() {
+    let ground = Ground::new();
+    let ((_old, at), (_new, to), folder) =
+        (cluster(&ground, "old"), cluster(&ground, "new"), place(&ground, "backups"));
+    client::cut(at, &["m"]).await.expect("it splits");
+    run(at, "txn put a first n second");
+    run(at, &format!("backup create {folder}"));
+    fs::remove_file(&files_with(&format!("{folder}/data"), "first")[0]).expect("it is there");
+    assert!(run(at, &format!("backup list {folder}")).contains("DAMAGED"));
+    let range = r#"the transactional keys before "m""#;
+    ctl(to, &format!("backup restore {folder}")).assert_failed(&[range, "it is missing"]);
+    assert!(run(to, &format!("backup restore {folder} --skip-damaged")).contains(range));
+    assert_eq!(contents(&connect(to).await).await, "n=second | ");
+
+    run(at, &format!("backup every 1h {folder}"));
+    until("it is repaired", || run(at, "health").contains("earlier backups in").then_some(()));
+    run(to, &format!("backup restore {folder} --overwrite"));
+    assert_eq!(contents(&connect(to).await).await, "a=first n=second | ");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn encrypted_backups_need_their_key() {
+    let ground = Ground::new();
+    let ((_process, at), folder) = (cluster(&ground, "data"), place(&ground, "backups"));
+    let [(right, right_name), (wrong, wrong_name)] = ["right", "wrong"].map(|name| {
+        let file = place(&ground, name);
+        (
+            file.clone(),
+            run(at, &format!("backup keygen {file}"))
+                .split(' ')
+                .nth(2)
+                .expect("it is named")
+                .to_string(),
+        )
+    });
+    ctl(at, &format!("backup keygen {right}")).assert_failed(&["exists"]);
+    run(at, "txn put key secret");
+    run(at, &format!("backup every 1h {folder} --key-file {right}"));
+    until("there is a backup", || json(at, "backup status")["status"]["last_backup"][0].as_u64());
+    assert!(files_with(&format!("{folder}/data"), "secret").is_empty());
+    assert!(files_with(&format!("{folder}/backups"), "pieces").is_empty());
+    for verb in ["create", "create --full", "restore", "list", "verify", "expire --keep 0s"] {
+        ctl(at, &format!("backup {verb} {folder}")).assert_failed(&[&right_name, "--key-file"]);
+        ctl(at, &format!("backup {verb} {folder} --key-file {wrong}"))
+            .assert_failed(&[&right_name, &wrong_name]);
+    }
+    run(at, &format!("backup restore {folder} --key-file {right} --into-prefix old/"));
+    assert_eq!(contents(&connect(at).await).await, "key=secret old/key=secret | ");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn keyspaces_return_as_they_were_and_a_refused_restore_changes_nothing() {
+    let ground = Ground::new();
+    let v2 = |name| {
+        started(
+            ground.playground().with("--api-version", "2").with("--data-dir", ground.path(name)),
+        )
+    };
+    let ((_old, from), (_new, to), folder) = (v2("old"), v2("new"), place(&ground, "backups"));
+    let send = |method, path: &str, body: Value| {
+        assert_eq!(
+            http_with_body(from, method, &format!("/pd/api/v2/keyspaces{path}"), &body.to_string())
+                .0,
+            200
+        )
+    };
+    for (id, steps) in [(1u32, 0), (2, 1), (3, 3)] {
+        send(
+            "POST",
+            "",
+            serde_json::json!({ "name": format!("k{id}"), "config": { "owner": id.to_string() } }),
+        );
+        connect(from).await.in_keyspace(id.try_into().ok()).put("key", "1").await.expect("a put");
+        for state in &["DISABLED", "ARCHIVED", "TOMBSTONE"][..steps] {
+            send("PUT", &format!("/k{id}/state"), serde_json::json!({ "state": state }));
+        }
+    }
+    let listed = |at| {
+        Vec::from_iter(
+            http(at, "GET", "/pd/api/v2/keyspaces")
+                .1
+                .lines()
+                .filter(|it| !it.contains("_at"))
+                .map(String::from),
+        )
+    };
+    run(from, &format!("backup create {folder}"));
+    let (empty, too_long) = (listed(to), "p".repeat(8 << 10));
+    ctl(to, &format!("backup restore {folder} --into-prefix {too_long}"))
+        .assert_failed(&["key-size-max"]);
+    let ((_plain, v1), with_family) = (cluster(&ground, "v1"), place(&ground, "v1-backups"));
+    connect(v1)
+        .await
+        .put_many_with_ttls("lock", [("a".into(), "1".into(), 0)])
+        .await
+        .expect("a put");
+    run(v1, &format!("backup create {with_family}"));
+    ctl(to, &format!("backup restore {with_family} --into-keyspace new"))
+        .assert_failed(&["only API version 1"]);
+    assert_eq!(listed(to), empty);
+
+    assert_eq!(json(to, &format!("backup restore {folder}"))["pairs"], 2, "none of the tombstone");
+    assert_eq!(listed(to), listed(from));
+}
