@@ -24,7 +24,7 @@ pub struct Expired {
     pub oldest: u64,
 }
 
-/// Deletes the backups before timestamp `keep_from`. The newest `count` stay whatever their timestamps, and at least one.
+/// Deletes the backups before timestamp `keep_from`. The newest `count` stay in any case, and at least one.
 pub async fn expire(repository: &Repository, keep_from: u64, count: u64) -> Result<Expired> {
     let numbers = repository.numbers().await?;
     let by_count = numbers.last().map_or(0, |last| last.saturating_sub(count.max(1) - 1));

@@ -287,9 +287,12 @@ impl Repository {
                 self.location
             )));
         }
-        let manifest: Manifest = serde_json::from_slice(json).map_err(damaged)?;
-        // The first format has no gaps, so only its own moment is certain.
-        Ok(Some(Manifest { since: manifest.since.filter(|_| format > 1), ..manifest }))
+        let mut manifest: Manifest = serde_json::from_slice(json).map_err(damaged)?;
+        if format == 1 {
+            // It has no gaps, so only its own moment is certain.
+            (manifest.since, manifest.cluster.lacks_deletion_records) = (None, true);
+        }
+        Ok(Some(manifest))
     }
 
     /// Returns the manifest as a line of JSON, or as the key's name and that line encrypted. Its checksum follows.

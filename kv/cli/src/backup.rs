@@ -14,6 +14,7 @@ use skerry_client::{Client, Options};
 use skerry_proto::gcpb::RangeDeletion;
 use skerry_proto::region::KeyBounds;
 use skerry_proto::types::{KeyspaceId, Ts};
+use skerry_raftstore::format;
 use skerry_raftstore::time::{Clock, ClusterClock, SystemClock};
 use skerry_security::Dialer;
 
@@ -32,6 +33,8 @@ pub(crate) struct Connected {
     pub(crate) scheduler: Arc<SchedulerClient>,
     pub(crate) http: Http,
     pub(crate) id: u64,
+    /// The data format in use; 0 if the scheduler is too old to say.
+    pub(crate) format: u32,
     /// The cluster's time. This machine's clock may be wrong.
     pub(crate) clock: Arc<ClusterClock>,
 }
@@ -45,11 +48,13 @@ impl Connected {
         let client = Client::over_grpc(Arc::clone(&scheduler), Transport::CALLS).await?;
         let id = scheduler.cluster_id().await?;
         let clock = Arc::new(ClusterClock::new(Arc::new(SystemClock)));
+        let status = http.get("/status").await?;
+        let format = serde_json::from_value(status["format"].clone()).unwrap_or(0);
         // A PD does not tell the time.
-        if let Some(now_ms) = http.get("/status").await?["now_ms"].as_u64() {
+        if let Some(now_ms) = status["now_ms"].as_u64() {
             clock.set(now_ms);
         }
-        Ok(Connected { client: client.with_options(options), scheduler, http, id, clock })
+        Ok(Connected { client: client.with_options(options), scheduler, http, id, format, clock })
     }
 
     pub(crate) fn wall_clock(&self) -> WallClock {
@@ -100,6 +105,7 @@ impl Connected {
         let now = self.client.timestamp().await?;
         Ok(About {
             clock_lead_ms: now.physical_ms().saturating_sub(self.clock.wall_ms()),
+            lacks_deletion_records: self.format < format::HISTORY,
             timestamp_lead: serde_json::from_value(status["timestamp_lead"].clone())?,
 
             settings: json!({ "config": config, "rules": rules }),

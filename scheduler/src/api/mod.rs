@@ -181,6 +181,7 @@ async fn version() -> Json<Value> {
 async fn status(State(api): State<Api>) -> Json<Value> {
     let (now_ms, timestamp_lead) =
         (api.tenure.wait_for_time().await, api.tenure.cluster().timestamp_lead());
+    let format = api.tenure.cluster().format();
     let began_ms = api.tenure.cluster().began().wall_ms;
     Json(json!({
         "version": format!("v{COMPATIBLE_VERSION}"),
@@ -188,6 +189,7 @@ async fn status(State(api): State<Api>) -> Json<Value> {
         "build_ts": "",
         "git_hash": "",
         "start_timestamp": began_ms / 1_000,
+        "format": format,
         "now_ms": now_ms,
         "timestamp_lead": timestamp_lead,
     }))

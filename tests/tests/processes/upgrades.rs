@@ -35,6 +35,18 @@ fn the_data_of_every_format_is_read_and_upgraded() {
             assert_eq!(said("raw get in-a-table in-the-log"), "in-a-table\t1\nin-the-log\t2");
             assert_eq!(said("txn get in-a-table in-the-log"), "in-a-table\t3\nin-the-log\t4");
             said("raw put new 5");
+            if expected < format::HISTORY {
+                // An older process may still be there, which records no range deletion and ignores a key.
+                let folder = ground.path("backups").display().to_string();
+                (0..2).for_each(|_| {
+                    assert!(said(&format!("backup create {folder}")).contains("that moment only"))
+                });
+                ctl(
+                    launch.addresses().scheduler,
+                    &format!("backup every 1h {folder} --key-file key"),
+                )
+                .assert_failed(&["upgrade finish"]);
+            }
             said("upgrade finish");
             process.stop().assert_clean();
         }

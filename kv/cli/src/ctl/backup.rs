@@ -18,6 +18,7 @@ use skerry_backup::verify::verify;
 use skerry_backup::{Manifest, Repository};
 use skerry_proto::backuppb::Space;
 use skerry_proto::types::Ts;
+use skerry_raftstore::format;
 use skerry_raftstore::time::{Clock, SystemClock};
 use skerry_scheduler::backups::Schedule;
 
@@ -148,7 +149,7 @@ pub(super) async fn run(command: Command, schedulers: &[String], is_json: bool) 
         Command::Expire { place, keep } => {
             let repository = place.open()?;
 // Either clock may be wrong, so take the one that deletes less.
-let newest = Ts::from(repository.find(None).await?.ts);
+let newest = Ts::from(repository.newest_whole(u64::MAX).await?.map_or(0, |it| it.ts));
 let now_ms = SystemClock.wall_ms().min(newest.physical_ms());
             let Expired { backups, files, oldest } =
                 expire(&repository, ts_before(now_ms, keep), 1).await?;
@@ -161,6 +162,9 @@ let now_ms = SystemClock.wall_ms().min(newest.physical_ms());
         }
         Command::Every { interval, place, rate, keep } => {
             let (schedule, cluster) = (schedule_of(interval, place, &rate, keep)?, cluster().await?);
+if schedule.key_file.is_some() && cluster.format < format::HISTORY {
+let reason = "an older scheduler would ignore the key; run `skerry ctl upgrade finish` first";
+return Err(Error(reason.to_string())); }
 let schedule = Schedule { set_ms: cluster.clock.wall_ms(), ..schedule };
 schedule::set(&cluster.scheduler, Some(&schedule)).await?;
 status(&cluster).await}
@@ -200,6 +204,8 @@ async fn make(
             "{} files of earlier backups are damaged, so their keys were read anew. `backup list` shows which backups need them.\n",
             manifest.damaged.len()
         );
+    } else if manifest.cluster.lacks_deletion_records {
+        text += "Moments between backups can be restored after `skerry ctl upgrade finish`.\n";
     } else if manifest.since.is_none() && manifest.number > 1 && !options.is_full {
         text += "The versions since the previous backup had been collected, or its manifest is damaged, so \
                  transactional pairs were read in full. --next-within keeps the versions.\n";
@@ -368,7 +374,7 @@ async fn status(cluster: &Connected) -> Result<Answer> {
         ("every", Some(length(schedule.interval_seconds))),
         ("kept for", Some(schedule.keep_seconds.map_or("ever".to_string(), length))),
         ("last", last.map(|(number, ts)| format!("backup {number}, taken {}", time_of(ts)))),
-        ("TROUBLE", trouble.map(|(_, title, advice)| format!("{title}. {advice}"))),
+        ("FAILED", trouble.map(|(_, title, advice)| format!("{title}. {advice}"))),
         ("next", Some(if due_ms <= now_ms { "now".into() } else { time_of_ms(due_ms) })),
     ];
     let rows = rows.into_iter().filter_map(|(what, is)| Some(vec![what.to_string(), is?]));

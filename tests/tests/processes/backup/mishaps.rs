@@ -40,8 +40,7 @@ async fn a_flipped_byte_in_any_file_is_named_and_nothing_is_restored() {
     assert_eq!(json(to, &format!("backup restore {folder}"))["pairs"], 202);
 
     std::fs::write(format!("{folder}/backups/000002"), "garbage").expect("it is ours");
-    ctl(from, &format!("backup create {folder}")).assert_failed(&["000002 is damaged", "--full"]);
-    run(from, &format!("backup create {folder} --full"));
+    assert!(run(from, &format!("backup create {folder}")).contains("read in full"));
     assert!(run(from, &format!("backup list {folder}")).contains("DAMAGED"));
     run(from, &format!("backup verify {folder} 3"));
 }

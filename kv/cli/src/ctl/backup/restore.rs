@@ -201,7 +201,7 @@ async fn check_backup(
     let about = &moment.manifest.cluster;
     let deleted = |gap: &Gap| {
         format!(
-            "{}, which a range deletion had removed by {}",
+            "{}, which a range deletion may have removed by {}",
             keys_of(gap, moment.manifest),
             time_of(gap.before)
         )
