@@ -74,6 +74,7 @@ const RAFT: Kind = Kind {
         "damaged snapshot refused",
         "snapshot without room",
         "split asked for by a store",
+        "healthy for long",
     ],
 };
 
@@ -103,6 +104,11 @@ const GOVERNED: Kind = Kind {
         "store leaves",
         "store joins",
         "store buried",
+        "fault: old copy of the scheduler",
+        "clock: far ahead",
+        "clock: far behind",
+        "clock: wrong from the start",
+        "healthy for long",
     ],
 };
 
@@ -169,6 +175,10 @@ const TRANSACTIONAL: Kind = Kind {
         "txn: collection asked about a transaction",
         "txn: too old to read",
         "txn: too old to lock",
+        "clock: far ahead",
+        "clock: far behind",
+        "clock: wrong from the start",
+        "healthy for long",
         "split",
     ],
 };
@@ -189,6 +199,7 @@ const LEADER_LOCK: Kind = Kind {
     events: &[
         "txn: waited for a leader lock",
         "txn: leader locks handed over",
+        "healthy for long",
         "txn: region split in mid-transaction",
         "merge",
     ],
@@ -214,6 +225,10 @@ const BACKUP: Kind = Kind {
         "backup: layer added",
         "backup: expired",
         "backup: moment restored",
+        "backup: range deleted",
+        "backup: moment with a gap",
+        "backup: lost file replaced",
+        "healthy for long",
     ],
 };
 
@@ -242,6 +257,7 @@ const MERGE: Kind = Kind {
         "upgrade: store goes back",
         "upgrade: finished",
         "damaged replica given up",
+        "healthy for long",
         "txn: stale read at a follower",
     ],
 };
@@ -268,6 +284,7 @@ const RECOVERY: Kind = Kind {
         "recovery: empty region",
         "recovery: uncommitted entries kept",
         "recovery: interrupted",
+        "healthy for long",
     ],
 };
 
@@ -294,6 +311,9 @@ const MEMBER: Kind = Kind {
         "fault: blackout",
         "fault: clock leap",
         "fault: power loss in the conversion",
+        "clock: far ahead",
+        "clock: far behind",
+        "clock: wrong from the start",
     ],
 };
 
@@ -318,6 +338,8 @@ const LASTING: Kind = Kind {
         "lasting: disk hangs",
         "lasting: line broken",
         "lasting: scheduler away",
+        "lasting: all stores cut",
+        "healthy for long",
         "snapshot install",
     ],
 };

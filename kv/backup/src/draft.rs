@@ -4,7 +4,8 @@
 //! knows how far it has come. So an interrupted backup resumes exactly as an incremental one begins, and a first backup
 //! is a draft without pieces.
 
-use std::collections::BTreeMap;
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use skerry_proto::backuppb::Space;
@@ -14,6 +15,7 @@ use crate::error::Result;
 use crate::export::{Exported, Past, Task};
 use crate::manifest::{About, FORMAT, Gap, Manifest, Piece, is_raw};
 use crate::meter::Meter;
+use crate::planted::planted;
 use crate::repository::Repository;
 use crate::verify::verify_in_turn;
 
@@ -38,7 +40,10 @@ impl Draft {
 
     /// Returns the draft of the backup after `previous`.
     pub(crate) fn after(previous: Manifest) -> Draft {
-        let (number, since) = (previous.number + 1, Some(previous.ts));
+        let (number, since) = (
+            previous.number + 1,
+            Some(previous.ts).filter(|_| !previous.cluster.lacks_deletion_records),
+        );
         let Manifest { cluster_id, pieces, verified_to, .. } = previous;
         Draft::resumed(Manifest {
             number,
@@ -75,6 +80,7 @@ impl Draft {
         parts: u64,
         meter: &Meter<'_>,
     ) -> Result<()> {
+        planted!(LostFileOverlooked, return Ok(()));
         let files = self.pieces.values().chain(&self.retired).flat_map(Piece::files).collect();
         let damaged =
             verify_in_turn(repository, files, parts, &mut self.verified_to, meter).await?;
@@ -148,15 +154,20 @@ impl Draft {
 
     /// Returns the manifest, once every piece has reached `ts`.
     pub(crate) fn finish(&self, ts: u64, cluster: About) -> Manifest {
-        let mut manifest = Manifest { ts, cluster, ..self.unfinished() };
+        let since = self.since.filter(|_| !cluster.lacks_deletion_records);
+        let mut manifest = Manifest { ts, since, cluster, ..self.unfinished() };
         assert!(manifest.pieces.iter().all(|piece| piece.until == ts), "a piece is behind");
         // Of earlier raw pieces, only those of the previous backup form a moment.
-        let (since, earliest) = (self.since, manifest.earliest());
+        let earliest = manifest.earliest();
         manifest
             .retired
             .retain(|it| since.is_some_and(|since| !is_raw(it.space) || it.from <= since));
-        // One deletion is found piece by piece.
-        manifest.gaps.retain(|_| since.is_some());
+        // A range may be deleted many times, and one deletion is found piece by piece.
+        let mut seen = BTreeSet::new();
+        manifest.gaps.sort_by_key(|gap| Reverse(gap.before));
+        manifest.gaps.retain(|it| {
+            since.is_some() && seen.insert((it.after, it.start.clone(), it.end.clone()))
+        });
         manifest.gaps.sort();
         manifest.gaps.dedup_by(|next, kept| {
             let joins = (kept.after, kept.before, &kept.end)

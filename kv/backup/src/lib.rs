@@ -60,6 +60,7 @@ pub mod manifest;
 pub mod meter;
 pub mod moment;
 pub mod plain;
+pub mod planted;
 pub mod range;
 pub mod repository;
 pub mod restore;

@@ -32,6 +32,9 @@ const NOTICED: Moment = 12 * SECOND;
 /// The same after a quick restart of a store.
 const NOTICED_RESTART: Moment = 5 * SECOND;
 
+/// How long all stores are cut from each other: well over the minute that the verdict on health may take.
+const ALL_CUT: Moment = 90 * SECOND;
+
 /// How long an operation may take then.
 const SOON: Moment = 2 * SECOND;
 
@@ -52,6 +55,8 @@ enum LastingFault {
     DiskHangs(usize),
     /// Two stores do not hear each other, though all others hear both.
     LineBroken(usize, usize),
+    /// No store hears another for [`ALL_CUT`], though all reach the scheduler.
+    AllCut,
     /// The scheduler is away, and stores restart, one after the other.
     SchedulerAway,
 }
@@ -63,6 +68,7 @@ impl LastingFault {
         match seed % 4 {
             0 => LastingFault::StoreAway(store),
             1 => LastingFault::DiskHangs(store),
+            2 if seed % 8 == 6 => LastingFault::AllCut,
             2 => LastingFault::LineBroken(store, (store + 1) % stores),
             _ => LastingFault::SchedulerAway,
         }
@@ -73,6 +79,7 @@ impl LastingFault {
             LastingFault::StoreAway(_) => "lasting: store away",
             LastingFault::DiskHangs(_) => "lasting: disk hangs",
             LastingFault::LineBroken(..) => "lasting: line broken",
+            LastingFault::AllCut => "lasting: all stores cut",
             LastingFault::SchedulerAway => "lasting: scheduler away",
         }
     }
@@ -85,7 +92,7 @@ impl LastingFault {
             LastingFault::LineBroken(one, other) => {
                 way == Way::Replica && [*one, *other].contains(&node)
             }
-            LastingFault::SchedulerAway => false,
+            LastingFault::AllCut | LastingFault::SchedulerAway => false,
         }
     }
 }
@@ -113,7 +120,8 @@ pub(super) struct Lasting {
 impl Lasting {
     pub(super) fn of_seed(seed: u64, stores: usize, clients: usize) -> Lasting {
         let wrong = LastingFault::of_seed(seed, stores);
-        let noticed_at = WRONG_FROM + NOTICED;
+        let noticed_at =
+            WRONG_FROM + NOTICED + if wrong == LastingFault::AllCut { ALL_CUT } else { 0 };
         Lasting { wrong, noticed_at, waits: vec![None; clients], looks: 0 }
     }
 }
@@ -203,6 +211,13 @@ impl World {
             LastingFault::LineBroken(one, other) => {
                 self.network.close(one, other);
                 self.network.close(other, one);
+            }
+            LastingFault::AllCut => {
+                let all = Vec::from_iter(0..self.nodes.len());
+                for from in &all {
+                    all.iter().for_each(|to| self.network.close(*from, *to));
+                }
+                self.queue.plan(self.now + ALL_CUT, Event::Reunite);
             }
             LastingFault::SchedulerAway => self.scheduler.leave_until(end),
         }

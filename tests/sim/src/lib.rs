@@ -25,7 +25,7 @@
 //! 2. [`node`] is a store with its disk and its clock; `handling` runs its actors and delivers their output. The
 //!    actors are production code; only the disk, the clock and the network are simulated.
 //! 3. [`faults`] draws faults, `mishaps` injects them, and `plots` coordinates those that involve several stores.
-//! 4. [`invariants`] are checked after every step.
+//! 4. [`invariants`] are checked after every step, and `health` compares the scheduler's verdict with the truth.
 //! 5. At the end everything heals, clients must make progress, replicas must converge (`settle`), and the clients'
 //!    history must be linearizable ([`crate::checker`]).
 //!
@@ -57,9 +57,11 @@ use self::world::World;
 pub mod chance;
 pub mod checker;
 pub mod clients;
+mod clocks;
 pub mod disk;
 pub mod faults;
 mod handling;
+mod health;
 pub mod invariants;
 pub mod lab;
 pub mod lasting;
@@ -115,6 +117,8 @@ pub struct Settings {
     pub planted_above: Option<skerry_scheduler::planted::Planted>,
     /// A bug in the executor of every store.
     pub planted_txn: Option<TxnPlanted>,
+    /// A bug in the making of backups.
+    pub planted_backup: Option<skerry_backup::planted::Planted>,
 }
 
 impl Settings {
@@ -126,6 +130,7 @@ impl Settings {
             plant(&skerry_raftstore::planted::SWITCH, self.planted),
             plant(&skerry_scheduler::planted::SWITCH, self.planted_above),
             plant(&skerry_kv::txn::planted::SWITCH, self.planted_txn),
+            plant(&skerry_backup::planted::SWITCH, self.planted_backup),
         )
     }
 
@@ -148,6 +153,7 @@ impl Settings {
             planted: None,
             planted_above: None,
             planted_txn: None,
+            planted_backup: None,
         }
     }
 }

@@ -61,6 +61,10 @@ pub(super) enum Event {
     Report(Box<RegionReport>),
     /// A split request reaches the scheduler.
     SplitAsk(Box<SplitAsk>),
+    /// Some stores send a heartbeat.
+    Beat,
+    /// The scheduler judges the cluster's health.
+    Judge,
     /// The scheduler ticks.
     Govern,
     /// The operator picks its next step.

@@ -7,7 +7,7 @@
 //! own rule repairs the rest: in response to reports, as in production, and occasionally unprompted.
 //!
 //! In other runs the scheduler governs from the start (`governor`), and the operator only splits regions; in some of
-//! them a store leaves and another joins (`turnover`).
+//! them a store leaves and another joins (`turnover`). In all runs, stores send heartbeats (`startup`).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -46,10 +46,12 @@ mod collection;
 mod damage;
 mod deposed;
 mod governor;
+mod startup;
 mod turnover;
 mod upgrade;
 
 pub(super) use self::damage::Healing;
+use self::startup::Startup;
 use self::turnover::Turnover;
 
 /// Replicas that a region should have.
@@ -84,7 +86,8 @@ pub struct Scheduler {
     /// Its persistent state.
     engine: Arc<MemoryEngine>,
     oracle: Oracle,
-    /// How far its wall clock is ahead.
+    startup: Startup,
+    /// How far the oracle's clock is ahead of the cluster's time, which would ignore such jumps.
     skew_ms: u64,
     /// When it is back from a loss of power.
     away_until: Moment,
@@ -110,6 +113,7 @@ impl Scheduler {
             merges,
             engine: Arc::new(MemoryEngine::new()),
             oracle: Oracle::restore(0, config.tso_window_ms, began),
+            startup: Startup::new(seed),
             skew_ms: 0,
             away_until: 0,
             turnover: None,
@@ -130,6 +134,10 @@ impl Scheduler {
         scheduler.decide(|cluster| cluster.bootstrap(first.0, first.1, began));
         for id in &ids[1..stores] {
             scheduler.decide(|cluster| cluster.put_store(Some(store_record(*id)), began));
+        }
+        // In the other seeds, a crash loses the records of range deletions.
+        if settings.backups && !seed.is_multiple_of(4) {
+            scheduler.install(vec![Change::Format(skerry_raftstore::format::HISTORY)]);
         }
         let region = Region {
             region_epoch: Some(metapb::RegionEpoch { conf_ver: replicas as u64, version: 1 }),
@@ -377,7 +385,7 @@ impl Scheduler {
     /// Returns the command that splits a region at `cuts`, with new ids; `None` if the scheduler refuses.
     pub(super) fn split_at(&mut self, region: &Region, cuts: Vec<Bytes>) -> Option<Command> {
         let count = u32::try_from(cuts.len()).expect("a few");
-        if count == 0 {
+        if count == 0 || !self.startup.knows_time {
             return None;
         }
         let asked = self.cluster.ask_split(Some(region.clone()), count);

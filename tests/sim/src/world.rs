@@ -17,6 +17,7 @@ use skerry_raftstore::store::bootstrap;
 use super::chance::Chance;
 use super::clients::{Answer, Client, Next, PATIENCE, Profile};
 use super::faults::Plan;
+use super::health::Health;
 use super::invariants::{Broken, Invariants};
 use super::lasting::{self, Lasting};
 use super::network::Network;
@@ -58,6 +59,7 @@ pub struct World {
     pub(super) clients: Vec<Client>,
     pub(super) history: History,
     pub(super) invariants: Invariants,
+    pub(super) health: Health,
     pub(super) trace: Trace,
     pub(super) plan: Plan,
     pub(super) chance: Chance,
@@ -140,6 +142,7 @@ impl World {
             clients: (0..clients).map(|number| Client::new(number, profile, seed)).collect(),
             history: History::default(),
             invariants: Invariants::new(settings.stores),
+            health: Health::default(),
             trace: Trace::new(settings.tells),
             plan: Plan::new(settings.stores, seed),
             chance: Chance::new(seed, "world"),
@@ -174,6 +177,8 @@ impl World {
             self.queue.plan(at, Event::Ask { client });
         }
         self.queue.plan(SECOND, Event::Operate);
+        self.queue.plan(SECOND / 2, Event::Beat);
+        self.queue.plan(SECOND, Event::Judge);
         if self.settings.governed {
             self.begin_to_govern();
         }
@@ -272,6 +277,8 @@ impl World {
                 Ok(())
             }
             Event::Report(report) => self.report(*report),
+            Event::Beat => self.beat(),
+            Event::Judge => self.judge(),
             Event::Govern => self.govern(),
             Event::SplitAsk(ask) => {
                 self.split_ask(&ask);

@@ -6,7 +6,7 @@
 use skerry_sim::Settings;
 use skerry_tests::text_from_environment;
 
-use self::Bug::{Executor, Scheduler, Store};
+use self::Bug::{Backup, Executor, Scheduler, Store};
 use crate::kind::run;
 use crate::{BACKUP, GOVERNED, LASTING, LEADER_LOCK, MEMBER, RAFT, RECOVERY, TRANSACTIONAL};
 
@@ -18,6 +18,7 @@ enum Bug {
     Store(skerry_raftstore::planted::Planted),
     Scheduler(skerry_scheduler::planted::Planted),
     Executor(skerry_kv::txn::planted::Planted),
+    Backup(skerry_backup::planted::Planted),
 }
 
 type Seeds = fn(u64) -> Settings;
@@ -32,6 +33,7 @@ impl Bug {
         match self {
             Store(bug) => Settings { planted: Some(bug), ..settings },
             Scheduler(bug) => Settings { planted_above: Some(bug), ..settings },
+            Backup(bug) => Settings { planted_backup: Some(bug), ..settings },
             Executor(bug) => Settings { planted_txn: Some(bug), ..settings },
         }
     }
@@ -128,7 +130,21 @@ fn bugs_planted_in_the_scheduler_are_found() {
         (Scheduler(IdBoundNotSaved), GOVERNED.settings, 1),
         (Scheduler(BeyondWindow), GOVERNED.settings, 4),
         (Scheduler(WindowForgotten), GOVERNED.settings, 1),
+        (Scheduler(WallClockBelieved), GOVERNED.settings, 1),
+        (Scheduler(OldCopyBelieved), GOVERNED.settings, 1),
+        (Scheduler(LostLeaderOverlooked), LASTING.settings, 6),
         (Scheduler(FormatIgnored), GOVERNED_WITH_MERGES, 2),
+    ]);
+}
+
+#[test]
+#[ignore = "nightly"]
+fn bugs_planted_in_backups_are_found() {
+    use skerry_backup::planted::Planted::*;
+    use skerry_scheduler::planted::Planted::*;
+    find_all(&[
+        (Scheduler(RangeDeletionForgotten), BACKUP.settings, 2),
+        (Backup(LostFileOverlooked), BACKUP.settings, 1),
     ]);
 }
 

@@ -114,6 +114,7 @@ invariants! {
     VOTES_HAVE_DATA = "a replica gets a vote when it has the data";
     EMPTY_WHEN_BURIED = "a store is buried when no vote is left on it";
     STAMPS_GROW = "timestamps grow over every restart";
+    OLD_COPY_NOTICED = "a scheduler raises an alarm on an old copy of its disk, and only then";
     // A group of schedulers.
     FOUNDED_ONCE = "a cluster is founded once";
     STATE_KEPT = "a scheduler's answer includes all earlier answers";
@@ -140,12 +141,14 @@ invariants! {
     NAMED_TRULY = "a deadlock is a cycle of waits that were there";
     SNAPSHOTS = "every transaction sees a snapshot, and no update is lost";
     CLIENTS_CONTENT = "what clients of transactions see makes sense";
+    RESTORED_TRULY = "a backup has deleted keys as they were, or names a gap";
     // During a long-lasting fault, and after everything has healed.
     SERVED_SOON = "a client unaffected by a fault is served within two seconds";
     CACHES_BOUNDED = "entries in memory stay within their budget";
     LOGS_BOUNDED = "a log is truncated even while a store is down";
     AT_REST = "a cluster at rest is at rest";
     // Any time.
+    HEALTH_IS_TRUE = "a cluster that stays healthy serves every key, and can restore its backup";
     STORE_LIVES = "a store does not stop while its disk works";
 }
 

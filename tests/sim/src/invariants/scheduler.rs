@@ -60,7 +60,7 @@ impl SchedulerInvariants {
         self.broken.take().map_or(Ok(()), Err)
     }
 
-    fn keep(&mut self, outcome: Result<(), Broken>) {
+    pub(crate) fn keep(&mut self, outcome: Result<(), Broken>) {
         if self.broken.is_none() {
             self.broken = outcome.err();
         }

@@ -23,15 +23,10 @@ use skerry_scheduler::persist::Change;
 use skerry_scheduler::server::Tenure;
 
 use crate::chance::Chance;
-use crate::invariants::{
-    BALANCE_KNOWS, Broken, ID_ONCE, STATE_KEPT, TIME_IS_SANE, VOTES_HAVE_DATA, hold,
-};
-use crate::trace::{MILLISECOND, Moment, Trace};
+use crate::clocks::check_time;
+use crate::invariants::{BALANCE_KNOWS, Broken, ID_ONCE, STATE_KEPT, VOTES_HAVE_DATA, hold};
+use crate::trace::{Moment, Trace};
 
-/// The true wall time when a run begins.
-pub(super) const EPOCH_MS: u64 = 1_700_000_000_000;
-/// Each failover may skip a window of timestamps. A wrong clock is off by far more than all of them.
-const LEAD_MAX_MS: u64 = 600_000;
 const BARRIER: &str = "backup";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -105,12 +100,7 @@ pub(super) fn request(
                 "the safe point has passed the barrier".to_string()
             });
         } else if counter == Counter::Timestamp {
-            let lead = Ts::from(value)
-                .physical_ms()
-                .saturating_sub(EPOCH_MS + ledger.time() / MILLISECOND);
-            ledger.check(lead < LEAD_MAX_MS, TIME_IS_SANE, || {
-                format!("timestamps are {lead} ms ahead")
-            });
+            ledger.keep(check_time(Ts::from(value), tenure.now().wall_ms, ledger.time()));
             ledger.served_at.set(ledger.time());
             ledger.trace.borrow_mut().count("timestamp");
         }
@@ -235,7 +225,11 @@ impl Ledger {
     }
 
     fn check(&self, condition: bool, invariant: &'static str, what: impl FnOnce() -> String) {
-        if let Err(broken) = hold(condition, invariant, what) {
+        self.keep(hold(condition, invariant, what));
+    }
+
+    fn keep(&self, outcome: Result<(), Broken>) {
+        if let Err(broken) = outcome {
             self.broken.borrow_mut().get_or_insert(broken);
         }
     }

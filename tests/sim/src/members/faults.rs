@@ -1,7 +1,5 @@
 //! The faults of a simulated group, and the commands of its operator. Most aim at the leader.
 
-use std::sync::atomic::Ordering;
-
 use skerry_proto::types::StoreId;
 
 use super::machine::Stage;
@@ -64,7 +62,7 @@ impl Members {
                 "fault: blackout"
             }
             9 if is_whole => {
-                self.machines[BAD_CLOCK].wall.ahead_ms.fetch_xor(3_600_000, Ordering::Relaxed);
+                self.ledger.event(self.machines[BAD_CLOCK].wall.leap(chance), BAD_CLOCK);
                 "fault: clock leap"
             }
             10.. if is_whole => {

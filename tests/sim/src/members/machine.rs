@@ -5,9 +5,7 @@ use std::future::poll_fn;
 use std::pin::Pin;
 use std::rc::Rc;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::{Context, Poll, Waker};
-use std::time::Duration;
 
 use skerry_proto::memberpb::{Greeting, Seat};
 use skerry_proto::metapb::Region;
@@ -24,8 +22,9 @@ use skerry_scheduler::members::{Group, seat};
 use skerry_scheduler::persist::Storage;
 use skerry_scheduler::server::Tenure;
 
-use super::clients::{EPOCH_MS, Ledger, first_rows};
+use super::clients::{Ledger, first_rows};
 use crate::chance::Chance;
+use crate::clocks::WallClock;
 use crate::invariants::{Broken, hold_store_alive};
 use crate::node::Node;
 use crate::trace::{MILLISECOND, Moment};
@@ -42,22 +41,6 @@ pub(super) enum Stage {
 pub(super) struct Offer {
     pub(super) is_open: Cell<bool>,
     pub(super) seat: Cell<Option<Seat>>,
-}
-
-/// The true time, with a wall clock that may be ahead. Raft has the node's drifting clock instead.
-pub(super) struct WallClock {
-    now: Arc<AtomicU64>,
-    pub(super) ahead_ms: AtomicU64,
-}
-
-impl Clock for WallClock {
-    fn monotonic(&self) -> Duration {
-        Duration::from_micros(self.now.load(Ordering::Relaxed))
-    }
-
-    fn wall_ms(&self) -> u64 {
-        EPOCH_MS + self.monotonic().as_millis() as u64 + self.ahead_ms.load(Ordering::Relaxed)
-    }
 }
 
 type Slot = Rc<RefCell<Option<Arc<Tenure>>>>;
@@ -81,8 +64,7 @@ pub(super) struct Machine {
 impl Machine {
     pub(super) fn new(number: usize, starts: Moment, ledger: Rc<Ledger>) -> Machine {
         // Too close to be outvoted, but a successor's clock may be behind the last timestamp.
-        let ahead_ms = (number as u64 * 450).into();
-        let wall = Arc::new(WallClock { now: ledger.now.clone(), ahead_ms });
+        let wall = Arc::new(WallClock::new(ledger.now.clone(), number as u64 * 450));
         let (known, offer, tenure, tasks) = Default::default();
         let (node, stage) = (Node::new(number, StoreId::default()), Stage::Down { until: starts });
         Machine {
@@ -233,6 +215,9 @@ impl Machine {
             chance.draw(),
             MajorityClock::new(self.wall.clone(), &self.node.number.to_string(), 0),
         );
+        if self.wall.is_wrong() {
+            self.ledger.event("clock: wrong from the start", self.node.number);
+        }
         self.known = Known::new(["0", "1", "2"].map(String::from));
         let engine = self.node.disk().engine();
         let seat = seat::read(&*engine).expect("memory is read");

@@ -1,7 +1,7 @@
 //! The scheduler's side of garbage collection in runs with transactions: the real rounds and marks, driven by the world
 //! as the server drives them in production.
 
-use skerry_proto::gcpb::{ReportRequest, ReportResponse};
+use skerry_proto::gcpb::{RangeDeletion, ReportRequest, ReportResponse};
 
 use super::*;
 
@@ -31,6 +31,15 @@ impl Scheduler {
         let Decision { answer, changes } = decided.expect("the cluster is bootstrapped");
         self.install(changes);
         answer.ts <= ts.get()
+    }
+
+    pub(crate) fn record_range_deletion(&mut self, deletion: RangeDeletion) {
+        self.decide(|cluster| cluster.record_range_deletion(deletion));
+    }
+
+    /// Returns the deletions in the range of `after`, and above its timestamp.
+    pub(crate) fn range_deletions(&self, after: &RangeDeletion) -> Vec<RangeDeletion> {
+        self.cluster.range_deletions(after.bounds(), after.ts).expect("the cluster is bootstrapped")
     }
 
     /// Handles a store's progress report and returns its next order.

@@ -17,22 +17,18 @@ use std::sync::Arc;
 
 use skerry_raftstore::engine::Durability;
 use skerry_raftstore::planted::plant;
-use skerry_scheduler::Error;
 use skerry_scheduler::balance::Name;
 use skerry_scheduler::persist::Change;
 
 use super::*;
+use crate::clocks::check_time;
 use crate::invariants::Broken;
-use crate::node::Node;
 use crate::queue::Event;
 use crate::trace::{MILLISECOND, SECOND};
 use crate::world::World;
 
 /// The scheduler's tick interval.
 const INTERVAL: Moment = 100 * MILLISECOND;
-
-/// The percentage of ticks in which a store sends a heartbeat.
-const BEATS: u64 = 15;
 
 /// Scheduler crashes, failovers and long store outages, per thousand ticks.
 const CRASHES: u64 = 8;
@@ -95,9 +91,9 @@ impl Scheduler {
         }
     }
 
-    /// Whether the scheduler is down.
+    /// Whether the scheduler is down, or waits for the first heartbeats.
     pub(crate) fn is_away(&self, now: Moment) -> bool {
-        now < self.away_until
+        now < self.away_until || !self.startup.knows_time
     }
 
     /// Makes the scheduler unavailable until `end`, without losing state.
@@ -110,24 +106,12 @@ impl Scheduler {
         self.cluster.operators().expect("the cluster is bootstrapped").count()
     }
 
-    /// Handles the heartbeat of a store, which learns the cluster's format. Those of tombstoned stores are ignored.
-    fn hear_store(&mut self, node: &mut Node, now: Moment) {
-        let replicas = node.store.as_ref().map_or(0, |store| store.inspect().len());
-        let (region_count, format) = (u32::try_from(replicas).expect("a few"), node.formats.1);
-        let stats =
-            StoreStats { store_id: node.id.get(), region_count, format, ..StoreStats::default() };
-        match self.cluster.store_heartbeat(stats, reading(now)) {
-            Ok(reply) => node.formats.1 = reply.format,
-            Err(Error::StoreTombstone(_)) => {}
-            Err(error) => panic!("all stores have registered: {error}"),
-        }
-    }
-
     /// Loses power, and is away for a while. Returns its former state.
     pub(crate) fn crash(&mut self, now: Moment, lasts: Moment) -> Cluster {
         let surviving = self.chance.below(self.engine.unsynced_batches() as u64 + 1) as usize;
         self.engine = Arc::new(self.engine.crash(surviving));
         self.away_until = now + lasts;
+        self.startup.restart();
         if self.chance.percent(50) {
             self.skew_ms = self.chance.below(CLOCK_JUMP_MAX);
         }
@@ -188,6 +172,7 @@ impl Scheduler {
         match self.oracle.allocate(count, self.by_the_clock(now)) {
             Allocation::Granted(last) => {
                 self.overseer.stamped(last, count);
+                self.overseer.keep(check_time(last, self.startup.time(now).wall_ms, now));
                 Some(last)
             }
             Allocation::NeedsWindow | Allocation::NeedsTime => None,
@@ -195,7 +180,7 @@ impl Scheduler {
     }
 
     /// Saves a new timestamp limit if the oracle wants one.
-    fn save_limit(&mut self, now: Moment) {
+    pub(super) fn save_limit(&mut self, now: Moment) {
         let now = self.by_the_clock(now);
         if let Some(limit) = self.oracle.wanted_limit(now) {
             let row = vec![Change::TimestampLimit(limit)];
@@ -206,7 +191,7 @@ impl Scheduler {
     }
 
     pub(super) fn by_the_clock(&self, now: Moment) -> Reading {
-        Reading { wall_ms: now / MILLISECOND + self.skew_ms, ..reading(now) }
+        Reading { wall_ms: self.startup.time(now).wall_ms + self.skew_ms, ..reading(now) }
     }
 
     /// Gives the wall clock a new random skew.
@@ -237,7 +222,7 @@ impl World {
         self.queue.plan(SECOND / 2, Event::Govern);
     }
 
-    /// Runs every [`INTERVAL`]: injects faults, sends store heartbeats and ticks the scheduler.
+    /// Runs every [`INTERVAL`]: injects faults and ticks the scheduler.
     pub(crate) fn govern(&mut self) -> Result<(), Broken> {
         self.queue.plan(self.now + INTERVAL, Event::Govern);
         if self.is_dangerous {
@@ -254,13 +239,6 @@ impl World {
         if self.is_dangerous && self.settings.merges {
             self.upgrade();
             self.damage();
-        }
-        for number in 0..self.nodes.len() {
-            let is_heard =
-                self.nodes[number].is_awake(self.now) && self.network.reaches_scheduler(number);
-            if is_heard && self.chance.percent(BEATS) {
-                self.scheduler.hear_store(&mut self.nodes[number], self.now);
-            }
         }
         for step in self.scheduler.tick(self.now) {
             self.trace.count("step by the scheduler, unasked");

@@ -6,6 +6,9 @@
 //! * The accounts of the bank must add up.
 //! * Every key goes into the history as a read at that moment. So the isolation checker compares it with what was
 //!   committed, once the run is over and all outcomes are known.
+//! * The keys that are deleted by range go to the model of [`deletions`].
+//!
+//! Sometimes a file of the newest backup is lost. The next backup must be whole all the same.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -17,19 +20,29 @@ use skerry_backup::expire::expire;
 use skerry_backup::manifest::About;
 use skerry_backup::{Error, Manifest, Meter, Moment, Repository, Result};
 use skerry_proto::backuppb::Record;
+use skerry_proto::codec::encode_bytes;
 use skerry_proto::gcpb::RangeDeletion;
 use skerry_proto::region::KeyBounds;
 use skerry_proto::types::Ts;
+use skerry_scheduler::backups::Status;
+use tokio::sync::oneshot;
 
 use super::client::App;
+use super::deletions;
 use super::mailbox::{Effect, Outbox, Slot};
 use super::workloads::{BALANCE, Profile, amount};
 use crate::checker::isolation::{Read, Transaction};
+use crate::clocks::true_ms;
+use crate::trace::SECOND;
 
 /// No barrier lasts longer, whatever the backup asks for.
 const BARRIER_SECONDS_MAX: u64 = 4;
 /// Short enough for the client to go on with its transactions after a while.
 const TIMEOUT: Duration = Duration::from_secs(3);
+/// The percentage of backups before which a file is lost.
+const LOSSES: u64 = 25;
+/// Few backups succeed under faults. So one that does is followed by others, up to this number and time.
+const SERIES_MAX: (usize, u64) = (4, 3 * SECOND);
 
 struct Simulated {
     client: skerry_client::Client,
@@ -48,16 +61,17 @@ impl Cluster for Simulated {
     fn set_barrier(&self, _: String, ts: u64, time: Duration) -> LocalBoxFuture<'_, Result<bool>> {
         let (slot, seconds) = (Slot::new(), time.as_secs().min(BARRIER_SECONDS_MAX) as i64);
         self.outbox.push(Effect::Barrier(ts.into(), seconds, slot.clone()));
-        let away = || skerry_client::Error::Busy("the scheduler is away".to_string()).into();
         Box::pin(async move { slot.take().await.ok_or_else(away) })
     }
 
     fn range_deletions<'a>(
         &'a self,
-        _: KeyBounds<'a>,
-        _: u64,
+        range: KeyBounds<'a>,
+        ts: u64,
     ) -> LocalBoxFuture<'a, Result<Vec<RangeDeletion>>> {
-        Box::pin(async { Ok(Vec::new()) })
+        let (reply, answer) = oneshot::channel();
+        self.outbox.push(Effect::Deletions(RangeDeletion::new(range, ts), reply));
+        Box::pin(async { answer.await.ok().flatten().ok_or_else(away) })
     }
 
     fn about(&self) -> LocalBoxFuture<'_, Result<About>> {
@@ -65,8 +79,24 @@ impl Cluster for Simulated {
     }
 }
 
-/// Tries to make one backup, and checks it.
+fn away() -> Error {
+    skerry_client::Error::Busy("the scheduler is away".to_string()).into()
+}
+
+/// Makes a series of backups, with range deletions in between.
 pub(super) async fn back_up(app: &mut App, profile: &Profile) {
+    let shared = app.link.shared.clone();
+    let end = shared.time.get() + SERIES_MAX.1;
+    for _ in 0..SERIES_MAX.0 {
+        if !back_up_once(app, profile).await || !shared.is_busy.get() || shared.time.get() > end {
+            return;
+        }
+        deletions::write_and_delete(app).await;
+    }
+}
+
+/// Tries to make one backup, and checks it. Returns whether it was completed.
+async fn back_up_once(app: &mut App, profile: &Profile) -> bool {
     let options = skerry_client::Options { timeout: TIMEOUT, ..app.client.options() };
     let cluster =
         Simulated { client: app.client.with_options(options), outbox: app.link.outbox.clone() };
@@ -74,7 +104,12 @@ pub(super) async fn back_up(app: &mut App, profile: &Profile) {
     let next_within = Duration::from_secs(app.chance.below(BARRIER_SECONDS_MAX + 1));
     let checked = async {
         let options = Options { next_within, ..Options::default() };
-        let created = create(&cluster, &repository, options, &Meter::silent()).await?;
+        if app.chance.percent(LOSSES) {
+            lose_file(app, &repository).await?;
+        }
+        let created = create(&cluster, &repository, options, &Meter::silent()).await;
+        note_attempt(app, &repository, created.as_ref().err()).await;
+        let created = created?;
         count(app, &created);
         let manifest = created.manifest;
         if app.chance.percent(20) && expire(&repository, manifest.earliest(), 1).await?.files > 0 {
@@ -82,8 +117,8 @@ pub(super) async fn back_up(app: &mut App, profile: &Profile) {
         }
         let mut reads = Vec::new();
         for ts in moments(app, &repository, &manifest).await? {
-            let pairs = pairs_at(&Moment::new(&repository, &manifest, ts)?).await?;
-            reads.extend(check(app, profile, ts.into(), pairs));
+            let moment = Moment::new(&repository, &manifest, ts)?;
+            reads.extend(check(app, profile, &moment, pairs_at(&moment).await?));
         }
         // A timestamp of its own, which no transaction that writes can have.
         let (start_ts, client, ended) = (app.link.outbox.stamp().await, app.number, u64::MAX);
@@ -99,7 +134,8 @@ pub(super) async fn back_up(app: &mut App, profile: &Profile) {
         app.link.shared.history.borrow_mut().push(restore);
         Ok::<_, Error>(manifest)
     };
-    match checked.await {
+    let checked = checked.await;
+    match &checked {
         Ok(manifest) => {
             app.link.trace(format!("backup {} at {}", manifest.number, Ts::from(manifest.ts)))
         }
@@ -107,12 +143,34 @@ pub(super) async fn back_up(app: &mut App, profile: &Profile) {
         Err(Error::Cluster(skerry_client::Error::TooOld(_))) => app.link.count("backup: overtaken"),
         Err(error) => app.link.report_violation(format!("a backup fails: {error}")),
     }
+    checked.is_ok()
+}
+
+async fn lose_file(app: &mut App, repository: &Repository) -> Result<()> {
+    let newest = repository.newest().await?;
+    let files = Vec::from_iter(newest.iter().flat_map(Manifest::files));
+    let Some(file) = app.chance.pick(&files) else { return Ok(()) };
+    app.link.trace(format!("the file {} is lost", file.name));
+    repository.delete_data_file(&file.name).await
+}
+
+/// Records an attempt for the verdict on health, as a schedule does, and whether the newest backup can be restored.
+async fn note_attempt(app: &App, repository: &Repository, error: Option<&Error>) {
+    let restore = async {
+        let Some(newest) = repository.newest().await? else { return Ok(()) };
+        pairs_at(&Moment::new(repository, &newest, newest.ts)?).await.map(drop)
+    };
+    let damage = restore.await.err().map(|error| error.to_string());
+    let (now_ms, error) = (true_ms(app.link.shared.time.get()), error.map(Error::to_string));
+    let status = Status { began_ms: now_ms, ended_ms: now_ms, error, ..Status::default() };
+    app.link.shared.last_backup.replace(Some((status, damage)));
 }
 
 fn count(app: &App, Created { manifest, is_resumed, .. }: &Created) {
     let events = [
         ("backup: incremental", manifest.since.is_some()),
         ("backup: full again", manifest.since.is_none() && manifest.number > 1),
+        ("backup: lost file replaced", !manifest.damaged.is_empty()),
         ("backup: resumed", *is_resumed),
         ("backup: piece retired", !manifest.retired.is_empty()),
         ("backup: layer added", manifest.pieces.iter().any(|piece| piece.layers.len() > 1)),
@@ -123,7 +181,7 @@ fn count(app: &App, Created { manifest, is_resumed, .. }: &Created) {
         .for_each(|(it, _)| app.link.count(it));
 }
 
-/// Chooses both ends of the backup's time, a random moment, and both sides of a few commits.
+/// Chooses both ends of the backup's time, a random moment, and both sides of a few commits and deletions.
 async fn moments(app: &mut App, repository: &Repository, manifest: &Manifest) -> Result<Vec<u64>> {
     let (first, last) = (manifest.earliest(), manifest.ts);
     let mut commits = Vec::new();
@@ -132,7 +190,10 @@ async fn moments(app: &mut App, repository: &Repository, manifest: &Manifest) ->
     }
     commits.retain(|commit_ts| *commit_ts > first);
     app.chance.shuffle(&mut commits);
-    let beside = commits.into_iter().take(3).flat_map(|commit_ts| [commit_ts - 1, commit_ts]);
+    let model = app.link.shared.deletions.borrow();
+    let deletions = model.announced.iter().map(|it| it.ts).filter(|ts| first < *ts && *ts <= last);
+    let beside =
+        commits.into_iter().take(3).chain(deletions.rev().take(2)).flat_map(|ts| [ts - 1, ts]);
     let random = first + app.chance.below(last - first + 1);
     let mut moments: Vec<u64> = beside.chain([first, random, last]).collect();
     moments.sort_unstable();
@@ -154,15 +215,31 @@ async fn pairs_at(moment: &Moment<'_>) -> Result<BTreeMap<Bytes, Bytes>> {
     Ok(pairs)
 }
 
-/// Checks the sum of the bank. Returns what was found of every key.
-fn check(app: &App, profile: &Profile, at: Ts, pairs: BTreeMap<Bytes, Bytes>) -> Vec<Read> {
+/// Checks the sum of the bank. Returns what was found of the workloads' keys, but for those in gaps.
+fn check(
+    app: &App,
+    profile: &Profile,
+    moment: &Moment<'_>,
+    pairs: BTreeMap<Bytes, Bytes>,
+) -> Vec<Read> {
+    let at = Ts::from(moment.ts);
+    let is_known =
+        |key: &Bytes| moment.gaps().all(|gap| !gap.bounds().contains(&encode_bytes(key)));
+    if let Some(gap) = moment.gaps().next() {
+        app.link.count("backup: moment with a gap");
+        if moment.ts == moment.manifest.ts {
+            app.link.report_violation(format!("a backup has {gap:?} at its own timestamp"));
+        }
+    }
     let balances = profile.accounts.iter().filter_map(|key| pairs.get(key));
     let balances: Vec<u64> = balances.map(|value| amount(value)).collect();
-    let is_open = !balances.is_empty();
+    let is_open = !balances.is_empty() && profile.accounts.iter().all(is_known);
     if is_open && balances.iter().sum::<u64>() != BALANCE * profile.accounts.len() as u64 {
         app.link.report_violation(format!("a backup has the balances {balances:?} at {at}"));
     }
     app.link.count("backup: moment restored");
     let read = |key: Bytes| Read { found: pairs.get(&key).cloned(), key, at };
-    profile.keys().into_iter().map(read).collect()
+    let deleted = deletions::KEYS.into_iter().map(Bytes::from).filter(is_known);
+    app.link.shared.deletions.borrow_mut().restored.extend(deleted.map(read));
+    profile.keys().into_iter().filter(is_known).map(read).collect()
 }

@@ -14,9 +14,11 @@ use skerry_backup::Repository;
 use skerry_client::{Error, Options, Result, Scan, Transaction};
 use skerry_proto::kvrpcpb::BatchRollbackRequest;
 use skerry_proto::types::Ts;
+use skerry_scheduler::backups::Status;
 use tokio_stream::StreamExt;
 
 use super::carrier::Link;
+use super::deletions::Model;
 use super::dialect::Dialect;
 use super::mailbox::{Effect, Rpc, Slot};
 use super::server::{Message, context_of};
@@ -39,12 +41,17 @@ pub(super) struct Shared {
     pub(super) reported: RefCell<BTreeMap<Ts, bool>>,
     /// Transactions that have asked for a one-phase commit.
     pub(super) one_phase: RefCell<BTreeSet<Ts>>,
+    /// Whether faults are injected. Range deletions count as such, because they make a backup start over.
+    pub(super) is_dangerous: Cell<bool>,
     /// Whether new transactions begin.
     pub(super) is_busy: Cell<bool>,
     /// Versions below it may be gone.
     pub(super) safe_point: Cell<Ts>,
     /// The backups so far. They outlive the client that makes them.
     pub(super) repository: OnceCell<Repository>,
+    /// The outcome of the last attempt at a backup, and the damage that the newest backup had then.
+    pub(super) last_backup: RefCell<Option<(Status, Option<String>)>>,
+    pub(super) deletions: RefCell<Model>,
     /// The first violation that a client has seen.
     pub(super) wrong: RefCell<Option<String>>,
 }

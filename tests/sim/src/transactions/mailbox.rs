@@ -10,8 +10,10 @@ use std::task::Poll;
 
 use skerry_client::Result;
 use skerry_client::message::Response;
+use skerry_proto::gcpb::RangeDeletion;
 use skerry_proto::metapb::{Peer, Region};
 use skerry_proto::types::Ts;
+use tokio::sync::oneshot;
 
 use super::server::Message;
 use crate::trace::Moment;
@@ -65,6 +67,9 @@ pub(super) enum Effect {
     LookUp(Vec<u8>, Slot<Option<(Region, Option<Peer>)>>),
     /// Keep versions from a timestamp on for some seconds. Yields whether they are kept, unless the scheduler is away.
     Barrier(Ts, i64, Slot<Option<bool>>),
+    /// List the deletions in a range and above a timestamp, unless the scheduler is away.
+    /// A slot would not do: a backup polls its pieces only when they are woken.
+    Deletions(RangeDeletion, oneshot::Sender<Option<Vec<RangeDeletion>>>),
     /// Send a request.
     Send(Rpc),
     /// Add a line to the story.

@@ -25,7 +25,8 @@
 //! In every third seed clients also pipeline and share locks, and replicas are read without leaders (`stale_reads`).
 //! Not in all: rounds of resolved timestamps raise `max_ts`, which would hide a command that fails to.
 //!
-//! In a run with *backups*, the first client also backs up the cluster (`backups`).
+//! In a run with *backups*, the first client also backs up the cluster (`backups`), and the second deletes ranges
+//! (`deletions`).
 
 use std::cell::RefCell;
 use std::future::Future;
@@ -35,12 +36,12 @@ use std::sync::Arc;
 use std::task::{Context, Waker};
 use std::time::Duration;
 
-use skerry_kv::storage::answer::Sender;
 use skerry_kv::txn::resolved::Round;
-use skerry_proto::gcpb::ReportResponse;
+use skerry_proto::gcpb::{RangeDeletion, ReportResponse};
 use skerry_proto::kvrpcpb;
 use skerry_proto::metapb::Peer;
 use skerry_proto::types::Ts;
+use skerry_scheduler::backups::Status;
 
 use super::chance::Chance;
 use super::invariants::cycles::Cycles;
@@ -55,6 +56,7 @@ mod backups;
 mod carrier;
 mod client;
 mod deadlocks;
+mod deletions;
 mod dialect;
 mod garbage;
 mod mailbox;
@@ -70,6 +72,7 @@ use self::client::{App, Progress, Shared};
 use self::deadlocks::DetectorEvent;
 use self::garbage::Question;
 use self::mailbox::{Delivery, Effect, Outbox, Rpc, Slot};
+use self::server::StampRequest;
 use self::workloads::Profile;
 
 /// How long a connection may be silent before it breaks.
@@ -102,7 +105,7 @@ pub(super) enum TxnEvent {
     /// A client wants a timestamp.
     Stamp { client: usize, life: u64, slot: Slot<Ts> },
     /// A store wants a timestamp.
-    StampStore { reply: Sender<Ts> },
+    StampStore(StampRequest),
     /// A request reaches a store.
     Arrive { client: usize, life: u64, rpc: Box<Rpc> },
     /// An executor's tasks are polled.
@@ -182,8 +185,13 @@ impl Transactions {
         self.shared.is_busy.set(is_busy);
     }
 
-    /// Checks the clients' history for snapshot isolation.
+    pub(super) fn last_backup(&self) -> Option<(Status, Option<String>)> {
+        self.shared.last_backup.borrow().clone()
+    }
+
+    /// Checks the clients' history for snapshot isolation, and the backups of deleted ranges.
     pub(super) fn check(&self) -> Result<Checked, Broken> {
+        self.shared.deletions.borrow().check(&self.records)?;
         let mut history = self.shared.history.borrow().clone();
         for transaction in &mut history {
             let recorded = self.records.commit_of(transaction.start_ts);
@@ -246,7 +254,7 @@ impl World {
                     Ok(())
                 }
             },
-            TxnEvent::StampStore { reply } => self.stamp_store(reply),
+            TxnEvent::StampStore(request) => self.stamp_store(request),
             TxnEvent::Arrive { client, life, rpc } => self.arrive(client, life, rpc),
             TxnEvent::Poll { node, life } => self.poll(node, life),
             TxnEvent::Ring { node, life, bell } => {
@@ -291,11 +299,21 @@ impl World {
         }
     }
 
-    fn stamp_store(&mut self, reply: Sender<Ts>) -> Result<(), Broken> {
+    fn stamp_store(&mut self, request: StampRequest) -> Result<(), Broken> {
         match self.timestamp()? {
-            Some(ts) => drop(reply.send(Ok(ts))),
+            Some(ts) => {
+                if let Some(deletion) = request.deletion {
+                    let deletion = RangeDeletion { ts: ts.get(), ..deletion };
+                    self.trace.tell(self.now, "scheduler", || {
+                        format!("{} is deleted at {ts}", deletion.bounds())
+                    });
+                    self.txns().shared.deletions.borrow_mut().announced.push(deletion.clone());
+                    self.scheduler.record_range_deletion(deletion);
+                }
+                drop(request.reply.send(Ok(ts)));
+            }
             None => {
-                let again = TxnEvent::StampStore { reply };
+                let again = TxnEvent::StampStore(request);
                 self.plan_txn_event(self.now + 20 * MILLISECOND, again);
                 return Ok(());
             }
@@ -319,7 +337,7 @@ impl World {
     // ---- Clients ------------------------------------------------------------------------------------
 
     fn client_begins(&mut self, number: usize) -> Result<(), Broken> {
-        let (seed, backs_up) = (self.settings.seed, self.settings.backups && number == 0);
+        let (seed, has_backups) = (self.settings.seed, self.settings.backups);
         let txns = self.txns();
         let closes = number + 1 == txns.lives.len();
         let (shared, profile) = (txns.shared.clone(), txns.profile.clone());
@@ -339,7 +357,7 @@ impl World {
         };
         let main: Pin<Box<dyn Future<Output = ()>>> = match closes {
             true => Box::pin(workloads::close(app, profile)),
-            false => Box::pin(workloads::live(app, profile, backs_up)),
+            false => Box::pin(workloads::live(app, profile, has_backups)),
         };
         life.going = Some(Box::pin(async move { carrier.drive(main, link).await }));
         self.go_on(number)
@@ -369,10 +387,11 @@ impl World {
 
     /// Polls a client until it blocks, and carries out its effects.
     fn go_on(&mut self, number: usize) -> Result<(), Broken> {
-        let (steps, now) = (self.steps, self.now);
+        let (steps, now, is_dangerous) = (self.steps, self.now, self.is_dangerous);
         let txns = self.txns();
         txns.shared.now.set(steps);
         txns.shared.time.set(now);
+        txns.shared.is_dangerous.set(is_dangerous);
         let client = &mut txns.lives[number];
         let Some(going) = &mut client.going else { return Ok(()) };
         let mut context = Context::from_waker(Waker::noop());
@@ -409,6 +428,11 @@ impl World {
                 let is_there = !self.scheduler.is_away(self.now);
                 let stands = is_there.then(|| self.scheduler.set_barrier(ts, seconds, self.now));
                 self.answer_client(client, life, Box::new(move || slot.fill(stands)));
+            }
+            Effect::Deletions(after, reply) => {
+                let is_there = !self.scheduler.is_away(self.now);
+                let found = is_there.then(|| self.scheduler.range_deletions(&after));
+                self.answer_client(client, life, Box::new(move || drop(reply.send(found))));
             }
             Effect::Send(rpc) => self.send_rpc(client, life, rpc),
             Effect::Trace(line) => {

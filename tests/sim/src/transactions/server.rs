@@ -25,6 +25,7 @@ use std::task::{Context, Poll, Wake, Waker};
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::future::{BoxFuture, FutureExt as _};
 use skerry_client::message::{Request, Response};
 use skerry_kv::gc::worker::{GcDeps, GcWorker};
 use skerry_kv::mvcc::{Key, Reader};
@@ -36,11 +37,14 @@ use skerry_kv::storage::{
     Room, Storage,
 };
 use skerry_kv::txn::SafePoints;
+use skerry_kv::txn::delete_range::DeletionLog;
 use skerry_kv::txn::lock_waits::Edge;
 use skerry_kv::txn::resolved::ResolvedTs;
 use skerry_kv::txn::{Timestamps, TxnLimits, TxnStore};
+use skerry_proto::gcpb::RangeDeletion;
 use skerry_proto::kvrpcpb::{self, BatchGetRequest, FlushRequest, FlushResponse, PrewriteResponse};
 use skerry_proto::metapb::{Peer, Region};
+use skerry_proto::region::KeyBounds;
 use skerry_proto::tikvpb::tikv_server::Tikv;
 use skerry_proto::types::{StoreId, Ts};
 use skerry_raftstore::engine::memory::MemoryEngine;
@@ -77,6 +81,8 @@ type Sleeps = Arc<Mutex<Vec<(Moment, oneshot::Sender<()>)>>>;
 #[derive(Clone)]
 pub(crate) enum Message {
     Plain(Request),
+    /// The shipped client has none. Its response is that of a raw one.
+    DeleteRange(Box<kvrpcpb::DeleteRangeRequest>),
     /// Sent as a Get.
     Get(Box<BatchGetRequest>),
     /// Its response is that of a prewrite.
@@ -87,6 +93,7 @@ impl Message {
     pub(super) fn name(&self) -> &'static str {
         match self {
             Message::Plain(request) => request.name().trim_start_matches("kv_"),
+            Message::DeleteRange(_) => "delete_range",
             Message::Get(_) => "get",
             Message::Flush(_) => "flush",
         }
@@ -95,6 +102,7 @@ impl Message {
     pub(super) fn context(&mut self) -> &kvrpcpb::Context {
         match self {
             Message::Plain(request) => request.context(),
+            Message::DeleteRange(request) => request.context.get_or_insert_default(),
             Message::Get(request) => request.context.get_or_insert_default(),
             Message::Flush(request) => request.context.get_or_insert_default(),
         }
@@ -191,7 +199,7 @@ pub(super) struct Polled {
     pub(super) ended: Vec<(Client, Delivery)>,
     pub(super) pauses: Vec<(Moment, Slot<()>)>,
     pub(super) observed: Vec<Observation>,
-    pub(super) stamps: Vec<Sender<Ts>>,
+    pub(super) stamps: Vec<StampRequest>,
     pub(super) questions: Vec<Question>,
     pub(super) outgoing: Outgoing,
 }
@@ -224,6 +232,7 @@ impl Server {
             .with_safe_points(SafePoints::new(clock.clone()))
             .with_leader_locks(if has_leader_locks { LEADER_LOCKS_BYTES } else { 0 })
             .with_resolved_ts(id, store.handle().stored())
+            .with_deletion_log(stamps.clone())
             .with_deadlock_watcher(Arc::new(reporter));
         let (store, questions) = (Arc::new(executor), Questions::new());
         let led: Arc<Mutex<Vec<Arc<Region>>>> = Arc::default();
@@ -271,6 +280,13 @@ impl Server {
         async move {
             let (request, mut response) = match message {
                 Message::Plain(request) => (request.clone(), request.serve(&service).await?),
+                Message::DeleteRange(request) => {
+                    let response = service.kv_delete_range(tonic::Request::new(*request)).await;
+                    let kvrpcpb::DeleteRangeResponse { region_error, error } =
+                        response.map_err(lost)?.into_inner();
+                    let response = kvrpcpb::RawDeleteRangeResponse { region_error, error };
+                    return Ok(Response::RawDeleteRange(response.into()));
+                }
                 Message::Get(request) => {
                     let get = tonic::Request::new(dialect::single_get(&request));
                     let response = service.kv_get(get).await.map_err(lost)?.into_inner();
@@ -555,28 +571,44 @@ impl Storage for Gate {
     }
 }
 
+pub(crate) struct StampRequest {
+    pub(super) reply: Sender<Ts>,
+    /// A deletion to record under the timestamp.
+    pub(super) deletion: Option<RangeDeletion>,
+}
+
 /// Timestamps that the executor has asked the scheduler for.
 struct Stamps {
     clock: Arc<dyn Clock>,
-    asked: Mutex<Vec<Sender<Ts>>>,
+    asked: Mutex<Vec<StampRequest>>,
 }
 
 impl Stamps {
-    fn lock(&self) -> std::sync::MutexGuard<'_, Vec<Sender<Ts>>> {
+    fn lock(&self) -> std::sync::MutexGuard<'_, Vec<StampRequest>> {
         self.asked.lock().expect("no holder panics")
     }
-}
 
-impl Timestamps for Stamps {
-    fn newest(&self) -> Pin<Box<dyn Future<Output = Ts> + Send + '_>> {
+    fn ask(&self, deletion: Option<RangeDeletion>) -> BoxFuture<'static, Ts> {
         let (reply, answer) = Answer::channel();
-        self.lock().push(reply);
+        self.lock().push(StampRequest { reply, deletion });
         Box::pin(async {
             match answer.await {
                 Ok(ts) => ts,
                 Err(_) => std::future::pending().await,
             }
         })
+    }
+}
+
+impl DeletionLog for Stamps {
+    fn record<'a>(&'a self, range: KeyBounds<'a>) -> BoxFuture<'a, skerry_kv::Result<()>> {
+        self.ask(Some(RangeDeletion::new(range, 0))).map(|_| Ok(())).boxed()
+    }
+}
+
+impl Timestamps for Stamps {
+    fn newest(&self) -> BoxFuture<'_, Ts> {
+        self.ask(None)
     }
 
     fn passed(&self) -> Duration {

@@ -81,10 +81,10 @@ impl World {
         for (span, bell) in pauses {
             self.plan_txn_event(self.now + span, TxnEvent::Ring { node, life, bell });
         }
-        for reply in stamps {
+        for request in stamps {
             self.trace.count("txn: fresh timestamp for a store");
             let at = self.now + self.chance.between(100, 5 * MILLISECOND);
-            self.plan_txn_event(at, TxnEvent::StampStore { reply });
+            self.plan_txn_event(at, TxnEvent::StampStore(request));
         }
         for question in questions {
             self.carry_question(question);

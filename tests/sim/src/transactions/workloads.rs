@@ -126,12 +126,20 @@ pub(super) fn chance_of(seed: u64, number: usize, life: u64) -> Chance {
 }
 
 /// A client's main loop: runs one transaction after another while the run is busy.
-pub(super) async fn live(mut app: App, profile: Profile, backs_up: bool) {
+pub(super) async fn live(mut app: App, profile: Profile, has_backups: bool) {
     let mut repeats_knot = false;
     loop {
         app.link.outbox.pause(app.chance.between(MILLISECOND, profile.pause_max)).await;
-        if backs_up && app.link.shared.is_busy.get() && app.chance.percent(BACKUPS) {
-            super::backups::back_up(&mut app, &profile).await;
+        if has_backups && app.link.shared.is_busy.get() {
+            match app.number {
+                0 if app.chance.percent(BACKUPS) => {
+                    super::backups::back_up(&mut app, &profile).await
+                }
+                1 if app.link.shared.is_dangerous.get() => {
+                    super::deletions::write_and_delete(&mut app).await
+                }
+                _ => {}
+            }
         }
         if !app.link.shared.is_busy.get() {
             continue;

@@ -1,0 +1,104 @@
+//! Compares the scheduler's verdict on health with the truth, in all runs that have stores.
+//!
+//! **Invariant.** If the verdict has been healthy for a whole window, then every key was served at some time in it,
+//! and the newest backup could be restored when it was last checked.
+//!
+//! What it does not do: it sends no requests, which would keep regions from sleeping. It looks at replicas and links.
+
+use std::collections::BTreeMap;
+
+use skerry_proto::metapb::{Peer, PeerRole};
+use skerry_raftstore::peer::PeerStatus;
+use skerry_scheduler::backups::Schedule;
+
+use crate::Settings;
+use crate::clients::{KEYS, key};
+use crate::invariants::{Broken, HEALTH_IS_TRUE, hold};
+use crate::queue::Event;
+use crate::trace::{Moment, SECOND};
+use crate::transactions::Transactions;
+use crate::world::World;
+
+const INTERVAL: Moment = SECOND / 4;
+
+/// The scheduler promises a minute. Only a lasting fault is that long, so other runs have half of it, or a third
+/// if the scheduler governs, because it then notices silence within seconds.
+const WINDOW: Moment = 60 * SECOND;
+
+#[derive(Default)]
+pub(super) struct Health {
+    /// When there last was a fault in the verdict, or no verdict.
+    unhealthy_at: Moment,
+    /// When each key was last served, by its number.
+    served_at: [Moment; KEYS as usize],
+    /// The last index of each leader at the previous check, by its peer id.
+    proposed: BTreeMap<u64, u64>,
+}
+
+impl World {
+    /// Runs every [`INTERVAL`].
+    pub(super) fn judge(&mut self) -> Result<(), Broken> {
+        self.queue.plan(self.now + INTERVAL, Event::Judge);
+        self.note_served_keys();
+        let (status, damage) =
+            self.transactions.as_ref().and_then(Transactions::last_backup).unzip();
+        let mut facts = self.scheduler.facts(self.now);
+        let schedule = Schedule { interval_seconds: 3_600, ..Schedule::default() };
+        facts.backups = status.map(|status| (schedule, Some(status)));
+        if self.scheduler.is_away(self.now) || !facts.verdict().healthy {
+            self.health.unhealthy_at = self.now;
+        }
+        let window = match self.settings {
+            Settings { lasting: true, .. } => WINDOW,
+            Settings { governed: true, .. } => WINDOW / 3,
+            _ => WINDOW / 2,
+        };
+        if self.now - self.health.unhealthy_at < window {
+            return Ok(());
+        }
+        self.trace.count("healthy for long");
+        for (number, at) in (0..).zip(self.health.served_at) {
+            hold(self.now - at <= window, HEALTH_IS_TRUE, || {
+                format!("{:?} was last served at {at} us\n{}", key(number), self.picture())
+            })?;
+        }
+        damage.flatten().map_or(Ok(()), |what| Err(Broken { invariant: HEALTH_IS_TRUE, what }))
+    }
+
+    /// A leader serves its keys if it has a quorum, is not frozen, and has applied all that it had proposed before.
+    fn note_served_keys(&mut self) {
+        let (before, keys) =
+            (std::mem::take(&mut self.health.proposed), Vec::from_iter((0..KEYS).map(key)));
+        for node in (0..self.nodes.len()).filter(|node| self.nodes[*node].is_awake(self.now)) {
+            for leader in self.invariants.shown(node).filter(|status| status.is_leader) {
+                self.health.proposed.insert(leader.peer.id, leader.last);
+                let proposed = before.get(&leader.peer.id).unwrap_or(&leader.last);
+                let is_frozen = leader.merge.as_ref().is_some_and(|step| step.target().is_some());
+                if leader.applied >= *proposed && !is_frozen && self.has_quorum(node, leader) {
+                    let all = keys.iter().zip(&mut self.health.served_at);
+                    all.filter(|(key, _)| leader.region.contains_key(key))
+                        .for_each(|(_, at)| *at = self.now);
+                }
+            }
+        }
+    }
+
+    fn has_quorum(&self, node: usize, leader: &PeerStatus) -> bool {
+        let follows = |peer: &&Peer| {
+            let other = self.node_of(peer.store_id).expect("all stores are known");
+            self.nodes[other].is_awake(self.now)
+                && self.network.is_open(node, other)
+                && self.network.is_open(other, node)
+                && self
+                    .invariants
+                    .shown(other)
+                    .any(|it| it.peer.id == peer.id && it.term == leader.term)
+        };
+        // A joint configuration needs both majorities.
+        [PeerRole::IncomingVoter, PeerRole::DemotingVoter].into_iter().all(|absent| {
+            let voters =
+                leader.region.peers.iter().filter(|it| !it.is_learner() && it.role() != absent);
+            2 * voters.clone().filter(follows).count() > voters.count()
+        })
+    }
+}

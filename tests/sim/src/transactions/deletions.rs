@@ -1,0 +1,143 @@
+//! Range deletions beside [backups](super::backups), and the model against which restored moments are checked.
+//!
+//! Two clients write and delete keys that lie between those of the workloads. They send each request once: after
+//! a deletion, a store could not recognize a repeated one.
+//!
+//! **Invariant.** Outside its gaps, a moment has a key's newest commit, unless a deletion lies between the two.
+
+use bytes::Bytes;
+use skerry_client::message::Response;
+use skerry_proto::codec::encode_bytes;
+use skerry_proto::gcpb::RangeDeletion;
+use skerry_proto::kvrpcpb::{Context, DeleteRangeRequest, Mutation, PrewriteRequest};
+use skerry_proto::metapb::Region;
+use skerry_proto::types::Ts;
+
+use super::client::App;
+use super::mailbox::{Effect, Slot};
+use super::server::{Message, context_of};
+use crate::checker::isolation::Read;
+use crate::invariants::records::Records;
+use crate::invariants::{Broken, RESTORED_TRULY, hold};
+use crate::trace::MILLISECOND;
+
+/// A deletion reaches from one of them to the end of its letter, or of its region.
+pub(super) const KEYS: [&str; 5] = ["c/r1", "c/r2", "c/r3", "p/r1", "p/r2"];
+
+/// The most requests in a row, and the percentage of them that are deletions.
+const REQUESTS_MAX: u64 = 6;
+const DELETIONS: u64 = 35;
+
+#[derive(Default)]
+pub(super) struct Model {
+    writes: Vec<Write>,
+    /// The deletions that stores have asked the scheduler to record. Each may have taken place.
+    pub(super) announced: Vec<RangeDeletion>,
+    /// The keys as backups have them.
+    pub(super) restored: Vec<Read>,
+}
+
+#[derive(Debug)]
+struct Write {
+    key: &'static str,
+    /// Also its value.
+    start_ts: Ts,
+    is_acknowledged: bool,
+    /// The timestamp from which on it is certainly deleted.
+    gone_at: Ts,
+}
+
+impl Model {
+    /// Checks the invariant, once all outcomes are known.
+    pub(super) fn check(&self, records: &Records) -> Result<(), Broken> {
+        for Read { key, at, found } in &self.restored {
+            let writes = self.writes.iter().filter(|write| *key == write.key);
+            let commits = writes.filter_map(|it| Some((records.commit_of(it.start_ts)?, it)));
+            let newest = commits.filter(|(ts, _)| ts <= at).max_by_key(|(ts, _)| *ts);
+            let is_true = match (newest, found) {
+                (None, _) => found.is_none(),
+                (Some((_, write)), Some(found)) => {
+                    *found == value(write.start_ts) && *at < write.gone_at
+                }
+                (Some((commit_ts, _)), None) => self.announced.iter().any(|it| {
+                    (commit_ts.get()..=at.get()).contains(&it.ts)
+                        && it.bounds().contains(&encode_bytes(key))
+                }),
+            };
+            hold(is_true, RESTORED_TRULY, || {
+                format!("{key:?} at {at} is {found:?}, after {newest:?}")
+            })?;
+        }
+        Ok(())
+    }
+}
+
+fn value(start_ts: Ts) -> Bytes {
+    start_ts.to_string().into()
+}
+
+/// Sends a few writes and deletions.
+pub(super) async fn write_and_delete(app: &mut App) {
+    for _ in 0..app.chance.between(1, REQUESTS_MAX) {
+        let (key, slot) = (app.chance.pick(&KEYS).expect("there are several"), Slot::new());
+        app.link.outbox.push(Effect::LookUp(encode_bytes(key.as_bytes()), slot.clone()));
+        let Some((region, Some(leader))) = slot.take().await else { return };
+        match app.chance.percent(DELETIONS) {
+            true => delete(app, key, context_of(&region, leader), &region).await,
+            false => write(app, key, context_of(&region, leader)).await,
+        }
+        app.pause(40 * MILLISECOND).await;
+    }
+}
+
+async fn write(app: &App, key: &'static str, context: Context) {
+    let (model, start_ts) = (&app.link.shared.deletions, app.link.outbox.stamp().await);
+    let request = PrewriteRequest {
+        context: Some(context),
+        mutations: vec![Mutation {
+            key: key.into(),
+            value: value(start_ts),
+            ..Mutation::default()
+        }],
+        primary_lock: key.into(),
+        start_version: start_ts.get(),
+        try_one_pc: true,
+        ..PrewriteRequest::default()
+    };
+    let place = model.borrow().writes.len();
+    model.borrow_mut().writes.push(Write {
+        key,
+        start_ts,
+        is_acknowledged: false,
+        gone_at: Ts::MAX,
+    });
+    let response = app.link.outbox.send(Message::Plain(request.into())).await;
+    model.borrow_mut().writes[place].is_acknowledged =
+        matches!(response, Ok(Response::Prewrite(it)) if it.one_pc_commit_ts != 0);
+}
+
+async fn delete(app: &App, start: &'static str, context: Context, region: &Region) {
+    let were_acknowledged = Vec::from_iter(
+        app.link.shared.deletions.borrow().writes.iter().map(|it| it.is_acknowledged),
+    );
+    let end = format!("{}/s", &start[..1]);
+    let (context, start_key, end_key) = (Some(context), start.into(), end.clone().into());
+    let request = DeleteRangeRequest { context, start_key, end_key, notify_only: false };
+    let response = app.link.outbox.send(Message::DeleteRange(request.into())).await;
+    if !matches!(response, Ok(Response::RawDeleteRange(it)) if *it == Default::default()) {
+        return;
+    }
+    app.link.count("backup: range deleted");
+    let mut model = app.link.shared.deletions.borrow_mut();
+    // The timestamp of this deletion, or of a later one.
+    let ts = Ts::from(model.announced.last().expect("a deletion is recorded first").ts);
+    let is_inside = |key: &str| {
+        start <= key && key < &end[..] && region.contains_key(&encode_bytes(key.as_bytes()))
+    };
+    let earlier = model.writes.iter_mut().zip(were_acknowledged);
+    for (write, _) in
+        earlier.filter(|(it, was_acknowledged)| *was_acknowledged && is_inside(it.key))
+    {
+        write.gone_at = write.gone_at.min(ts);
+    }
+}
