@@ -118,7 +118,9 @@ fn functions(text: &str) -> Vec<(usize, String, usize)> {
     for (index, line) in lines.iter().enumerate() {
         let indent = line.len() - line.trim_start().len();
         let Some(name) = function_name(line) else { continue };
-        if line.trim_end().ends_with(';') || line.trim_end().ends_with('}') {
+        // A signature may take several lines, and in a trait have no body.
+        let last = lines[index..].iter().find(|later| later.ends_with([';', '{', '}']));
+        if last.is_none_or(|last| !last.ends_with('{')) {
             continue;
         }
         let close = format!("{}}}", " ".repeat(indent));
