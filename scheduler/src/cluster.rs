@@ -154,8 +154,10 @@ pub struct Cluster {
     unsaved: BTreeSet<RegionId>,
     /// The oracle's limit (see `tso.rs`), in Unix milliseconds. All timestamps are below it.
     timestamps_ms: u64,
-    /// The limit that was read from the disk, until that has turned out to be an [old copy](old_copy).
-    loaded_limit_ms: Option<u64>,
+    /// The limit that stores are told, if it has a row, and the highest that an earlier tenure can have told them.
+    /// See [`old_copy`].
+    watermark_ms: Option<u64>,
+    inherited_watermark_ms: u64,
     timestamp_lead: Option<[u64; 2]>,
     collection: Collection,
     gc_schedule: GcSchedule,
@@ -205,7 +207,8 @@ impl Cluster {
             groups: scatter::Groups::default(),
             unsaved: BTreeSet::new(),
             timestamps_ms: 0,
-            loaded_limit_ms: None,
+            watermark_ms: None,
+            inherited_watermark_ms: 0,
             timestamp_lead: None,
             collection: Collection::new(now),
             gc_schedule: config.gc_schedule(),
@@ -217,7 +220,7 @@ impl Cluster {
         };
         cluster.install(rows, now);
         cluster.ids.skip_to_bound();
-        cluster.loaded_limit_ms = Some(cluster.timestamps_ms);
+        cluster.inherited_watermark_ms = cluster.watermark().timestamp_limit_ms;
         if cluster.format < format::HISTORY {
             cluster.install(vec![range_deletions::unknown_before(cluster.timestamps_ms)], now);
         }
@@ -263,6 +266,7 @@ impl Cluster {
                 Change::IdBound(bound) => self.ids.reserved(bound),
                 Change::TimestampLimit(limit_ms) => self.timestamps_ms = limit_ms,
                 Change::TimestampLead(period) => self.timestamp_lead = Some(period),
+                Change::Watermark(limit_ms) => self.watermark_ms = Some(limit_ms),
                 Change::SafePoint(gc) => self.collection.marks.install_gc(gc),
                 Change::TxnSafePoint(txn) => self.collection.marks.install_txn(txn),
                 Change::KeyspacePoints(id, points) => {

@@ -17,6 +17,7 @@
 //! | `c` `r` | all placement rules by group, as JSON | when one is changed |
 //! | `c` `s` | settings that an operator has changed, by name, as JSON | when one is changed or taken back |
 //! | `c` `t` | txn safe point, 8 bytes | when it rises |
+//! | `c` `w` | the limit of timestamps that stores are told, 8 bytes | with `t`, once a store has reported |
 //! | `d` timestamp | `gcpb.RangeDeletion` | before a store deletes the range |
 //! | `e` key | a pair that a client keeps at etcd, as `etcdserverpb.KeyValue` | when it is put |
 //! | `f` id | nothing: this store was removed for good, and is not listed any more | when its tombstone is forgotten |
@@ -104,6 +105,8 @@ pub enum Change {
     TimestampLimit(u64),
     /// From one Unix millisecond to another, timestamps were ahead of the cluster's time.
     TimestampLead([u64; 2]),
+    /// Stores may have heard of this limit of timestamps.
+    Watermark(u64),
     /// Versions that no read at or above this timestamp sees may be collected.
     SafePoint(u64),
     /// Transactions that began at or below this timestamp are over.
@@ -256,6 +259,7 @@ fn encode(change: &Change) -> (Vec<u8>, Option<Vec<u8>>) {
         Change::IdBound(bound) => (b"i".to_vec(), number(*bound)),
         Change::TimestampLimit(limit_ms) => (b"t".to_vec(), number(*limit_ms)),
         Change::TimestampLead(period) => (b"cl".to_vec(), Some(json(period))),
+        Change::Watermark(limit_ms) => (b"cw".to_vec(), number(*limit_ms)),
         Change::SafePoint(safe_point) => (b"g".to_vec(), number(*safe_point)),
         Change::TxnSafePoint(safe_point) => (b"ct".to_vec(), number(*safe_point)),
         Change::KeyspacePoints(id, points) => (row(b'p', u64::from(*id)), Some(json(points))),
@@ -297,6 +301,7 @@ fn decode(key: &[u8], value: &[u8]) -> Result<Change> {
         }
         b"cs" => serde_json::from_slice(value).ok().map(Change::Settings),
         b"ct" => number(value).map(Change::TxnSafePoint),
+        b"cw" => number(value).map(Change::Watermark),
         b"i" => number(value).map(Change::IdBound),
         b"t" => number(value).map(Change::TimestampLimit),
         b"g" => number(value).map(Change::SafePoint),

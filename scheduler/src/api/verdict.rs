@@ -41,7 +41,7 @@ impl Api {
         let (tenure, regions) = (&self.tenure, self.surveyed_regions()?);
         let (members, knows_time) = (tenure.members(&self.address), tenure.knows_time());
         let mut facts = Facts::of(&tenure.cluster(), regions, tenure.now());
-        facts.knows_time = knows_time;
+        (facts.knows_time, facts.is_time_disputed) = (knows_time, tenure.is_time_disputed());
         let (clock, mut nodes) = (tenure.majority_clock.as_ref(), Vec::new());
         for listed in members {
             let address = listed.member.client_urls[0].split_once("://").unwrap_or_default().1;

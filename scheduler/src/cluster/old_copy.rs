@@ -1,10 +1,10 @@
 //! Notices a data directory that was put back from an old copy, as when a virtual machine is rolled back. Such a
 //! directory is consistent in itself, so the scheduler and the stores remember how far the other had come.
 //!
-//! | the old copy is | evidence | then |
-//! | --- | --- | --- |
-//! | the scheduler's | a store has a higher id, or a later [`Watermark`] | the scheduler skips all ids and timestamps that it may have issued, and raises an [alarm](super::alarms) |
-//! | a store's | it registers with a lower *generation* than it has reported | it is refused before it votes, and heals as from [damage](super::damage) |
+//! * The scheduler's is old if a store has a higher id, or a later [`Watermark`]. The scheduler then skips all ids and
+//!   timestamps that it may have issued, and raises an [alarm](super::alarms).
+//! * A store's is old if it registers with a lower *generation* than it has reported. It is refused before it votes,
+//!   and heals as from [damage](super::damage).
 //!
 //! Raft has evidence of its own, which also covers the members of a group (`raftstore/src/peer/step.rs`).
 //!
@@ -16,6 +16,7 @@ use skerry_proto::codec::{KeyMode, keyspace_bounds};
 use skerry_proto::metapb::Store;
 use skerry_proto::nodepb::{StoreReport, Watermark};
 use skerry_proto::types::StoreId;
+use skerry_raftstore::format;
 
 use super::alarms::Alarm;
 use super::range_deletions::unknown_before;
@@ -37,7 +38,18 @@ const GENERATIONS_UNSAVED: u64 = 20;
 impl Cluster {
     pub fn watermark(&self) -> Watermark {
         let tenure = self.began.wall_ms ^ self.began.monotonic.as_nanos() as u64;
-        Watermark { tenure, timestamp_limit_ms: self.timestamps_ms, id_bound: self.ids.bound() }
+        Watermark {
+            tenure,
+            timestamp_limit_ms: self.watermark_ms.unwrap_or(self.timestamps_ms),
+            id_bound: self.ids.bound(),
+        }
+    }
+
+    /// Returns the row that raises the watermark. It stands still until a store has reported, or an old copy would
+    /// outgrow the evidence against it.
+    pub fn watermark_row(&self, limit_ms: u64) -> Option<Change> {
+        let is_checked = self.stores.iter().any(|store| store.heartbeat.is_some());
+        (is_checked && self.format >= format::HISTORY).then_some(Change::Watermark(limit_ms))
     }
 
     /// Whether a store has seen more of this scheduler's state than the scheduler has.
@@ -45,11 +57,9 @@ impl Cluster {
         planted!(OldCopyBelieved, return false);
         let (own, seen) = (self.watermark(), report.watermark.unwrap_or_default());
         // The present limit may have passed that of an earlier tenure by now.
-        let limit_ms = self
-            .loaded_limit_ms
-            .map(|loaded| if seen.tenure == own.tenure { own.timestamp_limit_ms } else { loaded });
+        let of_this_tenure = if seen.tenure == own.tenure { own.timestamp_limit_ms } else { 0 };
         report.id_max.max(seen.id_bound) > own.id_bound
-            || limit_ms.is_some_and(|limit_ms| seen.timestamp_limit_ms > limit_ms)
+            || seen.timestamp_limit_ms > self.inherited_watermark_ms.max(of_this_tenure)
     }
 
     /// For an old copy: the Unix millisecond above which timestamps must go on.
@@ -66,14 +76,15 @@ impl Cluster {
         if !self.is_old_copy(report) {
             return Ok(Decision { answer: None, changes: vec![] });
         }
-        self.loaded_limit_ms = None;
+        self.inherited_watermark_ms =
+            self.inherited_watermark_ms.max(self.timestamp_floor_ms(report));
         let alarm = Alarm {
             name: ALARM.to_string(),
             title: "The scheduler was started from an old copy of its data directory".to_string(),
             advice: format!(
                 "Store {} has seen a later state. No key is lost, and ids and timestamps go on above the old ones. \
                  Check settings, placement rules, removed stores and the backup schedule: changes since the copy are \
-                 lost. Newer keyspaces are disabled, and named recovered-ID.",
+                 lost. Newer keyspaces are disabled, and named recovered-ID. If no copy was put back, check its disk.",
                 store.get()
             ),
         };

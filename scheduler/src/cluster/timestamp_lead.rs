@@ -8,6 +8,11 @@ use crate::moment::Moment;
 use crate::persist::Change;
 
 impl Cluster {
+    /// All timestamps so far are below this Unix millisecond.
+    pub fn timestamp_limit_ms(&self) -> u64 {
+        self.timestamps_ms
+    }
+
     /// The start and the end of the last such period, in Unix milliseconds.
     pub fn timestamp_lead(&self) -> Option<[u64; 2]> {
         self.timestamp_lead

@@ -131,6 +131,15 @@ fn clocks(facts: &Facts) -> Vec<Finding> {
         )];
     }
     let (mut findings, now_ms) = (Vec::new(), facts.now.wall_ms);
+    if facts.is_time_disputed {
+        let advice = "Stores that start refuse keys with a TTL. Start a third machine, or set the wrong clock and \
+            restart its processes.";
+        findings.push(Finding::new(
+            Level::Fault,
+            "Clocks differ, and no majority shows which is right",
+            advice,
+        ));
+    }
     for (node, report) in &facts.nodes {
         let offset = Duration::from_millis(report.wall_ms.abs_diff(now_ms));
         if offset > CLOCK_OFFSET_MAX {

@@ -83,6 +83,7 @@ pub struct Facts {
     /// The nodes that respond, such as `store 4 at db1:20160`, each with its report as of now.
     pub nodes: Vec<(String, NodeReport)>,
     pub knows_time: bool,
+    pub is_time_disputed: bool,
     pub backups: Option<(Schedule, Option<Status>)>,
     pub(crate) now: Moment,
     /// Without tombstones.
@@ -113,6 +114,7 @@ impl Facts {
             silent_members: Vec::new(),
             nodes: Vec::new(),
             knows_time: true,
+            is_time_disputed: false,
             backups: cluster.backup_schedule(),
             now,
             stores,
@@ -121,7 +123,7 @@ impl Facts {
             patience: cluster.patience(),
             replicas_wanted: cluster.settings().map_or(0, |it| it.max_peer_count as usize),
             is_halted: cluster.schedule().current().halt_scheduling,
-            timestamp_limit_ms: cluster.watermark().timestamp_limit_ms,
+            timestamp_limit_ms: cluster.timestamp_limit_ms(),
             stuck: cluster.stuck_repairs(now),
             damages: cluster.damages(now).cloned().collect(),
             alarms: cluster.alarms(),

@@ -186,6 +186,18 @@ fn each_kind_of_evidence_shows_an_old_scheduler() {
 }
 
 #[test]
+fn the_watermark_stands_still_until_a_store_has_reported() {
+    let cluster = &mut cluster("");
+    cluster.install(vec![Change::Watermark(1_000), Change::TimestampLimit(2_000)], at(1));
+    assert_eq!(
+        (cluster.watermark_row(3_000), cluster.watermark().timestamp_limit_ms),
+        (None, 1_000)
+    );
+    after(cluster, 1, leading());
+    assert_eq!(cluster.watermark_row(3_000), Some(Change::Watermark(3_000)));
+}
+
+#[test]
 fn a_store_is_refused_below_the_generation_that_it_has_reported() {
     let cluster = &mut cluster("");
     after(cluster, 1, StoreReport { generation: 30, ..leading() });

@@ -5,9 +5,9 @@
 //! 2. Members report their clocks in greetings, and stores in heartbeats. Each *machine* has one vote.
 //! 3. A scheduler that has just started issues no timestamp until its time is *settled*: two machines agree, or no
 //!    further vote is to be expected. Without agreement it takes the earliest clock that is not behind the timestamps
-//!    issued so far.
-//! 4. From then on the time changes only if more machines agree on another, and at least two.
-//! 5. Stores take the time from the responses to their heartbeats.
+//!    issued so far. If clocks are far apart then, the time is *disputed*: good for timestamps, but not for expiry.
+//! 4. After an agreement the time changes only if more machines agree on another, and at least two.
+//! 5. Stores take the time from the responses to their heartbeats, unless it is disputed.
 //!
 //! What it does not do: it sets no machine's clock. If all of them step together, the cluster follows only when most
 //! of its processes have been restarted.
@@ -32,6 +32,9 @@ const VOTE_LIFE: Duration = Duration::from_secs(60);
 /// The saved limit of timestamps may be this far ahead of a right clock, as it is after a recovery.
 const LIMIT_LEAD_MS: u64 = 70_000;
 
+/// Clocks that are further apart dispute the time, and a larger correction is a jump.
+const DISPUTE_MS: u64 = 30_000;
+
 /// A scheduler's clock. See the module docs.
 pub struct MajorityClock {
     clock: ClusterClock,
@@ -41,6 +44,9 @@ pub struct MajorityClock {
     votes: Mutex<BTreeMap<String, Vote>>,
     first_vote_at: OnceLock<Duration>,
     is_settled: AtomicBool,
+    is_agreed: AtomicBool,
+    /// When the settled time last jumped forward.
+    jumped_at: Mutex<Option<Duration>>,
 }
 
 struct Vote {
@@ -68,6 +74,8 @@ impl MajorityClock {
             votes: Mutex::default(),
             first_vote_at: OnceLock::new(),
             is_settled: false.into(),
+            is_agreed: false.into(),
+            jumped_at: Mutex::default(),
         })
     }
 
@@ -110,12 +118,12 @@ impl MajorityClock {
         let reported = self.clock.at_offset(offsets[0].max(offsets[1]));
         let (for_reported, for_current) = (support(reported), support(self.clock.wall_ms()));
         if for_reported > for_current.max(1) {
-            self.clock.set(reported);
+            self.set(reported);
         }
-        self.is_settled.fetch_or(for_reported.max(for_current) > 1, Ordering::SeqCst);
+        self.is_agreed.fetch_or(for_reported.max(for_current) > 1, Ordering::SeqCst);
     }
 
-    /// Step 3, without agreement. `expected` are the addresses of all nodes that may vote.
+    /// Step 3, repeated until there is agreement. `expected` are the addresses of all nodes that may vote.
     pub fn settle(&self, expected: &[&str], timestamp_limit_ms: u64) {
         let votes = self.votes();
         let clocks = self.clocks(&votes);
@@ -125,21 +133,42 @@ impl MajorityClock {
         let is_alone = clocks.iter().all(|(_, machine)| *machine == clocks[0].1);
         let is_over =
             self.first_vote_at.get().is_some_and(|at| self.monotonic() >= *at + VOTING_TIME);
-        if self.is_settled()
-            || silent.any(|it| !is_over || is_alone && host(it) != host(&self.address))
-        {
+        let is_open = !self.is_settled()
+            && silent.any(|it| !is_over || is_alone && host(it) != host(&self.address));
+        if is_open || self.is_agreed.load(Ordering::SeqCst) {
             return;
         }
         let possible = clocks
             .iter()
             .map(|(wall_ms, _)| *wall_ms)
             .filter(|it| it + LIMIT_LEAD_MS >= timestamp_limit_ms);
-        self.clock.set(possible.min().unwrap_or(clocks[0].0));
+        self.set(possible.min().unwrap_or(clocks[0].0));
         self.is_settled.store(true, Ordering::SeqCst);
     }
 
     pub fn is_settled(&self) -> bool {
-        self.is_settled.load(Ordering::SeqCst)
+        self.is_settled.load(Ordering::SeqCst) || self.is_agreed.load(Ordering::SeqCst)
+    }
+
+    pub fn is_disputed(&self) -> bool {
+        let is_far =
+            |(wall_ms, _): &(u64, Machine<'_>)| wall_ms.abs_diff(self.clock.wall_ms()) > DISPUTE_MS;
+        !self.is_agreed.load(Ordering::SeqCst) && self.clocks(&self.votes()).iter().any(is_far)
+    }
+
+    /// Whether the time has lately jumped forward, so that recent timestamps look older than they are.
+    pub fn has_jumped_within(&self, time: Duration) -> bool {
+        self.jumped_at
+            .lock()
+            .expect("no holder panics")
+            .is_some_and(|at| self.monotonic() - at < time)
+    }
+
+    fn set(&self, now_ms: u64) {
+        if self.is_settled() && now_ms > self.clock.wall_ms() + DISPUTE_MS {
+            *self.jumped_at.lock().expect("no holder panics") = Some(self.monotonic());
+        }
+        self.clock.set(now_ms);
     }
 
     /// Returns each node's time with its machine, this node first.

@@ -81,13 +81,13 @@ impl Known {
                  stop all schedulers before starting them again"
             ));
         }
-        // The founder starts alone, so nothing would outvote its clock.
+        // Two others would have outvoted this clock by now, but one cannot.
         let others = answers.values().filter(|answer| answer.address != own_address);
         let behind =
             others.clone().filter(|it| own.wall_ms.saturating_sub(it.wall_ms) > CLOCK_TOLERANCE_MS);
         if 2 * behind.count() > others.count() {
             return Verdict::Wait(
-                "this machine's clock is ahead of the others; set it".to_string(),
+                "this machine's clock is ahead of the others; set it, and restart".to_string(),
             );
         }
         // Compare advertised addresses: one process may have been dialled under several names.

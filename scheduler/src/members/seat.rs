@@ -107,7 +107,7 @@ impl Recovery {
             Change::TimestampLimit(limit_ms),
         ]);
         if rows.iter().any(|row| matches!(row, Change::Format(format::HISTORY..))) {
-            rows.push(unknown_before(limit_ms));
+            rows.extend([unknown_before(limit_ms), Change::Watermark(limit_ms)]);
         }
         Ok(Recovery { dropped, limit_ms, id_bound, rows })
     }

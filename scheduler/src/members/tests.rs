@@ -159,6 +159,20 @@ fn one_wrong_clock_is_outvoted() {
 }
 
 #[test]
+fn a_tie_is_disputed_until_a_third_clock_breaks_it() {
+    let machine = ManualClock::at(9_000_000);
+    let clock = MajorityClock::new(Arc::new(machine.clone()), "a:1", 1);
+    let found = [("b:1", 1_000_000), ("c:1", 9_000_000)].map(|(address, wall_ms)| {
+        clock.on_greeting(&Greeting { wall_ms, ..greeting(address, 2) });
+        clock.settle(&["b:1"], 0);
+        (clock.wall_ms(), clock.is_disputed(), clock.has_jumped_within(Duration::from_secs(1)))
+    });
+    assert_eq!(found, [(1_000_000, true, false), (9_000_000, false, true)]);
+    machine.advance_ms(1_000);
+    assert!(!clock.has_jumped_within(Duration::from_secs(1)));
+}
+
+#[test]
 fn the_silence_of_a_store_adds_up_over_failovers() {
     let (clock, storage) =
         (ManualClock::at(1_000_000), Storage::new(Arc::new(MemoryEngine::new())));

@@ -306,7 +306,7 @@ impl Gateway {
         }
         Status::unavailable(format!(
             "the scheduler at {} is not leader, and cannot reach the last leader, at {}; is a majority of the \
-             schedulers running and connected?",
+             schedulers running?",
             self.address,
             self.leader_address.lock().expect("no holder panics")
         ))

@@ -220,7 +220,12 @@ impl Pd for Placement {
         if news.as_ref().is_ok_and(|news| news.has_come_up) {
             self.tenure.tick_now();
         }
-        let now_ms = self.tenure.wait_for_time().await.or(Some(0));
+        let now_ms = self
+            .tenure
+            .wait_for_time()
+            .await
+            .filter(|_| !self.tenure.is_time_disputed())
+            .or(Some(0));
         let watermark = Some(self.tenure.cluster().watermark());
         reply(&self.tenure, news, |header, news| match news {
             Some(news) => StoreHeartbeatResponse {

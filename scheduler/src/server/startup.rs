@@ -12,6 +12,7 @@ use slog::error;
 
 use super::Tenure;
 use crate::Result;
+use crate::members::clock::MajorityClock;
 
 /// The longest wait of a request. Stores look for a scheduler twice a second, and clients give up after two.
 const WAIT_MAX: Duration = Duration::from_millis(1_500);
@@ -20,9 +21,21 @@ const POLL_INTERVAL: Duration = Duration::from_millis(5);
 impl Tenure {
     /// Whether the cluster's time is settled.
     pub fn knows_time(&self) -> bool {
-        let Some(clock) = self.majority_clock.as_ref().filter(|it| !it.is_settled()) else {
-            return true;
-        };
+        self.majority_clock.as_ref().is_none_or(|clock| clock.is_settled() || self.settle(clock))
+    }
+
+    pub(crate) fn is_time_disputed(&self) -> bool {
+        self.majority_clock.as_ref().is_some_and(|clock| clock.is_disputed())
+    }
+
+    /// Whether the clock tells the true age of versions and barriers.
+    pub(super) fn may_collect(&self) -> bool {
+        let life_time = Duration::from_millis(self.config.gc_life_time_ms);
+        self.knows_time()
+            && self.majority_clock.as_ref().is_none_or(|clock| !clock.has_jumped_within(life_time))
+    }
+
+    fn settle(&self, clock: &MajorityClock) -> bool {
         let cluster = self.cluster();
         let stores = cluster.stores().into_iter().flatten().map(|record| &record.store);
         // Stores of older releases report no clock.
@@ -31,7 +44,11 @@ impl Tenure {
         });
         let members = cluster.roster().members.values().map(|member| &member.address[..]);
         let expected = Vec::from_iter(stores.map(|store| &store.address[..]).chain(members));
-        clock.settle(&expected, cluster.watermark().timestamp_limit_ms);
+        if expected.is_empty() {
+            // Not settled: the first store will have a vote.
+            return true;
+        }
+        clock.settle(&expected, cluster.timestamp_limit_ms());
         clock.is_settled()
     }
 
@@ -73,11 +90,17 @@ impl Tenure {
                 error!(self.logger, "{}. {}", alarm.title, alarm.advice);
             }
         }
-        if let (Some(clock), Some(node), Ok(record)) =
-            (&self.majority_clock, &report.node, self.cluster().store(store))
-            && !record.is_tombstone()
+        let address = self
+            .cluster()
+            .store(store)
+            .ok()
+            .filter(|it| !it.is_tombstone())
+            .map(|it| it.store.address.clone());
+        if let (Some(clock), Some(node), Some(address)) =
+            (&self.majority_clock, &report.node, address)
         {
-            clock.on_report(&record.store.address, node.clone());
+            clock.on_report(&address, node.clone());
+            self.settle(clock);
         }
         Ok(())
     }

@@ -250,8 +250,7 @@ impl Tenure {
     }
 
     async fn tick_collection(self: &Arc<Self>) -> Result<()> {
-        // Barriers expire by the clock.
-        if !self.knows_time() {
+        if !self.may_collect() {
             return Ok(());
         }
         let is_due = self.cluster().collection_is_due(self.now());

@@ -56,7 +56,9 @@ impl Tenure {
     /// Renews the limit ahead of use, so that requests do not wait for it.
     pub(super) async fn keep_window(self: &Arc<Self>) {
         let mut ticks = every(self.config.tso_window_ms / 6);
-        while self.renew_limit().await.is_ok() {
+        // The first limit waits for a request, so that a new cluster is not bound to this machine's clock.
+        let is_unused = || self.majority_clock.is_some() && self.oracle().limit_ms() == 0;
+        while is_unused() || self.renew_limit().await.is_ok() {
             ticks.tick().await;
         }
     }
@@ -70,6 +72,7 @@ impl Tenure {
         let Some(limit_ms) = self.oracle().wanted_limit(self.now()) else { return Ok(()) };
         let mut changes =
             self.cluster().note_timestamp_lead(limit_ms, self.config.tso_window_ms, self.now());
+        changes.extend(self.cluster().watermark_row(limit_ms));
         changes.push(Change::TimestampLimit(limit_ms));
         let saved = move |tenure: &Tenure, changes| {
             tenure.install(changes);

@@ -15,7 +15,7 @@ use skerry_proto::memberpb::members_client::MembersClient;
 use skerry_proto::memberpb::members_server::Members;
 use skerry_proto::memberpb::{Greeting, Seat};
 use skerry_proto::types::StoreId;
-use skerry_raftstore::time::{Clock, SystemClock};
+use skerry_raftstore::time::Clock;
 use skerry_scheduler::members::founding::{Known, Verdict};
 use skerry_scheduler::persist::Layout;
 use skerry_scheduler::server::Tenure;
@@ -113,7 +113,7 @@ impl Member {
             seat: peers.seat,
             known: peers.known.first_hand(),
             leads,
-            wall_ms: SystemClock.wall_ms(),
+            wall_ms: self.clock.wall_ms(),
             node: Some(self.clock.own_report(&self.security.dialer())),
             is_slow: self.replica.get().is_some_and(Replica::is_slow),
         }
@@ -166,6 +166,8 @@ impl Member {
     pub(super) async fn founding_round(&self) -> Verdict {
         let greet = async |address: String| Some((address.clone(), self.greet(&address).await?));
         let answers = join_all(self.other_addresses().into_iter().map(greet)).await;
+        // A founder begins alone, so its clock must be outvoted before.
+        answers.iter().flatten().for_each(|(_, answer)| self.clock.on_greeting(answer));
         let own = self.greeting(false);
         let mut peers = self.peers();
         let verdict = peers.known.verdict(&own, &answers.into_iter().flatten().collect());

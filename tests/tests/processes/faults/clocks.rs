@@ -4,6 +4,7 @@ use skerry_proto::kvrpcpb::ApiVersion;
 use skerry_proto::types::Ts;
 use skerry_raftstore::time::{Clock, SystemClock};
 use skerry_tests::client::RawClient;
+use skerry_tests::members::Members;
 use skerry_tests::process::{Ground, Launch, ctl};
 use skerry_tests::wait::{until, until_async};
 use skerry_tests::wrong_clock::WrongClock;
@@ -73,6 +74,11 @@ async fn a_store_that_starts_without_its_scheduler_serves_only_keys_without_expi
         assert!(refused.is_err_and(|error| error.to_string().contains("needs the cluster's time")));
     }
     nodes.revive(SCHEDULER);
+    until_health(nodes.at, false, "no majority shows which is right");
+    assert!(client.get("lease").await.is_err());
+    nodes.kill(1);
+    clock.set_ahead(0);
+    nodes.revive(1);
     assert_about_an_hour(&nodes, "lease");
 }
 
@@ -120,4 +126,29 @@ fn a_schedule_outlives_any_clock_and_a_time_that_names_no_moment_is_refused() {
     let restore = |time| ctl(nodes.at, &format!("backup restore {folder} --at {time} --overwrite"));
     restore(wrong_time).assert_failed(&["ahead of its clock"]);
     restore(good_time).assert_clean();
+}
+
+#[test]
+fn the_wrong_clock_of_a_founder_does_not_become_the_time_of_its_cluster() {
+    for hours in [YEAR, -YEAR] {
+        let (ground, mut members) = (Ground::new(), Members::default());
+        let Some(clock) = WrongClock::new(&ground) else { return };
+        clock.set_ahead(hours);
+        let mut launches = Members::schedulers(&ground, 3);
+        launches.sort_by_key(|launch| launch.addresses().scheduler.to_string());
+        launches[0] = clock.given_to(launches[0].clone());
+        members.add(&launches);
+        let of_group =
+            members.ctl("tso").stdout.split_whitespace().next().and_then(|it| it.parse().ok());
+
+        let single =
+            Nodes::start(
+                &ground,
+                3,
+                |number, it| if number == SCHEDULER { clock.given_to(it) } else { it },
+            );
+        for ts in [of_group.expect("a timestamp"), single.timestamp()] {
+            assert!(Ts::from(ts).physical_ms().abs_diff(SystemClock.wall_ms()) < 600_000);
+        }
+    }
 }
