@@ -60,7 +60,7 @@ use serde_json::{Map, Value};
 use skerry_proto::etcdserverpb::KeyValue;
 use skerry_proto::keyspacepb::KeyspaceMeta;
 use skerry_proto::metapb::{Cluster, Region, Store};
-use skerry_proto::types::{ClusterId, RegionId, StoreId};
+use skerry_proto::types::{ClusterId, RegionId, StoreId, Ts};
 use skerry_raftstore::Error as EngineError;
 use skerry_raftstore::engine::{ColumnFamily, Durability, Engine, KeyRange, View, WriteBatch};
 
@@ -212,8 +212,13 @@ pub fn cluster_id(rows: &[Change]) -> Option<ClusterId> {
 
 /// Returns the timestamp limit among `rows`, or 0.
 pub fn timestamp_limit(rows: &[Change]) -> u64 {
-    let limit = |row: &Change| if let Change::TimestampLimit(ms) = row { Some(*ms) } else { None };
-    rows.iter().find_map(limit).unwrap_or(0)
+    let limit = |row: &Change| match row {
+        Change::TimestampLimit(limit_ms) => *limit_ms,
+        // An old copy that catches up writes one at the timestamp to go on from, and may crash before its next limit.
+        Change::RangeDeletion(deletion) => Ts::from(deletion.ts).physical_ms(),
+        _ => 0,
+    };
+    rows.iter().map(limit).max().unwrap_or(0)
 }
 
 /// Reads and writes the rows of a single scheduler.

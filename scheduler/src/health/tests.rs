@@ -175,6 +175,7 @@ fn each_kind_of_evidence_shows_an_old_scheduler() {
             ..leading()
         };
         let changes = cluster.catch_up_with(STORE, &report).unwrap().changes;
+        assert_eq!(crate::persist::timestamp_limit(&changes) > timestamp_limit_ms, is_old);
         cluster.install(changes, at(1));
         let found = [
             !facts(cluster, 1).verdict().healthy,
