@@ -208,6 +208,13 @@ async fn a_client_that_dies_between_its_phases_blocks_others_no_longer_than_its_
     let client = client(&cluster).await;
     put_all(&client, TransactionOptions::new_optimistic(), &[("a", "old"), ("b", "old")]).await;
 
+    // The client commits its secondary key in the background.
+    for name in ["a", "b"] {
+        wait::until_async("its lock is gone", async || {
+            snapshot(&client).await.get(key(name)).await.ok()
+        })
+        .await;
+    }
     let start = client.current_timestamp().await.expect("a timestamp").version();
     let by_hand = cluster.by_hand().await;
     let put = |name: &str| Mutation {
