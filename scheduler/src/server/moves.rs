@@ -26,6 +26,8 @@ pub(crate) async fn split(
     keys: &[Bytes],
     looks: u64,
 ) -> Result<BatchOutcome> {
+    // The ids of the new regions wait for this too, and must not use up the polls.
+    tenure.wait_for_stores().await;
     let mut left = looks.clamp(SPLIT_LOOKS_MIN, SPLIT_LOOKS_MAX);
     loop {
         let several = tenure.decide(|cluster, now| cluster.split_at(keys, now)).await?;

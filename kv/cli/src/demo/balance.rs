@@ -101,7 +101,7 @@ pub(super) async fn begin(
     };
     let cuts: Vec<String> = (1..regions).map(cut).collect();
     let done =
-        director.ask("/regions/split", &json!({ "split_keys": cuts, "retry_limit": 10 })).await?;
+        director.ask("/regions/split", &json!({ "split_keys": cuts, "retry_limit": 100 })).await?;
     if done["processed-percentage"] != 100 {
         return Err(Stop::Failed(Error(format!("the region was not split: {done}"))));
     }
