@@ -54,7 +54,7 @@ async fn leading(cluster: &Cluster, key: &str) -> usize {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn locks_survive_a_transfer_a_split_and_a_stop_but_not_a_kill() {
+async fn locks_survive_a_transfer_a_split_and_a_stop() {
     let (mut cluster, client) = start().await;
     let scheduler = cluster.scheduler();
 
@@ -80,9 +80,12 @@ async fn locks_survive_a_transfer_a_split_and_a_stop_but_not_a_kill() {
     let store = leading(&cluster, "stopped").await;
     cluster.stop_store(store);
     transaction.commit().await.expect("the store has handed them over");
-    cluster.revive(store);
-    cluster.until_whole(3).await;
+}
 
+/// In a cluster of its own, because a store that has lately handed a region over replicates its new locks.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn locks_do_not_survive_a_kill() {
+    let (mut cluster, client) = start().await;
     let transaction = holding(&client, "killed").await;
     cluster.kill(leading(&cluster, "killed").await);
     assert!(matches!(transaction.commit().await, Err(Error::Conflict(_))));
