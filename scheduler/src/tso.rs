@@ -18,7 +18,9 @@
 //!    when the clock was set back) it advances at half the speed of the monotonic clock: time in the
 //!    cluster never stands still, so that locks still expire, and the wall clock catches up.
 //! 6. When the logical parts of a millisecond are used up, the next millisecond is taken early, but never
-//!    more than a window ahead of the wall clock ([`Allocation::NeedsTime`]).
+//!    more than a window ahead of the wall clock ([`Allocation::NeedsTime`]). The larger a request, the fewer
+//!    milliseconds it may *borrow* like this. So a client that takes timestamps in bulk leaves room for smaller
+//!    requests, and cannot make locks expire much before their time.
 //!
 //! **Invariant.** Every timestamp is above all that were handed out before it, by this oracle or by one
 //! that was restored from the same limit.
@@ -39,6 +41,9 @@ use crate::planted::planted;
 /// it is left to clients that make a timestamp out of a time.
 pub const LOGICAL_MAX: u32 = (Ts::LOGICAL_COUNT - 1) as u32;
 
+/// The milliseconds that the largest requests may borrow. Each halving of the count allows as many more.
+const BORROW_STEP_MS: u64 = 10;
+
 /// Answer to a request for timestamps.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Allocation {
@@ -46,8 +51,8 @@ pub enum Allocation {
     Granted(Ts),
     /// Nothing was taken: a higher limit must be saved first.
     NeedsWindow,
-    /// Nothing was taken: the present millisecond is used up and the next one is too far ahead. A
-    /// millisecond or two later there is room again.
+    /// Nothing was taken: the present millisecond is used up and the next one is too far ahead. There
+    /// is room again when the clock has caught up a little.
     NeedsTime,
 }
 
@@ -63,6 +68,8 @@ pub struct Oracle {
     logical: u32,
     /// The monotonic reading at which `physical_ms` last moved.
     moved_at: Duration,
+    /// Milliseconds that were taken early, and that the clock has not made up for yet.
+    borrowed_ms: u64,
     /// The saved limit, exclusive. Only grows.
     limit_ms: u64,
     /// Something was handed out since the limit was last saved.
@@ -82,6 +89,7 @@ impl Oracle {
             physical_ms,
             logical: 0,
             moved_at: now.monotonic,
+            borrowed_ms: 0,
             limit_ms,
             used: false,
         }
@@ -92,9 +100,13 @@ impl Oracle {
         assert!((1..=LOGICAL_MAX).contains(&count), "{count} timestamps asked for at once");
         self.follow_clock(now);
         if self.logical + count > LOGICAL_MAX {
-            if self.physical_ms + 1 > now.wall_ms.saturating_add(self.window_ms) {
+            let borrowed_ms_max = BORROW_STEP_MS * u64::from(1 + (LOGICAL_MAX / count).ilog2());
+            if self.borrowed_ms >= borrowed_ms_max
+                || self.physical_ms + 1 > now.wall_ms.saturating_add(self.window_ms)
+            {
                 return Allocation::NeedsTime;
             }
+            self.borrowed_ms += 1;
             self.move_to(self.physical_ms + 1, now);
         }
         let is_beyond = self.physical_ms >= self.limit_ms;
@@ -142,6 +154,7 @@ impl Oracle {
     /// Step 5: takes the wall clock's time if that is ahead, else half of the time that has passed.
     fn follow_clock(&mut self, now: Moment) {
         if now.wall_ms > self.physical_ms {
+            self.borrowed_ms = 0;
             return self.move_to(now.wall_ms, now);
         }
         // The wall clock may have been set back during a long idle period. Count at most one window of elapsed time, or
@@ -149,6 +162,8 @@ impl Oracle {
         let passed = now.monotonic.saturating_sub(self.moved_at).as_millis() as u64;
         let half = passed.min(self.window_ms) / 2;
         if half > 0 && now.wall_ms < self.physical_ms {
+            // The clock has gained the other half.
+            self.borrowed_ms = self.borrowed_ms.saturating_sub(half);
             self.move_to(self.physical_ms + half, now);
         }
     }

@@ -99,6 +99,28 @@ fn scripts() {
     }
 }
 
+/// A caller that took all it could used up the window: others waited, and locks expired three seconds early.
+#[test]
+fn a_greedy_caller_neither_delays_a_modest_one_nor_hurries_time() {
+    // After a restart, timestamps lead the clock anyway.
+    for (count, forced_ms) in [(LOGICAL_MAX, 0), (1_000, 0), (LOGICAL_MAX, 2_000)] {
+        let mut runner = Runner::new();
+        runner.oracle = Oracle::restore(1_000 + forced_ms, WINDOW_MS, runner.now());
+        runner.oracle.saved(u64::MAX);
+        let mut taken = 0;
+        for _ in 0..1_000 {
+            while let Allocation::Granted(_) = runner.oracle.allocate(count, runner.now()) {
+                taken += u64::from(count);
+            }
+            let modest = runner.oracle.allocate(200, runner.now());
+            let Allocation::Granted(ts) = modest else { panic!("beside {count}: {modest:?}") };
+            assert!(ts.physical_ms() <= runner.now().wall_ms + forced_ms + 100, "{ts}");
+            runner.clock.advance_ms(1);
+        }
+        assert!(taken > 100_000_000, "the greedy caller got only {taken} in a second");
+    }
+}
+
 /// One thing that happens to an oracle.
 #[derive(Clone, Debug)]
 enum Happening {
