@@ -21,7 +21,7 @@ pub enum Mode {
 }
 
 /// A client that may use only some keys.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct LimitedClient {
     pub name: String,
@@ -33,6 +33,9 @@ pub struct LimitedClient {
     /// Exclusive; empty means no end.
     #[serde(default)]
     pub end: String,
+    /// Whether it may split regions at these keys.
+    #[serde(default)]
+    pub split: bool,
 }
 
 /// `[security]`.
@@ -136,7 +139,7 @@ impl SecurityConfig {
     }
 
     fn problem_of(&self, client: &LimitedClient) -> Option<String> {
-        let LimitedClient { name, keyspace, start, end } = client;
+        let LimitedClient { name, keyspace, start, end, .. } = client;
         let unlimited = [&self.node_names, &self.admin_names, &self.client_names];
         let problem = if unlimited.iter().any(|names| names.contains(name)) {
             "also has a role without limits"

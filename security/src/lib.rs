@@ -46,7 +46,7 @@ use self::credentials::Credentials;
 pub use self::dial::Dialer;
 use self::door::Places;
 pub use self::guard::Guard;
-pub use self::roles::{Peer, Scope};
+pub use self::roles::{Peer, Scope, Scopes};
 
 /// A file that cannot be used. The sentence names the file and says what to do.
 #[derive(Clone, Debug, thiserror::Error)]
@@ -91,6 +91,11 @@ impl Security {
     /// Returns the mode, or `None` without TLS.
     pub fn tls(&self) -> Option<Mode> {
         self.0.config.tls()
+    }
+
+    /// Returns the keys of all limited clients.
+    pub fn scopes(&self) -> Scopes {
+        Scopes::of(&self.0.config.limited_clients)
     }
 
     /// Returns the schemes of this process's URLs. Clients that ignore schemes take the first.

@@ -1,11 +1,13 @@
 //! What the peer of a connection may do, by the names in its certificate. `trust` finds the roles; `guard` and the
 //! stores' handlers ask for them.
 
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
 use skerry_proto::codec::{KeyMode, keyspace_prefix, next_prefix};
 use skerry_proto::types::KeyspaceId;
+use slog::{Discard, Logger, o};
 use tonic::Status;
 use x509_parser::certificate::X509Certificate;
 use x509_parser::extensions::GeneralName;
@@ -55,12 +57,20 @@ pub(crate) struct Roles {
     metrics: bool,
     /// The keys of a limited client. `None` for all others.
     scope: Option<Scope>,
+    /// The keys at which a limited client may split regions.
+    splits: Scope,
 }
 
 impl Roles {
     /// A plain connection, where the mode allows one, has no name and so no limits.
-    pub(crate) const ALL: Roles =
-        Roles { node: true, admin: true, client: true, metrics: true, scope: None };
+    pub(crate) const ALL: Roles = Roles {
+        node: true,
+        admin: true,
+        client: true,
+        metrics: true,
+        scope: None,
+        splits: Scope(Vec::new()),
+    };
 
     /// Returns `None` for a certificate without any role. Names are compared whole.
     pub(crate) fn of(names: &Names, config: &SecurityConfig) -> Option<Roles> {
@@ -75,10 +85,11 @@ impl Roles {
         let metrics = admin || is_in(&config.metrics_names);
         let limits = config.limited_clients.iter();
         let limits = limits.filter(|limit| names.all().any(|name| *name == limit.name));
+        let splits = Scope(limits.clone().filter(|limit| limit.split).flat_map(ranges).collect());
         let ranges: Vec<_> = limits.flat_map(ranges).collect();
         let scope = (!client && !ranges.is_empty()).then_some(Scope(ranges));
         let has_any = client || metrics || scope.is_some();
-        (is_allowed && has_any).then_some(Roles { node, admin, client, metrics, scope })
+        (is_allowed && has_any).then_some(Roles { node, admin, client, metrics, scope, splits })
     }
 
     pub(crate) fn allow(&self, access: Access) -> bool {
@@ -94,7 +105,7 @@ impl Roles {
 }
 
 /// The keys that a limited client may use, as they are in requests: ranges, where an empty end means none.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct Scope(Vec<(Vec<u8>, Vec<u8>)>);
 
 impl Scope {
@@ -106,6 +117,39 @@ impl Scope {
     pub fn has_range(&self, from: &[u8], to: &[u8]) -> bool {
         let reaches = |end: &[u8]| end.is_empty() || !to.is_empty() && to <= end;
         self.0.iter().any(|(start, end)| **start <= *from && reaches(end))
+    }
+}
+
+/// The scopes of all limited clients. Cheap to clone.
+#[derive(Clone, Debug, Default)]
+pub struct Scopes(Arc<[Scope]>);
+
+impl Scopes {
+    pub fn of(limits: &[LimitedClient]) -> Scopes {
+        let mut by_name: BTreeMap<&str, Scope> = BTreeMap::new();
+        for limit in limits {
+            by_name.entry(&limit.name).or_default().0.extend(ranges(limit));
+        }
+        Scopes(by_name.into_values().collect())
+    }
+
+    /// The number of limited clients.
+    pub fn count(&self) -> usize {
+        self.0.len()
+    }
+
+    /// Returns the numbers of the limited clients that may use `key`.
+    pub fn clients_of(&self, key: &[u8]) -> Vec<usize> {
+        (0..self.0.len()).filter(|number| self.0[*number].has_key(key)).collect()
+    }
+
+    /// Returns the keys at which a scope begins or ends, in order.
+    pub fn bounds(&self) -> Vec<&[u8]> {
+        let ranges = self.0.iter().flat_map(|scope| &scope.0);
+        let mut bounds = Vec::from_iter(ranges.flat_map(|(start, end)| [&start[..], &end[..]]));
+        bounds.retain(|bound| !bound.is_empty());
+        bounds.sort_unstable();
+        bounds
     }
 }
 
@@ -136,6 +180,17 @@ pub(crate) struct PeerFacts {
 }
 
 impl Peer {
+    /// Returns the peer that a certificate of this name would be, for handlers that are called without a connection.
+    pub fn named(name: &str, config: &SecurityConfig) -> Option<Peer> {
+        let names = Names { common: vec![name.to_string()], alternative: Vec::new() };
+        Some(Peer(Arc::new(PeerFacts {
+            address: SocketAddr::from(([0, 0, 0, 0], 0)),
+            name: Some(names.shown()),
+            roles: Roles::of(&names, config)?,
+            counters: Arc::new(Counters::new(Logger::root(Discard, o!()))),
+        })))
+    }
+
     /// Whether the peer has shown a certificate.
     pub fn is_certified(&self) -> bool {
         self.0.name.is_some()
@@ -144,6 +199,11 @@ impl Peer {
     /// Returns the keys of a limited client, or `None` for any other peer.
     pub fn scope(&self) -> Option<&Scope> {
         self.0.roles.scope.as_ref()
+    }
+
+    /// Whether a client may split a region at `key`.
+    pub fn may_split_at(&self, key: &[u8]) -> bool {
+        self.scope().is_none() || self.0.roles.splits.has_key(key)
     }
 
     /// Checks a command inside a stream as if it were the call at `path`.

@@ -33,7 +33,7 @@ const KEYS: [(&str, &str); 18] = [
     ("client-names", "Certificates that may read and write all keys."),
     ("metrics-names", "Certificates that may read the HTTP pages."),
     ("limited-clients", "Clients of some keys only. Each entry has a `name`, and one or more of `keyspace` (an id), \
-        `start` and `end`. A name may have several entries."),
+        `start` and `end`. With `split = true` it may split regions there. A name may have several entries."),
     ("cert-allowed-cn", "If this list or the next is not empty, a certificate needs a common name from this one or an \
         alternative name from the next, besides a role."),
     ("cert-allowed-san", "See `cert-allowed-cn`."),
