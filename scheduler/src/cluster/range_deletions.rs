@@ -14,10 +14,15 @@
 //! **Invariant.** Every deletion is covered by a listed one with at least its range and its timestamp. Records that
 //! are dropped or lost are replaced by a wider one, so a reader may refuse needlessly, but never errs.
 //!
+//! **Invariant.** A record never grows across the bound of a limited client. So a flood of deletions by one client
+//! makes no other's keys count as deleted.
+//!
 //! What it does not do: it does not know whether a recorded deletion took place.
 
+use std::collections::BTreeMap;
+
 use skerry_proto::gcpb::RangeDeletion;
-use skerry_proto::region::{KeyBounds, compare_ends};
+use skerry_proto::region::{KeyBounds, compare_ends, is_before_end};
 use skerry_proto::types::Ts;
 use skerry_raftstore::format;
 
@@ -26,7 +31,7 @@ use crate::Result;
 use crate::persist::Change;
 use crate::planted::planted;
 
-/// Beyond this many records, the two oldest become one.
+/// Beyond this many records, two become one.
 const RECORDS_MAX: usize = 10_000;
 
 /// Stands for all deletions below a timestamp limit, when their records may be lost.
@@ -34,18 +39,36 @@ pub(crate) fn unknown_before(limit_ms: u64) -> Change {
     Change::RangeDeletion(RangeDeletion::new(KeyBounds::ALL, Ts::compose(limit_ms, 0).get()))
 }
 
+/// Groups records by the `bounds` between which they start and end. Returns the largest group, in the given order.
+fn largest_group<'a>(
+    records: impl Iterator<Item = &'a RangeDeletion>,
+    bounds: &[Vec<u8>],
+) -> Vec<&'a RangeDeletion> {
+    let mut groups: BTreeMap<_, Vec<_>> = BTreeMap::new();
+    for record in records {
+        let first = bounds.partition_point(|bound| bound[..] <= record.start_key[..]);
+        let last = bounds.partition_point(|bound| is_before_end(bound, &record.end_key));
+        groups.entry((first, last)).or_default().push(record);
+    }
+    groups.into_values().max_by_key(Vec::len).unwrap_or_default()
+}
+
 impl Cluster {
-    /// Step 1. The deletion's timestamp must be new.
-    pub fn record_range_deletion(&mut self, deletion: RangeDeletion) -> Result<Decision<()>> {
+    /// Step 1. The deletion's timestamp must be new. `bounds` are those of the limited clients, encoded and in order.
+    pub fn record_range_deletion(
+        &mut self,
+        deletion: RangeDeletion,
+        bounds: &[Vec<u8>],
+    ) -> Result<Decision<()>> {
         if deletion.bounds().is_empty() {
             return Err(invalid("a range deletion without keys"));
         }
         planted!(RangeDeletionForgotten, return Ok(Decision { answer: (), changes: vec![] }));
         let expired = self.range_deletions.range(..=self.safe_point()?);
         let mut changes = Vec::from_iter(expired.map(|(ts, _)| Change::RangeDeletionGone(*ts)));
-        let mut oldest = self.range_deletions.values();
-        if self.range_deletions.len() - changes.len() >= RECORDS_MAX
-            && let Some((first, second)) = oldest.next().zip(oldest.next())
+        let kept = self.range_deletions.values().skip(changes.len());
+        if kept.len() >= RECORDS_MAX
+            && let [first, second, ..] = largest_group(kept, bounds)[..]
         {
             let start = first.bounds().start.min(second.bounds().start);
             let end = std::cmp::max_by(&first.end_key, &second.end_key, |a, b| compare_ends(a, b));

@@ -215,7 +215,8 @@ fn range_deletions_that_are_dropped_stay_covered() {
     let mut record = |safe_point, ts| {
         let range = if ts == 1 { KeyBounds::new(b"a", b"b") } else { KeyBounds::new(b"x", b"y") };
         cluster.install(vec![Change::SafePoint(safe_point)], at(0));
-        let changes = cluster.record_range_deletion(RangeDeletion::new(range, ts)).unwrap().changes;
+        let changes =
+            cluster.record_range_deletion(RangeDeletion::new(range, ts), &[]).unwrap().changes;
         cluster.install(changes, at(0));
         let list = |end| cluster.range_deletions(KeyBounds::new(b"", end), 0).unwrap();
         (ts >= 10_000).then(|| (list(b"").len(), list(b"b")[0].ts))
@@ -225,4 +226,19 @@ fn range_deletions_that_are_dropped_stay_covered() {
         [(10_000, 1), (10_000, 2)]
     );
     assert_eq!(record(10_000, 10_002), Some((3, 10_000)));
+}
+
+#[test]
+fn a_flood_of_range_deletions_widens_no_record_of_another_client() {
+    let cluster = &mut cluster("");
+    let bounds = [b"x".to_vec(), b"y".to_vec()];
+    let others = [KeyBounds::new(b"a", b"b"), KeyBounds::new(b"e", b"f")];
+    let flood = std::iter::repeat_n(KeyBounds::new(b"x", b"y"), 10_005);
+    for (range, ts) in others.into_iter().chain(flood).zip(1..) {
+        let recorded = cluster.record_range_deletion(RangeDeletion::new(range, ts), &bounds);
+        cluster.install(recorded.unwrap().changes, at(0));
+    }
+    let list = |end| cluster.range_deletions(KeyBounds::new(b"", end), 0).unwrap();
+    assert_eq!(list(b"x"), [RangeDeletion::new(others[0], 1), RangeDeletion::new(others[1], 2)]);
+    assert_eq!(list(b"").len(), 10_000);
 }

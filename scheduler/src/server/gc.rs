@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use skerry_proto::codec::decode_bytes;
+use skerry_proto::codec::{decode_bytes, encode_bytes};
 use skerry_proto::gcpb::gc_server::Gc;
 use skerry_proto::gcpb::{
     ListRangeDeletionsRequest, ListRangeDeletionsResponse, RangeDeletion,
@@ -14,7 +14,7 @@ use skerry_proto::gcpb::{
 use skerry_proto::pdpb::*;
 use skerry_proto::region::KeyBounds;
 use skerry_proto::types::StoreId;
-use skerry_security::Peer;
+use skerry_security::{Peer, Scopes};
 use tonic::Request;
 
 use super::Tenure;
@@ -308,11 +308,13 @@ fn global(name: &BarrierName, barrier: &Barrier, wall_ms: u64) -> GlobalGcBarrie
 /// The service for stores.
 pub(super) struct GcService {
     tenure: Arc<Tenure>,
+    /// The bounds of the limited clients, encoded.
+    bounds: Vec<Vec<u8>>,
 }
 
 impl GcService {
-    pub(super) fn new(tenure: Arc<Tenure>) -> GcService {
-        GcService { tenure }
+    pub(super) fn new(tenure: Arc<Tenure>, scopes: &Scopes) -> GcService {
+        GcService { tenure, bounds: scopes.bounds().into_iter().map(encode_bytes).collect() }
     }
 }
 
@@ -327,7 +329,9 @@ impl Gc for GcService {
         let recorded = async {
             let ts = self.tenure.timestamps(&[1]).await?[0].get();
             let deletion = RangeDeletion { start_key, end_key, ts };
-            self.tenure.decide(|cluster, _| cluster.record_range_deletion(deletion)).await
+            self.tenure
+                .decide(|cluster, _| cluster.record_range_deletion(deletion, &self.bounds))
+                .await
         };
         reply(&self.tenure, recorded.await, |header, _| RecordRangeDeletionResponse { header })
     }

@@ -228,8 +228,8 @@ fn routes(tenure: &Arc<Tenure>, address: &str, security: &Security) -> Routes {
         .accept_compressed(CompressionEncoding::Gzip);
     let etcd_compat = etcd_compat::EtcdCompat::new(Arc::clone(tenure), address.to_string());
     let api = api::router(Arc::clone(tenure), address, security.dialer());
-    let rounds =
-        GcServer::new(gc::GcService::new(Arc::clone(tenure))).max_decoding_message_size(size);
+    let rounds = GcServer::new(gc::GcService::new(Arc::clone(tenure), &security.scopes()))
+        .max_decoding_message_size(size);
     Routes::from(api)
         .add_service(placement)
         .add_service(keyspaces)

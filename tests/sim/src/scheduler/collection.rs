@@ -34,7 +34,7 @@ impl Scheduler {
     }
 
     pub(crate) fn record_range_deletion(&mut self, deletion: RangeDeletion) {
-        self.decide(|cluster| cluster.record_range_deletion(deletion));
+        self.decide(|cluster| cluster.record_range_deletion(deletion, &[]));
     }
 
     /// Returns the deletions in the range of `after`, and above its timestamp.
