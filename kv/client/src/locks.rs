@@ -24,6 +24,9 @@ use crate::error::{Error, Result};
 /// Most locks are about to be committed. Waiting this long is cheaper than a status check, which is a raft write.
 const GRACE: Duration = Duration::from_millis(20);
 
+/// Secondary keys per check. The response repeats the primary key for each, and must not grow too large to be sent.
+const SECONDARIES_MAX: usize = 256;
+
 /// What became of a transaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TxnStatus {
@@ -110,10 +113,9 @@ pub async fn txn_status(
             (Some(error), _) if error.primary_mismatch.is_none() => return Err(error.into()),
             // The lock is left over from an abandoned statement: its transaction has chosen another primary key since.
             (Some(_), _) if is_pessimistic(lock) => return Ok(TxnStatus::Ended(Ts::ZERO)),
-            // A faulty client left locks that name each other as primary. They must not block garbage collection.
-            (Some(_), _) if now == Ts::MAX && request.verify_is_primary => {
-                request.verify_is_primary = false
-            }
+            // A faulty client left locks that name each other as primary. They expire like any others.
+            (Some(_), _) if !is_expired(lock, now) => return Ok(TxnStatus::Alive),
+            (Some(_), _) if request.verify_is_primary => request.verify_is_primary = false,
             (Some(error), _) => return Err(error.into()),
         }
     }
@@ -124,9 +126,11 @@ pub async fn txn_status(
 async fn async_commit_ts(client: &dyn TxnStatusClient, primary: LockInfo) -> Result<Option<Ts>> {
     let (mut keys, mut commit_ts) = (primary.secondaries, primary.min_commit_ts);
     keys.sort();
+    keys.dedup();
     while !keys.is_empty() {
+        let batch = keys[..keys.len().min(SECONDARIES_MAX)].to_vec();
         let (count, response) =
-            client.check_secondary_locks(primary.lock_version.into(), keys.clone()).await?;
+            client.check_secondary_locks(primary.lock_version.into(), batch).await?;
         assert!(count > 0, "at least the first key is checked");
         check(response.error)?;
         if response.locks.len() < count {
