@@ -304,7 +304,8 @@ impl Node {
 
     fn start_servers(&mut self, config: &Config, listeners: Listeners, vitals: &Arc<StoreVitals>) {
         let deadlocks =
-            DeadlockService::new(is_detector(&self.replicas), self.stopping.subscribe());
+            DeadlockService::new(is_detector(&self.replicas), self.stopping.subscribe())
+                .with_scopes(listeners.security.scopes());
         let repair = RepairService::new(self.receiver(), self.replicas.handle());
         let services = Services { store: self.service(), deadlocks, repair };
         let server = config.server.clone();
@@ -340,6 +341,10 @@ impl Node {
             }
         };
         let options = Options { timeout: TXN_STATUS_TIMEOUT, ..Options::default() };
+        let client = Arc::new(client.with_options(options));
+        if let Link::Ports(listeners) = link {
+            txn.set_limited_clients(listeners.security.scopes(), client.clone());
+        }
         let advancer = Advancer {
             cluster_id,
             store_id,
@@ -355,7 +360,7 @@ impl Node {
             txn: Arc::clone(txn),
             storage: self.replicas.storage.clone(),
             leads: leads(&self.replicas),
-            client: Arc::new(client.with_options(options)),
+            client,
             config: config.gc.clone(),
             dropped: self.metrics.gc_dropped.clone(),
             logger: self.logger.clone(),

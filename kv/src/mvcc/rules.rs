@@ -7,8 +7,10 @@
 //! | knows that the transaction has committed below it | of that transaction | takes the value from the lock |
 //! | wants the newest version, at [`Ts::MAX`] | the primary lock of a two-phase commit | ignores the lock |
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Mutex, PoisonError};
 
+use bytes::Bytes;
 use skerry_proto::types::Ts;
 
 use super::error::{self, Error};
@@ -25,7 +27,35 @@ pub struct ReadRules {
     pub resolved: BTreeSet<Ts>,
     /// Start timestamps of transactions that are known to have committed at or below `ts`.
     pub committed: BTreeSet<Ts>,
+    /// Set if the store will check these two lists after the read.
+    pub passed: Option<PassedLocks>,
 }
+
+/// The locks that a read has passed on its client's word: one for each start timestamp and primary key. Clones share
+/// them, and only clones are equal.
+#[derive(Clone, Debug, Default)]
+pub struct PassedLocks(Arc<Mutex<BTreeMap<(Ts, Bytes), Lock>>>);
+
+impl PassedLocks {
+    fn add(&self, lock: &Lock) {
+        let bare = Lock::new(lock.kind, lock.primary.clone(), lock.start_ts, lock.ttl_ms);
+        let mut locks = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        locks.insert((lock.start_ts, lock.primary.clone()), bare);
+    }
+
+    pub fn take(&self) -> Vec<Lock> {
+        let mut locks = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        std::mem::take(&mut *locks).into_values().collect()
+    }
+}
+
+impl PartialEq for PassedLocks {
+    fn eq(&self, other: &PassedLocks) -> bool {
+        Arc::ptr_eq(&self.0, &other.0)
+    }
+}
+
+impl Eq for PassedLocks {}
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Isolation {
@@ -55,14 +85,15 @@ impl ReadRules {
 
     /// Decides whether `lock` blocks the read.
     pub fn check_lock(&self, key: &Key, lock: &Lock) -> Result<LockCheck> {
-        if !lock.blocks_read_at(self.ts)
-            || self.isolation == Isolation::ReadCommitted
-            || self.resolved.contains(&lock.start_ts)
-        {
+        if !lock.blocks_read_at(self.ts) || self.isolation == Isolation::ReadCommitted {
             return Ok(LockCheck::Pass);
         }
-        if self.committed.contains(&lock.start_ts) {
-            return Ok(LockCheck::SeeThrough);
+        let is_resolved = self.resolved.contains(&lock.start_ts);
+        if is_resolved || self.committed.contains(&lock.start_ts) {
+            if let Some(passed) = &self.passed {
+                passed.add(lock);
+            }
+            return Ok(if is_resolved { LockCheck::Pass } else { LockCheck::SeeThrough });
         }
         // While its primary key is locked, a two-phase transaction has not committed. (One-phase locks are in memory.)
         let in_two_phases = !lock.use_async_commit && !lock.one_phase;

@@ -10,6 +10,7 @@ use skerry_proto::deadlock::{
     DeadlockRequest, DeadlockResponse, WaitForEntriesRequest, WaitForEntriesResponse,
 };
 use skerry_raftstore::time::{Clock, SystemClock};
+use skerry_security::Scopes;
 use tokio::sync::{mpsc, watch};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::codegen::BoxStream;
@@ -37,6 +38,11 @@ impl DeadlockService {
     /// Starts with an empty graph. Streams close when `stopping` is true.
     pub fn new(is_detector: IsDetector, stopping: watch::Receiver<bool>) -> DeadlockService {
         DeadlockService { detector: Arc::default(), is_detector, stopping }
+    }
+
+    /// Keeps the waits at the keys of limited clients apart.
+    pub fn with_scopes(self, scopes: Scopes) -> DeadlockService {
+        DeadlockService { detector: Arc::new(Mutex::new(Detector::new(scopes))), ..self }
     }
 
     /// Locks the wait-for graph. If this store is not the detector, clears the graph and fails.

@@ -38,6 +38,7 @@ mod backup;
 mod batch;
 mod call;
 mod commands;
+mod isolation;
 mod past_waits;
 mod scope;
 mod store;

@@ -69,7 +69,10 @@ impl WriteCommand for CheckSecondaryLocks {
                 return Effect::of(mvcc, SecondaryLocks::Committed(commit_ts));
             }
             match mvcc.reader.lock_of(key, self.start_ts)? {
-                Some(lock) if !lock.is_pessimistic() => locks.push((key.clone(), lock)),
+                // Only a faulty client's secondary lock lists keys, and those lists could exceed any response.
+                Some(lock) if !lock.is_pessimistic() => {
+                    locks.push((key.clone(), Lock { secondaries: Vec::new(), ..lock }));
+                }
                 // The key was never prewritten. The rollback makes sure that it never is.
                 _ => {
                     mvcc.roll_back(key, self.start_ts, Retention::Protected)?;

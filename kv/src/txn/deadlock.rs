@@ -10,6 +10,8 @@
 //! 3. When a lock changes hands, the edges of the remaining waiters change. That can close a cycle too, so a changed
 //!    edge is checked like a new one. An unchanged edge is not checked again.
 //!
+//! As on each store, a cycle counts only if the same limited clients may use all its keys ([`super::lock_waits`]).
+//!
 //! A new detector starts empty. The repeated reports rebuild the graph, and the last edge to arrive closes the cycle.
 //!
 //! What it does not do: it has no clock and no streams, sends no requests, and does not know whether it is the active
@@ -23,6 +25,7 @@ use skerry_proto::deadlock::{
     DeadlockRequest, DeadlockRequestType, DeadlockResponse, WaitForEntry,
 };
 use skerry_proto::types::Ts;
+use skerry_security::Scopes;
 
 pub use super::error::WaitEdge;
 use super::error::key_hash;
@@ -31,7 +34,8 @@ use super::planted::planted;
 /// An edge expires if it is not reported again within this time.
 pub const EDGE_LIFE: Duration = Duration::from_secs(3);
 
-/// Further edges are ignored, and their waits end by timeout.
+/// Further edges are ignored, and their waits end by timeout. But the keys of each limited client, and the other keys,
+/// can always have an equal share of this number.
 const EDGES_MAX: usize = 20_000;
 
 /// The wait-for graph.
@@ -39,16 +43,23 @@ const EDGES_MAX: usize = 20_000;
 pub struct Detector {
     /// By waiter and key. A transaction may wait for many keys.
     edges: BTreeMap<(Ts, Bytes), ReportedEdge>,
+    scopes: Scopes,
 }
 
 #[derive(Debug)]
 struct ReportedEdge {
     edge: WaitEdge,
+    /// The limited clients that may use the key.
+    clients: Vec<usize>,
     /// The time of the latest report.
     reported_at: Duration,
 }
 
 impl Detector {
+    pub fn new(scopes: Scopes) -> Detector {
+        Detector { edges: BTreeMap::new(), scopes }
+    }
+
     /// Handles a store's request. Returns a response only if a wait closes a cycle.
     pub fn take(&mut self, request: DeadlockRequest, now: Duration) -> Option<DeadlockResponse> {
         let kind = request.tp();
@@ -70,20 +81,23 @@ impl Detector {
         let place = (edge.waiter, edge.key.clone());
         planted!(DetectorEdgeForgotten, let edge = self.live(&place, now).map_or(edge, |known| known.edge.clone()));
         let is_known = self.live(&place, now).is_some_and(|known| known.edge.holder == edge.holder);
+        let clients = self.scopes.clients_of(&edge.key);
         if !is_known {
             // A former holder of the key does not matter any more.
             self.edges.remove(&place);
-            if let Some(back) = self.path(edge.holder, edge.waiter, now) {
+            if let Some(back) = self.path(edge.holder, edge.waiter, &clients, now) {
                 return Some(back);
             }
             if self.edges.len() >= EDGES_MAX {
                 self.forget_old(now);
             }
-            if self.edges.len() >= EDGES_MAX {
+            let own = self.edges.values().filter(|known| known.clients == clients);
+            if self.edges.len() >= EDGES_MAX && own.count() >= EDGES_MAX / (1 + self.scopes.count())
+            {
                 return None;
             }
         }
-        self.edges.insert(place, ReportedEdge { edge, reported_at: now });
+        self.edges.insert(place, ReportedEdge { edge, clients, reported_at: now });
         None
     }
 
@@ -116,15 +130,17 @@ impl Detector {
         self.edges.get(place).filter(|known| is_live(known, now))
     }
 
-    /// Returns the shortest path from one transaction to another.
-    fn path(&self, from: Ts, to: Ts, now: Duration) -> Option<Vec<WaitEdge>> {
+    /// Returns the shortest path from one transaction to another, over keys of these `clients`.
+    fn path(&self, from: Ts, to: Ts, clients: &[usize], now: Duration) -> Option<Vec<WaitEdge>> {
         // Breadth-first search, recording the edge by which each transaction was reached.
         let mut reached: BTreeMap<Ts, &ReportedEdge> = BTreeMap::new();
         let mut next = VecDeque::from([from]);
         while let Some(waiter) = next.pop_front() {
             let places = (waiter, Bytes::new())..;
             let own = self.edges.range(places).take_while(|((known, _), _)| *known == waiter);
-            for (_, known) in own.filter(|(_, known)| is_live(known, now)) {
+            for (_, known) in
+                own.filter(|(_, known)| known.clients == clients && is_live(known, now))
+            {
                 let holder = known.edge.holder;
                 if holder != from && !reached.contains_key(&holder) {
                     reached.insert(holder, known);
@@ -264,6 +280,22 @@ mod tests {
         }
         detector.detect(edge(1, 2, "b"), at(3_000));
         assert_eq!(chain(detector.detect(edge(2, 1, "a"), at(3_000))), [(1, 2)]);
+    }
+
+    #[test]
+    fn waits_at_the_keys_of_a_limited_client_neither_close_nor_hide_the_cycles_of_others() {
+        let limit = skerry_security::LimitedClient { start: "x".into(), ..Default::default() };
+        let mut detector = Detector::new(Scopes::of(&[limit]));
+        detector.detect(edge(1, 2, "a"), at(0));
+        assert_eq!(detector.detect(edge(2, 1, "x"), at(0)), None, "it would see the key a");
+        assert_eq!(detector.detect(edge(1, 2, "b"), at(0)), None, "the way back is forged");
+        assert_eq!(chain(detector.detect(edge(1, 2, "y"), at(0))), [(2, 1)], "its own cycle");
+        for waiter in 0..EDGES_MAX as u64 {
+            detector.detect(edge(1_000 + waiter, 5, "x"), at(0));
+        }
+        assert_eq!(detector.edges.len(), EDGES_MAX);
+        detector.detect(edge(3, 4, "c"), at(0));
+        assert_eq!(chain(detector.detect(edge(4, 3, "d"), at(0))), [(3, 4)]);
     }
 
     #[test]

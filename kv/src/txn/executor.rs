@@ -45,10 +45,11 @@
 //! over only to wait for the scheduler: to renew the safe point's lease, or to refresh `max_ts`.
 
 use std::borrow::Cow;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
+use skerry_client::locks::TxnStatusClient;
 use skerry_proto::kvrpcpb::MvccInfo;
 use skerry_proto::types::{StoreId, Term, Ts};
 use skerry_raftstore::engine::WriteBatch;
@@ -75,10 +76,11 @@ use crate::storage::{
 use crate::txn::{Admission, SafePoints};
 
 mod leader_locks;
+mod limited_clients;
 mod range_deletions;
 
 /// Permit size for one step of a region-wide command: roughly the size of its keys and records.
-const STEP_BYTES: usize = 64 << 10;
+pub(super) const STEP_BYTES: usize = 64 << 10;
 
 /// Serves transactions over a [`Storage`].
 pub struct TxnStore {
@@ -99,6 +101,8 @@ pub struct TxnStore {
     /// Detects deadlocks that span several stores. `None` if there are no other stores.
     watcher: Option<Arc<dyn DeadlockWatcher>>,
     resolved: Option<Arc<ResolvedTs>>,
+    /// Reaches the primary keys of locks. Set only in a cluster with limited clients.
+    status_client: OnceLock<Arc<dyn TxnStatusClient>>,
     reads: Arc<ReadPool>,
 }
 
@@ -151,6 +155,7 @@ impl TxnStore {
             safe_points: SafePoints::none(),
             watcher: None,
             resolved: None,
+            status_client: OnceLock::new(),
             reads,
         }
     }
@@ -585,7 +590,7 @@ impl TxnStore {
         Ok(view)
     }
 
-    async fn view(&self, context: &RequestContext) -> Result<RegionView> {
+    pub(super) async fn view(&self, context: &RequestContext) -> Result<RegionView> {
         self.keys.version.check(context.api_version)?;
         // Only the leader's latches and in-memory locks are meaningful, whatever the client allows.
         let context = RequestContext { replica_read: false, ..*context };

@@ -25,10 +25,7 @@ pub struct TxnKeys {
 impl TxnKeys {
     /// Validates and encodes one user key.
     pub fn key(&self, user: &[u8]) -> Result<Key> {
-        let (bytes, bytes_max) = (user.len(), self.key_bytes_max);
-        if bytes > bytes_max {
-            return Err(crate::Error::KeyTooLong { bytes, bytes_max }.into());
-        }
+        self.check_size(user)?;
         let prefix_bytes = match self.version {
             ApiVersion::V1 => 0,
             ApiVersion::V2 => {
@@ -36,7 +33,7 @@ impl TxnKeys {
                 PREFIX_BYTES
             }
         };
-        if bytes <= prefix_bytes {
+        if user.len() <= prefix_bytes {
             return Err(crate::Error::EmptyKey.into());
         }
         Ok(Key::of(user))
@@ -45,6 +42,15 @@ impl TxnKeys {
     /// As [`TxnKeys::key`], for many.
     pub fn keys<'a>(&self, users: impl IntoIterator<Item = &'a bytes::Bytes>) -> Result<Vec<Key>> {
         users.into_iter().map(|user| self.key(user)).collect()
+    }
+
+    /// Rejects a key, or a bound that will be stored, if it is too long.
+    pub fn check_size(&self, user: &[u8]) -> crate::Result<()> {
+        let (bytes, bytes_max) = (user.len(), self.key_bytes_max);
+        if bytes > bytes_max {
+            return Err(crate::Error::KeyTooLong { bytes, bytes_max });
+        }
+        Ok(())
     }
 
     fn check_mode(&self, user: &[u8]) -> Result<()> {

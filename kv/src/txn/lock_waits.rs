@@ -14,6 +14,9 @@
 //! cluster's detector finds those ([`DeadlockWatcher`], [`super::deadlock_reporter`]), so a wait ends with either a
 //! turn or a deadlock ([`LockWait::turn_or_deadlock`]).
 //!
+//! A limited client can lock and wait at its own keys under any start timestamps. So a cycle counts only if the same
+//! limited clients may use all its keys. Otherwise it could be forged, and its error would show the keys of others.
+//!
 //! On a shared lock, the queue waits for the oldest holder, then the next. A cycle through a younger holder is found
 //! once the older ones have finished; the waiter could not have proceeded before then anyway.
 //!
@@ -31,6 +34,7 @@ use std::task::Poll;
 use bytes::Bytes;
 use futures_channel::oneshot;
 use skerry_proto::types::Ts;
+use skerry_security::Scopes;
 
 use super::error::{self, Error, WaitEdge};
 use super::planted::planted;
@@ -53,11 +57,14 @@ struct WaitQueues {
     places: BTreeMap<(Ts, u64), (Key, Bytes)>,
     /// The waits that ask for a shared lock.
     sharing: BTreeSet<(Ts, u64)>,
+    scopes: Scopes,
 }
 
 struct WaitQueue {
     /// The last known holder of the lock.
     holder: Ts,
+    /// The limited clients that may use the key.
+    clients: Vec<usize>,
     /// By age: start timestamp, then ticket.
     waiters: BTreeMap<(Ts, u64), oneshot::Sender<Turn>>,
 }
@@ -97,6 +104,11 @@ impl LockWaits {
         Arc::new(LockWaits::default())
     }
 
+    /// Names the limited clients. Call it before the first wait.
+    pub fn set_scopes(&self, scopes: Scopes) {
+        self.lock().scopes = scopes;
+    }
+
     /// Queues `waiter` for `key`, which `holder` has locked. If that would close a cycle, returns the cycle instead,
     /// starting with this edge. The caller must hold the key's latch.
     pub fn join(
@@ -110,7 +122,8 @@ impl LockWaits {
         if let Some(queue) = queues.by_key.get_mut(key) {
             queue.holder = holder;
         }
-        if let Some(mut back) = queues.path(holder, waiter) {
+        let clients = queues.scopes.clients_of(&key.user_key().unwrap_or_default());
+        if let Some(mut back) = queues.path(holder, waiter, &clients) {
             back.insert(
                 0,
                 Edge { waiter, holder, key: key.clone(), tag: tag.clone(), waited_ms: 0 },
@@ -121,7 +134,8 @@ impl LockWaits {
         queues.next_ticket += 1;
         let (sender, turn) = oneshot::channel();
         let queue = queues.by_key.entry(key.clone());
-        let queue = queue.or_insert_with(|| WaitQueue { holder, waiters: BTreeMap::new() });
+        let queue =
+            queue.or_insert_with(|| WaitQueue { holder, clients, waiters: BTreeMap::new() });
         queue.waiters.insert(place, sender);
         queues.places.insert(place, (key.clone(), tag.clone()));
         drop(queues);
@@ -196,8 +210,8 @@ impl WaitQueues {
         sender
     }
 
-    /// Returns the shortest path of wait-for edges from one transaction to another.
-    fn path(&self, from: Ts, to: Ts) -> Option<Vec<Edge>> {
+    /// Returns the shortest path of wait-for edges from one transaction to another, over keys of these `clients`.
+    fn path(&self, from: Ts, to: Ts, clients: &[usize]) -> Option<Vec<Edge>> {
         // Breadth-first search, recording the edge by which each transaction was reached.
         let mut reached: BTreeMap<Ts, Edge> = BTreeMap::new();
         let mut next = VecDeque::from([from]);
@@ -206,7 +220,7 @@ impl WaitQueues {
                 let queue = &self.by_key[key];
                 planted!(DeadlockEdgeForgotten if queue.waiters.keys().next() != Some(_place), continue);
                 let holder = queue.holder;
-                if holder == from || reached.contains_key(&holder) {
+                if queue.clients != clients || holder == from || reached.contains_key(&holder) {
                     continue;
                 }
                 let (key, tag) = (key.clone(), tag.clone());

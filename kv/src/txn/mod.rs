@@ -43,7 +43,7 @@
 //!
 //! What a command does not do: it never waits, takes latches, proposes, or reads a clock; all timestamps come with the
 //! request. Latches and waiting belong to the executor, helped by [`timestamps`], [`leader_locks`], [`lock_waits`],
-//! [`lock_retry`], [`resolved`], [`deadlock_reporter`] and [`deadlock`].
+//! [`lock_retry`], [`resolved`], [`resolver`], [`deadlock_reporter`] and [`deadlock`].
 
 use std::sync::Arc;
 
@@ -81,6 +81,7 @@ pub mod prewrite;
 pub mod read_index;
 pub mod resolve_lock;
 pub mod resolved;
+pub mod resolver;
 pub mod rollback;
 pub mod scan;
 pub mod scan_lock;

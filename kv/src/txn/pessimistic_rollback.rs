@@ -25,7 +25,7 @@ pub struct PessimisticRollback {
 }
 
 impl PessimisticRollback {
-    fn releases(&self, lock: &Lock) -> bool {
+    pub fn releases(&self, lock: &Lock) -> bool {
         lock.is_pessimistic()
             && lock.start_ts == self.start_ts
             && lock.for_update_ts <= self.for_update_ts

@@ -64,4 +64,10 @@ pub enum Planted {
     ResolvedAcrossMerge,
     /// A lock in a leader's memory counts unchecked when that store leads again.
     LeaderLockOutlivesTerm,
+    /// A lock that cannot commit at the timestamp of its primary key is never resolved.
+    FaultyLockStays,
+    /// Beside limited clients, a store believes the outcome that a client names for a start timestamp.
+    OutcomeBelieved,
+    /// A limited client may read a little ahead of the scheduler, as other clients may.
+    ReadAheadAllowed,
 }

@@ -3,6 +3,8 @@
 //! Clients either name the keys (*lite*), or have the whole region searched for the locks of some transactions. The
 //! search ([`ResolveRegion`]) runs without latches and yields [`ResolveLocks`] commands for a few keys each. Each
 //! command rechecks its keys under their latches, and skips locks that were resolved meanwhile.
+//!
+//! Where the store has looked the outcomes up itself ([`super::resolver`]), it uses [`ResolveChecked`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -11,13 +13,14 @@ use skerry_proto::types::Ts;
 use skerry_raftstore::engine::{ColumnFamily, KeyRange};
 
 use super::error::{Error, Result};
+use super::planted::planted;
 use super::timestamps::concurrency::Concurrency;
 use super::{Effect, Steps, WriteCommand, range_in};
-use crate::mvcc::{Key, Lock, Mvcc, Reader, Retention};
+use crate::mvcc::{Key, Lock, Mvcc, Reader, RecordKind, Retention};
 use crate::storage::RegionView;
 
 /// The most locks that one command resolves, to keep its latches few and its write small.
-const LOCKS_IN_A_COMMAND: usize = 256;
+pub(super) const LOCKS_IN_A_COMMAND: usize = 256;
 /// The most locks that a search examines with one view.
 const LOCKS_IN_A_SEARCH: usize = 4_096;
 
@@ -105,6 +108,58 @@ impl WriteCommand for ResolveLite {
         }
         Effect::of(mvcc, ())
     }
+}
+
+/// Resolves locks whose outcomes were each checked at their own primary key. No state of a key makes it fail.
+#[derive(Clone, Debug)]
+pub struct ResolveChecked<'a> {
+    /// Each lock with its commit timestamp, or 0 to roll it back.
+    pub locks: &'a [(Key, Lock, Ts)],
+}
+
+impl WriteCommand for ResolveChecked<'_> {
+    type Answer = ();
+
+    fn name(&self) -> &'static str {
+        "resolve_checked"
+    }
+
+    fn keys(&self) -> Vec<Key> {
+        self.locks.iter().map(|(key, ..)| key.clone()).collect()
+    }
+
+    fn decide(&self, view: &RegionView, _: &Arc<Concurrency>) -> Result<Effect<()>> {
+        let mut mvcc = Mvcc::new(Reader::of_keys(&*view.view, self.locks.iter().map(|it| &it.0)));
+        for (key, checked, commit_ts) in self.locks {
+            // A later statement may have locked the key again, and the check says nothing about that lock.
+            let is_same = |lock: &Lock| {
+                (&lock.primary, lock.is_pessimistic(), lock.for_update_ts)
+                    == (&checked.primary, checked.is_pessimistic(), checked.for_update_ts)
+            };
+            match mvcc.reader.lock_of(key, checked.start_ts)?.filter(is_same) {
+                None => {}
+                Some(lock) if lock.is_pessimistic() => mvcc.changes.delete_lock(key, &lock),
+                Some(lock) => {
+                    let commit_ts = possible_outcome(&mvcc, key, &lock, *commit_ts)?;
+                    end(&mut mvcc, key, lock.start_ts, commit_ts)?;
+                }
+            }
+        }
+        Effect::of(mvcc, ())
+    }
+}
+
+/// Returns `commit_ts`, unless a faulty client has committed its primary key at a timestamp that `lock` cannot have.
+/// Such a lock must go all the same: it commits as early as it has promised, or rolls back if another commit is there.
+fn possible_outcome(mvcc: &Mvcc<'_>, key: &Key, lock: &Lock, commit_ts: Ts) -> Result<Ts> {
+    planted!(FaultyLockStays, return Ok(commit_ts));
+    if commit_ts == Ts::ZERO {
+        return Ok(Ts::ZERO);
+    }
+    let commit_ts = commit_ts.max(lock.min_commit_ts);
+    let other = mvcc.reader.record_at(key, commit_ts)?;
+    let is_taken = other.is_some_and(|other| other.kind != RecordKind::Rollback);
+    Ok(if is_taken { Ts::ZERO } else { commit_ts })
 }
 
 /// Searches a region for locks of some transactions.

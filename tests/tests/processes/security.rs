@@ -4,6 +4,7 @@ mod changes;
 mod clients;
 #[cfg(target_os = "linux")]
 mod floods;
+mod isolation;
 mod leaks;
 mod open_doors;
 mod refusals;

@@ -26,7 +26,10 @@ impl KvService {
         let read = async {
             match request.space() {
                 Space::Transactional => {
-                    self.home.txn.read_long(&call.context, command(request)?).await
+                    let (store, command) = (&self.home.txn, command(request)?);
+                    let export =
+                        |rules| store.read_long(&call.context, Export { rules, ..command.clone() });
+                    call.read_by(store, command.rules.clone(), export).await
                 }
                 _ => Ok(self.raw.export(request).await?),
             }

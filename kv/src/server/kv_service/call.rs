@@ -15,6 +15,7 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 use skerry_proto::{errorpb, kvrpcpb};
 use skerry_raftstore::time::{Clock as _, SystemClock};
+use skerry_security::Peer;
 use tonic::metadata::MetadataMap;
 use tonic::{Request, Response, Status};
 
@@ -48,6 +49,8 @@ pub(super) struct CallSetup {
 pub(super) struct Call<'a> {
     /// The target region, as the client knows it.
     pub(super) context: RequestContext,
+    /// The caller, if it is a limited client.
+    pub(super) limited: Option<Peer>,
     /// The deadline, on the monotonic clock.
     end: Duration,
     setup: &'a CallSetup,
@@ -71,7 +74,7 @@ impl<'a> Call<'a> {
         request: Request<T>,
     ) -> Result<(Call<'a>, T), Status> {
         let from_client = grpc_timeout(request.metadata());
-        scope::check(&request)?;
+        let limited = scope::check(&request)?;
         let request = request.into_inner();
         let none = kvrpcpb::Context::default();
         let wire = request.context().unwrap_or(&none);
@@ -85,7 +88,10 @@ impl<'a> Call<'a> {
         let key = request.first_key().cloned().unwrap_or_default();
         let subject =
             Subject { method: T::METHOD, access: T::ACCESS, region_id: wire.region_id, key };
-        Ok((Call { context: RequestContext::from(wire), end, setup, subject, timeline }, request))
+        Ok((
+            Call { context: RequestContext::from(wire), limited, end, setup, subject, timeline },
+            request,
+        ))
     }
 
     /// Sleeps for `wanted`, but not beyond the deadline.

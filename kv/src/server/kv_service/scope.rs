@@ -17,13 +17,12 @@ pub(super) trait Keyed {
     fn is_within(&self, scope: &Scope) -> bool;
 }
 
-/// Refuses a request for keys outside the scope of its sender.
-pub(super) fn check<T: Keyed>(request: &Request<T>) -> Result<(), Status> {
-    match request.extensions().get::<Peer>() {
-        Some(peer) if peer.scope().is_some_and(|scope| !request.get_ref().is_within(scope)) => {
-            Err(peer.refuse_keys())
-        }
-        _ => Ok(()),
+/// Refuses a request for keys outside the scope of its sender. Returns the sender if it is a limited client.
+pub(super) fn check<T: Keyed>(request: &Request<T>) -> Result<Option<Peer>, Status> {
+    let peer = request.extensions().get::<Peer>();
+    match peer.zip(peer.and_then(Peer::scope)) {
+        Some((peer, scope)) if !request.get_ref().is_within(scope) => Err(peer.refuse_keys()),
+        limited => Ok(limited.map(|(peer, _)| peer.clone())),
     }
 }
 

@@ -210,8 +210,12 @@ impl StoreCalls {
             true => key,
             false => Bytes::from(encode_bytes(&key)),
         };
-        let keys = request.split_keys.into_iter().filter(|key| !key.is_empty()).map(boundary);
-        let split = self.split(&call.context, keys.collect());
+        let split = async {
+            request.split_keys.iter().try_for_each(|key| self.check_split_key(&call, key))?;
+            let keys = request.split_keys.into_iter().filter(|key| !key.is_empty());
+            let keys = keys.map(boundary).collect();
+            self.split(&call.context, keys).await
+        };
         finish(
             call.read(split).await,
             |regions| {
@@ -229,6 +233,15 @@ impl StoreCalls {
                 SplitRegionResponse { region_error, errors, ..Default::default() }
             },
         )
+    }
+
+    /// A missing right is an error in the response, not a gRPC status, which clients would take for a broken store.
+    fn check_split_key(&self, call: &Call<'_>, key: &[u8]) -> Result<()> {
+        if call.limited.as_ref().is_some_and(|peer| !peer.may_split_at(key)) {
+            let reason = "this client may not split regions; that needs split = true in security.limited-clients";
+            return Err(Error::Refused(Refusal::Admin(reason.to_string())));
+        }
+        self.txn.keys().check_size(key)
     }
 
     /// Splits a region at `keys`, ignoring its own start key. Returns the resulting regions in key order.
@@ -275,8 +288,10 @@ impl StoreCalls {
         let read = async {
             let rules = txn_wire::rules(&request.context, request.start_ts)?;
             let ranges = request.ranges.into_iter().map(|range| (range.start_key, range.end_key));
-            let command = ReadIndex { rules, ranges: ranges.collect() };
-            self.txn.read(&call.context, command).await
+            let ranges = Vec::from_iter(ranges);
+            let read =
+                |rules| self.txn.read(&call.context, ReadIndex { rules, ranges: ranges.clone() });
+            call.read_by(&self.txn, rules, read).await
         };
         finish_txn(
             call.read(read).await,

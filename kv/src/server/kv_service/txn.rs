@@ -72,6 +72,7 @@ impl TxnCalls {
         command: Result<C>,
     ) -> Result<C::Answer> {
         let command = command?;
+        call.check_command(&self.store, &command).await?;
         let write = |permit| self.store.write(&call.context, &command, permit);
         call.write(self.store.permits(), bytes, write).await
     }
@@ -93,7 +94,8 @@ impl TxnCalls {
         let read = async {
             let rules = wire::rules_for_get(&request.context, version, need_commit_ts)?;
             let key = self.store.keys().key(&request.key)?;
-            self.store.read(&call.context, Get { key, rules }).await
+            let get = |rules| self.store.read(&call.context, Get { key: key.clone(), rules });
+            call.read_by(&self.store, rules, get).await
         };
         finish_txn(
             call.read(read).await,
@@ -113,8 +115,8 @@ impl TxnCalls {
     ) -> Reply<BatchGetResponse> {
         let (call, request) = Call::open(&self.setup, request)?;
         let (version, need_commit_ts) = (request.version, request.need_commit_ts);
-        let read = async {
-            let rules = wire::rules_for_get(&request.context, version, need_commit_ts)?;
+        let (call, request) = (&call, &request);
+        let get = |rules| async move {
             let keys = self.store.keys().keys(&request.keys)?;
             let is_short = keys.len() <= INLINE_KEYS_MAX;
             let command = BatchGet { keys, rules, reply_bytes_max: self.store.reply_bytes_max() };
@@ -123,7 +125,10 @@ impl TxnCalls {
                 false => self.store.read_long(&call.context, command).await,
             }
         };
-        let read = async { pairs(read.await?.found, need_commit_ts) };
+        let read = async {
+            let rules = wire::rules_for_get(&request.context, version, need_commit_ts)?;
+            pairs(call.read_by(&self.store, rules, get).await?.found, need_commit_ts)
+        };
         finish_txn(
             call.read(read).await,
             |pairs| BatchGetResponse { pairs, ..Default::default() },
@@ -140,7 +145,12 @@ impl TxnCalls {
             request.context.as_ref().is_some_and(|it| it.request_source == REQUEST_SOURCE);
         let read = async {
             let command = wire::scan(request, self.store.reply_bytes_max())?;
-            pairs(self.store.read_long(&call.context, command).await?.found, false)
+            let scan = |rules| {
+                let mut command = command.clone();
+                command.rules = rules;
+                self.store.read_long(&call.context, command)
+            };
+            pairs(call.read_by(&self.store, command.rules.clone(), scan).await?.found, false)
         };
         let scanned = call.read(read).await;
         if let Err(Error::TooOld { .. }) = &scanned
@@ -174,6 +184,10 @@ impl TxnCalls {
         bytes: usize,
         command: Result<Prewrite>,
     ) -> Reply<PrewriteResponse> {
+        let command = command.map(|it| Prewrite {
+            ttl_ms: call.allowed_ttl(&self.store, it.start_ts, it.ttl_ms),
+            ..it
+        });
         let written = self.write(call, bytes, command).await;
         finish_txn(
             written.and_then(|it| prewritten_to_wire(self.store.keys(), it)),
@@ -200,7 +214,8 @@ impl TxnCalls {
         let failed = failed_results(&request);
         let mut lock_age = LockAge::default();
         let locked = match wire::pessimistic_lock(self.store.keys(), request) {
-            Ok(command) => {
+            Ok(mut command) => {
+                command.ttl_ms = call.allowed_ttl(&self.store, command.start_ts, command.ttl_ms);
                 let tag = tag.unwrap_or_default();
                 let results = self.lock(&call, &command, &tag, patience, &mut lock_age).await;
                 results.map(|results| locked_to_wire(&command, results))
@@ -229,6 +244,7 @@ impl TxnCalls {
         patience: Duration,
         lock_age: &mut LockAge,
     ) -> Result<Vec<KeyLocked>> {
+        call.check_command(&self.store, command).await?;
         let bytes = command.keys.iter().map(|(key, _)| key.as_bytes().len()).sum();
         let ask = |turn: Option<Turn>| async move {
             let lock = |permit| self.store.lock_tagged(&call.context, command, tag, turn, permit);
@@ -251,13 +267,21 @@ impl TxnCalls {
         &self,
         request: Request<PessimisticRollbackRequest>,
     ) -> Reply<PessimisticRollbackResponse> {
-        let caller = request.extensions().get().cloned();
         let (call, request) = Call::open(&self.setup, request)?;
         let (start_ts, for_update_ts) =
             (Ts::from(request.start_version), Ts::from(request.for_update_ts));
-        let done = if request.keys.is_empty() {
+        // A transaction that releases its own locks names their keys.
+        let resolver = call.resolver(&self.store).filter(|_| request.keys.is_empty());
+        let done = if let Some(resolver) = resolver {
+            let command = PessimisticRollback { keys: Vec::new(), start_ts, for_update_ts };
+            call.resolve_checked(&self.store, resolver, Ok(Vec::new()), |lock| {
+                command.releases(lock)
+            })
+            .await
+        } else if request.keys.is_empty() {
             let search = PessimisticRollbackRegion::new(start_ts, for_update_ts);
-            let steps = InScope { search, caller, keys_of: |it| &mut it.keys };
+            let steps =
+                InScope { search, caller: call.limited.clone(), keys_of: |it| &mut it.keys };
             self.walk(&call, steps, |lock| lock.start_ts == start_ts).await
         } else {
             let keys = self.store.keys().keys(&request.keys);
@@ -333,7 +357,11 @@ impl TxnCalls {
         let command = self.store.keys().key(&request.primary_lock).map(|primary| HeartBeat {
             primary,
             start_ts: Ts::from(request.start_version),
-            ttl_ms: request.advise_lock_ttl,
+            ttl_ms: call.allowed_ttl(
+                &self.store,
+                request.start_version.into(),
+                request.advise_lock_ttl,
+            ),
             min_commit_ts: Ts::from(request.min_commit_ts),
         });
         finish_txn(
@@ -391,20 +419,24 @@ impl TxnCalls {
         &self,
         request: Request<ResolveLockRequest>,
     ) -> Reply<ResolveLockResponse> {
-        let caller = request.extensions().get().cloned();
         let (call, request) = Call::open(&self.setup, request)?;
         let (start_ts, commit_ts) =
             (Ts::from(request.start_version), Ts::from(request.commit_version));
-        let done = if request.keys.is_empty() {
-            let many = request.txn_infos.iter();
-            let mut outcomes: Outcomes =
-                many.map(|info| (Ts::from(info.txn), Ts::from(info.status))).collect();
-            if outcomes.is_empty() {
-                outcomes.insert(start_ts, commit_ts);
-            }
+        let many = request.txn_infos.iter().filter(|_| request.keys.is_empty());
+        let mut outcomes: Outcomes =
+            many.map(|info| (Ts::from(info.txn), Ts::from(info.status))).collect();
+        if outcomes.is_empty() {
+            outcomes.insert(start_ts, commit_ts);
+        }
+        let wanted = |lock: &Lock| outcomes.contains_key(&lock.start_ts);
+        let done = if let Some(resolver) = call.resolver(&self.store) {
+            let keys = self.store.keys().keys(&request.keys);
+            call.resolve_checked(&self.store, resolver, keys, wanted).await
+        } else if request.keys.is_empty() {
             let search = ResolveRegion::new(outcomes.clone());
-            let steps = InScope { search, caller, keys_of: |it| &mut it.keys };
-            self.walk(&call, steps, |lock| outcomes.contains_key(&lock.start_ts)).await
+            let steps =
+                InScope { search, caller: call.limited.clone(), keys_of: |it| &mut it.keys };
+            self.walk(&call, steps, wanted).await
         } else {
             let keys = self.store.keys().keys(&request.keys);
             let command = keys.map(|keys| ResolveLite { keys, start_ts, commit_ts });
@@ -425,6 +457,7 @@ impl TxnCalls {
         let ScanLockRequest { max_version, start_key, end_key, limit, .. } = request;
         let command = ScanLock::new(Ts::from(max_version), start_key, end_key, limit as usize);
         let read = async {
+            call.check_ts(&self.store, max_version.into()).await?;
             let is_old = |lock: &Lock| lock.start_ts.get() <= max_version;
             self.store.replicate_locks(&call.context, is_old).await?;
             let found = self.store.read_long(&call.context, command).await?;

@@ -37,6 +37,7 @@ pub(super) fn rules(context: &Option<kvrpcpb::Context>, version: u64) -> Result<
         isolation,
         resolved: context.resolved_locks.iter().map(|ts| Ts::from(*ts)).collect(),
         committed: context.committed_locks.iter().map(|ts| Ts::from(*ts)).collect(),
+        passed: None,
     })
 }
 
@@ -322,6 +323,7 @@ mod tests {
             isolation: Isolation::ReadCommitted,
             resolved: [7, 8].map(Ts::from).into(),
             committed: [Ts::from(9)].into(),
+            passed: None,
         };
         assert_eq!(made, expected);
         assert_eq!(rules(&None, 50).expect("it is served"), ReadRules::at(Ts::from(50)));

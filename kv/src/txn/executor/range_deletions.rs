@@ -24,6 +24,10 @@ impl TxnStore {
         command: &DeleteRange,
         permit: Permit,
     ) -> Result<()> {
+        // The scheduler stores the bounds. The one just after a key has a zero byte more.
+        for bound in [&command.start, &command.end] {
+            self.keys.check_size(bound.strip_suffix(&[0]).unwrap_or(bound))?;
+        }
         // The term is from before the timestamp. So no other leader can serve a later scan before this write.
         let view = self.view(context).await?;
         let Some(range) = command.range(&view)? else { return Ok(()) };

@@ -39,6 +39,7 @@ use crate::storage::tests::two_regions;
 use crate::txn::delete_range::DeleteRange;
 
 mod collecting;
+mod faulty;
 mod in_memory;
 mod safe_point;
 mod sharing;

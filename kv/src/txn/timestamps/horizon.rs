@@ -11,6 +11,9 @@
 //!    clocks did. One fetch is in flight at a time, and callers that arrive meanwhile share the next.
 //! 3. A timestamp that is still beyond the horizon is rejected.
 //!
+//! A limited client gets no estimate and no allowance ([`Horizon::admit_exactly`]), or it could keep hiding the latest
+//! commits of others.
+//!
 //! The same fetches serve [`super::freshness`]. The store also fetches periodically ([`crate::net::timestamps`]), so
 //! that clock drift does not accumulate.
 //!
@@ -81,6 +84,15 @@ impl Horizon {
         }
         let newest = self.newest().await;
         if ts <= self.compute(&self.lock()) { Ok(()) } else { Err(Error::NotGiven { ts, newest }) }
+    }
+
+    /// Rejects a timestamp above all that the scheduler has issued. Any above the last fetched one needs a fetch.
+    pub async fn admit_exactly(&self, ts: Ts) -> Result<()> {
+        if ts <= self.lock().newest {
+            return Ok(());
+        }
+        let newest = self.newest().await;
+        if ts <= newest { Ok(()) } else { Err(Error::NotGiven { ts, newest }) }
     }
 
     /// Returns a scheduler timestamp above all those issued before this call.
@@ -215,6 +227,16 @@ mod tests {
         }
         assert!(block_on(horizon.admit(Ts::MAX)).is_err(), "it is what reads call the newest");
         assert_eq!(asked(&source), 4);
+    }
+
+    #[test]
+    fn an_exact_check_allows_nothing_and_fetches_only_for_newer_timestamps() {
+        let (horizon, source) = horizon();
+        for ms in [999_999_999, 1_000_000_000] {
+            block_on(horizon.admit_exactly(at(ms))).unwrap();
+        }
+        assert_eq!(asked(&source), 1);
+        assert!(block_on(horizon.admit_exactly(at(1_000_000_000).next())).is_err());
     }
 
     #[test]

@@ -75,7 +75,7 @@ const LIMITS: &str = "[security]\nlimited-clients = [\
     { name = 'shop', start = 'shop/', end = 'shop0' }, { name = 'tenant', keyspace = 0 }, \
     { name = 'neighbour', keyspace = 1 }]\n";
 
-fn issue(certs: &Certs, name: &str) -> Dialer {
+pub(super) fn issue(certs: &Certs, name: &str) -> Dialer {
     let issue =
         Launch::of("cert").argument("issue").argument(name).with("--dir", certs.folder.path());
     issue.run_to_end().assert_clean();

@@ -13,7 +13,7 @@ use crate::mvcc::tests::drawing::{locks, records};
 use crate::mvcc::{Changes, Lock, LockKind, Record, RecordKind};
 
 /// Sends all status checks to this store, treating each key as its own region.
-struct Here(Arc<TxnStore>);
+pub(super) struct Here(pub(super) Arc<TxnStore>);
 
 impl Here {
     async fn ask<C: WriteCommand>(&self, command: C) -> Result<C::Answer> {
@@ -52,7 +52,11 @@ impl TxnStatusClient for Here {
     }
 }
 
-fn free_up_to(world: &mut World, ts: u64, client: impl TxnStatusClient + 'static) -> Result<()> {
+pub(super) fn free_up_to(
+    world: &mut World,
+    ts: u64,
+    client: impl TxnStatusClient + 'static,
+) -> Result<()> {
     let (store, up_to) = (world.store.clone(), Ts::from(ts));
     store.safe_points().update(up_to, Duration::ZERO, None);
     let freeing = async move { resolve_region(&store, &context(), up_to, &client).await };
@@ -60,7 +64,12 @@ fn free_up_to(world: &mut World, ts: u64, client: impl TxnStatusClient + 'static
 }
 
 /// A prewrite of one key of a larger transaction.
-fn part_of(primary: &'static str, user: &'static str, start_ts: u64, way: CommitMode) -> Prewrite {
+pub(super) fn part_of(
+    primary: &'static str,
+    user: &'static str,
+    start_ts: u64,
+    way: CommitMode,
+) -> Prewrite {
     Prewrite { primary: primary.into(), ..put(user, start_ts, way) }
 }
 

@@ -1,0 +1,279 @@
+//! The limited client `a` names the timestamps of `b`'s transactions, in a region that they share. It must not change,
+//! hold up or see them, also not by misleading a client of all keys.
+
+use skerry_proto::backuppb::{ExportRequest, Space};
+use skerry_proto::kvrpcpb::*;
+use skerry_proto::tikvpb::tikv_client::TikvClient;
+use skerry_proto::types::Ts;
+use skerry_tests::client::Leader;
+use skerry_tests::process::Process;
+
+use super::roles::issue;
+use super::*;
+
+const LIMITS: &str =
+    "{ name = 'a', start = 'a/', end = 'a0' }, { name = 'b', start = 'b/', end = 'b0' }";
+
+/// Sends a request with the given fields, and returns its response.
+macro_rules! send {
+    ($caller:expr, $method:ident, $request:ident { $($fields:tt)* }) => {{
+        #[allow(clippy::needless_update)]
+        let request = $request { context: Some($caller.context.clone()), $($fields)*, ..Default::default() };
+        let response = $caller.store.clone().$method(request).await.expect("a response").into_inner();
+        assert_eq!(response.region_error, None);
+        response
+    }};
+}
+
+struct Cluster {
+    a: Caller,
+    b: Caller,
+    unlimited: Caller,
+    client: Client,
+    _process: Process,
+    _ground: Ground,
+}
+
+#[derive(Clone)]
+struct Caller {
+    store: TikvClient,
+    context: Context,
+}
+
+impl Cluster {
+    async fn start(limits: &str) -> Cluster {
+        let ground = Ground::new();
+        let certs = Certs::create(&ground, "certs");
+        let dialers = [issue(&certs, "a"), issue(&certs, "b"), certs.dialer("client")];
+        let config = format!(
+            "storage.lock-wait-ms = 50000\n[security]\nmode = 'accept'\nlimited-clients = [{limits}]"
+        );
+        let process = certs.secure(ground.playground(), &config).start();
+        let (scheduler, store) = (process.addresses().scheduler, process.addresses().store);
+        let client = connect(scheduler, certs.dialer("client")).await;
+        client.put("ready", "").await.expect("the region has a leader");
+        let context = Leader::of(scheduler, b"a", ApiVersion::V1).await.expect("a leader").context;
+        let [a, b, unlimited] = dialers.map(|dialer| Caller {
+            store: TikvClient::new(channel(&dialer, store)),
+            context: context.clone(),
+        });
+        Cluster { a, b, unlimited, client, _process: process, _ground: ground }
+    }
+
+    async fn now(&self) -> u64 {
+        self.client.timestamp().await.expect("a timestamp").get()
+    }
+
+    /// Lets `b` commit the key `b/1` and leave `b/2` locked. Returns the start timestamp.
+    async fn commit_half(&self) -> u64 {
+        let start_version = self.now().await;
+        self.b.prewrite(&["b/1", "b/2"], start_version).await;
+        let (keys, commit_version) = (vec!["b/1".into()], self.now().await);
+        assert_eq!(
+            send!(self.b, kv_commit, CommitRequest { keys, start_version, commit_version }).error,
+            None
+        );
+        start_version
+    }
+
+    async fn locks(&self) -> Vec<LockInfo> {
+        send!(self.unlimited, kv_scan_lock, ScanLockRequest { max_version: self.now().await }).locks
+    }
+}
+
+impl Caller {
+    /// Writes locks that live as long as they may, and that readers can push. The first key is the primary.
+    async fn prewrite(&self, keys: &[&'static str], start_version: u64) {
+        let mutations = keys.iter().map(|key| mutation(Op::Put, key)).collect();
+        let (primary_lock, lock_ttl, min_commit_ts) = (keys[0].into(), u64::MAX, start_version + 1);
+        let response = send!(
+            self,
+            kv_prewrite,
+            PrewriteRequest { mutations, primary_lock, start_version, lock_ttl, min_commit_ts }
+        );
+        assert_eq!(response.errors, []);
+    }
+
+    async fn lock(
+        &self,
+        key: &'static str,
+        start_version: u64,
+        wait_timeout: i64,
+    ) -> Option<KeyError> {
+        let (mutations, primary_lock) = (vec![mutation(Op::PessimisticLock, key)], key.into());
+        let (for_update_ts, lock_ttl) = (start_version, u64::MAX);
+        let mut response = send!(
+            self,
+            kv_pessimistic_lock,
+            PessimisticLockRequest {
+                mutations,
+                primary_lock,
+                start_version,
+                for_update_ts,
+                lock_ttl,
+                wait_timeout
+            }
+        );
+        response.errors.pop()
+    }
+}
+
+fn mutation(op: Op, key: &'static str) -> Mutation {
+    Mutation { op: op.into(), key: key.into(), value: "new".into(), ..Default::default() }
+}
+
+#[tokio::test]
+async fn a_misled_client_resolves_each_lock_by_its_own_primary_key() {
+    let cluster = Cluster::start(LIMITS).await;
+    let Cluster { b, unlimited, .. } = &cluster;
+    // The Go client remembers outcomes by start timestamp, so it is also misled when it names keys.
+    for keys in [vec![], vec!["b/2".into()]] {
+        let start_version = cluster.commit_half().await;
+        send!(unlimited, kv_resolve_lock, ResolveLockRequest { start_version, keys });
+        let (key, version) = ("b/2".into(), cluster.now().await);
+        let found = send!(b, kv_get, GetRequest { key, version, need_commit_ts: true });
+        assert!(found.commit_ts > start_version, "half of a commit is lost: {found:?}");
+    }
+    let start_version = cluster.now().await;
+    b.prewrite(&["b/3"], start_version).await;
+    assert_eq!(b.lock("b/4", start_version, 1).await, None);
+    for commit_version in [cluster.now().await, 0] {
+        send!(unlimited, kv_resolve_lock, ResolveLockRequest { start_version, commit_version });
+    }
+    send!(
+        unlimited,
+        kv_pessimistic_rollback,
+        PessimisticRollbackRequest { start_version, for_update_ts: u64::MAX }
+    );
+    assert_eq!(cluster.locks().await.len(), 2, "their transaction is alive");
+}
+
+#[tokio::test]
+async fn a_forged_lock_hides_no_commit_from_reads_and_backups() {
+    let cluster = Cluster::start(LIMITS).await;
+    let start_ts = cluster.commit_half().await;
+    cluster.a.prewrite(&["a/1", "a/2"], start_ts).await;
+    let (mut misled, version) = (cluster.unlimited.clone(), cluster.now().await);
+    misled.context.resolved_locks = vec![start_ts];
+    assert!(send!(misled, kv_get, GetRequest { key: "b/2".into(), version }).error.is_some());
+    let scan = send!(misled, kv_scan, ScanRequest { start_key: "b/2".into(), version, limit: 9 });
+    assert!(scan.pairs[0].error.is_some());
+    let page =
+        send!(misled, export, ExportRequest { ts: version, space: Space::Transactional.into() });
+    assert!(page.locks.iter().any(|lock| lock.key == "b/2"));
+
+    misled.context.committed_locks = std::mem::take(&mut misled.context.resolved_locks);
+    assert_eq!(send!(misled, kv_get, GetRequest { key: "b/2".into(), version }).value, "new");
+    assert!(send!(misled, kv_get, GetRequest { key: "a/2".into(), version }).error.is_some());
+
+    let txn = cluster.client.begin().await.expect("a timestamp");
+    assert_eq!(txn.get("a/2").await.expect("it pushes the lock"), None);
+    assert_eq!(txn.get("b/2").await.expect("it resolves the lock"), Some(b"new".to_vec()));
+}
+
+#[tokio::test]
+async fn a_limited_client_pushes_no_commit_into_the_future() {
+    let cluster = Cluster::start(LIMITS).await;
+    let Cluster { a, b, .. } = &cluster;
+    for way in 0..6 {
+        let (key, ts) = ("a/k".into(), cluster.now().await + Ts::compose(900, 0).get());
+        match way {
+            0 => drop(send!(a, kv_get, GetRequest { key, version: ts })),
+            1 => drop(send!(a, kv_batch_get, BatchGetRequest { keys: vec![key], version: ts })),
+            2 => drop(send!(
+                a,
+                kv_scan,
+                ScanRequest { start_key: key, end_key: "a0".into(), version: ts }
+            )),
+            3 => drop(send!(
+                a,
+                kv_scan_lock,
+                ScanLockRequest { start_key: key, end_key: "a0".into(), max_version: ts }
+            )),
+            4 => drop(send!(
+                a,
+                kv_check_txn_status,
+                CheckTxnStatusRequest { primary_key: key, current_ts: ts }
+            )),
+            _ => drop(a.lock("a/k", ts, 1).await),
+        }
+        let (mutations, start_version) = (vec![mutation(Op::Put, "b/k")], cluster.now().await);
+        let done = send!(
+            b,
+            kv_prewrite,
+            PrewriteRequest {
+                mutations,
+                primary_lock: "b/k".into(),
+                start_version,
+                try_one_pc: true
+            }
+        );
+        assert!((1..=cluster.now().await).contains(&done.one_pc_commit_ts), "{way}: {done:?}");
+    }
+}
+
+#[tokio::test]
+async fn a_forged_wait_closes_no_cycle_but_a_real_one_does() {
+    let cluster = Cluster::start(LIMITS).await;
+    let Cluster { a, b, unlimited, .. } = &cluster;
+    let (holder, waiter) = (cluster.now().await, cluster.now().await);
+    for (caller, key, start_ts) in [(b, "b/secret", holder), (b, "b/k", waiter), (a, "a/k", waiter)]
+    {
+        assert_eq!(caller.lock(key, start_ts, 1).await, None);
+    }
+    let others = async {
+        until_async("b waits", async || {
+            let waits =
+                unlimited.store.clone().get_lock_wait_info(GetLockWaitInfoRequest::default()).await;
+            waits.expect("a response").into_inner().entries.pop()
+        })
+        .await;
+        // Long enough for the cluster's detector to hear of both waits.
+        let forged = a.lock("a/k", holder, 1_000).await.expect("the key is locked");
+        assert_eq!(forged.deadlock, None);
+        assert!(b.lock("b/k", holder, 1_000).await.is_some_and(|error| error.deadlock.is_some()));
+    };
+    tokio::select! {
+        ended = b.lock("b/secret", waiter, 0) => panic!("its wait has ended: {ended:?}"),
+        () = others => {}
+    }
+}
+
+#[tokio::test]
+async fn the_locks_of_a_limited_client_expire_within_minutes() {
+    let cluster = Cluster::start(LIMITS).await;
+    let (a, start_version) = (&cluster.a, cluster.now().await);
+    a.prewrite(&["a/1", "a/2"], start_version).await;
+    a.lock("a/3", start_version, 1).await;
+    send!(
+        a,
+        kv_txn_heart_beat,
+        TxnHeartBeatRequest {
+            primary_lock: "a/1".into(),
+            start_version,
+            advise_lock_ttl: u64::MAX
+        }
+    );
+    let locks = cluster.locks().await;
+    assert_eq!(locks.iter().filter(|lock| lock.lock_ttl < 600_000).count(), 3, "{locks:?}");
+}
+
+#[tokio::test]
+async fn a_split_needs_its_right_and_stored_bounds_are_no_longer_than_keys() {
+    let limits = format!("{LIMITS}, {{ name = 'b', start = 'c/', end = 'c0', split = true }}");
+    let cluster = Cluster::start(&limits).await;
+    let long = format!("c/{:10000}", "");
+    let (start_key, end_key) = ("c/".into(), long.clone().into());
+    let deleted = send!(cluster.b, kv_delete_range, DeleteRangeRequest { start_key, end_key });
+    assert!(deleted.error.contains("over the limit"), "{deleted:?}");
+    let split = async |key: &str| {
+        send!(
+            cluster.b,
+            split_region,
+            SplitRegionRequest { split_keys: vec![key.to_string().into()] }
+        )
+    };
+    assert!(split("b/k").await.errors[0].abort.contains("split = true"));
+    assert!(split(&long).await.errors[0].abort.contains("over the limit"));
+    assert_eq!(split("c/k").await.regions.len(), 2);
+}
