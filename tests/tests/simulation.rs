@@ -211,6 +211,29 @@ fn leader_lock_seeds_hold() {
     LEADER_LOCK.hold(&[]);
 }
 
+const HOSTILE: Kind = Kind {
+    name: "hostile",
+    settings: |seed| Settings { hostile: true, ..transactional(seed) },
+    usual: 10,
+    kept: &[],
+    is_thin: |_| false,
+    events: &[
+        "hostile: lock forged",
+        "hostile: commit forged",
+        "hostile: key read by another client",
+        "txn: committed",
+        "txn: deadlock",
+        "txn: reader pushed a lock",
+        "txn: safe point raised",
+    ],
+};
+
+/// Transactions keep all their guarantees beside a limited client that uses their timestamps.
+#[test]
+fn hostile_seeds_hold() {
+    HOSTILE.hold(&[]);
+}
+
 const BACKUP: Kind = Kind {
     name: "backup",
     settings: |seed| Settings { backups: true, ..transactional(seed) },

@@ -100,6 +100,8 @@ pub struct Settings {
     pub transactions: bool,
     /// Whether one of those also makes backups, and reads them back.
     pub backups: bool,
+    /// Whether one of those is a limited client that attacks the others.
+    pub hostile: bool,
     /// Whether leaders keep pessimistic locks in memory.
     pub leader_locks: bool,
     /// Whether regions are also merged. If the scheduler governs, the cluster is upgraded first, and replicas are
@@ -145,6 +147,7 @@ impl Settings {
             governed: false,
             transactions: false,
             backups: false,
+            hostile: false,
             leader_locks: false,
             merges: false,
             recovers: false,

@@ -14,6 +14,7 @@ use skerry_raftstore::reply::Replies;
 use skerry_raftstore::store::{Store, StoreParts};
 use skerry_raftstore::time::Clock;
 
+use super::Settings;
 use super::chance::Chance;
 use super::disk::Disk;
 use super::trace::Moment;
@@ -88,8 +89,8 @@ pub struct Node {
     pub fails_until: Moment,
     /// `Some` while the store runs, in runs with transactions.
     pub server: Option<Server>,
-    serves_transactions: bool,
-    has_leader_locks: bool,
+    /// The settings of the run, if it has transactions.
+    transactional: Option<Settings>,
     /// The newest data format that its program reads, and the one that its directory is marked with.
     pub formats: (u32, u32),
     /// Whether it is gone for good.
@@ -117,16 +118,15 @@ impl Node {
             traced_writes: 0,
             fails_until: 0,
             server: None,
-            serves_transactions: false,
-            has_leader_locks: false,
+            transactional: None,
             formats: (format::NEWEST, format::FIRST),
             is_lost: false,
         }
     }
 
     /// Makes the store serve transactions from its next start.
-    pub fn serve_transactions(&mut self, has_leader_locks: bool) {
-        (self.serves_transactions, self.has_leader_locks) = (true, has_leader_locks);
+    pub fn serve_transactions(&mut self, settings: &Settings) {
+        self.transactional = Some(settings.clone());
         self.disk().note();
     }
 
@@ -169,8 +169,8 @@ impl Node {
         let store = store.unwrap_or_else(|error| panic!("{} does not start: {error}", self.id));
         self.scheduled = vec![false; store.actors()];
         self.stalled = vec![0; store.actors()];
-        let serves = || Server::new(self.id, &store, self.clock.clone(), self.has_leader_locks);
-        self.server = self.serves_transactions.then(serves);
+        let serves = |settings| Server::new(self.id, &store, self.clock.clone(), settings);
+        self.server = self.transactional.as_ref().map(serves);
         self.store = Some(store);
         true
     }
@@ -187,7 +187,7 @@ impl Node {
         self.kill();
         let disk = self.disk.take().expect("a disk is taken only here");
         self.disk = Some(disk.lose_power(chance));
-        if self.serves_transactions {
+        if self.transactional.is_some() {
             self.disk().note();
         }
         self.traced_writes = 0;
@@ -205,7 +205,7 @@ impl Node {
     /// that the scheduler may have issued.
     pub fn leap(&mut self, now: Moment, chance: &mut Chance) {
         self.move_clock(now);
-        if !self.serves_transactions {
+        if self.transactional.is_none() {
             self.moved.1 += chance.below(AN_HOUR);
         }
         self.clock.skew_ms.store(chance.below(AN_HOUR / 1_000_000), Ordering::Relaxed);

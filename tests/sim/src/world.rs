@@ -121,7 +121,7 @@ impl World {
         let ids = scheduler.stores().iter().enumerate();
         let mut nodes: Vec<Node> = ids.map(|(number, id)| Node::new(number, *id)).collect();
         let transactions = settings.transactions.then(|| {
-            nodes.iter_mut().for_each(|node| node.serve_transactions(settings.leader_locks));
+            nodes.iter_mut().for_each(|node| node.serve_transactions(&settings));
             Transactions::new(settings.clients, settings.stores, seed)
         });
         let clients = if settings.transactions { 0 } else { settings.clients };

@@ -25,6 +25,7 @@ use super::{
     ONE_END, ONE_MOMENT, PRIMARY_FIRST, PROMISE_KEPT, READ_IS_WHOLE, READ_STAYS, SEEN_STAYS,
     SHARED_STAYS, TOLD_STAYS, VALUE_IS_THERE, hold,
 };
+use crate::transactions::hostile;
 use crate::transactions::server::Wait;
 
 pub struct Records {
@@ -84,6 +85,9 @@ impl Records {
     pub fn written(&mut self, view: &dyn View, operations: &[Operation]) -> Result<(), Broken> {
         for operation in operations {
             match operation {
+                // The hostile client breaks every rule at its own keys, under the timestamps of others.
+                Operation::Put(ColumnFamily::Lock | ColumnFamily::Write, key, _)
+                    if hostile::owns_key(&key_of(key)) => {}
                 Operation::Put(ColumnFamily::Lock, key, value) => {
                     for lock in Lock::decode_all(value).expect("a store encoded it") {
                         self.locked(view, key_of(key), &lock)?;

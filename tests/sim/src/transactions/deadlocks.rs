@@ -22,6 +22,7 @@ use skerry_kv::txn::deadlock_reporter::{
 use skerry_proto::deadlock::{DeadlockRequest, DeadlockResponse};
 use skerry_raftstore::keys::region_key;
 use skerry_raftstore::time::Clock;
+use skerry_security::Scopes;
 
 use super::TxnEvent;
 use crate::invariants::Broken;
@@ -91,10 +92,10 @@ struct Connection {
 }
 
 impl Deadlocks {
-    pub(super) fn new(clock: Arc<dyn Clock>) -> (Deadlocks, DeadlockReporter) {
+    pub(super) fn new(clock: Arc<dyn Clock>, scopes: Scopes) -> (Deadlocks, DeadlockReporter) {
         let messages = Arc::new(SimTransport { clock, said: Mutex::default() });
         let reporter = DeadlockReporter::new(messages.clone());
-        let detector = Detector::default();
+        let detector = Detector::new(scopes);
         let watched = reporter.watched();
         (Deadlocks { messages, watched, detector, conn: Connection::default() }, reporter)
     }

@@ -26,7 +26,7 @@
 //! Not in all: rounds of resolved timestamps raise `max_ts`, which would hide a command that fails to.
 //!
 //! In a run with *backups*, the first client also backs up the cluster (`backups`), and the second deletes ranges
-//! (`deletions`).
+//! (`deletions`). In a `hostile` run, the first client attacks the others.
 
 use std::cell::RefCell;
 use std::future::Future;
@@ -59,6 +59,7 @@ mod deadlocks;
 mod deletions;
 mod dialect;
 mod garbage;
+pub(crate) mod hostile;
 mod mailbox;
 mod observe;
 pub mod server;
@@ -337,7 +338,7 @@ impl World {
     // ---- Clients ------------------------------------------------------------------------------------
 
     fn client_begins(&mut self, number: usize) -> Result<(), Broken> {
-        let (seed, has_backups) = (self.settings.seed, self.settings.backups);
+        let crate::Settings { seed, backups, hostile, .. } = self.settings;
         let txns = self.txns();
         let closes = number + 1 == txns.lives.len();
         let (shared, profile) = (txns.shared.clone(), txns.profile.clone());
@@ -357,7 +358,8 @@ impl World {
         };
         let main: Pin<Box<dyn Future<Output = ()>>> = match closes {
             true => Box::pin(workloads::close(app, profile)),
-            false => Box::pin(workloads::live(app, profile, has_backups)),
+            false if hostile && number == 0 => Box::pin(hostile::live(app)),
+            false => Box::pin(workloads::live(app, profile, backups, hostile)),
         };
         life.going = Some(Box::pin(async move { carrier.drive(main, link).await }));
         self.go_on(number)

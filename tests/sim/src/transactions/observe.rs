@@ -9,11 +9,12 @@ use skerry_proto::kvrpcpb::*;
 use skerry_proto::types::Ts;
 
 use super::carrier::Link;
+use super::hostile;
 use super::server::{Message, Observation};
 
 /// Returns what a store's response promises, whether or not it will reach its client.
 pub(super) fn promises(request: &Request, response: &mut Response) -> Vec<Observation> {
-    if response.region_error().is_some() {
+    if response.region_error().is_some() || hostile::is_subject_of(request) {
         return Vec::new();
     }
     let (start_ts, commit_ts) = match (request, &*response) {
@@ -121,7 +122,9 @@ impl Link {
         request: &CheckTxnStatusRequest,
         status: &CheckTxnStatusResponse,
     ) {
-        if !matches!(status.action(), Action::TtlExpireRollback | Action::LockNotExistRollback) {
+        if !matches!(status.action(), Action::TtlExpireRollback | Action::LockNotExistRollback)
+            || hostile::owns(&request.primary_key)
+        {
             return;
         }
         let later = BatchRollbackRequest {
@@ -193,7 +196,8 @@ fn is_cycle_of(request: &PessimisticLockRequest, deadlock: &Deadlock) -> bool {
     let is_own = chain.last().is_some_and(|edge| {
         edge.txn == request.start_version && request.mutations.iter().any(|it| it.key == edge.key)
     });
-    chain.len() >= 2 && waiters.len() == chain.len() && is_closed && is_own
+    let is_forged = chain.iter().any(|edge| hostile::owns(&edge.key));
+    !is_forged && chain.len() >= 2 && waiters.len() == chain.len() && is_closed && is_own
 }
 
 /// Names the event behind a region error.

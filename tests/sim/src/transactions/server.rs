@@ -56,7 +56,8 @@ use tokio::sync::oneshot;
 use super::deadlocks::{Deadlocks, Outgoing};
 use super::garbage::{Question, Questions};
 use super::mailbox::{Delivery, Slot};
-use super::{dialect, observe};
+use super::{dialect, hostile, observe};
+use crate::Settings;
 use crate::trace::{MILLISECOND, Moment};
 
 /// The number of write permits: enough that writes only occasionally wait.
@@ -81,6 +82,8 @@ type Sleeps = Arc<Mutex<Vec<(Moment, oneshot::Sender<()>)>>>;
 #[derive(Clone)]
 pub(crate) enum Message {
     Plain(Request),
+    /// Sent with the certificate of the [`hostile`] client.
+    Hostile(Request),
     /// The shipped client has none. Its response is that of a raw one.
     DeleteRange(Box<kvrpcpb::DeleteRangeRequest>),
     /// Sent as a Get.
@@ -92,7 +95,9 @@ pub(crate) enum Message {
 impl Message {
     pub(super) fn name(&self) -> &'static str {
         match self {
-            Message::Plain(request) => request.name().trim_start_matches("kv_"),
+            Message::Plain(request) | Message::Hostile(request) => {
+                request.name().trim_start_matches("kv_")
+            }
             Message::DeleteRange(_) => "delete_range",
             Message::Get(_) => "get",
             Message::Flush(_) => "flush",
@@ -101,7 +106,7 @@ impl Message {
 
     pub(super) fn context(&mut self) -> &kvrpcpb::Context {
         match self {
-            Message::Plain(request) => request.context(),
+            Message::Plain(request) | Message::Hostile(request) => request.context(),
             Message::DeleteRange(request) => request.context.get_or_insert_default(),
             Message::Get(request) => request.context.get_or_insert_default(),
             Message::Flush(request) => request.context.get_or_insert_default(),
@@ -206,12 +211,7 @@ pub(super) struct Polled {
 
 impl Server {
     /// The executor over a store that has just started.
-    pub fn new(
-        id: StoreId,
-        store: &Store,
-        clock: Arc<dyn Clock>,
-        has_leader_locks: bool,
-    ) -> Server {
+    pub fn new(id: StoreId, store: &Store, clock: Arc<dyn Clock>, settings: &Settings) -> Server {
         let permits = Permits::new(WRITES_MAX, 1 << 20);
         let storage = ReplicatedStorage::new(id, store.handle().clone(), permits, Room::new(id));
         let gate = Arc::new(Gate { inner: storage.clone(), held: Mutex::default() });
@@ -227,14 +227,16 @@ impl Server {
         };
         let executor =
             TxnStore::new(gate.clone(), ApiVersion::V1, limits, stamps.clone(), reads.clone());
-        let (deadlocks, reporter) = Deadlocks::new(clock.clone());
+        let scopes = if settings.hostile { hostile::scopes() } else { Default::default() };
+        let (deadlocks, reporter) = Deadlocks::new(clock.clone(), scopes.clone());
         let executor = executor
             .with_safe_points(SafePoints::new(clock.clone()))
-            .with_leader_locks(if has_leader_locks { LEADER_LOCKS_BYTES } else { 0 })
+            .with_leader_locks(if settings.leader_locks { LEADER_LOCKS_BYTES } else { 0 })
             .with_resolved_ts(id, store.handle().stored())
             .with_deletion_log(stamps.clone())
             .with_deadlock_watcher(Arc::new(reporter));
         let (store, questions) = (Arc::new(executor), Questions::new());
+        store.set_limited_clients(scopes, questions.clone());
         let led: Arc<Mutex<Vec<Arc<Region>>>> = Arc::default();
         let looked_at = led.clone();
         let part = GcWorker::new(GcDeps {
@@ -280,6 +282,9 @@ impl Server {
         async move {
             let (request, mut response) = match message {
                 Message::Plain(request) => (request.clone(), request.serve(&service).await?),
+                Message::Hostile(request) => {
+                    return hostile::serve(request, &service).await.map_err(lost);
+                }
                 Message::DeleteRange(request) => {
                     let response = service.kv_delete_range(tonic::Request::new(*request)).await;
                     let kvrpcpb::DeleteRangeResponse { region_error, error } =
@@ -374,7 +379,8 @@ impl Server {
     /// be the present one: a delayed view can be from before a change of leader.
     fn track_waits(&mut self) {
         let follows_hang = std::mem::take(&mut self.side.borrow_mut().hang_has_ended);
-        let edges = self.store.lock_waits();
+        let mut edges = self.store.lock_waits();
+        edges.retain(|edge| !hostile::owns_key(&edge.key));
         let is_same = |wait: &Wait, edge: &Edge| wait.waiter == edge.waiter && wait.key == edge.key;
         self.waits.retain(|_, wait| edges.iter().any(|edge| is_same(wait, edge)));
         for edge in edges {

@@ -126,7 +126,7 @@ pub(super) fn chance_of(seed: u64, number: usize, life: u64) -> Chance {
 }
 
 /// A client's main loop: runs one transaction after another while the run is busy.
-pub(super) async fn live(mut app: App, profile: Profile, has_backups: bool) {
+pub(super) async fn live(mut app: App, profile: Profile, has_backups: bool, has_hostile: bool) {
     let mut repeats_knot = false;
     loop {
         app.link.outbox.pause(app.chance.between(MILLISECOND, profile.pause_max)).await;
@@ -147,6 +147,9 @@ pub(super) async fn live(mut app: App, profile: Profile, has_backups: bool) {
         let workload =
             if repeats_knot { Workload::Knot } else { choose(&mut app.chance, &profile) };
         let Ok(mut txn) = begin(&mut app, &profile, workload).await else { continue };
+        if has_hostile {
+            super::hostile::visit(&mut app, &txn).await;
+        }
         let work = run(&mut app, &profile, workload, &mut txn).await;
         let result = app.end(txn, work).await;
         // Retry a refused knot, such as a deadlock victim.

@@ -1,0 +1,196 @@
+//! A limited client that attacks the others. Its keys lie between theirs, so that they share regions.
+//!
+//! 1. It locks, waits, commits and rolls back under the start timestamps of their latest transactions, with primary and
+//!    secondary keys that fit nothing. It resolves whole regions, and reads a little in the future.
+//! 2. The others have no limits. They read its keys now and then ([`visit`]), and so learn false outcomes.
+//!
+//! **Invariant.** Outside its keys all other invariants hold, garbage collection ends, and no deadlock mixes its keys
+//! with others.
+
+use bytes::Bytes;
+use skerry_client::message::{Request, Response};
+use skerry_kv::mvcc::Key;
+use skerry_kv::server::kv_service::KvService;
+use skerry_proto::codec::encode_bytes;
+use skerry_proto::kvrpcpb::*;
+use skerry_proto::tikvpb::tikv_server::Tikv;
+use skerry_proto::types::Ts;
+use skerry_security::{LimitedClient, Peer, Scopes, SecurityConfig};
+
+use super::client::{App, Txn};
+use super::mailbox::{Effect, Slot};
+use super::server::{Message, context_of};
+use crate::chance::Chance;
+use crate::trace::MILLISECOND;
+
+const NAME: &str = "hostile";
+const KEYS: [&str; 6] = ["a/h", "d/h", "h/h", "l/h", "p/h", "t/h"];
+
+/// The number of recent transactions whose start timestamps it uses.
+const VICTIMS: usize = 8;
+/// The attacks that run at the same time, and the requests of each.
+const ATTACKS: usize = 3;
+const REQUESTS: usize = 5;
+/// The percentage of honest transactions that first read one of its keys.
+const VISITS: u64 = 40;
+
+fn limits() -> Vec<LimitedClient> {
+    let limit = |key: &str| LimitedClient {
+        name: NAME.into(),
+        start: key.into(),
+        end: format!("{key}0"),
+        ..Default::default()
+    };
+    KEYS.map(limit).into()
+}
+
+pub(super) fn scopes() -> Scopes {
+    Scopes::of(&limits())
+}
+
+pub(super) fn owns(user: &[u8]) -> bool {
+    KEYS.iter().any(|key| key.as_bytes() == user)
+}
+
+pub(crate) fn owns_key(key: &Key) -> bool {
+    key.user_key().is_ok_and(|user| owns(&user))
+}
+
+/// Whether an honest request asks about the hostile client's keys, so that its response promises nothing.
+pub(super) fn is_subject_of(request: &Request) -> bool {
+    match request {
+        Request::BatchGet(request) => owns(&request.keys[0]),
+        Request::Secondaries(request) => request.keys.iter().any(|key| owns(key)),
+        Request::Status(request) => owns(&request.primary_key),
+        _ => false,
+    }
+}
+
+/// Step 2.
+pub(super) async fn visit(app: &mut App, txn: &Txn) {
+    if app.chance.percent(VISITS) && txn.get_unrecorded(&any_key(&mut app.chance)).await.is_ok() {
+        app.link.count("hostile: key read by another client");
+    }
+}
+
+/// The hostile client's main loop.
+pub(super) async fn live(mut app: App) {
+    let chances = [(); ATTACKS].map(|()| Chance::new(app.chance.draw(), NAME));
+    let app = &app;
+    let attacks = chances.map(|mut chance| async move {
+        loop {
+            app.link.outbox.pause(chance.between(MILLISECOND, 100 * MILLISECOND)).await;
+            if app.link.shared.is_busy.get() {
+                attack(app, &mut chance).await;
+                app.progress.ended.update(|ended| ended + 1);
+            }
+        }
+    });
+    futures_util::future::join_all(attacks).await;
+}
+
+/// Sends a few requests under the start timestamp of one victim.
+async fn attack(app: &App, chance: &mut Chance) {
+    let link = &app.link;
+    let victims = Vec::from_iter(
+        link.shared.history.borrow().iter().rev().take(VICTIMS).map(|it| it.start_ts),
+    );
+    let Some(start_ts) = chance.pick(&victims) else { return };
+    let keys = [any_key(chance), any_key(chance)];
+    for _ in 0..REQUESTS {
+        let (key, slot) = (keys[chance.place(2)].clone(), Slot::new());
+        link.outbox.push(Effect::LookUp(encode_bytes(&key), slot.clone()));
+        let Some((region, Some(leader))) = slot.take().await else { return };
+        let primary = keys[usize::from(chance.percent(20))].clone();
+        let mut request = forge(chance, key, primary, start_ts.get(), link.outbox.stamp().await);
+        *request.context() = context_of(&region, leader);
+        match link.outbox.send(Message::Hostile(request)).await {
+            Ok(Response::Prewrite(it)) if it.region_error.is_none() && it.errors.is_empty() => {
+                link.count("hostile: lock forged")
+            }
+            Ok(Response::Commit(it)) if it.commit_version != 0 => {
+                link.count("hostile: commit forged")
+            }
+            Ok(Response::Lock(it)) => {
+                let deadlocks = it.errors.iter().flat_map(|error| &error.deadlock);
+                if deadlocks.flat_map(|it| &it.wait_chain).any(|edge| !owns(&edge.key)) {
+                    link.report_violation(format!("the hostile client sees {it:?}"));
+                }
+            }
+            _ => {}
+        }
+    }
+}
+
+fn forge(
+    chance: &mut Chance,
+    key: Bytes,
+    primary_lock: Bytes,
+    start_version: u64,
+    now: Ts,
+) -> Request {
+    let ahead = now.get() + Ts::compose(chance.below(950), 0).get();
+    let ts = chance.pick(&[0, start_version + 1, now.get(), ahead]).expect("there are several");
+    let lock_ttl = chance.pick(&[0, 100, 1_000]).expect("there are several");
+    let mutations =
+        |op: Op| vec![Mutation { op: op.into(), key: key.clone(), ..Default::default() }];
+    match chance.below(10) {
+        0..4 => Request::from(PrewriteRequest {
+            mutations: mutations(Op::Put),
+            primary_lock,
+            start_version,
+            lock_ttl,
+            min_commit_ts: ts,
+            use_async_commit: chance.percent(30),
+            secondaries: vec![any_key(chance)],
+            ..Default::default()
+        }),
+        4 => Request::from(PessimisticLockRequest {
+            mutations: mutations(Op::PessimisticLock),
+            primary_lock,
+            start_version,
+            lock_ttl,
+            for_update_ts: ts.max(now.get()),
+            wait_timeout: 300,
+            ..Default::default()
+        }),
+        5..8 => Request::from(CommitRequest {
+            keys: vec![key],
+            start_version,
+            commit_version: now.get(),
+            ..Default::default()
+        }),
+        8 => Request::from(ResolveLockRequest {
+            start_version,
+            commit_version: ts,
+            ..Default::default()
+        }),
+        _ => {
+            Request::from(BatchGetRequest { keys: vec![key], version: ahead, ..Default::default() })
+        }
+    }
+}
+
+fn any_key(chance: &mut Chance) -> Bytes {
+    KEYS[chance.place(KEYS.len())].into()
+}
+
+/// Serves a request as if it had come with the hostile client's certificate.
+pub(super) async fn serve(request: Request, service: &KvService) -> tonic::Result<Response> {
+    let config = SecurityConfig { limited_clients: limits(), ..SecurityConfig::default() };
+    macro_rules! by_method {
+        ($($name:ident $method:ident),*) => {
+            match request {
+                $(Request::$name(request) => {
+                    let mut request = tonic::Request::new(*request);
+                    request.extensions_mut().insert(Peer::named(NAME, &config).expect("it has a role"));
+                    Ok(Response::$name(service.$method(request).await?.into_inner().into()))
+                })*
+                other => panic!("the hostile client sends no {}", other.name()),
+            }
+        };
+    }
+    by_method!(
+        Prewrite kv_prewrite, Lock kv_pessimistic_lock, Commit kv_commit, Resolve kv_resolve_lock, BatchGet kv_batch_get
+    )
+}
