@@ -37,6 +37,7 @@ mod log;
 mod memory;
 mod messages;
 mod neighbours;
+mod nested_groups;
 mod notes;
 mod offers;
 mod overload;

@@ -6,7 +6,7 @@ use raft::eraftpb::{Message, MessageType};
 use super::*;
 
 /// The last heartbeat that a leader has sent to the replica on `store`.
-fn heartbeat_to(cluster: &Cluster, store: u64) -> (RaftMessage, Message) {
+pub(super) fn heartbeat_to(cluster: &Cluster, store: u64) -> (RaftMessage, Message) {
     let to_store = |message: &&RaftMessage| message.to_peer.is_some_and(|to| to.store_id == store);
     let parsed = cluster.overheard.iter().filter(to_store).map(|envelope| {
         let message = Message::parse_from_bytes(&envelope.message).expect("raft has made it");
