@@ -379,6 +379,20 @@ fn every_dependency_has_its_reason() {
 }
 
 #[test]
+fn actions_are_pinned_by_hash() {
+    let is_hash = |word: &str| word.len() == 40 && word.chars().all(|it| it.is_ascii_hexdigit());
+    let mut broken = Vec::new();
+    for file in files(".yml") {
+        for (_, action) in file.text.lines().filter_map(|line| line.split_once("uses: ")) {
+            if !action.starts_with("./") && !action.split(['@', ' ']).nth(1).is_some_and(is_hash) {
+                broken.push(format!("{}: {action}", file.path));
+            }
+        }
+    }
+    hold("a workflow names another's action by its commit, because a tag can be moved", broken);
+}
+
+#[test]
 fn the_fetched_rocksdb_is_the_one_whose_headers_are_compiled() {
     let read = |path: &str| fs::read_to_string(root().join(path)).expect("it is in the repository");
     let lock = read("Cargo.lock");
