@@ -1,5 +1,8 @@
 //! Both ends over real sockets, without HTTP. `tests/tests/processes/security.rs` has whole clusters.
 
+mod handshakes;
+mod rights;
+
 use std::io;
 use std::pin::Pin;
 

@@ -1,0 +1,161 @@
+//! The conditions on names, calls and keys. Each has a case in which it alone refuses, beside one that is let in.
+
+use std::convert::Infallible;
+
+use axum::http::{Request, Response};
+use serde::Deserialize as _;
+use serde::de::value::{self, MapDeserializer};
+use tonic::Code;
+use tonic::body::Body;
+use tonic::transport::server::Connected as _;
+use tower::{Layer as _, ServiceExt as _, service_fn};
+
+use super::*;
+use crate::table::Access::*;
+
+/// Other fields have the defaults of a configuration file.
+fn limit(name: &str, keyspace: Option<u32>, start: &str, end: &str) -> LimitedClient {
+    let named = MapDeserializer::<_, value::Error>::new([("name", name)].into_iter());
+    let named = LimitedClient::deserialize(named).unwrap();
+    LimitedClient { keyspace, start: start.into(), end: end.into(), ..named }
+}
+
+fn roles(config: &SecurityConfig, common: &str, alternative: &str) -> Option<Roles> {
+    let names = Names { common: vec![common.into()], alternative: vec![alternative.into()] };
+    Roles::of(&names, config)
+}
+
+/// Returns the client `shop`, as a server with these limits sees it.
+async fn shop(limits: &[LimitedClient]) -> Peer {
+    let mut site = Site::new();
+    site.config.limited_clients = limits.to_vec();
+    site.authority.issue("shop", &Subject::client("shop", 1)).unwrap();
+    site.port().await.pair(&site.dialer("shop")).await.1.connect_info()
+}
+
+#[track_caller]
+fn assert_keys(peer: &Peer, own: &[&str], foreign: &[&str]) {
+    let mut keys = [own, foreign].concat();
+    keys.retain(|key| peer.scope().unwrap().has_key(key.as_bytes()));
+    assert_eq!(keys, own);
+}
+
+#[test]
+fn each_role_has_exactly_its_access() {
+    let limited_clients = vec![limit("shop", None, "b", "d"), limit("wide", Some(1 << 24), "", "")];
+    let config = SecurityConfig { limited_clients, ..Default::default() };
+    let all = [Any, Client, UnlimitedClient, Metrics, Admin, Node];
+    let table: [(&str, &[Access]); 7] = [
+        ("skerry-node", &all),
+        ("skerry-admin", &[Any, Client, UnlimitedClient, Metrics, Admin]),
+        ("skerry-client", &[Any, Client, UnlimitedClient]),
+        ("skerry-metrics", &[Any, Metrics]),
+        ("shop", &[Any, Client]),
+        ("shop2", &[]),
+        ("wide", &[]),
+    ];
+    for (name, expected) in table {
+        for roles in [roles(&config, name, "x"), roles(&config, "x", name)] {
+            let has = |access: &Access| roles.as_ref().is_some_and(|roles| roles.allow(*access));
+            assert_eq!(Vec::from_iter(all.into_iter().filter(has)), expected, "{name}");
+        }
+    }
+}
+
+#[test]
+fn each_list_of_allowed_names_refuses_alone_and_reads_only_its_kind_of_name() {
+    let list = vec!["listed".to_string()];
+    let common = SecurityConfig { cert_allowed_cn: list.clone(), ..Default::default() };
+    assert!(roles(&common, "listed", "skerry-client").is_some());
+    assert!(roles(&common, "skerry-client", "listed").is_none());
+    let alternative = SecurityConfig { cert_allowed_san: list, ..Default::default() };
+    assert!(roles(&alternative, "skerry-client", "listed").is_some());
+    assert!(roles(&alternative, "listed", "skerry-client").is_none());
+}
+
+#[tokio::test]
+async fn each_bound_of_a_range_refuses_alone() {
+    let limits = [("shop", "b", "d"), ("bank", "d", "f"), ("shop", "x", "")];
+    let peer = shop(&limits.map(|(name, start, end)| limit(name, None, start, end))).await;
+    assert_keys(&peer, &["b", "czz", "x", "zzz"], &["", "azz", "d", "e", "wzz"]);
+    let has =
+        |(from, to): (&str, &str)| peer.scope().unwrap().has_range(from.as_ref(), to.as_ref());
+    assert_eq!([("b", "d"), ("c", "cc"), ("x", "y"), ("x", "")].map(has), [true; 4]);
+    let beyond = [("azz", "d"), ("", "d"), ("b", "d\0"), ("b", ""), ("b", "y"), ("w", "")];
+    assert_eq!(beyond.map(has), [false; 6]);
+}
+
+#[tokio::test]
+async fn each_bound_of_a_keyspace_refuses_alone() {
+    let whole = shop(&[limit("shop", Some(7), "", "")]).await;
+    let own = ["r\0\0\x07", "r\0\0\x07z", "x\0\0\x07", "x\0\0\x07z"];
+    let foreign = ["r\0\0\x06z", "r\0\0\x08", "t\0\0\x07", "x\0\0\x06z", "x\0\0\x08"];
+    assert_keys(&whole, &own, &foreign);
+    let part = shop(&[limit("shop", Some(7), "b", "d")]).await;
+    let foreign = ["c", "r\0\0\x07a", "r\0\0\x07d", "x\0\0\x07a", "x\0\0\x07d"];
+    assert_keys(&part, &["r\0\0\x07b", "x\0\0\x07c"], &foreign);
+}
+
+#[tokio::test]
+async fn commands_in_streams_and_raft_messages_need_their_roles() {
+    let site = Site::new();
+    let mut port = site.port().await;
+    let (_, node) = port.pair(&site.dialer("node")).await;
+    let (_, admin) = port.pair(&site.dialer("admin")).await;
+    assert!(node.check_node().is_ok());
+    assert!(admin.check_node().is_err());
+    let refusal = |path| admin.connect_info().check_command(path).err().map(|it| it.code());
+    assert_eq!(refusal("/tikvpb.Tikv/KvGC"), None);
+    assert_eq!(refusal("/tikvpb.Tikv/Snapshot"), Some(Code::PermissionDenied));
+    assert_eq!(refusal("/tikvpb.Tikv/New"), Some(Code::Unimplemented));
+    assert_eq!(refusal("/pdpb.PD/KvGC"), Some(Code::Unimplemented));
+}
+
+#[tokio::test]
+async fn the_guard_passes_on_only_what_the_table_allows() {
+    let site = Site::new();
+    let mut port = site.port().await;
+    let peer = port.pair(&site.dialer("metrics")).await.1.connect_info();
+    let cases = [
+        ("GET", "/page/activity", 200),
+        ("POST", "/page/activity", 403),
+        ("GET", "/page/activity?keys=show", 403),
+        ("GET", "/pdpb.PD/Tso", 403),
+        ("GET", "/pages", 404),
+    ];
+    for (method, target, status) in cases {
+        let handler = service_fn(|_| async { Ok::<_, Infallible>(Response::new(Body::empty())) });
+        let request = Request::builder().method(method).uri(target).extension(peer.clone());
+        let guarded = port.security.guard().layer(handler);
+        let response = guarded.oneshot(request.body(Body::empty()).unwrap()).await.unwrap();
+        assert_eq!(response.status(), status, "{method} {target}");
+    }
+}
+
+#[test]
+fn a_restriction_that_would_not_hold_without_tls_is_refused() {
+    let limited_clients = vec![limit("shop", None, "b", "d")];
+    let plain = [
+        SecurityConfig { limited_clients, ..Default::default() },
+        SecurityConfig { crl_path: "revoked".into(), ..Default::default() },
+        SecurityConfig { cert_allowed_san: vec!["a".into()], ..Default::default() },
+    ];
+    for config in plain {
+        assert!(config.problems().concat().contains("security.cert-path is empty"), "{config:?}");
+    }
+}
+
+#[test]
+fn a_limit_that_is_not_what_it_seems_is_refused() {
+    let site = Site::new();
+    let problems = |limit| {
+        SecurityConfig { limited_clients: vec![limit], ..site.config.clone() }.problems().concat()
+    };
+    assert_eq!(problems(limit("shop", None, "b", "d")), "");
+    for name in ["skerry-node", "skerry-admin", "skerry-client"] {
+        assert!(problems(limit(name, None, "b", "d")).contains("without limits"), "{name}");
+    }
+    assert!(problems(limit("shop", None, "", "")).contains("no keyspace, start or end"));
+    assert!(problems(limit("shop", Some(1 << 24), "", "")).contains("24 bits"));
+    assert!(problems(limit("shop", None, "b", "b")).contains("not above its start"));
+}
