@@ -32,7 +32,7 @@ verify: setup ## Run what CI runs; installs a browser and other tools (PART=proc
 	@.ci/setup --verify
 	@tests/run verify $(PART)
 
-nightly: setup ## Run what takes hours: planted bugs, new seeds, full drills, soak, audit (PART=planted)
+nightly: setup ## Run what takes hours: planted bugs, new seeds, full drills, soak, fuzzers, audit (PART=planted)
 	@.ci/setup --verify
 	@tests/run nightly $(PART)
 

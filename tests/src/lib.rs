@@ -18,6 +18,7 @@
 //! | many clusters start and stop at once on free ports | a process test | `tests/processes/starts.rs` |
 //! | many commands go through one stream | a process test | `tests/processes/wire.rs` |
 //! | malformed requests do no harm | a process test | `tests/processes/bad_input.rs` |
+//! | no request ends a process or reaches foreign keys | nothing: they are generated | `tests/fuzz/main.rs` |
 //! | the demo draws and cleans up after itself | a process test in a terminal | `tests/processes/demo.rs` |
 //! | the page shows what `ctl` says | a process test in a [`browser`] | `tests/processes/page.rs` |
 //! | a cluster survives parts that stay down, hang or fill up | a drill | `tests/drills.rs` |

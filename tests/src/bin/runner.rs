@@ -25,7 +25,7 @@ use skerry_tests::wait::Stopwatch;
 use skerry_tests::{SKIPPED, text_from_environment};
 
 /// The programs whose tests start processes.
-const WAITING: [&str; 6] = ["drills", "chaos", "placement", "soak", "processes", "smoke"];
+const WAITING: [&str; 7] = ["drills", "chaos", "placement", "soak", "fuzz", "processes", "smoke"];
 /// How many of their tests run at once, for each core.
 const WAITING_PER_CORE: usize = 2;
 /// Ends a job that hangs.

@@ -1,0 +1,208 @@
+//! A scheduler and three stores with TLS, and an honest client that owns the foreign data.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use skerry_client::grpc::{SchedulerClient, endpoint};
+use skerry_proto::codec::KeyMode::{self, Raw, Transactional};
+use skerry_proto::kvrpcpb::*;
+use skerry_proto::tikvpb::tikv_client::TikvClient;
+use skerry_security::Dialer;
+use skerry_security::authority::{Authority, Folder, Subject};
+use skerry_tests::process::{Ground, Process};
+use skerry_tests::text_from_environment;
+use skerry_tests::wait::until_async;
+use tonic::transport::Channel;
+
+use crate::generator::Wave;
+use crate::keys::{Keys, SECRET};
+
+/// The name of the limited client's certificate.
+pub(crate) const LIMITED: &str = "limited";
+
+const COLLECTING: &str =
+    "scheduler.gc-life-time-ms = 2000\nscheduler.gc-interval-ms = 500\ngc.poll-interval-ms = 100";
+
+/// Makes a call as the owner, until the leader of `key` responds.
+macro_rules! ask {
+    ($cluster:ident.$method:ident($mode:expr, $key:expr, $request:expr)) => {
+        until_async(concat!("the cluster serves ", stringify!($method)), async || {
+            let mut context = $cluster.route($mode, $key).await;
+            // Reads past locks.
+            context.set_isolation_level(IsolationLevel::Rc);
+            let (mut store, mut request) =
+                ($cluster.stores[&context.peer?.store_id].clone(), $request);
+            request.context = Some(context);
+            let response = store.$method(request).await.ok()?.into_inner();
+            response.region_error.is_none().then_some(response)
+        })
+        .await
+    };
+}
+
+pub(crate) struct Cluster {
+    keys: Keys,
+    collects: bool,
+    /// The owner's connections.
+    scheduler: SchedulerClient,
+    stores: BTreeMap<u64, TikvClient>,
+    /// The fuzzer's connections, by store; `None` is the scheduler.
+    channels: BTreeMap<Option<u64>, Channel>,
+    process: Process,
+    _ground: Ground,
+}
+
+impl Cluster {
+    /// The fuzzer will have the certificate of `holder`.
+    pub(crate) async fn start(holder: &str, keys: Keys, collects: bool) -> Cluster {
+        let ground = Ground::new();
+        let folder = Folder::at(&ground.path("certs"));
+        let authority = Authority::open_or_create(&folder).expect("the directory is ours");
+        authority.issue_roles(&[], 100).expect("the directory is ours");
+        authority.issue(LIMITED, &Subject::client(LIMITED, 100)).expect("the directory is ours");
+        let config = format!(
+            "security.limited-clients = [{{ name = '{LIMITED}', {} }}]\nstorage.lock-wait-ms = 10\n{}",
+            keys.limit(),
+            if collects { COLLECTING } else { "scheduler.gc-life-time-ms = 0" }
+        );
+        let mut launch = ground
+            .replicated_playground()
+            .with("--api-version", if keys.api_version() == ApiVersion::V2 { "2" } else { "1" })
+            .with("--certs", folder.path())
+            .with("--config", ground.file("fuzz.toml", &config));
+        if let Some(program) = text_from_environment("SKERRY_PROGRAM") {
+            launch = launch.program(program.as_ref());
+        }
+        let process = launch.start();
+        let [owner, fuzzer] = ["client", holder].map(|it| {
+            Dialer::with_files(folder.ca(), folder.cert(it), folder.key(it)).expect("its files")
+        });
+        let dial =
+            |dialer: &Dialer, address: &str| dialer.lazy(&endpoint(address).expect("an address"));
+        let address = process.addresses().scheduler.to_string();
+        let mut channels = BTreeMap::from([(None, dial(&fuzzer, &address))]);
+        let scheduler = SchedulerClient::connect_with(&[address], owner.clone()).await;
+        let (scheduler, mut stores) = (scheduler.expect("it is ready"), BTreeMap::new());
+        for store in scheduler.stores().await.expect("it is ready") {
+            channels.insert(Some(store.id), dial(&fuzzer, &store.address));
+            stores.insert(store.id, TikvClient::new(dial(&owner, &store.address)));
+        }
+        Cluster { keys, collects, scheduler, stores, channels, process, _ground: ground }
+    }
+
+    pub(crate) fn channel(&self, store: Option<u64>) -> Channel {
+        self.channels[&store].clone()
+    }
+
+    async fn timestamp(&self) -> u64 {
+        until_async("a timestamp is issued", async || self.scheduler.timestamp().await.ok())
+            .await
+            .get()
+    }
+
+    async fn route(&self, mode: KeyMode, key: &[u8]) -> Context {
+        let route = until_async("the region has a leader", async || {
+            let found = self.scheduler.region(&self.keys.boundary(mode, key)).await.ok()?;
+            found.region.zip(found.leader.filter(|leader| leader.store_id != 0))
+        });
+        let (region, leader) = route.await;
+        Context {
+            region_id: region.id,
+            region_epoch: region.region_epoch,
+            peer: Some(leader),
+            api_version: self.keys.api_version().into(),
+            ..Default::default()
+        }
+    }
+
+    pub(crate) async fn wave(&mut self, number: u64, foreign_ts: u64) -> Wave {
+        assert!(self.process.is_running(), "the cluster has ended before wave {number}");
+        let mut timestamps = [0; 6];
+        for ts in &mut timestamps {
+            *ts = self.timestamp().await;
+        }
+        Wave {
+            number,
+            keys: self.keys,
+            header: self.scheduler.header().unwrap_or_default(),
+            raw: self.route(Raw, &self.keys.of_wave(Raw, number)).await,
+            transactional: self
+                .route(Transactional, &self.keys.of_wave(Transactional, number))
+                .await,
+            stores: self.stores.keys().copied().collect(),
+            timestamps,
+            foreign_ts,
+        }
+    }
+
+    async fn put(&self, key: Bytes) {
+        let put = RawPutRequest { key, value: SECRET.into(), ..Default::default() };
+        assert_eq!(ask!(self.raw_put(Raw, &put.key, put.clone())).error, "");
+    }
+
+    /// Returns whether it succeeded: garbage collection may overtake a slow transaction.
+    async fn prewrite(&self, key: &Bytes, start_version: u64, try_one_pc: bool) -> bool {
+        let value = format!("{SECRET} of {start_version}").into();
+        let prewrite = PrewriteRequest {
+            mutations: vec![Mutation { key: key.clone(), value, ..Default::default() }],
+            primary_lock: key.clone(),
+            start_version,
+            lock_ttl: 1_000,
+            try_one_pc,
+            ..Default::default()
+        };
+        ask!(self.kv_prewrite(Transactional, key, prewrite.clone())).errors.is_empty()
+    }
+
+    /// Writes raw pairs and committed ones, and leaves locks on some. Returns the start timestamp of the locks.
+    pub(crate) async fn write_foreign_data(&self) -> u64 {
+        for key in self.keys.foreign(Raw) {
+            self.put(key.into()).await;
+        }
+        let keys = Vec::from_iter(self.keys.foreign(Transactional).into_iter().map(Bytes::from));
+        for key in &keys {
+            let commit =
+                async || self.prewrite(key, self.timestamp().await, true).await.then_some(());
+            until_async("a foreign key is committed", commit).await;
+        }
+        // A commit in one phase may have taken the next timestamp.
+        self.timestamp().await;
+        let start_ts = self.timestamp().await;
+        for key in &keys[keys.len() / 2..] {
+            assert!(self.prewrite(key, start_ts, false).await || self.collects);
+        }
+        start_ts
+    }
+
+    /// Describes each foreign key: by all its records, or by its value if garbage collection may change those.
+    pub(crate) async fn foreign_data(&self) -> Vec<String> {
+        let mut data = Vec::new();
+        for key in self.keys.foreign(Raw).into_iter().map(Bytes::from) {
+            let get = RawGetRequest { key: key.clone(), ..Default::default() };
+            data.push(format!("{key:?}: {:?}", ask!(self.raw_get(Raw, &key, get.clone()))));
+        }
+        for key in self.keys.foreign(Transactional).into_iter().map(Bytes::from) {
+            data.push(if self.collects {
+                let get = GetRequest { key: key.clone(), version: u64::MAX, ..Default::default() };
+                let got = ask!(self.kv_get(Transactional, &key, get.clone()));
+                format!("{key:?}: {:?} {:?}", got.value, got.error)
+            } else {
+                let get = MvccGetByKeyRequest { key: key.clone(), context: None };
+                format!(
+                    "{key:?}: {:?}",
+                    ask!(self.mvcc_get_by_key(Transactional, &key, get.clone()))
+                )
+            });
+        }
+        data
+    }
+
+    /// Checks that the cluster still takes a write, and that it ends without a panic.
+    pub(crate) async fn stop(self) {
+        self.put(self.keys.of_wave(Raw, 0).into()).await;
+        let Cluster { process, .. } = self;
+        // Not on this thread, which has to close the connections when the servers ask for it.
+        let ended = tokio::task::spawn_blocking(move || process.stop());
+        ended.await.expect("it stops in time").assert_clean();
+    }
+}

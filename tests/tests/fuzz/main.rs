@@ -1,0 +1,136 @@
+//! Sends generated requests for every call of the `.proto` files to a real cluster with TLS, in each role.
+//!
+//! 1. Each seed gets a new `cluster`, since an admin soon ruins one. It has pairs and locks on both sides of the
+//!    fuzzer's own `keys`. The seed also decides whether garbage is collected.
+//! 2. The `generator` makes requests from the `schema`. Many are in flight, so that they meet at latches and locks.
+//!    After each wave it gets new keys, timestamps and routes.
+//! 3. In the end the cluster must still serve, and stop without a panic.
+//!
+//! **Invariant.** A limited client neither sees nor changes foreign data. The other roles must do both, which shows
+//! that the checks can fail.
+//!
+//! What it does not do: huge requests, HTTP, and the role `node`. A seed repeats the choices, but not the timestamps or
+//! the order of arrival; so only `make nightly` runs this, and each finding needs a test of its own.
+
+mod cluster;
+mod generator;
+mod keys;
+mod schema;
+mod wire;
+
+use std::collections::BTreeMap;
+
+use futures_util::StreamExt as _;
+use futures_util::stream::FuturesUnordered;
+use skerry_sim::chance::Chance;
+use skerry_tests::number_from_environment;
+use skerry_tests::wait::Stopwatch;
+
+use crate::cluster::{Cluster, LIMITED};
+use crate::generator::Generator;
+use crate::keys::{Keys, SECRET};
+use crate::schema::{Call, Schema};
+
+/// For each of the four tests.
+const REQUESTS: u64 = 250_000;
+const REQUESTS_PER_SEED: u64 = 10_000;
+const REQUESTS_PER_WAVE: u64 = 100;
+const IN_FLIGHT: usize = 32;
+/// Unless each of these succeeds at times, the requests do not get past the first checks.
+const ESSENTIAL: [&str; 5] = ["RawPut", "KvScan", "KvPessimisticLock", "KvPrewrite", "KvCommit"];
+
+#[derive(Default)]
+struct Tally {
+    /// For each path: the requests sent, and those that succeeded.
+    calls: BTreeMap<String, (u64, u64)>,
+    /// The first response with foreign data, and the first change to such data.
+    seen: Option<String>,
+    changed: Option<String>,
+}
+
+impl Tally {
+    fn count(&mut self, (call, request, responses): (&Call, Vec<u8>, Vec<Vec<u8>>)) {
+        let (sent, succeeded) = self.calls.entry(call.path.clone()).or_default();
+        *sent += 1;
+        *succeeded += u64::from(responses.first().is_some_and(|it| call.is_success(it)));
+        let all = responses.concat();
+        if self.seen.is_none() && String::from_utf8_lossy(&all).contains(SECRET) {
+            let (request, all) = (request.escape_ascii(), all.escape_ascii());
+            self.seen = Some(format!("{} of {request} returned {all}", call.path));
+        }
+    }
+}
+
+async fn run_seed(holder: &str, keys: Keys, seed: u64, tally: &mut Tally) {
+    let collects = seed % 4 >= 2;
+    println!("seed {seed}: {holder}, {keys:?}, garbage collection: {collects}");
+    let (schema, mut chance) = (Schema::read(), Chance::new(seed, holder));
+    let mut cluster = Cluster::start(holder, keys, collects).await;
+    let foreign_ts = cluster.write_foreign_data().await;
+    let before = cluster.foreign_data().await;
+    assert!(before.iter().all(|it| it.contains(SECRET)), "{before:#?}");
+    let mut in_flight = FuturesUnordered::new();
+    for number in 0..REQUESTS_PER_SEED / REQUESTS_PER_WAVE {
+        let wave = cluster.wave(number, foreign_ts).await;
+        for _ in 0..REQUESTS_PER_WAVE {
+            let call = schema.pick(&mut chance);
+            let (store, request) = Generator::request(&schema, &wave, &mut chance, call);
+            let channel = cluster.channel(call.is_for_store().then_some(store));
+            let responses = tokio::spawn(wire::send(channel, call.path.clone(), request.clone()));
+            in_flight.push(async move { (call, request, responses.await.expect("it only sends")) });
+            if in_flight.len() == IN_FLIGHT {
+                tally.count(in_flight.next().await.expect("there are some"));
+            }
+        }
+    }
+    in_flight.collect::<Vec<_>>().await.into_iter().for_each(|ended| tally.count(ended));
+    let after = cluster.foreign_data().await;
+    if let Some((before, after)) = before.iter().zip(&after).find(|(old, new)| old != new) {
+        tally.changed.get_or_insert(format!("{before} became {after}"));
+    }
+    cluster.stop().await;
+}
+
+/// The seeds take turns with `layouts`.
+async fn fuzz(holder: &str, layouts: &[Keys]) {
+    let first = number_from_environment("FIRST_SEED").unwrap_or(0);
+    let seeds = number_from_environment("SEEDS").unwrap_or(REQUESTS / REQUESTS_PER_SEED);
+    let (mut tally, watch) = (Tally::default(), Stopwatch::start());
+    for seed in first..first + seeds {
+        run_seed(holder, layouts[seed as usize % layouts.len()], seed, &mut tally).await;
+        if holder == LIMITED {
+            assert_eq!((&tally.seen, &tally.changed), (&None, &None), "seed {seed}");
+        }
+    }
+    for (path, (sent, succeeded)) in &tally.calls {
+        println!("{succeeded:>6} of {sent:>6} without an error: {path}");
+    }
+    println!("{} requests in {:.0?}", seeds * REQUESTS_PER_SEED, watch.elapsed());
+    for name in ESSENTIAL {
+        assert!(tally.calls[&format!("/tikvpb.Tikv/{name}")].1 > 0, "no {name} has succeeded");
+    }
+    if holder != LIMITED {
+        assert!(tally.seen.is_some(), "foreign data was never read");
+        assert!(tally.changed.is_some(), "foreign data was never changed");
+    }
+}
+
+#[tokio::test]
+async fn a_client_of_a_range_touches_nothing_else() {
+    fuzz(LIMITED, &[Keys::Range]).await;
+}
+
+#[tokio::test]
+async fn a_client_of_a_keyspace_touches_nothing_else() {
+    fuzz(LIMITED, &[Keys::Keyspace]).await;
+}
+
+#[tokio::test]
+async fn a_client_ends_no_process() {
+    fuzz("client", &[Keys::Range, Keys::Keyspace]).await;
+}
+
+#[tokio::test]
+async fn an_admin_ends_no_process() {
+    fuzz("admin", &[Keys::Range, Keys::Keyspace]).await;
+}

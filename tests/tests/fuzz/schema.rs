@@ -1,0 +1,105 @@
+//! The calls, messages and enums of the `.proto` files. A new call is fuzzed without a change here.
+
+use std::collections::BTreeMap;
+
+use prost::Message as _;
+use prost::encoding::{DecodeContext, decode_key, skip_field};
+use prost_types::{DescriptorProto, EnumDescriptorProto, FieldDescriptorProto, FileDescriptorSet};
+use skerry_security::table::{self, Access};
+use skerry_sim::chance::Chance;
+
+pub(crate) struct Call {
+    pub(crate) path: String,
+    /// The full name of the request's type.
+    pub(crate) request: String,
+    /// The numbers of the response's fields for errors.
+    errors: Vec<u32>,
+}
+
+impl Call {
+    pub(crate) fn is_for_store(&self) -> bool {
+        ["/tikvpb.", "/repairpb.", "/deadlock."].iter().any(|it| self.path.starts_with(it))
+    }
+
+    /// Whether this is a message without an error at its top level.
+    pub(crate) fn is_success(&self, mut response: &[u8]) -> bool {
+        while !response.is_empty() {
+            let Ok((number, kind)) = decode_key(&mut response) else { return false };
+            if self.errors.contains(&number) {
+                return false;
+            }
+            skip_field(kind, number, &mut response, DecodeContext::default())
+                .expect("a response is well-formed");
+        }
+        true
+    }
+
+    fn weight(&self) -> usize {
+        let is_one_of = |names: &[&str]| names.iter().any(|name| self.path.contains(name));
+        match table::of_call(&self.path) {
+            Some(Access::Node) => 1,
+            // These outdate the routes of their wave, or never end.
+            _ if is_one_of(&["Split", "Scatter", "Watch"]) => 1,
+            // These make the states that other calls meet.
+            _ if is_one_of(&["Prewrite", "PessimisticLock", "Commit", "BatchCommands"]) => 150,
+            Some(Access::Client) if self.is_for_store() => 30,
+            _ => 8,
+        }
+    }
+}
+
+/// Types are found by their full names, such as `.kvrpcpb.Context`.
+#[derive(Default)]
+pub(crate) struct Schema {
+    pub(crate) messages: BTreeMap<String, Vec<FieldDescriptorProto>>,
+    pub(crate) enums: BTreeMap<String, Vec<u64>>,
+    calls: Vec<Call>,
+    /// Has the index of each call as often as its weight says.
+    lots: Vec<usize>,
+}
+
+impl Schema {
+    pub(crate) fn read() -> Schema {
+        let set = FileDescriptorSet::decode(skerry_proto::FILE_DESCRIPTOR_SET);
+        let (files, mut schema) = (set.expect("the build has made it").file, Schema::default());
+        for file in &files {
+            schema.add_types(&format!(".{}", file.package()), &file.message_type, &file.enum_type);
+        }
+        let services = files.iter().flat_map(|file| file.service.iter().map(move |it| (file, it)));
+        for (file, service) in services {
+            for method in &service.method {
+                let fields = schema.messages[method.output_type()].iter();
+                let errors = fields.filter(|field| field.name().contains("error"));
+                let call = Call {
+                    path: format!("/{}.{}/{}", file.package(), service.name(), method.name()),
+                    request: method.input_type().to_string(),
+                    errors: errors.map(|field| field.number() as u32).collect(),
+                };
+                schema.lots.extend(std::iter::repeat_n(schema.calls.len(), call.weight()));
+                schema.calls.push(call);
+            }
+        }
+        schema
+    }
+
+    fn add_types(
+        &mut self,
+        scope: &str,
+        messages: &[DescriptorProto],
+        enums: &[EnumDescriptorProto],
+    ) {
+        for each in enums {
+            let numbers = each.value.iter().map(|value| value.number() as u64);
+            self.enums.insert(format!("{scope}.{}", each.name()), numbers.collect());
+        }
+        for message in messages {
+            let name = format!("{scope}.{}", message.name());
+            self.add_types(&name, &message.nested_type, &message.enum_type);
+            self.messages.insert(name, message.field.clone());
+        }
+    }
+
+    pub(crate) fn pick(&self, chance: &mut Chance) -> &Call {
+        &self.calls[self.lots[chance.place(self.lots.len())]]
+    }
+}
