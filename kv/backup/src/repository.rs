@@ -38,6 +38,9 @@ const VARIABLE_PREFIXES: [&str; 3] = ["AWS_", "AZURE_", "GOOGLE_"];
 /// The length of a manifest's last line: 64 hexadecimal digits and a newline.
 const CHECKSUM_LINE_BYTES: usize = 65;
 
+/// No byte of LZ4 stands for more bytes than this.
+const EXPANSION_MAX: usize = 255;
+
 /// The sizes of files by name.
 pub type Listing = BTreeMap<String, u64>;
 
@@ -218,8 +221,8 @@ impl Repository {
     /// Returns the records of a data file.
     pub async fn read(&self, file: &File) -> Result<Vec<Record>> {
         let (path, content) = (data_path(&file.name), self.checked(file).await?);
-        let plain = lz4_flex::block::decompress_size_prepended(&self.decrypted(&path, &content)?);
-        let plain = plain.map_err(|error| self.damaged(&path, &error.to_string()))?;
+        let plain = decompressed(&self.decrypted(&path, &content)?);
+        let plain = plain.map_err(|reason| self.damaged(&path, &reason))?;
         let records = Records::decode(Bytes::from(plain));
         Ok(records.map_err(|error| self.damaged(&path, &error.to_string()))?.records)
     }
@@ -375,6 +378,15 @@ impl Repository {
     fn damaged(&self, path: &Path, reason: &str) -> Error {
         Error::Damaged { file: format!("{}/{path}", self.location), reason: reason.to_string() }
     }
+}
+
+/// The size in front of the block is checked first, because that much memory is taken at once.
+fn decompressed(content: &[u8]) -> Result<Vec<u8>, String> {
+    let (size, block) = lz4_flex::block::uncompressed_size(content).map_err(|it| it.to_string())?;
+    if size > block.len().saturating_mul(EXPANSION_MAX) {
+        return Err(format!("it is too short for the {size} bytes that it claims"));
+    }
+    lz4_flex::block::decompress(block, size).map_err(|error| error.to_string())
 }
 
 async fn content_of(found: GetResult) -> object_store::Result<Bytes> {

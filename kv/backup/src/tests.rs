@@ -281,3 +281,18 @@ fn expiry_keeps_a_number_of_backups_whatever_their_times() {
         [1, 1, 2, 3]
     );
 }
+
+/// Five bytes with a right checksum made a restore allocate 4 GiB.
+#[test]
+fn a_data_file_cannot_claim_more_than_it_could_hold() {
+    let repository = Repository::in_memory();
+    let zeros = vec![Record { value: vec![0; 4 << 20].into(), ..Default::default() }];
+    let densest = block_on(repository.write(1, zeros.clone())).unwrap();
+    assert!(block_on(repository.read(&densest)).unwrap() == zeros);
+
+    let content = vec![0xff, 0xff, 0xff, 0xff, 0];
+    let name = format!("1-{}", crate::repository::sha256(&content));
+    block_on(repository.store.put(&format!("data/{name}").into(), content.into())).unwrap();
+    let refusal = block_on(repository.read(&File { name, ..densest })).unwrap_err().to_string();
+    assert!(refusal.contains("too short for the 4294967295 bytes"), "{refusal}");
+}
