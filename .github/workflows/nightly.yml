@@ -15,7 +15,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        part: [planted, seeds, drills, alerts, placement, chaos, network, soak, fuzz, audit]
+        part: [planted, seeds, drills, alerts, placement, chaos, network, soak, fuzz, decoders, audit]
     runs-on: ubuntu-24.04
     timeout-minutes: 60
     steps:
@@ -27,4 +27,6 @@ jobs:
         run: |
           git clone --depth 1 https://github.com/rustsec/advisory-db "$RUNNER_TEMP/advisory-db"
           echo "ADVISORY_DB=$RUNNER_TEMP/advisory-db" >>"$GITHUB_ENV"
+      - if: matrix.part == 'decoders'
+        run: sudo apt-get update -qq && sudo apt-get install -y -qq libclang-rt-dev
       - run: .ci/run nightly PART=${{ matrix.part }}

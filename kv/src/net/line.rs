@@ -100,7 +100,7 @@ pub(crate) fn encode(batch: &BatchRaftMessage, frame: &mut Vec<u8>) {
 }
 
 /// Takes the first batch out of `received`. If it is not complete yet, returns `None` and makes room for more.
-pub(super) fn decode(
+pub fn decode(
     received: &mut BytesMut,
     bytes_max: usize,
 ) -> Result<Option<BatchRaftMessage>, String> {

@@ -22,7 +22,7 @@ pub mod collector;
 pub mod deadlocks;
 pub mod heartbeats;
 pub mod inlet;
-pub(crate) mod line;
+pub mod line;
 pub mod reporter;
 pub mod resolved;
 pub mod resolver;
