@@ -19,7 +19,7 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
-use skerry_proto::metapb::{Peer, PeerRole, Region, RegionEpoch};
+use skerry_proto::metapb::{Peer, PeerRole, Region, RegionEpoch, Store};
 use skerry_proto::region::{KeyBounds, compare_ends};
 use skerry_proto::repairpb::replica::State;
 use skerry_proto::repairpb::{Inventory, Order, Replacement, Replica, order};
@@ -30,6 +30,20 @@ use crate::planted::planted;
 
 /// How far new regions are above the highest known version. The lost stores may have split further.
 const VERSIONS_UNSEEN: u64 = 100_000;
+
+/// A store whose last heartbeat is this far behind the newest of any store may be lost, in nanoseconds.
+const SILENCE_NS: i64 = 20_000_000_000;
+
+/// Whether most voters of `region` are on stores that still report. If not, an outdated replica of its keys may be the
+/// best one that is left, and must not be destroyed because the scheduler knows this newer region.
+pub fn has_live_majority(region: &Region, stores: &[Store]) -> bool {
+    let newest = stores.iter().map(|store| store.last_heartbeat).max().unwrap_or(0);
+    let reports = |store: &&Store| newest.saturating_sub(store.last_heartbeat) < SILENCE_NS;
+    let is_live =
+        |peer: &&Peer| stores.iter().filter(reports).any(|store| store.id == peer.store_id);
+    let voters = region.peers.iter().filter(|peer| !peer.is_learner());
+    2 * voters.clone().filter(is_live).count() > voters.count()
+}
 
 /// What is left to do.
 #[derive(Clone, Debug, Default, PartialEq)]

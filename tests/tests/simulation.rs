@@ -299,7 +299,8 @@ const RECOVERY: Kind = Kind {
         Settings { recovers: true, merges: true, stores: 6, dangerous, ..Settings::of_seed(seed) }
     },
     usual: 60,
-    kept: &[],
+    // The last replica of some keys was destroyed, because the scheduler knew a newer region on lost stores.
+    kept: &[1_227_436],
     is_thin: |_| false,
     events: &[
         "recovery: replica becomes a region",

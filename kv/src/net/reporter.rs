@@ -33,6 +33,7 @@ use skerry_raftstore::outside;
 use skerry_raftstore::reply::Replies;
 use skerry_raftstore::store::threads::{StoreHandle, WeakStoreHandle};
 use skerry_raftstore::time::{Clock, SystemClock};
+use skerry_scheduler::majority::has_live_majority;
 use slog::{Logger, info};
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
@@ -181,13 +182,9 @@ impl Reporter {
     /// Asks the scheduler whether each isolated replica is still a member of its region. Stops if a call fails; the
     /// remaining replicas ask again in a few minutes.
     async fn find_members(&self, lonely: Vec<OrphanedPeer>) {
+        let Ok(stores) = self.scheduler.stores().await else { return };
         for replica in lonely {
-            let found = self.scheduler.region_by_id(replica.region_id.get()).await;
-            let Ok(found) = found else { return };
-            let verdict = match found.region {
-                Some(region) => replica.verdict(&region),
-                None => self.find_successors(&replica).await,
-            };
+            let Ok(verdict) = self.judge(&replica, &stores).await else { return };
             if let (Some(store), Some(verdict)) = (self.store(), verdict) {
                 info!(self.logger, "the scheduler does not count a replica any more";
                     "region" => %replica.region_id, "peer" => %replica.peer);
@@ -196,13 +193,32 @@ impl Reporter {
         }
     }
 
+    /// Returns the tombstone message for a replica that no region needs any more.
+    async fn judge(
+        &self,
+        replica: &OrphanedPeer,
+        stores: &[metapb::Store],
+    ) -> skerry_client::grpc::scheduler::Outcome<Option<RaftMessage>> {
+        Ok(match self.scheduler.region_by_id(replica.region_id.get()).await?.region {
+            Some(region) => replica.verdict(&region).filter(|_| has_live_majority(&region, stores)),
+            None => self.find_successors(replica, stores).await,
+        })
+    }
+
     /// Returns the tombstone message for a replica whose region has given its keys to others.
-    async fn find_successors(&self, replica: &OrphanedPeer) -> Option<RaftMessage> {
+    async fn find_successors(
+        &self,
+        replica: &OrphanedPeer,
+        stores: &[metapb::Store],
+    ) -> Option<RaftMessage> {
         let mut here = self.store()?.regions().into_iter();
         let own = here.find(|region| region.region_id() == replica.region_id)?;
         let known = self.scheduler.regions(&own.start_key, SUCCESSORS_MAX).await.ok()?;
-        let known: Vec<metapb::Region> =
-            known.into_iter().filter_map(|found| found.region).collect();
+        let known: Vec<metapb::Region> = known
+            .into_iter()
+            .filter_map(|found| found.region)
+            .filter(|it| has_live_majority(it, stores))
+            .collect();
         replica.verdict_by_range(&own, &known)
     }
 }

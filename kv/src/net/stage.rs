@@ -305,6 +305,14 @@ impl Pd for StandIn {
         Ok(Response::new(GetRegionResponse { header, region, leader, ..Default::default() }))
     }
 
+    async fn scan_regions(&self, _: Request<ScanRegionsRequest>) -> Reply<ScanRegionsResponse> {
+        let (knows, header) = self.record_call("scan_regions")?;
+        let listed =
+            |(region, _)| skerry_proto::pdpb::Region { region: Some(region), ..Default::default() };
+        let regions = knows.regions.iter().cloned().map(listed).collect();
+        Ok(Response::new(ScanRegionsResponse { header, regions, ..Default::default() }))
+    }
+
     async fn ask_batch_split(
         &self,
         request: Request<AskBatchSplitRequest>,

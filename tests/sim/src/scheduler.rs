@@ -30,6 +30,7 @@ use skerry_raftstore::engine::memory::MemoryEngine;
 use skerry_raftstore::region::check_merge;
 use skerry_scheduler::cluster::{Cluster, Decision, Instruction};
 use skerry_scheduler::config::SchedulerConfig;
+use skerry_scheduler::majority::has_live_majority;
 use skerry_scheduler::moment::Moment as Reading;
 use skerry_scheduler::operator::Order;
 use skerry_scheduler::persist::{Change, Storage};
@@ -267,13 +268,17 @@ impl Scheduler {
 
     /// Returns the tombstone message for a replica that hears from no peer, if it deserves one.
     pub(super) fn judge_orphan(&self, orphan: &OrphanedPeer, own: &Region) -> Option<RaftMessage> {
+        let stores =
+            Vec::from_iter(self.cluster.stores().into_iter().flatten().map(|it| it.described()));
+        let lives = |region: &Region| has_live_majority(region, &stores);
         if let Some(record) =
             self.cluster.region_by_id(orphan.region_id).expect("it is bootstrapped")
         {
-            return orphan.verdict(&record.region);
+            return orphan.verdict(&record.region).filter(|_| lives(&record.region));
         }
         let known = self.cluster.scan(own.bounds(), usize::MAX >> 1).expect("it is bootstrapped");
-        let known: Vec<Region> = known.iter().map(|record| record.region.clone()).collect();
+        let known: Vec<Region> =
+            known.iter().map(|record| record.region.clone()).filter(lives).collect();
         orphan.verdict_by_range(own, &known).filter(|_| !own.peers.is_empty())
     }
 

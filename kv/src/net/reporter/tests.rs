@@ -204,6 +204,33 @@ async fn the_scheduler_is_obeyed_in_what_it_has_decided_by_the_newest_picture() 
     store.stop();
 }
 
+/// A recovery would need it.
+#[tokio::test]
+async fn an_outdated_replica_stays_while_the_stores_of_its_successor_are_silent() {
+    let (scheduler, home) = (StandIn::default(), tempfile::tempdir().expect("a directory"));
+    let (reporter, _heartbeats) = reporter(&scheduler, &[]).await;
+    let store = leading(&home, &reporter).await;
+    let successor = metapb::Peer { id: 90, store_id: 5, role: 0 };
+    let region_epoch = Some(metapb::RegionEpoch { conf_ver: 1, version: 9 });
+    let region =
+        metapb::Region { id: 89, region_epoch, peers: vec![successor], ..Default::default() };
+    let orphan = OrphanedPeer { region_id: RegionId::new(7), peer: LEADER };
+    let heard = |id, seconds: i64| metapb::Store {
+        id,
+        last_heartbeat: seconds * 1_000_000_000,
+        ..Default::default()
+    };
+    // It has been merged into another region, or removed from its own.
+    for id in [89, 7] {
+        scheduler.knows().regions = vec![(metapb::Region { id, ..region.clone() }, successor)];
+        for (seconds, goes) in [(70, false), (90, true)] {
+            let verdict = reporter.judge(&orphan, &[heard(1, 100), heard(5, seconds)]).await;
+            assert_eq!(verdict.ok().flatten().is_some(), goes, "region {id}");
+        }
+    }
+    store.stop();
+}
+
 /// The group has moved on without the replica, and no peer is left to notify it.
 #[tokio::test]
 async fn a_replica_that_the_scheduler_does_not_count_any_more_goes() {
@@ -218,6 +245,12 @@ async fn a_replica_that_the_scheduler_does_not_count_any_more_goes() {
         ..Default::default()
     };
     scheduler.knows().regions.push((region, successor));
+    let heard = |id, seconds: i64| metapb::Store {
+        id,
+        last_heartbeat: seconds * 1_000_000_000,
+        ..Default::default()
+    };
+    scheduler.knows().stores.insert(5, heard(5, 100));
     ReportTo(reporter)
         .ask_members(vec![OrphanedPeer { region_id: RegionId::new(7), peer: LEADER }]);
     until("it has gone", || store.handle().regions().is_empty()).await;
