@@ -30,6 +30,13 @@ use crate::reply::{Refusal, Reply};
 
 /// The approximate overhead of an entry.
 const HEADER_BYTES: usize = 128;
+/// The same for each operation in it.
+const OPERATION_BYTES: usize = 16;
+
+/// Returns what `batch` adds to an entry.
+fn entry_bytes(batch: &WriteBatch) -> usize {
+    batch.byte_size() + OPERATION_BYTES * batch.operations().len()
+}
 
 /// Writes that will share an entry.
 #[derive(Debug, Default)]
@@ -59,12 +66,12 @@ impl Peer {
             return reply.refuse(refusal);
         }
         let limit = self.environment.config.entry_size_max.length() / 2;
-        let overhead = 16 * batch.operations().len();
-        if self.writes.bytes + batch.byte_size() + overhead > limit {
+        let bytes = entry_bytes(&batch);
+        if self.writes.bytes + bytes > limit {
             self.propose_writes();
         }
         self.writes.version = self.region().epoch().version;
-        self.writes.bytes += batch.byte_size() + overhead;
+        self.writes.bytes += bytes;
         self.writes.requests.extend(batch.into_operations().into_iter().map(request_of));
         self.writes.replies.push(reply);
     }
@@ -88,7 +95,7 @@ impl Peer {
             return Err(epoch_not_match(region));
         }
         let (bytes, bytes_max) =
-            (batch.byte_size() + HEADER_BYTES, self.environment.config.entry_size_max.length());
+            (entry_bytes(batch) + HEADER_BYTES, self.environment.config.entry_size_max.length());
         if bytes > bytes_max {
             let region_id = self.region_id();
             return Err(Refusal::EntryTooLarge { region_id, bytes, bytes_max });

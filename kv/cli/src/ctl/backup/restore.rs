@@ -24,6 +24,9 @@ use crate::ctl::selection::{Destination, Selection};
 use crate::error::{Error, Result};
 use crate::security::dialer;
 
+/// The most that a log entry adds to a pair: its header, and the fields of a lock.
+const ENTRY_OVERHEAD_BYTES: usize = 320;
+
 /// A scheduler's timestamps lead its clock by up to a window, which is 3 seconds by default.
 const LEAD_MS_MAX: u64 = 5_000;
 
@@ -256,7 +259,12 @@ async fn check_fit(cluster: &Connected, contents: &Contents) -> Result<()> {
             .unwrap_or_default();
         let limits = [
             ("key", key_bytes, stats.key_size_max),
-            ("entry", contents.pair_bytes_max, stats.entry_size_max),
+            // A transaction writes the key for the value and for the lock, which also names a primary key.
+            (
+                "entry",
+                contents.pair_bytes_max + 3 * key_bytes + ENTRY_OVERHEAD_BYTES,
+                stats.entry_size_max,
+            ),
         ];
         // A limit of 0 has not been reported.
         if let Some((name, bytes, limit)) =

@@ -60,6 +60,10 @@ fn a_write_that_is_too_long_for_one_entry_is_refused_and_many_that_are_not_are_d
     cluster.run(2);
     let refused = cluster.put(1, "a", &"v".repeat(4 << 10));
     assert!(matches!(refused, Outcome::Refused(Refusal::EntryTooLarge { .. })), "{refused:?}");
+    let mut tiny = WriteBatch::new();
+    (0..1_000).for_each(|_| tiny.delete(RAW, data_key(b"a")));
+    let refused = cluster.write_as(cluster.context(1), tiny);
+    assert!(matches!(refused, Outcome::Refused(Refusal::EntryTooLarge { .. })), "{refused:?}");
     let last = cluster.leader(1).1.last;
     let value = "v".repeat(100);
     let all: Vec<_> = (0..60).map(|key| cluster.begin_put(1, &format!("k{key}"), &value)).collect();
