@@ -72,3 +72,28 @@ impl ReportSources {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use skerry_raftstore::time::ManualClock;
+
+    use super::*;
+
+    #[test]
+    fn a_late_response_can_only_move_the_clock_forward() {
+        let directory = tempfile::tempdir().unwrap();
+        let sources = ReportSources {
+            clock: Arc::new(ClusterClock::new(Arc::new(ManualClock::at(500_000)))),
+            generation: Generation::load(directory.path()),
+            inconsistent: Inconsistent::default(),
+            dialer: Dialer::default(),
+        };
+        for (told, delay_s, believed) in
+            [(400_000, 100, 500_000), (600_000, 100, 600_000), (400_000, 0, 400_000)]
+        {
+            let response = StoreHeartbeatResponse { now_ms: Some(told), ..Default::default() };
+            sources.hear(&response, Duration::from_secs(delay_s));
+            assert_eq!(sources.clock.wall_ms(), believed);
+        }
+    }
+}

@@ -17,6 +17,7 @@ mod page;
 mod refusals;
 mod resolved;
 mod rules;
+mod startup;
 mod streams;
 mod tools;
 

@@ -121,6 +121,22 @@ async fn a_limited_client_stays_in_its_range_in_calls_and_in_streams() {
         txn.put("shop/a", "1").expect("it is buffered");
         txn.commit().await.expect("its own key");
     }
+    let mut gc =
+        skerry_proto::gcpb::gc_client::GcClient::new(channel(&shop, process.addresses().scheduler));
+    for (start, code) in [("shop/", Code::Ok), ("bank/", Code::PermissionDenied)] {
+        let [start_key, end_key] =
+            [start, "shop0"].map(|key| skerry_proto::codec::encode_bytes(key.as_bytes()).into());
+        let list = skerry_proto::gcpb::ListRangeDeletionsRequest {
+            header: scheduler.header(),
+            start_key,
+            end_key,
+            after_ts: 0,
+        };
+        assert_eq!(
+            gc.list_range_deletions(list).await.map_or_else(|it| it.code(), |_| Code::Ok),
+            code
+        );
+    }
     let mutations = vec![Mutation { key: "shop/a".into(), ..Default::default() }];
     let commands = vec![
         Cmd::RawGet(Box::new(RawGetRequest { key: "shop/a".into(), ..Default::default() })),
