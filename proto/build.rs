@@ -2,7 +2,7 @@
 //! and prost-build generates one Rust file per package into `OUT_DIR`. [`Services`] adds the gRPC clients and servers.
 //!
 //! It also writes the protobuf descriptors of all files (`descriptors.bin`), which a test compares with the wire
-//! definition that clients use.
+//! definition that clients use, and the tables of `src/shape.rs` (`shapes.rs`).
 
 use std::error::Error;
 use std::path::{Path, PathBuf};
@@ -10,6 +10,8 @@ use std::{env, fs, io};
 
 use heck::ToSnakeCase as _;
 use prost_build::{Method, Service, ServiceGenerator};
+use prost_types::field_descriptor_proto::{Label, Type};
+use prost_types::{DescriptorProto, FileDescriptorSet};
 
 /// Directory of the sources, relative to the package.
 const PROTO_DIRECTORY: &str = "proto";
@@ -27,6 +29,10 @@ fn main() -> Result<(), Box<dyn Error>> {
     let mut compiler = protox::Compiler::new([PROTO_DIRECTORY])?;
     compiler.include_imports(true).include_source_info(true).open_files(&files)?;
     generate(compiler.file_descriptor_set())?;
+    fs::write(
+        Path::new(&out_directory).join("shapes.rs"),
+        shapes(&compiler.file_descriptor_set()),
+    )?;
 
     // Without comments: the test asks only for names, numbers and types.
     compiler.include_source_info(false);
@@ -47,7 +53,7 @@ fn find_proto_files(directory: &Path, files: &mut Vec<PathBuf>) -> io::Result<()
     Ok(())
 }
 
-fn generate(descriptors: prost_types::FileDescriptorSet) -> io::Result<()> {
+fn generate(descriptors: FileDescriptorSet) -> io::Result<()> {
     prost_build::Config::new()
         // A value or a raft entry is passed on without being copied.
         .bytes(["."])
@@ -59,6 +65,59 @@ fn generate(descriptors: prost_types::FileDescriptorSet) -> io::Result<()> {
         .boxed(".tikvpb.BatchCommandsRequest.Request.cmd")
         .service_generator(Box::new(Services))
         .compile_fds(descriptors)
+}
+
+/// Returns the code that lists the lists and nested messages of each message, and the request of each method.
+fn shapes(descriptors: &FileDescriptorSet) -> String {
+    fn gather<'a>(
+        scope: &str,
+        messages: &'a [DescriptorProto],
+        all: &mut Vec<(String, &'a DescriptorProto)>,
+    ) {
+        for message in messages {
+            let name = format!("{scope}.{}", message.name());
+            gather(&name, &message.nested_type, all);
+            all.push((name, message));
+        }
+    }
+    let mut all = Vec::new();
+    for file in &descriptors.file {
+        gather(&format!(".{}", file.package()), &file.message_type, &mut all);
+    }
+    let place =
+        |name: &str| all.iter().position(|it| it.0 == name).expect("protox has resolved it");
+    let mut code = "static MESSAGES: &[&[(u32, Field)]] = &[\n".to_string();
+    for (_, message) in &all {
+        code += "&[";
+        for field in &message.field {
+            let nested = |bytes| format!("Message({}, {bytes})", place(field.type_name()));
+            let kind = match (field.r#type(), field.label(), field.type_name()) {
+                (_, _, ".tikvpb.BatchCommandsRequest.Request" | ".kvrpcpb.KeyError") => {
+                    nested("COMMAND_BYTES")
+                }
+                (Type::Message, Label::Repeated, _) => nested("2 * KEY_BYTES"),
+                (Type::Message, ..) => nested("0"),
+                (Type::Bytes | Type::String, Label::Repeated, _) => "Keys".to_string(),
+                (_, Label::Repeated, _) => "Numbers".to_string(),
+                _ => continue,
+            };
+            code += &format!("({}, Field::{kind}), ", field.number());
+        }
+        code += "],\n";
+    }
+    code += "];\n\nfn of_path(path: &str) -> Option<Shape> { Some(match path {\n";
+    for file in &descriptors.file {
+        for service in &file.service {
+            for method in &service.method {
+                let path = format!("/{}.{}/{}", file.package(), service.name(), method.name());
+                let (message, is_stream) = (place(method.input_type()), method.client_streaming());
+                code += &format!(
+                    "{path:?} => Shape {{ message: {message}, is_stream: {is_stream} }},\n"
+                );
+            }
+        }
+    }
+    code + "_ => return None }) }\n"
 }
 
 /// Generates the trait, the server and the client of each service, behind the crate's feature `services`. They have

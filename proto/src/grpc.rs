@@ -56,6 +56,12 @@ fn decode<M: Message + Default>(bytes: Bytes) -> Result<M, Status> {
     M::decode(bytes).map_err(|error| Status::internal(error.to_string()))
 }
 
+/// For a store, which frames `BatchCommands` itself. Not generic, so that all commands are compiled here only.
+#[inline(never)]
+pub fn decode_commands(bytes: Bytes) -> Result<crate::tikvpb::BatchCommandsRequest, Status> {
+    decode(bytes)
+}
+
 /// Encodes any message, and decodes with its function.
 struct Codec<T>(fn(Bytes) -> Result<T, Status>);
 
@@ -388,3 +394,6 @@ impl Call {
 
 /// Names the store that opens a stream of region heartbeats. When the stream breaks, that store has probably died.
 pub const STORE_HEADER: &str = "skerry-store-id";
+
+/// gRPC's header for "try again after this long". Only the status of a call that was not begun has it.
+pub const RETRY_HEADER: &str = "grpc-retry-pushback-ms";

@@ -9,6 +9,7 @@
 //! * [`types`]: newtypes for ids, terms, indexes and timestamps.
 //! * [`region`]: queries on a region's key range, epoch and peers.
 //! * [`codec`]: the order-preserving encoding of keys.
+//! * [`shape`]: the memory that a request will take, before it is decoded.
 //!
 //! gRPC clients and servers are compiled only with the feature `services`, which the edge of the
 //! system (`kv`, `scheduler`, tests, benches) turns on: the core must not know sockets.
@@ -22,6 +23,7 @@ pub mod error;
 pub mod grpc;
 pub mod redaction;
 pub mod region;
+pub mod shape;
 mod sum;
 pub mod types;
 
