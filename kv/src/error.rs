@@ -100,7 +100,9 @@ pub enum Error {
 
     /// Change the request: the response is so large that it would endanger the store. It is not truncated, because
     /// clients take a short response for the end of the region.
-    #[error("the answer would be over {bytes_max} bytes: ask for fewer pairs at a time")]
+    #[error(
+        "the answer would be over {bytes_max} bytes: ask for fewer pairs at a time (storage.reply-size-max)"
+    )]
     ReplyTooLarge { bytes_max: usize },
 
     /// Change the request: a checksum of an unknown kind.

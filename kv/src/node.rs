@@ -275,7 +275,7 @@ impl Node {
         let owned = (Arc::clone(&engine), Arc::clone(&txn), Arc::clone(&metrics));
         let vitals = StoreVitals::new(identity, owned, &replicas, &config, &directory);
         vitals.export(&replicas);
-        let context = store_context(&replicas, &identity, &engine, &metrics, &stopping, &config);
+        let context = store_context(&replicas, &identity, &engine, &metrics, &stopping);
         let service = KvService::new(Arc::clone(&raw), Arc::clone(&txn), context);
         let mut node = Node {
             identity,
@@ -567,7 +567,6 @@ fn store_context(
     engine: &Arc<RocksEngine>,
     metrics: &Arc<Metrics>,
     stopping: &watch::Sender<bool>,
-    config: &Config,
 ) -> StoreContext {
     StoreContext {
         cluster_id: identity.cluster_id,
@@ -578,7 +577,6 @@ fn store_context(
         reporter: Some(replicas.reporter.clone()),
         stopping: stopping.subscribe(),
         metrics: Arc::clone(metrics),
-        command_bytes_max: config.server.requests_in_flight_size_max.length(),
         timer: None,
     }
 }

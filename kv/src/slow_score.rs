@@ -21,7 +21,7 @@ pub(crate) fn slow_score(storage: &dyn Storage, store: Option<&StoreHandle>) -> 
     let ratio = |value: Duration, from: Duration, to: Duration| {
         value.saturating_sub(from).as_secs_f64() / (to - from).as_secs_f64()
     };
-    let waiting = permits.queue_length() as f64 / permits.commands_max() as f64;
+    let waiting = permits.waiting() as f64 / permits.commands_max() as f64;
     let of_disk = store.map_or(0.0, |store| {
         let (least, most) = (Duration::from_millis(100), Duration::from_millis(500));
         let syncs = ratio(store.sync_time(), least, most);

@@ -379,7 +379,8 @@ const KEEP_ALIVE: &str =
     "Milliseconds between messages that only keep a store's heartbeat stream open.";
 const SAVE: &str = "Milliseconds between writes of changed regions. Later heartbeats restore any changes lost in \
     a crash.";
-const REQUEST: &str = "Largest request that is read.";
+const REQUEST: &str =
+    "Largest request that is read. The gRPC calls of clients may have at most 4 MiB.";
 const REQUESTS: &str = "Concurrent requests per connection; further ones wait.";
 
 /// Hosts that mean every interface of the machine.

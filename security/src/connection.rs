@@ -5,8 +5,8 @@
 
 use std::io::{self, ErrorKind, IoSlice};
 use std::pin::Pin;
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::sync::{Arc, Weak};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
@@ -77,6 +77,8 @@ pub(crate) struct Accepted {
     opening: Option<(usize, Pin<Box<Sleep>>)>,
     /// Runs while a write makes no progress.
     stall: Option<Pin<Box<Sleep>>>,
+    /// Responses that were waiting at some moment, and their deadline.
+    unsent: Option<(Weak<()>, Pin<Box<Sleep>>)>,
     write_timeout: Duration,
     _place: Place,
 }
@@ -88,8 +90,31 @@ impl Accepted {
             peer,
             opening: Some((PREFACE_BYTES, Box::pin(deadline))),
             stall: None,
+            unsent: None,
             write_timeout: Duration::from_millis(config.write_timeout_ms.into()),
             _place: place,
+        }
+    }
+
+    /// Fails if a response has waited for too long. A peer that reads its socket but keeps HTTP/2's window closed never
+    /// blocks a write.
+    fn check_unsent(&mut self, context: &mut Context<'_>) -> io::Result<()> {
+        loop {
+            if let Some((responses, deadline)) = &mut self.unsent {
+                if deadline.as_mut().poll(context).is_pending() {
+                    return Ok(());
+                }
+                if responses.strong_count() > 0 {
+                    return Err(
+                        self.cut(Reason::SlowReader, "the peer does not accept its responses")
+                    );
+                }
+            }
+            let responses = self.peer.client().take_unsent();
+            self.unsent = responses.map(|it| (it, Box::pin(sleep(self.write_timeout))));
+            if self.unsent.is_none() {
+                return Ok(());
+            }
         }
     }
 
@@ -172,6 +197,9 @@ impl AsyncRead for Connection {
             standing.reader.register(context.waker());
         }
         self.check_standing()?;
+        if let Some(accepted) = &mut self.accepted {
+            accepted.check_unsent(context)?;
+        }
         let before = buffer.filled().len();
         let read = Pin::new(&mut self.io).poll_read(context, buffer);
         let Some(accepted) = &mut self.accepted else { return read };

@@ -19,6 +19,7 @@ use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{sleep, timeout};
 use tokio_rustls::TlsAcceptor;
 
+use crate::admission::Client;
 use crate::config::{Mode, SecurityConfig};
 use crate::connection::{Accepted, Connection, Io, Protocol};
 use crate::credentials::{Credentials, Standing};
@@ -151,7 +152,10 @@ async fn admit(security: &Security, socket: TcpStream, address: SocketAddr) -> O
     let is_tls = name.is_some();
     let place = places.take(address.ip(), is_tls, is_tls && roles.node);
     let place = place.map_err(|limit| counters.refuse(Reason::TooMany, address, &limit)).ok()?;
-    let peer = Peer(Arc::new(PeerFacts { address, name, roles, counters: counters.clone() }));
+    // All nodes have one name, and some pass the requests of clients on.
+    let client = Client::new(name.as_deref().filter(|_| !roles.node));
+    let peer =
+        Peer(Arc::new(PeerFacts { address, name, roles, client, counters: counters.clone() }));
     Some(Connection::new(io, protocol, standing, Some(Accepted::new(peer, place, config))))
 }
 

@@ -127,13 +127,14 @@ fn copying(body: Body, seen: Arc<Mutex<Vec<u8>>>) -> Body {
     Body::new(axum::body::Body::from_stream(chunks))
 }
 
-fn refusal(status: Status, request: &Request<Body>) -> Response<Body> {
+pub(crate) fn refusal(status: Status, request: &Request<Body>) -> Response<Body> {
     let kind = request.headers().get(header::CONTENT_TYPE);
     if kind.is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc")) {
         return status.into_http();
     }
     let code = match status.code() {
         Code::Unimplemented => StatusCode::NOT_FOUND,
+        Code::ResourceExhausted => StatusCode::TOO_MANY_REQUESTS,
         _ => StatusCode::FORBIDDEN,
     };
     let error = std::collections::BTreeMap::from([("error", status.message())]);

@@ -7,7 +7,8 @@
 //! 2. [`Security::accept`] (`door`) tells TLS from plain by the first byte, shakes hands beside the accepting loop, and
 //!    limits the number of connections. Each `connection` carries its [`Peer`], whose names decide its `roles`.
 //! 3. [`Security::guard`] (`guard`) looks every request up in the [`table`], and logs the changes that admins make.
-//! 4. [`Dialer`] (`dial`) makes the other end. Both ends of HTTP/2 send many small writes as one (`gathering`).
+//! 4. [`admission`] bounds the memory of requests and responses, and shares it between tenants.
+//! 5. [`Dialer`] (`dial`) makes the other end. Both ends of HTTP/2 send many small writes as one (`gathering`).
 //!
 //! [`authority`] issues and revokes certificates.
 //!
@@ -20,6 +21,7 @@
 //! What it does not do: passwords or tokens, which TiKV's clients cannot send; limits on rates; closing a connection
 //! because its certificate has expired since the handshake.
 
+pub mod admission;
 pub mod authority;
 mod config;
 mod connection;

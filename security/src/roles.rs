@@ -12,6 +12,7 @@ use tonic::Status;
 use x509_parser::certificate::X509Certificate;
 use x509_parser::extensions::GeneralName;
 
+use crate::admission::Client;
 use crate::config::{LimitedClient, SecurityConfig};
 use crate::counters::{Counters, Reason};
 use crate::table::{self, Access};
@@ -176,6 +177,7 @@ pub(crate) struct PeerFacts {
     /// `None` on a plain connection.
     pub(crate) name: Option<String>,
     pub(crate) roles: Roles,
+    pub(crate) client: Arc<Client>,
     pub(crate) counters: Arc<Counters>,
 }
 
@@ -186,6 +188,7 @@ impl Peer {
         Some(Peer(Arc::new(PeerFacts {
             address: SocketAddr::from(([0, 0, 0, 0], 0)),
             name: Some(names.shown()),
+            client: Client::new(Some(name)),
             roles: Roles::of(&names, config)?,
             counters: Arc::new(Counters::new(Logger::root(Discard, o!()))),
         })))
@@ -204,6 +207,11 @@ impl Peer {
     /// Whether a client may split a region at `key`.
     pub fn may_split_at(&self, key: &[u8]) -> bool {
         self.scope().is_none() || self.0.roles.splits.has_key(key)
+    }
+
+    /// Returns what admission knows of this connection.
+    pub fn client(&self) -> &Arc<Client> {
+        &self.0.client
     }
 
     /// Checks a command inside a stream as if it were the call at `path`.

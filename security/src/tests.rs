@@ -258,6 +258,27 @@ async fn a_peer_that_does_not_speak_or_does_not_read_is_cut_off() {
 }
 
 #[tokio::test]
+async fn a_peer_is_cut_off_only_if_one_and_the_same_response_waits_for_long() {
+    use tonic::transport::server::Connected as _;
+    let mut site = Site::new();
+    site.config.handshake_timeout_ms = u32::MAX;
+    let mut port = site.port().await;
+    let (_client, mut server) = port.pair(&site.dialer("client")).await;
+    let admission = admission::Admission::new(1 << 10, 1 << 20, "a setting");
+    let call = admission.open(server.connect_info().client()).unwrap();
+    tokio::time::pause();
+    let mut read = async |seconds| {
+        tokio::time::timeout(std::time::Duration::from_secs(seconds), server.read_u8()).await
+    };
+    for _ in 0..5 {
+        let _waiting = call.outgoing("response", ());
+        assert!(read(50).await.is_err(), "the connection stays");
+    }
+    let _waiting = call.outgoing("response", ());
+    assert_eq!(read(121).await.unwrap().unwrap_err().kind(), io::ErrorKind::TimedOut);
+}
+
+#[tokio::test]
 async fn only_http2_connections_hold_their_writes_back() {
     for (protocol, is_held) in
         [(Protocol::Http2, true), (Protocol::Raft, false), (Protocol::Http1, false)]

@@ -89,7 +89,7 @@ mod kv {
     pub use skerry_kv::*;
 
     pub mod storage {
-        pub use skerry_kv::storage::stages;
+        pub use skerry_kv::storage::{account, fair_queue, stages};
 
         pub use self::latches::Latches;
 

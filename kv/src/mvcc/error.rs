@@ -17,6 +17,7 @@ use skerry_proto::types::Ts;
 pub use kvrpcpb::write_conflict::Reason;
 
 use super::{Key, Lock, LockKind, Record, State};
+use crate::storage::account;
 
 /// The result of everything in [`crate::txn`] that can fail.
 pub type Result<T> = std::result::Result<T, Error>;
@@ -186,6 +187,13 @@ impl Error {
         let lock = Box::new(locks[0].clone());
         let shared = if lock.is_shared { locks.to_vec() } else { Vec::new() };
         Error::about(key, |key| Error::Locked { key, lock, shared })
+    }
+
+    /// Charges the request for keeping this error in a list. Returns the size of the keys that its locks name.
+    pub(crate) fn charge(&self) -> Result<usize> {
+        let Error::Locked { lock, shared, .. } = self else { return Ok(0) };
+        account::charge(account::LOCK_BYTES + shared.len() * 2 * size_of::<Lock>())?;
+        Ok(lock.key_bytes())
     }
 
     /// Returns the error for a transaction that wants `lock`, and has met the `newest` record of `key`, at `ts`.

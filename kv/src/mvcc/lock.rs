@@ -57,6 +57,20 @@ impl Lock {
         }
     }
 
+    /// The most that the secondary keys of a lock may take, and the holders of a shared one. Every request for the key
+    /// decodes its locks, and garbage collection has hundreds of them in memory.
+    pub const BYTES_MAX: usize = 256 << 10;
+
+    /// Returns the memory that a list of secondary keys takes.
+    pub fn secondaries_bytes(keys: &[Bytes]) -> usize {
+        keys.iter().map(|key| size_of::<Bytes>() + key.len()).sum()
+    }
+
+    /// Returns the memory of the keys that it names.
+    pub fn key_bytes(&self) -> usize {
+        self.primary.len() + Lock::secondaries_bytes(&self.secondaries)
+    }
+
     /// Whether the TTL has run out at `now`. [`Ts::MAX`] forces expiry.
     pub fn is_expired(&self, now: Ts) -> bool {
         now == Ts::MAX

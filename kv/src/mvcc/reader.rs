@@ -10,6 +10,10 @@ use skerry_raftstore::engine::{ColumnFamily, KeyRange, View};
 use super::cursor::{Statistics, SteppingCursor};
 use super::{Key, Lock, LockKind, Record, RecordKind, RecordRef};
 use crate::error::Result;
+use crate::storage::account;
+
+/// Locks up to this size take no more than the request has reserved for their keys.
+const UNCHARGED_BYTES_MAX: usize = 512;
 
 /// Point reads on one view.
 pub struct Reader<'view> {
@@ -59,7 +63,14 @@ impl<'view> Reader<'view> {
     /// Returns the locks on `key`, the oldest transaction first.
     pub fn locks(&self, key: &Key) -> Result<Vec<Lock>> {
         let bytes = self.view.get(ColumnFamily::Lock, key.as_bytes())?;
-        bytes.map_or(Ok(Vec::new()), |bytes| Lock::decode_all(&bytes))
+        let Some(bytes) = bytes else { return Ok(Vec::new()) };
+        let locks = Lock::decode_all(&bytes)?;
+        // Whether or not the command keeps it: that also bounds the time of a request that names the key many times.
+        let size = bytes.len().max(locks[0].key_bytes());
+        if size > UNCHARGED_BYTES_MAX {
+            account::charge(size)?;
+        }
+        Ok(locks)
     }
 
     /// Returns the lock that transaction `start_ts` has on `key`.

@@ -29,6 +29,18 @@ pub enum Found {
     Locked(Key, Lock),
 }
 
+/// A key that a scan has passed, and its item.
+pub type Step = (Key, Option<Found>);
+
+fn first_item(mut step: impl FnMut() -> Result<Option<Step>>) -> Result<Option<Found>> {
+    while let Some((_, found)) = step()? {
+        if found.is_some() {
+            return Ok(found);
+        }
+    }
+    Ok(None)
+}
+
 /// The state shared by both scan directions.
 struct Walk<'view> {
     view: &'view dyn View,
@@ -136,28 +148,29 @@ impl<'view> ForwardScan<'view> {
 
     /// Returns the next item, or `None` at the end of the range.
     pub fn find_next(&mut self) -> Result<Option<Found>> {
+        first_item(|| self.step())
+    }
+
+    /// Returns the next key with its item, if it has one, or `None` at the end of the range.
+    pub fn step(&mut self) -> Result<Option<Step>> {
         let walk = &mut self.walk;
-        while let Some(key) = walk.next_key(|one, other| one < other)? {
-            let lock = walk.check_lock(&key)?;
-            if lock.is_some() {
-                walk.locks.forward()?;
-            }
-            let found = match lock {
-                Some((check, lock)) if check != LockCheck::Pass => {
-                    walk.item_for_lock(key.clone(), check, lock)?
-                }
-                _ => {
-                    walk.writes.seek(&key.at(walk.rules.ts))?;
-                    let record = seek_data_from(&mut walk.writes, &key)?;
-                    walk.item_for_record(key.clone(), record)?
-                }
-            };
-            walk.writes.seek(&key.versions_end())?;
-            if found.is_some() {
-                return Ok(found);
-            }
+        let Some(key) = walk.next_key(|one, other| one < other)? else { return Ok(None) };
+        let lock = walk.check_lock(&key)?;
+        if lock.is_some() {
+            walk.locks.forward()?;
         }
-        Ok(None)
+        let found = match lock {
+            Some((check, lock)) if check != LockCheck::Pass => {
+                walk.item_for_lock(key.clone(), check, lock)?
+            }
+            _ => {
+                walk.writes.seek(&key.at(walk.rules.ts))?;
+                let record = seek_data_from(&mut walk.writes, &key)?;
+                walk.item_for_record(key.clone(), record)?
+            }
+        };
+        walk.writes.seek(&key.versions_end())?;
+        Ok(Some((key, found)))
     }
 
     /// Returns the cost so far.
@@ -187,27 +200,28 @@ impl<'view> ReverseScan<'view> {
 
     /// Returns the next item, or `None` at the end of the range.
     pub fn find_next(&mut self) -> Result<Option<Found>> {
-        while let Some(key) = self.walk.next_key(|one, other| one > other)? {
-            let lock = self.walk.check_lock(&key)?;
-            if lock.is_some() {
-                self.walk.locks.back()?;
-            }
-            let found = match lock {
-                Some((check, lock)) if check != LockCheck::Pass => {
-                    self.walk.item_for_lock(key.clone(), check, lock)?
-                }
-                _ => {
-                    let record = self.visible(&key)?;
-                    self.walk.item_for_record(key.clone(), record)?
-                }
-            };
-            // The bare key sorts before all its versions, so this lands on the previous key's oldest version.
-            self.walk.writes.seek_for_previous(key.as_bytes())?;
-            if found.is_some() {
-                return Ok(found);
-            }
+        first_item(|| self.step())
+    }
+
+    /// Returns the next key with its item, if it has one, or `None` at the end of the range.
+    pub fn step(&mut self) -> Result<Option<Step>> {
+        let Some(key) = self.walk.next_key(|one, other| one > other)? else { return Ok(None) };
+        let lock = self.walk.check_lock(&key)?;
+        if lock.is_some() {
+            self.walk.locks.back()?;
         }
-        Ok(None)
+        let found = match lock {
+            Some((check, lock)) if check != LockCheck::Pass => {
+                self.walk.item_for_lock(key.clone(), check, lock)?
+            }
+            _ => {
+                let record = self.visible(&key)?;
+                self.walk.item_for_record(key.clone(), record)?
+            }
+        };
+        // The bare key sorts before all its versions, so this lands on the previous key's oldest version.
+        self.walk.writes.seek_for_previous(key.as_bytes())?;
+        Ok(Some((key, found)))
     }
 
     /// Returns the cost so far.

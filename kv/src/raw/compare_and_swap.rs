@@ -14,7 +14,7 @@ use skerry_raftstore::engine::{ColumnFamily, WriteBatch};
 use super::RawStore;
 use super::value::{StoredValue, check_time};
 use crate::error::Result;
-use crate::storage::{Permit, RequestContext, check_key};
+use crate::storage::{Permit, RequestContext, account, check_key};
 
 /// A compare-and-swap request.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -66,6 +66,7 @@ impl RawStore {
         let value = stored.map(StoredValue::decode).transpose()?;
         let previous =
             value.map_or(Ok(None), |value| value.live_at(now_seconds))?.map(|value| value.user);
+        account::charge(previous.as_ref().map_or(0, Bytes::len))?;
         if previous != request.expected {
             return Ok(Swapped { succeeded: false, previous });
         }

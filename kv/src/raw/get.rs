@@ -6,15 +6,13 @@ use skerry_raftstore::engine::ColumnFamily;
 
 use super::value::StoredValue;
 use super::{INLINE_KEYS_MAX, RawStore};
-use crate::error::{Error, Result};
-use crate::storage::read_pool::ReadJob;
-use crate::storage::{RegionView, RequestContext, check_key};
+use crate::error::Result;
+use crate::storage::account::{self, ReplySize};
+use crate::storage::read_pool::{ReadJob, SLICE_BYTES, SLICE_KEYS};
+use crate::storage::{RegionView, RequestContext, check_key, read_key};
 
 /// The size of a reply pair in addition to its key and value.
 const PAIR_OVERHEAD_BYTES: usize = 64;
-
-/// Keys of a large batch to read before yielding to another request.
-const SLICE_KEYS: usize = 256;
 
 impl RawStore {
     /// Returns the value of `key`, without taking a view.
@@ -24,7 +22,9 @@ impl RawStore {
         family: &str,
         key: &[u8],
     ) -> Result<Option<Bytes>> {
-        Ok(self.get_live(context, family, key).await?.map(|(value, _)| value.user))
+        let value = self.get_live(context, family, key).await?.map(|(value, _)| value.user);
+        account::charge(value.as_ref().map_or(0, Bytes::len))?;
+        Ok(value)
     }
 
     /// Returns the pairs that exist, all from one view. They are in request order, which clients rely on.
@@ -46,16 +46,13 @@ impl RawStore {
         let large = keys.len() > INLINE_KEYS_MAX;
         let pairs = Vec::with_capacity(keys.len());
         let keys = keys.into_iter().zip(data_keys).collect::<Vec<_>>().into_iter();
-        let reply = BoundedPairs { pairs, bytes: 0, bytes_max: self.limits.reply_bytes_max };
+        let reply = BoundedPairs { pairs, size: ReplySize::new(self.limits.reply_bytes_max) };
         let mut job = BatchGet { view, keys, now_seconds, reply };
-        if large {
-            return self.reads.run(job).await;
+        // A few keys can still have large values.
+        if !large && let Some(pairs) = job.slice()? {
+            return Ok(pairs);
         }
-        loop {
-            if let Some(pairs) = job.slice()? {
-                return Ok(pairs);
-            }
-        }
+        self.reads.run(job).await
     }
 
     /// Returns the unexpired value of `key`, and the time in seconds at which its expiry was checked.
@@ -66,7 +63,13 @@ impl RawStore {
         key: &[u8],
     ) -> Result<Option<(StoredValue, u64)>> {
         let key = self.admit(context, family)?.point(key)?;
-        let stored = self.storage.async_get(context, ColumnFamily::Raw, &key).await?;
+        let stored = if context.replica_read {
+            // The region's worker would read the value itself, where it is not charged and holds up raft.
+            let view = self.storage.async_snapshot(context).await?;
+            read_key(&view, ColumnFamily::Raw, &key)?
+        } else {
+            self.storage.async_get(context, ColumnFamily::Raw, &key).await?
+        };
         let value = stored.map(StoredValue::decode).transpose()?;
         let now_seconds = self.now_seconds();
         Ok(value
@@ -78,17 +81,13 @@ impl RawStore {
 /// The pairs of a reply, with a size limit.
 pub(super) struct BoundedPairs {
     pub(super) pairs: Vec<KvPair>,
-    pub(super) bytes: usize,
-    pub(super) bytes_max: usize,
+    pub(super) size: ReplySize,
 }
 
 impl BoundedPairs {
     /// Adds a pair. Fails if the reply becomes too large.
     pub(super) fn push(&mut self, key: Bytes, value: Bytes) -> Result<()> {
-        self.bytes += key.len() + value.len() + PAIR_OVERHEAD_BYTES;
-        if self.bytes > self.bytes_max {
-            return Err(Error::ReplyTooLarge { bytes_max: self.bytes_max });
-        }
+        self.size.add(key.len() + value.len() + PAIR_OVERHEAD_BYTES)?;
         self.pairs.push(KvPair { key, value, ..Default::default() });
         Ok(())
     }
@@ -114,6 +113,9 @@ impl ReadJob for BatchGet {
             let value = stored.map(StoredValue::decode).transpose()?;
             if let Some(value) = value.map_or(Ok(None), |value| value.live_at(self.now_seconds))? {
                 self.reply.push(key, value.user)?;
+            }
+            if bytes >= SLICE_BYTES as u64 {
+                break;
             }
         }
         self.view.reads.count(count, bytes);

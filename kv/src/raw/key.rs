@@ -59,7 +59,9 @@ impl KeyForm {
             ("" | "default", _) => DataSpace::Main,
             ("lock", ApiVersion::V1) => DataSpace::RawLock,
             ("write", ApiVersion::V1) => DataSpace::RawWrite,
-            (other, _) => return Err(Error::UnknownFamily { family: other.to_string() }),
+            (other, _) => {
+                return Err(Error::UnknownFamily { family: other.chars().take(32).collect() });
+            }
         };
         Ok(KeyForm { space, ..self })
     }

@@ -16,6 +16,7 @@ use super::get::BoundedPairs;
 use super::key::KeyForm;
 use super::walk::Walk;
 use crate::error::Result;
+use crate::storage::account::ReplySize;
 use crate::storage::read_pool::ReadJob;
 use crate::storage::{RegionView, RequestContext};
 
@@ -66,7 +67,7 @@ impl RawStore {
         if walks.is_empty() || scan.limit == 0 {
             return Ok(Vec::new());
         }
-        let bytes_max = self.limits.reply_bytes_max;
+        let size = ReplySize::new(self.limits.reply_bytes_max);
         let job = ScanJob {
             view,
             walks,
@@ -75,7 +76,7 @@ impl RawStore {
             limit: scan.limit,
             key_only: scan.key_only,
             taken: 0,
-            reply: BoundedPairs { pairs: Vec::new(), bytes: 0, bytes_max },
+            reply: BoundedPairs { pairs: Vec::new(), size },
         };
         self.reads.run(job).await
     }

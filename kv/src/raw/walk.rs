@@ -9,12 +9,8 @@ use super::key::KeyForm;
 use super::value;
 use crate::error::Refusal;
 use crate::error::{Error, Result};
+use crate::storage::read_pool::{SLICE_BYTES, SLICE_PAIRS};
 use crate::storage::{RegionView, clamp};
-
-/// Pairs to visit before yielding to another request. Expired pairs count, so that they cannot hog a thread either.
-const SLICE_PAIRS: usize = 1_024;
-/// Bytes to visit before yielding, for ranges of large values.
-const SLICE_BYTES: usize = 1 << 20;
 
 /// A walk through one range.
 pub(super) struct Walk {

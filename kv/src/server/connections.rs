@@ -1,7 +1,7 @@
 //! Serves HTTP/2 on the connections of a store's port.
 //!
 //! 1. Each connection has a task, and so has each call on it: the calls of a single connection can use all cores.
-//! 2. A call is offered to [`HotCalls`] first, and otherwise goes through the layers and tonic's router.
+//! 2. [`Dispatch`] serves the call.
 //! 3. At shutdown the port closes, and each connection ends once its calls are answered.
 //!
 //! tonic's own server is not used, because it clones and boxes all its layers for every call (`docs/benchmarks.md`).
@@ -14,47 +14,38 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use axum::http::{Request, Response};
+use axum::http::Request;
 use futures_util::{Stream, StreamExt as _};
 use hyper::body::Incoming;
 use hyper::server::conn::http2::Builder;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
-use skerry_security::{Connection, Peer};
+use skerry_security::Connection;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tonic::body::Body;
 use tonic::transport::server::Connected as _;
-use tower::ServiceExt as _;
-use tower::util::BoxCloneSyncService;
 
-use super::hot_calls::HotCalls;
+use super::dispatch::Dispatch;
 use crate::config::ServerConfig;
-
-/// The two ways to serve a call.
-pub(super) struct Handlers {
-    pub(super) hot_calls: HotCalls,
-    /// All services, behind their layers.
-    pub(super) router: BoxCloneSyncService<Request<Body>, Response<Body>, Infallible>,
-}
 
 /// Serves connections until `stop` resolves. Then sets `stopping`, and waits for pending calls within the timeout.
 pub(super) async fn serve(
     incoming: impl Stream<Item = io::Result<Connection>>,
-    handlers: Handlers,
+    dispatch: Dispatch,
     config: &ServerConfig,
     stop: impl Future<Output = ()>,
     stopping: watch::Sender<bool>,
 ) {
-    let (http2, handlers) = (http2(config), Arc::new(handlers));
+    let (http2, dispatch) = (http2(config), Arc::new(dispatch));
     let (mut incoming, mut connections) = (Box::pin(incoming.take_until(stop)), JoinSet::new());
     loop {
         tokio::select! {
             Some(_ended) = connections.join_next() => {}
             accepted = incoming.next() => match accepted {
                 Some(Ok(connection)) => {
-                    let (http2, handlers) = (http2.clone(), Arc::clone(&handlers));
-                    connections.spawn(serve_one(connection, http2, handlers, stopping.subscribe()));
+                    let (http2, dispatch) = (http2.clone(), Arc::clone(&dispatch));
+                    connections.spawn(serve_one(connection, http2, dispatch, stopping.subscribe()));
                 }
                 // One failed connection does not close the port.
                 Some(Err(_)) => {}
@@ -89,13 +80,13 @@ fn http2(config: &ServerConfig) -> Builder<TokioExecutor> {
 async fn serve_one(
     connection: Connection,
     http2: Builder<TokioExecutor>,
-    handlers: Arc<Handlers>,
+    dispatch: Arc<Dispatch>,
     mut stopping: watch::Receiver<bool>,
 ) {
-    let caller = Arc::new((handlers, connection.connect_info()));
-    let service = service_fn(move |request| {
+    let caller = Arc::new((dispatch, connection.connect_info()));
+    let service = service_fn(move |request: Request<Incoming>| {
         let caller = Arc::clone(&caller);
-        async move { caller.0.call(&caller.1, request).await }
+        async move { Ok::<_, Infallible>(caller.0.serve(&caller.1, request.map(Body::new)).await) }
     });
     let mut serving = pin!(http2.serve_connection(TokioIo::new(connection), service));
     tokio::select! {
@@ -105,21 +96,4 @@ async fn serve_one(
     }
     serving.as_mut().graceful_shutdown();
     let _ = serving.await;
-}
-
-impl Handlers {
-    async fn call(
-        &self,
-        peer: &Peer,
-        request: Request<Incoming>,
-    ) -> Result<Response<Body>, Infallible> {
-        match self.hot_calls.serve(peer, request).await {
-            Ok(response) => Ok(response),
-            Err(mut request) => {
-                request.extensions_mut().insert(peer.clone());
-                // Boxed, so that the task of a hot call needs no room for it.
-                Box::pin(self.router.clone().oneshot(*request)).await
-            }
-        }
-    }
 }

@@ -22,20 +22,17 @@ use skerry_proto::kvrpcpb::*;
 use skerry_proto::metapb::Region;
 use skerry_proto::raft_serverpb::{Done, SnapshotChunk};
 use skerry_proto::tikvpb::tikv_server::Tikv;
-use skerry_proto::tikvpb::{BatchCommandsRequest, BatchCommandsResponse};
 use skerry_security::Peer;
-use tonic::codegen::BoxStream;
 use tonic::{Request, Response, Status, Streaming};
 
 use crate::error::Error;
 use crate::net::inlet::RaftInlet;
 use crate::raw::put::spread_ttls;
 use crate::raw::{CompareAndSwap, Ordering, Put, RawStore, Scan, Swap};
-use crate::server::admission::Reservation;
 use crate::txn::TxnStore;
 
 mod backup;
-mod batch;
+pub(super) mod batch;
 mod call;
 mod commands;
 mod isolation;
@@ -82,6 +79,15 @@ impl KvService {
         self.home.txn.safe_points().enforced()
     }
 
+    /// Returns the copy that serves a `BatchCommands` stream of `peer`.
+    pub(super) fn for_stream_of(&self, peer: &Peer) -> KvService {
+        KvService { caller: peer.is_certified().then(|| peer.clone()), ..self.clone() }
+    }
+
+    pub(super) fn reply_bytes_max(&self) -> usize {
+        self.home.txn.reply_bytes_max()
+    }
+
     pub(super) fn inlet(&self) -> Result<&RaftInlet, Status> {
         let inlet = self.home.inlet.as_ref();
         inlet.ok_or_else(|| Status::unimplemented("this service receives no raft messages"))
@@ -94,18 +100,6 @@ type Reply<T> = Result<Response<T>, Status>;
 impl Tikv for KvService {
     async fn snapshot(&self, request: Request<Streaming<SnapshotChunk>>) -> Reply<Done> {
         self.inlet()?.snapshot(request).await
-    }
-
-    async fn batch_commands(
-        &self,
-        request: Request<Streaming<BatchCommandsRequest>>,
-    ) -> Reply<BoxStream<BatchCommandsResponse>> {
-        // Set by the admission layer, if there is one.
-        let room = request.extensions().get::<Reservation>().cloned().unwrap_or_default();
-        let caller = request.extensions().get::<Peer>().filter(|peer| peer.is_certified()).cloned();
-        let answers =
-            batch::serve(KvService { caller, ..self.clone() }, request.into_inner(), room);
-        Ok(Response::new(Box::pin(answers)))
     }
 
     async fn raw_get(&self, request: Request<RawGetRequest>) -> Reply<RawGetResponse> {

@@ -1,16 +1,14 @@
 //! A store's servers: the gRPC service with its limits, and the status pages.
 //!
 //! 1. [`listen`] binds a port before any data is touched, so a port conflict only costs an error message.
-//! 2. [`serve`] runs the gRPC service on the port's `connections`. A request passes through [`Security::guard`]
-//!    (roles), [`observe`] (metrics), [`admission`] (memory budget) and [`kv_service`] (handlers). Small requests for
-//!    the most frequent methods take a shorter way to the same handlers (`hot_calls`). `by_sender` gives other stores a
-//!    larger message limit than clients. [`Probe`] reports liveness and shutdown, and [`deadlocks`] receives the lock
-//!    waits of all stores. [`repair`] compares and rebuilds replicas. Raft lines on the same port go to
-//!    [`crate::net::inlet`].
+//! 2. [`serve`] runs the gRPC service on the port's `connections`. `dispatch` checks a call's role, has its memory
+//!    reserved ([`Admission`]), and hands it to [`kv_service`] (handlers). [`Probe`] reports liveness and shutdown, and
+//!    [`deadlocks`] receives the lock waits of all stores. [`repair`] compares and rebuilds replicas. Raft lines on the
+//!    same port go to [`crate::net::inlet`].
 //! 3. [`status`] serves `/metrics`, `/status` and `/config` over HTTP on its own port.
 //!
 //! **Invariant.** Bad input can only harm its sender: invalid HTTP/2 closes its connection, an undecodable message
-//! fails its call, and memory is reserved within a budget.
+//! fails its call, and memory is reserved within its tenant's share.
 
 use std::future::Future;
 use std::sync::Arc;
@@ -21,10 +19,11 @@ use skerry_proto::repairpb::repair_server::RepairServer;
 use skerry_proto::tikvpb::tikv_server::TikvServer;
 use skerry_scheduler::server::health::Probe;
 use skerry_security::Security;
+use skerry_security::admission::Admission;
 use tokio::net::TcpListener;
 use tonic::codec::CompressionEncoding;
 use tonic::service::Routes;
-use tower::ServiceBuilder;
+use tower::Layer as _;
 use tower::util::BoxCloneSyncService;
 
 use crate::config::{AnswerCompression, ServerConfig};
@@ -32,27 +31,25 @@ use crate::error::{Error, Result};
 use crate::metrics::Metrics;
 use crate::net::inlet::divert_lines;
 
-pub mod admission;
-mod by_sender;
+mod attempts;
 mod connections;
 pub mod deadlocks;
-mod hot_calls;
+mod dispatch;
+mod encoding;
 pub mod kv_service;
-pub mod observe;
 pub mod repair;
 pub mod status;
 
-use admission::AdmissionLayer;
-use by_sender::BySender;
-use connections::Handlers;
 use deadlocks::DeadlockService;
-use hot_calls::HotCalls;
+use dispatch::Dispatch;
 use kv_service::KvService;
-use observe::ObserveLayer;
 use repair::RepairService;
 
 /// The size limit of a lock wait report: a key plus the client's tag.
 const WAIT_BYTES_MAX: usize = 128 << 10;
+
+/// With a smaller budget, a few hundred small calls would be refused.
+const BUDGET_BYTES_MIN: usize = 16 << 20;
 
 /// The minimum size limit for messages from other stores, whatever the limit for clients.
 const REPLICATION_BYTES_MIN: usize = 64 << 20;
@@ -103,28 +100,26 @@ pub async fn serve(
 ) {
     let Services { store: service, deadlocks, repair } = services;
     let request_size_max = config.request_size_max.length();
-    let mut clients = TikvServer::new(service.clone())
-        .max_decoding_message_size(request_size_max)
-        .accept_compressed(CompressionEncoding::Gzip);
-    if config.answer_compression == AnswerCompression::Gzip {
-        clients = clients.send_compressed(CompressionEncoding::Gzip);
-    }
+    let budget = config.requests_in_flight_size_max.length().max(BUDGET_BYTES_MIN);
+    let admission = Admission::new(request_size_max, budget, "server.requests-in-flight-size-max");
     // A log entry is smaller than the request size limit.
     let between_stores = request_size_max.max(REPLICATION_BYTES_MIN) + REPLICATION_BYTES_MORE;
     let inlet = service.inlet().ok().cloned();
     let incoming = divert_lines(security.accept(listener), between_stores, move || inlet.clone());
-    let hot_calls = HotCalls::new(service.clone(), Arc::clone(&metrics), config);
-    let stores = TikvServer::new(service).max_decoding_message_size(between_stores);
+    // Admission has the lower limit for clients: replication must work with any value of it.
+    let mut store = TikvServer::new(service.clone())
+        .max_decoding_message_size(between_stores)
+        .accept_compressed(CompressionEncoding::Gzip);
+    let compression = config.answer_compression;
+    if compression == AnswerCompression::Gzip {
+        store = store.send_compressed(CompressionEncoding::Gzip);
+    }
     let (stopping, stopped) = tokio::sync::watch::channel(false);
-    let routes = Routes::new(BySender { clients, stores })
+    let routes = Routes::new(store)
         .add_service(HealthServer::new(Probe::new(&["tikvpb.Tikv"], stopped)))
         .add_service(DeadlockServer::new(deadlocks).max_decoding_message_size(WAIT_BYTES_MAX))
         .add_service(RepairServer::new(repair));
-    let router = ServiceBuilder::new()
-        .layer(security.guard())
-        .layer(ObserveLayer::new(metrics))
-        .layer(AdmissionLayer::new(config.requests_in_flight_size_max.length()))
-        .service(routes.prepare());
-    let handlers = Handlers { hot_calls, router: BoxCloneSyncService::new(router) };
-    connections::serve(incoming, handlers, config, stop, stopping).await;
+    let router = BoxCloneSyncService::new(security.guard().layer(routes.prepare()));
+    let dispatch = Dispatch { admission, service, router, compression, metrics };
+    connections::serve(incoming, dispatch, config, stop, stopping).await;
 }

@@ -43,8 +43,10 @@ use skerry_raftstore::keys::{self, DataSpace};
 use crate::error::Refusal;
 use crate::error::{Error, Result};
 
+pub mod account;
 pub mod answer;
 mod api_version;
+pub mod fair_queue;
 pub mod latches;
 pub(crate) mod page;
 pub mod permits;
@@ -125,6 +127,18 @@ pub fn check_key(region: &Arc<metapb::Region>, key: &[u8]) -> Result<()> {
         key: Bytes::copy_from_slice(key),
         region: region.clone(),
     }))
+}
+
+/// Reads a data key of the view's region, and counts the read.
+pub(crate) fn read_key(
+    view: &RegionView,
+    family: ColumnFamily,
+    key: &[u8],
+) -> Result<Option<Bytes>> {
+    check_key(&view.region, key)?;
+    let value = view.view.get(family, key)?;
+    view.reads.count(1, (key.len() + value.as_ref().map_or(0, Bytes::len)) as u64);
+    Ok(value)
 }
 
 /// The part of `bounds` that lies in `region`, as data keys of `space`; `None` if there is no such part.

@@ -4,13 +4,12 @@
 //! *wait* for a [`Permit`]. A permit is held until the request finishes. It guarantees a slot in the downstream queue,
 //! so its holder can always enqueue.
 //!
-//! 1. Permits are granted in strict FIFO order. A large request at the head is not overtaken, or it would starve.
+//! 1. Tenants take turns ([`FairQueue`]). A request whose turn has come is not overtaken, or a large one would starve.
 //! 2. A request larger than the capacity waits until all of it is free, then takes it all.
 //! 3. Dropping the future leaves the wait queue; dropping the permit releases its capacity.
 //!
 //! The server's limits bound the number of waiters: each is one request on one connection.
 
-use std::collections::VecDeque;
 use std::future::Future;
 use std::pin::pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -19,6 +18,8 @@ use futures_channel::oneshot;
 use futures_util::FutureExt as _;
 use skerry_raftstore::message::Written;
 
+use super::account;
+use super::fair_queue::{FairQueue, Ticket};
 use super::stages::{Stage, Submitted, waiting_in};
 
 /// The semaphore and its wait queue.
@@ -33,7 +34,7 @@ pub struct Permits {
 struct State {
     commands_free: usize,
     bytes_free: usize,
-    queue: VecDeque<Waiter>,
+    queue: FairQueue<Waiter>,
 }
 
 struct Waiter {
@@ -45,8 +46,11 @@ impl Permits {
     /// Allows `commands_max` concurrent requests, with `bytes_max` bytes in total.
     pub fn new(commands_max: usize, bytes_max: usize) -> Arc<Permits> {
         assert!(commands_max > 0 && bytes_max > 0, "a store without room would wait for ever");
-        let state =
-            State { commands_free: commands_max, bytes_free: bytes_max, queue: VecDeque::new() };
+        let state = State {
+            commands_free: commands_max,
+            bytes_free: bytes_max,
+            queue: FairQueue::default(),
+        };
         Arc::new(Permits { commands_max, bytes_max, state: Mutex::new(state) })
     }
 
@@ -57,11 +61,6 @@ impl Permits {
 
     /// The number of waiting requests.
     pub fn waiting(&self) -> usize {
-        self.lock().queue.iter().filter(|waiter| !waiter.granted.is_canceled()).count()
-    }
-
-    /// A cheap estimate of [`Permits::waiting`] that may include cancelled requests.
-    pub fn queue_length(&self) -> usize {
         self.lock().queue.len()
     }
 
@@ -75,8 +74,12 @@ impl Permits {
                 return self.permit(bytes);
             }
             let (sender, granted) = oneshot::channel();
-            state.queue.push_back(Waiter { bytes, granted: sender });
-            guard = WaitGuard(self);
+            // A request costs its share of both limits.
+            let cost = bytes + self.bytes_max / self.commands_max;
+            let waiter = Waiter { bytes, granted: sender };
+            guard = WaitGuard(self, state.queue.push((account::tenant(), false), cost, waiter));
+            // It may be the first now.
+            self.advance(state);
             granted
         };
         let permit = waiting_in(Stage::Queue, granted).await;
@@ -96,16 +99,12 @@ impl Permits {
     /// Grants permits from the head of the queue until a waiter does not fit.
     fn advance(self: &Arc<Self>, mut state: MutexGuard<'_, State>) {
         let mut granted = Vec::new();
-        while let Some(first) = state.queue.front() {
-            if first.granted.is_canceled() {
-                state.queue.pop_front();
-                continue;
-            }
+        while let Some(first) = state.queue.first() {
             let bytes = first.bytes;
             if !state.take(bytes) {
                 break;
             }
-            granted.extend(state.queue.pop_front().map(|waiter| (waiter.granted, bytes)));
+            granted.extend(state.queue.pop().map(|waiter| (waiter.granted, bytes)));
         }
         drop(state);
         for (sender, bytes) in granted {
@@ -123,12 +122,14 @@ impl Permits {
     }
 }
 
-/// Advances the queue when a wait ends: the requests behind a cancelled one may fit.
-struct WaitGuard<'a>(&'a Arc<Permits>);
+/// Leaves the queue when a wait ends: the requests behind a cancelled one may fit.
+struct WaitGuard<'a>(&'a Arc<Permits>, Ticket);
 
 impl Drop for WaitGuard<'_> {
     fn drop(&mut self) {
-        self.0.advance(self.0.lock());
+        let mut state = self.0.lock();
+        state.queue.remove(self.1);
+        self.0.advance(state);
     }
 }
 
@@ -240,6 +241,20 @@ mod tests {
         drop(held);
         assert!(poll(large.as_mut()).is_some());
         assert!(poll(small.as_mut()).is_some());
+    }
+
+    #[test]
+    fn a_tenant_does_not_wait_for_the_backlog_of_another() {
+        let permits = Permits::new(10, 100);
+        let _held = poll(pin!(permits.acquire(60))).expect("there is room");
+        let mut large = pin!(permits.acquire(80));
+        assert!(account::as_tenant(1, 0, || poll(large.as_mut())).is_none());
+        let small = || account::as_tenant(2, 0, || poll(pin!(permits.acquire(1))));
+        assert_eq!(
+            (0..100).map_while(|_| small()).count(),
+            8,
+            "then it is the turn of the large one"
+        );
     }
 
     #[test]

@@ -1,22 +1,32 @@
 //! A thread pool for reads too large for the caller's thread: scans, checksums, large batches.
 //!
-//! A read is a [`ReadJob`] that does a bounded *slice* of its work at a time, then goes to the back of the queue. So a
-//! scan of a million pairs delays a scan of ten by only one slice. A read whose caller is gone (deadline, closed
-//! connection) stops at its next slice.
+//! A read is a [`ReadJob`] that does a bounded *slice* of its work at a time, then queues again. Tenants take turns
+//! ([`FairQueue`]), and so do each tenant's new reads and its long ones. So any number of scans of a million pairs delay
+//! a scan of ten by only a slice. A read whose caller is gone (deadline, closed connection) stops at its next slice.
 //!
-//! The queue never overflows: each job holds a [`Permit`], and callers wait for one. A simulator can call
+//! The queue never overflows: callers wait for a [`Permit`], but for the first few of each tenant. A simulator can call
 //! [`ReadPool::turn`] in place of the threads.
 
-use std::collections::VecDeque;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::thread::JoinHandle;
 
 use skerry_raftstore::time;
 
+use super::account::{self, Account, Tenant};
 use super::answer::{Answer, Sender};
+use super::fair_queue::FairQueue;
 use super::permits::{Permit, Permits};
 use super::stages::{Stage, waiting_in};
 use crate::error::{Error, Result};
+
+/// A slice ends after this many keys that are looked up, or pairs that are scanned, or bytes. Deleted and expired pairs
+/// count, so that they cannot keep a thread either.
+pub(crate) const SLICE_KEYS: usize = 256;
+pub(crate) const SLICE_PAIRS: usize = 1_024;
+pub(crate) const SLICE_BYTES: usize = 1 << 20;
+
+/// The reads that a tenant may queue without a permit. The long reads of another can hold all permits for minutes.
+const TENANT_JOBS_MIN: usize = 4;
 
 /// A read in slices.
 pub trait ReadJob: Send + 'static {
@@ -43,8 +53,7 @@ struct Shared {
 
 #[derive(Default)]
 struct Queue {
-    /// At most as many as there are permits.
-    jobs: VecDeque<Box<dyn Task>>,
+    jobs: FairQueue<(Tenant, Box<dyn Task>)>,
     /// Once set, new jobs are rejected and queued ones finish.
     stopping: bool,
 }
@@ -58,7 +67,8 @@ trait Task: Send {
 struct Running<J: ReadJob> {
     job: J,
     reply: Sender<J::Output>,
-    _permit: Permit,
+    account: Option<Account>,
+    _permit: Option<Permit>,
 }
 
 impl<J: ReadJob> Task for Running<J> {
@@ -66,7 +76,11 @@ impl<J: ReadJob> Task for Running<J> {
         if self.reply.is_canceled() {
             return None;
         }
-        let Some(result) = self.job.slice().transpose() else { return Some(self) };
+        let sliced = match &self.account {
+            Some(account) => account.enter(|| self.job.slice()),
+            None => self.job.slice(),
+        };
+        let Some(result) = sliced.transpose() else { return Some(self) };
         let _ = self.reply.send(result);
         None
     }
@@ -92,14 +106,17 @@ impl ReadPool {
 
     /// Runs `job` to completion.
     pub async fn run<J: ReadJob>(&self, job: J) -> Result<J::Output> {
-        let permit = self.permits.acquire(1).await;
+        let (tenant, account) = (account::tenant(), Account::current());
+        let is_free = account.is_some() && self.shared.lock().jobs.len_of(tenant) < TENANT_JOBS_MIN;
+        let permit = if is_free { None } else { Some(self.permits.acquire(1).await) };
         let (reply, answer) = Answer::channel();
         {
             let mut queue = self.shared.lock();
             if queue.stopping {
                 return Err(Error::Stopping);
             }
-            queue.jobs.push_back(Box::new(Running { job, reply, _permit: permit }));
+            let task = Box::new(Running { job, reply, account, _permit: permit });
+            queue.jobs.push((tenant, false), 1, (tenant, task));
         }
         self.shared.arrived.notify_one();
         waiting_in(Stage::Other, answer).await
@@ -107,7 +124,7 @@ impl ReadPool {
 
     /// Runs one slice of the first queued read. Returns `false` if the queue is empty.
     pub fn turn(&self) -> bool {
-        let task = self.shared.lock().jobs.pop_front();
+        let task = self.shared.lock().jobs.pop();
         let some = task.is_some();
         if let Some(task) = task {
             self.shared.turn(task);
@@ -135,7 +152,7 @@ impl Shared {
         loop {
             let mut queue = self.lock();
             let task = loop {
-                if let Some(task) = queue.jobs.pop_front() {
+                if let Some(task) = queue.jobs.pop() {
                     break task;
                 }
                 if queue.stopping {
@@ -148,9 +165,9 @@ impl Shared {
         }
     }
 
-    fn turn(&self, task: Box<dyn Task>) {
+    fn turn(&self, (tenant, task): (Tenant, Box<dyn Task>)) {
         if let Some(task) = task.turn() {
-            self.lock().jobs.push_back(task);
+            self.lock().jobs.push((tenant, true), 1, (tenant, task));
             self.arrived.notify_one();
         }
     }
@@ -203,9 +220,27 @@ mod tests {
         }
         drop(gone);
         while pool.turn() {}
-        assert_eq!(*log.lock().unwrap(), ["long", "short", "gone", "long", "long"]);
+        assert_eq!(*log.lock().unwrap(), ["long", "short", "long", "gone", "long"]);
         assert!(matches!(long.as_mut().poll(&mut context), Poll::Ready(Ok("long"))));
         assert!(matches!(short.as_mut().poll(&mut context), Poll::Ready(Ok("short"))));
+    }
+
+    #[test]
+    fn many_long_reads_delay_a_short_one_by_one_slice_even_if_they_hold_all_permits() {
+        for (tenant, permits) in [(1, 100), (2, 10)] {
+            let (pool, log) = (ReadPool::start(0, permits), Arc::new(Mutex::new(Vec::new())));
+            let begin = |tenant, name, slices| {
+                let mut read = Box::pin(pool.run(Story { name, slices, log: log.clone() }));
+                let poll = || read.as_mut().poll(&mut Context::from_waker(Waker::noop()));
+                assert!(account::as_tenant(tenant, 0, poll).is_pending());
+                read
+            };
+            let _long = Vec::from_iter((0..20).map(|_| begin(1, "long", 1_000)));
+            assert!((0..100).all(|_| pool.turn()));
+            let _short = begin(tenant, "short", 1);
+            assert!(pool.turn() && pool.turn());
+            assert!(log.lock().unwrap().contains(&"short"), "of tenant {tenant}");
+        }
     }
 
     #[test]

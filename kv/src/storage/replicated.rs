@@ -32,7 +32,7 @@ use skerry_raftstore::store::threads::StoreHandle;
 
 use super::permits::{Permit, Permits};
 use super::room::Room;
-use super::{Answer, RegionView, RequestContext, Storage, check_key, check_store};
+use super::{Answer, RegionView, RequestContext, Storage, check_store, read_key};
 use crate::error::{Error, Result};
 
 /// The storage of a replicated store.
@@ -104,12 +104,7 @@ impl Storage for ReplicatedStorage {
             return Answer::ready(read);
         }
         let key = Bytes::copy_from_slice(key);
-        self.ask(*context, consistency(context), move |view| {
-            check_key(&view.region, &key)?;
-            let value = view.view.get(family, &key)?;
-            view.reads.count(1, (key.len() + value.as_ref().map_or(0, Bytes::len)) as u64);
-            Ok(value)
-        })
+        self.ask(*context, consistency(context), move |view| read_key(&view, family, &key))
     }
 
     fn async_snapshot(&self, context: &RequestContext) -> Answer<RegionView> {

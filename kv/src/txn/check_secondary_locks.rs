@@ -13,7 +13,7 @@ use super::error::{Result, lock_infos};
 use super::timestamps::concurrency::Concurrency;
 use super::{Effect, WriteCommand};
 use crate::mvcc::{Key, Lock, Mvcc, Reader, Retention, State};
-use crate::storage::RegionView;
+use crate::storage::{RegionView, account};
 
 #[derive(Clone, Debug)]
 pub struct CheckSecondaryLocks {
@@ -71,6 +71,7 @@ impl WriteCommand for CheckSecondaryLocks {
             match mvcc.reader.lock_of(key, self.start_ts)? {
                 // Only a faulty client's secondary lock lists keys, and those lists could exceed any response.
                 Some(lock) if !lock.is_pessimistic() => {
+                    account::charge(account::LOCK_BYTES + key.as_bytes().len())?;
                     locks.push((key.clone(), Lock { secondaries: Vec::new(), ..lock }));
                 }
                 // The key was never prewritten. The rollback makes sure that it never is.

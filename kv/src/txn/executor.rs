@@ -72,6 +72,7 @@ use crate::mvcc::{Isolation, Key};
 use crate::storage::read_pool::ReadJob;
 use crate::storage::{
     ApiVersion, Latch, Latches, Permit, Permits, ReadPool, RegionView, RequestContext, Storage,
+    account,
 };
 use crate::txn::{Admission, SafePoints};
 
@@ -254,20 +255,21 @@ impl TxnStore {
         C::Answer: Send + 'static,
     {
         let view = self.view_for(context, &mut command).await?;
-        self.on_read_pool(move || command.run(&view)).await
+        self.reads.run(LongRead(command.in_slices(view))).await?
     }
 
     /// Runs `read` on the read pool, so that it does not block the caller's thread.
     pub async fn on_read_pool<T: Send + 'static>(
         &self,
-        read: impl FnMut() -> Result<T> + Send + 'static,
+        mut read: impl FnMut() -> Result<T> + Send + 'static,
     ) -> Result<T> {
-        self.reads.run(LongRead(read)).await?
+        self.reads.run(LongRead(move || read().map(Some))).await?
     }
 
     /// Returns everything stored about a key.
     pub async fn history(&self, context: &RequestContext, key: &Key) -> Result<MvccInfo> {
-        history::of_key(&self.view(context).await?, key)
+        let (view, key) = (self.view(context).await?, key.clone());
+        self.on_read_pool(move || history::of_key(&view, &key)).await
     }
 
     /// Returns everything stored about the first key in the region that the transaction touched.
@@ -379,6 +381,7 @@ impl TxnStore {
             }
             let permit = self.permits().acquire(STEP_BYTES).await;
             self.write(context, &command, permit).await?;
+            account::next_step();
         }
     }
 
@@ -631,18 +634,18 @@ impl Drop for WakeOnDrop {
     }
 }
 
-/// A read job that runs in a single slice. The request's limits bound its work.
+/// A read job whose slices are the calls of a function.
 struct LongRead<F>(F);
 
 impl<F, T> ReadJob for LongRead<F>
 where
-    F: FnMut() -> T + Send + 'static,
+    F: FnMut() -> Result<Option<T>> + Send + 'static,
     T: Send + 'static,
 {
-    type Output = T;
+    type Output = Result<T>;
 
-    fn slice(&mut self) -> crate::Result<Option<T>> {
-        Ok(Some((self.0)()))
+    fn slice(&mut self) -> crate::Result<Option<Result<T>>> {
+        Ok((self.0)().transpose())
     }
 }
 

@@ -9,6 +9,8 @@ use super::ReadCommand;
 use super::error::{Error, Result};
 use super::timestamps::concurrency::Concurrency;
 use crate::mvcc::{Key, Mvcc, ReadRules, Reader, Statistics, Version};
+use crate::storage::account::{self, ReplySize};
+use crate::storage::read_pool::{SLICE_BYTES, SLICE_KEYS};
 use crate::storage::{RegionView, check_key};
 
 /// Reads one key.
@@ -50,7 +52,9 @@ impl ReadCommand for Get {
         let version = mvcc.get_by(&self.key, &self.rules);
         let statistics = mvcc.reader.statistics();
         statistics.note(&view.reads);
-        Ok(GetResult { version: version?, statistics })
+        let version = version?;
+        account::charge(version.as_ref().map_or(0, |version| version.value.len()))?;
+        Ok(GetResult { version, statistics })
     }
 }
 
@@ -64,15 +68,47 @@ pub struct BatchGet {
     pub reply_bytes_max: usize,
 }
 
+/// The result of a [`BatchGet`] or of a scan.
 #[derive(Debug)]
-pub struct BatchGetResult {
-    /// Each key with its value or blocking lock, in request order. Keys without a value are left out.
+pub struct Pairs {
+    /// Each key with its value or blocking lock, in the order of reading. Keys without a value are left out.
     pub found: Vec<(Key, Result<Version>)>,
     pub statistics: Statistics,
+    size: ReplySize,
+}
+
+impl Pairs {
+    pub(super) fn new(bytes_max: usize) -> Pairs {
+        Pairs {
+            found: Vec::new(),
+            statistics: Statistics::default(),
+            size: ReplySize::new(bytes_max),
+        }
+    }
+
+    pub(super) fn push(&mut self, key: Key, answer: Result<Version>) -> Result<()> {
+        let bytes = match &answer {
+            Ok(version) => version.value.len(),
+            Err(locked) => key.as_bytes().len() + locked.charge()?,
+        };
+        self.size.add(key.as_bytes().len() + bytes)?;
+        self.found.push((key, answer));
+        Ok(())
+    }
+
+    /// Adds the cost of a slice.
+    pub(super) fn count(&mut self, statistics: Statistics, view: &RegionView) {
+        statistics.note(&view.reads);
+        self.statistics.add(statistics);
+    }
+
+    pub(super) fn take(&mut self) -> Pairs {
+        std::mem::replace(self, Pairs::new(0))
+    }
 }
 
 impl ReadCommand for BatchGet {
-    type Answer = BatchGetResult;
+    type Answer = Pairs;
 
     fn reads_at(&self) -> Option<Ts> {
         Some(self.rules.ts)
@@ -90,27 +126,38 @@ impl ReadCommand for BatchGet {
         Some(&mut self.rules)
     }
 
-    fn run(&self, view: &RegionView) -> Result<BatchGetResult> {
-        let mut mvcc = Mvcc::new(Reader::of_keys(&*view.view, &self.keys));
-        let (mut found, mut bytes) = (Vec::new(), 0);
-        for key in &self.keys {
+    fn run(&self, view: &RegionView) -> Result<Pairs> {
+        let (mut done, mut pairs) = (0, Pairs::new(self.reply_bytes_max));
+        while !self.slice(view, &mut done, &mut pairs)? {}
+        Ok(pairs)
+    }
+
+    fn in_slices(self, view: RegionView) -> impl FnMut() -> Result<Option<Pairs>> + Send {
+        let (mut done, mut pairs) = (0, Pairs::new(self.reply_bytes_max));
+        move || Ok(self.slice(&view, &mut done, &mut pairs)?.then(|| pairs.take()))
+    }
+}
+
+impl BatchGet {
+    /// Reads some of the keys after those that are `done`. Returns whether they were the last.
+    fn slice(&self, view: &RegionView, done: &mut usize, pairs: &mut Pairs) -> Result<bool> {
+        let (keys, before) = (self.keys[*done..].iter().take(SLICE_KEYS), pairs.size.bytes());
+        let mut mvcc = Mvcc::new(Reader::of_keys(&*view.view, keys.clone()));
+        for key in keys {
             check_key(&view.region, key.as_bytes())?;
-            let answer = match mvcc.get_by(key, &self.rules) {
-                Ok(Some(version)) => Ok(version),
-                Ok(None) => continue,
-                Err(locked @ Error::Locked { .. }) => Err(locked),
-                Err(error) => return Err(error),
-            };
-            bytes +=
-                key.as_bytes().len() + answer.as_ref().map_or(0, |version| version.value.len());
-            if bytes > self.reply_bytes_max {
-                let bytes_max = self.reply_bytes_max;
-                return Err(crate::Error::ReplyTooLarge { bytes_max }.into());
+            match mvcc.get_by(key, &self.rules).transpose() {
+                Some(answer @ (Ok(_) | Err(Error::Locked { .. }))) => {
+                    pairs.push(key.clone(), answer)?
+                }
+                Some(Err(error)) => return Err(error),
+                None => {}
             }
-            found.push((key.clone(), answer));
+            *done += 1;
+            if pairs.size.bytes() - before >= SLICE_BYTES {
+                break;
+            }
         }
-        let statistics = mvcc.reader.statistics();
-        statistics.note(&view.reads);
-        Ok(BatchGetResult { found, statistics })
+        pairs.count(mvcc.reader.statistics(), view);
+        Ok(*done == self.keys.len())
     }
 }

@@ -10,13 +10,14 @@ use super::error::{Result, lock_op};
 use super::range_in;
 use crate::mvcc::key::split_version;
 use crate::mvcc::{Key, Lock, RecordKind, RecordRef};
-use crate::storage::{RegionView, check_key};
+use crate::storage::{RegionView, account, check_key};
 
 /// Returns everything that the view holds for `key`, newest first. Does not raise `max_ts`.
 pub fn of_key(view: &RegionView, key: &Key) -> Result<MvccInfo> {
     check_key(&view.region, key.as_bytes())?;
     let mut info = MvccInfo::default();
     if let Some(bytes) = view.view.get(ColumnFamily::Lock, key.as_bytes())? {
+        account::charge(bytes.len())?;
         info.lock = Some(wire_lock(Lock::decode(&bytes)?));
     }
     each_version(view, key, ColumnFamily::Write, |commit_ts, value| {
@@ -77,6 +78,7 @@ fn each_version(
 ) -> Result<()> {
     let mut cursor = view.view.cursor(family, &key.versions())?;
     find(&mut *cursor, |version, value| {
+        account::charge(account::PAIR_BYTES + value.len())?;
         visit(split_version(version)?.1, value)?;
         Ok(false)
     })

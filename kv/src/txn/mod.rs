@@ -125,6 +125,14 @@ pub trait ReadCommand {
     }
 
     fn run(&self, view: &RegionView) -> Result<Self::Answer>;
+
+    /// Like `run`, for the read pool: each call does a slice of the work, and the last one returns the answer.
+    fn in_slices(self, view: RegionView) -> impl FnMut() -> Result<Option<Self::Answer>> + Send
+    where
+        Self: Sized + Send,
+    {
+        move || self.run(&view).map(Some)
+    }
 }
 
 /// A command that may write.

@@ -29,7 +29,7 @@ use super::lock_waits::LockWaits;
 use super::timestamps::concurrency::Concurrency;
 use super::{Effect, WriteCommand};
 use crate::mvcc::{Key, Lock, LockKind, Mvcc, Reader, Record, RecordKind};
-use crate::storage::RegionView;
+use crate::storage::{RegionView, account};
 
 /// The most transactions that may share a key; further ones wait. Every change rewrites all holders' locks.
 pub(super) const HOLDERS_MAX: usize = 256;
@@ -79,7 +79,9 @@ impl LockMode {
 
     /// Whether a request may hold `key` beside the `others`.
     fn joins(&self, key: &Key, others: &[Lock]) -> bool {
-        let has_room = others.iter().all(|lock| lock.is_shared) && others.len() < HOLDERS_MAX;
+        let has_room = others.iter().all(|lock| lock.is_shared)
+            && others.len() < HOLDERS_MAX
+            && others.iter().map(Lock::key_bytes).sum::<usize>() < Lock::BYTES_MAX;
         matches!(self, LockMode::Shared { queued } if has_room && !queued.contains(key))
     }
 }
@@ -280,6 +282,7 @@ impl PessimisticLock {
             Some((_, write)) if wants_value => Some(reader.load_value(key, write)?),
             _ => None,
         };
+        account::charge(value.as_ref().map_or(0, Bytes::len))?;
         Ok(KeyLocked { value, exists, locked_with_conflict_ts })
     }
 

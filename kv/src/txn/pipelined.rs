@@ -16,6 +16,7 @@ use super::ReadCommand;
 use super::error::Result;
 use super::timestamps::concurrency::Concurrency;
 use crate::mvcc::{Key, Lock, Reader};
+use crate::storage::account::ReplySize;
 use crate::storage::{RegionView, check_key};
 
 /// Reads what a transaction has flushed.
@@ -48,16 +49,13 @@ impl ReadCommand for BufferBatchGet {
 
     fn run(&self, view: &RegionView) -> Result<Self::Answer> {
         let mut reader = Reader::of_keys(&*view.view, &self.keys);
-        let (mut found, mut bytes) = (Vec::new(), 0);
+        let (mut found, mut size) = (Vec::new(), ReplySize::new(self.reply_bytes_max));
         for key in &self.keys {
             check_key(&view.region, key.as_bytes())?;
             let own = reader.lock_of(key, self.start_ts)?;
             let Some(lock) = own.filter(Lock::changes_data) else { continue };
             let value = reader.value_under(key, lock)?;
-            bytes += key.as_bytes().len() + value.as_ref().map_or(0, Bytes::len);
-            if bytes > self.reply_bytes_max {
-                return Err(crate::Error::ReplyTooLarge { bytes_max: self.reply_bytes_max }.into());
-            }
+            size.add(key.as_bytes().len() + value.as_ref().map_or(0, Bytes::len))?;
             found.push((key.clone(), value));
         }
         reader.statistics().note(&view.reads);

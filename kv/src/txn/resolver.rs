@@ -118,12 +118,18 @@ impl<'a> Resolver<'a> {
                 ended.push((key, lock, commit_ts));
             }
         }
+        crate::storage::account::next_step();
         match self.write(context, &ended).await {
             // The keys are very long, or their shared locks are rewritten for many other holders.
             Err(Error::Other(error))
-                if matches!(*error, crate::Error::Refused(Refusal::EntryTooLarge { .. })) =>
+                if matches!(
+                    *error,
+                    crate::Error::Refused(Refusal::EntryTooLarge { .. })
+                        | crate::Error::ReplyTooLarge { .. }
+                ) =>
             {
                 for one in ended.chunks(1) {
+                    crate::storage::account::next_step();
                     self.write(context, one).await?;
                 }
                 Ok(())

@@ -10,12 +10,13 @@ use skerry_proto::types::Ts;
 use skerry_raftstore::engine::KeyRange;
 
 use super::error::{Error, Result};
+use super::get::Pairs;
 use super::timestamps::concurrency::Concurrency;
 use super::{ReadCommand, range_in, range_of};
 use crate::error::Refusal;
-use crate::mvcc::{
-    ForwardScan, Found, Key, Lock, LockCheck, ReadRules, ReverseScan, Statistics, Version,
-};
+use crate::mvcc::scan::Step;
+use crate::mvcc::{ForwardScan, Found, Key, Lock, LockCheck, ReadRules, ReverseScan, Statistics};
+use crate::storage::read_pool::{SLICE_BYTES, SLICE_PAIRS};
 use crate::storage::{RegionView, check_key};
 
 /// Reads a range.
@@ -37,12 +38,13 @@ pub struct Scan {
     in_memory: Vec<(Key, Arc<Lock>)>,
 }
 
-/// The result of a [`Scan`].
-#[derive(Debug)]
-pub struct Scanned {
-    /// Each key with its value or blocking lock, in scan order.
-    pub found: Vec<(Key, Result<Version>)>,
-    pub statistics: Statistics,
+/// How far a scan has come.
+#[derive(Default)]
+struct Position {
+    /// The key at which the previous slice has stopped.
+    last: Option<Key>,
+    /// The items so far, including those that sampling has left out.
+    items: usize,
 }
 
 impl Scan {
@@ -77,6 +79,47 @@ impl Scan {
         Ok(range_in(view, &self.start, &self.end).ok_or_else(outside)?)
     }
 
+    /// Scans on from `position` for a while. Returns whether the scan is complete.
+    fn slice(&self, view: &RegionView, position: &mut Position, pairs: &mut Pairs) -> Result<bool> {
+        if range_of(&self.start, &self.end).is_empty() {
+            return Ok(true);
+        }
+        let range = self.clamp(view)?;
+        let rest = match position.last.take() {
+            None => range.clone(),
+            Some(last) if self.reverse => KeyRange { end: last.to_bytes(), ..range.clone() },
+            Some(last) => KeyRange { start: last.versions_end(), ..range.clone() },
+        };
+        if rest.is_empty() {
+            return self.check_memory(&range, None).map(|()| true);
+        }
+        let (mut walk, mut keys) = (Walk::new(self, view, &rest)?, 0);
+        while pairs.found.len() < self.limit && position.last.is_none() {
+            let Some((key, item)) = walk.step()? else {
+                self.check_memory(&range, None)?;
+                break;
+            };
+            let is_sampled = position.items.is_multiple_of(self.sample_step.max(1));
+            position.items += usize::from(item.is_some());
+            match item {
+                Some(Found::Value(key, version)) if is_sampled => pairs.push(key, Ok(version))?,
+                Some(Found::Locked(locked, lock)) => {
+                    pairs.push(locked, Err(Error::locked(&key, &lock)))?
+                }
+                _ => {}
+            }
+            keys += 1;
+            if pairs.found.len() == self.limit {
+                self.check_memory(&range, Some(&key))?;
+            } else if keys == SLICE_PAIRS || walk.statistics().processed_bytes >= SLICE_BYTES as u64
+            {
+                position.last = Some(key);
+            }
+        }
+        pairs.count(walk.statistics(), view);
+        Ok(position.last.is_none())
+    }
+
     /// Fails if an in-memory lock blocks a key between the scan's start and `last` (`None` for the whole range).
     fn check_memory(&self, range: &KeyRange, last: Option<&Key>) -> Result<()> {
         for (key, lock) in &self.in_memory {
@@ -95,7 +138,7 @@ impl Scan {
 }
 
 impl ReadCommand for Scan {
-    type Answer = Scanned;
+    type Answer = Pairs;
 
     fn reads_at(&self) -> Option<Ts> {
         Some(self.rules.ts)
@@ -118,45 +161,15 @@ impl ReadCommand for Scan {
         Some(&mut self.rules)
     }
 
-    fn run(&self, view: &RegionView) -> Result<Scanned> {
-        let nothing = Scanned { found: Vec::new(), statistics: Statistics::default() };
-        if range_of(&self.start, &self.end).is_empty() {
-            return Ok(nothing);
-        }
-        let range = self.clamp(view)?;
-        let mut walk = Walk::new(self, view, &range)?;
-        let (mut found, mut bytes, mut number) = (Vec::new(), 0, 0);
-        while found.len() < self.limit {
-            let Some(next) = walk.find_next()? else {
-                self.check_memory(&range, None)?;
-                walk.statistics().note(&view.reads);
-                return Ok(Scanned { found, statistics: walk.statistics() });
-            };
-            let sampled = self.sample_step < 2 || number % self.sample_step == 0;
-            number += 1;
-            let (key, answer) = match next {
-                Found::Value(key, version) => (key, Ok(version)),
-                Found::Locked(key, lock) => {
-                    let error = Error::locked(&key, &lock);
-                    (key, Err(error))
-                }
-            };
-            if !sampled && answer.is_ok() {
-                continue;
-            }
-            bytes +=
-                key.as_bytes().len() + answer.as_ref().map_or(0, |version| version.value.len());
-            if bytes > self.reply_bytes_max {
-                let bytes_max = self.reply_bytes_max;
-                return Err(crate::Error::ReplyTooLarge { bytes_max }.into());
-            }
-            found.push((key, answer));
-        }
-        if let Some((last, _)) = found.last() {
-            self.check_memory(&range, Some(last))?;
-        }
-        walk.statistics().note(&view.reads);
-        Ok(Scanned { found, statistics: walk.statistics() })
+    fn run(&self, view: &RegionView) -> Result<Pairs> {
+        let (mut position, mut pairs) = (Position::default(), Pairs::new(self.reply_bytes_max));
+        while !self.slice(view, &mut position, &mut pairs)? {}
+        Ok(pairs)
+    }
+
+    fn in_slices(self, view: RegionView) -> impl FnMut() -> Result<Option<Pairs>> + Send {
+        let (mut position, mut pairs) = (Position::default(), Pairs::new(self.reply_bytes_max));
+        move || Ok(self.slice(&view, &mut position, &mut pairs)?.then(|| pairs.take()))
     }
 }
 
@@ -175,10 +188,10 @@ impl<'view> Walk<'view> {
         })
     }
 
-    fn find_next(&mut self) -> Result<Option<Found>> {
+    fn step(&mut self) -> Result<Option<Step>> {
         Ok(match self {
-            Walk::Forward(walk) => walk.find_next()?,
-            Walk::Reverse(walk) => walk.find_next()?,
+            Walk::Forward(walk) => walk.step()?,
+            Walk::Reverse(walk) => walk.step()?,
         })
     }
 

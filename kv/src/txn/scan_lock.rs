@@ -17,7 +17,7 @@ use super::error::Result;
 use super::timestamps::concurrency::Concurrency;
 use super::{ReadCommand, range_in, range_of};
 use crate::mvcc::{Key, Lock};
-use crate::storage::RegionView;
+use crate::storage::{RegionView, account};
 
 #[derive(Clone, Debug)]
 pub struct ScanLock {
@@ -65,6 +65,7 @@ impl ReadCommand for ScanLock {
         let (mut valid, mut taken) = (cursor.seek_to_first()?, 0);
         while valid && taken < limit {
             for lock in Lock::decode_all(cursor.value())?.into_iter().filter(wanted) {
+                account::charge(3 * size_of::<Lock>() + cursor.key().len() + lock.key_bytes())?;
                 found.insert((Key::from_engine(cursor.key()), lock.start_ts), lock);
                 taken += 1;
             }

@@ -38,6 +38,7 @@ mod bank;
 mod flow;
 mod garbage;
 mod language;
+mod limits;
 mod memory;
 mod requests;
 

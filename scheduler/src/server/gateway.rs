@@ -27,6 +27,7 @@ use skerry_proto::health::health_server::HealthServer;
 use skerry_proto::pdpb::pd_server::PdServer;
 use skerry_raftstore::format;
 use skerry_security::Security;
+use skerry_security::admission::Admission;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::{Notify, watch};
 use tokio::time::{sleep, timeout};
@@ -65,6 +66,10 @@ const STREAMS: [&str; 6] = [
     "/LeaseKeepAlive",
 ];
 
+/// The longest gRPC request, but for the reports of nodes.
+const CLIENT_REQUEST_BYTES_MAX: usize = 4 << 20;
+/// The size of each of [`Admission`]'s budgets.
+const BUDGET_BYTES: usize = 128 << 20;
 /// How long shutdown waits for clients to receive their last responses.
 const STOP_GRACE: Duration = Duration::from_secs(3);
 /// The HTTP/2 keepalive interval and timeout. A client whose machine has died must not hold its streams for ever.
@@ -174,8 +179,11 @@ impl Gateway {
     where
         C: AsyncRead + AsyncWrite + Connected + Unpin + Send + 'static,
     {
+        let request_bytes_max = self.config.request_size_max.length().min(CLIENT_REQUEST_BYTES_MAX);
+        let admission = Admission::new(request_bytes_max, BUDGET_BYTES, "the scheduler's 128 MiB");
         let server = Server::builder()
             .layer(self.security.guard())
+            .layer(admission.layer())
             .accept_http1(true)
             .max_concurrent_streams(self.config.requests_per_connection_max)
             .http2_keepalive_interval(Some(PING_INTERVAL))

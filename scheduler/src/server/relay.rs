@@ -15,6 +15,9 @@ use super::placement::{give_timestamps, query_regions};
 use super::reply::{Reply, status};
 use super::streams::Answers;
 
+/// The most requests for timestamps that are served as one batch, which lowers their cost for a fast sender.
+const GATHERED_MAX: usize = 128;
+
 /// The answers to a batch of requests, of which the last may be a refusal; or why the leader has not answered.
 pub(super) type Batch<A> = Result<Vec<Result<A, Status>>, Status>;
 
@@ -23,7 +26,7 @@ pub(super) struct Relay(pub(super) Arc<Gateway>);
 #[tonic::async_trait]
 impl Pd for Relay {
     async fn tso(&self, request: Request<Streaming<TsoRequest>>) -> Reply<BoxStream<TsoResponse>> {
-        self.relay(request, |leader, requests| async move {
+        self.relay(request, GATHERED_MAX, |leader, requests| async move {
             match leader {
                 Leader::Here(tenure, _) => give_timestamps(tenure, requests).await,
                 Leader::Elsewhere(_, channel) => {
@@ -37,7 +40,8 @@ impl Pd for Relay {
         &self,
         request: Request<Streaming<QueryRegionRequest>>,
     ) -> Reply<BoxStream<QueryRegionResponse>> {
-        self.relay(request, |leader, requests| async move {
+        // A query is a batch already, and its response can be large.
+        self.relay(request, 1, |leader, requests| async move {
             match leader {
                 Leader::Here(tenure, _) => {
                     tenure.confirm().await.map_err(|error| status(&error))?;
@@ -56,6 +60,7 @@ impl Relay {
     fn relay<Q, A, F>(
         &self,
         request: Request<Streaming<Q>>,
+        gathered_max: usize,
         answer: fn(Leader, Vec<Q>) -> F,
     ) -> Reply<BoxStream<A>>
     where
@@ -65,14 +70,15 @@ impl Relay {
     {
         let (gateway, was_passed_on) =
             (Arc::clone(&self.0), request.metadata().contains_key(PASSED_ON));
-        let answers = Answers::new(self.0.stopping(), request.into_inner(), move |requests| {
-            let gateway = Arc::clone(&gateway);
-            Box::pin(async move {
-                let batch = gateway
-                    .at_leader(was_passed_on, true, |leader| answer(leader, requests.clone()));
-                batch.await.unwrap_or_else(|status| vec![Err(status)])
-            })
-        });
+        let answers =
+            Answers::new(self.0.stopping(), request.into_inner(), gathered_max, move |requests| {
+                let gateway = Arc::clone(&gateway);
+                Box::pin(async move {
+                    let batch = gateway
+                        .at_leader(was_passed_on, true, |leader| answer(leader, requests.clone()));
+                    batch.await.unwrap_or_else(|status| vec![Err(status)])
+                })
+            });
         Ok(Response::new(Box::pin(answers)))
     }
 }

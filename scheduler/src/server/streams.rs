@@ -26,16 +26,13 @@ use tokio::task::JoinSet;
 use tokio::time::MissedTickBehavior;
 use tokio_stream::Stream;
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::{Status, Streaming};
+use tonic::{Code, Status, Streaming};
 
 use super::Tenure;
 use super::reply::{admit, header, reply, stopping};
 use crate::Error;
 use crate::cluster::Instruction;
 use crate::operator::Order;
-
-/// The most requests served as one batch. Batching lowers the cost per request for a fast sender.
-const GATHERED_MAX: usize = 128;
 
 /// The capacity of a store's outbound queue. Overflow is dropped: the next heartbeat gets the instruction again.
 const HEARTBEAT_ANSWERS_MAX: usize = 64;
@@ -50,6 +47,10 @@ type Work<A> = Pin<Box<dyn Future<Output = Vec<Result<A, Status>>> + Send>>;
 pub(super) struct Answers<Q, A> {
     /// `None` after the client's last request, or after an error.
     inbound: Option<Streaming<Q>>,
+    /// Why `inbound` has ended, if its client has exceeded a limit.
+    refusal: Option<Status>,
+    /// The most requests that are served as one batch.
+    gathered_max: usize,
     work: Box<dyn Fn(Vec<Q>) -> Work<A> + Send>,
     working: Option<Work<A>>,
     ready: VecDeque<Result<A, Status>>,
@@ -61,10 +62,13 @@ impl<Q, A> Answers<Q, A> {
     pub(super) fn new(
         mut stop: watch::Receiver<bool>,
         inbound: Streaming<Q>,
+        gathered_max: usize,
         work: impl Fn(Vec<Q>) -> Work<A> + Send + 'static,
     ) -> Answers<Q, A> {
         Answers {
             inbound: Some(inbound),
+            refusal: None,
+            gathered_max,
             work: Box::new(work),
             working: None,
             ready: VecDeque::new(),
@@ -80,12 +84,17 @@ impl<Q, A> Answers<Q, A> {
         while let Some(inbound) = &mut self.inbound {
             match Pin::new(inbound).poll_next(context) {
                 Poll::Ready(Some(Ok(request))) => gathered.push(request),
+                Poll::Ready(Some(Err(status)))
+                    if matches!(status.code(), Code::OutOfRange | Code::ResourceExhausted) =>
+                {
+                    (self.inbound, self.refusal) = (None, Some(status));
+                }
                 // Treat a broken stream as ended.
                 Poll::Ready(Some(Err(_)) | None) => self.inbound = None,
                 Poll::Pending if gathered.is_empty() => return Poll::Pending,
                 Poll::Pending => break,
             }
-            if gathered.len() == GATHERED_MAX {
+            if gathered.len() == self.gathered_max {
                 break;
             }
         }
@@ -110,7 +119,7 @@ impl<Q, A: Unpin> Stream for Answers<Q, A> {
                 Some(Ok(answer)) => return Poll::Ready(Some(Ok(answer))),
                 Some(Err(status)) => return this.end(status),
                 None if this.inbound.is_none() && this.working.is_none() => {
-                    return Poll::Ready(None);
+                    return Poll::Ready(this.refusal.take().map(Err));
                 }
                 None => {}
             }

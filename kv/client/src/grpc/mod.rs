@@ -267,6 +267,11 @@ pub(crate) fn status_error(status: &Status) -> Error {
         Code::InvalidArgument | Code::OutOfRange | Code::Unimplemented | Code::PermissionDenied => {
             Error::Invalid(reason)
         }
+        Code::ResourceExhausted
+            if status.metadata().contains_key(skerry_proto::grpc::RETRY_HEADER) =>
+        {
+            Error::Busy(reason)
+        }
         Code::DataLoss => Error::Damaged(reason),
         _ => Error::Unknown(reason),
     }

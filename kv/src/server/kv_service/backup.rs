@@ -11,6 +11,7 @@ use tonic::Request;
 use super::call::{Call, finish, finish_txn};
 use super::{KvService, Reply, txn_wire};
 use crate::raw::cut::HOLD_MAX;
+use crate::storage::account;
 use crate::txn;
 use crate::txn::export::Export;
 
@@ -24,15 +25,17 @@ impl KvService {
     ) -> Reply<ExportResponse> {
         let (call, request) = Call::open(&self.setup, request)?;
         let read = async {
-            match request.space() {
+            let page = match request.space() {
                 Space::Transactional => {
                     let (store, command) = (&self.home.txn, command(request)?);
                     let export =
                         |rules| store.read_long(&call.context, Export { rules, ..command.clone() });
-                    call.read_by(store, command.rules.clone(), export).await
+                    call.read_by(store, command.rules.clone(), export).await?
                 }
-                _ => Ok(self.raw.export(request).await?),
-            }
+                _ => self.raw.export(request).await?,
+            };
+            account::charge(prost::Message::encoded_len(&page))?;
+            Ok(page)
         };
         finish_txn(
             call.read(read).await,

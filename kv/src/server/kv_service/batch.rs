@@ -1,6 +1,6 @@
 //! `BatchCommands`: a stream of commands, each answered when it finishes, in any order.
 //!
-//! 1. A *frame* arrives: a list of commands, each with a client-chosen id. It waits for memory ([`CommandBudget`]).
+//! 1. A *frame* arrives: a list of commands, each with a client-chosen id. Admission has reserved memory for them.
 //! 2. Its commands start, at most [`COMMANDS_MAX`] per stream at a time. Each runs like the unary call
 //!    ([`super::commands`]): same code, same permits, same errors.
 //! 3. Responses that are ready together are sent in one frame. No response waits for another.
@@ -21,8 +21,7 @@
 //!
 //! **Invariant.** Every command of a frame that was read is answered exactly once, unless the stream ends first.
 //!
-//! What it does not do: commands are not ordered, the stream has no deadline (each command has its own), and a slow
-//! client's unread responses are limited only by count.
+//! What it does not do: commands are not ordered, and the stream has no deadline (each command has its own).
 
 use std::collections::VecDeque;
 use std::future::poll_fn;
@@ -31,22 +30,27 @@ use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
+use std::vec::IntoIter;
 
 use futures_util::future::OptionFuture;
-use futures_util::stream::FuturesUnordered;
+use futures_util::stream::{BoxStream, FuturesUnordered};
+use prost::Message as _;
+use skerry_proto::grpc::decode_commands;
+use skerry_proto::shape::COMMAND_BYTES;
 use skerry_proto::tikvpb::batch_commands_request::Request as Command;
 use skerry_proto::tikvpb::batch_commands_response::Response as Answer;
 use skerry_proto::tikvpb::batch_commands_response::response::Cmd::GetHealthFeedback;
 use skerry_proto::tikvpb::{BatchCommandsRequest, BatchCommandsResponse};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
+use skerry_security::admission::{Admitted, FREE_BYTES, Received, Reservation};
+use tokio::sync::mpsc;
 use tokio::time::{Sleep, sleep};
-use tokio_stream::Stream;
 use tokio_stream::wrappers::ReceiverStream;
+use tokio_stream::{Stream as _, StreamExt as _};
 use tonic::Status;
 
 use super::KvService;
 use super::commands::{self, UnknownOutcome};
-use crate::server::admission::Reservation;
+use crate::server::attempts;
 
 /// Commands per stream that are running or have an unsent response.
 pub(super) const COMMANDS_MAX: usize = 4_096;
@@ -54,72 +58,46 @@ pub(super) const COMMANDS_MAX: usize = 4_096;
 const BEGUN_MAX: usize = 128;
 /// Responses per frame.
 const ANSWERS_MAX: usize = 128;
+/// No further response joins a frame of this size.
+const FRAME_BYTES: usize = 1 << 20;
 /// Response frames queued between a stream's task and its connection.
 const FRAMES_WAITING_MAX: usize = 2;
 /// How long the remaining commands of a failing stream may run. Meanwhile the stream is not read, so all the client's
 /// requests to this store wait.
 const GRACE_PERIOD: Duration = Duration::from_millis(100);
-/// The memory charged for a running command, in addition to its frame.
-const COMMAND_BYTES: usize = 1 << 10;
-/// The memory budget for the commands of all streams. A frame reserves memory for its bytes and commands, and releases
-/// it when the last command finishes, because the commands share the frame's bytes. Clones share the budget.
-#[derive(Clone)]
-pub(super) struct CommandBudget {
-    /// Permits are [`COMMAND_BYTES`] each, so that their number fits its counter.
-    semaphore: Arc<Semaphore>,
-    permits: usize,
-}
+type Inbound = BoxStream<'static, Result<Received, Status>>;
 
-impl CommandBudget {
-    pub(super) fn new(bytes_max: usize) -> CommandBudget {
-        let permits = (bytes_max / COMMAND_BYTES).clamp(1, u32::MAX as usize / 2);
-        CommandBudget { semaphore: Arc::new(Semaphore::new(permits)), permits }
-    }
+/// What a response keeps until it is sent: its own memory, and its request's, which has room for a small response.
+type Memory = (Reservation, Received);
 
-    /// Reserves memory for a frame. If admission has already reserved its bytes (`room`), only the commands are
-    /// charged. A frame larger than the budget waits for the whole budget.
-    async fn take(self, frame: Frame, room: Option<OwnedSemaphorePermit>) -> (Frame, Held) {
-        let bytes = if room.is_some() { 0 } else { frame.bytes };
-        let permits = frame.commands.len().min(COMMANDS_MAX) + bytes.div_ceil(COMMAND_BYTES);
-        let permits = u32::try_from(permits.min(self.permits)).expect("clamped above");
-        let permit = self.semaphore.acquire_many_owned(permits).await;
-        (frame, Held { _permit: permit.expect("it is never closed"), _room: room })
-    }
-}
+/// A response frame, or the end of the stream.
+pub(crate) type Answers = Result<(BatchCommandsResponse, Vec<Memory>), Status>;
 
-/// The reservations that a frame holds until its last command finishes.
-struct Held {
-    _permit: OwnedSemaphorePermit,
-    _room: Option<OwnedSemaphorePermit>,
-}
+/// A finished command: its id and its response.
+type Done = (u64, Answer, Memory);
 
-type Answers = Result<BatchCommandsResponse, Status>;
-/// A finished command's id and response, unless its outcome is unknown.
-type Ended = Result<(u64, Answer), UnknownOutcome>;
-
-/// Serves the commands of `inbound`. `room` supplies the admission reservation of each large frame.
-pub(super) fn serve<S>(service: KvService, inbound: S, room: Reservation) -> ReceiverStream<Answers>
-where
-    S: Stream<Item = Result<BatchCommandsRequest, Status>> + Send + Unpin + 'static,
-{
+/// Serves the commands of `inbound`.
+pub(crate) fn serve(
+    service: KvService,
+    call: Arc<Admitted>,
+    inbound: Inbound,
+) -> ReceiverStream<Answers> {
     let (outbound, answers) = mpsc::channel(FRAMES_WAITING_MAX);
-    tokio::spawn(drive(service, inbound, room, outbound));
+    tokio::spawn(drive(service, call, inbound, outbound));
     ReceiverStream::new(answers)
 }
 
 /// Runs a stream until it ends.
-async fn drive<S>(
+async fn drive(
     service: KvService,
-    inbound: S,
-    room: Reservation,
+    call: Arc<Admitted>,
+    inbound: Inbound,
     outbound: mpsc::Sender<Answers>,
-) where
-    S: Stream<Item = Result<BatchCommandsRequest, Status>> + Unpin,
-{
+) {
     let mut stop = pin!(service.home.stop());
     let mut grace_period = pin!(OptionFuture::<Sleep>::from(None));
     let mut gone = pin!(outbound.closed());
-    let mut intake = Intake::new(inbound, room, service.home.command_budget.clone());
+    let mut intake = Intake::new(Some(inbound));
     let mut running = FuturesUnordered::new();
     let mut done = VecDeque::new();
     let mut last_score = 0;
@@ -127,8 +105,8 @@ async fn drive<S>(
     loop {
         // Unsent responses count against the limit, which throttles a client that does not read.
         let room = COMMANDS_MAX - running.len() - done.len();
-        for (command, id, held) in intake.by_ref().take(room.min(BEGUN_MAX)) {
-            running.push(run(&service, id, command, held));
+        for ((command, id), frame) in intake.by_ref().take(room.min(BEGUN_MAX)) {
+            running.push(run(&service, &call, id, command, frame));
         }
         if intake.is_over() && running.is_empty() && done.is_empty() {
             break;
@@ -170,23 +148,41 @@ async fn drive<S>(
     }
 }
 
-async fn run(service: &KvService, id: u64, command: Command, held: Arc<Held>) -> Ended {
-    let answer = match command.cmd {
-        Some(command) => commands::run(service, command).await?,
-        // Unsupported command. Clients recognize the empty response.
-        None => Answer { cmd: None },
+async fn run(
+    service: &KvService,
+    call: &Admitted,
+    id: u64,
+    command: Command,
+    frame: Received,
+) -> Result<Done, UnknownOutcome> {
+    // Unsupported command. Clients recognize the empty response.
+    let Some(command) = command.cmd else {
+        return Ok((id, Answer { cmd: None }, (call.response_memory(), frame)));
     };
-    drop(held);
-    Ok((id, answer))
+    let attempt = || commands::run(service, command.clone());
+    let (answer, mut memory) = attempts::run(
+        call.response_memory(),
+        service.reply_bytes_max(),
+        frame.decoded_bytes,
+        attempt,
+    )
+    .await;
+    let answer = answer?;
+    // Errors repeat keys without a charge. Without memory for them the client learns nothing, as if it had been cut off.
+    let bytes = answer.encoded_len();
+    if bytes > FREE_BYTES.max(memory.bytes()) && !memory.try_resize(bytes) {
+        return Err(UnknownOutcome);
+    }
+    Ok((id, answer, (memory, frame)))
 }
 
 /// Waits for a command to finish, then collects all finished ones. Fails if any has an unknown outcome.
 async fn gather<F>(
     running: &mut FuturesUnordered<F>,
-    done: &mut VecDeque<(u64, Answer)>,
+    done: &mut VecDeque<Done>,
 ) -> Result<(), UnknownOutcome>
 where
-    F: Future<Output = Ended>,
+    F: Future<Output = Result<Done, UnknownOutcome>>,
 {
     poll_fn(|context| {
         let (before, mut all) = (done.len(), Ok(()));
@@ -206,59 +202,47 @@ where
 /// it: the Go client reads the frame's feedback and ignores the response's.
 fn frame(
     service: &KvService,
-    done: &mut VecDeque<(u64, Answer)>,
+    done: &mut VecDeque<Done>,
     last_score: &mut i32,
-) -> BatchCommandsResponse {
-    let count = done.len().min(ANSWERS_MAX);
-    let (request_ids, responses): (_, Vec<_>) = done.drain(..count).unzip();
+) -> (BatchCommandsResponse, Vec<Memory>) {
+    let mut bytes = 0;
+    let fits = |(_, _, (memory, _)): &&Done| {
+        bytes += memory.bytes();
+        bytes - memory.bytes() < FRAME_BYTES
+    };
+    let count = done.iter().take(ANSWERS_MAX).take_while(fits).count();
+    let (request_ids, responses, memory): (_, Vec<_>, _) = done.drain(..count).collect();
+    if done.is_empty() {
+        // An idle stream has no reservation for the queue of its largest burst.
+        *done = VecDeque::new();
+    }
     let feedback = service.home.feedback();
     let is_news = feedback.slow_score != std::mem::replace(last_score, feedback.slow_score);
     let is_asked = responses.iter().any(|answer| matches!(answer.cmd, Some(GetHealthFeedback(_))));
     let health_feedback = (is_news || is_asked).then_some(feedback);
-    BatchCommandsResponse { responses, request_ids, health_feedback, ..Default::default() }
+    (
+        BatchCommandsResponse { responses, request_ids, health_feedback, ..Default::default() },
+        memory,
+    )
 }
-
-/// A validated request frame.
-struct Frame {
-    commands: Vec<Command>,
-    ids: Vec<u64>,
-    /// Its length on the wire.
-    bytes: usize,
-}
-
-type Waiting = Pin<Box<dyn Future<Output = (Frame, Held)> + Send>>;
 
 /// Reads commands from the stream, one frame at a time.
-struct Intake<S> {
+struct Intake {
     /// `None` once reading has stopped.
-    inbound: Option<S>,
-    /// The admission reservation of the last frame read.
-    room: Reservation,
-    command_budget: CommandBudget,
-    /// A frame that waits for memory.
-    waiting: Option<Waiting>,
-    /// The admitted frame's commands that have not started.
-    commands: Zip<std::vec::IntoIter<Command>, std::vec::IntoIter<u64>>,
-    held: Option<Arc<Held>>,
+    inbound: Option<Inbound>,
+    /// The last frame's commands that have not started, each with its id.
+    commands: Zip<IntoIter<Command>, IntoIter<u64>>,
+    frame: Option<Received>,
 }
 
-impl<S> Intake<S>
-where
-    S: Stream<Item = Result<BatchCommandsRequest, Status>> + Unpin,
-{
-    fn new(inbound: S, room: Reservation, command_budget: CommandBudget) -> Intake<S> {
-        let commands = Vec::new().into_iter().zip(Vec::new());
-        Intake { inbound: Some(inbound), room, command_budget, waiting: None, commands, held: None }
+impl Intake {
+    fn new(inbound: Option<Inbound>) -> Intake {
+        Intake { inbound, commands: Vec::new().into_iter().zip(Vec::new()), frame: None }
     }
 
     /// Stops reading, and discards commands that have not started.
     fn close(&mut self) {
-        (self.inbound, self.waiting, self.held) = (None, None, None);
-        self.commands = Vec::new().into_iter().zip(Vec::new());
-    }
-
-    fn is_open(&self) -> bool {
-        self.inbound.is_some() || self.waiting.is_some()
+        *self = Intake::new(None);
     }
 
     /// Whether the last frame has commands that have not started.
@@ -267,56 +251,41 @@ where
     }
 
     fn may_read(&self) -> bool {
-        self.is_open() && !self.has_next()
+        self.inbound.is_some() && !self.has_next()
     }
 
     fn is_over(&self) -> bool {
-        !self.is_open() && !self.has_next()
+        self.inbound.is_none() && !self.has_next()
     }
 
-    /// Reads a frame and reserves memory for it. Call only after all earlier commands have started. Cancel-safe.
+    /// Reads a frame. Call only after all earlier commands have started. Cancel-safe.
     async fn read(&mut self) -> Result<(), Status> {
-        loop {
-            if let Some(waiting) = &mut self.waiting {
-                let (frame, held) = waiting.await;
-                self.waiting = None;
-                self.held = Some(Arc::new(held));
-                self.commands = frame.commands.into_iter().zip(frame.ids);
-                return Ok(());
-            }
-            let Some(inbound) = &mut self.inbound else { return Ok(()) };
-            match poll_fn(|context| Pin::new(&mut *inbound).poll_next(context)).await {
-                Some(frame) => {
-                    let frame = check(frame?)?;
-                    let room = self.room.take();
-                    self.waiting = Some(Box::pin(self.command_budget.clone().take(frame, room)));
-                }
-                None => self.inbound = None,
-            }
-        }
-    }
-}
-
-impl<S> Iterator for Intake<S> {
-    type Item = (Command, u64, Arc<Held>);
-
-    fn next(&mut self) -> Option<(Command, u64, Arc<Held>)> {
-        let Some((command, id)) = self.commands.next() else {
-            self.held = None;
-            return None;
+        // The next frame may need the memory of the last one.
+        *self = Intake::new(self.inbound.take());
+        let next = OptionFuture::from(self.inbound.as_mut().map(|inbound| inbound.next()));
+        let Some(mut frame) = next.await.flatten().transpose()? else {
+            self.close();
+            return Ok(());
         };
-        let held = self.held.clone().expect("a frame whose commands begin has room");
-        Some((command, id, held))
+        let BatchCommandsRequest { requests, request_ids, .. } =
+            decode_commands(frame.bytes.clone())?;
+        let (commands, ids) = (requests.len(), request_ids.len());
+        if commands != ids {
+            let reason = format!("a frame of {commands} commands names {ids} request_ids");
+            return Err(Status::invalid_argument(reason));
+        }
+        // Many small commands are not one large one.
+        frame.decoded_bytes =
+            frame.decoded_bytes.saturating_sub(commands.min(COMMANDS_MAX) * 2 * COMMAND_BYTES);
+        (self.commands, self.frame) = (requests.into_iter().zip(request_ids), Some(frame));
+        Ok(())
     }
 }
 
-fn check(frame: BatchCommandsRequest) -> Result<Frame, Status> {
-    let bytes = prost::Message::encoded_len(&frame);
-    let BatchCommandsRequest { requests: commands, request_ids: ids, .. } = frame;
-    if commands.len() != ids.len() {
-        let (commands, ids) = (commands.len(), ids.len());
-        let reason = format!("a frame of {commands} commands names {ids} request_ids");
-        return Err(Status::invalid_argument(reason));
+impl Iterator for Intake {
+    type Item = ((Command, u64), Received);
+
+    fn next(&mut self) -> Option<Self::Item> {
+        self.commands.next().zip(self.frame.clone())
     }
-    Ok(Frame { commands, ids, bytes })
 }

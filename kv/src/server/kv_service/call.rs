@@ -26,6 +26,7 @@ use crate::metrics::Metrics;
 use crate::metrics::requests::Subject;
 use crate::raw::RawStore;
 use crate::raw::cut::HOLD_MAX;
+use crate::storage::account::{self, Tenant};
 use crate::storage::stages::Timeline;
 use crate::storage::{Permit, Permits, RequestContext, Submitted};
 use crate::txn;
@@ -85,6 +86,7 @@ impl<'a> Call<'a> {
         }
         let timeline = Timeline::start(SystemClock);
         let end = timeline.began() + budget(from_client, wire.max_execution_duration_ms);
+        let end = account::begin(tenant(T::METHOD, wire, limited.is_some()), end);
         let key = request.first_key().cloned().unwrap_or_default();
         let subject =
             Subject { method: T::METHOD, access: T::ACCESS, region_id: wire.region_id, key };
@@ -182,6 +184,16 @@ impl<'a> Call<'a> {
     }
 }
 
+/// Returns the tenant of a request, unless it is that of its connection.
+fn tenant(method: &str, context: &kvrpcpb::Context, is_limited: bool) -> Option<Tenant> {
+    // A limited client could name any keyspace here.
+    let has_keyspace = context.api_version() == kvrpcpb::ApiVersion::V2 && !is_limited;
+    match method {
+        "Export" => Some(Tenant::Background),
+        _ => context.keyspace_id.filter(|_| has_keyspace).map(Tenant::Keyspace),
+    }
+}
+
 /// Builds a call's reply: with `done` from a value, or with `refused` from a region error or an error text.
 pub(super) fn finish<T, R>(
     result: crate::Result<T>,
@@ -256,6 +268,15 @@ fn grpc_timeout(metadata: &MetadataMap) -> Option<Duration> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_keyspace_is_a_tenant_but_a_limited_client_cannot_choose_its_own() {
+        let v1 = kvrpcpb::Context { keyspace_id: Some(7), ..Default::default() };
+        let v2 = kvrpcpb::Context { api_version: kvrpcpb::ApiVersion::V2.into(), ..v1.clone() };
+        assert_eq!(tenant("KvGet", &v2, false), Some(Tenant::Keyspace(7)));
+        assert_eq!([tenant("KvGet", &v2, true), tenant("KvGet", &v1, false)], [None; 2]);
+        assert_eq!(tenant("Export", &v2, false), Some(Tenant::Background));
+    }
 
     #[test]
     fn the_least_of_all_limits_counts() {

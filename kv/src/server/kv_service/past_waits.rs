@@ -40,7 +40,9 @@ impl PastWaits {
         tag: &Bytes,
     ) -> Option<Waiting> {
         let Error::Locked { key, lock, .. } = in_the_way else { return None };
-        let tag = if tag.len() > TAG_BYTES_MAX { Bytes::new() } else { tag.clone() };
+        // A copy, because a slice would keep the whole request in memory.
+        let tag =
+            if tag.len() > TAG_BYTES_MAX { Bytes::new() } else { Bytes::copy_from_slice(tag) };
         let edge = Edge { waiter, holder: lock.start_ts, key: Key::of(key), tag, waited_ms: 0 };
         Some(Waiting { edge, since: SystemClock.monotonic(), past: Arc::clone(self) })
     }

@@ -20,7 +20,6 @@ use skerry_raftstore::engine::{ColumnFamily, Durability, Engine, WriteBatch};
 use tokio::sync::watch;
 use tonic::{Request, Response, Status};
 
-use super::batch::CommandBudget;
 use super::call::{Call, CallSetup, Timer, finish, finish_txn};
 use super::txn::into_text;
 use super::{Reply, txn_wire};
@@ -60,8 +59,6 @@ pub struct StoreContext {
     /// Set to true at shutdown.
     pub stopping: watch::Receiver<bool>,
     pub metrics: Arc<Metrics>,
-    /// Memory for the commands of all streams.
-    pub command_bytes_max: usize,
     /// `None` outside the simulator.
     pub timer: Option<Timer>,
 }
@@ -82,7 +79,6 @@ impl StoreContext {
             reporter: None,
             stopping: watch::channel(false).1,
             metrics: Metrics::new(None),
-            command_bytes_max: 64 << 20,
             timer: None,
         }
     }
@@ -97,7 +93,6 @@ pub(super) struct StoreCalls {
     reporter: Option<Arc<Reporter>>,
     pub(super) txn: Arc<TxnStore>,
     pub(super) inlet: Option<RaftInlet>,
-    pub(super) command_budget: CommandBudget,
     stopping: watch::Receiver<bool>,
     /// The sequence number of the last health feedback.
     feedbacks: AtomicU64,
@@ -117,7 +112,6 @@ impl StoreCalls {
             reporter: context.reporter,
             txn,
             inlet: context.inlet,
-            command_budget: CommandBudget::new(context.command_bytes_max),
             stopping: context.stopping,
             feedbacks: AtomicU64::new(0),
         }

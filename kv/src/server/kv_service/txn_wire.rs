@@ -10,7 +10,7 @@ use skerry_proto::kvrpcpb::prewrite_request::PessimisticAction;
 use skerry_proto::kvrpcpb::{self, Assertion, AssertionLevel, IsolationLevel, Op};
 use skerry_proto::types::Ts;
 
-use crate::mvcc::{Isolation, ReadRules};
+use crate::mvcc::{Isolation, Lock, ReadRules};
 use crate::storage::ApiVersion;
 use crate::txn::error::{Error, Result};
 use crate::txn::form::TxnKeys;
@@ -184,6 +184,13 @@ fn primary(keys: TxnKeys, primary: Bytes) -> Result<Bytes> {
 
 /// Validates the secondary keys of an async commit, which are queried likewise.
 fn secondaries(keys: TxnKeys, secondaries: Vec<Bytes>) -> Result<Vec<Bytes>> {
+    let (bytes, limit) = (Lock::secondaries_bytes(&secondaries), Lock::BYTES_MAX);
+    if bytes > limit {
+        // Not every client would notice a fallback to two phases.
+        return Err(Error::Invalid(format!(
+            "secondary keys of {bytes} bytes are over the limit of {limit} bytes: commit without async commit"
+        )));
+    }
     secondaries.into_iter().map(|key| primary(keys, key)).collect()
 }
 

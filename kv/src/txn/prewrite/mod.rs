@@ -34,7 +34,7 @@ use super::error::{Error, Result};
 use super::timestamps::concurrency::{Concurrency, Published};
 use super::{Effect, WriteCommand};
 use crate::mvcc::{Key, Lock, LockKind, Mvcc, Reader, Record, State};
-use crate::storage::RegionView;
+use crate::storage::{RegionView, account};
 
 mod checks;
 
@@ -213,6 +213,7 @@ impl WriteCommand for Prewrite {
                     if let State::Committed(commit_ts) = record {
                         return Ok(Effect::answer(self.done_before(commit_ts)));
                     }
+                    account::charge(mutation.key.as_bytes().len() + error.charge()?)?;
                     match error {
                         Error::Locked { .. } => in_the_way.push(error),
                         _ => return Err(error),

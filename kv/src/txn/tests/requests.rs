@@ -27,7 +27,7 @@ fn put(user: &str, value: &str) -> Vec<Mutation> {
 }
 
 /// A lock request for `k`, with a different primary key.
-fn reserve(start_ts: Ts) -> PessimisticLock {
+pub(super) fn reserve(start_ts: Ts) -> PessimisticLock {
     PessimisticLock {
         keys: vec![(key("k"), false)],
         primary: Bytes::from_static(b"p"),

@@ -30,7 +30,7 @@ async fn served_with(config: SchedulerConfig) -> Served {
     served
 }
 
-/// This includes the Gc service: a store that leads many regions sends large reports.
+/// A store that leads many regions sends large reports. Clients have a lower limit.
 #[tokio::test(flavor = "multi_thread")]
 async fn requests_may_be_as_large_as_the_configuration_says_and_no_larger() {
     // Above the default limit of gRPC libraries.
@@ -39,7 +39,9 @@ async fn requests_may_be_as_large_as_the_configuration_says_and_no_larger() {
     let served = served_with(config).await;
     let (mut client, mut keyspaces) = (served.client().await, served.keyspace_client().await);
     let mut gc = GcClient::connect(served.url()).await.expect("connect");
-    for (bytes, is_read) in [(9 << 19, true), (5 << 20, false)] {
+    for (bytes, is_read) in
+        [(3 << 20, [true; 3]), (9 << 19, [false, false, true]), (5 << 20, [false; 3])]
+    {
         let caller_id = "x".repeat(bytes);
         let header = Some(RequestHeader { caller_id, ..served.header().expect("always") });
         let ask = GetGcSafePointRequest { header: header.clone() };
@@ -50,7 +52,11 @@ async fn requests_may_be_as_large_as_the_configuration_says_and_no_larger() {
             keyspaces.get_all_keyspaces(list).await.map(drop),
             gc.report(report).await.map(drop),
         ];
-        assert!(answers.iter().all(|answer| answer.is_ok() == is_read), "{bytes}: {answers:?}");
+        assert_eq!(
+            answers.each_ref().map(|answer| answer.is_ok()),
+            is_read,
+            "{bytes}: {answers:?}"
+        );
     }
 }
 

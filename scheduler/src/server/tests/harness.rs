@@ -16,7 +16,6 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinHandle;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
-use tonic::transport::server::TcpIncoming;
 
 use crate::Result;
 use crate::config::SchedulerConfig;
@@ -69,7 +68,7 @@ impl Served {
             advertised(&tenure.config, &listener).expect("bound"),
             Default::default(),
         );
-        let incoming = TcpIncoming::from(listener).with_nodelay(Some(true));
+        let incoming = skerry_security::Security::default().accept(listener);
         let served = tokio::spawn(scheduler.serve_through(gateway.clone(), incoming, async {
             let _ = stopped.await;
         }));

@@ -2,16 +2,22 @@
 //!
 //! The runtime has one thread and the tests do not sleep: [`settle`] runs every task until it blocks.
 
+use futures_util::stream::BoxStream;
 use skerry_proto::tikvpb::batch_commands_request::Request as Sent;
 use skerry_proto::tikvpb::batch_commands_request::request::Cmd as Command;
 use skerry_proto::tikvpb::batch_commands_response::response::Cmd as Answer;
-use skerry_proto::tikvpb::{BatchCommandsEmptyRequest, BatchCommandsEmptyResponse};
+use skerry_proto::tikvpb::{
+    BatchCommandsEmptyRequest, BatchCommandsEmptyResponse, BatchCommandsRequest,
+    BatchCommandsResponse,
+};
+use skerry_security::admission::{Admission, Client, Requests};
 use tokio::sync::mpsc;
 use tokio_stream::StreamExt;
 use tokio_stream::wrappers::ReceiverStream;
 
 use super::*;
-use crate::server::admission::Reservation;
+use crate::server::encoding::Encoding;
+use crate::server::kv_service::batch;
 use crate::storage::Storage;
 
 type Frames = mpsc::Sender<Result<BatchCommandsRequest, Status>>;
@@ -19,18 +25,25 @@ type Frames = mpsc::Sender<Result<BatchCommandsRequest, Status>>;
 /// The client's side of a stream.
 struct Line {
     frames: Frames,
-    answers: ReceiverStream<Result<BatchCommandsResponse, Status>>,
+    answers: BoxStream<'static, Result<BatchCommandsResponse, Status>>,
 }
 
 impl Line {
     fn open(service: &KvService) -> Line {
-        let (frames, inbound) = mpsc::channel(100);
-        let inbound = ReceiverStream::new(inbound);
-        let answers = crate::server::kv_service::batch::serve(
-            service.clone(),
-            inbound,
-            Reservation::default(),
-        );
+        Line::of("a", service, &Admission::new(1 << 20, 64 << 20, "a setting"))
+    }
+
+    fn of(tenant: &str, service: &KvService, admission: &Arc<Admission>) -> Line {
+        let (frames, inbound): (Frames, _) = mpsc::channel(100);
+        let encoding = Encoding::of(crate::config::AnswerCompression::Gzip, &Default::default());
+        let inbound =
+            ReceiverStream::new(inbound).map(move |frame| frame.map(|it| encoding.encode(&it)));
+        let body = tonic::body::Body::new(axum::body::Body::from_stream(inbound));
+        let call = admission.open(&Client::new(Some(tenant))).expect("there is room");
+        let shape = Admission::shape_of("/tikvpb.Tikv/BatchCommands").expect("clients call it");
+        let requests = Box::pin(Requests::new(&call, shape, &Default::default(), body).all());
+        let answers =
+            Box::pin(batch::serve(service.clone(), call, requests).map(|frame| Ok(frame?.0)));
         Line { frames, answers }
     }
 
@@ -206,27 +219,28 @@ async fn a_client_that_goes_away_waits_no_longer() {
 }
 
 #[tokio::test]
-async fn frames_wait_for_the_room_of_others_and_for_no_more_than_that() {
-    let mut world = World::new();
-    world.service = world.service_in(|store| store.command_bytes_max = 100 << 10);
-    let (first, mut second) = (Line::open(&world.service), Line::open(&world.service));
+async fn frames_wait_for_the_room_of_their_own_tenant_and_for_no_more_than_that() {
+    let (world, admission) = (World::new(), Admission::new(1 << 20, 1 << 20, "a setting"));
+    let [first, mut second, mut other] =
+        ["a", "a", "b"].map(|it| Line::of(it, &world.service, &admission));
     first.send((0..99).map(|id| (id, raw_put("k", "v")))).await;
     settle().await;
-    second.send([(1, nothing(1)), (2, nothing(2))]).await;
+    second.send((0..80).map(|id| (id, nothing(id)))).await;
+    other.send((0..80).map(|id| (id, nothing(id)))).await;
+    assert_eq!(other.next().await.len(), 80);
     settle().await;
     let soon = tokio::time::timeout(Default::default(), second.next()).await;
-    assert!(soon.is_err(), "there is no room for two");
+    assert!(soon.is_err(), "there is no room for both");
     drop(first);
-    assert_eq!(second.next().await.len(), 2);
+    assert_eq!(second.next().await.len(), 80);
     assert_eq!(world.storage.permits().waiting(), 0);
 }
 
 /// Clients keep their streams open for days.
 #[tokio::test]
 async fn a_stream_that_has_all_its_answers_holds_no_room() {
-    let mut world = World::new();
-    world.service = world.service_in(|store| store.command_bytes_max = 100 << 10);
-    let (mut idle, mut second) = (Line::open(&world.service), Line::open(&world.service));
+    let (world, admission) = (World::new(), Admission::new(1 << 20, 1 << 20, "a setting"));
+    let [mut idle, mut second] = ["a"; 2].map(|it| Line::of(it, &world.service, &admission));
     idle.send((0..99).map(|id| (id, nothing(id)))).await;
     let mut answered = 0;
     while answered < 99 {
@@ -318,7 +332,7 @@ async fn a_stream_that_must_end_does_not_wait_for_long() {
 async fn a_client_with_very_many_commands_under_way_is_not_read_from() {
     let mut world = World::new();
     let mut line = Line::open(&world.service);
-    let many = crate::server::kv_service::batch::COMMANDS_MAX as u64;
+    let many = batch::COMMANDS_MAX as u64;
     line.send((1..=many).map(|id| (id, raw_put("k", "v")))).await;
     line.send([(0, nothing(1))]).await;
     settle().await;

@@ -1,24 +1,20 @@
 //! Tests the service over a real port: message size limits for clients and stores, and shutdown.
 
-use std::pin::pin;
-
-use futures_util::{FutureExt as _, StreamExt as _};
+use futures_util::FutureExt as _;
 use skerry_proto::metapb::Peer;
 use skerry_proto::raft_serverpb::RaftMessage;
 use skerry_proto::tikvpb::BatchRaftMessage;
 use skerry_proto::tikvpb::tikv_client::TikvClient;
 use skerry_raftstore::config::ByteSize;
-use skerry_security::{Dialer, Security};
+use skerry_security::Dialer;
 use tokio::io::AsyncWriteExt as _;
 use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tonic::codec::CompressionEncoding;
-use tonic::transport::Server;
-use tonic::transport::server::{Connected as _, TcpIncoming};
 
 use super::*;
-use crate::config::ServerConfig;
+use crate::config::{AnswerCompression, ServerConfig};
 use crate::metrics::Metrics;
 use crate::net::inlet::RaftInlet;
 use crate::net::line::{self, Answer};
@@ -27,9 +23,7 @@ use crate::net::stage::{
     CLUSTER, StoppedTime, empty_store, port, silence, unreachable_scheduler, until,
 };
 use crate::server::Services;
-use crate::server::admission::FREE_BYTES;
 use crate::server::deadlocks::DeadlockService;
-use crate::server::hot_calls::HotCalls;
 use crate::server::repair::RepairService;
 use crate::storage::{Room, Storage as _};
 
@@ -169,52 +163,22 @@ async fn what_a_client_has_compressed_is_understood() {
     assert!(reply.not_found && reply.region_error.is_none());
 }
 
-/// A compressed request goes through the router, and a plain one takes the short way.
 #[tokio::test]
-async fn a_hot_call_is_answered_alike_on_both_ways() {
+async fn responses_are_compressed_if_both_ends_want_it() {
     let world = World::new();
-    let service = world.service_in(|store| store.cluster_id = CLUSTER);
-    let served = serve(service, ServerConfig::default()).await;
-    let compressing = served.client.clone().send_compressed(CompressionEncoding::Gzip);
-    let mut answers = Vec::new();
-    for mut client in [served.client.clone(), compressing] {
-        let found = client.raw_get(get("k")).await.expect("it is read").into_inner();
-        let mut nowhere = get("k");
-        nowhere.get_mut().context.get_or_insert_default().region_id = 99;
-        let nowhere = client.raw_get(nowhere).await.expect("a region error");
-        let mut foreign = get("k");
-        foreign.get_mut().context.get_or_insert_default().cluster_id = CLUSTER + 1;
-        let status = client.raw_get(foreign).await.expect_err("it is for another cluster");
-        answers.push((found, nowhere.into_inner(), status.code(), status.message().to_string()));
+    let config =
+        ServerConfig { answer_compression: AnswerCompression::Gzip, ..ServerConfig::default() };
+    let (packing, plain) = (
+        serve(world.service.clone(), config).await,
+        serve(world.service.clone(), ServerConfig::default()).await,
+    );
+    let accepting =
+        |served: &Served| served.client.clone().accept_compressed(CompressionEncoding::Gzip);
+    for (mut client, is_packed) in
+        [(accepting(&packing), true), (packing.client.clone(), false), (accepting(&plain), false)]
+    {
+        let response = client.raw_get(get("k")).await.expect("it is read");
+        assert!(response.get_ref().not_found);
+        assert_eq!(response.metadata().contains_key("grpc-encoding"), is_packed);
     }
-    assert!(answers[0].0.not_found && answers[0].1.region_error.is_some(), "{answers:?}");
-    assert_eq!(answers[0], answers[1]);
-}
-
-/// The test above would also pass if every call went through the router. Here there is none.
-#[tokio::test]
-async fn a_usual_client_takes_the_short_way_for_small_hot_calls() {
-    let world = World::new();
-    let (listener, address) = port().await;
-    // Only an accepted connection has a peer.
-    let mut socket = TcpStream::connect(address).await.expect("it listens");
-    socket.write_all(GREETING).await.expect("it is sent");
-    let accepted = pin!(Security::default().accept(listener)).next().await.expect("it is open");
-    let peer = accepted.expect("a connection").connect_info();
-    let calls = HotCalls::new(world.service.clone(), Metrics::new(None), &ServerConfig::default());
-    let calls = Arc::new(calls);
-    let serve = tower::service_fn(move |request| {
-        let (calls, peer) = (Arc::clone(&calls), peer.clone());
-        let no_router = |_| Status::unimplemented("for the router").into_http();
-        async move { Ok::<_, Status>(calls.serve(&peer, request).await.unwrap_or_else(no_router)) }
-    });
-    let (listener, address) = port().await;
-    tokio::spawn(Server::builder().serve_with_incoming(serve, TcpIncoming::from(listener)));
-    let mut client = TikvClient::connect(format!("http://{address}")).await.expect("it listens");
-    assert!(client.raw_get(get("k")).await.expect("it is served").into_inner().not_found);
-    let mut long = get("k");
-    long.get_mut().key = vec![b'k'; FREE_BYTES].into();
-    assert_eq!(client.raw_get(long).await.expect_err("it is long").message(), "for the router");
-    let rare = client.raw_delete_range(RawDeleteRangeRequest::default()).await;
-    assert_eq!(rare.expect_err("it is not listed").message(), "for the router");
 }

@@ -1,0 +1,183 @@
+//! Takes a call from its connection to its handler, and the response back.
+//!
+//! 1. The caller's role is checked, and [`Admission`] reads the request. Calls between nodes go straight to the router.
+//! 2. The handler runs within the memory of its tenant (`attempts`). The most frequent ones, the *hot calls*, get their
+//!    message where it has arrived, past tonic's router, layers and codec. So does `BatchCommands`.
+//! 3. The response keeps its memory until it is sent.
+//!
+//! **Invariant.** A client cannot tell which way its call took: handlers, errors and metrics are the same. No hot call
+//! is audited.
+
+use std::convert::Infallible;
+use std::sync::Arc;
+
+use axum::http::request::Parts;
+use axum::http::{Request, Response};
+use bytes::Bytes;
+use futures_util::{TryStreamExt as _, stream};
+use prost::Message;
+use skerry_proto::shape::Shape;
+use skerry_proto::tikvpb::tikv_server::Tikv as _;
+use skerry_raftstore::time::{Clock as _, SystemClock};
+use skerry_security::Peer;
+use skerry_security::admission::{Admission, Received, Requests};
+use tonic::Status;
+use tonic::body::Body;
+use tonic::metadata::MetadataMap;
+use tower::ServiceExt as _;
+use tower::util::BoxCloneSyncService;
+
+use super::attempts;
+use super::encoding::Encoding;
+use super::kv_service::{KvService, batch};
+use crate::config::AnswerCompression;
+use crate::metrics::Metrics;
+
+const BATCH_COMMANDS: &str = "/tikvpb.Tikv/BatchCommands";
+/// The gRPC status code for an unknown method or service.
+const UNIMPLEMENTED: &str = "12";
+
+/// Generates [`HotCall`] from rows of: method, handler.
+macro_rules! hot_calls {
+    ($($method:ident $handler:ident;)*) => {
+        #[derive(Clone, Copy)]
+        enum HotCall { $($method,)* }
+
+        impl HotCall {
+            fn of(path: &str) -> Option<HotCall> {
+                match path.strip_prefix("/tikvpb.Tikv/")? {
+                    $(stringify!($method) => Some(HotCall::$method),)*
+                    _ => None,
+                }
+            }
+
+            /// Decodes `request`, runs the handler, and encodes its response.
+            async fn run(
+                self,
+                service: &KvService,
+                request: tonic::Request<Bytes>,
+                encoding: Encoding,
+            ) -> Result<Bytes, Status> {
+                match self {
+                    $(HotCall::$method => {
+                        let handling = service.$handler(decoded(request)?);
+                        Ok(encoding.encode(handling.await?.get_ref()))
+                    })*
+                }
+            }
+        }
+    };
+}
+
+hot_calls! {
+    RawGet raw_get;
+    RawBatchGet raw_batch_get;
+    RawScan raw_scan;
+    RawPut raw_put;
+    RawBatchPut raw_batch_put;
+    RawDelete raw_delete;
+    KvGet kv_get;
+    KvBatchGet kv_batch_get;
+    KvScan kv_scan;
+    KvPessimisticLock kv_pessimistic_lock;
+    KvPrewrite kv_prewrite;
+    KvCommit kv_commit;
+}
+
+pub(super) struct Dispatch {
+    pub(super) admission: Arc<Admission>,
+    pub(super) service: KvService,
+    /// All services, behind the guard.
+    pub(super) router: BoxCloneSyncService<Request<Body>, Response<Body>, Infallible>,
+    pub(super) compression: AnswerCompression,
+    pub(super) metrics: Arc<Metrics>,
+}
+
+impl Dispatch {
+    /// Serves a call, and counts it. A stream that fails after its headers counts as a success.
+    pub(super) async fn serve(&self, peer: &Peer, request: Request<Body>) -> Response<Body> {
+        let (began, (head, body)) = (SystemClock.monotonic(), request.into_parts());
+        let response = match Admission::shape_of(head.uri.path()) {
+            Some(shape) => {
+                self.admit(peer, shape, &head, body).await.unwrap_or_else(Status::into_http)
+            }
+            None => self.route(peer, &head, body).await,
+        };
+        let code =
+            response.headers().get("grpc-status").map_or("0", |code| code.to_str().unwrap_or("2"));
+        // Clients must not create label values.
+        let is_known = code != UNIMPLEMENTED && Shape::of(head.uri.path()).is_some();
+        let method = head.uri.path().rsplit('/').next().filter(|_| is_known).unwrap_or("other");
+        self.metrics.rpc_answered(method, code, SystemClock.monotonic().saturating_sub(began));
+        response
+    }
+
+    async fn admit(
+        &self,
+        peer: &Peer,
+        shape: Shape,
+        head: &Parts,
+        body: Body,
+    ) -> Result<Response<Body>, Status> {
+        peer.check_command(head.uri.path())?;
+        let call = self.admission.open(peer.client())?;
+        let requests = Requests::new(&call, shape, &head.headers, body);
+        let encoding = Encoding::of(self.compression, &head.headers);
+        if head.uri.path() == BATCH_COMMANDS {
+            let frames = batch::serve(
+                self.service.for_stream_of(peer),
+                call.clone(),
+                Box::pin(requests.all()),
+            );
+            let encoded = frames
+                .map_ok(move |(frame, memory)| call.outgoing(encoding.encode(&frame), memory));
+            return Ok(encoding.response(encoded));
+        }
+        if shape.is_stream {
+            return Err(Status::unimplemented("a store has no such stream"));
+        }
+        let message = requests.only().await?;
+        let attempt = || self.attempt(peer, head, &message, encoding);
+        let (memory, bytes_max) = (call.response_memory(), self.service.reply_bytes_max());
+        let (response, memory) =
+            attempts::run(memory, bytes_max, message.decoded_bytes, attempt).await;
+        Ok(call.respond(response?, memory))
+    }
+
+    async fn attempt(
+        &self,
+        peer: &Peer,
+        head: &Parts,
+        message: &Received,
+        encoding: Encoding,
+    ) -> Result<Response<Body>, Status> {
+        let Some(call) = HotCall::of(head.uri.path()) else {
+            return Ok(self.route(peer, head, message.body()).await);
+        };
+        let metadata = MetadataMap::from_headers(head.headers.clone());
+        let mut request =
+            tonic::Request::from_parts(metadata, Default::default(), message.bytes.clone());
+        // Handlers need the peer only to check its scope, and an extension costs an allocation.
+        if peer.scope().is_some() {
+            request.extensions_mut().insert(peer.clone());
+        }
+        let response = call.run(&self.service, request, encoding).await?;
+        Ok(encoding.response(stream::iter([Ok(response)])))
+    }
+
+    async fn route(&self, peer: &Peer, head: &Parts, body: Body) -> Response<Body> {
+        let mut request = Request::from_parts(head.clone(), body);
+        request.extensions_mut().insert(peer.clone());
+        // Boxed, so that the task of a hot call needs no room for it.
+        let Ok(response) = Box::pin(self.router.clone().oneshot(request)).await;
+        response
+    }
+}
+
+fn decoded<T: Message + Default>(
+    request: tonic::Request<Bytes>,
+) -> Result<tonic::Request<T>, Status> {
+    let (metadata, extensions, bytes) = request.into_parts();
+    let message = T::decode(bytes).map_err(|error| Status::internal(error.to_string()))?;
+    Ok(tonic::Request::from_parts(metadata, extensions, message))
+}

@@ -1,0 +1,129 @@
+//! Commands are charged for all that they build, and long reads give the same in slices as at once.
+
+use super::requests::{prewrite, reserve};
+use super::*;
+use crate::mvcc::Lock;
+use crate::storage::account::as_tenant;
+use crate::storage::read_pool::{SLICE_BYTES, SLICE_KEYS, SLICE_PAIRS};
+
+fn numbered(count: usize) -> Vec<Key> {
+    (0..count).map(|number| key(&format!("{number:05}"))).collect()
+}
+
+fn change(keys: &[Key], change: &Change, start_ts: u64, way: CommitMode) -> Prewrite {
+    let mutations = keys.iter().map(|key| Mutation::new(key.clone(), change.clone()));
+    prewrite(mutations.collect(), Ts::from(start_ts), way)
+}
+
+fn batch_get(keys: &[Key]) -> BatchGet {
+    BatchGet {
+        keys: keys.to_vec(),
+        rules: ReadRules::at(Ts::from(20)),
+        reply_bytes_max: usize::MAX,
+    }
+}
+
+fn scan_all() -> Scan {
+    Scan::new(Bytes::new(), Bytes::new(), usize::MAX, ReadRules::at(Ts::from(20)))
+}
+
+#[track_caller]
+fn assert_takes_30_kib<T>(command: impl Fn() -> Result<T>) {
+    assert!(as_tenant(1, 1 << 20, &command).is_ok());
+    let Err(Error::Other(error)) = as_tenant(1, 30 << 10, command) else {
+        panic!("it is not charged")
+    };
+    assert!(matches!(*error, crate::Error::ReplyTooLarge { .. }), "{error}");
+}
+
+#[test]
+fn values_are_charged() {
+    let (world, keys) = (World::new(), [key("k")]);
+    world
+        .write(&change(&keys, &Change::Put(vec![7; 40 << 10].into()), 5, CommitMode::OnePhase))
+        .unwrap();
+    assert_takes_30_kib(|| world.read(Get { key: key("k"), rules: ReadRules::at(Ts::from(20)) }));
+    assert_takes_30_kib(|| world.read(batch_get(&keys)));
+    assert_takes_30_kib(|| world.read(scan_all()));
+    assert_takes_30_kib(|| crate::txn::history::of_key(&world.view(), &keys[0]));
+    assert_takes_30_kib(|| {
+        world.decide(&PessimisticLock { return_values: true, ..reserve(Ts::from(10)) })
+    });
+}
+
+#[test]
+fn locks_are_charged_be_they_many_or_large() {
+    for (count, way) in
+        [(100, CommitMode::TwoPhases), (1, CommitMode::Async(vec![vec![7; 1 << 10].into(); 40]))]
+    {
+        let (world, keys) = (World::new(), numbered(count));
+        world.write(&change(&keys, &Change::Delete, 5, way)).unwrap();
+        assert_takes_30_kib(|| world.read(batch_get(&keys)));
+        assert_takes_30_kib(|| world.read(scan_all()));
+        assert_takes_30_kib(|| {
+            world.read(ScanLock::new(Ts::from(20), Bytes::new(), Bytes::new(), 0))
+        });
+        assert_takes_30_kib(|| {
+            world.decide(&change(&keys, &Change::Delete, 9, CommitMode::TwoPhases))
+        });
+        assert_takes_30_kib(|| {
+            world.decide(&CheckSecondaryLocks { keys: keys.clone(), start_ts: Ts::from(5) })
+        });
+    }
+}
+
+#[test]
+fn a_long_primary_key_is_charged_for_each_lock_and_leaves_room_for_fewer_holders() {
+    let (world, primary) = (World::new(), Bytes::from(vec![7; Lock::BYTES_MAX / 8]));
+    let locks = change(&numbered(10), &Change::Delete, 5, CommitMode::TwoPhases);
+    assert_takes_30_kib(|| {
+        world.decide(&Prewrite { primary: primary.slice(..4_000), ..locks.clone() })
+    });
+    let joins = |ts: &u64| {
+        let shared = PessimisticLock {
+            primary: primary.clone(),
+            mode: LockMode::SHARED,
+            ..reserve(Ts::from(*ts))
+        };
+        matches!(world.write(&shared).unwrap().0, PessimisticLocked::Done(_))
+    };
+    assert_eq!((1..12).take_while(joins).count(), 8);
+}
+
+/// Returns the number of slices, and the keys found.
+fn sliced(
+    world: &World,
+    read: impl ReadCommand<Answer = crate::txn::get::Pairs> + Send,
+) -> (usize, Vec<Key>) {
+    let mut slice = read.in_slices(world.view());
+    let (slices, pairs) = (1..100).find_map(|count| Some((count, slice().unwrap()?))).unwrap();
+    (slices, pairs.found.into_iter().map(|(key, _)| key).collect())
+}
+
+#[test]
+fn long_reads_go_on_where_their_last_slice_has_ended_even_among_deleted_keys() {
+    let (world, mut keys) = (World::new(), numbered(3 * SLICE_PAIRS));
+    world.write(&change(&keys, &Change::Put("v".into()), 5, CommitMode::OnePhase)).unwrap();
+    let deleted = keys.split_off(2 * SLICE_PAIRS - 10);
+    world.write(&change(&deleted, &Change::Delete, 10, CommitMode::OnePhase)).unwrap();
+    assert_eq!(sliced(&world, batch_get(&keys)), (2 * SLICE_PAIRS / SLICE_KEYS, keys.clone()));
+    for (reverse, step) in [(false, 1), (false, 7), (true, 1), (true, 7)] {
+        let mut scan = scan_all();
+        (scan.reverse, scan.sample_step) = (reverse, step);
+        let mut expected = keys.clone();
+        if reverse {
+            expected.reverse();
+        }
+        assert_eq!(sliced(&world, scan), (4, expected.into_iter().step_by(step).collect()));
+    }
+}
+
+#[test]
+fn a_large_value_ends_its_slice() {
+    let (world, keys) = (World::new(), numbered(2));
+    world
+        .write(&change(&keys, &Change::Put(vec![7; SLICE_BYTES].into()), 5, CommitMode::OnePhase))
+        .unwrap();
+    assert_eq!(sliced(&world, batch_get(&keys)), (2, keys.clone()));
+    assert_eq!(sliced(&world, scan_all()), (3, keys));
+}

@@ -1,0 +1,272 @@
+//! A number of bytes that tenants share.
+//!
+//! Memory cannot be taken back, and a tenant may keep its own for long. So a tenant may hold only a multiple of what it
+//! leaves free, like the ports of a switch with dynamic thresholds. One alone gets two thirds, two get two fifths each,
+//! and something is always left for the next. Nobody has to know how many there are.
+//!
+//! 1. Each tenant's waiters are served in order. Among tenants, the one that holds least comes first.
+//! 2. While one tenant waits, another that holds more than it would gets nothing. So large requests do not starve.
+//! 3. Small reservations ignore the waiters and have a higher threshold. So large ones never hold them up.
+//!
+//! **Invariant.** All reservations together are within the capacity, but for [`TENANT_BYTES_MIN`] for each tenant.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex};
+
+use tokio::sync::oneshot;
+
+use super::Tenant;
+use crate::locked;
+
+/// The largest reservation that counts as small.
+const SMALL_BYTES: usize = 256 << 10;
+/// How many times the free bytes a tenant may hold after a large reservation, and after a small one.
+const LARGE_FACTOR: usize = 2;
+const SMALL_FACTOR: usize = 7;
+/// A tenant gets this much even if very many others have left nothing.
+const TENANT_BYTES_MIN: usize = 32 << 10;
+
+/// See the module docs.
+pub struct Budget {
+    capacity: usize,
+    state: Mutex<State>,
+}
+
+/// The maps have no empty entries.
+#[derive(Default)]
+struct State {
+    used: usize,
+    held: BTreeMap<Tenant, usize>,
+    /// By tenant and ticket.
+    waiters: BTreeMap<Tenant, BTreeMap<u64, Waiter>>,
+    next_ticket: u64,
+}
+
+struct Waiter {
+    bytes: usize,
+    /// Dropping it wakes the waiter.
+    _granted: oneshot::Sender<()>,
+}
+
+impl Budget {
+    pub fn new(capacity: usize) -> Arc<Budget> {
+        Arc::new(Budget { capacity, state: Mutex::default() })
+    }
+
+    /// The largest reservation. One for more counts as this much, so a tenant has only one such at a time.
+    pub(super) fn bytes_max(&self) -> usize {
+        self.capacity / 2
+    }
+
+    /// Returns an empty reservation.
+    pub fn nothing(self: &Arc<Self>, tenant: Tenant) -> Reservation {
+        Reservation { budget: self.clone(), tenant, bytes: 0, ticket: None }
+    }
+
+    /// Whether a tenant that has `held` may take `more`, for a reservation of `total` bytes.
+    fn fits(&self, state: &State, held: usize, more: usize, total: usize) -> bool {
+        let factor = if total <= SMALL_BYTES { SMALL_FACTOR } else { LARGE_FACTOR };
+        let free = self.capacity.saturating_sub(state.used + more);
+        held + more <= TENANT_BYTES_MIN.max(factor * free)
+    }
+
+    fn serve_waiters(&self, state: &mut State) {
+        loop {
+            let level = state.level();
+            let may_go =
+                |(held, _, _, bytes): &_| *held < level && self.fits(state, *held, *bytes, *bytes);
+            let Some((_, ticket, tenant, bytes)) = state.heads().filter(may_go).min() else {
+                return;
+            };
+            state.resize(tenant, 0, bytes);
+            state.remove_waiter(tenant, ticket);
+        }
+    }
+}
+
+impl State {
+    fn held_by(&self, tenant: Tenant) -> usize {
+        self.held.get(&tenant).copied().unwrap_or(0)
+    }
+
+    /// Returns each tenant's first waiter: what the tenant holds, the ticket, the tenant, and the bytes wanted.
+    fn heads(&self) -> impl Iterator<Item = (usize, u64, Tenant, usize)> {
+        self.waiters.iter().filter_map(|(tenant, waiters)| {
+            let (ticket, waiter) = waiters.first_key_value()?;
+            Some((self.held_by(*tenant), *ticket, *tenant, waiter.bytes))
+        })
+    }
+
+    /// Returns the least that a waiting tenant would hold once it is served.
+    fn level(&self) -> usize {
+        self.heads().map(|(held, _, _, bytes)| held + bytes).min().unwrap_or(usize::MAX)
+    }
+
+    fn resize(&mut self, tenant: Tenant, from: usize, to: usize) {
+        self.used = self.used + to - from;
+        match self.held_by(tenant) + to - from {
+            0 => self.held.remove(&tenant),
+            held => self.held.insert(tenant, held),
+        };
+    }
+
+    fn remove_waiter(&mut self, tenant: Tenant, ticket: u64) -> Option<Waiter> {
+        let waiters = self.waiters.get_mut(&tenant)?;
+        let waiter = waiters.remove(&ticket);
+        if waiters.is_empty() {
+            self.waiters.remove(&tenant);
+        }
+        waiter
+    }
+}
+
+/// Bytes of a budget. Released on drop.
+pub struct Reservation {
+    budget: Arc<Budget>,
+    tenant: Tenant,
+    bytes: usize,
+    /// Set if it had to wait. It holds its bytes once the ticket has left the queue.
+    ticket: Option<u64>,
+}
+
+impl Reservation {
+    pub fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    pub fn tenant(&self) -> Tenant {
+        self.tenant
+    }
+
+    /// Returns an empty reservation of the same budget.
+    pub fn nothing(&self, tenant: Tenant) -> Reservation {
+        self.budget.nothing(tenant)
+    }
+
+    /// Changes the size, unless that would need a wait. Shrinking always succeeds.
+    #[must_use]
+    pub fn try_resize(&mut self, bytes: usize) -> bool {
+        let bytes = bytes.min(self.budget.bytes_max());
+        if bytes == self.bytes {
+            return true;
+        }
+        let mut state = locked(&self.budget.state);
+        let more = bytes.saturating_sub(self.bytes);
+        if more > 0 {
+            let held = state.held_by(self.tenant);
+            let is_next = bytes <= SMALL_BYTES
+                || !state.waiters.contains_key(&self.tenant) && held < state.level();
+            if !is_next || !self.budget.fits(&state, held, more, bytes) {
+                return false;
+            }
+        }
+        state.resize(self.tenant, std::mem::replace(&mut self.bytes, bytes), bytes);
+        self.budget.serve_waiters(&mut state);
+        true
+    }
+
+    /// Changes the size. If that needs a wait, it holds nothing meanwhile.
+    pub async fn resized(mut self, bytes: usize) -> Reservation {
+        if self.try_resize(bytes) {
+            return self;
+        }
+        let (_granted, granted) = oneshot::channel();
+        {
+            let (bytes, mut state) =
+                (bytes.min(self.budget.bytes_max()), locked(&self.budget.state));
+            state.resize(self.tenant, self.bytes, 0);
+            let ticket = state.next_ticket;
+            state.next_ticket += 1;
+            state
+                .waiters
+                .entry(self.tenant)
+                .or_default()
+                .insert(ticket, Waiter { bytes, _granted });
+            (self.bytes, self.ticket) = (bytes, Some(ticket));
+            self.budget.serve_waiters(&mut state);
+        }
+        let _dropped = granted.await;
+        self
+    }
+}
+
+impl Drop for Reservation {
+    fn drop(&mut self) {
+        if self.bytes == 0 {
+            return;
+        }
+        let mut state = locked(&self.budget.state);
+        if self.ticket.and_then(|ticket| state.remove_waiter(self.tenant, ticket)).is_none() {
+            state.resize(self.tenant, self.bytes, 0);
+        }
+        self.budget.serve_waiters(&mut state);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt as _;
+    use futures_util::future::BoxFuture;
+
+    use super::*;
+
+    const MIB: usize = 1 << 20;
+
+    fn take(budget: &Arc<Budget>, tenant: u32, bytes: usize) -> Option<Reservation> {
+        budget.nothing(Tenant::Keyspace(tenant)).resized(bytes).now_or_never()
+    }
+
+    fn fill(budget: &Arc<Budget>, tenant: u32, bytes: usize) -> Vec<Reservation> {
+        std::iter::from_fn(|| take(budget, tenant, bytes)).collect()
+    }
+
+    fn wait(budget: &Arc<Budget>, tenant: u32, bytes: usize) -> BoxFuture<'static, Reservation> {
+        let mut waiting = budget.nothing(Tenant::Keyspace(tenant)).resized(bytes).boxed();
+        assert!((&mut waiting).now_or_never().is_none());
+        waiting
+    }
+
+    #[test]
+    fn each_tenant_leaves_something_for_the_next_and_all_comes_back() {
+        let budget = Budget::new(90 * MIB);
+        let large = [1, 2, 3].map(|tenant| fill(&budget, tenant, MIB));
+        assert_eq!(large.each_ref().map(Vec::len), [60, 20, 6]);
+        let rest = Vec::from_iter((4..20).map(|tenant| fill(&budget, tenant, 16 << 10)));
+        assert_eq!(rest[15].len(), 2, "the least that a tenant gets");
+        drop((large, rest));
+        let state = locked(&budget.state);
+        assert!(state.used == 0 && state.held.is_empty() && state.waiters.is_empty());
+    }
+
+    #[test]
+    fn only_small_reservations_pass_the_waiters_of_their_tenant() {
+        let budget = Budget::new(90 * MIB);
+        let mut held = fill(&budget, 1, MIB);
+        let first = wait(&budget, 1, 10 * MIB);
+        assert!(take(&budget, 1, SMALL_BYTES).is_some());
+        held.truncate(55);
+        let second = wait(&budget, 1, MIB);
+        drop(first);
+        assert!(second.now_or_never().is_some());
+    }
+
+    #[test]
+    fn a_busy_tenant_does_not_starve_a_large_request_of_another() {
+        let budget = Budget::new(90 * MIB);
+        let mut held = fill(&budget, 1, MIB);
+        let large = wait(&budget, 2, 30 * MIB);
+        held.truncate(50);
+        assert!(take(&budget, 1, MIB).is_none());
+        held.truncate(45);
+        assert!(large.now_or_never().is_some());
+    }
+
+    #[test]
+    fn more_than_the_budget_is_served_one_at_a_time_and_a_grant_is_not_lost() {
+        let budget = Budget::new(90 * MIB);
+        let first = take(&budget, 1, 900 * MIB).unwrap();
+        let (gone, last) = (wait(&budget, 1, 900 * MIB), wait(&budget, 1, 900 * MIB));
+        drop((first, gone));
+        assert!(last.now_or_never().is_some());
+    }
+}

@@ -1,0 +1,155 @@
+//! Bounds the memory of requests and responses at a port, and shares it between tenants.
+//!
+//! There are three [`Budget`]s of equal size. A message uses them in this order, and never waits for one of which it
+//! holds a part, so messages cannot deadlock:
+//!
+//! | budget | is reserved | until |
+//! | --- | --- | --- |
+//! | received | for an open call, and for a message before it is read ([`Requests`]) | their ends |
+//! | decoded | for what a message unpacks and decodes to, before it does ([`Shape`]) | the message's end |
+//! | responses | by a store while it builds a response, and at the latest once that is encoded | it is sent |
+//!
+//! A reservation belongs to the [`Bytes`] that it is for. So it lasts as long as any slice of them, be that in a write
+//! whose caller has gone or in the queue of an HTTP/2 connection. `connection` closes one whose responses do not leave.
+//!
+//! A scheduler has all of this in one layer ([`Admitting`]). A store drives it itself.
+//!
+//! **Invariant.** No tenant can take all of a budget.
+//!
+//! What it does not do: it does not count the calls that only nodes may make, because writes hold their memory until
+//! they are replicated. Nor does it count the 1 MiB that HTTP/2 may have buffered for each connection.
+
+mod budget;
+mod layer;
+mod requests;
+mod responses;
+#[cfg(test)]
+mod tests;
+
+use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, Weak};
+
+use bytes::Bytes;
+use skerry_proto::shape::Shape;
+use tonic::Status;
+
+pub use self::budget::{Budget, Reservation};
+pub use self::layer::Admitting;
+pub use self::requests::{HEADER_BYTES, Received, Requests};
+use crate::locked;
+use crate::table::{self, Access};
+
+/// Reserved for each open call: its task, and small messages.
+const CALL_BYTES: usize = 8 << 10;
+/// A request or response up to this size needs no reservation of its own.
+pub const FREE_BYTES: usize = 4 << 10;
+
+/// Who gets a share of a server's memory, threads and permits.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Tenant {
+    /// The server's own work, and backups.
+    Background,
+    /// By a hash of its name.
+    Certificate(u64),
+    Keyspace(u32),
+    Connection(u64),
+}
+
+/// What admission knows of one connection.
+pub struct Client {
+    tenant: Tenant,
+    /// Has a clone for each large message that has begun to arrive.
+    arriving: Arc<()>,
+    /// Has a clone for each unsent response since [`Client::take_unsent`].
+    unsent: Mutex<Arc<()>>,
+}
+
+impl Client {
+    /// Without a certificate's name, the connection is a tenant of its own.
+    pub fn new(name: Option<&str>) -> Arc<Client> {
+        static CONNECTIONS: AtomicU64 = AtomicU64::new(0);
+        let tenant = match name {
+            Some(name) => {
+                Tenant::Certificate(BuildHasherDefault::<DefaultHasher>::new().hash_one(name))
+            }
+            None => Tenant::Connection(CONNECTIONS.fetch_add(1, Ordering::Relaxed)),
+        };
+        Arc::new(Client { tenant, arriving: Arc::default(), unsent: Mutex::default() })
+    }
+
+    /// If responses wait to be sent, returns a reference that is alive until all of those are gone.
+    pub(crate) fn take_unsent(&self) -> Option<Weak<()>> {
+        let mut unsent = locked(&self.unsent);
+        (Arc::strong_count(&unsent) > 1).then(|| Arc::downgrade(&std::mem::take(&mut *unsent)))
+    }
+}
+
+/// The budgets of a port.
+pub struct Admission {
+    request_bytes_max: usize,
+    /// Names the budgets' size in errors.
+    limit: &'static str,
+    received: Arc<Budget>,
+    decoded: Arc<Budget>,
+    responses: Arc<Budget>,
+}
+
+impl Admission {
+    pub fn new(
+        request_bytes_max: usize,
+        budget_bytes: usize,
+        limit: &'static str,
+    ) -> Arc<Admission> {
+        let [received, decoded, responses] = [budget_bytes; 3].map(Budget::new);
+        Arc::new(Admission { request_bytes_max, limit, received, decoded, responses })
+    }
+
+    /// Returns the shape of the requests at `path`, if it is a gRPC call that needs admission.
+    pub fn shape_of(path: &str) -> Option<Shape> {
+        Shape::of(path).filter(|_| table::of_call(path) != Some(Access::Node))
+    }
+
+    /// Admits a call. It cannot wait for that, because it has its task already.
+    pub fn open(self: &Arc<Self>, client: &Arc<Client>) -> Result<Arc<Admitted>, Status> {
+        let mut memory = self.received.nothing(client.tenant);
+        if !memory.try_resize(CALL_BYTES) {
+            return Err(self.refusal("one more call"));
+        }
+        Ok(Arc::new(Admitted { admission: self.clone(), client: client.clone(), _memory: memory }))
+    }
+
+    /// Like [`Admission::exhausted`], for a request that has had no effect.
+    fn refusal(&self, what: &str) -> Status {
+        let mut status = self.exhausted(what);
+        status.metadata_mut().insert(skerry_proto::grpc::RETRY_HEADER, 100.into());
+        status
+    }
+
+    fn exhausted(&self, what: &str) -> Status {
+        Status::resource_exhausted(format!(
+            "no memory for {what}: this client has used up its share of {}",
+            self.limit
+        ))
+    }
+}
+
+/// An open call.
+pub struct Admitted {
+    admission: Arc<Admission>,
+    client: Arc<Client>,
+    _memory: Reservation,
+}
+
+/// Returns `bytes`, which keep `guard` until their last slice is dropped.
+fn holding(bytes: Bytes, guard: impl Send + 'static) -> Bytes {
+    struct Owner<G>(Bytes, G);
+
+    impl<G> AsRef<[u8]> for Owner<G> {
+        fn as_ref(&self) -> &[u8] {
+            &self.0
+        }
+    }
+
+    Bytes::from_owner(Owner(bytes, guard))
+}

@@ -1,0 +1,99 @@
+//! Keeps responses reserved until they are sent.
+
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
+
+use bytes::Bytes;
+use hyper::body::{Frame, SizeHint};
+use hyper::{HeaderMap, Response};
+use tonic::Status;
+use tonic::body::Body;
+
+use super::{Admitted, FREE_BYTES, Reservation, holding};
+use crate::locked;
+
+impl Admitted {
+    /// Returns an empty reservation for a response.
+    pub fn response_memory(&self) -> Reservation {
+        self.admission.responses.nothing(self.client.tenant)
+    }
+
+    /// Returns bytes for the connection, which keep `memory` until they are sent.
+    pub fn outgoing(
+        self: &Arc<Self>,
+        bytes: impl Into<Bytes>,
+        memory: impl Send + 'static,
+    ) -> Bytes {
+        holding(bytes.into(), (memory, self.clone(), locked(&self.client.unsent).clone()))
+    }
+
+    /// Reserves each piece of a response; `memory` is what the first one has already. A piece for which there is no
+    /// memory is dropped, and fails the call.
+    pub fn respond(
+        self: Arc<Self>,
+        response: Response<Body>,
+        memory: Reservation,
+    ) -> Response<Body> {
+        let kind = response.headers().get("content-type");
+        let is_grpc = kind.is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc"));
+        response.map(|inner| {
+            Body::new(Reserved { call: self, inner, is_grpc, first: Some(memory), largest: None })
+        })
+    }
+}
+
+struct Reserved {
+    call: Arc<Admitted>,
+    inner: Body,
+    is_grpc: bool,
+    first: Option<Reservation>,
+    /// tonic keeps the buffer of a stream's largest message.
+    largest: Option<Arc<Reservation>>,
+}
+
+impl Reserved {
+    fn reserve(&mut self, bytes: Bytes) -> Result<Frame<Bytes>, Status> {
+        let mut memory = match self.first.take() {
+            Some(_) if bytes.len() <= FREE_BYTES => {
+                return Ok(Frame::data(self.call.outgoing(bytes, ())));
+            }
+            first => first.unwrap_or_else(|| self.call.response_memory()),
+        };
+        if !memory.try_resize(bytes.len()) {
+            self.inner = Body::empty();
+            let status =
+                self.call.admission.exhausted(&format!("a response of {} bytes", bytes.len()));
+            let mut trailers = HeaderMap::new();
+            status.add_header(&mut trailers)?;
+            return if self.is_grpc { Ok(Frame::trailers(trailers)) } else { Err(status) };
+        }
+        let memory = Arc::new(memory);
+        self.largest =
+            self.largest.take().into_iter().chain([memory.clone()]).max_by_key(|it| it.bytes());
+        Ok(Frame::data(self.call.outgoing(bytes, memory)))
+    }
+}
+
+impl hyper::body::Body for Reserved {
+    type Data = Bytes;
+    type Error = Status;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        task: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+        let frame = ready!(Pin::new(&mut self.inner).poll_frame(task));
+        Poll::Ready(
+            frame.map(|frame| frame?.into_data().map_or_else(Ok, |bytes| self.reserve(bytes))),
+        )
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.inner.is_end_stream()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        self.inner.size_hint()
+    }
+}

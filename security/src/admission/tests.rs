@@ -1,0 +1,176 @@
+//! Each limit of admission, with bodies in memory.
+
+use std::future::poll_fn;
+use std::io::Write as _;
+use std::pin::{Pin, pin};
+
+use futures_util::{FutureExt as _, StreamExt as _, stream};
+use hyper::body::{Body as _, Frame};
+use hyper::{Request, Response};
+use tonic::Code;
+use tonic::body::Body;
+
+use super::*;
+
+const MIB: usize = 1 << 20;
+
+/// A tenant has room for two messages of 1 MiB.
+fn admission() -> Arc<Admission> {
+    Admission::new(MIB + 10, 4 * MIB, "the setting")
+}
+
+fn open(admission: &Arc<Admission>, name: &str) -> Arc<Admitted> {
+    admission.open(&Client::new(Some(name))).unwrap()
+}
+
+fn framed(flag: u8, message: &[u8]) -> Vec<u8> {
+    [&[flag][..], &(message.len() as u32).to_be_bytes(), message].concat()
+}
+
+/// A message with one unknown field.
+fn padding(length: usize) -> Vec<u8> {
+    let mut message = Vec::new();
+    prost::encoding::bytes::encode(99, &vec![7; length], &mut message);
+    message
+}
+
+fn pairs(count: usize) -> Vec<u8> {
+    b"\x12\0".repeat(count)
+}
+
+fn gzip(message: &[u8]) -> Vec<u8> {
+    let mut encoder = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::fast());
+    encoder.write_all(message).unwrap();
+    framed(1, &encoder.finish().unwrap())
+}
+
+fn body(bytes: &[u8], piece: usize, stalls: bool) -> Body {
+    let chunks = Vec::from_iter(bytes.chunks(piece).map(|it| Ok::<_, Status>(it.to_vec())));
+    Body::new(axum::body::Body::from_stream(
+        stream::iter(chunks).chain(stream::pending().take(stalls.into())),
+    ))
+}
+
+fn requests(call: &Arc<Admitted>, body: Body) -> Requests {
+    let headers =
+        [("grpc-encoding".parse().unwrap(), "gzip".parse().unwrap())].into_iter().collect();
+    Requests::new(call, Shape::of("/tikvpb.Tikv/RawBatchPut").unwrap(), &headers, body)
+}
+
+async fn read(call: &Arc<Admitted>, bytes: &[u8]) -> Result<Bytes, Code> {
+    let read = requests(call, body(bytes, 16 << 10, false)).only().await;
+    read.map(|message| message.bytes).map_err(|status| status.code())
+}
+
+async fn next_frame(body: &mut Body) -> Result<Frame<Bytes>, Status> {
+    poll_fn(|task| Pin::new(&mut *body).poll_frame(task)).await.unwrap()
+}
+
+#[tokio::test]
+async fn how_a_body_is_cut_into_chunks_changes_nothing() {
+    let sent = [padding(3), Vec::new(), padding(2 * FREE_BYTES), pairs(100)];
+    let bytes = sent.each_ref().map(|it| [framed(0, it), gzip(it)].concat()).concat();
+    for piece in [1, 4, 5, 6, 1_000, MIB] {
+        let all = requests(&open(&admission(), "a"), body(&bytes, piece, false)).all();
+        let read: Vec<_> = all.map(|message| message.unwrap().bytes).collect().await;
+        assert!(read.iter().eq(sent.iter().flat_map(|it| [it, it])), "pieces of {piece}");
+    }
+}
+
+#[tokio::test]
+async fn a_request_beyond_a_limit_is_refused() {
+    let mut understated = gzip(&pairs(100));
+    *understated.last_chunk_mut().unwrap() = 2_u32.to_le_bytes();
+    for (bytes, code, why) in [
+        (framed(0, &padding(MIB + 10)), Code::OutOfRange, "too long"),
+        (gzip(&padding(MIB + 10)), Code::OutOfRange, "too long once it is unpacked"),
+        (framed(0, &pairs(5_000)), Code::OutOfRange, "too many pairs"),
+        (gzip(&pairs(5_000)), Code::OutOfRange, "too many pairs once it is unpacked"),
+        (understated, Code::Internal, "longer than it says"),
+        (framed(1, b""), Code::Internal, "not gzip"),
+        (framed(2, b""), Code::Unimplemented, "an unknown compression"),
+        (framed(0, b"\x13"), Code::Internal, "not protobuf"),
+        (framed(0, b"").repeat(2), Code::Internal, "two messages"),
+        (framed(0, &pairs(2))[..7].to_vec(), Code::Internal, "half a message"),
+        (Vec::new(), Code::Internal, "no message"),
+    ] {
+        assert_eq!(read(&open(&admission(), "a"), &bytes).await, Err(code), "{why}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_message_waits_for_the_last_slice_of_earlier_ones_of_its_own_tenant() {
+    for bytes in [
+        framed(0, &padding(MIB)),
+        gzip(&padding(MIB)),
+        framed(0, &pairs(2_000)),
+        gzip(&pairs(2_000)),
+    ] {
+        let admission = admission();
+        let [first, second, other] = ["a", "a", "b"].map(|name| open(&admission, name));
+        let slice = read(&first, &bytes).await.unwrap().slice(..1);
+        let _whole = read(&first, &bytes).await.unwrap();
+        let mut third = pin!(read(&second, &bytes));
+        assert!(tokio::time::timeout(std::time::Duration::from_secs(1), &mut third).await.is_err());
+        read(&other, &bytes).await.unwrap();
+        drop(slice);
+        third.await.unwrap();
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_request_that_stalls_loses_its_memory_and_none_waits_behind_it_on_its_connection() {
+    let bytes = framed(0, &padding(MIB));
+    let call = open(&admission(), "a");
+    let mut stalled = [HEADER_BYTES, bytes.len()]
+        .map(|sent| requests(&call, body(&bytes[..sent], MIB, true)).only().boxed());
+    assert!(stalled.iter_mut().all(|it| it.now_or_never().is_none()));
+    assert_eq!(read(&call, &bytes).await, Err(Code::ResourceExhausted));
+    for request in stalled {
+        assert_eq!(request.await.unwrap_err().code(), Code::DeadlineExceeded);
+    }
+    read(&call, &bytes).await.unwrap();
+}
+
+#[test]
+fn open_calls_are_counted_but_not_those_of_nodes() {
+    let admission = admission();
+    let calls =
+        Vec::from_iter((0..1_000).map_while(|_| admission.open(&Client::new(Some("a"))).ok()));
+    assert_eq!(calls.len(), 4 * MIB / CALL_BYTES * 7 / 8);
+    open(&admission, "b");
+    assert!(Admission::shape_of("/tikvpb.Tikv/Snapshot").is_none());
+}
+
+#[tokio::test]
+async fn a_response_is_reserved_until_it_is_sent_and_its_stream_has_ended() {
+    let call = open(&admission(), "a");
+    let respond = async || {
+        let response = Response::builder().header("content-type", "application/grpc");
+        let response = response.body(body(&vec![0; MIB], MIB, true)).unwrap();
+        let mut body = call.clone().respond(response, call.response_memory()).into_body();
+        (next_frame(&mut body).await.unwrap(), body)
+    };
+    let (unsent, _open) = (respond().await.0, respond().await.1);
+    let refusal = Status::from_header_map(respond().await.0.trailers_ref().unwrap()).unwrap();
+    assert!(refusal.code() == Code::ResourceExhausted && refusal.message().contains("the setting"));
+    drop(unsent);
+    assert!(respond().await.0.is_data());
+}
+
+#[tokio::test]
+async fn the_layer_passes_large_messages_one_by_one_and_counts_the_buffers_of_streams() {
+    let (call, bytes) = (open(&admission(), "a"), framed(0, &padding(MIB)).repeat(2));
+    let admitted = async |method, path| {
+        let mut request =
+            Request::builder().method(method).uri(path).body(body(&bytes, MIB, true)).unwrap();
+        layer::admit(&call, &mut request).await.unwrap();
+        request.into_body()
+    };
+    assert!(admitted("GET", "/metrics").await.is_end_stream());
+    let mut idle = admitted("POST", "/pdpb.PD/Tso").await;
+    let ready = [(); 7].map(|()| next_frame(&mut idle).now_or_never().is_some());
+    assert_eq!(ready, [true, true, false, true, true, false, false]);
+    let second = next_frame(&mut admitted("POST", "/pdpb.PD/Tso").await).await;
+    assert_eq!(second.unwrap_err().code(), Code::ResourceExhausted);
+}
