@@ -7,6 +7,8 @@ mod floods;
 mod isolation;
 mod leaks;
 mod open_doors;
+#[cfg(target_os = "linux")]
+mod overload;
 mod refusals;
 mod roles;
 
