@@ -269,8 +269,8 @@ const MERGE: Kind = Kind {
         _ => Settings { merges: true, ..Settings::of_seed(seed) },
     },
     usual: 32,
-    // Two false alarms: a hang that a restart had ended, and a replica that was absorbed right after a restart.
-    kept: &[64, 427],
+    // False alarms: a hang that a restart had ended, and replicas that were absorbed or counted right after a restart.
+    kept: &[64, 427, 1_227_256],
     is_thin: |_| false,
     events: &[
         "merge",

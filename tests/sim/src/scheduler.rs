@@ -268,8 +268,15 @@ impl Scheduler {
 
     /// Returns the tombstone message for a replica that hears from no peer, if it deserves one.
     pub(super) fn judge_orphan(&self, orphan: &OrphanedPeer, own: &Region) -> Option<RaftMessage> {
-        let stores =
-            Vec::from_iter(self.cluster.stores().into_iter().flatten().map(|it| it.described()));
+        // The readings of this scheduler have no wall time.
+        let described = |record: &skerry_scheduler::stores::StoreRecord| metapb::Store {
+            last_heartbeat: record
+                .heartbeat
+                .as_ref()
+                .map_or(0, |it| it.at.monotonic.as_nanos() as i64),
+            ..record.store.clone()
+        };
+        let stores = Vec::from_iter(self.cluster.stores().into_iter().flatten().map(described));
         let lives = |region: &Region| has_live_majority(region, &stores);
         if let Some(record) =
             self.cluster.region_by_id(orphan.region_id).expect("it is bootstrapped")

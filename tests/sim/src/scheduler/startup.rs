@@ -94,7 +94,7 @@ impl Scheduler {
             self.oracle.raise_above(floor, reading(now));
             self.decide(|cluster| cluster.catch_up_with(node.id, &report));
         }
-        let replicas = node.store.as_ref().map_or(0, |store| store.inspect().len());
+        let replicas = node.store.as_ref().map_or(0, |store| store.handle().regions().len());
         let stats = StoreStats {
             store_id: node.id.get(),
             region_count: u32::try_from(replicas).expect("a few"),
