@@ -1,7 +1,7 @@
 //! A quiet client beside each of five noisy ones. The reference is the same client alone, just before.
 //!
-//! The quiet one makes 200 small operations a second: puts, gets, short scans and timestamps. Each is timed from when it
-//! was due. The noisy one has a thread of its own with the lowest priority, as a stand-in for another machine.
+//! The quiet one makes 200 small operations a second: puts, gets, short scans and timestamps. Each is timed from
+//! when it was due. The noisy one has its own thread with the lowest priority, as a stand-in for another machine.
 
 use std::net::SocketAddr;
 use std::time::Duration;

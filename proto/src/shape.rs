@@ -39,8 +39,8 @@ impl Shape {
         of_path(path)
     }
 
-    /// Returns the memory that `request` takes besides its own bytes, or `None` if it is malformed. Stops counting above
-    /// `bytes_max`.
+    /// Returns the memory that `request` takes besides its own bytes, or `None` if it is malformed. Stops counting
+    /// above `bytes_max`.
     pub fn decoded_bytes(self, request: &[u8], bytes_max: usize) -> Option<usize> {
         count(self.message, request, bytes_max, DEPTH_MAX)
     }

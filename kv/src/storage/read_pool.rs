@@ -1,7 +1,7 @@
 //! A thread pool for reads too large for the caller's thread: scans, checksums, large batches.
 //!
 //! A read is a [`ReadJob`] that does a bounded *slice* of its work at a time, then queues again. Tenants take turns
-//! ([`FairQueue`]), and so do each tenant's new reads and its long ones. So any number of scans of a million pairs delay
+//! ([`FairQueue`]), and so do each tenant's new reads and its long ones. So many scans of a million pairs delay
 //! a scan of ten by only a slice. A read whose caller is gone (deadline, closed connection) stops at its next slice.
 //!
 //! The queue never overflows: callers wait for a [`Permit`], but for the first few of each tenant. A simulator can call

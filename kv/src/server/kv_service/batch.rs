@@ -168,7 +168,7 @@ async fn run(
     )
     .await;
     let answer = answer?;
-    // Errors repeat keys without a charge. Without memory for them the client learns nothing, as if it had been cut off.
+    // Errors repeat keys without a charge. Without memory for them the client learns nothing, as if it were cut off.
     let bytes = answer.encoded_len();
     if bytes > FREE_BYTES.max(memory.bytes()) && !memory.try_resize(bytes) {
         return Err(UnknownOutcome);

@@ -184,6 +184,12 @@ async fn a_client_that_does_not_read_blocks_no_other_client() {
         }
     };
     assert_eq!(reply.expect("a reply").into_inner(), RawPutResponse::default());
+    assert!(world.storage.permits().waiting() > 900, "it has not waited for the backlog");
+    settle().await;
+    while world.writer.flush() {
+        settle().await;
+    }
+    assert_eq!(world.storage.permits().waiting(), 0);
     let mut ids = Vec::new();
     while ids.len() < 1_000 {
         ids.extend(silent.next().await.into_iter().map(|(id, _)| id));
