@@ -33,7 +33,11 @@ impl SmallDisk {
     /// Resizes the disk, keeping its contents.
     pub fn resize(&self, size: &str) {
         let options = format!("remount,size={size}");
-        let status = Command::new("mount").args(["-o", &options]).arg(&self.path).status();
+        // In a user namespace, the present options name a user that does not exist there.
+        let status = Command::new("mount")
+            .args(["--options-mode", "ignore", "-o", &options])
+            .arg(&self.path)
+            .status();
         assert!(status.is_ok_and(|status| status.success()), "a mounted disk can be resized");
     }
 
