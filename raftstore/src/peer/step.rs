@@ -225,14 +225,18 @@ impl Peer {
     fn check_heartbeat_commit(&self, message: &Message) -> Result<bool> {
         let (raft, commit) = (&self.raft_group.raft, message.commit);
         let last = raft.raft_log.last_index();
+        // After a restart no leader is known, and that of an idle region sends nothing but heartbeats.
+        let is_member = || self.region().peers.iter().any(|peer| peer.id == message.from);
+        let is_leader =
+            raft.leader_id == message.from || raft.leader_id == raft::INVALID_ID && is_member();
         // A leader caps a heartbeat's commit index at what this replica has acknowledged.
-        if commit > last && message.term == raft.term && raft.leader_id == message.from {
+        if commit > last && message.term == raft.term && is_leader {
             let reason = format!(
                 "it has lost acknowledged entries: it ends with {last}, the leader knows that it had {commit}"
             );
             return Err(damaged(self.region_id(), reason));
         }
-        // From any sender but the known current leader, such an index proves no loss. Raft would panic on it.
+        // From any sender but the current leader, such an index proves no loss. Raft would panic on it.
         Ok(commit <= last)
     }
 

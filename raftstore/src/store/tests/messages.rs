@@ -18,17 +18,22 @@ pub(super) fn heartbeat_to(cluster: &Cluster, store: u64) -> (RaftMessage, Messa
 
 #[test]
 fn a_store_whose_leader_knows_of_more_than_it_has_ends_and_says_what_was_lost() {
-    let mut cluster = Cluster::led(3, 3);
-    let leader = cluster.leader(1).0;
-    let follower = if leader == 1 { 2 } else { 1 };
-    let (envelope, mut beat) = heartbeat_to(&cluster, follower);
-    beat.commit = 1_000;
-    let message = beat.write_to_bytes().expect("no required fields").into();
-    let store = &mut cluster.machine(follower).store;
-    store.receive(RaftMessage { message, ..envelope });
-    let error = turn_all(store).expect_err("it has lost what it had acknowledged").to_string();
-    for words in ["the raft log of r1", "lost acknowledged entries", "1000", "join anew"] {
-        assert!(error.contains(words), "{error}");
+    for has_restarted in [false, true] {
+        let mut cluster = Cluster::led(3, 3);
+        let leader = cluster.leader(1).0;
+        let follower = if leader == 1 { 2 } else { 1 };
+        let (envelope, mut beat) = heartbeat_to(&cluster, follower);
+        if has_restarted {
+            cluster.reopen(follower, config());
+        }
+        beat.commit = 1_000;
+        let message = beat.write_to_bytes().expect("no required fields").into();
+        let store = &mut cluster.machine(follower).store;
+        store.receive(RaftMessage { message, ..envelope });
+        let error = turn_all(store).expect_err("it has lost what it had acknowledged").to_string();
+        for words in ["the raft log of r1", "lost acknowledged entries", "1000", "join anew"] {
+            assert!(error.contains(words), "{error}");
+        }
     }
 }
 
