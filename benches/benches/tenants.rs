@@ -48,11 +48,7 @@ async fn connect(scheduler: SocketAddr) -> RawClient {
 
 async fn timestamps(scheduler: SocketAddr, count: u32) -> TsoRequest {
     let cluster_id = client::cluster_id(&mut client::scheduler(scheduler)).await.expect("an id");
-    TsoRequest {
-        header: Some(RequestHeader { cluster_id, ..Default::default() }),
-        count,
-        ..Default::default()
-    }
+    TsoRequest { header: Some(RequestHeader { cluster_id, ..Default::default() }), count }
 }
 
 /// Returns the 99th percentile, and the number of failures.
@@ -140,7 +136,7 @@ fn main() {
         let ground = Ground::new();
         let process = ground.playground().start();
         let addresses = process.addresses();
-        let yielding = || drop(rustix::process::nice(19));
+        let yielding = || assert!(rustix::process::nice(19).is_ok());
         let other = Builder::new_multi_thread()
             .worker_threads(1)
             .on_thread_start(yielding)
