@@ -219,10 +219,12 @@ fn stops(envelope: &RaftMessage, replica: &PeerStatus, log: &MemoryLog) -> bool 
             .into_iter()
             .any(|(index, term)| index <= replica.commit && Some(term) != own(index));
     }
+    // A replica that knows no leader takes any member that sends heartbeats in its term for one.
+    let is_member = replica.region.peers.iter().any(|peer| peer.id == message.from);
     message.get_msg_type() == MessageType::MsgHeartbeat
         && message.commit > replica.last
         && message.term == replica.term
-        && message.from == replica.leader
+        && (message.from == replica.leader || replica.leader == raft::INVALID_ID && is_member)
 }
 
 /// Fuzzes a store. Returns how many messages it refused and how many would have been fatal.
