@@ -355,7 +355,8 @@ const LASTING: Kind = Kind {
         ..Settings::of_seed(seed)
     },
     usual: 12,
-    kept: &[],
+    // A false alarm: a store went away while a region had two voters.
+    kept: &[1_227_160],
     is_thin: |summary| summary.checked.done < 1_000,
     events: &[
         "lasting: store away",

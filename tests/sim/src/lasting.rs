@@ -12,6 +12,7 @@
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
 
+use skerry_proto::metapb::Peer;
 use skerry_raftstore::config::{ByteSize, RaftConfig};
 
 use super::chance::Chance;
@@ -22,9 +23,10 @@ use super::queue::Event;
 use super::trace::{MILLISECOND, Moment, SECOND};
 use super::world::World;
 
-/// When the operator stops, and when the fault begins.
+/// When the operator stops, and when the fault begins at the earliest and at the latest.
 const CALM_FROM: Moment = 25 * SECOND;
 const WRONG_FROM: Moment = 30 * SECOND;
+const WRONG_BY: Moment = 45 * SECOND;
 
 /// How long the other stores may take to notice the fault.
 const NOTICED: Moment = 12 * SECOND;
@@ -183,9 +185,17 @@ impl World {
         let Some(lasting) = self.lasting.as_mut().filter(|_| self.is_dangerous) else {
             return Ok(());
         };
+        self.queue.plan(self.now + LOOK, Event::Last);
+        if lasting.looks == 0 && self.now < WRONG_BY {
+            // The operator's last step may have left a region with two voters, which survives no fault.
+            let voters = |peers: &[Peer]| peers.iter().filter(|peer| !peer.is_learner()).count();
+            if self.scheduler.regions().iter().any(|record| voters(&record.region.peers) < 3) {
+                lasting.noticed_at += LOOK;
+                return Ok(());
+            }
+        }
         lasting.looks += 1;
         let (looks, wrong) = (lasting.looks, lasting.wrong.clone());
-        self.queue.plan(self.now + LOOK, Event::Last);
         if looks == 1 {
             self.go_wrong(&wrong);
         }
