@@ -130,19 +130,20 @@ impl Lock {
     /// Decodes an entry's only lock, or one of its shared locks. That is enough for a read, which shared locks never
     /// block.
     pub fn decode(bytes: &[u8]) -> Result<Lock> {
-        Lock::decode_with(bytes, &mut Vec::new())
+        Lock::decode_with(bytes, Some(&mut Vec::new()))
     }
 
     /// Decodes all locks of an entry, the oldest transaction first.
     pub fn decode_all(bytes: &[u8]) -> Result<Vec<Lock>> {
         let mut locks = Vec::with_capacity(1);
-        let first = Lock::decode_with(bytes, &mut locks)?;
+        let first = Lock::decode_with(bytes, Some(&mut locks))?;
         locks.push(first);
         locks.sort_by_key(|lock| lock.start_ts);
         Ok(locks)
     }
 
-    fn decode_with(bytes: &[u8], others: &mut Vec<Lock>) -> Result<Lock> {
+    /// Only the outer lock has `others`, so damaged bytes cannot exhaust the stack.
+    fn decode_with(bytes: &[u8], mut others: Option<&mut Vec<Lock>>) -> Result<Lock> {
         let mut fields = Fields::of("a lock", bytes)?;
         let letter = fields.byte()?;
         let kind = LockKind::of_letter(letter).ok_or_else(|| fields.unknown("kind", letter))?;
@@ -163,7 +164,12 @@ impl Lock {
                 b's' => {
                     lock.is_shared = true;
                     for _ in 0..fields.number()? {
-                        others.push(Lock { is_shared: true, ..Lock::decode(fields.bytes()?)? });
+                        let others =
+                            others.as_mut().ok_or_else(|| fields.unknown("field", b's'))?;
+                        others.push(Lock {
+                            is_shared: true,
+                            ..Lock::decode_with(fields.bytes()?, None)?
+                        });
                     }
                 }
                 b'v' => lock.short_value = Some(fields.owned()?),
@@ -208,6 +214,18 @@ mod tests {
                 ..Lock::new(kind, primary, Ts::from(start_ts), ttl_ms)
             }
         })
+    }
+
+    #[test]
+    fn the_holders_of_a_shared_lock_have_no_holders_of_their_own() {
+        let plain = Lock::new(LockKind::Lock, "p".into(), Ts::from(1), 1).encode();
+        let holding = |inner: &[u8]| {
+            let mut bytes = [&plain[..], b"s", &1_u64.to_be_bytes()].concat();
+            fields::put_bytes(&mut bytes, inner);
+            bytes
+        };
+        assert_eq!(Lock::decode_all(&holding(&plain)).unwrap().len(), 2);
+        assert!(Lock::decode(&holding(&holding(&plain))).is_err());
     }
 
     proptest! {
