@@ -13,7 +13,8 @@
 //! Queues are FIFO. A key without a queue costs nothing, so memory is proportional to the requests in progress.
 //!
 //! A request for a *range* ([`Latches::acquire_range`]) joins every existing queue in the range, and is put first in
-//! each queue created there later. Range requests also share one extra queue, so they run one at a time.
+//! each queue created there later. Range requests first wait for each other in an extra queue, so only one at a time
+//! is in the queues of keys. Otherwise thousands of them would multiply the cost of a large write.
 //!
 //! A *latch* is in memory and lasts for one request; a *lock* is Percolator's and is stored on disk.
 
@@ -36,8 +37,8 @@ pub struct Latches {
     queues: Mutex<Queues>,
 }
 
-/// **Invariant.** A ticket is in `waiting` if and only if it is not first in all its queues. No queue is empty. A
-/// ticket in `ranges` is in every queue within its range.
+/// **Invariant.** A ticket is in `waiting` if and only if it is not first in all its queues. No queue is empty. The
+/// ticket of `range` is in every queue within its range.
 #[derive(Default)]
 struct Queues {
     /// Numbers the requests; never used twice.
@@ -46,8 +47,8 @@ struct Queues {
     by_key: BTreeMap<Bytes, VecDeque<u64>>,
     /// Requests that do not hold their latches yet.
     waiting: BTreeMap<u64, Waiter>,
-    /// Range requests, both waiting and granted.
-    ranges: BTreeMap<u64, KeyRange>,
+    /// The range request that is first among them, waiting or granted.
+    range: Option<(u64, KeyRange)>,
 }
 
 struct Waiter {
@@ -71,12 +72,13 @@ impl Latches {
 
     /// Latches all keys in `range`, including keys that have no queue yet.
     pub async fn acquire_range(self: &Arc<Self>, range: KeyRange) -> Latch {
-        held(self.enqueue(Wanted::Range(range))).await
+        let _first = Box::new(self.acquire([RANGES]).await);
+        held(self.enqueue(Wanted::Range { range, _first })).await
     }
 
     /// Whether any range is latched or waited for.
     pub fn has_ranges(&self) -> bool {
-        !self.lock().ranges.is_empty()
+        self.lock().by_key.contains_key(&RANGES)
     }
 
     /// How many keys are latched or waited for.
@@ -91,10 +93,13 @@ impl Latches {
         queues.next_ticket += 1;
         let behind = match &wanted {
             Wanted::Keys(keys) => keys.iter().filter(|key| queues.join(ticket, key)).count(),
-            Wanted::Range(range) => {
+            Wanted::Range { range, .. } => {
                 let keys = queues.keys_in(range);
                 let behind = keys.iter().filter(|key| queues.join(ticket, key)).count();
-                queues.ranges.insert(ticket, range.clone());
+                assert!(
+                    queues.range.replace((ticket, range.clone())).is_none(),
+                    "ranges wait for each other"
+                );
                 behind
             }
         };
@@ -112,8 +117,8 @@ impl Latches {
         queues.waiting.remove(&ticket);
         let woken: Vec<_> = match wanted {
             Wanted::Keys(keys) => keys.iter().filter_map(|key| queues.leave(ticket, key)).collect(),
-            Wanted::Range(range) => {
-                queues.ranges.remove(&ticket);
+            Wanted::Range { range, .. } => {
+                queues.range = None;
                 let keys = queues.keys_in(range);
                 keys.iter().filter_map(|key| queues.leave(ticket, key)).collect()
             }
@@ -133,38 +138,35 @@ impl Latches {
 impl Queues {
     /// Appends `ticket` to the queue of `key`. Returns whether another request is ahead of it.
     fn join(&mut self, ticket: u64, key: &Bytes) -> bool {
-        if !self.by_key.contains_key(key) {
-            // A new queue starts with the range requests that cover its key.
-            let ranges = self.ranges.iter().filter(|(_, range)| is_in(range, key));
-            let queue: VecDeque<u64> = ranges.map(|(ticket, _)| *ticket).collect();
-            for behind in queue.iter().skip(1) {
-                let waiter = self.waiting.get_mut(behind).expect("ranges wait for each other");
-                waiter.behind += 1;
-            }
-            self.by_key.insert(key.clone(), queue);
-        }
-        let queue = self.by_key.get_mut(key).expect("it was there, or is now");
+        // A new queue starts with the range request that covers its key.
+        let covering =
+            self.range.iter().filter(|(_, range)| is_in(range, key)).map(|(ticket, _)| *ticket);
+        let queue = self.by_key.entry(key.clone()).or_insert_with(|| covering.collect());
         queue.push_back(ticket);
         queue.len() > 1
     }
 
     /// Returns the keys of the queues that a range request belongs in.
     fn keys_in(&self, range: &KeyRange) -> Vec<Bytes> {
-        let keys = self.by_key.keys().filter(|key| is_in(range, key));
-        std::iter::once(RANGES).chain(keys.cloned()).collect()
+        let from = self
+            .by_key
+            .range(range.start.clone()..)
+            .map(|(key, _)| key)
+            .filter(|key| **key != RANGES);
+        from.take_while(|key| range.contains(key)).cloned().collect()
     }
 
     /// Removes `ticket` from the queue of `key`. Returns the waiter that is now first in all its queues, if any.
     fn leave(&mut self, ticket: u64, key: &Bytes) -> Option<oneshot::Sender<()>> {
         let queue =
             self.by_key.get_mut(key).expect("a latch stands in the line of each of its keys");
-        let was_first = queue.front() == Some(&ticket);
-        queue.retain(|other| *other != ticket);
+        let place = queue.binary_search(&ticket).expect("tickets ascend");
+        queue.remove(place);
         let Some(&next) = queue.front() else {
             self.by_key.remove(key);
             return None;
         };
-        if !was_first {
+        if place > 0 {
             return None;
         }
         let waiter = self.waiting.get_mut(&next).expect("it was not the first of this line");
@@ -198,7 +200,11 @@ pub struct Latch {
 
 enum Wanted {
     Keys(BTreeSet<Bytes>),
-    Range(KeyRange),
+    /// With the latch of [`RANGES`], which is released last.
+    Range {
+        range: KeyRange,
+        _first: Box<Latch>,
+    },
 }
 
 impl Drop for Latch {
@@ -315,9 +321,19 @@ mod tests {
         assert_eq!(latches.key_count(), 0);
     }
 
+    #[test]
+    fn waiting_ranges_add_nothing_to_the_queues_of_keys() {
+        let latches = Latches::new();
+        let mut ranges = Vec::from_iter((0..100).map(|_| want_range(&latches, "", "")));
+        let held = Vec::from_iter(ranges.iter_mut().filter_map(poll));
+        let mut key = want(&latches, &["k"]);
+        assert!(held.len() == 1 && poll(&mut key).is_none());
+        assert_eq!(latches.lock().by_key[&b"k"[..]].len(), 2);
+    }
+
     proptest! {
         /// For any order of requests, grants and drops: no key has two holders, no request starves, and each key is
-        /// granted in FIFO order.
+        /// granted in FIFO order, except to ranges that had to wait for each other.
         #[test]
         fn every_request_gets_its_turn(
             wants in vec((btree_set(0_usize..4, 1..4), 0..5), 1..20),
@@ -351,6 +367,9 @@ mod tests {
                     for key in &wants[*number].0 {
                         let owners = held.iter().filter(|(other, _)| wants[*other].0.contains(key));
                         prop_assert_eq!(owners.count(), 1);
+                        if wants[*number].1 && wants[..*number].iter().any(|earlier| earlier.1) {
+                            continue;
+                        }
                         let last = granted_by_key.insert(*key, *number).unwrap_or(0);
                         prop_assert!(last <= *number, "{number} overtook {last} on key {key}");
                     }
