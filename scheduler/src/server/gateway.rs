@@ -16,12 +16,14 @@ use std::convert::Infallible;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use axum::body::HttpBody as _;
 use axum::body::{Body, to_bytes};
 use axum::extract::Request;
 use axum::http::{HeaderMap, HeaderValue, Method, StatusCode, Version, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use axum::{Json, Router};
+use http_body_util::{BodyExt as _, Full};
 use serde_json::json;
 use skerry_proto::health::health_server::HealthServer;
 use skerry_proto::pdpb::pd_server::PdServer;
@@ -284,11 +286,7 @@ impl Gateway {
                         tenure.confirm().await.map_err(|_| no_leader())?;
                         call(routes, request).await
                     }
-                    Leader::Elsewhere(_, channel) => channel
-                        .oneshot(request.map(tonic::body::Body::new))
-                        .await
-                        .map_err(|error| lost(&error))?
-                        .map(Body::new),
+                    Leader::Elsewhere(_, channel) => pass_on(channel, request).await?,
                 };
                 let status = Status::from_header_map(response.headers());
                 match status
@@ -405,6 +403,19 @@ fn lost(error: &(dyn std::error::Error + 'static)) -> Status {
     } else {
         outcome_unknown()
     }
+}
+
+/// Returns the leader's whole response. One that waited for a slow client would fill the window of `channel`, which all
+/// clients share.
+async fn pass_on(channel: Channel, request: Request) -> std::result::Result<Response, Status> {
+    let response = channel.oneshot(request.map(tonic::body::Body::new)).await;
+    let (head, body) = response.map_err(|error| lost(&error))?.into_parts();
+    if body.is_end_stream() {
+        return Ok(Response::from_parts(head, Body::empty()));
+    }
+    let whole = body.collect().await.map_err(|_| outcome_unknown())?;
+    let trailers = std::future::ready(whole.trailers().cloned().map(Ok));
+    Ok(Response::from_parts(head, Body::new(Full::new(whole.to_bytes()).with_trailers(trailers))))
 }
 
 fn refusal(status: Status, is_grpc: bool, was_passed_on: bool) -> Response {
