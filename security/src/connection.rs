@@ -14,6 +14,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::{Sleep, sleep};
 use tonic::transport::server::Connected;
 
+use crate::admission::Backlog;
 use crate::config::SecurityConfig;
 use crate::counters::Reason;
 use crate::credentials::Standing;
@@ -23,7 +24,7 @@ use crate::roles::Peer;
 use crate::table::Access;
 
 /// The length of HTTP/2's preface. The server waits for it without a time limit.
-const PREFACE_BYTES: usize = 24;
+pub(crate) const PREFACE_BYTES: usize = 24;
 
 /// The names of protocols in a TLS handshake.
 pub(crate) const ALPN_HTTP2: &[u8] = b"h2";
@@ -79,6 +80,8 @@ pub(crate) struct Accepted {
     stall: Option<Pin<Box<Sleep>>>,
     /// Responses that were waiting at some moment, and their deadline.
     unsent: Option<(Weak<()>, Pin<Box<Sleep>>)>,
+    /// Only for HTTP/2.
+    backlog: Option<Backlog>,
     write_timeout: Duration,
     _place: Place,
 }
@@ -91,6 +94,7 @@ impl Accepted {
             opening: Some((PREFACE_BYTES, Box::pin(deadline))),
             stall: None,
             unsent: None,
+            backlog: None,
             write_timeout: Duration::from_millis(config.write_timeout_ms.into()),
             _place: place,
         }
@@ -118,6 +122,12 @@ impl Accepted {
         }
     }
 
+    fn check_backlog(&mut self, received: &[u8], context: &mut Context<'_>) -> io::Result<()> {
+        let Some(backlog) = &mut self.backlog else { return Ok(()) };
+        let checked = backlog.receive(received).and_then(|()| backlog.check(context));
+        checked.map_err(|sentence| self.cut(Reason::Backlog, sentence))
+    }
+
     fn cut(&self, reason: Reason, sentence: &str) -> io::Error {
         self.peer.0.counters.refuse(reason, self.peer.0.address, &sentence);
         io::Error::new(ErrorKind::TimedOut, sentence)
@@ -129,8 +139,11 @@ impl Connection {
         io: Box<dyn Io>,
         protocol: Protocol,
         standing: Option<Arc<Standing>>,
-        accepted: Option<Accepted>,
+        mut accepted: Option<Accepted>,
     ) -> Connection {
+        if let (Some(accepted), Protocol::Http2) = (&mut accepted, protocol) {
+            accepted.backlog = Some(Backlog::new(accepted.peer.client().clone()));
+        }
         let io = match protocol {
             Protocol::Http2 => Box::new(Gathering::new(io)),
             Protocol::Http1 | Protocol::Raft => io,
@@ -165,6 +178,8 @@ impl Connection {
         if written.is_ready() {
             return written;
         }
+        // HTTP/2 does not read while it cannot write.
+        accepted.check_backlog(&[], context)?;
         let stall = accepted.stall.get_or_insert_with(|| Box::pin(sleep(accepted.write_timeout)));
         ready!(stall.as_mut().poll(context));
         Poll::Ready(Err(accepted.cut(Reason::SlowReader, "the peer has stopped reading")))
@@ -203,6 +218,7 @@ impl AsyncRead for Connection {
         let before = buffer.filled().len();
         let read = Pin::new(&mut self.io).poll_read(context, buffer);
         let Some(accepted) = &mut self.accepted else { return read };
+        accepted.check_backlog(&buffer.filled()[before..], context)?;
         let Some((missing, deadline)) = &mut accepted.opening else { return read };
         if read.is_pending() {
             ready!(deadline.as_mut().poll(context));

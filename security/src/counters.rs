@@ -26,6 +26,7 @@ pub(crate) enum Reason {
     Protocol,
     Silent,
     SlowReader,
+    Backlog,
     TooMany,
     Role,
     Keys,
@@ -36,7 +37,7 @@ pub(crate) enum Reason {
 #[rustfmt::skip]
 const LABELS: [&str; Reason::Path as usize + 1] = [
     "plain", "no-certificate", "authority", "expired", "not-yet-valid", "usage", "revoked", "name", "protocol",
-    "silent", "slow-reader", "too-many", "role", "keys", "path",
+    "silent", "slow-reader", "backlog", "too-many", "role", "keys", "path",
 ];
 
 /// One value of `/metrics`. Readings with the same name are adjacent.

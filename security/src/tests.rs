@@ -265,7 +265,9 @@ async fn a_peer_is_cut_off_only_if_one_and_the_same_response_waits_for_long() {
     let mut port = site.port().await;
     let (_client, mut server) = port.pair(&site.dialer("client")).await;
     let admission = admission::Admission::new(1 << 10, 1 << 20, "a setting");
-    let call = admission.open(server.connect_info().client()).unwrap();
+    let call = admission
+        .open(server.connect_info().client(), &Default::default(), &Default::default())
+        .unwrap();
     tokio::time::pause();
     let mut read = async |seconds| {
         tokio::time::timeout(std::time::Duration::from_secs(seconds), server.read_u8()).await

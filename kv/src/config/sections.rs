@@ -202,7 +202,8 @@ const ANSWER_COMPRESSION: &str = "`gzip` compresses answers to clients that acce
 const REQUEST_SIZE: &str = "The longest request; longer ones are refused before memory is reserved for \
     them. Compressed requests must fit unpacked.";
 const IN_FLIGHT: &str = "Memory for the bytes of requests, as much again for what they decode to, and again for \
-    responses. Tenants share it, and wait beyond their share. At least `request-size-max`; less than 16 MiB count as 16.";
+    responses; half as much for what waits in connections. Tenants share it, and wait beyond their share. \
+    At least `request-size-max`; less than 16 MiB count as 16.";
 const STREAMS_PER_CONNECTION: &str = "Requests that one connection may have open at a time; further ones \
     wait at the client.";
 const KEEPALIVE_INTERVAL: &str =

@@ -9,6 +9,7 @@
 //! is audited.
 
 use std::convert::Infallible;
+use std::pin::pin;
 use std::sync::Arc;
 
 use axum::http::request::Parts;
@@ -120,7 +121,7 @@ impl Dispatch {
         body: Body,
     ) -> Result<Response<Body>, Status> {
         peer.check_command(head.uri.path())?;
-        let call = self.admission.open(peer.client())?;
+        let call = self.admission.open(peer.client(), &head.uri, &head.headers)?;
         let requests = Requests::new(&call, shape, &head.headers, body);
         let encoding = Encoding::of(self.compression, &head.headers);
         if head.uri.path() == BATCH_COMMANDS {
@@ -136,12 +137,15 @@ impl Dispatch {
         if shape.is_stream {
             return Err(Status::unimplemented("a store has no such stream"));
         }
-        let message = requests.only().await?;
-        let attempt = || self.attempt(peer, head, &message, encoding);
-        let (memory, bytes_max) = (call.response_memory(), self.service.reply_bytes_max());
-        let (response, memory) =
-            attempts::run(memory, bytes_max, message.decoded_bytes, attempt).await;
-        Ok(call.respond(response?, memory))
+        let serving = pin!(async {
+            let message = requests.only().await?;
+            let attempt = || self.attempt(peer, head, &message, encoding);
+            let (memory, bytes_max) = (call.response_memory(), self.service.reply_bytes_max());
+            let (response, memory) =
+                attempts::run(memory, bytes_max, message.decoded_bytes, attempt).await;
+            Ok(call.clone().respond(response?, memory))
+        });
+        call.time().run(serving).await
     }
 
     async fn attempt(

@@ -6,7 +6,9 @@
 //!
 //! 1. Each tenant's waiters are served in order. Among tenants, the one that holds least comes first.
 //! 2. While one tenant waits, another that holds more than it would gets nothing. So large requests do not starve.
-//! 3. Small reservations ignore the waiters and have a higher threshold. So large ones never hold them up.
+//! 3. Small reservations ignore the waiters and have a somewhat higher threshold. So large ones never hold them up.
+//! 4. A tenant's only large reservation may take most of what is free. So a quarter of the capacity is served at once,
+//!    whatever one other tenant holds.
 //!
 //! **Invariant.** All reservations together are within the capacity, but for [`TENANT_BYTES_MIN`] for each tenant.
 
@@ -20,9 +22,9 @@ use crate::locked;
 
 /// The largest reservation that counts as small.
 const SMALL_BYTES: usize = 256 << 10;
-/// How many times the free bytes a tenant may hold after a large reservation, and after a small one.
-const LARGE_FACTOR: usize = 2;
-const SMALL_FACTOR: usize = 7;
+/// How many times the free bytes a tenant may hold: usually, and at most.
+const FACTOR: usize = 2;
+const FACTOR_MAX: usize = 7;
 /// A tenant gets this much even if very many others have left nothing.
 const TENANT_BYTES_MIN: usize = 32 << 10;
 
@@ -65,9 +67,15 @@ impl Budget {
 
     /// Whether a tenant that has `held` may take `more`, for a reservation of `total` bytes.
     fn fits(&self, state: &State, held: usize, more: usize, total: usize) -> bool {
-        let factor = if total <= SMALL_BYTES { SMALL_FACTOR } else { LARGE_FACTOR };
         let free = self.capacity.saturating_sub(state.used + more);
-        held + more <= TENANT_BYTES_MIN.max(factor * free)
+        let threshold = if total <= SMALL_BYTES {
+            (FACTOR * free + self.capacity / 8).min(FACTOR_MAX * free)
+        } else if held + more - total <= SMALL_BYTES {
+            FACTOR_MAX * free
+        } else {
+            FACTOR * free
+        };
+        held + more <= threshold.max(TENANT_BYTES_MIN)
     }
 
     fn serve_waiters(&self, state: &mut State) {
@@ -254,11 +262,20 @@ mod tests {
     fn a_busy_tenant_does_not_starve_a_large_request_of_another() {
         let budget = Budget::new(90 * MIB);
         let mut held = fill(&budget, 1, MIB);
-        let large = wait(&budget, 2, 30 * MIB);
+        let large = wait(&budget, 2, 38 * MIB);
         held.truncate(50);
         assert!(take(&budget, 1, MIB).is_none());
         held.truncate(45);
         assert!(large.now_or_never().is_some());
+    }
+
+    #[test]
+    fn whatever_one_tenant_holds_another_gets_a_quarter() {
+        for bytes in [8 << 10, SMALL_BYTES, MIB] {
+            let budget = Budget::new(256 * MIB);
+            let _held = (fill(&budget, 1, bytes), take(&budget, 2, 8 << 10));
+            assert!(take(&budget, 2, 64 * MIB).is_some(), "beside reservations of {bytes} bytes");
+        }
     }
 
     #[test]

@@ -1,5 +1,6 @@
 //! Admission as a layer in front of tonic's and axum's routers.
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
@@ -51,20 +52,25 @@ where
     fn call(&mut self, mut request: Request<Body>) -> Self::Future {
         let is_counted = table::of_call(request.uri().path()) != Some(Access::Node);
         let peer = request.extensions().get::<Peer>().filter(|_| is_counted);
-        let (call, inner) =
-            (peer.map(|peer| self.admission.open(peer.client())), self.inner.clone());
+        let (call, inner) = (
+            peer.map(|peer| self.admission.open(peer.client(), request.uri(), request.headers())),
+            self.inner.clone(),
+        );
         Box::pin(async move {
             let call = match call {
                 None => return inner.oneshot(request).await,
                 Some(Ok(call)) => call,
                 Some(Err(status)) => return Ok(guard::refusal(status, &request)),
             };
-            let _message = match admit(&call, &mut request).await {
-                Ok(message) => message,
-                Err(status) => return Ok(status.into_http()),
-            };
-            let (response, memory) = (inner.oneshot(request).await?, call.response_memory());
-            Ok(call.respond(response, memory))
+            let serving = pin!(async {
+                let _message = match admit(&call, &mut request).await {
+                    Ok(message) => message,
+                    Err(status) => return Ok(status.into_http()),
+                };
+                let (response, memory) = (inner.oneshot(request).await?, call.response_memory());
+                Ok(call.clone().respond(response, memory))
+            });
+            call.time().run(serving).await
         })
     }
 }

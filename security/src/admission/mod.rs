@@ -12,36 +12,48 @@
 //! A reservation belongs to the [`Bytes`] that it is for. So it lasts as long as any slice of them, be that in a write
 //! whose caller has gone or in the queue of an HTTP/2 connection. `connection` closes one whose responses do not leave.
 //!
+//! A fourth budget of half the size is for what HTTP/2 buffers while a message waits (`backlog`). Processor time is
+//! shared in [`TimeSlices`].
+//!
 //! A scheduler has all of this in one layer ([`Admitting`]). A store drives it itself.
 //!
 //! **Invariant.** No tenant can take all of a budget.
 //!
 //! What it does not do: it does not count the calls that only nodes may make, because writes hold their memory until
-//! they are replicated. Nor does it count the 1 MiB that HTTP/2 may have buffered for each connection.
+//! they are replicated.
 
+mod backlog;
 mod budget;
 mod layer;
 mod requests;
 mod responses;
+mod slices;
 #[cfg(test)]
 mod tests;
 
+use std::collections::BTreeMap;
 use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Mutex, OnceLock, Weak};
 
 use bytes::Bytes;
+use hyper::{HeaderMap, Uri};
 use skerry_proto::shape::Shape;
 use tonic::Status;
 
+pub(crate) use self::backlog::Backlog;
+use self::backlog::Readers;
 pub use self::budget::{Budget, Reservation};
 pub use self::layer::Admitting;
 pub use self::requests::{HEADER_BYTES, Received, Requests};
+pub use self::slices::TimeSlices;
 use crate::locked;
 use crate::table::{self, Access};
 
 /// Reserved for each open call: its task, and small messages.
 const CALL_BYTES: usize = 8 << 10;
+/// The memory of a header besides its text, with the copy that a handler gets. [`CALL_BYTES`] covers the usual ones.
+const FIELD_BYTES: usize = 384;
 /// A request or response up to this size needs no reservation of its own.
 pub const FREE_BYTES: usize = 4 << 10;
 
@@ -63,6 +75,15 @@ pub struct Client {
     arriving: Arc<()>,
     /// Has a clone for each unsent response since [`Client::take_unsent`].
     unsent: Mutex<Arc<()>>,
+    readers: Readers,
+    /// Set by its first call.
+    shares: OnceLock<Arc<Shares>>,
+}
+
+/// What the connections of a tenant have in common.
+struct Shares {
+    backlogs: Arc<Budget>,
+    time: TimeSlices,
 }
 
 impl Client {
@@ -75,7 +96,8 @@ impl Client {
             }
             None => Tenant::Connection(CONNECTIONS.fetch_add(1, Ordering::Relaxed)),
         };
-        Arc::new(Client { tenant, arriving: Arc::default(), unsent: Mutex::default() })
+        let (arriving, unsent, readers, shares) = Default::default();
+        Arc::new(Client { tenant, arriving, unsent, readers, shares })
     }
 
     /// If responses wait to be sent, returns a reference that is alive until all of those are gone.
@@ -93,6 +115,9 @@ pub struct Admission {
     received: Arc<Budget>,
     decoded: Arc<Budget>,
     responses: Arc<Budget>,
+    backlogs: Arc<Budget>,
+    /// By the hash of the name. Only names with a role get here.
+    certificates: Mutex<BTreeMap<u64, Arc<Shares>>>,
 }
 
 impl Admission {
@@ -102,7 +127,16 @@ impl Admission {
         limit: &'static str,
     ) -> Arc<Admission> {
         let [received, decoded, responses] = [budget_bytes; 3].map(Budget::new);
-        Arc::new(Admission { request_bytes_max, limit, received, decoded, responses })
+        let (backlogs, certificates) = (Budget::new(budget_bytes / 2), Mutex::default());
+        Arc::new(Admission {
+            request_bytes_max,
+            limit,
+            received,
+            decoded,
+            responses,
+            backlogs,
+            certificates,
+        })
     }
 
     /// Returns the shape of the requests at `path`, if it is a gRPC call that needs admission.
@@ -111,12 +145,33 @@ impl Admission {
     }
 
     /// Admits a call. It cannot wait for that, because it has its task already.
-    pub fn open(self: &Arc<Self>, client: &Arc<Client>) -> Result<Arc<Admitted>, Status> {
+    pub fn open(
+        self: &Arc<Self>,
+        client: &Arc<Client>,
+        uri: &Uri,
+        headers: &HeaderMap,
+    ) -> Result<Arc<Admitted>, Status> {
+        let uri =
+            uri.host().map_or(0, str::len) + uri.path_and_query().map_or(0, |it| it.as_str().len());
+        let fields =
+            headers.iter().map(|(name, value)| FIELD_BYTES + name.as_str().len() + value.len());
+        let head_bytes = uri + fields.sum::<usize>();
         let mut memory = self.received.nothing(client.tenant);
-        if !memory.try_resize(CALL_BYTES) {
+        if !memory.try_resize(CALL_BYTES + head_bytes.saturating_sub(FREE_BYTES)) {
             return Err(self.refusal("one more call"));
         }
+        client.shares.get_or_init(|| self.shares_of(client.tenant));
         Ok(Arc::new(Admitted { admission: self.clone(), client: client.clone(), _memory: memory }))
+    }
+
+    fn shares_of(&self, tenant: Tenant) -> Arc<Shares> {
+        let new = || Arc::new(Shares { backlogs: self.backlogs.clone(), time: TimeSlices::new() });
+        match tenant {
+            Tenant::Certificate(name) => {
+                locked(&self.certificates).entry(name).or_insert_with(new).clone()
+            }
+            _ => new(),
+        }
     }
 
     /// Like [`Admission::exhausted`], for a request that has had no effect.
@@ -139,6 +194,13 @@ pub struct Admitted {
     admission: Arc<Admission>,
     client: Arc<Client>,
     _memory: Reservation,
+}
+
+impl Admitted {
+    /// Returns the slices in which the call's tasks must run.
+    pub fn time(&self) -> &TimeSlices {
+        &self.client.shares.get().expect("opening a call sets it").time
+    }
 }
 
 /// Returns `bytes`, which keep `guard` until their last slice is dropped.

@@ -4,29 +4,32 @@
 //! 2. The message must then arrive in time.
 //! 3. It is unpacked and its fields are counted, and the memory for both is reserved.
 
-use std::future::poll_fn;
-use std::io::Read as _;
-use std::pin::Pin;
+use std::io::Write as _;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use futures_util::{Stream, stream};
 use hyper::HeaderMap;
-use hyper::body::Body as _;
 use skerry_proto::shape::Shape;
-use tokio::time::timeout;
+use tokio::task::{JoinSet, yield_now};
+use tokio::time::{Instant, timeout};
 use tonic::Status;
 use tonic::body::Body;
 
+use super::backlog::Reader;
 use super::{Admitted, FREE_BYTES, Reservation, holding};
 
 /// The header of a gRPC message: whether it is compressed, and its length.
 pub const HEADER_BYTES: usize = 5;
 /// How long a client may take to send a message for which memory is reserved.
 const ARRIVAL_MAX: Duration = Duration::from_secs(60);
-/// Longer messages are unpacked on another thread.
-const INLINE_BYTES_MAX: usize = 256 << 10;
+/// gzip is unpacked in pieces of this size, with a yield every so often: crafted blocks take 7 µs a byte.
+const PIECE_BYTES: usize = 128;
+const YIELD_INTERVAL: Duration = Duration::from_micros(500);
+/// The window and the tables of a gzip decoder.
+const DECODER_BYTES: usize = 96 << 10;
 
 /// An uncompressed message that may be decoded. Keep it for as long as the result.
 #[derive(Clone, Debug)]
@@ -54,7 +57,7 @@ pub struct Requests {
     call: Arc<Admitted>,
     shape: Shape,
     is_gzip: bool,
-    body: Body,
+    body: Reader,
     /// Received, but not yet consumed.
     chunk: Bytes,
     /// See [`Requests::keep_buffer`].
@@ -64,6 +67,7 @@ pub struct Requests {
 impl Requests {
     pub fn new(call: &Arc<Admitted>, shape: Shape, headers: &HeaderMap, body: Body) -> Requests {
         let is_gzip = headers.get("grpc-encoding").is_some_and(|name| name == "gzip");
+        let body = Reader::new(call.client.clone(), body);
         Requests { call: call.clone(), shape, is_gzip, body, chunk: Bytes::new(), buffer: None }
     }
 
@@ -71,7 +75,7 @@ impl Requests {
     pub async fn only(mut self) -> Result<Received, Status> {
         let message = self.next().await?;
         let is_over =
-            self.chunk.is_empty() && self.body.is_end_stream() || !in_time(self.fill()).await?;
+            self.chunk.is_empty() && self.body.is_at_end() || !in_time(self.fill()).await?;
         message
             .filter(|_| is_over)
             .ok_or_else(|| Status::internal("the call must have exactly one message"))
@@ -152,10 +156,10 @@ impl Requests {
         let Admitted { admission, client, .. } = &*self.call.clone();
         let (mut memory, mut wanted) = (admission.decoded.nothing(client.tenant), unpacked);
         loop {
-            memory = memory.resized(wanted).await;
+            memory = memory.resized(wanted + if is_packed { DECODER_BYTES } else { 0 }).await;
             let mut bytes = message.clone();
             if is_packed {
-                (bytes, memory) = unpack(bytes, unpacked, memory).await?;
+                (bytes, memory) = unpack(self.call.clone(), bytes, unpacked, memory).await?;
             }
             let limit = admission.decoded.bytes_max();
             let decoded_bytes = self.shape.decoded_bytes(&bytes, limit);
@@ -195,11 +199,8 @@ impl Requests {
     /// Waits for more bytes. Returns `false` at the end of the body.
     async fn fill(&mut self) -> Result<bool, Status> {
         while self.chunk.is_empty() {
-            let Some(frame) = poll_fn(|task| Pin::new(&mut self.body).poll_frame(task)).await
-            else {
-                return Ok(false);
-            };
-            self.chunk = frame?.into_data().unwrap_or_default();
+            let Some(chunk) = self.body.next().await? else { return Ok(false) };
+            self.chunk = chunk;
         }
         Ok(true)
     }
@@ -212,20 +213,30 @@ async fn in_time<T>(arrival: impl Future<Output = Result<T, Status>>) -> Result<
     timeout(ARRIVAL_MAX, arrival).await.map_err(late)?
 }
 
-/// Unpacks exactly `length` bytes. The work keeps `memory`, even if its caller goes away.
+/// Unpacks exactly `length` bytes. That has a task of its own, because not every caller runs in time slices.
+#[allow(clippy::disallowed_methods, reason = "the simulator has no sockets")]
 async fn unpack(
+    call: Arc<Admitted>,
     packed: Bytes,
     length: usize,
     memory: Reservation,
 ) -> Result<(Bytes, Reservation), Status> {
-    let is_short = packed.len().max(length) <= INLINE_BYTES_MAX;
-    let work = move || {
-        let (mut decoder, mut bytes) = (flate2::bufread::GzDecoder::new(&*packed), vec![0; length]);
-        decoder.read_exact(&mut bytes).ok()?;
-        // Reading the end verifies the checksum.
-        (decoder.read(&mut [0]).ok()? == 0).then(|| (bytes.into(), memory))
+    let work = async move {
+        let (mut bytes, mut began) = (vec![0; length], Instant::now());
+        let mut decoder = flate2::write::GzDecoder::new(&mut bytes[..]);
+        for piece in packed.chunks(PIECE_BYTES) {
+            decoder.write_all(piece).ok()?;
+            if began.elapsed() > YIELD_INTERVAL {
+                yield_now().await;
+                began = Instant::now();
+            }
+        }
+        // This verifies the checksum and the length.
+        decoder.finish().ok()?;
+        Some((bytes.into(), memory))
     };
-    let unpacked =
-        if is_short { work() } else { tokio::task::spawn_blocking(work).await.ok().flatten() };
+    // Dropping the set stops the task.
+    let mut task = JoinSet::from_iter([async move { call.time().run(pin!(work)).await }]);
+    let unpacked = task.join_next().await.and_then(|ended| ended.ok()?);
     unpacked.ok_or_else(|| Status::internal("the request is not valid gzip"))
 }

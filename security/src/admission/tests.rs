@@ -20,7 +20,7 @@ fn admission() -> Arc<Admission> {
 }
 
 fn open(admission: &Arc<Admission>, name: &str) -> Arc<Admitted> {
-    admission.open(&Client::new(Some(name))).unwrap()
+    admission.open(&Client::new(Some(name)), &Uri::default(), &HeaderMap::new()).unwrap()
 }
 
 fn framed(flag: u8, message: &[u8]) -> Vec<u8> {
@@ -135,10 +135,15 @@ async fn a_request_that_stalls_loses_its_memory_and_none_waits_behind_it_on_its_
 #[test]
 fn open_calls_are_counted_but_not_those_of_nodes() {
     let admission = admission();
-    let calls =
-        Vec::from_iter((0..1_000).map_while(|_| admission.open(&Client::new(Some("a"))).ok()));
-    assert_eq!(calls.len(), 4 * MIB / CALL_BYTES * 7 / 8);
-    open(&admission, "b");
+    let count = |path_bytes: usize, fields: usize| {
+        let uri = "/".repeat(path_bytes).parse().unwrap();
+        let headers = (0..fields).map(|it| (format!("h{it}").parse().unwrap(), 1.into())).collect();
+        let call = |_| admission.open(&Client::new(Some("a")), &uri, &headers).ok();
+        let calls = Vec::from_iter((0..1_000).map_while(call));
+        open(&admission, "b");
+        calls.len()
+    };
+    assert_eq!([count(30, 8), count(16_000, 0), count(30, 440)], [362, 147, 16]);
     assert!(Admission::shape_of("/tikvpb.Tikv/Snapshot").is_none());
 }
 
@@ -173,4 +178,70 @@ async fn the_layer_passes_large_messages_one_by_one_and_counts_the_buffers_of_st
     assert_eq!(ready, [true, true, false, true, true, false, false]);
     let second = next_frame(&mut admitted("POST", "/pdpb.PD/Tso").await).await;
     assert_eq!(second.unwrap_err().code(), Code::ResourceExhausted);
+}
+
+/// A message of empty blocks, for each of which the decoder builds its tables.
+fn slow_gzip(bytes: usize) -> Vec<u8> {
+    let blocks = b"\x02\x08\x20\x80\0".repeat(bytes / 5);
+    framed(1, &[&b"\x1f\x8b\x08"[..], &[0; 7], &blocks, b"\x03\0", &[0; 8]].concat())
+}
+
+#[tokio::test]
+async fn neither_long_work_nor_much_work_of_a_tenant_keeps_the_thread() {
+    for (calls, bytes) in [(1, 500_000), (500, 100)] {
+        let (admission, mut slow) =
+            (Admission::new(MIB, 256 * MIB, ""), tokio::task::JoinSet::new());
+        for call in (0..calls).map(|_| open(&admission, "a")) {
+            slow.spawn(async move { read(&call, &slow_gzip(bytes)).await.unwrap() });
+        }
+        let other = open(&admission, "b");
+        tokio::spawn(async move { read(&other, &gzip(b"")).await.unwrap() }).await.unwrap();
+        let before = std::iter::from_fn(|| slow.try_join_next()).count();
+        assert!(before <= calls / 2, "{before} of {calls} came first");
+    }
+}
+
+fn http2_frame(kind: u8, stream: u8, length: usize) -> Vec<u8> {
+    [&(length as u32).to_be_bytes()[1..], &[kind, 0, 0, 0, 0, stream], &vec![1; length]].concat()
+}
+
+#[test]
+fn trailers_are_found_however_the_bytes_are_cut() {
+    let frames =
+        [vec![1; 24], http2_frame(1, 1, 30), http2_frame(0, 1, 300), http2_frame(1, 3, 0)].concat();
+    for piece in [1, 8, 9, 10, 1_000] {
+        let mut backlog = Backlog::new(Client::new(None));
+        frames.chunks(piece).try_for_each(|it| backlog.receive(it)).unwrap();
+        http2_frame(1, 3, 0).chunks(piece).try_for_each(|it| backlog.receive(it)).unwrap_err();
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_backlog_is_reserved_only_while_a_reader_leaves_it() {
+    // Whether the reader gets the frame, whether it takes it, and the connections that stay open.
+    for (is_delivered, is_taken, expected) in [(true, false, 5), (true, true, 9), (false, false, 9)]
+    {
+        let (admission, mut kept) = (admission(), Vec::new());
+        for _ in 0..9 {
+            let client = open(&admission, "a").client.clone();
+            let (frames, body) = tokio::sync::oneshot::channel::<Vec<u8>>();
+            let mut frames = Some(frames);
+            let body = Body::new(axum::body::Body::from_stream(stream::once(body)));
+            let (mut reader, mut backlog) =
+                (backlog::Reader::new(client.clone(), body), Backlog::new(client));
+            assert!(reader.next().now_or_never().is_none());
+            backlog.receive(&[vec![0; 24], http2_frame(0, 1, MIB / 4)].concat()).unwrap();
+            let task = &mut std::task::Context::from_waker(std::task::Waker::noop());
+            backlog.check(task).unwrap();
+            if let Some(frames) = frames.take_if(|_| is_delivered) {
+                frames.send(vec![0; MIB / 4]).unwrap();
+            }
+            if is_taken {
+                reader.next().await.unwrap();
+            }
+            tokio::time::sleep(2 * backlog::CHECK_INTERVAL).await;
+            kept.extend(backlog.check(task).map(|()| (backlog, reader, frames)));
+        }
+        assert_eq!(kept.len(), expected);
+    }
 }

@@ -83,14 +83,16 @@ pub(crate) fn serve(
     inbound: Inbound,
 ) -> ReceiverStream<Answers> {
     let (outbound, answers) = mpsc::channel(FRAMES_WAITING_MAX);
-    tokio::spawn(drive(service, call, inbound, outbound));
+    tokio::spawn(
+        async move { call.time().run(pin!(drive(service, &call, inbound, outbound))).await },
+    );
     ReceiverStream::new(answers)
 }
 
 /// Runs a stream until it ends.
 async fn drive(
     service: KvService,
-    call: Arc<Admitted>,
+    call: &Admitted,
     inbound: Inbound,
     outbound: mpsc::Sender<Answers>,
 ) {
@@ -106,7 +108,7 @@ async fn drive(
         // Unsent responses count against the limit, which throttles a client that does not read.
         let room = COMMANDS_MAX - running.len() - done.len();
         for ((command, id), frame) in intake.by_ref().take(room.min(BEGUN_MAX)) {
-            running.push(run(&service, &call, id, command, frame));
+            running.push(run(&service, call, id, command, frame));
         }
         if intake.is_over() && running.is_empty() && done.is_empty() {
             break;

@@ -7,6 +7,7 @@ use prost::Message as _;
 use prost::encoding::{bytes as field, uint64};
 use prost_types::field_descriptor_proto::{Label, Type};
 use prost_types::{DescriptorProto, FileDescriptorSet};
+use skerry_proto::etcdserverpb::{self, kv_client::KvClient};
 use skerry_proto::kvrpcpb::*;
 use skerry_proto::pdpb::{self, pd_client::PdClient};
 use skerry_proto::shape::Shape;
@@ -14,6 +15,7 @@ use skerry_proto::tikvpb::batch_commands_request::{Request, request::Cmd};
 use skerry_proto::tikvpb::{BatchCommandsEmptyRequest, BatchCommandsRequest};
 use skerry_security::table::{Access, of_call};
 use skerry_tests::client::{self, Leader};
+use skerry_tests::members::Members;
 use skerry_tests::process::Process;
 use skerry_tests::wait::let_pass_async;
 use tokio_stream::StreamExt as _;
@@ -233,6 +235,62 @@ async fn a_client_that_needs_more_than_its_share_at_once_is_served_bit_by_bit() 
         });
     }
     tasks.join_all().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn connections_whose_requests_wait_unread_are_closed_beyond_a_budget() {
+    let site = Site::start(
+        "server.request-size-max = '16MiB'\nserver.requests-in-flight-size-max = '16MiB'",
+    )
+    .await;
+    let (addresses, half) = (site.store.addresses(), framed(&vec![0; 8 * MIB]).slice(..4 * MIB));
+    let begin = |_| send(client::channel(addresses.store), at_store("RawPut"), half.clone(), true);
+    let _calls = JoinSet::from_iter((0..20).map(begin));
+    until_async("some are closed", async || {
+        (refusals(&Dialer::default(), addresses.status, "backlog").await > 5).then_some(())
+    })
+    .await;
+    site.assert_friend_is_served().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn unread_responses_do_not_cut_a_scheduler_from_its_leader() {
+    let (ground, mut members) = (Ground::new(), Members::default());
+    members.add(&[ground.scheduler()]);
+    let joining = ground
+        .scheduler()
+        .with("--data-dir", ground.path("follower"))
+        .with("--join", members.address(0).to_string());
+    members.add(&[joining
+        .with("--config", ground.file("follower.toml", "security.write-timeout-ms = 600000"))]);
+    let mut friend = KvClient::new(client::channel(members.address(1)));
+    let put = etcdserverpb::PutRequest {
+        key: "k".into(),
+        value: vec![7; 60_000].into(),
+        ..Default::default()
+    };
+    friend.put(put).await.expect("a put");
+    let range = etcdserverpb::RangeRequest { key: "k".into(), ..Default::default() };
+    let deaf = endpoint(&members.address(1).to_string())
+        .expect("an address")
+        .initial_stream_window_size(0)
+        .connect_lazy();
+    let all = async {
+        let mut unread = Vec::new();
+        for _ in 0..200 {
+            unread.push(
+                send(
+                    deaf.clone(),
+                    "/etcdserverpb.KV/Range".into(),
+                    framed(&range.encode_to_vec()),
+                    false,
+                )
+                .await,
+            );
+            friend.range(range.clone()).await.expect("a friend's read");
+        }
+    };
+    tokio::time::timeout(PATIENCE, all).await.expect("the friend is served");
 }
 
 /// Returns requests for `message`: a short one, one with the longest value, and for each list the longest that

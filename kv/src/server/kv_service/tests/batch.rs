@@ -39,7 +39,9 @@ impl Line {
         let inbound =
             ReceiverStream::new(inbound).map(move |frame| frame.map(|it| encoding.encode(&it)));
         let body = tonic::body::Body::new(axum::body::Body::from_stream(inbound));
-        let call = admission.open(&Client::new(Some(tenant))).expect("there is room");
+        let call = admission
+            .open(&Client::new(Some(tenant)), &Default::default(), &Default::default())
+            .expect("there is room");
         let shape = Admission::shape_of("/tikvpb.Tikv/BatchCommands").expect("clients call it");
         let requests = Box::pin(Requests::new(&call, shape, &Default::default(), body).all());
         let answers =
