@@ -24,8 +24,8 @@ impl Keys {
     /// Returns the own keys as `security.limited-clients` names them.
     pub(crate) fn limit(self) -> String {
         match self {
-            Keys::Range => "start = 'm', end = 'n'".to_string(),
-            Keys::Keyspace => format!("keyspace = {KEYSPACE}"),
+            Keys::Range => "start = 'm', end = 'n', split = true".to_string(),
+            Keys::Keyspace => format!("keyspace = {KEYSPACE}, split = true"),
         }
     }
 
