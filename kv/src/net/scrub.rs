@@ -17,6 +17,7 @@ use skerry_proto::repairpb::repair_client::RepairClient;
 use skerry_proto::repairpb::{DigestRequest, DigestResponse, Receiver};
 use skerry_proto::types::StoreId;
 use skerry_raftstore::damage::raise_alarm;
+use skerry_raftstore::snapshot::SLOWDOWN;
 use skerry_raftstore::store::threads::StoreHandle;
 use skerry_raftstore::time::{Clock, fatal};
 use skerry_raftstore::{Error, Result};
@@ -104,7 +105,7 @@ impl Scrubber {
             // A busy log never ends.
             let is_end = bytes < PIECE_BYTES;
             index = if is_end { u64::MAX } else { next };
-            pass.pace(bytes).await;
+            self.pace(pass, bytes).await;
         }
         for mut request in
             scrub::requests(region, now_seconds(&*self.clock) + EXPIRY_MARGIN_SECONDS)
@@ -114,7 +115,7 @@ impl Scrubber {
                 let Some(piece) = self.hash(&request, PIECE_BYTES)? else { return Ok(()) };
                 let exact = DigestRequest { end: piece.end.clone(), ..request.clone() };
                 self.compare(region, &exact, piece.digest, pass).await?;
-                pass.pace(piece.bytes).await;
+                self.pace(pass, piece.bytes).await;
                 request.start = piece.end;
             }
         }
@@ -189,11 +190,10 @@ impl Scrubber {
         let address = self.scheduler.store(store).await.ok()?.address;
         Some(RepairClient::new(self.scheduler.dialer().lazy(&endpoint(&address).ok()?)))
     }
-}
 
-impl Pass {
-    async fn pace(&mut self, bytes: u64) {
-        self.bytes += bytes;
-        sleep(Duration::from_secs_f64(bytes as f64 / BYTES_PER_SECOND as f64)).await;
+    async fn pace(&self, pass: &mut Pass, bytes: u64) {
+        pass.bytes += bytes;
+        let slowdown = if self.store.snapshot_rates().is_overloaded() { SLOWDOWN } else { 1 };
+        sleep(slowdown * Duration::from_secs_f64(bytes as f64 / BYTES_PER_SECOND as f64)).await;
     }
 }

@@ -134,6 +134,7 @@ fn read(
     moved: &AtomicU64,
 ) -> Result<(), String> {
     let rates = store.snapshot_rates();
+    let is_low_priority = first.message.as_ref().is_some_and(|it| it.is_low_priority);
     let mut next = Some(first);
     while let Some(chunk) = next {
         if chunks.blocking_send(chunk).is_err() {
@@ -142,7 +143,7 @@ fn read(
         moved.fetch_add(1, Ordering::Relaxed);
         let data = outgoing.next_chunk().map_err(|error| error.to_string())?;
         let size = data.as_ref().map_or(0, Bytes::len);
-        if !store.pause(rates.sending.take(size as u64)) {
+        if !store.pause(rates.transfer(&rates.sending, size as u64, is_low_priority)) {
             return Err("the store stops".to_string());
         }
         next = data.map(|data| SnapshotChunk { message: None, data });
@@ -187,7 +188,7 @@ pub(super) async fn receive(
         let (directory, store) = (manager.directory().to_path_buf(), store.clone());
         move || {
             let incoming = Incoming::begin(&directory, id, &data)?;
-            write(incoming, &store, arriving)?;
+            write(incoming, &store, arriving, message.is_low_priority)?;
             // The writer holds the registration: the sender may disconnect at any time, and another may connect.
             Ok::<_, skerry_raftstore::Error>(registration)
         }
@@ -219,12 +220,13 @@ fn write(
     mut incoming: Incoming,
     store: &StoreHandle,
     mut arriving: mpsc::Receiver<Bytes>,
+    is_low_priority: bool,
 ) -> skerry_raftstore::Result<()> {
     let rates = store.snapshot_rates();
     while !incoming.is_complete()
         && let Some(bytes) = arriving.blocking_recv()
     {
-        if !store.pause(rates.receiving.take(bytes.len() as u64)) {
+        if !store.pause(rates.transfer(&rates.receiving, bytes.len() as u64, is_low_priority)) {
             // The incomplete files are removed.
             break;
         }

@@ -104,6 +104,12 @@ impl ReadPool {
         })
     }
 
+    /// Whether a client's read waits for a thread.
+    pub fn has_waiting_clients(&self) -> bool {
+        let queue = self.shared.lock();
+        queue.jobs.len() > queue.jobs.len_of(Tenant::Background)
+    }
+
     /// Runs `job` to completion.
     pub async fn run<J: ReadJob>(&self, job: J) -> Result<J::Output> {
         let (tenant, account) = (account::tenant(), Account::current());

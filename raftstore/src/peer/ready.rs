@@ -336,6 +336,8 @@ impl Peer {
             start_key,
             end_key,
             merge_version: self.merge_version(),
+            is_low_priority: message.get_msg_type() == MessageType::MsgSnapshot
+                && !self.needs_repair(),
             ..RaftMessage::default()
         }
     }

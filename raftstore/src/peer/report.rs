@@ -91,6 +91,13 @@ impl Peer {
         !self.reported_unhealthy.iter().all(is_unwell)
     }
 
+    /// Whether a voter is pending or down, or there are too few to lose one.
+    pub(super) fn needs_repair(&self) -> bool {
+        let unwell = [self.pending(), self.down().into_iter().map(|(id, _)| id).collect()].concat();
+        let mut voters = self.region().peers.iter().filter(|peer| !peer.is_learner());
+        voters.clone().count() < 3 || voters.any(|peer| unwell.contains(&peer.peer_id()))
+    }
+
     /// Replicas that need a snapshot to catch up.
     fn pending(&self) -> Vec<PeerId> {
         let truncated = self.raft_group.store().log.truncated().index;

@@ -1,12 +1,20 @@
 //! Token-bucket rate limits for snapshot I/O.
+//!
+//! Transfers of low priority, which only balance the cluster, give way to repairs and to clients that have to wait.
+//! They keep a quarter of the rate.
 
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use crate::time::Clock;
 
 /// The burst allowed after an idle period, as time at the full rate.
 const BURST: Duration = Duration::from_millis(100);
+
+/// How many times slower background work is while it gives way.
+pub const SLOWDOWN: u32 = 4;
+/// For how long after a chunk of a repair the others give way.
+const REPAIR_TIME: Duration = Duration::from_secs(1);
 
 /// A shared limit that serves callers in arrival order. It never sleeps, but returns how long the caller should.
 pub struct RateLimit {
@@ -50,13 +58,45 @@ pub struct RateLimits {
     pub sending: RateLimit,
     /// From all other stores.
     pub receiving: RateLimit,
+    /// An additional limit for the transfers that give way.
+    slowed: RateLimit,
+    repairs_until: Mutex<Duration>,
+    is_overloaded: OnceLock<Box<dyn Fn() -> bool + Send + Sync>>,
 }
 
 impl RateLimits {
     /// Gives each activity this rate; 0 means unlimited.
     pub fn new(clock: &Arc<dyn Clock>, bytes_per_second: u64) -> RateLimits {
         let limit = || RateLimit::new(clock.clone(), bytes_per_second);
-        RateLimits { building: limit(), sending: limit(), receiving: limit() }
+        RateLimits {
+            building: limit(),
+            sending: limit(),
+            receiving: limit(),
+            slowed: RateLimit::new(clock.clone(), bytes_per_second.div_ceil(SLOWDOWN.into())),
+            repairs_until: Mutex::default(),
+            is_overloaded: OnceLock::new(),
+        }
+    }
+
+    /// Installs the test for whether clients wait for the store.
+    pub fn watch_load(&self, is_overloaded: impl Fn() -> bool + Send + Sync + 'static) {
+        assert!(self.is_overloaded.set(Box::new(is_overloaded)).is_ok(), "a store has one server");
+    }
+
+    /// Whether background work should give way to clients.
+    pub fn is_overloaded(&self) -> bool {
+        self.is_overloaded.get().is_some_and(|test| test())
+    }
+
+    /// Like [`RateLimit::take`] on `limit`, for a chunk of a transfer.
+    pub fn transfer(&self, limit: &RateLimit, bytes: u64, is_low_priority: bool) -> Duration {
+        let (wait, now) = (limit.take(bytes), limit.clock.monotonic());
+        let mut repairs_until = self.repairs_until.lock().expect("no holder panics");
+        if !is_low_priority {
+            *repairs_until = now.saturating_add(wait).saturating_add(REPAIR_TIME);
+        }
+        let gives_way = is_low_priority && (now < *repairs_until || self.is_overloaded());
+        if gives_way { wait.max(self.slowed.take(bytes)) } else { wait }
     }
 }
 
@@ -119,6 +159,20 @@ mod tests {
         for limit in [&limits.building, &limits.sending, &limits.receiving] {
             assert_eq!(limit.take(0), SECOND, "and it does pay for itself");
         }
+    }
+
+    #[test]
+    fn only_transfers_of_low_priority_give_way_to_repairs_and_to_clients() {
+        let clock = Arc::new(ManualClock::at(0));
+        let limits = RateLimits::new(&(clock.clone() as Arc<dyn Clock>), 1_000);
+        let seconds = |is_low_priority| {
+            let time = limits.transfer(&limits.sending, 1_000, is_low_priority) + BURST;
+            clock.advance_ms(1_000 * time.as_secs());
+            time.as_secs()
+        };
+        assert_eq!([true, false, true, true].map(seconds), [1, 1, 4, 1]);
+        limits.watch_load(|| true);
+        assert_eq!([true, false].map(seconds), [4, 1]);
     }
 
     #[test]

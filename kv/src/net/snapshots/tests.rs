@@ -74,7 +74,7 @@ fn receiving(home: &Path, store: &RunningStore, data: &RaftSnapshotData) -> Rece
     let incoming = Incoming::begin(home, ID, data).expect("it is acceptable");
     let (bytes, arriving) = mpsc::channel(CHUNKS_WAITING_MAX);
     let handle = store.handle();
-    (bytes, spawn("receives", move || write(incoming, &handle, arriving)))
+    (bytes, spawn("receives", move || write(incoming, &handle, arriving, false)))
 }
 
 fn send(bytes: &mpsc::Sender<Bytes>, pieces: &[Bytes]) {

@@ -125,3 +125,19 @@ fn an_installed_snapshot_holds_nothing_any_more() {
     assert_eq!(cluster.replicas(4).len(), 2, "{:?}", cluster.replicas(4));
     assert_eq!(cluster.value_on(4, "k7").as_deref(), Some("v"));
 }
+
+#[test]
+fn a_snapshot_has_low_priority_only_if_three_voters_or_more_are_all_well() {
+    for (voters, is_one_away, expected) in [(3, false, true), (3, true, false), (2, false, false)] {
+        let mut cluster = Cluster::led(4, voters);
+        let follower = cluster.leader(1).0 % voters + 1;
+        cluster.cut_off_only(is_one_away.then_some(follower).as_slice());
+        keep_busy(&mut cluster);
+        cluster.put_twenty("k");
+        cluster.change(1, &[(ConfChangeType::AddLearnerNode, peer(99, 4))]);
+        cluster.run(20);
+        let snapshot =
+            cluster.overheard.iter().find(|it| crate::snapshot::of_message(it).is_some());
+        assert_eq!(snapshot.map(|it| it.is_low_priority), Some(expected), "{voters} voters");
+    }
+}
