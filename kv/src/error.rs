@@ -45,6 +45,12 @@ pub enum Error {
     #[error("the store is stopping")]
     Stopping,
 
+    /// Delete data, or have the quota raised. Not a region error, which clients would retry for many seconds.
+    #[error(
+        "this {0} is over its quota of stored bytes: it can read and delete, but not write values"
+    )]
+    QuotaExceeded(&'static str),
+
     /// Change the request: client and cluster speak different API versions.
     #[error(
         "the request is {request}, this cluster was bootstrapped with API V{cluster}: use {client}"

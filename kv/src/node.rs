@@ -32,7 +32,7 @@ use skerry_raftstore::engine::Engine;
 use skerry_raftstore::engine::directory::DataDirectory;
 use skerry_raftstore::engine::rocks::RocksEngine;
 use skerry_raftstore::time::{self, SystemClock};
-use skerry_security::Security;
+use skerry_security::{Scopes, Security};
 use slog::{Logger, info};
 use tokio::net::TcpListener;
 use tokio::sync::{mpsc, watch};
@@ -75,6 +75,7 @@ mod replicas;
 mod report;
 pub mod scheduler;
 pub mod together;
+mod usage;
 mod vitals;
 
 use disk::{Clearable, DiskMonitor, Limits};
@@ -295,8 +296,8 @@ impl Node {
         };
         node.start_tasks(&config, &link, &txn);
         if let Link::Ports(listeners) = link {
+            node.start_background(&config, listeners.security.scopes());
             node.start_servers(&config, listeners, &vitals);
-            node.start_scrubbing(&config);
             node.tasks.push(tokio::spawn(node.replicas.sources.generation.clone().run()));
         }
         Ok(Some((node, Startup { config, scheduler, vitals, reports: Some(reports) })))
@@ -373,7 +374,12 @@ impl Node {
         ];
     }
 
-    fn start_scrubbing(&mut self, config: &Config) {
+    /// Starts checking replicas and measuring tenants, and has background work give way to clients.
+    fn start_background(&mut self, config: &Config, scopes: Scopes) {
+        let (permits, reads) = (self.raw.permits().clone(), Arc::downgrade(self.raw.read_pool()));
+        self.replicas.handle().snapshot_rates().watch_load(move || {
+            permits.waiting() > 0 || reads.upgrade().is_some_and(|it| it.has_waiting_clients())
+        });
         let scrubber = Scrubber {
             own: self.receiver(),
             clock: self.replicas.sources.clock.clone(),
@@ -383,7 +389,13 @@ impl Node {
             interval: Duration::from_secs(config.storage.scrub_interval_s.into()),
             logger: self.logger.clone(),
         };
-        self.tasks.push(tokio::spawn(scrubber.run()));
+        let meter = usage::Meter::new(self.engine.clone(), self.identity.api_version, scopes);
+        let measuring = meter.run(
+            self.replicas.storage.clone(),
+            self.replicas.sources.quotas.clone(),
+            self.logger.clone(),
+        );
+        self.tasks.extend([tokio::spawn(scrubber.run()), tokio::spawn(measuring)]);
     }
 
     /// How requests for repairs name this store.
@@ -578,6 +590,7 @@ fn store_context(
         stopping: stopping.subscribe(),
         metrics: Arc::clone(metrics),
         timer: None,
+        quotas: replicas.sources.quotas.clone(),
     }
 }
 

@@ -151,6 +151,12 @@ pub fn keyspace_bounds(mode: KeyMode, keyspace: KeyspaceId) -> (Vec<u8>, Vec<u8>
     (encode_bytes(&prefix), encode_bytes(&next_prefix(&prefix)))
 }
 
+/// Returns the keyspace that a user key of API V2 names.
+pub fn keyspace_of(key: &[u8]) -> Option<KeyspaceId> {
+    let [mode, high, middle, low] = *key.first_chunk()?;
+    let is_known = [KeyMode::Raw.byte(), KeyMode::Transactional.byte()].contains(&mode);
+    KeyspaceId::try_from(u32::from_be_bytes([0, high, middle, low])).ok().filter(|_| is_known)
+}
 #[cfg(test)]
 mod tests {
     use std::error::Error as StdError;

@@ -25,6 +25,7 @@ pub mod redaction;
 pub mod region;
 pub mod shape;
 mod sum;
+pub mod tenant;
 pub mod types;
 
 /// Stores, regions, peers and epochs: part of nearly every other message, and of what a store

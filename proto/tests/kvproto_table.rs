@@ -74,6 +74,8 @@ field pdpb.StoreStats 106 entry_size_max uint64
 field pdpb.StoreStats 107 report nodepb.StoreReport
 field pdpb.StoreHeartbeatResponse 101 now_ms optional uint64
 field pdpb.StoreHeartbeatResponse 102 watermark nodepb.Watermark
+field pdpb.StoreStats 108 usage nodepb.Usage
+field pdpb.StoreHeartbeatResponse 103 quotas nodepb.Quotas
 field raft_serverpb.RaftMessage 102 is_low_priority bool
 field metapb.Store 101 generation uint64
 field pdpb.RegionHeartbeatRequest 100 is_size_bound bool

@@ -11,10 +11,11 @@ import { members } from "./sections/members.js";
 import { operators } from "./sections/operators.js";
 import { region } from "./sections/region.js";
 import { stores } from "./sections/stores.js";
+import { tenants } from "./sections/tenants.js";
 import { Strip } from "./strip/strip.js";
 
 /** The sections below the strip, in order. Each is `{ id, title, isWide, render(data) }`. */
-const SECTIONS = [stores, activity, operators, balancers, hotKeys, slowRequests, collection, members];
+const SECTIONS = [stores, activity, operators, balancers, hotKeys, slowRequests, collection, members, tenants];
 
 const POLL_MS = 1000;
 /** Large clusters are polled less often, so that the scheduler lists at most this many regions a second. */

@@ -75,6 +75,7 @@ pub mod failover;
 pub mod keyspaces;
 pub mod old_copy;
 mod patrol;
+pub mod quotas;
 pub(crate) mod range_deletions;
 mod resolved;
 mod rules;

@@ -1,11 +1,12 @@
 //! Store metadata, heartbeats and liveness, and the rules for registration. Owned by the cluster.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use skerry_proto::metapb::{self, NodeState, StoreState};
-use skerry_proto::nodepb::StoreReport;
+use skerry_proto::nodepb::{StoreReport, Usage};
 use skerry_proto::pdpb::StoreStats;
 use skerry_proto::types::{RegionId, StoreId};
 
@@ -33,6 +34,8 @@ pub struct StoreRecord {
     pub resolved_ts: u64,
     /// From the last heartbeat, without the list of leaders.
     pub report: StoreReport,
+    /// From the last heartbeat that had it.
+    pub usage: Option<Arc<Usage>>,
     /// Regions that it last reported as their leader but does not lead, and since when. Stepping down is not reported.
     unled: BTreeMap<RegionId, Moment>,
     /// Its open streams of region heartbeats, and whether the last has ended since its last heartbeat.
@@ -282,6 +285,7 @@ impl Stores {
                 let record = StoreRecord {
                     store,
                     heartbeat: None,
+                    usage: None,
                     known_since: now,
                     silent_since_ms: None,
                     tuning,
@@ -348,6 +352,8 @@ impl Stores {
             record.report = report;
         }
         record.has_hung_up = false;
+        // Not left in the statistics, which any client can read.
+        record.usage = stats.usage.take().map(Arc::new).or(record.usage.take());
         record.heartbeat = Some(Heartbeat { stats, at });
         (record.paused, record.intake.arrived_mib) = (Duration::ZERO, 0);
         Ok(record)

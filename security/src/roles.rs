@@ -6,6 +6,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use skerry_proto::codec::{KeyMode, keyspace_prefix, next_prefix};
+use skerry_proto::region::KeyBounds;
 use skerry_proto::types::KeyspaceId;
 use slog::{Discard, Logger, o};
 use tonic::Status;
@@ -60,6 +61,8 @@ pub(crate) struct Roles {
     scope: Option<Scope>,
     /// The keys at which a limited client may split regions.
     splits: Scope,
+    /// Its names in `limited-clients`.
+    limited_names: Vec<String>,
 }
 
 impl Roles {
@@ -71,6 +74,7 @@ impl Roles {
         metrics: true,
         scope: None,
         splits: Scope(Vec::new()),
+        limited_names: Vec::new(),
     };
 
     /// Returns `None` for a certificate without any role. Names are compared whole.
@@ -87,10 +91,19 @@ impl Roles {
         let limits = config.limited_clients.iter();
         let limits = limits.filter(|limit| names.all().any(|name| *name == limit.name));
         let splits = Scope(limits.clone().filter(|limit| limit.split).flat_map(ranges).collect());
+        let limited_names = limits.clone().map(|limit| limit.name.clone()).collect();
         let ranges: Vec<_> = limits.flat_map(ranges).collect();
         let scope = (!client && !ranges.is_empty()).then_some(Scope(ranges));
         let has_any = client || metrics || scope.is_some();
-        (is_allowed && has_any).then_some(Roles { node, admin, client, metrics, scope, splits })
+        (is_allowed && has_any).then_some(Roles {
+            node,
+            admin,
+            client,
+            metrics,
+            scope,
+            splits,
+            limited_names,
+        })
     }
 
     pub(crate) fn allow(&self, access: Access) -> bool {
@@ -123,15 +136,22 @@ impl Scope {
 
 /// The scopes of all limited clients. Cheap to clone.
 #[derive(Clone, Debug, Default)]
-pub struct Scopes(Arc<[Scope]>);
+pub struct Scopes(Arc<[(String, Scope)]>);
 
 impl Scopes {
     pub fn of(limits: &[LimitedClient]) -> Scopes {
-        let mut by_name: BTreeMap<&str, Scope> = BTreeMap::new();
+        let mut by_name: BTreeMap<String, Scope> = BTreeMap::new();
         for limit in limits {
-            by_name.entry(&limit.name).or_default().0.extend(ranges(limit));
+            by_name.entry(limit.name.clone()).or_default().0.extend(ranges(limit));
         }
-        Scopes(by_name.into_values().collect())
+        Scopes(by_name.into_iter().collect())
+    }
+
+    /// Returns each limited client's name and ranges, which may overlap.
+    pub fn iter(&self) -> impl Iterator<Item = (&str, Vec<KeyBounds<'_>>)> {
+        self.0.iter().map(|(name, scope)| {
+            (&name[..], scope.0.iter().map(|(start, end)| KeyBounds::new(start, end)).collect())
+        })
     }
 
     /// The number of limited clients.
@@ -141,12 +161,12 @@ impl Scopes {
 
     /// Returns the numbers of the limited clients that may use `key`.
     pub fn clients_of(&self, key: &[u8]) -> Vec<usize> {
-        (0..self.0.len()).filter(|number| self.0[*number].has_key(key)).collect()
+        (0..self.0.len()).filter(|number| self.0[*number].1.has_key(key)).collect()
     }
 
     /// Returns the keys at which a scope begins or ends, in order.
     pub fn bounds(&self) -> Vec<&[u8]> {
-        let ranges = self.0.iter().flat_map(|scope| &scope.0);
+        let ranges = self.0.iter().flat_map(|(_, scope)| &scope.0);
         let mut bounds = Vec::from_iter(ranges.flat_map(|(start, end)| [&start[..], &end[..]]));
         bounds.retain(|bound| !bound.is_empty());
         bounds.sort_unstable();
@@ -202,6 +222,11 @@ impl Peer {
     /// Returns the keys of a limited client, or `None` for any other peer.
     pub fn scope(&self) -> Option<&Scope> {
         self.0.roles.scope.as_ref()
+    }
+
+    /// Returns the names that it has in `limited-clients`.
+    pub fn limited_names(&self) -> &[String] {
+        &self.0.roles.limited_names
     }
 
     /// Whether a client may split a region at `key`.

@@ -33,6 +33,7 @@ pub(crate) mod members;
 mod named;
 mod operator;
 mod pairs;
+mod quota;
 mod raw;
 mod ready;
 mod recover;
@@ -90,6 +91,9 @@ enum Command {
     /// Inspect and control garbage collection of old transaction versions
     #[command(subcommand)]
     Gc(gc::Command),
+    /// Show and limit what keyspaces and limited clients store
+    #[command(subcommand)]
+    Quota(quota::Command),
     /// Back up and restore the cluster's pairs
     #[command(subcommand)]
     Backup(backup::Command),
@@ -160,6 +164,7 @@ pub(super) fn run(arguments: Arguments) -> Result<()> {
             Command::Scheduler(command) => balancer::run(command, &http).await,
             Command::Config(command) => balancer::settings(command, &http).await,
             Command::Gc(command) => gc::run(command, &http).await,
+            Command::Quota(command) => quota::run(command, &http).await,
             Command::Backup(command) => backup::run(command, &addresses, is_json).await,
             Command::Import(arguments) => transfer::import(*arguments, &addresses, is_json).await,
             Command::Export(arguments) => transfer::export(*arguments, &addresses, is_json).await,

@@ -14,6 +14,7 @@ use skerry_security::Dialer;
 use super::Link;
 use super::generation::Generation;
 use crate::net::scrub::Inconsistent;
+use crate::storage::Quotas;
 
 /// Tells the scheduler which nodes share a clock.
 pub(super) static PROCESS: LazyLock<u64> = LazyLock::new(entropy);
@@ -23,6 +24,7 @@ pub(super) struct ReportSources {
     pub(super) clock: Arc<ClusterClock>,
     pub(super) generation: Arc<Generation>,
     pub(super) inconsistent: Inconsistent,
+    pub(super) quotas: Arc<Quotas>,
     dialer: Dialer,
 }
 
@@ -39,6 +41,7 @@ impl ReportSources {
             clock: Arc::new(clock),
             generation: Generation::load(directory),
             inconsistent: Inconsistent::default(),
+            quotas: Arc::default(),
             dialer,
         }
     }
@@ -63,6 +66,7 @@ impl ReportSources {
     /// Handles the response to a heartbeat that took `delay`.
     pub(super) fn hear(&self, response: &StoreHeartbeatResponse, delay: Duration) {
         response.watermark.into_iter().for_each(|watermark| self.generation.hear(watermark));
+        response.quotas.iter().for_each(|quotas| self.quotas.set(quotas.clone()));
         // A PD does not tell the time.
         let now_ms = response.now_ms.unwrap_or_else(|| self.clock.steady_ms());
         // A late response is behind by its delay, so it can only show that this store is further behind.
@@ -86,6 +90,7 @@ mod tests {
             clock: Arc::new(ClusterClock::new(Arc::new(ManualClock::at(500_000)))),
             generation: Generation::load(directory.path()),
             inconsistent: Inconsistent::default(),
+            quotas: Arc::default(),
             dialer: Dialer::default(),
         };
         for (told, delay_s, believed) in

@@ -256,7 +256,13 @@ impl Vitals for StoreVitals {
         let activity = Some(self.metrics.requests.take_activity());
         let safe_point = self.txn.safe_points().enforced().get();
         let report = self.store().map(|store| self.sources.report(&store, safe_point));
-        self.reporter.take_flow().add_to(pdpb::StoreStats { activity, report, ..self.stats() })
+        let usage = self.sources.quotas.usage();
+        self.reporter.take_flow().add_to(pdpb::StoreStats {
+            activity,
+            report,
+            usage,
+            ..self.stats()
+        })
     }
 
     fn prompt_reports(&self, sleepers: bool) {

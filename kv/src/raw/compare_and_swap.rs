@@ -73,6 +73,7 @@ impl RawStore {
         let mut batch = WriteBatch::new();
         match request.swap {
             Swap::Put { value, ttl_seconds } => {
+                permit.check_quota()?;
                 self.storage.check_disk_space(context)?;
                 check_time(ttl_seconds > 0, now_seconds)?;
                 let value = StoredValue::new(value, ttl_seconds, now_seconds).encode();

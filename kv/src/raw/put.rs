@@ -45,6 +45,7 @@ impl RawStore {
         permit: Permit,
     ) -> Result<()> {
         let form = self.admit(context, family)?;
+        permit.check_quota()?;
         self.storage.check_disk_space(context)?;
         let now_seconds = self.now_seconds();
         let mut batch = WriteBatch::new();

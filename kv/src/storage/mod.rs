@@ -7,7 +7,8 @@
 //!
 //! 1. The server waits for a [`Permit`] from [`Storage::permits`]. It returns `ServerIsBusy` only when the request's
 //!    deadline passes.
-//! 2. A write that adds data is rejected while a disk that would store it is nearly full ([`room`]).
+//! 2. A write that adds data is rejected while a disk that would store it is nearly full ([`room`]), or its
+//!    tenant is over its quota ([`quotas`]).
 //! 3. The request carries the client's information about the region ([`RequestContext`]). The storage checks store,
 //!    region, peer, epoch and term, in that order, and then that every key is in the region. Each error is specific, so
 //!    that the client knows what to look up again.
@@ -50,6 +51,7 @@ pub mod fair_queue;
 pub mod latches;
 pub(crate) mod page;
 pub mod permits;
+pub mod quotas;
 pub mod read_pool;
 pub mod replicated;
 pub mod room;
@@ -61,6 +63,7 @@ pub use answer::Answer;
 pub use api_version::ApiVersion;
 pub use latches::{Latch, Latches};
 pub use permits::{Permit, Permits};
+pub use quotas::Quotas;
 pub use read_pool::ReadPool;
 pub use replicated::ReplicatedStorage;
 pub use room::Room;

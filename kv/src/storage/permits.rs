@@ -114,7 +114,7 @@ impl Permits {
     }
 
     fn permit(self: &Arc<Self>, bytes: usize) -> Permit {
-        Permit { permits: self.clone(), bytes, kept: None, submitted: None }
+        Permit { permits: self.clone(), bytes, kept: None, submitted: None, exceeded_quota: None }
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
@@ -152,6 +152,7 @@ pub struct Permit {
     kept: Option<Box<dyn Send>>,
     /// The flag to set when the write is submitted.
     submitted: Option<Submitted>,
+    exceeded_quota: Option<&'static str>,
 }
 
 impl Permit {
@@ -172,12 +173,23 @@ impl Permit {
             return (self, output);
         }
         let (permits, bytes) = (self.permits.clone(), self.bytes);
-        let submitted = self.submitted.clone();
+        let marks = (self.submitted.clone(), self.exceeded_quota);
         drop(self);
         let output = wait.await;
         let mut permit = permits.acquire(bytes).await;
-        permit.submitted = submitted;
+        (permit.submitted, permit.exceeded_quota) = marks;
         (permit, output)
+    }
+
+    /// Records the result of [`super::Quotas::exceeded`].
+    pub fn with_exceeded_quota(mut self, of: Option<&'static str>) -> Permit {
+        self.exceeded_quota = of;
+        self
+    }
+
+    /// Fails if the write may not add values.
+    pub fn check_quota(&self) -> crate::Result<()> {
+        self.exceeded_quota.map_or(Ok(()), |of| Err(crate::Error::QuotaExceeded(of)))
     }
 
     /// Sets `flag` when the write is submitted.

@@ -448,6 +448,7 @@ impl TxnStore {
             let effect = command.run(&view, &self.concurrency)?;
             // Check disk space last: a retry of a completed command writes nothing, and must succeed again.
             if command.adds_data() && !effect.batch.is_empty() {
+                permit.check_quota()?;
                 self.storage.check_disk_space(context)?;
             }
             return Ok(Decided { effect, term: view.term, latch, leader_locks, admission, permit });

@@ -22,6 +22,7 @@ use slog::{debug, info};
 use self::collection::{SnapshotSweeper, discard};
 use self::measurements::Measurements;
 use self::split_check::SplitCheck;
+pub use self::split_check::live_bytes;
 use crate::Result;
 use crate::effects::Effects;
 use crate::engine::log::LogOperation;

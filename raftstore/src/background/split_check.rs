@@ -134,13 +134,9 @@ impl SplitCheck<'_> {
     fn measure(&self, view: &dyn View) -> Result<Vec<(Map, Outline)>> {
         let (mut outlines, mut is_read_whole) = (Vec::new(), true);
         for map in self.maps() {
-            let outline = match self.engine.table_size(map.family, &map.range)? {
-                0..SAMPLED_TABLE_BYTES => Outline::count(view, &map)?,
-                table_bytes => {
-                    is_read_whole = false;
-                    samples::outline(self.engine, view, &map, table_bytes)?
-                }
-            };
+            let table_bytes = self.engine.table_size(map.family, &map.range)?;
+            is_read_whole &= table_bytes < SAMPLED_TABLE_BYTES;
+            let outline = outline_of(self.engine, view, &map, table_bytes)?;
             outlines.push((map, outline));
         }
         let Counters { region_scans, region_samples, .. } = self.counters;
@@ -177,6 +173,25 @@ impl SplitCheck<'_> {
             }
         }
         Ok(keys)
+    }
+}
+
+/// Returns about how many bytes of keys and values are in `range`. Beyond some megabytes, the cost does not grow.
+pub fn live_bytes(engine: &dyn Engine, family: ColumnFamily, range: &KeyRange) -> Result<u64> {
+    let (map, table_bytes) =
+        (Map { family, range: range.clone() }, engine.table_size(family, range)?);
+    Ok(outline_of(engine, engine.view().as_ref(), &map, table_bytes)?.total().bytes)
+}
+
+fn outline_of(
+    engine: &dyn Engine,
+    view: &dyn View,
+    map: &Map,
+    table_bytes: u64,
+) -> Result<Outline> {
+    match table_bytes {
+        0..SAMPLED_TABLE_BYTES => Outline::count(view, map),
+        _ => samples::outline(engine, view, map, table_bytes),
     }
 }
 

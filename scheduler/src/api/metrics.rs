@@ -12,6 +12,7 @@ use skerry_raftstore::metrics::{Reading, process, render};
 use super::Api;
 use crate::Result;
 use crate::cluster::Cluster;
+use crate::cluster::quotas::TenantUsage;
 use crate::cluster::summaries::{Fault, StoreSummary};
 use crate::health::{Condition, Facts, Level};
 use crate::moment::Moment;
@@ -23,6 +24,8 @@ use crate::stores::Liveness;
 type OfStore = (&'static str, &'static str, fn(&StoreSummary, &Tally) -> u64);
 
 const MIB: u64 = 1 << 20;
+/// Further tenants are added up under one label.
+const TENANTS_MAX: usize = 100;
 
 const KINDS: [Kind; 7] = [
     Kind::Admin,
@@ -115,6 +118,7 @@ fn of_leader(api: &Api) -> Vec<Reading> {
     if let Ok(facts) = api.facts() {
         readings.extend(of_regions(api, &facts).unwrap_or_default());
         readings.extend(of_health(&facts));
+        readings.extend(of_tenants(&facts.tenants));
     }
     readings
 }
@@ -188,6 +192,27 @@ fn of_collection(cluster: &Cluster, now: Moment) -> Result<Vec<Reading>> {
     ])
 }
 
+fn of_tenants(tenants: &[TenantUsage]) -> Vec<Reading> {
+    let stored = |tenant: &str, bytes| {
+        let help = "Keys and values of a keyspace or a limited client, in one replica.";
+        Reading::new("skerry_scheduler_tenant_stored_bytes", help, bytes).with("tenant", tenant)
+    };
+    let quota = |it: &TenantUsage| {
+        let reading = Reading::new(
+            "skerry_scheduler_tenant_quota_bytes",
+            "What the tenant may store.",
+            it.quota_bytes?,
+        );
+        Some(reading.with("tenant", &it.tenant))
+    };
+    let (named, others) = tenants.split_at(tenants.len().min(TENANTS_MAX));
+    let others = others.iter().map(|it| it.stored_bytes).reduce(u64::saturating_add);
+    let mut readings = Vec::from_iter(named.iter().map(|it| stored(&it.tenant, it.stored_bytes)));
+    readings.extend(others.map(|bytes| stored("other", bytes)));
+    readings.extend(named.iter().filter_map(quota));
+    readings
+}
+
 fn of_health(facts: &Facts) -> Vec<Reading> {
     let verdict = facts.verdict();
     let help = "1 while `skerry ctl health` says that the cluster is healthy.";
@@ -225,4 +250,21 @@ fn of_regions(api: &Api, facts: &Facts) -> Result<Vec<Reading>> {
     let count = |fault| regions.iter().filter(|(it, _)| check.is_broken(fault, it)).count();
     readings.extend(FAULTS.map(|(name, fault)| faulty(name, count(fault))));
     Ok(readings)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_labels_of_tenants_are_bounded() {
+        let tenant = |id| TenantUsage {
+            tenant: format!("client/{id}"),
+            stored_bytes: 2,
+            quota_bytes: Some(9),
+        };
+        let readings = of_tenants(&Vec::from_iter((0..1_000).map(tenant)));
+        assert_eq!(readings.len(), 201);
+        assert!(render(Vec::new(), &readings).contains(r#"{tenant="other"} 1800"#));
+    }
 }

@@ -28,6 +28,7 @@ mod members;
 mod metrics;
 mod operators;
 pub(crate) mod page;
+mod quotas;
 mod regions;
 mod repair;
 mod resolved;
@@ -88,6 +89,7 @@ pub(crate) fn router(tenure: Arc<Tenure>, address: &str, dialer: Dialer) -> Rout
         .merge(members::router())
         .merge(resolved::router())
         .merge(gc::router())
+        .merge(quotas::router())
         .merge(regions::router())
         .merge(rules::router())
         .merge(stores::router())

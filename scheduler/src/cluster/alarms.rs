@@ -3,7 +3,7 @@
 
 use serde::{Deserialize, Serialize};
 use skerry_proto::codec::next_prefix;
-use skerry_proto::etcdserverpb::{KeyValue, RangeRequest};
+use skerry_proto::etcdserverpb::RangeRequest;
 
 use super::{Cluster, Decision};
 use crate::persist::Change;
@@ -34,19 +34,7 @@ impl Cluster {
     }
 
     pub fn raise_alarm(&self, alarm: &Alarm) -> Decision<()> {
-        let revision = self.etcd_revision() + 1;
-        let pair = KeyValue {
-            key: format!("{PREFIX}{}", alarm.name).into(),
-            value: serde_json::to_vec(alarm).expect("it is text").into(),
-            create_revision: revision,
-            mod_revision: revision,
-            version: 1,
-            lease: 0,
-        };
-        Decision {
-            answer: (),
-            changes: vec![Change::EtcdKey(pair), Change::EtcdRevision(revision)],
-        }
+        self.etcd_put_json(format!("{PREFIX}{}", alarm.name), alarm)
     }
 
     /// Removes all alarms, and returns them.

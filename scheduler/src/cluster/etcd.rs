@@ -2,7 +2,7 @@
 //! requests collection up to its value.
 
 use bytes::Bytes;
-use skerry_proto::etcdserverpb::{RangeRequest, RangeResponse, TxnRequest, TxnResponse};
+use skerry_proto::etcdserverpb::{KeyValue, RangeRequest, RangeResponse, TxnRequest, TxnResponse};
 
 use super::{Cluster, Decision};
 use crate::etcd_keys::EtcdKeys;
@@ -28,6 +28,23 @@ impl Cluster {
     pub fn etcd_value(&self, key: &'static str) -> Option<Bytes> {
         let request = RangeRequest { key: key.into(), ..RangeRequest::default() };
         Some(self.etcd_keys.range(&request).ok()?.kvs.pop()?.value)
+    }
+
+    /// Writes a key of the scheduler's own, which the limits for clients do not apply to.
+    pub(super) fn etcd_put_json(&self, key: String, value: &impl serde::Serialize) -> Decision<()> {
+        let revision = self.etcd_revision() + 1;
+        let pair = KeyValue {
+            key: key.into(),
+            value: serde_json::to_vec(value).expect("it is text and numbers").into(),
+            create_revision: revision,
+            mod_revision: revision,
+            version: 1,
+            lease: 0,
+        };
+        Decision {
+            answer: (),
+            changes: vec![Change::EtcdKey(pair), Change::EtcdRevision(revision)],
+        }
     }
 
     /// Compares and writes.

@@ -9,6 +9,7 @@ use skerry_proto::types::Ts;
 use super::{Command, Condition, Facts, Finding, Level, command};
 use crate::backups::BARRIER_PREFIX;
 use crate::cluster::explain::short;
+use crate::cluster::quotas::TenantUsage;
 use crate::cluster::summaries::StoreSummary;
 use crate::gc::Phase;
 use crate::stores::{Liveness, SLOW};
@@ -28,7 +29,7 @@ pub const CERTIFICATE_DAYS_MIN: u64 = 30;
 type Check = (&'static str, fn(&Facts) -> Vec<Finding>);
 
 /// The most urgent first.
-pub(super) const CHECKS: [Check; 11] = [
+pub(super) const CHECKS: [Check; 12] = [
     ("alarms", alarms),
     ("regions", |facts| {
         [holes(facts), leaderless(facts), unreported(facts)].into_iter().flatten().collect()
@@ -41,6 +42,7 @@ pub(super) const CHECKS: [Check; 11] = [
     ("backups", |facts| Vec::from_iter(backups(facts))),
     ("certificates", certificates),
     ("gc", |facts| Vec::from_iter(collection(facts))),
+    ("quotas", quotas),
     ("scheduling", scheduling),
 ];
 
@@ -218,6 +220,23 @@ fn collection(facts: &Facts) -> Option<Finding> {
         Finding::new(Level::Warning, title, format!("Old versions pile up{cause}."))
             .with(command("Show its progress", "gc status")),
     )
+}
+
+fn quotas(facts: &Facts) -> Vec<Finding> {
+    let finding = |usage: &TenantUsage| {
+        let state = match usage.percent()? {
+            0..90 => return None,
+            90..100 => "near",
+            _ => "over",
+        };
+        let title = format!("The tenant {} is {state} its quota", usage.tenant);
+        let advice = "Beyond it, only reads and deletes work. Delete data, or raise the quota.";
+        Some(
+            Finding::new(Level::Warning, title, advice)
+                .with(command("Show all tenants", "quota list")),
+        )
+    };
+    facts.tenants.iter().map_while(finding).take(EXAMPLES_MAX).collect()
 }
 
 fn scheduling(facts: &Facts) -> Vec<Finding> {

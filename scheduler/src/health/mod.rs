@@ -6,9 +6,9 @@
 //!
 //! The cluster is *healthy* if no finding is a [fault](Level::Fault).
 //!
-//! **Invariant.** If the verdict has been healthy for a minute, every key can be read and written, and the newest
-//! scheduled backup could be restored when it was checked. *Checked by* the simulator. `docs/faults.md` lists what
-//! leaves no evidence.
+//! **Invariant.** If the verdict has been healthy for a minute, every key can be read and, within its quota, written,
+//! and the newest scheduled backup could be restored when it was checked. *Checked by* the simulator. `docs/faults.md`
+//! lists what leaves no evidence.
 //!
 //! What it does not do: it probes nothing, and so does not know whether a client can reach the stores.
 
@@ -28,6 +28,7 @@ use crate::backups::{Schedule, Status};
 use crate::cluster::alarms::Alarm;
 use crate::cluster::collection::GcStatus;
 use crate::cluster::damage::Damage;
+use crate::cluster::quotas::TenantUsage;
 use crate::cluster::summaries::StoreSummary;
 use crate::cluster::{Cluster, StuckRepairs};
 use crate::moment::Moment;
@@ -89,6 +90,7 @@ pub struct Facts {
     /// Without tombstones.
     pub(crate) stores: Vec<StoreSummary>,
     pub(crate) collection: Option<GcStatus>,
+    pub(crate) tenants: Vec<TenantUsage>,
 
     patience: StoreTimeouts,
     replicas_wanted: usize,
@@ -120,6 +122,7 @@ impl Facts {
             stores,
             collection: cluster.gc_status(now).ok(),
 
+            tenants: cluster.tenants(now),
             patience: cluster.patience(),
             replicas_wanted: cluster.settings().map_or(0, |it| it.max_peer_count as usize),
             is_halted: cluster.schedule().current().halt_scheduling,

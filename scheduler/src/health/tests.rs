@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use skerry_proto::gcpb::RangeDeletion;
 use skerry_proto::metapb::{Peer, Region, RegionEpoch, Store};
-use skerry_proto::nodepb::{NodeReport, StoreReport, Watermark};
+use skerry_proto::nodepb::{NodeReport, StoreReport, Usage, Watermark};
 use skerry_proto::pdpb::{RegionHeartbeatRequest, StoreStats};
 use skerry_proto::region::KeyBounds;
 use skerry_proto::types::{ClusterId, StoreId};
@@ -241,4 +241,38 @@ fn a_flood_of_range_deletions_widens_no_record_of_another_client() {
     let list = |end| cluster.range_deletions(KeyBounds::new(b"", end), 0).unwrap();
     assert_eq!(list(b"x"), [RangeDeletion::new(others[0], 1), RangeDeletion::new(others[1], 2)]);
     assert_eq!(list(b"").len(), 10_000);
+}
+
+#[test]
+fn a_quota_is_compared_with_the_last_usage_of_every_store_that_is_not_down() {
+    let mut cluster = cluster("");
+    cluster.install(vec![Change::Store(Store { id: 9, address: "b:1".into(), ..store(1) })], at(0));
+    let report = |cluster: &mut Cluster, store_id, seconds, bytes: Option<u64>| {
+        let usage = bytes.map(|bytes| Usage { bytes: [("client/a".into(), bytes)].into() });
+        cluster
+            .store_heartbeat(StoreStats { store_id, usage, ..Default::default() }, at(seconds))
+            .unwrap();
+        assert_eq!(cluster.store(STORE).unwrap().heartbeat.as_ref().unwrap().stats.usage, None);
+    };
+    let is_over = |cluster: &Cluster, seconds| {
+        Some(cluster.quotas_for_stores(at(seconds))?.is_exceeded["client/a"])
+    };
+    assert!(cluster.set_quota("client/a", Some(100), at(0)).is_err(), "no store knows it");
+    report(&mut cluster, 1, 1, Some(50));
+    cluster.install(cluster.set_quota("client/a", Some(100), at(1)).unwrap().changes, at(1));
+    assert_eq!(
+        [is_over(&cluster, 1), is_over(&cluster, 60)],
+        [None, Some(false)],
+        "one has not reported"
+    );
+    for (bytes, state) in [(Some(39), ""), (Some(49), "near"), (Some(50), "over"), (None, "over")] {
+        report(&mut cluster, 9, 2, bytes);
+        assert_eq!(is_over(&cluster, 2), Some(state == "over"));
+        let title = format!("Warning: The tenant client/a is {state} its quota");
+        assert_eq!(titles(&facts(&cluster, 2)), if state.is_empty() { "" } else { &title });
+    }
+    let down = cluster.patience().down.as_secs();
+    assert_eq!([is_over(&cluster, down), is_over(&cluster, down + 2)], [Some(true), Some(false)]);
+    cluster.install(vec![Change::Store(Store { physically_destroyed: true, ..store(5) })], at(2));
+    assert_eq!(is_over(&cluster, 2), Some(false));
 }

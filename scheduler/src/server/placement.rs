@@ -226,6 +226,7 @@ impl Pd for Placement {
             .await
             .filter(|_| !self.tenure.is_time_disputed())
             .or(Some(0));
+        let quotas = self.tenure.cluster().quotas_for_stores(now);
         let watermark = Some(self.tenure.cluster().watermark());
         reply(&self.tenure, news, |header, news| match news {
             Some(news) => StoreHeartbeatResponse {
@@ -235,6 +236,7 @@ impl Pd for Placement {
                 format: news.format,
                 now_ms,
                 watermark,
+                quotas,
             },
             None => StoreHeartbeatResponse { header, ..StoreHeartbeatResponse::default() },
         })

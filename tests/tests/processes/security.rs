@@ -9,6 +9,7 @@ mod leaks;
 mod open_doors;
 #[cfg(target_os = "linux")]
 mod overload;
+mod quotas;
 mod refusals;
 mod roles;
 

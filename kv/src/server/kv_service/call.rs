@@ -28,7 +28,7 @@ use crate::raw::RawStore;
 use crate::raw::cut::HOLD_MAX;
 use crate::storage::account::{self, Tenant};
 use crate::storage::stages::Timeline;
-use crate::storage::{Permit, Permits, RequestContext, Submitted};
+use crate::storage::{Permit, Permits, Quotas, RequestContext, Submitted};
 use crate::txn;
 
 /// The time limit of a call without a deadline, so that calls do not pile up forever behind a stuck disk.
@@ -44,6 +44,7 @@ pub(super) struct CallSetup {
     pub(super) cluster_id: u64,
     pub(super) timer: Option<Timer>,
     pub(super) metrics: Arc<Metrics>,
+    pub(super) quotas: Arc<Quotas>,
 }
 
 /// A call in progress. Dropping it records the request, so one that its client has cancelled is recorded too.
@@ -166,6 +167,9 @@ impl<'a> Call<'a> {
                 return Err(error.into());
             }
         };
+        let names = self.limited.as_ref().map_or(&[][..], Peer::limited_names);
+        let permit =
+            permit.with_exceeded_quota(self.setup.quotas.exceeded(&self.subject.key, names));
         let submitted = Submitted::default();
         let write = pin!(write(permit.notify_on_submit(&submitted)));
         tokio::select! {

@@ -30,6 +30,7 @@ use crate::net::inlet::RaftInlet;
 use crate::net::reporter::Reporter;
 use crate::raw::cut::Cuts;
 use crate::slow_score::slow_score;
+use crate::storage::quotas::Quotas;
 use crate::storage::{ApiVersion, RequestContext, Storage};
 use crate::txn::TxnStore;
 use crate::txn::delete_range::UnsafeDestroyRange;
@@ -59,6 +60,7 @@ pub struct StoreContext {
     /// Set to true at shutdown.
     pub stopping: watch::Receiver<bool>,
     pub metrics: Arc<Metrics>,
+    pub quotas: Arc<Quotas>,
     /// `None` outside the simulator.
     pub timer: Option<Timer>,
 }
@@ -79,6 +81,7 @@ impl StoreContext {
             reporter: None,
             stopping: watch::channel(false).1,
             metrics: Metrics::new(None),
+            quotas: Arc::default(),
             timer: None,
         }
     }
@@ -105,6 +108,7 @@ impl StoreCalls {
                 cluster_id: context.cluster_id,
                 timer: context.timer,
                 metrics: context.metrics,
+                quotas: context.quotas,
             },
             store_id: context.store_id,
             engine: context.engine,

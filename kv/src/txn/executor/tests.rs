@@ -315,6 +315,26 @@ fn of_two_that_race_for_a_key_the_second_finds_the_lock_of_the_first() {
 }
 
 #[test]
+fn beyond_a_quota_a_new_value_is_refused_but_not_the_retry_of_a_written_one() {
+    let mut world = World::new();
+    world.write(put("old", 10, CommitMode::TwoPhases)).unwrap();
+    for (user, is_refused) in [("old", false), ("new", true)] {
+        let store = world.store.clone();
+        let written = world.finish(begin(async move {
+            let permit = store.permits().acquire(1).await.with_exceeded_quota(Some("client"));
+            let mut polls = [Poll::Pending, Poll::Ready(())].into_iter();
+            let wait = std::future::poll_fn(|_| polls.next().unwrap());
+            let (permit, ()) = permit.release_while(wait).await;
+            store.write(&context(), &put(user, 10, CommitMode::TwoPhases), permit).await
+        }));
+        assert_eq!(
+            written.err().map(|it| it.to_string().contains("quota")),
+            is_refused.then_some(true)
+        );
+    }
+}
+
+#[test]
 fn on_a_full_disk_transactions_end_and_delete_and_bring_no_values() {
     let mut world = World::new();
     for (user, ts) in [("committed", 10), ("prewritten", 11), ("rolled back", 12)] {

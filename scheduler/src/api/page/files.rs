@@ -41,6 +41,7 @@ const FILES: &[(&str, &str)] = files![
     "sections/operators.js",
     "sections/region.js",
     "sections/stores.js",
+    "sections/tenants.js",
 ];
 
 pub(crate) fn router() -> Router {

@@ -27,6 +27,8 @@ use crate::stores::is_reserved_label;
 const RUNNING_MAX: usize = 20;
 /// The most finished operators that are listed.
 const ENDED_MAX: usize = 5;
+/// The most tenants that are listed.
+const TENANTS_MAX: usize = 10;
 
 /// What the page shows besides the [`Facts`], copied so that it can be formatted without the mutex.
 struct Work {
@@ -90,6 +92,11 @@ pub(super) async fn overview(State(api): State<Api>) -> Result<Response, Refusal
                 "ended": work.ended.iter().map(EndedShape::new).collect::<Vec<_>>(),
             },
             "balancers": work.balancers.iter().map(balancer).collect::<Value>(),
+            "tenants": {
+                "count": facts.tenants.len(),
+                "first": Vec::from_iter(facts.tenants.iter().take(TENANTS_MAX)),
+                "command": command("Show all", "quota list"),
+            },
             "members": api.tenure.members(&api.address).iter().map(member).collect::<Value>(),
             "collection": facts.collection.as_ref().map(|it| collection(it, facts.now)),
         }))

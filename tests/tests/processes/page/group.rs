@@ -27,11 +27,20 @@ fn a_follower_shows_the_cluster_while_schedulers_die() {
     let mut page = Page::open(browser, members.address(follower));
     page.until_says("#verdict", "No store has joined yet");
 
-    let [_first, second] = ["first", "second"]
-        .map(|name| ground.member(page.scheduler, name).with("--config", &config).start());
+    let [_first, second] = ["first", "second"].map(|name| {
+        ground
+            .member(page.scheduler, name)
+            .with("--config", &config)
+            .with("--api-version", "2")
+            .start()
+    });
     page.until_says("#verdict", "All is well");
     page.agrees_with_ctl();
     copies_a_line_by_keyboard_that_works(&mut page);
+    for (size, words) in [("0", "Over its quota"), ("5GiB", "stored of 5")] {
+        ctl(page.scheduler, &format!("quota set keyspace/DEFAULT {size}")).assert_clean();
+        page.until_says("#tenants", words);
+    }
 
     // A frozen store never takes its replica, so the operator stays.
     let store = until("the second store is up", || {

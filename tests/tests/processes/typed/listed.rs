@@ -20,6 +20,7 @@ const CONTAINER: &str = "needs Docker";
 const GROUP: &str = "needs three schedulers; tests/tests/processes/members.rs runs it";
 const ELSEWHERE: &str =
     "needs a bucket or another cluster; tests/tests/processes/backup.rs runs it";
+const TENANTS: &str = "needs tenants; tests/tests/processes/security/quotas.rs runs it";
 const SILENT: &str = "the store must have been silent for 20 seconds";
 
 pub(super) const LISTED: &[(&str, Care)] = &[
@@ -44,6 +45,8 @@ pub(super) const LISTED: &[(&str, Care)] = &[
     ),
     ("skerry ctl backup restore s3://my-bucket/skerry", Understood(ELSEWHERE)),
     ("skerry ctl import tikv://10.0.0.1:2379 --txn", Understood(ELSEWHERE)),
+    ("skerry ctl quota set ...", Understood(TENANTS)),
+    ("skerry ctl quota unset ...", Understood(TENANTS)),
     ("skerry cert create HOST", After("HOST=localhost")),
     ("skerry cert issue shop", After("skerry cert create")),
     ("skerry cert revoke certs/shop.crt", After("skerry cert create; skerry cert issue shop")),

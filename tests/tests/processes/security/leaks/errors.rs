@@ -19,11 +19,12 @@ const ENUMS: [(&str, &str); 3] = [
 ];
 
 /// The errors that no request to a healthy store causes, with what their texts are made of.
-const NOT_PROVOKED: [(&str, &str); 12] = [
+const NOT_PROVOKED: [(&str, &str); 13] = [
     ("Other", "wraps the store's errors"),
     ("Refused", "wraps the replica's"),
     ("NotLeader", "ids"),
     ("DiskFull", "ids"),
+    ("QuotaExceeded", "a constant"),
     ("Busy", "a constant"),
     ("ServerIsBusy", "a constant"),
     ("Stopping", "a constant"),

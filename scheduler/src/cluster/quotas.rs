@@ -1,0 +1,131 @@
+//! Quotas on the bytes that a keyspace or a limited client stores.
+//!
+//! Each store reports its part of every tenant's usage, and is told whose sum has reached its quota. Only stores know
+//! the limited clients. The quotas are one etcd key, like the alarms; the usage is not saved.
+//!
+//! A silent store's last report counts until the store is down, which is when others get its replicas.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+
+use serde::Serialize;
+use skerry_proto::keyspacepb::KeyspaceMeta;
+use skerry_proto::nodepb::Quotas;
+use skerry_proto::tenant;
+
+use super::{Cluster, Decision, invalid};
+use crate::error::Result;
+use crate::keyspace::is_living;
+use crate::moment::Moment;
+use crate::stores::StoreRecord;
+
+const KEY: &str = "/skerry/quotas";
+
+/// Bytes, by the name that a tenant has in heartbeats.
+type ByTenant = BTreeMap<String, u64>;
+
+#[derive(Clone, Debug, Serialize)]
+pub struct TenantUsage {
+    /// `keyspace/NAME` or `client/NAME`.
+    pub tenant: String,
+    pub stored_bytes: u64,
+    pub quota_bytes: Option<u64>,
+}
+
+impl TenantUsage {
+    /// How much of its quota it uses, rounded down. From 100 on, its values are refused.
+    pub fn percent(&self) -> Option<u128> {
+        let stored = 100 * u128::from(self.stored_bytes);
+        self.quota_bytes.map(|quota| stored.checked_div(quota.into()).unwrap_or(100))
+    }
+}
+
+impl Cluster {
+    /// Returns all tenants: those nearest to their quotas first, and then the largest.
+    pub fn tenants(&self, now: Moment) -> Vec<TenantUsage> {
+        let (quotas, usage) = (self.quotas(), self.usage(now));
+        let mut tenants =
+            Vec::from_iter(self.tenant_names(&quotas, &usage).into_iter().map(|(tenant, id)| {
+                let stored_bytes = usage.get(&id).copied().unwrap_or(0);
+                TenantUsage { tenant, stored_bytes, quota_bytes: quotas.get(&id).copied() }
+            }));
+        tenants.sort_by_key(|it| Reverse((it.percent(), it.stored_bytes)));
+        tenants
+    }
+
+    /// Sets or removes the quota of one of [`Cluster::tenants`].
+    pub fn set_quota(&self, tenant: &str, bytes: Option<u64>, now: Moment) -> Result<Decision<()>> {
+        self.settings()?;
+        let mut quotas = self.quotas();
+        let id = self.tenant_names(&quotas, &self.usage(now)).remove(tenant).ok_or_else(|| {
+            invalid(format!("there is no tenant {tenant:?}; `skerry ctl quota list` shows keyspaces and limited clients"))
+        })?;
+        match bytes {
+            Some(bytes) => quotas.insert(id, bytes),
+            None => quotas.remove(&id),
+        };
+        Ok(self.etcd_put_json(KEY.to_string(), &quotas))
+    }
+
+    /// Returns what stores are to enforce, unless this scheduler is too new to know the usage.
+    pub fn quotas_for_stores(&self, now: Moment) -> Option<Quotas> {
+        let quotas = self.quotas();
+        if quotas.is_empty() {
+            return Some(Quotas::default());
+        }
+        if now.since(self.began) < self.disconnected
+            && self.holders(now).any(|it| it.usage.is_none())
+        {
+            return None;
+        }
+        let usage = self.usage(now);
+        let stored = |id| usage.get(id).copied().unwrap_or(0);
+        Some(Quotas {
+            is_exceeded: quotas
+                .iter()
+                .map(|(id, quota)| (id.clone(), stored(id) >= *quota))
+                .collect(),
+        })
+    }
+
+    fn quotas(&self) -> ByTenant {
+        self.etcd_value(KEY)
+            .and_then(|value| serde_json::from_slice(&value).ok())
+            .unwrap_or_default()
+    }
+
+    /// Returns the stores whose reports count.
+    fn holders(&self, now: Moment) -> impl Iterator<Item = &StoreRecord> {
+        let down = self.patience().down;
+        self.stores.iter().filter(move |it| {
+            !it.is_tombstone() && !it.store.physically_destroyed && it.silence(now) <= down
+        })
+    }
+
+    fn usage(&self, now: Moment) -> ByTenant {
+        let mut sums = ByTenant::new();
+        for (id, bytes) in self.holders(now).flat_map(|store| &store.usage).flat_map(|it| &it.bytes)
+        {
+            let sum = sums.entry(id.clone()).or_default();
+            *sum = sum.saturating_add(*bytes);
+        }
+        sums
+    }
+
+    /// Maps the names that operators use to those in heartbeats.
+    fn tenant_names(&self, quotas: &ByTenant, usage: &ByTenant) -> BTreeMap<String, String> {
+        let clients = quotas.keys().chain(usage.keys()).filter(|id| id.starts_with(tenant::CLIENT));
+        let named = |keyspace: KeyspaceMeta| {
+            let id = tenant::of_keyspace(keyspace.id.unwrap_or_default());
+            let is_listed = is_living(keyspace.state())
+                || quotas.contains_key(&id)
+                || usage.get(&id) > Some(&0);
+            is_listed.then(|| (format!("{}{}", tenant::KEYSPACE, keyspace.name), id))
+        };
+        let keyspaces = if self.has_keyspaces() { self.keyspaces.list(0, 0) } else { Vec::new() };
+        clients
+            .map(|id| (id.clone(), id.clone()))
+            .chain(keyspaces.into_iter().filter_map(named))
+            .collect()
+    }
+}
