@@ -16,6 +16,7 @@ use axum::http::request::Parts;
 use axum::http::{Request, Response};
 use bytes::Bytes;
 use futures_util::{TryStreamExt as _, stream};
+use hyper::header::HeaderName;
 use prost::Message;
 use skerry_proto::shape::Shape;
 use skerry_proto::tikvpb::tikv_server::Tikv as _;
@@ -35,6 +36,7 @@ use crate::config::AnswerCompression;
 use crate::metrics::Metrics;
 
 const BATCH_COMMANDS: &str = "/tikvpb.Tikv/BatchCommands";
+static GRPC_TIMEOUT: HeaderName = HeaderName::from_static("grpc-timeout");
 /// The gRPC status code for an unknown method or service.
 const UNIMPLEMENTED: &str = "12";
 
@@ -158,7 +160,10 @@ impl Dispatch {
         let Some(call) = HotCall::of(head.uri.path()) else {
             return Ok(self.route(peer, head, message.body()).await);
         };
-        let metadata = MetadataMap::from_headers(head.headers.clone());
+        // Handlers read no other header.
+        let timeout =
+            head.headers.get(&GRPC_TIMEOUT).map(|value| (GRPC_TIMEOUT.clone(), value.clone()));
+        let metadata = MetadataMap::from_headers(timeout.into_iter().collect());
         let mut request =
             tonic::Request::from_parts(metadata, Default::default(), message.bytes.clone());
         // Handlers need the peer only to check its scope, and an extension costs an allocation.

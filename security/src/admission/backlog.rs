@@ -5,13 +5,17 @@
 //! 2. What is left over from one check to the next is reserved. If that fails, the connection is closed.
 //! 3. If every reader is waiting for more, nothing is buffered: the rest belonged to calls that ended unread.
 //!
+//! An unread frame also keeps the buffer that it was read into. So the *filler* between the frames of a stream counts
+//! too, from the time when a reader last had nothing to read.
+//!
 //! Trailers would be buffered too, at up to a hundred times their size. No client sends any, so they are refused.
 
+use std::collections::BTreeMap;
 use std::future::poll_fn;
 use std::pin::Pin;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicI64, Ordering::SeqCst};
-use std::task::{Context, Wake, Waker};
+use std::sync::{Arc, Mutex};
+
+use std::task::{Context, Poll, Wake, Waker, ready};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -23,13 +27,18 @@ use tonic::body::Body;
 
 use super::{Client, Reservation};
 use crate::connection::PREFACE_BYTES;
+use crate::locked;
 
 pub(super) const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// A smaller backlog is part of the cost of a connection.
 const BYTES_MIN: i64 = 16 << 10;
 /// hyper's window, and the half that it allows for the overhead of small frames.
 const BYTES_MAX: i64 = 3 << 19;
+const FRAME_HEADER_BYTES: usize = 9;
 const FRAME_OVERHEAD_BYTES: i64 = 256;
+/// The size of a read buffer, in the smallest frames that can keep one.
+const BUFFER_FACTOR: i64 = 64;
+const COPIED_BYTES_MAX: usize = 8 << 10;
 /// Types of frames.
 const DATA: u8 = 0;
 const HEADERS: u8 = 1;
@@ -37,9 +46,11 @@ const HEADERS: u8 = 1;
 /// What the readers of a connection have in common.
 #[derive(Default)]
 pub(super) struct Readers {
-    taken: AtomicI64,
-    /// How many are not waiting for a frame.
-    busy: AtomicI64,
+    taken: i64,
+    /// A recent value of the connection's filler.
+    filler: i64,
+    /// How many are not waiting for a frame, by `filler` when they last were.
+    busy: BTreeMap<i64, usize>,
 }
 
 /// See the module docs. Its errors are reasons to close the connection.
@@ -49,9 +60,12 @@ pub(crate) struct Backlog {
     skip: usize,
     header: Vec<u8>,
     last_stream: u32,
+    /// The stream of the last DATA frame, and its bytes since one of another.
+    run: (u32, i64),
     received: i64,
-    /// The next check, and `received` at the one before.
-    check: Option<(Pin<Box<Sleep>>, i64)>,
+    filler: i64,
+    /// The next check, and `received` and `filler` at the one before.
+    check: Option<(Pin<Box<Sleep>>, i64, i64)>,
     memory: Option<Reservation>,
 }
 
@@ -62,7 +76,9 @@ impl Backlog {
             skip: PREFACE_BYTES,
             header: Vec::new(),
             last_stream: 0,
+            run: (0, 0),
             received: 0,
+            filler: 0,
             check: None,
             memory: None,
         }
@@ -76,49 +92,68 @@ impl Backlog {
             let [l2, l1, l0, kind, _flags, s3, s2, s1, s0] = self.header[..] else { continue };
             self.header.clear();
             self.skip = u32::from_be_bytes([0, l2, l1, l0]) as usize;
-            match (kind, u32::from_be_bytes([s3 & 0x7F, s2, s1, s0])) {
-                (DATA, _) => self.received += cost(self.skip),
-                (HEADERS, stream) if stream > self.last_stream => self.last_stream = stream,
-                (HEADERS, _) => return Err("a request has trailers"),
-                _ => {}
-            }
+            self.count(kind, u32::from_be_bytes([s3 & 0x7F, s2, s1, s0]), self.skip)?;
         }
         self.skip -= bytes.len();
+        Ok(())
+    }
+
+    fn count(&mut self, kind: u8, stream: u32, length: usize) -> Result<(), &'static str> {
+        if kind == HEADERS && stream <= std::mem::replace(&mut self.last_stream, stream) {
+            return Err("a request has trailers");
+        }
+        let bytes = (FRAME_HEADER_BYTES + length) as i64;
+        if kind != DATA {
+            self.filler += bytes;
+            return Ok(());
+        }
+        if stream != self.run.0 {
+            self.filler += std::mem::replace(&mut self.run, (stream, 0)).1;
+        }
+        self.run.1 += bytes;
+        self.received += cost(length);
         Ok(())
     }
 
     /// Steps 2 and 3, if they are due.
     pub(crate) fn check(&mut self, task: &mut Context<'_>) -> Result<(), &'static str> {
         let Client { readers, tenant, shares, .. } = &*self.client;
+        let mut readers = locked(readers);
         loop {
-            if let Some((timer, received)) = &mut self.check {
+            if let Some((timer, received, filler)) = &mut self.check {
                 if timer.as_mut().poll(task).is_pending() {
                     return Ok(());
                 }
-                // In this order, so that a frame that is being taken is not subtracted twice.
-                let shares = shares.get().filter(|_| readers.busy.load(SeqCst) > 0);
-                let left = (*received - readers.taken.load(SeqCst)).max(0);
-                if let Some(shares) = shares {
+                if let Some(shares) = shares.get().filter(|_| !readers.busy.is_empty()) {
                     let memory =
                         self.memory.get_or_insert_with(|| shares.backlogs.nothing(*tenant));
-                    if !memory.try_resize(left.min(BYTES_MAX) as usize) {
-                        return Err(
-                            "too many connections of this client have requests that wait to be read",
-                        );
+                    let bytes = readers.backlog(*received, *filler) as usize;
+                    if bytes > shares.backlogs.bytes_max() || !memory.try_resize(bytes) {
+                        return Err("too many requests of this client wait to be read");
                     }
                 } else {
-                    (self.received, self.memory) = (self.received - left, None);
+                    self.received -= (*received - readers.taken).max(0);
+                    self.memory = None;
                 }
+                readers.filler = *filler;
             }
-            // The rest of a frame that was only announced at a check is subtracted twice.
-            let taken = readers.taken.load(SeqCst);
-            self.received = self.received.max(taken);
-            if self.received - taken <= BYTES_MIN {
-                (self.check, self.memory) = (None, None);
+            // A frame that was half here at a check has been subtracted twice.
+            self.received = self.received.max(readers.taken);
+            if readers.backlog(self.received, self.filler) <= BYTES_MIN {
+                (self.check, self.memory, readers.filler) = (None, None, self.filler);
                 return Ok(());
             }
-            self.check = Some((Box::pin(sleep(CHECK_INTERVAL)), self.received));
+            self.check = Some((Box::pin(sleep(CHECK_INTERVAL)), self.received, self.filler));
         }
+    }
+}
+
+impl Readers {
+    /// Returns the memory of what is left of the frames up to these counts.
+    fn backlog(&self, received: i64, filler: i64) -> i64 {
+        let unread = (received - self.taken).clamp(0, BYTES_MAX);
+        let since = self.busy.keys().next().unwrap_or(&self.filler);
+        unread + (filler - since).clamp(0, BUFFER_FACTOR * unread)
     }
 }
 
@@ -129,57 +164,90 @@ fn cost(frame_bytes: usize) -> i64 {
 /// The body of a request.
 pub(super) struct Reader {
     body: Body,
-    state: Arc<ReaderState>,
+    /// What had arrived with the headers.
+    first: Option<Result<Option<Bytes>, Status>>,
+    /// `None` if that was all, as it is for most calls.
+    state: Option<Arc<ReaderState>>,
 }
 
 /// Is the body's waker: a reader is busy from its wake-up on, even if its handler never polls it again.
 struct ReaderState {
     client: Arc<Client>,
-    is_busy: AtomicBool,
+    /// Its key in [`Readers::busy`].
+    busy_since: Mutex<Option<i64>>,
     task: AtomicWaker,
 }
 
 impl Reader {
-    pub(super) fn new(client: Arc<Client>, body: Body) -> Reader {
-        let state = ReaderState { client, is_busy: false.into(), task: AtomicWaker::new() };
-        state.set_busy(true);
-        Reader { body, state: Arc::new(state) }
+    pub(super) fn new(client: &Arc<Client>, mut body: Body) -> Reader {
+        let first = match poll_content(client, &mut body, Waker::noop()) {
+            Poll::Ready(first) => Some(first),
+            Poll::Pending => None,
+        };
+        let state = (!body.is_end_stream()).then(|| {
+            let state = ReaderState {
+                client: client.clone(),
+                busy_since: Mutex::default(),
+                task: AtomicWaker::new(),
+            };
+            state.set_busy(true);
+            Arc::new(state)
+        });
+        Reader { body, first, state }
     }
 
     pub(super) fn is_at_end(&self) -> bool {
-        self.body.is_end_stream()
+        self.first.is_none() && self.body.is_end_stream()
     }
 
     /// Returns the content of the next frame.
     pub(super) async fn next(&mut self) -> Result<Option<Bytes>, Status> {
-        let frame = poll_fn(|task| {
-            let waker = Waker::from(self.state.clone());
-            self.state.task.register(task.waker());
-            let mut poll = || Pin::new(&mut self.body).poll_frame(&mut Context::from_waker(&waker));
-            let frame = poll();
-            if frame.is_ready() {
-                return frame;
+        if let Some(first) = self.first.take() {
+            return first;
+        }
+        let Some(state) = &self.state else { return Ok(None) };
+        let waker = Waker::from(state.clone());
+        let content = poll_fn(|task| {
+            state.task.register(task.waker());
+            let content = poll_content(&state.client, &mut self.body, &waker);
+            if content.is_ready() {
+                return content;
             }
             // A frame that has arrived just now has found the reader still busy, so look once more.
-            self.state.set_busy(false);
-            poll()
+            state.set_busy(false);
+            poll_content(&state.client, &mut self.body, &waker)
         });
-        let frame = frame.await;
-        self.state.set_busy(true);
-        let bytes = frame.transpose()?.map(|frame| frame.into_data().unwrap_or_default());
-        self.state
-            .client
-            .readers
-            .taken
-            .fetch_add(cost(bytes.as_ref().map_or(0, Bytes::len)), SeqCst);
-        Ok(bytes)
+        let content = content.await;
+        state.set_busy(true);
+        content
     }
+}
+
+fn poll_content(
+    client: &Client,
+    body: &mut Body,
+    waker: &Waker,
+) -> Poll<Result<Option<Bytes>, Status>> {
+    let frame = ready!(Pin::new(body).poll_frame(&mut Context::from_waker(waker))).transpose()?;
+    Poll::Ready(Ok(frame.map(|frame| {
+        let bytes = frame.into_data().unwrap_or_default();
+        locked(&client.readers).taken += cost(bytes.len());
+        // A copy does not keep the read buffer.
+        if bytes.len() <= COPIED_BYTES_MAX { Bytes::copy_from_slice(&bytes) } else { bytes }
+    })))
 }
 
 impl ReaderState {
     fn set_busy(&self, is_busy: bool) {
-        if self.is_busy.swap(is_busy, SeqCst) != is_busy {
-            self.client.readers.busy.fetch_add(if is_busy { 1 } else { -1 }, SeqCst);
+        let mut since = locked(&self.busy_since);
+        if since.is_some() == is_busy {
+            return;
+        }
+        let Readers { busy, filler, .. } = &mut *locked(&self.client.readers);
+        match since.take() {
+            None => *busy.entry(*since.insert(*filler)).or_default() += 1,
+            Some(since) if busy[&since] == 1 => drop(busy.remove(&since)),
+            Some(since) => *busy.entry(since).or_default() -= 1,
         }
     }
 }

@@ -62,8 +62,10 @@ where
                 Some(Ok(call)) => call,
                 Some(Err(status)) => return Ok(guard::refusal(status, &request)),
             };
+            // Before any wait, so that the connection knows of an unread body.
+            let requests = take_body(&call, &mut request);
             let serving = pin!(async {
-                let _message = match admit(&call, &mut request).await {
+                let _message = match admit(requests, &mut request).await {
                     Ok(message) => message,
                     Err(status) => return Ok(status.into_http()),
                 };
@@ -75,21 +77,26 @@ where
     }
 }
 
-/// Replaces the body with one of admitted messages. Returns that of a unary call.
-pub(super) async fn admit(
-    call: &Arc<Admitted>,
-    request: &mut Request<Body>,
-) -> Result<Option<Received>, Status> {
+/// Takes the body of a gRPC call, and drops one that no handler reads.
+pub(super) fn take_body(call: &Arc<Admitted>, request: &mut Request<Body>) -> Option<Requests> {
     let Some(shape) = Admission::shape_of(request.uri().path()) else {
         // All other methods of HTTP need an admin.
         if request.method().is_safe() {
             *request.body_mut() = Body::empty();
         }
-        return Ok(None);
+        return None;
     };
     let body = std::mem::take(request.body_mut());
-    let requests = Requests::new(call, shape, request.headers(), body);
-    if shape.is_stream {
+    Some(Requests::new(call, shape, request.headers(), body))
+}
+
+/// Gives the request a body of admitted messages. Returns that of a unary call.
+pub(super) async fn admit(
+    requests: Option<Requests>,
+    request: &mut Request<Body>,
+) -> Result<Option<Received>, Status> {
+    let Some(requests) = requests else { return Ok(None) };
+    if requests.shape.is_stream {
         *request.body_mut() = streamed(requests);
         return Ok(None);
     }

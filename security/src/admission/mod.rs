@@ -75,7 +75,7 @@ pub struct Client {
     arriving: Arc<()>,
     /// Has a clone for each unsent response since [`Client::take_unsent`].
     unsent: Mutex<Arc<()>>,
-    readers: Readers,
+    readers: Mutex<Readers>,
     /// Set by its first call.
     shares: OnceLock<Arc<Shares>>,
 }

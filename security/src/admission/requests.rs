@@ -55,7 +55,7 @@ impl Received {
 /// The request messages of one call.
 pub struct Requests {
     call: Arc<Admitted>,
-    shape: Shape,
+    pub(super) shape: Shape,
     is_gzip: bool,
     body: Reader,
     /// Received, but not yet consumed.
@@ -67,7 +67,7 @@ pub struct Requests {
 impl Requests {
     pub fn new(call: &Arc<Admitted>, shape: Shape, headers: &HeaderMap, body: Body) -> Requests {
         let is_gzip = headers.get("grpc-encoding").is_some_and(|name| name == "gzip");
-        let body = Reader::new(call.client.clone(), body);
+        let body = Reader::new(&call.client, body);
         Requests { call: call.clone(), shape, is_gzip, body, chunk: Bytes::new(), buffer: None }
     }
 

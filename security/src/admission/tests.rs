@@ -169,7 +169,7 @@ async fn the_layer_passes_large_messages_one_by_one_and_counts_the_buffers_of_st
     let admitted = async |method, path| {
         let mut request =
             Request::builder().method(method).uri(path).body(body(&bytes, MIB, true)).unwrap();
-        layer::admit(&call, &mut request).await.unwrap();
+        layer::admit(layer::take_body(&call, &mut request), &mut request).await.unwrap();
         request.into_body()
     };
     assert!(admitted("GET", "/metrics").await.is_end_stream());
@@ -228,7 +228,7 @@ async fn a_backlog_is_reserved_only_while_a_reader_leaves_it() {
             let mut frames = Some(frames);
             let body = Body::new(axum::body::Body::from_stream(stream::once(body)));
             let (mut reader, mut backlog) =
-                (backlog::Reader::new(client.clone(), body), Backlog::new(client));
+                (backlog::Reader::new(&client, body), Backlog::new(client));
             assert!(reader.next().now_or_never().is_none());
             backlog.receive(&[vec![0; 24], http2_frame(0, 1, MIB / 4)].concat()).unwrap();
             let task = &mut std::task::Context::from_waker(std::task::Waker::noop());
@@ -244,4 +244,31 @@ async fn a_backlog_is_reserved_only_while_a_reader_leaves_it() {
         }
         assert_eq!(kept.len(), expected);
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn unread_frames_are_charged_for_what_lies_between_them() {
+    let (small, other_kind, other_stream) =
+        (http2_frame(0, 1, 1), http2_frame(99, 0, 16_000), http2_frame(0, 3, 16_000));
+    let task = &mut std::task::Context::from_waker(std::task::Waker::noop());
+    for (filler, is_kept) in [(vec![], true), (other_kind.clone(), false), (other_stream, false)] {
+        let client = open(&Admission::new(MIB, 8 * MIB, ""), "a").client.clone();
+        let mut backlog = Backlog::new(client.clone());
+        // What came before the call does not count.
+        backlog.receive(&[vec![0; 24], other_kind.repeat(300)].concat()).unwrap();
+        backlog.check(task).unwrap();
+        let _reader = backlog::Reader::new(&client, body(b"", 1, true));
+        backlog.receive(&[&small[..], &filler].concat().repeat(300)).unwrap();
+        backlog.check(task).unwrap();
+        tokio::time::sleep(2 * backlog::CHECK_INTERVAL).await;
+        assert_eq!(backlog.check(task).is_ok(), is_kept);
+    }
+}
+
+#[tokio::test]
+async fn a_small_message_does_not_keep_its_read_buffer() {
+    let buffer = Bytes::from(framed(0, &pairs(1)));
+    let body = Body::new(axum::body::Body::from(buffer.clone()));
+    let _message = requests(&open(&admission(), "a"), body).only().await.unwrap();
+    assert!(buffer.is_unique());
 }
