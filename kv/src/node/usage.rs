@@ -5,7 +5,7 @@
 //! sum over all stores then stays the same while leaders move.
 //!
 //! A tenant is measured again only if one of its regions has applied something, and then so seldom that all
-//! measurements take a twentieth of one thread. A tenth more or less in its table files cuts that wait short.
+//! measurements take at most a tenth of one thread. A tenth more or less in its table files cuts that wait short.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
@@ -16,13 +16,13 @@ use skerry_proto::codec::{
     KeyMode, decode_bytes, encode_bytes, keyspace_of, keyspace_prefix, next_prefix,
 };
 use skerry_proto::metapb::Region;
-use skerry_proto::nodepb::Usage;
+use skerry_proto::nodepb::{Share, Usage};
 use skerry_proto::region::{KeyBounds, is_before_end};
 use skerry_proto::tenant;
 use skerry_raftstore::Result;
 use skerry_raftstore::background::live_bytes;
 use skerry_raftstore::engine::{ColumnFamily, Engine, KeyRange};
-use skerry_raftstore::extent::scale;
+
 use skerry_raftstore::keys::{self, DataSpace};
 use skerry_raftstore::time::{Clock, SystemClock};
 use skerry_security::Scopes;
@@ -50,7 +50,7 @@ pub(super) struct Meter {
 }
 
 struct Measurement {
-    bytes: u64,
+    share: Share,
     table_bytes: u64,
     /// A hash of the apply states of the tenant's regions, and whether it differed at the last look.
     applied: u64,
@@ -75,12 +75,13 @@ impl Meter {
             let (began, regions) = (SystemClock.monotonic(), storage.regions());
             let tenants = self.tenants(&regions);
             self.measurements.retain(|name, _| tenants.contains_key(name));
-            let changing =
-                self.measurements.values().filter(|it| it.is_changing).count().max(1) as u32;
+            let load = self.load();
             let mut measuring = Duration::ZERO;
             for (name, ranges) in &tenants {
-                let rest = changing * if quotas.has(name) { REST } else { REST_WITHOUT_QUOTA };
-                match block_in_place(|| self.update(name, ranges, &regions, rest, &SystemClock)) {
+                let rest = if quotas.has(name) { REST } else { REST_WITHOUT_QUOTA };
+                match block_in_place(|| {
+                    self.update(name, ranges, &regions, rest, load, &SystemClock)
+                }) {
                     Ok(took) => measuring += took,
                     Err(error) => {
                         warn!(logger, "a tenant could not be measured"; "tenant" => name, "reason" => %error)
@@ -89,13 +90,19 @@ impl Meter {
                 // The store may be stopping.
                 yield_now().await;
             }
-            let bytes =
-                self.measurements.iter().map(|(name, it)| (name.clone(), it.bytes)).collect();
-            quotas.set_usage(Usage { bytes });
+            let shares =
+                self.measurements.iter().map(|(name, it)| (name.clone(), it.share.clone()));
+            quotas.set_usage(Usage { tenants: shares.collect() });
             let looking = SystemClock.monotonic() - began - measuring;
             // The upper limit is for a process that was suspended.
             tokio::time::sleep((REST * looking).clamp(INTERVAL, 10 * INTERVAL)).await;
         }
+    }
+
+    /// Returns the number of tenants that change, and how long it takes to measure them all.
+    fn load(&self) -> (u32, Duration) {
+        let changing = self.measurements.values().filter(|it| it.is_changing);
+        (changing.clone().count() as u32, changing.map(|it| it.took).sum())
     }
 
     /// Returns all limited clients, and the keyspaces that have one of `regions`.
@@ -152,6 +159,7 @@ impl Meter {
         ranges: &Ranges,
         regions: &[Arc<Region>],
         rest: u32,
+        (changing, all): (u32, Duration),
         clock: &dyn Clock,
     ) -> Result<Duration> {
         let (engine, mut hasher) = (&*self.engine, DefaultHasher::new());
@@ -168,26 +176,37 @@ impl Meter {
             (hasher.finish(), tables.sum::<Result<u64>>()?, clock.monotonic());
         if let Some(last) = self.measurements.get_mut(name) {
             last.is_changing = last.applied != applied;
-            let wait = if last.is_changing { AGE_MAX.min(rest * last.took) } else { AGE_MAX };
+            // A small tenant does not wait for large ones, nor a large one for many that cost nothing.
+            let round = (changing * last.took).min(all).max(last.took);
+            let wait = if last.is_changing { AGE_MAX.min(rest * round) } else { AGE_MAX };
             if at < last.at + wait
                 && table_bytes.abs_diff(last.table_bytes) <= last.table_bytes / 10
             {
                 return Ok(Duration::ZERO);
             }
         }
-        let mut bytes = 0;
+        let mut share = Share::default();
         for (family, range) in ranges {
-            // A store without a region here has at most data that it is about to remove.
-            let own = overlapping(regions, range);
-            let replicas: usize = own.iter().map(|region| region.peers.len()).sum();
-            bytes += scale(live_bytes(engine, *family, range)?, own.len() as u64, replicas as u64);
+            add(&mut share, live_bytes(engine, *family, range)?, overlapping(regions, range));
         }
         let took = clock.monotonic() - at;
         self.measurements.insert(
             name.to_string(),
-            Measurement { bytes, table_bytes, applied, is_changing: true, at, took },
+            Measurement { share, table_bytes, applied, is_changing: true, at, took },
         );
         Ok(took)
+    }
+}
+
+/// Adds `bytes`, as if they were spread evenly over `regions`. Without any, they are about to be removed.
+fn add(share: &mut Share, bytes: u64, regions: &[Arc<Region>]) {
+    for region in regions.iter().filter(|_| bytes > 0) {
+        let replicas = region.peers.len().max(1) as u64;
+        let own = bytes / regions.len() as u64 / replicas;
+        share.bytes += own;
+        for peer in region.peers.iter().filter(|_| replicas > 1) {
+            *share.in_place_of.entry(peer.store_id).or_default() += own / (replicas - 1);
+        }
     }
 }
 
@@ -218,7 +237,9 @@ mod tests {
     /// Returns the usage of the keys from `b` to `e`. They are in region 1, which has two replicas.
     fn usage(meter: &mut Meter, clock: &ManualClock) -> u64 {
         let regions = [(1, "", "m", 2), (2, "m", "", 5)].map(|(id, start, end, replicas)| {
-            let peers = vec![Default::default(); replicas];
+            let peers = (0..replicas)
+                .map(|store_id| skerry_proto::metapb::Peer { store_id, ..Default::default() })
+                .collect();
             Arc::new(Region {
                 id,
                 start_key: start.into(),
@@ -228,10 +249,12 @@ mod tests {
             })
         });
         let ranges = meter.ranges(&[KeyBounds::new(b"c", b"e"), KeyBounds::new(b"b", b"d")]);
-        meter.update("t", &ranges, &regions, REST, clock).unwrap();
+        // Beside a hundred empty tenants.
+        meter.update("t", &ranges, &regions, REST, (101, meter.load().1), clock).unwrap();
         let last = meter.measurements.get_mut("t").unwrap();
         last.took = Duration::from_secs(1);
-        last.bytes
+        assert_eq!(last.share.in_place_of[&1], last.share.bytes);
+        last.share.bytes
     }
 
     #[test]

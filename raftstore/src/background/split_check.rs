@@ -180,7 +180,19 @@ impl SplitCheck<'_> {
 pub fn live_bytes(engine: &dyn Engine, family: ColumnFamily, range: &KeyRange) -> Result<u64> {
     let (map, table_bytes) =
         (Map { family, range: range.clone() }, engine.table_size(family, range)?);
-    Ok(outline_of(engine, engine.view().as_ref(), &map, table_bytes)?.total().bytes)
+    let outline = outline_of(engine, engine.view().as_ref(), &map, table_bytes)?;
+    if table_bytes < SAMPLED_TABLE_BYTES {
+        return Ok(outline.total().bytes);
+    }
+    // The parts have equal shares of the files. A sample that hits a run of zeros makes its parts a hundred times too
+    // large, so the largest eighth is limited to twice the next part, or twice its share.
+    let ends = outline.marks().iter().skip(1).map(|mark| mark.before).chain([outline.total()]);
+    let mut parts = Vec::from_iter(
+        outline.marks().iter().zip(ends).map(|(start, end)| end.bytes - start.before.bytes),
+    );
+    parts.sort_unstable();
+    let part_max = 2 * parts[parts.len() * 7 / 8].max(table_bytes / parts.len() as u64);
+    Ok(parts.into_iter().map(|bytes| bytes.min(part_max)).sum())
 }
 
 fn outline_of(

@@ -3,7 +3,7 @@
 //! Each store reports its part of every tenant's usage, and is told whose sum has reached its quota. Only stores know
 //! the limited clients. The quotas are one etcd key, like the alarms; the usage is not saved.
 //!
-//! A silent store's last report counts until the store is down, which is when others get its replicas.
+//! The part of a silent store is estimated by those that have the other replicas of its regions.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -17,7 +17,6 @@ use super::{Cluster, Decision, invalid};
 use crate::error::Result;
 use crate::keyspace::is_living;
 use crate::moment::Moment;
-use crate::stores::StoreRecord;
 
 const KEY: &str = "/skerry/quotas";
 
@@ -74,7 +73,7 @@ impl Cluster {
             return Some(Quotas::default());
         }
         if now.since(self.began) < self.disconnected
-            && self.holders(now).any(|it| it.usage.is_none())
+            && self.stores.iter().any(|it| !it.is_tombstone() && it.usage.is_none())
         {
             return None;
         }
@@ -94,20 +93,19 @@ impl Cluster {
             .unwrap_or_default()
     }
 
-    /// Returns the stores whose reports count.
-    fn holders(&self, now: Moment) -> impl Iterator<Item = &StoreRecord> {
-        let down = self.patience().down;
-        self.stores.iter().filter(move |it| {
-            !it.is_tombstone() && !it.store.physically_destroyed && it.silence(now) <= down
-        })
-    }
-
     fn usage(&self, now: Moment) -> ByTenant {
+        let live = self.stores.iter().filter(|it| it.silence(now) <= self.disconnected);
+        let reports =
+            BTreeMap::from_iter(live.filter_map(|it| Some((it.store.id, it.usage.as_ref()?))));
         let mut sums = ByTenant::new();
-        for (id, bytes) in self.holders(now).flat_map(|store| &store.usage).flat_map(|it| &it.bytes)
-        {
+        for (id, share) in reports.values().flat_map(|it| &it.tenants) {
+            let missing =
+                share.in_place_of.iter().filter(|(store, _)| !reports.contains_key(store));
             let sum = sums.entry(id.clone()).or_default();
-            *sum = sum.saturating_add(*bytes);
+            *sum = missing
+                .map(|(_, bytes)| *bytes)
+                .chain([share.bytes])
+                .fold(*sum, u64::saturating_add);
         }
         sums
     }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use skerry_proto::gcpb::RangeDeletion;
 use skerry_proto::metapb::{Peer, Region, RegionEpoch, Store};
-use skerry_proto::nodepb::{NodeReport, StoreReport, Usage, Watermark};
+use skerry_proto::nodepb::{NodeReport, Share, StoreReport, Usage, Watermark};
 use skerry_proto::pdpb::{RegionHeartbeatRequest, StoreStats};
 use skerry_proto::region::KeyBounds;
 use skerry_proto::types::{ClusterId, StoreId};
@@ -244,11 +244,13 @@ fn a_flood_of_range_deletions_widens_no_record_of_another_client() {
 }
 
 #[test]
-fn a_quota_is_compared_with_the_last_usage_of_every_store_that_is_not_down() {
+fn a_quota_is_compared_with_the_sum_of_all_stores_and_estimates_for_silent_ones() {
     let mut cluster = cluster("");
     cluster.install(vec![Change::Store(Store { id: 9, address: "b:1".into(), ..store(1) })], at(0));
     let report = |cluster: &mut Cluster, store_id, seconds, bytes: Option<u64>| {
-        let usage = bytes.map(|bytes| Usage { bytes: [("client/a".into(), bytes)].into() });
+        let share = |bytes| Share { bytes, in_place_of: [(1, bytes), (9, bytes)].into() };
+        let usage =
+            bytes.map(|bytes| Usage { tenants: [("client/a".into(), share(bytes))].into() });
         cluster
             .store_heartbeat(StoreStats { store_id, usage, ..Default::default() }, at(seconds))
             .unwrap();
@@ -271,8 +273,8 @@ fn a_quota_is_compared_with_the_last_usage_of_every_store_that_is_not_down() {
         let title = format!("Warning: The tenant client/a is {state} its quota");
         assert_eq!(titles(&facts(&cluster, 2)), if state.is_empty() { "" } else { &title });
     }
-    let down = cluster.patience().down.as_secs();
-    assert_eq!([is_over(&cluster, down), is_over(&cluster, down + 2)], [Some(true), Some(false)]);
-    cluster.install(vec![Change::Store(Store { physically_destroyed: true, ..store(5) })], at(2));
-    assert_eq!(is_over(&cluster, 2), Some(false));
+    for bytes in [30, 70] {
+        (5..60).for_each(|seconds| report(&mut cluster, 1, seconds, Some(bytes)));
+        assert_eq!(cluster.tenants(at(60))[0].stored_bytes, 2 * bytes, "the other is silent");
+    }
 }

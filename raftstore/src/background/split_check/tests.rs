@@ -329,3 +329,15 @@ proptest! {
         }
     }
 }
+
+#[test]
+fn a_run_of_zeros_in_a_sample_does_not_multiply_the_live_bytes() {
+    let value = |number| if number < 100 { vec![0; 10 << 10] } else { noise(number, 10 << 10) };
+    let pairs = || (0..2_500_u64).map(|number| (data_key(&number.to_be_bytes()), value(number)));
+    let mut config = RocksConfig::default();
+    config.compression_per_level.fill(crate::config::Compression::Lz4);
+    let case =
+        rocks(&config, |engine| write(engine, FAMILY, pairs()), |engine| engine.flush(FAMILY));
+    let bytes = live_bytes(&*case.engine, FAMILY, &KeyRange::new("z", "{")).expect("a read");
+    assert!((22 * MIB..28 * MIB).contains(&bytes), "{bytes}");
+}
