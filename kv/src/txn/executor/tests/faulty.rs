@@ -45,6 +45,16 @@ fn a_lock_that_has_promised_more_than_its_primary_key_commits_as_promised() {
     assert_eq!([69, 70].map(|ts| world.get("b", ts).unwrap().is_some()), [false, true]);
 }
 
+#[test]
+fn locks_whose_keys_are_too_long_for_one_log_entry_are_resolved_one_by_one() {
+    let mut world = World::new();
+    for number in 0..70 {
+        let mutations = vec![Mutation::new(Key::of(&vec![number; 60_000]), Change::Delete)];
+        world.write(Prewrite { mutations, ..put("p", 10, CommitMode::TwoPhases) }).unwrap();
+    }
+    resolve_for_collection(&mut world);
+}
+
 /// A command of any kind. There are so few keys and timestamps that they collide all the time.
 #[derive(Clone, Debug)]
 struct Step {
