@@ -134,7 +134,10 @@ fn main() {
     println!("| beside | p99 alone | p99 | times | failures |\n| --- | --- | --- | --- | --- |");
     for noise in [UnboundedScans, ValuesOf4MiB, TenThousandStreams, NeverReads, TimestampsInBulk] {
         let ground = Ground::new();
-        let process = ground.playground().start();
+        // These clients do not follow splits.
+        let config = ground
+            .file("whole.toml", "[raftstore]\nregion-size-max = '64GiB'\nsplit-size = '32GiB'");
+        let process = ground.playground().with("--config", config).start();
         let addresses = process.addresses();
         let yielding = || assert!(rustix::process::nice(19).is_ok());
         let other = Builder::new_multi_thread()
