@@ -24,6 +24,7 @@ pub mod grpc;
 pub mod redaction;
 pub mod region;
 pub mod shape;
+pub mod split_limits;
 mod sum;
 pub mod tenant;
 pub mod types;

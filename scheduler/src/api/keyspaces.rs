@@ -115,7 +115,7 @@ async fn cut(api: &Api, id: u32) -> Result<(), Refusal> {
     let bounds = [KeyMode::Raw, KeyMode::Transactional].map(|mode| keyspace_bounds(mode, id));
     let keys: Vec<Bytes> =
         bounds.into_iter().flat_map(|(start, end)| [start.into(), end.into()]).collect();
-    let several = moves::split(&api.tenure, &keys, LOOKS).await?;
+    let several = moves::split(&api.tenure, &keys, LOOKS, moves::Caller::Admin).await?;
     match several.failed.iter().next() {
         None => Ok(()),
         Some((region, reason)) => {

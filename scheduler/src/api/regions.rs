@@ -278,7 +278,8 @@ async fn split(State(api): State<Api>, body: Bytes) -> Answer<Value> {
     if keys.is_empty() {
         return Err(refused("no keys to split at"));
     }
-    let several = moves::split(&api.tenure, &keys, request.retry_limit).await?;
+    let several =
+        moves::split(&api.tenure, &keys, request.retry_limit, moves::Caller::Admin).await?;
     let ids: Vec<u64> = several.well.iter().map(|id| id.get()).collect();
     let percentage = several.percentage();
     Ok(Json(json!({ "processed-percentage": percentage, "regions-id": ids })))

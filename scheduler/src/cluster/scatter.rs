@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use skerry_proto::pdpb::CheckPolicy;
+use skerry_proto::split_limits;
 use skerry_proto::types::{RegionId, StoreId};
 
 use super::{Cluster, Decision};
@@ -51,6 +52,7 @@ const GROUP_LIFE: Duration = Duration::from_secs(180);
 
 /// Beyond this many groups, the least recently used is dropped.
 const GROUPS_MAX: usize = 1_024;
+const GROUP_NAME_BYTES_MAX: usize = 1_024;
 
 /// Recently used scatter groups.
 #[derive(Debug, Default)]
@@ -124,6 +126,11 @@ impl Cluster {
         now: Moment,
     ) -> Result<Decision<BatchOutcome>> {
         self.settings()?;
+        if group.len() > GROUP_NAME_BYTES_MAX {
+            return Err(super::invalid(format!(
+                "the name of a group may have {GROUP_NAME_BYTES_MAX} bytes"
+            )));
+        }
         let mut spread = self.groups.take(group, now);
         let done = self.scatter_all(regions, &mut spread, now);
         self.groups.put(group, spread, now);
@@ -195,6 +202,24 @@ impl Cluster {
         Ok(Ok(self.start(plan, &record, now)?))
     }
 
+    /// Refuses what [`Cluster::split_at`] must not do for a client, as if all splits were on the fullest store.
+    pub fn check_client_split(&self, keys: &[Bytes]) -> Result<()> {
+        split_limits::check_keys(keys).map_err(super::invalid)?;
+        let is_new = |key: &&Bytes| {
+            self.regions.by_key(key).is_some_and(|it| {
+                it.region.start_key != **key && self.operators.has_room(it.id(), Priority::Admin)
+            })
+        };
+        let new = Vec::from_iter(keys.iter().filter(is_new).cloned());
+        let steps = self.operators()?.flat_map(|operator| &operator.steps);
+        let coming: usize = steps
+            .map(|step| if let Step::Split { keys, .. } = step { keys.len() } else { 0 })
+            .sum();
+        let present =
+            self.stores.iter().map(|store| self.regions.on(store.id()).replicas.len()).max();
+        split_limits::check_replicas(&new, present.unwrap_or(0) + coming).map_err(super::invalid)
+    }
+
     /// Splits regions at `keys`. A key that is already a boundary counts as done.
     pub fn split_at(&mut self, keys: &[Bytes], now: Moment) -> Result<Decision<BatchOutcome>> {
         self.settings()?;
@@ -207,7 +232,8 @@ impl Cluster {
             };
             match *key == record.region.start_key {
                 true => several.well.push(record.id()),
-                false => cuts.entry(record.id()).or_default().push(key.clone()),
+                // A slice would keep its whole request for as long as the operator is remembered.
+                false => cuts.entry(record.id()).or_default().push(Bytes::copy_from_slice(key)),
             }
         }
         let mut changes = Vec::new();

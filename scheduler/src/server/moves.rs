@@ -20,17 +20,31 @@ const SPLIT_PAUSE: Duration = Duration::from_millis(100);
 const SPLIT_LOOKS_MIN: u64 = 10;
 const SPLIT_LOOKS_MAX: u64 = 100;
 
+/// Who asks for a split.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Caller {
+    Client,
+    Admin,
+}
+
 /// Splits regions at `keys`, and waits up to a few seconds for the result.
 pub(crate) async fn split(
     tenure: &Arc<Tenure>,
     keys: &[Bytes],
     looks: u64,
+    caller: Caller,
 ) -> Result<BatchOutcome> {
     // The ids of the new regions wait for this too, and must not use up the polls.
     tenure.wait_for_stores().await;
     let mut left = looks.clamp(SPLIT_LOOKS_MIN, SPLIT_LOOKS_MAX);
     loop {
-        let several = tenure.decide(|cluster, now| cluster.split_at(keys, now)).await?;
+        let split = |cluster: &mut Cluster, now| {
+            if caller == Caller::Client {
+                cluster.check_client_split(keys)?;
+            }
+            cluster.split_at(keys, now)
+        };
+        let several = tenure.decide(split).await?;
         tenure.wake_streams();
         left -= 1;
         if several.failed.is_empty() || left == 0 {

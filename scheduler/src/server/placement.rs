@@ -360,7 +360,13 @@ impl Pd for Placement {
     ) -> Reply<SplitRegionsResponse> {
         let request = request.into_inner();
         admit(&self.tenure, request.header.as_ref())?;
-        let done = moves::split(&self.tenure, &request.split_keys, request.retry_limit).await;
+        let done = moves::split(
+            &self.tenure,
+            &request.split_keys,
+            request.retry_limit,
+            moves::Caller::Client,
+        )
+        .await;
         reply(&self.tenure, done, |header, several| {
             let several = several.unwrap_or_default();
             let (finished_percentage, regions_id) = (several.percentage(), ids(several.well));
@@ -406,7 +412,8 @@ impl Pd for Placement {
         admit(&self.tenure, request.header.as_ref())?;
         let keys = &request.split_keys;
         let done = async {
-            let cut = moves::split(&self.tenure, keys, request.retry_limit).await?;
+            let cut = moves::split(&self.tenure, keys, request.retry_limit, moves::Caller::Client)
+                .await?;
             let spread = moves::scatter(&self.tenure, &request.group, &cut.well).await?;
             Ok((cut, spread))
         };

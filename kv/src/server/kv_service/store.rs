@@ -14,6 +14,7 @@ use bytes::Bytes;
 use futures_util::stream::{self, StreamExt};
 use skerry_proto::codec::encode_bytes;
 use skerry_proto::kvrpcpb::*;
+use skerry_proto::split_limits;
 use skerry_proto::types::{StoreId, Ts};
 use skerry_proto::{errorpb, metapb};
 use skerry_raftstore::engine::{ColumnFamily, Durability, Engine, WriteBatch};
@@ -36,10 +37,6 @@ use crate::txn::TxnStore;
 use crate::txn::delete_range::UnsafeDestroyRange;
 use crate::txn::lock_waits::Edge;
 use crate::txn::read_index::ReadIndex;
-
-/// Limits on a SplitRegion request, which becomes one log entry.
-const SPLIT_KEYS_MAX: usize = 4_096;
-const SPLIT_BYTES_MAX: usize = 1 << 20;
 
 /// How long a replica may take to catch up before a range is destroyed. One without a leader would take forever.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
@@ -99,6 +96,7 @@ pub(super) struct StoreCalls {
     stopping: watch::Receiver<bool>,
     /// The sequence number of the last health feedback.
     feedbacks: AtomicU64,
+    splitting: Arc<tokio::sync::Mutex<()>>,
 }
 
 impl StoreCalls {
@@ -118,6 +116,7 @@ impl StoreCalls {
             inlet: context.inlet,
             stopping: context.stopping,
             feedbacks: AtomicU64::new(0),
+            splitting: Arc::default(),
         }
     }
 
@@ -262,19 +261,17 @@ impl StoreCalls {
         if keys.is_empty() {
             return Ok(vec![metapb::Region::clone(&region)]);
         }
-        let bytes: usize = keys.iter().map(Bytes::len).sum();
-        if keys.len() > SPLIT_KEYS_MAX || bytes > SPLIT_BYTES_MAX {
-            let reason = format!(
-                "{} keys of {bytes} bytes are too many to split at: {SPLIT_KEYS_MAX} keys of {SPLIT_BYTES_MAX} \
-                 bytes are allowed at a time",
-                keys.len()
-            );
-            return Err(Error::Refused(Refusal::Admin(reason)));
-        }
+        split_limits::check_keys(&keys).map_err(Refusal::Admin)?;
         let reporter = self.reporter.as_ref().ok_or_else(|| {
             Error::Refused(Refusal::Admin("a split needs a scheduler".to_string()))
         })?;
-        let parts = reporter.split(&region, keys).await?;
+        // One at a time, and to its end even if the caller goes, so that each counts the replicas of those before it.
+        let alone = self.splitting.clone().lock_owned().await;
+        split_limits::check_replicas(&keys, self.storage.regions().len())
+            .map_err(Refusal::Admin)?;
+        let reporter = reporter.clone();
+        let split = tokio::spawn(async move { (reporter.split(&region, keys).await, alone) });
+        let parts = split.await.map_err(|error| Error::Unknown(error.to_string()))?.0?;
         Ok(parts.into_iter().map(|part| metapb::Region::clone(&part)).collect())
     }
 

@@ -293,6 +293,40 @@ async fn unread_responses_do_not_cut_a_scheduler_from_its_leader() {
     tokio::time::timeout(PATIENCE, all).await.expect("the friend is served");
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_client_cannot_split_or_scatter_without_end() {
+    let site = Site::start("storage.key-size-max = '64KiB'").await;
+    let address = site.scheduler.addresses().scheduler;
+    // With keys as long as the first, a store may have 300 replicas.
+    let keys = |count| {
+        Vec::from_iter(
+            (0..count)
+                .map(|it| Bytes::from(if it == 0 { "k".repeat(51_000) } else { format!("k{it}") })),
+        )
+    };
+    let split =
+        SplitRegionRequest { context: site.context(), split_keys: keys(300), ..Default::default() };
+    let response = format!("{:?}", site.leader.store.clone().split_region(split).await);
+    assert!(response.contains("the limit for clients"), "{response:.300}");
+    let mut scheduler = client::scheduler(address);
+    let cluster_id = client::cluster_id(&mut scheduler).await.expect("an id");
+    let header = || Some(pdpb::RequestHeader { cluster_id, ..Default::default() });
+    for (count, words) in [(300, "the limit for clients"), (4_097, "too many to split at")] {
+        let split =
+            pdpb::SplitRegionsRequest { header: header(), split_keys: keys(count), retry_limit: 0 };
+        let response = format!("{:?}", scheduler.split_regions(split).await);
+        assert!(response.contains(words), "{response:.300}");
+    }
+    let scatter = pdpb::ScatterRegionRequest {
+        header: header(),
+        group: "g".repeat(2_000),
+        ..Default::default()
+    };
+    assert!(
+        format!("{:?}", scheduler.scatter_region(scatter).await).contains("the name of a group")
+    );
+}
+
 /// Returns requests for `message`: a short one, one with the longest value, and for each list the longest that
 /// admission accepts, with distinct keys and with the key `big` throughout. `first` is the context or header.
 fn worst_requests(
@@ -357,7 +391,7 @@ fn worst_requests(
     all
 }
 
-/// Sends each call's worst requests on 64 connections at once, and reads no response.
+/// Sends each call's worst requests on 64 connections at once, and reads no response. `CALL=Scan` selects calls.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "nightly"]
 async fn the_worst_requests_of_every_call_take_bounded_memory() {
@@ -376,8 +410,10 @@ async fn the_worst_requests_of_every_call_take_bounded_memory() {
     let patience = Duration::from_millis(
         skerry_tests::number_from_environment("OVERLOAD_MS").unwrap_or(4_000),
     );
+    let only = skerry_tests::text_from_environment("CALL").unwrap_or_default();
     let mut beyond = Vec::new();
     for (path, method) in methods
+        .filter(|(path, _)| path.contains(&only))
         .filter(|(path, _)| !matches!(of_call(path), None | Some(Access::Node | Access::Admin)))
     {
         let (site, is_store) = (Site::start("").await, path.starts_with("/tikvpb"));

@@ -1,0 +1,53 @@
+//! How far clients may split regions, at a store or through the scheduler. A key of a few bytes becomes a replica of
+//! 16 KiB on several stores, for good. Splits by size and those of operators have no such limits.
+
+use prost::bytes::Bytes;
+
+/// Of one request, which becomes a log entry.
+const KEYS_MAX: usize = 4_096;
+const BYTES_MAX: usize = 1 << 20;
+/// Of one store.
+const REPLICAS_MAX: usize = 30_000;
+/// A boundary is kept in many places, so each so many bytes of it count as another replica.
+const KEY_BYTES: usize = 512;
+
+/// Refuses a request with too many keys.
+pub fn check_keys(keys: &[Bytes]) -> Result<(), String> {
+    let (count, bytes) = (keys.len(), keys.iter().map(Bytes::len).sum::<usize>());
+    if count > KEYS_MAX || bytes > BYTES_MAX {
+        return Err(format!(
+            "{count} keys of {bytes} bytes are too many to split at: {KEYS_MAX} keys of {BYTES_MAX} bytes are allowed \
+             at a time"
+        ));
+    }
+    Ok(())
+}
+
+/// Refuses new boundaries for a store that has `replicas` already.
+pub fn check_replicas(keys: &[Bytes], replicas: usize) -> Result<(), String> {
+    let Some(longest) = keys.iter().map(Bytes::len).max() else { return Ok(()) };
+    let limit = REPLICAS_MAX / (1 + longest / KEY_BYTES);
+    if replicas + keys.len() > limit {
+        return Err(format!(
+            "a store would have over {limit} replicas, the limit for clients that split at such keys"
+        ));
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_limit_decides_alone() {
+        let keys = |count, bytes| vec![Bytes::from(vec![0; bytes]); count];
+        let sizes = [(4_096, 256), (4_097, 1), (4_096, 257)];
+        assert_eq!(
+            sizes.map(|(count, bytes)| check_keys(&keys(count, bytes)).is_ok()),
+            [true, false, false]
+        );
+        let fits = |(count, bytes)| check_replicas(&keys(count, bytes), 29_990).is_ok();
+        assert_eq!([(10, 511), (11, 1), (1, 512)].map(fits), [true, false, false]);
+    }
+}
