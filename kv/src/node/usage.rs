@@ -22,7 +22,6 @@ use skerry_proto::tenant;
 use skerry_raftstore::Result;
 use skerry_raftstore::background::live_bytes;
 use skerry_raftstore::engine::{ColumnFamily, Engine, KeyRange};
-
 use skerry_raftstore::keys::{self, DataSpace};
 use skerry_raftstore::time::{Clock, SystemClock};
 use skerry_security::Scopes;

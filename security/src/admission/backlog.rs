@@ -2,7 +2,7 @@
 //! flow-control window, a megabyte on each of thousands of connections, and the library does not tell its size.
 //!
 //! 1. [`Backlog`] sees the connection's bytes, and adds up its DATA frames. Each [`Reader`] subtracts those it takes.
-//! 2. What is left over from one check to the next is reserved. If that fails, the connection is closed.
+//! 2. What stays from one check to the next is reserved. If that fails, the connection is closed.
 //! 3. If every reader is waiting for more, nothing is buffered: the rest belonged to calls that ended unread.
 //!
 //! An unread frame also keeps the buffer that it was read into. So the *filler* between the frames of a stream counts
@@ -14,7 +14,6 @@ use std::collections::BTreeMap;
 use std::future::poll_fn;
 use std::pin::Pin;
 use std::sync::{Arc, Mutex};
-
 use std::task::{Context, Poll, Wake, Waker, ready};
 use std::time::Duration;
 
@@ -36,17 +35,45 @@ const BYTES_MIN: i64 = 16 << 10;
 const BYTES_MAX: i64 = 3 << 19;
 const FRAME_HEADER_BYTES: usize = 9;
 const FRAME_OVERHEAD_BYTES: i64 = 256;
-/// The size of a read buffer, in the smallest frames that can keep one.
-const BUFFER_FACTOR: i64 = 64;
-const COPIED_BYTES_MAX: usize = 8 << 10;
+/// What a small frame can keep of the read buffer. A larger one keeps about its own size again.
+const BUFFER_BYTES: i64 = 32 << 10;
+const SMALL_FRAME_BYTES: usize = 8 << 10;
 /// Types of frames.
 const DATA: u8 = 0;
 const HEADERS: u8 = 1;
 
+/// An amount of DATA frames.
+#[derive(Clone, Copy, Default)]
+struct Frames {
+    bytes: i64,
+    small: i64,
+}
+
+impl Frames {
+    fn add(&mut self, length: usize) {
+        if length > 0 {
+            self.bytes += length as i64 + FRAME_OVERHEAD_BYTES;
+            self.small += i64::from(length <= SMALL_FRAME_BYTES);
+        }
+    }
+
+    fn min(self, other: Frames) -> Frames {
+        self.without(self.without(other))
+    }
+
+    fn without(self, other: Frames) -> Frames {
+        Frames {
+            bytes: (self.bytes - other.bytes).max(0),
+            small: (self.small - other.small).max(0),
+        }
+    }
+}
+
 /// What the readers of a connection have in common.
 #[derive(Default)]
 pub(super) struct Readers {
-    taken: i64,
+    /// Since the connection last looked.
+    taken: Frames,
     /// A recent value of the connection's filler.
     filler: i64,
     /// How many are not waiting for a frame, by `filler` when they last were.
@@ -62,10 +89,10 @@ pub(crate) struct Backlog {
     last_stream: u32,
     /// The stream of the last DATA frame, and its bytes since one of another.
     run: (u32, i64),
-    received: i64,
+    unread: Frames,
     filler: i64,
-    /// The next check, and `received` and `filler` at the one before.
-    check: Option<(Pin<Box<Sleep>>, i64, i64)>,
+    /// The next check, the least `unread` since the last one, and `filler` at that one.
+    check: Option<(Pin<Box<Sleep>>, Frames, i64)>,
     memory: Option<Reservation>,
 }
 
@@ -77,7 +104,7 @@ impl Backlog {
             header: Vec::new(),
             last_stream: 0,
             run: (0, 0),
-            received: 0,
+            unread: Frames::default(),
             filler: 0,
             check: None,
             memory: None,
@@ -111,7 +138,7 @@ impl Backlog {
             self.filler += std::mem::replace(&mut self.run, (stream, 0)).1;
         }
         self.run.1 += bytes;
-        self.received += cost(length);
+        self.unread.add(length);
         Ok(())
     }
 
@@ -119,46 +146,42 @@ impl Backlog {
     pub(crate) fn check(&mut self, task: &mut Context<'_>) -> Result<(), &'static str> {
         let Client { readers, tenant, shares, .. } = &*self.client;
         let mut readers = locked(readers);
+        self.unread = self.unread.without(std::mem::take(&mut readers.taken));
         loop {
-            if let Some((timer, received, filler)) = &mut self.check {
+            if let Some((timer, old, filler)) = &mut self.check {
+                *old = old.min(self.unread);
                 if timer.as_mut().poll(task).is_pending() {
                     return Ok(());
                 }
                 if let Some(shares) = shares.get().filter(|_| !readers.busy.is_empty()) {
                     let memory =
                         self.memory.get_or_insert_with(|| shares.backlogs.nothing(*tenant));
-                    let bytes = readers.backlog(*received, *filler) as usize;
+                    let bytes = readers.backlog(*old, *filler) as usize;
                     if bytes > shares.backlogs.bytes_max() || !memory.try_resize(bytes) {
                         return Err("too many requests of this client wait to be read");
                     }
                 } else {
-                    self.received -= (*received - readers.taken).max(0);
+                    self.unread = self.unread.without(*old);
                     self.memory = None;
                 }
                 readers.filler = *filler;
             }
-            // A frame that was half here at a check has been subtracted twice.
-            self.received = self.received.max(readers.taken);
-            if readers.backlog(self.received, self.filler) <= BYTES_MIN {
+            if readers.backlog(self.unread, self.filler) <= BYTES_MIN {
                 (self.check, self.memory, readers.filler) = (None, None, self.filler);
                 return Ok(());
             }
-            self.check = Some((Box::pin(sleep(CHECK_INTERVAL)), self.received, self.filler));
+            self.check = Some((Box::pin(sleep(CHECK_INTERVAL)), self.unread, self.filler));
         }
     }
 }
 
 impl Readers {
-    /// Returns the memory of what is left of the frames up to these counts.
-    fn backlog(&self, received: i64, filler: i64) -> i64 {
-        let unread = (received - self.taken).clamp(0, BYTES_MAX);
-        let since = self.busy.keys().next().unwrap_or(&self.filler);
-        unread + (filler - since).clamp(0, BUFFER_FACTOR * unread)
+    /// Returns the memory that `unread` can take, if the connection has had so much `filler`.
+    fn backlog(&self, unread: Frames, filler: i64) -> i64 {
+        let (bytes, since) =
+            (unread.bytes.min(BYTES_MAX), self.busy.keys().next().unwrap_or(&self.filler));
+        bytes + (filler - since).clamp(0, bytes + BUFFER_BYTES * unread.small)
     }
-}
-
-fn cost(frame_bytes: usize) -> i64 {
-    if frame_bytes == 0 { 0 } else { frame_bytes as i64 + FRAME_OVERHEAD_BYTES }
 }
 
 /// The body of a request.
@@ -231,9 +254,9 @@ fn poll_content(
     let frame = ready!(Pin::new(body).poll_frame(&mut Context::from_waker(waker))).transpose()?;
     Poll::Ready(Ok(frame.map(|frame| {
         let bytes = frame.into_data().unwrap_or_default();
-        locked(&client.readers).taken += cost(bytes.len());
+        locked(&client.readers).taken.add(bytes.len());
         // A copy does not keep the read buffer.
-        if bytes.len() <= COPIED_BYTES_MAX { Bytes::copy_from_slice(&bytes) } else { bytes }
+        if bytes.len() <= SMALL_FRAME_BYTES { Bytes::copy_from_slice(&bytes) } else { bytes }
     })))
 }
 

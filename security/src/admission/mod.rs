@@ -54,6 +54,8 @@ use crate::table::{self, Access};
 const CALL_BYTES: usize = 8 << 10;
 /// The memory of a header besides its text, with the copy that a handler gets. [`CALL_BYTES`] covers the usual ones.
 const FIELD_BYTES: usize = 384;
+/// Enough for some busy connections, whose windows do not shrink with the budgets.
+const BACKLOGS_BYTES_MIN: usize = 64 << 20;
 /// A request or response up to this size needs no reservation of its own.
 pub const FREE_BYTES: usize = 4 << 10;
 
@@ -127,7 +129,8 @@ impl Admission {
         limit: &'static str,
     ) -> Arc<Admission> {
         let [received, decoded, responses] = [budget_bytes; 3].map(Budget::new);
-        let (backlogs, certificates) = (Budget::new(budget_bytes / 2), Mutex::default());
+        let (backlogs, certificates) =
+            (Budget::new((budget_bytes / 2).max(BACKLOGS_BYTES_MIN)), Mutex::default());
         Arc::new(Admission {
             request_bytes_max,
             limit,

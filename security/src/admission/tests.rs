@@ -219,10 +219,11 @@ fn trailers_are_found_however_the_bytes_are_cut() {
 #[tokio::test(start_paused = true)]
 async fn a_backlog_is_reserved_only_while_a_reader_leaves_it() {
     // Whether the reader gets the frame, whether it takes it, and the connections that stay open.
-    for (is_delivered, is_taken, expected) in [(true, false, 5), (true, true, 9), (false, false, 9)]
+    for (is_delivered, is_taken, expected) in
+        [(true, false, 42), (true, true, 50), (false, false, 50)]
     {
         let (admission, mut kept) = (admission(), Vec::new());
-        for _ in 0..9 {
+        for _ in 0..50 {
             let client = open(&admission, "a").client.clone();
             let (frames, body) = tokio::sync::oneshot::channel::<Vec<u8>>();
             let mut frames = Some(frames);
@@ -230,11 +231,11 @@ async fn a_backlog_is_reserved_only_while_a_reader_leaves_it() {
             let (mut reader, mut backlog) =
                 (backlog::Reader::new(&client, body), Backlog::new(client));
             assert!(reader.next().now_or_never().is_none());
-            backlog.receive(&[vec![0; 24], http2_frame(0, 1, MIB / 4)].concat()).unwrap();
+            backlog.receive(&[vec![0; 24], http2_frame(0, 1, MIB)].concat()).unwrap();
             let task = &mut std::task::Context::from_waker(std::task::Waker::noop());
             backlog.check(task).unwrap();
             if let Some(frames) = frames.take_if(|_| is_delivered) {
-                frames.send(vec![0; MIB / 4]).unwrap();
+                frames.send(vec![0; MIB]).unwrap();
             }
             if is_taken {
                 reader.next().await.unwrap();
@@ -251,14 +252,21 @@ async fn unread_frames_are_charged_for_what_lies_between_them() {
     let (small, other_kind, other_stream) =
         (http2_frame(0, 1, 1), http2_frame(99, 0, 16_000), http2_frame(0, 3, 16_000));
     let task = &mut std::task::Context::from_waker(std::task::Waker::noop());
-    for (filler, is_kept) in [(vec![], true), (other_kind.clone(), false), (other_stream, false)] {
-        let client = open(&Admission::new(MIB, 8 * MIB, ""), "a").client.clone();
+    // The last is a client that retries large requests while one waits.
+    let (large, nothing) = (http2_frame(0, 1, 16_000), Vec::new());
+    for (frame, filler, is_kept) in [
+        (&small, &nothing, true),
+        (&small, &other_kind, false),
+        (&small, &other_stream, false),
+        (&large, &other_stream, true),
+    ] {
+        let client = open(&admission(), "a").client.clone();
         let mut backlog = Backlog::new(client.clone());
         // What came before the call does not count.
-        backlog.receive(&[vec![0; 24], other_kind.repeat(300)].concat()).unwrap();
+        backlog.receive(&[vec![0; 24], other_kind.repeat(2_200)].concat()).unwrap();
         backlog.check(task).unwrap();
         let _reader = backlog::Reader::new(&client, body(b"", 1, true));
-        backlog.receive(&[&small[..], &filler].concat().repeat(300)).unwrap();
+        backlog.receive(&[&frame[..], filler].concat().repeat(2_200)).unwrap();
         backlog.check(task).unwrap();
         tokio::time::sleep(2 * backlog::CHECK_INTERVAL).await;
         assert_eq!(backlog.check(task).is_ok(), is_kept);
@@ -271,4 +279,25 @@ async fn a_small_message_does_not_keep_its_read_buffer() {
     let body = Body::new(axum::body::Body::from(buffer.clone()));
     let _message = requests(&open(&admission(), "a"), body).only().await.unwrap();
     assert!(buffer.is_unique());
+}
+
+#[tokio::test(start_paused = true)]
+async fn even_an_empty_message_waits_for_the_memory_of_its_decoder() {
+    let admission = admission();
+    let call = open(&admission, "a");
+    let more = || admission.decoded.nothing(call.client.tenant).resized(8 << 10).now_or_never();
+    let _all = Vec::from_iter(std::iter::from_fn(more));
+    assert!(tokio::time::timeout(backlog::CHECK_INTERVAL, read(&call, &gzip(b""))).await.is_err());
+}
+
+#[tokio::test(start_paused = true)]
+async fn while_a_tenant_yields_its_last_thread_none_of_its_tasks_runs() {
+    let time = TimeSlices::new();
+    time.run(pin!(tokio::time::advance(backlog::CHECK_INTERVAL))).now_or_never();
+    let work = pin!(async {});
+    let mut yielding = pin!(time.run(work));
+    assert!((&mut yielding).now_or_never().is_none());
+    assert!(time.run(pin!(async {})).now_or_never().is_none());
+    yielding.await;
+    assert!(time.run(pin!(async {})).now_or_never().is_some());
 }

@@ -245,7 +245,7 @@ async fn connections_whose_requests_wait_unread_are_closed_beyond_a_budget() {
     .await;
     let (addresses, half) = (site.store.addresses(), framed(&vec![0; 8 * MIB]).slice(..4 * MIB));
     let begin = |_| send(client::channel(addresses.store), at_store("RawPut"), half.clone(), true);
-    let _calls = JoinSet::from_iter((0..20).map(begin));
+    let _calls = JoinSet::from_iter((0..90).map(begin));
     until_async("some are closed", async || {
         (refusals(&Dialer::default(), addresses.status, "backlog").await > 5).then_some(())
     })
