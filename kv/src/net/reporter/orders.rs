@@ -87,11 +87,11 @@ impl Reporter {
         region: &metapb::Region,
         keys: Vec<Bytes>,
     ) -> crate::Result<Vec<Arc<metapb::Region>>> {
-        let Some(store) = self.store() else { return Err(crate::Error::Stopping) };
         let no_ids = crate::Error::Refused(Refusal::Busy(
             "the scheduler has issued no ids for the new regions",
         ));
         let command = self.split_command(region, keys).await.ok_or(no_ids)?;
+        let Some(store) = self.store() else { return Err(crate::Error::Stopping) };
         let context = RequestContext {
             region_id: region.region_id(),
             epoch: region.epoch(),
