@@ -49,7 +49,8 @@ async fn beyond_its_quota_a_tenant_reads_and_deletes_and_others_write() {
     for (version, stores, tenant) in [("1", "3", "client/a"), ("2", "1", "keyspace/shop")] {
         let ground = Ground::new();
         let certs = Certs::create(&ground, "certs");
-        let config = "server.store-heartbeat-interval-ms = 300\n[security]\nmode = 'accept'\n\
+        let config = "server.store-heartbeat-interval-ms = 300\nscheduler.leader-schedule-limit = 0\n\
+            [security]\nmode = 'accept'\n\
             limited-clients = [{ name = 'a', start = 'a/', end = 'a0' }, { name = 'b', start = 'a/', end = 'c' }]";
         let launch = certs
             .secure(ground.replicated_playground(), config)
