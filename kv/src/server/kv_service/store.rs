@@ -38,6 +38,9 @@ use crate::txn::delete_range::UnsafeDestroyRange;
 use crate::txn::lock_waits::Edge;
 use crate::txn::read_index::ReadIndex;
 
+/// A region without a majority holds up the splits of others for no longer.
+const SPLIT_TIMEOUT: Duration = Duration::from_secs(30);
+
 /// How long a replica may take to catch up before a range is destroyed. One without a leader would take forever.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
 /// Replicas that catch up concurrently.
@@ -270,9 +273,13 @@ impl StoreCalls {
         split_limits::check_replicas(&keys, self.storage.regions().len())
             .map_err(Refusal::Admin)?;
         let reporter = reporter.clone();
-        let split = tokio::spawn(async move { (reporter.split(&region, keys).await, alone) });
-        let parts = split.await.map_err(|error| Error::Unknown(error.to_string()))?.0?;
-        Ok(parts.into_iter().map(|part| metapb::Region::clone(&part)).collect())
+        let split = async move {
+            (tokio::time::timeout(SPLIT_TIMEOUT, reporter.split(&region, keys)).await, alone)
+        };
+        let Ok((Ok(parts), _)) = tokio::spawn(split).await else {
+            return Err(Error::Late("the split has not finished: its outcome is unknown"));
+        };
+        Ok(parts?.into_iter().map(|part| metapb::Region::clone(&part)).collect())
     }
 
     pub(super) async fn read_index(
