@@ -111,7 +111,8 @@ fn a_stall_is_felt_by_all_operations_that_were_due_meanwhile() {
         .with("--scheduler-addr", cluster.addresses().scheduler.to_string())
         .with("--clients", "4")
         .with("--rate", "200")
-        .with("--seconds", "4")
+        .with("--operations", "800")
+        .with("--seconds", "45")
         .start_until("ops/s");
     cluster.signal(Signal::STOP);
     wait::let_pass(Duration::from_millis(1_500));
@@ -120,7 +121,7 @@ fn a_stall_is_felt_by_all_operations_that_were_due_meanwhile() {
     ended.assert_clean();
     let results = results(&ended);
     // About 300 of 800 requests were late. Measured from when they were actually sent, only four would be.
-    assert!(number(&results, "operations") > 600.0, "{results}");
+    assert_eq!(number(&results, "operations"), 800.0, "{results}");
     assert!(number(&results, "p99_ms") > 700.0, "{results}");
     cluster.stop().assert_clean();
 }
