@@ -412,6 +412,8 @@ impl Pd for Placement {
         admit(&self.tenure, request.header.as_ref())?;
         let keys = &request.split_keys;
         let done = async {
+            // A group that is refused must not leave the regions split.
+            moves::scatter(&self.tenure, &request.group, &[]).await?;
             let cut = moves::split(&self.tenure, keys, request.retry_limit, moves::Caller::Client)
                 .await?;
             let spread = moves::scatter(&self.tenure, &request.group, &cut.well).await?;

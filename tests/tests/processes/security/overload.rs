@@ -317,14 +317,18 @@ async fn a_client_cannot_split_or_scatter_without_end() {
         let response = format!("{:?}", scheduler.split_regions(split).await);
         assert!(response.contains(words), "{response:.300}");
     }
-    let scatter = pdpb::ScatterRegionRequest {
+    let scatter = pdpb::SplitAndScatterRegionsRequest {
         header: header(),
+        split_keys: vec![skerry_proto::codec::encode_bytes(b"m").into()],
         group: "g".repeat(2_000),
         ..Default::default()
     };
     assert!(
-        format!("{:?}", scheduler.scatter_region(scatter).await).contains("the name of a group")
+        format!("{:?}", scheduler.split_and_scatter_regions(scatter).await)
+            .contains("the name of a group")
     );
+    let now = Leader::of(address, b"big", ApiVersion::V1).await.expect("a leader");
+    assert_eq!(now.context.region_epoch, site.leader.context.region_epoch, "nothing was split");
 }
 
 /// Returns requests for `message`: a short one, one with the longest value, and for each list the longest that
