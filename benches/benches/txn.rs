@@ -134,8 +134,6 @@ impl Timestamps for Oracle {
 struct Apis {
     raw: RawStore,
     txn: TxnStore,
-    /// The same with leader locks. It writes keys of its own, because it has its own latches.
-    txn_in_memory: TxnStore,
 }
 
 /// A running cluster as clients see it.
@@ -175,11 +173,11 @@ impl World {
                 reply_bytes_max: limits.reply_bytes_max,
                 lock_wait: Duration::from_secs(1),
             };
-            let txn = || {
+            let txn = {
                 let (timestamps, reads) = (oracle.clone(), Arc::clone(raw.read_pool()));
                 TxnStore::new(Arc::clone(&storage), ApiVersion::V1, limits, timestamps, reads)
             };
-            Apis { txn: txn(), txn_in_memory: txn().with_leader_locks(16 << 20), raw }
+            Apis { txn, raw }
         };
         let apis = (1..=STORES).map(apis_of).collect();
         until("every region has a leader", || {
@@ -304,9 +302,9 @@ impl World {
     }
 
     /// Locks its key in advance, then commits in one phase.
-    async fn pessimistic(self: Rc<World>, is_in_memory: bool) {
+    async fn pessimistic(self: Rc<World>) {
         let (apis, context) = self.region(0);
-        let txn = if is_in_memory { &apis.txn_in_memory } else { &apis.txn };
+        let txn = &apis.txn;
         let (key, start_ts) = (self.fresh_key(0), self.oracle.next());
         let lock = PessimisticLock {
             keys: vec![(Key::of(&key), false)],
@@ -530,13 +528,10 @@ async fn writes(world: &Rc<World>, options: &Options, clients: u64, table: &mut 
         table.add(&name("raw puts in that shape"), "raw puts", &done, ratio(&done), None);
     }
     if options.wants("pessimistic") {
-        for (line, is_in_memory) in [("pessimistic, one phase", false), ("with leader locks", true)]
-        {
-            let own = own();
-            let run = move |_| Rc::clone(&own).pessimistic(is_in_memory);
-            let done = rate(clients, seconds, run).await;
-            table.add(&name(line), "raw puts", &done, ratio(&done), None);
-        }
+        let own = own();
+        let run = move |_| Rc::clone(&own).pessimistic();
+        let done = rate(clients, seconds, run).await;
+        table.add(&name("pessimistic, one phase"), "raw puts", &done, ratio(&done), None);
     }
 }
 

@@ -326,7 +326,6 @@ impl Node {
     /// after backups.
     fn start_tasks(&mut self, config: &Config, link: &Link, txn: &Arc<TxnStore>) {
         let StoreIdentity { cluster_id, store_id, api_version } = self.identity;
-        self.replicas.reporter.hand_over_locks_of(txn);
         let scheduler = self.scheduler();
         let stores = Arc::new(Grpc::new(Arc::clone(&scheduler), Transport::CALLS));
         let client = match link {
@@ -461,8 +460,7 @@ impl Node {
         Box::pin(async move {
             self.announce_shutdown().await;
             if !self.replicas.transport.expects_shutdown() {
-                let (store, reporter) = (self.replicas.handle(), &self.replicas.reporter);
-                hand_over::hand_over(&store, reporter, &self.logger).await;
+                hand_over::hand_over(&self.replicas.handle(), &self.logger).await;
             }
             self.expect_shutdown();
             self.stopping.send_replace(true);
@@ -562,7 +560,6 @@ fn transactions(
     let store = TxnStore::new(replicas.storage.clone(), version, limits, timestamps.clone(), reads);
     let store = store.with_deletion_log(timestamps);
     let store = store.with_resolved_ts(identity.store_id, replicas.handle().stored());
-    let store = store.with_leader_locks(config.storage.leader_locks_size_max.length());
     replicas.handle().guard_reads(store.concurrency().clone());
     store.with_safe_points(SafePoints::new(Arc::new(SystemClock)))
 }

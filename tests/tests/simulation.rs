@@ -189,28 +189,6 @@ fn transactional_seeds_hold() {
     TRANSACTIONAL.hold(&[]);
 }
 
-const LEADER_LOCK: Kind = Kind {
-    name: "leader-lock",
-    settings: |seed| Settings { leader_locks: true, merges: seed % 4 == 3, ..transactional(seed) },
-    usual: 20,
-    // A lock was dropped at the safe point, and its waiter went on reporting the old holder.
-    kept: &[61],
-    is_thin: |_| false,
-    events: &[
-        "txn: waited for a leader lock",
-        "txn: leader locks handed over",
-        "healthy for long",
-        "txn: region split in mid-transaction",
-        "merge",
-    ],
-};
-
-/// Transactions stay isolated although their locks vanish with leaders, and return with them.
-#[test]
-fn leader_lock_seeds_hold() {
-    LEADER_LOCK.hold(&[]);
-}
-
 const HOSTILE: Kind = Kind {
     name: "hostile",
     settings: |seed| Settings { hostile: true, ..transactional(seed) },

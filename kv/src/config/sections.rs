@@ -245,8 +245,6 @@ pub struct StorageConfig {
     pub pending_writes_size_max: ByteSize,
     /// How long a lock request waits for another transaction.
     pub lock_wait_ms: u32,
-    /// The memory for pessimistic locks that are not replicated.
-    pub leader_locks_size_max: ByteSize,
     /// How often resolved timestamps advance.
     pub resolved_ts_interval_ms: u32,
     /// The free disk space below which writes that add data are rejected.
@@ -272,7 +270,6 @@ impl Default for StorageConfig {
             pending_writes_max: 4_096,
             pending_writes_size_max: ByteSize::mib(64),
             lock_wait_ms: 1_000,
-            leader_locks_size_max: ByteSize(0),
             resolved_ts_interval_ms: 1_000,
             disk_free_min: ByteSize::gib(5),
             disk_reserve_size: ByteSize::gib(1),
@@ -327,8 +324,6 @@ impl StorageConfig {
         let reason = "the value of entry-size-max";
         check.at_least("pending-writes-size-max", self.pending_writes_size_max, pending, reason);
         check.within("lock-wait-ms", self.lock_wait_ms, 1..=60_000);
-        let locks = ByteSize(0)..=ByteSize::mib(256);
-        check.within("leader-locks-size-max", self.leader_locks_size_max, locks);
         check.within("scrub-interval-s", self.scrub_interval_s, 0..=365 * 86_400);
         check.within("resolved-ts-interval-ms", self.resolved_ts_interval_ms, 0..=600_000);
         let part = ByteSize(0)..=ByteSize::gib(1_024);
@@ -353,7 +348,6 @@ impl StorageConfig {
             knob("pending-writes-max", default.pending_writes_max.to_string(), PENDING_WRITES),
             knob("pending-writes-size-max", quoted(default.pending_writes_size_max), PENDING_SIZE),
             knob("lock-wait-ms", default.lock_wait_ms.to_string(), LOCK_WAIT),
-            knob("leader-locks-size-max", quoted(default.leader_locks_size_max), LEADER_LOCKS),
             knob(
                 "resolved-ts-interval-ms",
                 default.resolved_ts_interval_ms.to_string(),
@@ -385,9 +379,6 @@ const PENDING_SIZE: &str = "Maximum size of the keys and values in all accepted 
     least `entry-size-max`.";
 const LOCK_WAIT: &str = "The longest that a lock request waits for another transaction, even if its client asks for \
     more. The client then checks whether the holder is alive, and retries at the region's current leader.";
-const LEADER_LOCKS: &str = "Memory for pessimistic locks that leaders keep without replicating them; try 16MiB. An \
-    unplanned change of leader then loses these locks. That is safe with client-go and skerry-client, but with the \
-    Rust and Python tikv-client it can lose an update (docs/transactions.md). 0: all locks are replicated.";
 const RESOLVED_TS: &str = "How often the resolved timestamp advances; up to it, any replica serves reads without its \
     leader. A store with hundreds of regions stretches the interval, up to 20 seconds. 0: never, and every stale \
     read asks the leader.";

@@ -19,7 +19,7 @@
 
 use std::collections::BTreeSet;
 use std::ops::Range;
-use std::sync::{Arc, Mutex, OnceLock, Weak};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -39,7 +39,6 @@ use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 
 use super::scheduler_client::SchedulerClient;
-use crate::txn::TxnStore;
 
 mod orders;
 
@@ -54,8 +53,6 @@ pub struct Reporter {
     scheduler: Arc<SchedulerClient>,
     /// Set when the store runs. Weak, because the store holds its reporter.
     store: OnceLock<WeakStoreHandle>,
-    /// Set if leaders keep locks in memory. Weak for the same reason.
-    txn: OnceLock<Weak<TxnStore>>,
     settings: ReporterSettings,
     reports: mpsc::Sender<RegionHeartbeatRequest>,
     /// Regions with a request for split ids in flight.
@@ -132,7 +129,6 @@ impl Reporter {
         let reporter = Reporter {
             scheduler,
             store: OnceLock::new(),
-            txn: OnceLock::new(),
             settings,
             reports,
             asking: Mutex::default(),
@@ -149,13 +145,6 @@ impl Reporter {
     /// Sets the store that receives commands.
     pub fn serve(&self, store: &StoreHandle) {
         assert!(self.store.set(store.downgrade()).is_ok(), "a reporter serves one store");
-    }
-
-    /// Sets the executor whose leader locks are replicated before a leader leaves.
-    pub fn hand_over_locks_of(&self, txn: &Arc<TxnStore>) {
-        if txn.leader_locks().is_enabled() {
-            assert!(self.txn.set(Arc::downgrade(txn)).is_ok(), "a reporter serves one store");
-        }
     }
 
     /// Returns the traffic since the last call: the leaders' reported traffic plus follower reads.

@@ -2,13 +2,12 @@
 //! new leaders and do not wait for an election.
 //!
 //! 1. The scheduler already knows that the store is stopping, so it moves no more leaders here.
-//! 2. Each leader replicates the locks in its memory, and transfers to the most up-to-date of the other voters.
+//! 2. Each leader transfers to the most up-to-date of the other voters.
 //! 3. After [`TRANSFER_TIMEOUT`] the store stops anyway: the remaining regions have no caught-up, responsive follower.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::join_all;
 use skerry_proto::metapb;
 use skerry_proto::raft_cmdpb::TransferLeaderRequest;
 use skerry_proto::raft_cmdpb::admin_request::Command as AdminCommand;
@@ -18,8 +17,6 @@ use skerry_raftstore::store::threads::StoreHandle;
 use slog::{Logger, info};
 use tokio::time::{sleep, timeout};
 
-use crate::net::reporter::Reporter;
-
 /// How long shutdown waits for the transfers. Elections would take about a second.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(3);
 /// How often the remaining leaders are polled.
@@ -28,7 +25,7 @@ const PAUSE: Duration = Duration::from_millis(10);
 const POLLS_PER_TRY: u32 = 50;
 
 /// Transfers leadership of all regions to other stores.
-pub(super) async fn hand_over(store: &StoreHandle, reporter: &Reporter, logger: &Logger) {
+pub(super) async fn hand_over(store: &StoreHandle, logger: &Logger) {
     let begun = led(store).len();
     let replies = Replies::new();
     let all_lead_elsewhere = async {
@@ -38,7 +35,6 @@ pub(super) async fn hand_over(store: &StoreHandle, reporter: &Reporter, logger: 
                 return;
             }
             if poll.is_multiple_of(POLLS_PER_TRY) {
-                join_all(regions.iter().map(|region| reporter.hand_over_locks(region))).await;
                 regions.iter().for_each(|region| transfer(store, region, &replies));
             }
             sleep(PAUSE).await;

@@ -313,11 +313,6 @@ impl StoreVitals {
             let mut readings = vec![
                 Reading::new("skerry_store_id", "The id of this store.", store_id),
                 Reading::new("skerry_lock_waiters", "Requests that wait for a lock now.", waiters),
-                Reading::new(
-                    "skerry_leader_locks_bytes",
-                    "Memory of the pessimistic locks that are not replicated.",
-                    txn.leader_locks().bytes() as u64,
-                ),
             ];
             readings.extend(of_raft());
             readings.extend(of_disk(&directory, &room));

@@ -30,8 +30,7 @@
 //!    published locks and admission are held until the write completes, even if the caller is cancelled. Then wake the
 //!    requests that wait for the keys it has released, and return the answer.
 //!
-//! A command with an empty batch skips the write. The same holds for one that only takes or releases pessimistic locks,
-//! if the store keeps those in memory ([`LeaderLocks`]).
+//! A command with an empty batch skips the write.
 //!
 //! # A lock request that waits
 //!
@@ -59,7 +58,6 @@ use super::delete_range::DeletionLog;
 use super::error::{Error, Result};
 use super::form::TxnKeys;
 use super::history;
-use super::leader_locks::{LeaderLocks, MemoryLocks};
 use super::lock_waits::{DeadlockWatcher, Edge, LockWait, LockWaits, Turn, deadlock};
 use super::pessimistic_lock::{KeyLocked, PessimisticLock, PessimisticLocked};
 use super::planted::planted;
@@ -76,7 +74,6 @@ use crate::storage::{
 };
 use crate::txn::{Admission, SafePoints};
 
-mod leader_locks;
 mod limited_clients;
 mod range_deletions;
 
@@ -94,7 +91,6 @@ pub struct TxnStore {
     deletions: Arc<Latches>,
     deletion_log: Option<Arc<dyn DeletionLog>>,
     concurrency: Arc<Concurrency>,
-    leader_locks: LeaderLocks,
     horizon: Horizon,
     freshness: Freshness,
     waits: Arc<LockWaits>,
@@ -149,7 +145,6 @@ impl TxnStore {
             deletions: Latches::new(),
             deletion_log: None,
             concurrency: Concurrency::new(),
-            leader_locks: LeaderLocks::default(),
             horizon: Horizon::new(timestamps),
             freshness: Freshness::default(),
             waits: LockWaits::new(),
@@ -319,7 +314,7 @@ impl TxnStore {
             None => command.behind_writers(&self.waits),
         };
         let decided = self.decide(context, &*in_order, permit).await?;
-        let Decided { effect, term, latch, leader_locks, admission, permit } = decided;
+        let Decided { effect, term, latch, admission, permit } = decided;
         let Effect { batch, answer, published, released } = effect;
         let (key, locks) = match answer {
             PessimisticLocked::Done(answer) => {
@@ -332,7 +327,7 @@ impl TxnStore {
                     return Err(command.retry_error(key, turn.released_by())?);
                 }
                 let effect = Effect { batch, answer, published, released };
-                let decided = Decided { effect, term, latch, leader_locks, admission, permit };
+                let decided = Decided { effect, term, latch, admission, permit };
                 let results = self.finish(context, decided).await?;
                 // Dropping the turn wakes the next waiter. That is pointless if the key is now locked exclusively.
                 let is_taken = !command.lock_only_if_exists && !command.is_shared();
@@ -442,16 +437,13 @@ impl TxnStore {
                 (permit, ()) = permit.release_while(self.refresh_max_ts(leader_term)).await;
                 continue;
             }
-            let leader_locks =
-                self.leader_locks.load(&keys, &view, command.may_stay_in_memory())?;
-            let view = leader_locks.added_to(view);
             let effect = command.run(&view, &self.concurrency)?;
             // Check disk space last: a retry of a completed command writes nothing, and must succeed again.
             if command.adds_data() && !effect.batch.is_empty() {
                 permit.check_quota()?;
                 self.storage.check_disk_space(context)?;
             }
-            return Ok(Decided { effect, term: view.term, latch, leader_locks, admission, permit });
+            return Ok(Decided { effect, term: view.term, latch, admission, permit });
         }
     }
 
@@ -477,18 +469,8 @@ impl TxnStore {
 
     /// Step 4 of a write: writes the batch, then releases everything the command holds.
     async fn finish<A>(&self, context: &RequestContext, decided: Decided<A>) -> Result<A> {
-        let Decided { effect, term, latch, leader_locks, admission, permit } = decided;
+        let Decided { effect, term, latch, admission, permit } = decided;
         let Effect { batch, answer, published, released } = effect;
-        // Pessimistic locks that stay in the leader's memory need no write.
-        if self.leader_locks.keep_in_memory(
-            &leader_locks,
-            &batch,
-            &self.concurrency,
-            &self.safe_points,
-        ) {
-            return Ok(answer);
-        }
-        let (batch, replaced) = self.leader_locks.release(&leader_locks, batch);
         let wake = WakeOnDrop { waits: Arc::clone(&self.waits), released };
         let latch = Some(latch);
         planted!(LatchReleasedEarly if published.is_none(), let latch = latch.and(None));
@@ -501,7 +483,6 @@ impl TxnStore {
         if !batch.is_empty() {
             // The storage holds the permit until the write ends, even if this future is dropped. So it gets the guards.
             self.write_batch(context, batch, term, permit.holding(guards)).await?;
-            self.leader_locks.forget(&replaced);
         }
         Ok(answer)
     }
@@ -607,7 +588,6 @@ struct Decided<A> {
     effect: Effect<A>,
     term: Term,
     latch: Latch,
-    leader_locks: MemoryLocks,
     admission: Option<Admission>,
     permit: Permit,
 }

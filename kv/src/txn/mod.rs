@@ -42,7 +42,7 @@
 //! without changing anything, or fails.
 //!
 //! What a command does not do: it never waits, takes latches, proposes, or reads a clock; all timestamps come with the
-//! request. Latches and waiting belong to the executor, helped by [`timestamps`], [`leader_locks`], [`lock_waits`],
+//! request. Latches and waiting belong to the executor, helped by [`timestamps`], [`lock_waits`],
 //! [`lock_retry`], [`resolved`], [`resolver`], [`deadlock_reporter`] and [`deadlock`].
 
 use std::sync::Arc;
@@ -70,7 +70,6 @@ pub mod garbage;
 pub mod get;
 pub mod heartbeat;
 pub mod history;
-pub mod leader_locks;
 pub mod lock_retry;
 pub mod lock_waits;
 pub mod pessimistic_lock;
@@ -161,11 +160,6 @@ pub trait WriteCommand {
     /// Whether the command writes values, and so is rejected while a disk is nearly full. All other commands are small,
     /// and finish transactions or delete data.
     fn adds_data(&self) -> bool {
-        false
-    }
-
-    /// Whether the command writes nothing but locks that may be lost ([`leader_locks`]).
-    fn may_stay_in_memory(&self) -> bool {
         false
     }
 

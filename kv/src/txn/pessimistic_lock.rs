@@ -121,11 +121,6 @@ impl WriteCommand for PessimisticLock {
         Some(self.start_ts)
     }
 
-    /// A prewrite tolerates the loss of an exclusive lock, but not of a shared one.
-    fn may_stay_in_memory(&self) -> bool {
-        !self.is_shared()
-    }
-
     /// The request reads values, or checks their absence, at `for_update_ts`. That result must stay true.
     fn raises_to(&self) -> Ts {
         self.for_update_ts

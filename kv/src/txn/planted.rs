@@ -62,8 +62,6 @@ pub enum Planted {
     ExportIgnoresLocks,
     /// A region keeps its resolved timestamp when it absorbs a neighbour.
     ResolvedAcrossMerge,
-    /// A lock in a leader's memory counts unchecked when that store leads again.
-    LeaderLockOutlivesTerm,
     /// A lock that cannot commit at the timestamp of its primary key is never resolved.
     FaultyLockStays,
     /// Beside limited clients, a store believes the outcome that a client names for a start timestamp.

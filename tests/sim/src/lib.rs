@@ -102,8 +102,6 @@ pub struct Settings {
     pub backups: bool,
     /// Whether one of those is a limited client that attacks the others.
     pub hostile: bool,
-    /// Whether leaders keep pessimistic locks in memory.
-    pub leader_locks: bool,
     /// Whether regions are also merged. If the scheduler governs, the cluster is upgraded first, and replicas are
     /// damaged.
     pub merges: bool,
@@ -148,7 +146,6 @@ impl Settings {
             transactions: false,
             backups: false,
             hostile: false,
-            leader_locks: false,
             merges: false,
             recovers: false,
             lasting: false,

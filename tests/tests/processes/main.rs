@@ -22,7 +22,6 @@ mod gc;
 mod habits;
 mod healing;
 mod keyspaces;
-mod leader_locks;
 mod members;
 mod merges;
 mod operators;

@@ -8,9 +8,7 @@ use skerry_tests::text_from_environment;
 
 use self::Bug::{Backup, Executor, Scheduler, Store};
 use crate::kind::run;
-use crate::{
-    BACKUP, GOVERNED, HOSTILE, LASTING, LEADER_LOCK, MEMBER, RAFT, RECOVERY, TRANSACTIONAL,
-};
+use crate::{BACKUP, GOVERNED, HOSTILE, LASTING, MEMBER, RAFT, RECOVERY, TRANSACTIONAL};
 
 /// Within this many seeds each bug must be found.
 const SEEDS_MAX: u64 = 200;
@@ -192,7 +190,6 @@ fn bugs_planted_in_executors_are_found() {
         (Executor(ResolvedUnapplied), TRANSACTIONAL.settings, 3),
         (Executor(ExportIgnoresLocks), BACKUP.settings, 18),
         (Executor(ResolvedAcrossMerge), TRANSACTIONAL_WITH_MERGES, 6),
-        (Executor(LeaderLockOutlivesTerm), LEADER_LOCK.settings, 4),
         (Executor(FaultyLockStays), HOSTILE.settings, 2),
         (Executor(OutcomeBelieved), HOSTILE.settings, 3),
         (Executor(ReadAheadAllowed), HOSTILE.settings, 1),

@@ -1,6 +1,6 @@
 //! Turns split requests and the scheduler's instructions into admin commands, and retries them while a leader is busy.
 
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -28,8 +28,6 @@ const ORDER_TRIES: u32 = 14;
 /// maximum.
 const ORDER_PAUSE_MIN: Duration = Duration::from_millis(5);
 const ORDER_PAUSE_MAX: Duration = Duration::from_millis(100);
-/// The time limit for replicating locks before a transfer. Short, because a slow disk may be its cause.
-const LOCKS_TIMEOUT: Duration = Duration::from_millis(500);
 
 impl Reporter {
     /// Spawns a task to request split ids, unless one is already running for the region.
@@ -125,30 +123,6 @@ impl Reporter {
         store.command(Command { context, kind: CommandKind::Admin { request, reply } });
     }
 
-    /// Like [`Reporter::order`], for a command after which another store may lead the region's keys.
-    fn order_to_leave(self: &Arc<Self>, order: Order) {
-        if self.txn.get().is_none() {
-            return self.order(order);
-        }
-        let region = self.store().and_then(|store| store.reader().region(order.context.region_id));
-        let (Some(region), reporter) = (region, self.clone()) else { return };
-        self.runtime.spawn(async move {
-            reporter.hand_over_locks(&region).await;
-            reporter.order(order);
-        });
-    }
-
-    /// Replicates the leader locks of a region that is led here. A failure loses them, as a crash would.
-    pub async fn hand_over_locks(&self, region: &metapb::Region) {
-        let Some(txn) = self.txn.get().and_then(Weak::upgrade) else { return };
-        let led = self.store().and_then(|store| store.led(region.region_id()));
-        let Some((leader, _)) = led else { return };
-        let handing = txn.hand_over_locks(region, leader.store());
-        if !matches!(tokio::time::timeout(LOCKS_TIMEOUT, handing).await, Ok(Ok(()))) {
-            info!(self.logger, "a leader leaves without its locks"; "region" => region.id);
-        }
-    }
-
     /// Retries after a backoff. A leader that was just elected, or is applying another change, is only briefly busy.
     fn order_again(self: &Arc<Self>, order: Order) {
         let reporter = self.clone();
@@ -207,7 +181,7 @@ impl Reporter {
         }
         if let Some(target) = answer.merge.and_then(|merge| merge.target) {
             let freeze = AdminCommand::Merge(Step::new(Kind::Freeze, target));
-            return self.order_to_leave(Order::new(&region, leader, freeze));
+            return self.order(Order::new(&region, leader, freeze));
         }
         let several = |changes: Vec<pdpb::ChangePeer>| {
             let changes = changes.into_iter().map(|change| ChangePeerRequest {
@@ -222,7 +196,7 @@ impl Reporter {
             (None, None, Some(heir)) => {
                 let request = TransferLeaderRequest { peer: heir.peer, peers: heir.peers };
                 let transfer = AdminCommand::TransferLeader(request);
-                return self.order_to_leave(Order::new(&region, leader, transfer));
+                return self.order(Order::new(&region, leader, transfer));
             }
             _ => return,
         };

@@ -93,7 +93,6 @@ impl Call<'_> {
     ) -> Result<()> {
         let keys = keys?;
         let resolve = async {
-            store.replicate_locks(&self.context, &wanted).await?;
             match keys.is_empty() {
                 true => resolver.resolve_region(&self.context, &wanted).await,
                 false => resolver.resolve_keys(&self.context, &keys, &wanted).await,

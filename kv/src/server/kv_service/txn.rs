@@ -77,17 +77,6 @@ impl TxnCalls {
         call.write(self.store.permits(), bytes, write).await
     }
 
-    /// Runs a command that searches the region for `wanted` locks.
-    async fn walk(
-        &self,
-        call: &Call<'_>,
-        steps: impl Steps,
-        wanted: impl Fn(&Lock) -> bool,
-    ) -> Result<()> {
-        call.read(self.store.replicate_locks(&call.context, wanted)).await?;
-        call.read(self.store.walk(&call.context, steps)).await
-    }
-
     pub(super) async fn get(&self, request: Request<GetRequest>) -> Reply<GetResponse> {
         let (call, request) = Call::open(&self.setup, request)?;
         let (version, need_commit_ts) = (request.version, request.need_commit_ts);
@@ -282,7 +271,7 @@ impl TxnCalls {
             let search = PessimisticRollbackRegion::new(start_ts, for_update_ts);
             let steps =
                 InScope { search, caller: call.limited.clone(), keys_of: |it| &mut it.keys };
-            self.walk(&call, steps, |lock| lock.start_ts == start_ts).await
+            call.read(self.store.walk(&call.context, steps)).await
         } else {
             let keys = self.store.keys().keys(&request.keys);
             let command = keys.map(|keys| PessimisticRollback { keys, start_ts, for_update_ts });
@@ -436,7 +425,7 @@ impl TxnCalls {
             let search = ResolveRegion::new(outcomes.clone());
             let steps =
                 InScope { search, caller: call.limited.clone(), keys_of: |it| &mut it.keys };
-            self.walk(&call, steps, wanted).await
+            call.read(self.store.walk(&call.context, steps)).await
         } else {
             let keys = self.store.keys().keys(&request.keys);
             let command = keys.map(|keys| ResolveLite { keys, start_ts, commit_ts });
@@ -458,8 +447,6 @@ impl TxnCalls {
         let command = ScanLock::new(Ts::from(max_version), start_key, end_key, limit as usize);
         let read = async {
             call.check_ts(&self.store, max_version.into()).await?;
-            let is_old = |lock: &Lock| lock.start_ts.get() <= max_version;
-            self.store.replicate_locks(&call.context, is_old).await?;
             let found = self.store.read_long(&call.context, command).await?;
             lock_infos(&found)
         };

@@ -48,7 +48,6 @@ impl TxnStore {
                 [&range.start, &range.end].map(|key| region_key(key).unwrap_or_default());
             log.record(KeyBounds::new(start, end)).await?;
         }
-        self.leader_locks.drop_range(range);
         Ok([writes, scans])
     }
 }

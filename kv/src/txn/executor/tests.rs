@@ -40,7 +40,6 @@ use crate::txn::delete_range::DeleteRange;
 
 mod collecting;
 mod faulty;
-mod in_memory;
 mod safe_point;
 mod sharing;
 mod views;

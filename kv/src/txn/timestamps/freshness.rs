@@ -44,10 +44,6 @@ impl LeaderTerm {
         let version = view.region.region_epoch.unwrap_or_default().version;
         LeaderTerm { region_id: view.region.id, term: view.term, version }
     }
-
-    pub fn region_id(self) -> u64 {
-        self.region_id
-    }
 }
 
 impl Freshness {

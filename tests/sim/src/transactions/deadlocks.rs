@@ -377,7 +377,7 @@ impl World {
             }
             let view = node.disk().engine().view();
             for (wait, place) in waits {
-                let holder = server.holder_of(&*view, &place.key);
+                let holder = super::server::holder_of(&*view, &place.key);
                 // A duplicated request may wait for the lock that its first copy acquired.
                 let Some(holder) = holder.filter(|holder| *holder != place.waiter) else {
                     continue;

@@ -63,9 +63,6 @@ use crate::trace::{MILLISECOND, Moment};
 /// The number of write permits: enough that writes only occasionally wait.
 const WRITES_MAX: usize = 8;
 
-/// Room for about five leader locks, so that it sometimes runs out.
-const LEADER_LOCKS_BYTES: usize = 1 << 10;
-
 /// The longest that a view is delayed, except by a hang.
 pub(super) const VIEW_DELAY_MAX: Moment = 3 * MILLISECOND;
 
@@ -231,7 +228,6 @@ impl Server {
         let (deadlocks, reporter) = Deadlocks::new(clock.clone(), scopes.clone());
         let executor = executor
             .with_safe_points(SafePoints::new(clock.clone()))
-            .with_leader_locks(if settings.leader_locks { LEADER_LOCKS_BYTES } else { 0 })
             .with_resolved_ts(id, store.handle().stored())
             .with_deletion_log(stamps.clone())
             .with_deadlock_watcher(Arc::new(reporter));
@@ -338,23 +334,6 @@ impl Server {
         let task = async move {
             part.pass(|_| pause(&side, BREATH)).await;
             is_working.set(false);
-            Box::new(|| {}) as Delivery
-        };
-        self.begin(None, Box::pin(task));
-    }
-
-    /// Returns the transaction that holds the lock on a key, in `view` or in memory.
-    pub(super) fn holder_of(&self, view: &dyn View, key: &Key) -> Option<Ts> {
-        let stored = Reader::of_key(view, key).locks(key).expect("memory is read");
-        stored.first().map(|lock| lock.start_ts).or(self.store.leader_locks().holder(key))
-    }
-
-    /// Starts to replicate the leader locks of a region that is about to be led elsewhere.
-    pub(super) fn hand_over_locks(&mut self, region: Region, id: StoreId) {
-        let store = self.store.clone();
-        let task = async move {
-            // The transfer may overtake it.
-            let _ = store.hand_over_locks(&region, id).await;
             Box::new(|| {}) as Delivery
         };
         self.begin(None, Box::pin(task));
@@ -510,6 +489,11 @@ fn service(
         ..StoreContext::bare(id, Arc::new(MemoryEngine::new()), storage)
     };
     (KvService::new(Arc::new(raw), txn.clone(), context), sleeps)
+}
+
+/// Returns the transaction that holds the lock on a key.
+pub(super) fn holder_of(view: &dyn View, key: &Key) -> Option<Ts> {
+    Reader::of_key(view, key).locks(key).expect("memory is read").first().map(|lock| lock.start_ts)
 }
 
 /// Does nothing for a while.

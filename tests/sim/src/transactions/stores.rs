@@ -126,11 +126,8 @@ impl World {
                 self.trace.count("txn: waited for a lock");
                 let server = self.nodes[node].server.as_ref().expect("it was polled");
                 let view = self.nodes[node].disk().engine().view();
-                if server.store().leader_locks().holder(&wait.key).is_some() {
-                    self.trace.count("txn: waited for a leader lock");
-                }
                 let waits: Vec<_> = server.waits().values().cloned().collect();
-                Records::waits(|key| server.holder_of(&*view, key), &wait, &waits)
+                Records::waits(|key| super::server::holder_of(&*view, key), &wait, &waits)
             }
         }
     }

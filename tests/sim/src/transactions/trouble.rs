@@ -122,21 +122,9 @@ impl World {
         let Some((region, leader)) = leads.filter(|(_, leader)| leader.id != heir.id) else {
             return;
         };
-        if self.settings.leader_locks && self.chance.below(4) == 0 {
-            self.hand_over_locks(&region, leader);
-        }
         let request = TransferLeaderRequest { peer: Some(heir), peers: Vec::new() };
         let (region, command) = ((*region).clone(), Command::TransferLeader(request));
         self.plan_step(Step { region, leader, command });
-    }
-
-    /// A real store does this before every transfer. Here most transfers lose their locks, as an election would.
-    fn hand_over_locks(&mut self, region: &Region, leader: Peer) {
-        let Some(node) = self.node_of(leader.store_id) else { return };
-        let Some(server) = &mut self.nodes[node].server else { return };
-        server.hand_over_locks(region.clone(), leader.store());
-        self.trace.count("txn: leader locks handed over");
-        self.wake_executor(node);
     }
 
     /// Checks that every client finishes a few transactions soon after healing, then runs the final cleanup and reads.
