@@ -135,4 +135,8 @@ pub enum Planted {
     MergedSnapshotRefused,
     /// The snapshot of a merged region is stored without the tombstone of the source.
     SourceSurvivesSnapshot,
+    /// A range still counts as empty after a key was put there.
+    PutInEmptyRange,
+    /// A read of the past skips keys that were deleted later.
+    EmptyRangeAtAnyTime,
 }

@@ -33,8 +33,10 @@ use skerry_proto::region::KeyBounds;
 
 use crate::Result;
 
+pub mod cache_only;
 pub mod directory;
 pub mod disk;
+pub mod empty_ranges;
 pub mod files;
 pub mod log;
 pub mod memory;
@@ -47,6 +49,9 @@ mod torn_wal;
 /// Sorts after every key, and stands for *no upper bound* where RocksDB needs a real key. All stored keys begin with a
 /// prefix from [`crate::keys`] or a letter, so no client key can reach it.
 pub const KEYS_END: &[u8] = &[0xFF; 8];
+
+/// Bytes at the end of a key of family `write` that are its timestamp.
+const TIMESTAMP_BYTES: usize = 8;
 
 /// One ordered map of the data engine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -277,6 +282,11 @@ pub trait View: Send + Sync {
         self.cursor(family, range)
     }
 
+    /// Returns the ranges that scans of this view may skip, if the engine keeps any.
+    fn empty_ranges(&self) -> Option<&empty_ranges::ViewRanges> {
+        None
+    }
+
     /// Like [`View::cursor`], for large one-off scans. It does not fill the block cache.
     fn cursor_once(&self, family: ColumnFamily, range: &KeyRange) -> Result<Box<dyn Cursor + '_>> {
         self.cursor(family, range)
@@ -309,6 +319,11 @@ pub trait Cursor {
 
     /// The current value. Panics if the cursor is invalid.
     fn value(&self) -> &[u8];
+
+    /// A counter that grows during a move by the number of tombstones that it passes.
+    fn tombstones_skipped(&self) -> u64 {
+        0
+    }
 }
 
 /// Fills one table file for [`Engine::ingest`].

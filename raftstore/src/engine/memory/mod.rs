@@ -21,6 +21,7 @@ use bytes::Bytes;
 
 use self::ordered_map::{OrderedMap, Position};
 use self::table_file::{MemoryTableWriter, Table};
+use super::empty_ranges::{EmptyRanges, ViewRanges};
 use super::{
     ColumnFamily, Cursor, Durability, Engine, KeyRange, Operation, TableWriter, View, WriteBatch,
 };
@@ -37,6 +38,8 @@ const UNSYNCED_BYTES_MAX: usize = 64 << 20;
 #[derive(Default)]
 pub struct MemoryEngine {
     state: RwLock<State>,
+    /// Takes even a single dead key, so that small simulations use it.
+    empty_ranges: Arc<EmptyRanges>,
 }
 
 #[derive(Default)]
@@ -95,7 +98,7 @@ impl MemoryEngine {
 
     fn holding(families: Families) -> MemoryEngine {
         let state = State { newest: families.clone(), durable: families, ..State::default() };
-        MemoryEngine { state: RwLock::new(state) }
+        MemoryEngine { state: RwLock::new(state), empty_ranges: Arc::default() }
     }
 
     fn read(&self) -> RwLockReadGuard<'_, State> {
@@ -170,10 +173,12 @@ impl Engine for MemoryEngine {
     }
 
     fn view(&self) -> Arc<dyn View> {
-        Arc::new(MemoryView { families: self.read().newest.clone() })
+        let empty_ranges = self.empty_ranges.for_view();
+        Arc::new(MemoryView { families: self.read().newest.clone(), empty_ranges })
     }
 
     fn write(&self, batch: WriteBatch, durability: Durability) -> Result<()> {
+        let _writing = self.empty_ranges.begin_write(&batch);
         let mut state = self.modify();
         state.newest.apply(&batch);
         if durability == Durability::Synced {
@@ -191,6 +196,7 @@ impl Engine for MemoryEngine {
     fn destroy_range(&self, family: ColumnFamily, range: &KeyRange) -> Result<()> {
         let mut batch = WriteBatch::new();
         batch.delete_range(family, range.clone());
+        let _writing = self.empty_ranges.begin_write(&batch);
         let mut state = self.modify();
         let (start, end) = state.durable.bounds(family, range);
         state.durable.of_mut(family).remove_whole_chunks(start, end);
@@ -204,6 +210,7 @@ impl Engine for MemoryEngine {
     }
 
     fn ingest(&self, family: ColumnFamily, tables: &[PathBuf]) -> Result<()> {
+        let _writing = self.empty_ranges.begin_ingest(family);
         // All are read before the first is added: a damaged one leaves the engine as it was.
         let tables = tables.iter().map(|path| Table::read(path)).collect::<Result<Vec<_>>>()?;
         let mut state = self.modify();
@@ -248,10 +255,15 @@ fn checkpoint_file(directory: &Path, family: ColumnFamily) -> PathBuf {
 
 /// The state of one moment.
 struct MemoryView {
+    empty_ranges: ViewRanges,
     families: Families,
 }
 
 impl View for MemoryView {
+    fn empty_ranges(&self) -> Option<&ViewRanges> {
+        Some(&self.empty_ranges)
+    }
+
     fn get(&self, family: ColumnFamily, key: &[u8]) -> Result<Option<Bytes>> {
         Ok(self.families.get(family, key))
     }

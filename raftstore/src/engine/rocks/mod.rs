@@ -8,7 +8,8 @@
 //! 3. A view is a RocksDB snapshot that keeps the database open (`view`).
 //! 4. Destroying a range drops whole files, then covers the rest with a range deletion.
 //! 5. Ingest syncs the WAL, then hands RocksDB hard links to the tables (`table`).
-//! 6. Compaction eventually frees deleted data, and is forced when the disk is nearly full (`reclaim`).
+//! 6. Ranges with much deleted or expired data are compacted (`compaction_check`), and all tombstones when the disk is
+//!    nearly full (`reclaim`).
 //!
 //! **Invariant.** Power loss drops only a suffix of the batches, across all families (contract, 4): there is one WAL,
 //! RocksDB syncs all but its newest file before a flush, and ingest syncs it first. The only exception is the dropped
@@ -32,6 +33,7 @@ pub use self::damaged_table::DamagedTable;
 pub use self::expiry::RawExpiry;
 pub use self::statistics::{FamilyStatistics, Statistics};
 use self::view::{OpenViews, RocksView, WhenDamaged, get, handle};
+use super::empty_ranges::EmptyRanges;
 use super::{
     ColumnFamily, Durability, Engine, KeyRange, Operation, TableWriter, View, WriteBatch,
     torn_manifest, torn_wal,
@@ -40,6 +42,7 @@ use crate::config::RocksConfig;
 use crate::engine::disk::Disk;
 use crate::{Error, Result};
 
+mod compaction_check;
 mod damaged_table;
 mod expiry;
 mod options;
@@ -53,14 +56,19 @@ mod view;
 /// RocksDB's maximum overhead per batch operation: its kind, its family and two lengths.
 const OPERATION_OVERHEAD_BYTES: usize = 16;
 
+/// A scan passes this many dead keys about as quickly as it jumps over them a few times.
+const EMPTY_RANGE_STEPS_MIN: u64 = 64;
+
 /// The data engine on RocksDB.
 pub struct RocksEngine {
     database: Arc<DB>,
     config: RocksConfig,
     shared: options::Shared,
     open_views: Arc<OpenViews>,
-    /// Prepared once, because making options costs as much as a read from memory.
-    read: ReadOptions,
+    empty_ranges: Arc<EmptyRanges>,
+    spans: compaction_check::Spans,
+    raw_expiry: Option<RawExpiry>,
+    read: view::GetOptions,
     buffered: WriteOptions,
     synced: WriteOptions,
     damage: WhenDamaged,
@@ -100,7 +108,10 @@ impl RocksEngine {
             config: config.clone(),
             shared,
             open_views: Arc::default(),
-            read: ReadOptions::default(),
+            empty_ranges: EmptyRanges::new(EMPTY_RANGE_STEPS_MIN),
+            spans: compaction_check::Spans::new(),
+            raw_expiry,
+            read: view::GetOptions::default(),
             buffered: WriteOptions::default(),
             synced,
             damage: WhenDamaged::ReturnError,
@@ -170,7 +181,10 @@ impl RocksEngine {
                 Operation::DeleteRange(..) => {}
             }
         }
-        self.database.write_opt(target, options).map_err(|error| self.failed("write", error))
+        let _writing = self.empty_ranges.begin_write(batch);
+        self.database.write_opt(target, options).map_err(|error| self.failed("write", error))?;
+        self.spans.count_deletes(batch);
+        Ok(())
     }
 
     fn failed(&self, operation: &'static str, error: rocksdb::Error) -> Error {
@@ -180,11 +194,16 @@ impl RocksEngine {
 
 impl Engine for RocksEngine {
     fn get(&self, family: ColumnFamily, key: &[u8]) -> Result<Option<Bytes>> {
-        get(&self.database, family, key, &self.read, self.damage)
+        get(&self.database, family, key, self.read.at(None), self.damage)
     }
 
     fn view(&self) -> Arc<dyn View> {
-        Arc::new(RocksView::new(self.database.clone(), self.open_views.clone(), self.damage))
+        Arc::new(RocksView::new(
+            self.database.clone(),
+            self.open_views.clone(),
+            self.empty_ranges.for_view(),
+            self.damage,
+        ))
     }
 
     fn write(&self, batch: WriteBatch, durability: Durability) -> Result<()> {
@@ -225,6 +244,7 @@ impl Engine for RocksEngine {
         if tables.is_empty() {
             return Ok(());
         }
+        let _writing = self.empty_ranges.begin_ingest(family);
         table::ingest(&self.database, family, tables)
     }
 

@@ -1,13 +1,13 @@
 //! Maps our configuration to RocksDB options. Choices that are not configurable are explained here.
 
 use rocksdb::{
-    BlockBasedOptions, Cache, DBCompressionType, DBRecoveryMode, LogLevel, Options, SliceTransform,
-    WriteBufferManager,
+    BlockBasedIndexType, BlockBasedOptions, Cache, DBCompressionType, DBRecoveryMode, LogLevel,
+    Options, SliceTransform, WriteBufferManager,
 };
 
 use super::expiry::{ExpiryFilters, RawExpiry};
 use crate::config::{ByteSize, Compression, RocksConfig};
-use crate::engine::ColumnFamily;
+use crate::engine::{ColumnFamily, TIMESTAMP_BYTES};
 
 /// Limits for RocksDB's info log (`LOG`): enough for the last few days.
 const INFO_LOG_FILE_BYTES: usize = 4 << 20;
@@ -43,9 +43,8 @@ impl Shared {
     }
 }
 
-/// Bytes at the end of a key of family `write` that are its timestamp.
-const TIMESTAMP_BYTES: usize = 8;
-
+/// A memtable with this many range tombstones is flushed. After each new one, the next read sorts all of them again.
+const RANGE_TOMBSTONES_MAX: &str = "memtable_max_range_deletions=128";
 /// The share of a memtable used for its bloom filter: 30 bits per key with a short value. It is allocated up front and
 /// held even while idle.
 const BUFFER_FILTER_RATIO: f64 = 0.02;
@@ -84,7 +83,9 @@ pub(super) fn family(
     shared: Option<&Shared>,
     raw_expiry: Option<&RawExpiry>,
 ) -> Options {
-    let mut options = Options::default();
+    let mut options = Options::default()
+        .get_options_from_string(RANGE_TOMBSTONES_MAX)
+        .expect("RocksDB has this option");
     let write_buffer = match family {
         // Locks are short-lived: a put and its delete cancel out in the memtable or the next flush. Both are inserts,
         // which are faster in a memtable that nearly fits in the CPU cache.
@@ -154,6 +155,11 @@ fn table(config: &RocksConfig, family: ColumnFamily, shared: Option<&Shared>) ->
     table.set_block_size(config.block_size.length());
     if config.bloom_filter_bits > 0 {
         table.set_bloom_filter(f64::from(config.bloom_filter_bits), false);
+    }
+    // Where they do not all fit into the cache, a read loads 4 KiB of a file's index and filter instead of the whole.
+    if !matches!(family, ColumnFamily::Lock | ColumnFamily::Raft) {
+        table.set_index_type(BlockBasedIndexType::TwoLevelIndexSearch);
+        table.set_partition_filters(true);
     }
     match shared {
         Some(shared) => {

@@ -27,20 +27,21 @@ impl RocksEngine {
         let all = ColumnFamily::DATA.into_iter().flat_map(with_deletions);
         let densest = all.max_by_key(|(_, file)| density(file));
         if let Some((family, file)) = densest {
-            self.compact_at(family, file.start_key.as_deref().unwrap_or_default());
+            let key = file.start_key.as_deref().unwrap_or_default();
+            self.compact(family, key, key);
             return Ok(true);
         }
         self.flush_deletions()
     }
 
-    /// Compacts the files covering `key` down to the last level.
-    fn compact_at(&self, family: ColumnFamily, key: &[u8]) {
+    /// Compacts the files with keys from `first` to `last` down to the last level.
+    pub(super) fn compact(&self, family: ColumnFamily, first: &[u8], last: &[u8]) {
         let mut options = CompactOptions::default();
         options.set_bottommost_level_compaction(BottommostLevelCompaction::ForceOptimized);
         // Don't block automatic compactions.
         options.set_exclusive_manual_compaction(false);
         let handle = handle(&self.database, family);
-        self.database.compact_range_cf_opt(handle, Some(key), Some(key), &options);
+        self.database.compact_range_cf_opt(handle, Some(first), Some(last), &options);
     }
 
     /// Flushes the memtables that contain tombstones. Returns whether there were any.

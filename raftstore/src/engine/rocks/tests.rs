@@ -11,6 +11,7 @@ use super::*;
 use crate::engine::Cursor;
 use crate::time::{ManualClock, last_words};
 
+mod age;
 mod durable;
 mod settings;
 

@@ -5,18 +5,60 @@
 
 use std::collections::BTreeMap;
 use std::path::Path;
-use std::sync::{Arc, Condvar, Mutex};
+use std::sync::{Arc, Condvar, Mutex, OnceLock};
 use std::thread::Thread;
 use std::time::Duration;
 
+use crate::engine::empty_ranges::ViewRanges;
 use bytes::Bytes;
-use rocksdb::{ColumnFamily as Handle, DB, DBRawIterator, ReadOptions, Snapshot};
+use rocksdb::perf::{PerfContext, PerfMetric, PerfStatsLevel, set_perf_stats};
+use rocksdb::{
+    ColumnFamily as Handle, DB, DBRawIterator, ErrorKind, ReadOptions, ReadTier, Snapshot,
+};
 use self_cell::self_cell;
 
 use crate::damage::raise_alarm;
-use crate::engine::{ColumnFamily, Cursor, KeyRange, View};
+use crate::engine::{ColumnFamily, Cursor, KeyRange, View, cache_only};
 use crate::time::fatal;
 use crate::{Error, Result};
+
+/// The tombstones that a move may pass on a thread that must not wait: a few hundred microseconds.
+const CACHE_ONLY_SKIPS_MAX: u64 = 1_024;
+
+thread_local!(static COUNTERS: PerfContext = {
+    set_perf_stats(PerfStatsLevel::EnableCount);
+    PerfContext::default()
+});
+
+/// Returns how many tombstones this thread's iterators have passed.
+pub(super) fn tombstones_skipped() -> u64 {
+    COUNTERS.with(|counters| counters.metric(PerfMetric::InternalDeleteSkippedCount))
+}
+
+/// Returns the options for a read on this thread.
+fn read_options() -> ReadOptions {
+    let mut options = ReadOptions::default();
+    if cache_only::is_on() {
+        options.set_read_tier(ReadTier::BlockCache);
+        options.set_max_skippable_internal_keys(CACHE_ONLY_SKIPS_MAX);
+    }
+    options
+}
+
+/// The options of gets, with and without [`cache_only`]. Made once, which costs as much as a read from memory.
+#[derive(Default)]
+pub(super) struct GetOptions([OnceLock<ReadOptions>; 2]);
+
+impl GetOptions {
+    /// `snapshot` must be the same in all calls.
+    pub(super) fn at(&self, snapshot: Option<&Snapshot<'_>>) -> &ReadOptions {
+        self.0[usize::from(cache_only::is_on())].get_or_init(|| {
+            let mut options = read_options();
+            snapshot.into_iter().for_each(|snapshot| options.set_snapshot(snapshot));
+            options
+        })
+    }
+}
 
 pub(super) fn handle(database: &DB, family: ColumnFamily) -> &Handle {
     database.cf_handle(family.name()).expect("every family was opened with the database")
@@ -33,6 +75,9 @@ pub(super) enum WhenDamaged {
 
 impl WhenDamaged {
     fn judge(self, operation: &'static str, path: &Path, error: rocksdb::Error) -> Error {
+        if error.kind() == ErrorKind::Incomplete && cache_only::is_on() {
+            return cache_only::miss();
+        }
         let error = Error::engine(operation, path, error);
         if self == WhenDamaged::Terminate && matches!(error, Error::Damaged { .. }) {
             raise_alarm(&error);
@@ -59,9 +104,8 @@ pub(super) fn get(
 struct Moment<'a> {
     /// Pins every value that was current at the moment.
     snapshot: Snapshot<'a>,
-    /// For gets: made once, because making options costs as much as a read from memory. They hold a
-    /// plain pointer to the snapshot, so they must not leave this struct.
-    options: ReadOptions,
+    /// They hold a plain pointer to the snapshot, so they must not leave this struct.
+    options: GetOptions,
 }
 
 self_cell!(
@@ -75,6 +119,7 @@ self_cell!(
 /// The state of one moment (contract, 5).
 pub(super) struct RocksView {
     pinned: Pinned,
+    empty_ranges: ViewRanges,
     /// The registry to leave on drop.
     open_views: Arc<OpenViews>,
     /// This view's id in the registry.
@@ -87,16 +132,15 @@ impl RocksView {
     pub(super) fn new(
         database: Arc<DB>,
         open_views: Arc<OpenViews>,
+        empty_ranges: ViewRanges,
         damage: WhenDamaged,
     ) -> RocksView {
         let ticket = open_views.enter();
-        let pinned = Pinned::new(database, |database| {
-            let snapshot = database.snapshot();
-            let mut options = ReadOptions::default();
-            options.set_snapshot(&snapshot);
-            Moment { snapshot, options }
+        let pinned = Pinned::new(database, |database| Moment {
+            snapshot: database.snapshot(),
+            options: GetOptions::default(),
         });
-        RocksView { pinned, open_views, ticket, damage }
+        RocksView { pinned, empty_ranges, open_views, ticket, damage }
     }
 }
 
@@ -108,8 +152,12 @@ impl Drop for RocksView {
 
 impl View for RocksView {
     fn get(&self, family: ColumnFamily, key: &[u8]) -> Result<Option<Bytes>> {
-        let options = &self.pinned.borrow_dependent().options;
-        get(self.pinned.borrow_owner(), family, key, options, self.damage)
+        let Moment { snapshot, options } = self.pinned.borrow_dependent();
+        get(self.pinned.borrow_owner(), family, key, options.at(Some(snapshot)), self.damage)
+    }
+
+    fn empty_ranges(&self) -> Option<&ViewRanges> {
+        Some(&self.empty_ranges)
     }
 
     fn cursor(&self, family: ColumnFamily, range: &KeyRange) -> Result<Box<dyn Cursor + '_>> {
@@ -148,7 +196,7 @@ impl RocksView {
         range: &KeyRange,
     ) -> Box<dyn Cursor + '_> {
         let database: &DB = self.pinned.borrow_owner();
-        let mut options = ReadOptions::default();
+        let mut options = read_options();
         options.set_total_order_seek(walk != Walk::AtOneKey);
         options.fill_cache(walk != Walk::Once);
         // RocksDB does not accept reversed bounds.
@@ -219,6 +267,10 @@ impl Cursor for RocksCursor<'_> {
         self.assert_valid();
         self.iterator.prev();
         self.is_valid()
+    }
+
+    fn tombstones_skipped(&self) -> u64 {
+        tombstones_skipped()
     }
 
     fn key(&self) -> &[u8] {

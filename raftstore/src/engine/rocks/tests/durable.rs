@@ -6,20 +6,16 @@ use super::*;
 
 /// Reopens the engine, and returns options whose statistics count WAL syncs.
 fn telling_of_syncs(home: &Path, engine: RocksEngine) -> (RocksEngine, Options) {
-    let RocksEngine { database, config, shared, open_views, read, buffered, synced, damage } =
-        engine;
-    drop(database);
-    let mut options = options::database(&config, &shared, false);
+    drop(engine.database);
+    let (config, shared) = (&engine.config, &engine.shared);
+    let mut options = options::database(config, shared, false);
     options.enable_statistics();
     let families = ColumnFamily::ALL.map(|family| {
-        let options = options::family(&config, family, Some(&shared), None);
+        let options = options::family(config, family, Some(shared), None);
         ColumnFamilyDescriptor::new(family.name(), options)
     });
     let database = DB::open_cf_descriptors(&options, home, families).expect("open");
-    let database = Arc::new(database);
-    let engine =
-        RocksEngine { database, config, shared, open_views, read, buffered, synced, damage };
-    (engine, options)
+    (RocksEngine { database: Arc::new(database), ..engine }, options)
 }
 
 #[test]

@@ -47,6 +47,8 @@ fn every_setting_of_files_buffers_and_limits_reaches_rocksdb() {
         "write_buffer_size=1000003",
         "max_write_buffer_number=7",
         "max_open_files=333",
+        "memtable_max_range_deletions=128",
+        "partition_filters=true",
         "max_background_jobs=5",
         "bottommost_compression=kNoCompression",
         "block_size=5003",
