@@ -26,18 +26,17 @@ use skerry_proto::types::RegionId;
 
 use self::answers::PendingReplies;
 use self::applier::Applier;
-use crate::Result;
 use crate::credits::Credit;
 use crate::effects::Effects;
 use crate::engine::{ColumnFamily, Durability, WriteBatch};
 use crate::environment::Environment;
-use crate::keys;
 use crate::message::{
     AdminDone, Applied, ApplyMessage, ApplyTask, BackgroundTask, Change, PeerSerial, Registration,
     SnapshotOrder,
 };
 use crate::planted::planted;
 use crate::snapshot::SnapshotId;
+use crate::{Result, keys};
 
 mod admin;
 mod answers;
@@ -46,6 +45,7 @@ mod decode;
 mod merge;
 #[cfg(feature = "planted-bugs")]
 mod planted;
+mod range_deletions;
 mod tail;
 
 pub(crate) use self::tail::uncommitted_writes;
@@ -60,6 +60,7 @@ pub struct ApplyWorker {
     batch: WriteBatch,
     /// Whether the batch holds a change that the store will act on.
     must_sync: bool,
+    costly: range_deletions::Costly,
     answers: PendingReplies,
     /// Results not yet reported, one per region.
     applied: BTreeMap<RegionId, Applied>,
@@ -74,6 +75,7 @@ impl ApplyWorker {
             appliers: BTreeMap::new(),
             batch: WriteBatch::new(),
             must_sync: false,
+            costly: Default::default(),
             answers: PendingReplies::default(),
             applied: BTreeMap::new(),
             tasks: Vec::new(),
@@ -159,7 +161,9 @@ impl ApplyWorker {
                 true => Durability::Synced,
                 false => Durability::Buffered,
             };
-            self.environment.engine.write(std::mem::take(&mut self.batch), durability)?;
+            let batch = std::mem::take(&mut self.batch);
+            let batch = range_deletions::narrow(&*self.environment.engine, batch, &mut self.costly);
+            self.environment.engine.write(batch, durability)?;
         }
         let now = self.environment.clock.monotonic();
         for (_credit, committed_at) in self.tasks.drain(..) {

@@ -25,8 +25,8 @@ use super::{
     ONE_END, ONE_MOMENT, PRIMARY_FIRST, PROMISE_KEPT, READ_IS_WHOLE, READ_STAYS, SEEN_STAYS,
     SHARED_STAYS, TOLD_STAYS, VALUE_IS_THERE, hold,
 };
-use crate::transactions::hostile;
 use crate::transactions::server::Wait;
+use crate::transactions::{deletions, hostile};
 
 pub struct Records {
     keys: BTreeMap<Key, OfKey>,
@@ -109,7 +109,7 @@ impl Records {
     }
 
     fn locked(&mut self, view: &dyn View, key: Key, lock: &Lock) -> Result<(), Broken> {
-        let reader = Reader::of_key(view, &key);
+        let reader = Reader::new(view);
         if reader.lock_of(&key, lock.start_ts).expect("memory is read").is_some() {
             let record =
                 Mvcc::new(reader).recorded_state(&key, lock.start_ts).expect("memory is read");
@@ -168,6 +168,10 @@ impl Records {
 
     /// Checks a dropped record. A commit may be dropped only if no read at or above the safe point sees it.
     fn dropped(&self, key: &Key, ts: Ts) -> Result<(), Broken> {
+        // Range deletions remove these key by key, and have a model of their own.
+        if deletions::KEYS.iter().any(|user| *key == Key::of(user.as_bytes())) {
+            return Ok(());
+        }
         let Some(of_key) = self.keys.get(key) else { return Ok(()) };
         let Some((_, kind)) = of_key.commits.get(&ts) else { return Ok(()) };
         let mut visible = of_key.commits.range(..=self.safe_point).rev();

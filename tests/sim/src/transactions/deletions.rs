@@ -22,7 +22,7 @@ use crate::invariants::{Broken, RESTORED_TRULY, hold};
 use crate::trace::MILLISECOND;
 
 /// A deletion reaches from one of them to the end of its letter, or of its region.
-pub(super) const KEYS: [&str; 5] = ["c/r1", "c/r2", "c/r3", "p/r1", "p/r2"];
+pub(crate) const KEYS: [&str; 5] = ["c/r1", "c/r2", "c/r3", "p/r1", "p/r2"];
 
 /// The most requests in a row, and the percentage of them that are deletions.
 const REQUESTS_MAX: u64 = 6;

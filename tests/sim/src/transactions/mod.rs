@@ -56,7 +56,7 @@ mod backups;
 mod carrier;
 mod client;
 mod deadlocks;
-mod deletions;
+pub(crate) mod deletions;
 mod dialect;
 mod garbage;
 pub(crate) mod hostile;

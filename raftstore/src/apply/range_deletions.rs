@@ -1,0 +1,181 @@
+//! Applies a range deletion key by key if it has few keys, so that its cost does not depend on earlier ones.
+//!
+//! Range tombstones slow down all reads of a memtable, overlapping ones quadratically, and many force a flush. So
+//! only a range with much data gets one, from its first key on. So does a range that is filled and
+//! emptied again and again, where the search would pass all earlier keys. The result is the same either way.
+//!
+//! **Invariant.** Nothing else puts keys into these ranges before the batch is written: they lie in regions of the
+//! calling apply worker.
+
+use std::collections::{BTreeSet, VecDeque};
+
+use bytes::Bytes;
+
+use crate::Result;
+use crate::engine::empty_ranges::{SkippingCursor, Subject};
+use crate::engine::{ColumnFamily, Cursor, Engine, KeyRange, Operation, View, WriteBatch};
+
+/// The most that is read of a range.
+const KEYS_MAX: usize = 256;
+const BYTES_MAX: usize = 256 << 10;
+const TOMBSTONES_MAX: u64 = 1_024;
+/// How many ranges with more tombstones are remembered, and for how many deletions: several flushes.
+const COSTLY_MAX: usize = 64;
+const COSTLY_DELETIONS: u32 = 1_024;
+
+/// Ranges that are not worth a search, each with the number of deletions until the next try.
+#[derive(Default)]
+pub(super) struct Costly(VecDeque<(ColumnFamily, KeyRange, u32)>);
+
+impl Costly {
+    fn add(&mut self, family: ColumnFamily, range: KeyRange) {
+        self.0.push_front((family, range, COSTLY_DELETIONS));
+        self.0.truncate(COSTLY_MAX);
+    }
+
+    /// Whether `range` overlaps one of them. Counts the deletion.
+    fn hit(&mut self, family: ColumnFamily, range: &KeyRange) -> bool {
+        let overlaps =
+            |other: &KeyRange| other.contains(&range.start) || range.contains(&other.start);
+        let found = self
+            .0
+            .iter_mut()
+            .find(|(of, other, left)| *of == family && *left > 0 && overlaps(other));
+        found.map(|(.., left)| *left -= 1).is_some()
+    }
+}
+
+/// Returns a batch with the same effect and fewer range deletions.
+pub(super) fn narrow(engine: &dyn Engine, batch: WriteBatch, costly: &mut Costly) -> WriteBatch {
+    if !batch.operations().iter().any(|it| matches!(it, Operation::DeleteRange(..))) {
+        return batch;
+    }
+    let (view, mut narrowed) = (engine.view(), WriteBatch::new());
+    // The batch's own puts so far, which the view lacks.
+    let mut unwritten = BTreeSet::new();
+    for operation in batch.into_operations() {
+        match operation {
+            Operation::DeleteRange(family, range) if costly.hit(family, &range) => {
+                narrowed.delete_range(family, range)
+            }
+            Operation::DeleteRange(family, range) => {
+                while let Some((_, key)) = unwritten
+                    .range((family, range.start.clone())..)
+                    .next()
+                    .filter(|(of, key)| *of == family && range.contains(key))
+                    .cloned()
+                {
+                    narrowed.delete(family, key.clone());
+                    unwritten.remove(&(family, key));
+                }
+                // Keys that cannot be read can still be deleted.
+                if !delete_stored(&*view, family, &range, &mut narrowed).unwrap_or(false) {
+                    costly.add(family, range.clone());
+                    narrowed.delete_range(family, range);
+                }
+            }
+            Operation::Put(family, key, value) => {
+                unwritten.insert((family, key.clone()));
+                narrowed.put(family, key, value);
+            }
+            Operation::Delete(..) => narrowed.push(operation),
+        }
+    }
+    narrowed
+}
+
+/// Returns `false`, and deletes nothing, if the range has too many tombstones.
+fn delete_stored(
+    view: &dyn View,
+    family: ColumnFamily,
+    range: &KeyRange,
+    batch: &mut WriteBatch,
+) -> Result<bool> {
+    let mut cursor = SkippingCursor::new(view, Subject::Keys(family), range, 0, false);
+    let (mut is_valid, mut keys, mut bytes) = (cursor.begin()?, Vec::new(), 0);
+    while cursor.tombstones_skipped() <= TOMBSTONES_MAX {
+        if !is_valid {
+            keys.into_iter().for_each(|key| batch.delete(family, key));
+            return Ok(true);
+        }
+        cursor.live();
+        keys.push(Bytes::copy_from_slice(cursor.key()));
+        bytes += cursor.key().len() + cursor.value().len();
+        if keys.len() > KEYS_MAX || bytes > BYTES_MAX {
+            batch.delete_range(family, KeyRange::new(keys.swap_remove(0), range.end.clone()));
+            return Ok(true);
+        }
+        is_valid = cursor.advance()?;
+    }
+    Ok(false)
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+    use crate::config::RocksConfig;
+    use crate::engine::Durability;
+    use crate::engine::memory::MemoryEngine;
+    use crate::engine::rocks::RocksEngine;
+
+    const FAMILIES: [ColumnFamily; 2] = [ColumnFamily::Lock, ColumnFamily::Raw];
+
+    proptest! {
+        #[test]
+        fn the_effect_is_the_same(steps in prop::collection::vec((0..9_u8, 0..2_usize, 0..9_u8, 0..9_u8), 60)) {
+            let (plain, narrowed, mut batch) = (MemoryEngine::new(), MemoryEngine::new(), WriteBatch::new());
+            for (action, family, key, other) in steps {
+                let family = FAMILIES[family];
+                match action {
+                    0 => batch.put(family, vec![key], vec![0; BYTES_MAX]),
+                    1..=4 => batch.put(family, vec![key], vec![other]),
+                    5 | 6 => batch.delete_range(family, KeyRange::new(vec![key], vec![other])),
+                    _ => {
+                        narrowed.write(narrow(&narrowed, batch.clone(), &mut Costly::default()), Durability::Buffered)?;
+                        plain.write(std::mem::take(&mut batch), Durability::Buffered)?;
+                        for key in 0..9 {
+                            prop_assert!(narrowed.get(family, &[key])? == plain.get(family, &[key])?);
+                        }
+                    }
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn a_range_with_many_tombstones_is_not_searched_for_a_while() {
+        let (home, family) = (tempfile::tempdir().unwrap(), FAMILIES[1]);
+        let engine = RocksEngine::open(home.path(), &RocksConfig::small(), None).unwrap();
+        let (mut deletes, mut deletion, mut costly) =
+            (WriteBatch::new(), WriteBatch::new(), Costly::default());
+        (0..2 * TOMBSTONES_MAX).for_each(|key| deletes.delete(family, format!("k{key}")));
+        engine.write(deletes, Durability::Buffered).unwrap();
+        deletion.delete_range(family, KeyRange::new("a", "z"));
+        assert_eq!(narrow(&engine, deletion.clone(), &mut costly), deletion);
+        let empty = MemoryEngine::new();
+        let searched = (0..2 * COSTLY_DELETIONS)
+            .find(|_| narrow(&empty, deletion.clone(), &mut costly).is_empty());
+        assert_eq!(searched, Some(COSTLY_DELETIONS));
+    }
+
+    #[test]
+    fn only_much_data_gets_a_range_tombstone() {
+        let family = FAMILIES[1];
+        for (keys, bytes, is_much) in
+            [(KEYS_MAX, 1, false), (KEYS_MAX + 1, 1, true), (2, BYTES_MAX / 2, true)]
+        {
+            let (engine, mut puts, mut deletion) =
+                (MemoryEngine::new(), WriteBatch::new(), WriteBatch::new());
+            (0..keys).for_each(|key| puts.put(family, format!("k{key}"), vec![0; bytes]));
+            engine.write(puts, Durability::Buffered).unwrap();
+            deletion.delete_range(family, KeyRange::new("a", "z"));
+            let expected = match is_much {
+                true => Operation::DeleteRange(family, KeyRange::new("k0", "z")),
+                false => Operation::Delete(family, "k0".into()),
+            };
+            assert_eq!(narrow(&engine, deletion, &mut Costly::default()).operations()[0], expected);
+        }
+    }
+}
