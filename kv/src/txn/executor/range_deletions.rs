@@ -47,6 +47,8 @@ impl TxnStore {
             let [start, end] =
                 [&range.start, &range.end].map(|key| region_key(key).unwrap_or_default());
             log.record(KeyBounds::new(start, end)).await?;
+            // A later one-phase commit must lie above the deletion, not at the timestamp of a deleted version.
+            self.concurrency.raise_max_ts(self.fresh_ts().await);
         }
         Ok([writes, scans])
     }
