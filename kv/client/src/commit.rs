@@ -20,7 +20,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::{Either, FutureExt, select};
-use skerry_proto::kvrpcpb::prewrite_request::PessimisticAction;
+use skerry_proto::kvrpcpb::PessimisticLockWakeUpMode;
+use skerry_proto::kvrpcpb::prewrite_request::{ForUpdateTsConstraint, PessimisticAction};
 use skerry_proto::kvrpcpb::*;
 use skerry_proto::types::Ts;
 
@@ -44,6 +45,8 @@ pub(crate) struct Entry {
     pub(crate) value: Option<Bytes>,
     pub(crate) is_written: bool,
     pub(crate) is_locked: bool,
+    /// The timestamp as of which the lock was granted.
+    pub(crate) locked_at: Ts,
 }
 
 type Change = (Bytes, Entry);
@@ -122,6 +125,8 @@ impl LockOwner {
             lock_ttl: self.ttl_ms(),
             wait_timeout: wait.min(HEARTBEAT_INTERVAL).as_millis().max(1) as i64,
             return_values: true,
+            // A fair lock: the request keeps its turn even if the key was written while it waited.
+            wake_up_mode: PessimisticLockWakeUpMode::WakeUpModeForceLock.into(),
             ..Default::default()
         }
     }
@@ -309,6 +314,13 @@ impl Committer {
                 false => PessimisticAction::DoConstraintCheck as i32,
             };
             request.pessimistic_actions = batch.iter().map(action).collect();
+            // A delayed request may take a lost lock again, over versions that this transaction has not seen.
+            for (index, (_, entry)) in (0..).zip(batch).filter(|(_, it)| it.1.is_locked) {
+                request.for_update_ts_constraints.push(ForUpdateTsConstraint {
+                    index,
+                    expected_for_update_ts: entry.locked_at.get(),
+                });
+            }
         }
         request
     }

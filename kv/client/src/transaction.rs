@@ -270,7 +270,13 @@ impl Transaction {
             let mut response = client.call_at(client.txn_keys(), key, &request).await?;
             match response.errors.pop() {
                 None => {
-                    entry.value = response.values.pop().filter(|_| response.not_founds != [true]);
+                    let no_result =
+                        || Error::Invalid("the store does not support fair locks".to_string());
+                    let result = response.results.pop().ok_or_else(no_result)?;
+                    entry.value = result.existence.then_some(result.value);
+                    entry.locked_at =
+                        self.owner.for_update_ts.max(result.locked_with_conflict_ts.into());
+                    self.owner.for_update_ts = entry.locked_at;
                     return Ok(());
                 }
                 Some(error) if error.conflict.is_some() => {
@@ -293,7 +299,8 @@ impl Transaction {
         let locked =
             std::mem::take(&mut self.buffer).into_iter().filter(|(_, entry)| entry.is_locked);
         let keys: Vec<Bytes> = locked.map(|(key, _)| key).collect();
-        let (start_ts, for_update_ts) = (self.owner.start_ts.get(), self.owner.for_update_ts.get());
+        // A lock whose response was lost may have any timestamp.
+        let (start_ts, for_update_ts) = (self.owner.start_ts.get(), Ts::MAX.get());
         async move { drop(client.unlock(&keys, start_ts, for_update_ts).await) }
     }
 }

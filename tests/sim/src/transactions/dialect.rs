@@ -26,10 +26,10 @@ pub(super) struct Dialect {
     pub(super) skips_one_phase: bool,
     /// Replaces the time for which a lock request waits at the store.
     pub(super) wait_ms: Option<u64>,
-    /// Locks keys even if they have a newer version.
-    pub(super) forces_locks: bool,
-    /// Has a prewrite check the timestamp of each pessimistic lock.
-    pub(super) checks_lock_ts: bool,
+    /// Asks for a conflict if a key has a newer version, instead of a fair lock.
+    pub(super) retries_locks: bool,
+    /// Does not have a prewrite check the timestamp of each pessimistic lock.
+    pub(super) skips_lock_ts: bool,
     /// Prewrites unlocked keys of a pessimistic transaction like index entries: as of its latest statement.
     pub(super) skips_constraints: bool,
     /// After a conflict, also rolls back the keys that it has not locked. Those records replace older rollbacks.
@@ -64,15 +64,15 @@ pub(super) struct Dialect {
 impl Dialect {
     /// Chooses among the forms that suit every workload.
     pub(super) fn random(chance: &mut Chance) -> Dialect {
-        let forces_locks = chance.percent(30);
+        let retries_locks = !chance.percent(30);
         Dialect {
             ttl_ms: chance.pick(&[30, 200, 1_000, 2_500]),
             commit_within_ms: chance.percent(20).then(|| chance.below(80)),
             skips_one_phase: chance.percent(40),
             wait_ms: Some(chance.between(20, 600)),
-            forces_locks,
+            retries_locks,
             // A delayed forced request may take a lost lock again, over versions that the client has not seen.
-            checks_lock_ts: forces_locks || chance.percent(50),
+            skips_lock_ts: retries_locks && !chance.percent(50),
             skips_constraints: true,
             rolls_back_all: true,
             gets_singly: chance.percent(70),
@@ -102,9 +102,6 @@ impl Dialect {
             }
             Request::Scan(_) => request.context().committed_locks = self.committed.clone(),
             Request::Lock(lock) => self.rewrite_lock(lock),
-            Request::Unlock(unlock) if unlock.start_version == self.start_ts.get() => {
-                unlock.for_update_ts = unlock.for_update_ts.max(self.for_update_ts.get());
-            }
             Request::Prewrite(prewrite) => self.rewrite_prewrite(prewrite),
             Request::Status(status) => {
                 status.rollback_if_not_exist |= self.doomed.contains(&status.lock_ts);
@@ -135,9 +132,8 @@ impl Dialect {
             own.op = Op::SharedPessimisticLock.into();
         }
         let (own, others) = (own.clone(), std::mem::take(&mut self.also_lock));
-        if self.forces_locks {
-            request.wake_up_mode = PessimisticLockWakeUpMode::WakeUpModeForceLock.into();
-        } else {
+        if self.retries_locks {
+            request.wake_up_mode = PessimisticLockWakeUpMode::WakeUpModeNormal.into();
             // The client takes the last value for its own. If the keys are in several regions, it retries without them.
             request
                 .mutations
@@ -146,6 +142,8 @@ impl Dialect {
     }
 
     fn rewrite_prewrite(&self, request: &mut PrewriteRequest) {
+        // Rewritten lock requests may have had other timestamps than the client knows.
+        request.for_update_ts_constraints.clear();
         request.try_one_pc &= !self.skips_one_phase;
         request.lock_ttl = self.ttl_ms.unwrap_or(request.lock_ttl);
         if let Some(within_ms) = self.commit_within_ms {
@@ -158,7 +156,7 @@ impl Dialect {
         for (index, mutation) in request.mutations.iter_mut().enumerate() {
             let key = Some(&mutation.key);
             match self.locked_at.get(&mutation.key) {
-                Some(at) if self.checks_lock_ts => {
+                Some(at) if !self.skips_lock_ts => {
                     let (index, expected_for_update_ts) = (index as u32, at.get());
                     let constraint = ForUpdateTsConstraint { index, expected_for_update_ts };
                     request.for_update_ts_constraints.push(constraint);
@@ -196,12 +194,14 @@ impl Dialect {
                 if response.region_error.is_none() && response.errors.is_empty() =>
             {
                 let mut at = Ts::from(request.for_update_ts);
-                if let Some(forced) = response.results.pop() {
-                    at = at.max(forced.locked_with_conflict_ts.into());
-                    response.values.push(forced.value);
-                    response.not_founds.push(!forced.existence);
+                match response.results.first() {
+                    Some(forced) => at = at.max(forced.locked_with_conflict_ts.into()),
+                    None => response.results.push(PessimisticLockKeyResult {
+                        value: response.values.pop().unwrap_or_default(),
+                        existence: response.not_founds.last() == Some(&false),
+                        ..Default::default()
+                    }),
                 }
-                response.not_founds.drain(..request.mutations.len() - 1);
                 let own = request.mutations.last().expect("a request has a key");
                 self.locked_at.insert(own.key.clone(), at);
                 self.for_update_ts = self.for_update_ts.max(at);
