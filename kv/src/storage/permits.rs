@@ -7,6 +7,8 @@
 //! 1. Tenants take turns ([`FairQueue`]). A request whose turn has come is not overtaken, or a large one would starve.
 //! 2. A request larger than the capacity waits until all of it is free, then takes it all.
 //! 3. Dropping the future leaves the wait queue; dropping the permit releases its capacity.
+//! 4. Large writes first wait for a small share of the bytes. All admitted writes pass through one log in order, so
+//!    that share bounds how long they delay a small one. It shrinks further while small writes arrive.
 //!
 //! The server's limits bound the number of waiters: each is one request on one connection.
 
@@ -22,10 +24,18 @@ use super::account;
 use super::fair_queue::{FairQueue, Ticket};
 use super::stages::{Stage, Submitted, waiting_in};
 
+/// A write of this size is large.
+const LARGE_BYTES: usize = 32 << 10;
+/// Large writes get this part of all bytes, and a part of that beside small writes.
+const LARGE_PART: usize = 8;
+const BESIDE_SMALL_PART: usize = 8;
+
 /// The semaphore and its wait queue.
 pub struct Permits {
     commands_max: usize,
     bytes_max: usize,
+    /// The share of large writes, if they have one.
+    large: Option<Arc<Permits>>,
     /// Never held across a send, an await or a write.
     state: Mutex<State>,
 }
@@ -35,6 +45,8 @@ struct State {
     commands_free: usize,
     bytes_free: usize,
     queue: FairQueue<Waiter>,
+    /// After this many further bytes of large writes, the last small one is forgotten.
+    small_within: usize,
 }
 
 struct Waiter {
@@ -45,13 +57,27 @@ struct Waiter {
 impl Permits {
     /// Allows `commands_max` concurrent requests, with `bytes_max` bytes in total.
     pub fn new(commands_max: usize, bytes_max: usize) -> Arc<Permits> {
+        Permits::with(commands_max, bytes_max, None)
+    }
+
+    /// Like [`Permits::new`], with step 4.
+    pub fn for_writes(commands_max: usize, bytes_max: usize) -> Arc<Permits> {
+        Permits::with(
+            commands_max,
+            bytes_max,
+            Some(Permits::new(commands_max, bytes_max.div_ceil(LARGE_PART))),
+        )
+    }
+
+    fn with(commands_max: usize, bytes_max: usize, large: Option<Arc<Permits>>) -> Arc<Permits> {
         assert!(commands_max > 0 && bytes_max > 0, "a store without room would wait for ever");
         let state = State {
             commands_free: commands_max,
             bytes_free: bytes_max,
             queue: FairQueue::default(),
+            small_within: 0,
         };
-        Arc::new(Permits { commands_max, bytes_max, state: Mutex::new(state) })
+        Arc::new(Permits { commands_max, bytes_max, large, state: Mutex::new(state) })
     }
 
     /// The maximum number of permits, and so the capacity that the downstream queue needs.
@@ -66,10 +92,27 @@ impl Permits {
 
     /// Waits for a permit for one request of `bytes`.
     pub async fn acquire(self: &Arc<Self>, bytes: usize) -> Permit {
+        let share = match &self.large {
+            Some(large) if bytes >= LARGE_BYTES => {
+                let weight = if self.lock().small_within > 0 { BESIDE_SMALL_PART } else { 1 };
+                Some(Box::new(large.wait(bytes.saturating_mul(weight)).await))
+            }
+            _ => None,
+        };
+        let mut permit = self.wait(bytes).await;
+        permit.share = share;
+        permit
+    }
+
+    async fn wait(self: &Arc<Self>, bytes: usize) -> Permit {
         let bytes = bytes.min(self.bytes_max);
         let guard;
         let granted = {
             let mut state = self.lock();
+            state.small_within = match bytes < LARGE_BYTES {
+                true => self.bytes_max,
+                false => state.small_within.saturating_sub(bytes),
+            };
             if state.queue.is_empty() && state.take(bytes) {
                 return self.permit(bytes);
             }
@@ -114,7 +157,14 @@ impl Permits {
     }
 
     fn permit(self: &Arc<Self>, bytes: usize) -> Permit {
-        Permit { permits: self.clone(), bytes, kept: None, submitted: None, exceeded_quota: None }
+        Permit {
+            permits: self.clone(),
+            bytes,
+            share: None,
+            kept: None,
+            submitted: None,
+            exceeded_quota: None,
+        }
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
@@ -148,6 +198,8 @@ impl State {
 pub struct Permit {
     permits: Arc<Permits>,
     bytes: usize,
+    /// Its part of the share of large writes.
+    share: Option<Box<Permit>>,
     /// Guards attached by [`Permit::holding`].
     kept: Option<Box<dyn Send>>,
     /// The flag to set when the write is submitted.
@@ -240,6 +292,20 @@ mod tests {
             Poll::Ready(output) => Some(output),
             Poll::Pending => None,
         }
+    }
+
+    #[test]
+    fn large_writes_leave_room_for_small_ones_and_more_once_those_arrive() {
+        let permits = Permits::for_writes(1_000, 128 * LARGE_BYTES);
+        let all_large =
+            || Vec::from_iter(std::iter::from_fn(|| permits.acquire(LARGE_BYTES).now_or_never()));
+        let held = all_large();
+        assert_eq!(held.len(), 16);
+        let mut waiting = Box::pin(permits.acquire(LARGE_BYTES));
+        assert!(poll(waiting.as_mut()).is_none() && permits.acquire(1).now_or_never().is_some());
+        drop((waiting, held));
+        assert_eq!(all_large().len(), 2);
+        assert!((0..100).any(|_| all_large().len() == 16), "the small write is forgotten");
     }
 
     #[test]
