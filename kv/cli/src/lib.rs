@@ -51,8 +51,8 @@ mod security;
 mod server;
 mod text;
 
-/// Caps the default number of request threads, which is one per core.
-const WORKER_THREADS_MAX: usize = 4;
+/// Up to this many cores, each gets a request thread. Beyond, raft and the engines need half of them.
+const FEW_CORES: usize = 4;
 
 /// How long shutdown waits for leftover tasks, which no longer hold any resources.
 const RUNTIME_STOP_TIMEOUT: Duration = Duration::from_secs(1);
@@ -214,6 +214,11 @@ impl Common {
     }
 }
 
+/// Sizes a store for this machine.
+fn fit(loaded: &mut Loaded) {
+    loaded.fit(limits::memory(), cores());
+}
+
 /// Returns the API version set by `flag` or in the file, or `None` if neither sets it.
 fn wanted_version(loaded: &mut Loaded, flag: Option<u32>) -> Option<u32> {
     if flag.is_some() {
@@ -286,7 +291,7 @@ where
 
 fn runtime(threads: u32) -> Result<Runtime> {
     let threads = match threads {
-        0 => cores().min(WORKER_THREADS_MAX),
+        0 => cores().min(FEW_CORES).max(cores() / 2),
         threads => threads as usize,
     };
     let built = Builder::new_multi_thread()

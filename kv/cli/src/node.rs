@@ -71,6 +71,7 @@ pub(super) struct Arguments {
 
 pub(super) fn run(arguments: Arguments) -> Result<()> {
     let mut loaded = arguments.common.load()?;
+    crate::fit(&mut loaded);
     let wanted =
         wanted_version(&mut loaded, arguments.api_version).and_then(ApiVersion::from_number);
     let ready_file = ReadyFile::at(arguments.ready_file.clone())?;

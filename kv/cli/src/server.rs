@@ -48,6 +48,7 @@ pub(super) struct Arguments {
 
 pub(super) fn run(arguments: Arguments) -> Result<()> {
     let mut loaded = arguments.common.load()?;
+    crate::fit(&mut loaded);
     let wanted = wanted_version(&mut loaded, arguments.api_version);
     let mut config = loaded.config;
     set(&mut config.server.addr, arguments.addr);

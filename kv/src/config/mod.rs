@@ -4,7 +4,7 @@
 //!
 //! 1. [`load`] reads the file and reports, all at once, unknown keys (with file, line and the closest known key) and
 //!    values of the wrong type;
-//! 2. command-line flags override the file;
+//! 2. command-line flags override the file, and `sizing` fits the remaining keys to the machine;
 //! 3. [`Config::problems`] validates all values and the constraints between them, once, before anything is opened or
 //!    bound; they are never checked again;
 //! 4. each component receives its part of the struct, which never changes afterwards.
@@ -28,6 +28,7 @@ pub mod load;
 pub mod reference;
 pub mod sections;
 mod security;
+mod sizing;
 mod suggest;
 #[cfg(test)]
 mod tests;

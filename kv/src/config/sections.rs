@@ -48,7 +48,7 @@ pub struct ServerConfig {
     pub keepalive_interval_s: u32,
     /// Seconds a client has to answer that.
     pub keepalive_timeout_s: u32,
-    /// Threads that serve requests; 0 means one per core, at most four.
+    /// Threads that serve requests; 0 chooses by the number of cores.
     pub worker_threads: u32,
     /// How long a stop waits for requests that are being served.
     pub stop_timeout_ms: u32,
@@ -210,8 +210,7 @@ const KEEPALIVE_INTERVAL: &str =
     "Seconds of silence on a connection after which the server pings the client.";
 const KEEPALIVE_TIMEOUT: &str =
     "Seconds a client has to answer a ping before its connection is closed.";
-const WORKER_THREADS: &str =
-    "Threads that serve requests. 0 means one for each core, at most four.";
+const WORKER_THREADS: &str = "Threads that serve requests. 0 means one for each core up to four, and then for every other core.";
 const STOP_TIMEOUT: &str = "How long shutdown waits for requests in flight, in milliseconds; afterwards they are \
     aborted.";
 const STORE_HEARTBEAT: &str = "How often the store sends a heartbeat to the scheduler. The scheduler considers it \
@@ -229,6 +228,8 @@ pub struct StorageConfig {
     pub data_dir: String,
     /// 1 or 2; fixed when the store is made.
     pub api_version: u32,
+    /// The store's memory budget; 0 takes it from the machine.
+    pub memory_usage_limit: ByteSize,
     /// The longest key.
     pub key_size_max: ByteSize,
     /// The maximum size of the keys and values in one write request.
@@ -262,6 +263,7 @@ impl Default for StorageConfig {
         StorageConfig {
             data_dir: "./data".to_string(),
             api_version: 1,
+            memory_usage_limit: ByteSize(0),
             key_size_max: ByteSize::kib(8),
             entry_size_max: ByteSize::mib(8),
             reply_size_max: ByteSize::mib(64),
@@ -282,7 +284,7 @@ impl Default for StorageConfig {
 impl StorageConfig {
     /// Limits on pending writes.
     pub fn write_permits(&self) -> Arc<Permits> {
-        Permits::new(self.pending_writes_max as usize, self.pending_writes_size_max.length())
+        Permits::for_writes(self.pending_writes_max as usize, self.pending_writes_size_max.length())
     }
 
     /// Limits on raw requests.
@@ -311,6 +313,13 @@ impl StorageConfig {
             check.problems.push("storage.data-dir is empty; name a directory".to_string());
         }
         check.within("api-version", self.api_version, 1..=2);
+        if self.memory_usage_limit.bytes() > 0 {
+            check.within(
+                "memory-usage-limit",
+                self.memory_usage_limit,
+                super::sizing::BUDGET_MIN..=ByteSize::gib(1 << 20),
+            );
+        }
         let key = ByteSize(64)..=ByteSize::kib(64);
         check.within("key-size-max", self.key_size_max, key);
         let entry = ByteSize::mib(1)..=ByteSize::mib(512);
@@ -340,6 +349,7 @@ impl StorageConfig {
         vec![
             knob("data-dir", quoted(&default.data_dir), DATA_DIR),
             knob("api-version", default.api_version.to_string(), API_VERSION),
+            knob("memory-usage-limit", quoted(default.memory_usage_limit), MEMORY),
             knob("key-size-max", quoted(default.key_size_max), KEY_SIZE),
             knob("entry-size-max", quoted(default.entry_size_max), ENTRY_SIZE),
             knob("reply-size-max", quoted(default.reply_size_max), REPLY_SIZE),
@@ -366,13 +376,16 @@ const DATA_DIR: &str = "The directory under which a scheduler keeps its data in 
     directory itself.";
 const API_VERSION: &str = "1 (keys as clients send them) or 2 (keys begin with a keyspace). Fixed when the \
     store is made: another value is refused later. Flag: `--api-version`.";
+const MEMORY: &str = "The memory of a store. Caches, buffers and pools that the file does not set follow from it and \
+    from the cores (docs/sizing.md). 0 is three quarters of the control group's or the machine's memory; a playground \
+    then keeps the small defaults that are listed here.";
 const KEY_SIZE: &str = "The longest key; longer ones are refused.";
 const ENTRY_SIZE: &str = "Maximum size of the keys and values in one write request, and so the longest value; \
     larger requests are refused.";
 const REPLY_SIZE: &str = "Maximum size of the keys and values in one response; a larger one is refused, never \
     truncated.";
-const READ_THREADS: &str = "Threads for scans, checksums and large batches. Reads of a few keys do not need \
-    them.";
+const READ_THREADS: &str = "Threads for scans, checksums and large batches. Short reads that wait for the \
+    disk have up to 32 times as many, at most 256.";
 const PENDING_READS: &str = "How many such reads are accepted at a time; further ones wait.";
 const PENDING_WRITES: &str = "How many writes are accepted at a time; further ones wait.";
 const PENDING_SIZE: &str = "Maximum size of the keys and values in all accepted writes; further ones wait. At \

@@ -5,6 +5,8 @@
 //! * Transparent huge pages are disabled. The allocator requests them, so touching a few bytes commits 2 MiB, and a
 //!   store has dozens of threads that each allocate from their own segment.
 
+use std::path::Path;
+
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 /// Files for everything but the data engine: connections, logs, the manifest, the other engine.
@@ -19,6 +21,34 @@ pub fn raise_open_files() -> u64 {
     // Setting it cannot make anything worse: on failure the old limit stays.
     let _ = setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, maximum: limit.maximum });
     getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX)
+}
+
+/// Returns the memory of the machine, or of this process's control group if that is less; 2 GiB if neither is known.
+pub fn memory() -> u64 {
+    memory_below(Path::new("/")).unwrap_or(2 << 30)
+}
+
+fn memory_below(root: &Path) -> Option<u64> {
+    let read = |path: &str| std::fs::read_to_string(root.join(path)).unwrap_or_default();
+    // The first line is `MemTotal: N kB`.
+    let machine =
+        read("proc/meminfo").split_whitespace().nth(1).and_then(|kib| kib.parse::<u64>().ok());
+    let mut limits = Vec::from_iter(machine.map(|kib| kib << 10));
+    for line in read("proc/self/cgroup").lines() {
+        let (mount, group, files) = match line.splitn(3, ':').collect::<Vec<_>>()[..] {
+            [_, "", group] => ("sys/fs/cgroup", group, &["memory.max", "memory.high"][..]),
+            [_, "memory", group] => ("sys/fs/cgroup/memory", group, &["memory.limit_in_bytes"][..]),
+            _ => continue,
+        };
+        // The limit may be that of a parent. In a container, the own group is mounted as the root.
+        for group in Path::new(group).ancestors() {
+            let limit = |file| {
+                read(&format!("{mount}{}/{file}", group.display())).trim().parse::<u64>().ok()
+            };
+            limits.extend(files.iter().filter_map(limit));
+        }
+    }
+    limits.into_iter().min()
 }
 
 /// Disables transparent huge pages for this process and its children. Failure is ignored: it only costs memory.
@@ -36,6 +66,24 @@ pub fn engine_files(allowed: u64, wanted: u32) -> u32 {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_lowest_memory_limit_counts() {
+        let root = tempfile::tempdir().unwrap();
+        for (path, text, expected) in [
+            ("proc/self/cgroup", "0::/a/b\n4:memory:/docker/1\n", None),
+            ("proc/meminfo", "MemTotal:   8 kB\nMemFree: 1 kB\n", Some(8_192)),
+            ("sys/fs/cgroup/a/b/memory.max", "max\n", Some(8_192)),
+            ("sys/fs/cgroup/a/memory.max", "5000\n", Some(5_000)),
+            ("sys/fs/cgroup/a/b/memory.high", "4000\n", Some(4_000)),
+            ("sys/fs/cgroup/memory/memory.limit_in_bytes", "3000\n", Some(3_000)),
+        ] {
+            let path = root.path().join(path);
+            std::fs::create_dir_all(path.parent().unwrap()).unwrap();
+            std::fs::write(path, text).unwrap();
+            assert_eq!(memory_below(root.path()), expected);
+        }
+    }
 
     #[test]
     fn the_engine_stays_below_what_is_allowed() {

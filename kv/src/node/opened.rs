@@ -7,7 +7,7 @@ use std::sync::Arc;
 use skerry_raftstore::engine::directory::{DataDirectory, Purpose};
 use skerry_raftstore::engine::log::LogEngine;
 use skerry_raftstore::engine::rocks::{RawExpiry, RocksEngine};
-use skerry_raftstore::time::side_by_side;
+use skerry_raftstore::time::{cores, side_by_side};
 use slog::{Logger, info};
 
 use super::report::ReportSources;
@@ -61,5 +61,10 @@ fn open_engine(
     rocks.open_files_max = limits::engine_files(allowed, rocks.open_files_max);
     info!(logger, "open files"; "allowed" => allowed, "engine_max" => rocks.open_files_max);
 
+    info!(logger, "sizes"; "memory_usage_limit" => %config.storage.memory_usage_limit, "cores" => cores(),
+        "block_cache" => %rocks.block_cache_size, "write_buffers" => %rocks.write_buffers_total_size,
+        "requests_in_flight" => %config.server.requests_in_flight_size_max,
+        "read_threads" => config.storage.read_threads, "raft_workers" => config.raftstore.workers,
+        "background_jobs" => rocks.background_jobs_max);
     Ok(RocksEngine::open(&directory.data_path(), &rocks, Some(expiry))?)
 }

@@ -173,7 +173,7 @@ impl RaftConfig {
     /// Fills in unset worker counts from the number of cores. Below four cores, a second worker of a kind only makes
     /// batches smaller and wake-ups more frequent.
     pub fn for_cores(mut self, cores: usize) -> RaftConfig {
-        let fitting = if cores < 4 { 1 } else { 2 };
+        let fitting = if cores < 4 { 1 } else { (cores / 4).clamp(2, 16) };
         for workers in [&mut self.workers, &mut self.apply_workers] {
             *workers = if *workers == 0 { fitting } else { *workers };
         }

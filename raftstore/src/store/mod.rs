@@ -27,7 +27,6 @@ pub use self::offered::Offer;
 use self::outbox::Outbox;
 use self::queues::Queues;
 use self::worker::RaftWorker;
-use crate::Result;
 use crate::apply::ApplyWorker;
 use crate::background::Background;
 use crate::config::RaftConfig;
@@ -42,9 +41,9 @@ use crate::meta::StoreMeta;
 use crate::peer::PeerStatus;
 use crate::planted::planted;
 use crate::registry::Registry;
-use crate::snapshot;
 use crate::time::Clock;
 use crate::worker_ticks::WorkerTicks;
+use crate::{Result, snapshot};
 
 mod actor;
 pub mod bootstrap;
@@ -101,7 +100,8 @@ impl Store {
     /// Opens a store: recovers from any crash and starts the replicas found on disk.
     pub fn open(parts: StoreParts) -> Result<Store> {
         parts.config.validate()?;
-        let config = parts.config.for_cores(crate::time::cores());
+        // Only a store that has its machine to itself gets more workers, from its configuration.
+        let config = parts.config.for_cores(crate::time::cores().min(4));
         let incarnation = recover::next_incarnation(parts.engine.as_ref())?;
         let snapshots = snapshot::Manager::open(&parts.snapshots, snapshot_limits(&config))?;
         let rate = config.snapshot_bytes_per_second.bytes();

@@ -105,6 +105,9 @@ fn store_config(first: &Config, number: u16) -> Result<Config> {
 /// Defaults, overridden by the file, overridden by flags; and the API version, if one was asked for.
 fn configured(arguments: &Arguments) -> Result<(Config, Option<ApiVersion>)> {
     let mut loaded = arguments.common.load()?;
+    if loaded.config.storage.memory_usage_limit.bytes() > 0 {
+        crate::fit(&mut loaded);
+    }
     let wanted = wanted_version(&mut loaded, arguments.api_version);
     let mut config = loaded.config;
     if !loaded.given.contains("log.level") {

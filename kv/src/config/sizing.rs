@@ -1,0 +1,206 @@
+//! Derives the sizes of caches, buffers and pools from one memory budget and the cores (`docs/sizing.md`).
+//!
+//! The shares add up to at most five sixths of the budget. The rest is for regions, connections, threads, compactions
+//! and the allocator. Queues stop growing once they keep the cores busy, because a longer one only adds latency.
+//!
+//! **Invariant.** A key that the file sets is never changed, and the derived ones stay valid beside it.
+
+use std::collections::BTreeSet;
+
+use skerry_raftstore::config::ByteSize;
+
+use super::Config;
+use super::load::Loaded;
+
+/// The smallest budget. Below it, single requests would not fit.
+pub(super) const BUDGET_MIN: ByteSize = ByteSize::mib(512);
+const MIB: u64 = 1 << 20;
+
+impl Loaded {
+    /// Sizes a store that has `memory` bytes and `cores` to itself.
+    pub fn fit(&mut self, memory: u64, cores: usize) {
+        let limit = &mut self.config.storage.memory_usage_limit;
+        if limit.bytes() == 0 {
+            // The page cache needs the rest.
+            *limit = ByteSize(memory / MIB * 3 / 4 * MIB).max(BUDGET_MIN);
+        }
+        let budget = limit.bytes().clamp(BUDGET_MIN.bytes(), 2 << 40);
+        // Each thread needs memory too.
+        let cores = (cores as u64).min(budget / (128 * MIB)).clamp(2, 128);
+        let sizing = Sizing { budget, cores, given: &self.given };
+        sizing.threads(&mut self.config);
+        sizing.engine(&mut self.config);
+        sizing.queues(&mut self.config);
+    }
+}
+
+struct Sizing<'a> {
+    budget: u64,
+    cores: u64,
+    given: &'a BTreeSet<String>,
+}
+
+impl Sizing<'_> {
+    fn threads(&self, Config { storage, rocksdb, raft_engine, gc, .. }: &mut Config) {
+        let Sizing { budget, cores, .. } = *self;
+        self.count("storage.read-threads", &mut storage.read_threads, (cores / 2).max(2));
+        self.count(
+            "rocksdb.background-jobs-max",
+            &mut rocksdb.background_jobs_max,
+            (cores / 2).max(2),
+        );
+        self.count(
+            "raft-engine.recovery-threads",
+            &mut raft_engine.recovery_threads,
+            cores.min(16),
+        );
+        self.count(
+            "rocksdb.open-files-max",
+            &mut rocksdb.open_files_max,
+            (budget / MIB * 4).min(1_000_000),
+        );
+        self.size("gc.io-rate", &mut gc.io_rate, 32 * MIB * cores.min(8));
+    }
+
+    fn engine(&self, Config { rocksdb, .. }: &mut Config) {
+        let Sizing { budget, cores, .. } = *self;
+        self.size(
+            "rocksdb.block-cache-size",
+            &mut rocksdb.block_cache_size,
+            budget.saturating_sub(256 * MIB) / 8 * 3,
+        );
+        let (buffers, logs) = ("rocksdb.write-buffers-total-size", "rocksdb.wal-total-size-max");
+        let most = self
+            .bound(buffers, rocksdb.write_buffers_total_size)
+            .min(self.bound(logs, rocksdb.wal_total_size_max));
+        let usual = (budget / 32).min(8 * MIB * cores.clamp(4, 16));
+        let buffer =
+            self.size("rocksdb.write-buffer-size", &mut rocksdb.write_buffer_size, usual.min(most));
+        self.size(buffers, &mut rocksdb.write_buffers_total_size, (4 * usual).max(buffer));
+        self.size(logs, &mut rocksdb.wal_total_size_max, (8 * usual).max(buffer));
+        let most = self.bound("rocksdb.level-base-size", rocksdb.level_base_size);
+        let file = self.size(
+            "rocksdb.target-file-size",
+            &mut rocksdb.target_file_size,
+            (usual / 2).min(most),
+        );
+        self.size("rocksdb.level-base-size", &mut rocksdb.level_base_size, (4 * usual).max(file));
+    }
+
+    fn queues(&self, Config { server, storage, raftstore, .. }: &mut Config) {
+        let Sizing { budget, cores, .. } = *self;
+        let (entry, in_flight) =
+            (storage.entry_size_max.bytes(), (budget / 16).min(64 * MIB * cores.max(4)));
+        let request = self.size(
+            "server.request-size-max",
+            &mut server.request_size_max,
+            in_flight.max(entry.saturating_mul(2)).min(64 * MIB),
+        );
+        self.size(
+            "server.requests-in-flight-size-max",
+            &mut server.requests_in_flight_size_max,
+            in_flight.max(request),
+        );
+        self.size(
+            "storage.reply-size-max",
+            &mut storage.reply_size_max,
+            (in_flight / 2).min(64 * MIB),
+        );
+        self.size(
+            "storage.pending-writes-size-max",
+            &mut storage.pending_writes_size_max,
+            (budget / 32).min(16 * MIB * cores.max(4)).max(entry),
+        );
+
+        *raftstore = raftstore.clone().for_cores(cores as usize);
+        let queue = (budget / 64 / raftstore.workers as u64)
+            .min(64 * MIB)
+            .max(raftstore.message_size_max.bytes());
+        self.size(
+            "raftstore.messages-waiting-size-max",
+            &mut raftstore.messages_waiting_size_max,
+            queue.max(entry.saturating_mul(2)),
+        );
+        self.size("raftstore.log-waiting-size-max", &mut raftstore.log_waiting_size_max, queue);
+        self.size("raftstore.apply-waiting-size-max", &mut raftstore.apply_waiting_size_max, queue);
+        self.size(
+            "raftstore.entry-caches-size-max",
+            &mut raftstore.entry_caches_size_max,
+            (budget / 32).min(16 * MIB * cores.max(4)),
+        );
+    }
+
+    /// Sets a size unless the file has. Returns the one in effect.
+    fn size(&self, key: &str, setting: &mut ByteSize, bytes: u64) -> u64 {
+        if !self.given.contains(key) {
+            *setting = ByteSize(bytes.div_ceil(MIB).saturating_mul(MIB));
+        }
+        setting.bytes()
+    }
+
+    fn count(&self, key: &str, setting: &mut u32, count: u64) {
+        if !self.given.contains(key) {
+            *setting = count as u32;
+        }
+    }
+
+    /// Returns the limit for a size that must not exceed `setting`, if the file has fixed that.
+    fn bound(&self, key: &str, setting: ByteSize) -> u64 {
+        if self.given.contains(key) { setting.bytes() / MIB * MIB } else { u64::MAX }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn fitted(text: &str, memory_mib: u64, cores: usize) -> Config {
+        let mut loaded = crate::config::load::parse("test", text).unwrap();
+        loaded.fit(memory_mib * MIB, cores);
+        assert_eq!(loaded.config.problems(), [""; 0], "{text}, {memory_mib} MiB, {cores} cores");
+        loaded.config
+    }
+
+    #[test]
+    fn the_shares_fit_into_the_budget_on_any_machine() {
+        for memory_mib in (6..24).map(|power| 1 << power) {
+            for cores in [1, 2, 4, 16, 64, 512] {
+                let Config { server, storage, rocksdb, raftstore: raft, .. } =
+                    fitted("", memory_mib, cores);
+                let queues = raft.messages_waiting_size_max.0
+                    + raft.log_waiting_size_max.0
+                    + raft.apply_waiting_size_max.0;
+                let sum = rocksdb.block_cache_size.0
+                    + rocksdb.write_buffers_total_size.0
+                    + server.requests_in_flight_size_max.0 * 7 / 2
+                    + storage.pending_writes_size_max.0
+                    + raft.entry_caches_size_max.0
+                    + queues * raft.workers as u64;
+                assert!(
+                    sum < storage.memory_usage_limit.0 / 100 * 85,
+                    "{memory_mib} MiB, {cores} cores"
+                );
+            }
+        }
+    }
+
+    #[test]
+    fn a_file_that_is_valid_is_so_on_any_machine_and_is_obeyed() {
+        for text in [
+            "rocksdb.write-buffer-size = '128MiB'",
+            "rocksdb.write-buffers-total-size = '32MiB'",
+            "rocksdb.wal-total-size-max = '32MiB'",
+            "rocksdb.level-base-size = '16MiB'",
+            "rocksdb.target-file-size = '128MiB'",
+            "storage.entry-size-max = '60MiB'",
+            "server.request-size-max = '256MiB'",
+            "raftstore.message-size-max = '32MiB'",
+        ] {
+            fitted(text, 512, 1);
+            fitted(text, 1 << 20, 64);
+        }
+        let cache = |text| fitted(text, 64 << 10, 8).rocksdb.block_cache_size;
+        assert_eq!(cache("rocksdb.block-cache-size = '3MiB'"), ByteSize::mib(3));
+        assert_eq!(cache("storage.memory-usage-limit = '1GiB'"), ByteSize::mib(288));
+    }
+}
