@@ -11,7 +11,8 @@
 //! 1. The disk is checked ten times a second if it could fill up soon, otherwise once a second.
 //! 2. The reserve ([`Reserve`]) is created, or recreated, when there is plenty of space.
 //! 3. A released reserve still counts as used: its space is for deletes and compactions, not for new data.
-//! 4. A scheduler writes very little, but other processes can fill its disk. It keeps a reserve and logs warnings.
+//! 4. Whatever its state, ranges with much deleted or expired data are compacted ([`RocksEngine::compact_garbage`]).
+//! 5. A scheduler writes very little, but other processes can fill its disk. It keeps a reserve and logs warnings.
 //!
 //! **Invariant.** A state is left only when free space is an eighth above its threshold, so states do not flap.
 
@@ -20,10 +21,12 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::FutureExt;
 use skerry_proto::metapb::DiskRoom;
 use skerry_raftstore::engine::disk::{Disk, Reserve};
 use skerry_raftstore::engine::log::LogEngine;
 use skerry_raftstore::engine::rocks::RocksEngine;
+use skerry_raftstore::time::{Clock, SystemClock};
 use slog::{Logger, error, info, warn};
 use tokio::task::{JoinHandle, spawn_blocking};
 
@@ -38,6 +41,12 @@ const LATER: Duration = Duration::from_secs(1);
 const IDLE_CHECKS: u32 = 5;
 /// Reclaim steps per log purge while the disk is full: about a second.
 const STEPS_PER_PURGE: u32 = 10;
+/// The search for garbage and its compactions take one part in this many of a thread's time.
+const COMPACTION_PART: u32 = 20;
+/// After a rest, they may use their part of this much time at once.
+const COMPACTION_BURST: Duration = Duration::from_secs(120);
+/// They get a second more for each time that they free this many bytes, up to half of the time.
+const BYTES_FOR_A_SECOND: f64 = (40 << 20) as f64;
 /// At most 1/N of a disk is kept free.
 const FREE_PART: u64 = 5;
 /// At most 1/N of a disk is used for the reserve.
@@ -108,6 +117,22 @@ pub(super) struct Clearable {
 }
 
 impl Clearable {
+    /// Compacts garbage until `stop`. A running step holds the engine, so it is finished first.
+    async fn compact(&self, stop: impl Future<Output = ()>, logger: &Logger) {
+        let (mut stop, mut pause, mut debt) = (pin!(stop), LATER, Duration::ZERO);
+        while tokio::time::timeout(pause, &mut stop).await.is_err() {
+            let (engine, began) = (Arc::clone(&self.engine), SystemClock.monotonic());
+            let Ok(step) = spawn_blocking(move || engine.compact_garbage()).await else { return };
+            let freed = step.inspect_err(
+                |error| warn!(logger, "garbage cannot be compacted"; "reason" => %error),
+            );
+            let took = SystemClock.monotonic().saturating_sub(began);
+            let earned = Duration::from_secs_f64(freed.unwrap_or(0) as f64 / BYTES_FOR_A_SECOND);
+            debt = (debt + took * COMPACTION_PART).saturating_sub(pause + earned * COMPACTION_PART);
+            pause = debt.saturating_sub(COMPACTION_BURST).max(took).max(LATER);
+        }
+    }
+
     /// Runs one blocking reclaim step. Returns whether there may be more to reclaim. Only some steps purge the log:
     /// after too many fruitless purges, the log engine rewrites the entries that pin its files.
     fn clear(&self, step: u32, logger: &Logger) -> bool {
@@ -167,12 +192,24 @@ impl DiskMonitor {
 
     /// Monitors a store's disk until `stop`, publishing the state to `room`.
     pub(super) async fn run_store(
-        mut self,
+        self,
         room: Arc<Room>,
         clearable: Clearable,
         stop: impl Future<Output = ()>,
     ) {
-        let clearable = Arc::new(clearable);
+        let (clearable, stop, logger) = (Arc::new(clearable), stop.shared(), self.logger.clone());
+        tokio::join!(
+            clearable.compact(stop.clone(), &logger),
+            self.watch(room, clearable.clone(), stop)
+        );
+    }
+
+    async fn watch(
+        mut self,
+        room: Arc<Room>,
+        clearable: Arc<Clearable>,
+        stop: impl Future<Output = ()>,
+    ) {
         let mut stop = pin!(stop);
         let (mut step, mut pace): (Option<JoinHandle<bool>>, _) = (None, Pace::default());
         loop {
